@@ -1,5 +1,5 @@
 //! Switchovers and kills of the primary, one after the other, under 32 clients that read and write. The variables
-//! SWITCHOVERS and KILLS set their numbers in each test.
+//! SWITCHOVERS and KILLS set their numbers.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -12,12 +12,13 @@ use super::failover::{conf, start, wait_statuses};
 use super::failover_under_load::{
     CLIENTS, LEDGER, WriteHistory, check, only_open_transactions_failed, write_row,
 };
+use crate::harness::balancer::Conf;
 use crate::harness::load::{self, Load, LoadReport};
 use crate::harness::pcp::{self, tool};
 use crate::harness::recovery::{source, with_settings};
 use crate::harness::{Balancer, Client, Cluster, process, wait};
 
-fn count(variable: &str, default: usize) -> usize {
+pub(super) fn count(variable: &str, default: usize) -> usize {
     std::env::var(variable).map_or(default, |number| number.parse().expect("a number"))
 }
 
@@ -144,9 +145,9 @@ impl Clients {
     }
 }
 
-struct Fixture {
-    cluster: Cluster,
-    balancer: Balancer,
+pub(super) struct Fixture {
+    pub(super) cluster: Cluster,
+    pub(super) balancer: Balancer,
     scripts: tempfile::TempDir,
     primary: usize,
     /// Beginning of the `application_name` of each standby; its node ID follows.
@@ -154,7 +155,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    fn new() -> Fixture {
+    pub(super) fn new(change: impl FnOnce(Conf) -> Conf) -> Fixture {
         let cluster = Cluster::private();
         cluster.prepare("postgres", &format!("{LEDGER}; CREATE INDEX ON ledger (client, round)"));
         let conf = conf(&cluster)
@@ -164,7 +165,7 @@ impl Fixture {
             .set("auto_failback", "on")
             .set("auto_failback_interval", "1")
             .set("failover_by_sql", "on");
-        let balancer = start(conf);
+        let balancer = start(change(conf));
         let scripts = process::server_dir("scripts");
         let fixture = Fixture { cluster, balancer, scripts, primary: 0, standby_name: "node" };
         fixture.settle();
@@ -203,7 +204,7 @@ impl Fixture {
     }
 
     /// Waits until all nodes are in use, and lets commits wait for both standbys, so that a kill loses none.
-    fn settle(&self) {
+    pub(super) fn settle(&self) {
         wait_statuses(&self.balancer, ["up", "up", "up"]);
         self.cluster.wait_streaming(self.primary, 2);
         for node in 0..3 {
@@ -223,13 +224,13 @@ impl Fixture {
     }
 
     /// Makes another node the primary, while clients work.
-    fn switch_over(&mut self) {
+    pub(super) fn switch_over(&mut self) {
         let next = (self.primary + 1) % 3;
         tool(&self.balancer, &format!("pcp_promote_node {next}")).succeeded();
         self.primary = next;
     }
 
-    fn kill_primary(&mut self) {
+    pub(super) fn kill_primary(&mut self) {
         let killed = self.primary;
         self.cluster.nodes[killed].kill();
         let is_primary = |node: &usize| {
@@ -316,7 +317,7 @@ fn operations_lose_nothing_under_load() {
         ("exec sleep 600", "failover_command has not finished in time"),
     ];
     let (switchovers, kills) = (count("SWITCHOVERS", 1), count("KILLS", 1));
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::new(|conf| conf);
     fixture.repeat_switchovers(switchovers, |fixture, _| fixture.switch_over());
     fixture.repeat_kills(kills);
 

@@ -1,11 +1,12 @@
 //! Short reads of several sessions that are sent to a server together (`read_batch_size`).
 
+use std::collections::BTreeSet;
 use std::thread;
 use std::time::Duration;
 
 use super::rest::start;
 use crate::harness::balancer::Conf;
-use crate::harness::message::Reply;
+use crate::harness::message::{Body, Reply};
 use crate::harness::promtool::Page;
 use crate::harness::{Balancer, Client, ConnectTarget, rest, shared, wait};
 
@@ -65,6 +66,15 @@ impl Crowd {
             self.run(add).into_iter().for_each(|reply| drop(reply.succeeded()));
             self.batched_reads() > before
         });
+    }
+
+    /// Sends reads of this kind more often than short ones need to get into batches; returns the last responses.
+    fn run_unbatched(&mut self, add: AddMessages<'_>) -> Vec<Reply> {
+        let before = self.batched_reads();
+        let last =
+            (0..5).map(|_| self.run(add).into_iter().map(Reply::succeeded).collect()).reduce(|_, next| next);
+        assert_eq!(self.batched_reads(), before);
+        last.unwrap()
     }
 
     fn batched_reads(&self) -> u64 {
@@ -217,4 +227,165 @@ fn long_answers_and_slow_reads_are_not_batched() {
     }
     // The first two long answers show that there are any.
     assert!(crowd.batched_reads() <= 2, "{}", crowd.batched_reads());
+}
+
+/// The server reports a name that is too long while it parses the text: before the first read of a simple query runs.
+#[test]
+fn notice_reaches_only_the_client_that_caused_it() {
+    let mut crowd = Crowd::new("read_batch_notice", 6);
+    let text = |number: usize| {
+        let name = if number < 3 { "v".to_owned() } else { "v".repeat(70) };
+        format!("SELECT v AS {name} FROM t WHERE n = 1")
+    };
+    let simple = |client: &mut Client, number: usize| {
+        client.simple(&text(number));
+    };
+    let extended = |client: &mut Client, number: usize| {
+        client.parse("", &text(number)).bind("", "", &[]).execute("", 0).sync();
+    };
+    let forms: [AddMessages<'_>; 2] = [&simple, &extended];
+    for send in forms {
+        let before = crowd.metric("pgbalancer_repeated_reads_total");
+        wait::until_true("a notice in a batch", || {
+            for (number, reply) in crowd.run(send).into_iter().enumerate() {
+                assert_eq!(reply.notices().len(), usize::from(number >= 3), "client {number}");
+                assert_eq!(reply.succeeded().value().as_deref(), Some("10"));
+            }
+            crowd.metric("pgbalancer_repeated_reads_total") > before
+        });
+    }
+}
+
+#[test]
+fn each_client_gets_its_own_columns_and_formats() {
+    let mut crowd = Crowd::new("read_batch_formats", 8);
+    let send = |client: &mut Client, number: usize| {
+        let (column, is_binary) = (["n", "v"][number / 4], number % 2 == 1);
+        let bind = Body::default().text("").text("").int16(0).int16(0).int16(1).int16(is_binary.into());
+        client.parse("", &format!("SELECT {column} FROM t WHERE n = 7")).message('B', bind);
+        client.describe('P', "").execute("", 0).sync();
+    };
+    crowd.warm_up(&send);
+    let mut direct = Client::connect(&shared().target(0, &crowd.target.database));
+    let bytes =
+        |reply: Reply| -> Vec<_> { reply.messages.into_iter().map(|it| (it.kind, it.body)).collect() };
+    for (number, reply) in crowd.run(&send).into_iter().enumerate() {
+        send(&mut direct, number);
+        assert_eq!(bytes(reply), bytes(direct.send().read_until_ready().succeeded()), "client {number}");
+    }
+}
+
+#[test]
+fn each_read_gets_its_own_time() {
+    let mut crowd = Crowd::new("read_batch_time", 6);
+    let function = "CREATE FUNCTION own_now() RETURNS timestamptz STABLE LANGUAGE sql AS 'SELECT now()'";
+    shared().prepare(&crowd.target.database, function);
+    for time in ["now()", "current_timestamp", "statement_timestamp()", "'now'::timestamptz", "own_now()"] {
+        let replies = crowd.run_unbatched(&|client, _| {
+            client.simple(&format!("SELECT {time} FROM t WHERE n = 1"));
+        });
+        let times: BTreeSet<_> = replies.iter().map(Reply::value).collect();
+        assert_eq!(times.len(), replies.len(), "{time}");
+    }
+}
+
+/// A batch keeps its locks until its end. With different tables it could deadlock with DDL.
+#[test]
+fn reads_of_different_tables_are_in_different_batches() {
+    let mut crowd = Crowd::new("read_batch_tables", 10);
+    shared().prepare(&crowd.target.database, "CREATE TABLE u AS TABLE t");
+    let counts = |crowd: &Crowd| (crowd.metric("pgbalancer_read_batches_total"), crowd.batched_reads());
+    wait::until_true("more batched reads than one table has", || {
+        let before = counts(&crowd);
+        crowd.run(&|client, number| {
+            client.simple(&format!("SELECT v FROM {} WHERE n = 1", ["t", "u"][number % 2]));
+        });
+        let after = counts(&crowd);
+        let (batches, reads) = (after.0 - before.0, after.1 - before.1);
+        assert!(reads <= 5 * batches, "{reads} reads in {batches} batches");
+        reads > 5
+    });
+}
+
+#[test]
+fn reads_that_lock_unnamed_tables_are_not_batched() {
+    let mut crowd = Crowd::new("read_batch_parts", 6);
+    let relations = "CREATE VIEW w AS TABLE t;
+        CREATE TABLE p (n int, v int) PARTITION BY RANGE (n); CREATE TABLE p1 PARTITION OF p DEFAULT";
+    shared().prepare(&crowd.target.database, relations);
+    for relation in ["w", "p"] {
+        crowd.run_unbatched(&|client, _| {
+            client.simple(&format!("SELECT v FROM {relation} WHERE n = 1"));
+        });
+    }
+}
+
+#[test]
+fn statistics_count_each_read_of_a_batch() {
+    let mut crowd = Crowd::new("read_batch_counts", 10);
+    crowd.warm_up(&value_of);
+    let selects = |crowd: &mut Crowd| -> usize {
+        crowd.holder.query("SHOW POOL_NODES").succeeded().column("select_cnt")[0].parse().unwrap()
+    };
+    let before = selects(&mut crowd);
+    crowd.run(&value_of);
+    assert_eq!(selects(&mut crowd) - before, 10);
+}
+
+#[test]
+fn reads_run_alone_if_a_parameter_needs_that() {
+    for (name, value) in [
+        ("read_batch_size", "1"),
+        ("read_after_write", "global"),
+        ("log_statement", "on"),
+        ("log_min_duration_statement", "0"),
+    ] {
+        let mut crowd = Crowd::with(&format!("unbatched_{name}"), 4, |conf| conf.set(name, value));
+        let replies = crowd.run_unbatched(&value_of);
+        assert_eq!(replies[3].value().as_deref(), Some("40"), "{name}");
+        if name.starts_with("log_") {
+            wait::until_equal(5, || crowd.balancer.log().matches("WHERE n = 4").count());
+        }
+    }
+}
+
+#[test]
+fn cached_results_are_not_mixed_with_batches() {
+    let mut crowd = Crowd::with("read_batch_cache", 4, |conf| conf.set("memory_cache_enabled", "on"));
+    crowd.run_unbatched(&value_of);
+    crowd.holder.query("UPDATE t SET v = 0").succeeded();
+    assert!(crowd.run_unbatched(&value_of).iter().all(|reply| reply.value().as_deref() == Some("0")));
+}
+
+#[test]
+fn time_limit_ends_only_the_reads_that_exceed_it() {
+    let mut crowd = Crowd::with("read_batch_timeout", 4, |conf| conf.set("query_timeout", "2s"));
+    crowd.warm_up(&value_of);
+    let mut locker = Client::connect(&shared().target(0, &crowd.target.database));
+    locker.query("BEGIN; LOCK TABLE t").succeeded();
+    crowd.send_all(&value_of);
+    // The others wait for the only connection meanwhile.
+    let first =
+        wait::until("an error", wait::LIMIT, || crowd.clients.iter().position(Client::has_unread_data));
+    locker.query("COMMIT").succeeded();
+    assert_eq!(crowd.clients.remove(first).read_until_ready().error_code(), "57014");
+    crowd.clients.iter_mut().for_each(|client| drop(client.read_until_ready().succeeded()));
+}
+
+#[test]
+fn client_that_does_not_read_delays_no_other() {
+    let mut crowd = Crowd::new("read_batch_slow_client", 4);
+    let text = "SELECT repeat('x', 8000) FROM t WHERE n = 1";
+    let send = |client: &mut Client, _: usize| {
+        client.simple(text);
+    };
+    crowd.warm_up(&send);
+    let mut slow = Client::connect(&crowd.target);
+    // More than the buffers of the sockets hold, one after the other: a pipeline would keep its connection.
+    for _ in 0..2000 {
+        slow.simple(text).send();
+        crowd.clients[..2].iter_mut().for_each(|client| drop(client.query(text).succeeded()));
+    }
+    crowd.warm_up(&send);
+    (0..2000).for_each(|_| assert_eq!(slow.read_until_ready().value().map(|row| row.len()), Some(8000)));
 }

@@ -44,6 +44,17 @@ impl ReadBatches {
     }
 }
 
+/// Why a batch does not answer its remaining reads.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Obstacle {
+    /// The first read has failed, or the connection.
+    Failure,
+    /// One of the reads has caused a notice.
+    Notice,
+    /// The server still works for the first read, which takes too long for a batch.
+    SlowRead,
+}
+
 /// Time that a server has needed for the answers that arrived together.
 #[derive(Clone, Copy)]
 struct Pace {
@@ -136,18 +147,19 @@ impl SessionTable {
                 End::Incomplete => {
                     batch.received = rest.to_vec();
                     if batch.received.len() > MAX_ANSWER {
-                        self.abandon(wire, &mut batch, true);
+                        self.abandon(wire, &mut batch, Obstacle::SlowRead);
                     }
                     return self.shared.read_batches.running.push(batch);
                 }
-                End::Error => self.abandon(wire, &mut batch, false),
+                End::Error => self.abandon(wire, &mut batch, Obstacle::Failure),
+                End::Notice => self.abandon(wire, &mut batch, Obstacle::Notice),
                 End::Ready => {
                     let is_complete = batch.members.is_empty();
-                    self.abandon(wire, &mut batch, false);
+                    self.abandon(wire, &mut batch, Obstacle::Failure);
                     return self.end_read_batch(wire, &batch, is_complete);
                 }
                 End::Unexpected => {
-                    self.abandon(wire, &mut batch, false);
+                    self.abandon(wire, &mut batch, Obstacle::Failure);
                     return self.pool.close_connection(wire, pool_slot);
                 }
             }
@@ -190,25 +202,27 @@ impl SessionTable {
         });
     }
 
-    /// Lets the sessions without an answer send their reads again, the first one alone. `cancels`: the server still works
-    /// for that one, which takes too long for a batch.
-    fn abandon(&mut self, wire: &mut dyn Transport, batch: &mut ReadBatch, cancels: bool) {
+    /// Lets the sessions without an answer send their reads again. After a failure, only the first one must run alone.
+    fn abandon(&mut self, wire: &mut dyn Transport, batch: &mut ReadBatch, obstacle: Obstacle) {
         batch.is_abandoned = true;
-        if let Some(first) = batch.members.front().filter(|_| cancels) {
-            first.query.batch_limit.exclude();
-        }
+        let suspects = match obstacle {
+            Obstacle::Failure => 0,
+            Obstacle::SlowRead => 1,
+            Obstacle::Notice => batch.members.len(),
+        };
+        batch.members.iter().take(suspects).for_each(|member| member.query.batch_limit.exclude());
         let repeated = self.shared.segment.counters(self.shared.worker, batch.node).repeated_reads;
         repeated.fetch_add(batch.members.len() as u64, Relaxed);
         for (at, member) in std::mem::take(&mut batch.members).into_iter().enumerate() {
             if let Some(measurement) = member.measurement {
                 discard_measurement(&self.shared, measurement);
             }
-            let is_alone = at == 0 || cancels;
+            let is_alone = at == 0 || obstacle != Obstacle::Failure;
             self.run_step(wire, member.session, |session, ctx| {
                 session.repeat_batched_read(ctx, member.number, is_alone);
             });
         }
-        if cancels
+        if obstacle == Obstacle::SlowRead
             && let Some(connection) = self.pool.peek(batch.pool_slot)
             && let (Some(client), Some(target)) =
                 (connection.session, CancelTarget::of(batch.pool_slot, connection))
@@ -220,7 +234,7 @@ impl SessionTable {
     /// Handles the loss of the connection of a batch.
     pub(in crate::session) fn on_read_batch_lost(&mut self, wire: &mut dyn Transport, pool_slot: u32) {
         if let Some(mut batch) = self.shared.read_batches.take(pool_slot) {
-            self.abandon(wire, &mut batch, false);
+            self.abandon(wire, &mut batch, Obstacle::Failure);
         }
     }
 
@@ -236,7 +250,7 @@ impl SessionTable {
                 self.pool.close_connection(wire, batch.pool_slot);
                 continue;
             }
-            self.abandon(wire, &mut batch, true);
+            self.abandon(wire, &mut batch, Obstacle::SlowRead);
             self.shared.read_batches.running.push(batch);
         }
         has_found

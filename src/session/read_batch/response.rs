@@ -8,6 +8,8 @@ use crate::wire::frame;
 pub(super) enum End {
     /// A read has failed; the server skips all others.
     Error,
+    /// A notice, which may concern any read: the server parses all texts of a simple query before it runs the first one.
+    Notice,
     /// The response is complete.
     Ready,
     /// More bytes are needed.
@@ -16,8 +18,8 @@ pub(super) enum End {
     Unexpected,
 }
 
-/// Splits the complete answers off a response that begins with one, and an error behind them. `examined`: length of the
-/// messages that an earlier call has examined. Messages between answers that concern the connection are dropped.
+/// Splits the complete answers off a response that begins with one, and an error or notice behind them. `examined`: length
+/// of the messages that an earlier call has examined. Messages between answers that concern the connection are dropped.
 pub(super) fn split<'a>(response: &mut &'a [u8], examined: &mut usize) -> (Vec<&'a [u8]>, End) {
     let mut answers = Vec::new();
     let end = loop {
@@ -28,15 +30,16 @@ pub(super) fn split<'a>(response: &mut &'a [u8], examined: &mut usize) -> (Vec<&
             Err(_) => break End::Unexpected,
         };
         match header.kind {
-            b'1' | b'2' | b'n' | b'T' | b'D' | b'N' => *examined += header.length,
-            b'C' | b'E' => {
+            b'1' | b'2' | b'n' | b'T' | b'D' => *examined += header.length,
+            b'C' | b'E' | b'N' => {
                 let length = std::mem::take(examined) + header.length;
                 let (answer, behind) = response.split_at_checked(length).unwrap_or_default();
                 *response = behind;
-                if header.kind == b'E' {
-                    break End::Error;
+                match header.kind {
+                    b'E' => break End::Error,
+                    b'N' => break End::Notice,
+                    _ => answers.push(answer),
                 }
-                answers.push(answer);
             }
             b'Z' if *examined == 0 => break End::Ready,
             // A new configuration of the server, as on an idle connection.
@@ -78,6 +81,7 @@ mod tests {
     fn other_messages_are_not_part_of_an_answer() {
         for (response, expected, left) in [
             (&b"2\0\0\0\x04E\0\0\0\x05\0"[..], End::Error, 0),
+            (b"2\0\0\0\x04N\0\0\0\x05\0n\0\0\0\x04", End::Notice, 5),
             (b"2\0\0\0\x04E\0\0", End::Incomplete, 8),
             (b"G\0\0\0\x04", End::Unexpected, 5),
             (b"2\0\0\0\x04Z\0\0\0\x05I", End::Unexpected, 11),
