@@ -104,7 +104,7 @@ impl RoutingInput<'_> {
     }
 
     /// Returns the functions for which it is unknown whether they change settings. Later reads depend on that.
-    fn unknown_functions(&self, statement: &Statement) -> Vec<Question> {
+    pub(super) fn unknown_functions(&self, statement: &Statement) -> Vec<Question> {
         let mut checks = StatementChecks::default();
         let (session, config) = (self.session, self.config);
         let may_balance = config.load_balance && !config.quirks && !self.cluster.is_primary_alone();

@@ -244,7 +244,7 @@ impl Reason {
             Reason::TransactionFailed => "the transaction has failed",
             Reason::TransactionOnPrimary => "the transaction is open on the primary only",
             Reason::Serializable => "the transaction is serializable",
-            Reason::WritableSnapshot => "the transaction keeps one snapshot and may write",
+            Reason::WritableSnapshot => "the transaction keeps one snapshot and may need the primary",
             Reason::SnapshotNode => "the snapshot of the transaction is on that node",
             Reason::UnknownSetting => "a setting has a value that only the primary knows",
             Reason::TransactionTime => "reads the start time of a transaction that may write",

@@ -99,6 +99,10 @@ impl RoutingInput<'_> {
         let is_session_function = |name: &Name| {
             is_node_specific(name)
                 || name.name.contains("advisory")
+                || matches!(
+                    self.catalog.function(name),
+                    Some(Volatility::ChangesSettings | Volatility::Unreadable)
+                )
                 || (statement.relations.is_empty()
                     && (fails_on_standby(name) || &*name.name == "pg_is_in_recovery"))
         };

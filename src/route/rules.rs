@@ -51,6 +51,14 @@ pub fn decide(
     if let Some((pid, node)) = pids.iter().find_map(|pid| Some((*pid, (session.node_of_process)(*pid)?))) {
         return route_to(Target::Node(node), Reason::ProcessOfNode(pid), WriteKind::No);
     }
+    if input.follows_snapshot() {
+        // A function that changes settings must run on the primary.
+        let questions: Vec<_> =
+            query.statements.iter().flat_map(|one| input.unknown_functions(one)).collect();
+        if !questions.is_empty() {
+            return Decision::QueryCatalog(questions);
+        }
+    }
     match query.statements.as_slice() {
         [statement] => route_statement(statement, &input),
         several

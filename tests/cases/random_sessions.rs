@@ -713,7 +713,11 @@ pub(super) fn compare(
             direct.is_closed = true;
             break;
         }
-        if expected != got && is_avoided_error(&done[done.len() - 1], &expected) {
+        // A snapshot cannot move to the primary; `transaction_snapshots` tests this error.
+        let needs_retry = |line: &String| line.contains("the snapshot of the transaction is on a standby");
+        if expected != got && is_avoided_error(&done[done.len() - 1], &expected)
+            || got.iter().any(needs_retry)
+        {
             direct.is_closed = true;
             break;
         }

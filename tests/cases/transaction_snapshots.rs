@@ -5,6 +5,7 @@ use crate::harness::Client;
 use crate::harness::message::Reply;
 
 const PORT: &str = "SELECT inet_server_port() FROM t LIMIT 1";
+const COUNT: &str = "SELECT count(*) FROM t";
 
 /// Statements that open a transaction which keeps its snapshot.
 const BEGINS: [&[&str]; 8] = [
@@ -102,6 +103,59 @@ fn snapshot_of_a_read_only_transaction_stays_on_its_standby() {
                 assert_eq!(reply.error_code(), "25006", "{begin:?}");
                 client.query("ROLLBACK").succeeded();
             }
+        }
+    });
+}
+
+/// Returns the rows that a read counts after another session has inserted one since the snapshot, or its SQLSTATE.
+fn count_in_snapshot(fixture: &Fixture, client: &mut Client, is_extended: bool, steps: [&str; 2]) -> String {
+    fixture.cluster.prepare(&fixture.database, "TRUNCATE t");
+    for sql in [READ_ONLY_BEGINS[0][0], COUNT] {
+        run(client, is_extended, sql).succeeded();
+    }
+    fixture.cluster.prepare(&fixture.database, "INSERT INTO t VALUES (1)");
+    run(client, is_extended, steps[0]).succeeded();
+    let reply = run(client, is_extended && !steps[1].contains(';'), steps[1]);
+    client.query("ROLLBACK").succeeded();
+    reply.error().map_or_else(|| reply.value().unwrap(), |error| error.code)
+}
+
+#[test]
+fn read_only_transaction_never_reads_a_second_snapshot() {
+    in_each_mode("snapshot_second", |fixture, is_extended| {
+        let mut client = fixture.client();
+        for _ in 0..2 {
+            let steps = ["LOCK TABLE t IN ACCESS SHARE MODE", COUNT];
+            assert_eq!(count_in_snapshot(fixture, &mut client, is_extended, steps), "0");
+        }
+        client.query("CREATE TEMPORARY TABLE own ()").succeeded();
+        assert_eq!(count_in_snapshot(fixture, &mut client, is_extended, [COUNT, COUNT]), "0");
+        for steps in [
+            [COUNT, "SELECT count(*), pg_backend_pid() FROM t"],
+            [COUNT, "SET LOCAL work_mem = '5MB'; SELECT count(*) FROM t"],
+            ["SELECT set_config('app.a', random()::text, true)", COUNT],
+        ] {
+            let mut client = fixture.client();
+            let attempts = [(); 2].map(|()| count_in_snapshot(fixture, &mut client, is_extended, steps));
+            assert_eq!(attempts, ["40001", "0"], "{steps:?}");
+        }
+    });
+}
+
+#[test]
+fn setting_of_a_function_outlives_a_snapshot_on_a_standby() {
+    in_each_mode("snapshot_setting", |fixture, is_extended| {
+        let name = format!("set_tenant_{is_extended}");
+        let body = "SELECT set_config(''app.tenant'', $1, false)";
+        let create = format!("CREATE FUNCTION {name}(text) RETURNS text LANGUAGE sql AS '{body}'");
+        fixture.cluster.prepare(&fixture.database, &create);
+        // At first the function is unknown.
+        for tenant in ["one", "two"] {
+            let mut client = fixture.client();
+            for sql in [READ_ONLY_BEGINS[0][0], COUNT, &format!("SELECT {name}('{tenant}')"), "COMMIT"] {
+                run(&mut client, is_extended, sql).succeeded();
+            }
+            assert_eq!(client.query_value("SELECT current_setting('app.tenant', true)"), tenant);
         }
     });
 }

@@ -104,8 +104,11 @@ impl Session {
         };
         let write_node = self.write_node(ctx);
         let node = match () {
-            // The function of a read counts as a write, but the snapshot may be on a standby.
-            () if write.is_write() && self.transaction.as_ref().is_some_and(|tx| tx.is_read_only()) => {
+            // The snapshot may be on a standby, although the function of a read counts as a write, or a lock does.
+            () if self.transaction.as_ref().is_some_and(|tx| tx.is_read_only())
+                && (write.is_write()
+                    || self.has_snapshot_elsewhere(ctx) && self.rule_of_write_node(ctx).is_some()) =>
+            {
                 return None;
             }
             () if write.is_write() => {

@@ -19,6 +19,8 @@ pub(in crate::session) struct LoadBalance {
     pub(in crate::session) fast_read_node: Option<(u64, NodeId, u8)>,
     /// Number of the rule that chose the node for the last statement; see `Reason::rule_number`.
     pub(in crate::session) rule: u8,
+    /// A READ ONLY transaction has failed because its snapshot was on a standby.
+    pub(in crate::session) avoids_standby_snapshots: bool,
     pub(in crate::session) catalog: CatalogLookup,
     /// Match in the redirect preference lists.
     pub(in crate::session) redirect_preference: Option<Box<Preference>>,

@@ -393,7 +393,7 @@ impl Session {
             tx_wrote: tx.map_or(WriteKind::No, |tx| tx.writes.kind),
             any_tx_wrote: self.writes.in_earlier_transaction,
             session_wrote: self.writes.in_session,
-            unknown_setting: self.state.has_unknown_setting,
+            unknown_setting: self.state.has_unknown_setting || tx.is_some_and(|tx| tx.has_unknown_setting),
             serializable: tx.map_or(is_serializable, |tx| tx.is_serializable(is_serializable)),
             snapshot_on_write_node: self.needs_snapshot_on_write_node(routes),
         }

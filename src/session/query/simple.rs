@@ -193,8 +193,13 @@ impl Session {
                 Placement::QueryCatalog(question) => return Err(self.query_catalog(ctx, question)),
                 Placement::NoNode => return Err(self.wait_for_any_node(ctx)),
             };
-            if self.must_drain_first(ctx, Some(node)) {
+            let leaves_snapshot = self.would_leave_snapshot(ctx, query, node);
+            if self.must_drain_first(ctx, Some(node).filter(|_| !leaves_snapshot)) {
                 return Err(Some(Step::Stall));
+            }
+            if leaves_snapshot {
+                self.reject_second_snapshot();
+                return Err(None);
             }
             self.verify_primary(ctx, node, write, query)?;
             match self.attach_node(ctx, node) {

@@ -30,6 +30,8 @@ pub(in crate::session) struct Transaction {
     pub(in crate::session) writes: WriteSet,
     /// It has changed the catalog.
     changed_catalog: bool,
+    /// A local setting has a value that only the write node knows.
+    pub(in crate::session) has_unknown_setting: bool,
     /// Node on which a statement failed; it gets all statements until ROLLBACK.
     pub(in crate::session) failed_on: Option<NodeId>,
     /// Node that serves the next read, unless only the primary can; see `transaction_reads`.
@@ -48,6 +50,7 @@ impl Transaction {
             options: None,
             writes: WriteSet::default(),
             changed_catalog: false,
+            has_unknown_setting: false,
             failed_on: None,
             last_read_node: None,
             started,
@@ -502,7 +505,9 @@ impl Session {
                     }
                     self.change_settings(node, |settings| settings.note_config(name, value, *local));
                 }
-                (SetConfig::Unknown { local: true, .. }, Some(tx)) => tx.writes.kind = WriteKind::AnyTable,
+                (SetConfig::Unknown { local: true, .. }, Some(tx)) => {
+                    (tx.writes.kind, tx.has_unknown_setting) = (WriteKind::AnyTable, true);
+                }
                 (SetConfig::Unknown { local: true, .. }, None) => {}
                 (SetConfig::Unknown { name, may_set_role, local: false }, _) => {
                     let value =

@@ -5,11 +5,13 @@
 //!
 //! At REPEATABLE READ and above, all statements see the snapshot of the first one. If the transaction may
 //! write, that snapshot must be on the write node: only there, PostgreSQL finds conflicts with later commits.
+//! A snapshot cannot move: if it is on a standby, a read of tables that needs the write node fails.
 #![forbid(unsafe_code)]
 
 use crate::route::{OnWrite, RouteConfig};
-use crate::session::{AttachedServer, Ctx, Session};
-use crate::sql::{Isolation, Kind, ParsedQuery};
+use crate::session::client::close::ErrorReply;
+use crate::session::{AttachedServer, Ctx, Session, Transaction};
+use crate::sql::{Isolation, Kind, Name, ParsedQuery, Statement};
 use crate::types::NodeId;
 
 impl Session {
@@ -40,9 +42,48 @@ impl Session {
         }
     }
 
-    /// True if the write node must serve all reads, because the transaction may write and keeps its snapshot.
+    /// True if the write node must serve all reads, because the transaction keeps its snapshot and may need that node.
     pub(in crate::session) fn needs_snapshot_on_write_node(&self, routes: &RouteConfig) -> bool {
-        self.is_in_writable_transaction(routes) && self.keeps_snapshot()
+        let may_need_write_node = |tx: &Transaction| {
+            !tx.is_read_only() || self.balance.avoids_standby_snapshots || self.state.temp_tables.is_any()
+        };
+        self.transaction.as_deref().is_some_and(may_need_write_node)
+            && !routes.quirks
+            && self.keeps_snapshot()
+    }
+
+    /// True if the query would read tables on `node` with another snapshot than that of the transaction.
+    pub(in crate::session) fn would_leave_snapshot(
+        &self,
+        ctx: &Ctx<'_>,
+        query: &ParsedQuery,
+        node: NodeId,
+    ) -> bool {
+        if !self.has_snapshot_elsewhere(ctx) || self.has_snapshot_on(Some(node)) {
+            return false;
+        }
+        let executed = self.executed_statement(query);
+        let statements = executed.as_ref().map_or(&query.statements, |executed| &executed.query.statements);
+        let ends =
+            |statement: &&Statement| matches!(statement.kind, Kind::Commit { .. } | Kind::Rollback { .. });
+        let reads_table = |statement: &Statement| {
+            let is_table = |name: &Name| !name.name.starts_with("pg_");
+            // The write node rejects writes with PostgreSQL's own error.
+            is_read(&statement.kind)
+                && !statement.modifies
+                && !statement.row_locks
+                && statement.relations.iter().any(is_table)
+        };
+        let mut within = statements.iter().take_while(|statement| !ends(statement));
+        !ctx.routes.quirks && self.failed_on().is_none() && within.any(reads_table)
+    }
+
+    /// Sets the error for such a query. Later transactions take their snapshot on the write node, so a retry succeeds.
+    pub(in crate::session) fn reject_second_snapshot(&mut self) {
+        self.balance.avoids_standby_snapshots = true;
+        let text = "could not serialize access: the statement needs the primary, but the snapshot of the transaction is on \
+                    a standby; retry the transaction";
+        self.failover.set_routing_error(ErrorReply::Local("40001", text.to_owned()));
     }
 
     /// True in a transaction that is not READ ONLY; always false with `pgpool_quirks`.
