@@ -79,7 +79,9 @@ impl<'a> Batch<'a> {
 /// Returns what follows this name and its NUL at the start of `body`; `None` if there is another name.
 #[inline]
 fn after_name<'a>(body: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
-    body.strip_prefix(name)?.strip_prefix(&[0])
+    // Most names are empty, and need no call of memcmp.
+    let rest = if name.is_empty() { body } else { body.strip_prefix(name)? };
+    rest.strip_prefix(&[0])
 }
 
 /// Takes the next message, if it is complete.

@@ -309,9 +309,12 @@ impl Settings {
         }
     }
 
-    /// Returns how many short statements may run in any case.
-    fn fewest_places(&self) -> usize {
+    /// Returns how many short statements may run in any case. `need_processors`: they wait for those of local servers.
+    fn fewest_places(&self, need_processors: bool) -> usize {
         let concurrency = if self.concurrency == 0 { usize::MAX } else { self.concurrency };
+        if !need_processors {
+            return concurrency;
+        }
         let processors = self.node_addresses.iter().filter_map(|address| address.processors);
         processors.fold(concurrency, usize::min)
     }

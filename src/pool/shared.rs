@@ -19,7 +19,7 @@ use crate::types::NodeId;
 /// First number that stands for a batch of reads where the pool expects the slot of a session.
 const FIRST_BATCH_ID: u32 = 1 << 30;
 
-/// Sessions per server of this host from which on short reads wait for a processor.
+/// Sessions per server of this host above which short reads wait for a processor.
 const SESSIONS_PER_NODE: usize = 4;
 
 /// Returns the number that stands for a batch of reads on the connection in this slot.
@@ -175,7 +175,9 @@ impl Pool {
         now: Instant,
     ) -> SharedCheckout {
         let shared_pool = Rc::clone(&member.0);
-        let may_be_full = waits_since.is_some() && shared_pool.busy_count() >= self.settings.fewest_places();
+        let may_need_processor = is_short_read && shared_pool.member_count.get() > SESSIONS_PER_NODE;
+        let may_be_full = waits_since.is_some()
+            && shared_pool.busy_count() >= self.settings.fewest_places(may_need_processor);
         let limits = may_be_full.then(|| self.limits(&shared_pool, node, now));
         shared_pool.with_queue(node, |queue| {
             if let Some(since) = waits_since
@@ -208,6 +210,13 @@ impl Pool {
             queue.add_busy(slot, now, is_short_read);
             SharedCheckout::Ready(slot)
         })
+    }
+
+    /// True if all connections to `node` are in use that the sessions of this pool may have.
+    pub fn is_exhausted(&self, member: &SharedPoolHandle, node: NodeId) -> bool {
+        let has_idle =
+            |queue: &mut NodeQueue| queue.idle.iter().any(|slot| self.is_idle_in(&member.0, *slot));
+        self.full_servers.limit(node, member.0.key()).is_some() && !member.0.with_queue(node, has_idle)
     }
 
     /// Queues the session for the next connection to `node` that is released to its shared pool.
@@ -377,7 +386,7 @@ impl Pool {
         let local = queues.iter().filter(|queue| is_local(queue.node)).count();
         self.settings.read_batch_size > 1
             && is_local(node)
-            && shared_pool.member_count.get() >= local * SESSIONS_PER_NODE
+            && shared_pool.member_count.get() > local * SESSIONS_PER_NODE
     }
 
     /// Returns the node for which a short read has waited for the longest time, of those with the limit of `node`.

@@ -430,7 +430,7 @@ fn short_reads_on_local_servers_share_the_processors() {
     let mut fixture = PoolFixture::new("127.0.0.1");
     fixture.pool.settings.node_addresses = [0, 1].map(|node| address(node, "127.0.0.1", Some(1))).into();
     fixture.pool.settings.read_batch_size = 64;
-    let members: Vec<_> = (0..8).map(|_| fixture.pool.join(pool_key(&[]))).collect();
+    let members: Vec<_> = (0..9).map(|_| fixture.pool.join(pool_key(&[]))).collect();
     let member = &members[0];
     let slots = [0, 1].map(|node| {
         let Checkout::Opening(slot) = fixture.checkout_on(node, 0) else { panic!("no new connection") };

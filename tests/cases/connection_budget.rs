@@ -37,7 +37,7 @@ fn send_all(clients: &mut [Client], sql: &str) {
     }
 }
 
-/// Runs pgbench with 60 clients, and returns the highest number of connections to the database meanwhile.
+/// Runs pgbench, and returns the highest number of connections to the database meanwhile.
 fn most_connections(balancer: &Balancer, database: &str, arguments: &[&str]) -> usize {
     let is_done = AtomicBool::new(false);
     thread::scope(|scope| {
@@ -49,7 +49,7 @@ fn most_connections(balancer: &Balancer, database: &str, arguments: &[&str]) -> 
             most
         });
         let mut bench = tools::pgbench(&balancer.target(database));
-        let ran = tools::run(bench.args(["-n", "-c", "60", "-j", "2", "-t", "50"]).args(arguments));
+        let ran = tools::run(bench.args(["-n", "-j", "2"]).args(arguments));
         is_done.store(true, Ordering::Relaxed);
         let most = watch.join().unwrap();
         assert!(ran.succeeded().out.contains("number of failed transactions: 0 "));
@@ -64,8 +64,24 @@ fn many_clients_never_exceed_the_pool_size() {
     tools::run(tools::pgbench(&cluster.target(0, &database)).args(["-i", "-q"])).succeeded();
     let balancer = start(|conf| conf.set("default_pool_size", "5"));
     for arguments in [&["-S", "-M", "simple"][..], &["-S", "-M", "prepared"], &["-N", "-M", "simple"]] {
-        let most = most_connections(&balancer, &database, arguments);
+        let most = most_connections(&balancer, &database, &[arguments, &["-c", "60", "-t", "50"]].concat());
         assert!((1..=5).contains(&most), "{most} connections, {arguments:?}");
+    }
+}
+
+#[test]
+fn each_limit_holds_with_1000_clients_and_their_logins() {
+    let cluster = shared();
+    let limits =
+        ["default_pool_size", "max_db_connections", "max_user_connections", "backend_max_connections"];
+    let script = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&script, "SELECT pg_sleep(0.001)").unwrap();
+    for (limit, database) in limits.map(|limit| (limit, cluster.database(limit))) {
+        let balancer = start(|conf| conf.set("sessions_per_child", "1000").set(limit, "5"));
+        // Each transaction has a login of its own.
+        let arguments = ["-c", "1000", "-t", "2", "-C", "-f", script.path().to_str().unwrap()];
+        let most = most_connections(&balancer, &database, &arguments);
+        assert!((1..=5).contains(&most), "{most} connections, {limit}");
     }
 }
 
@@ -147,6 +163,25 @@ fn waiting_client_gets_a_notice_and_then_an_error() {
     assert_eq!(reply.error_code(), "53Q01");
     holder.query("COMMIT").succeeded();
     assert_eq!(waiter.query_value("SELECT 1"), "1");
+}
+
+#[test]
+fn waiting_read_moves_to_a_node_with_a_free_connection() {
+    let database = shared().database("waiting_read");
+    let balancer =
+        start(|conf| conf.weights([0, 1, 1]).set("num_init_children", "1").set("default_pool_size", "1"));
+    let port = |client: &mut Client| client.query_value("SELECT inet_server_port()");
+    let mut clients = clients(&balancer.target(&database), 3);
+    let mut ports: Vec<_> = clients.iter_mut().map(|client| (port(client), client)).collect();
+    ports.sort_by_key(|(port, _)| port.clone());
+    let first = usize::from(ports[0].0 != ports[1].0);
+    let [(full, holder), (_, waiter), ..] = &mut ports[first..] else { unreachable!() };
+    holder.query("BEGIN").succeeded();
+    assert_eq!(port(holder), *full);
+    let other = port(waiter);
+    assert!(other != *full && shared().node_of_port(&other) != 0, "{other}");
+    holder.query("COMMIT").succeeded();
+    assert_eq!(port(waiter), other, "the session stays there");
 }
 
 #[test]

@@ -199,12 +199,12 @@ impl Session {
         pool_slot: u32,
         opening: bool,
     ) {
-        let applied = if opening { GucVersion::default() } else { self.reuse_server_state(ctx, pool_slot) };
+        let applied = if opening { None } else { self.reuse_server_state(ctx, pool_slot) };
         let link = AttachedServer {
             node,
             pool_slot,
             opening,
-            guc_version: applied,
+            guc_version: applied.unwrap_or_default(),
             guc_version_at_begin: GucVersion::default(),
             in_transaction: false,
             paused: false,
@@ -220,7 +220,8 @@ impl Session {
         self.servers.links.push(link);
         self.servers.shared_pooling.end_wait();
         self.activity.count(SessionCount::ServerAssignments, 1);
-        if !opening {
+        // The connections of a shared pool have the name of its sessions.
+        if !opening && applied.is_none() {
             self.sync_application_name(ctx, pool_slot);
         }
     }

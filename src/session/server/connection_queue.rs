@@ -7,6 +7,7 @@ use super::attach::Attach;
 use super::transaction_pooling::SharedPooling;
 use crate::log::{ClientNotice, Level};
 use crate::pool::Pool;
+use crate::route::adaptive::StatementClass;
 use crate::session::client::close::ErrorReply;
 use crate::session::read_batch::Membership;
 use crate::session::{Ctx, Session, SessionPhase};
@@ -16,6 +17,12 @@ use crate::types::NodeId;
 /// SQLSTATE of a statement that has waited too long for a server connection. Class 53: insufficient resources; the
 /// standard leaves subclasses from I to Z to implementations.
 const WAITED_TOO_LONG: &str = "53Q01";
+
+/// Time after which a read that waits for a connection may use another node.
+const MOVE_AFTER: Duration = Duration::from_millis(500);
+
+/// Attempts to choose that node by the rules of load balancing.
+const DRAWS: usize = 16;
 
 impl SharedPooling {
     /// Marks the session as waiting; returns the time since which it waits.
@@ -124,8 +131,28 @@ impl Session {
         self.servers.shared_pooling.is_waiting && matches!(self.phase, SessionPhase::Active)
     }
 
-    /// Tells the client that its statement waits, or rejects the statement after the time limit. Called once a
-    /// second.
+    /// Chooses another load balance node if all connections to the current one are in use; returns whether it has.
+    fn leave_exhausted_node(&mut self, ctx: &mut Ctx<'_>) -> bool {
+        let is_exhausted = |session: &Session, pool: &Pool, node: NodeId| {
+            let shared_pool = session.servers.shared_pooling.shared_pool.as_ref();
+            shared_pool.is_some_and(|(_, shared_pool)| pool.is_exhausted(shared_pool, node))
+        };
+        if !self.balance.session_node.is_some_and(|node| is_exhausted(self, ctx.pool, node)) {
+            return false;
+        }
+        for _ in 0..DRAWS {
+            let drawn = self.choose_load_balance_node(ctx.shared, StatementClass::UNKNOWN);
+            if drawn.is_some_and(|node| !is_exhausted(self, ctx.pool, node)) {
+                (self.balance.session_node, self.balance.statement_node) = (drawn, drawn);
+                self.balance.fast_read_node = None;
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Tells the client that its statement waits, or rejects the statement after the time limit. A read may continue on
+    /// another node. Called once a second.
     pub fn check_connection_wait(&mut self, ctx: &mut Ctx<'_>) {
         let waited = self.connection_wait(ctx.shared.now);
         let config = &ctx.config;
@@ -145,6 +172,9 @@ impl Session {
                 ctx,
                 vec![ClientNotice { level: Level::Notice, text, detail: None, hint: None }],
             );
+        }
+        if waited >= MOVE_AFTER && self.leave_exhausted_node(ctx) {
+            self.process_input(ctx);
         }
     }
 }

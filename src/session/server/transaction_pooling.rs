@@ -61,19 +61,19 @@ impl Session {
         }
     }
 
-    /// Returns which settings a reused connection has: those of the shared pool. Its statements that this
-    /// session does not know will be closed.
-    pub(in crate::session) fn reuse_server_state(&mut self, ctx: &mut Ctx<'_>, slot: u32) -> GucVersion {
-        let Some(backend) = ctx.pool.get(slot) else { return GucVersion::default() };
+    /// Returns which settings a reused connection has, if it comes from the session's shared pool. Its statements that
+    /// this session does not know will be closed.
+    pub(in crate::session) fn reuse_server_state(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        slot: u32,
+    ) -> Option<GucVersion> {
+        let backend = ctx.pool.get(slot)?;
         let statements = &self.prepared.statements;
         let is_known = |name: &[u8], id: &u64| statements.get(name).is_some_and(|known| known.id == *id);
         backend.statements_to_close.extend(backend.statements.take_unless(is_known));
-        match &self.servers.shared_pooling.shared_pool {
-            Some((newest, shared_pool)) if shared_pool.is_same_pool(backend.shared_pool.as_ref()) => {
-                self.state.gucs.applied_by(*newest)
-            }
-            _ => GucVersion::default(),
-        }
+        let (newest, shared_pool) = self.servers.shared_pooling.shared_pool.as_ref()?;
+        shared_pool.is_same_pool(backend.shared_pool.as_ref()).then(|| self.state.gucs.applied_by(*newest))
     }
 
     /// Pins the session to its connection to `node` if a statement may leave state there.
