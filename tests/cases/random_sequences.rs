@@ -10,6 +10,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, RwLock};
 use std::thread::{self, JoinHandle};
+use std::time::Duration;
 
 use super::random_sessions::{
     Changes, Failure, Op, Random, Side, Step, Vocabulary, compare, describe, number, shrink,
@@ -288,6 +289,8 @@ impl Crowd {
                     let Ok(mut client) = Client::try_connect(&target, &[]) else { continue };
                     while !is_done.load(Ordering::Relaxed) && client.try_query(reads.next().unwrap()).is_ok()
                     {
+                        // Leaves most of the CPU time to the sequences.
+                        thread::sleep(Duration::from_millis(10));
                     }
                 }
             })
@@ -496,7 +499,9 @@ fn random_sequences_get_what_a_direct_connection_gets() {
                 // A few sequences may end before the reads are known to be short.
                 if pair.crowd.is_some() && count >= 1000 {
                     let metrics = Page::parse(&get(&pair.balancer, "/metrics").body);
-                    assert!(metrics.sum("pgbalancer_batched_reads_total") > 0.0, "no read ran in a batch");
+                    let batched = metrics.sum("pgbalancer_batched_reads_total");
+                    eprintln!("{batched} reads ran in batches");
+                    assert!(batched > 0.0);
                 }
             });
         }

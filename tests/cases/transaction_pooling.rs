@@ -166,6 +166,32 @@ fn prepared_statements_of_other_sessions_are_not_visible() {
     assert_eq!(seen.len(), 1);
 }
 
+/// Two connections have the statement of an earlier session, which was prepared before the table changed.
+#[test]
+fn new_statement_does_not_use_an_outdated_one_of_the_same_text() {
+    let database = shared().database("outdated_statement");
+    shared().prepare(&database, "CREATE TABLE t (n int)");
+    let balancer = Balancer::start(sharing("transaction"));
+    let [mut old, mut new, mut holder] = [(); 3].map(|()| Client::connect(&balancer.target(&database)));
+    let prepare = |client: &mut Client| {
+        client.parse("s", "SELECT * FROM t").sync().send().read_until_ready().succeeded();
+    };
+    let execute =
+        |client: &mut Client| client.bind("", "s", &[]).execute("", 0).sync().send().read_until_ready();
+    let hold = |client: &mut Client| {
+        client.query("BEGIN").succeeded();
+        pid(client)
+    };
+    prepare(&mut holder);
+    let first = hold(&mut holder);
+    prepare(&mut old);
+    holder.query("COMMIT").succeeded();
+    shared().prepare(&database, "ALTER TABLE t ADD m int");
+    prepare(&mut new);
+    assert_eq!(hold(&mut holder), first);
+    execute(&mut new).succeeded();
+}
+
 #[test]
 fn state_left_by_pipelined_statements_pins_the_connection() {
     // (statement that is followed at once by a read, query of the other session, expected result)

@@ -286,7 +286,7 @@ impl Session {
         prepared: &Prepared,
         types: KnownTypes,
     ) {
-        let id = hash(&(prepared.id, types.parameters(), types.result)).max(1);
+        let id = hash(&(prepared.meaning, types.parameters(), types.result)).max(1);
         let described = Prepared { id, types: Some(types), ..prepared.clone() };
         self.prepared.replace(prepared.id, &Rc::new(described));
         if let Some((just_parsed, _)) = &mut self.prepared.just_parsed

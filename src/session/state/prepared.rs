@@ -12,13 +12,14 @@ use crate::types::NodeId;
 use crate::wire::backend::NO_PARAMETERS;
 
 /// The statements and portals that the client can refer to by name.
+#[derive(Default)]
 pub(in crate::session) struct PreparedStatements {
     pub(in crate::session) statements: NameMap<Rc<Prepared>>,
     pub(in crate::session) portals: NameMap<Portal>,
     /// With its write classification.
     pub(in crate::session) just_parsed: Option<(JustParsed, WriteKind)>,
-    /// Number of the last statement that cannot be copied.
-    pub(in crate::session) next_statement: u64,
+    /// Number of the statement that was created last.
+    pub(in crate::session) last_statement: u64,
     /// Statements with an unanswered Close.
     pub(in crate::session) closing: Vec<Rc<Prepared>>,
     /// Statement that a node is preparing now.
@@ -27,22 +28,6 @@ pub(in crate::session) struct PreparedStatements {
     /// Number of the request for which all statements were prepared on this node (`pg_prepared_statements`).
     pub(in crate::session) listed_at: Option<(u64, NodeId)>,
     pub(in crate::session) descriptions: Descriptions,
-}
-
-impl Default for PreparedStatements {
-    fn default() -> Self {
-        PreparedStatements {
-            statements: NameMap::default(),
-            portals: NameMap::default(),
-            just_parsed: None,
-            next_statement: 1,
-            closing: Vec::new(),
-            preparing: None,
-            failed_prepares: Vec::new(),
-            listed_at: None,
-            descriptions: Descriptions::default(),
-        }
-    }
 }
 
 impl PreparedStatements {
@@ -75,6 +60,8 @@ pub(in crate::session) struct Prepared {
     pub(in crate::session) id: u64,
     /// Number that it had before the client knew its types.
     pub(in crate::session) plain_id: u64,
+    /// Hash of the text and of the settings that determine its meaning.
+    pub(in crate::session) meaning: u64,
     pub(in crate::session) name: Box<[u8]>,
     pub(in crate::session) query: Rc<ParsedQuery>,
     pub(in crate::session) text: Rc<[u8]>,

@@ -328,8 +328,8 @@ impl Session {
         self.prepared.failed_prepares.iter().find(is_rejected).map(|failed| Rc::clone(&failed.error))
     }
 
-    /// Creates a statement. Its number is a hash of everything that determines its meaning: other sessions thus
-    /// recognize the statement on a shared connection.
+    /// Creates a statement. Other sessions recognize it on a shared connection only when its types are known
+    /// (`learn_types`): the same text may have been prepared there before a table has changed.
     pub(in crate::session) fn new_prepared(
         &mut self,
         name: &[u8],
@@ -344,16 +344,20 @@ impl Session {
             }
             _ => source,
         };
-        let id = match &source {
-            PrepareSource::Message(message) => hash(&(message, &literal_settings)).max(1),
-            PrepareSource::Sql => hash(&(&text, &literal_settings)).max(1),
+        self.prepared.last_statement += 1;
+        let unique = hash(&(self.identity.number, self.prepared.last_statement));
+        let meaning = match &source {
+            PrepareSource::Message(message) => hash(&(message, &literal_settings)),
+            PrepareSource::Sql => hash(&(&text, &literal_settings)),
             PrepareSource::OnlyOnNode(_) => {
                 self.servers.shared_pooling.has_uncopyable_statement = true;
-                self.prepared.next_statement += 1;
-                self.prepared.next_statement
+                unique
             }
         };
-        Prepared { id, plain_id: id, name: name.into(), query, text, source, types: None, literal_settings }
+        // A released connection has no unnamed statement.
+        let id = if name.is_empty() { meaning } else { unique }.max(1);
+        let name = name.into();
+        Prepared { id, plain_id: id, meaning, name, query, text, source, types: None, literal_settings }
     }
 
     /// Records that PREPARE, DEALLOCATE or DISCARD ALL has succeeded on `node`.
