@@ -47,24 +47,34 @@ pub(super) fn statement(node: Node<'_>) -> Result<Statement, TooDeep> {
             Ok(found)
         }
         Node::CreateTableAsStmt(s) => create_as(s),
+        Node::VariableShowStmt(s) => {
+            let name = lower(s.name());
+            let reads_role_setting = &*name == "all" || is_role_setting(&name);
+            Ok(Statement { reads_role_setting, ..Statement::new(Kind::Show(name)) })
+        }
+        node => Ok(utility_statement(node)),
+    }
+}
+
+/// Classifies a statement that contains no query.
+fn utility_statement(node: Node<'_>) -> Statement {
+    match node {
         Node::CreateStmt(s) => {
             let drops_at_commit = kinds::is_dropped_at_commit(s.oncommit);
-            Ok(Statement { drops_at_commit, ..create_statement(s.relation()) })
+            Statement { drops_at_commit, ..create_statement(s.relation()) }
         }
-        Node::CreateSeqStmt(s) => Ok(create_statement(s.sequence())),
-        Node::ViewStmt(s) => Ok(create_statement(s.view())),
-        Node::AlterTableStmt(s) => Ok(alter_statement(s.relation())),
-        Node::IndexStmt(s) => {
-            Ok(Statement { affects: AffectedResults::None, ..alter_statement(s.relation()) })
-        }
+        Node::CreateSeqStmt(s) => create_statement(s.sequence()),
+        Node::ViewStmt(s) => create_statement(s.view()),
+        Node::AlterTableStmt(s) => alter_statement(s.relation()),
+        Node::IndexStmt(s) => Statement { affects: AffectedResults::None, ..alter_statement(s.relation()) },
         Node::AlterRoleStmt(s) if s.options().iter().all(|option| is_login_option(option.defname())) => {
-            Ok(Statement { affects: AffectedResults::None, ..Statement::new(Kind::Ddl) })
+            Statement { affects: AffectedResults::None, ..Statement::new(Kind::Ddl) }
         }
         Node::CommentStmt(_) | Node::CreateRoleStmt(_) | Node::ReindexStmt(_) => {
-            Ok(Statement { affects: AffectedResults::None, ..Statement::new(Kind::Ddl) })
+            Statement { affects: AffectedResults::None, ..Statement::new(Kind::Ddl) }
         }
         Node::RefreshMatViewStmt(s) => {
-            Ok(Statement { affects: AffectedResults::OfNamed, ..alter_statement(s.relation()) })
+            Statement { affects: AffectedResults::OfNamed, ..alter_statement(s.relation()) }
         }
         Node::DropStmt(s) if kinds::is_relation(s.remove_type) => {
             let mut found = Statement::new(Kind::Ddl);
@@ -78,30 +88,23 @@ pub(super) fn statement(node: Node<'_>) -> Result<Statement, TooDeep> {
                 .collect();
             found.written.clone_from(&found.drops);
             found.affects = affected_by_removal(kinds::is_cascade(s.behavior));
-            Ok(found)
+            found
         }
-        Node::TruncateStmt(s) => Ok(Statement {
+        Node::TruncateStmt(s) => Statement {
             affects: affected_by_removal(kinds::is_cascade(s.behavior)),
             ..statement_with_relations(Kind::Truncate, s.relations(), true)
-        }),
+        },
         Node::LockStmt(s) => {
             let kind = Kind::Lock { mode_conflicts_with_writes: s.mode >= kinds::ROW_EXCLUSIVE_LOCK };
-            Ok(statement_with_relations(kind, s.relations(), false))
+            statement_with_relations(kind, s.relations(), false)
         }
-        Node::DropdbStmt(s) => Ok(exclusive_database_statement(s.dbname())),
-        Node::RenameStmt(s) if kinds::is_database(s.rename_type) => {
-            Ok(exclusive_database_statement(s.subname()))
-        }
+        Node::DropdbStmt(s) => exclusive_database_statement(s.dbname()),
+        Node::RenameStmt(s) if kinds::is_database(s.rename_type) => exclusive_database_statement(s.subname()),
         Node::CreatedbStmt(s) => {
             let template = s.options().iter().find(|option| option.defname() == Some("template"));
-            Ok(exclusive_database_statement(template.and_then(|option| constant(option.arg())).as_deref()))
+            exclusive_database_statement(template.and_then(|option| constant(option.arg())).as_deref())
         }
-        Node::VariableShowStmt(s) => {
-            let name = lower(s.name());
-            let reads_role_setting = &*name == "all" || is_role_setting(&name);
-            Ok(Statement { reads_role_setting, ..Statement::new(Kind::Show(name)) })
-        }
-        node => Ok(Statement::new(simple_kind(node))),
+        node => Statement::new(simple_kind(node)),
     }
 }
 

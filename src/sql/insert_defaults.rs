@@ -159,7 +159,6 @@ impl Columns {
         let marks = marks(text).ok_or_else(|| not_replicable("a statement that could not be parsed"))?;
         let into = marks.iter().position(|mark| mark.is_word(text, "into"));
         let marks = marks.get(into.unwrap_or(0) + 1..).unwrap_or_default();
-        let insertion = |at: usize, text: String| Edit { at, length: 0, text };
         let word =
             |words: &[&str]| marks.iter().position(|mark| words.iter().any(|word| mark.is_word(text, word)));
         let no_place = || not_replicable("an INSERT of this form");
@@ -179,70 +178,54 @@ impl Columns {
             at
         };
         let source = marks.get(behind..).unwrap_or_default();
-        match select {
-            None => {
-                let default =
-                    source.iter().find(|mark| mark.is_word(text, "default")).ok_or_else(no_place)?;
-                let values_word =
-                    source.iter().find(|mark| mark.is_word(text, "values")).ok_or_else(no_place)?;
-                let length = values_word.end - default.start;
-                edits.push(Edit { at: default.start, length, text: format!("VALUES ({values})") });
-            }
-            Some(_) if !rows.is_empty() => {
-                let from =
-                    source.iter().position(|mark| mark.is_word(text, "values")).ok_or_else(no_place)?;
-                let closes = source.get(from..).unwrap_or_default().iter().filter(|mark| mark.is_close());
-                let closes: Vec<usize> = closes.take(rows.len()).map(|mark| mark.start).collect();
-                if closes.len() != rows.len() {
-                    return Err(no_place());
-                }
-                edits.extend(closes.into_iter().map(|at| insertion(at, format!(", {values}"))));
-            }
-            Some(select) if select.larg().is_some() || !select.distinct_clause().is_empty() => {
-                // The values are added around the whole query.
-                let first = marks.get(behind).ok_or_else(no_place)?;
-                let start = if named.is_empty() { first.start } else { first.end };
-                let is_end = |at: usize, mark: &Mark| {
-                    let follows =
-                        |word| source.get(at + 1).is_some_and(|next: &Mark| next.is_word(text, word));
-                    mark.is_end()
-                        || mark.is_word(text, "returning")
-                        || mark.is_word(text, "on") && follows("conflict")
-                };
-                if source.iter().any(|mark| mark.is_word(text, "overriding")) {
-                    return Err(no_place());
-                }
-                let end = source.iter().enumerate().find(|(at, mark)| is_end(*at, mark));
-                edits.push(insertion(start, format!(" SELECT pgbalancer.*, {values} FROM (")));
-                let end = end.map_or(text.len(), |(_, mark)| mark.start);
-                edits.push(insertion(end, ") AS pgbalancer ".to_owned()));
-            }
-            Some(_) => {
-                let from =
-                    source.iter().position(|mark| mark.is_word(text, "select")).ok_or_else(no_place)?;
-                let ends = [
-                    "from",
-                    "where",
-                    "group",
-                    "having",
-                    "window",
-                    "order",
-                    "limit",
-                    "offset",
-                    "fetch",
-                    "for",
-                    "on",
-                    "returning",
-                ];
-                let behind = source.get(from..).unwrap_or_default();
-                let end = behind
-                    .iter()
-                    .find(|mark| mark.is_end() || ends.iter().any(|word| mark.is_word(text, word)));
-                edits.push(insertion(end.map_or(text.len(), |mark| mark.start), format!(", {values} ")));
-            }
-        }
+        edits.extend(value_edits(text, source, select, &values).ok_or_else(no_place)?);
         Ok(edits)
     }
+}
+
+fn insertion(at: usize, text: String) -> Edit {
+    Edit { at, length: 0, text }
+}
+
+/// Returns the edits that add `values` to each row of an INSERT; `None` if there is no place for them. `source`: the marks
+/// from the end of the column names on, or from the place for them.
+fn value_edits(
+    text: &str,
+    source: &[Mark],
+    select: Option<&nodes::SelectStmt>,
+    values: &str,
+) -> Option<Vec<Edit>> {
+    const AFTER_TARGETS: &str = "from where group having window order limit offset fetch for on returning";
+    let from_word = |word: &str| source.get(source.iter().position(|mark| mark.is_word(text, word))?..);
+    let Some(select) = select else {
+        let (start, end) = (from_word("default")?.first()?.start, from_word("values")?.first()?.end);
+        return Some(vec![Edit { at: start, length: end - start, text: format!("VALUES ({values})") }]);
+    };
+    let rows = select.values_lists().iter().count();
+    if rows > 0 {
+        let closes = from_word("values")?.iter().filter(|mark| mark.is_close()).take(rows);
+        let edits: Vec<Edit> = closes.map(|mark| insertion(mark.start, format!(", {values}"))).collect();
+        return (edits.len() == rows).then_some(edits);
+    }
+    if select.larg().is_none() && select.distinct_clause().is_empty() {
+        let is_end =
+            |mark: &&Mark| mark.is_end() || AFTER_TARGETS.split(' ').any(|word| mark.is_word(text, word));
+        let end = from_word("select")?.iter().find(is_end).map_or(text.len(), |mark| mark.start);
+        return Some(vec![insertion(end, format!(", {values} "))]);
+    }
+    if from_word("overriding").is_some() {
+        return None;
+    }
+    // The values are added around the whole query.
+    let first = source.first()?;
+    let start = if first.is_close() { first.end } else { first.start };
+    let is_end = |(at, mark): &(usize, &Mark)| {
+        let is_conflict = || source.get(at + 1).is_some_and(|next| next.is_word(text, "conflict"));
+        mark.is_end() || mark.is_word(text, "returning") || mark.is_word(text, "on") && is_conflict()
+    };
+    let end = source.iter().enumerate().find(is_end).map_or(text.len(), |(_, mark)| mark.start);
+    let head = format!(" SELECT pgbalancer.*, {values} FROM (");
+    Some(vec![insertion(start, head), insertion(end, ") AS pgbalancer ".to_owned())])
 }
 
 /// Returns the relation whose columns `*` stands for in an `INSERT ... SELECT *` without column names.

@@ -439,18 +439,9 @@ impl Supervisor {
             }
             Request::NodeMoved(node) => self.on_node_moved(node, false),
             Request::AddressChanged(node) => self.on_node_moved(node, true),
-            Request::CloseIdle(room) => {
-                self.send_to_workers(&ChildCommand::CloseIdle(room));
-                Answer::Done
-            }
-            Request::YieldConnections(request) => {
-                self.send_to_workers(&ChildCommand::YieldConnections(request));
-                Answer::Done
-            }
-            Request::CancelOnOtherNodes(pid) => {
-                self.send_to_workers(&ChildCommand::CancelOnOtherNodes(pid));
-                Answer::Done
-            }
+            Request::CloseIdle(filter) => self.broadcast(&ChildCommand::CloseIdle(filter)),
+            Request::YieldConnections(request) => self.broadcast(&ChildCommand::YieldConnections(request)),
+            Request::CancelOnOtherNodes(pid) => self.broadcast(&ChildCommand::CancelOnOtherNodes(pid)),
             Request::Reload => self.reload(),
             Request::RotateLog => self.rotate_log(),
             Request::CancelSession(id) | Request::TerminateSession(id) => {
@@ -492,6 +483,12 @@ impl Supervisor {
             Request::NoteEvent(_) => Answer::Done,
         };
         Outcome::Answered(answer)
+    }
+
+    /// Passes a request on to all workers.
+    fn broadcast(&mut self, command: &ChildCommand) -> Answer {
+        self.send_to_workers(command);
+        Answer::Done
     }
 
     /// Sends the worker with the fewest clients to the listening sockets.

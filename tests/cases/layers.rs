@@ -59,6 +59,32 @@ fn structs_on_the_hot_path_have_few_fields() {
     assert!(sizes.is_empty(), "{sizes:?}");
 }
 
+const MAX_FUNCTION_LINES: usize = 80;
+
+#[test]
+fn functions_of_the_program_are_short() {
+    let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    let is_test = |file: &PathBuf| file.strip_prefix(&src).unwrap().to_string_lossy().contains("tests");
+    let mut lengths = Vec::new();
+    for file in files_of(&src, "").iter().filter(|file| !is_test(file)) {
+        let code = code_of(&std::fs::read_to_string(file).unwrap());
+        let lines: Vec<&str> = code.lines().take_while(|line| *line != "mod tests {").collect();
+        for (at, line) in lines.iter().enumerate() {
+            let Some((before, name)) = line.split_once("fn ") else { continue };
+            let end = format!("{}}}", " ".repeat(before.len() - before.trim_start().len()));
+            // A declaration ends with a semicolon.
+            let head = lines[at..].iter().find(|line| line.ends_with(['{', '}', ';']));
+            if head.is_some_and(|line| line.ends_with('{')) {
+                let length = lines[at..].iter().position(|line| *line == end).map_or(0, |last| last + 1);
+                lengths.push((first_name(name), length));
+            }
+        }
+    }
+    assert!(lengths.len() > 1000, "{lengths:?}");
+    lengths.retain(|(_, length)| *length > MAX_FUNCTION_LINES);
+    assert!(lengths.is_empty(), "{lengths:?}");
+}
+
 /// `Session` coordinates its components. So there are no cycles of calls between them.
 #[test]
 fn components_of_a_session_use_neither_it_nor_each_other() {

@@ -162,16 +162,20 @@ fn run_command(command: Command, settings: &Settings, out: Output, joined: bool)
             }
         },
         Command::Completion { shell } => completion(shell),
-        Command::Mqtt { command } => match command {
-            Some(Mqtt::Subscribe { topic, at }) => mqtt::subscribe(settings, out, &at, &topic)?,
-            Some(Mqtt::Monitor { at }) => mqtt::monitor(settings, out, &at)?,
-            Some(Mqtt::Publish { topic, message, retain, at }) => {
-                mqtt::publish(settings, out, &at, &topic, &message, retain)?;
-            }
-            Some(Mqtt::Info) | None => report::mqtt(&mut api()?, out)?,
-        },
+        Command::Mqtt { command } => run_mqtt_command(command, settings, out)?,
     }
     Ok(true)
+}
+
+fn run_mqtt_command(command: Option<Mqtt>, settings: &Settings, out: Output) -> Result<(), Failure> {
+    match command {
+        Some(Mqtt::Subscribe { topic, at }) => mqtt::subscribe(settings, out, &at, &topic),
+        Some(Mqtt::Monitor { at }) => mqtt::monitor(settings, out, &at),
+        Some(Mqtt::Publish { topic, message, retain, at }) => {
+            mqtt::publish(settings, out, &at, &topic, &message, retain)
+        }
+        Some(Mqtt::Info) | None => report::mqtt(&mut Api::new(settings)?, out),
+    }
 }
 
 fn nodes(
