@@ -283,6 +283,7 @@ mod tests {
         fn relation(&self, relation: &Name) -> Option<Relation> {
             let is = |name: &str| &*relation.name == name;
             (!is("unknown")).then(|| Relation {
+                may_hide_calls: false,
                 unlogged: is("unlogged"),
                 catalog: is("pg_class"),
                 sequence: is("numbers"),

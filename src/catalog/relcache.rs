@@ -81,6 +81,9 @@ pub struct Relation {
     pub has_parts: bool,
     /// One has row security, so that roles see different rows, or is a foreign table.
     pub role_dependent: bool,
+    /// A read of it may call a function of users without naming it: through an operator, a cast or a domain of this
+    /// database, or as `relation.function`. Immutable functions and those in C do not count.
+    pub may_hide_calls: bool,
     /// Parsed definitions of the views among them.
     pub views: Option<Rc<ParsedQuery>>,
 }
@@ -467,10 +470,10 @@ fn function_sql(name: &Name) -> String {
 /// semicolon.
 fn relation_sql(name: &Name) -> String {
     // Excludes temporary relations, which each session tracks itself.
-    let columns = "oid, relkind, relpersistence, relnamespace, relhasrules, relrowsecurity";
+    let columns = "oid, relkind, relpersistence, relnamespace, relhasrules, relrowsecurity, reltype";
     let all = format!(
         "WITH RECURSIVE found AS (SELECT {columns} FROM pg_catalog.pg_class WHERE relname OPERATOR(pg_catalog.=) {}{} \
-         AND relpersistence OPERATOR(pg_catalog.<>) 't' UNION SELECT c.oid, c.relkind, c.relpersistence, c.relnamespace, c.relhasrules, c.relrowsecurity \
+         AND relpersistence OPERATOR(pg_catalog.<>) 't' UNION SELECT c.oid, c.relkind, c.relpersistence, c.relnamespace, c.relhasrules, c.relrowsecurity, c.reltype \
          FROM found JOIN pg_catalog.pg_inherits ON inhparent OPERATOR(pg_catalog.=) found.oid \
          JOIN pg_catalog.pg_class c ON c.oid OPERATOR(pg_catalog.=) inhrelid)",
         quote_literal(&name.name),
@@ -493,12 +496,13 @@ fn relation_sql(name: &Name) -> String {
         format!("CASE WHEN EXISTS (SELECT 1 FROM found WHERE {condition}) THEN '{letter}' END")
     };
     format!(
-        "{all} SELECT pg_catalog.concat({}, {}, {}, {}, {}, {}, '|', (SELECT pg_catalog.string_agg(pg_catalog.pg_get_viewdef(oid), ' ') \
+        "{all} SELECT pg_catalog.concat({}, {}, {}, {}, {}, {}, {}, '|', (SELECT pg_catalog.string_agg(pg_catalog.pg_get_viewdef(oid), ' ') \
          FROM found WHERE relkind OPERATOR(pg_catalog.=) 'v' AND NOT {ours}))",
         letter('u', "relpersistence OPERATOR(pg_catalog.=) 'u'"),
         letter('c', &ours),
         letter('s', "relkind OPERATOR(pg_catalog.=) 'S'"),
         letter('w', spreads),
+        letter('h', HIDES_CALLS),
         letter(
             'p',
             "EXISTS (SELECT 1 FROM pg_catalog.pg_inherits WHERE inhparent OPERATOR(pg_catalog.=) found.oid)"
@@ -509,6 +513,17 @@ fn relation_sql(name: &Name) -> String {
         ),
     )
 }
+
+/// Condition for `Relation::may_hide_calls`. The numbers are fixed OIDs: the languages `internal` and C; `record` and
+/// polymorphic types; the catalogs of functions, operators, casts and constraints.
+const HIDES_CALLS: &str = "EXISTS (SELECT 1 FROM pg_catalog.pg_proc p WHERE p.oid OPERATOR(pg_catalog.>=) 16384 \
+    AND provolatile OPERATOR(pg_catalog.<>) 'i' AND prolang OPERATOR(pg_catalog.<>) ALL ('{12, 13}'::pg_catalog.oid[]) \
+    AND (pronargs OPERATOR(pg_catalog.-) pronargdefaults OPERATOR(pg_catalog.<=) 1 AND proargtypes[0] \
+    OPERATOR(pg_catalog.=) ANY (ARRAY[found.reltype, 2249, 2283, 2776, 5077, 5079]::pg_catalog.oid[]) \
+    OR EXISTS (SELECT 1 FROM pg_catalog.pg_depend WHERE refclassid OPERATOR(pg_catalog.=) 1255 \
+    AND refobjid OPERATOR(pg_catalog.=) p.oid AND (classid OPERATOR(pg_catalog.=) ANY ('{2617, 2605}'::pg_catalog.oid[]) \
+    OR classid OPERATOR(pg_catalog.=) 2606 AND objid OPERATOR(pg_catalog.=) ANY (SELECT k.oid \
+    FROM pg_catalog.pg_constraint k WHERE contypid OPERATOR(pg_catalog.<>) 0)))))";
 
 /// Names of temporary relations, types and functions.
 /// They are in hexadecimal because they may contain any character. A table that a temporary table inherits
@@ -614,6 +629,7 @@ fn relation(value: &[u8]) -> Relation {
         writes_elsewhere: true,
         has_parts: true,
         role_dependent: true,
+        may_hide_calls: true,
         ..Relation::default()
     };
     let Some((letters, views)) = std::str::from_utf8(value).ok().and_then(|text| text.split_once('|')) else {
@@ -627,6 +643,7 @@ fn relation(value: &[u8]) -> Relation {
         writes_elsewhere: letters.contains('w'),
         has_parts: letters.contains('p'),
         role_dependent: letters.contains('g'),
+        may_hide_calls: letters.contains('h'),
         views: (views.parse != ParseOutcome::Empty).then(|| Rc::new(views)),
     }
 }

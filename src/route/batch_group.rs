@@ -52,7 +52,10 @@ impl RoutingInput<'_> {
             && !statement.row_locks
             && statement.set_config.is_empty()
             && statement.signaled.is_none();
-        if statement.kind != Kind::Select || !changes_nothing {
+        // Only the catalog data of a relation tells of calls without a name. `(value).name` may be any function.
+        let may_hide_calls =
+            statement.relations.is_empty() || memchr::memmem::find(self.text, b").").is_some();
+        if statement.kind != Kind::Select || !changes_nothing || may_hide_calls {
             return None;
         }
         let checks = self.check_statement(statement);
@@ -66,7 +69,9 @@ impl RoutingInput<'_> {
         // A view, a partitioned table and a policy read other relations than those that the text names.
         let is_plain_relation = |name: &Name| {
             let relation = self.catalog.relation(name);
-            relation.is_some_and(|known| !known.has_parts && !known.role_dependent && known.views.is_none())
+            relation.is_some_and(|known| {
+                !known.has_parts && !known.role_dependent && known.views.is_none() && !known.may_hide_calls
+            })
         };
         if !statement.functions.iter().all(is_plain_function)
             || !statement.relations.iter().all(is_plain_relation)

@@ -66,6 +66,7 @@ impl Catalog for TestCatalog {
             unlogged: is("unl"),
             catalog,
             sequence: is("seq"),
+            may_hide_calls: is("hiding"),
             role_dependent: is("guarded"),
             writes_elsewhere: is("wide"),
             has_parts: is("parted"),
@@ -1251,12 +1252,15 @@ fn only_plain_reads_may_run_together() {
     assert!(plain.is_some());
     assert_eq!(group("SELECT f(c) FROM t ORDER BY 1"), plain);
     assert_eq!(group("SELECT * FROM t, u"), group("SELECT * FROM u JOIN t USING (a)"));
-    assert!(group("SELECT * FROM t, u") != plain && group("SELECT 1").is_some());
+    assert!(group("SELECT * FROM t, u") != plain);
     for text in [
         "SELECT * FROM t FOR SHARE",
         "SELECT now() FROM t",
         "SELECT * FROM t WHERE a < CURRENT_DATE",
-        "SELECT statement_timestamp()",
+        "SELECT statement_timestamp() FROM t",
+        "SELECT 1",
+        "SELECT * FROM hiding",
+        "SELECT (a).f FROM t",
         "SELECT vol() FROM t",
         "SELECT reads(a) FROM t",
         "SELECT * FROM view_plain",
@@ -1264,9 +1268,9 @@ fn only_plain_reads_may_run_together() {
         "SELECT * FROM guarded",
         "SELECT * FROM temp",
         "SELECT * FROM ask_t",
-        "SELECT ask()",
+        "SELECT ask() FROM t",
         "SELECT * FROM pg_class",
-        "SELECT 1; SELECT 1",
+        "SELECT * FROM t; SELECT * FROM t",
         "SHOW work_mem",
         "INSERT INTO t VALUES (1)",
         "WITH x AS (DELETE FROM t RETURNING a) SELECT * FROM x",

@@ -320,6 +320,32 @@ fn reads_that_lock_unnamed_tables_are_not_batched() {
     }
 }
 
+/// The error of another read would roll their writes back, and later reads would see their settings.
+#[test]
+fn reads_that_call_functions_without_their_names_are_not_batched() {
+    let function = |value: &str, arguments: &str, result: &str| {
+        format!("CREATE FUNCTION f({arguments}) RETURNS {result} LANGUAGE sql AS 'SELECT {value}';")
+    };
+    let cases = [
+        (
+            function("1", "int, int", "int")
+                + "CREATE OPERATOR ### (function = f, leftarg = int, rightarg = int)",
+            "n ### 1",
+        ),
+        (function("true", "int", "bool") + "CREATE DOMAIN d AS int CHECK (f(VALUE))", "n::d"),
+        (function("current_date", "int", "date") + "CREATE CAST (int AS date) WITH FUNCTION f", "n::date"),
+        (function("1", "t", "int"), "t.f"),
+        (function("1", "int", "int"), "(n).f"),
+    ];
+    for (definition, call) in cases {
+        let mut crowd = Crowd::new("read_batch_calls", 5);
+        shared().prepare(&crowd.target.database, &definition);
+        crowd.run_unbatched(&|client, _| {
+            client.simple(&format!("SELECT {call} FROM t WHERE n = 1"));
+        });
+    }
+}
+
 #[test]
 fn statistics_count_each_read_of_a_batch() {
     let mut crowd = Crowd::new("read_batch_counts", 10);

@@ -59,6 +59,8 @@ fn session_state_pins_the_server_connection() {
     let cases = [
         ("SELECT 1", false, false),
         ("SELECT * FROM t", false, false),
+        ("SELEC 1", false, false),
+        ("DO $$ BEGIN PERFORM pg_advisory_lock(8); EXECUTE 'SELEC 1'; END $$", true, true),
         ("BEGIN; SELECT 1; COMMIT", false, false),
         ("SET work_mem = '7MB'", true, true),
         ("INSERT INTO t DEFAULT VALUES", true, false),
@@ -190,6 +192,43 @@ fn new_statement_does_not_use_an_outdated_one_of_the_same_text() {
     prepare(&mut new);
     assert_eq!(hold(&mut holder), first);
     execute(&mut new).succeeded();
+}
+
+/// The client asks only for the types of the result, as libpq does.
+#[test]
+fn new_statement_does_not_use_outdated_parameter_types() {
+    let database = shared().database("outdated_parameter");
+    shared().prepare(&database, "CREATE TABLE t AS SELECT 1 AS k, 2 AS v");
+    let balancer = Balancer::start(sharing("transaction"));
+    let [mut old, mut new] = [(); 2].map(|()| Client::connect(&balancer.target(&database)));
+    let execute = |client: &mut Client| {
+        let reply =
+            client.bind("", "s", &["1"]).describe('P', "").execute("", 0).sync().send().read_until_ready();
+        assert_eq!(reply.succeeded().value().as_deref(), Some("2"));
+    };
+    execute(old.parse("s", "SELECT v FROM t WHERE k = $1"));
+    shared().prepare(&database, "ALTER TABLE t ALTER k TYPE text");
+    old.query("BEGIN").succeeded();
+    pid(&mut old);
+    execute(new.parse("s", "SELECT v FROM t WHERE k = $1"));
+    old.query("COMMIT").succeeded();
+    execute(&mut new);
+}
+
+#[test]
+fn unnamed_statement_of_another_session_is_not_visible() {
+    let balancer = Balancer::start(sharing("transaction"));
+    let target = balancer.target(&shared().database("foreign_unnamed"));
+    let [mut one, mut other] = [(); 2].map(|()| Client::connect(&target));
+    for describes in [false, true] {
+        one.extended("SELECT 'secret'", &[]).succeeded();
+        match describes {
+            true => other.describe('S', ""),
+            false => other.bind("", "", &[]).execute("", 0),
+        };
+        let reply = other.sync().send().read_until_ready();
+        assert_eq!((reply.kinds(), reply.error_code()), ("EZ".to_owned(), "26000".to_owned()));
+    }
 }
 
 #[test]

@@ -114,7 +114,7 @@ fn count_in_snapshot(fixture: &Fixture, client: &mut Client, is_extended: bool, 
         run(client, is_extended, sql).succeeded();
     }
     fixture.cluster.prepare(&fixture.database, "INSERT INTO t VALUES (1)");
-    run(client, is_extended, steps[0]).succeeded();
+    run(client, is_extended && !steps[0].contains(';'), steps[0]).succeeded();
     let reply = run(client, is_extended && !steps[1].contains(';'), steps[1]);
     client.query("ROLLBACK").succeeded();
     reply.error().map_or_else(|| reply.value().unwrap(), |error| error.code)
@@ -123,6 +123,8 @@ fn count_in_snapshot(fixture: &Fixture, client: &mut Client, is_extended: bool, 
 #[test]
 fn read_only_transaction_never_reads_a_second_snapshot() {
     in_each_mode("snapshot_second", |fixture, is_extended| {
+        let function = "CREATE OR REPLACE FUNCTION count_rows() RETURNS bigint STABLE LANGUAGE sql";
+        fixture.cluster.prepare(&fixture.database, &format!("{function} AS '{COUNT}'"));
         let mut client = fixture.client();
         for _ in 0..2 {
             let steps = ["LOCK TABLE t IN ACCESS SHARE MODE", COUNT];
@@ -132,6 +134,8 @@ fn read_only_transaction_never_reads_a_second_snapshot() {
         assert_eq!(count_in_snapshot(fixture, &mut client, is_extended, [COUNT, COUNT]), "0");
         for steps in [
             [COUNT, "SELECT count(*), pg_backend_pid() FROM t"],
+            [COUNT, "SELECT count_rows(), pg_backend_pid()"],
+            ["SAVEPOINT a; ROLLBACK TO a", COUNT],
             [COUNT, "SET LOCAL work_mem = '5MB'; SELECT count(*) FROM t"],
             ["SELECT set_config('app.a', random()::text, true)", COUNT],
         ] {

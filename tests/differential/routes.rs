@@ -93,6 +93,7 @@ impl Catalog for Described {
             _ => "",
         };
         Some(Relation {
+            may_hide_calls: false,
             unlogged: matches!(name, "unlogged" | "mixed"),
             catalog: name.starts_with("pg_") && name != "pg_mine",
             sequence: name == "s",

@@ -147,6 +147,7 @@ impl Session {
         self.pipeline.outstanding = self.pipeline.outstanding.saturating_sub(1);
         self.pipeline.query_failed = false;
         self.forget_sent_statements(ctx, None);
+        self.note_standby_rollback(ctx);
         if status != TxStatus::Idle
             && let Some(link) = self.servers.attached_server(node)
         {

@@ -114,6 +114,7 @@ impl Session {
         self.send_parse(ctx, node, parse.name, parse.text, id);
         self.pipeline.batch_count.note_sent();
         self.send_to_node(ctx, node, whole);
+        self.query_parameter_types(ctx, node, parse.name, id);
         self.prepared.just_parsed = Some((self.pipeline.new_just_parsed(id, node), write));
         Step::Done(header.length)
     }
@@ -252,6 +253,8 @@ impl Session {
                 return self.or_batch_error(ctx, step, header, rest);
             }
             self.log_sent_message(ctx, node, "Bind: ", &prepared.text);
+        } else if statement.is_empty() {
+            self.servers.close_unnamed_statement(ctx, node);
         }
         let signaled_pid =
             signaled_parameter.and_then(|parameter| frontend::bound_integer(body, parameter).ok().flatten());
@@ -293,6 +296,8 @@ impl Session {
                 {
                     return self.or_batch_error(ctx, step, header_of(whole), whole);
                 }
+            } else if let (Ok((node, _)), b"") = (&route, target.name) {
+                self.servers.close_unnamed_statement(ctx, *node);
             }
             route
         } else {

@@ -77,7 +77,7 @@ impl Session {
             && shared.view.blocked_statements.is_empty()
             && logs_no_statements(&ctx.config);
         self.balance.fast_path = if is_open { FastPath::Open } else { FastPath::Closed };
-        self.balance.fast_read_node = None;
+        self.balance.forget_read_node();
         if is_open {
             self.join_shared_pool(ctx);
         }
@@ -105,8 +105,9 @@ impl Session {
         let write_node = self.write_node(ctx);
         let node = match () {
             // The snapshot may be on a standby, although the function of a read counts as a write, or a lock does.
-            () if self.transaction.as_ref().is_some_and(|tx| tx.is_read_only())
+            () if let Some(tx) = self.transaction.as_ref().filter(|tx| tx.is_read_only())
                 && (write.is_write()
+                    || tx.has_lost_snapshot
                     || self.has_snapshot_elsewhere(ctx) && self.rule_of_write_node(ctx).is_some()) =>
             {
                 return None;

@@ -16,7 +16,7 @@ pub(in crate::session) struct LoadBalance {
     pub(in crate::session) statement_node: Option<NodeId>,
     /// Node for all reads on the fast path and the rule that chose it, valid for this generation of the cluster
     /// state.
-    pub(in crate::session) fast_read_node: Option<(u64, NodeId, u8)>,
+    pub(super) fast_read_node: Option<(u64, NodeId, u8)>,
     /// Number of the rule that chose the node for the last statement; see `Reason::rule_number`.
     pub(in crate::session) rule: u8,
     /// A READ ONLY transaction has failed because its snapshot was on a standby.
@@ -24,4 +24,12 @@ pub(in crate::session) struct LoadBalance {
     pub(in crate::session) catalog: CatalogLookup,
     /// Match in the redirect preference lists.
     pub(in crate::session) redirect_preference: Option<Box<Preference>>,
+}
+
+impl LoadBalance {
+    /// Lets the next read on the fast path choose its node again.
+    #[inline]
+    pub(in crate::session) fn forget_read_node(&mut self) {
+        self.fast_read_node = None;
+    }
 }

@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use super::links::Pin;
 use crate::cluster::failover::Cause;
 use crate::config::FailoverSessionPolicy;
 use crate::log;
@@ -213,7 +214,7 @@ impl Session {
             is_detached: false,
             listens: false,
             lists_channels: false,
-            is_pinned: false,
+            pin: Pin::None,
         };
         // Most sessions use one or two nodes.
         self.servers.links.reserve_exact(1);

@@ -144,7 +144,7 @@ impl Session {
             let drawn = self.choose_load_balance_node(ctx.shared, StatementClass::UNKNOWN);
             if drawn.is_some_and(|node| !is_exhausted(self, ctx.pool, node)) {
                 (self.balance.session_node, self.balance.statement_node) = (drawn, drawn);
-                self.balance.fast_read_node = None;
+                self.balance.forget_read_node();
                 return true;
             }
         }

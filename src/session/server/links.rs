@@ -45,10 +45,25 @@ pub(in crate::session) struct AttachedServer {
     /// It does so on all of them: `pg_listening_channels()` returns the right result.
     pub(in crate::session) lists_channels: bool,
     /// The server may have session state that pgbalancer cannot see (`mark_pinned`).
-    pub(in crate::session) is_pinned: bool,
+    pub(in crate::session) pin: Pin,
+}
+
+/// What keeps a server connection with its session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::session) enum Pin {
+    None,
+    /// Only the request with this number.
+    Request(u64),
+    Several,
 }
 
 impl AttachedServer {
+    /// True if no other session may use the connection.
+    #[inline]
+    pub(in crate::session) fn is_pinned(&self) -> bool {
+        self.pin != Pin::None
+    }
+
     /// Rolls back the client's transaction on this node.
     pub(in crate::session) fn roll_back(&mut self, ctx: &mut Ctx<'_>) {
         self.in_transaction = false;

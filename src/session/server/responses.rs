@@ -316,6 +316,10 @@ impl Session {
         if will_be_retried {
             return ResponseAction::Drop;
         }
+        // Errors in the text that a function runs have no position.
+        if fields.code == b"42601" && fields.position.is_some() {
+            self.on_syntax_error(node);
+        }
         self.activity.count_failed(node, fields.code);
         self.activity.on_execute_done(ctx);
         self.failover.replay_buffer.exclude_current_request();

@@ -9,6 +9,7 @@
 use std::rc::Rc;
 use std::time::Instant;
 
+use super::links::Pin;
 use crate::config::PoolMode;
 use crate::pool::{ServerConn, SharedCheckout, SharedPoolHandle, SharedPoolKey};
 use crate::route::WriteKind;
@@ -95,7 +96,20 @@ impl Session {
         if (write > harmless || (has_lists && is_unjudged()))
             && let Some(link) = self.servers.attached_server(node)
         {
-            link.is_pinned = true;
+            let own = Pin::Request(self.pipeline.request_number);
+            link.pin = if link.pin == Pin::None || link.pin == own { own } else { Pin::Several };
+        }
+    }
+
+    /// Undoes `mark_pinned` for the request that `node` rejects with a syntax error, if it has run nothing.
+    pub(in crate::session) fn on_syntax_error(&mut self, node: NodeId) {
+        let request = self.pipeline.request_number.saturating_sub(u64::from(self.pipeline.outstanding));
+        let link = self.servers.attached_server(node).filter(|link| link.pin == Pin::Request(request));
+        let Some(link) = link.filter(|_| self.pipeline.completed_statements == 0) else { return };
+        link.pin = Pin::None;
+        if !self.servers.links.iter().any(AttachedServer::is_pinned) {
+            // Statements that may create temporary tables unseen pin their connection.
+            self.state.temp_tables.mark_certain();
         }
     }
 
@@ -110,7 +124,7 @@ impl Session {
             self.transaction.as_ref().is_some_and(|tx| tx.writes.kind >= WriteKind::NamedTables);
         let is_lost = !has_written
             && self.pipeline.batch_node.is_none()
-            && !self.servers.links.iter().any(|link| link.is_pinned);
+            && !self.servers.links.iter().any(AttachedServer::is_pinned);
         if is_lost {
             let text = "lastval() and currval() see only the current transaction, since other sessions use the connection \
                         between transactions (pool_mode = transaction): use RETURNING, or pool_mode = reads";
@@ -198,7 +212,7 @@ impl Session {
         let name = self.identity.application_name();
         let (primary, shutting_down_node) = (ctx.shared.view.primary, self.servers.shutting_down_node);
         let is_releasable = |backend: &ServerConn, link: &AttachedServer| {
-            let is_in_use = link.is_pinned || link.opening || link.in_transaction;
+            let is_in_use = link.is_pinned() || link.opening || link.in_transaction;
             let is_unusable = link.paused || link.is_former_primary || link.is_detached;
             !is_in_use
                 && !is_unusable

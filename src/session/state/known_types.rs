@@ -13,7 +13,7 @@ use std::sync::LazyLock;
 
 use foldhash::quality::FixedState;
 
-use super::prepared_statements::{put_prepare, will_skip_batch};
+use super::prepared_statements::{put_internal_close, put_prepare, will_skip_batch};
 use crate::config::ClusteringMode;
 use crate::pool::{InternalQuery, OutstandingRequest, ServerConn};
 use crate::session::query::extended::REJECTED_ID;
@@ -156,6 +156,36 @@ impl Session {
         ctx.wire.send(conn, &out);
     }
 
+    /// Queries the types of a statement with parameters right after its Parse, if other sessions may use it. Many clients
+    /// ask only for the result types, but the same text has other parameter types after a change of its table.
+    pub(in crate::session) fn query_parameter_types(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        name: &[u8],
+        id: u64,
+    ) {
+        let has_parameters = |prepared: &&Rc<Prepared>| prepared.id == id && prepared.text.contains(&b'$');
+        let is_needed = !name.is_empty()
+            && ctx.config.shares_connections()
+            && !self.pipeline.query_failed
+            && self
+                .prepared
+                .statements
+                .get(name)
+                .filter(has_parameters)
+                .is_some_and(|it| has_fixed_types(it));
+        let Some(backend) = self.servers.backend(ctx, node).filter(|it| is_needed && !will_skip_batch(it))
+        else {
+            return;
+        };
+        let mut out = Vec::new();
+        put_type_check(backend, name, id, &mut out);
+        frontend::put_flush(&mut out);
+        let conn = backend.conn;
+        ctx.wire.send(conn, &out);
+    }
+
     /// Lets the server reject the next EXECUTE if the result types on this node differ from the known ones.
     pub(super) fn reject_changed_types(
         &mut self,
@@ -181,11 +211,6 @@ impl Session {
         node: NodeId,
         prepared: Option<&Prepared>,
     ) {
-        // FETCH and EXECUTE return what their cursor or statement returns then.
-        let has_fixed_types = |prepared: &Prepared| {
-            let kind = prepared.query.single().map(|statement| &statement.kind);
-            !matches!(kind, Some(Kind::Fetch(_) | Kind::Execute(_)))
-        };
         let must_learn = |prepared: &&Prepared| {
             prepared.types.is_none()
                 && !matches!(prepared.source, PrepareSource::OnlyOnNode(_))
@@ -302,6 +327,12 @@ impl Session {
     }
 }
 
+/// False for FETCH and EXECUTE, which return what their cursor or statement returns then.
+fn has_fixed_types(prepared: &Prepared) -> bool {
+    let kind = prepared.query.single().map(|statement| &statement.kind);
+    !matches!(kind, Some(Kind::Fetch(_) | Kind::Execute(_)))
+}
+
 /// Queries the types of a statement. They are compared with the known ones, if any.
 pub(super) fn put_type_check(backend: &mut ServerConn, name: &[u8], id: u64, out: &mut Vec<u8>) {
     frontend::put_describe(out, b'S', name);
@@ -313,12 +344,7 @@ pub(super) fn put_type_check(backend: &mut ServerConn, name: &[u8], id: u64, out
 /// to it. Everything else then happens as after PostgreSQL's own error, in which the error is changed.
 fn put_rejection(backend: &mut ServerConn, name: &[u8], out: &mut Vec<u8>) {
     backend.statements.remove(name);
-    frontend::put_close(out, b'S', name);
-    backend.outstanding.push_back(OutstandingRequest::Close {
-        statement: Some((name.into(), 0)),
-        existed: false,
-        is_internal: true,
-    });
+    put_internal_close(backend, name.into(), out);
     backend.outstanding.push_back(OutstandingRequest::ChangedTypes);
 }
 

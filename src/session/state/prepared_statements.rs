@@ -33,6 +33,16 @@ impl Servers {
         }
     }
 
+    /// Lets a node reject a message that refers to the unnamed statement of a session that has none. A shared connection
+    /// may still have that of another session.
+    pub(in crate::session) fn close_unnamed_statement(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
+        let Some(backend) = self.backend(ctx, node) else { return };
+        let mut out = Vec::new();
+        put_internal_close(backend, Box::default(), &mut out);
+        let conn = backend.conn;
+        ctx.wire.send(conn, &out);
+    }
+
     /// Returns a node that has the statement.
     pub(in crate::session) fn node_with_statement(&self, ctx: &Ctx<'_>, name: &[u8]) -> Option<NodeId> {
         let has = |slot| ctx.pool.peek(slot).is_some_and(|b: &ServerConn| b.statements.contains(name));
@@ -203,13 +213,11 @@ impl Session {
         for statement in &query.statements {
             let Some(name) = statement.prepared_name() else { continue };
             let name = &*self.state.gucs.encoding.name(name);
-            if self.is_closing(name) {
+            let prepared = self.prepared.statements.get(name).cloned();
+            if self.is_closing(name) || prepared.is_some() && self.is_prepare_outstanding(ctx, node, name) {
                 return true;
             }
-            let Some(prepared) = self.prepared.statements.get(name).cloned() else { continue };
-            if self.is_prepare_outstanding(ctx, node, name) {
-                return true;
-            }
+            let Some(prepared) = prepared else { continue };
             if self.failed_prepares(prepared.id).any(|failed| failed.node == node) {
                 // The node rejects the unknown name; the client gets the error of this attempt. A wrong number of
                 // arguments comes first.
@@ -354,7 +362,7 @@ impl Session {
                 unique
             }
         };
-        // A released connection has no unnamed statement.
+        // No session uses the unnamed statement of another one.
         let id = if name.is_empty() { meaning } else { unique }.max(1);
         let name = name.into();
         Prepared { id, plain_id: id, meaning, name, query, text, source, types: None, literal_settings }
@@ -456,12 +464,7 @@ fn recovery_sql(query: &ParsedQuery) -> Option<String> {
 pub(in crate::session) fn put_closes(backend: &mut ServerConn, out: &mut Vec<u8>) {
     while let Some(name) = backend.statements_to_close.pop() {
         if !backend.statements.contains(&name) {
-            frontend::put_close(out, b'S', &name);
-            backend.outstanding.push_back(OutstandingRequest::Close {
-                statement: Some((name, 0)),
-                existed: false,
-                is_internal: true,
-            });
+            put_internal_close(backend, name, out);
         }
     }
 }
@@ -474,13 +477,15 @@ pub(in crate::session) fn put_close(backend: &mut ServerConn, name: &[u8], out: 
     }
     let has = backend.statements.remove(name).is_some();
     if !name.is_empty() && (has || stale.is_some()) {
-        frontend::put_close(out, b'S', name);
-        backend.outstanding.push_back(OutstandingRequest::Close {
-            statement: Some((name.into(), 0)),
-            existed: false,
-            is_internal: true,
-        });
+        put_internal_close(backend, name.into(), out);
     }
+}
+
+/// Closes a statement; the client does not see the response.
+pub(super) fn put_internal_close(backend: &mut ServerConn, name: Box<[u8]>, out: &mut Vec<u8>) {
+    frontend::put_close(out, b'S', &name);
+    let statement = Some((name, 0));
+    backend.outstanding.push_back(OutstandingRequest::Close { statement, existed: false, is_internal: true });
 }
 
 /// True if the server skips the rest of the batch, since it will reject a Parse.

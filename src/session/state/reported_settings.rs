@@ -121,7 +121,7 @@ impl Session {
         if changes_settings {
             self.mark_settings_unknown();
         } else if self.state.reported.has_unchecked_functions() {
-            self.balance.fast_read_node = None;
+            self.balance.forget_read_node();
         }
     }
 
@@ -173,7 +173,7 @@ impl Session {
     /// Keeps reads on the write node, since other nodes may lack settings.
     pub(in crate::session) fn mark_settings_unknown(&mut self) {
         (self.state.has_unknown_setting, self.state.has_unknown_role) = (true, true);
-        self.balance.fast_read_node = None;
+        self.balance.forget_read_node();
         self.state.reported.used_mut().into_iter().for_each(|reported| reported.unchecked_functions.clear());
     }
 }

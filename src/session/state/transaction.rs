@@ -32,6 +32,8 @@ pub(in crate::session) struct Transaction {
     changed_catalog: bool,
     /// A local setting has a value that only the write node knows.
     pub(in crate::session) has_unknown_setting: bool,
+    /// The standby with its snapshot was rolled back, but the transaction continues.
+    pub(in crate::session) has_lost_snapshot: bool,
     /// Node on which a statement failed; it gets all statements until ROLLBACK.
     pub(in crate::session) failed_on: Option<NodeId>,
     /// Node that serves the next read, unless only the primary can; see `transaction_reads`.
@@ -51,6 +53,7 @@ impl Transaction {
             writes: WriteSet::default(),
             changed_catalog: false,
             has_unknown_setting: false,
+            has_lost_snapshot: false,
             failed_on: None,
             last_read_node: None,
             started,
@@ -344,6 +347,7 @@ impl Session {
                         tx.writes = WriteSet::default();
                     }
                 }
+                self.note_standby_rollback(ctx);
                 self.end_on_other_nodes(ctx, node, false, false);
             }
             Kind::Commit { chain } | Kind::Rollback { chain } => {

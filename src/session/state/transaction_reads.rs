@@ -8,7 +8,7 @@
 //! A snapshot cannot move: if it is on a standby, a read of tables that needs the write node fails.
 #![forbid(unsafe_code)]
 
-use crate::route::{OnWrite, RouteConfig};
+use crate::route::{Catalog, OnWrite, RouteConfig, Volatility};
 use crate::session::client::close::ErrorReply;
 use crate::session::{AttachedServer, Ctx, Session, Transaction};
 use crate::sql::{Isolation, Kind, Name, ParsedQuery, Statement};
@@ -38,7 +38,7 @@ impl Session {
             && (tx.last_read_node.is_none() || !keeps_snapshot)
             && tx.last_read_node.replace(node) != Some(node)
         {
-            self.balance.fast_read_node = None;
+            self.balance.forget_read_node();
         }
     }
 
@@ -52,37 +52,38 @@ impl Session {
             && self.keeps_snapshot()
     }
 
+    /// Records that the transaction is about to be rolled back on its standbys only.
+    pub(in crate::session) fn note_standby_rollback(&mut self, ctx: &Ctx<'_>) {
+        let has_snapshot = self.has_snapshot_elsewhere(ctx);
+        self.transaction.iter_mut().for_each(|tx| tx.has_lost_snapshot |= has_snapshot);
+    }
+
     /// True if the query would read tables on `node` with another snapshot than that of the transaction.
     pub(in crate::session) fn would_leave_snapshot(
         &self,
-        ctx: &Ctx<'_>,
+        ctx: &mut Ctx<'_>,
         query: &ParsedQuery,
         node: NodeId,
     ) -> bool {
-        if !self.has_snapshot_elsewhere(ctx) || self.has_snapshot_on(Some(node)) {
+        let is_lost = self.transaction.as_ref().is_some_and(|tx| tx.has_lost_snapshot);
+        let leaves = is_lost || self.has_snapshot_elsewhere(ctx) && !self.has_snapshot_on(Some(node));
+        if !leaves || ctx.routes.quirks || self.failed_on().is_some() {
             return false;
         }
         let executed = self.executed_statement(query);
         let statements = executed.as_ref().map_or(&query.statements, |executed| &executed.query.statements);
         let ends =
             |statement: &&Statement| matches!(statement.kind, Kind::Commit { .. } | Kind::Rollback { .. });
-        let reads_table = |statement: &Statement| {
-            let is_table = |name: &Name| !name.name.starts_with("pg_");
-            // The write node rejects writes with PostgreSQL's own error.
-            is_read(&statement.kind)
-                && !statement.modifies
-                && !statement.row_locks
-                && statement.relations.iter().any(is_table)
-        };
+        let catalog = ctx.shared.relations.catalog(&self.identity.key.database, ctx.shared.now);
         let mut within = statements.iter().take_while(|statement| !ends(statement));
-        !ctx.routes.quirks && self.failed_on().is_none() && within.any(reads_table)
+        within.any(|statement| may_read_tables(statement.run_statement(), &catalog))
     }
 
     /// Sets the error for such a query. Later transactions take their snapshot on the write node, so a retry succeeds.
     pub(in crate::session) fn reject_second_snapshot(&mut self) {
         self.balance.avoids_standby_snapshots = true;
-        let text = "could not serialize access: the statement needs the primary, but the snapshot of the transaction is on \
-                    a standby; retry the transaction";
+        let text = "could not serialize access: the snapshot of the transaction is on a standby, and this statement cannot \
+                    use it; retry the transaction";
         self.failover.set_routing_error(ErrorReply::Local("40001", text.to_owned()));
     }
 
@@ -114,6 +115,20 @@ impl Session {
         let is_open = |link: &AttachedServer| Some(link.node) == node && tx.is_open_on(link);
         self.keeps_snapshot() && self.servers.links.iter().any(is_open)
     }
+}
+
+/// True if a statement of a READ ONLY transaction may read other tables than catalogs. Writes do not count: the write node
+/// rejects them with PostgreSQL's own error. Nor do functions that change settings, which must run there.
+fn may_read_tables(statement: &Statement, catalog: &dyn Catalog) -> bool {
+    use Volatility::{StableUserDefined, StableWithoutTime, Volatile};
+    let is_table = |name: &Name| !name.name.starts_with("pg_");
+    let is_of_user = |name: &Name| {
+        matches!(catalog.function(name), Some(StableUserDefined | StableWithoutTime | Volatile))
+    };
+    let only_reads = is_read(&statement.kind) && !statement.modifies && !statement.row_locks;
+    matches!(statement.kind, Kind::Do | Kind::Call)
+        || only_reads
+            && (statement.relations.iter().any(is_table) || statement.functions.iter().any(is_of_user))
 }
 
 fn is_read(kind: &Kind) -> bool {

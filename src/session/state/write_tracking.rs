@@ -210,7 +210,8 @@ impl Session {
     /// Records a write without its tables.
     pub(in crate::session) fn note_plain_write(&mut self, write: WriteKind) {
         // The node for reads may depend on it.
-        (self.writes.in_session, self.balance.fast_read_node) = (true, None);
+        self.writes.in_session = true;
+        self.balance.forget_read_node();
         match &mut self.transaction {
             Some(tx) => tx.writes.kind = tx.writes.kind.max(write),
             None if write >= WriteKind::NamedTables => self.writes.last_commit = LastCommit::Unknown,
