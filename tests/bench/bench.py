@@ -8,6 +8,7 @@ rounds. Failed transactions are listed.
 """
 import argparse
 import contextlib
+import functools
 import json
 import os
 import pathlib
@@ -17,6 +18,7 @@ import sys
 import api
 import balance
 import failover
+import instructions
 import pooling
 import report
 import workers
@@ -24,23 +26,24 @@ from accounts import members, memory, processes
 from idle import allow_many
 from loads import BULK, MODES, Crowd, bulk, load
 from servers import Servers, answers, free_port
-from targets import ABOUT, ROUTING, Targets
+from targets import ABOUT, ABOUT_POOLING, ROUTING, Targets
 
 BULK_TARGETS = ["direct", "relay", "pgbouncer", "pgpool", "drop-in", "sample-epoll", "sample-uring"]
-IDLE = [("pgbouncer", 1000), ("sample-epoll-4", 1000), ("sample-epoll-4", 10000),
-        ("sample-uring-4", 1000), ("sample-uring-4", 10000)]
-PARTS = ["queries", "pooling", "batches", "bulk", "memory", "routing", "failover", "api", "balance", "workers"]
+IDLE = [(name, count) for name in (*pooling.POOLERS, "sample-file") for count in (1000, 10000)]
+PARTS = ["queries", *pooling.PLANS, "bulk", "memory", "instructions", "routing", "failover", "api", "balance", "workers"]
 
 
 def arguments():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--program", required=True, help="pgbalancer binary to measure")
+    parser.add_argument("--earlier", default="", help="another pgbalancer binary, for the targets of that name")
     parser.add_argument("--bin", required=True, help="directory of PostgreSQL's programs")
     parser.add_argument("--cluster", required=True, help="scripts/cluster")
     parser.add_argument("--parts", default=",".join(PARTS), help="comma-separated; default: all")
-    parser.add_argument("--only", help="comma-separated targets: " + ",".join(ABOUT))
+    parser.add_argument("--only", help="comma-separated targets: " + ",".join(ABOUT | ABOUT_POOLING))
     parser.add_argument("--modes", default=",".join(MODES), help="comma-separated; default: all")
-    parser.add_argument("--clients", default="1,8,32,200", help="comma-separated numbers of clients")
+    parser.add_argument("--clients", type=lambda text: list(map(int, text.split(","))),
+                        help="comma-separated numbers of clients; the default depends on the part")
     parser.add_argument("--seconds", type=int, default=5, help="duration of a measurement")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--megabytes", type=int, default=1000, help="size of a bulk transfer")
@@ -49,7 +52,7 @@ def arguments():
     parser.add_argument("--write", type=pathlib.Path, help="write the tables of --results to this page, without measuring")
     found = parser.parse_args()
     if found.quick:
-        found.clients, found.modes, found.seconds, found.megabytes = "8,32", "simple,extended,prepared", 3, 200
+        found.clients, found.modes, found.seconds, found.megabytes = [8, 32], "simple,extended,prepared", 3, 200
     return found
 
 
@@ -88,8 +91,9 @@ def side_by_side(options, servers, targets, names, mode, clients):
 
 
 def queries(options, servers, targets, names, results):
+    names = [name for name in names if options.only or name in ABOUT]
     for mode in options.modes.split(","):
-        for clients in map(int, options.clients.split(",")):
+        for clients in options.clients or [1, 8, 32, 200]:
             targets.tls = "tls" in mode
             if mode.startswith("connect"):
                 # The relays exit if a client disconnects while a server still sends.
@@ -105,12 +109,8 @@ def queries(options, servers, targets, names, results):
             print(report.query_table(f"{mode}, {clients} clients", cells), flush=True)
 
 
-def poolings(options, servers, targets, _names, results):
-    results["pooling"] = pooling.measure("pooling", options, servers, targets, report.ratio)
-
-
-def read_batches(options, servers, targets, _names, results):
-    results["batches"] = pooling.measure("batches", options, servers, targets, report.ratio)
+def pooling_part(part, options, servers, targets, _names, results):
+    results.setdefault(part, {}).update(pooling.measure(part, options, servers, targets, report.ratio))
 
 
 def bulks(options, servers, targets, names, results):
@@ -150,10 +150,15 @@ def memories(_options, servers, targets, names, results):
                 load(servers, ports, roots, "simple", 32, 1)
                 found[f"{name}: 32 children, each has served"] = memory(roots)
     for name, count in IDLE:
-        if name in names or name.rpartition("-")[0] in names:
+        if name in names:
             found[f"{name}: {count} idle sessions"] = idle(servers, targets, name, count)
     results["memory"] = found
     print(report.memory_table(found), flush=True)
+
+
+def instruction_counts(_options, servers, targets, _names, results):
+    results["instructions"] = instructions.measure(servers, targets)
+    print(instructions.table(results["instructions"]), flush=True)
 
 
 def routing(options, servers, targets, _names, results):
@@ -198,12 +203,13 @@ def main():
         report.write(options.write, results)
         return
     allow_many()
-    names = options.only.split(",") if options.only else list(ABOUT)
+    names = options.only.split(",") if options.only else list(ABOUT | ABOUT_POOLING)
     with Servers(options.bin, options.cluster) as servers:
-        targets = Targets(servers, os.path.abspath(options.program))
+        targets = Targets(servers, os.path.abspath(options.program), options.earlier)
         targets.build_floor()
-        parts = {"queries": queries, "pooling": poolings, "batches": read_batches, "bulk": bulks, "memory": memories, "routing": routing, "failover": failovers,
-                 "api": apis, "balance": balances, "workers": more_workers}
+        parts = {"queries": queries, "bulk": bulks, "memory": memories, "routing": routing, "failover": failovers,
+                 "instructions": instruction_counts, "api": apis, "balance": balances, "workers": more_workers}
+        parts |= {part: functools.partial(pooling_part, part) for part in pooling.PLANS}
         for part in options.parts.split(","):
             parts[part](options, servers, targets, names, results)
             if options.results:

@@ -8,6 +8,7 @@ import selectors
 import socket
 import struct
 import sys
+import time
 
 
 def message(kind, body):
@@ -63,22 +64,30 @@ def answer(selector, client, greeted):
         client.close()
 
 
-def until_ready(client):
+def until_ready(client, pause=0):
+    """Returns the messages up to ReadyForQuery. `pause`: seconds before each 16 KiB."""
     data = b""
     while not data.endswith(message(b"Z", b"I")):
-        more = client.recv(65536)
+        time.sleep(pause)
+        more = client.recv(16384)
         if not more:
             raise SystemExit(f"closed: {data!r}")
         data += more
+    return data
+
+
+def start_session(port):
+    """Returns a client that has logged in, and the messages that it has got."""
+    start = b"user\0postgres\0database\0bench\0\0"
+    client = socket.create_connection(("127.0.0.1", port))
+    client.sendall(struct.pack("!II", len(start) + 8, 196608) + start)
+    return client, until_ready(client)
 
 
 def hold(port, count):
-    start = b"user\0postgres\0database\0bench\0\0"
     held = []
     for _ in range(count):
-        client = socket.create_connection(("127.0.0.1", port), 20)
-        client.sendall(struct.pack("!II", len(start) + 8, 196608) + start)
-        until_ready(client)
+        client, _ = start_session(port)
         client.sendall(message(b"Q", b"SELECT 1\0"))
         until_ready(client)
         held.append(client)

@@ -4,6 +4,7 @@ import statistics
 
 import api
 import balance
+import instructions
 import pooling
 import workers
 from failover import EVENTS
@@ -227,6 +228,8 @@ def write(page, results):
             parts.append(pooling.tables(part, results[part], ratio))
     parts += [bulk_table(kind, cells) for kind, cells in results.get("bulk", {}).items()]
     parts += [routing_table(mode, cells) for mode, cells in results.get("routing", {}).items()]
+    if "instructions" in results:
+        parts.append(instructions.table(results["instructions"]))
     if "memory" in results:
         parts.append(memory_table(results["memory"]))
     if "failover" in results:

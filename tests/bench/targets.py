@@ -29,8 +29,18 @@ ABOUT = {
     "sample-uring-2": "the same with two workers",
     "sample-epoll-1n": "as sample-epoll, with one server",
     "sample-uring-1n": "as sample-uring, with one server",
+}
+
+# Further targets, which the part "queries" does not use.
+ABOUT_POOLING = {
     "sample-file": "pgbalancer with the settings of the sample file: two workers, reads on three servers",
     "sample-file-1n": "the same with one server",
+    "sample-file-unbatched": "as sample-file, with read_batch_size = 1",
+    "earlier": "as sample-file, with the program of --earlier",
+    "earlier-1n": "the same with one server",
+    "pgbouncer-pool": "transaction mode, 20 connections to the primary",
+    "sample-epoll-pool": "pgbalancer, one worker with pool_mode = transaction and 20 connections to the primary",
+    "sample-uring-pool": "the same with io_uring",
     "batch": "one process that understands only one read, and sends those that wait together",
 }
 
@@ -39,9 +49,10 @@ ROUTING = ["sample-uring-routed", "sample-uring-unrouted", "drop-in-routed", "dr
 
 
 class Targets:
-    def __init__(self, servers, program):
+    def __init__(self, servers, program, earlier=""):
         self.servers = servers
         self.program = program
+        self.earlier = earlier and os.path.abspath(earlier)
         self.directory = servers.directory
         # Additional configuration of pool targets.
         self.more = []
@@ -89,13 +100,15 @@ class Targets:
             method = "epoll" if "epoll" in name else "io_uring"
             workers = 2 if name.endswith("-2") else 4 if name.endswith("-4") else 1
             lines = [f"num_init_children = {workers}", "sessions_per_child = 2500", "pool_mode = reads", f"io_method = {method}"]
-            if name.startswith("sample-file"):
+            if name.startswith(("sample-file", "earlier")):
                 lines = ["num_init_children = 2", "sessions_per_child = 5000", "pool_mode = reads", "read_after_write = session"]
+            if name.endswith("-unbatched"):
+                lines.append("read_batch_size = 1")
             if name.endswith("-pool"):
                 lines = ["num_init_children = 1", "sessions_per_child = 10100", "pool_mode = transaction",
-                         f"default_pool_size = {POOL_SIZE}", f"io_method = {method}"]
+                         f"default_pool_size = {POOL_SIZE}", f"backend_max_connections = {POOL_SIZE}", f"io_method = {method}"]
         conf = self.pool_conf(name, port, nodes, lines)
-        return [self.program, "-n", "-D", "-f", conf, *files]
+        return [self.earlier if name.startswith("earlier") else self.program, "-n", "-D", "-f", conf, *files]
 
     def pgbouncer(self, name, port, nodes):
         shares = name.endswith("-pool")
@@ -117,6 +130,7 @@ server_login_retry = 1
 admin_users = postgres
 max_client_conn = 10100
 default_pool_size = {POOL_SIZE if shares else 1100}
+max_db_connections = {POOL_SIZE if shares else 0}
 unix_socket_dir =
 server_tls_sslmode = disable
 {self.pgbouncer_tls() if self.tls else ""}
@@ -150,7 +164,7 @@ server_tls_sslmode = disable
         return str(path)
 
     @contextlib.contextmanager
-    def running(self, name, clients, nodes=None):
+    def running(self, name, clients, nodes=None, launcher=()):
         """Starts a target; yields its ports and processes. There is no port if the program is missing or does
         not start."""
         if name.startswith("direct"):
@@ -164,7 +178,7 @@ server_tls_sslmode = disable
             return
         with open(self.directory / f"{name}.log", "w") as log:
             # In a session of its own, like a service: Linux distributes CPU time between sessions.
-            process = subprocess.Popen(command, stdout=log, stderr=log, cwd=self.directory, start_new_session=True)
+            process = subprocess.Popen([*launcher, *command], stdout=log, stderr=log, cwd=self.directory, start_new_session=True)
         try:
             until = time.monotonic() + 20
             while not answers(port) and process.poll() is None and time.monotonic() < until:
