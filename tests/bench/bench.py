@@ -29,7 +29,7 @@ from servers import Servers, answers, free_port
 from targets import ABOUT, ABOUT_POOLING, ROUTING, Targets
 
 BULK_TARGETS = ["direct", "relay", "pgbouncer", "pgpool", "drop-in", "sample-epoll", "sample-uring"]
-IDLE = [(name, count) for name in (*pooling.POOLERS, "sample-file") for count in (1000, 10000)]
+IDLE = [(name, count) for name in (*pooling.POOLERS, "sample-epoll-4", "sample-uring-4") for count in (1000, 10000)]
 PARTS = ["queries", *pooling.PLANS, "bulk", "memory", "instructions", "routing", "failover", "api", "balance", "workers"]
 
 
@@ -150,7 +150,7 @@ def memories(_options, servers, targets, names, results):
                 load(servers, ports, roots, "simple", 32, 1)
                 found[f"{name}: 32 children, each has served"] = memory(roots)
     for name, count in IDLE:
-        if name in names:
+        if name in names or name.rpartition("-")[0] in names:
             found[f"{name}: {count} idle sessions"] = idle(servers, targets, name, count)
     results["memory"] = found
     print(report.memory_table(found), flush=True)

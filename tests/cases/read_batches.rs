@@ -292,19 +292,18 @@ fn each_read_gets_its_own_time() {
 /// A batch keeps its locks until its end. With different tables it could deadlock with DDL.
 #[test]
 fn reads_of_different_tables_are_in_different_batches() {
-    let mut crowd = Crowd::new("read_batch_tables", 10);
-    shared().prepare(&crowd.target.database, "CREATE TABLE u AS TABLE t");
-    let counts = |crowd: &Crowd| (crowd.metric("pgbalancer_read_batches_total"), crowd.batched_reads());
-    wait::until_true("more batched reads than one table has", || {
-        let before = counts(&crowd);
-        crowd.run(&|client, number| {
-            client.simple(&format!("SELECT v FROM {} WHERE n = 1", ["t", "u"][number % 2]));
-        });
-        let after = counts(&crowd);
-        let (batches, reads) = (after.0 - before.0, after.1 - before.1);
-        assert!(reads <= 5 * batches, "{reads} reads in {batches} batches");
-        reads > 5
-    });
+    let mut crowd = Crowd::new("read_batch_tables", 12);
+    let tables = "CREATE TABLE u AS TABLE t; CREATE TABLE v AS TABLE t; CREATE TABLE w AS TABLE t";
+    shared().prepare(&crowd.target.database, tables);
+    let send = |client: &mut Client, number: usize| {
+        client.simple(&format!("SELECT n FROM {} WHERE n = 1", ["t", "u", "v", "w"][number % 4]));
+    };
+    crowd.warm_up(&send);
+    for _ in 0..10 {
+        crowd.run(&send);
+    }
+    let (batches, reads) = (crowd.metric("pgbalancer_read_batches_total"), crowd.batched_reads());
+    assert!(reads <= 3 * batches, "{reads} reads in {batches} batches, but three clients read each table");
 }
 
 #[test]
