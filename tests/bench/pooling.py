@@ -74,6 +74,8 @@ class Clients:
     def __init__(self, servers, port, roots, load, protocol, count, database):
         self.servers, self.roots = servers, roots
         self.directory = tempfile.TemporaryDirectory()
+        # Mostly notices of waiting clients.
+        self.errors = tempfile.TemporaryFile("w+")
         # Start, end, and CPU seconds of target and servers.
         self.turns = []
         # pgbench waits for the answer to each Parse. Meanwhile the other clients of its thread cannot end their
@@ -82,7 +84,7 @@ class Clients:
         commands = [[f"{servers.bin}/pgbench", *servers.at(port, load.user), "-n", "-c", str(count), "-j", str(threads),
                      "-M", protocol, "-T", "100000", "-l", "--log-prefix", f"{self.directory.name}/log", *load.options, database]]
         commands += [load.others(servers, port)] if load.others else []
-        self.processes = [subprocess.Popen(command, stdout=subprocess.DEVNULL, start_new_session=True,
+        self.processes = [subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=self.errors, start_new_session=True,
                                            env={**os.environ, "PGPASSWORD": SECRET}) for command in commands]
         # Seconds until each client has had a transaction.
         self.settling = 0.1 + count / (1000 if load.writes else 10000)
@@ -101,6 +103,9 @@ class Clients:
         for process in self.processes:
             process.wait()
         self.directory.cleanup()
+        with self.errors:
+            self.errors.seek(0)
+            print(next((line for line in self.errors if "error" in line), ""), end="")
 
     def logs(self):
         return Path(self.directory.name).iterdir()
@@ -174,7 +179,7 @@ def measure(part, options, servers, targets, ratio):
     plan, results = PLANS[part], {}
     names = [name for name in plan.targets if not options.only or name in options.only.split(",")]
     for count in options.clients or plan.clients:
-        print(head(plan, count), flush=True)
+        print(head(plan, count, names[0]), flush=True)
         results[str(count)] = {}
         for title, load in plan.loads.items():
             for protocol in [protocol for protocol in PROTOCOLS if protocol in options.modes.split(",")]:
@@ -185,12 +190,14 @@ def measure(part, options, servers, targets, ratio):
 
 
 def tables(part, results, ratio):
-    return "\n".join("\n".join([head(PLANS[part], clients), *(rows_of(load, cells, ratio) for load, cells in loads.items())])
-                     for clients, loads in results.items())
+    lines = []
+    for clients, loads in results.items():
+        base = next(name for cells in loads.values() for name in cells)
+        lines += [head(PLANS[part], clients, base), *(rows_of(load, cells, ratio) for load, cells in loads.items())]
+    return "\n".join(lines)
 
 
-def head(plan, clients):
-    base = plan.targets[0]
+def head(plan, clients, base):
     return (f"\n### {plan.title.format(clients)}\n\n"
             f"| load | target | CPU µs | to {base} | server CPU µs | to {base} | a second | to {base} | p99, ms | to {base} |\n"
             "|---|---|---|---|---|---|---|---|---|---|")
