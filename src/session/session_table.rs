@@ -313,7 +313,9 @@ impl SessionTable {
             }
             Owner::Backend(slot) => {
                 let Some(backend) = self.backend(id, slot) else { return };
-                let lost = LostConnection::of(backend, reason);
+                let (lost, node) = (LostConnection::of(backend, reason), backend.node);
+                // A standby that has crashed replays its WAL again, perhaps before the next check notices the crash.
+                self.shared.segment.forget_replayed(node);
                 let session = self.pool.on_closed(wire, slot, reason, self.shared.now);
                 if let Some((id, _)) = session.filter(|(id, _)| Listeners::is_listener(*id)) {
                     self.on_listener_closed(wire, id, reason);

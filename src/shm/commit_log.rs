@@ -157,7 +157,7 @@ impl Segment {
     }
 
     /// Resets the replayed position, since the node may be another server now or have older data.
-    pub(super) fn forget_replayed(&self, node: NodeId) {
+    pub fn forget_replayed(&self, node: NodeId) {
         let at = self.layout.replayed(node);
         self.store(at, 0);
         self.store(at.map(|at| at + 1), 0);

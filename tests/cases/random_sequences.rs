@@ -312,7 +312,11 @@ impl Pair {
             let [direct, mut through] = self.targets.each_ref().map(|target| Side::new(target, TABLES));
             let (balancer, cluster) = (Arc::clone(&self.balancer), Arc::clone(&self.cluster));
             through.fail = Some(Box::new(move |failure| match failure {
-                Failure::Detach => drop(post(&balancer, "/api/v1/nodes/1/detach", "").success_json()),
+                Failure::Detach => {
+                    // The node may still be detached after a crash in the sequence of another configuration.
+                    let response = post(&balancer, "/api/v1/nodes/1/detach", "");
+                    assert!(matches!(response.status, 200 | 409), "{response:?}");
+                }
                 Failure::Crash(node) => {
                     cluster.nodes[node].kill();
                     cluster.nodes[node].start();
@@ -326,14 +330,15 @@ impl Pair {
     fn run(&mut self, steps: impl FnMut(usize, char) -> Option<Step>) -> (Vec<Step>, Option<String>) {
         let sides = self.sides();
         let (mut done, mut difference) = compare(sides, steps, |_| ());
-        let is_closed = sides.iter().any(|side| side.is_closed);
-        if difference.is_none() && !is_closed {
+        let is_closed = |sides: &[Side]| sides.iter().any(|side| side.is_closed);
+        if difference.is_none() && !is_closed(sides) {
             let mut ending = [STATE, "ROLLBACK"].into_iter().map(|sql| Step::Simple(sql.to_owned()));
             let (last, found) = compare(sides, |_, _| ending.next(), |_| ());
             if found.is_some() {
                 (done, difference) = ([done, last].concat(), found);
             }
         }
+        let is_closed = is_closed(sides);
         if done.iter().any(|step| matches!(step, Step::Failure(_))) {
             self.restore_nodes();
         }

@@ -255,3 +255,22 @@ fn dml_adaptive_global_reads_on_primary_after_start() {
     });
     fixture.expect(&[("SELECT n FROM t", PRIMARY)]);
 }
+
+/// After a crash, a standby accepts connections before it has replayed all commits that it had before.
+#[test]
+fn restarted_standby_serves_no_older_data() {
+    let cluster = Cluster::private();
+    cluster.prepare("postgres", "CREATE TABLE written AS SELECT 0 AS n");
+    let conf = Conf::of(&cluster).weights([0, 1, 0]).set("read_after_write", "global");
+    let balancer = Balancer::start(conf.set("failover_on_backend_error", "off"));
+    let mut client = Client::connect(&balancer.target("postgres"));
+    client.query(WRITE).succeeded();
+    let on_standby = format!("{} 1", cluster.nodes[1].port);
+    wait::until_true("a read on the standby", || client.query_value(READ) == on_standby);
+    // Takes effect at the restart.
+    cluster.on_node(1, "postgres", "ALTER SYSTEM SET recovery_min_apply_delay = '1h'");
+    cluster.nodes[1].kill();
+    cluster.nodes[1].start();
+    let read = client.query_value(READ);
+    assert!(read.ends_with(" 1"), "{read}");
+}
