@@ -120,13 +120,15 @@ pub(super) fn upgrade(path: &Path) -> u8 {
     while keep_waiting {
         // Check before reading the file: an old process without sessions exits as soon as it is replaced.
         keep_waiting = Instant::now() < end && is_alive(old);
+        // Also before it: the new process may replace the file at any moment.
+        let is_replaced = file.inode() != before;
         match file.read() {
             Some(new) if new != old && is_alive(new) => {
                 crate::log!(Log, "process {new} has taken over from {old}");
                 return exit::OK;
             }
             // The old process has written its own PID again: the upgrade has failed.
-            Some(same) if same == old && file.inode() != before => break,
+            Some(same) if same == old && is_replaced => break,
             _ => sleep(POLL_INTERVAL),
         }
     }
