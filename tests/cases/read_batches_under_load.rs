@@ -30,7 +30,7 @@ const DDL: [&str; 4] = [
     "DROP INDEX IF EXISTS by_version",
 ];
 
-/// Sends a read whose answer differs from that of any other one. The number of the client selects the protocol.
+/// Sends a read with a unique answer. The number of the client selects the protocol.
 fn send_read(client: &mut Client, number: usize, round: u64, key: &str, token: &str) {
     const TEXT: &str = "SELECT n, $2::bigint, version FROM items WHERE n = $1";
     match number % 3 {
