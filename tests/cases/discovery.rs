@@ -125,6 +125,12 @@ fn patroni_cluster_is_followed_under_load() {
     fixture.patroni.kill_etcd();
     fixture.patroni.start_etcd();
     fixture.wait_writes();
+    // Without etcd, Patroni may have restarted the primary. A replica that does not stream yet would lose its writes.
+    fixture.patroni.wait_streaming();
+    wait::until_equal("2".to_owned(), || {
+        let mut primary = Client::connect(&fixture.patroni.target(fixture.patroni.leader()));
+        primary.query_value("SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming'")
+    });
     // A replica leaves, and the server of the primary runs on without its agent: its lock expires.
     let (primary, standby) = (fixture.patroni.leader(), (fixture.patroni.leader() + 1) % 3);
     fixture.patroni.stop_member(standby);
@@ -168,6 +174,8 @@ fn servers_join_and_move_with_dns() {
     for number in 1..6 {
         let (old, new) = (addresses[(number + 1) % 2], addresses[number % 2]);
         let mut busy = Client::connect(&balancer.target("postgres"));
+        // Each worker looks the name up itself, and this one may not have finished.
+        wait::until_equal(old.to_owned(), || address(&mut busy));
         busy.query("BEGIN; SELECT 1 FOR UPDATE").succeeded();
         names.set_addresses("db.test", &[new]);
         let begun = Instant::now();

@@ -84,7 +84,7 @@ pub(super) fn conf(cluster: &Cluster) -> Conf {
 pub(super) fn promote_command(cluster: &Cluster) -> String {
     let pg_ctl = cluster.nodes[0].bin.join("pg_ctl");
     format!(
-        "for word; do eval \"$(echo $word | sed s/=/_is=/)\"; done\n\
+        "for word; do eval \"${{word%%=*}}_is=${{word#*=}}\"; done\n\
          if [ \"$d_is\" = \"$P_is\" ]; then {} -D \"$R_is\" -w -s promote; fi",
         pg_ctl.display()
     )
@@ -301,7 +301,9 @@ fn failover_requests_are_ignored_during_shutdown() {
     let scripts = Scripts::new();
     let conf = conf(&cluster).set("failover_command", &scripts.command("failover", ALL_PLACEHOLDERS, ""));
     let mut balancer = start(conf);
-    // The supervisor gets the failover request and the stop signal at the same time.
+    // The supervisor gets the failover request and the stop signal at the same time. In the middle of a turn of its
+    // loop, it would have looked for signals already.
+    wait::until_true("the supervisor to wait for events", || process::is_sleeping(balancer.pid()));
     process::stop(balancer.pid());
     cluster.nodes[0].kill();
     balancer.wait_log("health check failed on node 0 (timeout:0)");
@@ -513,6 +515,7 @@ fn graceful_commands_wait_for_transactions_up_to_limit() {
         detach.join().unwrap()
     });
     detached.succeeded();
+    balancer.wait_log("failover_command for node 2 succeeded");
     wait_statuses(&balancer, ["up", "up", "down"]);
     // A standby that has not replayed all commits is not promoted.
     cluster.on_node(1, "postgres", "SELECT pg_wal_replay_pause()");

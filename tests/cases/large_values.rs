@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::directly_and_proxied;
 use crate::harness::balancer::Conf;
-use crate::harness::process::peak_memory_kib;
+use crate::harness::process::{peak_growth_kib, peak_memory_kib};
 use crate::harness::{Balancer, Client, ConnectTarget, shared};
 
 const MIB: usize = 1 << 20;
@@ -40,7 +40,7 @@ fn value_of_64_mib_does_not_grow_worker_memory() {
     client.query("SELECT 1").succeeded();
     let before = peak_memory_kib(worker);
     assert_eq!(read_one_value(&mut client, 64 * MIB), 64 * MIB);
-    let grown = peak_memory_kib(worker) - before;
+    let grown = peak_growth_kib(worker, before);
     assert!(grown < MAX_GROWTH_KIB, "the worker grew by {grown} KiB");
 }
 
@@ -55,7 +55,7 @@ fn slow_value_of_one_gib_does_not_grow_worker_memory() {
     client.query("SELECT 1").succeeded();
     let before = peak_memory_kib(worker);
     assert_eq!(read_one_value(&mut client, size), size);
-    let grown = peak_memory_kib(worker) - before;
+    let grown = peak_growth_kib(worker, before);
     assert!(grown < MAX_GROWTH_KIB, "the worker grew by {grown} KiB");
     assert_eq!(client.query_value("SELECT 1"), "1");
 }
@@ -93,7 +93,7 @@ fn slow_reader_blocks_only_its_own_server_connection() {
 
     // Other clients, some of them in the same worker, are served while the response waits.
     serve_others(&target, Duration::from_secs(1));
-    let grown = peak_memory_kib(worker) - before;
+    let grown = peak_growth_kib(worker, before);
     assert!(grown < MAX_GROWTH_KIB, "the worker grew by {grown} KiB while the client did not read");
 
     let mut rows = 0;
@@ -105,7 +105,7 @@ fn slow_reader_blocks_only_its_own_server_connection() {
         }
     }
     assert_eq!(rows, 200_000);
-    let grown = peak_memory_kib(worker) - before;
+    let grown = peak_growth_kib(worker, before);
     assert!(grown < MAX_GROWTH_KIB, "the worker grew by {grown} KiB");
 }
 
@@ -135,6 +135,6 @@ fn client_that_does_not_read_is_throttled() {
     for _ in 0..100 {
         client.read_until_ready().succeeded();
     }
-    let grown = peak_memory_kib(worker) - before;
+    let grown = peak_growth_kib(worker, before);
     assert!(grown < MAX_GROWTH_KIB, "the worker grew by {grown} KiB");
 }

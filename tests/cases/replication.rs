@@ -88,7 +88,8 @@ fn pg_receivewal_gets_the_wal_of_the_primary() {
 /// The tool opens two connections: for the files, and for the WAL that is written meanwhile.
 #[test]
 fn pg_basebackup_makes_a_copy_that_starts() {
-    let cluster = shared();
+    // The shared servers have the databases of all tests: gigabytes.
+    let cluster = &Cluster::private();
     let database = cluster.database("backup");
     cluster.prepare(&database, "CREATE TABLE t AS SELECT generate_series(1, 300000) i");
     let standby = "'pg_basebackup:standby'";
@@ -272,7 +273,7 @@ fn slow_receiver_pauses_the_server() {
     });
     let behind = "SELECT pg_current_wal_flush_lsn() - sent_lsn > 50000000 FROM pg_stat_replication";
     assert_eq!(cluster.on_primary("postgres", behind), "t");
-    let grown = process::peak_memory_kib(worker) - before;
+    let grown = process::peak_growth_kib(worker, before);
     assert!(grown < 4096, "the worker needs {grown} KiB more");
 }
 

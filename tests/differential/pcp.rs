@@ -210,14 +210,20 @@ impl Side {
     }
 
     fn change(&self, line: &str, statuses: [&str; 2]) -> String {
-        let before = self.pcp_process_starts();
-        let output = self.tool(line);
+        let output = self.failover(line);
         for (id, wanted) in statuses.into_iter().enumerate() {
             let numbers = if wanted == "up" { ["1", "2"] } else { ["3", "3"] };
             wait::until_true(&format!("node {id} to be {wanted} after {line}"), || {
                 numbers.contains(&pcp::node(&self.balancer, id)[2].as_str())
             });
         }
+        output
+    }
+
+    /// Runs a tool that causes a failover. pgpool-II then restarts its PCP process, and drops the tools that it serves.
+    fn failover(&self, line: &str) -> String {
+        let before = self.pcp_process_starts();
+        let output = self.tool(line);
         if self.is_theirs {
             self.restarts(before);
         }
@@ -362,7 +368,7 @@ fn recovery_and_switchover_output_equals_that_of_pgpool() {
         let before = hospital.nodes(["standby", "standby", "streaming"]);
         let again = side.tool("pcp_recovery_node 1");
         // Only pgbalancer makes the old primary a standby.
-        side.tool("pcp_promote_node --switchover 1");
+        side.failover("pcp_promote_node --switchover 1");
         let after = hospital.nodes(["primary", "primary", "none"]);
         let after = after.lines().last().unwrap_or_default().to_owned();
         assert_eq!(hospital.cluster.on_node(1, "postgres", "SELECT pg_is_in_recovery()"), "f");
@@ -446,13 +452,13 @@ fn own_pcp_tools_print_the_same_for_both_programs() {
             let name = line.split(' ').next().unwrap();
             let output = tool(line);
             assert_eq!(output, format!("{name} -- Command Successful\n--- errors\n--- success: true"));
+            if side.is_theirs && name != "pcp_reload_config" {
+                side.restarts(before);
+            }
             let wanted: &[&str] = if status == "up" { &["1", "2"] } else { &["3"] };
             wait::until_true("the node to change", || {
                 wanted.contains(&pcp::node(&side.balancer, 1)[2].as_str())
             });
-            if side.is_theirs && name != "pcp_reload_config" {
-                side.restarts(before);
-            }
         }
         let mut side = side;
         let stop = format!("pcp_stop_pgpool -m f -w -U {}", pcp::USER);

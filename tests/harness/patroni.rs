@@ -21,7 +21,7 @@ const SETTINGS: &str = "{ttl: 20, loop_wait: 1, retry_timeout: 3, maximum_lag_on
     postgresql: {use_pg_rewind: true, parameters: {fsync: 'off', max_connections: 100}}}";
 
 /// Time limit for the start of a member, which copies a server.
-const START_LIMIT: Duration = Duration::from_secs(60);
+const START_LIMIT: Duration = Duration::from_secs(180);
 
 /// A Patroni process and its PostgreSQL server.
 pub(crate) struct Member {

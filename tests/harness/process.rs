@@ -158,6 +158,13 @@ pub(crate) fn peak_memory_kib(pid: i32) -> u64 {
     status_number(pid, "VmHWM:")
 }
 
+/// Returns by how many KiB the peak has grown since [`peak_memory_kib`] returned `before`.
+///
+/// The reported peak can fall: the kernel records it only at some events, and from approximate counters.
+pub(crate) fn peak_growth_kib(pid: i32, before: u64) -> u64 {
+    peak_memory_kib(pid).saturating_sub(before)
+}
+
 /// Returns the resident memory of the process in KiB.
 pub(crate) fn memory_kib(pid: i32) -> u64 {
     status_number(pid, "VmRSS:")
