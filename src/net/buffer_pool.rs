@@ -38,7 +38,7 @@ impl BufferPool {
     }
 
     /// Keeps a buffer for the next use.
-    #[inline]
+    #[inline(always)]
     pub(super) fn recycle(&mut self, mut buffer: Vec<u8>) {
         if (1..=MAX_CAPACITY).contains(&buffer.capacity()) && self.0.len() < MAX_BUFFERS {
             buffer.clear();

@@ -262,6 +262,7 @@ impl Epoll {
     }
 
     /// After a write: polls for writability if it was short, otherwise reports `Drained` or closes.
+    #[inline(always)]
     fn after_write(&mut self, index: u32) {
         let Some(Some(conn)) = self.conns.get_mut(index as usize) else { return };
         if conn.write_error.is_some() {

@@ -225,7 +225,7 @@ impl Net {
     }
 
     /// Returns a buffer for reuse.
-    #[inline]
+    #[inline(always)]
     pub fn recycle(&mut self, chunk: Chunk) {
         match chunk.origin {
             BufferOrigin::Tls => self.tls_streams.recycle(chunk.data),

@@ -34,7 +34,7 @@ pub enum OutstandingRequest {
     /// An internal BEGIN, as Parse, Bind and Execute without a Sync: if it fails, the server skips the
     /// messages after it.
     Begin,
-    /// An internal WAIT FOR LSN for this WAL position, in the same transaction as the client's request after
+    /// A statement of an internal wait for this WAL position, in the same transaction as the client's request after
     /// it: if it fails, the server skips the request.
     WaitForLsn(u64),
     /// A Parse; `quiet` if it is internal.
@@ -471,6 +471,7 @@ impl ServerConn {
 
     /// True if it can be released to a shared pool: no transaction, no outstanding request, no announced
     /// shutdown.
+    #[inline(always)]
     pub fn can_release_shared(&self) -> bool {
         self.has_all_responses()
             && matches!(self.phase, Phase::CheckedOut)

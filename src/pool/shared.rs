@@ -215,8 +215,8 @@ impl Pool {
     /// True if all connections to `node` are in use that the sessions of this pool may have.
     pub fn is_exhausted(&self, member: &SharedPoolHandle, node: NodeId) -> bool {
         let has_idle =
-            |queue: &mut NodeQueue| queue.idle.iter().any(|slot| self.is_idle_in(&member.0, *slot));
-        self.full_servers.limit(node, member.0.key()).is_some() && !member.0.with_queue(node, has_idle)
+            |queue: &mut NodeQueue| queue.idle.iter().any(|slot| self.is_idle_in(&member.0, node, *slot));
+        self.is_at_limit(node, member.0.key()) && !member.0.with_queue(node, has_idle)
     }
 
     /// Queues the session for the next connection to `node` that is released to its shared pool.
@@ -225,9 +225,12 @@ impl Pool {
         self.shared.waiting_count += 1;
     }
 
-    fn is_idle_in(&self, shared_pool: &Rc<SharedPool>, slot: u32) -> bool {
+    /// True if an entry in the idle list of a node is valid. A closed connection stays there, and one to another node may
+    /// get its slot.
+    fn is_idle_in(&self, shared_pool: &Rc<SharedPool>, node: NodeId, slot: u32) -> bool {
         self.peek(slot).is_some_and(|backend| {
             matches!(backend.phase, Phase::Idle)
+                && backend.node == node
                 && backend.shared_pool.as_ref().is_some_and(|of| Rc::ptr_eq(of, shared_pool))
         })
     }
@@ -236,7 +239,7 @@ impl Pool {
     /// request would cancel the next session's statement.
     fn take_idle(&self, shared_pool: &Rc<SharedPool>, queue: &mut NodeQueue) -> Option<u32> {
         let is_free = |slot: &u32| {
-            self.is_idle_in(shared_pool, *slot)
+            self.is_idle_in(shared_pool, queue.node, *slot)
                 && self.peek(*slot).is_some_and(|connection| connection.pending_cancels == 0)
         };
         let at = queue.idle.iter().rposition(is_free)?;
@@ -460,7 +463,8 @@ impl Pool {
         let shared_pools = std::mem::take(&mut self.shared.pools);
         for shared_pool in shared_pools.values() {
             for queue in shared_pool.queues.borrow_mut().iter_mut() {
-                queue.idle.retain(|slot| self.is_idle_in(shared_pool, *slot));
+                let node = queue.node;
+                queue.idle.retain(|slot| self.is_idle_in(shared_pool, node, *slot));
             }
         }
         self.shared.pools = shared_pools;

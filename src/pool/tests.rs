@@ -469,6 +469,22 @@ fn short_reads_on_local_servers_share_the_processors() {
 }
 
 #[test]
+fn shared_pool_does_not_take_a_connection_to_another_node_for_a_lost_one() {
+    let mut fixture = PoolFixture::new("127.0.0.1");
+    fixture.pool.settings.node_addresses = [0, 1].map(|node| address(node, "127.0.0.1", None)).into();
+    let member = fixture.pool.join(pool_key(&[]));
+    let lost = fixture.open(0);
+    fixture.pool.release_shared(&mut fixture.wire, &member, lost, fixture.now);
+    fixture.pool.close_connection(&mut fixture.wire, lost);
+    let Checkout::Opening(slot) = fixture.checkout_on(1, 0) else { panic!("no new connection") };
+    assert_eq!(slot, lost);
+    fixture.log_in(slot);
+    fixture.pool.release_shared(&mut fixture.wire, &member, slot, fixture.now);
+    let found = [0, 1].map(|node| fixture.pool.checkout_shared(&member, node, 1, false, None, fixture.now));
+    assert_eq!(found, [SharedCheckout::None, SharedCheckout::Ready(slot)]);
+}
+
+#[test]
 fn shared_pool_prefers_last_released_and_queues_short_work() {
     let mut fixture = PoolFixture::new("127.0.0.1");
     let member = fixture.pool.join(pool_key(&[]));

@@ -34,6 +34,33 @@ pub fn choose_balance_node(
     preferred.or_else(|| draw(random, &|_| true)).or(cluster.main)
 }
 
+/// True if a session may keep its load balance node: [`choose_balance_node`] could still draw it.
+///
+/// Otherwise the node has only stood in for another one, or roles or weights have changed since the draw.
+pub fn may_keep_balance_node(
+    cluster: &ClusterView,
+    config: &RouteConfig,
+    preference: Option<Preference>,
+    node: NodeId,
+) -> bool {
+    // A preference may refer to roles, which are not known without a primary.
+    if preference.is_some() && cluster.primary.is_none() {
+        return true;
+    }
+    let draw_it_if_possible = &mut |random: f64, is_allowed: &dyn Fn(&NodeView) -> bool| {
+        let has_share = |view: &NodeView| view.usable && view.weight > 0.0 && is_allowed(view);
+        cluster
+            .node(node)
+            .filter(|view| has_share(view))
+            .map(|view| view.id)
+            .or_else(|| draw_by_weight(cluster, random, is_allowed))
+    };
+    // One number within the share of a preference, and one outside of it.
+    [0.0, 1.0].into_iter().any(|random| {
+        choose_balance_node(cluster, config, preference, random, draw_it_if_possible) == Some(node)
+    })
+}
+
 /// Draws a node by a redirect preference; `None` if the preferred node is not usable.
 fn draw_preferred(
     cluster: &ClusterView,

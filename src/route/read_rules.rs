@@ -40,9 +40,8 @@ impl RoutingInput<'_> {
             if !questions.is_empty() {
                 return Decision::QueryCatalog(questions);
             }
-            // Skip the check if write tracking could not change any more, or is not used.
-            let is_recorded = !self.config.load_balance || self.session.history.has_recorded_all_writes();
-            let write = if is_recorded { WriteKind::No } else { self.write_kind(statement) };
+            // Without load balancing the catalog is not queried, and no read depends on earlier writes.
+            let write = if self.config.load_balance { self.write_kind(statement) } else { WriteKind::No };
             return route_to(Target::Primary, reason, write);
         }
         let mut checks = self.check_statement(statement);

@@ -1,19 +1,20 @@
 //! Reasons for routing decisions: one variant per rule, each with a short text.
 //!
-//! The texts appear in the log and in `PGPOOL EXPLAIN ROUTE`; they are defined only here.
+//! The texts appear in the log and in `PGPOOL EXPLAIN ROUTE`; they are defined only here and in `SessionRule`.
 #![forbid(unsafe_code)]
 
 use std::borrow::Cow;
-use std::{fmt, iter};
+use std::iter;
 
-use strum::{EnumCount, EnumDiscriminants, EnumIter, IntoEnumIterator, IntoStaticStr};
+use strum::{Display, EnumCount, EnumDiscriminants, EnumIter, IntoEnumIterator, IntoStaticStr};
 
+use super::SessionRule;
 use crate::shm;
 use crate::sql::Name;
 use crate::types::NodeId;
 
 /// The rule that decided.
-#[derive(Clone, Debug, PartialEq, Eq, EnumDiscriminants)]
+#[derive(Clone, Debug, PartialEq, Eq, Display, EnumDiscriminants)]
 #[strum_discriminants(
     name(Rule),
     vis(),
@@ -22,161 +23,163 @@ use crate::types::NodeId;
 )]
 pub enum Reason {
     /// A read that any node may serve.
+    #[strum(to_string = "read")]
     Read,
     /// Nothing to execute.
+    #[strum(to_string = "empty query")]
     Empty,
     /// `backend_clustering_mode = raw`.
+    #[strum(to_string = "raw mode uses the main node only")]
     RawMode,
     /// `native_replication` or `snapshot_isolation`.
+    #[strum(to_string = "in replication modes the session sends writes to all nodes, and reads to one")]
     ReplicationMode,
-    /// `load_balance_mode = off`.
-    LoadBalanceOff,
-    /// No node but the primary is usable.
-    OnlyNode,
     /// Several statements in one string.
+    #[strum(to_string = "several statements in one query")]
     MultiStatement,
     /// The parser did not accept it.
+    #[strum(to_string = "could not be parsed, so treated as a write")]
     NotParsed,
     /// Nested too deep, or names too many objects.
+    #[strum(to_string = "nested too deep, so treated as a write")]
     TooDeep,
     /// Too long to be parsed.
+    #[strum(to_string = "too long to parse, so treated as a write")]
     TooLong,
     /// Not UTF-8.
+    #[strum(to_string = "not UTF-8, so treated as a write")]
     NotUtf8,
     /// A command that writes, or that a standby cannot run; holds the command's name.
+    #[strum(to_string = "{0} runs on the primary")]
     PrimaryCommand(&'static str),
     /// SELECT FOR UPDATE, FOR SHARE etc.
+    #[strum(to_string = "locks rows")]
     RowLocks,
     /// A data-modifying CTE, or SELECT INTO.
+    #[strum(to_string = "changes data inside a query")]
     Modifies,
     /// Does not begin with the first letter of a read: a leading comment, VALUES.
+    #[strum(to_string = "does not begin like a read (allow_sql_comments is off)")]
     FirstLetter,
     /// BEGIN, COMMIT, SAVEPOINT …
+    #[strum(to_string = "transaction control")]
     TransactionControl,
     /// SET, RESET, DISCARD: run on all nodes of the session to keep its state the same.
+    #[strum(to_string = "changes the state of the session")]
     SessionState,
     /// SET to a value that a standby refuses.
+    #[strum(to_string = "a standby refuses this setting")]
     StandbyRefusesSetting,
     /// WAIT FOR LSN, which only a standby can execute.
+    #[strum(to_string = "waits for replication")]
     WaitsForReplication,
     /// LOCK TABLE in a mode that standbys accept.
+    #[strum(to_string = "lock that a standby accepts")]
     WeakLock,
     /// EXECUTE or DEALLOCATE of a prepared statement.
+    #[strum(to_string = "where it was prepared")]
     Prepared,
-    /// The transaction has failed.
-    TransactionFailed,
-    /// The transaction is open on the primary only.
-    TransactionOnPrimary,
-    /// The transaction is SERIALIZABLE.
-    Serializable,
-    /// The transaction is REPEATABLE READ and may write: reads and writes need the same snapshot.
-    WritableSnapshot,
     /// The READ ONLY transaction has its snapshot on a standby.
+    #[strum(to_string = "the snapshot of the transaction is on that node")]
     SnapshotNode,
-    /// `set_config` with a value that only the server knows.
-    UnknownSetting,
     /// Reads the start time of a transaction that may write.
+    #[strum(to_string = "reads the start time of a transaction that may write")]
     TransactionTime,
-    /// The transaction has written.
-    TransactionWrote,
-    /// An earlier transaction of the session has written (`trans_transaction`).
-    EarlierTransactionWrote,
-    /// The session has written (`always`).
-    SessionWrote,
     /// Reads a system catalog.
+    #[strum(to_string = "reads system catalog {0}")]
     SystemCatalog(Name),
     /// Reads a temporary table.
+    #[strum(to_string = "reads temporary table {0}")]
     TempTable(Name),
     /// Reads an unlogged table.
+    #[strum(to_string = "reads unlogged table {0}")]
     UnloggedTable(Name),
     /// Reads a sequence as if it were a table.
+    #[strum(to_string = "reads sequence {0}")]
     Sequence(Name),
     /// Reads a view to which the inner reason applies.
+    #[strum(to_string = "view {0}: {1}")]
     View(Name, Box<Reason>),
     /// Reads a table that the transaction has written (`dml_adaptive`).
+    #[strum(to_string = "the transaction has written table {0}")]
     TableWritten(Name),
     /// Reads a table that some session has written recently (`dml_adaptive_global`).
+    #[strum(to_string = "table {0} was written recently")]
     TableWrittenLately(Name),
     /// Some session has recently written unknown tables, or pgbalancer has just started.
+    #[strum(to_string = "unknown tables were written recently, or pgbalancer has just started")]
     WrittenLately,
     /// Matches `primary_routing_query_pattern_list`.
+    #[strum(to_string = "matches primary_routing_query_pattern_list")]
     PrimaryPattern,
     /// Calls a function that is not in `read_only_function_list`.
+    #[strum(to_string = "function {0} is not in read_only_function_list")]
     NotReadOnlyFunction(Name),
     /// Calls a function of `write_function_list`.
+    #[strum(to_string = "function {0} is in write_function_list")]
     WriteFunction(Name),
     /// Calls a volatile function.
+    #[strum(to_string = "function {0} is volatile")]
     VolatileFunction(Name),
     /// Mentions a temporary relation or type of the session, perhaps in a literal.
+    #[strum(to_string = "mentions a temporary table or type of the session")]
     MentionsTemp,
     /// Calls a function that may read the session's temporary tables.
+    #[strum(to_string = "function {0} may read the session's temporary tables")]
     MayReadTemp(Name),
     /// Calls a function that may read the start time of a transaction that may write.
+    #[strum(to_string = "function {0} may read the start time of a transaction that may write")]
     MayReadTime(Name),
     /// Calls a function with a result that depends on the node it runs on.
+    #[strum(to_string = "function {0} depends on the node that it runs on")]
     NodeFunction(Name),
     /// Reads a setting that tells a standby from the primary.
+    #[strum(to_string = "reads a setting that may differ on a standby")]
     RoleSetting,
     /// Calls a function that fails on every standby.
+    #[strum(to_string = "function {0} fails on a standby")]
     PrimaryFunction(Name),
     /// Signals the server process with this PID, on the node that runs it.
+    #[strum(to_string = "process {0} runs on that node")]
     ProcessOfNode(i32),
     /// A standby has refused the statement before.
+    #[strum(to_string = "a standby has refused it before")]
     Refused,
     /// The session's load balance node.
+    #[strum(to_string = "the session's load balance node")]
     BalanceNode,
     /// The load balance node is not usable.
+    #[strum(to_string = "node {0} is not usable")]
     NodeUnusable(NodeId),
     /// Replication delay of the load balance node is over the threshold.
+    #[strum(to_string = "replication delay of node {0} is over the threshold")]
     DelayOver(NodeId),
     /// Replication delay of the load balance node is unknown while a threshold is set.
+    #[strum(to_string = "replication delay of node {0} is not known")]
     DelayUnknown(NodeId),
     /// The load balance node lags; another standby has the lowest delay.
+    #[strum(to_string = "node {0} lags, a standby with lower delay is used")]
     LowerDelay(NodeId),
     /// The load balance node has not replayed the writes that the read must see (`read_after_write`).
+    #[strum(to_string = "the load balance node has not replayed earlier writes")]
     NotReplayed,
+    /// A rule for all reads of the session. Must be the last variant: these rules are numbered from here on.
+    #[strum(to_string = "{0}")]
+    Session(SessionRule),
 }
 
 /// Rule number 0, for statements that must follow an open batch, cursor or failed transaction.
 const CONTINUATION: &str = "continuation";
 
-const _: () = assert!(Rule::COUNT < shm::RULES);
+const _: () = assert!(Rule::COUNT + SessionRule::COUNT <= shm::RULES);
 
 /// Returns the number and name of each rule, for statistics; see [`Reason::rule_number`].
 pub fn numbered_rules() -> impl Iterator<Item = (usize, &'static str)> {
-    iter::once(CONTINUATION).chain(Rule::iter().map(Rule::into)).enumerate()
-}
-
-impl fmt::Display for Reason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Reason::PrimaryCommand(command) => write!(f, "{command} runs on the primary"),
-            Reason::SystemCatalog(name) => write!(f, "reads system catalog {name}"),
-            Reason::TempTable(name) => write!(f, "reads temporary table {name}"),
-            Reason::UnloggedTable(name) => write!(f, "reads unlogged table {name}"),
-            Reason::TableWritten(name) => write!(f, "the transaction has written table {name}"),
-            Reason::TableWrittenLately(name) => write!(f, "table {name} was written recently"),
-            Reason::Sequence(name) => write!(f, "reads sequence {name}"),
-            Reason::View(name, reason) => write!(f, "view {name}: {reason}"),
-            Reason::NotReadOnlyFunction(name) => {
-                write!(f, "function {name} is not in read_only_function_list")
-            }
-            Reason::WriteFunction(name) => write!(f, "function {name} is in write_function_list"),
-            Reason::VolatileFunction(name) => write!(f, "function {name} is volatile"),
-            Reason::MayReadTemp(name) => write!(f, "function {name} may read the session's temporary tables"),
-            Reason::MayReadTime(name) => {
-                write!(f, "function {name} may read the start time of a transaction that may write")
-            }
-            Reason::NodeFunction(name) => write!(f, "function {name} depends on the node that it runs on"),
-            Reason::PrimaryFunction(name) => write!(f, "function {name} fails on a standby"),
-            Reason::ProcessOfNode(pid) => write!(f, "process {pid} runs on that node"),
-            Reason::NodeUnusable(id) => write!(f, "node {id} is not usable"),
-            Reason::DelayOver(id) => write!(f, "replication delay of node {id} is over the threshold"),
-            Reason::DelayUnknown(id) => write!(f, "replication delay of node {id} is not known"),
-            Reason::LowerDelay(id) => write!(f, "node {id} lags, a standby with lower delay is used"),
-            fixed => f.write_str(fixed.text()),
-        }
-    }
+    let of_statements = Rule::iter().take_while(|rule| *rule != Rule::Session).map(Rule::into);
+    iter::once(CONTINUATION)
+        .chain(of_statements)
+        .chain(SessionRule::iter().map(SessionRule::into))
+        .enumerate()
 }
 
 impl Reason {
@@ -208,58 +211,30 @@ impl Reason {
 
     /// Returns the name of the rule: the variant in snake case.
     pub fn rule(&self) -> &'static str {
-        Rule::from(self).into()
+        match self {
+            Reason::Session(rule) => rule.into(),
+            _ => Rule::from(self).into(),
+        }
     }
 
     /// Returns the number of the rule; 0 is for statements that no rule decides about.
     #[inline]
     pub fn rule_number(&self) -> u8 {
-        Rule::from(self) as u8 + 1
+        let among_session_rules = if let Reason::Session(rule) = self { *rule as u8 } else { 0 };
+        Rule::from(self) as u8 + 1 + among_session_rules
     }
+}
 
-    fn text(&self) -> &'static str {
-        match self {
-            Reason::Read => "read",
-            Reason::Empty => "empty query",
-            Reason::RawMode => "raw mode uses the main node only",
-            Reason::ReplicationMode => {
-                "in replication modes the session sends writes to all nodes, and reads to one"
-            }
-            Reason::LoadBalanceOff => "load_balance_mode is off",
-            Reason::OnlyNode => "no other node is usable",
-            Reason::MultiStatement => "several statements in one query",
-            Reason::NotParsed => "could not be parsed, so treated as a write",
-            Reason::TooDeep => "nested too deep, so treated as a write",
-            Reason::TooLong => "too long to parse, so treated as a write",
-            Reason::NotUtf8 => "not UTF-8, so treated as a write",
-            Reason::RowLocks => "locks rows",
-            Reason::Modifies => "changes data inside a query",
-            Reason::FirstLetter => "does not begin like a read (allow_sql_comments is off)",
-            Reason::TransactionControl => "transaction control",
-            Reason::SessionState => "changes the state of the session",
-            Reason::StandbyRefusesSetting => "a standby refuses this setting",
-            Reason::WaitsForReplication => "waits for replication",
-            Reason::WeakLock => "lock that a standby accepts",
-            Reason::Prepared => "where it was prepared",
-            Reason::TransactionFailed => "the transaction has failed",
-            Reason::TransactionOnPrimary => "the transaction is open on the primary only",
-            Reason::Serializable => "the transaction is serializable",
-            Reason::WritableSnapshot => "the transaction keeps one snapshot and may need the primary",
-            Reason::SnapshotNode => "the snapshot of the transaction is on that node",
-            Reason::UnknownSetting => "a setting has a value that only the primary knows",
-            Reason::TransactionTime => "reads the start time of a transaction that may write",
-            Reason::TransactionWrote => "the transaction has written",
-            Reason::EarlierTransactionWrote => "an earlier transaction of the session has written",
-            Reason::SessionWrote => "the session has written",
-            Reason::WrittenLately => "unknown tables were written recently, or pgbalancer has just started",
-            Reason::MentionsTemp => "mentions a temporary table or type of the session",
-            Reason::RoleSetting => "reads a setting that may differ on a standby",
-            Reason::PrimaryPattern => "matches primary_routing_query_pattern_list",
-            Reason::Refused => "a standby has refused it before",
-            Reason::BalanceNode => "the session's load balance node",
-            Reason::NotReplayed => "the load balance node has not replayed earlier writes",
-            // Variants with a name or a node are formatted by `Display`.
-            _ => "",
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn number_of_a_rule_leads_to_its_name() {
+        let of_sessions = SessionRule::iter().map(Reason::Session);
+        for reason in of_sessions.chain([Reason::Read, Reason::NotReplayed]) {
+            let number = usize::from(reason.rule_number());
+            assert_eq!(numbered_rules().nth(number), Some((number, reason.rule())));
         }
     }
 }

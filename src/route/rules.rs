@@ -5,7 +5,8 @@
 
 use super::read_rules::RoutingInput;
 use super::{
-    Catalog, ClusterView, Decision, Mode, Reason, Route, RouteConfig, SessionView, Target, WriteKind,
+    Catalog, ClusterView, Decision, Mode, Reason, Route, RouteConfig, SessionRule, SessionView, Target,
+    WriteKind,
 };
 use crate::sql::{BeginOptions, Isolation, Kind, ParseOutcome, ParsedQuery, Statement, is_false};
 
@@ -151,9 +152,9 @@ fn route_unless_bound(
     write: WriteKind,
 ) -> Decision {
     if !input.config.load_balance {
-        route_to(Target::Primary, Reason::LoadBalanceOff, write)
+        route_to(Target::Primary, Reason::Session(SessionRule::LoadBalanceOff), write)
     } else if input.session.history.tx_primary_only {
-        route_to(Target::Primary, Reason::TransactionOnPrimary, write)
+        route_to(Target::Primary, Reason::Session(SessionRule::TransactionOnPrimary), write)
     } else {
         route_to(target, reason, write)
     }

@@ -1,7 +1,54 @@
 //! Rules that send all reads of a session to the write node, whatever they read.
 #![forbid(unsafe_code)]
 
+use std::fmt;
+
+use strum::{EnumCount, EnumIter, IntoStaticStr};
+
 use super::{ClusterView, OnWrite, Reason, RouteConfig, WriteKind};
+
+/// A rule that sends all reads of a session to the write node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, EnumCount, EnumIter, IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub enum SessionRule {
+    /// `load_balance_mode = off`.
+    LoadBalanceOff,
+    /// No node but the primary is usable.
+    OnlyNode,
+    /// The session has written (`always`).
+    SessionWrote,
+    /// `set_config` with a value that only the server knows.
+    UnknownSetting,
+    /// The transaction is open on the primary only.
+    TransactionOnPrimary,
+    /// The transaction is SERIALIZABLE.
+    Serializable,
+    /// The transaction has failed.
+    TransactionFailed,
+    /// The transaction has written.
+    TransactionWrote,
+    /// An earlier transaction of the session has written (`trans_transaction`).
+    EarlierTransactionWrote,
+    /// The transaction is REPEATABLE READ and may write: reads and writes need the same snapshot.
+    WritableSnapshot,
+}
+
+impl fmt::Display for SessionRule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            SessionRule::LoadBalanceOff => "load_balance_mode is off",
+            SessionRule::OnlyNode => "no other node is usable",
+            SessionRule::SessionWrote => "the session has written",
+            SessionRule::UnknownSetting => "a setting has a value that only the primary knows",
+            SessionRule::TransactionOnPrimary => "the transaction is open on the primary only",
+            SessionRule::Serializable => "the transaction is serializable",
+            SessionRule::TransactionFailed => "the transaction has failed",
+            SessionRule::TransactionWrote => "the transaction has written",
+            SessionRule::EarlierTransactionWrote => "an earlier transaction of the session has written",
+            SessionRule::WritableSnapshot => "the transaction keeps one snapshot and may need the primary",
+        })
+    }
+}
 
 /// What a session has done so far, as far as it matters to all of its reads.
 #[derive(Clone, Copy, Debug, Default)]
@@ -27,36 +74,31 @@ pub struct SessionHistory {
 }
 
 impl SessionHistory {
-    /// Returns why all reads go to the write node; `None`: it depends on what they read.
+    /// Returns why all reads go to the write node; `None`: it depends on what they read. The first rule
+    /// that applies is the reason.
     #[inline]
     pub fn reason_for_primary(&self, cluster: &ClusterView, config: &RouteConfig) -> Option<Reason> {
         let has_written = self.tx_wrote.is_write();
-        Some(match config.on_write {
-            _ if !config.load_balance => Reason::LoadBalanceOff,
-            _ if cluster.is_primary_alone() => Reason::OnlyNode,
-            OnWrite::Always if self.session_wrote => Reason::SessionWrote,
-            _ if self.unknown_setting => Reason::UnknownSetting,
-            _ if self.tx_primary_only => Reason::TransactionOnPrimary,
-            _ if self.serializable && !self.tx_failed => Reason::Serializable,
+        let rule = match config.on_write {
+            _ if !config.load_balance => SessionRule::LoadBalanceOff,
+            _ if cluster.is_primary_alone() => SessionRule::OnlyNode,
+            OnWrite::Always if self.session_wrote => SessionRule::SessionWrote,
+            _ if self.unknown_setting => SessionRule::UnknownSetting,
+            _ if self.tx_primary_only => SessionRule::TransactionOnPrimary,
+            _ if self.serializable && !self.tx_failed => SessionRule::Serializable,
             _ if !self.in_transaction => return None,
-            _ if self.tx_failed => Reason::TransactionFailed,
+            _ if self.tx_failed => SessionRule::TransactionFailed,
             OnWrite::Transaction | OnWrite::TransTransaction | OnWrite::Always if has_written => {
-                Reason::TransactionWrote
+                SessionRule::TransactionWrote
             }
-            OnWrite::TransTransaction if self.any_tx_wrote => Reason::EarlierTransactionWrote,
+            OnWrite::TransTransaction if self.any_tx_wrote => SessionRule::EarlierTransactionWrote,
             // Writes to known tables affect only reads of these tables.
             OnWrite::DmlAdaptive | OnWrite::DmlAdaptiveGlobal if self.tx_wrote == WriteKind::AnyTable => {
-                Reason::TransactionWrote
+                SessionRule::TransactionWrote
             }
-            _ if self.snapshot_on_write_node && !config.quirks => Reason::WritableSnapshot,
+            _ if self.snapshot_on_write_node && !config.quirks => SessionRule::WritableSnapshot,
             _ => return None,
-        })
-    }
-
-    /// True if another write would not change anything here.
-    pub(super) fn has_recorded_all_writes(&self) -> bool {
-        self.session_wrote
-            && self.any_tx_wrote
-            && (self.tx_wrote == WriteKind::AnyTable || !self.in_transaction)
+        };
+        Some(Reason::Session(rule))
     }
 }

@@ -777,6 +777,15 @@ fn disable_load_balance_on_write_modes() {
     }
 }
 
+/// `read_after_write` needs each write, also while no read can go to a standby.
+#[test]
+fn function_counts_as_a_write_after_earlier_writes() {
+    let history =
+        SessionHistory { any_tx_wrote: true, session_wrote: true, unknown_setting: true, ..idle().history };
+    let expected = "P w | a setting has a value that only the primary knows";
+    check(&after(history), &RouteConfig::default(), &[("SELECT nextval('s')", expected)]);
+}
+
 #[test]
 fn dml_adaptive_reads_written_tables_on_primary() {
     let written = [Name::new(None, "one"), Name::new(Some("s"), "two")];
@@ -1134,6 +1143,27 @@ mod nodes {
         view.primary = None;
         assert_eq!(choose(&view, &off, None, 0.99), Some(0));
         assert_eq!(choose(&view, &with(|c| c.mode = Mode::Raw), None, 0.99), Some(0));
+    }
+
+    #[test]
+    fn session_keeps_only_a_node_that_could_be_drawn() {
+        let kept = |view: &ClusterView, preference: Option<(RedirectTo, f64)>| -> Vec<NodeId> {
+            let preference = preference.map(|(to, weight)| Preference { to, weight });
+            (0..3).filter(|node| may_keep_balance_node(view, &with(|_| ()), preference, *node)).collect()
+        };
+        let mut view = cluster();
+        assert_eq!(kept(&view, None), [0, 1, 2]);
+        assert_eq!(kept(&view, Some((RedirectTo::Primary, 1.0))), [0]);
+        assert_eq!(kept(&view, Some((RedirectTo::Primary, 0.5))), [0, 1, 2]);
+        assert_eq!(kept(&view, Some((RedirectTo::Standby, 1.0))), [1, 2]);
+        assert_eq!(kept(&view, Some((RedirectTo::Node(2), 0.0))), [0, 1]);
+        view.nodes[1].weight = 0.0;
+        assert_eq!(kept(&view, None), [0, 2]);
+        assert_eq!(kept(&view, Some((RedirectTo::Node(1), 0.5))), [0, 1, 2]);
+        (view.nodes[0].weight, view.nodes[2].usable) = (0.0, false);
+        assert_eq!(kept(&view, None), [0]);
+        view.primary = None;
+        assert!(kept(&view, Some((RedirectTo::Primary, 1.0))).contains(&1));
     }
 
     /// Columns: thresholds in bytes and µs, delay of nodes 1 and 2, prefer_lower_delay_standby, node, reason.

@@ -34,7 +34,6 @@ pub use session_table::SessionTable;
 
 use crate::auth::client_login::AuthMethod;
 use crate::net::{ConnId, Peer};
-use crate::types::NodeId;
 use client::close::ErrorReply;
 use client::identity::ClientIdentity;
 use client::input::{Input, Streaming};
@@ -47,7 +46,7 @@ use query::console::ConsoleState;
 use query::load_balance::LoadBalance;
 use query::pipeline::{PendingEffect, Pipeline};
 use query::result_cache::ResultCacheState;
-use replicated::ReplicatedSession;
+use replicated::Replication;
 use server::links::{AttachedServer, Servers};
 use state::prepared::{FailedPrepare, JustParsed, Portal, PrepareSource, Prepared, PreparedStatements};
 use state::server_state::ServerState;
@@ -117,13 +116,7 @@ pub struct Session {
     result_cache: OnDemand<ResultCacheState>,
     identity: ClientIdentity,
     login: OnDemand<Login>,
-    replication: OnDemand<ReplicatedSession>,
-}
-
-impl Servers {
-    fn attached_server(&mut self, node: NodeId) -> Option<&mut AttachedServer> {
-        self.links.iter_mut().find(|link| link.node == node)
-    }
+    replication: OnDemand<Replication>,
 }
 
 impl Session {
@@ -155,12 +148,6 @@ impl Session {
         }
     }
 
-    /// True in the clustering modes in which pgbalancer itself replicates writes.
-    #[inline]
-    fn is_replicated(&self) -> bool {
-        self.replication.used().is_some_and(|replication| replication.is_enabled)
-    }
-
     /// True if the session has ended and its slot may be reused.
     pub fn is_closed(&self) -> bool {
         matches!(self.phase, SessionPhase::Closed)
@@ -181,7 +168,7 @@ impl Session {
         matches!(self.phase, SessionPhase::Active | SessionPhase::Walsender)
             && self.identity.cancel_key.0 == pid
             && !key.is_empty()
-            && self.identity.cancel_key.1 == key
+            && *self.identity.cancel_key.1 == *key
     }
 
     /// True if the session has this number and has not ended.
@@ -210,7 +197,7 @@ impl Session {
             self.reject_waiting_message(ctx, ErrorReply::Local("57014", text));
             return Vec::new();
         }
-        if self.cancel_snapshot_lock_wait(ctx) {
+        if self.replicated().is_some_and(|mut session| session.cancel_snapshot_lock_wait(ctx)) {
             return Vec::new();
         }
         self.cancel_targets(ctx)

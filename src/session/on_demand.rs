@@ -32,13 +32,14 @@ share_defaults!(
     super::failover::primary_search::PrimarySearch,
     super::query::console::ConsoleState,
     super::query::result_cache::ResultCacheState,
-    super::replicated::ReplicatedSession,
+    super::replicated::Replication,
     super::state::pinned::PinnedState,
     super::state::prepared::PreparedStatements,
     super::state::reported_settings::ReportedSettings,
     super::state::temp_tables::TempTables,
     super::state::write_tracking::UnfinishedWrites,
     super::stats::protocol_log::ProtocolLogState,
+    std::collections::VecDeque<super::stats::statement_timing::Running>,
 );
 
 impl<T> OnDemand<T> {

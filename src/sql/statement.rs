@@ -438,6 +438,11 @@ pub enum Kind {
 }
 
 impl Kind {
+    /// True for COMMIT and ROLLBACK, also with AND CHAIN.
+    pub fn ends_transaction(&self) -> bool {
+        matches!(self, Kind::Commit { .. } | Kind::Rollback { .. })
+    }
+
     /// True for statements that never have parameters, nor a result with rows.
     pub fn has_neither_parameters_nor_rows(&self) -> bool {
         !matches!(

@@ -127,11 +127,6 @@ impl VolatileCalls {
         self.uses_random
     }
 
-    /// True if the servers must be asked for the same random values.
-    pub fn with_random(self, uses_random: bool) -> VolatileCalls {
-        VolatileCalls { uses_random: self.uses_random || uses_random, ..self }
-    }
-
     /// True if the text returns another UUID for each row.
     pub fn has_uuids_per_row(&self) -> bool {
         self.replaced.iter().any(|(_, replacement)| *replacement == Replacement::Uuid)

@@ -305,8 +305,17 @@ mod tests {
         }
     }
 
+    /// Returns a free port that no other call has returned: the kernel may choose the same one again.
     fn free() -> u16 {
-        std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
+        static RETURNED: std::sync::Mutex<Vec<u16>> = std::sync::Mutex::new(Vec::new());
+        let mut returned = RETURNED.lock().unwrap();
+        loop {
+            let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+            if !returned.contains(&port) {
+                returned.push(port);
+                return port;
+            }
+        }
     }
 
     fn files(dir: &Path) -> usize {

@@ -8,8 +8,9 @@ use super::read::Reader;
 use super::{ParseError, frame, write};
 
 /// Transaction status in ReadyForQuery.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub enum TxStatus {
+    #[default]
     Idle,
     InTransaction,
     /// In a failed transaction, which accepts only commands that end it.

@@ -156,6 +156,17 @@ fn catalog_lookups_are_shared_between_workers() {
 }
 
 #[test]
+fn catalog_lookup_leaves_jit_as_the_client_has_set_it() {
+    let fixture = Fixture::new("lookup_jit", reads_on_node_1);
+    let mut client = fixture.client();
+    client.query("SET jit = on").succeeded();
+    for sql in ["SELECT abs(n) FROM t", "BEGIN ISOLATION LEVEL REPEATABLE READ", "SELECT sign(n) FROM t"] {
+        assert!(client.query(sql).succeeded().messages.iter().all(|message| message.kind != 'N'), "{sql}");
+    }
+    assert_eq!(client.query_value("SHOW jit"), "on");
+}
+
+#[test]
 fn relcache_query_target_selects_the_queried_node() {
     for (target, node) in [("primary", 0), ("load_balance_node", 1)] {
         let fixture = Fixture::new("query_target", |conf| {

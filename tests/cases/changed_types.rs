@@ -56,6 +56,20 @@ fn changed_result_type_of_a_read_reaches_the_client() {
 }
 
 #[test]
+fn closed_statement_is_removed_from_a_node_that_prepared_it_before_its_description() {
+    let fixture = fixture("types_closed", "session", reads_on_node_1);
+    let mut client = fixture.client();
+    client.query("BEGIN; UPDATE t SET n = n").succeeded();
+    client.parse("s", "SELECT 7").sync().send().read_until_ready().succeeded();
+    client.query("COMMIT").succeeded();
+    // The Describe and the Close go to the standby.
+    client.describe('S', "s").sync().send().read_until_ready().succeeded();
+    client.parse("", "SELECT 1").bind("", "", &[]).execute("", 0).close('S', "s").sync();
+    client.send().read_until_ready().succeeded();
+    assert_eq!(execute(&mut client).error_code(), "26000");
+}
+
+#[test]
 fn changed_type_is_noticed_on_the_next_node() {
     for mode in MODES {
         let fixture = fixture("types_node", mode, reads_on_node_1);

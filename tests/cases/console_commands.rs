@@ -118,3 +118,20 @@ fn explain_route_shows_node_rule_and_reason() {
     assert_eq!(client.query_value("SELECT count(*) FROM t"), "1");
     assert_eq!(client.query("PGPOOL EXPLAIN ROUTE").error_code(), "42601");
 }
+
+/// psycopg prepares what it runs often, and removes its statements with DEALLOCATE.
+#[test]
+fn sql_commands_remove_prepared_console_commands() {
+    let fixture = Fixture::new("own_deallocate", reads_on_node_1);
+    let mut client = fixture.client();
+    for removal in ["DEALLOCATE mine", "DEALLOCATE ALL", "DISCARD ALL"] {
+        client.parse("mine", "SHOW POOL_NODES").sync().send().read_until_ready().succeeded();
+        assert_eq!(client.query("EXECUTE mine").error_code(), "26000");
+        assert_eq!(client.query("PREPARE mine AS SELECT 1").error_code(), "42P05");
+        client.bind("", "mine", &[]).execute("", 0).sync().send();
+        assert_eq!(client.read_until_ready().succeeded().tags(), ["SELECT 3"]);
+        client.query(removal).succeeded();
+        client.bind("", "mine", &[]).execute("", 0).sync().send();
+        assert_eq!(client.read_until_ready().error_code(), "26000", "{removal}");
+    }
+}

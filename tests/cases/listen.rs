@@ -247,6 +247,22 @@ fn drivers_receive_notifications() {
 }
 
 #[test]
+fn function_sends_own_notifications_while_all_reads_run_on_the_primary() {
+    let database = shared().database("own_function");
+    for load_balance in ["on", "off"] {
+        let balancer = Balancer::start(sharing(4).set("load_balance_mode", load_balance));
+        let mut client = Client::connect(&balancer.target(&database));
+        // After this block, only the primary knows the settings.
+        for sql in ["BEGIN", "DO 'BEGIN PERFORM 1; END'", "COMMIT", "LISTEN a"] {
+            client.query(sql).succeeded();
+        }
+        let reply = client.query("SELECT pg_notify('a', 'b')").succeeded();
+        let received: Vec<_> = reply.messages.iter().filter(|it| it.kind == 'A').map(notification).collect();
+        assert_eq!(received, [(client.pid, "a:b".to_owned())], "{load_balance}");
+    }
+}
+
+#[test]
 fn notifications_of_other_sessions_are_never_own() {
     let database = shared().database("listen_senders");
     let balancer = Balancer::start(sharing(6));

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use super::query_cache::is_cached;
 use crate::harness::balancer::Conf;
 use crate::harness::load::{self, Load};
-use crate::harness::message::Body;
+use crate::harness::message::{Body, Reply};
 use crate::harness::recovery::install_functions;
 use crate::harness::{Balancer, Client, Cluster, pcp, tools, wait};
 
@@ -516,4 +516,138 @@ fn query_cache_serves_replicated_sessions() {
     assert_eq!(two.query_value("SELECT n FROM t"), "3");
     two.query("CREATE TEMP TABLE t AS SELECT 4 AS n").succeeded();
     assert_eq!([&mut one, &mut two].map(|client| client.query_value("SELECT n FROM t")), ["3", "4"]);
+}
+
+/// If the name still stood for the read, the write would run on one node only.
+#[test]
+fn name_of_a_statement_changes_only_when_the_server_accepts_that() {
+    let cluster = independent_servers(2);
+    let balancer = Balancer::start_unready(conf(&cluster));
+    let mut client = Client::connect(&balancer.target("postgres"));
+    client.query("CREATE TABLE t (n int)").succeeded();
+    let (read, write) = ("SELECT 1", "INSERT INTO t VALUES (1)");
+    let mut rows = 0;
+    let mut expect_write = |client: &mut Client, name: &str| {
+        client.bind("", name, &[]).execute("", 0).sync().send();
+        assert_eq!(client.read_until_ready().succeeded().tags(), ["INSERT 0 1"]);
+        rows += 1;
+        assert_eq!(assert_equal_on_nodes(&cluster, &[0, 1], "SELECT count(*) FROM t"), rows.to_string());
+    };
+    client.parse("rejected", write).parse("rejected", read).sync().send();
+    assert_eq!(client.read_until_ready().error_code(), "42P05");
+    expect_write(&mut client, "rejected");
+    client.parse("", "SELECT missing").close('S', "rejected").parse("rejected", read).sync().send();
+    assert_eq!(client.read_until_ready().error_code(), "42703");
+    expect_write(&mut client, "rejected");
+    // Only the main node gets a request that fails there.
+    client.close('S', "rejected").parse("", "SELECT missing").sync().send();
+    assert_eq!(client.read_until_ready().error_code(), "42703");
+    client.parse("rejected", write).sync().send().read_until_ready().succeeded();
+    expect_write(&mut client, "rejected");
+    client.parse("closed", read).parse("deallocated", read).close('S', "closed").sync().send();
+    client.read_until_ready().succeeded();
+    client.query("DEALLOCATE deallocated").succeeded();
+    for name in ["closed", "deallocated"] {
+        client.query(&format!("PREPARE {name} AS {write}")).succeeded();
+        expect_write(&mut client, name);
+    }
+}
+
+#[test]
+fn prepared_statements_write_equal_values_in_sql_and_in_the_extended_protocol() {
+    let cluster = independent_servers(2);
+    let balancer = Balancer::start_unready(conf(&cluster));
+    let mut client = Client::connect(&balancer.target("postgres"));
+    client.query("CREATE TABLE t (at timestamptz, value float8)").succeeded();
+    let write = "INSERT INTO t VALUES (now(), random())";
+    let run_both_ways = |client: &mut Client, name: &str| {
+        client.query(&format!("EXECUTE {name}")).succeeded();
+        client.bind("", name, &[]).execute("", 0).sync().send().read_until_ready().succeeded();
+    };
+    client.parse("parsed", write).sync().send().read_until_ready().succeeded();
+    run_both_ways(&mut client, "parsed");
+    client.query(&format!("PREPARE p AS {write}")).succeeded();
+    assert_eq!(client.query("PREPARE p AS SELECT 1").error_code(), "42P05");
+    run_both_ways(&mut client, "p");
+    // Within a batch, the last change of a name counts.
+    let for_each_row = "PREPARE p AS INSERT INTO t SELECT 'epoch', random() FROM generate_series(1, 2)";
+    for sql in ["DEALLOCATE p", for_each_row, "EXECUTE p", "DEALLOCATE parsed"] {
+        client.parse("", sql).bind("", "", &[]).execute("", 0);
+    }
+    client.parse("parsed", write).sync().send().read_until_ready().succeeded();
+    run_both_ways(&mut client, "p");
+    run_both_ways(&mut client, "parsed");
+    assert_equal_on_nodes(&cluster, &[0, 1], "SELECT string_agg(t::text, ' ' ORDER BY t) FROM t");
+    assert_eq!(client.query_value("SELECT count(at) FROM t"), "12");
+}
+
+#[test]
+fn execute_runs_the_same_statement_with_the_same_values_on_all_nodes() {
+    let cluster = independent_servers(2);
+    let balancer = Balancer::start_unready(conf(&cluster));
+    let mut client = Client::connect(&balancer.target("postgres"));
+    client.query("CREATE TABLE t (id serial, value float8 CHECK (value >= 0))").succeeded();
+    let batch = |client: &mut Client, texts: &[&str]| {
+        for sql in texts {
+            client.parse("", sql).bind("", "", &[]).execute("", 0);
+        }
+        client.sync().send().read_until_ready()
+    };
+    let prepare = "PREPARE p AS INSERT INTO t (value) SELECT random() FROM generate_series(1, 2)";
+    // The EXECUTE is parsed before its statement exists.
+    client.parse("prepare", prepare).parse("execute", "EXECUTE p");
+    client.bind("", "prepare", &[]).execute("", 0).sync().send().read_until_ready().succeeded();
+    client.bind("", "execute", &[]).execute("", 0).sync().send().read_until_ready().succeeded();
+    // Only the main node has used a value of the sequence.
+    assert_eq!(client.query("INSERT INTO t (value) VALUES (-1)").error_code(), "23514");
+    client.query("EXPLAIN ANALYZE EXECUTE p").succeeded();
+    // Only the main node gets a request that fails there.
+    let replaced = batch(
+        &mut client,
+        &["DEALLOCATE p", "PREPARE p AS INSERT INTO t (value) VALUES (7)", "SELECT 1 / 0"],
+    );
+    assert_eq!(replaced.error_code(), "22012");
+    client.query("EXECUTE p").succeeded();
+    // The portal belongs to the new statement, which is no read.
+    client.query("DEALLOCATE ALL; PREPARE p AS SELECT 1").succeeded();
+    client.query("BEGIN").succeeded();
+    for sql in ["DEALLOCATE p", prepare] {
+        client.parse("", sql).bind("", "", &[]).execute("", 0);
+    }
+    client.bind("c", "p", &[]).sync().send().read_until_ready().succeeded();
+    client.execute("c", 0).sync().send().read_until_ready().succeeded();
+    client.query("COMMIT").succeeded();
+    assert_equal_on_nodes(&cluster, &[0, 1], "SELECT string_agg(t::text, ' ' ORDER BY t) FROM t");
+    assert_eq!(client.query_value("SELECT count(*) FROM t"), "7");
+}
+
+#[test]
+fn statements_of_a_failed_request_reach_other_nodes_only_when_they_are_needed() {
+    let cluster = independent_servers(2);
+    let balancer = Balancer::start_unready(conf(&cluster));
+    let mut client = Client::connect(&balancer.target("postgres"));
+    client.query("CREATE TABLE a (n int); CREATE TABLE b (n int CHECK (n > 0))").succeeded();
+    let run = |client: &mut Client, name: &str, value: &str| {
+        client.bind("", name, &[value]).execute("", 0).sync().send().read_until_ready()
+    };
+    run(client.parse("", "INSERT INTO a VALUES ($1)"), "", "1").succeeded();
+    assert_eq!(run(client.parse("", "INSERT INTO b VALUES ($1)"), "", "0").error_code(), "23514");
+    run(&mut client, "", "2").succeeded();
+    assert_eq!(assert_equal_on_nodes(&cluster, &[0, 1], "SELECT sum(n) FROM b"), "2");
+    // The other node could not prepare this statement after the rollback.
+    let removals: [&dyn Fn(&mut Client) -> Reply; 3] = [
+        &|client| client.close('S', "s").sync().send().read_until_ready(),
+        &|client| client.query("DEALLOCATE S"),
+        &|client| client.extended("DEALLOCATE ALL", &[]),
+    ];
+    for remove in removals {
+        client.query("BEGIN").succeeded();
+        client.query("CREATE TABLE gone (n int CHECK (n > 0))").succeeded();
+        assert_eq!(run(client.parse("s", "INSERT INTO gone VALUES ($1)"), "s", "0").error_code(), "23514");
+        client.query("ROLLBACK").succeeded();
+        remove(&mut client).succeeded();
+        run(client.parse("s", "INSERT INTO a VALUES ($1)"), "s", "1").succeeded();
+        client.query("DEALLOCATE s").succeeded();
+    }
+    assert_eq!(assert_equal_on_nodes(&cluster, &[0, 1], "SELECT count(*) FROM a"), "4");
 }

@@ -715,7 +715,8 @@ pub(super) fn compare(
         }
         // A snapshot cannot move to the primary; `transaction_snapshots` tests this error.
         let needs_retry = |line: &String| line.contains("the snapshot of the transaction is on a standby");
-        if expected != got && is_avoided_error(&done[done.len() - 1], &expected)
+        let step = &done[done.len() - 1];
+        if expected != got && (is_avoided_error(step, &expected) || is_earlier_error(step, &expected, &got))
             || got.iter().any(needs_retry)
         {
             direct.is_closed = true;
@@ -737,6 +738,15 @@ fn is_avoided_error(step: &Step, expected: &[String]) -> bool {
     has(expected, "E VERROR C55006 Mcannot ALTER TABLE")
         // The client has not seen the types of a statement from PREPARE, so it can be prepared again.
         || (has(expected, changed_types) && format!("{step:?}").contains("EXECUTE"))
+}
+
+/// True if the responses differ only in ParseComplete and BindComplete right before an error. If a node cannot prepare the
+/// statement of an EXECUTE within a batch, it reports the same error at the Parse of the EXECUTE.
+fn is_earlier_error(step: &Step, expected: &[String], got: &[String]) -> bool {
+    let is_error_after_bind = |at: &usize| matches!(&expected[*at..], [parsed, bound, error, ..] if parsed == "1 " && bound == "2 " && error.starts_with("E "));
+    let is_rest_equal = |at: usize| [&expected[..at], &expected[at + 2..]].concat() == got;
+    format!("{step:?}").contains("EXECUTE")
+        && (0..expected.len()).filter(is_error_after_bind).any(is_rest_equal)
 }
 
 /// Describes the responses without their equal beginning and end.

@@ -4,11 +4,10 @@ use std::collections::BTreeSet;
 use std::thread;
 use std::time::Duration;
 
-use super::rest::start;
 use crate::harness::balancer::Conf;
 use crate::harness::message::{Body, Reply};
 use crate::harness::promtool::Page;
-use crate::harness::{Balancer, Client, ConnectTarget, rest, shared, wait};
+use crate::harness::{Balancer, Client, Cluster, ConnectTarget, pcp, rest, shared, wait};
 
 type AddMessages<'a> = &'a dyn Fn(&mut Client, usize);
 
@@ -17,6 +16,8 @@ struct Crowd {
     balancer: Balancer,
     target: ConnectTarget,
     holder: Client,
+    /// Statement with which its transaction takes the connection.
+    hold: &'static str,
     clients: Vec<Client>,
 }
 
@@ -26,19 +27,22 @@ impl Crowd {
     }
 
     fn with(topic: &str, count: usize, change: impl FnOnce(Conf) -> Conf) -> Crowd {
-        let cluster = shared();
+        Crowd::on(shared(), topic, count, change)
+    }
+
+    fn on(cluster: &Cluster, topic: &str, count: usize, change: impl FnOnce(Conf) -> Conf) -> Crowd {
         let database = cluster.database(topic);
         cluster
             .prepare(&database, "CREATE TABLE t AS SELECT n, n * 10 AS v FROM generate_series(1, 100) AS n");
-        let balancer = start(|conf| {
-            let conf = conf.without_statement_log().weights([1, 0, 0]).set("default_pool_size", "1");
-            let conf = conf.set("num_init_children", "1").set("sessions_per_child", "100");
-            change(conf.set("pool_mode", "transaction"))
-        });
+        let conf = Conf::of(cluster).set("rest_api_enabled", "on").without_statement_log().weights([1, 0, 0]);
+        let conf = conf.set("num_init_children", "1").set("sessions_per_child", "100");
+        let conf = conf.set("pool_mode", "transaction").set("default_pool_size", "1");
+        let balancer = Balancer::start_with(change(conf), &[pcp::CONF]);
+        balancer.wait_roles();
         let target = balancer.target(&database);
         let holder = Client::connect(&target);
         let clients = (0..count).map(|_| Client::connect(&target)).collect();
-        Crowd { balancer, target, holder, clients }
+        Crowd { balancer, target, holder, hold: "CREATE TEMPORARY TABLE held () ON COMMIT DROP", clients }
     }
 
     /// Lets each client send the messages that `add` gives it while no connection is free; returns the responses.
@@ -49,7 +53,7 @@ impl Crowd {
 
     fn send_all(&mut self, add: AddMessages<'_>) {
         self.holder.query("BEGIN").succeeded();
-        self.holder.query("CREATE TEMPORARY TABLE held () ON COMMIT DROP").succeeded();
+        self.holder.query(self.hold).succeeded();
         for (number, client) in self.clients.iter_mut().enumerate() {
             add(client, number);
             client.send();
@@ -187,6 +191,52 @@ fn clients_leave_a_waiting_batch_without_the_others() {
         assert_eq!(reply.succeeded().value(), Some(((number + 1) * 10).to_string()));
     }
     assert_eq!(crowd.clients[2].query_value("SELECT v FROM t WHERE n = 3"), "30");
+}
+
+/// The batch has locked one table and waits for the other. Then the standby must replay a lock of the first one.
+#[test]
+fn reads_of_a_batch_are_repeated_after_a_recovery_conflict() {
+    let cluster = Cluster::private();
+    cluster.on_node(1, "postgres", "ALTER SYSTEM SET max_standby_streaming_delay = 0");
+    cluster.on_node(1, "postgres", "SELECT pg_reload_conf()");
+    let mut crowd = Crowd::on(&cluster, "read_batch_conflict", 6, |conf| conf.weights([0, 1, 0]));
+    crowd.hold = "SELECT 1";
+    let database = crowd.target.database.clone();
+    cluster.prepare(&database, "CREATE TABLE u AS SELECT 1 AS one");
+    let send = |client: &mut Client, number: usize| {
+        client.simple(&format!("SELECT v FROM t, u WHERE n = {}", number + 1));
+    };
+    let (mut locker, mut standby) =
+        [0, 1].map(|node| Client::connect(&cluster.target(node, &database))).into();
+    // A batch is given up after 250 ms, so the server itself begins the conflict as soon as the batch waits.
+    let resume_when_blocked = "DO $$ BEGIN
+        WHILE NOT EXISTS (SELECT FROM pg_locks WHERE NOT granted) LOOP PERFORM pg_sleep(0.002); END LOOP;
+        PERFORM pg_wal_replay_resume(); END $$";
+    // Standbys get only WAL that is flushed.
+    let flush = || cluster.on_primary("postgres", "SELECT pg_logical_emit_message(true, '', '')");
+    // On a busy machine, the first read may run alone.
+    wait::until_true("a conflict with a batch", || {
+        crowd.warm_up(&send);
+        let before = crowd.metric("pgbalancer_repeated_reads_total");
+        locker.query("BEGIN; LOCK TABLE u").succeeded();
+        flush();
+        cluster.catch_up();
+        standby.query("SELECT pg_wal_replay_pause()").succeeded();
+        locker.query("LOCK TABLE t; COMMIT").succeeded();
+        flush();
+        standby.simple(resume_when_blocked).send();
+        crowd.send_all(&send);
+        standby.read_until_ready().succeeded();
+        let mut errors = Vec::new();
+        for (number, reply) in crowd.clients.iter_mut().map(Client::read_until_ready).enumerate() {
+            match reply.value() {
+                Some(value) => assert_eq!(value, ((number + 1) * 10).to_string()),
+                None => errors.push(reply.error_code()),
+            }
+        }
+        assert!(errors.len() <= 1 && errors.iter().all(|code| code.starts_with("40")), "{errors:?}");
+        errors.is_empty() && crowd.metric("pgbalancer_repeated_reads_total") > before
+    });
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use super::fixture::{BOTH, Fixture, PRIMARY, STANDBY, reads_on_node_1};
 use crate::harness::balancer::Conf;
+use crate::harness::rest::post;
 use crate::harness::{Balancer, Client, Cluster, shared, wait};
 
 #[test]
@@ -301,6 +302,38 @@ fn redirect_preference_lists_choose_the_node_for_reads() {
     }
     let by_user = |conf| reads_on_node_1(conf).set("user_redirect_preference_list", "'nobody:1,.*:0'");
     Fixture::new("redirect_user", by_user).expect(&[("SELECT n + 4 FROM t", PRIMARY)]);
+}
+
+#[test]
+fn session_leaves_a_node_that_only_stood_in_for_another() {
+    let conf = Conf::of(shared()).without_statement_log().set("rest_api_enabled", "on");
+    let redirected = conf.clone().weights([0, 1, 0]).set("user_redirect_preference_list", "'postgres:2'");
+    // Node 2 is meant to serve the reads. While it is detached, the second node of each pair does.
+    for (conf, substitute) in [(conf.weights([0, 0, 1]), 0), (redirected, 1)] {
+        let balancer = Balancer::start(conf);
+        let mut client = Client::connect(&balancer.target("postgres"));
+        for (command, node) in [("detach", substitute), ("attach", 2)] {
+            post(&balancer, &format!("/api/v1/nodes/2/{command}"), "").success_json();
+            wait_reads_on(&mut client, node);
+        }
+    }
+}
+
+#[test]
+fn session_leaves_a_node_that_has_lost_its_weight() {
+    let balancer = Balancer::start(Conf::of(shared()).without_statement_log().weights([0, 1, 0]));
+    let [mut client, mut operator] = [(); 2].map(|()| Client::connect(&balancer.target("postgres")));
+    wait_reads_on(&mut client, 1);
+    for command in ["PGPOOL WEIGHT 2 1", "PGPOOL WEIGHT 1 0"] {
+        operator.query(command).succeeded();
+    }
+    wait_reads_on(&mut client, 2);
+}
+
+fn wait_reads_on(client: &mut Client, node: usize) {
+    wait::until_true(&format!("reads on node {node}"), || {
+        shared().node_of_port(&client.query_value("SELECT current_setting('port')")) == node
+    });
 }
 
 #[test]

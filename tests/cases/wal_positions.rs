@@ -116,3 +116,27 @@ fn delayed_standby_of_version_19_returns_no_stale_rows() {
         assert_eq!(reply.succeeded().value(), Some(written), "turn {turn}");
     }
 }
+
+/// The standby replays the new definition while the transaction of the read is already open.
+#[test]
+fn read_that_waits_on_a_standby_sees_new_definitions() {
+    let cluster = Cluster::private_with_standbys(Some(19), 1);
+    cluster.on_node(1, "postgres", "ALTER SYSTEM SET recovery_min_apply_delay = '5ms'");
+    cluster.on_node(1, "postgres", "SELECT pg_reload_conf()");
+    let conf = Conf::of(&cluster).set("backend_weight0", "0").set("read_after_write", "session");
+    let balancer = Balancer::start(conf.set("read_only_function_list", "f,current_setting"));
+    let mut client = Client::connect(&balancer.target("postgres"));
+    let (mut turn, mut by_standby) = (0, [0, 0]);
+    wait::until_true("reads on the standby in both protocols", || {
+        turn += 1;
+        let function = format!("FUNCTION f() RETURNS int LANGUAGE sql IMMUTABLE AS 'SELECT {turn}'");
+        client.query(&format!("CREATE OR REPLACE {function}")).succeeded();
+        let read = "SELECT current_setting('port') || ' ' || f()";
+        let reply = if turn % 2 == 0 { client.query(read) } else { client.extended(read, &[]) };
+        let row = reply.succeeded().value().unwrap();
+        let (port, value) = row.split_once(' ').unwrap();
+        assert_eq!(value, turn.to_string());
+        by_standby[turn % 2] += cluster.node_of_port(port);
+        by_standby.iter().all(|reads| *reads >= 10)
+    });
+}

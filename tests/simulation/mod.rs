@@ -76,9 +76,10 @@ fn is_traced() -> bool {
     number("SIMULATION_TRACE").is_some()
 }
 
-/// Creates the shared memory of the runs. Only traced runs log.
+/// Creates the shared memory of the runs. Only traced runs log, and without debug messages: these close the fast
+/// path, so that the run would be another one.
 fn set_up() -> Segment {
-    let min = if is_traced() { log::Level::Debug1 } else { log::Level::Panic };
+    let min = if is_traced() { log::Level::Log } else { log::Level::Panic };
     let levels = log::Levels { min, client_min: log::Level::Panic, verbosity: log::Verbosity::Default };
     log::configure(log::Settings { levels, prefix: String::new(), ..log::Settings::default() });
     Segment::create(Sizes {

@@ -78,12 +78,12 @@ pub(super) fn choose(
     }
     let candidates: Vec<&CheckedNode> = usable().filter(|node| node.claims_primary()).collect();
     let owner = if candidates.len() > 1 { owner(nodes) } else { None };
+    let silent = current.filter(|id| usable().any(|node| node.id() == *id && node.answer().is_none()));
     let newest = || {
         let timeline = |node: &CheckedNode| node.answer().and_then(|answer| answer.timeline);
-        let usable = candidates.iter().filter(|node| !lacks_writes(node, last_used, nodes));
+        let usable = candidates.iter().filter(|node| !lacks_writes(node, last_used, silent.is_some(), nodes));
         usable.max_by_key(|node| (timeline(node), std::cmp::Reverse(node.id())))
     };
-    let silent = |id: &NodeId| usable().any(|node| node.id() == *id && node.answer().is_none());
     let current_primary = candidates.iter().find(|node| Some(node.id()) == current);
     let successor = current_primary
         .and_then(|current| newest().filter(|newest| has_superseded(newest, current, nodes, promoted)));
@@ -92,19 +92,24 @@ pub(super) fn choose(
         .map(|node| node.id())
         .or(owner)
         .or_else(|| newest().map(|node| node.id()))
-        .or_else(|| current.filter(silent));
+        .or(silent);
     let other_primaries = candidates.iter().map(|node| node.id()).filter(|id| Some(*id) != primary).collect();
     Choice { other_primaries, owner, ..Choice::only(primary) }
 }
 
-/// True if a node that claims to be the primary lacks writes of the primary used last, and a standby that does not
-/// follow it may have them.
-fn lacks_writes(node: &CheckedNode, last_used: Option<(NodeId, u32)>, nodes: &[CheckedNode]) -> bool {
+/// True if a node that claims to be the primary lacks writes of the primary used last, and another node may have
+/// them: a standby that does not follow it, or that primary if it `may_return`, since it is only silent.
+fn lacks_writes(
+    node: &CheckedNode,
+    last_used: Option<(NodeId, u32)>,
+    may_return: bool,
+    nodes: &[CheckedNode],
+) -> bool {
     let timeline = node.answer().and_then(|answer| answer.timeline);
     let is_older = timeline.zip(last_used).is_some_and(|(own, (_, newer))| own < newer);
-    is_older
-        && standbys(nodes).next().is_some()
-        && standbys(nodes).all(|standby| follows(standby, node, nodes) != Some(true))
+    let is_abandoned = standbys(nodes).next().is_some()
+        && standbys(nodes).all(|standby| follows(standby, node, nodes) != Some(true));
+    is_older && (may_return || is_abandoned)
 }
 
 /// True if `newest` has replaced the current primary, so that writes to the current one would be lost.

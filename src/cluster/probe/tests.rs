@@ -225,6 +225,15 @@ fn role_changes_are_logged_once() {
 }
 
 #[test]
+fn former_primary_does_not_replace_its_silent_successor() {
+    let mut tracker = Tracker::default();
+    tracker.round(&[node(0, failed()), node(1, on_timeline(2))], Some(1), &RULES, 1);
+    let found = tracker.round(&[node(0, on_timeline(1)), node(1, Reply::TimedOut)], Some(1), &RULES, 2);
+    assert_eq!(found.new_primary, None);
+    assert!(found.probes[0].1.diverged, "it must get no reads");
+}
+
+#[test]
 fn silent_primary_is_not_announced() {
     let mut tracker = Tracker::default();
     let silent = tracker.round(&[node(0, failed()), node(1, standby(5))], Some(0), &RULES, 1);

@@ -3,7 +3,7 @@
 
 use crate::log;
 use crate::session::query::routing::NO_NODE_AVAILABLE;
-use crate::session::{ClientIdentity, Ctx, Failover, ReplicatedSession, Session, SessionPhase, WorkerTask};
+use crate::session::{ClientIdentity, Ctx, Failover, Replication, Session, SessionPhase, WorkerTask};
 use crate::shm::SessionStatus;
 use crate::wire::backend::{self, Notice, TxStatus};
 use crate::wire::{frame, frontend};
@@ -129,7 +129,7 @@ impl Session {
 
     /// Handles a client connection that was closed without Terminate.
     pub fn on_client_closed(&mut self, ctx: &mut Ctx<'_>) {
-        if self.replication.used_mut().is_some_and(ReplicatedSession::must_complete_request) {
+        if self.replication.used_mut().is_some_and(Replication::must_complete_request) {
             return;
         }
         self.end_session(ctx, false);
@@ -197,7 +197,9 @@ impl Session {
         if !self.pipeline.is_all_answered() {
             self.mark_writes_uncertain(ctx);
         }
-        self.commit_on_main_node(ctx);
+        if let Some(mut session) = self.replicated() {
+            session.commit_on_main_node(ctx);
+        }
         ctx.shared.snapshot_lock.release(self.slot);
         if let Some(write_node) = self.transaction.as_ref().and_then(|tx| tx.write_node) {
             self.count_transaction(ctx, write_node, false);
@@ -246,8 +248,10 @@ impl Session {
 
     /// Answers the waiting message at the head of the input with an error.
     pub(in crate::session) fn reject_waiting_message(&mut self, ctx: &mut Ctx<'_>, refusal: ErrorReply) {
-        if self.replication.is_script_waiting() {
-            self.reject_script(ctx, refusal);
+        if self.replication.is_script_waiting()
+            && let Some(mut session) = self.replicated()
+        {
+            session.reject_script(ctx, refusal);
             return self.process_input(ctx);
         }
         if !self.input.is_blocked || self.input.bytes.is_empty() {

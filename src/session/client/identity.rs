@@ -6,6 +6,8 @@ use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Instant;
 
+use smallvec::SmallVec;
+
 use crate::net::Peer;
 use crate::pool::Key;
 use crate::session::Session;
@@ -28,7 +30,7 @@ pub(in crate::session) struct ClientIdentity {
     /// Minor version of the protocol that the client has requested.
     pub(in crate::session) protocol_minor: u32,
     /// Process ID and secret key for the client's cancel requests.
-    pub(in crate::session) cancel_key: (i32, Vec<u8>),
+    pub(in crate::session) cancel_key: (i32, SmallVec<[u8; 16]>),
     /// Whether the session counts towards the limits of its user and database.
     pub(in crate::session) admission: Admission,
     /// Only reserved connections were left: the client gets "too many clients".
@@ -64,7 +66,7 @@ impl ClientIdentity {
             started: now,
             application_name: None,
             protocol_minor: 0,
-            cancel_key: (0, Vec::new()),
+            cancel_key: (0, SmallVec::new()),
             admission: Admission::Out,
             is_over_limit: false,
         }

@@ -1,6 +1,7 @@
 //! Splits the client's bytes into messages and dispatches them. A message that must wait stays in `input`.
 #![forbid(unsafe_code)]
 
+use crate::console;
 use crate::net::HIGH_WATER;
 use crate::pool::{OutstandingRequest, ServerConn};
 use crate::session::query::fast_path::FastPath;
@@ -72,10 +73,8 @@ impl Session {
         if let Some(waiting) = &mut self.failover.wait {
             waiting.is_active = false;
         }
-        if self.is_replicated() {
-            self.check_lost_nodes(ctx);
-            self.retry_pending_step(ctx);
-            self.continue_script(ctx);
+        if let Some(mut session) = self.replicated() {
+            session.resume(ctx);
         }
         self.consume_input(ctx);
         if !self.input.is_blocked {
@@ -144,6 +143,7 @@ impl Session {
     }
 
     /// True if the output queue of the client or of a busy server is too long.
+    #[inline(always)]
     fn is_backlogged(&self, ctx: &Ctx<'_>) -> bool {
         let is_long = |conn| ctx.wire.queued(conn) > HIGH_WATER;
         let is_server_backlogged = |slot| ctx.pool.peek(slot).is_some_and(|backend| is_long(backend.conn));
@@ -178,8 +178,10 @@ impl Session {
         };
         match self.phase {
             SessionPhase::Authenticating { .. } => self.password_message(ctx, header, rest),
-            SessionPhase::Active if self.is_replicated() => self.replicated_message(ctx, header, rest),
-            SessionPhase::Active => self.log_and_dispatch(ctx, header, rest),
+            SessionPhase::Active => match self.replicated() {
+                Some(mut session) => session.on_message(ctx, header, rest),
+                None => self.log_and_dispatch(ctx, header, rest),
+            },
             SessionPhase::Walsender => self.walsender_message(ctx, header, rest),
             SessionPhase::PgbouncerConsole(_) => self.console_message(ctx, header, rest),
             SessionPhase::AwaitingStartup
@@ -202,6 +204,7 @@ impl Session {
         step
     }
 
+    #[inline(always)]
     fn dispatch_message(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
         if header.length > MAX_SHORT_MESSAGE
             && matches!(header.kind, b'D' | b'E' | b'C' | b'S' | b'H' | b'X' | b'f')
@@ -251,6 +254,47 @@ impl Session {
                 Step::Incomplete
             }
         }
+    }
+
+    /// Handles a simple query; `previous_path`: state of the fast path before it.
+    #[inline(always)]
+    pub(in crate::session) fn simple_query(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        header: Header,
+        rest: &[u8],
+        previous_path: FastPath,
+    ) -> Step {
+        if self.pipeline.outstanding > 0 {
+            return Step::Stall;
+        }
+        if header.length > MAX_STATEMENT_LENGTH {
+            return self.long_query(ctx, header, rest);
+        }
+        let Some(whole) = rest.get(..header.length) else { return Step::Incomplete };
+        let text = match frontend::query(whole.get(5..).unwrap_or_default()) {
+            Ok(text) => text,
+            Err(e) => {
+                self.fatal(ctx, "08P01", &e.to_string());
+                return Step::Incomplete;
+            }
+        };
+        if let Some(command) = console::parse_console_command(text) {
+            if self.must_drain_first(ctx, None) {
+                return Step::Stall;
+            }
+            return match self.answer_console_query(ctx, &command, text) {
+                Some(Step::Done(_)) => Step::Done(header.length),
+                step => self.or_error_reply(ctx, step, header),
+            };
+        }
+        let query = ctx.shared.parse(text, self.state.gucs.encoding);
+        if previous_path == FastPath::Open
+            && let Some(step) = self.try_fast_query(ctx, &query, text, whole)
+        {
+            return step;
+        }
+        self.send_simple_query(ctx, header, rest, &query, text, previous_path)
     }
 
     /// Ends a COPY with an error after a message that is not allowed in it; the server drops that message,
@@ -305,6 +349,30 @@ impl Session {
         let received = rest.get(..header.length.min(rest.len())).unwrap_or_default();
         self.send_to_node(ctx, node, received);
         self.input.skip_or_stream(header, rest, Some(node))
+    }
+
+    /// Starts to buffer a request to `node`, if it may be replayed.
+    pub(in crate::session) fn buffer_request(&mut self, ctx: &Ctx<'_>, node: NodeId) {
+        let is_standby = self.write_node(ctx) != Some(node);
+        self.failover.replay_buffer.begin_request(node, is_standby || self.transaction.is_none(), is_standby);
+    }
+
+    /// Adds an outstanding request, which ends with ReadyForQuery; later messages belong to the next one.
+    #[inline(always)]
+    pub(in crate::session) fn push_request(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        request: OutstandingRequest,
+    ) {
+        self.pipeline.last_was_simple = matches!(request, OutstandingRequest::Query);
+        if let Some(backend) = self.servers.backend(ctx, node) {
+            backend.outstanding.push_back(request);
+        }
+        self.pipeline.outstanding += 1;
+        self.pipeline.request_number += 1;
+        self.pipeline.sent_statements = 0;
+        self.writes.positions_queried = false;
     }
 
     pub(in crate::session) fn send_to_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId, bytes: &[u8]) {

@@ -345,7 +345,7 @@ impl Session {
         let mut key = vec![0; if self.identity.protocol_minor >= 2 { 32 } else { 4 }];
         random::fill(&mut key);
         let pid = self.process_id_at_start(ctx);
-        self.identity.cancel_key = (pid, key);
+        self.identity.cancel_key = (pid, key.as_slice().into());
         let mut out = Vec::new();
         for (name, value) in parameters.iter() {
             backend::put_parameter_status(&mut out, name, value);
@@ -356,7 +356,7 @@ impl Session {
         self.state.parameters = ctx.pool.known.parameters.share(parameters);
         ctx.wire.send(self.client, &out);
         self.phase = SessionPhase::Active;
-        self.configure_replication(&ctx.config);
+        self.choose_session_type(&ctx.config);
         self.begin_timing(ctx);
         self.load_timeouts(ctx.shared, &ctx.pool.roles);
         self.login.deadline = None;

@@ -144,7 +144,7 @@ impl Session {
         server.is_clean = false;
         let mut key = vec![0; if self.identity.protocol_minor >= 2 { 32 } else { 4 }];
         random::fill(&mut key);
-        self.identity.cancel_key = (server.pid, key);
+        self.identity.cancel_key = (server.pid, key.as_slice().into());
         let mut out = Vec::new();
         for (name, value) in server.login.parameters.iter() {
             backend::put_parameter_status(&mut out, name, value);

@@ -9,11 +9,11 @@
 use std::rc::Rc;
 
 use crate::console;
-use crate::pool::{InternalQuery, NameMap};
+use crate::pool::InternalQuery;
 use crate::session::client::close::ErrorReply;
 use crate::session::client::reader::MAX_STATEMENT_LENGTH;
 use crate::session::query::fast_path::FastPath;
-use crate::session::{Ctx, PrepareSource, Prepared, Servers, Session, Step};
+use crate::session::{Ctx, Portal, PrepareSource, Prepared, Servers, Session, Step};
 use crate::sql::{Kind, ParseOutcome, ParsedQuery};
 use crate::types::NodeId;
 use crate::wire::backend::{self, TxStatus};
@@ -32,7 +32,6 @@ pub(in crate::session) struct Aborted {
     is_client_informed: bool,
     /// The transaction was rolled back on its other nodes.
     rolled_back: bool,
-    portals: NameMap<AllowedStatement>,
 }
 
 /// A statement that is allowed in a failed transaction.
@@ -45,7 +44,7 @@ enum AllowedStatement {
 
 impl Aborted {
     pub(in crate::session) fn new(code: &'static str, message: String, is_client_informed: bool) -> Aborted {
-        Aborted { code, message, is_client_informed, rolled_back: false, portals: NameMap::default() }
+        Aborted { code, message, is_client_informed, rolled_back: false }
     }
 
     pub(in crate::session) fn is_rolled_back(&self) -> bool {
@@ -73,6 +72,10 @@ impl AllowedStatement {
             Kind::Rollback { chain: false } => Some(AllowedStatement::Rollback),
             _ => None,
         }
+    }
+
+    fn of_prepared(prepared: &Prepared) -> Option<AllowedStatement> {
+        AllowedStatement::of(&prepared.query).filter(|_| prepared.console.is_none())
     }
 }
 
@@ -204,16 +207,14 @@ impl Session {
                 return Step::Incomplete;
             }
         };
-        let prepared = self.existing_statement(head.statement);
-        match prepared.map(|prepared| AllowedStatement::of(&prepared.query)) {
-            Ok(Some(portal)) => {
-                self.prepared.portals.remove(head.portal);
-                if let Some(aborted) = self.aborted() {
-                    aborted.portals.insert(head.portal, portal);
-                }
+        match self.existing_statement(head.statement) {
+            Ok(prepared) if AllowedStatement::of_prepared(&prepared).is_some() => {
+                self.prepared
+                    .portals
+                    .insert(head.portal, Portal { prepared: Some(prepared), ..Portal::default() });
                 self.send_to_client(ctx, backend::put_bind_complete);
             }
-            Ok(None) => {
+            Ok(_) => {
                 let refusal = self.aborted_transaction_error();
                 self.reject_until_sync(ctx, refusal);
             }
@@ -235,7 +236,7 @@ impl Session {
             b'P' => frontend::parse(body).map(|parse| self.aborted_parse(ctx, &parse, whole)),
             b'D' => frontend::describe(body).map(|target| self.aborted_describe(ctx, target)),
             b'E' => frontend::execute(body).map(|execute| self.aborted_execute(ctx, execute.portal)),
-            b'C' => frontend::close(body).map(|target| self.aborted_close(ctx, target)),
+            b'C' => frontend::close(body).map(|target| self.close_locally(ctx, target)).map(Ok),
             _ => Ok(Ok(())),
         };
         match done {
@@ -259,10 +260,7 @@ impl Session {
         if AllowedStatement::of(&query).is_none() {
             return Err(self.aborted_transaction_error());
         }
-        if !parse.name.is_empty() && self.prepared.statements.contains(parse.name) {
-            let name = String::from_utf8_lossy(parse.name);
-            return Err(ErrorReply::Local("42P05", format!("prepared statement \"{name}\" already exists")));
-        }
+        self.prepared.check_name_is_free(parse.name)?;
         self.add_statement(parse.name, &query, parse.text.into(), PrepareSource::Message(whole.into()));
         self.send_to_client(ctx, backend::put_parse_complete);
         Ok(())
@@ -280,7 +278,7 @@ impl Session {
                 return Err(self.aborted_transaction_error());
             };
             backend::put_parameter_description(&mut out, parameters);
-        } else if self.aborted().is_none_or(|aborted| !aborted.portals.contains(target.name)) {
+        } else if self.allowed_portal(target.name).is_none() {
             return Err(self.aborted_transaction_error());
         }
         backend::put_no_data(&mut out);
@@ -303,28 +301,19 @@ impl Session {
         Err(ErrorReply::Local("26000", text))
     }
 
+    /// Returns the statement of a portal that was bound since the transaction has no server.
+    fn allowed_portal(&self, name: &[u8]) -> Option<AllowedStatement> {
+        let portal = self.prepared.portals.get(name).filter(|portal| portal.node.is_none())?;
+        AllowedStatement::of_prepared(portal.prepared.as_ref()?)
+    }
+
     fn aborted_execute(&mut self, ctx: &mut Ctx<'_>, portal: &[u8]) -> Result<(), ErrorReply> {
-        let Some(portal) = self.aborted().and_then(|aborted| aborted.portals.get(portal).copied()) else {
+        let Some(portal) = self.allowed_portal(portal) else {
             return Err(self.aborted_transaction_error());
         };
         let mut out = Vec::new();
         self.run_in_aborted(ctx, portal, &mut out)?;
         ctx.wire.send(self.client, &out);
-        Ok(())
-    }
-
-    fn aborted_close(&mut self, ctx: &mut Ctx<'_>, target: frontend::Target<'_>) -> Result<(), ErrorReply> {
-        if target.kind == b'S' {
-            if self.prepared.statements.remove(target.name).is_some() {
-                self.servers.close_on_other_nodes(ctx, target.name);
-            }
-        } else {
-            self.prepared.portals.remove(target.name);
-            if let Some(aborted) = self.aborted() {
-                aborted.portals.remove(target.name);
-            }
-        }
-        self.send_to_client(ctx, backend::put_close_complete);
         Ok(())
     }
 
@@ -366,6 +355,5 @@ impl Session {
 
 /// True for several statements in one string, if the first is COMMIT or ROLLBACK (also with AND CHAIN).
 pub(in crate::session) fn starts_with_transaction_end(query: &ParsedQuery) -> bool {
-    let first = query.statements.first().map(|statement| &statement.kind);
-    query.statements.len() > 1 && matches!(first, Some(Kind::Commit { .. } | Kind::Rollback { .. }))
+    matches!(query.statements.as_slice(), [first, _, ..] if first.kind.ends_transaction())
 }

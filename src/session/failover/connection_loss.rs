@@ -118,8 +118,8 @@ impl Session {
             self.fatal(ctx, "57P01", &message);
             return false;
         }
-        if self.is_replicated() {
-            self.on_replica_lost(ctx, node, &lost);
+        if let Some(mut session) = self.replicated() {
+            session.on_replica_lost(ctx, node, &lost);
             return !self.is_closed();
         }
         if let Some(what) = self.state.pinned_reason().filter(|_| link.was_primary) {
@@ -156,7 +156,7 @@ impl Session {
     /// uses get the server's error for a missing object.
     fn forget_lost_objects(&mut self, node: NodeId, outstanding: VecDeque<OutstandingRequest>) {
         self.prepared.revert_skipped(None, outstanding);
-        self.prepared.portals.retain(|portal| portal.node != node);
+        self.prepared.portals.retain(|portal| portal.node != Some(node));
         self.prepared
             .statements
             .retain(|prepared| !matches!(prepared.source, PrepareSource::OnlyOnNode(only) if only == node));

@@ -39,12 +39,6 @@ impl Failover {
 }
 
 impl Session {
-    /// Starts to buffer a request to `node`, if it may be replayed.
-    pub(in crate::session) fn buffer_request(&mut self, ctx: &Ctx<'_>, node: NodeId) {
-        let is_standby = self.write_node(ctx) != Some(node);
-        self.failover.replay_buffer.begin_request(node, is_standby || self.transaction.is_none(), is_standby);
-    }
-
     /// Returns the first outstanding request to replay; all later ones are replayed, too.
     pub(in crate::session) fn first_request_to_replay(&self, count: usize) -> Option<usize> {
         let first = self.failover.replay_buffer.first_replayable(count, StatementEffect::Reads)?;

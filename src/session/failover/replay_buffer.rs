@@ -64,6 +64,7 @@ pub(in crate::session) struct ReplayBuffer {
 
 impl ReplayBuffer {
     /// Starts a request on `node`; `keep`: it may be replayed.
+    #[inline(always)]
     pub(in crate::session) fn begin_request(&mut self, node: NodeId, is_replayable: bool, to_standby: bool) {
         if self.is_out_of_sync {
             return;
@@ -171,6 +172,7 @@ impl ReplayBuffer {
     }
 
     /// Removes the first request, which is answered; `all`: nothing else is outstanding.
+    #[inline(always)]
     pub(in crate::session) fn end_request(&mut self, is_last: bool) {
         self.forwarded_metadata = 0;
         self.requests.pop_front();

@@ -359,9 +359,12 @@ impl Session {
         query: &ParsedQuery,
         write: WriteKind,
     ) -> bool {
-        let may_notify = write > WriteKind::SessionState
-            || query.statements.iter().any(|statement| statement.kind == Kind::Notify);
-        if self.listening.used().is_none() || self.listening.may_notify || !may_notify {
+        // Without load balancing, the router does not tell which functions write.
+        let notifies = |one: &Statement| {
+            one.kind == Kind::Notify || !(ctx.routes.load_balance || one.functions.is_empty())
+        };
+        let may_notify = || write > WriteKind::SessionState || query.statements.iter().any(notifies);
+        if self.listening.used().is_none() || self.listening.may_notify || !may_notify() {
             return false;
         }
         if self.listening.sync_started.is_some() {

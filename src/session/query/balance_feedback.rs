@@ -3,7 +3,7 @@
 
 use crate::cluster::view::NodeView;
 use crate::route;
-use crate::route::adaptive::{ChoiceReason, Outcome, RunningStatement, StatementClass};
+use crate::route::adaptive::{Outcome, RunningStatement, StatementClass};
 use crate::session::{Activity, Ctx, Session, WorkerState};
 use crate::sql::ParsedQuery;
 use crate::types::NodeId;
@@ -26,26 +26,6 @@ impl WorkerState {
 }
 
 impl Activity {
-    /// Records that a statement is being sent.
-    pub(in crate::session) fn begin_measurement(
-        &mut self,
-        shared: &WorkerState,
-        node: NodeId,
-        class: StatementClass,
-    ) -> Option<RunningStatement> {
-        let choice = self.timing.choice.take();
-        if !shared.common.routes.must_measure_statements() {
-            return None;
-        }
-        let why = match choice {
-            Some(choice) if choice.node == node && choice.explored => ChoiceReason::Explored,
-            Some(choice) if choice.node == node => ChoiceReason::Chosen,
-            _ => ChoiceReason::Given,
-        };
-        let model = route::adaptive_model(&shared.segment)?;
-        Some(model.begin(&shared.common.routes.adaptive, shared.worker, node, class, why, shared.micros()))
-    }
-
     /// Records that a node is unreachable.
     pub(in crate::session) fn record_unreachable(&mut self, ctx: &Ctx<'_>, node: NodeId) {
         if let Some(ticket) = self.begin_measurement(ctx.shared, node, StatementClass::UNKNOWN) {

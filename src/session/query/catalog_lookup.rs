@@ -17,6 +17,10 @@ use crate::wire::backend::TxStatus;
 /// Savepoint around a catalog query. Names of savepoints are nested, so the client may use it, too.
 const SAVEPOINT: &str = "pgbalancer_catalog";
 
+/// Precedes queries of catalog tables. With planner settings such as `enable_seqscan = off` their estimated cost is so
+/// high that the server would compile each of them for a second.
+const WITHOUT_JIT: &str = "SET LOCAL jit = off; ";
+
 /// True if the result depends on the settings or the role of the session.
 fn depends_on_session_state(question: &Question) -> bool {
     matches!(question, Question::Settings | Question::Columns(_))
@@ -79,6 +83,7 @@ impl Session {
             }
             _ => (relcache::question_sql(&question), relcache::describe_question(&question)),
         };
+        let sql = if reads_tables(&question) { format!("{WITHOUT_JIT}{sql}") } else { sql };
         // Read before the query is sent: the answer may lack later changes.
         let state = match question {
             Question::InsertLsn => ctx.shared.segment.commits(),
@@ -166,7 +171,11 @@ impl Session {
             Question::InsertLsn | Question::ReplayLsn(..) => {
                 self.writes.on_position(ctx, &question, value, state)
             }
-            Question::Columns(name) => self.replication.cache_columns(name, state, &text),
+            Question::Columns(name) => {
+                if let Some(replication) = self.replication.used_mut() {
+                    replication.cache_columns(name, state, &text);
+                }
+            }
             Question::Function(_) | Question::Relation(_) => {
                 let shared = &mut *ctx.shared;
                 let relations =

@@ -4,19 +4,17 @@
 //! sent to a node before are finished first, so that responses stay in order.
 #![forbid(unsafe_code)]
 
-use std::collections::VecDeque;
 use std::rc::Rc;
 
 use super::console_set::SessionConfig;
 use super::supervisor_command::PendingCommand;
 use crate::admin::{self, NodeScore};
 use crate::console::{self, ConsoleCommand, ConsoleResult};
-use crate::pool::NameMap;
 use crate::route::adaptive::StatementClass;
 use crate::route::{self, NodeView, Target};
 use crate::session::client::close::ErrorReply;
-use crate::session::on_demand::OnDemand;
-use crate::session::{Ctx, Session, Step};
+use crate::session::state::prepared::ConsolePortal;
+use crate::session::{Ctx, Portal, PrepareSource, Prepared, Session, Step};
 use crate::shm::SessionStatus;
 use crate::types::NodeId;
 use crate::wire::backend;
@@ -25,57 +23,12 @@ use crate::wire::frontend::{self, Bind, Parse};
 /// State of the console in a session.
 #[derive(Default)]
 pub(in crate::session) struct ConsoleState {
-    /// Statements and portals, if there are any.
-    pub(in crate::session) portals: Option<Box<Console>>,
     /// Parameters that the session has set, if any.
     pub(in crate::session) config: Option<Box<SessionConfig>>,
     /// The message at the head of the input waits for the result of a PGPOOL command.
     pub(in crate::session) pending_command: Option<PendingCommand>,
     /// Number of the last such command.
     pub(in crate::session) last_command: u64,
-}
-
-/// Statements and portals of console commands.
-#[derive(Default)]
-pub(in crate::session) struct Console {
-    statements: NameMap<Rc<ConsoleStatement>>,
-    portals: NameMap<ConsolePortal>,
-}
-
-struct ConsoleStatement {
-    command: ConsoleCommand,
-    text: Vec<u8>,
-}
-
-struct ConsolePortal {
-    statement: Rc<ConsoleStatement>,
-    /// Result formats from Bind.
-    formats: Vec<i16>,
-    /// Rows left for the next Execute; `None` before the first one.
-    remaining_rows: Option<VecDeque<Vec<String>>>,
-}
-
-impl OnDemand<ConsoleState> {
-    /// True if the client has prepared console commands.
-    #[inline]
-    pub(super) fn has_portals(&self) -> bool {
-        self.used().is_some_and(|console| console.portals.is_some())
-    }
-}
-
-impl ConsoleState {
-    fn keep_rows(&mut self, portal: &[u8], rows: VecDeque<Vec<String>>) {
-        if let Some(portal) = self.portals.as_mut().and_then(|console| console.portals.get_mut(portal)) {
-            portal.remaining_rows = Some(rows);
-        }
-    }
-
-    /// Closes the console portals at the end of the transaction, as servers do with theirs.
-    pub(in crate::session) fn close_console_portals(&mut self) {
-        if let Some(console) = &mut self.portals {
-            console.portals.clear();
-        }
-    }
 }
 
 impl Session {
@@ -213,40 +166,26 @@ impl Session {
         }
     }
 
-    /// Handles a Parse message with a console command, or with the name of one.
+    /// Handles a Parse message with a console command.
     pub(in crate::session) fn console_parse(
         &mut self,
         ctx: &mut Ctx<'_>,
         parse: &Parse<'_>,
         length: usize,
     ) -> Option<Step> {
-        let command = console::parse_console_command(parse.text);
-        let is_console_name =
-            self.console.portals.as_ref().is_some_and(|ours| ours.statements.contains(parse.name));
-        if command.is_none() && !is_console_name {
-            return None;
-        }
-        if command.is_none() && parse.name.is_empty() {
-            // A regular statement replaces the unnamed console command.
-            self.console.portals.get_or_insert_default().statements.remove(parse.name);
-            return None;
-        }
+        let command = console::parse_console_command(parse.text)?;
         if self.must_drain_first(ctx, None) {
             return Some(Step::Stall);
         }
-        let taken =
-            !parse.name.is_empty() && (is_console_name || self.prepared.statements.contains(parse.name));
-        let Some(asked) = command.filter(|_| !taken) else {
-            let name = String::from_utf8_lossy(parse.name);
-            return Some(self.reject_console_message(
-                ctx,
-                ErrorReply::Local("42P05", format!("prepared statement \"{name}\" already exists")),
-                length,
-            ));
-        };
-        self.prepared.statements.remove(parse.name);
-        let statement = ConsoleStatement { command: asked, text: parse.text.to_vec() };
-        self.console.portals.get_or_insert_default().statements.insert(parse.name, Rc::new(statement));
+        if let Err(in_use) = self.prepared.check_name_is_free(parse.name) {
+            return Some(self.reject_console_message(ctx, in_use, length));
+        }
+        let mut empty = Vec::new();
+        frontend::put_parse(&mut empty, parse.name, b"", backend::NO_PARAMETERS);
+        let (query, source) = (ctx.shared.parsed_queries.get(b""), PrepareSource::Message(empty.into()));
+        let empty = self.new_prepared(parse.name, query, Rc::default(), source);
+        let prepared = Prepared { text: parse.text.into(), console: Some(Rc::new(command)), ..empty };
+        self.prepared.statements.insert(parse.name, Rc::new(prepared));
         Some(self.answer_message(ctx, length, backend::put_parse_complete))
     }
 
@@ -255,15 +194,10 @@ impl Session {
         &mut self,
         ctx: &mut Ctx<'_>,
         portal: &[u8],
-        statement: &[u8],
+        prepared: &Rc<Prepared>,
         whole: Option<&[u8]>,
     ) -> Option<Step> {
-        let console = self.console.used_mut()?.portals.as_mut()?;
-        let Some(statement) = console.statements.get(statement).cloned() else {
-            // A regular portal replaces the console portal.
-            console.portals.remove(portal);
-            return None;
-        };
+        let command = prepared.console.clone()?;
         let Some(whole) = whole else { return Some(Step::Incomplete) };
         if self.must_drain_first(ctx, None) {
             return Some(Step::Stall);
@@ -274,17 +208,15 @@ impl Session {
                 "08P01",
                 "bind message supplies parameters, but the prepared statement requires none".to_owned(),
             ),
+            Ok(_) if !portal.is_empty() && self.prepared.portals.contains(portal) => {
+                let name = String::from_utf8_lossy(portal);
+                ErrorReply::Local("42P03", format!("cursor \"{name}\" already exists"))
+            }
             Ok(Bind { formats, .. }) => {
-                let portals = &mut self.console.portals.get_or_insert_default().portals;
-                if !portal.is_empty() && (portals.contains(portal) || self.prepared.portals.contains(portal))
-                {
-                    let name = String::from_utf8_lossy(portal);
-                    ErrorReply::Local("42P03", format!("cursor \"{name}\" already exists"))
-                } else {
-                    self.prepared.portals.remove(portal);
-                    portals.insert(portal, ConsolePortal { statement, formats, remaining_rows: None });
-                    return Some(self.answer_message(ctx, whole.len(), backend::put_bind_complete));
-                }
+                let console = Some(Box::new(ConsolePortal { command, formats, remaining_rows: None }));
+                let prepared = Some(Rc::clone(prepared));
+                self.prepared.portals.insert(portal, Portal { prepared, console, ..Portal::default() });
+                return Some(self.answer_message(ctx, whole.len(), backend::put_bind_complete));
             }
         };
         Some(self.reject_console_message(ctx, refusal, whole.len()))
@@ -297,18 +229,17 @@ impl Session {
         target: frontend::Target<'_>,
         length: usize,
     ) -> Option<Step> {
-        let console = self.console.portals.as_ref()?;
-        let (statement, formats) = match target.kind {
-            b'S' => (Rc::clone(console.statements.get(target.name)?), Vec::new()),
-            _ => console
-                .portals
-                .get(target.name)
-                .map(|portal| (Rc::clone(&portal.statement), portal.formats.clone()))?,
+        let (command, formats) = match target.kind {
+            b'S' => (self.prepared.statements.get(target.name)?.console.clone()?, Vec::new()),
+            _ => {
+                let portal = self.prepared.console_portal(target.name)?;
+                (Rc::clone(&portal.command), portal.formats.clone())
+            }
         };
         if self.must_drain_first(ctx, None) {
             return Some(Step::Stall);
         }
-        let columns = match &statement.command {
+        let columns = match &*command {
             ConsoleCommand::Report(request) => match self.report(ctx, request.clone()) {
                 Ok(admin::Reply::Table { columns, .. }) => Some(columns),
                 Err(error) => {
@@ -346,14 +277,15 @@ impl Session {
         max_rows: i32,
         length: usize,
     ) -> Option<Step> {
-        let known = self.console.portals.as_ref()?.portals.get(portal)?;
-        let (statement, has_run) = (Rc::clone(&known.statement), known.remaining_rows.is_some());
+        let known = self.prepared.console_portal(portal)?;
+        let (command, has_run) = (Rc::clone(&known.command), known.remaining_rows.is_some());
+        let statement = self.prepared.portals.get(portal)?.prepared.clone()?;
         if self.must_drain_first(ctx, None) {
             return Some(Step::Stall);
         }
         let mut out = Vec::new();
         if !has_run {
-            let answer = match self.run_console_command(ctx, &statement.command) {
+            let answer = match self.run_console_command(ctx, &command) {
                 Ok(answer) => answer,
                 Err(Some(step)) => return Some(step),
                 Err(None) => {
@@ -372,12 +304,12 @@ impl Session {
                     ));
                 }
                 ConsoleResult::CommandComplete(tag) => backend::put_command_complete(&mut out, tag),
-                ConsoleResult::Table { rows, .. } => self.console.keep_rows(portal, rows.into()),
+                ConsoleResult::Table { rows, .. } => {
+                    self.prepared.console_portal(portal)?.remaining_rows = Some(rows.into());
+                }
             }
         }
-        if let Some(mut rows) =
-            self.console.used_mut()?.portals.as_mut()?.portals.get_mut(portal)?.remaining_rows.take()
-        {
+        if let Some(rows) = &mut self.prepared.console_portal(portal)?.remaining_rows {
             let now =
                 usize::try_from(max_rows).ok().filter(|most| *most > 0).unwrap_or(rows.len()).min(rows.len());
             rows.drain(..now).for_each(|row| console::put_row(&row, &mut out));
@@ -386,7 +318,6 @@ impl Session {
             } else {
                 backend::put_portal_suspended(&mut out);
             }
-            self.console.keep_rows(portal, rows);
         }
         ctx.wire.send(self.client, &out);
         Some(Step::Done(length))
@@ -399,23 +330,18 @@ impl Session {
         target: frontend::Target<'_>,
         length: usize,
     ) -> Option<Step> {
-        let console = self.console.portals.as_ref()?;
-        let has = match target.kind {
-            b'S' => console.statements.contains(target.name),
-            _ => console.portals.contains(target.name),
+        let is_console = match target.kind {
+            b'S' => self.prepared.statements.get(target.name)?.console.is_some(),
+            _ => self.prepared.console_portal(target.name).is_some(),
         };
-        if !has {
+        if !is_console {
             return None;
         }
         if self.must_drain_first(ctx, None) {
             return Some(Step::Stall);
         }
-        let console = self.console.used_mut()?.portals.as_mut()?;
-        match target.kind {
-            b'S' => drop(console.statements.remove(target.name)),
-            _ => drop(console.portals.remove(target.name)),
-        }
-        Some(self.answer_message(ctx, length, backend::put_close_complete))
+        self.close_locally(ctx, target);
+        Some(Step::Done(length))
     }
 
     /// Answers a message of this length.

@@ -95,15 +95,14 @@ impl Session {
                 REJECTED_ID
             }
             None => {
-                let (text, message) = match self.prepared.statements.get(parse.name).map(Rc::as_ref) {
-                    // Clients without named statements repeat the same Parse: share its text.
-                    Some(Prepared { text, source: PrepareSource::Message(known), .. })
-                        if **known == *whole =>
-                    {
-                        (Rc::clone(text), Rc::clone(known))
-                    }
-                    _ => (parse.text.into(), whole.into()),
-                };
+                let (text, message) =
+                    match self.prepared.statements.get(parse.name).map(Rc::as_ref) {
+                        // Clients without named statements repeat the same Parse: share its text.
+                        Some(Prepared {
+                            text, source: PrepareSource::Message(known), console: None, ..
+                        }) if **known == *whole => (Rc::clone(text), Rc::clone(known)),
+                        _ => (parse.text.into(), whole.into()),
+                    };
                 self.add_statement(parse.name, &query, text, PrepareSource::Message(message))
             }
         };
@@ -203,8 +202,9 @@ impl Session {
             }
         };
         let (portal, statement) = (head.portal, head.statement);
-        if self.console.has_portals()
-            && let Some(step) = self.console_bind(ctx, portal, statement, rest.get(..header.length))
+        let prepared = self.prepared.statements.get(statement).cloned();
+        if let Some(prepared) = &prepared
+            && let Some(step) = self.console_bind(ctx, portal, prepared, rest.get(..header.length))
         {
             return step;
         }
@@ -218,7 +218,6 @@ impl Session {
         if self.is_closing(statement) {
             return Step::Stall;
         }
-        let prepared = self.prepared.statements.get(statement).cloned();
         self.allow_batch_to_wait(ctx, rest);
         if let Some(prepared) = &prepared
             && let Some(step) = self.begin_transaction_in_batch(ctx, &prepared.query, rest)
@@ -258,7 +257,8 @@ impl Session {
         }
         let signaled_pid =
             signaled_parameter.and_then(|parameter| frontend::bound_integer(body, parameter).ok().flatten());
-        self.prepared.portals.insert(portal, Portal { node, prepared, write, signaled_pid });
+        let bound = Portal { node: Some(node), prepared, write, signaled_pid, console: None };
+        self.prepared.portals.insert(portal, bound);
         self.pipeline.batch_count.note_sent();
         self.send_frame(ctx, node, header, rest)
     }
@@ -420,10 +420,8 @@ impl Session {
                 (self.pipeline.sent_statements, self.pipeline.completed_statements) = (0, 0);
                 self.pipeline.commit_tags.clear();
                 let status = self.status();
-                if status == TxStatus::Idle
-                    && let Some(console) = self.console.used_mut()
-                {
-                    console.close_console_portals();
+                if status == TxStatus::Idle {
+                    self.close_portals();
                 }
                 self.refresh_fast_path(ctx);
                 self.send_ready_for_query(ctx, status);
@@ -490,7 +488,7 @@ impl Session {
         ctx: &mut Ctx<'_>,
         portal: &[u8],
     ) -> Result<(NodeId, WriteKind), Option<Step>> {
-        let bound = self.prepared.portals.get(portal).map(|portal| portal.node);
+        let bound = self.prepared.portals.get(portal).and_then(|portal| portal.node);
         let here = bound.filter(|_| bound == self.pipeline.batch_node);
         let node = here.or_else(|| self.failed_on()).or(bound).or(self.pipeline.batch_node);
         self.set_batch_node(ctx, node).map(|node| (node, WriteKind::No))

@@ -5,7 +5,8 @@
 //! a query have left the CPU caches by the next one, so skipping them saves most of the time. Each client
 //! message closes the fast path; only the general path reopens it.
 //!
-//! Rarely needed functions are `inline(never)`, to keep their code and stack frames out of the fast path.
+//! Rarely needed functions are `inline(never)`, to keep their code and stack frames out of the fast path. Short steps of
+//! every query are `inline(always)`: each call costs about 20 of its 4,500 instructions.
 #![forbid(unsafe_code)]
 
 use std::rc::Rc;
@@ -84,6 +85,7 @@ impl Session {
     }
 
     /// Returns the node for a statement, if it may take the fast path.
+    #[inline(always)]
     pub(in crate::session) fn fast_target(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -129,6 +131,7 @@ impl Session {
     }
 
     /// Returns the target of a statement, if it may take the fast path.
+    #[inline(always)]
     fn fast_route(&mut self, ctx: &mut Ctx<'_>, query: &ParsedQuery, text: &[u8]) -> Option<FastRoute> {
         let FastTarget { node, write, is_write_node } = self.fast_target(ctx, query, text)?;
         if self.servers.attached_server(node).is_none() {
@@ -197,6 +200,7 @@ impl Session {
     }
 
     /// Sends a simple query on the fast path; returns `None` if it must take the general path.
+    #[inline(always)]
     pub(in crate::session) fn try_fast_query(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -262,7 +266,8 @@ impl Session {
         }
         if self.transaction.is_some() {
             // A later batch of the transaction may execute the portal again.
-            let portal = Portal { node, prepared: Some(Rc::clone(&prepared)), write, signaled_pid: None };
+            let portal =
+                Portal { node: Some(node), prepared: Some(Rc::clone(&prepared)), write, ..Portal::default() };
             self.prepared.portals.insert(batch.portal, portal);
         }
         if !batch.statement.is_empty() {
@@ -278,8 +283,9 @@ impl Session {
     /// nothing new about the statement.
     #[inline]
     pub(in crate::session) fn known_batch<'a>(&self, rest: &'a [u8]) -> Option<(Batch<'a>, Rc<Prepared>)> {
-        let batch = Batch::read(rest).filter(|_| !self.console.has_portals())?;
-        let prepared = self.prepared.statements.get(batch.statement)?;
+        let batch = Batch::read(rest)?;
+        let prepared =
+            self.prepared.statements.get(batch.statement).filter(|known| known.console.is_none())?;
         let is_known = |parse: &[u8]| {
             batch.statement.is_empty()
                 && matches!(&prepared.source, PrepareSource::Message(known) if **known == *parse)
@@ -294,6 +300,7 @@ impl Session {
         (!changes_known_types).then(|| (batch, Rc::clone(prepared)))
     }
 
+    #[inline(always)]
     fn start_fast(&mut self, ctx: &mut Ctx<'_>, route: FastRoute, query: &Rc<ParsedQuery>, text: &[u8]) {
         let FastRoute { node, write, must_begin } = route;
         if must_begin {
@@ -436,6 +443,7 @@ fn logs_no_statements(config: &Config) -> bool {
 }
 
 /// True if these are complete result messages followed by ReadyForQuery with this status.
+#[inline(always)]
 fn is_plain_answer(bytes: &[u8], status: TxStatus) -> bool {
     let Some((mut rest, end)) = bytes.split_last_chunk() else { return false };
     if status == TxStatus::Failed || *end != [b'Z', 0, 0, 0, 5, status.byte()] {

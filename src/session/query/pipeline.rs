@@ -4,6 +4,8 @@
 use std::collections::VecDeque;
 use std::rc::Rc;
 
+use thin_vec::ThinVec;
+
 use super::extended::BatchCount;
 use crate::sql::{self, ParsedQuery, Statement};
 use crate::types::NodeId;
@@ -36,7 +38,29 @@ pub(in crate::session) struct Pipeline {
     /// Effects of running statements; while there are any, no statement is routed.
     pub(in crate::session) effects: VecDeque<PendingEffect>,
     /// One entry per COMMIT (true) or ROLLBACK tag since the last ReadyForQuery.
-    pub(in crate::session) commit_tags: VecDeque<bool>,
+    pub(in crate::session) commit_tags: ThinVec<bool>,
+}
+
+impl Pipeline {
+    /// True if no request is outstanding.
+    pub(in crate::session) fn is_all_answered(&self) -> bool {
+        self.outstanding == 0 && self.batch_node.is_none()
+    }
+
+    /// Removes the first of `commit_tags`.
+    pub(in crate::session) fn take_commit_tag(&mut self) -> Option<bool> {
+        (!self.commit_tags.is_empty()).then(|| self.commit_tags.remove(0))
+    }
+
+    /// Returns how many statements since the last ReadyForQuery have succeeded, at most.
+    pub(in crate::session) fn succeeded_statements(&self, errored: bool) -> usize {
+        if errored { self.completed_statements } else { usize::MAX }
+    }
+
+    /// Returns the number of the request that the next response of a server belongs to.
+    pub(in crate::session) fn oldest_unanswered(&self) -> u64 {
+        self.request_number.saturating_sub(u64::from(self.outstanding))
+    }
 }
 
 /// A change of the session state by a running statement, applied if the statement succeeds.
@@ -53,6 +77,14 @@ pub(in crate::session) struct PendingEffect {
 }
 
 impl PendingEffect {
+    /// Returns those of its statements that are among the first `count` statements of the request.
+    pub(in crate::session) fn statements_among_first(
+        &self,
+        count: usize,
+    ) -> impl Iterator<Item = &Statement> {
+        self.query.statements.iter().take(count.saturating_sub(self.preceding_statements))
+    }
+
     /// Returns the text of one of its statements. `None` if the text has characters whose meaning depends on
     /// `client_encoding`, or is that of an EXECUTE.
     pub(in crate::session) fn text_of(&self, statement: &Statement) -> Option<&str> {

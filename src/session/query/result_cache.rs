@@ -124,12 +124,7 @@ impl Session {
         ctx: &mut Ctx<'_>,
         bytes: &[u8],
     ) -> Result<Option<usize>, Option<Step>> {
-        let Some(cache) = ctx
-            .shared
-            .cache
-            .clone()
-            .filter(|_| self.pipeline.batch_node.is_none() && self.console.portals.is_none())
-        else {
+        let Some(cache) = ctx.shared.cache.clone().filter(|_| self.pipeline.batch_node.is_none()) else {
             return Ok(None);
         };
         self.result_cache.pending_entry = None;
@@ -173,6 +168,9 @@ impl Session {
             && !batch.statement.is_empty()
         {
             self.learn_cached_types(ctx, batch.statement, answer);
+        }
+        if answered.is_some() && self.transaction.is_none() {
+            self.close_portals();
         }
         Ok(answered.map(|_| batch.length))
     }

@@ -59,9 +59,9 @@ impl Session {
             return Some(Placement::Node { node, write });
         }
         if let Some(portal) = self.portal_used_as_cursor(query)
-            && Some(portal.node) != self.write_node(ctx)
+            && let Some(node) = portal.node.filter(|_| portal.node != self.write_node(ctx))
         {
-            return Some(Placement::Node { node: portal.node, write: portal.write });
+            return Some(Placement::Node { node, write: portal.write });
         }
         if let Some(node) = self.read_only_transaction_node(query) {
             return Some(Placement::Node { node, write: WriteKind::No });
@@ -464,7 +464,12 @@ impl Session {
             () if !ctx.routes.statement_level => self.balance.session_node,
             () => self.balance.statement_node,
         };
-        if !known.is_some_and(|node| self.servers.is_node_usable(shared, node)) {
+        let preference = self.balance.redirect_preference.as_deref().copied();
+        let may_keep = |node| {
+            self.servers.is_node_usable(shared, node)
+                && route::may_keep_balance_node(&shared.view, &ctx.routes, preference, node)
+        };
+        if !known.is_some_and(may_keep) {
             let drawn = self
                 .choose_load_balance_node(shared, class)
                 .filter(|node| self.servers.is_node_usable(shared, *node));
@@ -506,8 +511,7 @@ pub(in crate::session) fn can_load_balance(query: &ParsedQuery, state: Option<u6
 }
 
 fn is_transaction_end(query: &ParsedQuery) -> bool {
-    let kind = query.single().map(|statement| &statement.kind);
-    matches!(kind, Some(Kind::Commit { .. } | Kind::Rollback { .. }))
+    query.single().is_some_and(|statement| statement.kind.ends_transaction())
 }
 
 fn is_deallocate(query: &ParsedQuery) -> bool {

@@ -1,78 +1,25 @@
-//! Simple query protocol: one string at a time, answered before the next one is sent.
+//! General path of the simple query protocol: one string at a time, answered before the next one is sent.
 #![forbid(unsafe_code)]
 
 use std::rc::Rc;
 
 use super::fast_path::FastPath;
 use super::routing::Placement;
-use crate::console;
 use crate::pool::OutstandingRequest;
 use crate::route::adaptive::StatementClass;
 use crate::route::{Question, WriteKind};
-use crate::session::client::reader::{MAX_STATEMENT_LENGTH, TOO_LONG_STATEMENT};
+use crate::session::client::reader::TOO_LONG_STATEMENT;
 use crate::session::failover::aborted_transaction::starts_with_transaction_end;
 use crate::session::server::attach::Attach;
-use crate::session::{Ctx, Servers, Session, Step};
+use crate::session::{Ctx, Session, Step};
 use crate::sql::{Kind, ParseOutcome, ParsedQuery, Statement};
 use crate::types::NodeId;
 use crate::wire::frame::Header;
-use crate::wire::frontend;
-
-impl Servers {
-    pub(in crate::session) fn backend<'a>(
-        &self,
-        ctx: &'a mut Ctx<'_>,
-        node: NodeId,
-    ) -> Option<&'a mut crate::pool::ServerConn> {
-        let link = self.links.iter().find(|link| link.node == node)?;
-        ctx.pool.get(link.pool_slot)
-    }
-}
 
 impl Session {
-    /// Handles a simple query; `was`: state of the fast path before it.
-    pub(in crate::session) fn simple_query(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        header: Header,
-        rest: &[u8],
-        previous_path: FastPath,
-    ) -> Step {
-        if self.pipeline.outstanding > 0 {
-            return Step::Stall;
-        }
-        if header.length > MAX_STATEMENT_LENGTH {
-            return self.long_query(ctx, header, rest);
-        }
-        let Some(whole) = rest.get(..header.length) else { return Step::Incomplete };
-        let text = match frontend::query(whole.get(5..).unwrap_or_default()) {
-            Ok(text) => text,
-            Err(e) => {
-                self.fatal(ctx, "08P01", &e.to_string());
-                return Step::Incomplete;
-            }
-        };
-        if let Some(command) = console::parse_console_command(text) {
-            if self.must_drain_first(ctx, None) {
-                return Step::Stall;
-            }
-            return match self.answer_console_query(ctx, &command, text) {
-                Some(Step::Done(_)) => Step::Done(header.length),
-                step => self.or_error_reply(ctx, step, header),
-            };
-        }
-        let query = ctx.shared.parse(text, self.state.gucs.encoding);
-        if previous_path == FastPath::Open
-            && let Some(step) = self.try_fast_query(ctx, &query, text, whole)
-        {
-            return step;
-        }
-        self.send_simple_query(ctx, header, rest, &query, text, previous_path)
-    }
-
     /// Handles a parsed query on the general path.
     #[inline(never)]
-    fn send_simple_query(
+    pub(in crate::session) fn send_simple_query(
         &mut self,
         ctx: &mut Ctx<'_>,
         header: Header,
@@ -229,7 +176,12 @@ impl Session {
         Err(self.wait_for_any_node(ctx))
     }
 
-    fn or_error_reply(&mut self, ctx: &mut Ctx<'_>, step: Option<Step>, header: Header) -> Step {
+    pub(in crate::session) fn or_error_reply(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        step: Option<Step>,
+        header: Header,
+    ) -> Step {
         step.unwrap_or_else(|| {
             let refusal = self.failover.take_error();
             self.reject_query(ctx, refusal);
@@ -239,7 +191,7 @@ impl Session {
 
     /// Handles a query that is too long to be parsed.
     #[inline(never)]
-    fn long_query(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
+    pub(in crate::session) fn long_query(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
         let query = ParsedQuery::too_long(rest.get(5..).unwrap_or_default());
         self.send_unparsed(ctx, header, rest, query, TOO_LONG_STATEMENT.as_bytes())
     }
@@ -285,22 +237,5 @@ impl Session {
         self.time_simple(ctx, node, &query, StatementClass::UNKNOWN);
         self.push_request(ctx, node, OutstandingRequest::Query);
         self.send_frame(ctx, node, header, rest)
-    }
-
-    /// Adds an outstanding request, which ends with ReadyForQuery; later messages belong to the next one.
-    pub(in crate::session) fn push_request(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        node: NodeId,
-        request: OutstandingRequest,
-    ) {
-        self.pipeline.last_was_simple = matches!(request, OutstandingRequest::Query);
-        if let Some(backend) = self.servers.backend(ctx, node) {
-            backend.outstanding.push_back(request);
-        }
-        self.pipeline.outstanding += 1;
-        self.pipeline.request_number += 1;
-        self.pipeline.sent_statements = 0;
-        self.writes.positions_queried = false;
     }
 }

@@ -97,7 +97,7 @@ pub(super) fn classify(
     if any(is_serializable) {
         return Classification::Reject(SERIALIZABLE);
     }
-    if any(is_transaction_end) {
+    if any(Kind::ends_transaction) {
         return match statements.as_slice() {
             [end] => classify_transaction_end(status, &end.kind),
             _ => Classification::Reject(END_NOT_ALONE),
@@ -137,11 +137,6 @@ pub(super) fn classify(
             }
         }
     }
-}
-
-/// True if the statement ends the client's transaction.
-pub(super) fn is_transaction_end(kind: &Kind) -> bool {
-    matches!(kind, Kind::Commit { .. } | Kind::Rollback { .. })
 }
 
 /// True for SERIALIZABLE. Such a transaction may fail at COMMIT on a single node, after the others have

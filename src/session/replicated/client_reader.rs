@@ -4,17 +4,15 @@
 
 use std::rc::Rc;
 
-use super::classify::is_transaction_end;
 use super::plan::{PlanError, ReplicationPlan, TargetNodes};
 use super::statement::random_oid;
-use super::{Batch, ReplicatedStatement, RequestEnd};
+use super::{Batch, ReplicatedSession, ReplicatedStatement, Replication, RequestEnd};
 use crate::console;
 use crate::session::client::close::ErrorReply;
-use crate::session::{Ctx, ReplicatedSession, Servers, Session, Step};
+use crate::session::{Ctx, Servers, Step};
 use crate::sql::{Kind, ParseOutcome, ParsedQuery, Statement};
 use crate::types::NodeId;
 use crate::wire::backend::TxStatus;
-use crate::wire::encoding::ClientEncoding;
 use crate::wire::frame::Header;
 use crate::wire::frontend::{self, Parse};
 
@@ -23,16 +21,14 @@ const MAX_MESSAGE: usize = 256 << 20;
 /// Maximum length of a batch in bytes.
 const MAX_BATCH: usize = MAX_MESSAGE;
 
-impl ReplicatedSession {
-    /// True if the collected messages must be executed before this one: a transaction begins with its BEGIN,
-    /// and its end is sent alone.
-    fn must_execute_batch_first(&self, kind: u8, body: &[u8]) -> bool {
+impl Replication {
+    /// True if the collected messages must be executed before the next one, which may execute `next`: a
+    /// transaction begins with its BEGIN, and its end is sent alone.
+    fn must_execute_batch_first(&self, next: Option<&ReplicatedStatement>) -> bool {
         let has_transaction_end = |text: &ReplicatedStatement| {
-            text.query.statements.iter().any(|statement| is_transaction_end(&statement.kind))
+            text.query.statements.iter().any(|statement| statement.kind.ends_transaction())
         };
         let executed = &self.batch.executed;
-        let portal = frontend::execute(body).ok().filter(|_| kind == b'E');
-        let next = portal.and_then(|execute| self.portals.get(execute.portal));
         let begins = |text: &ReplicatedStatement| {
             text.query.statements.iter().any(|statement| matches!(statement.kind, Kind::Begin(_)))
         };
@@ -66,18 +62,13 @@ impl Servers {
     }
 }
 
-impl Session {
+impl ReplicatedSession<'_> {
     /// Handles a message of a client in a replicating clustering mode.
     #[inline(never)]
-    pub(in crate::session) fn replicated_message(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        header: Header,
-        rest: &[u8],
-    ) -> Step {
+    pub(in crate::session) fn on_message(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
         if header.length > MAX_MESSAGE {
             let limit = MAX_MESSAGE >> 20;
-            self.fatal(
+            self.session.fatal(
                 ctx,
                 "54000",
                 &format!("a message is longer than {limit} MiB, the most that is replicated"),
@@ -86,17 +77,17 @@ impl Session {
         }
         let Some(frame) = rest.get(..header.length) else { return Step::Incomplete };
         let done = Step::Done(header.length);
-        if !self.replication.unclear_losses.is_empty() || self.pipeline.awaits_cancel {
+        if !self.session.replication.unclear_losses.is_empty() || self.session.pipeline.awaits_cancel {
             return Step::Stall;
         }
-        if self.replication.request.is_some() {
+        if self.session.replication.request.is_some() {
             return if self.copy_data_to_replicas(ctx, header.kind, frame) { done } else { Step::Stall };
         }
-        if self.replication.script.is_some() {
+        if self.session.replication.script.is_some() {
             return Step::Stall;
         }
         if header.kind == b'X' {
-            self.on_terminate_message(ctx);
+            self.session.on_terminate_message(ctx);
             return Step::Done(rest.len());
         }
         let body = frame.get(5..).unwrap_or_default();
@@ -104,13 +95,13 @@ impl Session {
             // Late messages of a COPY that has ended.
             b'd' | b'c' | b'f' => done,
             b'S' => self.execute_replicated_batch(ctx, frame, RequestEnd::Sync),
-            _ if self.replication.is_skipping => done,
+            _ if self.session.replication.is_skipping => done,
             b'H' => self.execute_replicated_batch(ctx, frame, RequestEnd::Flush),
             b'Q' => self.replicate_query(ctx, body, frame),
             b'F' => self.replicate_function_call(ctx, body, frame),
             b'P' | b'B' | b'D' | b'E' | b'C' => self.add_to_batch(ctx, header.kind, body, frame),
             kind => {
-                self.fatal(ctx, "08P01", &format!("invalid frontend message type {kind}"));
+                self.session.fatal(ctx, "08P01", &format!("invalid frontend message type {kind}"));
                 Step::Incomplete
             }
         }
@@ -118,7 +109,9 @@ impl Session {
 
     fn replicate_query(&mut self, ctx: &mut Ctx<'_>, body: &[u8], frame: &[u8]) -> Step {
         let done = Step::Done(frame.len());
-        if !self.replication.batch.messages.is_empty() || self.replication.in_internal_transaction {
+        if !self.session.replication.batch.messages.is_empty()
+            || self.session.replication.in_internal_transaction
+        {
             // End the batch as if a Sync came first; the server would run batch and query as one transaction.
             let mut sync = Vec::new();
             frontend::put_sync(&mut sync);
@@ -128,12 +121,12 @@ impl Session {
         let text = match frontend::query(body) {
             Ok(text) => text,
             Err(e) => {
-                self.fatal(ctx, "08P01", &e.to_string());
+                self.session.fatal(ctx, "08P01", &e.to_string());
                 return Step::Incomplete;
             }
         };
         if let Some(command) = console::parse_console_command(text) {
-            return match self.answer_console_query(ctx, &command, text) {
+            return match self.session.answer_console_query(ctx, &command, text) {
                 Some(Step::Done(_)) => done,
                 Some(step) => step,
                 None => self.reject_replicated_message(ctx, RequestEnd::Query, done),
@@ -146,7 +139,7 @@ impl Session {
             Err(None) => return self.reject_replicated_message(ctx, RequestEnd::Query, done),
         }
         if let Some(script) = self.split_script(ctx, text) {
-            self.replication.script = Some(script);
+            self.session.replication.script = Some(script);
             self.continue_script(ctx);
             return done;
         }
@@ -159,17 +152,17 @@ impl Session {
 
     /// Answers a simple query from the query cache, if possible.
     fn replicated_query_from_cache(&mut self, ctx: &mut Ctx<'_>, text: &[u8]) -> Result<bool, Option<Step>> {
-        if ctx.shared.cache.is_none() || self.replication.status != TxStatus::Idle {
+        if ctx.shared.cache.is_none() || self.session.replication.status != TxStatus::Idle {
             return Ok(false);
         }
-        let query = ctx.shared.parse(text, self.state.gucs.encoding);
-        self.query_from_cache(ctx, &query, text)
+        let query = ctx.shared.parse(text, self.session.state.gucs.encoding);
+        self.session.query_from_cache(ctx, &query, text)
     }
 
     /// Executes a FunctionCall message. libpq calls the functions of large objects in this way.
     fn replicate_function_call(&mut self, ctx: &mut Ctx<'_>, body: &[u8], frame: &[u8]) -> Step {
         let done = Step::Done(frame.len());
-        let messages = if self.replication.has_single_replica(ctx) {
+        let messages = if self.session.replication.has_single_replica(ctx) {
             frame.to_vec()
         } else {
             // All nodes must create the large object with the same OID.
@@ -183,17 +176,23 @@ impl Session {
         }
     }
 
+    /// Drops the collected messages, which no node will get.
+    fn discard_batch(&mut self) {
+        self.session.replication.batch = Batch::default();
+        self.end_statement_changes();
+    }
+
     /// Rejects the client's next message.
     fn reject_replicated_message(&mut self, ctx: &mut Ctx<'_>, end: RequestEnd, done: Step) -> Step {
-        let error_reply = self.failover.take_error();
+        let error_reply = self.session.failover.take_error();
         self.reject_replicated(ctx, end, error_reply);
         done
     }
 
     /// Answers messages that end in this way with an error.
     pub(super) fn reject_replicated(&mut self, ctx: &mut Ctx<'_>, end: RequestEnd, error_reply: ErrorReply) {
-        self.replication.batch = Batch::default();
-        if self.replication.in_internal_transaction {
+        self.discard_batch();
+        if self.session.replication.in_internal_transaction {
             // Earlier parts of the batch have been executed.
             let mut error = Vec::new();
             error_reply.put(&mut error);
@@ -203,11 +202,11 @@ impl Session {
         }
         match end {
             RequestEnd::Query | RequestEnd::ScriptPart | RequestEnd::Sync => {
-                self.reject_query(ctx, error_reply)
+                self.session.reject_query(ctx, error_reply)
             }
             RequestEnd::Flush | RequestEnd::ImplicitSync | RequestEnd::Internal { .. } => {
-                self.send_to_client(ctx, |out| error_reply.put(out));
-                self.replication.is_skipping = true;
+                self.session.send_to_client(ctx, |out| error_reply.put(out));
+                self.session.replication.is_skipping = true;
             }
         }
     }
@@ -215,9 +214,12 @@ impl Session {
     /// Adds a message of the extended protocol to the batch.
     fn add_to_batch(&mut self, ctx: &mut Ctx<'_>, kind: u8, body: &[u8], frame: &[u8]) -> Step {
         let needs_snapshot = self.needs_snapshot(ctx, kind, body);
-        let has_executed = !self.replication.batch.executed.is_empty();
-        if self.replication.must_execute_batch_first(kind, body)
-            || self.replication.batch_begins_transaction()
+        let has_executed = !self.session.replication.batch.executed.is_empty();
+        let execute = frontend::execute(body).ok().filter(|_| kind == b'E');
+        let next =
+            execute.and_then(|execute| self.session.prepared.used()?.replicated_portal(execute.portal));
+        if self.session.replication.must_execute_batch_first(next)
+            || self.session.replication.batch_begins_transaction()
             || needs_snapshot && has_executed
         {
             let mut flush = Vec::new();
@@ -231,8 +233,8 @@ impl Session {
                 .take_transaction_snapshot(ctx, false)
                 .unwrap_or_else(|| self.reject_replicated_message(ctx, RequestEnd::Flush, refused));
         }
-        if self.replication.batch.messages.len() + frame.len() > MAX_BATCH {
-            self.fatal(ctx, "54000", "a batch is too long to be replicated");
+        if self.session.replication.batch.messages.len() + frame.len() > MAX_BATCH {
+            self.session.fatal(ctx, "54000", "a batch is too long to be replicated");
             return Step::Incomplete;
         }
         let result = match kind {
@@ -242,47 +244,46 @@ impl Session {
             },
             b'B' => frontend::bind_head(body).map(|head| {
                 let Some(head) = head else { return };
-                let Some(statement) = self.replication.statements.get(head.statement).cloned() else {
-                    drop(self.replication.portals.remove(head.portal));
-                    return;
-                };
-                if !statement.volatile_calls.is_empty() || statement.copy.is_some() {
-                    let batch = &mut self.replication.batch;
-                    batch.volatile_binds.push((batch.messages.len(), statement.clone()));
+                if let Some(statement) = self.note_bind(head.portal, head.statement)
+                    && (!statement.volatile_calls.is_empty() || statement.copy.is_some())
+                {
+                    let batch = &mut self.session.replication.batch;
+                    batch.volatile_binds.push((batch.messages.len(), Rc::unwrap_or_clone(statement)));
                 }
-                self.replication.portals.insert(head.portal, statement);
             }),
             b'D' => frontend::describe(body).map(|target| {
                 if target.kind == b'S' {
-                    let statement = self.replication.statements.get(target.name);
+                    self.session.replication.statement_changes.need(target.name);
+                    let statement = self.session.prepared.replicated_statement(target.name);
                     let hidden = statement.map_or(0, |text| text.volatile_calls.count());
-                    self.replication.batch.hidden_parameters.push_back(hidden);
+                    self.session.replication.batch.hidden_parameters.push_back(hidden);
                 }
             }),
             b'E' => frontend::execute(body).map(|execute| {
                 // An unknown portal was created by DECLARE, or the server will report that it does not exist.
                 let fetch = || vec![Statement::new(Kind::Fetch(Box::default()))];
-                let unparsed_query = || Rc::new(ParsedQuery::new(ParseOutcome::Failed, fetch()));
-                let unknown = || ReplicatedStatement {
-                    query: unparsed_query(),
-                    text: Rc::from([]),
-                    encoding: ClientEncoding::default(),
-                    volatile_calls: Rc::default(),
-                    is_rewritten: false,
-                    copy: None,
-                    warning: None,
+                let unknown = || {
+                    ReplicatedStatement::plain(Rc::new(ParsedQuery::new(ParseOutcome::Failed, fetch())), b"")
                 };
-                let statement = self.replication.portals.get(execute.portal).cloned().unwrap_or_else(unknown);
-                self.replication.batch.executed.push(statement);
+                let statement =
+                    self.session.prepared.replicated_portal(execute.portal).cloned().unwrap_or_else(unknown);
+                self.note_execution(&statement);
+                self.session.replication.batch.executed.push(statement);
             }),
-            b'C' => frontend::close(body).map(|_| self.replication.batch.changes_session_state = true),
+            b'C' => frontend::close(body).map(|target| {
+                self.session.replication.batch.changes_session_state = true;
+                match target.kind {
+                    b'S' => self.note_close(target.name),
+                    _ => self.session.replication.statement_changes.close_portal(),
+                }
+            }),
             _ => Ok(()),
         };
         if let Err(e) = result {
-            self.fatal(ctx, "08P01", &e.to_string());
+            self.session.fatal(ctx, "08P01", &e.to_string());
             return Step::Incomplete;
         }
-        self.replication.batch.messages.extend_from_slice(frame);
+        self.session.replication.batch.messages.extend_from_slice(frame);
         Step::Done(frame.len())
     }
 
@@ -293,19 +294,23 @@ impl Session {
             Err(Some(step)) => return step,
             // Query the catalog now: a query after the Parse would destroy the unnamed statement on the
             // server.
-            Ok(text) if self.replication.looks_like_a_read(&text) => match self.only_reads(ctx, &text) {
-                Err(Some(step)) => return step,
-                Ok(_) | Err(None) => Some(text),
-            },
+            Ok(text) if self.session.replication.looks_like_a_read(&text) => {
+                match self.only_reads(ctx, &text) {
+                    Err(Some(step)) => return step,
+                    Ok(_) | Err(None) => Some(text),
+                }
+            }
             text => text.ok(),
         };
-        let error_reply = self.failover.routing_error.take_if(|_| statement.is_none()).map(|error| *error);
-        let batch = &mut self.replication.batch;
+        let error_reply =
+            self.session.failover.routing_error.take_if(|_| statement.is_none()).map(|error| *error);
+        let batch = &mut self.session.replication.batch;
         batch.changes_session_state |= !parse.name.is_empty();
         let Some(statement) = statement else {
             batch.error_reply = batch.error_reply.take().or(error_reply);
             return done;
         };
+        let start = batch.messages.len();
         if statement.volatile_calls.is_empty() && !statement.is_rewritten {
             batch.messages.extend_from_slice(frame);
         } else {
@@ -314,29 +319,32 @@ impl Session {
             let text = statement.encode(&rewritten);
             frontend::put_parse(&mut batch.messages, parse.name, &text, parse.types_raw);
         }
-        self.replication.statements.insert(parse.name, statement);
+        let message = batch.messages.get(start..).unwrap_or_default().into();
+        self.note_parse(parse.name, statement, message);
         done
     }
 
     /// Executes the batch, because the client waits for the responses.
     fn execute_replicated_batch(&mut self, ctx: &mut Ctx<'_>, frame: &[u8], end: RequestEnd) -> Step {
         let done = Step::Done(frame.len());
-        if std::mem::take(&mut self.replication.is_skipping) {
-            self.replication.batch = Batch::default();
-            self.send_ready_for_query(ctx, self.status());
+        if std::mem::take(&mut self.session.replication.is_skipping) {
+            self.discard_batch();
+            self.session.send_ready_for_query(ctx, self.session.status());
             return done;
         }
-        if let Some(error_reply) = self.replication.batch.error_reply.take() {
-            self.failover.set_routing_error(error_reply);
+        if let Some(error_reply) = self.session.replication.batch.error_reply.take() {
+            self.session.failover.set_routing_error(error_reply);
             return self.reject_replicated_message(ctx, end, done);
         }
-        if self.replication.batch.messages.is_empty() && !self.replication.in_internal_transaction {
+        if self.session.replication.batch.messages.is_empty()
+            && !self.session.replication.in_internal_transaction
+        {
             if end == RequestEnd::Sync {
-                self.send_ready_for_query(ctx, self.status());
+                self.session.send_ready_for_query(ctx, self.session.status());
             }
             return done;
         }
-        let mut batch = std::mem::take(&mut self.replication.batch);
+        let mut batch = std::mem::take(&mut self.session.replication.batch);
         let length = batch.messages.len();
         frontend::put_sync(&mut batch.messages);
         // The unnamed statement must exist on the node that executes the next batch.
@@ -345,7 +353,7 @@ impl Session {
             Ok(()) => done,
             Err(Some(step)) => {
                 batch.messages.truncate(length);
-                self.replication.batch = batch;
+                self.session.replication.batch = batch;
                 step
             }
             Err(None) => self.reject_replicated_message(ctx, end, done),
@@ -354,7 +362,7 @@ impl Session {
 
     /// Forwards COPY data to all nodes that have requested it. Returns false if the message must wait.
     fn copy_data_to_replicas(&mut self, ctx: &mut Ctx<'_>, kind: u8, frame: &[u8]) -> bool {
-        let Some(request) = self.replication.request.as_ref().filter(|unit| unit.is_copying) else {
+        let Some(request) = self.session.replication.request.as_ref().filter(|unit| unit.is_copying) else {
             return false;
         };
         let is_extended = request.end != RequestEnd::Query;
@@ -363,9 +371,9 @@ impl Session {
         }
         let nodes: Vec<NodeId> =
             request.working_nodes.iter().filter(|run| run.awaits_copy_data).map(|run| run.node).collect();
-        let extended = self.replication.extend_copy_rows(kind, frame);
+        let extended = self.session.replication.extend_copy_rows(kind, frame);
         for node in nodes {
-            self.servers.send_to(ctx, node, extended.as_deref().unwrap_or(frame));
+            self.session.servers.send_to(ctx, node, extended.as_deref().unwrap_or(frame));
         }
         true
     }

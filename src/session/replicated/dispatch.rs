@@ -3,11 +3,11 @@
 
 use super::classify::{Classification, check_begin_with_snapshot, classify, may_write_unknown_values};
 use super::plan::{ReplicationPlan, TargetNodes};
-use super::{Batch, ReplicatedRequest, ReplicatedStatement, RequestEnd};
+use super::{Batch, ReplicatedRequest, ReplicatedSession, ReplicatedStatement, Replication, RequestEnd};
 use crate::session::client::close::ErrorReply;
 use crate::session::failover::wait::WaitReason;
 use crate::session::server::attach::Attach;
-use crate::session::{Ctx, ReplicatedSession, Session, Step};
+use crate::session::{Ctx, Step};
 use crate::sql::ParsedQuery;
 use crate::types::NodeId;
 use crate::wire::backend::TxStatus;
@@ -15,7 +15,7 @@ use crate::wire::backend::TxStatus;
 /// Comment that sends a read to the main node.
 const NO_LOAD_BALANCE: &[u8] = b"/*NO LOAD BALANCE*/";
 
-impl ReplicatedSession {
+impl Replication {
     /// True if the session uses only one node, so that nothing can differ.
     pub(super) fn has_single_replica(&self, ctx: &Ctx<'_>) -> bool {
         match self.nodes.len() {
@@ -30,7 +30,7 @@ impl ReplicatedSession {
     }
 }
 
-impl Session {
+impl ReplicatedSession<'_> {
     /// Starts a request. `Err(Some)`: try again after this step; `Err(None)`: rejected, `take_error` returns
     /// the reason.
     pub(super) fn dispatch_replicated_request(
@@ -40,40 +40,41 @@ impl Session {
         end: RequestEnd,
     ) -> Result<(), Option<Step>> {
         let Batch { executed, changes_session_state, .. } = batch;
-        self.replication.adopt_internal_transaction(executed);
-        let status = self.replication.status;
-        let is_new = status == TxStatus::Idle && !self.replication.in_internal_transaction;
-        if is_new && self.must_wait_to_begin(ctx) {
-            return Err(self.wait_to_begin(ctx));
+        self.session.replication.adopt_internal_transaction(executed);
+        let status = self.session.replication.status;
+        let is_new = status == TxStatus::Idle && !self.session.replication.in_internal_transaction;
+        if is_new && self.session.must_wait_to_begin(ctx) {
+            return Err(self.session.wait_to_begin(ctx));
         }
-        self.replication.remove_detached_nodes(ctx);
-        if let Some(node) = self.replication.nodes_to_detach.first().copied() {
-            return Err(self.wait_for_node(ctx, node));
+        self.session.replication.remove_detached_nodes(ctx);
+        if let Some(node) = self.session.replication.nodes_to_detach.first().copied() {
+            return Err(self.session.wait_for_node(ctx, node));
         }
-        if let Some(blocked) = executed.iter().find(|it| self.is_blocked_statement(ctx, &it.query, &it.text))
+        if let Some(blocked) =
+            executed.iter().find(|it| self.session.is_blocked_statement(ctx, &it.query, &it.text))
         {
-            self.reject_blocked_statement(ctx, &blocked.query, &blocked.text);
+            self.session.reject_blocked_statement(ctx, &blocked.query, &blocked.text);
             return Err(None);
         }
         let queries: Vec<&ParsedQuery> = executed.iter().map(|statement| &*statement.query).collect();
         let begin_error = check_begin_with_snapshot(&queries)
-            .filter(|_| is_new && self.replication.snapshot_isolation.is_enabled);
+            .filter(|_| is_new && self.session.replication.snapshot_isolation.is_enabled);
         if let Some(text) = begin_error {
-            self.failover.set_routing_error(ErrorReply::Local("0A000", text.to_owned()));
+            self.session.failover.set_routing_error(ErrorReply::Local("0A000", text.to_owned()));
             return Err(None);
         }
         let effective_status =
-            if self.replication.in_internal_transaction { TxStatus::InTransaction } else { status };
+            if self.session.replication.in_internal_transaction { TxStatus::InTransaction } else { status };
         let (targets, in_internal_transaction, read_node) =
             match classify(effective_status, &queries, *changes_session_state) {
-                Classification::Reject(text) if self.replication.can_run_unchanged(ctx) => {
-                    if !self.replication.has_single_replica(ctx) {
+                Classification::Reject(text) if self.session.replication.can_run_unchanged(ctx) => {
+                    if !self.session.replication.has_single_replica(ctx) {
                         crate::log!(Warning, "{}", text);
                     }
                     (TargetNodes::All, false, None)
                 }
                 Classification::Reject(text) => {
-                    self.failover.set_routing_error(ErrorReply::Local("0A000", text.to_owned()));
+                    self.session.failover.set_routing_error(ErrorReply::Local("0A000", text.to_owned()));
                     return Err(None);
                 }
                 Classification::Execute { targets, in_internal_transaction } => {
@@ -85,22 +86,22 @@ impl Session {
                         Some(node) => (
                             TargetNodes::One,
                             false,
-                            Some(node).filter(|_| !self.replication.in_internal_transaction),
+                            Some(node).filter(|_| !self.session.replication.in_internal_transaction),
                         ),
                         None => (targets, in_internal_transaction, None),
                     }
                 }
             };
         self.attach_all_replicas(ctx, read_node)?;
-        let keeps_internal_transaction =
-            self.replication.in_internal_transaction && !matches!(targets, TargetNodes::EndTransaction(_));
+        let keeps_internal_transaction = self.session.replication.in_internal_transaction
+            && !matches!(targets, TargetNodes::EndTransaction(_));
         let mut plan = ReplicationPlan::new(targets, in_internal_transaction || keeps_internal_transaction);
         plan.must_begin &= !keeps_internal_transaction;
         plan.must_end &= !matches!(end, RequestEnd::Flush | RequestEnd::ScriptPart);
         plan.in_client_transaction = status != TxStatus::Idle;
-        plan.rejects_success = !self.replication.can_run_unchanged(ctx)
+        plan.rejects_success = !self.session.replication.can_run_unchanged(ctx)
             && queries.iter().any(|query| may_write_unknown_values(query));
-        self.replication.plan_snapshot(&mut plan, &queries, read_node, end.is_partial());
+        self.session.replication.plan_snapshot(&mut plan, &queries, read_node, end.is_partial());
         self.create_replicated_request(ctx, batch, end, plan, read_node);
         Ok(())
     }
@@ -115,15 +116,18 @@ impl Session {
         read_node: Option<NodeId>,
     ) {
         let Batch { messages, executed, volatile_binds, hidden_parameters, .. } = batch;
-        self.pipeline.outstanding = 1;
-        self.replication.request = Some(Box::new(ReplicatedRequest {
+        if end.is_simple() {
+            executed.iter().for_each(|statement| self.note_execution(statement));
+        }
+        self.session.pipeline.outstanding = 1;
+        self.session.replication.request = Some(Box::new(ReplicatedRequest {
             messages: messages.as_slice().into(),
             end,
             executed: executed.clone(),
             plan,
             read_node,
             working_nodes: Vec::new(),
-            response_node: read_node.or(self.replication.nodes.first().copied()).unwrap_or_default(),
+            response_node: read_node.or(self.session.replication.nodes.first().copied()).unwrap_or_default(),
             deferred_response: Vec::new(),
             has_forwarded: false,
             is_copying: false,
@@ -154,7 +158,7 @@ impl Session {
                 return Ok(None);
             }
         }
-        let main = self.replication.nodes.first().copied().or(ctx.shared.view.main);
+        let main = self.session.replication.nodes.first().copied().or(ctx.shared.view.main);
         let forces_main_node = executed.iter().any(|statement| statement.text.starts_with(NO_LOAD_BALANCE));
         if forces_main_node || !ctx.config.load_balance_mode {
             return Ok(main);
@@ -174,9 +178,11 @@ impl Session {
         executed: &[ReplicatedStatement],
     ) -> Option<NodeId> {
         let class = executed.first().map(|statement| ctx.shared.class(&statement.query, &statement.text));
-        let node = self.read_node(ctx, class.unwrap_or_default());
-        self.balance.statement_node = None;
-        node.filter(|node| self.replication.nodes.is_empty() || self.replication.nodes.contains(node))
+        let node = self.session.read_node(ctx, class.unwrap_or_default());
+        self.session.balance.statement_node = None;
+        node.filter(|node| {
+            self.session.replication.nodes.is_empty() || self.session.replication.nodes.contains(node)
+        })
     }
 
     /// Attaches all nodes that the request needs. A read needs only its own node.
@@ -185,30 +191,30 @@ impl Session {
         ctx: &mut Ctx<'_>,
         read_node: Option<NodeId>,
     ) -> Result<(), Option<Step>> {
-        if self.replication.nodes.is_empty() && read_node.is_none() {
+        if self.session.replication.nodes.is_empty() && read_node.is_none() {
             let usable = ctx.shared.view.nodes.iter().filter(|node| node.usable).map(|node| node.id);
             let nodes: Vec<NodeId> = usable.collect();
             if nodes.is_empty() {
-                return Err(self.wait_for(ctx, WaitReason::Primary));
+                return Err(self.session.wait_for(ctx, WaitReason::Primary));
             }
             self.attach_replicas(ctx, &nodes)?;
-            self.replication.nodes = nodes;
+            self.session.replication.nodes = nodes;
             return Ok(());
         }
-        let nodes = read_node.map_or_else(|| self.replication.nodes.clone(), |node| vec![node]);
+        let nodes = read_node.map_or_else(|| self.session.replication.nodes.clone(), |node| vec![node]);
         self.attach_replicas(ctx, &nodes)
     }
 
     fn attach_replicas(&mut self, ctx: &mut Ctx<'_>, nodes: &[NodeId]) -> Result<(), Option<Step>> {
         let mut waits = false;
         for node in nodes {
-            match self.attach_node(ctx, *node) {
+            match self.session.attach_node(ctx, *node) {
                 Attach::Ready(_) => {}
                 Attach::Wait => waits = true,
                 Attach::Failed => {
                     // A read selects another node when it is processed again.
-                    self.avoid_node(ctx, *node);
-                    return Err(self.wait_for_node(ctx, *node));
+                    self.session.avoid_node(ctx, *node);
+                    return Err(self.session.wait_for_node(ctx, *node));
                 }
             }
         }

@@ -7,10 +7,13 @@ use std::collections::VecDeque;
 
 use super::compare::NodeResponse;
 use super::plan::{MismatchPolicy, PlanError, PlanPhase, PlanStep, ReplicationPlan, TargetNodes};
-use super::{AwaitedReply, NodeProgress, ReplicatedRequest, RequestEnd};
+use super::{
+    AwaitedReply, NodeProgress, ReplicatedRequest, ReplicatedSession, ReplicatedStatement, Replication,
+    RequestEnd,
+};
 use crate::cluster::failover::Cause;
 use crate::pool::OutstandingRequest;
-use crate::session::{Ctx, ReplicatedSession, Session, WorkerTask};
+use crate::session::{Ctx, WorkerTask};
 use crate::shm::{SessionCount, SessionStatus};
 use crate::sql::Kind;
 use crate::types::NodeId;
@@ -20,7 +23,7 @@ use crate::wire::frontend;
 /// Name of internal statements and portals. The unnamed ones belong to the client.
 const INTERNAL_NAME: &[u8] = b"pgbalancer";
 
-impl ReplicatedSession {
+impl Replication {
     /// Returns the nodes of the current request, its main node first.
     fn request_nodes(&self) -> Vec<NodeId> {
         let Some(request) = &self.request else { return Vec::new() };
@@ -47,36 +50,36 @@ impl ReplicatedSession {
     }
 }
 
-impl Session {
+impl ReplicatedSession<'_> {
     /// Takes the first step of a request.
     pub(super) fn start_request(&mut self, ctx: &mut Ctx<'_>) {
-        let nodes = self.replication.request_nodes();
-        let Some(request) = &mut self.replication.request else { return };
+        let nodes = self.session.replication.request_nodes();
+        let Some(request) = &mut self.session.replication.request else { return };
         let next = request.plan.first_step(&nodes);
         let texts: Vec<_> = request.executed.iter().map(|statement| statement.text.clone()).collect();
         for warning in request.executed.iter().filter_map(|statement| statement.warning.as_deref()) {
             crate::log!(Warning, "{}", warning);
         }
         for text in &texts {
-            self.log_statement(ctx, text);
+            self.session.log_statement(ctx, text);
         }
         if ctx.shared.cache.is_some() {
             self.note_cached_request(ctx);
         }
-        self.set_last_statement(ctx, texts.first().map_or(b"", |text| text));
-        self.set_status(ctx, SessionStatus::ExecuteCommand);
+        self.session.set_last_statement(ctx, texts.first().map_or(b"", |text| text));
+        self.session.set_status(ctx, SessionStatus::ExecuteCommand);
         self.start_step(ctx, &nodes, next);
     }
 
     /// Tells the query cache what the request may change.
     fn note_cached_request(&mut self, ctx: &mut Ctx<'_>) {
-        let Some(request) = &self.replication.request else { return };
+        let Some(request) = &self.session.replication.request else { return };
         let (node, executed) = (request.response_node, request.executed.clone());
         if request.plan.targets != TargetNodes::One {
-            self.forget_cache_settings();
+            self.session.forget_cache_settings();
         }
         for statement in executed {
-            self.note_cached_statement(ctx, node, &statement.query);
+            self.session.note_cached_statement(ctx, node, &statement.query);
         }
     }
 
@@ -89,19 +92,19 @@ impl Session {
 
     /// Takes the next step if all nodes of the last step have responded.
     pub(super) fn advance_replication(&mut self, ctx: &mut Ctx<'_>) {
-        if !self.replication.unclear_losses.is_empty() {
+        if !self.session.replication.unclear_losses.is_empty() {
             return;
         }
         self.abort_partial_copy(ctx);
         self.release_snapshot_lock(ctx);
-        let nodes = self.replication.request_nodes();
+        let nodes = self.session.replication.request_nodes();
         let config = &ctx.config;
         let policy = MismatchPolicy {
             detach_on_result_mismatch: config.replication_stop_on_mismatch,
             detach_on_row_count_mismatch: config.failover_if_affected_tuples_mismatch,
         };
-        let status = self.replication.status;
-        let Some(request) = &mut self.replication.request else { return };
+        let status = self.session.replication.status;
+        let Some(request) = &mut self.session.replication.request else { return };
         if request.pending_step.is_some()
             || request.working_nodes.iter().any(|run| !run.awaited_replies.is_empty())
         {
@@ -117,11 +120,11 @@ impl Session {
             working_nodes.first_mut().map(|run| std::mem::take(&mut run.response.values)).unwrap_or_default();
         let answers = working_nodes.into_iter().map(|run| (run.node, run.response)).collect();
         match phase {
-            PlanPhase::QueryValues => self.replication.insert_volatile_values(&values),
-            PlanPhase::FirstNode => self.replication.record_sequence_state(values),
+            PlanPhase::QueryValues => self.session.replication.insert_volatile_values(&values),
+            PlanPhase::FirstNode => self.session.replication.record_sequence_state(values),
             _ => {}
         }
-        let Some(request) = &mut self.replication.request else { return };
+        let Some(request) = &mut self.session.replication.request else { return };
         let next = request.plan.next_step(&nodes, answers, policy);
         if phase == PlanPhase::TakeSnapshot && request.plan.error.is_none() {
             self.record_snapshot(ctx);
@@ -133,20 +136,20 @@ impl Session {
     /// Takes a step. Before a commit, it waits until all nodes that would miss the writes are detached.
     pub(super) fn execute_plan_step(&mut self, ctx: &mut Ctx<'_>, next: PlanStep) {
         self.detach_diverged_nodes(ctx);
-        self.replication.remove_detached_nodes(ctx);
-        let node_to_detach = self.replication.nodes_to_detach.first().copied();
-        let Some(request) = &mut self.replication.request else { return };
+        self.session.replication.remove_detached_nodes(ctx);
+        let node_to_detach = self.session.replication.nodes_to_detach.first().copied();
+        let Some(request) = &mut self.session.replication.request else { return };
         if request.plan.is_commit_step(&next)
             && let Some(node) = node_to_detach
         {
             if request.pending_step.replace(next.clone()).is_none() {
-                self.failover.wait = None;
+                self.session.failover.wait = None;
                 crate::log!(Debug1, "commit waits until backend {} is detached", node);
             }
             if !request.plan.committed {
-                ctx.shared.snapshot_lock.release(self.slot);
+                ctx.shared.snapshot_lock.release(self.session.slot);
             }
-            if self.failover.can_keep_waiting(ctx) {
+            if self.session.failover.can_keep_waiting(ctx) {
                 return;
             }
             return self.abort_detach_wait(ctx, node);
@@ -154,7 +157,7 @@ impl Session {
         if !self.acquire_snapshot_lock(ctx, &next) {
             return self.wait_for_snapshot_lock(ctx, next);
         }
-        let Some(request) = &mut self.replication.request else { return };
+        let Some(request) = &mut self.session.replication.request else { return };
         request.pending_step = None;
         match next {
             PlanStep::TakeSnapshot(nodes) => self.take_snapshot(ctx, &nodes),
@@ -173,50 +176,50 @@ impl Session {
 
     /// Gives up waiting for a failed node to be detached.
     fn abort_detach_wait(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
-        if self.replication.request.as_ref().is_some_and(|unit| unit.plan.committed) {
+        if self.session.replication.request.as_ref().is_some_and(|unit| unit.plan.committed) {
             let text = format!("backend {node} lacks committed writes and is still attached");
-            return self.fatal(ctx, "08007", &text);
+            return self.session.fatal(ctx, "08007", &text);
         }
         self.abort_pending_step(ctx, PlanError::NodeNotDetached);
     }
 
     /// Rolls back instead of taking the waiting step.
     pub(super) fn abort_pending_step(&mut self, ctx: &mut Ctx<'_>, error: PlanError) {
-        self.failover.wait = None;
-        let nodes = self.replication.nodes.clone();
-        let Some(request) = &mut self.replication.request else { return };
+        self.session.failover.wait = None;
+        let nodes = self.session.replication.nodes.clone();
+        let Some(request) = &mut self.session.replication.request else { return };
         request.pending_step = None;
         let next = request.plan.abort(&nodes, error);
         self.execute_plan_step(ctx, next);
     }
 
     /// Tries the waiting step again.
-    pub(in crate::session) fn retry_pending_step(&mut self, ctx: &mut Ctx<'_>) {
-        let pending = self.replication.request.as_mut().and_then(|unit| unit.pending_step.clone());
-        if let Some(next) = pending.filter(|_| self.replication.unclear_losses.is_empty()) {
+    pub(super) fn retry_pending_step(&mut self, ctx: &mut Ctx<'_>) {
+        let pending = self.session.replication.request.as_mut().and_then(|unit| unit.pending_step.clone());
+        if let Some(next) = pending.filter(|_| self.session.replication.unclear_losses.is_empty()) {
             self.execute_plan_step(ctx, next);
         }
     }
 
     fn detach_diverged_nodes(&mut self, ctx: &mut Ctx<'_>) {
-        let Some(request) = &mut self.replication.request else { return };
+        let Some(request) = &mut self.session.replication.request else { return };
         for node in std::mem::take(&mut request.plan.diverged) {
             let reason = "its results differ from those of the other nodes".to_owned();
             crate::log!(Warning, "detaching backend {}: {}", node, reason);
             ctx.shared.tasks.push(WorkerTask::Unreachable { node, reason, cause: Cause::Differs });
-            if !self.replication.nodes_to_detach.contains(&node) {
-                self.replication.nodes_to_detach.push(node);
+            if !self.session.replication.nodes_to_detach.contains(&node) {
+                self.session.replication.nodes_to_detach.push(node);
             }
-            self.replication.nodes.retain(|other| *other != node);
-            if let Some(at) = self.servers.links.iter().position(|server| server.node == node) {
-                let server = self.servers.links.remove(at);
+            self.session.replication.nodes.retain(|other| *other != node);
+            if let Some(at) = self.session.servers.links.iter().position(|server| server.node == node) {
+                let server = self.session.servers.links.remove(at);
                 ctx.pool.close_connection(ctx.wire, server.pool_slot);
             }
         }
     }
 
     pub(super) fn send_messages_to_replicas(&mut self, ctx: &mut Ctx<'_>, nodes: &[NodeId]) {
-        let Some(request) = &mut self.replication.request else { return };
+        let Some(request) = &mut self.session.replication.request else { return };
         let is_first = request.plan.phase != PlanPhase::OtherNodes;
         if is_first {
             request.response_node = nodes.first().copied().unwrap_or_default();
@@ -240,18 +243,33 @@ impl Session {
             if begins {
                 self.send_internal(ctx, *node, "BEGIN", AwaitedReply::Internal);
             }
+            self.send_missed_statements(ctx, *node, &executed);
             for (text, reply) in &preceding_statements {
                 self.send_internal(ctx, *node, text, *reply);
             }
             for statement in &executed {
-                self.log_sent_message(ctx, *node, log_prefix, &statement.text);
-                self.count_statement(ctx, *node, &statement.query);
+                self.session.log_sent_message(ctx, *node, log_prefix, &statement.text);
+                self.session.count_statement(ctx, *node, &statement.query);
             }
             self.push_awaited_reply(ctx, *node, AwaitedReply::Client);
-            self.servers.send_to(ctx, *node, &messages);
+            self.session.servers.send_to(ctx, *node, &messages);
             if is_autocommit_read {
                 self.send_internal(ctx, *node, "COMMIT", AwaitedReply::Internal);
             }
+        }
+    }
+
+    /// Sends the Parse and Close messages that the node needs for the request, but has not got.
+    fn send_missed_statements(&mut self, ctx: &mut Ctx<'_>, node: NodeId, executed: &[ReplicatedStatement]) {
+        let mut missed = self.session.replication.statement_changes.inform(
+            node,
+            executed,
+            self.session.state.gucs.encoding,
+        );
+        if !missed.is_empty() {
+            frontend::put_sync(&mut missed);
+            self.push_awaited_reply(ctx, node, AwaitedReply::Internal);
+            self.session.servers.send_to(ctx, node, &missed);
         }
     }
 
@@ -269,10 +287,10 @@ impl Session {
         texts: &[&str],
         reply: AwaitedReply,
     ) {
-        let end = self.replication.request.as_ref().map(|unit| unit.end);
+        let end = self.session.replication.request.as_ref().map(|unit| unit.end);
         let is_simple = end.is_some_and(RequestEnd::is_simple);
         // Names of tables may have any character.
-        let encoding = self.state.gucs.encoding;
+        let encoding = self.session.state.gucs.encoding;
         let encode = |text: &str| encoding.encode(text).map_or_else(|| text.into(), Cow::into_owned);
         let mut out = Vec::new();
         if is_simple {
@@ -289,18 +307,18 @@ impl Session {
             }
             frontend::put_sync(&mut out);
         }
-        let pid = self.servers.backend(ctx, node).map_or(0, |backend| backend.pid);
+        let pid = self.session.servers.backend(ctx, node).map_or(0, |backend| backend.pid);
         for text in texts {
             crate::session::stats::activity::log_internal(&ctx.config, node, pid, text);
         }
         self.push_awaited_reply(ctx, node, reply);
-        self.servers.send_to(ctx, node, &out);
+        self.session.servers.send_to(ctx, node, &out);
     }
 
     fn push_awaited_reply(&mut self, ctx: &mut Ctx<'_>, node: NodeId, reply: AwaitedReply) {
-        let Some(backend) = self.servers.backend(ctx, node) else { return };
+        let Some(backend) = self.session.servers.backend(ctx, node) else { return };
         backend.outstanding.push_back(OutstandingRequest::Query);
-        let Some(request) = &mut self.replication.request else { return };
+        let Some(request) = &mut self.session.replication.request else { return };
         match request.working_nodes.iter_mut().find(|run| run.node == node) {
             Some(run) => run.awaited_replies.push_back(reply),
             None => request.working_nodes.push(NodeProgress {
@@ -314,96 +332,103 @@ impl Session {
 
     /// Completes the request and reports its result to the client.
     fn finish_replicated_request(&mut self, ctx: &mut Ctx<'_>) {
-        let Some(request) = self.replication.request.take() else { return };
+        let Some(request) = self.session.replication.request.take() else { return };
         let ReplicatedRequest { deferred_response: mut response, end, plan, executed, response_node, .. } =
             *request;
         let ReplicationPlan { error, transaction_failed, targets, in_internal_transaction, must_end, .. } =
             plan;
         let failed = error.is_some();
         if let Some(error) = &error {
-            response = error.error_response(&self.activity.last_statement);
+            response = error.error_response(&self.session.activity.last_statement);
         }
-        let offset = self.replication.script.as_ref().map_or(0, |script| script.offset());
+        let offset = self.session.replication.script.as_ref().map_or(0, |script| script.offset());
         if offset > 0 && is_error(&response) {
             response = backend::shift_position(&response, offset);
         }
-        self.replication.in_internal_transaction = in_internal_transaction && !must_end && !failed;
+        self.session.replication.in_internal_transaction = in_internal_transaction && !must_end && !failed;
         if in_internal_transaction || (failed && matches!(targets, TargetNodes::EndTransaction(_))) {
-            self.replication.status = TxStatus::Idle;
+            self.session.replication.status = TxStatus::Idle;
         } else if transaction_failed {
-            self.replication.status = TxStatus::Failed;
+            self.session.replication.status = TxStatus::Failed;
+        }
+        if !matches!(end, RequestEnd::Internal { .. }) {
+            self.end_statement_changes();
+            let replication = &self.session.replication;
+            if replication.status == TxStatus::Idle && !replication.in_internal_transaction {
+                self.session.close_portals();
+            }
         }
         let changes_catalog = |kind: &Kind| matches!(kind, Kind::Ddl | Kind::Do | Kind::Call);
         let changes = executed
             .iter()
             .flat_map(|statement| &statement.query.statements)
             .any(|one| changes_catalog(&one.kind));
-        self.replication.has_changed_catalog |= changes;
-        let has_ended = self.replication.status == TxStatus::Idle;
-        if changes || (has_ended && self.replication.has_changed_catalog) {
+        self.session.replication.has_changed_catalog |= changes;
+        let has_ended = self.session.replication.status == TxStatus::Idle;
+        if changes || (has_ended && self.session.replication.has_changed_catalog) {
             // The session sees the change at once, other sessions after the commit.
-            ctx.shared.relations.invalidate(&self.identity.key.database);
+            ctx.shared.relations.invalidate(&self.session.identity.key.database);
         }
-        self.replication.has_changed_catalog &= !has_ended;
+        self.session.replication.has_changed_catalog &= !has_ended;
         if matches!(targets, TargetNodes::EndTransaction(_))
-            || has_ended && !self.replication.in_internal_transaction
+            || has_ended && !self.session.replication.in_internal_transaction
         {
             self.reset_snapshot_isolation();
         }
-        if has_ended && !self.replication.in_internal_transaction {
-            self.on_replicated_change(ctx);
+        if has_ended && !self.session.replication.in_internal_transaction {
+            self.session.on_replicated_change(ctx);
         }
-        ctx.shared.snapshot_lock.release(self.slot);
+        ctx.shared.snapshot_lock.release(self.session.slot);
         if !matches!(targets, TargetNodes::One | TargetNodes::SnapshotOnly) {
-            self.count_transaction(ctx, response_node, !failed);
+            self.session.count_transaction(ctx, response_node, !failed);
         }
-        self.pipeline.outstanding = 0;
-        self.failover.wait = None;
+        self.session.pipeline.outstanding = 0;
+        self.session.failover.wait = None;
         match end {
             RequestEnd::ScriptPart if !failed && !is_error(&response) => {}
             RequestEnd::Query | RequestEnd::ScriptPart | RequestEnd::Sync => {
-                self.replication.script = None;
-                backend::put_ready(&mut response, self.replication.status);
+                self.session.replication.script = None;
+                backend::put_ready(&mut response, self.session.replication.status);
             }
             RequestEnd::Flush | RequestEnd::ImplicitSync => {
-                self.replication.is_skipping = failed || is_error(&response)
+                self.session.replication.is_skipping = failed || is_error(&response)
             }
             RequestEnd::Internal { is_simple } => {
-                self.input.is_blocked = true;
+                self.session.input.is_blocked = true;
                 if failed {
                     self.report_snapshot_error(ctx, is_simple, response);
                 }
                 return self.finish_if_disconnected(ctx);
             }
         }
-        self.result_cache.record(ctx, &response);
-        self.activity.count(SessionCount::Sent, response.len() as u64);
-        ctx.wire.send(self.client, &response);
-        self.update_status(ctx);
-        self.input.is_blocked = true;
+        self.session.result_cache.record(ctx, &response);
+        self.session.activity.count(SessionCount::Sent, response.len() as u64);
+        ctx.wire.send(self.session.client, &response);
+        self.session.update_status(ctx);
+        self.session.input.is_blocked = true;
         self.finish_if_disconnected(ctx);
     }
 
     fn finish_if_disconnected(&mut self, ctx: &mut Ctx<'_>) {
-        if self.replication.client_disconnected {
-            self.end_session(ctx, false);
+        if self.session.replication.client_disconnected {
+            self.session.end_session(ctx, false);
         }
     }
 
     /// Sends COMMIT to the main node if the session ends while the other nodes are committing.
     pub(in crate::session) fn commit_on_main_node(&mut self, ctx: &mut Ctx<'_>) {
-        let Some(request) = &self.replication.request else { return };
+        let Some(request) = &self.session.replication.request else { return };
         // A waiting step has not been sent to any node.
         let must_commit = if request.pending_step.is_some() {
             request.plan.committed
         } else {
             request.plan.is_committing_others()
         };
-        let main = self.replication.nodes.first().copied();
+        let main = self.session.replication.nodes.first().copied();
         if let Some(main) = main.filter(|_| must_commit) {
             let mut out = Vec::new();
             frontend::put_query(&mut out, b"COMMIT");
-            self.servers.send_to(ctx, main, &out);
+            self.session.servers.send_to(ctx, main, &out);
         }
     }
 }

@@ -15,6 +15,7 @@ mod dispatch;
 mod error;
 mod execute;
 mod plan;
+mod prepared;
 mod script;
 mod sequence;
 mod server_reader;
@@ -26,26 +27,33 @@ mod volatile_values;
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::rc::Rc;
 
-use super::Session;
 use super::client::close::ErrorReply;
+use super::state::prepared::ReplicatedStatement;
+use super::{Ctx, Session};
 use crate::cluster::view::ClusterView;
 use crate::config::{ClusteringMode, Config};
-use crate::pool::NameMap;
-use crate::sql::{Columns, CopyAdditions, Name, ParsedQuery, VolatileCalls};
+use crate::sql::{Columns, Name};
 use crate::types::NodeId;
 use crate::wire::backend::TxStatus;
-use crate::wire::encoding::ClientEncoding;
 use compare::NodeResponse;
 use copy_rows::CopyRows;
 use plan::{PlanStep, ReplicationPlan};
+use prepared::StatementChanges;
 use script::Script;
 use snapshot::SnapshotIsolation;
 use termination::ConnectionLoss;
 
-/// Replication state of a session.
-pub(super) struct ReplicatedSession {
-    /// The session uses a replicating `backend_clustering_mode`.
-    pub(super) is_enabled: bool,
+/// A session in a replicating `backend_clustering_mode`.
+///
+/// It has its own rules for messages, responses and lost connections. For all the rest it borrows the components that
+/// every session has: login, input, server connections, catalog, statistics and limits.
+pub(super) struct ReplicatedSession<'a> {
+    session: &'a mut Session,
+}
+
+/// State that only a replicated session has.
+#[derive(Default)]
+pub(super) struct Replication {
     /// Nodes with the complete state of the session, the main node first. Empty as long as there is no state.
     nodes: Vec<NodeId>,
     /// Lost or diverged nodes that may still be attached. Nothing is committed until they are detached.
@@ -57,16 +65,12 @@ pub(super) struct ReplicatedSession {
     in_internal_transaction: bool,
     /// A message of the batch has failed: the rest is dropped until Sync.
     is_skipping: bool,
-    /// Prepared statements and portals of the client.
-    statements: NameMap<ReplicatedStatement>,
-    portals: NameMap<ReplicatedStatement>,
+    statement_changes: StatementChanges,
     request: Option<Box<ReplicatedRequest>>,
     /// Simple query with several statements, executed one by one.
     script: Option<Box<Script>>,
     /// Lost connections to servers that may still be running. The session waits until that is known.
     unclear_losses: Vec<ConnectionLoss>,
-    /// Values for the statements that PREPARE has created, by their names.
-    prepared_values: HashMap<Box<str>, Rc<PreparedValues>>,
     /// `None` until a table is written.
     table_cache: Option<Box<TableCache>>,
     snapshot_isolation: SnapshotIsolation,
@@ -76,30 +80,6 @@ pub(super) struct ReplicatedSession {
     client_disconnected: bool,
 }
 
-impl Default for ReplicatedSession {
-    fn default() -> ReplicatedSession {
-        ReplicatedSession {
-            is_enabled: false,
-            nodes: Vec::new(),
-            nodes_to_detach: Vec::new(),
-            status: TxStatus::Idle,
-            batch: Batch::default(),
-            in_internal_transaction: false,
-            is_skipping: false,
-            statements: NameMap::default(),
-            portals: NameMap::default(),
-            request: None,
-            script: None,
-            unclear_losses: Vec::new(),
-            prepared_values: HashMap::new(),
-            table_cache: None,
-            snapshot_isolation: SnapshotIsolation::default(),
-            has_changed_catalog: false,
-            client_disconnected: false,
-        }
-    }
-}
-
 /// Properties of written tables, valid for one catalog epoch.
 #[derive(Default)]
 struct TableCache {
@@ -107,32 +87,6 @@ struct TableCache {
     /// Tables without sequences.
     without_sequences: HashSet<Name>,
     columns: HashMap<Name, Rc<Columns>>,
-}
-
-/// A statement with its parsed query.
-#[derive(Clone)]
-struct ReplicatedStatement {
-    query: Rc<ParsedQuery>,
-    /// The text, in UTF-8 if it was parsed.
-    text: Rc<[u8]>,
-    /// Encoding of the client's text.
-    encoding: ClientEncoding,
-    /// Calls with node-dependent results.
-    volatile_calls: Rc<VolatileCalls>,
-    /// The text differs from that of the client.
-    is_rewritten: bool,
-    /// Columns added to a COPY.
-    copy: Option<Rc<CopyAdditions>>,
-    /// Why the nodes may get different values (`pgpool_quirks`).
-    warning: Option<Rc<str>>,
-}
-
-/// Values that an EXECUTE must pass to its prepared statement, because the nodes would choose others.
-struct PreparedValues {
-    /// Calls that the main node evaluates.
-    calls: Vec<String>,
-    /// The statement calls random().
-    uses_random: bool,
 }
 
 /// Extended-protocol messages that have not been sent yet.
@@ -237,7 +191,7 @@ struct ReplicatedRequest {
     pending_step: Option<PlanStep>,
 }
 
-impl ReplicatedSession {
+impl Replication {
     pub(super) fn status(&self) -> TxStatus {
         self.status
     }
@@ -275,12 +229,33 @@ impl ReplicatedSession {
 }
 
 impl Session {
-    /// Enables replication according to `backend_clustering_mode`.
-    pub(super) fn configure_replication(&mut self, config: &Config) {
+    /// Chooses the type of the session by `backend_clustering_mode`, at the end of the login.
+    pub(super) fn choose_session_type(&mut self, config: &Config) {
         let mode = config.backend_clustering_mode;
         if mode.replicates() {
-            self.replication.is_enabled = true;
-            self.replication.snapshot_isolation.is_enabled = mode == ClusteringMode::SnapshotIsolation;
+            let snapshot_isolation = SnapshotIsolation::new(mode == ClusteringMode::SnapshotIsolation);
+            self.replication.replace_with(Some(Replication { snapshot_isolation, ..Replication::default() }));
         }
+    }
+
+    /// True in the clustering modes in which pgbalancer itself replicates writes.
+    #[inline]
+    pub(super) fn is_replicated(&self) -> bool {
+        self.replication.used().is_some()
+    }
+
+    /// Returns the session as a replicated one, if it is.
+    #[inline]
+    pub(super) fn replicated(&mut self) -> Option<ReplicatedSession<'_>> {
+        self.is_replicated().then_some(ReplicatedSession { session: self })
+    }
+}
+
+impl ReplicatedSession<'_> {
+    /// Continues whatever waits, after an event that it may have waited for.
+    pub(super) fn resume(&mut self, ctx: &mut Ctx<'_>) {
+        self.check_lost_nodes(ctx);
+        self.retry_pending_step(ctx);
+        self.continue_script(ctx);
     }
 }

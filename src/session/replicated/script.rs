@@ -4,10 +4,10 @@
 //! the rest.
 #![forbid(unsafe_code)]
 
-use super::{Batch, ReplicatedStatement, RequestEnd};
+use super::{Batch, ReplicatedSession, ReplicatedStatement, Replication, RequestEnd};
 use crate::session::client::close::ErrorReply;
 use crate::session::client::reader::MAX_STATEMENT_LENGTH;
-use crate::session::{Ctx, ReplicatedSession, Session, Step};
+use crate::session::{Ctx, Step};
 use crate::sql::{self, Kind, ParseOutcome, Statement};
 use crate::wire::backend::TxStatus;
 use crate::wire::frontend;
@@ -34,7 +34,7 @@ impl Script {
     }
 }
 
-impl ReplicatedSession {
+impl Replication {
     /// True if the next statement of a script could not be started yet.
     pub(in crate::session) fn is_script_waiting(&self) -> bool {
         self.request.is_none() && self.script.is_some()
@@ -53,15 +53,15 @@ impl ReplicatedSession {
     }
 }
 
-impl Session {
+impl ReplicatedSession<'_> {
     /// Splits a simple query into its statements; `None` if it can be sent as a whole.
     pub(super) fn split_script(&mut self, ctx: &mut Ctx<'_>, text: &[u8]) -> Option<Box<Script>> {
-        let is_single =
-            self.replication.has_single_replica(ctx) && !self.replication.snapshot_isolation.is_enabled;
+        let is_single = self.session.replication.has_single_replica(ctx)
+            && !self.session.replication.snapshot_isolation.is_enabled;
         if is_single || text.len() > MAX_STATEMENT_LENGTH {
             return None;
         }
-        let query = ctx.shared.parse(text, self.state.gucs.encoding);
+        let query = ctx.shared.parse(text, self.session.state.gucs.encoding);
         let is_read = |one: &Statement| {
             matches!(one.kind, Kind::Select | Kind::Show(_) | Kind::CopyTo { to_client: true })
         };
@@ -69,7 +69,7 @@ impl Session {
         if count < 2 || query.parse != ParseOutcome::Ok || query.statements.iter().all(is_read) {
             return None;
         }
-        let encoding = self.state.gucs.encoding.of_text(text);
+        let encoding = self.session.state.gucs.encoding.of_text(text);
         let whole = encoding.decode(text)?;
         let texts = sql::split_statements(&whole).filter(|texts| texts.len() == count)?;
         let part = |text: &str| {
@@ -82,26 +82,26 @@ impl Session {
     }
 
     /// Executes the next statement of the script, unless one is running.
-    pub(in crate::session) fn continue_script(&mut self, ctx: &mut Ctx<'_>) {
-        while self.replication.request.is_none() && !self.is_closed() {
-            let Some(script) = &self.replication.script else { return };
+    pub(super) fn continue_script(&mut self, ctx: &mut Ctx<'_>) {
+        while self.session.replication.request.is_none() && !self.session.is_closed() {
+            let Some(script) = &self.session.replication.script else { return };
             let Some(part) = script.parts.get(script.next) else { return };
             let is_last = script.next + 1 == script.parts.len();
             let (text, end) =
                 (part.text.clone(), if is_last { RequestEnd::Query } else { RequestEnd::ScriptPart });
             match self.replicate_statement(ctx, &text, end) {
                 Ok(()) => {
-                    if let Some(script) = &mut self.replication.script {
+                    if let Some(script) = &mut self.session.replication.script {
                         script.next += 1;
                     }
                     return;
                 }
                 Err(Some(_)) => {
-                    self.input.is_blocked = true;
+                    self.session.input.is_blocked = true;
                     return;
                 }
                 Err(None) => {
-                    let error_reply = self.failover.take_error();
+                    let error_reply = self.session.failover.take_error();
                     self.reject_script(ctx, error_reply);
                 }
             }
@@ -110,7 +110,7 @@ impl Session {
 
     /// Answers the script with an error instead of executing its next statement.
     pub(in crate::session) fn reject_script(&mut self, ctx: &mut Ctx<'_>, error_reply: ErrorReply) {
-        self.replication.script = None;
+        self.session.replication.script = None;
         self.reject_replicated(ctx, RequestEnd::Query, error_reply);
     }
 

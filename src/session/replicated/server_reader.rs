@@ -5,11 +5,11 @@
 
 use super::compare::NodeResponse;
 use super::plan::{PlanError, PlanPhase};
-use super::{AwaitedReply, NodeProgress};
+use super::{AwaitedReply, NodeProgress, ReplicatedSession, Replication};
 use crate::cluster::failover::Cause;
 use crate::pool::{FatalError, OutstandingRequest};
 use crate::session::server::responses::ResponseAction;
-use crate::session::{Ctx, ReplicatedSession, Session, WorkerTask};
+use crate::session::{Ctx, WorkerTask};
 use crate::shm::SessionCount;
 use crate::types::NodeId;
 use crate::wire::backend::{self, TxStatus};
@@ -19,7 +19,7 @@ use crate::wire::frontend;
 /// Longer messages are streamed instead of buffered.
 const MAX_BUFFERED_MESSAGE: usize = 1 << 20;
 
-impl ReplicatedSession {
+impl Replication {
     /// Forwards the held messages, which have turned out not to be the end of the response.
     fn forward_deferred_response(&mut self, out: &mut Vec<u8>) {
         if let Some(request) = &mut self.request {
@@ -56,7 +56,7 @@ impl ReplicatedSession {
     }
 }
 
-impl Session {
+impl ReplicatedSession<'_> {
     /// Handles data from a node.
     pub(in crate::session) fn on_replica_data(
         &mut self,
@@ -71,7 +71,8 @@ impl Session {
         let mut at = 0;
         let mut out = Vec::new();
         while at < input.len() {
-            let Some(backend) = ctx.pool.get(slot).filter(|_| self.servers.attached_server(node).is_some())
+            let Some(backend) =
+                ctx.pool.get(slot).filter(|_| self.session.servers.attached_server(node).is_some())
             else {
                 break;
             };
@@ -90,8 +91,8 @@ impl Session {
                 Ok(None) => break,
                 Err(e) => {
                     crate::log!(Error, "backend {} sent an invalid message: {}", node, e);
-                    ctx.wire.send(self.client, &out);
-                    return self.drop_failed_node(ctx, node, "it sent an invalid message");
+                    ctx.wire.send(self.session.client, &out);
+                    return self.session.drop_failed_node(ctx, node, "it sent an invalid message");
                 }
             };
             let frame = rest.get(..header.length);
@@ -102,24 +103,26 @@ impl Session {
             if let Some(frame) = frame {
                 self.on_replica_message(ctx, node, slot, header, frame, &mut out);
             } else {
-                let to_client = self.replication.is_response_forwarded(node);
+                let to_client = self.session.replication.is_response_forwarded(node);
                 if let Some(backend) = ctx.pool.get(slot) {
                     (backend.stream.remaining, backend.stream.is_forwarded) =
                         (header.length - received, to_client);
                 }
                 if to_client {
-                    self.replication.forward_deferred_response(&mut out);
+                    self.session.replication.forward_deferred_response(&mut out);
                     out.extend_from_slice(rest);
                 }
             }
             at += received;
         }
-        if !out.is_empty() && !self.is_closed() {
-            self.result_cache.record(ctx, &out);
-            self.activity.count(SessionCount::Sent, out.len() as u64);
-            ctx.wire.send(self.client, &out);
+        if !out.is_empty() && !self.session.is_closed() {
+            self.session.result_cache.record(ctx, &out);
+            self.session.activity.count(SessionCount::Sent, out.len() as u64);
+            ctx.wire.send(self.session.client, &out);
         }
-        if let Some(backend) = ctx.pool.get(slot).filter(|_| self.servers.attached_server(node).is_some()) {
+        if let Some(backend) =
+            ctx.pool.get(slot).filter(|_| self.session.servers.attached_server(node).is_some())
+        {
             backend.stream.partial_message = input.split_off(at.min(input.len()));
         }
         self.advance_replication(ctx);
@@ -138,9 +141,9 @@ impl Session {
         if let Some(OutstandingRequest::Internal(_)) = owner.outstanding.front() {
             // Response to a SET or catalog query of the session.
             if let ResponseAction::DropNode(error) =
-                self.on_server_message(ctx, node, slot, header, Some(frame))
+                self.session.on_server_message(ctx, node, slot, header, Some(frame))
             {
-                self.drop_failed_node(ctx, node, &error);
+                self.session.drop_failed_node(ctx, node, &error);
             }
             return;
         }
@@ -148,8 +151,15 @@ impl Session {
             return;
         }
         let body = frame.get(5..).unwrap_or_default();
-        let is_forwarded = self.replication.is_response_forwarded(node);
-        let Some(request) = &mut self.replication.request else { return };
+        let is_forwarded = self.session.replication.is_response_forwarded(node);
+        match header.kind {
+            b'1' | b'3' | b'C' | b'I' | b's' if is_forwarded => {
+                self.session.replication.statement_changes.confirm()
+            }
+            b'E' if !is_forwarded => self.session.replication.statement_changes.on_node_error(node),
+            _ => {}
+        }
+        let Some(request) = &mut self.session.replication.request else { return };
         let defers_all = request.plan.phase == PlanPhase::ClientEndMain;
         let Some(run) = request.working_nodes.iter_mut().find(|run| run.node == node) else { return };
         record_message(run, header.kind, frame, body);
@@ -157,28 +167,28 @@ impl Session {
             b'G' if run.awaited_replies.front() == Some(&AwaitedReply::Client) => {
                 run.awaits_copy_data = true;
                 if is_forwarded {
-                    self.replication.forward_deferred_response(out);
-                    self.replication.defer_response(frame);
+                    self.session.replication.forward_deferred_response(out);
+                    self.session.replication.defer_response(frame);
                 }
                 self.on_replica_copy_in(ctx, out);
             }
             b't' if is_forwarded => {
                 let hidden = request.hidden_parameters.pop_front().unwrap_or(0);
-                self.replication.forward_deferred_response(out);
+                self.session.replication.forward_deferred_response(out);
                 backend::put_parameters_without(out, body, hidden);
             }
             b'N' if is_forwarded && !defers_all => out.extend_from_slice(frame),
             b'N' => {}
             _ if !is_forwarded => {}
-            _ if defers_all => self.replication.defer_response(frame),
+            _ if defers_all => self.session.replication.defer_response(frame),
             b'C' | b's' | b'I' | b'E' => {
                 if !request.deferred_response.is_empty() {
-                    self.replication.forward_deferred_response(out);
+                    self.session.replication.forward_deferred_response(out);
                 }
-                self.replication.defer_response(frame);
+                self.session.replication.defer_response(frame);
             }
             _ => {
-                self.replication.forward_deferred_response(out);
+                self.session.replication.forward_deferred_response(out);
                 out.extend_from_slice(frame);
             }
         }
@@ -196,15 +206,17 @@ impl Session {
     ) -> bool {
         let Some(owner) = ctx.pool.get(slot) else { return true };
         let body = frame.get(5..).unwrap_or_default();
-        let is_main = self.replication.nodes.first().is_none_or(|main| *main == node);
+        let is_main = self.session.replication.nodes.first().is_none_or(|main| *main == node);
         match header.kind {
             b'S' => {
-                if is_main && matches!(self.on_parameter(ctx, node, body, false), ResponseAction::Forward) {
+                if is_main
+                    && matches!(self.session.on_parameter(ctx, node, body, false), ResponseAction::Forward)
+                {
                     out.extend_from_slice(frame);
                 }
             }
             b'A' if is_main => {
-                self.input.last_active = ctx.shared.now;
+                self.session.input.last_active = ctx.shared.now;
                 out.extend_from_slice(frame);
             }
             b'A' => {}
@@ -215,15 +227,15 @@ impl Session {
                     return true;
                 }
                 let pid = owner.pid;
-                self.count_error(ctx, node, &fields);
-                self.activity.log_error(node, pid, &fields, true);
+                self.session.count_error(ctx, node, &fields);
+                self.session.activity.log_error(node, pid, &fields, true);
                 return false;
             }
             b'Z' => {
                 let status = backend::ready(body).unwrap_or(owner.tx);
                 owner.tx = status;
                 owner.outstanding.pop_front();
-                self.replication.on_replica_ready(node, status);
+                self.session.replication.on_replica_ready(node, status);
             }
             _ => return false,
         }
@@ -233,31 +245,31 @@ impl Session {
     /// Handles a request for COPY data. The data is not buffered: the other nodes get the COPY statement now,
     /// then all nodes receive the data at the same time.
     fn on_replica_copy_in(&mut self, ctx: &mut Ctx<'_>, out: &mut Vec<u8>) {
-        let nodes = self.replication.nodes.clone();
-        let Some(request) = &mut self.replication.request else { return };
+        let nodes = self.session.replication.nodes.clone();
+        let Some(request) = &mut self.session.replication.request else { return };
         if request.plan.phase == PlanPhase::FirstNode {
             request.plan.phase = PlanPhase::OtherNodes;
             let values =
                 request.working_nodes.first_mut().map(|run| std::mem::take(&mut run.response.values));
-            self.replication.record_sequence_state(values.unwrap_or_default());
+            self.session.replication.record_sequence_state(values.unwrap_or_default());
             let others: Vec<NodeId> = nodes.into_iter().skip(1).collect();
             if !others.is_empty() {
                 return self.send_messages_to_replicas(ctx, &others);
             }
         }
-        let Some(request) = &mut self.replication.request else { return };
+        let Some(request) = &mut self.session.replication.request else { return };
         if request.plan.error.is_none()
             && request.working_nodes.iter().all(|run| run.awaits_copy_data)
             && !request.is_copying
         {
             request.is_copying = true;
-            self.replication.forward_deferred_response(out);
+            self.session.replication.forward_deferred_response(out);
         }
     }
 
     /// Ends a COPY if some nodes wait for data while others have failed or the forwarding node was lost.
     pub(super) fn abort_partial_copy(&mut self, ctx: &mut Ctx<'_>) {
-        let Some(request) = &mut self.replication.request else { return };
+        let Some(request) = &mut self.session.replication.request else { return };
         let has_failed = request.plan.error.is_some()
             || request.working_nodes.iter().any(|run| run.awaited_replies.is_empty());
         if request.is_copying || !has_failed || !request.working_nodes.iter().any(|run| run.awaits_copy_data)
@@ -275,35 +287,43 @@ impl Session {
             nodes.push(run.node);
         }
         for node in nodes {
-            self.servers.send_to(ctx, node, &end);
+            self.session.servers.send_to(ctx, node, &end);
         }
     }
 
     /// Continues the session without a node that has failed.
     pub(super) fn on_replica_failed(&mut self, ctx: &mut Ctx<'_>, node: NodeId, reason: &str) {
-        self.replication.unclear_losses.retain(|loss| loss.node != node);
-        let was_replica = self.replication.nodes.contains(&node);
-        let is_committed = self.replication.request.as_ref().is_some_and(|unit| unit.plan.committed);
+        self.session.replication.unclear_losses.retain(|loss| loss.node != node);
+        let was_replica = self.session.replication.nodes.contains(&node);
+        let is_committed = self.session.replication.request.as_ref().is_some_and(|unit| unit.plan.committed);
         // The failure may have been on this node only, while the transaction is still valid on the others.
-        let had_failed =
-            self.replication.status == TxStatus::Failed && self.replication.nodes.first() == Some(&node);
+        let had_failed = self.session.replication.status == TxStatus::Failed
+            && self.session.replication.nodes.first() == Some(&node);
         if had_failed && !is_committed {
-            return self.fatal(ctx, "57P01", &format!("connection to backend {node} was lost: {reason}"));
+            return self.session.fatal(
+                ctx,
+                "57P01",
+                &format!("connection to backend {node} was lost: {reason}"),
+            );
         }
-        self.replication.nodes.retain(|other| *other != node);
-        self.replication.snapshot_isolation.on_node_lost(node);
+        self.session.replication.nodes.retain(|other| *other != node);
+        self.session.replication.snapshot_isolation.on_node_lost(node);
         // One session must not detach the last node. If it has failed, new sessions cannot connect to it.
-        if was_replica && ctx.shared.view.is_usable(node) && !self.replication.nodes.is_empty() {
-            self.replication.nodes_to_detach.push(node);
+        if was_replica && ctx.shared.view.is_usable(node) && !self.session.replication.nodes.is_empty() {
+            self.session.replication.nodes_to_detach.push(node);
             let (reason, cause) = (reason.to_owned(), Cause::Session);
             ctx.shared.tasks.push(WorkerTask::Unreachable { node, reason, cause });
         }
-        self.balance.catalog.query = None;
-        if was_replica && self.replication.nodes.is_empty() {
-            return self.fatal(ctx, "57P01", &format!("connection to the last backend {node} was lost"));
+        self.session.balance.catalog.query = None;
+        if was_replica && self.session.replication.nodes.is_empty() {
+            return self.session.fatal(
+                ctx,
+                "57P01",
+                &format!("connection to the last backend {node} was lost"),
+            );
         }
-        let nodes = self.replication.nodes.clone();
-        let Some(request) = &mut self.replication.request else { return };
+        let nodes = self.session.replication.nodes.clone();
+        let Some(request) = &mut self.session.replication.request else { return };
         let Some(at) = request.working_nodes.iter().position(|run| run.node == node) else {
             // Responses of the other nodes may have arrived while the loss was unclear.
             return self.advance_replication(ctx);

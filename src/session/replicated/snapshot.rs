@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use super::classify::{may_change, takes_snapshot};
 use super::plan::{PlanError, PlanStep, ReplicationPlan, TargetNodes};
-use super::{AwaitedReply, Batch, ReplicatedStatement, RequestEnd};
+use super::{AwaitedReply, Batch, ReplicatedSession, ReplicatedStatement, Replication, RequestEnd};
 use crate::session::client::close::ErrorReply;
-use crate::session::{Ctx, ReplicatedSession, Session, Step};
+use crate::session::{Ctx, Step};
 use crate::shm::LockMode;
 use crate::sql::{Kind, ParsedQuery};
 use crate::types::NodeId;
@@ -40,12 +40,16 @@ pub(super) struct SnapshotIsolation {
 }
 
 impl SnapshotIsolation {
+    pub(super) fn new(is_enabled: bool) -> SnapshotIsolation {
+        SnapshotIsolation { is_enabled, ..SnapshotIsolation::default() }
+    }
+
     pub(super) fn on_node_lost(&mut self, node: NodeId) {
         self.read_node.take_if(|reader| *reader == node);
     }
 }
 
-impl ReplicatedSession {
+impl Replication {
     /// Adds the snapshot handling to a plan. `is_part`: more messages will follow in the same internal
     /// transaction.
     pub(super) fn plan_snapshot(
@@ -78,11 +82,11 @@ impl ReplicatedSession {
     }
 }
 
-impl Session {
+impl ReplicatedSession<'_> {
     /// True if the message needs a snapshot that the client's transaction does not have yet. Applies to Parse
     /// and Bind, too, because the catalog may have to be queried for them.
     pub(super) fn needs_snapshot(&self, ctx: &mut Ctx<'_>, kind: u8, body: &[u8]) -> bool {
-        let replicas = &self.replication;
+        let replicas = &self.session.replication;
         if !replicas.snapshot_isolation.is_enabled
             || replicas.snapshot_isolation.snapshot_epoch.is_some()
             || replicas.status != TxStatus::InTransaction
@@ -90,18 +94,22 @@ impl Session {
             return false;
         }
         let mut text_needs_snapshot =
-            |text: &[u8]| takes_snapshot(&ctx.shared.parse(text, self.state.gucs.encoding));
+            |text: &[u8]| takes_snapshot(&ctx.shared.parse(text, self.session.state.gucs.encoding));
+        let prepared = self.session.prepared.used();
         let statement_needs_snapshot =
             |text: Option<&ReplicatedStatement>| text.is_none_or(|text| takes_snapshot(&text.query));
         match kind {
             b'Q' => frontend::query(body).is_ok_and(&mut text_needs_snapshot),
             b'P' => frontend::parse(body).is_ok_and(|parse| text_needs_snapshot(parse.text)),
             b'B' => match frontend::bind_head(body) {
-                Ok(Some(head)) => statement_needs_snapshot(replicas.statements.get(head.statement)),
+                Ok(Some(head)) => {
+                    statement_needs_snapshot(prepared.and_then(|it| it.replicated_statement(head.statement)))
+                }
                 Ok(None) | Err(_) => false,
             },
-            b'E' => frontend::execute(body)
-                .is_ok_and(|execute| statement_needs_snapshot(replicas.portals.get(execute.portal))),
+            b'E' => frontend::execute(body).is_ok_and(|execute| {
+                statement_needs_snapshot(prepared.and_then(|it| it.replicated_portal(execute.portal)))
+            }),
             _ => false,
         }
     }
@@ -130,78 +138,79 @@ impl Session {
         ctx: &mut Ctx<'_>,
         executed: &[ReplicatedStatement],
     ) -> Option<NodeId> {
-        self.replication.snapshot_isolation.snapshot_epoch?;
-        let known = self.replication.snapshot_isolation.read_node;
+        self.session.replication.snapshot_isolation.snapshot_epoch?;
+        let known = self.session.replication.snapshot_isolation.read_node;
         let node = known.or_else(|| self.balanced_replica(ctx, executed));
-        self.replication.snapshot_isolation.read_node = node.or(self.replication.nodes.first().copied());
-        self.replication.snapshot_isolation.read_node
+        self.session.replication.snapshot_isolation.read_node =
+            node.or(self.session.replication.nodes.first().copied());
+        self.session.replication.snapshot_isolation.read_node
     }
 
     /// Records that the transaction has taken its snapshot.
     pub(super) fn record_snapshot(&mut self, ctx: &Ctx<'_>) {
-        self.replication.snapshot_isolation.snapshot_epoch =
-            Some(ctx.shared.relations.epoch(&self.identity.key.database));
+        self.session.replication.snapshot_isolation.snapshot_epoch =
+            Some(ctx.shared.relations.epoch(&self.session.identity.key.database));
     }
 
     /// Uses a private catalog cache if the catalog has changed since the snapshot. Catalog queries in the
     /// transaction see the state of the snapshot, which is wrong for other sessions.
     pub(super) fn use_snapshot_catalog(&mut self, ctx: &Ctx<'_>) {
         let relations = &ctx.shared.relations;
-        let is_old = |snapshot: u64| snapshot != relations.epoch(&self.identity.key.database);
-        if self.replication.snapshot_isolation.snapshot_epoch.is_some_and(is_old)
-            && self.balance.catalog.of_transaction.is_none()
+        let is_old = |snapshot: u64| snapshot != relations.epoch(&self.session.identity.key.database);
+        if self.session.replication.snapshot_isolation.snapshot_epoch.is_some_and(is_old)
+            && self.session.balance.catalog.of_transaction.is_none()
         {
-            self.balance.catalog.of_transaction = Some(Box::new(relations.new_private()));
+            self.session.balance.catalog.of_transaction = Some(Box::new(relations.new_private()));
         }
     }
 
     /// Resets the snapshot state at the end of a transaction, also before a chained one.
     pub(super) fn reset_snapshot_isolation(&mut self) {
-        let is_enabled = self.replication.snapshot_isolation.is_enabled;
-        self.replication.snapshot_isolation =
-            SnapshotIsolation { is_enabled, ..SnapshotIsolation::default() };
-        if self.balance.catalog.of_transaction.take().is_some() {
-            self.replication.table_cache = None;
+        let is_enabled = self.session.replication.snapshot_isolation.is_enabled;
+        self.session.replication.snapshot_isolation = SnapshotIsolation::new(is_enabled);
+        if self.session.balance.catalog.of_transaction.take().is_some() {
+            self.session.replication.table_cache = None;
         }
     }
 
     /// True if the step needs no snapshot lock or has acquired it.
     pub(super) fn acquire_snapshot_lock(&mut self, ctx: &mut Ctx<'_>, next: &PlanStep) -> bool {
-        let Some(request) = &self.replication.request else { return true };
+        let Some(request) = &self.session.replication.request else { return true };
         let mode = match next {
             PlanStep::TakeSnapshot(_) => LockMode::Snapshot,
             PlanStep::SendMessages(_) if request.plan.is_autocommit_read => LockMode::Snapshot,
-            _ if self.replication.snapshot_isolation.has_visible_changes
+            _ if self.session.replication.snapshot_isolation.has_visible_changes
                 && request.plan.is_commit_step(next) =>
             {
                 LockMode::Commit
             }
             _ => return true,
         };
-        ctx.shared.snapshot_lock.acquire(self.slot, mode)
+        ctx.shared.snapshot_lock.acquire(self.session.slot, mode)
     }
 
     /// Lets the step wait for snapshots or commits of other transactions, up to a timeout.
     pub(super) fn wait_for_snapshot_lock(&mut self, ctx: &mut Ctx<'_>, next: PlanStep) {
-        let Some(request) = &mut self.replication.request else { return };
+        let Some(request) = &mut self.session.replication.request else { return };
         if request.pending_step.replace(next).is_none() {
-            self.failover.wait = None;
+            self.session.failover.wait = None;
         }
         let limit = ctx.config.failover_wait_timeout;
-        if !self.failover.can_wait_for(ctx, limit.max(MIN_LOCK_TIMEOUT)) {
-            ctx.shared.snapshot_lock.release(self.slot);
+        if !self.session.failover.can_wait_for(ctx, limit.max(MIN_LOCK_TIMEOUT)) {
+            ctx.shared.snapshot_lock.release(self.session.slot);
             self.abort_pending_step(ctx, PlanError::LockTimeout);
         }
     }
 
     /// Cancels a step that waits for the snapshot lock. Returns false if none does.
     pub(in crate::session) fn cancel_snapshot_lock_wait(&mut self, ctx: &mut Ctx<'_>) -> bool {
-        let waits = self.replication.has_pending_step() && ctx.shared.snapshot_lock.is_waiting(self.slot);
+        let waits = self.session.replication.has_pending_step()
+            && ctx.shared.snapshot_lock.is_waiting(self.session.slot);
         if waits {
-            ctx.shared.snapshot_lock.release(self.slot);
+            ctx.shared.snapshot_lock.release(self.session.slot);
             self.abort_pending_step(ctx, PlanError::Cancelled);
-            if self.input.is_blocked && !self.is_closed() {
-                self.process_input(ctx);
+            if self.session.input.is_blocked && !self.session.is_closed() {
+                self.session.process_input(ctx);
             }
         }
         waits
@@ -209,22 +218,26 @@ impl Session {
 
     /// Releases the snapshot lock after all nodes have taken the snapshot.
     pub(super) fn release_snapshot_lock(&self, ctx: &mut Ctx<'_>) {
-        let Some(request) =
-            self.replication.request.as_ref().filter(|_| self.replication.snapshot_isolation.is_enabled)
+        let Some(request) = self
+            .session
+            .replication
+            .request
+            .as_ref()
+            .filter(|_| self.session.replication.snapshot_isolation.is_enabled)
         else {
             return;
         };
         let is_taken =
             request.working_nodes.iter().all(|run| !run.awaited_replies.contains(&AwaitedReply::Snapshot));
-        if is_taken && ctx.shared.snapshot_lock.mode(self.slot) == Some(LockMode::Snapshot) {
-            ctx.shared.snapshot_lock.release(self.slot);
+        if is_taken && ctx.shared.snapshot_lock.mode(self.session.slot) == Some(LockMode::Snapshot) {
+            ctx.shared.snapshot_lock.release(self.session.slot);
         }
     }
 
     /// Takes the snapshot of the current transaction on these nodes.
     pub(super) fn take_snapshot(&mut self, ctx: &mut Ctx<'_>, nodes: &[NodeId]) {
         let is_internal =
-            self.replication.request.as_ref().is_some_and(|unit| !unit.plan.in_client_transaction);
+            self.session.replication.request.as_ref().is_some_and(|unit| !unit.plan.in_client_transaction);
         for node in nodes {
             self.send_internal_statements(
                 ctx,
@@ -238,10 +251,10 @@ impl Session {
     /// Rejects the client's next message, because its snapshot could not be taken.
     pub(super) fn report_snapshot_error(&mut self, ctx: &mut Ctx<'_>, is_simple: bool, reason: Vec<u8>) {
         if is_simple {
-            self.reject_waiting_message(ctx, ErrorReply::FromServer(reason));
+            self.session.reject_waiting_message(ctx, ErrorReply::FromServer(reason));
         } else {
-            self.replication.is_skipping = true;
-            ctx.wire.send(self.client, &reason);
+            self.session.replication.is_skipping = true;
+            ctx.wire.send(self.session.client, &reason);
         }
     }
 }

@@ -5,18 +5,17 @@
 use std::borrow::Cow;
 use std::rc::Rc;
 
-use super::{PreparedValues, ReplicatedStatement, TableCache};
+use super::{ReplicatedSession, ReplicatedStatement, Replication, TableCache};
 use crate::route::{self, Question};
 use crate::session::client::close::ErrorReply;
 use crate::session::client::reader::MAX_STATEMENT_LENGTH;
-use crate::session::{Ctx, ReplicatedSession, Session, Step};
+use crate::session::{Ctx, Step};
 use crate::sql::{
     self, Columns, CopyAdditions, Kind, Name, NotReplicable, ParseOutcome, ParsedQuery, Statement,
     VolatileCalls,
 };
 use crate::sys::random;
 use crate::wire::backend::TxStatus;
-use crate::wire::encoding::ClientEncoding;
 
 /// Maximum length of a text that is parsed. The limit of other sessions is lower: they only need to know that a
 /// long text writes.
@@ -25,7 +24,7 @@ const MAX_PARSED_TEXT: usize = 32 << 20;
 /// Maximum number of tables with cached columns.
 const MAX_TABLES: usize = 1000;
 
-impl ReplicatedSession {
+impl Replication {
     /// Stores the columns of a table from the catalog.
     pub(in crate::session) fn cache_columns(&mut self, table: &Name, epoch: u64, answer: &str) {
         if let Some(tables) = self.table_cache.as_mut().filter(|tables| tables.epoch == epoch) {
@@ -41,7 +40,7 @@ impl ReplicatedSession {
     }
 }
 
-impl Session {
+impl ReplicatedSession<'_> {
     /// Parses a statement and writes out column defaults that would differ by node. `Err(Some)`: try again
     /// after this step; `Err(None)`: not replicable.
     pub(super) fn rewrite_for_replication(
@@ -49,35 +48,29 @@ impl Session {
         ctx: &mut Ctx<'_>,
         text: &[u8],
     ) -> Result<ReplicatedStatement, Option<Step>> {
-        let plain = |query: Rc<ParsedQuery>| ReplicatedStatement {
-            query,
-            text: text.into(),
-            encoding: ClientEncoding::default(),
-            volatile_calls: Rc::default(),
-            is_rewritten: false,
-            copy: None,
-            warning: None,
-        };
+        let plain = |query| ReplicatedStatement::plain(query, text);
         if text.len() > MAX_PARSED_TEXT {
             return Ok(plain(Rc::new(ParsedQuery::too_long(text))));
         }
-        let encoding = self.state.gucs.encoding.of_text(text);
+        let encoding = self.session.state.gucs.encoding.of_text(text);
         let long_text = (text.len() > MAX_STATEMENT_LENGTH).then(|| encoding.decode(text)).flatten();
         let query = match long_text {
             Some(text) => Rc::new(sql::parse_long_query(&text)),
-            None => ctx.shared.parse(text, self.state.gucs.encoding),
+            None => ctx.shared.parse(text, self.session.state.gucs.encoding),
         };
         let sql_text = encoding.decode(text).filter(|_| query.parse == ParseOutcome::Ok);
-        let is_exempt =
-            self.replication.status == TxStatus::Failed || self.replication.has_single_replica(ctx);
+        let is_exempt = self.session.replication.status == TxStatus::Failed
+            || self.session.replication.has_single_replica(ctx);
         let Some(sql_text) = sql_text.filter(|_| !is_exempt) else {
             return Ok(plain(query));
         };
         let mut warning = None;
-        let mut copy = None;
+        let (mut copy, mut creates) = (None, None);
         let (new_text, volatile_calls) = match query.single().map(|one| &one.kind) {
-            Some(Kind::Prepare { name, inner }) => {
-                (self.rewrite_prepare(ctx, &sql_text, name, inner, &mut warning)?, VolatileCalls::default())
+            Some(Kind::Prepare { inner, .. }) => {
+                let new_text;
+                (new_text, creates) = self.rewrite_prepare(ctx, &sql_text, inner, &mut warning)?;
+                (new_text, VolatileCalls::default())
             }
             Some(Kind::Execute(name)) => self.rewrite_execute(ctx, &sql_text, name, &mut warning)?,
             Some(Kind::CopyFrom) => {
@@ -91,7 +84,7 @@ impl Session {
         };
         if encoding.encode(&new_text).is_none() {
             let text = "a default has characters that client_encoding lacks, so it cannot be replicated";
-            self.failover.set_routing_error(ErrorReply::Local("0A000", text.to_owned()));
+            self.session.failover.set_routing_error(ErrorReply::Local("0A000", text.to_owned()));
             return Err(None);
         }
         Ok(ReplicatedStatement {
@@ -102,6 +95,7 @@ impl Session {
             volatile_calls: Rc::new(volatile_calls),
             copy: copy.map(Rc::new),
             warning,
+            creates: creates.map(|created| Rc::new(ReplicatedStatement { encoding, ..created })),
         })
     }
 
@@ -147,27 +141,23 @@ impl Session {
     }
 
     /// Rewrites a PREPARE: the values that the main node must evaluate become parameters of each EXECUTE.
+    /// Returns its text, and the statement that it creates.
     fn rewrite_prepare(
         &mut self,
         ctx: &mut Ctx<'_>,
         text: &str,
-        name: &str,
         inner: &Statement,
         warning: &mut Option<Rc<str>>,
-    ) -> Result<String, Option<Step>> {
+    ) -> Result<(String, Option<ReplicatedStatement>), Option<Step>> {
         let parts = sql::inner_of_prepare(text)
             .and_then(|(start, declared)| Some((text.split_at_checked(start)?, declared)));
-        let Some(((head, inner_text), declared)) = parts else { return Ok(text.to_owned()) };
+        let Some(((head, inner_text), declared)) = parts else { return Ok((text.to_owned(), None)) };
         let tables = if inner.kind == Kind::Insert { inner.written.clone() } else { Vec::new() };
         let (inner_text, calls) = self.rewrite_values(ctx, inner_text, &tables, warning)?;
         let new_text = format!("{head}{}", calls.with_parameters(&inner_text, declared));
-        let added = PreparedValues { calls: calls.texts(&inner_text), uses_random: calls.uses_random() };
-        if added.calls.is_empty() && !added.uses_random {
-            self.replication.prepared_values.remove(name);
-        } else {
-            self.replication.prepared_values.insert(name.into(), Rc::new(added));
-        }
-        Ok(new_text)
+        let query = Rc::new(ParsedQuery::new(ParseOutcome::Ok, vec![inner.clone()]));
+        let plain = ReplicatedStatement::plain(query, inner_text.as_bytes());
+        Ok((new_text, Some(ReplicatedStatement { volatile_calls: Rc::new(calls), ..plain })))
     }
 
     fn rewrite_execute(
@@ -177,12 +167,10 @@ impl Session {
         name: &str,
         warning: &mut Option<Rc<str>>,
     ) -> Result<(String, VolatileCalls), Option<Step>> {
-        let Some(added) = self.replication.prepared_values.get(name).cloned() else {
-            return self.rewrite_values(ctx, text, &[], warning);
-        };
-        let with_calls = (!added.calls.is_empty()).then(|| sql::with_arguments(text, &added.calls)).flatten();
-        let (text, calls) = self.rewrite_values(ctx, with_calls.as_deref().unwrap_or(text), &[], warning)?;
-        Ok((text, calls.with_random(added.uses_random)))
+        let added = self.statement_to_execute(name).map(|it| it.volatile_calls.texts(&it.sql_text()));
+        let with_calls =
+            added.filter(|added| !added.is_empty()).and_then(|added| sql::with_arguments(text, &added));
+        self.rewrite_values(ctx, with_calls.as_deref().unwrap_or(text), &[], warning)
     }
 
     /// Returns the columns to add to a COPY FROM STDIN, if there are any.
@@ -205,29 +193,30 @@ impl Session {
         warning: &mut Option<Rc<str>>,
         reason: &NotReplicable,
     ) -> Result<(), Option<Step>> {
-        if self.replication.can_run_unchanged(ctx) {
+        if self.session.replication.can_run_unchanged(ctx) {
             *warning = Some(reason.to_string().into());
             return Ok(());
         }
-        self.failover.set_routing_error(ErrorReply::Local("0A000", reason.to_string()));
+        self.session.failover.set_routing_error(ErrorReply::Local("0A000", reason.to_string()));
         Err(None)
     }
 
     fn table_columns(&mut self, ctx: &mut Ctx<'_>, table: &Name) -> Result<Rc<Columns>, Option<Step>> {
         self.use_snapshot_catalog(ctx);
         self.refresh_table_cache(ctx);
-        match self.replication.table_cache.as_ref().and_then(|tables| tables.columns.get(table)) {
+        match self.session.replication.table_cache.as_ref().and_then(|tables| tables.columns.get(table)) {
             Some(columns) => Ok(Rc::clone(columns)),
-            None => Err(self.query_catalog(ctx, Question::Columns(table.clone()))),
+            None => Err(self.session.query_catalog(ctx, Question::Columns(table.clone()))),
         }
     }
 
     /// Clears the cached table properties if the catalog has changed.
     pub(super) fn refresh_table_cache(&mut self, ctx: &Ctx<'_>) {
-        let epoch = ctx.shared.relations.epoch(&self.identity.key.database);
+        let epoch = ctx.shared.relations.epoch(&self.session.identity.key.database);
         let is_current = |tables: &TableCache| tables.epoch == epoch && tables.columns.len() <= MAX_TABLES;
-        if !self.replication.table_cache.as_ref().is_some_and(|tables| is_current(tables)) {
-            self.replication.table_cache = Some(Box::new(TableCache { epoch, ..TableCache::default() }));
+        if !self.session.replication.table_cache.as_ref().is_some_and(|tables| is_current(tables)) {
+            self.session.replication.table_cache =
+                Some(Box::new(TableCache { epoch, ..TableCache::default() }));
         }
     }
 
@@ -238,11 +227,13 @@ impl Session {
         statement: &ReplicatedStatement,
     ) -> Result<bool, Option<Step>> {
         self.use_snapshot_catalog(ctx);
-        let reads = self.with_routing_input(ctx, |view, cluster, routes, catalog| {
+        let reads = self.session.with_routing_input(ctx, |view, cluster, routes, catalog| {
             route::only_reads(&statement.query, &statement.text, view, cluster, routes, catalog)
         });
         let first = |questions: Vec<Question>| questions.into_iter().next();
-        reads.map_err(|questions| first(questions).and_then(|question| self.query_catalog(ctx, question)))
+        reads.map_err(|questions| {
+            first(questions).and_then(|question| self.session.query_catalog(ctx, question))
+        })
     }
 }
 

@@ -4,9 +4,10 @@
 //! its transaction is then rolled back on all nodes.
 #![forbid(unsafe_code)]
 
+use super::ReplicatedSession;
 use crate::pool::{Checkout, Failure, FailureKind};
+use crate::session::Ctx;
 use crate::session::failover::loss_details::LostConnection;
-use crate::session::{Ctx, Session};
 use crate::types::NodeId;
 
 /// A lost connection to a node that has the state of the session.
@@ -18,7 +19,7 @@ pub(super) struct ConnectionLoss {
     text: String,
 }
 
-impl Session {
+impl ReplicatedSession<'_> {
     /// Handles a lost connection. If its server still runs, the session ends; otherwise it continues with the
     /// remaining nodes.
     pub(in crate::session) fn on_replica_lost(
@@ -27,9 +28,9 @@ impl Session {
         node: NodeId,
         lost: &LostConnection,
     ) {
-        let request = self.replication.request.as_ref();
+        let request = self.session.replication.request.as_ref();
         let can_roll_back = request.is_none_or(|request| request.plan.can_be_abandoned());
-        let is_replica = self.replication.nodes.contains(&node) && ctx.shared.view.is_usable(node);
+        let is_replica = self.session.replication.nodes.contains(&node) && ctx.shared.view.is_usable(node);
         if !can_roll_back || !is_replica {
             return self.on_replica_failed(ctx, node, lost.text());
         }
@@ -39,31 +40,32 @@ impl Session {
         let text = inner.and_then(|text| text.strip_suffix(&format!(" ({code})"))).unwrap_or(lost.text());
         let loss = ConnectionLoss { node, code: code.to_owned(), text: text.to_owned() };
         if !lost.is_server_down() {
-            return self.fatal(ctx, &loss.code, &loss.text);
+            return self.session.fatal(ctx, &loss.code, &loss.text);
         }
-        self.replication.unclear_losses.push(loss);
+        self.session.replication.unclear_losses.push(loss);
         self.check_lost_nodes(ctx);
     }
 
     /// Opens new connections to the nodes whose connections were lost, to see whether the servers run.
-    pub(in crate::session) fn check_lost_nodes(&mut self, ctx: &mut Ctx<'_>) {
-        while let Some(loss) = self.replication.unclear_losses.first().cloned().filter(|_| !self.is_closed())
+    pub(super) fn check_lost_nodes(&mut self, ctx: &mut Ctx<'_>) {
+        while let Some(loss) =
+            self.session.replication.unclear_losses.first().cloned().filter(|_| !self.session.is_closed())
         {
-            match self.servers.attached_server(loss.node).map(|link| link.opening) {
+            match self.session.servers.attached_server(loss.node).map(|link| link.opening) {
                 Some(true) => break,
-                Some(false) => return self.fatal(ctx, &loss.code, &loss.text),
-                None => match self.checkout_server(ctx, loss.node) {
-                    Checkout::Ready(slot) => self.add_server(ctx, loss.node, slot, false),
-                    Checkout::Opening(slot) => self.add_server(ctx, loss.node, slot, true),
+                Some(false) => return self.session.fatal(ctx, &loss.code, &loss.text),
+                None => match self.session.checkout_server(ctx, loss.node) {
+                    Checkout::Ready(slot) => self.session.add_server(ctx, loss.node, slot, false),
+                    Checkout::Opening(slot) => self.session.add_server(ctx, loss.node, slot, true),
                     Checkout::Full => break,
                     Checkout::Failed(failure) => {
-                        self.report_unreachable(ctx, loss.node, &failure);
+                        self.session.report_unreachable(ctx, loss.node, &failure);
                         self.on_lost_node_checked(ctx, loss.node, &failure);
                     }
                 },
             }
         }
-        self.input.is_blocked |= !self.replication.unclear_losses.is_empty();
+        self.session.input.is_blocked |= !self.session.replication.unclear_losses.is_empty();
     }
 
     /// Handles the failure of such a connection. Returns false if it was opened for another purpose.
@@ -73,14 +75,15 @@ impl Session {
         node: NodeId,
         failure: &Failure,
     ) -> bool {
-        let Some(loss) = self.replication.unclear_losses.iter().find(|loss| loss.node == node).cloned()
+        let Some(loss) =
+            self.session.replication.unclear_losses.iter().find(|loss| loss.node == node).cloned()
         else {
             return false;
         };
         if matches!(failure.kind, FailureKind::Unreachable | FailureKind::Unavailable) {
             self.on_replica_failed(ctx, node, &loss.text);
         } else {
-            self.fatal(ctx, &loss.code, &loss.text);
+            self.session.fatal(ctx, &loss.code, &loss.text);
         }
         true
     }

@@ -5,8 +5,8 @@
 use super::copy_rows::CopyRows;
 use super::plan::{PlanPhase, TargetNodes};
 use super::sequence::{SequenceSource, lock_table_statement, sequence_sources, sequence_state_query};
-use super::{AwaitedReply, ReplicatedStatement};
-use crate::session::{Ctx, ReplicatedSession, Session};
+use super::{AwaitedReply, ReplicatedSession, ReplicatedStatement, Replication};
+use crate::session::Ctx;
 use crate::sql::{Kind, Name, SEPARATOR};
 use crate::sys::random;
 use crate::types::NodeId;
@@ -19,7 +19,7 @@ const NO_INSERT_LOCK: &[u8] = b"/*NO INSERT LOCK*/";
 /// Maximum number of tables remembered as having no sequence.
 const MAX_WITHOUT_SEQUENCES: usize = 1000;
 
-impl ReplicatedSession {
+impl Replication {
     /// Inserts the main node's values into the messages; missing values become NULL.
     pub(super) fn insert_volatile_values(&mut self, values: &[Option<String>]) {
         let Some(request) = &mut self.request else { return };
@@ -79,18 +79,19 @@ impl ReplicatedSession {
     }
 }
 
-impl Session {
+impl ReplicatedSession<'_> {
     /// Prepares messages for `nodes`. Returns true if queries were sent to the main node first.
     pub(super) fn query_volatile_values(&mut self, ctx: &mut Ctx<'_>, nodes: &[NodeId]) -> bool {
         let preceding_statements = self.sequence_lock_statements(ctx, nodes);
-        let Some(request) = &mut self.replication.request else { return false };
+        let uses_random =
+            self.statements_of_request().any(|one| one.is_none_or(|it| it.volatile_calls.uses_random()));
+        let Some(request) = &mut self.session.replication.request else { return false };
         if request.plan.targets != TargetNodes::All {
             // Statements that need values get here only if the server will reject them anyway: NULL will do.
-            self.replication.insert_volatile_values(&[]);
+            self.session.replication.insert_volatile_values(&[]);
             return false;
         }
         request.preceding_statements = preceding_statements;
-        let uses_random = request.executed.iter().any(|statement| statement.volatile_calls.uses_random());
         request.seed_statement = (uses_random && nodes.len() > 1).then(seed_statement);
         if request.end.is_simple() && nodes.len() > 1 {
             let has_values =
@@ -118,13 +119,17 @@ impl Session {
     fn sequence_lock_statements(&mut self, ctx: &Ctx<'_>, nodes: &[NodeId]) -> Vec<(String, AwaitedReply)> {
         let mut lock_statements = Vec::new();
         self.refresh_table_cache(ctx);
-        let Some(request) = &self.replication.request else { return lock_statements };
+        let Some(request) = &self.session.replication.request else { return lock_statements };
         let disables_lock = |statement: &ReplicatedStatement| statement.text.starts_with(NO_INSERT_LOCK);
         if !ctx.config.insert_lock || nodes.len() < 2 || request.executed.iter().any(disables_lock) {
             return lock_statements;
         }
         let mut found_sources = Vec::new();
-        for executed in &request.executed {
+        for executed in self.statements_of_request() {
+            let Some(executed) = executed else {
+                found_sources.push(SequenceSource::Any);
+                continue;
+            };
             found_sources.extend(sequence_sources(
                 executed.query.statements.iter(),
                 &String::from_utf8_lossy(&executed.text),
@@ -138,7 +143,8 @@ impl Session {
             );
         }
         let is_known = |name: &Name| {
-            self.replication
+            self.session
+                .replication
                 .table_cache
                 .as_ref()
                 .is_some_and(|tables| tables.without_sequences.contains(name))

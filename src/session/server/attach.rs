@@ -3,7 +3,6 @@
 
 use std::time::{Duration, Instant};
 
-use super::links::Pin;
 use crate::cluster::failover::Cause;
 use crate::config::FailoverSessionPolicy;
 use crate::log;
@@ -12,9 +11,8 @@ use crate::pool::{
 };
 use crate::session::client::close::ErrorReply;
 use crate::session::listen::subscription::put_channels;
-use crate::session::state::guc::GucVersion;
-use crate::session::{AttachedServer, Ctx, Servers, Session, WorkerTask};
-use crate::shm::{NodeStatus, SessionCount};
+use crate::session::{Ctx, Servers, Session, WorkerTask};
+use crate::shm::NodeStatus;
 use crate::types::NodeId;
 
 /// Time for which a session does not read from a node that has failed, unless there is no other.
@@ -192,41 +190,6 @@ impl Session {
         checkout
     }
 
-    /// Adds a server connection to the session, ready or still being opened.
-    pub(in crate::session) fn add_server(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        node: NodeId,
-        pool_slot: u32,
-        opening: bool,
-    ) {
-        let applied = if opening { None } else { self.reuse_server_state(ctx, pool_slot) };
-        let link = AttachedServer {
-            node,
-            pool_slot,
-            opening,
-            guc_version: applied.unwrap_or_default(),
-            guc_version_at_begin: GucVersion::default(),
-            in_transaction: false,
-            paused: false,
-            was_primary: false,
-            is_former_primary: false,
-            is_detached: false,
-            listens: false,
-            lists_channels: false,
-            pin: Pin::None,
-        };
-        // Most sessions use one or two nodes.
-        self.servers.links.reserve_exact(1);
-        self.servers.links.push(link);
-        self.servers.shared_pooling.end_wait();
-        self.activity.count(SessionCount::ServerAssignments, 1);
-        // The connections of a shared pool have the name of its sessions.
-        if !opening && applied.is_none() {
-            self.sync_application_name(ctx, pool_slot);
-        }
-    }
-
     /// Sets this session's application_name on a connection that was opened with another one.
     pub(in crate::session) fn sync_application_name(&mut self, ctx: &mut Ctx<'_>, slot: u32) {
         let wanted = self.identity.application_name();
@@ -270,7 +233,7 @@ impl Session {
             self.on_first_server_failed(ctx, node, failure);
             return;
         }
-        if self.on_lost_node_checked(ctx, node, failure) {
+        if self.replicated().is_some_and(|mut session| session.on_lost_node_checked(ctx, node, failure)) {
             return self.process_input(ctx);
         }
         let was_suspected = self.failover.clear_terminated_node(node);

@@ -3,8 +3,10 @@
 
 use std::time::Instant;
 
+use thin_vec::ThinVec;
+
 use super::transaction_pooling::SharedPooling;
-use crate::pool::InternalQuery;
+use crate::pool::{InternalQuery, ServerConn};
 use crate::session::Ctx;
 use crate::session::state::guc::GucVersion;
 use crate::types::NodeId;
@@ -14,7 +16,7 @@ use crate::types::NodeId;
 pub(in crate::session) struct Servers {
     pub(in crate::session) links: Vec<AttachedServer>,
     /// Nodes that failed in this session, and when they may be tried again.
-    pub(in crate::session) avoided_nodes: Vec<(NodeId, Instant)>,
+    pub(in crate::session) avoided_nodes: ThinVec<(NodeId, Instant)>,
     /// Node that has announced the end of the connection, but has not closed it yet.
     pub(in crate::session) shutting_down_node: Option<NodeId>,
     pub(in crate::session) shared_pooling: SharedPooling,
@@ -55,6 +57,22 @@ pub(in crate::session) enum Pin {
     /// Only the request with this number.
     Request(u64),
     Several,
+}
+
+impl Servers {
+    /// Returns the connection to a node, if it is attached.
+    pub(in crate::session) fn backend<'a>(
+        &self,
+        ctx: &'a mut Ctx<'_>,
+        node: NodeId,
+    ) -> Option<&'a mut ServerConn> {
+        let link = self.links.iter().find(|link| link.node == node)?;
+        ctx.pool.get(link.pool_slot)
+    }
+
+    pub(in crate::session) fn attached_server(&mut self, node: NodeId) -> Option<&mut AttachedServer> {
+        self.links.iter_mut().find(|link| link.node == node)
+    }
 }
 
 impl AttachedServer {

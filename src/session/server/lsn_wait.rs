@@ -20,6 +20,10 @@ const WAIT_OPTIONS: &str = "TIMEOUT '50ms'";
 /// As above, for a wait in a message of its own, which returns `timeout` instead of an error.
 pub(in crate::session) const SEPARATE_WAIT_OPTIONS: &str = "TIMEOUT '50ms', NO_THROW";
 
+/// Follows the wait. A transaction notices changed functions and types only at its start, and when it locks a table
+/// (`findings/old_function_after_wait_for_lsn.sh`).
+const REFRESH_DEFINITIONS: &str = "LOCK pg_catalog.pg_am IN ACCESS SHARE MODE";
+
 /// Replication delay in microseconds from which on reads go to the primary without waiting.
 const MAX_DELAY: u64 = 10_000;
 
@@ -91,7 +95,8 @@ impl Session {
     /// Returns the position that the simple query must wait for, and expects the response to the wait.
     pub(in crate::session) fn take_query_wait(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Option<u64> {
         let lsn = self.writes.lsn_wait.needed.take()?;
-        self.servers.backend(ctx, node)?.outstanding.push_back(OutstandingRequest::WaitForLsn(lsn));
+        let outstanding = &mut self.servers.backend(ctx, node)?.outstanding;
+        outstanding.extend(wait_statements(lsn).map(|_| OutstandingRequest::WaitForLsn(lsn)));
         Some(lsn)
     }
 
@@ -106,7 +111,7 @@ impl Session {
     ) {
         self.writes.lsn_wait.request_with_prefix = self.pipeline.request_number;
         self.failover.replay_buffer.note_sent(node, whole);
-        let mut waiting = wait_for_lsn_sql(lsn, WAIT_OPTIONS).into_bytes();
+        let mut waiting = wait_statements(lsn).join("; ").into_bytes();
         waiting.extend_from_slice(b"; ");
         waiting.extend_from_slice(text);
         let mut out = Vec::new();
@@ -122,8 +127,9 @@ impl Session {
         let Some(lsn) = self.writes.lsn_wait.needed.take() else { return };
         let Some(backend) = self.servers.backend(ctx, node) else { return };
         let (mut out, conn) = (Vec::new(), backend.conn);
-        let text = wait_for_lsn_sql(lsn, WAIT_OPTIONS);
-        backend.put_without_sync(&mut out, text.as_bytes(), OutstandingRequest::WaitForLsn(lsn));
+        for text in wait_statements(lsn) {
+            backend.put_without_sync(&mut out, text.as_bytes(), OutstandingRequest::WaitForLsn(lsn));
+        }
         ctx.wire.send(conn, &out);
     }
 
@@ -157,6 +163,11 @@ impl Session {
         }
         can_retry
     }
+}
+
+/// Returns the statements that precede a read.
+fn wait_statements(lsn: u64) -> [String; 2] {
+    [wait_for_lsn_sql(lsn, WAIT_OPTIONS), REFRESH_DEFINITIONS.to_owned()]
 }
 
 /// True if the standby could not wait, or not long enough. Otherwise the client has cancelled the request.

@@ -47,8 +47,8 @@ impl Session {
             // A statement has completed on a former primary: the new one does not have its writes.
             return self.drop_former_primary(ctx, node);
         }
-        if self.is_replicated() {
-            self.on_replica_data(ctx, node, slot, bytes);
+        if let Some(mut session) = self.replicated() {
+            session.on_replica_data(ctx, node, slot, bytes);
         } else if self.is_walsender() {
             self.on_walsender_data(ctx, slot, bytes);
         } else if let Some(rest) = self.complete_partial_message(ctx, node, slot, bytes) {

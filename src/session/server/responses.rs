@@ -121,8 +121,8 @@ impl Session {
         self.pipeline.completed_statements += 1;
         self.activity.on_execute_done(ctx);
         match tag {
-            b"COMMIT\0" => self.pipeline.commit_tags.push_back(true),
-            b"ROLLBACK\0" => self.pipeline.commit_tags.push_back(false),
+            b"COMMIT\0" => self.pipeline.commit_tags.push(true),
+            b"ROLLBACK\0" => self.pipeline.commit_tags.push(false),
             _ => {}
         }
         // PREPARE TRANSACTION commits nothing; COMMIT PREPARED counts as a write to any table.
@@ -345,10 +345,7 @@ impl Session {
         if is_internal || (!is_primary && roles.contains(&name)) {
             return ResponseAction::Drop;
         }
-        if let Some(tx) = &mut self.transaction {
-            tx.initial_parameters.get_or_insert_with(|| self.state.parameters.clone());
-        }
-        if !self.state.set_parameter(name, value) {
+        if !self.state.report_parameter(name, value) {
             return ResponseAction::Drop;
         }
         if is_primary {

@@ -17,6 +17,7 @@ use crate::session::client::close::ErrorReply;
 use crate::session::read_batch::Membership;
 use crate::session::state::guc::GucVersion;
 use crate::session::{AttachedServer, Ctx, Session, SessionPhase};
+use crate::shm::SessionCount;
 use crate::sql::ParsedQuery;
 use crate::types::NodeId;
 
@@ -62,13 +63,44 @@ impl Session {
         }
     }
 
-    /// Returns which settings a reused connection has, if it comes from the session's shared pool. Its statements that
-    /// this session does not know will be closed.
-    pub(in crate::session) fn reuse_server_state(
+    /// Adds a server connection to the session, ready or still being opened.
+    pub(in crate::session) fn add_server(
         &mut self,
         ctx: &mut Ctx<'_>,
-        slot: u32,
-    ) -> Option<GucVersion> {
+        node: NodeId,
+        pool_slot: u32,
+        opening: bool,
+    ) {
+        let applied = if opening { None } else { self.reuse_server_state(ctx, pool_slot) };
+        let link = AttachedServer {
+            node,
+            pool_slot,
+            opening,
+            guc_version: applied.unwrap_or_default(),
+            guc_version_at_begin: GucVersion::default(),
+            in_transaction: false,
+            paused: false,
+            was_primary: false,
+            is_former_primary: false,
+            is_detached: false,
+            listens: false,
+            lists_channels: false,
+            pin: Pin::None,
+        };
+        // Most sessions use one or two nodes.
+        self.servers.links.reserve_exact(1);
+        self.servers.links.push(link);
+        self.servers.shared_pooling.end_wait();
+        self.activity.count(SessionCount::ServerAssignments, 1);
+        // The connections of a shared pool have the name of its sessions.
+        if !opening && applied.is_none() {
+            self.sync_application_name(ctx, pool_slot);
+        }
+    }
+
+    /// Returns which settings a reused connection has, if it comes from the session's shared pool. Its statements that
+    /// this session does not know will be closed.
+    fn reuse_server_state(&mut self, ctx: &mut Ctx<'_>, slot: u32) -> Option<GucVersion> {
         let backend = ctx.pool.get(slot)?;
         let statements = &self.prepared.statements;
         let is_known = |name: &[u8], id: &u64| statements.get(name).is_some_and(|known| known.id == *id);
@@ -103,7 +135,7 @@ impl Session {
 
     /// Undoes `mark_pinned` for the request that `node` rejects with a syntax error, if it has run nothing.
     pub(in crate::session) fn on_syntax_error(&mut self, node: NodeId) {
-        let request = self.pipeline.request_number.saturating_sub(u64::from(self.pipeline.outstanding));
+        let request = self.pipeline.oldest_unanswered();
         let link = self.servers.attached_server(node).filter(|link| link.pin == Pin::Request(request));
         let Some(link) = link.filter(|_| self.pipeline.completed_statements == 0) else { return };
         link.pin = Pin::None;

@@ -6,6 +6,8 @@
 
 use std::rc::Rc;
 
+use thin_vec::ThinVec;
+
 use crate::sql::{BeginOptions, Isolation, Kind, Statement};
 use crate::wire::encoding::ClientEncoding;
 
@@ -45,7 +47,7 @@ pub(in crate::session) struct GucTracker {
     pub(in crate::session) encoding: ClientEncoding,
     /// `client_encoding` at BEGIN; `None` outside of a transaction.
     encoding_at_begin: Option<ClientEncoding>,
-    pub(super) entries: Vec<Entry>,
+    pub(super) entries: ThinVec<Entry>,
     last: u64,
     /// `last` at BEGIN: later entries belong to the transaction.
     begin: u64,

@@ -1,15 +1,20 @@
-//! Prepared statements and portals of a session.
+//! The registry of prepared statements and portals. It includes those that pgbalancer answers itself, since all
+//! share their names, and those of replicated sessions.
 #![forbid(unsafe_code)]
 
+use std::collections::VecDeque;
 use std::rc::Rc;
 
 use super::known_types::{Descriptions, KnownTypes};
 use super::literal_settings::LiteralSettings;
+use crate::console::ConsoleCommand;
 use crate::pool::NameMap;
 use crate::route::WriteKind;
-use crate::sql::ParsedQuery;
+use crate::session::client::close::ErrorReply;
+use crate::sql::{CopyAdditions, ParsedQuery, VolatileCalls};
 use crate::types::NodeId;
 use crate::wire::backend::NO_PARAMETERS;
+use crate::wire::encoding::ClientEncoding;
 
 /// The statements and portals that the client can refer to by name.
 #[derive(Default)]
@@ -31,10 +36,36 @@ pub(in crate::session) struct PreparedStatements {
 }
 
 impl PreparedStatements {
+    /// Checks the name in a Parse message that no server gets; returns PostgreSQL's error if it is in use.
+    pub(in crate::session) fn check_name_is_free(&self, name: &[u8]) -> Result<(), ErrorReply> {
+        if name.is_empty() || !self.statements.contains(name) {
+            return Ok(());
+        }
+        let name = String::from_utf8_lossy(name);
+        Err(ErrorReply::Local("42P05", format!("prepared statement \"{name}\" already exists")))
+    }
+
+    /// Returns the portal of this name, if it belongs to a console command.
+    #[inline]
+    pub(in crate::session) fn console_portal(&mut self, name: &[u8]) -> Option<&mut ConsolePortal> {
+        self.portals.get_mut(name)?.console.as_deref_mut()
+    }
+
+    /// Returns a statement of a replicated session.
+    pub(in crate::session) fn replicated_statement(&self, name: &[u8]) -> Option<&ReplicatedStatement> {
+        self.statements.get(name)?.replicated.as_deref()
+    }
+
+    /// Returns the statement of a portal of a replicated session.
+    pub(in crate::session) fn replicated_portal(&self, name: &[u8]) -> Option<&ReplicatedStatement> {
+        self.portals.get(name)?.prepared.as_ref()?.replicated.as_deref()
+    }
+
     /// Removes the statement with the first unanswered Close for this id.
-    pub(super) fn take_closed(&mut self, id: u64) -> Option<Rc<Prepared>> {
-        let at = self.closing.iter().position(|closing| closing.had_id(id))?;
-        Some(self.closing.remove(at))
+    pub(super) fn confirm_close(&mut self, id: u64) {
+        if let Some(at) = self.closing.iter().position(|closing| closing.had_id(id)) {
+            self.closing.remove(at);
+        }
     }
 
     /// Removes the statement with the last unanswered Close for this id, which the server has skipped.
@@ -70,6 +101,10 @@ pub(in crate::session) struct Prepared {
     pub(in crate::session) types: Option<KnownTypes>,
     /// Settings with which its literals are read; `None` if it has none.
     pub(in crate::session) literal_settings: Option<LiteralSettings>,
+    /// The console command that it stands for. For SQL commands such as DEALLOCATE, a node gets an empty statement.
+    pub(in crate::session) console: Option<Rc<ConsoleCommand>>,
+    /// The statement as the nodes have got it, in a replicated session.
+    pub(in crate::session) replicated: Option<Rc<ReplicatedStatement>>,
 }
 
 impl Prepared {
@@ -78,12 +113,54 @@ impl Prepared {
         self.id == id || self.plain_id == id
     }
 
+    /// True if a node can get the statement for an SQL command. EXECUTE cannot run a console command, so the node must not
+    /// know its name then.
+    pub(super) fn can_be_copied(&self, is_executed: bool) -> bool {
+        !matches!(self.source, PrepareSource::OnlyOnNode(_)) && (self.console.is_none() || !is_executed)
+    }
+
     /// Returns the body of the ParameterDescription of a statement that returns no rows. `None`: it may return rows, or
     /// its parameters are unknown.
     pub(in crate::session) fn parameters_without_result(&self) -> Option<&[u8]> {
         match &self.types {
             Some(types) => types.parameters().filter(|_| !types.has_columns()),
             None => self.query.single()?.kind.has_neither_parameters_nor_rows().then_some(NO_PARAMETERS),
+        }
+    }
+}
+
+/// A statement of a replicated session, without values that would differ by node.
+#[derive(Clone)]
+pub(in crate::session) struct ReplicatedStatement {
+    pub(in crate::session) query: Rc<ParsedQuery>,
+    /// The text, in UTF-8 if it was parsed.
+    pub(in crate::session) text: Rc<[u8]>,
+    /// Encoding of the client's text.
+    pub(in crate::session) encoding: ClientEncoding,
+    /// Calls with node-dependent results. They are additional parameters of a prepared statement.
+    pub(in crate::session) volatile_calls: Rc<VolatileCalls>,
+    /// The text differs from that of the client.
+    pub(in crate::session) is_rewritten: bool,
+    /// Columns added to a COPY.
+    pub(in crate::session) copy: Option<Rc<CopyAdditions>>,
+    /// Why the nodes may get different values (`pgpool_quirks`).
+    pub(in crate::session) warning: Option<Rc<str>>,
+    /// The statement that a PREPARE creates.
+    pub(in crate::session) creates: Option<Rc<ReplicatedStatement>>,
+}
+
+impl ReplicatedStatement {
+    /// Returns a statement that the nodes get as it is.
+    pub(in crate::session) fn plain(query: Rc<ParsedQuery>, text: &[u8]) -> ReplicatedStatement {
+        ReplicatedStatement {
+            query,
+            text: text.into(),
+            encoding: ClientEncoding::default(),
+            volatile_calls: Rc::default(),
+            is_rewritten: false,
+            copy: None,
+            warning: None,
+            creates: None,
         }
     }
 }
@@ -119,11 +196,23 @@ pub(in crate::session) struct JustParsed {
 }
 
 /// A bound portal.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(in crate::session) struct Portal {
-    pub(in crate::session) node: NodeId,
+    /// `None`: pgbalancer answers for it, as it belongs to the console or to a transaction without server.
+    pub(in crate::session) node: Option<NodeId>,
     pub(in crate::session) prepared: Option<Rc<Prepared>>,
     pub(in crate::session) write: WriteKind,
     /// Process ID in the parameters, if the statement signals a process.
     pub(in crate::session) signaled_pid: Option<i32>,
+    pub(in crate::session) console: Option<Box<ConsolePortal>>,
+}
+
+/// The portal of a console command.
+#[derive(Clone)]
+pub(in crate::session) struct ConsolePortal {
+    pub(in crate::session) command: Rc<ConsoleCommand>,
+    /// Result formats from Bind.
+    pub(in crate::session) formats: Vec<i16>,
+    /// Rows left for the next Execute; `None` before the first one.
+    pub(in crate::session) remaining_rows: Option<VecDeque<Vec<String>>>,
 }

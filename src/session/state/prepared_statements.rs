@@ -236,7 +236,7 @@ impl Session {
                 true => backend.statements.get(name) == Some(&prepared.id),
                 false => backend.statements.contains(name),
             };
-            if is_there || matches!(prepared.source, PrepareSource::OnlyOnNode(_)) {
+            if is_there || !prepared.can_be_copied(is_executed) {
                 continue;
             }
             if let Kind::Execute(_) = statement.kind
@@ -329,7 +329,7 @@ impl Session {
             b"26000" => is_named(name),
             code => code == b"25P02",
         };
-        let answered = self.pipeline.request_number.saturating_sub(u64::from(self.pipeline.outstanding));
+        let answered = self.pipeline.oldest_unanswered();
         let is_rejected = |failed: &&FailedPrepare| {
             failed.node == node && failed.request_number == answered && is_about(&failed.prepared.name)
         };
@@ -365,7 +365,19 @@ impl Session {
         // No session uses the unnamed statement of another one.
         let id = if name.is_empty() { meaning } else { unique }.max(1);
         let name = name.into();
-        Prepared { id, plain_id: id, meaning, name, query, text, source, types: None, literal_settings }
+        Prepared {
+            id,
+            plain_id: id,
+            meaning,
+            name,
+            query,
+            text,
+            source,
+            types: None,
+            literal_settings,
+            console: None,
+            replicated: None,
+        }
     }
 
     /// Records that PREPARE, DEALLOCATE or DISCARD ALL has succeeded on `node`.
@@ -428,6 +440,16 @@ impl Session {
         }
     }
 
+    /// Answers a Close message without a server.
+    pub(in crate::session) fn close_locally(&mut self, ctx: &mut Ctx<'_>, target: frontend::Target<'_>) {
+        if target.kind != b'S' {
+            self.prepared.portals.remove(target.name);
+        } else if self.prepared.statements.remove(target.name).is_some() {
+            self.servers.close_on_other_nodes(ctx, target.name);
+        }
+        self.send_to_client(ctx, backend::put_close_complete);
+    }
+
     /// Handles the response to the client's Close.
     pub(in crate::session) fn on_statement_closed(
         &mut self,
@@ -436,10 +458,13 @@ impl Session {
         name: &[u8],
         id: u64,
     ) {
-        let known_id = self.prepared.take_closed(id).map_or(id, |closed| closed.id);
+        self.prepared.confirm_close(id);
+        // The batch may have used the name again. Other nodes may know the closed statement by any of its former ids.
+        let successor = self.prepared.statements.get(name);
+        let is_closed = |id: &u64| successor.is_none_or(|successor| !successor.had_id(*id));
         for link in self.servers.links.iter().filter(|link| link.node != node) {
             let Some(backend) = ctx.pool.get(link.pool_slot) else { continue };
-            if backend.statements.get(name).is_some_and(|it| [id, known_id, REJECTED_ID].contains(it)) {
+            if backend.statements.get(name).is_some_and(is_closed) {
                 backend.statements.remove(name);
                 backend.statements_to_close.push(name.into());
             }

@@ -6,11 +6,14 @@
 
 use std::borrow::Cow;
 
+use crate::pool::ServerParameters;
 use crate::route::{Catalog, Question, Volatility, WriteKind};
 use crate::session::on_demand::OnDemand;
 use crate::session::{Ctx, PendingEffect, ServerState, Session};
 use crate::sql::{Kind, Name, ParsedQuery, SetConfig, Statement};
 use crate::types::NodeId;
+use crate::wire::backend::{self, TxStatus};
+use crate::wire::encoding::ClientEncoding;
 
 /// Reported settings that change results, in lower case.
 const TRACKED: [&str; 6] = [
@@ -31,6 +34,10 @@ pub(in crate::session) struct ReportedSettings {
     hidden: Vec<&'static str>,
     /// Functions that the session has called, and of which it is unknown whether they change settings.
     unchecked_functions: Vec<Name>,
+    /// Parameters at the last ReadyForQuery, if one has changed since.
+    before_request: Option<ServerParameters>,
+    /// Parameters at the begin of the open transaction, if an earlier request of it has changed one.
+    at_begin: Option<ServerParameters>,
 }
 
 impl OnDemand<ReportedSettings> {
@@ -41,6 +48,23 @@ impl OnDemand<ReportedSettings> {
 }
 
 impl ServerState {
+    /// Records a ParameterStatus of a server; returns whether the value has changed.
+    pub(in crate::session) fn report_parameter(&mut self, name: &[u8], value: &[u8]) -> bool {
+        let before = self.parameters.clone();
+        let has_changed = self.set_parameter(name, value);
+        if has_changed {
+            self.reported.before_request.get_or_insert(before);
+        }
+        has_changed
+    }
+
+    fn set_parameter(&mut self, name: &[u8], value: &[u8]) -> bool {
+        if name == b"client_encoding" {
+            self.gucs.encoding = ClientEncoding::named(value);
+        }
+        self.parameters.set(name, value)
+    }
+
     /// Records that the write node has reported a new value.
     pub(in crate::session) fn note_reported_setting(&mut self, name: &[u8]) {
         let known = TRACKED.iter().find(|known| name.eq_ignore_ascii_case(known.as_bytes()));
@@ -59,6 +83,53 @@ impl ServerState {
 }
 
 impl Session {
+    /// Records the parameters that a rollback would restore after a request that has ended with `status`.
+    ///
+    /// Servers report only the values at the end of a request. If it has ended a transaction and begun another one,
+    /// a setting belongs to the new transaction if a statement after that end names it.
+    pub(in crate::session) fn note_initial_parameters(
+        &mut self,
+        status: TxStatus,
+        request: u64,
+        errored: bool,
+    ) {
+        let Some(reported) = self.state.reported.used_mut() else { return };
+        let (at_begin, before) = (reported.at_begin.take(), reported.before_request.take());
+        if status == TxStatus::Idle || (at_begin.is_none() && before.is_none()) {
+            return;
+        }
+        let before = before.unwrap_or_else(|| self.state.parameters.clone());
+        let has_committed = self.pipeline.commit_tags.contains(&true);
+        let restored = at_begin.filter(|_| !has_committed).unwrap_or(before);
+        let done = self.pipeline.succeeded_statements(errored);
+        let effects = self.pipeline.effects.iter().take_while(|effect| effect.request_number <= request);
+        let statements: Vec<&Statement> =
+            effects.flat_map(|effect| effect.statements_among_first(done)).collect();
+        let mut transactions = statements.rsplit(|statement| statement.kind.ends_transaction());
+        let (Some(open), Some(_ended)) = (transactions.next(), transactions.next()) else {
+            reported.at_begin = Some(restored);
+            return;
+        };
+        let at_begin = reported.at_begin.insert(self.state.parameters.clone());
+        for (name, value) in restored.iter() {
+            if open.iter().any(|statement| sets(statement, name)) {
+                at_begin.set(name, value);
+            }
+        }
+    }
+
+    /// Tells the client which parameters have their former values again after a rollback. No server does: the
+    /// connection was lost, or pgbalancer itself has rolled back.
+    pub(in crate::session) fn restore_parameters(&mut self, ctx: &mut Ctx<'_>) {
+        let Some(reported) = self.state.reported.used_mut() else { return };
+        let Some(parameters) = reported.at_begin.take().or(reported.before_request.take()) else { return };
+        for (name, value) in parameters.iter() {
+            if self.state.set_parameter(name, value) {
+                self.send_to_client(ctx, |out| backend::put_parameter_status(out, name, value));
+            }
+        }
+    }
+
     /// Returns the reported settings that the statements of this request do not explain.
     pub(in crate::session) fn take_unexplained_settings(&mut self) -> Vec<&'static str> {
         let Some(reported) = self.state.reported.used_mut() else { return Vec::new() };
@@ -198,15 +269,24 @@ fn may_change_settings(block: &[u8]) -> bool {
 /// True if a statement sets or restores the setting. `is_hidden`: a function has changed it before, which the
 /// end of the transaction does not restore here.
 fn explains(effect: &PendingEffect, name: &str, is_hidden: bool) -> bool {
-    let is_it = |other: &str| other.eq_ignore_ascii_case(name);
-    let sets = |statement: &Statement| match &statement.kind {
+    effect.query.statements.iter().any(|statement| match statement.kind {
+        Kind::Commit { .. } | Kind::Rollback { .. } | Kind::RollbackTo(_) => !is_hidden,
+        _ => sets(statement, name.as_bytes()),
+    })
+}
+
+/// True if a statement sets or resets the setting.
+fn sets(statement: &Statement, name: &[u8]) -> bool {
+    let is_it = |other: &str| {
+        name.eq_ignore_ascii_case(other.as_bytes())
+            || (name == b"is_superuser" && matches!(other, "role" | "session_authorization"))
+    };
+    match &statement.kind {
         Kind::Set { name, .. } | Kind::Reset { name } => is_it(name),
         Kind::ResetAll | Kind::DiscardAll => true,
-        Kind::Commit { .. } | Kind::Rollback { .. } | Kind::RollbackTo(_) => !is_hidden,
         _ => {
             let known = |config: &SetConfig| matches!(config, SetConfig::Known { name, .. } if is_it(name));
             statement.set_config.iter().any(known)
         }
-    };
-    effect.query.statements.iter().any(sets)
+    }
 }

@@ -6,6 +6,8 @@
 
 use std::rc::Rc;
 
+use thin_vec::ThinVec;
+
 use super::guc::{Entry, GucTracker, GucVersion};
 use super::pinned::{PinnedObjects, PinnedState};
 use super::reported_settings::ReportedSettings;
@@ -13,7 +15,6 @@ use super::temp_tables::TempTables;
 use crate::pool::ServerParameters;
 use crate::session::on_demand::OnDemand;
 use crate::sql::Isolation;
-use crate::wire::encoding::ClientEncoding;
 
 /// Settings, temporary tables and other state that the session has on its servers.
 #[derive(Default)]
@@ -36,14 +37,14 @@ pub(in crate::session) struct ServerState {
     /// `default_transaction_isolation` after the login, which RESET restores.
     pub(in crate::session) initial_isolation: Option<Isolation>,
     /// State at BEGIN and at each savepoint. Empty outside of a transaction.
-    savepoints: Vec<Savepoint>,
+    savepoints: ThinVec<Savepoint>,
 }
 
 /// State that a rollback restores.
 struct Savepoint {
     /// Empty for BEGIN.
     name: Box<str>,
-    settings: Vec<Entry>,
+    settings: ThinVec<Entry>,
     temp_tables: Option<TempTables>,
     pinned: Option<PinnedObjects>,
 }
@@ -82,14 +83,6 @@ impl ServerState {
             // SAVEPOINT was a part of a text that could not be parsed.
             tables.mark_uncertain();
         }
-    }
-
-    /// Records a parameter that the client is told of; returns whether its value has changed.
-    pub(in crate::session) fn set_parameter(&mut self, name: &[u8], value: &[u8]) -> bool {
-        if name == b"client_encoding" {
-            self.gucs.encoding = ClientEncoding::named(value);
-        }
-        self.parameters.set(name, value)
     }
 
     /// Records the end of the transaction.

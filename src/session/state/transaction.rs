@@ -12,14 +12,14 @@ use std::time::Instant;
 use super::guc::{GucTracker, GucVersion};
 use super::pinned::PinnedState;
 use super::write_tracking::{LastCommit, WriteSet};
-use crate::pool::{InternalQuery, ServerConn, ServerParameters};
+use crate::pool::{InternalQuery, ServerConn};
 use crate::route::WriteKind;
 use crate::session::failover::aborted_transaction::Aborted;
 use crate::session::on_demand::OnDemand;
-use crate::session::{AttachedServer, Ctx, PendingEffect, Pipeline, ServerState, Session, WorkerTask};
+use crate::session::{AttachedServer, Ctx, PendingEffect, ServerState, Session, WorkerTask};
 use crate::sql::{BeginOptions, Isolation, Kind, Name, ParseOutcome, SetConfig, Statement};
 use crate::types::NodeId;
-use crate::wire::backend::{self, TxStatus};
+use crate::wire::backend::TxStatus;
 
 /// An explicit transaction.
 pub(in crate::session) struct Transaction {
@@ -41,8 +41,6 @@ pub(in crate::session) struct Transaction {
     pub(in crate::session) started: Instant,
     /// Set after the loss of its server connection, or after a time limit.
     pub(in crate::session) aborted: Option<Box<Aborted>>,
-    /// Reported parameters at its begin, if a server has reported any since.
-    pub(in crate::session) initial_parameters: Option<ServerParameters>,
 }
 
 impl Transaction {
@@ -58,7 +56,6 @@ impl Transaction {
             last_read_node: None,
             started,
             aborted: None,
-            initial_parameters: None,
         }
     }
 
@@ -145,13 +142,6 @@ impl Transaction {
     }
 }
 
-impl Pipeline {
-    /// True if no request is outstanding.
-    pub(in crate::session) fn is_all_answered(&self) -> bool {
-        self.outstanding == 0 && self.batch_node.is_none()
-    }
-}
-
 impl ServerState {
     /// True if `default_transaction_read_only` is on, as PostgreSQL 14 and later report.
     fn is_read_only_by_default(&self) -> bool {
@@ -195,8 +185,7 @@ impl Session {
         self.failover.replay_buffer.end_request(self.pipeline.is_all_answered());
         let errored = std::mem::take(&mut self.pipeline.query_failed);
         let done = self.pipeline.completed_statements;
-        let completed_request =
-            self.pipeline.request_number.saturating_sub(u64::from(self.pipeline.outstanding) + 1);
+        let completed_request = self.pipeline.oldest_unanswered().saturating_sub(1);
         if let Some(unfinished) = self.writes.unfinished.used_mut() {
             let is_complete =
                 |(request_number, _): &mut (u64, WriteSet)| *request_number <= completed_request;
@@ -205,6 +194,7 @@ impl Session {
             }
         }
         self.activity.on_request_done(ctx, completed_request);
+        self.note_initial_parameters(status, completed_request, errored);
         let unexplained = self.take_unexplained_settings();
         let was_open = self.transaction.is_some();
         let has_ended = self.apply_effects(ctx, node, errored, completed_request);
@@ -212,7 +202,7 @@ impl Session {
         if !unexplained.is_empty() {
             self.track_reported_settings(node, &unexplained);
         }
-        let committed = !errored && self.pipeline.commit_tags.back() != Some(&false);
+        let committed = !errored && self.pipeline.commit_tags.last() != Some(&false);
         self.pipeline.commit_tags.clear();
         if status == TxStatus::Idle {
             if self.transaction.is_none() && !has_ended {
@@ -293,16 +283,13 @@ impl Session {
             self.mark_begin(Some(node));
         }
         let statement_count = self.pipeline.completed_statements;
+        let done = self.pipeline.succeeded_statements(errored);
         while let Some(effect) =
             self.pipeline.effects.pop_front_if(|effect| effect.request_number <= completed_request)
         {
-            for (at, statement) in effect.query.statements.iter().enumerate() {
-                if errored && effect.preceding_statements + at >= statement_count {
-                    continue;
-                }
+            for (at, statement) in effect.statements_among_first(done).enumerate() {
                 let was_open = self.transaction.is_some();
-                let ends_transaction =
-                    matches!(statement.run_statement().kind, Kind::Commit { .. } | Kind::Rollback { .. });
+                let ends_transaction = statement.kind.ends_transaction();
                 if ends_transaction && effect.preceding_statements + at + 1 < statement_count {
                     self.keep_later_writes();
                 }
@@ -339,7 +326,7 @@ impl Session {
             Kind::Savepoint(name) => self.state.savepoint(name),
             Kind::Release(name) => self.state.release(name),
             Kind::RollbackTo(name) => {
-                self.pipeline.commit_tags.pop_front();
+                self.pipeline.take_commit_tag();
                 self.state.roll_back_to(name);
                 if let Some(tx) = &mut self.transaction {
                     tx.failed_on = None;
@@ -351,11 +338,8 @@ impl Session {
                 self.end_on_other_nodes(ctx, node, false, false);
             }
             Kind::Commit { chain } | Kind::Rollback { chain } => {
-                let committed = self
-                    .pipeline
-                    .commit_tags
-                    .pop_front()
-                    .unwrap_or(matches!(statement.kind, Kind::Commit { .. }));
+                let committed =
+                    self.pipeline.take_commit_tag().unwrap_or(matches!(statement.kind, Kind::Commit { .. }));
                 let keeps_options = *chain && self.chains_options_after_error(ctx, node);
                 let chained = self.transaction.as_ref().filter(|_| *chain);
                 let chained = chained.map(|tx| (tx.write_node, tx.next_options(keeps_options)));
@@ -430,9 +414,6 @@ impl Session {
         if let Some(prepared) = self.prepared.used_mut() {
             prepared.portals.clear();
         }
-        if let Some(console) = self.console.used_mut() {
-            console.close_console_portals();
-        }
     }
 
     /// True if AND CHAIN keeps the options of the transaction after an error on this node.
@@ -443,7 +424,7 @@ impl Session {
 
     /// Applies a text with several statements of which none is known.
     fn apply_unknown_text(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
-        if let Some(committed) = self.pipeline.commit_tags.pop_front() {
+        if let Some(committed) = self.pipeline.take_commit_tag() {
             self.end_transaction(ctx, Some(node), committed, false);
             self.mark_begin(Some(node));
         }
@@ -590,24 +571,13 @@ impl Session {
         if let Some(node) = node.filter(|_| !is_rolled_back) {
             self.end_on_other_nodes(ctx, node, committed, chain);
         }
-        let ended = self.transaction.take().filter(|tx| tx.aborted.is_some());
-        if let Some(parameters) = ended.and_then(|tx| tx.initial_parameters) {
-            self.restore_parameters(ctx, &parameters);
+        if self.transaction.take().is_some_and(|tx| tx.aborted.is_some()) {
+            self.restore_parameters(ctx);
         }
         if let Some(link) = node.and_then(|node| self.servers.attached_server(node)) {
             link.in_transaction = false;
             if !committed {
                 link.guc_version = link.guc_version_at_begin;
-            }
-        }
-    }
-
-    /// Tells the client which parameters have their former values again. No server does: the connection was lost, or
-    /// pgbalancer itself has rolled back.
-    fn restore_parameters(&mut self, ctx: &mut Ctx<'_>, parameters: &ServerParameters) {
-        for (name, value) in parameters.iter() {
-            if self.state.set_parameter(name, value) {
-                self.send_to_client(ctx, |out| backend::put_parameter_status(out, name, value));
             }
         }
     }

@@ -72,10 +72,8 @@ impl Session {
         }
         let executed = self.executed_statement(query);
         let statements = executed.as_ref().map_or(&query.statements, |executed| &executed.query.statements);
-        let ends =
-            |statement: &&Statement| matches!(statement.kind, Kind::Commit { .. } | Kind::Rollback { .. });
         let catalog = ctx.shared.relations.catalog(&self.identity.key.database, ctx.shared.now);
-        let mut within = statements.iter().take_while(|statement| !ends(statement));
+        let mut within = statements.iter().take_while(|statement| !statement.kind.ends_transaction());
         within.any(|statement| may_read_tables(statement.run_statement(), &catalog))
     }
 

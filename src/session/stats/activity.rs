@@ -4,6 +4,8 @@
 use std::rc::Rc;
 use std::sync::atomic::Ordering::Relaxed;
 
+use thin_vec::ThinVec;
+
 use super::protocol_log::ProtocolLogState;
 use super::statement_timing::Timing;
 use crate::config::Config;
@@ -42,7 +44,7 @@ pub(in crate::session) struct Activity {
     /// Client identity for the log prefix; owned by the log while the session runs.
     pub(in crate::session) log_identity: Option<Rc<log::Client>>,
     /// Log records for the client, held back while a server message is incomplete.
-    pub(in crate::session) pending_notices: Vec<log::ClientNotice>,
+    pub(in crate::session) pending_notices: ThinVec<log::ClientNotice>,
     pub(in crate::session) protocol_log: OnDemand<ProtocolLogState>,
 }
 
@@ -231,6 +233,7 @@ impl Session {
     }
 
     /// Counts a finished transaction, also that of a single statement.
+    #[inline(always)]
     pub(in crate::session) fn count_transaction(&self, ctx: &Ctx<'_>, node: NodeId, committed: bool) {
         let counters = ctx.shared.segment.counters(ctx.shared.worker, node);
         let counter = if committed { counters.committed } else { counters.aborted };
@@ -263,6 +266,7 @@ impl Session {
     }
 
     /// Sets the status that SHOW POOL_PROCESSES displays, according to the transaction status.
+    #[inline(always)]
     pub(in crate::session) fn update_status(&mut self, ctx: &mut Ctx<'_>) {
         let status = match self.status() {
             TxStatus::Idle => SessionStatus::Idle,
@@ -271,6 +275,7 @@ impl Session {
         self.set_status(ctx, status);
     }
 
+    #[inline(always)]
     pub(in crate::session) fn set_status(&mut self, ctx: &mut Ctx<'_>, status: SessionStatus) {
         let (segment, worker, slot) = (ctx.shared.segment, ctx.shared.worker, self.slot as usize);
         segment.set_session_status(worker, slot, status);

@@ -7,7 +7,9 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use super::activity::MAX_LOGGED;
-use crate::route::adaptive::{Choice, Outcome, RunningStatement, StatementClass};
+use crate::route;
+use crate::route::adaptive::{Choice, ChoiceReason, Outcome, RunningStatement, StatementClass};
+use crate::session::on_demand::OnDemand;
 use crate::session::query::balance_feedback::{discard_measurement, end_measurement};
 use crate::session::{Activity, Ctx, Prepared, Session, WorkerState};
 use crate::shm::{SessionCount, TrafficCounts};
@@ -40,7 +42,7 @@ pub(in crate::session) struct Timing {
 #[derive(Default)]
 struct RunningStatements {
     first: Option<Running>,
-    later: VecDeque<Running>,
+    later: OnDemand<VecDeque<Running>>,
 }
 
 impl RunningStatements {
@@ -54,14 +56,14 @@ impl RunningStatements {
     #[inline]
     fn pop_first(&mut self) -> Option<Running> {
         let first = self.first.take()?;
-        if !self.later.is_empty() {
-            self.first = self.later.pop_front();
+        if let Some(later) = self.later.used_mut() {
+            self.first = later.pop_front();
         }
         Some(first)
     }
 }
 
-struct Running {
+pub(in crate::session) struct Running {
     node: NodeId,
     sent: Instant,
     /// Number of its request.
@@ -107,6 +109,27 @@ impl Activity {
         }
     }
 
+    /// Tells adaptive load balancing that a statement is being sent.
+    #[inline(always)]
+    pub(in crate::session) fn begin_measurement(
+        &mut self,
+        shared: &WorkerState,
+        node: NodeId,
+        class: StatementClass,
+    ) -> Option<RunningStatement> {
+        let choice = self.timing.choice.take();
+        if !shared.common.routes.must_measure_statements() {
+            return None;
+        }
+        let why = match choice {
+            Some(choice) if choice.node == node && choice.explored => ChoiceReason::Explored,
+            Some(choice) if choice.node == node => ChoiceReason::Chosen,
+            _ => ChoiceReason::Given,
+        };
+        let model = route::adaptive_model(&shared.segment)?;
+        Some(model.begin(&shared.common.routes.adaptive, shared.worker, node, class, why, shared.micros()))
+    }
+
     /// Records that BEGIN was answered without a server.
     pub(in crate::session) fn note_begin(&mut self, now: Instant) {
         self.timing.last_end = Some(now);
@@ -141,6 +164,7 @@ impl Activity {
     }
 
     /// Handles the end of the request with this number; its remaining statements were skipped after an error.
+    #[inline(always)]
     pub(in crate::session) fn on_request_done(&mut self, ctx: &Ctx<'_>, request_number: u64) {
         while let Some(Running { kind, .. }) =
             self.timing.running.first.as_ref().filter(|running| running.request_number <= request_number)
@@ -280,6 +304,7 @@ impl Session {
         self.time(ctx, node, StatementKind::Execute(prepared), class.unwrap_or_default());
     }
 
+    #[inline(always)]
     fn time(&mut self, ctx: &Ctx<'_>, node: NodeId, kind: StatementKind, class: StatementClass) {
         let (sent, request_number) = (ctx.shared.now, self.pipeline.request_number);
         self.activity.count_wait(sent);

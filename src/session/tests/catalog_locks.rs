@@ -21,7 +21,10 @@ fn catalog_query_in_a_transaction_uses_a_savepoint() {
         let mut fixture = in_transaction_on_primary();
         fixture.client_sends(&message);
         let [begin, end] = &fixture.sent_to(PRIMARY)[..] else { panic!("two queries") };
-        assert!(begin.starts_with("Q SAVEPOINT pgbalancer_catalog; SELECT CASE WHEN"), "{begin}");
+        assert!(
+            begin.starts_with("Q SAVEPOINT pgbalancer_catalog; SET LOCAL jit = off; SELECT CASE WHEN"),
+            "{begin}"
+        );
         assert_eq!(end, END);
     }
 }
@@ -47,7 +50,7 @@ fn catalog_query_does_not_open_the_transaction() {
     fixture.run_query("BEGIN", PRIMARY, "BEGIN", TxStatus::InTransaction);
     fixture.client_sends(&query("SELECT n FROM t"));
     let [sent] = &fixture.sent_to(PRIMARY)[..] else { panic!("one query") };
-    assert!(sent.starts_with("Q WITH RECURSIVE found"), "{sent}");
+    assert!(sent.starts_with("Q SET LOCAL jit = off; WITH RECURSIVE found"), "{sent}");
     let mut answer = b"D\0\0\0\x0b\0\x01\0\0\0\x01|".to_vec();
     answer.extend(complete("SELECT 1", TxStatus::Idle));
     fixture.node_sends(PRIMARY, &answer);

@@ -416,7 +416,7 @@ fn parse_internal_begin(bytes: &[u8]) -> Option<(String, usize)> {
     frontend::put_bind(&mut begin, b"", b"");
     frontend::put_execute(&mut begin, b"");
     let rest = bytes.strip_prefix(&*begin)?;
-    (["BEGIN", "WAIT"].iter().any(|word| text.starts_with(word)) && !rest.starts_with(b"S"))
+    (["BEGIN", "WAIT", "LOCK"].iter().any(|word| text.starts_with(word)) && !rest.starts_with(b"S"))
         .then_some((text, begin.len()))
 }
 

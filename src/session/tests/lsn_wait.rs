@@ -7,6 +7,7 @@ use crate::wire::backend::{TxStatus, put_command_complete, put_data_row, put_rea
 use crate::wire::write;
 
 const WAIT: &str = "WAIT FOR LSN 'F/1000' WITH (TIMEOUT '50ms')";
+const LOCK: &str = "LOCK pg_catalog.pg_am IN ACCESS SHARE MODE";
 
 /// Response to an internal query with one value.
 fn value(text: &[u8]) -> Vec<u8> {
@@ -63,10 +64,11 @@ fn send_read(fixture: &mut SessionFixture, request: &[u8]) {
 fn query_waits_for_the_commit_in_the_same_message() {
     let mut fixture = after_a_write();
     send_read(&mut fixture, &query("SELECT 1"));
-    assert_eq!(fixture.sent_to(STANDBY), [format!("Q {WAIT}; SELECT 1")]);
+    assert_eq!(fixture.sent_to(STANDBY), [format!("Q {WAIT}; {LOCK}; SELECT 1")]);
     let mut answer = b"T\0\0\0\x06\0\0".to_vec();
     put_data_row(&mut answer, &[Some(b"success")]);
     put_command_complete(&mut answer, "WAIT");
+    put_command_complete(&mut answer, "LOCK TABLE");
     answer.extend(value(b"1"));
     fixture.node_sends(STANDBY, &answer);
     assert_eq!(fixture.client_got(), ["D", "C", "Z I"]);
@@ -78,10 +80,12 @@ fn query_waits_for_the_commit_in_the_same_message() {
 fn batch_waits_for_the_commit_in_its_transaction() {
     let mut fixture = after_a_write();
     send_read(&mut fixture, &parse_bind_execute("", "SELECT 1"));
-    assert_eq!(fixture.sent_to(STANDBY), [&*format!("+ {WAIT}"), "P", "B", "E", "S"]);
+    assert_eq!(fixture.sent_to(STANDBY), [&*format!("+ {WAIT}"), &format!("+ {LOCK}"), "P", "B", "E", "S"]);
     let mut answer = b"1\0\0\0\x042\0\0\0\x04".to_vec();
     put_data_row(&mut answer, &[Some(b"success")]);
     put_command_complete(&mut answer, "WAIT");
+    answer.extend(b"1\0\0\0\x042\0\0\0\x04");
+    put_command_complete(&mut answer, "LOCK TABLE");
     answer.extend(extended_response(true, TxStatus::Idle));
     fixture.node_sends(STANDBY, &answer);
     assert_eq!(fixture.client_got(), ["1", "2", "C", "Z I"]);
@@ -121,6 +125,7 @@ fn error_position_does_not_count_the_wait() {
     let mut answer = b"T\0\0\0\x06\0\0".to_vec();
     put_data_row(&mut answer, &[Some(b"success")]);
     put_command_complete(&mut answer, "WAIT");
+    put_command_complete(&mut answer, "LOCK TABLE");
     answer.extend([error("42703", "errorMissingColumn", "60"), ready()].concat());
     fixture.node_sends(STANDBY, &answer);
     assert_eq!((fixture.client_got(), fixture.sent_to(STANDBY)), (vec![], vec!["Q SELECT x".to_owned()]));

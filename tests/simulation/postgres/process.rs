@@ -187,7 +187,7 @@ impl Process {
             b'Q' => {
                 self.backend.prepared.remove("");
                 self.portals.remove("");
-                let text = text(frontend::query(body).expect("Query"));
+                let text = text(frontend::query(body).expect("Query")).replace("SET LOCAL jit = off; ", "");
                 // Quoted semicolons have no space behind them.
                 let statements = text.split("; ").map(|one| one.trim_end_matches([';', '\n']).to_owned());
                 self.run_all(statements.collect(), storage, shared);
