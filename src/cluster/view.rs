@@ -142,3 +142,10 @@ pub struct NodeView {
     /// Replication delay in microseconds; `None` if unknown.
     pub lag_micros: Option<u64>,
 }
+
+impl NodeView {
+    /// True if load balancing may choose the node, unless it lags too far behind.
+    pub fn shares_reads(&self) -> bool {
+        self.usable && self.weight > 0.0
+    }
+}

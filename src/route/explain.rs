@@ -38,7 +38,7 @@ pub fn explain(
         Decision::Route(route) => route,
         Decision::QueryCatalog(questions) => return Err(questions),
     };
-    let candidates = cluster.nodes.iter().filter(|node| node.usable && node.weight > 0.0);
+    let candidates = cluster.nodes.iter().filter(|node| node.shares_reads());
     let mut explanation = Explanation {
         route,
         candidates: candidates.map(|node| node.id).collect(),

@@ -48,10 +48,9 @@ pub fn may_keep_balance_node(
         return true;
     }
     let draw_it_if_possible = &mut |random: f64, is_allowed: &dyn Fn(&NodeView) -> bool| {
-        let has_share = |view: &NodeView| view.usable && view.weight > 0.0 && is_allowed(view);
         cluster
             .node(node)
-            .filter(|view| has_share(view))
+            .filter(|view| view.shares_reads() && is_allowed(view))
             .map(|view| view.id)
             .or_else(|| draw_by_weight(cluster, random, is_allowed))
     };
@@ -87,14 +86,13 @@ fn draw_preferred(
     if use_preferred { Some(node) } else { draw(rest, &|other| other.id != node).or(Some(node)) }
 }
 
-/// Draws one of the usable nodes that `may` accepts, by weight; `None` if none has a weight.
+/// Draws one of the usable nodes that `is_allowed` accepts, by weight; `None` if none has a weight.
 pub fn draw_by_weight(
     cluster: &ClusterView,
     random: f64,
     is_allowed: &dyn Fn(&NodeView) -> bool,
 ) -> Option<NodeId> {
-    let candidates =
-        || cluster.nodes.iter().filter(|node| node.usable && node.weight > 0.0 && is_allowed(node));
+    let candidates = || cluster.nodes.iter().filter(|node| node.shares_reads() && is_allowed(node));
     let total: f64 = candidates().map(|node| node.weight).sum();
     let mut left = random * total;
     for node in candidates() {
@@ -107,14 +105,13 @@ pub fn draw_by_weight(
     candidates().next_back().map(|node| node.id)
 }
 
-/// Returns the usable nodes that `may` accepts, have a weight and are within the delay thresholds.
+/// Returns the usable nodes that `is_allowed` accepts, have a weight and are within the delay thresholds.
 pub fn candidates<'a>(
     cluster: &'a ClusterView,
     config: &'a RouteConfig,
     is_allowed: &'a dyn Fn(&NodeView) -> bool,
 ) -> impl Iterator<Item = Candidate> + 'a {
-    let eligible =
-        move || cluster.nodes.iter().filter(|node| node.usable && node.weight > 0.0 && is_allowed(node));
+    let eligible = move || cluster.nodes.iter().filter(|node| node.shares_reads() && is_allowed(node));
     let is_within = |node: &&NodeView| matches!(lag(node, config), Lag::Within);
     // With prefer_lower_delay_standby the share of lagging standbys goes to the other standbys only.
     let weight_factor = if config.prefer_lower_delay_standby {
@@ -195,7 +192,7 @@ fn least_lagging_standby(cluster: &ClusterView, config: &RouteConfig) -> Option<
     cluster
         .nodes
         .iter()
-        .filter(|node| node.usable && node.weight > 0.0 && !node.is_primary)
+        .filter(|node| node.shares_reads() && !node.is_primary)
         .filter(|node| matches!(lag(node, config), Lag::Within))
         .min_by_key(|node| {
             if config.delay_threshold_micros > 0 {
