@@ -74,9 +74,15 @@ impl ConnectTarget {
 }
 
 /// Returns the cluster of this test run. The first caller starts it.
+///
+/// The databases of the tests stay until the cluster is removed. So a run with another I/O method does not
+/// continue with this cluster: both together would need twice the disk space.
 pub(crate) fn shared() -> &'static Cluster {
     static SHARED: OnceLock<Cluster> = OnceLock::new();
-    SHARED.get_or_init(|| join_or_start(Path::new(env!("CARGO_TARGET_TMPDIR")), None, None, STANDBYS))
+    SHARED.get_or_init(|| {
+        let method = std::env::var("PGBALANCER_IO_METHOD").unwrap_or_default();
+        join_or_start(&Path::new(env!("CARGO_TARGET_TMPDIR")).join(method), None, None, STANDBYS)
+    })
 }
 
 impl Cluster {
@@ -125,6 +131,7 @@ impl Cluster {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
         let name = format!("{topic}_{}_{number}", std::process::id());
+        self.primary().assert_running();
         self.on_primary("postgres", &format!("CREATE DATABASE {name}"));
         self.catch_up();
         name

@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use nix::sys::signal::{Signal, kill};
+use nix::sys::statvfs::statvfs;
 use nix::unistd::Pid;
 
 use super::cluster::{Cluster, Node};
@@ -20,6 +21,16 @@ impl Node {
     pub(crate) fn postmaster_pid(&self) -> Option<i32> {
         let text = std::fs::read_to_string(self.data().join("postmaster.pid")).ok()?;
         text.lines().next()?.trim().parse().ok().filter(|pid| is_alive(*pid))
+    }
+
+    /// Panics if the server has ended, and tells why it may have.
+    pub(super) fn assert_running(&self) {
+        if self.postmaster_pid().is_none() {
+            let free = statvfs(&self.dir).map(|disk| (disk.blocks_available() * disk.fragment_size()) >> 20);
+            let log = self.log.text();
+            let end = &log[log.ceil_char_boundary(log.len().saturating_sub(2000))..];
+            panic!("node {} has ended. Free MiB on its disk: {free:?}. End of its log:\n{end}", self.id);
+        }
     }
 
     /// Kills the server and all its processes at once, as in a power failure.
