@@ -98,7 +98,7 @@ fn pg_basebackup_makes_a_copy_that_starts() {
             Balancer::start(Conf::of(cluster).set("app_name_redirect_preference_list", preference));
         let copy = process::server_dir("copy");
         let data = copy.path().join("data");
-        let arguments = ["-D", data.to_str().unwrap(), "-X", "stream", "-c", "fast"];
+        let arguments = ["-D", data.to_str().unwrap(), "-X", "stream", "-c", "fast", "--no-sync"];
         finish(replication_tool("pg_basebackup", &balancer.target(&database), &arguments).spawn().unwrap())
             .succeeded();
         let port = ports::free();

@@ -1,4 +1,8 @@
 //! A real Patroni cluster with a real etcd. Members can be added, stopped and killed.
+//!
+//! Both programs have time limits of a few seconds, and must keep them while other tests load the machine. So they
+//! never wait for the disk, and each runs in a session of its own: Linux distributes CPU time between sessions, and
+//! each server process of PostgreSQL has one.
 
 use std::fs::File;
 use std::net::TcpStream;
@@ -81,7 +85,7 @@ impl PatroniCluster {
             "scope: demo\nname: {name}\netcd3: {{hosts: '127.0.0.1:{etcd}'}}\n\
              restapi: {{listen: '127.0.0.1:{api_port}', connect_address: '127.0.0.1:{api_port}'}}\n\
              bootstrap: {{dcs: {SETTINGS}, initdb: [{{encoding: UTF8}}, {{locale: C.UTF-8}}, no-sync]}}\n\
-             postgresql:\n  basebackup: [{{checkpoint: fast}}]\n  listen: 127.0.0.1:{port}\n  pgpass: {}\n  connect_address: 127.0.0.1:{port}\n  data_dir: {}\n  bin_dir: {}\n  \
+             postgresql:\n  basebackup: [{{checkpoint: fast}}, no-sync]\n  listen: 127.0.0.1:{port}\n  pgpass: {}\n  connect_address: 127.0.0.1:{port}\n  data_dir: {}\n  bin_dir: {}\n  \
              parameters: {{unix_socket_directories: '{}'}}\n  \
              pg_hba: [host all all 127.0.0.1/32 trust, host replication all 127.0.0.1/32 trust]\n  \
              authentication: {{superuser: {{username: postgres}}, replication: {{username: repl}}}}\n",
@@ -96,8 +100,8 @@ impl PatroniCluster {
     }
 
     fn spawn_agent(&self, home: &Path) -> Child {
-        let mut command = process::as_server_user_with_access(&tools::target_dir().join("venv/bin/patroni"));
-        spawn(command.arg("patroni.yml"), home)
+        let mut command = process::as_server_user_with_access(Path::new("setsid"));
+        spawn(command.arg(tools::target_dir().join("venv/bin/patroni")).arg("patroni.yml"), home)
     }
 
     /// Kills only the agent of a member. Its server runs on.
@@ -217,7 +221,8 @@ pub(crate) fn spawn_etcd(dir: &Path, host: &str, port: u16, peer_port: u16) -> C
     std::fs::create_dir_all(&home).unwrap();
     process::give_to_server_user(&home);
     let (client, peer) = (format!("http://{host}:{port}"), format!("http://127.0.0.1:{peer_port}"));
-    let mut command = process::as_server_user(Path::new("etcd"));
+    let mut command = process::as_server_user(Path::new("setsid"));
+    command.args(["etcd", "--unsafe-no-fsync"]);
     command.args(["--data-dir", "data", "--listen-client-urls", &client, "--advertise-client-urls", &client]);
     command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
     command.args(["--initial-cluster", &format!("default={peer}")]);
