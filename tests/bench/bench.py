@@ -17,6 +17,7 @@ import sys
 
 import api
 import balance
+import builds
 import failover
 import instructions
 import pooling
@@ -30,13 +31,13 @@ from targets import ABOUT, ABOUT_POOLING, ROUTING, Targets
 
 BULK_TARGETS = ["direct", "relay", "pgbouncer", "pgpool", "drop-in", "sample-epoll", "sample-uring"]
 IDLE = [(name, count) for name in (*pooling.POOLERS, "sample-epoll-4", "sample-uring-4") for count in (1000, 10000)]
-PARTS = ["queries", *pooling.PLANS, "bulk", "memory", "instructions", "routing", "failover", "api", "balance", "workers"]
+PARTS = ["queries", *pooling.PLANS, "bulk", "memory", "instructions", "builds", "routing", "failover", "api", "balance", "workers"]
 
 
 def arguments():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--program", required=True, help="pgbalancer binary to measure")
-    parser.add_argument("--earlier", default="", help="another pgbalancer binary, for the targets of that name")
+    parser.add_argument("--earlier", default="", help="another pgbalancer binary to compare with")
     parser.add_argument("--bin", required=True, help="directory of PostgreSQL's programs")
     parser.add_argument("--cluster", required=True, help="scripts/cluster")
     parser.add_argument("--parts", default=",".join(PARTS), help="comma-separated; default: all")
@@ -161,6 +162,13 @@ def instruction_counts(_options, servers, targets, _names, results):
     print(instructions.table(results["instructions"]), flush=True)
 
 
+def two_builds(options, servers, targets, names, results):
+    if options.earlier:
+        found = results.setdefault("builds", {})
+        builds.measure(options, servers, targets, names, found)
+        print(builds.table(found), flush=True)
+
+
 def routing(options, servers, targets, _names, results):
     for mode in [mode for mode in options.modes.split(",") if mode in ("simple", "extended", "prepared")]:
         cells = in_turns(options, targets, ROUTING, 32,
@@ -208,7 +216,8 @@ def main():
         targets = Targets(servers, os.path.abspath(options.program), options.earlier)
         targets.build_floor()
         parts = {"queries": queries, "bulk": bulks, "memory": memories, "routing": routing, "failover": failovers,
-                 "instructions": instruction_counts, "api": apis, "balance": balances, "workers": more_workers}
+                 "instructions": instruction_counts, "builds": two_builds, "api": apis, "balance": balances,
+                 "workers": more_workers}
         parts |= {part: functools.partial(pooling_part, part) for part in pooling.PLANS}
         for part in options.parts.split(","):
             parts[part](options, servers, targets, names, results)

@@ -34,16 +34,21 @@ BULK = {
 WARM_UP = 4
 
 
+def pgbench(servers, port, mode, clients, arguments):
+    """Starts pgbench with pipes for its output."""
+    user = "bencher" if mode in ("connect-scram", "connect-tls") else "postgres"
+    tls = "require" if "tls" in mode else "disable"
+    command = [f"{servers.bin}/pgbench", *servers.at(port, user), "-n", "-c", str(clients), "-j", str(min(2, clients)),
+               *MODES[mode], *arguments]
+    return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
+                            env={**os.environ, "PGPASSWORD": SECRET, "PGSSLMODE": tls}, start_new_session=True)
+
+
 class Run:
     """A pgbench process; its progress is read while it runs."""
 
     def __init__(self, servers, port, mode, clients, seconds, database="bench"):
-        user = "bencher" if mode in ("connect-scram", "connect-tls") else "postgres"
-        tls = "require" if "tls" in mode else "disable"
-        command = [f"{servers.bin}/pgbench", *servers.at(port, user), "-n", "-c", str(clients),
-                   "-j", str(min(2, clients)), "-P", "1", "--progress-timestamp", "-T", str(seconds), *MODES[mode], database]
-        self.process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
-                                        env={**os.environ, "PGPASSWORD": SECRET, "PGSSLMODE": tls}, start_new_session=True)
+        self.process = pgbench(servers, port, mode, clients, ["-P", "1", "--progress-timestamp", "-T", str(seconds), database])
         # Transactions per second; times, and the number of transactions since the first of them.
         self.speeds = []
         self.marks = []
@@ -177,21 +182,38 @@ class Crowd:
         return *map(cpu_of, self.pids), [run.marks[count - 1] for run, count in zip(self.runs, wanted)]
 
 
-def bulk(servers, port, roots, kind, megabytes):
-    """Returns CPU milliseconds of the target per megabyte, and megabytes per second."""
+def prepare_bulk(servers, port, kind, megabytes):
+    """Returns a function that starts the client of a bulk transfer."""
     text, sends = BULK[kind]
     rows = megabytes * 1000
-    source = None
+    source = os.devnull
     if sends:
         servers.sql(servers.ports[0], "TRUNCATE bulk", "bench")
         source = servers.directory / "bulk.txt"
         if not source.exists():
             source.write_text(("x" * 1000 + "\n") * rows)
     # Let the target open its server connection before the measurement.
-    subprocess.run(servers.psql(port, "SELECT 1", "bench"), check=True, stdout=subprocess.DEVNULL)
+    servers.sql(port, "SELECT 1", "bench")
+
+    def start_client():
+        with open(source) as rows_in:
+            return subprocess.Popen(servers.psql(port, text.format(rows=rows), "bench"), stdin=rows_in, stdout=subprocess.DEVNULL)
+
+    return start_client
+
+
+def finish(client):
+    """Waits for a client program, which must succeed; returns its output."""
+    out, errors = client.communicate()
+    if client.returncode:
+        raise RuntimeError(f"{client.args} failed: {errors or 'see above'}")
+    return out
+
+
+def bulk(servers, port, roots, kind, megabytes):
+    """Returns CPU milliseconds of the target per megabyte, and megabytes per second."""
+    start_client = prepare_bulk(servers, port, kind, megabytes)
     before, start = cpu(roots), time.monotonic()
-    with open(source or os.devnull) as rows_in:
-        subprocess.run(servers.psql(port, text.format(rows=rows), "bench"), check=True, stdin=rows_in,
-                       stdout=subprocess.DEVNULL)
+    finish(start_client())
     took = time.monotonic() - start
     return (cpu(roots) - before) * 1e3 / megabytes, megabytes / took

@@ -4,6 +4,7 @@ import statistics
 
 import api
 import balance
+import builds
 import instructions
 import pooling
 import workers
@@ -230,6 +231,8 @@ def write(page, results):
     parts += [routing_table(mode, cells) for mode, cells in results.get("routing", {}).items()]
     if "instructions" in results:
         parts.append(instructions.table(results["instructions"]))
+    if "builds" in results:
+        parts.append(builds.table(results["builds"]))
     if "memory" in results:
         parts.append(memory_table(results["memory"]))
     if "failover" in results:

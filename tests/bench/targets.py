@@ -76,16 +76,21 @@ class Targets:
                            check=True)
 
     def command(self, name, port, clients, nodes=None):
-        """Returns the command line of a target, and writes its configuration files."""
+        """Returns the command line of a target, and writes its configuration files.
+
+        With the prefix `earlier:`, the target is the program of --earlier.
+        """
+        program = self.earlier if name.startswith("earlier") else self.program
+        label, name = name, name.removeprefix("earlier:")
         if name == "answers":
             return [str(self.directory / name), str(port)]
         if name == "batch":
             return [str(self.directory / name), str(port), str(self.servers.ports[0]), "1", "64", "bench"]
         if name.startswith("relay"):
-            program = "uring" if "uring" in name else "relay"
+            relay = "uring" if "uring" in name else "relay"
             ports = self.servers.ports if name.endswith("-3") else self.servers.ports[:1]
             processes = [str(max(32, clients))] if "process" in name else []
-            return [str(self.directory / program), str(port), ",".join(map(str, ports)), *processes]
+            return [str(self.directory / relay), str(port), ",".join(map(str, ports)), *processes]
         if name.startswith("pgbouncer"):
             return self.pgbouncer(name, port, nodes or self.servers.ports)
         nodes = nodes or (self.servers.ports[:1] if name.endswith(("-1n", "-pool")) else self.servers.ports)
@@ -107,8 +112,7 @@ class Targets:
             if name.endswith("-pool"):
                 lines = ["num_init_children = 1", "sessions_per_child = 10100", "pool_mode = transaction",
                          f"default_pool_size = {POOL_SIZE}", f"backend_max_connections = {POOL_SIZE}", f"io_method = {method}"]
-        conf = self.pool_conf(name, port, nodes, lines)
-        return [self.earlier if name.startswith("earlier") else self.program, "-n", "-D", "-f", conf, *files]
+        return [program, "-n", "-D", "-f", self.pool_conf(label, port, nodes, lines), *files]
 
     def pgbouncer(self, name, port, nodes):
         shares = name.endswith("-pool")
