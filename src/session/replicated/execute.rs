@@ -351,10 +351,11 @@ impl ReplicatedSession<'_> {
         } else if transaction_failed {
             self.session.replication.status = TxStatus::Failed;
         }
+        let has_ended = self.session.replication.status == TxStatus::Idle;
+        let is_outside_transaction = has_ended && !self.session.replication.in_internal_transaction;
         if !matches!(end, RequestEnd::Internal { .. }) {
             self.end_statement_changes();
-            let replication = &self.session.replication;
-            if replication.status == TxStatus::Idle && !replication.in_internal_transaction {
+            if is_outside_transaction {
                 self.session.close_portals();
             }
         }
@@ -364,18 +365,15 @@ impl ReplicatedSession<'_> {
             .flat_map(|statement| &statement.query.statements)
             .any(|one| changes_catalog(&one.kind));
         self.session.replication.has_changed_catalog |= changes;
-        let has_ended = self.session.replication.status == TxStatus::Idle;
         if changes || (has_ended && self.session.replication.has_changed_catalog) {
             // The session sees the change at once, other sessions after the commit.
             ctx.shared.relations.invalidate(&self.session.identity.key.database);
         }
         self.session.replication.has_changed_catalog &= !has_ended;
-        if matches!(targets, TargetNodes::EndTransaction(_))
-            || has_ended && !self.session.replication.in_internal_transaction
-        {
+        if matches!(targets, TargetNodes::EndTransaction(_)) || is_outside_transaction {
             self.reset_snapshot_isolation();
         }
-        if has_ended && !self.session.replication.in_internal_transaction {
+        if is_outside_transaction {
             self.session.on_replicated_change(ctx);
         }
         ctx.shared.snapshot_lock.release(self.session.slot);
