@@ -7,7 +7,7 @@
 //! make a standby look older; the reasons are given at each place.
 #![forbid(unsafe_code)]
 
-use std::hash::{BuildHasher, Hasher};
+use std::hash::BuildHasher;
 use std::sync::atomic::Ordering;
 
 use foldhash::fast::FixedState;
@@ -170,13 +170,13 @@ impl Segment {
     }
 
     /// Slot of a table. The schema is ignored, since `search_path` may resolve a name to any schema.
+    ///
+    /// The database only shifts the slots. So the same tables share a slot in every database, and a copy of a
+    /// database under another name behaves like the original.
     fn place(&self, table: WrittenTable<'_>) -> usize {
         let (Some((database, table)), count @ 1..) = (table, self.sizes().tables as u64) else { return 0 };
-        let mut hasher = FixedState::default().build_hasher();
-        hasher.write(database.as_bytes());
-        hasher.write_u8(0);
-        hasher.write(table.as_bytes());
-        usize::try_from(hasher.finish() % count).map_or(0, |place| place + 1)
+        let slot = |name: &str| FixedState::default().hash_one(name) % count;
+        usize::try_from((slot(database) + slot(table)) % count).map_or(0, |place| place + 1)
     }
 }
 
@@ -225,6 +225,16 @@ mod tests {
         segment.note_commit(&[None]);
         assert!(!is_current(commit, 30), "any table");
         assert!(!segment.is_current([5000].into_iter(), u64::MAX, u64::MAX), "no such place");
+    }
+
+    #[test]
+    fn shared_slots_do_not_depend_on_the_name_of_the_database() {
+        let segment = segment(2048);
+        for number in 0..20_000 {
+            let database = format!("db_{number}");
+            let [first, second] = ["t", "other"].map(|table| segment.table_place(Some((&database, table))));
+            assert_ne!(first, second, "{database}");
+        }
     }
 
     #[test]
