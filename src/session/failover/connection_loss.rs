@@ -9,6 +9,7 @@ use std::collections::VecDeque;
 
 use super::aborted_transaction::Aborted;
 use super::loss_details::LostConnection;
+use super::lost_state::lost_state;
 use crate::cluster::failover::Cause;
 use crate::config::FailoverSessionPolicy;
 use crate::pool::{OutstandingRequest, ServerConn};
@@ -122,7 +123,7 @@ impl Session {
             session.on_replica_lost(ctx, node, &lost);
             return !self.is_closed();
         }
-        if let Some(what) = self.state.pinned_reason().filter(|_| link.was_primary) {
+        if let Some(what) = lost_state(&self.state, &self.pipeline).filter(|_| link.was_primary) {
             self.fatal(ctx, "57P01", &format!("{message}; the session has lost {what}"));
             return false;
         }

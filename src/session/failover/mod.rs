@@ -4,6 +4,7 @@
 pub(super) mod aborted_transaction;
 pub(super) mod connection_loss;
 pub(super) mod loss_details;
+mod lost_state;
 pub(super) mod primary_search;
 pub(super) mod read_only_error;
 pub(super) mod replay;

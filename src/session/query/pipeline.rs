@@ -57,6 +57,16 @@ impl Pipeline {
         if errored { self.completed_statements } else { usize::MAX }
     }
 
+    /// Returns the statements with effects among the first `count` statements of a request.
+    pub(in crate::session) fn statements_with_effects(
+        &self,
+        request_number: u64,
+        count: usize,
+    ) -> impl Iterator<Item = &Statement> {
+        let effects = self.effects.iter().take_while(move |effect| effect.request_number <= request_number);
+        effects.flat_map(move |effect| effect.statements_among_first(count))
+    }
+
     /// Returns the number of the request that the next response of a server belongs to.
     pub(in crate::session) fn oldest_unanswered(&self) -> u64 {
         self.request_number.saturating_sub(u64::from(self.outstanding))

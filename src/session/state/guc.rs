@@ -212,6 +212,11 @@ impl GucTracker {
         self.encoding_at_begin.is_some()
     }
 
+    /// True if the open transaction has changed a setting beyond its end.
+    pub(super) fn is_changed_by_transaction(&self) -> bool {
+        self.entries.iter().any(|entry| entry.number > self.begin && !entry.local)
+    }
+
     /// Records the end of the transaction, after a rollback was applied.
     pub(super) fn end(&mut self) {
         self.encoding_at_begin = None;

@@ -102,9 +102,7 @@ impl Session {
         let has_committed = self.pipeline.commit_tags.contains(&true);
         let restored = at_begin.filter(|_| !has_committed).unwrap_or(before);
         let done = self.pipeline.succeeded_statements(errored);
-        let effects = self.pipeline.effects.iter().take_while(|effect| effect.request_number <= request);
-        let statements: Vec<&Statement> =
-            effects.flat_map(|effect| effect.statements_among_first(done)).collect();
+        let statements: Vec<&Statement> = self.pipeline.statements_with_effects(request, done).collect();
         let mut transactions = statements.rsplit(|statement| statement.kind.ends_transaction());
         let (Some(open), Some(_ended)) = (transactions.next(), transactions.next()) else {
             reported.at_begin = Some(restored);

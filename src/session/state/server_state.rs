@@ -144,7 +144,16 @@ impl ServerState {
         }
     }
 
-    /// As above, without temporary tables and settings.
+    /// True if a commit of the open transaction would leave new settings, temporary tables or pinned objects.
+    pub(in crate::session) fn is_changed_by_transaction(&self) -> bool {
+        let has_objects = |pinned: &PinnedState| pinned.objects.kind(&pinned.shared_channels).is_some();
+        !self.savepoints.is_empty()
+            && (self.gucs.is_changed_by_transaction()
+                || self.temp_tables.used().is_some_and(TempTables::is_any_after_commit)
+                || self.pinned.used().is_some_and(has_objects))
+    }
+
+    /// Returns the kind of pinned objects or locks, as `pinned_reason`, without temporary tables and settings.
     pub(in crate::session) fn pinned_objects(&self) -> Option<&'static str> {
         let pinned = self.pinned.used()?;
         let objects = self.committed_objects();

@@ -55,6 +55,11 @@ impl TempTables {
         !self.names.is_empty()
     }
 
+    /// True if at least one remains after a commit.
+    pub(super) fn is_any_after_commit(&self) -> bool {
+        self.names.iter().any(|name| !self.dropped_at_commit.contains(name))
+    }
+
     /// True if there is certainly none.
     pub(in crate::session) fn is_certainly_empty(&self) -> bool {
         self.names.is_empty() && !self.is_uncertain

@@ -261,6 +261,9 @@ pub(super) fn format_sent(bytes: &[u8]) -> String {
 impl FragmentedSession {
     /// Checks that all requests were answered and that one more Sync gets one more response.
     pub(super) fn check_answered(&mut self, bytes: &[u8]) -> Result<(), TestCaseError> {
+        if self.has_lost_committed_state() {
+            return Ok(());
+        }
         if self.servers.iter().any(FakeServer::is_copying) {
             self.send(b"c\0\0\0\x04S\0\0\0\x04");
             self.deliver_all();
@@ -279,6 +282,13 @@ impl FragmentedSession {
         let last = format_messages(&self.client_received, false);
         prop_assert_eq!(last.len(), 1, "{:?} after {}", last, format_sent(bytes));
         Ok(())
+    }
+
+    /// True if the session was closed because the primary crashed between a COMMIT of a SET and its ReadyForQuery.
+    pub(super) fn has_lost_committed_state(&self) -> bool {
+        let got = String::from_utf8_lossy(&self.client_received);
+        let since_ready = got.rsplit("Z\0\0\0\x05").next().unwrap_or_default();
+        since_ready.contains("COMMIT\0") && since_ready.contains("lost the state of its last transaction")
     }
 }
 

@@ -158,6 +158,7 @@ proptest! {
         world.crashes_left = deaths;
         world.send(&bytes);
         world.deliver_all();
+        prop_assume!(!world.has_lost_committed_state());
         let asked = format_messages(&bytes, true).iter().filter(|word| word.starts_with(['Q', 'S'])).count();
         let got = format_messages(&world.client_received, false);
         prop_assert_eq!(count(&got, 'Z'), asked, "{} for {}", got.join(" "), format_sent(&bytes));

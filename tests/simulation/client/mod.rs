@@ -77,6 +77,8 @@ pub(super) struct Client {
     refuses_reads: bool,
     /// It has sent more than one query or batch without waiting.
     is_pipelined: bool,
+    /// It has the result of a COMMIT, but not yet the ReadyForQuery after it.
+    has_commit_tag: bool,
     pub(super) last_request: LastRequest,
 }
 
@@ -104,6 +106,7 @@ impl Client {
             steps: scenario.steps,
             refuses_reads: scenario.refuses_reads(),
             is_pipelined: false,
+            has_commit_tag: false,
             last_request: LastRequest::default(),
             waits_since: None,
             succeeded: 0,
@@ -240,6 +243,7 @@ impl Client {
                 self.model.check_success(&sent, &tag, &rows, ledger)?;
                 self.script.note_done(&sent.statement);
                 self.succeeded += 1;
+                self.has_commit_tag |= tag == "COMMIT";
             }
             ServerAnswer::Failed { code, message, is_fatal, failed, undone, got } => {
                 if belief::is_loss(&code) {
@@ -267,7 +271,10 @@ impl Client {
                 }
                 self.model.check_error(&code, failed.as_ref(), &undone, got, ledger)?;
             }
-            ServerAnswer::Ready(status) => self.model.check_ready(status, ledger)?,
+            ServerAnswer::Ready(status) => {
+                self.has_commit_tag = false;
+                self.model.check_ready(status, ledger)?;
+            }
         }
         Ok(())
     }
@@ -287,12 +294,14 @@ impl Client {
         self.last_request.failed = true;
         let reads = matches!(undone, [sent] if sent.effective_statement.is_read());
         let outside = self.model.status() == pgbalancer::wire::backend::TxStatus::Idle;
+        let has_lost_commit = self.has_commit_tag && message.ends_with("the state of its last transaction");
         effects.loss_errors.push(LossError {
             code: code.to_owned(),
             message,
             is_fatal,
             is_single_read: reads && outside && got == PartialAnswer::default() && !self.is_pipelined,
             is_pinned: self.model.server.is_pinned()
+                || has_lost_commit
                 || undone.iter().any(|sent| sent.statement.pins_session()),
             explicit: !outside || undone.iter().any(|sent| sent.statement.controls_transaction()),
             ends: undone.iter().any(|sent| sent.statement.ends_transaction()),

@@ -61,6 +61,60 @@ fn session_without_pinned_state_survives() {
     }
 }
 
+/// Runs `earlier` in a transaction. Then sends `texts` without a Sync, answers the first `answered` of them, and
+/// loses the primary. Returns whether the session is closed.
+fn is_closed_within_request(earlier: Option<&str>, texts: &[&str], answered: usize) -> bool {
+    let mut fixture = earlier.map_or_else(|| SessionFixture::new(""), |_| in_transaction(PRIMARY));
+    std::rc::Rc::make_mut(&mut fixture.shared.common.routes).load_balance = false;
+    if let Some(sql) = earlier {
+        fixture.run_query(sql, PRIMARY, "DONE", TxStatus::InTransaction);
+    }
+    for sql in texts {
+        fixture.client_sends(parse_bind_execute("", sql).strip_suffix(SYNC).unwrap());
+    }
+    for tag in &texts[..answered] {
+        let mut response = response_start("extended", true);
+        backend::put_command_complete(&mut response, tag);
+        fixture.node_sends(PRIMARY, &response);
+    }
+    assert_eq!(fixture.client_got().iter().filter(|kind| *kind == "C").count(), answered, "{texts:?}");
+    fixture.lose_connection(PRIMARY);
+    assert_eq!(fixture.client_got() == ["E 57P01"], fixture.session.is_closed(), "{texts:?}");
+    fixture.session.is_closed()
+}
+
+#[test]
+fn advisory_lock_pins_the_session_as_soon_as_the_client_has_its_result() {
+    let (lock, write) = ("SELECT pg_advisory_lock(1)", "DELETE FROM t");
+    for earlier in [None, Some(write)] {
+        assert!(is_closed_within_request(earlier, &[lock], 1));
+        assert!(is_closed_within_request(earlier, &[write, lock, write], 2));
+        assert!(!is_closed_within_request(earlier, &[write, lock], 1));
+    }
+}
+
+#[test]
+fn state_of_a_confirmed_commit_is_not_lost_silently() {
+    for (sql, outlasts_commit) in [
+        ("CREATE TEMP TABLE x (n int)", true),
+        ("LISTEN x", true),
+        ("DECLARE c CURSOR WITH HOLD FOR SELECT 1", true),
+        ("SET search_path TO s", true),
+        ("RESET ALL", true),
+        ("SELECT set_config('a.x', 'y', false)", true),
+        ("CREATE TEMP TABLE x (n int) ON COMMIT DROP", false),
+        ("SET LOCAL search_path TO s", false),
+        ("SELECT set_config('a.x', 'y', true)", false),
+        ("DELETE FROM t", false),
+    ] {
+        assert_eq!(is_closed_within_request(Some(sql), &["COMMIT"], 1), outlasts_commit, "{sql}");
+        assert_eq!(is_closed_within_request(None, &[sql, "COMMIT"], 2), outlasts_commit, "{sql}");
+        assert!(!is_closed_within_request(Some(sql), &["COMMIT"], 0), "{sql}");
+        assert!(!is_closed_within_request(None, &[sql, "COMMIT"], 1), "{sql}");
+        assert!(!is_closed_within_request(None, &[sql, "ROLLBACK"], 2), "{sql}");
+    }
+}
+
 #[test]
 fn pinned_session_is_closed_when_the_primary_changes() {
     let mut fixture = SessionFixture::new("");

@@ -1,0 +1,44 @@
+//! Finds the session state that is lost with the primary and cannot be restored.
+//!
+//! The effects of a request are recorded at its ReadyForQuery. But the client may rely on a statement as soon as it
+//! has the CommandComplete, for example in a pipeline. So the statements of an unfinished request count, too.
+#![forbid(unsafe_code)]
+
+use crate::session::{Pipeline, ServerState};
+use crate::sql::{Kind, SetConfig, Statement};
+
+/// Returns the state that the client expects to have, and that no other server can get.
+pub(super) fn lost_state(state: &ServerState, pipeline: &Pipeline) -> Option<&'static str> {
+    let completed = || {
+        let (request, count) = (pipeline.oldest_unanswered(), pipeline.completed_statements);
+        pipeline.statements_with_effects(request, count).map(Statement::run_statement)
+    };
+    let is_changed = || state.is_changed_by_transaction() || completed().any(outlasts_commit);
+    if let Some(reason) = state.pinned_reason() {
+        Some(reason)
+    } else if completed().any(|statement| statement.advisory.acquired > 0) {
+        // An error does not release them.
+        Some("its advisory locks")
+    } else {
+        (pipeline.commit_tags.contains(&true) && is_changed()).then_some("the state of its last transaction")
+    }
+}
+
+/// True if the statement changes session state that remains after a commit.
+fn outlasts_commit(statement: &Statement) -> bool {
+    let is_local = |config: &SetConfig| {
+        matches!(config, SetConfig::Known { local: true, .. } | SetConfig::Unknown { local: true, .. })
+    };
+    (!statement.creates_temp.is_empty() && !statement.drops_at_commit)
+        || !statement.set_config.iter().all(is_local)
+        || matches!(
+            statement.kind,
+            Kind::Set { local: false, .. }
+                | Kind::SetTransaction { session: true, .. }
+                | Kind::Reset { .. }
+                | Kind::ResetAll
+                | Kind::Listen(_)
+                | Kind::Declare { hold: true, .. }
+                | Kind::Unknown
+        )
+}
