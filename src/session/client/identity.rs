@@ -6,12 +6,14 @@ use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Instant;
 
-use smallvec::SmallVec;
+use smallvec::{SmallVec, smallvec};
 
 use crate::net::Peer;
 use crate::pool::Key;
 use crate::session::Session;
 use crate::shm::Admission;
+use crate::sys::random;
+use crate::wire::backend;
 
 /// The client of a session.
 pub(in crate::session) struct ClientIdentity {
@@ -70,6 +72,14 @@ impl ClientIdentity {
             admission: Admission::Out,
             is_over_limit: false,
         }
+    }
+
+    /// Generates the key for cancel requests, and appends BackendKeyData. Protocol 3.2 allows a longer key.
+    pub(super) fn put_new_cancel_key(&mut self, out: &mut Vec<u8>, pid: i32) {
+        let mut key = smallvec![0; if self.protocol_minor >= 2 { 32 } else { 4 }];
+        random::fill(&mut key);
+        backend::put_key_data(out, pid, &key);
+        self.cancel_key = (pid, key);
     }
 
     /// Returns the host name or address of the client.

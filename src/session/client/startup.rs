@@ -16,7 +16,6 @@ use crate::session::on_demand::OnDemand;
 use crate::session::server::attach::Attach;
 use crate::session::{Ctx, Session, SessionPhase, Step, WorkerTask};
 use crate::shm::{CountedFailure, QueryHold, SessionStatus};
-use crate::sys::random;
 use crate::tls::{self, Acceptor, TlsInfo};
 use crate::types::NodeId;
 use crate::wire::backend::{self, TxStatus};
@@ -342,15 +341,12 @@ impl Session {
             // Drivers that look for a primary must accept the connection: their writes will reach it.
             parameters.set(b"in_hot_standby", b"off");
         }
-        let mut key = vec![0; if self.identity.protocol_minor >= 2 { 32 } else { 4 }];
-        random::fill(&mut key);
         let pid = self.process_id_at_start(ctx);
-        self.identity.cancel_key = (pid, key.as_slice().into());
         let mut out = Vec::new();
         for (name, value) in parameters.iter() {
             backend::put_parameter_status(&mut out, name, value);
         }
-        backend::put_key_data(&mut out, self.identity.cancel_key.0, &self.identity.cancel_key.1);
+        self.identity.put_new_cancel_key(&mut out, pid);
         out.extend_from_slice(&login.notices);
         backend::put_ready(&mut out, TxStatus::Idle);
         self.state.parameters = ctx.pool.known.parameters.share(parameters);

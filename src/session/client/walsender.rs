@@ -12,7 +12,7 @@ use crate::route::RouteConfig;
 use crate::session::server::attach::Attach;
 use crate::session::{Ctx, LostConnection, Session, SessionPhase, Step, WorkerState};
 use crate::shm::{SessionCount, SessionStatus};
-use crate::sys::{clock, random};
+use crate::sys::clock;
 use crate::types::NodeId;
 use crate::wire::backend::{self, TxStatus};
 use crate::wire::frame::{self, FrameError, Header};
@@ -142,14 +142,11 @@ impl Session {
         let link = self.servers.links.first();
         let Some(server) = link.and_then(|link| ctx.pool.get(link.pool_slot)) else { return };
         server.is_clean = false;
-        let mut key = vec![0; if self.identity.protocol_minor >= 2 { 32 } else { 4 }];
-        random::fill(&mut key);
-        self.identity.cancel_key = (server.pid, key.as_slice().into());
         let mut out = Vec::new();
         for (name, value) in server.login.parameters.iter() {
             backend::put_parameter_status(&mut out, name, value);
         }
-        backend::put_key_data(&mut out, self.identity.cancel_key.0, &self.identity.cancel_key.1);
+        self.identity.put_new_cancel_key(&mut out, server.pid);
         out.extend_from_slice(&server.login.login_notices);
         backend::put_ready(&mut out, TxStatus::Idle);
         ctx.wire.send(self.client, &out);
