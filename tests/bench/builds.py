@@ -69,7 +69,9 @@ def compare(options, servers, targets, builds, clients, loads, databases):
 
 def measure(options, servers, targets, names, found):
     """Adds the ratio of each round to `found`, by load and target."""
-    cells = itertools.product(range(options.rounds), [name for name in TARGETS if name in names],
+    # The order of the builds affects the ratio, so both orders get the same number of rounds.
+    rounds = options.rounds + options.rounds % 2
+    cells = itertools.product(range(rounds), [name for name in TARGETS if name in names],
                               options.clients or [1, 8, 32, 200], [False, True])
     # Suspended transactions keep their locks, so each build needs a database of its own.
     with servers.copy("bench_0") as first, servers.copy("bench_1") as second:
