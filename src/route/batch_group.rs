@@ -4,7 +4,7 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::num::NonZeroU64;
 
-use super::read_rules::RoutingInput;
+use super::input::RoutingInput;
 use super::{Catalog, ClusterView, Question, RouteConfig, SessionView, Volatility};
 use crate::sql::{Kind, Name, ParsedQuery, Statement};
 
@@ -24,7 +24,7 @@ pub fn batch_group(
         return None;
     }
     let statement = query.single()?;
-    RoutingInput { text, session, cluster, config, catalog }.batch_group(statement)
+    RoutingInput::new(text, session, cluster, config, catalog).batch_group(statement)
 }
 
 impl RoutingInput<'_> {
@@ -33,9 +33,9 @@ impl RoutingInput<'_> {
     pub(super) fn questions_for_batch(&self, statement: &Statement) -> Option<Vec<Question>> {
         let may_share = self.config.batches_reads
             && statement.kind == Kind::Select
-            && !self.session.history.in_transaction
-            && !self.session.history.unknown_setting
-            && (!self.config.load_balance || self.cluster.is_primary_alone());
+            && (!self.config.load_balance || self.cluster.is_primary_alone())
+            && !self.session().history.in_transaction
+            && !self.session().history.unknown_setting;
         if !may_share {
             return None;
         }

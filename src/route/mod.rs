@@ -10,6 +10,7 @@ mod batch_group;
 mod config;
 mod dml_adaptive;
 mod explain;
+mod input;
 mod node;
 mod read_rules;
 mod reason;
@@ -112,6 +113,15 @@ pub struct Route {
     pub required_commit: u64,
     /// A view or a function may read the start time of the transaction. Known only for balanced reads.
     pub may_read_time: bool,
+    /// Another session or transaction may get another route, so it must not be cached. Known only for balanced reads.
+    pub depends_on_session: bool,
+}
+
+impl Route {
+    /// Creates a route that needs no particular commit, and has none of the other properties of balanced reads.
+    pub fn new(target: Target, reason: Reason, write: WriteKind) -> Route {
+        Route { target, reason, write, required_commit: 0, may_read_time: false, depends_on_session: false }
+    }
 }
 
 /// What a statement writes, as far as the routing of later reads depends on it.

@@ -1,29 +1,13 @@
 //! Rules that a read must pass to be load balanced, in pgpool-II's order.
 #![forbid(unsafe_code)]
 
+use super::input::RoutingInput;
 use super::relations::StatementChecks;
 use super::rules::{command_write_kind, route_to};
-use super::{
-    Catalog, ClusterView, Decision, OnWrite, Question, Reason, Route, RouteConfig, SessionView, Target,
-    WriteKind,
-};
+use super::{Decision, OnWrite, Question, Reason, Route, Target, WriteKind};
 use crate::sql::{Kind, Name, Statement};
 
-/// Input of a routing decision.
-pub(super) struct RoutingInput<'a> {
-    pub(super) text: &'a [u8],
-    pub(super) session: &'a SessionView<'a>,
-    pub(super) cluster: &'a ClusterView,
-    pub(super) config: &'a RouteConfig,
-    pub(super) catalog: &'a dyn Catalog,
-}
-
 impl RoutingInput<'_> {
-    /// True if reads must go to the standby that has the snapshot of the READ ONLY transaction.
-    pub(super) fn follows_snapshot(&self) -> bool {
-        self.session.snapshot_elsewhere && !self.session.has_any_temp && !self.config.quirks
-    }
-
     /// Routes a SELECT, COPY TO STDOUT or SHOW.
     pub(super) fn route_read(&self, statement: &Statement) -> Decision {
         if self.follows_snapshot() && !self.needs_primary(statement) {
@@ -45,7 +29,7 @@ impl RoutingInput<'_> {
             return route_to(Target::Primary, reason, write);
         }
         let mut checks = self.check_statement(statement);
-        let reads_time = statement.reads_transaction_time && self.session.time_from_write_node;
+        let reads_time = statement.reads_transaction_time && self.needs_time_from_write_node();
         let time = reads_time.then_some(Reason::TransactionTime);
         let relation = checks.relation_reason.take().or_else(|| self.pattern_reason()).or(time);
         match (relation, checks.writing_function) {
@@ -67,7 +51,15 @@ impl RoutingInput<'_> {
                 if questions.is_empty() {
                     let (target, reason, write) = (Target::LoadBalanceNode, Reason::Read, WriteKind::No);
                     let StatementChecks { required_commit, may_read_time, .. } = checks;
-                    Decision::Route(Route { target, reason, write, required_commit, may_read_time })
+                    let depends_on_session = self.depends_on_session();
+                    Decision::Route(Route {
+                        target,
+                        reason,
+                        write,
+                        required_commit,
+                        may_read_time,
+                        depends_on_session,
+                    })
                 } else {
                     Decision::QueryCatalog(questions)
                 }
@@ -105,7 +97,7 @@ impl RoutingInput<'_> {
     /// Returns the functions for which it is unknown whether they change settings. Later reads depend on that.
     pub(super) fn unknown_functions(&self, statement: &Statement) -> Vec<Question> {
         let mut checks = StatementChecks::default();
-        let (session, config) = (self.session, self.config);
+        let (session, config) = (self.session(), self.config);
         let may_balance = config.load_balance && !config.quirks && !self.cluster.is_primary_alone();
         if may_balance && !session.history.unknown_setting && !session.history.tx_failed {
             self.check_functions(statement, None, &mut checks);
@@ -202,12 +194,9 @@ impl RoutingInput<'_> {
     fn session_reason(&self) -> Option<Reason> {
         let has_written_lately = || {
             self.config.on_write == OnWrite::DmlAdaptiveGlobal
-                && self.session.recent_writes.written_recently(None)
+                && self.session().recent_writes.written_recently(None)
         };
-        self.session
-            .history
-            .reason_for_primary(self.cluster, self.config)
-            .or_else(|| has_written_lately().then_some(Reason::WrittenLately))
+        self.reason_for_primary().or_else(|| has_written_lately().then_some(Reason::WrittenLately))
     }
 
     fn pattern_reason(&self) -> Option<Reason> {

@@ -4,8 +4,7 @@
 use std::rc::Rc;
 
 use super::config::CheckTemp;
-use super::dml_adaptive::same_table;
-use super::read_rules::RoutingInput;
+use super::input::RoutingInput;
 use super::{OnWrite, Question, ReadAfterWrite, Reason, Volatility, WriteKind};
 use crate::sql::{Kind, Name, ParseOutcome, ParsedQuery, Statement};
 
@@ -51,7 +50,7 @@ impl RoutingInput<'_> {
         {
             // Types, functions and names in literals depend on definitions, also without a table.
             checks.required_commit =
-                checks.required_commit.max(self.session.recent_writes.last_unnamed_commit());
+                checks.required_commit.max(self.session().recent_writes.last_unnamed_commit());
         }
         let mut views = Vec::new();
         self.check_relations(statement, None, &mut checks, &mut views);
@@ -81,7 +80,7 @@ impl RoutingInput<'_> {
             && self.config.check_temp == CheckTemp::Catalog
             && !self.config.quirks
         {
-            match (self.session.mentions_temp)(self.text) {
+            match self.mentions_temp() {
                 Some(true) => checks.forbid(|| Reason::MentionsTemp),
                 Some(false) => {}
                 None => checks.ask_temporary(),
@@ -110,7 +109,7 @@ impl RoutingInput<'_> {
             || statement.row_locks
             || statement.reads_role_setting
             || !statement.set_config.is_empty()
-            || self.session.history.unknown_setting
+            || self.session().history.unknown_setting
             || statement.functions.iter().any(is_session_function)
     }
 
@@ -164,35 +163,33 @@ impl RoutingInput<'_> {
     /// Records that the statement may read the start time of the transaction.
     fn note_time(&self, checks: &mut StatementChecks, reason: impl FnOnce() -> Reason) {
         checks.may_read_time = true;
-        if self.session.time_from_write_node {
+        if self.needs_time_from_write_node() {
             checks.forbid(reason);
         }
     }
 
     /// Checks whether a standby may miss recent writes to the table.
     fn check_recent_writes(&self, name: &Name, checks: &mut StatementChecks) {
-        let session = self.session;
         if matches!(self.config.on_write, OnWrite::DmlAdaptive | OnWrite::DmlAdaptiveGlobal) {
-            if session.history.in_transaction
-                && session.written.iter().any(|written| same_table(written, name))
-            {
+            if self.has_transaction_written(name) {
                 checks.forbid(|| Reason::TableWritten(name.clone()));
             }
             if self.config.on_write == OnWrite::DmlAdaptiveGlobal
-                && session.recent_writes.written_recently(Some(name))
+                && self.session().recent_writes.written_recently(Some(name))
             {
                 checks.forbid(|| Reason::TableWrittenLately(name.clone()));
             }
         }
         if self.config.read_after_write == ReadAfterWrite::Global {
-            checks.required_commit = checks.required_commit.max(session.recent_writes.last_commit(name));
+            checks.required_commit =
+                checks.required_commit.max(self.session().recent_writes.last_commit(name));
         }
     }
 
     /// Requires the newest commit, because the statement may read any table.
     fn require_newest_commit(&self, checks: &mut StatementChecks) {
         if self.config.read_after_write == ReadAfterWrite::Global {
-            checks.required_commit = self.session.recent_writes.newest_commit();
+            checks.required_commit = self.session().recent_writes.newest_commit();
         }
     }
 
@@ -202,7 +199,7 @@ impl RoutingInput<'_> {
         } else if self.config.check_temp == CheckTemp::None {
             Some(false)
         } else {
-            match (self.session.has_temp)(name) {
+            match self.has_temp(name) {
                 None if self.config.check_temp == CheckTemp::Trace => Some(false),
                 known => known,
             }
@@ -251,7 +248,7 @@ impl RoutingInput<'_> {
                             let reason = || with_view(within, Reason::MayReadTime(name.clone()));
                             self.note_time(checks, reason);
                         }
-                        if self.session.has_any_temp && self.config.check_temp == CheckTemp::Catalog {
+                        if self.has_any_temp() && self.config.check_temp == CheckTemp::Catalog {
                             checks.forbid(|| with_view(within, Reason::MayReadTemp(name.clone())));
                         }
                         self.require_newest_commit(checks);

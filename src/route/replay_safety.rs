@@ -1,7 +1,7 @@
 //! Decides whether statements that were running on a lost node may be run again.
 #![forbid(unsafe_code)]
 
-use super::read_rules::RoutingInput;
+use super::input::RoutingInput;
 use super::{Catalog, ClusterView, Question, RouteConfig, SessionView};
 use crate::sql::{Kind, ParseOutcome, ParsedQuery, Statement};
 
@@ -19,7 +19,7 @@ pub fn only_reads(
     if !matches!(query.parse, ParseOutcome::Ok | ParseOutcome::Empty) {
         return Ok(false);
     }
-    let input = RoutingInput { text, session, cluster, config, catalog };
+    let input = RoutingInput::new(text, session, cluster, config, catalog);
     let mut questions = Vec::new();
     for statement in &query.statements {
         match input.can_repeat(statement) {

@@ -3,7 +3,7 @@
 //! The order is pgpool-II's: first the text as a whole, then the kind of statement, then session and cluster.
 #![forbid(unsafe_code)]
 
-use super::read_rules::RoutingInput;
+use super::input::RoutingInput;
 use super::{
     Catalog, ClusterView, Decision, Mode, Reason, Route, RouteConfig, SessionRule, SessionView, Target,
     WriteKind,
@@ -25,7 +25,7 @@ pub fn decide(
     if let Some(reason) = mode_reason(config.mode) {
         return route_to(Target::Primary, reason, WriteKind::AnyTable);
     }
-    let input = RoutingInput { text, session, cluster, config, catalog };
+    let input = RoutingInput::new(text, session, cluster, config, catalog);
     let unparsed = match query.parse {
         ParseOutcome::Ok => None,
         // Any node can answer it.
@@ -49,7 +49,9 @@ pub fn decide(
         return route_to(Target::Primary, Reason::Refused, input.write_kind(statement));
     }
     let pids = query.single().map_or(&[][..], |statement| &statement.signaled.pids);
-    if let Some((pid, node)) = pids.iter().find_map(|pid| Some((*pid, (session.node_of_process)(*pid)?))) {
+    if let Some((pid, node)) =
+        pids.iter().find_map(|pid| Some((*pid, (input.session().node_of_process)(*pid)?)))
+    {
         return route_to(Target::Node(node), Reason::ProcessOfNode(pid), WriteKind::No);
     }
     if input.follows_snapshot() {
@@ -85,7 +87,7 @@ fn mode_reason(mode: Mode) -> Option<Reason> {
 }
 
 pub(super) fn route_to(target: Target, reason: Reason, write: WriteKind) -> Decision {
-    Decision::Route(Route { target, reason, write, required_commit: 0, may_read_time: false })
+    Decision::Route(Route::new(target, reason, write))
 }
 
 fn route_statement(statement: &Statement, input: &RoutingInput<'_>) -> Decision {
@@ -132,7 +134,7 @@ fn route_non_read(kind: &Kind, input: &RoutingInput<'_>, write: WriteKind) -> De
         Kind::Lock { mode_conflicts_with_writes: false } => {
             route_to_all_nodes(input, Reason::WeakLock, write)
         }
-        Kind::WaitForLsn { on_standby: true } if !input.session.history.tx_primary_only => {
+        Kind::WaitForLsn { on_standby: true } if !input.session().history.tx_primary_only => {
             route_to(Target::Standby, Reason::WaitsForReplication, write)
         }
         kind => route_to(Target::Primary, Reason::PrimaryCommand(command(kind)), write),
@@ -153,7 +155,7 @@ fn route_unless_bound(
 ) -> Decision {
     if !input.config.load_balance {
         route_to(Target::Primary, Reason::Session(SessionRule::LoadBalanceOff), write)
-    } else if input.session.history.tx_primary_only {
+    } else if input.session().history.tx_primary_only {
         route_to(Target::Primary, Reason::Session(SessionRule::TransactionOnPrimary), write)
     } else {
         route_to(target, reason, write)

@@ -851,6 +851,26 @@ fn dml_adaptive_reads_written_tables_on_primary() {
 }
 
 #[test]
+fn only_rules_that_read_the_session_keep_a_read_out_of_the_cache() {
+    for (config, expected) in [
+        (RouteConfig::default(), false),
+        (with(|c| c.batches_reads = true), false),
+        (with(|c| c.on_write = OnWrite::DmlAdaptive), false),
+        (with(|c| c.read_after_write = ReadAfterWrite::Session), false),
+        (with(|c| c.on_write = OnWrite::DmlAdaptiveGlobal), true),
+        (with(|c| c.read_after_write = ReadAfterWrite::Global), true),
+    ] {
+        for session in [idle(), in_tx()] {
+            let text = "SELECT f() FROM t";
+            let decision =
+                decide(&parse_query(text), text.as_bytes(), &session, &cluster(), &config, &TestCatalog);
+            let Decision::Route(route) = decision else { panic!("{decision:?}") };
+            assert_eq!((route.reason, route.depends_on_session), (Reason::Read, expected), "{config:?}");
+        }
+    }
+}
+
+#[test]
 fn dml_adaptive_global_reads_recent_writes_on_primary() {
     let config = with(|c| c.on_write = OnWrite::DmlAdaptiveGlobal);
     for session in [idle(), in_tx()] {

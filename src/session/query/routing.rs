@@ -298,13 +298,7 @@ impl Session {
     }
 
     fn decide(&mut self, ctx: &mut Ctx<'_>, query: &ParsedQuery, text: &[u8]) -> Decision {
-        let mut balanced_route = Route {
-            target: Target::LoadBalanceNode,
-            reason: Reason::Read,
-            write: WriteKind::No,
-            required_commit: 0,
-            may_read_time: false,
-        };
+        let mut balanced_route = Route::new(Target::LoadBalanceNode, Reason::Read, WriteKind::No);
         // Read before the decision, since the catalog may change meanwhile.
         let state = match self.is_default_state() && ctx.routes.is_decided_by_catalog() {
             true => ctx.shared.relations.state(&self.identity.key.database),
