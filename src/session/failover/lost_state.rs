@@ -4,6 +4,7 @@
 //! has the CommandComplete, for example in a pipeline. So the statements of an unfinished request count, too.
 #![forbid(unsafe_code)]
 
+use crate::session::state::pinned::PinnedState;
 use crate::session::{Pipeline, ServerState};
 use crate::sql::{Kind, SetConfig, Statement};
 
@@ -13,15 +14,21 @@ pub(super) fn lost_state(state: &ServerState, pipeline: &Pipeline) -> Option<&'s
         let (request, count) = (pipeline.oldest_unanswered(), pipeline.completed_statements);
         pipeline.statements_with_effects(request, count).map(Statement::run_statement)
     };
+    let has_committed = || {
+        pipeline.commit_tags.contains(&true)
+            || completed()
+                .any(|statement| matches!(statement.kind, Kind::PrepareTransaction | Kind::DiscardAll))
+    };
     let is_changed = || state.is_changed_by_transaction() || completed().any(outlasts_commit);
-    if let Some(reason) = state.pinned_reason() {
-        Some(reason)
-    } else if completed().any(|statement| statement.advisory.acquired > 0) {
-        // An error does not release them.
-        Some("its advisory locks")
-    } else {
-        (pipeline.commit_tags.contains(&true) && is_changed()).then_some("the state of its last transaction")
-    }
+    // An error does not release locks, so they need no commit.
+    let mut pinned = PinnedState::default();
+    completed().for_each(|statement| pinned.note(statement));
+    let has_run_unknown = completed().any(|statement| statement.kind == Kind::Unknown);
+    state
+        .pinned_reason()
+        .or(pinned.locks())
+        .or(has_run_unknown.then_some("state that only the server knows"))
+        .or_else(|| (has_committed() && is_changed()).then_some("the state of its last transaction"))
 }
 
 /// True if the statement changes session state that remains after a commit.
@@ -39,6 +46,6 @@ fn outlasts_commit(statement: &Statement) -> bool {
                 | Kind::ResetAll
                 | Kind::Listen(_)
                 | Kind::Declare { hold: true, .. }
-                | Kind::Unknown
+                | Kind::DiscardAll
         )
 }

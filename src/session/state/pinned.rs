@@ -82,7 +82,7 @@ impl PinnedState {
     }
 
     /// Returns the kind of advisory locks, if there are any.
-    pub(super) fn locks(&self) -> Option<&'static str> {
+    pub(in crate::session) fn locks(&self) -> Option<&'static str> {
         (self.locks > 0 || self.uncounted).then_some("its advisory locks")
     }
 }

@@ -77,7 +77,7 @@ pub(super) struct Client {
     refuses_reads: bool,
     /// It has sent more than one query or batch without waiting.
     is_pipelined: bool,
-    /// It has the result of a COMMIT, but not yet the ReadyForQuery after it.
+    /// It has the result of a COMMIT or DISCARD ALL, but not yet the ReadyForQuery after it.
     has_commit_tag: bool,
     pub(super) last_request: LastRequest,
 }
@@ -243,7 +243,7 @@ impl Client {
                 self.model.check_success(&sent, &tag, &rows, ledger)?;
                 self.script.note_done(&sent.statement);
                 self.succeeded += 1;
-                self.has_commit_tag |= tag == "COMMIT";
+                self.has_commit_tag |= matches!(tag.as_str(), "COMMIT" | "DISCARD ALL");
             }
             ServerAnswer::Failed { code, message, is_fatal, failed, undone, got } => {
                 if belief::is_loss(&code) {

@@ -90,6 +90,8 @@ fn advisory_lock_pins_the_session_as_soon_as_the_client_has_its_result() {
         assert!(is_closed_within_request(earlier, &[lock], 1));
         assert!(is_closed_within_request(earlier, &[write, lock, write], 2));
         assert!(!is_closed_within_request(earlier, &[write, lock], 1));
+        assert!(!is_closed_within_request(earlier, &[lock, "SELECT pg_advisory_unlock(1)"], 2));
+        assert!(is_closed_within_request(earlier, &["UNKNOWN COMMAND"], 1), "it may have taken a lock");
     }
 }
 
@@ -109,10 +111,13 @@ fn state_of_a_confirmed_commit_is_not_lost_silently() {
     ] {
         assert_eq!(is_closed_within_request(Some(sql), &["COMMIT"], 1), outlasts_commit, "{sql}");
         assert_eq!(is_closed_within_request(None, &[sql, "COMMIT"], 2), outlasts_commit, "{sql}");
+        let prepare = "PREPARE TRANSACTION 'x'";
+        assert_eq!(is_closed_within_request(Some(sql), &[prepare], 1), outlasts_commit, "{sql}");
         assert!(!is_closed_within_request(Some(sql), &["COMMIT"], 0), "{sql}");
         assert!(!is_closed_within_request(None, &[sql, "COMMIT"], 1), "{sql}");
         assert!(!is_closed_within_request(None, &[sql, "ROLLBACK"], 2), "{sql}");
     }
+    assert!(is_closed_within_request(None, &["DISCARD ALL"], 1), "it commits by itself");
 }
 
 #[test]
