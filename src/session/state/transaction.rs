@@ -25,7 +25,7 @@ use crate::wire::backend::TxStatus;
 pub(in crate::session) struct Transaction {
     /// The write node. `None`: it has received no statement yet, and does not know of the transaction.
     pub(in crate::session) write_node: Option<NodeId>,
-    /// Options of BEGIN. `None`: the transaction began in a way that cannot be repeated on other nodes.
+    /// Options of BEGIN and SET TRANSACTION. `None`: it began in a way that cannot be repeated on other nodes.
     pub(in crate::session) options: Option<BeginOptions>,
     pub(in crate::session) writes: WriteSet,
     /// It has changed the catalog.
