@@ -124,8 +124,15 @@ impl PreparedStatements {
         mut backend: Option<&mut ServerConn>,
         skipped: impl IntoIterator<Item = OutstandingRequest, IntoIter: DoubleEndedIterator>,
     ) {
+        // A later batch may have replaced the unnamed statement already. With the same text, it has the same id.
+        let mut later = backend.iter().flat_map(|backend| &backend.outstanding);
+        let is_unnamed_replaced = later.any(|request| match request {
+            OutstandingRequest::Parse { name, is_internal: false, .. } => name.is_empty(),
+            _ => false,
+        });
         for request in skipped.into_iter().rev() {
             match request {
+                OutstandingRequest::Parse { name, .. } if name.is_empty() && is_unnamed_replaced => {}
                 OutstandingRequest::Parse { name, id, is_internal: quiet } => {
                     if let Some(backend) = backend.as_deref_mut()
                         && backend.forget_statement(&name, id)

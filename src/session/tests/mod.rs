@@ -247,6 +247,17 @@ fn setting_of_prepared_statement_is_replayed_as_its_text() {
 }
 
 #[test]
+fn skipped_batch_keeps_the_unnamed_statement_of_the_next_one() {
+    let mut fixture = SessionFixture::new("load_balance_mode = off");
+    let failing = [parse("s", "SELECT 1/0"), parse_bind_execute("", "SELECT 1")].concat();
+    fixture.client_sends(&[failing, parse("", "SELECT 1")].concat());
+    assert_eq!(fixture.sent_to(PRIMARY), ["P", "P", "B", "E", "S", "P"]);
+    fixture.node_sends(PRIMARY, &error(TxStatus::Idle));
+    fixture.client_sends(&parse_bind_execute("", ""));
+    assert_eq!(fixture.sent_to(PRIMARY), ["B", "E", "S"]);
+}
+
+#[test]
 fn skipped_close_does_not_restore_replaced_statement() {
     let mut fixture = SessionFixture::new("");
     fixture.client_sends(&parse_bind_execute("", "SELECT 1"));
