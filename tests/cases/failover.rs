@@ -148,7 +148,7 @@ fn follow_primary_command_runs_after_promotion() {
     );
     wait_statuses(&balancer, ["down", "up", "down"]);
     assert_eq!(show(&balancer, "role"), ["standby", "primary", "standby"]);
-    assert_eq!(status_file(&balancer), "down\nup\ndown\n");
+    wait::until_equal("down\nup\ndown\n".to_owned(), || status_file(&balancer));
     let mut client = Client::connect(&balancer.target("postgres"));
     client.query("CREATE TABLE after_it (n int)").succeeded();
     assert_eq!(client.query_value("SELECT inet_server_port()"), cluster.nodes[1].port.to_string());
@@ -267,7 +267,7 @@ fn failover_commands_run_one_after_the_other() {
     let begins: Vec<usize> = (0..found.len()).filter(|at| found[*at].starts_with("execute")).collect();
     let ended = found.iter().position(|line| line.starts_with("failover_command for node")).unwrap();
     assert!(begins[0] < ended && ended < begins[1], "{found:?}");
-    assert_eq!(status_file(&balancer), "up\ndown\ndown\n");
+    wait::until_equal("up\ndown\ndown\n".to_owned(), || status_file(&balancer));
 }
 
 #[test]

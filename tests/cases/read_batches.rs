@@ -203,8 +203,10 @@ fn reads_of_a_batch_are_repeated_after_a_recovery_conflict() {
     crowd.hold = "SELECT 1";
     let database = crowd.target.database.clone();
     cluster.prepare(&database, "CREATE TABLE u AS SELECT 1 AS one");
+    // The read that finds out that the pool is full runs alone, so it must not need the locks.
     let send = |client: &mut Client, number: usize| {
-        client.simple(&format!("SELECT v FROM t, u WHERE n = {}", number + 1));
+        let from = if number == 0 { "(VALUES (1, 10)) AS one (n, v)" } else { "t, u" };
+        client.simple(&format!("SELECT v FROM {from} WHERE n = {}", number + 1));
     };
     let (mut locker, mut standby) =
         [0, 1].map(|node| Client::connect(&cluster.target(node, &database))).into();

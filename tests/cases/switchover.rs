@@ -140,7 +140,7 @@ fn detach_by_an_operator_lasts_until_attach() {
         wait_statuses(balancer, ["up", "up", "down"]);
     };
     fail_and_return(&balancer);
-    assert_eq!(status_file(&balancer), "up\nup\ndown op\n");
+    wait::until_equal("up\nup\ndown op\n".to_owned(), || status_file(&balancer));
     balancer.stop();
     balancer.start_again(&[]);
     balancer.wait_roles();

@@ -174,7 +174,9 @@ fn cluster_wide_commands_reach_all_members() {
     all[2].wait_log("reload config files.");
 
     tool(&all[0], "pcp_stop_pgpool -s cluster -m fast").succeeded();
-    for member in &mut all {
+    for member in &mut all[..2] {
         member.exit();
     }
+    // pgpool-II sometimes waits forever for a child that it has just started.
+    all[2].wait_log("shutting down by signal 2");
 }
