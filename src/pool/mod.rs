@@ -535,6 +535,19 @@ impl Pool {
         }
     }
 
+    /// Prevents the reuse of all connections to a node that seems to have crashed.
+    ///
+    /// Idle ones are dead, even if they look alive. A server process that is busy can still answer, and ends after that.
+    pub fn on_server_down(&mut self, wire: &mut dyn Transport, node: NodeId) {
+        for slot in 0..self.connections.len() as u32 {
+            match self.get(slot).filter(|backend| backend.node == node) {
+                Some(backend) if backend.is_reusable() => self.close_connection(wire, slot),
+                Some(backend) => backend.attempt.may_be_dead = true,
+                None => {}
+            }
+        }
+    }
+
     /// Closes matching idle connections to free server slots or a database.
     pub fn close_idle_matching(&mut self, wire: &mut dyn Transport, filter: IdleFilter, now: Instant) {
         self.close_idle(wire, &filter, now);

@@ -29,6 +29,7 @@ impl Pool {
             Phase::CheckedOut
                 if keep
                     && !backend.attempt.is_outdated
+                    && !backend.attempt.may_be_dead
                     && (client_terminated || backend.is_clean)
                     && backend.has_all_responses() =>
             {

@@ -222,6 +222,8 @@ pub struct ConnectionAttempt {
     /// The host name has another address now, or an operator wants a new connection: it is closed as soon as it
     /// is not in use.
     pub is_outdated: bool,
+    /// It was in use when its server seemed to crash. Its session may keep it, but no other one gets it.
+    pub(super) may_be_dead: bool,
 }
 
 /// When the connection was used.

@@ -301,6 +301,10 @@ impl Pool {
     ) {
         let unix_now = self.unix_now;
         let Some(backend) = self.connections.get_mut(slot as usize).and_then(Option::as_mut) else { return };
+        if backend.attempt.may_be_dead {
+            shared_pool.with_queue(backend.node, |queue| queue.remove_busy(slot));
+            return self.close_connection(wire, slot);
+        }
         backend.session = None;
         backend.phase = Phase::Idle;
         backend.usage.idle_since = now;

@@ -101,8 +101,7 @@ impl Session {
         crate::log!(Log, "{}", message);
         self.report_shutdown(ctx, node, &lost);
         if lost.is_server_down() {
-            // Idle connections to the server are dead as well, even if they look alive.
-            ctx.pool.drop_idle(ctx.wire, |backend| backend.node == node);
+            ctx.pool.on_server_down(ctx.wire, node);
         }
         if lost.is_mid_message {
             // The client can never get the rest of the message.

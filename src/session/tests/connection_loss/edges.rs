@@ -52,6 +52,32 @@ fn idle_connections_are_closed_when_their_server_dies() {
     assert_eq!(idle(&fixture), 0);
 }
 
+/// A server process can finish its statement after the crash, and end then. A replay there would fail for good.
+#[test]
+fn replay_does_not_get_a_connection_that_was_busy_when_its_server_died() {
+    for pool_mode in ["session", "transaction"] {
+        let conf = format!("load_balance_mode = off\nsessions_per_child = 2\npool_mode = {pool_mode}");
+        let mut fixture = SessionFixture::new(&conf);
+        fixture.client_sends(&query("SELECT 1"));
+        let mut other = fixture.another_session();
+        fixture.client_sends(&query("SELECT 2"));
+        fixture.set_refusing(PRIMARY, true);
+        fixture.lose_connection(PRIMARY);
+
+        std::mem::swap(&mut fixture.session, &mut other);
+        fixture.node_sends(PRIMARY, &complete("SELECT 1", TxStatus::Idle));
+        assert_eq!(fixture.client_got(), ["C", "Z I"], "{pool_mode}");
+        fixture.client_sends(b"X\0\0\0\x04");
+
+        fixture.session = other;
+        fixture.wait(1);
+        assert!(fixture.pool.slots().all(|(_, connection)| connection.node != PRIMARY), "{pool_mode}");
+        fixture.start_failover();
+        fixture.promote();
+        assert_eq!(fixture.sent_to(STANDBY), ["Q SELECT 2"], "{pool_mode}");
+    }
+}
+
 #[test]
 fn forwarded_error_completes_a_lost_statement() {
     let mut fixture = SessionFixture::new("");
