@@ -122,7 +122,9 @@ impl Session {
             session.on_replica_lost(ctx, node, &lost);
             return !self.is_closed();
         }
-        if let Some(what) = lost_state(&self.state, &self.pipeline).filter(|_| link.was_primary) {
+        if link.was_primary
+            && let Some(what) = lost_state(&self.state, &self.pipeline)
+        {
             self.fatal(ctx, "57P01", &format!("{message}; the session has lost {what}"));
             return false;
         }
