@@ -214,6 +214,7 @@ fn leader_warns_about_different_settings_of_members() {
     wait::until_true("both comparisons", || all[0].log().matches("failover command timeout").count() >= 3);
     assert_eq!(warned(all[2].port), Vec::<String>::new());
 
+    all[0].wait_idle();
     all[0].signal(Signal::SIGINT);
     all[0].exit();
     assert_eq!(leader(&all[1..]), 0);

@@ -292,9 +292,13 @@ impl Side {
     }
 }
 
+/// True if the name fits the pattern, with or without its node ID. One `*` in the pattern stands for any text.
 fn matches(pattern: &str, name: &str) -> bool {
-    let pattern = Regex::new(&format!("^{}$", pattern.replace('*', ".*"))).unwrap();
-    pattern.is_match(name) || pattern.is_match(name.trim_end_matches(|c: char| c.is_ascii_digit()))
+    let is_match = |name: &str| match pattern.split_once('*') {
+        Some((start, end)) => name.strip_prefix(start).is_some_and(|rest| rest.ends_with(end)),
+        None => name == pattern,
+    };
+    is_match(name) || is_match(name.trim_end_matches(|c: char| c.is_ascii_digit()))
 }
 
 /// Compares a report. `other` and `new` are the expected differences; returns the used rows of `other`.

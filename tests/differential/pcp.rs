@@ -5,6 +5,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use regex::Regex;
@@ -14,6 +15,23 @@ use crate::harness::balancer::{Conf, Program};
 use crate::harness::pcp::{self, tool_with_password};
 use crate::harness::tools::{self, run};
 use crate::harness::{Balancer, Client, Cluster, ports, process, recovery, shared, wait};
+
+/// Parts of the output that differ between runs or programs, and what replaces them, in this order.
+static VARYING: LazyLock<[(Regex, &str); 5]> = LazyLock::new(|| {
+    [
+        (r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d", "TIME"),
+        // Duration of health checks.
+        (r"(Duration +: |TIME( \d+){5} [\d.]+ \d+ )[\d. ]+", "${1}LASTS "),
+        // Errors of pgpool-II also contain a position in its source.
+        (r#"tos="E", len=\d+"#, r#"tos="E""#),
+        // 1 (waiting): up without connections yet; 2: up with connections.
+        (r"(?m)^(\S+ \d+|Status +:) 1( \S+ waiting|$)", "$1 2$2"),
+        ("waiting", "up"),
+    ]
+    .map(|(pattern, by)| (Regex::new(pattern).unwrap(), by))
+});
+
+static PID: LazyLock<Regex> = LazyLock::new(|| Regex::new(r"(?-u:\b\d{3,}\b)").unwrap());
 
 /// A step, executed with both programs.
 enum Step {
@@ -181,23 +199,12 @@ impl Side {
         let output = format!("{}--- errors\n{}--- success: {}", ran.out, ran.err, ran.ok);
         let port = self.balancer.pcp_port().to_string();
         let output = output.replace(&format!(".{port}"), ".PORT");
-        let (time, pid) = (
-            Regex::new(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d").unwrap(),
-            Regex::new(r"(?-u:\b\d{3,}\b)").unwrap(),
-        );
-        let output = time.replace_all(&output, "TIME").into_owned();
-        // Duration of health checks.
-        let lasts = Regex::new(r"(Duration +: |TIME( \d+){5} [\d.]+ \d+ )[\d. ]+").unwrap();
-        let output = lasts.replace_all(&output, "${1}LASTS ").into_owned();
-        // Errors of pgpool-II also contain a position in its source.
-        let place = Regex::new(r#"tos="E", len=\d+"#).unwrap();
-        let output = place.replace_all(&output, r#"tos="E""#).into_owned();
-        // 1 (waiting): up without connections yet; 2: up with connections.
-        let waits = Regex::new(r"(?m)^(\S+ \d+|Status +:) 1( \S+ waiting|$)").unwrap();
-        let output = waits.replace_all(&output, "$1 2$2").replace("waiting", "up");
+        let output = VARYING
+            .iter()
+            .fold(output, |output, (pattern, by)| pattern.replace_all(&output, *by).into_owned());
         // Replace process IDs only where they may occur: ports in the output must be equal.
         let has_pids = line.starts_with("pcp_proc") || output.contains("from pid [");
-        if has_pids { pid.replace_all(&output, "PID").into_owned() } else { output }
+        if has_pids { PID.replace_all(&output, "PID").into_owned() } else { output }
     }
 
     fn tool(&self, line: &str) -> String {
@@ -461,6 +468,7 @@ fn own_pcp_tools_print_the_same_for_both_programs() {
             });
         }
         let mut side = side;
+        side.balancer.wait_idle();
         let stop = format!("pcp_stop_pgpool -m f -w -U {}", pcp::USER);
         let password = format!("*:*:{}:{}", pcp::USER, pcp::PASSWORD);
         let ran = run(&mut pcp::tool_from(own.path(), &side.balancer, &stop, &password));
@@ -541,6 +549,7 @@ fn pcp_stop_pgpool_prints_the_same_in_all_modes() {
         let programs = [Program::Pgpool(PathBuf::from(PGPOOL)), Program::under_test()];
         let output = programs.map(|program| {
             let mut side = Side::start(shared(), program, "postgres");
+            side.balancer.wait_idle();
             let output =
                 side.run_normalized(&mut pcp::tool_from(tools, &side.balancer, &line, &password), &line);
             assert!(side.balancer.exit().success(), "{mode}");

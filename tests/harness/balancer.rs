@@ -417,6 +417,14 @@ impl Balancer {
         kill(Pid::from_raw(self.pid()), signal).unwrap();
     }
 
+    /// Waits until the program has started, and all its children wait for work.
+    ///
+    /// If pgpool-II is stopped earlier, it sometimes waits forever for a child that it has just started.
+    pub(crate) fn wait_idle(&self) {
+        self.wait_log("successfully started");
+        wait::until_true("all children to sleep", || self.children().into_iter().all(process::is_sleeping));
+    }
+
     /// Waits until the program has exited.
     pub(crate) fn exit(&mut self) -> ExitStatus {
         let child = self.child.as_mut().expect("a running program");
