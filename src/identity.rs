@@ -1,7 +1,6 @@
 //! Name and version of the program: pgbalancer, or pgpool-II if it was started as `pgpool`.
 //!
 //! Scripts parse the version line, the process titles and the first word of `SHOW pool_version`.
-#![forbid(unsafe_code)]
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};

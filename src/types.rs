@@ -1,5 +1,4 @@
 //! Types and constants that all modules share: exit codes and node ids.
-#![forbid(unsafe_code)]
 
 /// Exit codes of the program, the same as pgpool-II's, because scripts and unit files test them.
 pub mod exit {

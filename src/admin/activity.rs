@@ -2,7 +2,6 @@
 //!
 //! A server knows the statements and locks of its processes, but not the clients behind pgbalancer. These
 //! reports combine both by the process IDs of the server connections.
-#![forbid(unsafe_code)]
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 

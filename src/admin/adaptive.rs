@@ -1,5 +1,4 @@
 //! Report on adaptive load balancing: the measurements of each node.
-#![forbid(unsafe_code)]
 
 use super::Context;
 use crate::config::LoadBalanceAlgorithm;

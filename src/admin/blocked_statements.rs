@@ -1,5 +1,4 @@
 //! Statements that an operator blocks in an emergency, and the fingerprints that identify them.
-#![forbid(unsafe_code)]
 
 use std::fmt;
 

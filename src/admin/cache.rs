@@ -1,5 +1,4 @@
 //! Report on the query cache.
-#![forbid(unsafe_code)]
 
 use super::Context;
 use crate::shm::{ResultCounter, ResultsUsage};

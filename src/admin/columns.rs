@@ -1,5 +1,4 @@
 //! Column names of all reports. They equal pgpool-II's, because scripts and exporters depend on them.
-#![forbid(unsafe_code)]
 
 /// `SHOW pool_nodes`.
 pub(super) const NODES: &[&str] = &[

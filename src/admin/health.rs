@@ -1,5 +1,4 @@
 //! Report on the counters of the health checks.
-#![forbid(unsafe_code)]
 
 use super::nodes::{self, Role, status_text};
 use super::{Context, time_text};

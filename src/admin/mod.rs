@@ -3,7 +3,6 @@
 //! An interface turns its input into a [`Request`], calls [`handle`] and encodes the [`Reply`], or takes a
 //! typed report ([`nodes`], [`pools`] …); changes are a [`Command`]. The interfaces add no logic. This module
 //! reads the shared-memory segment and the configuration, writes neither, and does no client I/O.
-#![forbid(unsafe_code)]
 
 mod activity;
 mod adaptive;

@@ -1,5 +1,4 @@
 //! Reports on backends.
-#![forbid(unsafe_code)]
 
 use super::{Context, time_text};
 use crate::cluster::failover;

@@ -1,7 +1,6 @@
 //! Operator commands: their definition, checks before execution, and the audit log.
 //!
 //! Nothing is executed here: the supervisor does that and reports the result.
-#![forbid(unsafe_code)]
 
 use std::fmt;
 

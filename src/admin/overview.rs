@@ -1,5 +1,4 @@
 //! Summary of the cluster, and the readiness check.
-#![forbid(unsafe_code)]
 
 use super::nodes::{self, node_row};
 use super::{Context, process_workers, status_text};

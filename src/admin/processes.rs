@@ -1,5 +1,4 @@
 //! Reports on worker processes, their clients and their pooled connections.
-#![forbid(unsafe_code)]
 
 use super::{AdminError, Context, time_text};
 use crate::config::ProcessManagementMode;

@@ -2,7 +2,6 @@
 //!
 //! Servers know the state of their replay, which the replication check does not read. It is queried only for
 //! this report.
-#![forbid(unsafe_code)]
 
 use super::Context;
 use crate::cluster::probe;

@@ -1,5 +1,4 @@
 //! Explains where a statement of a new session would go, with the rules and the catalog cache of the workers.
-#![forbid(unsafe_code)]
 
 use std::time::Instant;
 

@@ -1,5 +1,4 @@
 //! Reports on client sessions, and the session IDs for operator commands.
-#![forbid(unsafe_code)]
 
 use std::fmt;
 use std::str::FromStr;

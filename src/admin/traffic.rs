@@ -1,5 +1,4 @@
 //! Report on statements: number, errors and duration for each user, database and node.
-#![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
 

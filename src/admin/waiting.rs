@@ -1,5 +1,4 @@
 //! Report on waiting clients: no server has received their statements yet.
-#![forbid(unsafe_code)]
 
 use super::Context;
 use super::activity::wait_reason;

@@ -1,5 +1,4 @@
 //! Report on the watchdog cluster as seen by this member, for PCP, REST, metrics and `wd_cli`.
-#![forbid(unsafe_code)]
 
 use serde_json::{Value, json};
 

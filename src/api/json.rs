@@ -1,7 +1,6 @@
 //! JSON encoder for REST answers and MQTT payloads. For a list of 1,000 connections it takes a third of the
 //! time of serde_json, which escapes each of the 15,000 keys. Strings that need escaping are left to
 //! serde_json.
-#![forbid(unsafe_code)]
 
 use std::fmt::Write;
 

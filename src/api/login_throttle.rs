@@ -1,5 +1,4 @@
 //! Limits failed logins to the management interfaces per client address. The time is an argument.
-#![forbid(unsafe_code)]
 
 use std::collections::HashMap;
 use std::net::IpAddr;

@@ -1,5 +1,4 @@
 //! Management interfaces: PCP, REST and MQTT. They only translate; reports and commands are in `admin`.
-#![forbid(unsafe_code)]
 
 pub mod json;
 mod login_throttle;

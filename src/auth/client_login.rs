@@ -1,7 +1,6 @@
 //! Authentication of a client, as a state machine over message bodies.
 //! Unknown users get the same requests as known ones: only the log tells that a user does not exist. The
 //! session sends the bytes, and the error message if the result is `Rejected`.
-#![forbid(unsafe_code)]
 
 use std::hint::black_box;
 

@@ -1,6 +1,5 @@
 //! PostgreSQL's MD5 passwords: the stored form and the response to a salt.
 //! Insecure as a hash; supported because old servers and pool_passwd files use it.
-#![forbid(unsafe_code)]
 
 use ::md5::{Digest, Md5};
 use zeroize::Zeroizing;

@@ -2,7 +2,6 @@
 //! Except for `external`, these modules perform no I/O on connections: message bytes and random bytes in,
 //! message bytes out. Passwords are wiped when dropped and never appear in Debug output. The session and the
 //! blocking client (`pgclient`) drive these state machines.
-#![forbid(unsafe_code)]
 
 pub mod client_login;
 pub mod external;

@@ -1,5 +1,4 @@
 //! A cleartext password sent by a client.
-#![forbid(unsafe_code)]
 
 use std::fmt;
 use std::ops::Deref;

@@ -2,7 +2,6 @@
 //!
 //! Clients hash the MD5 of the password with a salt, so the contents of the file are as secret as the
 //! passwords.
-#![forbid(unsafe_code)]
 
 use std::path::Path;
 use std::{fmt, fs, io};

@@ -3,7 +3,6 @@
 //! Compatible with pgpool-II: AES-256-CBC, with key and IV derived from the text by one round of SHA-1
 //! without salt. Equal passwords give equal ciphertexts, so this only keeps passwords from being read at a
 //! glance.
-#![forbid(unsafe_code)]
 
 use std::env;
 use std::fs::File;

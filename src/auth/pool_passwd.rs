@@ -1,6 +1,5 @@
 //! pool_passwd: `user:PASSWORD` per line, in any of the formats that pgpool-II's tools write.
 //! Parameters that hold a password accept the same formats.
-#![forbid(unsafe_code)]
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;

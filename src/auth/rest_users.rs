@@ -2,7 +2,6 @@
 //!
 //! A verifier is `SCRAM-SHA-256$…`, as in pool_passwd and PostgreSQL, or an argon2 hash in PHC format.
 //! Verifiers that are too expensive to check are rejected when the file is read.
-#![forbid(unsafe_code)]
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::Path;

@@ -1,7 +1,6 @@
 //! Login to a server: answers its Authentication messages with the user's known secret.
 //! Records the method that the server requested, so that without pool_hba.conf the client is asked for the
 //! same.
-#![forbid(unsafe_code)]
 
 use thiserror::Error;
 

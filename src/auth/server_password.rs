@@ -2,7 +2,6 @@
 //!
 //! All processes share the results, so the command runs once for many logins. `fetch` blocks: it is for threads
 //! and auxiliary processes, never for an event loop.
-#![forbid(unsafe_code)]
 
 use std::sync::OnceLock;
 use std::thread;

@@ -2,7 +2,6 @@
 //!
 //! Does not read the clock: the time is an argument. The key ID is derived from the secret, so that after a
 //! change of the secret old tokens are rejected with that reason.
-#![forbid(unsafe_code)]
 
 use hmac::{Hmac, KeyInit, Mac};
 use jsonwebtoken::crypto::{CryptoProvider, JwtSigner, JwtVerifier, KeyUtils};

@@ -1,5 +1,4 @@
 //! Recognizes extended-protocol requests for exactly one result.
-#![forbid(unsafe_code)]
 
 use crate::wire::ParseError;
 use crate::wire::frame::{self, Header};

@@ -1,5 +1,4 @@
 //! Cache keys: user, database, settings, statement text, parameters and message sequence.
-#![forbid(unsafe_code)]
 
 use std::hash::{BuildHasher, Hasher};
 

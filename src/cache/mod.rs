@@ -6,7 +6,6 @@
 //! commit numbers of its tables before the client hears of the commit, so an outdated entry is never served
 //! and need not be deleted. memcached only stores entries (`signed_entry`); their validity is checked here.
 //! Must not depend on sessions or sockets.
-#![forbid(unsafe_code)]
 
 mod batch;
 mod key;

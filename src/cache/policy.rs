@@ -1,6 +1,5 @@
 //! Decides whether a result may be cached and what a statement invalidates.
 //! In case of doubt, nothing is cached and everything is invalidated.
-#![forbid(unsafe_code)]
 
 use std::rc::Rc;
 

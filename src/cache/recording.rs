@@ -1,5 +1,4 @@
 //! Assembles a result from the messages that are forwarded to the client.
-#![forbid(unsafe_code)]
 
 use crate::wire::frame;
 

@@ -2,7 +2,6 @@
 //!
 //! Each start generates a new secret, so a program instance finds only its own entries. It could not validate
 //! others: it does not know the writes that an earlier or another instance has tracked.
-#![forbid(unsafe_code)]
 
 use std::fmt;
 use std::fmt::Write as _;

@@ -1,4 +1,3 @@
 //! What the system catalog says about relations and functions, cached for routing.
-#![forbid(unsafe_code)]
 
 pub mod relcache;

@@ -4,7 +4,6 @@
 //! itself: on a miss the session runs [`question_sql`] on a node and stores the answer with `put`. Answers
 //! hold for every search_path, because a name without a schema is looked up in all schemas and the strictest
 //! answer wins. DDL that passes through any worker invalidates the answers of its database in all workers.
-#![forbid(unsafe_code)]
 
 use std::cell::RefCell;
 use std::collections::HashMap;

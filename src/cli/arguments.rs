@@ -1,5 +1,4 @@
 //! Command line of pgbalancer: that of pgpool-II, with `init`, `-t`, `--upgrade` and `--migrate` added.
-#![forbid(unsafe_code)]
 
 use std::ffi::OsString;
 use std::path::PathBuf;

@@ -1,5 +1,4 @@
 //! Commands for a running supervisor, found by its pid file, and the check of a configuration file.
-#![forbid(unsafe_code)]
 
 use std::fs::File;
 use std::io::Write;

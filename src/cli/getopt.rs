@@ -1,6 +1,5 @@
 //! Parser for command lines in the style of getopt_long(3). Options and arguments may be mixed, long names
 //! abbreviated.
-#![forbid(unsafe_code)]
 
 /// Parsed command line.
 #[derive(Debug, Default, PartialEq, Eq)]

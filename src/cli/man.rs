@@ -1,5 +1,4 @@
 //! Generates the manual page from the help text, so that both always agree.
-#![forbid(unsafe_code)]
 
 use std::fmt::Write;
 

@@ -1,5 +1,4 @@
 //! Command lines: one executable is the server, `bctl` and the tools of pgpool-II, depending on its name.
-#![forbid(unsafe_code)]
 
 mod arguments;
 mod bctl;

@@ -1,5 +1,4 @@
 //! Password files of PostgreSQL's and pgpool-II's tools: lines of fields with colons, the last is the password.
-#![forbid(unsafe_code)]
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};

@@ -1,5 +1,4 @@
 //! Help text, version line, and default path of the configuration file.
-#![forbid(unsafe_code)]
 
 use std::path::{Path, PathBuf};
 

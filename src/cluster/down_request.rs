@@ -1,7 +1,6 @@
 //! File in which tests declare nodes dead (`health_check_test`): `NODE<tab>down` per line.
 //! After the failover the line becomes `NODE<tab>already_down`, so that the node is detached only once. No
 //! file I/O here.
-#![forbid(unsafe_code)]
 
 use std::borrow::Cow;
 

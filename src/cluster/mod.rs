@@ -1,5 +1,4 @@
 //! State of the nodes: roles, replication delay, health checks, failover and the status file.
-#![forbid(unsafe_code)]
 
 pub mod down_request;
 pub mod failover;

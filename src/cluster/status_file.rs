@@ -5,7 +5,6 @@
 //! pgpool_main.c). `down op`: an operator has detached the node. `down pr`: it was the last primary and has
 //! failed. pgpool-II ignores the rest of a line, but reads only 8 bytes of it. Versions before 3.4 wrote 128
 //! integers of 4 bytes in native byte order: 0 unused, 1 waiting, 2 up, 3 down.
-#![forbid(unsafe_code)]
 
 use super::failover::{DETACHED, FAILED_PRIMARY};
 use crate::log::Level;

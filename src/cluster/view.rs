@@ -1,7 +1,6 @@
 //! Snapshot of the cluster state: plain data, copied out of shared memory.
 //!
 //! Routing depends only on this snapshot and never reads shared memory, so that decisions are reproducible.
-#![forbid(unsafe_code)]
 
 use crate::config::Config;
 use crate::shm::{BlockedStatement, DatabaseHold, FixedStr, NodeStatus, PgRole, QueryHold, Segment};

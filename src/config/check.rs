@@ -1,5 +1,4 @@
 //! Checks that the parameter table cannot express, and checks of parameters against each other.
-#![forbid(unsafe_code)]
 
 use super::enums::{ClusteringMode, MqttVersion, ProcessManagementMode, WdLeaderElection};
 use super::load::ConfigBuilder;

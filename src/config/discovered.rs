@@ -1,7 +1,6 @@
 //! Nodes found by `backend_discovery`, and the file that keeps them. They replace the nodes of the configuration file.
 //!
 //! The file preserves node IDs when the program restarts, and the nodes themselves when their source is unavailable.
-#![forbid(unsafe_code)]
 
 use std::fs::File;
 use std::io::{self, Read};

@@ -1,6 +1,5 @@
 //! Enum parameters: a Rust enum each, with the accepted spellings of its values. The first spelling is the
 //! one that is shown.
-#![forbid(unsafe_code)]
 
 use super::field::Field;
 use super::value::{Value, Word};

@@ -1,6 +1,5 @@
 //! Untyped access to the fields of `Config`, through which all parameters are read and written. `PerNode` is
 //! the field type of a parameter that can have values per node.
-#![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
 use std::time::Duration;

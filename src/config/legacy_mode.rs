@@ -1,6 +1,5 @@
 //! Converts the clustering parameters of pgpool-II before 4.2 to `backend_clustering_mode`. These are
 //! `replication_mode`, `master_slave_mode` and `master_slave_sub_mode`.
-#![forbid(unsafe_code)]
 
 use super::FilePosition;
 use super::enums::ClusteringMode;

@@ -1,7 +1,6 @@
 //! Parses the lines of a configuration file: `name = value`, `include 'file'` and comments. Does not depend
 //! on the parameters. As in pgpool-II the `=` is optional, and quoted values are literal: a backslash or a
 //! doubled quote only keeps the quote from closing.
-#![forbid(unsafe_code)]
 
 /// A parsed line.
 #[derive(Debug, PartialEq)]

@@ -1,5 +1,4 @@
 //! Structured lists: redirect preferences, connection limits, object relationships.
-#![forbid(unsafe_code)]
 
 use super::pattern;
 use crate::types::NodeId;

@@ -1,6 +1,5 @@
 //! Loads a `Config`: reads the lines of the files, interprets names and values, then checks the whole.
 //! Reports all errors at once. `parse_text` reads files only through the function that it is given.
-#![forbid(unsafe_code)]
 
 use std::collections::HashMap;
 use std::io;

@@ -1,5 +1,4 @@
 //! Log settings derived from the configuration.
-#![forbid(unsafe_code)]
 
 use super::{Config, LogErrorVerbosity, LogFormat, MessageLevel, SyslogFacility};
 use crate::log::{Level, Levels, Settings, Syslog, Verbosity};

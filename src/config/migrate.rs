@@ -1,7 +1,6 @@
 //! Rewrites a configuration file with current names. Old names are replaced, lines without effect are
 //! commented out, everything else stays byte by byte. The configuration stays the same. Rejects files with
 //! errors, and files that would change the meaning of their included files.
-#![forbid(unsafe_code)]
 
 use std::io;
 use std::path::Path;

@@ -1,6 +1,5 @@
 //! Configuration parameters, all defined in one table. Loads, checks, reloads and shows them, and renders the
 //! sample file and the reference page. Only `load`, `reload`, `migrate` and `discovered` read files. Callers log the notes.
-#![forbid(unsafe_code)]
 
 mod check;
 mod discovered;

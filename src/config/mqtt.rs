@@ -1,5 +1,4 @@
 //! `mqtt_broker`: a host, or a URL with scheme and port that override `mqtt_port` and `mqtt_tls`.
-#![forbid(unsafe_code)]
 
 use super::Config;
 use crate::net::{join_port, split_port};

@@ -1,6 +1,5 @@
 //! Maps names in a file to parameters. Handles node numbers and names of older versions, and suggests a
 //! parameter for an unknown name.
-#![forbid(unsafe_code)]
 
 use super::param::{Nodes, Param};
 use super::table::{self, PARAMETERS};

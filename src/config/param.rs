@@ -1,5 +1,4 @@
 //! Row type of the parameter table, and short constructor functions for its rows.
-#![forbid(unsafe_code)]
 
 use super::field::ConfigField;
 use super::table::Config;

@@ -1,5 +1,4 @@
 //! Settings for passwords that expire (`backend_password_*`).
-#![forbid(unsafe_code)]
 
 use std::time::Duration;
 

@@ -1,6 +1,5 @@
 //! Regular expressions of lists such as `write_function_list`. As in pgpool-II they have POSIX extended
 //! syntax and are matched against the whole text, ignoring case.
-#![forbid(unsafe_code)]
 
 use regex::RegexBuilder;
 

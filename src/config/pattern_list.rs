@@ -1,6 +1,5 @@
 //! Pattern lists as in pgpool-II. POSIX extended regular expressions are matched against the whole text,
 //! ignoring case.
-#![forbid(unsafe_code)]
 
 use regex::{RegexSet, RegexSetBuilder};
 

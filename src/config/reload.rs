@@ -1,5 +1,4 @@
 //! Reload of the configuration: applies the changes that need no restart, and names the others.
-#![forbid(unsafe_code)]
 
 use std::path::Path;
 

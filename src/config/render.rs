@@ -1,6 +1,5 @@
 //! Renders the sample file and the reference page from the parameter table. A test compares the files of the
 //! repository with them, or writes the files if UPDATE_SAMPLE=1 is set in the environment.
-#![forbid(unsafe_code)]
 
 use std::fmt::Write;
 

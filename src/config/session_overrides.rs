@@ -1,5 +1,4 @@
 //! Parameters that a session overrides with `PGPOOL SET` and `PGPOOL RESET`.
-#![forbid(unsafe_code)]
 
 use thiserror::Error;
 

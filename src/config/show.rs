@@ -1,5 +1,4 @@
 //! Parameters as shown to clients by `PGPOOL SHOW` and `SHOW pool_status`. Secrets are shown as `*****`.
-#![forbid(unsafe_code)]
 
 use super::Config;
 use super::param::{Change, Group, Nodes, Param};

@@ -2,7 +2,6 @@
 //! sample file and the reference page are generated from it.
 //! Names, ranges and defaults are those of pgpool-II, so that its files work; other parameters are marked
 //! "(pgbalancer only)".
-#![forbid(unsafe_code)]
 
 use std::path::PathBuf;
 use std::time::Duration;

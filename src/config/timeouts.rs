@@ -1,5 +1,4 @@
 //! Time limits of a session (`query_timeout` and others), with values for single users, roles and databases.
-#![forbid(unsafe_code)]
 
 use std::num::NonZeroU32;
 use std::time::Duration;

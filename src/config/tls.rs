@@ -1,5 +1,4 @@
 //! TLS settings derived from the parameters.
-#![forbid(unsafe_code)]
 
 use std::path::PathBuf;
 

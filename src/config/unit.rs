@@ -1,5 +1,4 @@
 //! Integers with units: `5min`, `64MB`, `0777`, `0x10`. Units are spelled as in PostgreSQL.
-#![forbid(unsafe_code)]
 
 use std::time::Duration;
 

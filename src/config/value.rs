@@ -1,6 +1,5 @@
 //! Parses and formats parameter values by the kind of the parameter. Does not depend on parameter names or
 //! files. Error texts continue a sentence.
-#![forbid(unsafe_code)]
 
 use std::time::Duration;
 

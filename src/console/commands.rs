@@ -1,5 +1,4 @@
 //! Parser of the console: the tables of `SHOW pool_*` and `PGPOOL *`, and their help.
-#![forbid(unsafe_code)]
 
 use super::result::ConsoleResult;
 use super::tokens::{is_end, single_identifier, split_identifier, split_quoted, split_word};

@@ -3,7 +3,6 @@
 //!
 //! Similar statements (`SHOW pool_foo`, `SHOW pool_nodes x`) are left to PostgreSQL, which answers with its
 //! own error. The session calls the parser for every simple query, so it rejects other statements early.
-#![forbid(unsafe_code)]
 
 mod commands;
 mod pgbouncer;

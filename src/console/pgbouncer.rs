@@ -1,6 +1,5 @@
 //! Commands of the console database `pgbouncer`, with the syntax, answers and errors of pgbouncer, and results
 //! as messages of both query protocols.
-#![forbid(unsafe_code)]
 
 use super::tokens::{is_end, split_quoted, split_word};
 use crate::admin::pgbouncer::{CONSOLE, Column, ColumnType, REPORTS, Report, Row};

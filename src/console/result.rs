@@ -1,5 +1,4 @@
 //! Console results as messages of the PostgreSQL protocol.
-#![forbid(unsafe_code)]
 
 use crate::admin::{AdminError, Reply};
 use crate::config::SetError;

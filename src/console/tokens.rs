@@ -1,5 +1,4 @@
 //! Tokens of console commands.
-#![forbid(unsafe_code)]
 
 /// Splits off a run of letters, digits and underscores.
 pub(super) fn split_word(text: &[u8]) -> Option<(&[u8], &[u8])> {

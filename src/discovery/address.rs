@@ -1,5 +1,4 @@
 //! Addresses in `backend_discovery_addresses`.
-#![forbid(unsafe_code)]
 
 use crate::net;
 

@@ -1,5 +1,4 @@
 //! Members of an Aurora cluster, as its status function reports them.
-#![forbid(unsafe_code)]
 
 use super::address::split_port;
 use super::{Leader, Member, Topology};

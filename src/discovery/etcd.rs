@@ -1,5 +1,4 @@
 //! Patroni's keys in etcd, read through etcd's JSON gateway: keys and values are in base64, numbers are strings.
-#![forbid(unsafe_code)]
 
 use std::time::Duration;
 

@@ -2,7 +2,6 @@
 //!
 //! The lock of a dead agent expires, and then another server becomes the primary. The old one still accepts writes, but
 //! they are lost. So writes stop before the lock can expire.
-#![forbid(unsafe_code)]
 
 use std::time::{Duration, Instant};
 

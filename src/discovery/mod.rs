@@ -1,7 +1,6 @@
 //! Node discovery: which servers a cluster has, and which of them may get writes, as reported by an external source.
 //!
 //! Interprets answers without I/O; `process::discovery` sends the requests and applies the results.
-#![forbid(unsafe_code)]
 
 pub mod address;
 pub mod aurora;

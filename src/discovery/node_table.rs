@@ -1,5 +1,4 @@
 //! Assigns node IDs to the members of a cluster. A member keeps its ID as long as possible.
-#![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -1,5 +1,4 @@
 //! Answers of Patroni's REST API.
-#![forbid(unsafe_code)]
 
 use std::time::Duration;
 

@@ -1,5 +1,4 @@
 //! Data that a child process gets from the supervisor.
-#![forbid(unsafe_code)]
 
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;

@@ -1,5 +1,4 @@
 //! Messages between children and the supervisor: one JSON document a datagram.
-#![forbid(unsafe_code)]
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};

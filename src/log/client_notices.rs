@@ -1,5 +1,4 @@
 //! Collects the records of a session that its client gets as notices (`client_min_messages`).
-#![forbid(unsafe_code)]
 
 use std::cell::{Cell, RefCell};
 

@@ -1,5 +1,4 @@
 //! `log_format = json`: formats a record, including DETAIL and HINT, as a JSON object on one line.
-#![forbid(unsafe_code)]
 
 use serde::Serialize;
 

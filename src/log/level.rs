@@ -1,5 +1,4 @@
 //! Severities of log records, ordered as thresholds of the server log.
-#![forbid(unsafe_code)]
 
 /// Severity, ordered as in `log_min_messages`: LOG is written at `warning`, as in PostgreSQL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

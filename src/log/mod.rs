@@ -3,7 +3,6 @@
 //! Settings are process-wide and replaced as a whole at a reload. A record (message, DETAIL, HINT) is written
 //! at once, or in chunks that the log collector joins again (`pipe_protocol`), so that lines of several
 //! processes do not mix. A log that cannot be written must never stop the program.
-#![forbid(unsafe_code)]
 
 mod client_notices;
 mod json;

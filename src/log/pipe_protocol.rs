@@ -3,7 +3,6 @@
 //! Data outside of chunks is text written directly to standard output or standard error. A record stays
 //! incomplete if the pipe was full or its writer died. It is then written as far as it came, once its process
 //! starts another record or has exited.
-#![forbid(unsafe_code)]
 
 use crate::sys::pipe::MAX_ATOMIC_WRITE;
 use crate::sys::process::ProcessId;

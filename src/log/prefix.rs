@@ -1,5 +1,4 @@
 //! `log_line_prefix`: parsed once, rendered for each line.
-#![forbid(unsafe_code)]
 
 use std::time::Duration;
 

@@ -2,7 +2,6 @@
 //!
 //! A slow reader delays a process only for a moment. Records for which there is no room are dropped and
 //! counted, and the log reports their number.
-#![forbid(unsafe_code)]
 
 use std::io::Write;
 use std::os::fd::{AsFd, OwnedFd};

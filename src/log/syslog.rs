@@ -1,5 +1,4 @@
 //! Splits records for syslog into numbered lines that a daemon accepts.
-#![forbid(unsafe_code)]
 
 use std::path::Path;
 use std::sync::Mutex;

@@ -1,6 +1,5 @@
 //! Reused output buffers. Idle connections have none; a connection that sends gets the one used last, which
 //! is likely still in the CPU cache.
-#![forbid(unsafe_code)]
 
 /// Larger buffers are freed.
 const MAX_CAPACITY: usize = 16 * 1024;

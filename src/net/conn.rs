@@ -1,5 +1,4 @@
 //! A connection of the epoll backend: socket, output queue and read state.
-#![forbid(unsafe_code)]
 
 use std::io;
 use std::time::Instant;

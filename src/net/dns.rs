@@ -1,7 +1,6 @@
 //! Resolves host names without blocking the event loop: each lookup runs in its own thread, and its result is
 //! cached. There is only one lookup at a time per name, so a name server that does not respond costs one
 //! thread.
-#![forbid(unsafe_code)]
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};

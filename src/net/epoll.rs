@@ -3,7 +3,6 @@
 //! Uses edge-triggered events: a short read means that the socket is drained. Connections that are paused or
 //! not fully read are remembered here, so callers see level-triggered behavior. A socket is polled for
 //! writability only after a short write.
-#![forbid(unsafe_code)]
 
 use std::collections::VecDeque;
 use std::io;

@@ -1,5 +1,4 @@
 //! Texts with a host and a port.
-#![forbid(unsafe_code)]
 
 use std::fmt::Display;
 

@@ -2,7 +2,6 @@
 //!
 //! `Transport` is the interface for sessions; `Net` implements it with io_uring or, if the kernel does not
 //! allow that, with epoll. Must not depend on the PostgreSQL protocol.
-#![forbid(unsafe_code)]
 
 mod buffer_pool;
 mod conn;

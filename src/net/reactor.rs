@@ -1,5 +1,4 @@
 //! `Net`: all sockets of a process, with TLS, over epoll or io_uring.
-#![forbid(unsafe_code)]
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};

@@ -1,6 +1,5 @@
 //! Reverse DNS for `log_hostname`, without blocking the event loop: each lookup runs in its own thread, and
 //! its result is cached. Clients determine which addresses are looked up, so threads and cache are limited.
-#![forbid(unsafe_code)]
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;

@@ -2,7 +2,6 @@
 //!
 //! Uses rustix, which makes system calls directly. Calls through the C library cost a process that has just
 //! been woken additional page accesses (figures in doc/decisions/libraries.md).
-#![forbid(unsafe_code)]
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};

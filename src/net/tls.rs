@@ -3,7 +3,6 @@
 //! Data sent in one loop iteration is encrypted as one record if it fits; data that is forwarded to its end
 //! is encrypted without a copy. Received data is decrypted completely at once, so no data stays in OpenSSL
 //! while a connection is paused.
-#![forbid(unsafe_code)]
 
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};

@@ -1,5 +1,4 @@
 //! Wakes the event loop from another thread.
-#![forbid(unsafe_code)]
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};

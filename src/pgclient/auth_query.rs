@@ -1,6 +1,5 @@
 //! Passwords of users that are not in pool_passwd, read from a server (`auth_query`) and cached.
 //! Any client can cause a query by connecting, so queries and answers are limited in number.
-#![forbid(unsafe_code)]
 
 use std::collections::{HashMap, HashSet};
 use std::fmt::Write;

@@ -2,7 +2,6 @@
 //!
 //! Every call ends within its time limit, whatever the server does. For auxiliary processes and threads only:
 //! the event loop of a worker must never block.
-#![forbid(unsafe_code)]
 
 use std::io::{self, Read, Write};
 use std::time::{Duration, Instant};

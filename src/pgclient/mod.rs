@@ -1,7 +1,6 @@
 //! A small blocking PostgreSQL client for health checks, replication checks, recovery and `auth_query`.
 //!
 //! It knows nothing of sessions, pools or the state of the cluster.
-#![forbid(unsafe_code)]
 
 pub mod auth_query;
 pub mod client;

@@ -1,6 +1,5 @@
 //! Blocking socket of the PostgreSQL client.
 //! Name lookup, connection, TLS, reads and writes each have a time limit.
-#![forbid(unsafe_code)]
 
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs};

@@ -2,7 +2,6 @@
 //!
 //! A worker publishes a new connection first, and then counts. Of two workers that open one at the same time, at
 //! least one sees the other's, so a limit is never exceeded.
-#![forbid(unsafe_code)]
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};

@@ -2,7 +2,6 @@
 //!
 //! Sessions usually get a released connection of their own shared pool. A session that finds none there claims one
 //! from those that have more: another shared pool, another user, or another worker.
-#![forbid(unsafe_code)]
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};

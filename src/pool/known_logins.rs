@@ -1,6 +1,5 @@
 //! What servers have reported at logins: with it, further sessions of the same user start without a server
 //! connection (`pool_mode`).
-#![forbid(unsafe_code)]
 
 use std::num::NonZeroUsize;
 use std::rc::Rc;

@@ -1,6 +1,5 @@
 //! Equal values of many sessions and connections in the same memory. With thousands of idle clients, their own copies
 //! would need more memory than everything else.
-#![forbid(unsafe_code)]
 
 use std::rc::Rc;
 

@@ -1,5 +1,4 @@
 //! Startup of a server connection, from the startup packet to ReadyForQuery. No I/O: frames in, bytes out.
-#![forbid(unsafe_code)]
 
 use super::roles::ROLES_SQL;
 use super::{Failure, ServerParameters};

@@ -2,7 +2,6 @@
 //!
 //! Connections are keyed by user, database and startup options, so no state leaks between users.
 //! The limit is `max_pool` connections per session and node; the longest-idle one is closed first.
-#![forbid(unsafe_code)]
 
 mod budget;
 mod claims;

@@ -1,6 +1,5 @@
 //! Servers that have moved: their host name has another address. The name is looked up again after a failure,
 //! and connections to the old address are replaced. An operator can also have connections replaced.
-#![forbid(unsafe_code)]
 
 use std::time::{Duration, Instant};
 

@@ -1,7 +1,6 @@
 //! Map from the names that clients choose for statements and portals.
 //!
 //! Most clients use only the empty name, once per statement: it is stored separately, without hashing.
-#![forbid(unsafe_code)]
 
 use std::collections::HashMap;
 

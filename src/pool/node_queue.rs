@@ -2,7 +2,6 @@
 //!
 //! Short reads are sent together (`session::read_batch`). As long as they keep all processors of the server busy, further
 //! ones wait: the server could not run them earlier anyway.
-#![forbid(unsafe_code)]
 
 use std::collections::VecDeque;
 use std::rc::Rc;

@@ -1,5 +1,4 @@
 //! Opens a server connection: resolves the host name, tries its addresses, logs in.
-#![forbid(unsafe_code)]
 
 use std::io;
 use std::rc::Rc;

@@ -1,5 +1,4 @@
 //! Parameters that a server has reported (ParameterStatus).
-#![forbid(unsafe_code)]
 
 use std::rc::Rc;
 

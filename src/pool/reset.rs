@@ -1,5 +1,4 @@
 //! Releases connections: clean ones are reset and kept, all others are closed.
-#![forbid(unsafe_code)]
 
 use std::time::{Duration, Instant};
 

@@ -1,6 +1,5 @@
 //! Roles of the users, for time limits that are set for a role. Each login to a server refreshes them, but only if
 //! such a limit is configured.
-#![forbid(unsafe_code)]
 
 use std::collections::HashMap;
 

@@ -1,5 +1,4 @@
 //! One server connection: its phase, outstanding requests and prepared statements.
-#![forbid(unsafe_code)]
 
 use std::collections::VecDeque;
 use std::rc::Rc;

@@ -1,6 +1,5 @@
 //! Servers at a connection limit (`max_connections`, or the limit of a user or database). In transaction
 //! pooling, sessions wait for an existing connection, and new ones are tried only now and then.
-#![forbid(unsafe_code)]
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};

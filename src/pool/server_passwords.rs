@@ -1,5 +1,4 @@
 //! Passwords of `backend_password_command` for new connections. The command runs in threads.
-#![forbid(unsafe_code)]
 
 use std::collections::HashSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};

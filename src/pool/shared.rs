@@ -4,7 +4,6 @@
 //! first, because the caches of its server process are the warmest. Only a few short statements run at a
 //! time: more would just compete for the server's processors, and waiting in the pool costs the sessions
 //! nothing.
-#![forbid(unsafe_code)]
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

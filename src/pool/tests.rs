@@ -1,5 +1,4 @@
 //! Tests of the pool over a fake transport that records what is sent.
-#![forbid(unsafe_code)]
 
 use std::collections::HashMap;
 use std::os::fd::AsFd;

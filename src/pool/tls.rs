@@ -1,5 +1,4 @@
 //! TLS negotiation with servers, including the fallback of sslmode allow and prefer.
-#![forbid(unsafe_code)]
 
 use std::rc::Rc;
 

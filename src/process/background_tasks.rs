@@ -2,7 +2,6 @@
 //!
 //! Used by the checks and the PCP and REST processes: a name that does not resolve, a host that drops packets
 //! or a hanging command must not block the rest. These processes never fork by themselves.
-#![forbid(unsafe_code)]
 
 use std::io::{self, PipeReader, PipeWriter, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};

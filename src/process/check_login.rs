@@ -1,5 +1,4 @@
 //! User, password and time limits with which the checks log in to a node.
-#![forbid(unsafe_code)]
 
 use std::time::Duration;
 

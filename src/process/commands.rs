@@ -2,7 +2,6 @@
 //!
 //! Keeps the requester of each command, in the form `T` of the caller. After a time limit the requester gets
 //! an error, though the command may still be executed.
-#![forbid(unsafe_code)]
 
 use std::collections::VecDeque;
 use std::io;

@@ -1,5 +1,4 @@
 //! Runs `replication_delay_source_cmd` in a thread, in parallel to the rounds of the replication check.
-#![forbid(unsafe_code)]
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};

@@ -2,7 +2,6 @@
 //!
 //! `cluster::health` decides when to log in, what a result means and what is counted. This file has the
 //! clock, the thread that logs in, and the counters in shared memory. Changes no node status itself.
-#![forbid(unsafe_code)]
 
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};

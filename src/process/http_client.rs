@@ -1,5 +1,4 @@
 //! HTTP client for JSON, with limits for time and size. Blocks: only for threads.
-#![forbid(unsafe_code)]
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,5 +1,4 @@
 //! The child processes, one file or folder each, and the table from which the supervisor starts them.
-#![forbid(unsafe_code)]
 
 mod background_tasks;
 mod check_login;

@@ -1,5 +1,4 @@
 //! Queries of the replication check: one thread per node, with a connection that is kept for the next round.
-#![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,7 +1,6 @@
 //! Runs online recovery in a thread, as it may take minutes; only the requester waits for it.
 //!
 //! Used by the processes that accept commands. `T` identifies the requester.
-#![forbid(unsafe_code)]
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};

@@ -1,5 +1,4 @@
 //! Users file that is reloaded when it has changed, before the next login, like pgpool-II's pcp.conf.
-#![forbid(unsafe_code)]
 
 use std::fs::{self, Metadata};
 use std::io;

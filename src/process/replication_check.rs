@@ -3,7 +3,6 @@
 //! One round every second, the first at once; delays are logged every `sr_check_period`. The nodes are queried
 //! in parallel (`node_queries`); `cluster::probe` interprets the answers. Writes the results to shared memory
 //! and asks the supervisor to change the primary; changes no node status itself.
-#![forbid(unsafe_code)]
 
 use std::io;
 use std::os::fd::AsFd;

@@ -1,6 +1,5 @@
 //! Sends statistics of clients and statements as an event every `mqtt_publish_interval`. Called by the
 //! replication check, which always runs; reads only shared memory.
-#![forbid(unsafe_code)]
 
 use std::time::Instant;
 

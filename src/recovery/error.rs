@@ -1,5 +1,4 @@
 //! Errors of online recovery, with pgpool-II's texts where it has any, as `pcp_recovery_node` prints them.
-#![forbid(unsafe_code)]
 
 use std::time::Duration;
 

@@ -4,7 +4,6 @@
 //! `plan` decides on the steps, `server_functions` builds the SQL, `run` executes the steps and blocks, so it
 //! needs its own thread (the PCP process has one). Changes no node status itself: it asks the supervisor
 //! through `traits::Supervisor`.
-#![forbid(unsafe_code)]
 
 mod error;
 mod plan;

@@ -1,5 +1,4 @@
 //! Decides whether and how a node can be recovered, from the configuration and the node statuses.
-#![forbid(unsafe_code)]
 
 use std::time::Duration;
 

@@ -1,6 +1,5 @@
 //! Executes a plan step by step; blocks the calling thread. Each step except the first stage ends within
 //! `recovery_timeout`; the first stage has no limit, but ends when the server or its host is lost.
-#![forbid(unsafe_code)]
 
 use std::time::{Duration, Instant};
 

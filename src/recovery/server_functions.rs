@@ -1,5 +1,4 @@
 //! SQL for the source server of a recovery: finds pgpool-II's functions and builds their calls.
-#![forbid(unsafe_code)]
 
 use crate::config::Backend;
 use crate::pgclient::client::Row;

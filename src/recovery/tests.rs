@@ -1,5 +1,4 @@
 //! Tests of recovery with simulated servers: order of the requests, and the effects of each failure.
-#![forbid(unsafe_code)]
 
 use std::cell::RefCell;
 use std::rc::Rc;

@@ -1,5 +1,4 @@
 //! Traits for the environment of a recovery: servers, a clock and the supervisor.
-#![forbid(unsafe_code)]
 
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,4 @@
 //! Finds reads that may be sent to a server together, in one transaction.
-#![forbid(unsafe_code)]
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::num::NonZeroU64;

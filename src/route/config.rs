@@ -1,5 +1,4 @@
 //! Routing configuration, prepared once: patterns are compiled here, not for each query.
-#![forbid(unsafe_code)]
 
 use super::PatternList;
 use super::adaptive::{AdaptiveSettings, Algorithm};

@@ -1,5 +1,4 @@
 //! Tables that a statement writes, for parameters that track tables (`dml_adaptive`, `read_after_write`).
-#![forbid(unsafe_code)]
 
 use super::RouteConfig;
 use crate::config::Relationship;

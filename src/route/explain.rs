@@ -1,5 +1,4 @@
 //! Explains routing decisions, for `PGPOOL EXPLAIN ROUTE` and the rule table in the documentation.
-#![forbid(unsafe_code)]
 
 use super::{
     Catalog, ClusterView, Decision, Question, Route, RouteConfig, SessionView, Target, Volatility, WriteKind,

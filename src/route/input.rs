@@ -3,7 +3,6 @@
 //! The decision to load balance a read is cached, and the fast path uses it for other sessions and transactions. That
 //! is only correct if no rule would decide otherwise there. So rules get the session from [`RoutingInput::session`],
 //! which keeps the decision out of the cache. The other methods return facts that the fast path checks itself.
-#![forbid(unsafe_code)]
 
 use std::cell::Cell;
 

@@ -3,7 +3,6 @@
 //! Pure functions of the parsed query, the session, the cluster and the configuration; every result has its
 //! [`Reason`]. Does no I/O: questions that only the catalog can answer are returned as [`Decision::QueryCatalog`].
 //! Called by `session`, and to explain a route.
-#![forbid(unsafe_code)]
 
 pub mod adaptive;
 mod batch_group;

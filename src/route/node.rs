@@ -1,7 +1,6 @@
 //! Chooses the node for reads: drawn by weight, then checked against the replication delay.
 //!
 //! The random number is an argument, so that a draw can be repeated.
-#![forbid(unsafe_code)]
 
 use super::adaptive::Candidate;
 use super::{Mode, Preference, Reason, RouteConfig};

@@ -1,5 +1,4 @@
 //! Rules that a read must pass to be load balanced, in pgpool-II's order.
-#![forbid(unsafe_code)]
 
 use super::input::RoutingInput;
 use super::relations::StatementChecks;

@@ -1,7 +1,6 @@
 //! Reasons for routing decisions: one variant per rule, each with a short text.
 //!
 //! The texts appear in the log and in `PGPOOL EXPLAIN ROUTE`; they are defined only here and in `SessionRule`.
-#![forbid(unsafe_code)]
 
 use std::borrow::Cow;
 use std::iter;

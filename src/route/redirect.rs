@@ -1,5 +1,4 @@
 //! Redirect preference lists: where the reads of a user, database or application go.
-#![forbid(unsafe_code)]
 
 use super::{PatternList, RouteConfig};
 use crate::config::{Redirect, RedirectTo};

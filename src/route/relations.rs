@@ -1,5 +1,4 @@
 //! Finds relations and functions, also inside views, that forbid running a statement on a standby.
-#![forbid(unsafe_code)]
 
 use std::rc::Rc;
 

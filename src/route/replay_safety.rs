@@ -1,5 +1,4 @@
 //! Decides whether statements that were running on a lost node may be run again.
-#![forbid(unsafe_code)]
 
 use super::input::RoutingInput;
 use super::{Catalog, ClusterView, Question, RouteConfig, SessionView};

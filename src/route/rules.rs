@@ -1,7 +1,6 @@
 //! Routing rules by kind of statement; `read_rules` has the additional rules for reads.
 //!
 //! The order is pgpool-II's: first the text as a whole, then the kind of statement, then session and cluster.
-#![forbid(unsafe_code)]
 
 use super::input::RoutingInput;
 use super::{

@@ -1,5 +1,4 @@
 //! Rules that send all reads of a session to the write node, whatever they read.
-#![forbid(unsafe_code)]
 
 use std::fmt;
 

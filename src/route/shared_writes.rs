@@ -1,5 +1,4 @@
 //! Recent writes of all sessions, read from shared memory.
-#![forbid(unsafe_code)]
 
 use super::{ClusterView, RecentWrites, RouteConfig};
 use crate::shm::{Segment, WrittenTable};

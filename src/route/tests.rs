@@ -4,7 +4,6 @@
 //! `X` the node where the statement was prepared, `N` a certain node. The letter after it tells what the
 //! statement counts as in write tracking: `s` no change of data, `w` writes the tables that it names, `W` may
 //! write any table. `after 5`: the node must have replayed commit 5.
-#![forbid(unsafe_code)]
 
 use std::rc::Rc;
 

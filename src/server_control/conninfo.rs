@@ -1,5 +1,4 @@
 //! Changes host and port in `primary_conninfo`, and keeps all other settings.
-#![forbid(unsafe_code)]
 
 /// Returns the connection string with this address. `None` if it cannot be changed: it is invalid, or it lists
 /// several hosts, with which the standby finds the primary by itself.

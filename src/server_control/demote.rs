@@ -1,6 +1,5 @@
 //! Restarts the primary as a standby during a switchover. Because it stops cleanly, and the new primary replays
 //! all its WAL first, no server needs pg_rewind or a copy.
-#![forbid(unsafe_code)]
 
 use std::process::{Command, Stdio};
 use std::thread;

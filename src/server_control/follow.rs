@@ -1,5 +1,4 @@
 //! Lets standbys stream from a new primary: host and port in `primary_conninfo` are replaced.
-#![forbid(unsafe_code)]
 
 use std::thread;
 use std::time::{Duration, Instant};

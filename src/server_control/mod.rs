@@ -2,7 +2,6 @@
 //!
 //! Executes the tasks that the failover manager decides on. Each one blocks, so it runs in a process of its own
 //! (`supervisor::server_task`). Its output is logged line by line; the last line is the result.
-#![forbid(unsafe_code)]
 
 mod conninfo;
 mod demote;

@@ -1,5 +1,4 @@
 //! Chooses the standby with the most WAL, and promotes it.
-#![forbid(unsafe_code)]
 
 use std::cmp::Reverse;
 use std::io::ErrorKind;

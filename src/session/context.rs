@@ -1,5 +1,4 @@
 //! The environment of a session: sockets, connection pool, and the state shared by all sessions of a worker.
-#![forbid(unsafe_code)]
 
 use std::net::IpAddr;
 use std::rc::Rc;

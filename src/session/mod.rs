@@ -7,7 +7,6 @@
 //! `client` reads messages, `query` routes them, `server` attaches connections and returns the responses,
 //! `state` tracks what the session has on the servers, `failover` handles lost connections, `listen` shares
 //! connections for LISTEN.
-#![forbid(unsafe_code)]
 
 mod client;
 mod context;

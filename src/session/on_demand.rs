@@ -1,5 +1,4 @@
 //! Memory for components that many sessions never need.
-#![forbid(unsafe_code)]
 
 use std::ops::{Deref, DerefMut};
 

@@ -2,7 +2,6 @@
 //!
 //! Does not depend on the kind of sockets, so that the simulation runs the same code. A panic in a session
 //! ends only that session.
-#![forbid(unsafe_code)]
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};

@@ -1,5 +1,4 @@
 //! How many executions of a query may run in one batch (`session::read_batch`), learned from their durations.
-#![forbid(unsafe_code)]
 
 use std::cell::Cell;
 use std::time::Duration;

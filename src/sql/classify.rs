@@ -1,7 +1,6 @@
 //! Converts a node of the parse tree to a [`Statement`]: its kind, and the details that the kind needs.
 //!
 //! Statements that are not listed here become `Kind::Ddl` or `Kind::Other`, which both count as writes.
-#![forbid(unsafe_code)]
 
 use super::collect::{TooDeep, collect, is_role_setting, is_temp, qualified_name, relation_name};
 use super::insert_defaults::quote_ident;

@@ -2,7 +2,6 @@
 //!
 //! The walk keeps its own list of nodes instead of recursion, so no text can exhaust the stack. Statements
 //! that are too deep or name too many objects are refused, and then count as writes.
-#![forbid(unsafe_code)]
 
 use std::collections::HashSet;
 

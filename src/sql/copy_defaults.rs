@@ -1,6 +1,5 @@
 //! Adds the columns to a COPY FROM STDIN that the client leaves to defaults with a different value on each
 //! server. The values are then appended to the rows of the client.
-#![forbid(unsafe_code)]
 
 use super::classify::constant;
 use super::insert_defaults::{Columns, quote_ident};

@@ -1,5 +1,4 @@
 //! Classifies statements by their effect, to decide whether they may be replayed after a failure.
-#![forbid(unsafe_code)]
 
 use super::{Kind, ParseOutcome, Statement};
 

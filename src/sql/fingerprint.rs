@@ -3,7 +3,6 @@
 //! The hash is the same in every process and after a restart. It takes one pass over the bytes without
 //! PostgreSQL's grammar: it need not be correct for every text, only deterministic, cheap and safe for any
 //! bytes. A list of literals (`IN (1, 2, 3)`) counts as one.
-#![forbid(unsafe_code)]
 
 use memchr::{memchr, memchr2};
 

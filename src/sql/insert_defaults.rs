@@ -2,7 +2,6 @@
 //!
 //! They are then calls like any other, which [`super::volatile_calls`] replaces. Pure: the caller asks a
 //! server for the columns of the table.
-#![forbid(unsafe_code)]
 
 use super::collect::relation_name;
 use super::newer_syntax::with_statements;

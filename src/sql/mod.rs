@@ -3,7 +3,6 @@
 //! [`facts`] is a pure function of the text and uses PostgreSQL's own grammar; it must not depend on
 //! catalogs, sessions or nodes. [`Cache`] keeps the results of repeated texts. Called by `route` and
 //! `session`.
-#![forbid(unsafe_code)]
 
 mod batch_limit;
 mod classify;

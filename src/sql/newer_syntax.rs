@@ -2,7 +2,6 @@
 //!
 //! Replacements have the length of the original, so positions in the parse tree are valid in both texts. The
 //! older text is only classified, never executed.
-#![forbid(unsafe_code)]
 
 use super::tokens::{Mark, all_marks};
 use crate::ffi::pg_parse::{self, Node, Refusal};

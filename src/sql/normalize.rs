@@ -2,7 +2,6 @@
 //!
 //! Only texts that can be split without PostgreSQL's lexer are normalised: one SELECT, INSERT, UPDATE or
 //! DELETE without quotes, comments, dollar signs and backslashes. All other texts are their own key.
-#![forbid(unsafe_code)]
 
 /// Replaces a number. No client text contains this byte, because it ends the text in the protocol.
 const NUMBER: u8 = 0;

@@ -2,7 +2,6 @@
 //!
 //! Each worker has one cache. Texts share a result if they are equal or differ only in plain numbers
 //! (`normalize`).
-#![forbid(unsafe_code)]
 
 use std::hash::BuildHasher;
 use std::rc::Rc;

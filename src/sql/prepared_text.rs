@@ -1,5 +1,4 @@
 //! Finds the parts of PREPARE and EXECUTE statements that the parse tree gives no positions for.
-#![forbid(unsafe_code)]
 
 use super::newer_syntax::with_statements;
 use super::tokens::marks;

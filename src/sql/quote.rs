@@ -1,5 +1,4 @@
 //! Quotes values for internal queries.
-#![forbid(unsafe_code)]
 
 use crate::wire::encoding::ClientEncoding;
 

@@ -1,5 +1,4 @@
 //! Comments of a text, and the text without its literals, for traces.
-#![forbid(unsafe_code)]
 
 use super::tokens::token_end;
 

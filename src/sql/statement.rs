@@ -1,7 +1,6 @@
 //! Result of parsing a text: plain data that outlives the parse tree.
 //!
 //! It must not depend on how the data is collected (`classify`, `collect`) or used (`route`).
-#![forbid(unsafe_code)]
 
 use std::cell::Cell;
 use std::fmt;

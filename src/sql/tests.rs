@@ -1,5 +1,4 @@
 //! Tests of the parser: tables of statements with their properties, and random texts.
-#![forbid(unsafe_code)]
 
 use super::*;
 use crate::ffi::pg_parse::with_statements;

@@ -1,7 +1,6 @@
 //! Detects results that change without a write: they depend on time, random values or the current user.
 //!
 //! Functions are not checked here, since the catalog has their volatility.
-#![forbid(unsafe_code)]
 
 use crate::ffi::pg_parse::{ConstValue, Node, kinds, nodes};
 

@@ -1,7 +1,6 @@
 //! Finds the positions of words and parentheses that the parse tree does not give.
 //!
 //! Text in quotes and comments is skipped, and by [`marks`] also text in parentheses.
-#![forbid(unsafe_code)]
 
 /// A word, a closing parenthesis, or a semicolon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

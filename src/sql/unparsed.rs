@@ -1,7 +1,6 @@
 //! Classifies statements that the grammar does not accept, by their words.
 //!
 //! The words only separate statements with limited effects from those that may change anything in the session.
-#![forbid(unsafe_code)]
 
 use super::statement::{Kind, Statement};
 use super::tokens::{Mark, all_marks, scan};

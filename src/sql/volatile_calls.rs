@@ -3,7 +3,6 @@
 //! Provides the query that asks one server for all values, and the text with these values. Pure; uses the
 //! positions in the parse tree. Called by `session::replicated`, which must write the same data on all
 //! servers.
-#![forbid(unsafe_code)]
 
 use std::fmt;
 use std::ops::Range;

@@ -1,7 +1,6 @@
 //! Keeps the state of adaptive routing in `ai_state_file` across restarts.
 //!
 //! Records an event when the health score of a node crosses a threshold.
-#![forbid(unsafe_code)]
 
 use std::collections::BTreeSet;
 use std::fs::File;

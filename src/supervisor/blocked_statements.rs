@@ -1,5 +1,4 @@
 //! Blocks statements in all workers, also after the next start.
-#![forbid(unsafe_code)]
 
 use std::fs::File;
 use std::io::{self, Read};

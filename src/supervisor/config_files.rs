@@ -1,6 +1,5 @@
 //! Checks for `-t` and `bctl doctor` whether the user of the service can use the files and directories of the
 //! configuration.
-#![forbid(unsafe_code)]
 
 use std::fmt::{self, Display, Formatter};
 use std::fs::{self, Metadata};

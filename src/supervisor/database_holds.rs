@@ -1,5 +1,4 @@
 //! Pauses, closes and clears single databases, for the console database `pgbouncer`.
-#![forbid(unsafe_code)]
 
 use super::event_loop::Supervisor;
 use super::upgrade::ServiceOwner;

@@ -1,5 +1,4 @@
 //! Event loop of the supervisor: signals, child sockets and script pipes. Only its poll() may block.
-#![forbid(unsafe_code)]
 
 use std::collections::HashMap;
 use std::io;

@@ -1,5 +1,4 @@
 //! Records events of the program and its nodes in the event ring in shared memory.
-#![forbid(unsafe_code)]
 
 use super::event_loop::Supervisor;
 use super::process_table::{NO_RESTART, RESTART};

@@ -1,5 +1,4 @@
 //! Executes the decisions of `cluster::failover::Manager`, and passes requests and timeouts to it.
-#![forbid(unsafe_code)]
 
 use std::time::{Duration, Instant};
 

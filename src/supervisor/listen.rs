@@ -1,7 +1,6 @@
 //! Opens the listening sockets for clients, PCP and REST before the first fork.
 //!
 //! All processes of a role share their sockets.
-#![forbid(unsafe_code)]
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};

@@ -1,5 +1,4 @@
 //! Log pipe, which the supervisor keeps open while log collectors are replaced, and the end of the log.
-#![forbid(unsafe_code)]
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};

@@ -2,7 +2,6 @@
 //!
 //! It handles no client data and never blocks. It knows its children only by a table of roles that the caller
 //! passes in; children talk to it through `ipc::message`.
-#![forbid(unsafe_code)]
 
 mod adaptive_state;
 mod blocked_statements;

@@ -1,5 +1,4 @@
 //! Node table of the segment at the start: size, initial states, and whether all nodes are known.
-#![forbid(unsafe_code)]
 
 use std::time::{Duration, Instant};
 

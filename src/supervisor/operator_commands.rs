@@ -1,5 +1,4 @@
 //! Commands of operators for sessions and node weights.
-#![forbid(unsafe_code)]
 
 use super::event_loop::Supervisor;
 use super::upgrade::ServiceOwner;

@@ -1,7 +1,6 @@
 //! Pause: sessions start no transaction until an operator resumes them, and no node is taken out.
 //!
 //! The state is in the segment, so that it survives restarts of children and is independent of failovers.
-#![forbid(unsafe_code)]
 
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,4 @@
 //! The pid file: decimal number and a NUL byte, mode 0600, as pgpool-II writes it.
-#![forbid(unsafe_code)]
 
 use std::fs;
 use std::io;

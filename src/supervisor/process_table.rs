@@ -1,5 +1,4 @@
 //! Table of the child processes and the rules for restarting them.
-#![forbid(unsafe_code)]
 
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};

@@ -1,5 +1,4 @@
 //! Reload (SIGHUP): reads the configuration, logs the changes, and makes the children reload as well.
-#![forbid(unsafe_code)]
 
 use std::time::Instant;
 

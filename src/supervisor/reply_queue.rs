@@ -1,7 +1,6 @@
 //! Queue of replies to a child.
 //!
 //! A child matches replies to requests by their order, so a deferred reply delays all later ones.
-#![forbid(unsafe_code)]
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};

@@ -1,7 +1,6 @@
 //! Secret for the mock SCRAM salts of unknown users, kept in a file.
 //!
 //! Salts that changed at a restart would show which users do not exist, because real users keep theirs.
-#![forbid(unsafe_code)]
 
 use std::fs::OpenOptions;
 use std::io::{self, Read};

@@ -1,5 +1,4 @@
 //! Runs scripts such as `failover_command` in the background and logs their output line by line.
-#![forbid(unsafe_code)]
 
 use std::fs::File;
 use std::io::{self, Read};

@@ -1,5 +1,4 @@
 //! Checks the files that the configured commands run, before they are needed.
-#![forbid(unsafe_code)]
 
 use std::fs::{self, File, Metadata};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};

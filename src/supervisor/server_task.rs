@@ -1,5 +1,4 @@
 //! Starts server tasks: `server_control` blocks, so each task has a process of its own.
-#![forbid(unsafe_code)]
 
 use std::io;
 

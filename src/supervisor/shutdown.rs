@@ -1,5 +1,4 @@
 //! Shutdown: smart waits for the clients, fast and immediate do not. All other waits have a time limit.
-#![forbid(unsafe_code)]
 
 use std::time::{Duration, Instant};
 

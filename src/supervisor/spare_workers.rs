@@ -2,7 +2,6 @@
 //!
 //! `SpareChildren` decides from counts alone, with pgpool-II's timing; the supervisor counts, forks and stops
 //! workers.
-#![forbid(unsafe_code)]
 
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,4 @@
 //! Start of the program: creates everything that must exist before the first fork.
-#![forbid(unsafe_code)]
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};

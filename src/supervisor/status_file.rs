@@ -1,5 +1,4 @@
 //! Status file on disk: read at the start, written when a node is detached or attached.
-#![forbid(unsafe_code)]
 
 use std::fs::File;
 use std::io::{self, Read};

@@ -1,7 +1,6 @@
 //! Passes requests about nodes to the watchdog process, which asks the leader (`use_watchdog`).
 //!
 //! Results come back as requests or node states. Nothing here blocks.
-#![forbid(unsafe_code)]
 
 use std::time::Duration;
 

@@ -1,5 +1,4 @@
 //! Builds OpenSSL contexts from the `ssl_*` parameters.
-#![forbid(unsafe_code)]
 
 use std::collections::BTreeSet;
 use std::fs::DirEntry;

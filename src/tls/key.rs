@@ -1,5 +1,4 @@
 //! Loads the private key and checks its file permissions. Gets the passphrase from a command.
-#![forbid(unsafe_code)]
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;

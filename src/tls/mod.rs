@@ -1,5 +1,4 @@
 //! TLS contexts for connections from clients and to servers, built from files. Does no socket I/O.
-#![forbid(unsafe_code)]
 
 mod context;
 mod key;

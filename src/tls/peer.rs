@@ -1,5 +1,4 @@
 //! Properties of a TLS connection after the handshake.
-#![forbid(unsafe_code)]
 
 use openssl::asn1::Asn1Time;
 use openssl::hash::MessageDigest;

@@ -1,5 +1,4 @@
 //! Tests of channel binding hashes and of answers to an SSLRequest.
-#![forbid(unsafe_code)]
 
 use openssl::asn1::Asn1Time;
 use openssl::bn::BigNum;

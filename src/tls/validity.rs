@@ -1,5 +1,4 @@
 //! Validity period of certificates.
-#![forbid(unsafe_code)]
 
 use std::fs;
 use std::path::Path;

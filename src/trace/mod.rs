@@ -2,7 +2,6 @@
 //!
 //! The event loop of a worker only copies the text of a sampled statement. If the queue is full, spans are dropped
 //! and counted.
-#![forbid(unsafe_code)]
 
 mod otlp;
 mod parent;

@@ -2,7 +2,6 @@
 //!
 //! Names of attributes are those of OpenTelemetry's semantic conventions for databases. Statements are sent without
 //! their literals, which may be secret.
-#![forbid(unsafe_code)]
 
 use serde_json::{Value, json};
 

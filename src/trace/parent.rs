@@ -1,6 +1,5 @@
 //! Reads the trace context that clients add to statements as a comment: `/*traceparent='00-…-…-01'*/` (sqlcommenter,
 //! W3C Trace Context).
-#![forbid(unsafe_code)]
 
 use crate::sql;
 

@@ -1,5 +1,4 @@
 //! Thread that sends spans to an OpenTelemetry collector in batches.
-#![forbid(unsafe_code)]
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::thread;

@@ -1,5 +1,4 @@
 //! Commands of an operator to all members, in pgpool-II's format.
-#![forbid(unsafe_code)]
 
 use serde::{Deserialize, Serialize};
 

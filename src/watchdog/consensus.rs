@@ -1,5 +1,4 @@
 //! Consensus on failover: members send proposals to the leader, which counts votes, and apply its decisions.
-#![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
 use std::time::Duration;

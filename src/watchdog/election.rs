@@ -1,5 +1,4 @@
 //! Leader election, beacons and the count of members for the quorum.
-#![forbid(unsafe_code)]
 
 use std::time::Duration;
 

@@ -1,6 +1,5 @@
 //! Heartbeat packet of the life check: pgpool-II's C structure of 352 bytes, as it lies in memory.
 //! Uses no sockets.
-#![forbid(unsafe_code)]
 
 use std::time::Duration;
 

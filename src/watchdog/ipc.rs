@@ -1,6 +1,5 @@
 //! IPC socket of the watchdog for programs on this host (`wd_cli`, external health checks), in pgpool-II's
 //! format: a letter, the length (4 bytes), JSON. Uses no sockets.
-#![forbid(unsafe_code)]
 
 use std::path::PathBuf;
 

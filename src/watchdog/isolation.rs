@@ -1,5 +1,4 @@
 //! Detects whether this member is isolated, by its network interfaces and `trusted_servers`. Does no I/O.
-#![forbid(unsafe_code)]
 
 use super::LivenessEvent;
 use crate::sys::interfaces::Interface;

@@ -2,7 +2,6 @@
 //! lease of the lock exists.
 //!
 //! A leader resigns before its lease can expire, so that it has released the virtual IP when another member takes it.
-#![forbid(unsafe_code)]
 
 use std::time::Duration;
 

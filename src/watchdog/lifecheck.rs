@@ -1,5 +1,4 @@
 //! Life check: decides from heartbeats or query results which other members are alive. No sockets, no clock.
-#![forbid(unsafe_code)]
 
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,4 @@
 //! Liveness events from the life check, or from an external program through the IPC socket.
-#![forbid(unsafe_code)]
 
 /// Result of the life check.
 #[derive(Clone, Debug, PartialEq, Eq)]

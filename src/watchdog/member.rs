@@ -1,5 +1,4 @@
 //! Members of the watchdog cluster, from the configuration.
-#![forbid(unsafe_code)]
 
 use crate::config::Config;
 use crate::shm::MAX_MEMBERS;

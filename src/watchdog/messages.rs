@@ -1,5 +1,4 @@
 //! Dispatch of packets from other members.
-#![forbid(unsafe_code)]
 
 use super::cluster_command::ClusterCommand;
 use super::packet::{Packet, kind};

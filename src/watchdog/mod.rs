@@ -1,6 +1,5 @@
 //! Watchdog cluster: members, life check, leader election and consensus on failover.
 //! Sockets, timers and commands belong to the watchdog process (`process/watchdog`).
-#![forbid(unsafe_code)]
 
 mod cluster_command;
 mod consensus;

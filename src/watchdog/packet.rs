@@ -1,5 +1,4 @@
 //! Packets between members: type, command number, length, and data (usually JSON).
-#![forbid(unsafe_code)]
 
 /// Maximum length of the data. A description of 128 members and nodes has about 40 KiB.
 const MAX_DATA_LENGTH: usize = 256 * 1024;

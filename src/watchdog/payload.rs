@@ -1,5 +1,4 @@
 //! Data of packets in pgpool-II's JSON: node information, failover proposals and decisions, node statuses.
-#![forbid(unsafe_code)]
 
 use hmac::{Hmac, KeyInit, Mac};
 use serde::{Deserialize, Deserializer, Serialize};

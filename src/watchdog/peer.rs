@@ -1,5 +1,4 @@
 //! State of another member, as this one knows it.
-#![forbid(unsafe_code)]
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -1,5 +1,4 @@
 //! Quorum, and votes on the failure of a node. The numbers follow pgpool-II.
-#![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,5 +1,4 @@
 //! Log messages about requests to change a node, with the texts of pgpool-II: scripts and monitoring wait for them.
-#![forbid(unsafe_code)]
 
 use super::payload::{Decision, Proposal};
 use super::quorum::QuorumRules;

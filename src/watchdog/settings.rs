@@ -1,6 +1,5 @@
 //! Settings that all members should have in common. The leader logs differences but rejects no member, like
 //! pgpool-II.
-#![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -4,7 +4,6 @@
 //! Follows pgpool-II's protocol, so that pgpool-II nodes can be members, but is stricter in one respect: a
 //! leader counts a member only while that member cannot have left it, so two leaders never have a quorum at
 //! once.
-#![forbid(unsafe_code)]
 
 #[cfg(test)]
 mod tests;

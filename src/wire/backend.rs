@@ -1,6 +1,5 @@
 //! Messages sent by servers: parsers for the responses that sessions inspect, builders for responses of
 //! pgbalancer itself. Texts are bytes, because they are in the client's encoding.
-#![forbid(unsafe_code)]
 
 use std::fmt;
 

@@ -1,7 +1,6 @@
 //! Character encodings of clients (`client_encoding`).
 //!
 //! Statements are parsed as UTF-8. Servers get the bytes that the client has sent.
-#![forbid(unsafe_code)]
 
 use std::borrow::Cow;
 use std::fmt::Write as _;

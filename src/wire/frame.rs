@@ -1,6 +1,5 @@
 //! Finds the end of a message, which is all that forwarding needs to know about most messages.
 //! Called for each frame in both directions, so it reads only five bytes.
-#![forbid(unsafe_code)]
 
 use thiserror::Error;
 

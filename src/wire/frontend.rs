@@ -1,6 +1,5 @@
 //! Messages sent by clients: parsers for the messages that sessions inspect, builders for messages to
 //! servers. Names and texts are bytes, because a client's encoding need not be UTF-8.
-#![forbid(unsafe_code)]
 
 use super::read::Reader;
 use super::{CANCEL_REQUEST, ParseError, SSL_REQUEST, write};

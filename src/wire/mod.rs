@@ -1,7 +1,6 @@
 //! The PostgreSQL protocol, versions 3.0 and 3.2, without I/O: bytes in, borrowed parts out.
 //! Parsers take the body of a message (without type byte and length) and never panic; builders append a
 //! whole frame to a buffer. Must not depend on sockets, sessions or configuration.
-#![forbid(unsafe_code)]
 
 use thiserror::Error;
 

@@ -1,5 +1,4 @@
 //! A cursor over the body of one message. Each method takes from the front or returns an error.
-#![forbid(unsafe_code)]
 
 use super::ParseError;
 

@@ -1,5 +1,4 @@
 //! The first packet of a connection: an encryption request, a cancel request or the startup message.
-#![forbid(unsafe_code)]
 
 use thiserror::Error;
 

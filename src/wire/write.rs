@@ -1,5 +1,4 @@
 //! Builds frames for both directions; the length is filled in when the body is complete.
-#![forbid(unsafe_code)]
 
 /// Appends a frame: type byte, length word, then the output of `body`.
 pub(crate) fn frame(out: &mut Vec<u8>, kind: u8, body: impl FnOnce(&mut Vec<u8>)) {

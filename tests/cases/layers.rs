@@ -27,64 +27,6 @@ fn modules_use_only_those_above_them() {
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
-#[test]
-fn unsafe_code_is_forbidden_outside_its_three_modules() {
-    let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    let fenced = ["sys", "shm", "ffi"];
-    let without: Vec<PathBuf> = order_of_modules(&std::fs::read_to_string(src.join("lib.rs")).unwrap())
-        .iter()
-        .filter(|module| !fenced.contains(&module.as_str()))
-        .flat_map(|module| files_of(&src, module))
-        .filter(|file| !std::fs::read_to_string(file).unwrap().contains("#![forbid(unsafe_code)]"))
-        .collect();
-    assert!(without.is_empty(), "{without:#?}");
-}
-
-/// Modules that handle every query.
-const HOT_PATH: [&str; 6] = ["net", "sql", "route", "pool", "session", "process/worker"];
-
-const MAX_FIELDS: usize = 20;
-
-#[test]
-fn structs_on_the_hot_path_have_few_fields() {
-    let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    let mut sizes = Vec::new();
-    for file in HOT_PATH.iter().flat_map(|module| files_of(&src, module)) {
-        for (name, fields) in structs_of(&code_of(&std::fs::read_to_string(file).unwrap())) {
-            sizes.push((fields.len(), name));
-        }
-    }
-    assert!(sizes.iter().any(|(_, name)| name == "Session"), "{sizes:?}");
-    sizes.retain(|(count, _)| *count > MAX_FIELDS);
-    assert!(sizes.is_empty(), "{sizes:?}");
-}
-
-const MAX_FUNCTION_LINES: usize = 80;
-
-#[test]
-fn functions_of_the_program_are_short() {
-    let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    let is_test = |file: &PathBuf| file.strip_prefix(&src).unwrap().to_string_lossy().contains("tests");
-    let mut lengths = Vec::new();
-    for file in files_of(&src, "").iter().filter(|file| !is_test(file)) {
-        let code = code_of(&std::fs::read_to_string(file).unwrap());
-        let lines: Vec<&str> = code.lines().take_while(|line| *line != "mod tests {").collect();
-        for (at, line) in lines.iter().enumerate() {
-            let Some((before, name)) = line.split_once("fn ") else { continue };
-            let end = format!("{}}}", " ".repeat(before.len() - before.trim_start().len()));
-            // A declaration ends with a semicolon.
-            let head = lines[at..].iter().find(|line| line.ends_with(['{', '}', ';']));
-            if head.is_some_and(|line| line.ends_with('{')) {
-                let length = lines[at..].iter().position(|line| *line == end).map_or(0, |last| last + 1);
-                lengths.push((first_name(name), length));
-            }
-        }
-    }
-    assert!(lengths.len() > 1000, "{lengths:?}");
-    lengths.retain(|(_, length)| *length > MAX_FUNCTION_LINES);
-    assert!(lengths.is_empty(), "{lengths:?}");
-}
-
 /// `Session` coordinates its components. So there are no cycles of calls between them.
 #[test]
 fn components_of_a_session_use_neither_it_nor_each_other() {

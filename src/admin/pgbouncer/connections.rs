@@ -1,5 +1,4 @@
 //! Client and server connections: `SHOW CLIENTS`, `SHOW SERVERS` and `SHOW SOCKETS`.
-#![forbid(unsafe_code)]
 
 use std::collections::HashMap;
 

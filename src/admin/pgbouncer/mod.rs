@@ -1,7 +1,6 @@
 //! Reports of the admin console in the format of pgbouncer 1.26: same columns, types and units.
 //!
 //! pgbalancer has no counterpart to some values; they are 0, empty or NULL, as doc/pgbouncer-console.md lists.
-#![forbid(unsafe_code)]
 
 mod connections;
 mod pools;

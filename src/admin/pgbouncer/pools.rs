@@ -1,5 +1,4 @@
 //! Clients and server connections by database and user: `SHOW POOLS`, `DATABASES`, `USERS` and `LISTS`.
-#![forbid(unsafe_code)]
 
 use std::collections::{BTreeMap, BTreeSet};
 

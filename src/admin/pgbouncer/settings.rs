@@ -1,5 +1,4 @@
 //! `SHOW CONFIG`: settings of pgbouncer that have a counterpart in pgbalancer.
-#![forbid(unsafe_code)]
 
 use super::super::Context;
 use super::pools::{capacity, pool_size};

@@ -1,5 +1,4 @@
 //! Totals and averages of each database: `SHOW STATS`, `STATS_TOTALS`, `STATS_AVERAGES` and `TOTALS`.
-#![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
 

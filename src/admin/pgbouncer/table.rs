@@ -1,5 +1,4 @@
 //! Columns and values of reports in the format of pgbouncer.
-#![forbid(unsafe_code)]
 
 use crate::shm::FixedStr;
 

@@ -1,5 +1,4 @@
 //! AsyncAPI document, generated from the table of topics.
-#![forbid(unsafe_code)]
 
 use serde_json::{Map, Value, json};
 

@@ -1,5 +1,4 @@
 //! Delays between attempts to connect to the broker.
-#![forbid(unsafe_code)]
 
 use std::time::Duration;
 

@@ -1,5 +1,4 @@
 //! State of the nodes and `mqtt_publish_*` parameters, for the creation of messages.
-#![forbid(unsafe_code)]
 
 use crate::admin::{self, Context, NodeReport};
 use crate::config::Config;

@@ -1,5 +1,4 @@
 //! Translates events into MQTT messages.
-#![forbid(unsafe_code)]
 
 use super::cluster_info::{ClusterInfo, NodeInfo};
 use super::payload::{

@@ -3,7 +3,6 @@
 //! No I/O, no clock: rows of the event rings and the state of the nodes go in, topics and payloads come out.
 //! Queue, reconnect delays and the log of broker outages are here, too. The AsyncAPI document is generated
 //! from the table [`topic::TOPICS`].
-#![forbid(unsafe_code)]
 
 mod asyncapi;
 mod backoff;

@@ -1,6 +1,5 @@
 //! Limits log messages about broker outages. Each reason is logged once an outage, not for each attempt or
 //! message.
-#![forbid(unsafe_code)]
 
 use std::time::Duration;
 

@@ -1,7 +1,6 @@
 //! MQTT payloads, each declared once for the encoder and for the schema in the AsyncAPI document.
 //!
 //! `timestamp` keeps the format of earlier versions: unix seconds on some topics, ISO 8601 on others.
-#![forbid(unsafe_code)]
 
 use crate::api::rest::schema::answer;
 

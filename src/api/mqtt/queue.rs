@@ -1,5 +1,4 @@
 //! Bounded queue of messages for the broker.
-#![forbid(unsafe_code)]
 
 use std::collections::VecDeque;
 

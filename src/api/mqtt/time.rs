@@ -1,5 +1,4 @@
 //! Timestamps in ISO 8601.
-#![forbid(unsafe_code)]
 
 /// Formats milliseconds since 1970 as `2026-11-28T09:46:59.123Z`.
 pub(super) fn iso(millis: u64) -> String {

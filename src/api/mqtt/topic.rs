@@ -1,5 +1,4 @@
 //! Table of MQTT topics. Addresses follow `mqtt_topic_prefix`; `{id}` and `{event}` are placeholders.
-#![forbid(unsafe_code)]
 
 use serde_json::{Value, json};
 

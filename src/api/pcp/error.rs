@@ -1,5 +1,4 @@
 //! PCP error responses with pgpool-II's severities and texts.
-#![forbid(unsafe_code)]
 
 use std::fmt;
 

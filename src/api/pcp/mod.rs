@@ -3,7 +3,6 @@
 //! No I/O: bytes go in, packets and requested actions come out. A packet is a type byte, a length that counts
 //! itself, and a body of NUL-terminated strings. The protocol has no version number: `pcp_node_info_format`
 //! selects the format where versions differ. Reports and commands are in `admin`.
-#![forbid(unsafe_code)]
 
 mod error;
 mod packet;

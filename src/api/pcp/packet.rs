@@ -1,5 +1,4 @@
 //! Framing of PCP packets.
-#![forbid(unsafe_code)]
 
 use crate::wire::frame::{self, FrameError};
 use crate::wire::write;

@@ -1,5 +1,4 @@
 //! PCP protocol of one connection: login, then one request after another.
-#![forbid(unsafe_code)]
 
 use super::error::PcpError;
 use super::packet::{self, ParsedPacket};

@@ -1,5 +1,4 @@
 //! PCP answers: reports of `admin` in pgpool-II's field order, and the completion of commands.
-#![forbid(unsafe_code)]
 
 use super::packet::{self, COMPLETE, put, put_complete, put_count};
 use super::request::Request;

@@ -1,5 +1,4 @@
 //! PCP requests: a packet type and a short body.
-#![forbid(unsafe_code)]
 
 use super::error::PcpError;
 use crate::admin::StopMode;

@@ -1,5 +1,4 @@
 //! REST actions: parses request bodies into commands of `admin`, and reports their results.
-#![forbid(unsafe_code)]
 
 use serde::Deserialize;
 use serde::de::DeserializeOwned;

@@ -1,5 +1,4 @@
 //! Sessions and locks with data of the servers. Statements may contain secrets, so only operators see them.
-#![forbid(unsafe_code)]
 
 use super::ReportContext;
 use super::error::ApiError;

@@ -1,5 +1,4 @@
 //! Metrics that alerts need: waiting clients, failures, configuration files, routing and traffic by user.
-#![forbid(unsafe_code)]
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};

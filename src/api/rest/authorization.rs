@@ -3,7 +3,6 @@
 //! Without tokens (`rest_api_jwt_enabled = off`) every client may read, and clients on this host may change
 //! things. A browser on this host may send requests that its user did not intend. Therefore the `Host` header
 //! must name this host, which prevents DNS rebinding, and requests of foreign pages are refused.
-#![forbid(unsafe_code)]
 
 use std::net::IpAddr;
 

@@ -1,5 +1,4 @@
 //! Report on blocked statements.
-#![forbid(unsafe_code)]
 
 use super::ReportContext;
 use super::error::ApiError;

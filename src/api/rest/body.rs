@@ -1,5 +1,4 @@
 //! Response bodies of the reports. Fields may be added, but never renamed or removed.
-#![forbid(unsafe_code)]
 
 use super::rendered_rows::Rows;
 use super::schema::{answer, described};

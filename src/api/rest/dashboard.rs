@@ -1,5 +1,4 @@
 //! Files of the web dashboard. `web/` contains their source, and the command that builds them.
-#![forbid(unsafe_code)]
 
 /// A file of the dashboard.
 #[derive(Debug)]

@@ -1,5 +1,4 @@
 //! Table of REST endpoints, used for routing, the OpenAPI document and the reference page.
-#![forbid(unsafe_code)]
 
 use serde_json::{Value, json};
 

@@ -1,5 +1,4 @@
 //! REST error responses.
-#![forbid(unsafe_code)]
 
 use super::schema::answer;
 use crate::admin::AdminError;

@@ -1,5 +1,4 @@
 //! Events as a JSON list and as a stream of server-sent events.
-#![forbid(unsafe_code)]
 
 use std::fmt::Write;
 

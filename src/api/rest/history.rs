@@ -1,6 +1,5 @@
 //! Measurements of the last hour. Samples are taken from counters in shared memory, so that they cost nothing
 //! where statements run.
-#![forbid(unsafe_code)]
 
 use std::cell::RefCell;
 use std::collections::VecDeque;

@@ -1,5 +1,4 @@
 //! Metrics for Prometheus (`/metrics`).
-#![forbid(unsafe_code)]
 
 use std::time::Instant;
 

@@ -3,7 +3,6 @@
 //! No I/O, no clock: a request goes in, a response or a requested action comes out. The table
 //! [`table::ENDPOINTS`] is used for routing, the OpenAPI document and the reference page. Reports and
 //! commands are in `admin`.
-#![forbid(unsafe_code)]
 
 mod action;
 mod activity;

@@ -1,5 +1,4 @@
 //! OpenAPI document, generated from the table of endpoints.
-#![forbid(unsafe_code)]
 
 use serde_json::{Map, Value, json};
 

@@ -1,7 +1,6 @@
 //! Metrics with the names, types and labels of pgbouncer_exporter 0.12, so that its dashboards and alerts keep working.
 //!
 //! Like the exporter, this turns columns of the admin console's reports into metrics.
-#![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
 

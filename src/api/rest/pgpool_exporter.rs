@@ -3,7 +3,6 @@
 //! The exporter turns each number of SHOW POOL_NODES, POOL_BACKEND_STATS and POOL_HEALTH_CHECK_STATS into a
 //! metric with the labels host, port and role, and each number of SHOW POOL_CACHE into one without labels. It
 //! counts the rows of POOL_PROCESSES and POOL_POOLS.
-#![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
 use std::fmt::Display;

@@ -1,5 +1,4 @@
 //! Writer for the text format of Prometheus, version 0.0.4.
-#![forbid(unsafe_code)]
 
 use std::borrow::Cow;
 use std::fmt::{Display, Write};

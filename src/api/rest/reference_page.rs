@@ -1,5 +1,4 @@
 //! Generates the reference page (`doc/ref/rest.md`) from the table of endpoints.
-#![forbid(unsafe_code)]
 
 use std::fmt::Write;
 

@@ -2,7 +2,6 @@
 //!
 //! Between two requests of a monitor most of 1,000 connections stay the same. Writing all of them takes so
 //! long that the scheduler of a busy host interrupts the process, which delays the answer.
-#![forbid(unsafe_code)]
 
 use std::cell::RefCell;
 use std::iter;

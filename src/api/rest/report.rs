@@ -1,5 +1,4 @@
 //! REST reports: translates reports of `admin` into response bodies.
-#![forbid(unsafe_code)]
 
 use super::ReportContext;
 use super::body::{

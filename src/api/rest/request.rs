@@ -1,5 +1,4 @@
 //! Parses the head of a request: endpoint, path values and query parameters. All sizes are limited.
-#![forbid(unsafe_code)]
 
 use super::endpoints::{ENDPOINTS, Endpoint};
 use super::error::ApiError;

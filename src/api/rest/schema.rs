@@ -1,6 +1,5 @@
 //! Macros for request and response bodies. Each struct is declared once, with its encoder or parser and its
 //! JSON schema.
-#![forbid(unsafe_code)]
 
 use serde_json::{Map, Value, json};
 

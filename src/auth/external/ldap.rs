@@ -1,6 +1,5 @@
 //! Checks passwords on LDAP servers, by a direct bind or by searching the user's entry first.
 //! Each step has a time limit; if a server is unavailable the next one is tried.
-#![forbid(unsafe_code)]
 
 use std::time::Duration;
 

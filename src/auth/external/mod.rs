@@ -2,7 +2,6 @@
 //! They run in threads, so that a slow or hung service never blocks an event loop. Threads and waiting
 //! requests are limited, because any client that connects can cause a lookup. Each worker has one
 //! [`ExternalLookups`].
-#![forbid(unsafe_code)]
 
 #[cfg(feature = "ldap")]
 mod ldap;

@@ -1,5 +1,4 @@
 //! The address field of a rule.
-#![forbid(unsafe_code)]
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

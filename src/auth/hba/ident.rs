@@ -1,7 +1,6 @@
 //! pool_ident.conf: maps certificate names to user names, in the format of PostgreSQL's pg_ident.conf.
 //! Each line is `MAP SYSTEM-NAME USER`. A system name that begins with `/` is a regular expression, and `\1`
 //! in the user name stands for its first capture group.
-#![forbid(unsafe_code)]
 
 use regex::{Regex, RegexBuilder};
 

@@ -1,5 +1,4 @@
 //! LDAP URLs: `ldap[s]://host[:port]/basedn[?[attribute][?[scope][?[filter]]]]` (RFC 4516).
-#![forbid(unsafe_code)]
 
 use super::method::Scope;
 

@@ -1,5 +1,4 @@
 //! Authentication method of a rule, and its options, validated as in pgpool-II and PostgreSQL.
-#![forbid(unsafe_code)]
 
 use std::fmt;
 use std::io;

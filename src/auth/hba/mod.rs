@@ -2,7 +2,6 @@
 //! Performs no I/O except in `load`: `@file`, the addresses of this host and the client's host name are
 //! passed in. An unusable line makes the whole file fail, because skipping a rule could admit clients that it
 //! rejects.
-#![forbid(unsafe_code)]
 
 use std::io;
 use std::net::IpAddr;

@@ -1,5 +1,4 @@
 //! Parses the fields of a line into a rule, and matches the rule against a client.
-#![forbid(unsafe_code)]
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};

@@ -1,7 +1,6 @@
 //! Tokenizer for pool_hba.conf and pool_ident.conf.
 //! Whitespace separates fields, commas separate the names of a field. Names may be `"quoted"`, `#` begins a
 //! comment, and a backslash at the end of a line continues it.
-#![forbid(unsafe_code)]
 
 use std::iter::Peekable;
 use std::str::Chars;

@@ -1,5 +1,4 @@
 //! Client side of SCRAM, for logins to servers. Verifies that the server knows the password too.
-#![forbid(unsafe_code)]
 
 use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;

@@ -1,5 +1,4 @@
 //! SCRAM keys: derived from a password, stored as a verifier, or revealed by a client's proof.
-#![forbid(unsafe_code)]
 
 use std::fmt;
 use std::num::NonZeroUsize;

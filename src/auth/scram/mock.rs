@@ -1,7 +1,6 @@
 //! Stable salts that hide whether a user exists.
 //! Each name keeps its salt for the life of the process tree, because a salt that changed between two
 //! attempts would reveal an unknown user.
-#![forbid(unsafe_code)]
 
 use std::sync::OnceLock;
 

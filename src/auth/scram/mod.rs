@@ -1,7 +1,6 @@
 //! SCRAM-SHA-256 (RFC 5802, RFC 7677), with channel binding over TLS (RFC 5929).
 //! Client and server side are state machines with one struct per state, bytes in and bytes out; nonces and
 //! salts are arguments. `client_login` drives the server side, `server_login` the client side.
-#![forbid(unsafe_code)]
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;

@@ -1,6 +1,5 @@
 //! Server side of SCRAM, for logins of clients.
 //! An unknown user causes the same messages and takes the same time as a known one.
-#![forbid(unsafe_code)]
 
 use std::hint::black_box;
 

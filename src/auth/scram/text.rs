@@ -1,5 +1,4 @@
 //! Text format of SCRAM messages: `a=value` attributes separated by commas.
-#![forbid(unsafe_code)]
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;

@@ -4,7 +4,6 @@
 //! Each `get` is answered within `REPLY_TIMEOUT`, with no value if necessary. After a timeout or a protocol error,
 //! the server is not used for `PAUSE`. Then it is asked for its version, and used again only after it has
 //! replied.
-#![forbid(unsafe_code)]
 
 mod reply;
 

@@ -1,5 +1,4 @@
 //! Parser for replies in memcached's text protocol.
-#![forbid(unsafe_code)]
 
 /// Maximum length of a line: names have at most 250 bytes, and error texts are short.
 const MAX_LINE: usize = 512;

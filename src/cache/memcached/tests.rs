@@ -1,5 +1,4 @@
 //! Tests of the memcached client without a server.
-#![forbid(unsafe_code)]
 
 use super::*;
 use crate::cache::Key;

@@ -1,5 +1,4 @@
 //! Commands that change the state of the server.
-#![forbid(unsafe_code)]
 
 use std::thread;
 use std::time::Duration;

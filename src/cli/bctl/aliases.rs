@@ -1,6 +1,5 @@
 //! Accepts commands joined by a hyphen: `nodes-attach 1` is the same as `nodes attach 1`. Also removes hidden
 //! commands from the definition used for completion and man page.
-#![forbid(unsafe_code)]
 
 use clap::{CommandFactory, Parser};
 

@@ -1,6 +1,5 @@
 //! Authenticated access to the REST API. Sends the stored token; if the server rejects it and a password file
 //! is configured, logs in again.
-#![forbid(unsafe_code)]
 
 use std::io::{self, BufRead, IsTerminal};
 

@@ -1,5 +1,4 @@
 //! Command line of `bctl`, defined with clap. Doc comments are the help texts.
-#![forbid(unsafe_code)]
 
 use std::path::PathBuf;
 

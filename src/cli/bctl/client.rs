@@ -1,5 +1,4 @@
 //! HTTP client for the REST API, with limits for time and size. `--verbose` prints requests and responses.
-#![forbid(unsafe_code)]
 
 use std::io;
 use std::time::Duration;

@@ -1,5 +1,4 @@
 //! Fields of the REST API shown by each report, with their titles.
-#![forbid(unsafe_code)]
 
 use super::format::{Field, Kind, field, plain};
 

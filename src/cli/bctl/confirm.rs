@@ -1,5 +1,4 @@
 //! Confirmation of commands that cannot be undone.
-#![forbid(unsafe_code)]
 
 use std::io::{self, BufRead, IsTerminal};
 

@@ -1,5 +1,4 @@
 //! Checks the configuration on this host and its servers. Needs no running pgbalancer.
-#![forbid(unsafe_code)]
 
 use std::path::PathBuf;
 

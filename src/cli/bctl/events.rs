@@ -1,5 +1,4 @@
 //! Recorded events, and the stream of new ones.
-#![forbid(unsafe_code)]
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 

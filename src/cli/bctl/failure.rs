@@ -1,5 +1,4 @@
 //! Errors of a command: message and exit code.
-#![forbid(unsafe_code)]
 
 use serde_json::{Value, json};
 

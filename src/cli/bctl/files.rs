@@ -1,5 +1,4 @@
 //! Checks configuration files on this host, and compares them with a server's parameters.
-#![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -1,5 +1,4 @@
 //! Formats API values for users. Escapes control characters, which a terminal would interpret.
-#![forbid(unsafe_code)]
 
 use serde_json::Value;
 

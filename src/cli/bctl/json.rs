@@ -1,5 +1,4 @@
 //! Pretty-printer for JSON that keeps the order of the keys and the spelling of the numbers.
-#![forbid(unsafe_code)]
 
 use std::fmt::Write;
 

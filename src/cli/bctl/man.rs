@@ -1,6 +1,5 @@
 //! Generates the man page from the command line. A test compares it with `doc/man/bctl.1`; UPDATE_MAN=1
 //! rewrites the file.
-#![forbid(unsafe_code)]
 
 use std::path::Path;
 

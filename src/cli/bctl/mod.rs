@@ -2,7 +2,6 @@
 //! scripts.
 //!
 //! It depends on the API only: the server may run on another host, and have another version.
-#![forbid(unsafe_code)]
 
 mod action;
 mod aliases;

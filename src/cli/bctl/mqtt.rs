@@ -2,7 +2,6 @@
 //!
 //! The broker comes from an option, a configuration file, or the server's REST API. The server never sends
 //! user, password or TLS files.
-#![forbid(unsafe_code)]
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};

@@ -1,5 +1,4 @@
 //! Replacement for `mqtt.rs` in builds without the MQTT library.
-#![forbid(unsafe_code)]
 
 use super::args::Broker;
 use super::failure::Failure;

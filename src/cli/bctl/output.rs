@@ -1,5 +1,4 @@
 //! Writes results to standard output in the selected format, and errors to standard error.
-#![forbid(unsafe_code)]
 
 use std::io::{self, Write};
 

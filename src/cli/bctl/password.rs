@@ -1,5 +1,4 @@
 //! Password hashes.
-#![forbid(unsafe_code)]
 
 use serde_json::json;
 use zeroize::Zeroizing;

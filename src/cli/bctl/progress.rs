@@ -1,5 +1,4 @@
 //! Progress message on the terminal during long commands.
-#![forbid(unsafe_code)]
 
 use std::io::{self, IsTerminal, Write};
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};

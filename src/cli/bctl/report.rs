@@ -1,5 +1,4 @@
 //! Commands that print reports.
-#![forbid(unsafe_code)]
 
 use serde_json::{Value, json};
 

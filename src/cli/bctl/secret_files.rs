@@ -1,5 +1,4 @@
 //! Reads secret files, which only their owner may read.
-#![forbid(unsafe_code)]
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Read};

@@ -1,5 +1,4 @@
 //! Address of the REST API: host and port, or a Unix socket.
-#![forbid(unsafe_code)]
 
 use std::fmt;
 use std::net::Ipv6Addr;

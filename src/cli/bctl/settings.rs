@@ -1,5 +1,4 @@
 //! Merges options, environment and configuration file, in this order of precedence.
-#![forbid(unsafe_code)]
 
 use std::fs;
 use std::io::{self, IsTerminal};

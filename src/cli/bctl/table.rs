@@ -1,5 +1,4 @@
 //! Formats tables with borders, and blocks of lines `Title: value`.
-#![forbid(unsafe_code)]
 
 use comfy_table::{ColumnConstraint, ContentArrangement, Table, Width};
 use comfy_table::{ContentLineStyle, LineStyle, TableStyle};

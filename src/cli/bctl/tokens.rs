@@ -1,5 +1,4 @@
 //! Stores the latest token for each server and user in `~/.cache/bctl/tokens.json`.
-#![forbid(unsafe_code)]
 
 use std::fs::{self, DirBuilder};
 use std::io;

@@ -1,6 +1,5 @@
 //! Connector of ureq for HTTP over a Unix socket. ureq's connector interface is unstable; only this file uses
 //! it.
-#![forbid(unsafe_code)]
 
 use std::io::{self, Read, Write};
 use std::net::SocketAddr;

@@ -1,6 +1,5 @@
 //! Variables of the image `bitnami/pgpool` and its successors. Their list, with the defaults:
 //! <https://github.com/bitnami/containers/tree/main/bitnami/pgpool>.
-#![forbid(unsafe_code)]
 
 use std::fmt::Write;
 

@@ -1,5 +1,4 @@
 //! Configuration files that the variables of a container describe.
-#![forbid(unsafe_code)]
 
 use std::fmt::Write;
 use std::io;

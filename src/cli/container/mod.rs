@@ -1,6 +1,5 @@
 //! `--container DIR`: start in a container image, configured by the environment variables of both image families of
 //! pgpool-II. Writes ordinary configuration files, and does not depend on the server.
-#![forbid(unsafe_code)]
 
 mod bitnami;
 mod files;

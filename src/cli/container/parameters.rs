@@ -1,6 +1,5 @@
 //! Variables of the image `pgpool/pgpool`: `PGPOOL_PARAMS_NAME` sets the parameter `name`. Their description:
 //! <https://github.com/pgpool/pgpool2_on_k8s/blob/master/docs/index.md>.
-#![forbid(unsafe_code)]
 
 use std::path::Path;
 

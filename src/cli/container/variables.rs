@@ -1,5 +1,4 @@
 //! Environment variables of a container. Collects all mistakes, so that one start shows them all.
-#![forbid(unsafe_code)]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -1,5 +1,4 @@
 //! Files on this host: scripts, permissions of secret files, certificates.
-#![forbid(unsafe_code)]
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

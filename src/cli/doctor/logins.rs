@@ -1,5 +1,4 @@
 //! The accounts with which pgbalancer logs in to the servers, and what their logins reveal.
-#![forbid(unsafe_code)]
 
 use super::Problem;
 use super::server::{LoginFailure, Role, ServerFacts, psql};

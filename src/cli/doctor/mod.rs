@@ -2,7 +2,6 @@
 //! running pgbalancer. Each problem comes with the command or line that solves it.
 //!
 //! [`server`] logs in and collects facts; the other modules judge them without I/O on the network.
-#![forbid(unsafe_code)]
 
 mod files;
 mod logins;

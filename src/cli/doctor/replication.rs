@@ -1,5 +1,4 @@
 //! Roles and replication, judged by the rules of the replication check.
-#![forbid(unsafe_code)]
 
 use super::Problem;
 use super::server::{ServerFacts, psql};

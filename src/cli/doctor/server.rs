@@ -1,5 +1,4 @@
 //! Logs in to a server as each user, and reads what the other checks need.
-#![forbid(unsafe_code)]
 
 use std::time::{Duration, Instant};
 

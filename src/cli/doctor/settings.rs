@@ -1,5 +1,4 @@
 //! Parameters that are valid one by one, but do not work together.
-#![forbid(unsafe_code)]
 
 use super::Problem;
 use crate::config::{ClusteringMode, Config};

@@ -1,5 +1,4 @@
 //! Replaces one line of pool_passwd. The rest of the file stays unchanged, byte by byte.
-#![forbid(unsafe_code)]
 
 use std::fs::{self, OpenOptions, Permissions};
 use std::io::{self, ErrorKind, Write};

@@ -3,7 +3,6 @@
 //! Options, messages, output streams and exit codes are those of version 4.3, for the sake of scripts. Where
 //! the original loses a password or writes a line for another user, this program reports an error: see
 //! compat/quirks.md.
-#![forbid(unsafe_code)]
 
 mod entry;
 

@@ -1,5 +1,4 @@
 //! Address of a server on the command line.
-#![forbid(unsafe_code)]
 
 use std::fmt;
 use std::str::FromStr;

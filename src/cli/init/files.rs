@@ -1,5 +1,4 @@
 //! Writes the configuration files.
-#![forbid(unsafe_code)]
 
 use std::fmt::Write;
 use std::fs::{self, DirBuilder};

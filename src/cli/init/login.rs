@@ -1,6 +1,5 @@
 //! Login to the servers. The password comes from PGPASSWORD, the password file or a prompt, never from the
 //! command line.
-#![forbid(unsafe_code)]
 
 use std::env;
 use std::time::Duration;

@@ -1,5 +1,4 @@
 //! `pgbalancer init`: finds the servers of a cluster, and writes a configuration that works at the first start.
-#![forbid(unsafe_code)]
 
 mod address;
 mod files;

@@ -1,5 +1,4 @@
 //! Finds the standbys of a primary, also those behind other standbys.
-#![forbid(unsafe_code)]
 
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -1,5 +1,4 @@
 //! Parser of pgbouncer.ini, of its connection strings, and of userlist.txt.
-#![forbid(unsafe_code)]
 
 use std::io;
 use std::path::{Path, PathBuf};

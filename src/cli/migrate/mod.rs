@@ -2,7 +2,6 @@
 //!
 //! The file of pgpool-II is printed with current names. The others also have users and passwords: with `-f` all
 //! files are written, otherwise only pgbalancer.conf is printed.
-#![forbid(unsafe_code)]
 
 mod ini;
 mod output;

@@ -1,5 +1,4 @@
 //! Converted configuration: text of the files, and notes on settings without a counterpart.
-#![forbid(unsafe_code)]
 
 use std::fmt::{Display, Write};
 

@@ -1,5 +1,4 @@
 //! Converts pgbouncer.ini with userlist.txt and the file of `auth_hba_file`.
-#![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
 use std::fmt::Write;

@@ -1,5 +1,4 @@
 //! Converts pgcat.toml.
-#![forbid(unsafe_code)]
 
 use std::fmt::Write;
 

@@ -1,5 +1,4 @@
 //! Client side of the PCP protocol: login, requests and responses.
-#![forbid(unsafe_code)]
 
 use std::io::{self, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};

@@ -1,5 +1,4 @@
 //! Generates the manual pages of the tools from their help texts.
-#![forbid(unsafe_code)]
 
 use std::fmt::Write;
 

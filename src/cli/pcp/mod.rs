@@ -3,7 +3,6 @@
 //! Options, messages, output streams and exit codes are those of the originals, for the sake of scripts: an
 //! error that the server reports after the login is printed, but the exit code is 0 (except pcp_promote_node). The columns depend on
 //! the data received, so servers of all versions are supported.
-#![forbid(unsafe_code)]
 
 mod client;
 #[cfg(test)]

@@ -1,5 +1,4 @@
 //! Command line of the `pcp_*` tools, in the style of getopt_long(3).
-#![forbid(unsafe_code)]
 
 use super::tool::{Id, Tool};
 use crate::cli::getopt::{self, OptionSpec};

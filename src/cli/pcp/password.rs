@@ -1,5 +1,4 @@
 //! Reads the PCP password from the terminal or from `.pcppass`.
-#![forbid(unsafe_code)]
 
 use super::super::passfile;
 use crate::sys::terminal;

@@ -1,5 +1,4 @@
 //! Formats responses exactly like pgpool-II's tools. Columns that the server does not send are omitted.
-#![forbid(unsafe_code)]
 
 use std::fmt::Write;
 

@@ -1,5 +1,4 @@
 //! Table of the `pcp_*` tools: names, options, requests and help texts.
-#![forbid(unsafe_code)]
 
 use std::fmt::Write;
 

@@ -1,5 +1,4 @@
 //! Formats the response of `pcp_watchdog_info`, which is JSON.
-#![forbid(unsafe_code)]
 
 use std::fmt::Write;
 

@@ -1,5 +1,4 @@
 //! Generates the manual page from the help text.
-#![forbid(unsafe_code)]
 
 use super::super::man::{HEAD, options};
 use super::options::help;

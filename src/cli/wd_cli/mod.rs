@@ -4,7 +4,6 @@
 //! Options, output and messages are those of version 4.3, for the sake of scripts. Where the original reports
 //! the health of the wrong member, or fails without a message, this program reports an error: see
 //! compat/quirks.md.
-#![forbid(unsafe_code)]
 
 #[cfg(test)]
 mod man;

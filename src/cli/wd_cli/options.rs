@@ -1,5 +1,4 @@
 //! Command line of `wd_cli`: action and search criteria for members.
-#![forbid(unsafe_code)]
 
 use std::path::PathBuf;
 

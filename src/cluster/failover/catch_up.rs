@@ -1,5 +1,4 @@
 //! Checks during a switchover whether the standby has replayed everything that sessions wrote.
-#![forbid(unsafe_code)]
 
 use crate::shm::{PgRole, Probe};
 

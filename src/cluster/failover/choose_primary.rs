@@ -1,5 +1,4 @@
 //! Searches for a new primary, and finishes a change when nothing is left to do.
-#![forbid(unsafe_code)]
 
 use std::time::Duration;
 

@@ -3,7 +3,6 @@
 //! Compatible with pgpool-II 4.3. Newer versions insert a space before numbers, which breaks `d=%d` and
 //! `"%d"`. A missing value becomes `""`, so that the following arguments keep their positions; so does an
 //! unset data directory.
-#![forbid(unsafe_code)]
 
 use std::fmt::Write;
 

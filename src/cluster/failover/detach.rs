@@ -1,5 +1,4 @@
 //! Detaches nodes: after a failure, on request of an operator, or into quarantine.
-#![forbid(unsafe_code)]
 
 use std::time::Duration;
 

@@ -1,6 +1,5 @@
 //! Attaches nodes: on request, or automatically if a node is streaming and `auto_failback` is on, or if a failed
 //! primary has restarted.
-#![forbid(unsafe_code)]
 
 use super::manager::{ChangeKind, Manager, NodeChange, unknown_node};
 use super::request::{Action, Command, Reply};

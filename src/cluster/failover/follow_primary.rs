@@ -1,5 +1,4 @@
 //! Makes the other nodes standbys of a new primary, by running `follow_primary_command` for each.
-#![forbid(unsafe_code)]
 
 use std::collections::VecDeque;
 

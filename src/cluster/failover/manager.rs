@@ -1,5 +1,4 @@
 //! Failover manager: its state, the dispatch of inputs, and the order of the steps.
-#![forbid(unsafe_code)]
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

@@ -5,7 +5,6 @@
 //! [`Input::Time`] at [`Manager::due`]. Nodes are detached at once; only scripts wait for scripts
 //! (`follow_primary_command` runs in parallel). While the primary is lost, sessions hold back writes
 //! ([`QueryHold`](crate::shm::Hold)); the search for a new one does not wait for the script. Every wait has a limit.
-#![forbid(unsafe_code)]
 
 mod catch_up;
 mod choose_primary;

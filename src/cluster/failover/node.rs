@@ -1,5 +1,4 @@
 //! Nodes and parameters of the failover manager.
-#![forbid(unsafe_code)]
 
 use std::time::Duration;
 

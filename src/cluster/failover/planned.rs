@@ -1,6 +1,5 @@
 //! Changes planned by an operator: promotion, switchover, graceful detach.
 //! They wait until open transactions have ended.
-#![forbid(unsafe_code)]
 
 use std::time::Duration;
 

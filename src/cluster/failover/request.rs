@@ -1,5 +1,4 @@
 //! Inputs and actions of the failover manager.
-#![forbid(unsafe_code)]
 
 use serde::{Deserialize, Serialize};
 

@@ -1,6 +1,5 @@
 //! Queue of failover scripts and server tasks.
 //! One runs at a time; a hung script is logged, and no longer waited for after a time limit.
-#![forbid(unsafe_code)]
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -1,6 +1,5 @@
 //! Tasks on the servers, which `server_control` executes by SQL: promotion, restart as a standby, re-pointing.
 //! They replace `failover_command` and `follow_primary_command`, and make a switchover safe.
-#![forbid(unsafe_code)]
 
 use std::fmt::{self, Display, Formatter};
 use std::time::Duration;

@@ -1,6 +1,5 @@
 //! Result of a switchover, or of a detach of the primary: another node is promoted, or else the old primary is used
 //! again.
-#![forbid(unsafe_code)]
 
 use std::time::Duration;
 

@@ -1,6 +1,5 @@
 //! Tests of the failover manager.
 //! The actions of each step are compared as short text lines, log messages verbatim.
-#![forbid(unsafe_code)]
 
 mod server_tasks;
 mod startup;

@@ -3,7 +3,6 @@
 //!
 //! Uses no socket, clock or shared memory: time, node status and results of attempts go in; steps, reports
 //! and counters come out. `process::health_check` makes the attempts and carries out the reports.
-#![forbid(unsafe_code)]
 
 mod outcome;
 #[cfg(test)]

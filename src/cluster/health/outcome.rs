@@ -1,5 +1,4 @@
 //! Classifies the result of a login attempt by the health check.
-#![forbid(unsafe_code)]
 
 use crate::auth::server_login::LoginError;
 use crate::pgclient::client::ClientError;

@@ -1,5 +1,4 @@
 //! Tests of the health check, with simulated time and login attempts.
-#![forbid(unsafe_code)]
 
 use super::*;
 use crate::auth::server_login::LoginError;

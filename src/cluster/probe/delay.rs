@@ -1,5 +1,4 @@
 //! Replication delay of the standbys, from a round's answers or `replication_delay_source_cmd`.
-#![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,5 @@
 //! Finds standbys that have failed for some seconds.
 //! Without a health check, a standby that no session uses would stay in use for ever.
-#![forbid(unsafe_code)]
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,4 @@
 //! Finds the standbys that do not follow the primary. They get no reads, because their data may be outdated.
-#![forbid(unsafe_code)]
 
 use super::primary::{Choice, follows};
 use super::{Answer, CheckedNode, Findings};

@@ -1,5 +1,4 @@
 //! Tests of standbys that lose their primary, and of primaries that return or are replaced.
-#![forbid(unsafe_code)]
 
 use super::tests::{RULES, failed, node, on_timeline, standby_of, texts, with_status};
 use super::*;

@@ -1,5 +1,4 @@
 //! Interval between two rounds of the replication check.
-#![forbid(unsafe_code)]
 
 use std::time::{Duration, Instant};
 

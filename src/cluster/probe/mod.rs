@@ -2,7 +2,6 @@
 //!
 //! Uses no socket, clock or shared memory. `process::sr_check` queries the nodes, passes the answers to
 //! [`Tracker::round`] and applies the findings: probes to write, a new primary to announce, messages to log.
-#![forbid(unsafe_code)]
 
 mod delay;
 mod failures;

@@ -1,5 +1,4 @@
 //! Parses WAL positions and WAL file names.
-#![forbid(unsafe_code)]
 
 /// A WAL position in bytes.
 pub type Lsn = u64;

@@ -1,5 +1,4 @@
 //! Chooses the primary if several nodes, or none, report to be one.
-#![forbid(unsafe_code)]
 
 use super::{Answer, CheckedNode, Replica, Reply, Upstream};
 use crate::config::Backend;

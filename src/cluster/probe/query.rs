@@ -1,5 +1,4 @@
 //! Queries a node for its role, WAL position and replication state.
-#![forbid(unsafe_code)]
 
 use std::time::{Duration, Instant};
 

@@ -1,6 +1,5 @@
 //! Collects the replies of one round of the replication check.
 //! Decides how long to wait for each node.
-#![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -1,5 +1,4 @@
 //! Builds the shared-memory row of a node: role, replication delay, and the reason for the role.
-#![forbid(unsafe_code)]
 
 use super::primary::{Choice, root};
 use super::{CheckedNode, Reply, Rules, delay};

@@ -1,5 +1,4 @@
 //! Tests of the evaluation, with constructed answers.
-#![forbid(unsafe_code)]
 
 use super::*;
 use crate::shm::{Leadership, PgStatus};

@@ -1,5 +1,4 @@
 //! Processes completions and turns them into events.
-#![forbid(unsafe_code)]
 
 use std::collections::VecDeque;
 use std::io;

@@ -1,5 +1,4 @@
 //! A connection of the io_uring backend: output queue, requests in the kernel, and data kept during a pause.
-#![forbid(unsafe_code)]
 
 use std::collections::VecDeque;
 use std::io;

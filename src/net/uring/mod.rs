@@ -2,7 +2,6 @@
 //!
 //! Each connection has a multishot receive request. Output is sent at the end of the loop iteration. `pause`
 //! cancels the receive request until `resume`; data that arrives meanwhile is kept here.
-#![forbid(unsafe_code)]
 
 mod completion;
 mod conn;

@@ -3,7 +3,6 @@
 //! Poll requests are single-shot and repeated before the next wait. The kernel wakes one of the processes
 //! that poll a listening socket, and that process accepts the client itself; so no client is accepted before
 //! there is a slot for it.
-#![forbid(unsafe_code)]
 
 use super::*;
 

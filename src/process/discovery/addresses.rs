@@ -1,6 +1,5 @@
 //! Notices when the host name of a node gets another address. Each name is looked up in a thread, according to the lifetime
 //! of its address.
-#![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
 use std::io;

@@ -3,7 +3,6 @@
 //!
 //! Sends requests in threads; `crate::discovery` interprets the answers. Writes the nodes to a file that belongs to the
 //! configuration, and has all processes reload it. An unavailable source changes nothing.
-#![forbid(unsafe_code)]
 
 mod addresses;
 mod source;

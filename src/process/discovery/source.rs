@@ -1,5 +1,4 @@
 //! Queries of the sources: Patroni's REST API, etcd, DNS, and the status function of Aurora. All of them block.
-#![forbid(unsafe_code)]
 
 use std::net::ToSocketAddrs;
 use std::time::{Duration, Instant};

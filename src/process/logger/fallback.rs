@@ -1,5 +1,4 @@
 //! Writes log lines that the log file does not accept to standard error, with a rate limit, and counts them.
-#![forbid(unsafe_code)]
 
 use std::io::Write;
 

@@ -1,6 +1,5 @@
 //! The current log file: opened, rotated when due, and reopened after it was removed. Lines that cannot be
 //! written go to standard error; nothing here fails or blocks for long.
-#![forbid(unsafe_code)]
 
 use std::fs::{DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, Stderr, Write};

@@ -2,7 +2,6 @@
 //!
 //! Started first and stopped last. It ignores stop signals, as systemd and terminals send them to every
 //! process; it ends when the supervisor has closed its socket or died and the pipe is empty.
-#![forbid(unsafe_code)]
 
 mod fallback;
 mod file;

@@ -1,5 +1,4 @@
 //! Rotation of log files: when a file ends and the name of the next. Gets the time as an argument.
-#![forbid(unsafe_code)]
 
 use std::path::PathBuf;
 use std::time::Duration;

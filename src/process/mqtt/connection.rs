@@ -1,5 +1,4 @@
 //! Connection to the MQTT broker, through the Eclipse Paho client library.
-#![forbid(unsafe_code)]
 
 use std::fs::File;
 use std::path::PathBuf;

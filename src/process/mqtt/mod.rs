@@ -3,7 +3,6 @@
 //! A thin layer: `api::mqtt` decides which messages an event produces, which are queued, and what is logged
 //! during an outage. The Eclipse Paho client has threads of its own, so it is created after the fork and only
 //! here. No other process waits for this one.
-#![forbid(unsafe_code)]
 
 pub mod connection;
 mod publisher;

@@ -1,5 +1,4 @@
 //! Publishes events: reads the rings in shared memory, queues messages and reconnects to the broker.
-#![forbid(unsafe_code)]
 
 use std::collections::VecDeque;
 use std::io;

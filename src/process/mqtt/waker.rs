@@ -1,5 +1,4 @@
 //! Wakes the event loop of the process from the threads of the MQTT client.
-#![forbid(unsafe_code)]
 
 use std::io::{self, PipeReader, PipeWriter, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};

@@ -1,5 +1,4 @@
 //! State and time limits of a PCP client.
-#![forbid(unsafe_code)]
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};

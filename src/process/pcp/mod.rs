@@ -2,7 +2,6 @@
 //!
 //! A thin layer: `api::pcp` parses requests, `admin` makes reports and checks commands, and the supervisor
 //! executes them. Nothing blocks: slow clients and running commands delay no other client.
-#![forbid(unsafe_code)]
 
 mod client;
 mod serve;

@@ -1,5 +1,4 @@
 //! Requests of PCP clients: answers or rejects them, or passes them to the supervisor.
-#![forbid(unsafe_code)]
 
 use std::sync::mpsc::Sender;
 use std::time::Instant;

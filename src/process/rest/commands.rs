@@ -1,5 +1,4 @@
 //! Commands of REST clients for the supervisor.
-#![forbid(unsafe_code)]
 
 use std::sync::mpsc;
 use std::time::Instant;

@@ -1,5 +1,4 @@
 //! Connections of the REST API: accepted, limited in time and size, and closed.
-#![forbid(unsafe_code)]
 
 use std::convert::Infallible;
 use std::io;

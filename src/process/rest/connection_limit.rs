@@ -1,5 +1,4 @@
 //! Limits the number of open HTTP connections; closes the longest-idle one when full.
-#![forbid(unsafe_code)]
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;

@@ -1,6 +1,5 @@
 //! Adds a JSON body to the 4xx responses that hyper sends itself, without calling the service, when it cannot
 //! parse a request head.
-#![forbid(unsafe_code)]
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;

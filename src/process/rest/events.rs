@@ -1,5 +1,4 @@
 //! Event streams: read from the ring in shared memory, at the pace of each client.
-#![forbid(unsafe_code)]
 
 use std::rc::Rc;
 use std::time::Duration;

@@ -1,5 +1,4 @@
 //! Login to the REST API: checks user and password and issues a token.
-#![forbid(unsafe_code)]
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -3,7 +3,6 @@
 //! A thin layer: `api::rest` parses requests and builds answers, `admin` makes reports and checks commands,
 //! and the supervisor executes them. HTTP is done by hyper on a tokio runtime, which is created after the
 //! fork and exists only here. Passwords are checked in threads, as their hash is slow by design.
-#![forbid(unsafe_code)]
 
 mod commands;
 mod connection;

@@ -1,5 +1,4 @@
 //! HTTP responses: a complete text, or a stream that ends with its sender.
-#![forbid(unsafe_code)]
 
 use std::convert::Infallible;
 use std::pin::Pin;

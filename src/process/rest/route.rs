@@ -1,5 +1,4 @@
 //! Routing decision for a statement: the rules run here, and a server answers their questions.
-#![forbid(unsafe_code)]
 
 use std::time::{Duration, Instant};
 

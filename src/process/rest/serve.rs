@@ -1,5 +1,4 @@
 //! Handling of a request, from its head to the response.
-#![forbid(unsafe_code)]
 
 use std::rc::Rc;
 use std::time::Duration;

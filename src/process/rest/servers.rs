@@ -1,5 +1,4 @@
 //! Queries of the REST process to the servers, with the logins of the checks. They run in threads.
-#![forbid(unsafe_code)]
 
 use std::thread;
 use std::time::{Duration, Instant};

@@ -1,5 +1,4 @@
 //! Recent number of statements per second.
-#![forbid(unsafe_code)]
 
 use std::collections::VecDeque;
 use std::time::Instant;

@@ -1,5 +1,4 @@
 //! Stream with a write timeout.
-#![forbid(unsafe_code)]
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;

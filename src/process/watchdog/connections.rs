@@ -1,5 +1,4 @@
 //! Connections to other members: one opened by this member and one by the other.
-#![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
 use std::io;

@@ -3,7 +3,6 @@
 //!
 //! A thin layer around `watchdog::lease`. The leader has the virtual IP and detaches failed nodes for good. The other members
 //! put a failed node into quarantine, so that they run no scripts.
-#![forbid(unsafe_code)]
 
 use std::io;
 use std::os::fd::AsFd;

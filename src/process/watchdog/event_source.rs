@@ -1,5 +1,4 @@
 //! Trait for the components in the event loop of the watchdog process, other than connections to members.
-#![forbid(unsafe_code)]
 
 use std::os::fd::BorrowedFd;
 use std::time::Instant;

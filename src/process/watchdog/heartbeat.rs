@@ -2,7 +2,6 @@
 //!
 //! Each destination has its own thread, as name resolution may block. [`HeartbeatCheck`] evaluates received heartbeats.
 //! The threads run until the process exits.
-#![forbid(unsafe_code)]
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};

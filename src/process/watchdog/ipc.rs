@@ -1,6 +1,5 @@
 //! Unix socket of the watchdog for programs on this host: `wd_cli`, and external health checks with
 //! `wd_lifecheck_method = external`. A thread serves one client after the other, each with a time limit.
-#![forbid(unsafe_code)]
 
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};

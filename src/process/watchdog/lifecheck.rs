@@ -1,6 +1,5 @@
 //! Threads of the life check: find out which members are alive (`wd_lifecheck_method`) and whether this
 //! member is isolated. The `watchdog` module acts on the resulting liveness events.
-#![forbid(unsafe_code)]
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};

@@ -2,7 +2,6 @@
 //!
 //! A thin layer around `watchdog::Watchdog`, which makes the decisions. Writes the state of the members to
 //! shared memory, and asks the supervisor to change the status of nodes.
-#![forbid(unsafe_code)]
 
 mod connections;
 mod etcd_election;

@@ -2,7 +2,6 @@
 //!
 //! A thread runs the commands one after the other and always works towards the latest wanted state. So the
 //! event loop never blocks, and no address is left behind when leadership changes during a command.
-#![forbid(unsafe_code)]
 
 use std::io;
 use std::net::IpAddr;

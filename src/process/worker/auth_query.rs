@@ -1,6 +1,5 @@
 //! Looks up users missing in pool_passwd on a server (`auth_query`), in a thread each, so that the event loop
 //! never blocks.
-#![forbid(unsafe_code)]
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;

@@ -3,7 +3,6 @@
 //! The requesting client waits until its connection is closed, which happens only after the servers have
 //! closed theirs: a later signal could cancel the session's next statement. The cancelled session waits for the same
 //! reason: before version 18, one request of PostgreSQL can cancel two statements.
-#![forbid(unsafe_code)]
 
 use std::time::{Duration, Instant};
 

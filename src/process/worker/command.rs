@@ -1,5 +1,4 @@
 //! Commands: passes those of sessions to the supervisor, and cancels or terminates sessions on request.
-#![forbid(unsafe_code)]
 
 use std::time::Instant;
 

@@ -2,7 +2,6 @@
 //! by then: only the socket is kept, and the slot is free for other clients.
 //!
 //! `shm::auth_throttle` computes the delay, from the failed logins per client address in all workers.
-#![forbid(unsafe_code)]
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};

@@ -1,5 +1,4 @@
 //! Dispatch of events to sessions and to the other parts of the worker.
-#![forbid(unsafe_code)]
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;

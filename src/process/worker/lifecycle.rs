@@ -1,7 +1,6 @@
 //! Lifetime of a worker (`child_life_time`, `child_max_connections`) and its fair share of new clients.
 //!
 //! Decides by the worker rows in shared memory; knows only the number of its sessions.
-#![forbid(unsafe_code)]
 
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,4 @@
 //! The worker's connection to memcached: sockets, name resolution and log messages for `cache::Memcached`.
-#![forbid(unsafe_code)]
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};

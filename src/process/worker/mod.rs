@@ -1,7 +1,6 @@
 //! A worker process: one event loop for up to `sessions_per_child` clients.
 //!
 //! A thin layer: passes events to `session::SessionTable` and executes the tasks that sessions request.
-#![forbid(unsafe_code)]
 
 mod auth_query;
 mod cancel;

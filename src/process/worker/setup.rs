@@ -1,5 +1,4 @@
 //! Creates a worker from the configuration, and applies changes after a reload.
-#![forbid(unsafe_code)]
 
 use std::io;
 use std::rc::Rc;

@@ -2,7 +2,6 @@
 //!
 //! The best node is not simply taken: workers that see the same figures would all choose the same node, and
 //! equally good nodes must share by weight.
-#![forbid(unsafe_code)]
 
 use std::sync::atomic::Ordering;
 

@@ -1,7 +1,6 @@
 //! Bounded table of statement classes.
 //!
 //! Frequent classes have their own slot; rare ones share a slot with others of similar text length.
-#![forbid(unsafe_code)]
 
 use std::sync::atomic::Ordering;
 

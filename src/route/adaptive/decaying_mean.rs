@@ -3,7 +3,6 @@
 //! The word holds the mean (an f32 without sign, 16 bits of mantissa), its weight in samples (12.4 bits) and
 //! the time of its last update (24 bits, ticks of 8.2 ms, which wrap after 38 hours). Any word is valid; 0
 //! has no samples.
-#![forbid(unsafe_code)]
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -1,5 +1,4 @@
 //! Estimates the latency of a statement on a node from service time, waiting time and errors.
-#![forbid(unsafe_code)]
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

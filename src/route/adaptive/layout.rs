@@ -3,7 +3,6 @@
 //! Any sequence of words is a valid model, and all zeros an empty one, because a worker may be killed between
 //! any two stores. Words that many workers write often have a cache line of their own (8 words); words that
 //! only one worker writes are in its row.
-#![forbid(unsafe_code)]
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -5,7 +5,6 @@
 //! `tests/simulation/balancer` runs the same code. It must not know hard limits (node state, weight 0, delay,
 //! redirect lists, reads that must see a write): the caller removes those nodes. Method and sources:
 //! doc/adaptive.md.
-#![forbid(unsafe_code)]
 
 mod choose;
 mod classes;

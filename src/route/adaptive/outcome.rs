@@ -1,5 +1,4 @@
 //! Result of a statement, as far as it says something about the node that ran it.
-#![forbid(unsafe_code)]
 
 /// Result of a statement from the node's point of view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,5 +1,4 @@
 //! Figures of the model for `SHOW POOL_AI`, `EXPLAIN ROUTE`, the REST API and metrics.
-#![forbid(unsafe_code)]
 
 use super::StatementClass;
 use super::decaying_mean::Mean;

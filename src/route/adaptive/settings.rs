@@ -1,5 +1,4 @@
 //! Parameters of adaptive load balancing, validated once.
-#![forbid(unsafe_code)]
 
 pub use crate::config::LoadBalanceAlgorithm as Algorithm;
 

@@ -4,7 +4,6 @@
 //! <name> <mean>`, `class <key> <node or all> <mean>`, `group <number> <node or all> <mean>`; a mean is its
 //! value and its weight. Running statements, errors and counters are not saved, because they mean nothing
 //! after a restart.
-#![forbid(unsafe_code)]
 
 use std::fmt::Write as _;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,5 +1,4 @@
 //! Tests of adaptive load balancing.
-#![forbid(unsafe_code)]
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -1,5 +1,4 @@
 //! Tracks running statements, and learns from their latency and errors when they end.
-#![forbid(unsafe_code)]
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -3,7 +3,6 @@
 //! A cleartext password is checked with pool_passwd, PAM or LDAP. If none of them knows the user, the first
 //! server decides, provided that it requires a password. Blocking checks run in other threads while the
 //! session waits.
-#![forbid(unsafe_code)]
 
 use std::rc::Rc;
 use std::sync::Arc;

@@ -1,5 +1,4 @@
 //! Ends a session, and sends errors that pgbalancer raises itself.
-#![forbid(unsafe_code)]
 
 use crate::log;
 use crate::session::query::routing::NO_NODE_AVAILABLE;

@@ -3,7 +3,6 @@
 //! The rows of the sessions are counted, so that a crashed worker leaves no wrong counter. A new session
 //! marks its row as asking, counts, marks it as admitted, and counts again. Of two simultaneous sessions at
 //! least one sees the other, so the limit is never exceeded.
-#![forbid(unsafe_code)]
 
 use crate::config::limit_in_list;
 use crate::session::{ClientIdentity, Ctx, Session};

@@ -1,5 +1,4 @@
 //! Identity of the client, which does not change after the login.
-#![forbid(unsafe_code)]
 
 use std::borrow::Cow;
 use std::net::IpAddr;

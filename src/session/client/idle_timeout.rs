@@ -1,5 +1,4 @@
 //! Ends sessions that are idle for too long (`client_idle_limit`, `client_idle_limit_in_recovery`).
-#![forbid(unsafe_code)]
 
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,4 @@
 //! Messages of the client that are not handled yet.
-#![forbid(unsafe_code)]
 
 use std::time::Instant;
 

@@ -1,5 +1,4 @@
 //! What the session knows of the login: TLS, passwords, time limit.
-#![forbid(unsafe_code)]
 
 use std::rc::Rc;
 use std::time::Instant;

@@ -1,5 +1,4 @@
 //! The client side of a session: startup, authentication, reading messages, limits and the end of the connection.
-#![forbid(unsafe_code)]
 
 pub(super) mod authentication;
 pub(super) mod close;

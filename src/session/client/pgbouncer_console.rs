@@ -1,7 +1,6 @@
 //! Sessions in the console database `pgbouncer`: answers all messages without a server connection.
 //!
 //! pgbouncer supports only simple queries there. The extended protocol works as well, for drivers that need it.
-#![forbid(unsafe_code)]
 
 use std::collections::VecDeque;
 use std::rc::Rc;

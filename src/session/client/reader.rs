@@ -1,5 +1,4 @@
 //! Splits the client's bytes into messages and dispatches them. A message that must wait stays in `input`.
-#![forbid(unsafe_code)]
 
 use crate::console;
 use crate::net::HIGH_WATER;

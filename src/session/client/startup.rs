@@ -2,7 +2,6 @@
 //!
 //! With pool_hba.conf the client is authenticated first. Without it, the authentication method of the server
 //! applies, as in pgpool-II: a new server connection shows it, or a pooled one remembers it.
-#![forbid(unsafe_code)]
 
 use std::rc::Rc;
 

@@ -4,7 +4,6 @@
 //! Each has its own server connection, which is closed with the client. All messages are passed through. They
 //! are split only to find the end of the session, statements for reports, and places where an error of
 //! pgbalancer may be inserted.
-#![forbid(unsafe_code)]
 
 use crate::config::RedirectTo;
 use crate::pool::{FatalError, OutstandingRequest, ServerConn};

@@ -4,7 +4,6 @@
 //! The responses are those of a server in a failed transaction: 25P02 to everything except COMMIT and
 //! ROLLBACK, and the tag ROLLBACK to both. A client that does not know of the cause yet gets that error first,
 //! also for COMMIT, since it might take the tag ROLLBACK for success.
-#![forbid(unsafe_code)]
 
 use std::rc::Rc;
 

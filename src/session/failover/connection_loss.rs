@@ -3,7 +3,6 @@
 //! Statements on other nodes continue. Reads are replayed (`replay`), other statements get an error. A
 //! transaction fails until its end (`aborted_transaction`). A session with state that cannot be restored is
 //! closed.
-#![forbid(unsafe_code)]
 
 use std::collections::VecDeque;
 

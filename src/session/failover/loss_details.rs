@@ -1,5 +1,4 @@
 //! Data of a lost server connection: why it was lost, and which requests are unanswered.
-#![forbid(unsafe_code)]
 
 use std::collections::VecDeque;
 

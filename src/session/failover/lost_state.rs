@@ -2,7 +2,6 @@
 //!
 //! The effects of a request are recorded at its ReadyForQuery. But the client may rely on a statement as soon as it
 //! has the CommandComplete, for example in a pipeline. So the statements of an unfinished request count, too.
-#![forbid(unsafe_code)]
 
 use crate::session::state::pinned::PinnedState;
 use crate::session::{Pipeline, ServerState};

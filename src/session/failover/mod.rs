@@ -1,5 +1,4 @@
 //! What keeps a session alive when its server fails: waiting for the cluster, replay, and read-only errors.
-#![forbid(unsafe_code)]
 
 pub(super) mod aborted_transaction;
 pub(super) mod connection_loss;

@@ -3,7 +3,6 @@
 //! The first usable node then only counts as the primary. Before the first write there, a session queries the
 //! role of the node. If it is a standby, the session queries the other nodes, and reports the primary to the
 //! supervisor. `pg_is_in_recovery()` needs no privileges.
-#![forbid(unsafe_code)]
 
 use super::wait::WaitReason;
 use crate::config::ClusteringMode;

@@ -5,7 +5,6 @@
 //! answer for the client. If the presumed primary returns 25006, it may have become a standby: its role is
 //! queried, and the statement waits for the new primary if so. A retry is possible as long as the client has
 //! received only metadata of the response.
-#![forbid(unsafe_code)]
 
 use std::rc::Rc;
 

@@ -3,7 +3,6 @@
 //!
 //! Requests that were routed to a standby only read. For requests to the primary the catalog must confirm
 //! that; it is queried when the statement is routed again, so this costs nothing while no server fails.
-#![forbid(unsafe_code)]
 
 use std::rc::Rc;
 

@@ -5,7 +5,6 @@
 //! CloseComplete, RowDescription, ParameterDescription, NoData). Metadata that the client has already is
 //! dropped from the response to the replay. `replay` and `read_only_error` decide whether a request may be
 //! replayed.
-#![forbid(unsafe_code)]
 
 use std::collections::VecDeque;
 use std::hash::BuildHasher;

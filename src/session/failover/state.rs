@@ -1,5 +1,4 @@
 //! What a session needs to survive the loss of a node.
-#![forbid(unsafe_code)]
 
 use super::primary_search::PrimarySearch;
 use super::read_only_error::ReadOnlyError;

@@ -2,7 +2,6 @@
 //! arrives during a switchover, waits for `failover_wait_timeout` at most.
 //!
 //! Waiting sessions are retried when the cluster state changes, and once a second.
-#![forbid(unsafe_code)]
 
 use std::time::{Duration, Instant};
 

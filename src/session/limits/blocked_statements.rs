@@ -1,7 +1,6 @@
 //! Rejects statements that an operator has blocked by their fingerprint.
 //!
 //! Nothing is checked while no statement is blocked. While one is, all statements take the general path.
-#![forbid(unsafe_code)]
 
 use crate::session::client::close::ErrorReply;
 use crate::session::query::fast_path::FastPath;

@@ -1,5 +1,4 @@
 //! Decides which time limit of a session ends first, and when. No I/O, no clock.
-#![forbid(unsafe_code)]
 
 use std::time::Instant;
 

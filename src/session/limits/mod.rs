@@ -1,5 +1,4 @@
 //! Limits that protect the servers: time limits of statements and transactions, and blocked statements.
-#![forbid(unsafe_code)]
 
 pub(super) mod blocked_statements;
 pub(super) mod deadline;

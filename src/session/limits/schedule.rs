@@ -1,6 +1,5 @@
 //! When the time limits of the sessions are checked. No statement sets a timer: the worker checks all sessions when
 //! the first limit may end, and more often than once a second only shortly before that.
-#![forbid(unsafe_code)]
 
 use std::time::{Duration, Instant};
 

@@ -5,7 +5,6 @@
 //! * An idle transaction is rolled back at once. The client gets the error with its next statement; then the transaction
 //!   is an aborted one (`failover/aborted_transaction`).
 //! * Replicated sessions end, as with PostgreSQL's own limits for transactions.
-#![forbid(unsafe_code)]
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};

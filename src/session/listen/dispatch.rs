@@ -1,5 +1,4 @@
 //! Passes events of the shared listening connections to the sessions, and replaces lost connections.
-#![forbid(unsafe_code)]
 
 use super::listener::{Connection, Event, Listener};
 use super::listeners::{Entry, Listeners};

@@ -1,5 +1,4 @@
 //! One shared listening connection: its channels, the queries sent and the messages received. No I/O.
-#![forbid(unsafe_code)]
 
 use std::collections::{HashMap, VecDeque};
 use std::rc::Rc;

@@ -2,7 +2,6 @@
 //!
 //! A connection is opened with the login of any session that listens: LISTEN needs no right beyond CONNECT, which
 //! all sessions of the database have proved by their own login.
-#![forbid(unsafe_code)]
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};

@@ -11,7 +11,6 @@
 //!
 //! `listener` speaks with the server, `listeners` opens and closes the connections, `subscription` is the part of
 //! each session, `dispatch` passes events between them.
-#![forbid(unsafe_code)]
 
 mod dispatch;
 mod listener;

@@ -1,7 +1,6 @@
 //! The channels of a session on the shared listening connection, and the notifications that it has not got yet.
 //!
 //! As in PostgreSQL, a client gets notifications only between transactions.
-#![forbid(unsafe_code)]
 
 use std::collections::VecDeque;
 use std::rc::Rc;

@@ -1,5 +1,4 @@
 //! Feeds adaptive load balancing (`route::adaptive`) with the session's statements, and chooses nodes by it.
-#![forbid(unsafe_code)]
 
 use crate::cluster::view::NodeView;
 use crate::route;

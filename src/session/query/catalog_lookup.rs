@@ -1,5 +1,4 @@
 //! Queries pg_catalog over the session's own connection, usually to the primary. Only this session waits.
-#![forbid(unsafe_code)]
 
 use std::borrow::Cow;
 

@@ -2,7 +2,6 @@
 //!
 //! In the extended protocol, their statements and portals share the names of those on the servers. Requests
 //! sent to a node before are finished first, so that responses stay in order.
-#![forbid(unsafe_code)]
 
 use std::rc::Rc;
 

@@ -1,6 +1,5 @@
 //! `PGPOOL SET`: configuration parameters of a single session. RESET ALL, DISCARD ALL and ROLLBACK do not
 //! affect them, since those concern the servers.
-#![forbid(unsafe_code)]
 
 use std::rc::Rc;
 

@@ -2,7 +2,6 @@
 //!
 //! Drivers often send BEGIN and the first statement in one batch. If BEGIN went to the primary, this
 //! statement would have to follow it there, also a read that a standby can serve.
-#![forbid(unsafe_code)]
 
 use std::rc::Rc;
 

@@ -3,7 +3,6 @@
 //! The messages up to a Sync are a batch. A batch that started with reads on a standby moves to the primary
 //! if necessary: pgbalancer first ends it on the standby with a Sync of its own. Batches are pipelined as
 //! long as they go to the same node and change nothing that routing depends on.
-#![forbid(unsafe_code)]
 
 use std::rc::Rc;
 

@@ -7,7 +7,6 @@
 //!
 //! Rarely needed functions are `inline(never)`, to keep their code and stack frames out of the fast path. Short steps of
 //! every query are `inline(always)`: each call costs about 20 of its 4,500 instructions.
-#![forbid(unsafe_code)]
 
 use std::rc::Rc;
 

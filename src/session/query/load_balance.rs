@@ -1,5 +1,4 @@
 //! Nodes that the session has chosen for its reads.
-#![forbid(unsafe_code)]
 
 use super::catalog_lookup::CatalogLookup;
 use super::fast_path::FastPath;

@@ -1,5 +1,4 @@
 //! Fetches a cached result from memcached; the statement waits for it, for a short time at most.
-#![forbid(unsafe_code)]
 
 use crate::cache::{EntryName, Key, QueryCache};
 use crate::session::{Ctx, Session, Step, WorkerTask};

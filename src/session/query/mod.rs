@@ -1,5 +1,4 @@
 //! From a client statement to its node: both query protocols, the fast path, routing, the console and the result cache.
-#![forbid(unsafe_code)]
 
 pub(super) mod balance_feedback;
 pub(super) mod catalog_lookup;

@@ -1,5 +1,4 @@
 //! Requests that the client has sent and that are not answered yet.
-#![forbid(unsafe_code)]
 
 use std::collections::VecDeque;
 use std::rc::Rc;

@@ -4,7 +4,6 @@
 //! It is not used within a transaction or a started batch, nor while requests are outstanding. The settings
 //! that results depend on besides the statement (role, search_path, DateStyle …) are queried from the server
 //! once, and again after a statement that may have changed them.
-#![forbid(unsafe_code)]
 
 use std::rc::Rc;
 

@@ -1,5 +1,4 @@
 //! Chooses the node for a statement: `route::rules`, adapted to the open transaction and batch.
-#![forbid(unsafe_code)]
 
 use crate::cluster::view::ClusterView;
 use crate::log;

@@ -1,5 +1,4 @@
 //! General path of the simple query protocol: one string at a time, answered before the next one is sent.
-#![forbid(unsafe_code)]
 
 use std::rc::Rc;
 

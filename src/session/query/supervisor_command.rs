@@ -1,7 +1,6 @@
 //! PGPOOL commands that the supervisor executes (`PGPOOL CANCEL`, `PGPOOL PAUSE` …), and their permissions.
 //!
 //! The message with the command stays at the head of the input until the supervisor has answered.
-#![forbid(unsafe_code)]
 
 use crate::admin::{self, Actor, AdminError, Command};
 use crate::session::{Ctx, ServerState, Session, Step, WorkerTask};

@@ -1,5 +1,4 @@
 //! Portals whose rows the client may change with `UPDATE … WHERE CURRENT OF`: they must be on the primary.
-#![forbid(unsafe_code)]
 
 use crate::route::WriteKind;
 use crate::session::{Ctx, Prepared, Session, Step};

@@ -1,5 +1,4 @@
 //! Sends batches, and passes the answers to the sessions.
-#![forbid(unsafe_code)]
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};

@@ -1,5 +1,4 @@
 //! The part of a session in a read batch.
-#![forbid(unsafe_code)]
 
 use std::rc::Rc;
 use std::time::Duration;

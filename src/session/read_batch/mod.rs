@@ -7,7 +7,6 @@
 //!
 //! `response` splits the response of the server, `dispatch` connects batches and sessions, `member` is the part of a
 //! session.
-#![forbid(unsafe_code)]
 
 mod dispatch;
 mod member;

@@ -1,5 +1,4 @@
 //! Splits the response to a batch into the answers of its members.
-#![forbid(unsafe_code)]
 
 use crate::wire::frame;
 

@@ -1,5 +1,4 @@
 //! Classifies requests: which nodes get the messages, and whether in an internal transaction. Pure.
-#![forbid(unsafe_code)]
 
 use super::plan::TargetNodes;
 use crate::sql::{Isolation, Kind, ParsedQuery, Statement};

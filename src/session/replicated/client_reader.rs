@@ -1,6 +1,5 @@
 //! Handles client messages. Simple queries are executed at once, extended-protocol messages are collected
 //! until Sync.
-#![forbid(unsafe_code)]
 
 use std::rc::Rc;
 

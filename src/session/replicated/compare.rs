@@ -1,5 +1,4 @@
 //! Compares the nodes' results of the same statements and finds the nodes that deviate. Pure.
-#![forbid(unsafe_code)]
 
 use crate::types::NodeId;
 

@@ -1,6 +1,5 @@
 //! Appends the values of added columns to the rows of a COPY. Pure: data of the client in, data for all nodes
 //! out.
-#![forbid(unsafe_code)]
 
 use std::fmt::Write;
 

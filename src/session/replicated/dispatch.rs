@@ -1,5 +1,4 @@
 //! Starts a request: selects its nodes and waits until these are connected.
-#![forbid(unsafe_code)]
 
 use super::classify::{Classification, check_begin_with_snapshot, classify, may_write_unknown_values};
 use super::plan::{ReplicationPlan, TargetNodes};

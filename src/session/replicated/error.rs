@@ -1,5 +1,4 @@
 //! Error messages for failed replication, for the client and the log.
-#![forbid(unsafe_code)]
 
 use super::plan::PlanError;
 use crate::log;

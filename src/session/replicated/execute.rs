@@ -1,6 +1,5 @@
 //! Executes the steps of a replication plan: sends messages and internal statements to nodes, reports the
 //! result to the client, detaches diverged nodes.
-#![forbid(unsafe_code)]
 
 use std::borrow::Cow;
 use std::collections::VecDeque;

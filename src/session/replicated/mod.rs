@@ -5,7 +5,6 @@
 //! next step, `compare` detects diverged nodes: these do no I/O. `client_reader` and `server_reader` handle
 //! messages, `execute` performs the steps, `snapshot` coordinates snapshots. Must not depend on the other
 //! modes' routing, pending effects and replay.
-#![forbid(unsafe_code)]
 
 mod classify;
 mod client_reader;

@@ -5,7 +5,6 @@
 //! sent to the other nodes. Outside a transaction of the client, an internal transaction surrounds the
 //! messages. It is committed on the main node last: until then, other sessions cannot see the writes, and
 //! they can be rolled back.
-#![forbid(unsafe_code)]
 
 use std::collections::VecDeque;
 

@@ -3,7 +3,6 @@
 //! A statement decides whether a request goes to one node or to all. So a change that the server has rejected or
 //! skipped must leave no trace in the registry. Not all nodes get a request that reads, or that fails on the main node.
 //! The others get its successful changes when they need the statement.
-#![forbid(unsafe_code)]
 
 use std::rc::Rc;
 

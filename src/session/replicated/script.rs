@@ -2,7 +2,6 @@
 //!
 //! As in PostgreSQL, they run in one transaction unless the text contains BEGIN or COMMIT, and an error skips
 //! the rest.
-#![forbid(unsafe_code)]
 
 use super::{Batch, ReplicatedSession, ReplicatedStatement, Replication, RequestEnd};
 use crate::session::client::close::ErrorReply;

@@ -4,7 +4,6 @@
 //! A failed statement does not return the values it has taken, so the order of statements alone does not keep
 //! sequences equal. The main node is asked for their state, under an advisory lock that blocks other sessions
 //! which need values. The other nodes are set to this state before they run the same statement.
-#![forbid(unsafe_code)]
 
 use crate::sql::{Kind, Name, Statement, quote_literal};
 

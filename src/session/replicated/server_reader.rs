@@ -1,7 +1,6 @@
 //! Handles responses of replicated nodes. The client gets the response of one node, but its end only after
 //! all nodes have done the same. Of the other nodes' responses, only tags, errors and internal results are
 //! kept.
-#![forbid(unsafe_code)]
 
 use super::compare::NodeResponse;
 use super::plan::{PlanError, PlanPhase};

@@ -4,7 +4,6 @@
 //! snapshot on all its nodes before its first statement that needs one, and `shm::SnapshotLock` blocks
 //! commits of writes meanwhile. So the client's transaction may read on any node. A read outside a
 //! transaction takes a snapshot only on its own node.
-#![forbid(unsafe_code)]
 
 use std::time::Duration;
 

@@ -1,6 +1,5 @@
 //! Prepares a statement for replication: parses it, replaces values that would differ by node, checks whether
 //! it only reads. If the catalog must be queried for that, the statement is processed again afterwards.
-#![forbid(unsafe_code)]
 
 use std::borrow::Cow;
 use std::rc::Rc;

@@ -2,7 +2,6 @@
 //!
 //! A node that misses writes must be detached. But if the server still runs, it is enough to end the session:
 //! its transaction is then rolled back on all nodes.
-#![forbid(unsafe_code)]
 
 use super::ReplicatedSession;
 use crate::pool::{Checkout, Failure, FailureKind};

@@ -1,6 +1,5 @@
 //! Lets the main node evaluate values that would differ by node: current time, random values, sequence
 //! values.
-#![forbid(unsafe_code)]
 
 use super::copy_rows::CopyRows;
 use super::plan::{PlanPhase, TargetNodes};

@@ -1,5 +1,4 @@
 //! Attaches a node to the session and brings it up to date: connection, settings, transaction.
-#![forbid(unsafe_code)]
 
 use std::time::{Duration, Instant};
 

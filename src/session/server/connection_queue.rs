@@ -1,5 +1,4 @@
 //! Waiting for a server connection that other sessions use (`pool_mode`).
-#![forbid(unsafe_code)]
 
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,4 @@
 //! The server connections of a session.
-#![forbid(unsafe_code)]
 
 use std::time::Instant;
 

@@ -3,7 +3,6 @@
 //! WAIT FOR LSN is sent in the same message as a simple query, or together with a complete batch, in the same
 //! implicit transaction. If the standby does not catch up in time, the server skips the read, and it is
 //! retried on the primary.
-#![forbid(unsafe_code)]
 
 use crate::cache::Batch;
 use crate::catalog::relcache::wait_for_lsn_sql;

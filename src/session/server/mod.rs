@@ -1,5 +1,4 @@
 //! The server connections of a session: attaching, reading responses, and sharing them between sessions.
-#![forbid(unsafe_code)]
 
 pub(super) mod attach;
 pub(super) mod connection_queue;

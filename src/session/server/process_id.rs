@@ -2,7 +2,6 @@
 //! no process has, if the session starts without a server connection.
 //!
 //! Later the session may use other server processes, on standbys or after a transaction (`pool_mode`).
-#![forbid(unsafe_code)]
 
 use crate::session::{ClientIdentity, Ctx, Session, SessionPhase};
 

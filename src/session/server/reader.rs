@@ -2,7 +2,6 @@
 //!
 //! Short messages and those that must be parsed are handled when they are complete; others are streamed.
 //! `responses` decides what to do with each message.
-#![forbid(unsafe_code)]
 
 use super::responses::ResponseAction;
 use crate::net::HIGH_WATER;

@@ -2,7 +2,6 @@
 //!
 //! Most messages are recognized by type and length alone. Only messages that end a query, report an error or
 //! a parameter, start a COPY or answer an internal query are parsed.
-#![forbid(unsafe_code)]
 
 use std::rc::Rc;
 

@@ -4,7 +4,6 @@
 //! Session state is restored on the next connection: settings by `attach`, statements by
 //! `prepared_statements`. A connection with state that cannot be restored (`pinned`, `temp_tables`) stays
 //! with the session.
-#![forbid(unsafe_code)]
 
 use std::rc::Rc;
 use std::time::Instant;

@@ -1,5 +1,4 @@
 //! Finds the statements that EXECUTE runs: they decide about routing and the effects on the session.
-#![forbid(unsafe_code)]
 
 use std::rc::Rc;
 

@@ -2,7 +2,6 @@
 //!
 //! A SET runs on one node; the others get it before their next statement. Transactions and savepoints revert
 //! settings here as they do in the server.
-#![forbid(unsafe_code)]
 
 use std::rc::Rc;
 

@@ -5,7 +5,6 @@
 //! prepares on another connection could silently have other types, and the client would misread the rows. So
 //! it gets the parameter types that the client knows, and its result types are compared before the client's
 //! next message is sent.
-#![forbid(unsafe_code)]
 
 use std::hash::{BuildHasher, RandomState};
 use std::rc::Rc;

@@ -2,7 +2,6 @@
 //!
 //! It reads those of a prepared statement only once. If pgbalancer prepares the statement on another connection
 //! after SET, the literals must not change: neither letters (`client_encoding`) nor dates (`DateStyle`, `TimeZone`).
-#![forbid(unsafe_code)]
 
 use std::hash::{Hash, Hasher};
 

@@ -1,6 +1,5 @@
 //! State that follows the session to every server: settings, prepared statements, temporary tables, the transaction
 //! and the writes that later reads must see.
-#![forbid(unsafe_code)]
 
 pub(super) mod executed_statements;
 pub(super) mod guc;

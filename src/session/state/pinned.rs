@@ -3,7 +3,6 @@
 //!
 //! Derived from the text of successful statements; what functions do is not visible. In case of doubt the
 //! state is assumed to exist: ending a session is safer than losing an advisory lock unnoticed.
-#![forbid(unsafe_code)]
 
 use crate::sql::{Advisory, Kind, Statement};
 

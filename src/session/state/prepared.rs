@@ -1,6 +1,5 @@
 //! The registry of prepared statements and portals. It includes those that pgbalancer answers itself, since all
 //! share their names, and those of replicated sessions.
-#![forbid(unsafe_code)]
 
 use std::collections::VecDeque;
 use std::rc::Rc;

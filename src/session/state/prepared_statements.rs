@@ -3,7 +3,6 @@
 //!
 //! Parse and PREPARE share their names, as in the server. Statements that the session has closed are closed
 //! on the other nodes before their next use.
-#![forbid(unsafe_code)]
 
 use std::rc::Rc;
 

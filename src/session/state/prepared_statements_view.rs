@@ -1,5 +1,4 @@
 //! Completes `pg_prepared_statements`: a node has only those statements of the session that were used there.
-#![forbid(unsafe_code)]
 
 use super::prepared_statements::put_prepare;
 use crate::pool::{InternalQuery, OutstandingRequest};

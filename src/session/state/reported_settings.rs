@@ -2,7 +2,6 @@
 //!
 //! Without the report, a read on another node would use the old value after a function has changed it. So reads stay
 //! on the write node after functions whose source changes settings.
-#![forbid(unsafe_code)]
 
 use std::borrow::Cow;
 

@@ -2,7 +2,6 @@
 //!
 //! One undo stack restores settings, temporary tables, LISTEN channels and cursors after a rollback. Advisory locks
 //! survive it.
-#![forbid(unsafe_code)]
 
 use std::rc::Rc;
 

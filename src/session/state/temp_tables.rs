@@ -2,7 +2,6 @@
 //!
 //! Functions, DO and CALL may create others unseen: the list is then uncertain, and with `check_temp_table =
 //! catalog` the session queries the catalog before its next read.
-#![forbid(unsafe_code)]
 
 use crate::sql::{Kind, Name, Statement};
 

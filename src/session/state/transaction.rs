@@ -4,7 +4,6 @@
 //! only read, so it is ended there after the write node. A BEGIN without options is answered by pgbalancer
 //! (`fast_path`); the write node gets it with the first statement sent there, so a transaction that only
 //! reads on a standby is never opened on the primary.
-#![forbid(unsafe_code)]
 
 use std::borrow::Cow;
 use std::time::Instant;

@@ -2,7 +2,6 @@
 //!
 //! PostgreSQL accepts most changes only before the first query. Since the transaction may have read on
 //! another node than the one that gets the statement, that node must know of the query.
-#![forbid(unsafe_code)]
 
 use crate::session::{Ctx, Session};
 use crate::sql::{BeginOptions, Isolation, Kind, ParsedQuery, is_false};

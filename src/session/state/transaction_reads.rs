@@ -6,7 +6,6 @@
 //! At REPEATABLE READ and above, all statements see the snapshot of the first one. If the transaction may
 //! write, that snapshot must be on the write node: only there, PostgreSQL finds conflicts with later commits.
 //! A snapshot cannot move: if it is on a standby, a read of tables that needs the write node fails.
-#![forbid(unsafe_code)]
 
 use crate::route::{Catalog, OnWrite, RouteConfig, Volatility};
 use crate::session::client::close::ErrorReply;

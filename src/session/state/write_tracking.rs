@@ -3,7 +3,6 @@
 //! `read_after_write`: a read goes to a standby only if that has replayed these commits. Their WAL position
 //! is queried from the primary when it is needed, not at each commit. The position of the standby comes from
 //! the replication check or from other sessions, or is queried.
-#![forbid(unsafe_code)]
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};

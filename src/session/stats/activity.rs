@@ -1,5 +1,4 @@
 //! Reports the activity of a session: statement log, counters, row in shared memory, process title.
-#![forbid(unsafe_code)]
 
 use std::rc::Rc;
 use std::sync::atomic::Ordering::Relaxed;

@@ -1,5 +1,4 @@
 //! Reports of the activity of a session: its row in shared memory, statement timing and the protocol log.
-#![forbid(unsafe_code)]
 
 pub(super) mod activity;
 pub(super) mod protocol_log;

@@ -1,6 +1,5 @@
 //! Logs protocol messages of clients (`log_client_messages`) and servers (`log_backend_messages`). Called
 //! only if the parameter is on. Names and formats are pgpool-II's.
-#![forbid(unsafe_code)]
 
 use crate::config::LogBackendMessages;
 use crate::log::{Level, Line};

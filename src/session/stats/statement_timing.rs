@@ -1,6 +1,5 @@
 //! Measures statements from sending to the message that completes them, counts them in shared memory and logs
 //! slow ones. The time is that of the event loop, which costs no system call.
-#![forbid(unsafe_code)]
 
 use std::collections::VecDeque;
 use std::rc::Rc;

@@ -1,5 +1,4 @@
 //! Shows in reports that a session waits, with the statement that no server has received yet.
-#![forbid(unsafe_code)]
 
 use crate::session::{Activity, Ctx, Session, SessionPhase};
 use crate::shm::{SessionStatus, WaitRow};

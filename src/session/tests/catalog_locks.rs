@@ -1,5 +1,4 @@
 //! Catalog queries leave no locks and no snapshot in the client's transaction.
-#![forbid(unsafe_code)]
 
 use super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, error, query};
 use super::{NO_MESSAGES, parse_bind_execute};

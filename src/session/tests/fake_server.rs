@@ -1,5 +1,4 @@
 //! Model of a PostgreSQL server connection: responds to messages as far as a session depends on it.
-#![forbid(unsafe_code)]
 
 use std::cell::RefCell;
 use std::collections::{HashMap, HashSet, VecDeque};

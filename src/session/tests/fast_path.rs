@@ -1,5 +1,4 @@
 //! Fast path: when it is used, and that clients see no difference.
-#![forbid(unsafe_code)]
 
 use super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, error, query};
 use super::{SYNC, extended_response, parse_bind_execute};

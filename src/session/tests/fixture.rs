@@ -1,5 +1,4 @@
 //! Test fixture: a session without sockets, with two nodes that respond as the test specifies.
-#![forbid(unsafe_code)]
 
 use std::collections::HashMap;
 use std::path::Path;

@@ -1,5 +1,4 @@
 //! The client never gets rows with other types than it knows of their prepared statement.
-#![forbid(unsafe_code)]
 
 use super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, query};
 use super::{NO_MESSAGES, SYNC, extended_response, parse, parse_bind_execute};

@@ -1,5 +1,4 @@
 //! Reads that wait on a standby of PostgreSQL 19 until it has replayed the session's last commit.
-#![forbid(unsafe_code)]
 
 use super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, query};
 use super::{NO_MESSAGES, extended_response, parse_bind_execute};

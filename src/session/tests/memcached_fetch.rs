@@ -1,5 +1,4 @@
 //! Results in memcached: a statement waits for the cached result and handles events that happen meanwhile.
-#![forbid(unsafe_code)]
 
 use std::rc::Rc;
 

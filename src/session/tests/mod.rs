@@ -1,5 +1,4 @@
 //! Tests of session behaviour over a fake transport.
-#![forbid(unsafe_code)]
 
 mod catalog_locks;
 mod connection_loss;

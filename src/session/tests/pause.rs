@@ -1,5 +1,4 @@
 //! PAUSE holds new transactions, not running ones, and does not count towards failover_wait_timeout.
-#![forbid(unsafe_code)]
 
 use super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, query};
 use super::{NO_MESSAGES, parse_bind_execute};

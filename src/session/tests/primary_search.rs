@@ -1,5 +1,4 @@
 //! Without a replication check, a session finds the primary before its first write.
-#![forbid(unsafe_code)]
 
 use super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, query};
 use super::{NO_MESSAGES, parse_bind_execute};

@@ -1,5 +1,4 @@
 //! Clients see one process ID for their session.
-#![forbid(unsafe_code)]
 
 use super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, query};
 use super::{SYNC, parse};

@@ -1,5 +1,4 @@
 //! Random messages in random fragments: the responses through a session equal those of a single server.
-#![forbid(unsafe_code)]
 
 use std::cell::RefCell;
 use std::rc::Rc;

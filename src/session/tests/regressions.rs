@@ -1,5 +1,4 @@
 //! Regression tests for faults that left a client waiting or gave it a wrong result.
-#![forbid(unsafe_code)]
 
 use super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, error, query};
 use super::{NO_MESSAGES, SYNC, bind, extended_response, parse, parse_bind_execute};

@@ -1,5 +1,4 @@
 //! Settings that functions change are repeated on other nodes if the server reports them.
-#![forbid(unsafe_code)]
 
 use super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, error, query};
 use super::{extended_response, parse_bind_execute};

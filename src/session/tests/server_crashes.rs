@@ -1,5 +1,4 @@
 //! Server crashes at any point of the protocol: every request is answered, and nothing is written twice.
-#![forbid(unsafe_code)]
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,4 @@
 //! A prepared statement's name means the same on every node, also if a node has missed its Close.
-#![forbid(unsafe_code)]
 
 use proptest::prelude::*;
 

@@ -1,5 +1,4 @@
 //! Long messages that are streamed to the client are not interrupted by messages of pgbalancer itself.
-#![forbid(unsafe_code)]
 
 use super::fixture::{CLIENT, STANDBY, SessionFixture, query};
 use super::parse_bind_execute;

@@ -1,5 +1,4 @@
 //! Time limits: cancel requests that come too late or have no effect, and statements that wait.
-#![forbid(unsafe_code)]
 
 use std::time::Duration;
 

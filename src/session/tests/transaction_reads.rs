@@ -1,5 +1,4 @@
 //! A transaction reads on one node, which its first read chooses.
-#![forbid(unsafe_code)]
 
 use super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, error, query};
 use super::{NO_MESSAGES, SYNC, extended_response, parse_bind_execute};

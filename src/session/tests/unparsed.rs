@@ -1,5 +1,4 @@
 //! Statements that the grammar does not accept, and texts in other encodings than UTF-8.
-#![forbid(unsafe_code)]
 
 use super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, query};
 use super::{extended_response, fail_on_the_standby, parse_bind_execute};

@@ -1,5 +1,4 @@
 //! Replication connections: the client gets complete messages, or an error that says why the stream ends.
-#![forbid(unsafe_code)]
 
 use super::fixture::{CLIENT, PRIMARY, STANDBY, SessionFixture, complete, query};
 use crate::net::HIGH_WATER;

@@ -1,5 +1,4 @@
 //! Passes the shared memory to the new program, which reports the sessions of the old ones.
-#![forbid(unsafe_code)]
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};

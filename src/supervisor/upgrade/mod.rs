@@ -5,7 +5,6 @@
 //! end in their own processes. While both run, a link carries cancel requests for old sessions, the stop
 //! command and node states. Only one of the two decides about nodes; the other follows. If the new program
 //! fails to start, nothing changes.
-#![forbid(unsafe_code)]
 
 mod memory;
 mod nodes;

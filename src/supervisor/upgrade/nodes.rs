@@ -1,5 +1,4 @@
 //! Node states during an upgrade: one of the two programs decides, the other follows.
-#![forbid(unsafe_code)]
 
 use super::{ServiceOwner, UpgradeMessage, send_message};
 use crate::cluster::failover::{Input, NodeStates, Request};

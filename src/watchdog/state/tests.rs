@@ -1,5 +1,4 @@
 //! Tests of one member that receives packets from others.
-#![forbid(unsafe_code)]
 
 use super::*;
 use crate::watchdog::payload::{self, to_json};

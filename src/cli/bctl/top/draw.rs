@@ -1,5 +1,4 @@
 //! Formats the screen of `top` as text, independent of the terminal.
-#![forbid(unsafe_code)]
 
 use serde_json::Value;
 

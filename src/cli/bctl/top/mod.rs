@@ -1,5 +1,4 @@
 //! `bctl top`: refreshes the screen until `q` or Ctrl-C.
-#![forbid(unsafe_code)]
 
 mod draw;
 mod screen;

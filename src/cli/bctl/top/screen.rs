@@ -1,5 +1,4 @@
 //! Terminal in raw mode with the alternate screen. Dropping the value restores it.
-#![forbid(unsafe_code)]
 
 use std::io::{self, IsTerminal, Read};
 use std::os::fd::AsFd;

@@ -1,5 +1,4 @@
 //! Failover and switchover with server tasks in place of scripts.
-#![forbid(unsafe_code)]
 
 use super::*;
 

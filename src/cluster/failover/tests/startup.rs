@@ -1,5 +1,4 @@
 //! Servers that start after pgbalancer, and nodes that an operator has detached.
-#![forbid(unsafe_code)]
 
 use super::*;
 

@@ -1,5 +1,4 @@
 //! Result of a switchover, which is reported to the operator.
-#![forbid(unsafe_code)]
 
 use super::*;
 

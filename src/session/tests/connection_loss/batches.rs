@@ -1,5 +1,4 @@
 //! Connection loss in the middle of batches and messages.
-#![forbid(unsafe_code)]
 
 use super::super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, query};
 use super::super::{NO_MESSAGES, bind, extended_response, parse_bind_execute};

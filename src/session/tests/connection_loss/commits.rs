@@ -1,5 +1,4 @@
 //! Lost COMMIT and ROLLBACK: the client gets the result if it is known, otherwise 08007.
-#![forbid(unsafe_code)]
 
 use super::super::fixture::{PRIMARY, STANDBY, complete, query};
 use super::super::{NO_MESSAGES, parse_bind_execute};

@@ -1,5 +1,4 @@
 //! Connection loss during COPY.
-#![forbid(unsafe_code)]
 
 use super::super::fixture::{PRIMARY, SessionFixture, query};
 use super::super::{NO_MESSAGES, parse_bind_execute};

@@ -1,5 +1,4 @@
 //! Cases beyond that table: partial responses, nodes dropped without a connection loss, waiting requests.
-#![forbid(unsafe_code)]
 
 use super::super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, error, query};
 use super::super::{NO_MESSAGES, extended_response, parse_bind_execute};

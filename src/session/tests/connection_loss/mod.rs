@@ -1,6 +1,5 @@
 //! Loss of a server connection: tests each row of the table in doc/architecture.md, for each protocol and
 //! node.
-#![forbid(unsafe_code)]
 
 mod batches;
 mod commits;

@@ -1,5 +1,4 @@
 //! Sessions with state that cannot be restored are closed when their node is lost.
-#![forbid(unsafe_code)]
 
 use super::super::NO_MESSAGES;
 use super::super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, query};

@@ -1,5 +1,4 @@
 //! Read-only errors (25006) from the primary: the node may have become a standby.
-#![forbid(unsafe_code)]
 
 use super::super::fixture::{PRIMARY, STANDBY, SessionFixture, query};
 use super::super::{NO_MESSAGES, parse_bind_execute};

@@ -1,5 +1,4 @@
 //! Reads outside a transaction are replayed once, unless the client has received a row.
-#![forbid(unsafe_code)]
 
 use super::super::fixture::{PRIMARY, STANDBY, SessionFixture, error, query};
 use super::super::{NO_MESSAGES, parse_bind_execute};

@@ -1,5 +1,4 @@
 //! Shutdown notices of servers, and detaching of nodes by an operator.
-#![forbid(unsafe_code)]
 
 use super::super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, query};
 use super::super::{NO_MESSAGES, extended_response, parse_bind_execute};

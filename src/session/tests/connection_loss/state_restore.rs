@@ -1,5 +1,4 @@
 //! The session's state is restored on the new primary.
-#![forbid(unsafe_code)]
 
 use super::super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, query};
 use super::super::{extended_response, parse_bind_execute};

@@ -1,5 +1,4 @@
 //! A transaction on a lost node fails, and pgbalancer keeps it failed until the client ends it.
-#![forbid(unsafe_code)]
 
 use super::super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, error, query};
 use super::super::{NO_MESSAGES, bind, extended_response, parse_bind_execute};

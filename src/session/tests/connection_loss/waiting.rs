@@ -1,5 +1,4 @@
 //! Waiting for a primary during a failover, by existing sessions and by new clients.
-#![forbid(unsafe_code)]
 
 use super::super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, query};
 use super::super::{NO_MESSAGES, parse_bind_execute};
