@@ -76,6 +76,7 @@ check 'the image has at most 80 MB' [ "$(stat -c %s "$PACKAGES/pgbalancer-image.
 start_servers
 write_variables
 mount_image
+check 'the image has the licences of the libraries' has_notices
 (in_image "$SCRIPTS/entrypoint.sh" "$SCRIPTS/run.sh") >"$WORK/log" 2>&1 &
 CONTAINER=$!
 check 'the first query succeeds' wait_for 30 'the first query' sql app 'SELECT 1'

@@ -63,6 +63,7 @@ replaces_pgpool() {
 serves() {
     local conf=$SYSTEM/etc/pgbalancer/pgbalancer.conf load old sum
     check 'the package is installed' inside sh -c "$1"
+    check 'it has the licences of the libraries' has_notices
     PORT=$(free_port)
     sed -i "s/^backend_hostname0 = .*/backend_hostname0 = '127.0.0.1'\nbackend_port0 = $PRIMARY/
         s/^#backend_hostname1 = .*/backend_hostname1 = '127.0.0.1'\nbackend_port1 = $STANDBY/
