@@ -1,5 +1,5 @@
 # Short names for scripts/. Each script installs the packages that it needs (scripts/need).
-.PHONY: build release install packages packages-check demo demo-check test bench check clean
+.PHONY: build release install packages packages-check demo demo-check test test-hosts test-interop test-long bench check clean
 
 build:
 	scripts/build
@@ -25,6 +25,16 @@ demo-check:
 
 test:
 	scripts/test
+
+test-hosts:
+	scripts/test --hosts
+
+test-interop:
+	scripts/test --interop
+
+test-long:
+	scripts/test --long
+	scripts/fuzz
 
 bench:
 	scripts/bench

@@ -1,5 +1,4 @@
 //! Tests of both backends over real socket pairs.
-#![forbid(unsafe_code)]
 
 use std::io::{Read, Write};
 use std::os::fd::OwnedFd;
@@ -88,19 +87,14 @@ impl Pair {
     }
 }
 
-/// Runs each case with each backend that the kernel allows.
+/// Runs each case with each backend.
 macro_rules! cases {
     ($($case:ident)*) => {
         mod epoll {
             $(#[test] fn $case() { super::$case(super::Method::Epoll); })*
         }
         mod io_uring {
-            $(#[test] fn $case() {
-                match super::Net::probe() {
-                    Ok(()) => super::$case(super::Method::IoUring),
-                    Err(e) => eprintln!("skipped, the kernel does not allow io_uring: {e}"),
-                }
-            })*
+            $(#[test] fn $case() { super::$case(super::Method::IoUring); })*
         }
     };
 }

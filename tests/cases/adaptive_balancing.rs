@@ -38,7 +38,10 @@ impl BalancingFixture {
         ] {
             cluster.prepare(&database, &sql);
         }
-        let conf = Conf::of(cluster).weights([0, 1, 1]).set("load_balance_algorithm", algorithm);
+        let conf = Conf::of(cluster)
+            .with_fixed_read_node()
+            .weights([0, 1, 1])
+            .set("load_balance_algorithm", algorithm);
         let conf = conf.set("rest_api_enabled", "on").set("num_init_children", "4");
         let balancer = Balancer::start(change(conf));
         balancer.wait_roles();
@@ -122,7 +125,9 @@ fn failing_node_gets_few_reads_and_counts_its_errors() {
 
 #[test]
 fn least_connections_forgets_aborted_statements() {
-    let fixture = BalancingFixture::new("learned_least", "least_connections", |conf| conf);
+    let fixture = BalancingFixture::new("learned_least", "least_connections", |conf| {
+        conf.set("sessions_per_child", "1").set("num_init_children", "8")
+    });
     let mut asker = fixture.client();
     for ending in ["cancel", "leave", "kill"] {
         let mut sleeper = fixture.client();

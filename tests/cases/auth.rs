@@ -225,7 +225,7 @@ fn start_with_scram(conf: Conf, passwd: &str) -> Balancer {
 #[test]
 fn scram_verifier_alone_suffices_for_backend_login() {
     // No clear-text password is stored: the login to the backends uses the key from the client's SCRAM proof.
-    let conf = Conf::of(shared()).set("num_init_children", "1").weights([0, 1, 0]);
+    let conf = Conf::of(shared()).with_fixed_read_node().set("num_init_children", "1").weights([0, 1, 0]);
     let balancer = start_with_scram(conf, &format!("scram_user:{}\n", verifier("scram_user")));
     let target = balancer.target("postgres").with_user("scram_user");
     for (password, ok) in [("wrong", false), ("scram_user_secret", true), ("wrong", false)] {
@@ -244,37 +244,6 @@ fn scram_verifier_alone_suffices_for_backend_login() {
             assert!(ran.out.ends_with(want), "{sql}: {}", ran.out);
         }
     }
-}
-
-/// The session continues and logs in to the new primary with the key from the client's SCRAM proof.
-#[test]
-fn session_logs_in_to_new_primary_with_scram_key() {
-    let cluster = Cluster::private();
-    let verifier =
-        cluster.on_primary("postgres", "SELECT rolpassword FROM pg_authid WHERE rolname = 'scram_user'");
-    let (_scripts, script) =
-        super::failover_under_load::promote_script(&cluster, "exec PG_CTL -D \"$1\" -w promote");
-    let conf = Conf::of(&cluster).with_data_directories(&cluster).weights([1, 0, 0]);
-    let conf = conf.set("failover_command", &format!("'{} %R'", script.display()));
-    let balancer = start_with_scram(conf, &format!("scram_user:{verifier}\n"));
-    balancer.wait_roles();
-    let target = balancer.target("postgres").with_user("scram_user");
-    let mut client = tools::python(&target, "stays.py");
-    client.env("PGPASSWORD", "scram_user_secret").stdin(Stdio::piped()).stdout(Stdio::piped());
-    let mut client = client.spawn().unwrap();
-    let (mut input, output) = (client.stdin.take().unwrap(), client.stdout.take().unwrap());
-    let mut answers = BufReader::new(output).lines();
-    let mut ask = |sql: &str| {
-        writeln!(input, "{sql}").unwrap();
-        answers.next().expect("an answer").unwrap()
-    };
-    let port = |node: usize| format!("scram_user {}", cluster.nodes[node].port);
-    let who = "/*NO LOAD BALANCE*/ SELECT concat_ws(' ', session_user, inet_server_port())";
-    assert_eq!(ask(who), port(0));
-    cluster.nodes[0].kill();
-    assert_eq!(ask(who), port(1));
-    drop(input);
-    assert!(client.wait().unwrap().success());
 }
 
 #[test]
@@ -311,4 +280,39 @@ fn mismatched_scram_verifier_is_logged_with_hint() {
     let ran = log_in(&balancer.target("postgres").with_user("scram_user"), "pencil");
     assert!(!ran.ok && ran.err.contains("has another salt or iteration count"), "{}", ran.err);
     assert!(balancer.log_contains("store in pool_passwd the rolpassword of pg_authid"));
+}
+
+mod interop {
+    use super::*;
+
+    /// The session continues and logs in to the new primary with the key from the client's SCRAM proof.
+    #[test]
+    fn session_logs_in_to_new_primary_with_scram_key() {
+        let cluster = Cluster::private();
+        let verifier =
+            cluster.on_primary("postgres", "SELECT rolpassword FROM pg_authid WHERE rolname = 'scram_user'");
+        let (_scripts, script) =
+            crate::hosts::failover_under_load::promote_script(&cluster, "exec PG_CTL -D \"$1\" -w promote");
+        let conf = Conf::of(&cluster).with_data_directories(&cluster).weights([1, 0, 0]);
+        let conf = conf.set("failover_command", &format!("'{} %R'", script.display()));
+        let balancer = start_with_scram(conf, &format!("scram_user:{verifier}\n"));
+        balancer.wait_roles();
+        let target = balancer.target("postgres").with_user("scram_user");
+        let mut client = tools::python(&target, "stays.py");
+        client.env("PGPASSWORD", "scram_user_secret").stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut client = client.spawn().unwrap();
+        let (mut input, output) = (client.stdin.take().unwrap(), client.stdout.take().unwrap());
+        let mut answers = BufReader::new(output).lines();
+        let mut ask = |sql: &str| {
+            writeln!(input, "{sql}").unwrap();
+            answers.next().expect("an answer").unwrap()
+        };
+        let port = |node: usize| format!("scram_user {}", cluster.nodes[node].port);
+        let who = "/*NO LOAD BALANCE*/ SELECT concat_ws(' ', session_user, inet_server_port())";
+        assert_eq!(ask(who), port(0));
+        cluster.nodes[0].kill();
+        assert_eq!(ask(who), port(1));
+        drop(input);
+        assert!(client.wait().unwrap().success());
+    }
 }

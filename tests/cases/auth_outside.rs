@@ -123,56 +123,6 @@ fn a_certificate_is_asked_for_only_over_tls() {
     assert_accepted(&balancer, "bob", "");
 }
 
-#[test]
-fn ldap_simple_bind_uses_prefix_and_suffix() {
-    let slapd = Slapd::start();
-    let port = slapd.port;
-    // No server listens on 127.0.0.2.
-    let balancer = start(
-        &format!(
-            "host all all all ldap ldapserver=\"127.0.0.2 127.0.0.1\" ldapport={port} ldapprefix=uid= \
-             ldapsuffix=\",ou=people,dc=test\"\n"
-        ),
-        "scram_user:TEXTscram_user_secret\n",
-    );
-    let refused = "LDAP authentication failed for user";
-    assert_accepted(&balancer, "alice", "alice_secret");
-    assert_accepted(&balancer, "scram_user", "scram_user_secret");
-    assert_refused(&balancer, "alice", "wrong", refused);
-    assert_refused(&balancer, "bob", "bob_secret", refused);
-    assert_refused(&balancer, "alice", "", "password");
-    assert!(balancer.log_contains("LDAP login failed for user \"uid=alice,ou=people,dc=test\""));
-    assert!(!balancer.log_contains("alice_secret"));
-}
-
-#[test]
-fn ldap_search_and_bind_finds_unique_user() {
-    let slapd = Slapd::start();
-    let hba = format!(
-        "host all all all ldap ldapurl=\"ldap://127.0.0.1:{}/dc=test?uid?sub\" backend_use_passwd=1\n",
-        slapd.port
-    );
-    shared().on_primary("postgres", "DROP ROLE IF EXISTS \"star*user\"");
-    // A reused cluster may still have the role.
-    shared().on_primary("postgres", "DROP ROLE IF EXISTS \"star*user\"");
-    shared().on_primary("postgres", "CREATE ROLE \"star*user\" LOGIN");
-    let balancer = start(&hba, "");
-    assert_accepted(&balancer, "alice", "alice_secret");
-    // With backend_use_passwd the LDAP password is also used for the backends.
-    assert_accepted(&balancer, "scram_user", "scram_user_secret");
-    // A star in a name is no wildcard.
-    assert_accepted(&balancer, "star*user", "star*user_secret");
-    assert_refused(&balancer, "alic*", "alice_secret", "LDAP authentication failed");
-    assert_refused(&balancer, "alice", "wrong", "LDAP authentication failed");
-    assert_refused(&balancer, "twin", "twin_secret", "LDAP authentication failed");
-    for text in ["LDAP user \"twin\" is not unique", "LDAP user \"alic*\" does not exist"] {
-        balancer.wait_log(text);
-    }
-    // Without the option there is no password for the backends.
-    let balancer = start(&hba.replace(" backend_use_passwd=1", ""), "");
-    assert_refused(&balancer, "scram_user", "scram_user_secret", "failed to authenticate with backend");
-}
-
 /// Answers DNS SRV queries for LDAP in the domain `test`: first port 1, which is closed, then `port`.
 fn answer_srv_queries(socket: &UdpSocket, port: u16) {
     let mut question = [0; 512];
@@ -207,129 +157,185 @@ fn answer_srv_queries(socket: &UdpSocket, port: u16) {
 }
 
 #[test]
-fn ldap_servers_are_found_by_dns_srv_records() {
-    if !namespace::enter_namespace("cases::auth_outside::ldap_servers_are_found_by_dns_srv_records") {
-        return;
-    }
-    let (_names, socket) = namespace::capture_dns_queries();
-    let slapd = Slapd::start();
-    let port = slapd.port;
-    std::thread::spawn(move || answer_srv_queries(&socket, port));
-    let cluster = Cluster::without_standbys();
-    let conf = Conf::of(&cluster).set("enable_pool_hba", "on").set("num_init_children", "1");
-    let rules = "host all alice all ldap \"ldapbasedn=ou=people,dc=test\"\nhost all postgres all trust\n\
-                 host all bob all ldap ldapbasedn=dc=elsewhere\n";
-    let balancer = Balancer::start_with(conf, &[("pool_hba.conf", rules)]);
-    assert_accepted(&balancer, "alice", "alice_secret");
-    assert_refused(&balancer, "alice", "wrong", "LDAP authentication failed");
-    assert_refused(&balancer, "bob", "bob_secret", "LDAP authentication failed");
-    balancer.wait_log("could not find DNS SRV records for \"elsewhere\"");
-}
-
-#[test]
-fn ldap_over_tls_requires_a_trusted_certificate() {
-    let slapd = Slapd::start();
-    let hba = format!(
-        "host all alice all ldap ldapserver=127.0.0.1 ldapport={} ldaptls=1 ldapbasedn=dc=test\n\
-         host all scram_user all ldap ldapurl=\"ldaps://127.0.0.1:{}/dc=test??sub\" backend_use_passwd=1\n",
-        slapd.port, slapd.tls_port
-    );
-    let trusted = slapd.dir.path().join("cert.pem");
-    let balancer = Balancer::start_with_launcher(conf(), |dir| {
-        process::write(&dir.join("pool_hba.conf"), &hba);
-        vec!["env".to_owned(), format!("SSL_CERT_FILE={}", trusted.display())]
-    });
-    for user in ["alice", "scram_user"] {
-        assert_accepted(&balancer, user, &format!("{user}_secret"));
-        assert_refused(&balancer, user, "wrong", "LDAP authentication failed");
-    }
-    let balancer = start(&hba, "");
-    for user in ["alice", "scram_user"] {
-        assert_refused(&balancer, user, &format!("{user}_secret"), "LDAP authentication failed");
-    }
-    balancer.wait_log("check its certificate");
-}
-
-/// All clients are in one worker.
-#[test]
-fn hung_ldap_server_delays_only_waiting_clients() {
-    let slapd = Slapd::start();
-    let balancer = start(
-        &format!(
-            "host all alice all ldap ldapserver=127.0.0.1 ldapport={} ldapbasedn=dc=test\n\
-             host all bob all trust\n",
-            slapd.port
-        ),
-        "",
-    );
-    slapd.signal(Signal::SIGSTOP);
-    let target = balancer.target("postgres").with_user("alice");
-    let mut waiting = tools::psql(&target)
-        .args(["-c", "SELECT 1"])
-        .env("PGPASSWORD", "alice_secret")
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .spawn()
-        .unwrap();
-    let mut leaving =
-        tools::psql(&target).args(["-c", "SELECT 1"]).env("PGPASSWORD", "alice_secret").spawn().unwrap();
-    let threads = || {
-        let tasks = |pid: &i32| std::fs::read_dir(format!("/proc/{pid}/task")).map_or(0, Iterator::count);
-        balancer.children().iter().map(tasks).max()
-    };
-    wait::until_true("both LDAP requests", || threads() >= Some(3));
-    leaving.kill().unwrap();
-    leaving.wait().unwrap();
-    for _ in 0..3 {
-        assert_accepted(&balancer, "bob", "");
-    }
-    assert!(waiting.try_wait().unwrap().is_none());
-    slapd.signal(Signal::SIGCONT);
-    assert!(waiting.wait().unwrap().success());
-    assert_accepted(&balancer, "alice", "alice_secret");
-}
-
-#[test]
-fn ldap_login_ends_after_authentication_timeout() {
-    let slapd = Slapd::start();
-    let hba = format!(
-        "host all alice all ldap ldapserver=127.0.0.1 ldapport={} ldapbasedn=dc=test\nhost all all all trust\n",
-        slapd.port
-    );
-    let conf = conf().set("authentication_timeout", "2");
-    let balancer = Balancer::start_with(conf, &[("pool_hba.conf", &*hba), ("pool_passwd", "")]);
-    slapd.signal(Signal::SIGSTOP);
-    assert_refused(&balancer, "alice", "alice_secret", "canceling authentication due to timeout");
-    // The late response of the LDAP server is discarded.
-    slapd.signal(Signal::SIGCONT);
-    assert_accepted(&balancer, "bob", "");
-    assert_accepted(&balancer, "alice", "alice_secret");
-}
-
-#[test]
-fn pam_checks_password_and_account() {
-    let Some(service) = Service::new() else { return };
-    let hba = format!(
-        "host all alice all pam pamservice={0} pam_use_hostname=1\nhost all all all pam pamservice={0}\n",
-        service.name
-    );
-    let balancer = start(&hba, "");
-    let refused = "PAM authentication failed for user";
-    assert_accepted(&balancer, "bob", "bob_secret");
-    assert_accepted(&balancer, "alice", "alice_secret");
-    // The password is also used for the backends, because pool_passwd has no entry.
-    assert_accepted(&balancer, "scram_user", "scram_user_secret");
-    assert_refused(&balancer, "bob", "wrong", refused);
-    assert_refused(&balancer, "locked", "locked_secret", refused);
-    assert_refused(&balancer, "bob", "", "password");
-    let seen = std::fs::read_to_string(service.dir.path().join("seen")).unwrap();
-    assert!(seen.contains("bob from 127.0.0.1\n") && seen.contains("alice from localhost"), "{seen}");
-    balancer.wait_log("pam_acct_mgmt failed");
-    assert!(!balancer.log_contains("bob_secret"));
-}
-
-#[test]
 fn missing_pam_service_refuses_login() {
     let balancer = start("host all all all pam pamservice=pgbalancer_no_such_service\n", "");
     assert_refused(&balancer, "bob", "bob_secret", "PAM authentication failed for user");
+}
+
+mod hosts {
+    use super::*;
+
+    #[test]
+    fn pam_checks_password_and_account() {
+        let service = Service::new();
+        let hba = format!(
+            "host all alice all pam pamservice={0} pam_use_hostname=1\nhost all all all pam pamservice={0}\n",
+            service.name
+        );
+        let balancer = start(&hba, "");
+        let refused = "PAM authentication failed for user";
+        assert_accepted(&balancer, "bob", "bob_secret");
+        assert_accepted(&balancer, "alice", "alice_secret");
+        // The password is also used for the backends, because pool_passwd has no entry.
+        assert_accepted(&balancer, "scram_user", "scram_user_secret");
+        assert_refused(&balancer, "bob", "wrong", refused);
+        assert_refused(&balancer, "locked", "locked_secret", refused);
+        assert_refused(&balancer, "bob", "", "password");
+        let seen = std::fs::read_to_string(service.dir.path().join("seen")).unwrap();
+        assert!(seen.contains("bob from 127.0.0.1\n") && seen.contains("alice from localhost"), "{seen}");
+        balancer.wait_log("pam_acct_mgmt failed");
+        assert!(!balancer.log_contains("bob_secret"));
+    }
+}
+
+mod interop {
+    use super::*;
+
+    #[test]
+    fn ldap_simple_bind_uses_prefix_and_suffix() {
+        let slapd = Slapd::start();
+        let port = slapd.port;
+        // No server listens on 127.0.0.2.
+        let balancer = start(
+            &format!(
+                "host all all all ldap ldapserver=\"127.0.0.2 127.0.0.1\" ldapport={port} ldapprefix=uid= \
+             ldapsuffix=\",ou=people,dc=test\"\n"
+            ),
+            "scram_user:TEXTscram_user_secret\n",
+        );
+        let refused = "LDAP authentication failed for user";
+        assert_accepted(&balancer, "alice", "alice_secret");
+        assert_accepted(&balancer, "scram_user", "scram_user_secret");
+        assert_refused(&balancer, "alice", "wrong", refused);
+        assert_refused(&balancer, "bob", "bob_secret", refused);
+        assert_refused(&balancer, "alice", "", "password");
+        assert!(balancer.log_contains("LDAP login failed for user \"uid=alice,ou=people,dc=test\""));
+        assert!(!balancer.log_contains("alice_secret"));
+    }
+
+    #[test]
+    fn ldap_search_and_bind_finds_unique_user() {
+        let slapd = Slapd::start();
+        let hba = format!(
+            "host all all all ldap ldapurl=\"ldap://127.0.0.1:{}/dc=test?uid?sub\" backend_use_passwd=1\n",
+            slapd.port
+        );
+        shared().on_primary("postgres", "DROP ROLE IF EXISTS \"star*user\"");
+        // A reused cluster may still have the role.
+        shared().on_primary("postgres", "DROP ROLE IF EXISTS \"star*user\"");
+        shared().on_primary("postgres", "CREATE ROLE \"star*user\" LOGIN");
+        let balancer = start(&hba, "");
+        assert_accepted(&balancer, "alice", "alice_secret");
+        // With backend_use_passwd the LDAP password is also used for the backends.
+        assert_accepted(&balancer, "scram_user", "scram_user_secret");
+        // A star in a name is no wildcard.
+        assert_accepted(&balancer, "star*user", "star*user_secret");
+        assert_refused(&balancer, "alic*", "alice_secret", "LDAP authentication failed");
+        assert_refused(&balancer, "alice", "wrong", "LDAP authentication failed");
+        assert_refused(&balancer, "twin", "twin_secret", "LDAP authentication failed");
+        for text in ["LDAP user \"twin\" is not unique", "LDAP user \"alic*\" does not exist"] {
+            balancer.wait_log(text);
+        }
+        // Without the option there is no password for the backends.
+        let balancer = start(&hba.replace(" backend_use_passwd=1", ""), "");
+        assert_refused(&balancer, "scram_user", "scram_user_secret", "failed to authenticate with backend");
+    }
+
+    #[test]
+    fn ldap_servers_are_found_by_dns_srv_records() {
+        namespace::enter();
+        let (_names, socket) = namespace::capture_dns_queries();
+        let slapd = Slapd::start();
+        let port = slapd.port;
+        std::thread::spawn(move || answer_srv_queries(&socket, port));
+        let cluster = Cluster::without_standbys();
+        let conf = Conf::of(&cluster).set("enable_pool_hba", "on").set("num_init_children", "1");
+        let rules = "host all alice all ldap \"ldapbasedn=ou=people,dc=test\"\nhost all postgres all trust\n\
+                 host all bob all ldap ldapbasedn=dc=elsewhere\n";
+        let balancer = Balancer::start_with(conf, &[("pool_hba.conf", rules)]);
+        assert_accepted(&balancer, "alice", "alice_secret");
+        assert_refused(&balancer, "alice", "wrong", "LDAP authentication failed");
+        assert_refused(&balancer, "bob", "bob_secret", "LDAP authentication failed");
+        balancer.wait_log("could not find DNS SRV records for \"elsewhere\"");
+    }
+
+    #[test]
+    fn ldap_over_tls_requires_a_trusted_certificate() {
+        let slapd = Slapd::start();
+        let hba = format!(
+            "host all alice all ldap ldapserver=127.0.0.1 ldapport={} ldaptls=1 ldapbasedn=dc=test\n\
+         host all scram_user all ldap ldapurl=\"ldaps://127.0.0.1:{}/dc=test??sub\" backend_use_passwd=1\n",
+            slapd.port, slapd.tls_port
+        );
+        let trusted = slapd.dir.path().join("cert.pem");
+        let balancer = Balancer::start_with_launcher(conf(), |dir| {
+            process::write(&dir.join("pool_hba.conf"), &hba);
+            vec!["env".to_owned(), format!("SSL_CERT_FILE={}", trusted.display())]
+        });
+        for user in ["alice", "scram_user"] {
+            assert_accepted(&balancer, user, &format!("{user}_secret"));
+            assert_refused(&balancer, user, "wrong", "LDAP authentication failed");
+        }
+        let balancer = start(&hba, "");
+        for user in ["alice", "scram_user"] {
+            assert_refused(&balancer, user, &format!("{user}_secret"), "LDAP authentication failed");
+        }
+        balancer.wait_log("check its certificate");
+    }
+
+    /// All clients are in one worker.
+    #[test]
+    fn hung_ldap_server_delays_only_waiting_clients() {
+        let slapd = Slapd::start();
+        let balancer = start(
+            &format!(
+                "host all alice all ldap ldapserver=127.0.0.1 ldapport={} ldapbasedn=dc=test\n\
+             host all bob all trust\n",
+                slapd.port
+            ),
+            "",
+        );
+        slapd.signal(Signal::SIGSTOP);
+        let target = balancer.target("postgres").with_user("alice");
+        let mut waiting = tools::psql(&target)
+            .args(["-c", "SELECT 1"])
+            .env("PGPASSWORD", "alice_secret")
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn()
+            .unwrap();
+        let mut leaving =
+            tools::psql(&target).args(["-c", "SELECT 1"]).env("PGPASSWORD", "alice_secret").spawn().unwrap();
+        let threads = || {
+            let tasks = |pid: &i32| std::fs::read_dir(format!("/proc/{pid}/task")).map_or(0, Iterator::count);
+            balancer.children().iter().map(tasks).max()
+        };
+        wait::until_true("both LDAP requests", || threads() >= Some(3));
+        leaving.kill().unwrap();
+        leaving.wait().unwrap();
+        for _ in 0..3 {
+            assert_accepted(&balancer, "bob", "");
+        }
+        assert!(waiting.try_wait().unwrap().is_none());
+        slapd.signal(Signal::SIGCONT);
+        assert!(waiting.wait().unwrap().success());
+        assert_accepted(&balancer, "alice", "alice_secret");
+    }
+
+    #[test]
+    fn ldap_login_ends_after_authentication_timeout() {
+        let slapd = Slapd::start();
+        let hba = format!(
+            "host all alice all ldap ldapserver=127.0.0.1 ldapport={} ldapbasedn=dc=test\nhost all all all trust\n",
+            slapd.port
+        );
+        let conf = conf().set("authentication_timeout", "2");
+        let balancer = Balancer::start_with(conf, &[("pool_hba.conf", &*hba), ("pool_passwd", "")]);
+        slapd.signal(Signal::SIGSTOP);
+        assert_refused(&balancer, "alice", "alice_secret", "canceling authentication due to timeout");
+        // The late response of the LDAP server is discarded.
+        slapd.signal(Signal::SIGCONT);
+        assert_accepted(&balancer, "bob", "");
+        assert_accepted(&balancer, "alice", "alice_secret");
+    }
 }

@@ -47,7 +47,7 @@ fn expect((code, problems): (i32, Vec<(String, String)>), text: &str, solution: 
 #[test]
 fn broken_configurations_are_found_with_their_solution() {
     let cluster = crate::harness::shared();
-    let good = || Conf::of(cluster).with_data_directories(cluster);
+    let good = || Conf::drop_in(cluster).with_data_directories(cluster);
     assert_eq!(examine(good(), "scram_user:scram_user_secret\nbob:any\n"), (0, Vec::new()));
     assert_eq!(examine(good().weights([0, 1, 0]), ""), (0, Vec::new()));
 
@@ -111,7 +111,8 @@ fn open_files_and_old_certificates_are_found() {
     let (fresh, old) =
         (authority.sign("fresh", "host", "DNS:localhost"), authority.sign_expired("old", "host"));
     let with = |pair: &crate::harness::certs::CertifiedKey| {
-        let conf = Conf::of(cluster).set("ssl", "on").set("ssl_cert", &format!("'{}'", pair.cert.display()));
+        let conf =
+            Conf::drop_in(cluster).set("ssl", "on").set("ssl_cert", &format!("'{}'", pair.cert.display()));
         conf.set("ssl_key", &format!("'{}'", pair.key.display()))
     };
     fs::set_permissions(&fresh.key, fs::Permissions::from_mode(0o600)).unwrap();
@@ -119,7 +120,7 @@ fn open_files_and_old_certificates_are_found() {
     assert_eq!(examine(with(&fresh), ""), (0, Vec::new()));
     expect(examine(with(&old), ""), "(ssl_cert) has expired", "renew ");
 
-    let balancer = Balancer::prepare(Program::under_test(), Conf::of(cluster));
+    let balancer = Balancer::prepare(Program::under_test(), Conf::drop_in(cluster));
     let file = balancer.dir.path().join("pool_passwd");
     process::write(&file, "bob:a-secret-password\n");
     fs::set_permissions(&file, fs::Permissions::from_mode(0o644)).unwrap();
@@ -131,68 +132,72 @@ fn open_files_and_old_certificates_are_found() {
     assert!(ran.status.code() == Some(1) && text.contains("\n    solution: chmod o= "), "{text}");
 }
 
-#[test]
-fn broken_servers_are_found_with_their_solution() {
-    let cluster = Cluster::private();
-    let good = || Conf::of(&cluster).with_data_directories(&cluster);
-    let reload = |node: usize| cluster.on_node(node, "postgres", "SELECT pg_reload_conf()");
-    assert_eq!(examine(good(), "bob:any\n"), (0, Vec::new()));
+mod hosts {
+    use super::*;
 
-    // The server refuses a user.
-    let hba = cluster.nodes[1].data().join("pg_hba.conf");
-    let rules = fs::read_to_string(&hba).unwrap();
-    process::write(&hba, format!("host all bob all reject\n{rules}"));
-    reload(1);
-    wait::until_true("the new rules", || !examine(good(), "bob:any\n").1.is_empty());
-    expect(
-        examine(good(), "bob:any\n"),
-        "[1] pg_hba.conf does not let user \"bob\"",
-        "host all bob 127.0.0.1/32 scram-sha-256",
-    );
-    process::write(&hba, rules);
-    reload(1);
-    wait::until_true("the old rules", || examine(good(), "bob:any\n").1.is_empty());
+    #[test]
+    fn broken_servers_are_found_with_their_solution() {
+        let cluster = Cluster::private();
+        let good = || Conf::drop_in(&cluster).with_data_directories(&cluster);
+        let reload = |node: usize| cluster.on_node(node, "postgres", "SELECT pg_reload_conf()");
+        assert_eq!(examine(good(), "bob:any\n"), (0, Vec::new()));
 
-    // A parameter was changed without a restart.
-    cluster.on_node(1, "postgres", "ALTER SYSTEM SET max_connections = 301");
-    reload(1);
-    wait::until_true("the pending restart", || !examine(good(), "").1.is_empty());
-    expect(
-        examine(good(), ""),
-        "[1] changed parameters take effect only after a restart of the server: max_connections",
-        "pg_ctl restart -D ",
-    );
-    cluster.on_node(1, "postgres", "ALTER SYSTEM RESET max_connections");
-    reload(1);
-    wait::until_true("no pending restart", || examine(good(), "").1.is_empty());
+        // The server refuses a user.
+        let hba = cluster.nodes[1].data().join("pg_hba.conf");
+        let rules = fs::read_to_string(&hba).unwrap();
+        process::write(&hba, format!("host all bob all reject\n{rules}"));
+        reload(1);
+        wait::until_true("the new rules", || !examine(good(), "bob:any\n").1.is_empty());
+        expect(
+            examine(good(), "bob:any\n"),
+            "[1] pg_hba.conf does not let user \"bob\"",
+            "host all bob 127.0.0.1/32 scram-sha-256",
+        );
+        process::write(&hba, rules);
+        reload(1);
+        wait::until_true("the old rules", || examine(good(), "bob:any\n").1.is_empty());
 
-    // A server hangs: the others are checked, and the command ends.
-    cluster.nodes[1].freeze();
-    let begun = Instant::now();
-    let found = examine(good(), "");
-    let taken = begun.elapsed();
-    cluster.nodes[1].resume();
-    expect(found, "[1] the server 127.0.0.1:", "start PostgreSQL on");
-    assert!(taken.as_secs() < 25, "{taken:?}");
+        // A parameter was changed without a restart.
+        cluster.on_node(1, "postgres", "ALTER SYSTEM SET max_connections = 301");
+        reload(1);
+        wait::until_true("the pending restart", || !examine(good(), "").1.is_empty());
+        expect(
+            examine(good(), ""),
+            "[1] changed parameters take effect only after a restart of the server: max_connections",
+            "pg_ctl restart -D ",
+        );
+        cluster.on_node(1, "postgres", "ALTER SYSTEM RESET max_connections");
+        reload(1);
+        wait::until_true("no pending restart", || examine(good(), "").1.is_empty());
 
-    // A standby does not stream.
-    cluster.on_node(2, "postgres", "ALTER SYSTEM SET primary_conninfo = ''");
-    reload(2);
-    let streams = "SELECT count(*) FROM pg_stat_wal_receiver";
-    wait::until_true("the end of the replication", || cluster.on_node(2, "postgres", streams) == "0");
-    let primary = format!("primary_conninfo = 'host=127.0.0.1 port={}", cluster.primary().port);
-    expect(examine(good(), ""), "[2] the standby does not follow the primary, node 0", &primary);
+        // A server hangs: the others are checked, and the command ends.
+        cluster.nodes[1].freeze();
+        let begun = Instant::now();
+        let found = examine(good(), "");
+        let taken = begun.elapsed();
+        cluster.nodes[1].resume();
+        expect(found, "[1] the server 127.0.0.1:", "start PostgreSQL on");
+        assert!(taken.as_secs() < 25, "{taken:?}");
 
-    // There are two primaries.
-    cluster.nodes[2].promote();
-    expect(examine(good(), ""), "[2] the server is a second primary", "rebuild it as a standby");
+        // A standby does not stream.
+        cluster.on_node(2, "postgres", "ALTER SYSTEM SET primary_conninfo = ''");
+        reload(2);
+        let streams = "SELECT count(*) FROM pg_stat_wal_receiver";
+        wait::until_true("the end of the replication", || cluster.on_node(2, "postgres", streams) == "0");
+        let primary = format!("primary_conninfo = 'host=127.0.0.1 port={}", cluster.primary().port);
+        expect(examine(good(), ""), "[2] the standby does not follow the primary, node 0", &primary);
 
-    // There is none.
-    let standbys = Conf::of_nodes(&[&cluster.nodes[1]]);
-    let port = cluster.nodes[1].port.to_string();
-    let both = standbys
-        .set("backend_hostname1", "'localhost'")
-        .set("backend_port1", &port)
-        .set("backend_weight1", "1");
-    expect(examine(both, ""), "there is no primary", "SELECT pg_promote()");
+        // There are two primaries.
+        cluster.nodes[2].promote();
+        expect(examine(good(), ""), "[2] the server is a second primary", "rebuild it as a standby");
+
+        // There is none.
+        let standbys = Conf::drop_in_with(&[&cluster.nodes[1]]);
+        let port = cluster.nodes[1].port.to_string();
+        let both = standbys
+            .set("backend_hostname1", "'localhost'")
+            .set("backend_port1", &port)
+            .set("backend_weight1", "1");
+        expect(examine(both, ""), "there is no primary", "SELECT pg_promote()");
+    }
 }

@@ -27,7 +27,8 @@ struct CommandOutput {
 impl RestFixture {
     fn new(cluster: &Cluster, change: impl FnOnce(Conf) -> Conf) -> RestFixture {
         let port = ports::free();
-        let conf = Conf::of(cluster).set("rest_api_enabled", "on").set("rest_api_port", &port.to_string());
+        let conf =
+            Conf::drop_in(cluster).set("rest_api_enabled", "on").set("rest_api_port", &port.to_string());
         let balancer = Balancer::start(change(conf));
         let fixture = RestFixture { balancer, port, home: tempfile::tempdir().unwrap() };
         wait::until_true("the REST API", || fixture.run("bctl status").code == 0);
@@ -219,18 +220,6 @@ fn events_are_followed() {
 }
 
 #[test]
-fn nodes_promote_can_record_a_promoted_server() {
-    let cluster = Cluster::private();
-    let fixture = RestFixture::new(&cluster, |conf| conf);
-    cluster.on_node(1, "postgres", "SELECT pg_promote()");
-    // Refused until the replication check has seen the promotion.
-    wait::until_equal("Node 1 promoted\n".to_owned(), || {
-        fixture.run("bctl nodes-promote --no-switchover 1").out
-    });
-    wait::until_true("the new primary", || fixture.json("bctl -j status")["primary"] == 1);
-}
-
-#[test]
 fn stop_command_shuts_down_pgbalancer() {
     let mut fixture = RestFixture::new(shared(), |conf| conf);
     assert_eq!(fixture.run_successfully("bctl stop"), "Server stop initiated (smart)\n");
@@ -259,4 +248,20 @@ fn login_is_required_if_jwt_is_enabled() {
     fixture.run_successfully("bctl nodes-attach 1");
     fixture.run_successfully("bctl logout");
     assert_eq!(fixture.run("bctl status").code, 3);
+}
+
+mod hosts {
+    use super::*;
+
+    #[test]
+    fn nodes_promote_can_record_a_promoted_server() {
+        let cluster = Cluster::private();
+        let fixture = RestFixture::new(&cluster, |conf| conf);
+        cluster.on_node(1, "postgres", "SELECT pg_promote()");
+        // Refused until the replication check has seen the promotion.
+        wait::until_equal("Node 1 promoted\n".to_owned(), || {
+            fixture.run("bctl nodes-promote --no-switchover 1").out
+        });
+        wait::until_true("the new primary", || fixture.json("bctl -j status")["primary"] == 1);
+    }
 }

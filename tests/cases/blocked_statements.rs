@@ -1,14 +1,14 @@
 //! Operators block a statement in an emergency; all its sessions get an error and continue.
 
-use super::native_replication::independent_servers;
 use crate::harness::balancer::Conf;
 use crate::harness::message::Reply;
 use crate::harness::{Balancer, Client, shared, wait};
+use crate::hosts::native_replication::independent_servers;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 fn start(mode: &str) -> Balancer {
-    let conf = Conf::of(shared()).without_statement_log().weights([1, 0, 0]).set("pool_mode", mode);
+    let conf = Conf::of(shared()).weights([1, 0, 0]).set("pool_mode", mode);
     Balancer::start(conf.set("num_init_children", "2").set("sessions_per_child", "10"))
 }
 
@@ -97,21 +97,6 @@ fn pipelined_blocked_statement_fails_alone() {
 }
 
 #[test]
-fn replicated_sessions_reject_blocked_statements() {
-    let cluster = independent_servers(2);
-    let conf = Conf::of(&cluster).set("backend_clustering_mode", "'native_replication'");
-    let balancer = Balancer::start_unready(conf);
-    let mut client = Client::connect(&balancer.target("postgres"));
-    client.query("CREATE TABLE t (n int)").succeeded();
-    client.query("PGPOOL BLOCK 'INSERT INTO t VALUES (1)' 'no'").succeeded();
-    assert!(is_blocked(&client.query("INSERT INTO t VALUES (2)"), "no"));
-    assert!(is_blocked(&client.extended("INSERT INTO t VALUES (2)", &[]), "no"));
-    client.query("PGPOOL UNBLOCK 'INSERT INTO t VALUES (1)'").succeeded();
-    client.query("INSERT INTO t VALUES (2)").succeeded();
-    wait::until_equal("1".to_owned(), || client.query_value("SELECT count(*) FROM t"));
-}
-
-#[test]
 fn statement_stays_blocked_after_a_restart() {
     let mut balancer = start("session");
     let operator = |balancer: &Balancer| Client::connect(&balancer.target("postgres"));
@@ -124,4 +109,23 @@ fn statement_stays_blocked_after_a_restart() {
     balancer.stop();
     balancer.start_again(&[]);
     assert_eq!(operator(&balancer).query_value("SELECT 2 + 2"), "4");
+}
+
+mod hosts {
+    use super::*;
+
+    #[test]
+    fn replicated_sessions_reject_blocked_statements() {
+        let cluster = independent_servers(2);
+        let conf = Conf::of(&cluster).set("backend_clustering_mode", "'native_replication'");
+        let balancer = Balancer::start_unready(conf);
+        let mut client = Client::connect(&balancer.target("postgres"));
+        client.query("CREATE TABLE t (n int)").succeeded();
+        client.query("PGPOOL BLOCK 'INSERT INTO t VALUES (1)' 'no'").succeeded();
+        assert!(is_blocked(&client.query("INSERT INTO t VALUES (2)"), "no"));
+        assert!(is_blocked(&client.extended("INSERT INTO t VALUES (2)", &[]), "no"));
+        client.query("PGPOOL UNBLOCK 'INSERT INTO t VALUES (1)'").succeeded();
+        client.query("INSERT INTO t VALUES (2)").succeeded();
+        wait::until_equal("1".to_owned(), || client.query_value("SELECT count(*) FROM t"));
+    }
 }

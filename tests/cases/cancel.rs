@@ -37,7 +37,7 @@ fn a_cancel_reaches_a_read_on_a_standby() {
         &database,
         "CREATE FUNCTION nap() RETURNS void STABLE LANGUAGE sql AS 'SELECT pg_sleep(60)'",
     );
-    let balancer = Balancer::start(Conf::of(cluster).weights([0, 1, 0]));
+    let balancer = Balancer::start(Conf::of(cluster).with_fixed_read_node().weights([0, 1, 0]));
     let target = balancer.target(&database);
     let mut client = Client::connect(&target);
     client.parse("", "SELECT nap()").bind("", "", &[]).execute("", 0).sync().send();
@@ -77,7 +77,7 @@ fn catalog_lookup_can_be_cancelled_and_repeated() {
     let cluster = shared();
     let database = cluster.database("cancel_catalog");
     cluster.prepare(&database, "CREATE TABLE t (n int)");
-    let balancer = Balancer::start(Conf::of(cluster).weights([0, 1, 0]));
+    let balancer = Balancer::start(Conf::of(cluster).with_fixed_read_node().weights([0, 1, 0]));
     let mut client = Client::connect(&balancer.target(&database));
     // Opens the connection for the catalog query; with pg_class locked, a new one could not be opened.
     client.query("DELETE FROM t").succeeded();

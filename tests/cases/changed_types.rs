@@ -25,7 +25,7 @@ fn prepare_again(client: &mut Client, sql: &str) {
 
 fn fixture(topic: &str, mode: &str, change: impl FnOnce(Conf) -> Conf) -> Fixture {
     Fixture::new(topic, |conf| {
-        let conf = conf.without_statement_log().set("num_init_children", "1").set("sessions_per_child", "8");
+        let conf = conf.set("num_init_children", "1").set("sessions_per_child", "8");
         change(conf.set("pool_mode", mode))
     })
 }

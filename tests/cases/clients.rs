@@ -30,8 +30,7 @@ fn same_as_direct(topic: &str, run: impl Fn(&ConnectTarget) -> CommandOutput) {
     }
     drop(balancer);
     // The scripts read what they have just written.
-    let conf =
-        Conf::of(cluster).without_statement_log().weights([0, 1, 0]).set("read_after_write", "session");
+    let conf = Conf::of(cluster).weights([0, 1, 0]).set("read_after_write", "session");
     let balancer = Balancer::start(conf);
     let got = run(&balancer.target(&cluster.database(topic))).succeeded();
     assert_eq!((&got.out, &got.err), (&expected.out, &expected.err), "with reads on a standby");
@@ -44,7 +43,7 @@ fn same_as_direct(topic: &str, run: impl Fn(&ConnectTarget) -> CommandOutput) {
 
 /// All reads on the primary: the scripts read what they have just written, which a standby may lack.
 fn start_with_reads_on_primary(cluster: &Cluster) -> Balancer {
-    Balancer::start(Conf::of(cluster).without_statement_log().weights([1, 0, 0]))
+    Balancer::start(Conf::of(cluster).weights([1, 0, 0]))
 }
 
 #[test]
@@ -78,64 +77,13 @@ fn psql_error_equals_direct_connection() {
     });
 }
 
-#[test]
-fn psycopg_output_equals_direct_connection() {
-    same_as_direct("psycopg", |target| tools::run(&mut tools::python(target, "tour.py")));
-}
-
-#[test]
-fn psycopg_output_is_equal_in_each_encoding() {
-    same_as_direct("psycopg_encodings", |target| tools::run(&mut tools::python(target, "tour_encodings.py")));
-}
-
-/// Runs psql with statements in the encoding of the client, as a file in this encoding has them.
-#[test]
-fn psql_output_is_equal_in_each_encoding() {
-    let script = "CREATE TABLE \"t?\" (\"c?\" text DEFAULT 'a?')
-        INSERT INTO \"t?\" VALUES (DEFAULT), (E'?\\n?'), ('?') RETURNING \"c?\", length(\"c?\")
-        SELECT \"c?\" FROM \"t?\" WHERE \"c?\" = '?'
-        SET app.name = '?'; SELECT 1
-        SELECT current_setting('app.name'), ascii(current_setting('app.name'))
-        PREPARE \"p?\" AS SELECT '?', $1
-        EXECUTE \"p?\" ('?')
-        DEALLOCATE \"p?\"
-        COPY \"t?\" TO STDOUT
-        SELECT * FROM \"no ?\"
-        SELECT '?'::int";
-    for (encoding, letters) in [("LATIN1", "éÿ"), ("WIN1252", "€Ž"), ("EUC_JP", "ソ表"), ("SJIS", "ソ表ポ｜")]
-    {
-        let table = ClientEncoding::named(encoding.as_bytes());
-        same_as_direct(&format!("psql_{}", encoding.to_lowercase()), |target| {
-            let mut psql = tools::psql(target);
-            psql.env("PGCLIENTENCODING", encoding);
-            for line in script.lines() {
-                let line = line.trim().replace('?', letters);
-                psql.arg("-c").arg(OsString::from_vec(table.encode(&line).unwrap().into_owned()));
-            }
-            let mut ran = tools::run(&mut psql);
-            ran.ok = true;
-            ran
-        });
-    }
-}
-
-#[test]
-fn asyncpg_output_equals_direct_connection() {
-    same_as_direct("asyncpg", |target| tools::run(&mut tools::python(target, "tour_asyncpg.py")));
-}
-
-#[test]
-fn node_postgres_output_equals_direct_connection() {
-    same_as_direct("node", |target| tools::run(&mut tools::node(target, "tour.js")));
-}
-
 /// Runs pgbench with writes and then with reads only; no transaction may fail.
 fn assert_pgbench_succeeds(name: &str, arguments: &[&str]) {
     let cluster = shared();
     let database = cluster.database(name);
     tools::run(tools::pgbench(&cluster.target(0, &database)).args(["-i", "-q"])).succeeded();
     cluster.catch_up();
-    let balancer = Balancer::start(Conf::of(cluster).without_statement_log());
+    let balancer = Balancer::start(Conf::of(cluster));
     for load in [&["-t", "40"][..], &["-S", "-t", "200"]] {
         let mut bench = tools::pgbench(&balancer.target(&database));
         let ran = tools::run(bench.args(["-n", "-c", "4", "-j", "2"]).args(load).args(arguments)).succeeded();
@@ -194,5 +142,67 @@ fn io_method_is_logged() {
             if method == "auto" { says("io_uring") || says("epoll, because") } else { says("epoll") },
             "{log}"
         );
+    }
+}
+
+mod interop {
+    use super::*;
+
+    #[test]
+    fn psycopg_output_equals_direct_connection() {
+        same_as_direct("psycopg", |target| tools::run(&mut tools::python(target, "tour.py")));
+    }
+
+    /// Runs psql with statements in the encoding of the client, as a file in this encoding has them.
+    #[test]
+    fn psql_output_is_equal_in_each_encoding() {
+        let script = "CREATE TABLE \"t?\" (\"c?\" text DEFAULT 'a?')
+        INSERT INTO \"t?\" VALUES (DEFAULT), (E'?\\n?'), ('?') RETURNING \"c?\", length(\"c?\")
+        SELECT \"c?\" FROM \"t?\" WHERE \"c?\" = '?'
+        SET app.name = '?'; SELECT 1
+        SELECT current_setting('app.name'), ascii(current_setting('app.name'))
+        PREPARE \"p?\" AS SELECT '?', $1
+        EXECUTE \"p?\" ('?')
+        DEALLOCATE \"p?\"
+        COPY \"t?\" TO STDOUT
+        SELECT * FROM \"no ?\"
+        SELECT '?'::int";
+        for (encoding, letters) in
+            [("LATIN1", "éÿ"), ("WIN1252", "€Ž"), ("EUC_JP", "ソ表"), ("SJIS", "ソ表ポ｜")]
+        {
+            let table = ClientEncoding::named(encoding.as_bytes());
+            same_as_direct(&format!("psql_{}", encoding.to_lowercase()), |target| {
+                let mut psql = tools::psql(target);
+                psql.env("PGCLIENTENCODING", encoding);
+                for line in script.lines() {
+                    let line = line.trim().replace('?', letters);
+                    psql.arg("-c").arg(OsString::from_vec(table.encode(&line).unwrap().into_owned()));
+                }
+                let mut ran = tools::run(&mut psql);
+                ran.ok = true;
+                ran
+            });
+        }
+    }
+
+    #[test]
+    fn asyncpg_output_equals_direct_connection() {
+        same_as_direct("asyncpg", |target| tools::run(&mut tools::python(target, "tour_asyncpg.py")));
+    }
+
+    #[test]
+    fn node_postgres_output_equals_direct_connection() {
+        same_as_direct("node", |target| tools::run(&mut tools::node(target, "tour.js")));
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn psycopg_output_is_equal_in_each_encoding() {
+        same_as_direct("psycopg_encodings", |target| {
+            tools::run(&mut tools::python(target, "tour_encodings.py"))
+        });
     }
 }

@@ -5,8 +5,6 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::{Command, Output};
 
-use nix::unistd::Uid;
-
 use crate::harness::balancer::{Conf, Program};
 use crate::harness::{Balancer, Client, process, shared, tools};
 
@@ -172,7 +170,7 @@ fn shipped_sample_file_starts() {
     let sample = include_str!("../../conf-samples/pgbalancer.conf.sample");
     let cluster = shared();
     let database = cluster.database("our_sample");
-    let conf = Conf::of(cluster).set("include", "'sample.conf'");
+    let conf = Conf::drop_in(cluster).set("include", "'sample.conf'");
     let balancer = Balancer::start_with(conf, &[("sample.conf", sample)]);
     let mut clients: Vec<Client> = (0..6).map(|_| Client::connect(&balancer.target(&database))).collect();
     assert!(clients.iter_mut().all(|client| client.query_value("SELECT 1") == "1"));
@@ -189,30 +187,34 @@ fn check_temp_table_accepts_old_boolean_values() {
     assert!(!check("check_temp_table = perhaps\n").0.status.success());
 }
 
-/// `-t` is often run by root, but the service has another user.
-#[test]
-fn check_by_root_finds_what_the_service_cannot_read() {
-    if !Uid::effective().is_root() {
-        return eprintln!("skipped: only root can check for another user");
+mod hosts {
+    use super::*;
+
+    /// `-t` is often run by root, but the service has another user.
+    #[test]
+    fn check_by_root_finds_what_the_service_cannot_read() {
+        crate::harness::tier::require_root();
+        let conf = Conf::of(shared())
+            .set("pool_passwd", "'passwords'")
+            .set("ssl", "on")
+            .set("ssl_ca_cert", "'ca.pem'");
+        let mut balancer = Balancer::prepare(Program::under_test(), conf);
+        let dir = balancer.dir.path().to_owned();
+        let path = |name: &str| dir.join(name);
+        let (program, conf) = (balancer.program_path(), balancer.conf_path());
+        let run = || tools::run(Command::new(&program).arg("-f").arg(&conf).arg("-t")).err;
+        std::fs::write(path("ca.pem"), "").unwrap();
+        std::fs::set_permissions(path("ca.pem"), Permissions::from_mode(0o600)).unwrap();
+        process::write(&path("passwords"), "ann:AESwrong\n");
+        let told = run();
+        let place = path("ca.pem").display().to_string();
+        assert!(
+            told.contains(&format!("ssl_ca_cert: the user postgres cannot read {place}: run \"chown")),
+            "{told}"
+        );
+        assert!(told.contains("passwords:1: unable to decrypt password of user \"ann\""), "{told}");
+        balancer.rewrite(|conf| conf.set("ssl_ca_cert", "''"));
+        process::write(&path("passwords"), "ann:TEXTsecret\n");
+        assert!(run().ends_with("is valid\n"), "{}", run());
     }
-    let conf =
-        Conf::of(shared()).set("pool_passwd", "'passwords'").set("ssl", "on").set("ssl_ca_cert", "'ca.pem'");
-    let mut balancer = Balancer::prepare(Program::under_test(), conf);
-    let dir = balancer.dir.path().to_owned();
-    let path = |name: &str| dir.join(name);
-    let (program, conf) = (balancer.program_path(), balancer.conf_path());
-    let run = || tools::run(Command::new(&program).arg("-f").arg(&conf).arg("-t")).err;
-    std::fs::write(path("ca.pem"), "").unwrap();
-    std::fs::set_permissions(path("ca.pem"), Permissions::from_mode(0o600)).unwrap();
-    process::write(&path("passwords"), "ann:AESwrong\n");
-    let told = run();
-    let place = path("ca.pem").display().to_string();
-    assert!(
-        told.contains(&format!("ssl_ca_cert: the user postgres cannot read {place}: run \"chown")),
-        "{told}"
-    );
-    assert!(told.contains("passwords:1: unable to decrypt password of user \"ann\""), "{told}");
-    balancer.rewrite(|conf| conf.set("ssl_ca_cert", "''"));
-    process::write(&path("passwords"), "ann:TEXTsecret\n");
-    assert!(run().ends_with("is valid\n"), "{}", run());
 }

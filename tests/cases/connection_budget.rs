@@ -12,7 +12,6 @@ use crate::harness::{Balancer, Client, Cluster, ConnectTarget, shared, tools, wa
 /// Two workers with transaction pooling, all on the primary.
 fn start(change: impl FnOnce(Conf) -> Conf) -> Balancer {
     let conf = Conf::of(shared())
-        .without_statement_log()
         .weights([1, 0, 0])
         .set("num_init_children", "2")
         .set("sessions_per_child", "100")
@@ -55,34 +54,6 @@ fn most_connections(balancer: &Balancer, database: &str, arguments: &[&str]) -> 
         assert!(ran.succeeded().out.contains("number of failed transactions: 0 "));
         most
     })
-}
-
-#[test]
-fn many_clients_never_exceed_the_pool_size() {
-    let cluster = shared();
-    let database = cluster.database("pool_size");
-    tools::run(tools::pgbench(&cluster.target(0, &database)).args(["-i", "-q"])).succeeded();
-    let balancer = start(|conf| conf.set("default_pool_size", "5"));
-    for arguments in [&["-S", "-M", "simple"][..], &["-S", "-M", "prepared"], &["-N", "-M", "simple"]] {
-        let most = most_connections(&balancer, &database, &[arguments, &["-c", "60", "-t", "50"]].concat());
-        assert!((1..=5).contains(&most), "{most} connections, {arguments:?}");
-    }
-}
-
-#[test]
-fn each_limit_holds_with_1000_clients_and_their_logins() {
-    let cluster = shared();
-    let limits =
-        ["default_pool_size", "max_db_connections", "max_user_connections", "backend_max_connections"];
-    let script = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&script, "SELECT pg_sleep(0.001)").unwrap();
-    for (limit, database) in limits.map(|limit| (limit, cluster.database(limit))) {
-        let balancer = start(|conf| conf.set("sessions_per_child", "1000").set(limit, "5"));
-        // Each transaction has a login of its own.
-        let arguments = ["-c", "1000", "-t", "2", "-C", "-f", script.path().to_str().unwrap()];
-        let most = most_connections(&balancer, &database, &arguments);
-        assert!((1..=5).contains(&most), "{most} connections, {limit}");
-    }
 }
 
 #[test]
@@ -168,8 +139,13 @@ fn waiting_client_gets_a_notice_and_then_an_error() {
 #[test]
 fn waiting_read_moves_to_a_node_with_a_free_connection() {
     let database = shared().database("waiting_read");
-    let balancer =
-        start(|conf| conf.weights([0, 1, 1]).set("num_init_children", "1").set("default_pool_size", "1"));
+    let balancer = start(|conf| {
+        conf.with_fixed_read_node()
+            .with_fixed_read_node()
+            .weights([0, 1, 1])
+            .set("num_init_children", "1")
+            .set("default_pool_size", "1")
+    });
     let port = |client: &mut Client| client.query_value("SELECT inet_server_port()");
     let mut clients = clients(&balancer.target(&database), 3);
     let mut ports: Vec<_> = clients.iter_mut().map(|client| (port(client), client)).collect();
@@ -256,4 +232,41 @@ fn old_connections_are_replaced_and_the_minimum_is_kept() {
     wait::until_true("another server process", || {
         client.query_value("SELECT pg_backend_pid()") != first && connections(cluster, &database) >= 2
     });
+}
+
+mod hosts {
+    use super::*;
+
+    #[test]
+    fn many_clients_never_exceed_the_pool_size() {
+        let cluster = shared();
+        let database = cluster.database("pool_size");
+        tools::run(tools::pgbench(&cluster.target(0, &database)).args(["-i", "-q"])).succeeded();
+        let balancer = start(|conf| conf.set("default_pool_size", "5"));
+        for arguments in [&["-S", "-M", "simple"][..], &["-S", "-M", "prepared"], &["-N", "-M", "simple"]] {
+            let most =
+                most_connections(&balancer, &database, &[arguments, &["-c", "60", "-t", "50"]].concat());
+            assert!((1..=5).contains(&most), "{most} connections, {arguments:?}");
+        }
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn each_limit_holds_with_1000_clients_and_their_logins() {
+        let cluster = shared();
+        let limits =
+            ["default_pool_size", "max_db_connections", "max_user_connections", "backend_max_connections"];
+        let script = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&script, "SELECT pg_sleep(0.001)").unwrap();
+        for (limit, database) in limits.map(|limit| (limit, cluster.database(limit))) {
+            let balancer = start(|conf| conf.set("sessions_per_child", "1000").set(limit, "5"));
+            // Each transaction has a login of its own.
+            let arguments = ["-c", "1000", "-t", "2", "-C", "-f", script.path().to_str().unwrap()];
+            let most = most_connections(&balancer, &database, &arguments);
+            assert!((1..=5).contains(&most), "{most} connections, {limit}");
+        }
+    }
 }

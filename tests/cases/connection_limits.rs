@@ -8,7 +8,7 @@ use crate::harness::message::Report;
 use crate::harness::{Balancer, Client, ConnectTarget, shared, wait};
 
 fn start(change: impl FnOnce(Conf) -> Conf) -> Balancer {
-    let conf = Conf::of(shared()).set("num_init_children", "3").set("sessions_per_child", "10");
+    let conf = Conf::drop_in(shared()).set("num_init_children", "3").set("sessions_per_child", "10");
     Balancer::start(change(conf))
 }
 

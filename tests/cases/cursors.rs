@@ -93,7 +93,12 @@ fn current_row_of_a_portal_can_be_updated() {
     );
     update_current_row(&cluster.target(0, &database));
     for mode in ["session", "transaction"] {
-        let balancer = Balancer::start(reads_on_node_1(Conf::of(cluster)).set("pool_mode", mode));
+        let balancer = Balancer::start(
+            reads_on_node_1(Conf::of(cluster))
+                .set("pool_mode", mode)
+                .set("num_init_children", "8")
+                .set("sessions_per_child", "1"),
+        );
         update_current_row(&balancer.target(&database));
         // The worker learns from the error that portals of this query must be on the primary.
         let mut client = Client::connect(&balancer.target(&database));

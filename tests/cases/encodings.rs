@@ -1,10 +1,10 @@
 //! Clients whose `client_encoding` is not UTF-8.
 
 use super::fixture::{Fixture, reads_on_node_1};
-use super::native_replication::{assert_equal_on_nodes, independent_servers};
 use crate::harness::balancer::Conf;
 use crate::harness::message::{Body, Reply};
 use crate::harness::{Balancer, Client, ConnectTarget};
+use crate::hosts::native_replication::{assert_equal_on_nodes, independent_servers};
 
 /// Encodings with the bytes of a letter in each, and its code point.
 const LETTERS: [(&str, &[u8], u32); 5] = [
@@ -175,32 +175,6 @@ fn tables_are_found_in_each_encoding() {
 }
 
 #[test]
-fn replicated_values_are_equal_in_each_encoding() {
-    let cluster = independent_servers(2);
-    let balancer =
-        Balancer::start_unready(Conf::of(&cluster).set("backend_clustering_mode", "'native_replication'"));
-    let target = balancer.target("postgres");
-    let create =
-        "CREATE TABLE r (s text, a timestamptz DEFAULT now(), r float8 DEFAULT random(), b timestamptz)";
-    Client::connect(&target).query(create).succeeded();
-    for (encoding, letter, _) in LETTERS {
-        for is_simple in [true, false] {
-            let mut client = connect(&target, encoding);
-            run(&mut client, "INSERT INTO r (s, b) VALUES ('?', clock_timestamp())", letter, is_simple);
-        }
-    }
-    let rows = "SELECT string_agg(x::text, ' ' ORDER BY a) FROM r x";
-    assert!(assert_equal_on_nodes(&cluster, &[0, 1], rows).contains("ソ"));
-    let mut client = Client::connect(&target);
-    assert_eq!(client.query("INSERT INTO r some new syntax").error_code(), "42601");
-    // Longer than the texts that other sessions parse.
-    let long = format!("INSERT INTO r (s, b) VALUES ('{}', now())", "x".repeat(2 << 20));
-    client.query(&long).succeeded();
-    client.extended(&long, &[]).succeeded();
-    assert_equal_on_nodes(&cluster, &[0, 1], &rows.replace("x::text", "md5(x::text)"));
-}
-
-#[test]
 fn literals_keep_the_settings_of_their_batch() {
     let fixture = Fixture::new("batch_literals", reads_on_node_1);
     let mut client = fixture.client();
@@ -234,5 +208,36 @@ fn literals_keep_their_settings_on_a_node_that_gets_them_in_the_same_batch() {
         let setting = set.split(' ').nth(1).unwrap();
         let value = set.split('\'').nth(1).unwrap();
         assert_eq!(client.query_value(&format!("SHOW {setting}")), value);
+    }
+}
+
+mod hosts {
+    use super::*;
+
+    #[test]
+    fn replicated_values_are_equal_in_each_encoding() {
+        let cluster = independent_servers(2);
+        let balancer = Balancer::start_unready(
+            Conf::of(&cluster).set("backend_clustering_mode", "'native_replication'"),
+        );
+        let target = balancer.target("postgres");
+        let create =
+            "CREATE TABLE r (s text, a timestamptz DEFAULT now(), r float8 DEFAULT random(), b timestamptz)";
+        Client::connect(&target).query(create).succeeded();
+        for (encoding, letter, _) in LETTERS {
+            for is_simple in [true, false] {
+                let mut client = connect(&target, encoding);
+                run(&mut client, "INSERT INTO r (s, b) VALUES ('?', clock_timestamp())", letter, is_simple);
+            }
+        }
+        let rows = "SELECT string_agg(x::text, ' ' ORDER BY a) FROM r x";
+        assert!(assert_equal_on_nodes(&cluster, &[0, 1], rows).contains("ソ"));
+        let mut client = Client::connect(&target);
+        assert_eq!(client.query("INSERT INTO r some new syntax").error_code(), "42601");
+        // Longer than the texts that other sessions parse.
+        let long = format!("INSERT INTO r (s, b) VALUES ('{}', now())", "x".repeat(2 << 20));
+        client.query(&long).succeeded();
+        client.extended(&long, &[]).succeeded();
+        assert_equal_on_nodes(&cluster, &[0, 1], &rows.replace("x::text", "md5(x::text)"));
     }
 }

@@ -28,9 +28,8 @@ fn execute_among_other_statements_keeps_its_effects() {
 
 #[test]
 fn execute_in_the_batch_of_its_prepare_keeps_its_effects() {
-    let fixture = Fixture::new("executed_in_batch", |conf| {
-        reads_on_node_1(conf).set("read_after_write", "session").without_statement_log()
-    });
+    let fixture =
+        Fixture::new("executed_in_batch", |conf| reads_on_node_1(conf).set("read_after_write", "session"));
     let mut client = fixture.client();
     for (prepared, read, expected) in [
         ("SELECT set_config('app.tenant', '2', false)", "SELECT current_setting('app.tenant') FROM t", "2"),

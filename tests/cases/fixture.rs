@@ -5,14 +5,14 @@ use crate::harness::node_log::LogPosition;
 use crate::harness::{Balancer, Client, Cluster, ConnectTarget, shared, wait};
 
 /// A database with the table `t`, and pgbalancer in front of the cluster.
-pub(super) struct Fixture {
-    pub(super) cluster: &'static Cluster,
-    pub(super) database: String,
-    pub(super) balancer: Balancer,
+pub(crate) struct Fixture {
+    pub(crate) cluster: &'static Cluster,
+    pub(crate) database: String,
+    pub(crate) balancer: Balancer,
 }
 
 impl Fixture {
-    pub(super) fn new(topic: &str, change: impl FnOnce(Conf) -> Conf) -> Fixture {
+    pub(crate) fn new(topic: &str, change: impl FnOnce(Conf) -> Conf) -> Fixture {
         let cluster = shared();
         let database = cluster.database(topic);
         cluster.prepare(&database, "CREATE TABLE t (n int); INSERT INTO t VALUES (1)");
@@ -20,20 +20,20 @@ impl Fixture {
         Fixture { cluster, database, balancer }
     }
 
-    pub(super) fn target(&self) -> ConnectTarget {
+    pub(crate) fn target(&self) -> ConnectTarget {
         self.balancer.target(&self.database)
     }
 
-    pub(super) fn client(&self) -> Client {
+    pub(crate) fn client(&self) -> Client {
         Client::connect(&self.target())
     }
 
-    pub(super) fn log_positions(&self) -> Vec<LogPosition> {
+    pub(crate) fn log_positions(&self) -> Vec<LogPosition> {
         self.cluster.nodes.iter().map(|node| node.log.position()).collect()
     }
 
     /// Nodes that have logged this statement since the marks.
-    pub(super) fn nodes_that_logged(&self, statement: &str, since: &[LogPosition]) -> Vec<usize> {
+    pub(crate) fn nodes_that_logged(&self, statement: &str, since: &[LogPosition]) -> Vec<usize> {
         let has = |node: &&crate::harness::cluster::Node| {
             node.log.statements(since[node.id], &self.database).iter().any(|text| text == statement)
         };
@@ -41,7 +41,7 @@ impl Fixture {
     }
 
     /// Same as `nodes_that_logged`, but waits until at least one node has logged the statement.
-    pub(super) fn nodes_that_ran(&self, statement: &str, since: &[LogPosition]) -> Vec<usize> {
+    pub(crate) fn nodes_that_ran(&self, statement: &str, since: &[LogPosition]) -> Vec<usize> {
         wait::until_true(&format!("{statement} at a node"), || {
             !self.nodes_that_logged(statement, since).is_empty()
         });
@@ -49,7 +49,7 @@ impl Fixture {
     }
 
     /// Runs the statements, which must all differ, in one session. Returns the log positions before them.
-    pub(super) fn run(&self, statements: &[&str]) -> Vec<LogPosition> {
+    pub(crate) fn run(&self, statements: &[&str]) -> Vec<LogPosition> {
         let since = self.log_positions();
         let mut client = self.client();
         for statement in statements {
@@ -60,13 +60,13 @@ impl Fixture {
     }
 
     /// Runs the statements like `run`, and returns for each the nodes that ran it.
-    pub(super) fn nodes_of_each(&self, statements: &[&str]) -> Vec<Vec<usize>> {
+    pub(crate) fn nodes_of_each(&self, statements: &[&str]) -> Vec<Vec<usize>> {
         let since = self.run(statements);
         statements.iter().map(|statement| self.nodes_that_ran(statement, &since)).collect()
     }
 
     #[track_caller]
-    pub(super) fn expect(&self, expected: &[(&str, &[usize])]) {
+    pub(crate) fn expect(&self, expected: &[(&str, &[usize])]) {
         let statements: Vec<&str> = expected.iter().map(|(statement, _)| *statement).collect();
         let since = self.run(&statements);
         // A second node of a transaction gets its COMMIT after the primary, and logs it later still.
@@ -81,11 +81,11 @@ impl Fixture {
     }
 }
 
-pub(super) const PRIMARY: &[usize] = &[0];
-pub(super) const STANDBY: &[usize] = &[1];
-pub(super) const BOTH: &[usize] = &[0, 1];
+pub(crate) const PRIMARY: &[usize] = &[0];
+pub(crate) const STANDBY: &[usize] = &[1];
+pub(crate) const BOTH: &[usize] = &[0, 1];
 
 /// All reads go to node 1.
-pub(super) fn reads_on_node_1(conf: Conf) -> Conf {
-    conf.weights([0, 1, 0])
+pub(crate) fn reads_on_node_1(conf: Conf) -> Conf {
+    conf.with_fixed_read_node().weights([0, 1, 0])
 }

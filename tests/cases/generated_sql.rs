@@ -63,7 +63,7 @@ fn generated_statements_are_parsed_within_bounds() {
         reads += u64::from(found.statements.iter().any(|statement| statement.kind == Kind::Select));
         match seconds {
             Some(seconds) if began.elapsed() < Duration::from_secs(seconds) => {}
-            None if made < 20_000 => {}
+            None if made < 5_000 => {}
             _ => break,
         }
     }

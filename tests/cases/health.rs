@@ -49,68 +49,6 @@ fn lines(balancer: &Balancer, text: &str) -> Vec<String> {
     log.lines().filter_map(|line| line.find(text).map(|at| line[at..].to_owned())).collect()
 }
 
-#[test]
-fn killed_or_hung_server_is_detached_after_retries() {
-    let cluster = Cluster::private();
-    let conf = conf(&cluster)
-        .set("health_check_max_retries", "2")
-        .set("health_check_max_retries2", "1")
-        .set("health_check_timeout2", "1")
-        .set("health_check_retry_delay2", "0");
-    let balancer = Balancer::start(conf);
-    (0..3).for_each(|node| wait_counted(&balancer, "success_count", node, 1));
-
-    cluster.nodes[1].kill();
-    wait_status(&balancer, 1, "down");
-    assert_eq!(
-        lines(&balancer, "health check retrying on DB node: 1"),
-        ["health check retrying on DB node: 1 (round:1)", "health check retrying on DB node: 1 (round:2)"]
-    );
-    assert_eq!(
-        lines(&balancer, "health check failed on node 1"),
-        ["health check failed on node 1 (timeout:0)"]
-    );
-    let place = format!("127.0.0.1:{}", cluster.nodes[1].port);
-    balancer.wait_log(&format!("DETAIL:  failed to connect to PostgreSQL server on \"{place}\""));
-    let of = |what: &str| counted(&balancer, what)[1];
-    assert_eq!((of("fail_count"), of("retry_count"), of("max_retry_count")), (1, 2, 2));
-    assert!((2000..10_000).contains(&of("max_duration")), "{} ms with two pauses", of("max_duration"));
-    wait_counted(&balancer, "skip_count", 1, 1);
-    // Another check may run between two queries of the counters.
-    wait::until_true("the counters to add up", || {
-        let total = of("total_count");
-        total == of("success_count") + of("fail_count") + of("skip_count") && total == of("total_count")
-    });
-
-    cluster.nodes[2].freeze();
-    wait_status(&balancer, 2, "down");
-    cluster.nodes[2].resume();
-    assert_eq!(
-        lines(&balancer, "health check failed on node 2"),
-        ["health check failed on node 2 (timeout:1)"]
-    );
-    assert!(counted(&balancer, "max_duration")[2] >= 2000, "two attempts of one second each");
-    assert_eq!(counted(&balancer, "fail_count")[0], 0);
-    assert_eq!(column(&balancer, "SHOW POOL_NODES", "role")[0], "primary");
-}
-
-/// The server runs, but rejects all connections (57P03).
-#[test]
-fn server_that_rejects_connections_is_detached() {
-    let cluster = Cluster::private();
-    let node = &cluster.nodes[2];
-    node.stop();
-    let conf_path = node.data().join("postgresql.conf");
-    let text = std::fs::read_to_string(&conf_path).unwrap();
-    process::write(&conf_path, text + "\nhot_standby = off\n");
-    node.start();
-    let balancer = Balancer::start_unready(conf(&cluster));
-    wait_status(&balancer, 2, "down");
-    balancer.wait_log("health check failed on node 2 (timeout:0)");
-    let reason = lines(&balancer, "DETAIL:  FATAL: ");
-    assert!(reason[0].ends_with("(57P03)"), "{reason:?}");
-}
-
 /// A port where connections neither succeed nor fail.
 fn unresponsive_port() -> (TcpListener, Vec<TcpStream>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -138,22 +76,6 @@ fn connect_timeout_and_health_check_timeout_bound_an_attempt() {
     }
     let took = counted(&balancer, "max_duration");
     assert!((300..10_000).contains(&took[1]) && (1000..9000).contains(&took[2]), "{took:?}");
-}
-
-#[test]
-fn silent_name_server_is_bounded_by_check_timeout() {
-    if !namespace::enter_namespace("cases::health::silent_name_server_is_bounded_by_check_timeout") {
-        return;
-    }
-    let _silent = namespace::capture_dns_queries();
-    let cluster = Cluster::private();
-    let conf = conf(&cluster).set("backend_hostname2", "'somewhere.example'").weights([1, 1, 0]);
-    let balancer = Balancer::start_unready(conf.set("health_check_timeout", "1"));
-    wait_status(&balancer, 2, "down");
-    balancer.wait_log("health check failed on node 2 (timeout:1)");
-    balancer.wait_log("DETAIL:  could not resolve host \"somewhere.example\": no answer in time");
-    assert!((1000..4000).contains(&counted(&balancer, "max_duration")[2]));
-    assert_eq!(counted(&balancer, "fail_count")[..2], [0, 0]);
 }
 
 #[test]
@@ -225,7 +147,7 @@ fn per_node_parameters_change_with_a_reload() {
 fn node_added_by_reload_gets_a_health_check_process() {
     let nodes: Vec<_> = shared().nodes.iter().take(2).collect();
     let mut balancer = Balancer::start(
-        Conf::of_nodes(&nodes).set("health_check_period", "1").set("health_check_user", "'postgres'"),
+        Conf::drop_in_with(&nodes).set("health_check_period", "1").set("health_check_user", "'postgres'"),
     );
     let process =
         |balancer: &Balancer, node: usize| balancer.child_titled(&format!(": health check process({node})"));
@@ -281,4 +203,87 @@ fn disallow_to_failover_only_logs_failed_checks() {
     wait_counted(&balancer, "fail_count", 1, 2);
     balancer.wait_log("health check failed on node 1 but failover is disallowed for the node");
     assert!(column(&balancer, "SHOW POOL_NODES", "status")[1] != "down");
+}
+
+mod hosts {
+    use super::*;
+
+    #[test]
+    fn killed_or_hung_server_is_detached_after_retries() {
+        let cluster = Cluster::private();
+        let conf = conf(&cluster)
+            .set("health_check_max_retries", "2")
+            .set("health_check_max_retries2", "1")
+            .set("health_check_timeout2", "1")
+            .set("health_check_retry_delay2", "0");
+        let balancer = Balancer::start(conf);
+        (0..3).for_each(|node| wait_counted(&balancer, "success_count", node, 1));
+
+        cluster.nodes[1].kill();
+        wait_status(&balancer, 1, "down");
+        assert_eq!(
+            lines(&balancer, "health check retrying on DB node: 1"),
+            [
+                "health check retrying on DB node: 1 (round:1)",
+                "health check retrying on DB node: 1 (round:2)"
+            ]
+        );
+        assert_eq!(
+            lines(&balancer, "health check failed on node 1"),
+            ["health check failed on node 1 (timeout:0)"]
+        );
+        let place = format!("127.0.0.1:{}", cluster.nodes[1].port);
+        balancer.wait_log(&format!("DETAIL:  failed to connect to PostgreSQL server on \"{place}\""));
+        let of = |what: &str| counted(&balancer, what)[1];
+        assert_eq!((of("fail_count"), of("retry_count"), of("max_retry_count")), (1, 2, 2));
+        assert!((2000..10_000).contains(&of("max_duration")), "{} ms with two pauses", of("max_duration"));
+        wait_counted(&balancer, "skip_count", 1, 1);
+        // Another check may run between two queries of the counters.
+        wait::until_true("the counters to add up", || {
+            let total = of("total_count");
+            total == of("success_count") + of("fail_count") + of("skip_count") && total == of("total_count")
+        });
+
+        cluster.nodes[2].freeze();
+        wait_status(&balancer, 2, "down");
+        cluster.nodes[2].resume();
+        assert_eq!(
+            lines(&balancer, "health check failed on node 2"),
+            ["health check failed on node 2 (timeout:1)"]
+        );
+        assert!(counted(&balancer, "max_duration")[2] >= 2000, "two attempts of one second each");
+        assert_eq!(counted(&balancer, "fail_count")[0], 0);
+        assert_eq!(column(&balancer, "SHOW POOL_NODES", "role")[0], "primary");
+    }
+
+    /// The server runs, but rejects all connections (57P03).
+    #[test]
+    fn server_that_rejects_connections_is_detached() {
+        let cluster = Cluster::private();
+        let node = &cluster.nodes[2];
+        node.stop();
+        let conf_path = node.data().join("postgresql.conf");
+        let text = std::fs::read_to_string(&conf_path).unwrap();
+        process::write(&conf_path, text + "\nhot_standby = off\n");
+        node.start();
+        let balancer = Balancer::start_unready(conf(&cluster));
+        wait_status(&balancer, 2, "down");
+        balancer.wait_log("health check failed on node 2 (timeout:0)");
+        let reason = lines(&balancer, "DETAIL:  FATAL: ");
+        assert!(reason[0].ends_with("(57P03)"), "{reason:?}");
+    }
+
+    #[test]
+    fn silent_name_server_is_bounded_by_check_timeout() {
+        namespace::enter();
+        let _silent = namespace::capture_dns_queries();
+        let cluster = Cluster::private();
+        let conf = conf(&cluster).set("backend_hostname2", "'somewhere.example'").weights([1, 1, 0]);
+        let balancer = Balancer::start_unready(conf.set("health_check_timeout", "1"));
+        wait_status(&balancer, 2, "down");
+        balancer.wait_log("health check failed on node 2 (timeout:1)");
+        balancer.wait_log("DETAIL:  could not resolve host \"somewhere.example\": no answer in time");
+        assert!((1000..4000).contains(&counted(&balancer, "max_duration")[2]));
+        assert_eq!(counted(&balancer, "fail_count")[..2], [0, 0]);
+    }
 }

@@ -154,26 +154,33 @@ fn authentication_timeout_ends_slow_clients() {
     threads.into_iter().for_each(|thread| thread.join().unwrap());
 }
 
-#[test]
-fn ten_thousand_silent_connections_use_little_memory() {
-    const MANY: usize = 10_000;
-    let authority = Authority::new();
-    let balancer = start(&authority, "10100", "15");
-    let worker = balancer.worker_of(&Client::connect(&balancer.target("postgres")));
-    let before = process::memory_kib(worker);
-    let mut silent = Vec::new();
-    for number in 0..MANY {
-        silent.push(open(&balancer));
-        if number % 2000 == 1999 {
-            assert_eq!(Client::connect(&balancer.target("postgres")).query_value("SELECT 'here'"), "here");
+mod hosts {
+    use super::*;
+
+    #[test]
+    fn ten_thousand_silent_connections_use_little_memory() {
+        const MANY: usize = 10_000;
+        let authority = Authority::new();
+        let balancer = start(&authority, "10100", "15");
+        let worker = balancer.worker_of(&Client::connect(&balancer.target("postgres")));
+        let before = process::memory_kib(worker);
+        let mut silent = Vec::new();
+        for number in 0..MANY {
+            silent.push(open(&balancer));
+            if number % 2000 == 1999 {
+                assert_eq!(
+                    Client::connect(&balancer.target("postgres")).query_value("SELECT 'here'"),
+                    "here"
+                );
+            }
         }
+        let each = (process::memory_kib(worker).saturating_sub(before)) as f64 / MANY as f64;
+        assert!(each < 8.0, "{each} KiB a silent connection");
+        for (number, socket) in silent.into_iter().enumerate() {
+            let answer = String::from_utf8_lossy(&read_until_closed(socket, &format!("silence {number}")))
+                .into_owned();
+            assert!(answer.is_empty() || answer.contains("57014") || answer.contains("timeout"), "{answer}");
+        }
+        assert_eq!(Client::connect(&balancer.target("postgres")).query_value("SELECT 'here'"), "here");
     }
-    let each = (process::memory_kib(worker).saturating_sub(before)) as f64 / MANY as f64;
-    assert!(each < 8.0, "{each} KiB a silent connection");
-    for (number, socket) in silent.into_iter().enumerate() {
-        let answer =
-            String::from_utf8_lossy(&read_until_closed(socket, &format!("silence {number}"))).into_owned();
-        assert!(answer.is_empty() || answer.contains("57014") || answer.contains("timeout"), "{answer}");
-    }
-    assert_eq!(Client::connect(&balancer.target("postgres")).query_value("SELECT 'here'"), "here");
 }

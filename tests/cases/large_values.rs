@@ -13,26 +13,6 @@ const MIB: usize = 1 << 20;
 const MAX_GROWTH_KIB: u64 = 32 * 1024;
 
 #[test]
-fn value_of_64_mib_is_transferred_unchanged() {
-    directly_and_proxied("big", |target| {
-        let mut client = Client::connect(target);
-        // Other tests read the server log, so keep the value out of it.
-        client.query("SET log_statement = 'none'").succeeded();
-        let size = 64 * MIB;
-        let reply = client.extended(&format!("SELECT repeat('ab', {size} / 2)"), &[]).succeeded();
-        let value = reply.value().unwrap();
-        assert_eq!(value.len(), size);
-        let reply =
-            client.extended("SELECT length($1), md5($1), md5(repeat('ab', length($1) / 2))", &[&value]);
-        let row = reply.succeeded().rows().remove(0);
-        assert_eq!(row[0], Some(size.to_string()));
-        assert_eq!(row[1], row[2]);
-        let literal = format!("SELECT length('{value}')");
-        assert_eq!(client.query_value(&literal), size.to_string());
-    });
-}
-
-#[test]
 fn value_of_64_mib_does_not_grow_worker_memory() {
     let balancer = Balancer::start(Conf::of(shared()).weights([1, 0, 0]));
     let mut client = Client::connect(&balancer.target("postgres"));
@@ -42,22 +22,6 @@ fn value_of_64_mib_does_not_grow_worker_memory() {
     assert_eq!(read_one_value(&mut client, 64 * MIB), 64 * MIB);
     let grown = peak_growth_kib(worker, before);
     assert!(grown < MAX_GROWTH_KIB, "the worker grew by {grown} KiB");
-}
-
-#[test]
-#[ignore = "slow: moves a gigabyte and needs several for the server"]
-fn slow_value_of_one_gib_does_not_grow_worker_memory() {
-    // Maximum size of a value in PostgreSQL.
-    let size = 1024 * MIB - 64;
-    let balancer = Balancer::start(Conf::of(shared()).weights([1, 0, 0]));
-    let mut client = Client::connect(&balancer.target("postgres"));
-    let worker = balancer.worker_of(&client);
-    client.query("SELECT 1").succeeded();
-    let before = peak_memory_kib(worker);
-    assert_eq!(read_one_value(&mut client, size), size);
-    let grown = peak_growth_kib(worker, before);
-    assert!(grown < MAX_GROWTH_KIB, "the worker grew by {grown} KiB");
-    assert_eq!(client.query_value("SELECT 1"), "1");
 }
 
 /// Reads one value of this size in pieces and discards it; returns the length that its header announced.
@@ -137,4 +101,47 @@ fn client_that_does_not_read_is_throttled() {
     }
     let grown = peak_growth_kib(worker, before);
     assert!(grown < MAX_GROWTH_KIB, "the worker grew by {grown} KiB");
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn value_of_one_gib_does_not_grow_worker_memory() {
+        // Maximum size of a value in PostgreSQL.
+        let size = 1024 * MIB - 64;
+        let balancer = Balancer::start(Conf::of(shared()).weights([1, 0, 0]));
+        let mut client = Client::connect(&balancer.target("postgres"));
+        let worker = balancer.worker_of(&client);
+        client.query("SELECT 1").succeeded();
+        let before = peak_memory_kib(worker);
+        assert_eq!(read_one_value(&mut client, size), size);
+        let grown = peak_growth_kib(worker, before);
+        assert!(grown < MAX_GROWTH_KIB, "the worker grew by {grown} KiB");
+        assert_eq!(client.query_value("SELECT 1"), "1");
+    }
+}
+
+mod hosts {
+    use super::*;
+
+    #[test]
+    fn value_of_64_mib_is_transferred_unchanged() {
+        directly_and_proxied("big", |target| {
+            let mut client = Client::connect(target);
+            // Other tests read the server log, so keep the value out of it.
+            client.query("SET log_statement = 'none'").succeeded();
+            let size = 64 * MIB;
+            let reply = client.extended(&format!("SELECT repeat('ab', {size} / 2)"), &[]).succeeded();
+            let value = reply.value().unwrap();
+            assert_eq!(value.len(), size);
+            let reply =
+                client.extended("SELECT length($1), md5($1), md5(repeat('ab', length($1) / 2))", &[&value]);
+            let row = reply.succeeded().rows().remove(0);
+            assert_eq!(row[0], Some(size.to_string()));
+            assert_eq!(row[1], row[2]);
+            let literal = format!("SELECT length('{value}')");
+            assert_eq!(client.query_value(&literal), size.to_string());
+        });
+    }
 }

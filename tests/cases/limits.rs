@@ -26,33 +26,8 @@ fn workers(balancer: &Balancer) -> Vec<i32> {
 }
 
 #[test]
-fn clients_beyond_unreserved_connections_are_refused() {
-    let conf = Conf::of(shared()).set("num_init_children", "3").set("reserved_connections", "1");
-    with_pgpool_as_well(&conf, |balancer| {
-        let target = balancer.target("postgres");
-        // The client of wait_roles() may still be counted for a moment.
-        let mut kept = vec![];
-        wait::until_true("two connections", || {
-            kept.extend(Client::try_connect(&target, &[]).ok());
-            kept.len() == 2
-        });
-        let told = Report {
-            severity: "FATAL".to_owned(),
-            code: "53300".to_owned(),
-            message: "Sorry, too many clients already".to_owned(),
-        };
-        for _ in 0..3 {
-            assert_eq!(Client::try_connect(&target, &[]).err(), Some(told.clone()));
-        }
-        kept.remove(0).terminate();
-        wait::until_true("the connection to be free again", || Client::try_connect(&target, &[]).is_ok());
-        assert!(balancer.log_contains("ERROR:  Sorry, too many clients already"));
-    });
-}
-
-#[test]
 fn reserved_connections_apply_within_one_worker() {
-    let conf = Conf::of(shared()).set("num_init_children", "1").set("sessions_per_child", "3");
+    let conf = Conf::drop_in(shared()).set("num_init_children", "1").set("sessions_per_child", "3");
     let balancer = Balancer::start(conf.set("reserved_connections", "1"));
     let target = balancer.target("postgres");
     let mut kept = vec![];
@@ -65,43 +40,8 @@ fn reserved_connections_apply_within_one_worker() {
 }
 
 #[test]
-fn client_idle_limit_closes_idle_clients() {
-    let conf = Conf::of(shared()).set("client_idle_limit", "1");
-    with_pgpool_as_well(&conf, |balancer| {
-        for begin in ["SELECT 1", "BEGIN"] {
-            let mut client = Client::connect(&balancer.target("postgres"));
-            // The time of a running statement does not count.
-            assert!(client.query("SELECT pg_sleep(2.5)").error().is_none());
-            client.query(begin).succeeded();
-            let report = client.read().unwrap().report();
-            assert_eq!((report.code.as_str(), report.message.as_str()), ("57000", "unable to read data"));
-            assert!(client.is_closed_within(Duration::from_secs(5)));
-        }
-        balancer.wait_log("child connection forced to terminate due to client_idle_limit:1 is reached");
-    });
-}
-
-#[test]
-fn child_max_connections_replaces_the_worker() {
-    let conf = Conf::of(shared()).set("num_init_children", "1").set("child_max_connections", "2");
-    with_pgpool_as_well(&conf, |balancer| {
-        let served = |_| {
-            let client = Client::connect(&balancer.target("postgres"));
-            let worker = balancer.worker_of(&client);
-            client.terminate();
-            worker
-        };
-        // Each worker serves two clients. The first one has already served the client of wait_roles().
-        let mut counts = BTreeMap::new();
-        (0..9).map(served).for_each(|worker| *counts.entry(worker).or_insert(0) += 1);
-        assert!(counts.len() >= 4 && counts.values().all(|count| *count <= 2), "{counts:?}");
-        balancer.wait_log("child exiting, 2 connections reached");
-    });
-}
-
-#[test]
 fn child_max_connections_lets_open_sessions_finish() {
-    let conf = Conf::of(shared()).set("num_init_children", "1").set("sessions_per_child", "10");
+    let conf = Conf::drop_in(shared()).set("num_init_children", "1").set("sessions_per_child", "10");
     // Reached by two clients of this test and the client of wait_roles().
     let balancer = Balancer::start(conf.set("child_max_connections", "3"));
     let target = balancer.target("postgres");
@@ -121,23 +61,8 @@ fn child_max_connections_lets_open_sessions_finish() {
 }
 
 #[test]
-fn child_life_time_replaces_idle_workers() {
-    let conf = Conf::of(shared()).set("num_init_children", "3").set("child_life_time", "1");
-    with_pgpool_as_well(&conf, |balancer| {
-        let client = Client::connect(&balancer.target("postgres"));
-        let worker = balancer.worker_of(&client);
-        wait::until_true("two idle workers", || workers(balancer).len() == 2);
-        client.terminate();
-        wait::until_true("the worker to be replaced", || {
-            let now = workers(balancer);
-            now.len() == 3 && !now.contains(&worker)
-        });
-    });
-}
-
-#[test]
 fn child_life_time_keeps_unused_workers() {
-    let conf = Conf::of(shared()).set("num_init_children", "2").set("child_life_time", "1");
+    let conf = Conf::drop_in(shared()).set("num_init_children", "2").set("child_life_time", "1");
     let balancer = Balancer::start(conf);
     let client = Client::connect(&balancer.target("postgres"));
     let worker = balancer.worker_of(&client);
@@ -153,23 +78,8 @@ fn child_life_time_keeps_unused_workers() {
 }
 
 #[test]
-fn connection_life_time_closes_pooled_connections() {
-    let cluster = shared();
-    let conf = Conf::of(cluster).weights([1, 0, 0]).set("connection_life_time", "1");
-    with_pgpool_as_well(&conf.set("num_init_children", "2"), |balancer| {
-        let database = cluster.database("age");
-        let mut client = Client::connect(&balancer.target(&database));
-        assert_eq!(client.query_value("SELECT 1"), "1");
-        let count = format!("SELECT count(*) FROM pg_stat_activity WHERE datname = '{database}'");
-        assert_eq!(cluster.on_primary("postgres", &count), "1");
-        client.terminate();
-        wait::until_true("no connection", || cluster.on_primary("postgres", &count) == "0");
-    });
-}
-
-#[test]
 fn burst_of_clients_is_spread_evenly_over_workers() {
-    let conf = Conf::of(shared()).weights([1, 0, 0]).set("num_init_children", "3");
+    let conf = Conf::drop_in(shared()).weights([1, 0, 0]).set("num_init_children", "3");
     let balancer = Balancer::start(conf.set("sessions_per_child", "100"));
     let target = balancer.target("postgres");
     let connect = || (0..11).map(|_| Client::connect(&target)).collect::<Vec<_>>();
@@ -185,7 +95,7 @@ fn burst_of_clients_is_spread_evenly_over_workers() {
 
 #[test]
 fn stuck_worker_gets_no_new_clients() {
-    let conf = Conf::of(shared()).weights([1, 0, 0]).set("num_init_children", "2");
+    let conf = Conf::drop_in(shared()).weights([1, 0, 0]).set("num_init_children", "2");
     let balancer = Balancer::start(conf.set("sessions_per_child", "100"));
     let target = balancer.target("postgres");
     let first = Client::connect(&target);
@@ -202,7 +112,7 @@ fn stuck_worker_gets_no_new_clients() {
 
 /// Dynamic process management with this maximum of workers, one or two of them idle.
 fn dynamic(most: &str) -> Balancer {
-    let conf = Conf::of(shared())
+    let conf = Conf::drop_in(shared())
         .set("process_management_mode", "dynamic")
         .set("process_management_strategy", "aggressive")
         .set("num_init_children", most)
@@ -238,29 +148,11 @@ fn dynamic_mode_starts_workers_on_demand() {
     assert_eq!(late.query_value("SELECT 1"), "1");
 }
 
-/// A client that was just assigned to a terminating worker is passed on to another worker.
-#[test]
-fn terminating_worker_loses_no_client() {
-    let balancer = dynamic("8");
-    let target = balancer.target("postgres");
-    let workers = || all_workers(&balancer);
-    let clients: Vec<Client> = (0..8).map(|_| Client::connect(&target)).collect();
-    clients.into_iter().for_each(Client::terminate);
-    assert_eq!(workers(), 8);
-    // Workers end after 25 cycles of two seconds with too many idle ones. Clients keep connecting meanwhile.
-    wait::until("surplus idle workers to end", Duration::from_secs(90), || {
-        Client::connect(&target).terminate();
-        // Not always exactly two: the connecting clients keep one or the other worker busy.
-        (workers() < 6).then_some(())
-    });
-    Client::connect(&target).terminate();
-}
-
 /// pgpool-II refuses clients at the limit before it reads their first packet. pgbalancer reads the packet
 /// first, so that a cancel request works even if all connections are in use.
 #[test]
 fn cancel_request_works_at_the_connection_limit() {
-    let conf = Conf::of(shared()).set("num_init_children", "2").set("reserved_connections", "1");
+    let conf = Conf::drop_in(shared()).set("num_init_children", "2").set("reserved_connections", "1");
     let balancer = Balancer::start(conf);
     let target = balancer.target("postgres");
     let mut client =
@@ -271,32 +163,11 @@ fn cancel_request_works_at_the_connection_limit() {
     assert_eq!(client.read_until_ready().error_code(), "57014");
 }
 
-/// The kernel accepts one connection more than the backlog while all processes are stopped.
-#[test]
-fn listen_backlog_multiplier_sets_the_backlog() {
-    for (multiplier, expected) in [("1", 4), ("3", 10)] {
-        let conf =
-            Conf::of(shared()).set("num_init_children", "3").set("listen_backlog_multiplier", multiplier);
-        with_pgpool_as_well(&conf, |balancer| {
-            let all: Vec<i32> = std::iter::once(balancer.pid()).chain(balancer.children()).collect();
-            all.iter().for_each(|pid| process::stop(*pid));
-            let address = std::net::SocketAddr::from(([127, 0, 0, 1], balancer.port));
-            let connect = || std::net::TcpStream::connect_timeout(&address, Duration::from_millis(300)).ok();
-            let mut waiting = vec![];
-            while let Some(client) = connect() {
-                waiting.push(client);
-            }
-            all.iter().for_each(|pid| process::resume(*pid));
-            assert_eq!(waiting.len(), expected, "listen_backlog_multiplier = {multiplier}");
-        });
-    }
-}
-
 /// There is no thundering herd: eight workers wait, and one wakes up for each client.
 #[test]
 fn serialize_accept_does_not_change_worker_wakeups() {
     for value in ["on", "off"] {
-        let conf = Conf::of(shared()).set("num_init_children", "8").set("child_life_time", "0");
+        let conf = Conf::drop_in(shared()).set("num_init_children", "8").set("child_life_time", "0");
         let balancer = Balancer::start(conf.set("serialize_accept", value));
         let workers = workers(&balancer);
         let rest = || {
@@ -316,5 +187,144 @@ fn serialize_accept_does_not_change_worker_wakeups() {
         }
         // One wakeup for each client, and those of the workers' timers, which expire once a second.
         assert!((10..=30).contains(&woken), "serialize_accept = {value}: {woken}");
+    }
+}
+
+mod hosts {
+    use super::*;
+
+    /// A client that was just assigned to a terminating worker is passed on to another worker.
+    #[test]
+    fn terminating_worker_loses_no_client() {
+        let balancer = dynamic("8");
+        let target = balancer.target("postgres");
+        let workers = || all_workers(&balancer);
+        let clients: Vec<Client> = (0..8).map(|_| Client::connect(&target)).collect();
+        clients.into_iter().for_each(Client::terminate);
+        assert_eq!(workers(), 8);
+        // Workers end after 25 cycles of two seconds with too many idle ones. Clients keep connecting meanwhile.
+        wait::until("surplus idle workers to end", Duration::from_secs(90), || {
+            Client::connect(&target).terminate();
+            // Not always exactly two: the connecting clients keep one or the other worker busy.
+            (workers() < 6).then_some(())
+        });
+        Client::connect(&target).terminate();
+    }
+}
+
+mod interop {
+    use super::*;
+
+    #[test]
+    fn clients_beyond_unreserved_connections_are_refused() {
+        let conf = Conf::drop_in(shared()).set("num_init_children", "3").set("reserved_connections", "1");
+        with_pgpool_as_well(&conf, |balancer| {
+            let target = balancer.target("postgres");
+            // The client of wait_roles() may still be counted for a moment.
+            let mut kept = vec![];
+            wait::until_true("two connections", || {
+                kept.extend(Client::try_connect(&target, &[]).ok());
+                kept.len() == 2
+            });
+            let told = Report {
+                severity: "FATAL".to_owned(),
+                code: "53300".to_owned(),
+                message: "Sorry, too many clients already".to_owned(),
+            };
+            for _ in 0..3 {
+                assert_eq!(Client::try_connect(&target, &[]).err(), Some(told.clone()));
+            }
+            kept.remove(0).terminate();
+            wait::until_true("the connection to be free again", || Client::try_connect(&target, &[]).is_ok());
+            assert!(balancer.log_contains("ERROR:  Sorry, too many clients already"));
+        });
+    }
+
+    #[test]
+    fn client_idle_limit_closes_idle_clients() {
+        let conf = Conf::drop_in(shared()).set("client_idle_limit", "1");
+        with_pgpool_as_well(&conf, |balancer| {
+            for begin in ["SELECT 1", "BEGIN"] {
+                let mut client = Client::connect(&balancer.target("postgres"));
+                // The time of a running statement does not count.
+                assert!(client.query("SELECT pg_sleep(2.5)").error().is_none());
+                client.query(begin).succeeded();
+                let report = client.read().unwrap().report();
+                assert_eq!((report.code.as_str(), report.message.as_str()), ("57000", "unable to read data"));
+                assert!(client.is_closed_within(Duration::from_secs(5)));
+            }
+            balancer.wait_log("child connection forced to terminate due to client_idle_limit:1 is reached");
+        });
+    }
+
+    #[test]
+    fn child_max_connections_replaces_the_worker() {
+        let conf = Conf::drop_in(shared()).set("num_init_children", "1").set("child_max_connections", "2");
+        with_pgpool_as_well(&conf, |balancer| {
+            let served = |_| {
+                let client = Client::connect(&balancer.target("postgres"));
+                let worker = balancer.worker_of(&client);
+                client.terminate();
+                worker
+            };
+            // Each worker serves two clients. The first one has already served the client of wait_roles().
+            let mut counts = BTreeMap::new();
+            (0..9).map(served).for_each(|worker| *counts.entry(worker).or_insert(0) += 1);
+            assert!(counts.len() >= 4 && counts.values().all(|count| *count <= 2), "{counts:?}");
+            balancer.wait_log("child exiting, 2 connections reached");
+        });
+    }
+
+    #[test]
+    fn child_life_time_replaces_idle_workers() {
+        let conf = Conf::drop_in(shared()).set("num_init_children", "3").set("child_life_time", "1");
+        with_pgpool_as_well(&conf, |balancer| {
+            let client = Client::connect(&balancer.target("postgres"));
+            let worker = balancer.worker_of(&client);
+            wait::until_true("two idle workers", || workers(balancer).len() == 2);
+            client.terminate();
+            wait::until_true("the worker to be replaced", || {
+                let now = workers(balancer);
+                now.len() == 3 && !now.contains(&worker)
+            });
+        });
+    }
+
+    #[test]
+    fn connection_life_time_closes_pooled_connections() {
+        let cluster = shared();
+        let conf = Conf::drop_in(cluster).weights([1, 0, 0]).set("connection_life_time", "1");
+        with_pgpool_as_well(&conf.set("num_init_children", "2"), |balancer| {
+            let database = cluster.database("age");
+            let mut client = Client::connect(&balancer.target(&database));
+            assert_eq!(client.query_value("SELECT 1"), "1");
+            let count = format!("SELECT count(*) FROM pg_stat_activity WHERE datname = '{database}'");
+            assert_eq!(cluster.on_primary("postgres", &count), "1");
+            client.terminate();
+            wait::until_true("no connection", || cluster.on_primary("postgres", &count) == "0");
+        });
+    }
+
+    /// The kernel accepts one connection more than the backlog while all processes are stopped.
+    #[test]
+    fn listen_backlog_multiplier_sets_the_backlog() {
+        for (multiplier, expected) in [("1", 4), ("3", 10)] {
+            let conf = Conf::drop_in(shared())
+                .set("num_init_children", "3")
+                .set("listen_backlog_multiplier", multiplier);
+            with_pgpool_as_well(&conf, |balancer| {
+                let all: Vec<i32> = std::iter::once(balancer.pid()).chain(balancer.children()).collect();
+                all.iter().for_each(|pid| process::stop(*pid));
+                let address = std::net::SocketAddr::from(([127, 0, 0, 1], balancer.port));
+                let connect =
+                    || std::net::TcpStream::connect_timeout(&address, Duration::from_millis(300)).ok();
+                let mut waiting = vec![];
+                while let Some(client) = connect() {
+                    waiting.push(client);
+                }
+                all.iter().for_each(|pid| process::resume(*pid));
+                assert_eq!(waiting.len(), expected, "listen_backlog_multiplier = {multiplier}");
+            });
+        }
     }
 }

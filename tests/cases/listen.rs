@@ -1,14 +1,13 @@
 //! LISTEN with shared server connections (`pool_mode`).
 
-use super::failover::{conf, start};
 use crate::harness::balancer::Conf;
 use crate::harness::message::Message;
 use crate::harness::{Balancer, Client, Cluster, ConnectTarget, shared, tools, wait};
+use crate::hosts::failover::{conf, start};
 
 /// One worker with many sessions, all on the primary.
 fn sharing(sessions: usize) -> Conf {
     Conf::of(shared())
-        .without_statement_log()
         .weights([1, 0, 0])
         .set("num_init_children", "1")
         .set("sessions_per_child", &sessions.to_string())
@@ -180,26 +179,6 @@ fn listeners_survive_the_end_of_their_connection() {
 }
 
 #[test]
-fn listeners_follow_a_new_primary() {
-    let cluster = Cluster::private();
-    cluster.prepare("postgres", "CREATE DATABASE news");
-    cluster.catch_up();
-    let conf = conf(&cluster).set("failover_by_sql", "on").set("pool_mode", "transaction");
-    let balancer = start(conf.set("num_init_children", "1"));
-    let target = balancer.target("news");
-    let mut listeners = clients(&target, 5);
-    for client in &mut listeners {
-        client.query("LISTEN a").succeeded();
-    }
-    cluster.nodes[0].kill();
-    listeners.iter_mut().for_each(|client| read_loss(client, &["a"]));
-    listeners[0].query("NOTIFY a, 'new primary'").succeeded();
-    for client in &mut listeners[1..] {
-        assert_eq!(next_notification(client), "a:new primary");
-    }
-}
-
-#[test]
 fn slow_client_is_told_of_dropped_notifications() {
     let database = shared().database("slow_listener");
     let balancer = Balancer::start(sharing(6));
@@ -224,26 +203,6 @@ fn slow_client_is_told_of_dropped_notifications() {
         received += 1;
     }
     assert!(received < 2000, "{received}");
-}
-
-#[test]
-fn drivers_receive_notifications() {
-    let database = shared().database("listen_drivers");
-    let balancer = Balancer::start(sharing(8));
-    let target = balancer.target(&database);
-    let mut command = tools::python(&target, "listen.py");
-    let running = std::thread::spawn(move || tools::run(&mut command));
-    let mut sender = Client::connect(&target);
-    sender.query("LISTEN news").succeeded();
-    while next_notification(&mut sender) != "news:from psycopg" {}
-    sender.query("NOTIFY news, 'end'").succeeded();
-    let out = running.join().unwrap().succeeded().out;
-    let of = |driver: &str| -> Vec<String> {
-        out.lines().filter_map(|line| line.strip_prefix(driver)).map(str::to_owned).collect()
-    };
-    let asyncpg = [" news 'from asyncpg' own", " news 'from psycopg' other", " news 'end' other"];
-    assert_eq!(of("asyncpg"), asyncpg);
-    assert_eq!(of("psycopg"), [" news 'from psycopg' own", " news 'end' other"]);
 }
 
 #[test]
@@ -279,5 +238,53 @@ fn notifications_of_other_sessions_are_never_own() {
         let (sender, text) = received.remove(0);
         assert!(text == format!("a:other {turn}") && sender != listener.pid, "{text} from {sender}");
         assert_eq!(received, [(listener.pid, format!("a:own {turn}"))]);
+    }
+}
+
+mod hosts {
+    use super::*;
+
+    #[test]
+    fn listeners_follow_a_new_primary() {
+        let cluster = Cluster::private();
+        cluster.prepare("postgres", "CREATE DATABASE news");
+        cluster.catch_up();
+        let conf = conf(&cluster).set("failover_by_sql", "on").set("pool_mode", "transaction");
+        let balancer = start(conf.set("num_init_children", "1"));
+        let target = balancer.target("news");
+        let mut listeners = clients(&target, 5);
+        for client in &mut listeners {
+            client.query("LISTEN a").succeeded();
+        }
+        cluster.nodes[0].kill();
+        listeners.iter_mut().for_each(|client| read_loss(client, &["a"]));
+        listeners[0].query("NOTIFY a, 'new primary'").succeeded();
+        for client in &mut listeners[1..] {
+            assert_eq!(next_notification(client), "a:new primary");
+        }
+    }
+}
+
+mod interop {
+    use super::*;
+
+    #[test]
+    fn drivers_receive_notifications() {
+        let database = shared().database("listen_drivers");
+        let balancer = Balancer::start(sharing(8));
+        let target = balancer.target(&database);
+        let mut command = tools::python(&target, "listen.py");
+        let running = std::thread::spawn(move || tools::run(&mut command));
+        let mut sender = Client::connect(&target);
+        sender.query("LISTEN news").succeeded();
+        while next_notification(&mut sender) != "news:from psycopg" {}
+        sender.query("NOTIFY news, 'end'").succeeded();
+        let out = running.join().unwrap().succeeded().out;
+        let of = |driver: &str| -> Vec<String> {
+            out.lines().filter_map(|line| line.strip_prefix(driver)).map(str::to_owned).collect()
+        };
+        let asyncpg = [" news 'from asyncpg' own", " news 'from psycopg' other", " news 'end' other"];
+        assert_eq!(of("asyncpg"), asyncpg);
+        assert_eq!(of("psycopg"), [" news 'from psycopg' own", " news 'end' other"]);
     }
 }

@@ -7,7 +7,7 @@ use crate::harness::{Balancer, Client, shared, wait};
 
 /// Starts 40 sessions with this limit of open files per process, and returns the log.
 fn log_of_crowded_balancer(limit: u32) -> String {
-    let conf = Conf::of(shared())
+    let conf = Conf::drop_in(shared())
         .set("num_init_children", "2")
         .set("sessions_per_child", "20")
         .set("health_check_period", "1");

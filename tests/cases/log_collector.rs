@@ -14,13 +14,12 @@ use crate::harness::balancer::Conf;
 use crate::harness::{Balancer, Client, process, shared, wait};
 
 fn collector_conf() -> Conf {
-    Conf::of(shared())
+    Conf::drop_in(shared())
         .set("logging_collector", "on")
         .set("log_directory", "'logs'")
         .set("log_filename", "'pool.log'")
         .set("log_line_prefix", "'<%p> '")
         .set("log_statement", "on")
-        .without_statement_log()
 }
 
 fn directory(balancer: &Balancer) -> PathBuf {

@@ -12,7 +12,7 @@ fn log_per_node_statement_names_node_and_backend() {
     let cluster = shared();
     let database = cluster.database("perlog");
     cluster.prepare(&database, "CREATE TABLE t (n int)");
-    let balancer = Balancer::start(Conf::of(cluster).weights([0, 1, 0]));
+    let balancer = Balancer::start(Conf::drop_in(cluster).with_statement_log().weights([0, 1, 0]));
     let mut client = Client::connect(&balancer.target(&database));
     client.query("SELECT n FROM t").succeeded();
     client.query("INSERT INTO t VALUES (1)").succeeded();
@@ -43,7 +43,7 @@ fn log_per_node_statement_names_node_and_backend() {
 #[test]
 fn notice_per_node_statement_tells_the_client() {
     let balancer =
-        Balancer::start(Conf::of(shared()).weights([1, 0, 0]).set("notice_per_node_statement", "on"));
+        Balancer::start(Conf::drop_in(shared()).weights([1, 0, 0]).set("notice_per_node_statement", "on"));
     let mut client = Client::connect(&balancer.target("postgres"));
     let notices = client.query("SELECT 1").succeeded().notices();
     let wanted = "DB node id: 0 statement: SELECT 1";
@@ -55,7 +55,7 @@ fn notice_per_node_statement_tells_the_client() {
 
 #[test]
 fn connections_and_disconnections_are_logged_on_request() {
-    let conf = Conf::of(shared()).set("log_connections", "on").set("log_disconnections", "on");
+    let conf = Conf::drop_in(shared()).set("log_connections", "on").set("log_disconnections", "on");
     let balancer = Balancer::start(conf.set("log_hostname", "off"));
     let client = Client::connect(&balancer.target("postgres").with_user("alice"));
     let port = client.local_port();
@@ -68,7 +68,7 @@ fn connections_and_disconnections_are_logged_on_request() {
 
 #[test]
 fn log_statement_logs_statements_of_clients() {
-    let balancer = Balancer::start(Conf::of(shared()).set("log_statement", "on").without_statement_log());
+    let balancer = Balancer::start(Conf::drop_in(shared()).set("log_statement", "on"));
     let mut client = Client::connect(&balancer.target("postgres"));
     client.query("SELECT 'asked'").succeeded();
     balancer.wait_log("LOG:  statement: SELECT 'asked'\n");
@@ -78,7 +78,8 @@ fn log_statement_logs_statements_of_clients() {
 #[test]
 fn log_line_prefix_shows_process_and_session() {
     let database = shared().database("prefix");
-    let conf = Conf::of(shared()).set("log_line_prefix", "'<%p|%a|%u|%d|%l|%%> '").set("log_statement", "on");
+    let conf =
+        Conf::drop_in(shared()).set("log_line_prefix", "'<%p|%a|%u|%d|%l|%%> '").set("log_statement", "on");
     let balancer = Balancer::start(conf);
     let mut client = Client::try_connect(
         &balancer.target(&database).with_user("alice"),
@@ -98,7 +99,7 @@ fn log_line_prefix_shows_process_and_session() {
 
 #[test]
 fn json_log_has_one_object_per_line() {
-    let conf = Conf::of(shared()).set("log_format", "json").set("log_connections", "on");
+    let conf = Conf::drop_in(shared()).set("log_format", "json").set("log_connections", "on");
     let balancer = Balancer::start(conf);
     let mut client = Client::connect(&balancer.target("postgres"));
     assert_eq!(client.query("SELECT 'no' FROM nowhere").error_code(), "42P01");
@@ -122,9 +123,9 @@ fn json_log_has_one_object_per_line() {
 
 #[test]
 fn log_min_messages_filters_by_severity() {
-    let loud = Balancer::start(Conf::of(shared()).set("log_min_messages", "'debug5'"));
+    let loud = Balancer::start(Conf::drop_in(shared()).set("log_min_messages", "'debug5'"));
     assert!(loud.log_contains("DEBUG"));
-    let conf = Conf::of(shared()).set("log_min_messages", "'fatal'").set("log_statement", "on");
+    let conf = Conf::drop_in(shared()).set("log_min_messages", "'fatal'").set("log_statement", "on");
     // The start message is suppressed as well, so a client must find out whether pgbalancer runs.
     let quiet = Balancer::start_silent(conf);
     let mut client = Client::connect(&quiet.target("postgres"));
@@ -135,7 +136,7 @@ fn log_min_messages_filters_by_severity() {
 
 #[test]
 fn an_error_of_a_backend_is_logged_with_its_statement() {
-    let balancer = Balancer::start(Conf::of(shared()).weights([1, 0, 0]));
+    let balancer = Balancer::start(Conf::drop_in(shared()).weights([1, 0, 0]));
     let mut client = Client::connect(&balancer.target("postgres"));
     assert_eq!(client.query("SELECT * FROM nowhere_at_all").error_code(), "42P01");
     balancer.wait_log("message: \"relation \"nowhere_at_all\" does not exist\"");
@@ -143,7 +144,7 @@ fn an_error_of_a_backend_is_logged_with_its_statement() {
 
 #[test]
 fn log_hostname_names_the_host_everywhere() {
-    let conf = Conf::of(shared())
+    let conf = Conf::drop_in(shared())
         .set("log_hostname", "on")
         .set("log_connections", "on")
         .set("log_disconnections", "on")
@@ -167,7 +168,10 @@ fn log_error_verbosity_selects_the_logged_fields() {
     for (verbosity, detail, location) in
         [("terse", false, false), ("default", true, false), ("verbose", true, true)]
     {
-        let conf = Conf::of(shared()).set("log_connections", "on").set("log_error_verbosity", verbosity);
+        let conf = Conf::drop_in(shared())
+            .with_statement_log()
+            .set("log_connections", "on")
+            .set("log_error_verbosity", verbosity);
         let balancer = Balancer::start(conf.set("log_line_prefix", "'<%p> '"));
         let mut client = Client::connect(&balancer.target("postgres"));
         client.query("SELECT 1").succeeded();
@@ -193,7 +197,7 @@ fn log_error_verbosity_selects_the_logged_fields() {
 
 #[test]
 fn client_min_messages_sends_log_records_to_the_client() {
-    let conf = Conf::of(shared()).weights([1, 0, 0]).set("log_statement", "on");
+    let conf = Conf::drop_in(shared()).with_statement_log().weights([1, 0, 0]).set("log_statement", "on");
     let heard = |level: &str| {
         let balancer = Balancer::start(conf.clone().set("client_min_messages", level));
         let mut client = Client::connect(&balancer.target("postgres"));
@@ -215,8 +219,8 @@ fn client_min_messages_sends_log_records_to_the_client() {
 #[test]
 fn log_backend_messages_names_what_the_servers_send() {
     let lines = |mode: &str| {
-        let conf = Conf::of(shared()).weights([1, 0, 0]).set("log_backend_messages", mode);
-        let balancer = Balancer::start(conf.without_statement_log().set("log_disconnections", "on"));
+        let conf = Conf::drop_in(shared()).weights([1, 0, 0]).set("log_backend_messages", mode);
+        let balancer = Balancer::start(conf.set("log_disconnections", "on"));
         let mut client = Client::connect(&balancer.target("postgres"));
         client.query("VALUES (1), (2), (3), (4)").succeeded();
         client.query("SELECT nothing").error().unwrap();
@@ -244,8 +248,8 @@ fn log_backend_messages_names_what_the_servers_send() {
 
 #[test]
 fn log_client_messages_logs_each_message_once() {
-    let conf = Conf::of(shared()).weights([0, 1, 0]).set("log_client_messages", "on");
-    let balancer = Balancer::start(conf.without_statement_log().set("log_disconnections", "on"));
+    let conf = Conf::drop_in(shared()).weights([0, 1, 0]).set("log_client_messages", "on");
+    let balancer = Balancer::start(conf.set("log_disconnections", "on"));
     let mut client = Client::connect(&balancer.target("postgres"));
     // Pipelined, so that each message waits for the one before; the last two arrive in pieces.
     client
@@ -279,7 +283,7 @@ fn log_client_messages_logs_each_message_once() {
 #[test]
 fn unreachable_node_is_logged_with_host_and_port() {
     let port = ports::free();
-    let conf = Conf::of(shared()).weights([0, 1, 0]).set("backend_port1", &port.to_string());
+    let conf = Conf::drop_in(shared()).weights([0, 1, 0]).set("backend_port1", &port.to_string());
     let balancer = Balancer::start_unready(conf.set("log_min_messages", "debug1"));
     let mut client = Client::connect(&balancer.target("postgres"));
     assert_eq!(client.query("SELECT 1").succeeded().notices().len(), 0, "the client gets no notice");
@@ -293,7 +297,7 @@ fn unreachable_node_is_logged_with_host_and_port() {
 
 #[test]
 fn load_balance_obstacles_are_logged_as_in_pgpool() {
-    let conf = Conf::of(shared()).weights([0, 1, 0]).set("log_min_messages", "debug1");
+    let conf = Conf::drop_in(shared()).weights([0, 1, 0]).set("log_min_messages", "debug1");
     let conf = conf.set("disable_load_balance_on_write", "dml_adaptive");
     let balancer = Balancer::start(conf.set("write_function_list", "'writes'"));
     let cluster = shared();
@@ -317,7 +321,7 @@ fn load_balance_obstacles_are_logged_as_in_pgpool() {
 
 #[test]
 fn reload_is_logged_by_one_process() {
-    let mut balancer = Balancer::start(Conf::of(shared()).set("num_init_children", "2"));
+    let mut balancer = Balancer::start(Conf::drop_in(shared()).set("num_init_children", "2"));
     balancer.rewrite(|conf| conf.set("client_idle_limit", "77"));
     balancer.reload();
     balancer.wait_log("LOG:  reload config files. changed: client_idle_limit\n");
@@ -328,17 +332,17 @@ fn reload_is_logged_by_one_process() {
 
 #[test]
 fn option_d_enables_debug_messages() {
-    let quiet = Balancer::start_silent(Conf::of(shared()));
+    let quiet = Balancer::start_silent(Conf::drop_in(shared()));
     Client::connect(&quiet.target("postgres")).query("SELECT 1").succeeded();
     assert!(!quiet.log_contains("DEBUG"));
-    let loud = Balancer::start_with_options(Conf::of(shared()), &["-d"]);
+    let loud = Balancer::start_with_options(Conf::drop_in(shared()), &["-d"]);
     Client::connect(&loud.target("postgres")).query("SELECT 1").succeeded();
     loud.wait_log("DEBUG:  route: ");
 }
 
 #[test]
 fn events_are_logged_as_debug_messages() {
-    let balancer = Balancer::start_with_options(Conf::of(shared()), &["-d"]);
+    let balancer = Balancer::start_with_options(Conf::drop_in(shared()), &["-d"]);
     balancer.wait_log("DEBUG:  event 1: primary of node 0, was none, is 0, because: ");
     balancer.wait_log(": start, is ");
     balancer.reload();

@@ -10,7 +10,7 @@ const SLACK_KIB: u64 = 512;
 /// Starts pgbalancer with one worker of so many sessions.
 fn worker(sessions: &str) -> Balancer {
     let conf = Conf::of(shared()).set("num_init_children", "1").set("sessions_per_child", sessions);
-    Balancer::start(conf.without_statement_log())
+    Balancer::start(conf)
 }
 
 fn size(balancer: &Balancer) -> u64 {
@@ -36,18 +36,6 @@ fn statements(client: &mut Client, numbers: std::ops::Range<usize>) {
     }
 }
 
-#[test]
-fn worker_memory_is_constant_over_many_statements() {
-    let balancer = worker("10");
-    let mut client = Client::connect(&balancer.target(&shared().database("flat")));
-    // The parsed queries of 4096 texts are cached; from then on each new text replaces another.
-    statements(&mut client, 0..3000);
-    let before = size(&balancer);
-    statements(&mut client, 3000..9000);
-    let after = size(&balancer);
-    assert!(after <= before + SLACK_KIB, "{before} KiB became {after} KiB");
-}
-
 /// Connects clients that terminate, disconnect without Terminate, or are refused.
 fn clients(balancer: &Balancer, database: &str, count: usize) {
     let target = balancer.target(database);
@@ -63,17 +51,6 @@ fn clients(balancer: &Balancer, database: &str, count: usize) {
             }
         }
     }
-}
-
-#[test]
-fn worker_memory_is_constant_over_many_clients() {
-    let balancer = worker("10");
-    let database = shared().database("flat_clients");
-    clients(&balancer, &database, 400);
-    let before = size(&balancer);
-    clients(&balancer, &database, 1600);
-    let after = size(&balancer);
-    assert!(after <= before + SLACK_KIB, "{before} KiB became {after} KiB");
 }
 
 /// After a session has transferred two megabytes, neither the session nor the worker keeps the memory.
@@ -92,4 +69,31 @@ fn sessions_release_large_buffers() {
     clients.iter_mut().for_each(exchange);
     let after = size(&balancer);
     assert!(after <= before + 4 * SLACK_KIB, "{before} KiB became {after} KiB");
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn worker_memory_is_constant_over_many_statements() {
+        let balancer = worker("10");
+        let mut client = Client::connect(&balancer.target(&shared().database("flat")));
+        // The parsed queries of 4096 texts are cached; from then on each new text replaces another.
+        statements(&mut client, 0..3000);
+        let before = size(&balancer);
+        statements(&mut client, 3000..9000);
+        let after = size(&balancer);
+        assert!(after <= before + SLACK_KIB, "{before} KiB became {after} KiB");
+    }
+
+    #[test]
+    fn worker_memory_is_constant_over_many_clients() {
+        let balancer = worker("10");
+        let database = shared().database("flat_clients");
+        clients(&balancer, &database, 400);
+        let before = size(&balancer);
+        clients(&balancer, &database, 1600);
+        let after = size(&balancer);
+        assert!(after <= before + SLACK_KIB, "{before} KiB became {after} KiB");
+    }
 }

@@ -70,7 +70,12 @@ fn metrics_parser_detects_invalid_pages() {
 
 #[test]
 fn transactions_and_connections_are_counted() {
-    let balancer = start(|conf| conf.weights([1, 0, 0]).set("num_init_children", "1"));
+    let balancer = start(|conf| {
+        conf.with_fixed_read_node()
+            .set("pool_mode", "session")
+            .weights([1, 0, 0])
+            .set("num_init_children", "1")
+    });
     let database = shared().database("metrics");
     let before = page(&balancer);
     let target = balancer.target(&database);
@@ -90,7 +95,8 @@ fn transactions_and_connections_are_counted() {
         ["committed", "aborted"].map(|wanted| status(&now, wanted) - status(&before, wanted))
     });
     grows(&balancer, &before, "pgbalancer_pool_misses_total", 1.0);
-    grows(&balancer, &before, "pgbalancer_query_duration_seconds_count", 6.0);
+    // No server runs the plain BEGIN as a statement of its own.
+    grows(&balancer, &before, "pgbalancer_query_duration_seconds_count", 5.0);
     client.terminate();
     let mut client = Client::connect(&target);
     client.query("SELECT 1").succeeded();
@@ -118,7 +124,7 @@ fn reads_on_the_primary_are_counted_by_rule() {
     let database = shared().database("rules");
     shared().prepare(&database, "CREATE SEQUENCE s; CREATE TABLE t (n int)");
     // Without the statement log, repeated statements take the fast path.
-    for change in [Conf::without_statement_log, |conf: Conf| conf] {
+    for change in [|conf| conf, Conf::with_statement_log] {
         let balancer = start(change);
         let mut client = Client::connect(&balancer.target(&database));
         let sql = "SELECT nextval('s')";

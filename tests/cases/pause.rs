@@ -3,10 +3,10 @@
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::failover_under_load::promote_script;
 use super::operator_commands::{error, start};
 use crate::harness::balancer::Conf;
 use crate::harness::{Balancer, Client, Cluster, ConnectTarget, rest, shared, wait};
+use crate::hosts::failover_under_load::promote_script;
 
 /// Waits until SHOW POOL_STATUS reports the pause; statements sent from then on are blocked.
 fn wait_paused(balancer: &Balancer) {
@@ -115,54 +115,6 @@ fn pause_that_times_out_is_reported_and_stays_in_force() {
 }
 
 #[test]
-fn primary_can_be_restarted_in_a_pause() {
-    let cluster = Cluster::private();
-    cluster.prepare("postgres", "CREATE TABLE t (n int)");
-    let (_scripts, script) =
-        promote_script(&cluster, "[ $1 = $2 ] || exit 0; exec PG_CTL -D \"$3\" -w promote");
-    let conf = Conf::of(&cluster)
-        .with_data_directories(&cluster)
-        .set("health_check_period", "1")
-        .set("health_check_user", "'postgres'")
-        .set("failover_wait_timeout", "3")
-        .set("failover_command", &format!("'{} %d %P %R'", script.display()));
-    let mut balancer = Balancer::start(conf);
-    let target = balancer.target("postgres");
-    let mut operator = Client::connect(&target);
-    let roles = |operator: &mut Client| operator.query("SHOW POOL_NODES").succeeded().column("role");
-    operator.query("PGPOOL PAUSE").succeeded();
-    let mut waits = blocked_client(&target, "INSERT INTO t VALUES (1)");
-    cluster.nodes[0].stop();
-    balancer.wait_log("node 0 does not respond, but stays in use until the end of the pause");
-    let new = std::thread::spawn({
-        let target = target.clone();
-        move || Client::connect(&target).query_value("SELECT 1")
-    });
-    // Longer than failover_wait_timeout.
-    wait::until_true("more health checks", || {
-        balancer.log().matches("health check failed on node 0").count() > 4
-    });
-    cluster.nodes[0].start();
-    assert!(!waits.has_unread_data());
-    operator.query("PGPOOL RESUME").succeeded();
-    waits.read_until_ready().succeeded();
-    assert_eq!(new.join().unwrap(), "1");
-    assert_eq!(cluster.on_node(0, "postgres", "SELECT count(*) FROM t"), "1");
-    assert_eq!(roles(&mut operator), ["primary", "standby", "standby"]);
-    assert!(!balancer.log_contains("received degenerate backend request"));
-    // A server that is still down after the pause is replaced.
-    balancer.rewrite(|conf| conf.set("failover_wait_timeout", "30"));
-    balancer.reload();
-    balancer.wait_log("changed: failover_wait_timeout");
-    operator.query("PGPOOL PAUSE").succeeded();
-    let mut waits = blocked_client(&target, "INSERT INTO t VALUES (1)");
-    cluster.nodes[0].kill();
-    operator.query("PGPOOL RESUME").succeeded();
-    wait::until_equal(["standby", "primary", "standby"].map(str::to_owned).to_vec(), || roles(&mut operator));
-    waits.read_until_ready().succeeded();
-}
-
-#[test]
 fn forgotten_pause_ends_by_itself() {
     let balancer = start(|conf| conf.set("max_pause_duration", "2").set("rest_api_enabled", "on"));
     let target = balancer.target("postgres");
@@ -191,4 +143,58 @@ fn paused_program_rejects_upgrade_and_stops_on_sigint() {
     balancer.signal(Signal::SIGINT);
     assert!(waits.is_closed_within(wait::LIMIT));
     assert!(balancer.exit().success());
+}
+
+mod hosts {
+    use super::*;
+
+    #[test]
+    fn primary_can_be_restarted_in_a_pause() {
+        let cluster = Cluster::private();
+        cluster.prepare("postgres", "CREATE TABLE t (n int)");
+        let (_scripts, script) =
+            promote_script(&cluster, "[ $1 = $2 ] || exit 0; exec PG_CTL -D \"$3\" -w promote");
+        let conf = Conf::of(&cluster)
+            .with_data_directories(&cluster)
+            .set("health_check_period", "1")
+            .set("health_check_user", "'postgres'")
+            .set("failover_wait_timeout", "3")
+            .set("failover_command", &format!("'{} %d %P %R'", script.display()));
+        let mut balancer = Balancer::start(conf);
+        let target = balancer.target("postgres");
+        let mut operator = Client::connect(&target);
+        let roles = |operator: &mut Client| operator.query("SHOW POOL_NODES").succeeded().column("role");
+        operator.query("PGPOOL PAUSE").succeeded();
+        let mut waits = blocked_client(&target, "INSERT INTO t VALUES (1)");
+        cluster.nodes[0].stop();
+        balancer.wait_log("node 0 does not respond, but stays in use until the end of the pause");
+        let new = std::thread::spawn({
+            let target = target.clone();
+            move || Client::connect(&target).query_value("SELECT 1")
+        });
+        // Longer than failover_wait_timeout.
+        wait::until_true("more health checks", || {
+            balancer.log().matches("health check failed on node 0").count() > 4
+        });
+        cluster.nodes[0].start();
+        assert!(!waits.has_unread_data());
+        operator.query("PGPOOL RESUME").succeeded();
+        waits.read_until_ready().succeeded();
+        assert_eq!(new.join().unwrap(), "1");
+        assert_eq!(cluster.on_node(0, "postgres", "SELECT count(*) FROM t"), "1");
+        assert_eq!(roles(&mut operator), ["primary", "standby", "standby"]);
+        assert!(!balancer.log_contains("received degenerate backend request"));
+        // A server that is still down after the pause is replaced.
+        balancer.rewrite(|conf| conf.set("failover_wait_timeout", "30"));
+        balancer.reload();
+        balancer.wait_log("changed: failover_wait_timeout");
+        operator.query("PGPOOL PAUSE").succeeded();
+        let mut waits = blocked_client(&target, "INSERT INTO t VALUES (1)");
+        cluster.nodes[0].kill();
+        operator.query("PGPOOL RESUME").succeeded();
+        wait::until_equal(["standby", "primary", "standby"].map(str::to_owned).to_vec(), || {
+            roles(&mut operator)
+        });
+        waits.read_until_ready().succeeded();
+    }
 }

@@ -44,7 +44,8 @@ impl Pgbouncer {
             command.arg("-u").arg("nobody");
         }
         let child = command.arg(&path).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
-        let child = child.expect("pgbouncer; run scripts/need test");
+        crate::harness::tier::require_interop();
+        let child = child.expect("pgbouncer; run scripts/need interop");
         wait::until_true("pgbouncer to listen", || std::net::TcpStream::connect(("127.0.0.1", port)).is_ok());
         Pgbouncer { child, port, _dir: dir }
     }
@@ -71,80 +72,15 @@ fn columns(reply: &Reply) -> Vec<(String, u32)> {
     types.into_iter().map(|(name, oid, _)| (String::from_utf8_lossy(name).into_owned(), oid)).collect()
 }
 
-#[test]
-fn reports_have_columns_of_pgbouncer() {
-    let (bouncer, balancer) = (Pgbouncer::start(shared()), start(|conf| conf));
-    let (mut theirs, mut ours) = (bouncer.console(), console(&balancer, "boss"));
-    for name in ["client_encoding", "DateStyle", "is_superuser", "standard_conforming_strings"] {
-        assert_eq!(ours.parameters.get(name), theirs.parameters.get(name), "{name}");
-    }
-    for report in [
-        "ACTIVE_SOCKETS",
-        "CLIENTS",
-        "CONFIG",
-        "DATABASES",
-        "DNS_HOSTS",
-        "DNS_ZONES",
-        "LISTS",
-        "MEM",
-        "POOLS",
-        "SERVERS",
-        "SOCKETS",
-        "STATS",
-        "STATS_AVERAGES",
-        "STATS_TOTALS",
-        "TOTALS",
-        "USERS",
-        "VERSION",
-        "timezone",
-    ] {
-        let command = format!("SHOW {report}");
-        let (theirs, ours) = (theirs.query(&command).succeeded(), ours.query(&command).succeeded());
-        let known = columns(&ours);
-        assert!(!known.is_empty(), "{report}");
-        for column in columns(&theirs) {
-            assert!(known.contains(&column), "{report}: {column:?} is missing in {known:?}");
-        }
-        assert_eq!(ours.tags(), theirs.tags(), "{report}");
-    }
-    let names = |client: &mut Client| client.query("SHOW LISTS").column("list");
-    let known = names(&mut ours);
-    assert!(names(&mut theirs).iter().all(|list| known.contains(list)), "{known:?}");
-}
-
-#[test]
-fn commands_are_answered_as_by_pgbouncer() {
-    let (bouncer, balancer) = (Pgbouncer::start(shared()), start(|conf| conf));
-    let (mut theirs, mut ours) = (bouncer.console(), console(&balancer, "boss"));
-    for command in [
-        "SHOW HELP",
-        "SHOW nothing",
-        "SELECT 1",
-        "",
-        "BEGIN",
-        "SET datestyle = 'ISO'",
-        "PAUSE",
-        "RESUME",
-        "RELOAD",
-        "RELOAD x",
-        "SHOW \"version\" ; ",
-        "SHOW VERSION; SHOW VERSION",
-    ] {
-        let (theirs, ours) = (theirs.query(command), ours.query(command));
-        assert_eq!((ours.kinds(), ours.tags()), (theirs.kinds(), theirs.tags()), "{command}");
-        assert_eq!(ours.error(), theirs.error(), "{command}");
-    }
-}
-
 /// Returns the names and types of the metrics that a real pgbouncer_exporter reads from a console.
 fn exported_metrics(console: &ConnectTarget) -> Vec<String> {
     let address = format!("127.0.0.1:{}", ports::free());
     let ConnectTarget { host, port, user, .. } = console;
     let url = format!("postgres://{user}@{host}:{port}/pgbouncer?sslmode=disable");
-    let program = tools::target_dir().join("exporter/usr/bin/prometheus-pgbouncer-exporter");
+    let program = tools::installed("exporter/usr/bin/prometheus-pgbouncer-exporter");
     let mut command = Command::new(program);
     command.arg(format!("--web.listen-address={address}")).arg(format!("--pgBouncer.connectionString={url}"));
-    let mut exporter = command.stderr(Stdio::null()).spawn().expect("the exporter; run scripts/need test");
+    let mut exporter = command.stderr(Stdio::null()).spawn().expect("the exporter; run scripts/need interop");
     let page = wait::until("pgbouncer_exporter", wait::LIMIT, || {
         let ran = tools::run(Command::new("curl").args(["-sf", &format!("http://{address}/metrics")]));
         ran.out.contains("pgbouncer_up 1").then_some(ran.out)
@@ -152,16 +88,6 @@ fn exported_metrics(console: &ConnectTarget) -> Vec<String> {
     exporter.kill().unwrap();
     exporter.wait().unwrap();
     page.lines().filter(|line| line.starts_with("# TYPE pgbouncer_")).map(str::to_owned).collect()
-}
-
-#[test]
-fn exporter_finds_all_metrics_of_pgbouncer() {
-    let (bouncer, balancer) = (Pgbouncer::start(shared()), start(|conf| conf));
-    let target = balancer.target("pgbouncer").with_user("stats");
-    let theirs = exported_metrics(&ConnectTarget { port: bouncer.port, ..target.clone() });
-    let ours = exported_metrics(&target);
-    let missing: Vec<&String> = theirs.iter().filter(|line| !ours.contains(line)).collect();
-    assert!(missing.is_empty() && theirs.len() > 30, "{missing:?} of {theirs:?}");
 }
 
 #[test]
@@ -212,7 +138,7 @@ fn password_is_checked_without_pool_hba() {
 fn statistics_count_the_work_of_clients() {
     let cluster = shared();
     let database = cluster.database("bouncer_stats");
-    let balancer = start(|conf| conf.without_statement_log());
+    let balancer = start(|conf| conf);
     let target = balancer.target(&database);
     let (mut client, mut boss) = (Client::connect(&target), console(&balancer, "boss"));
     client.query("BEGIN").succeeded();
@@ -325,13 +251,92 @@ fn kill_client_ends_a_session() {
     });
 }
 
-#[test]
-fn drivers_read_reports_in_both_protocols() {
-    let balancer = start(|conf| conf);
-    let target = balancer.target("pgbouncer").with_user("stats");
-    let ran = tools::run(&mut tools::python(&target, "console.py")).succeeded();
-    assert_eq!(
-        ran.out,
-        "simple pgbouncer 1\nextended pgbouncer 1\nbinary pgbouncer 1\nasyncpg pgbouncer 1 0\n"
-    );
+mod interop {
+    use super::*;
+
+    #[test]
+    fn reports_have_columns_of_pgbouncer() {
+        let (bouncer, balancer) = (Pgbouncer::start(shared()), start(|conf| conf));
+        let (mut theirs, mut ours) = (bouncer.console(), console(&balancer, "boss"));
+        for name in ["client_encoding", "DateStyle", "is_superuser", "standard_conforming_strings"] {
+            assert_eq!(ours.parameters.get(name), theirs.parameters.get(name), "{name}");
+        }
+        for report in [
+            "ACTIVE_SOCKETS",
+            "CLIENTS",
+            "CONFIG",
+            "DATABASES",
+            "DNS_HOSTS",
+            "DNS_ZONES",
+            "LISTS",
+            "MEM",
+            "POOLS",
+            "SERVERS",
+            "SOCKETS",
+            "STATS",
+            "STATS_AVERAGES",
+            "STATS_TOTALS",
+            "TOTALS",
+            "USERS",
+            "VERSION",
+            "timezone",
+        ] {
+            let command = format!("SHOW {report}");
+            let (theirs, ours) = (theirs.query(&command).succeeded(), ours.query(&command).succeeded());
+            let known = columns(&ours);
+            assert!(!known.is_empty(), "{report}");
+            for column in columns(&theirs) {
+                assert!(known.contains(&column), "{report}: {column:?} is missing in {known:?}");
+            }
+            assert_eq!(ours.tags(), theirs.tags(), "{report}");
+        }
+        let names = |client: &mut Client| client.query("SHOW LISTS").column("list");
+        let known = names(&mut ours);
+        assert!(names(&mut theirs).iter().all(|list| known.contains(list)), "{known:?}");
+    }
+
+    #[test]
+    fn commands_are_answered_as_by_pgbouncer() {
+        let (bouncer, balancer) = (Pgbouncer::start(shared()), start(|conf| conf));
+        let (mut theirs, mut ours) = (bouncer.console(), console(&balancer, "boss"));
+        for command in [
+            "SHOW HELP",
+            "SHOW nothing",
+            "SELECT 1",
+            "",
+            "BEGIN",
+            "SET datestyle = 'ISO'",
+            "PAUSE",
+            "RESUME",
+            "RELOAD",
+            "RELOAD x",
+            "SHOW \"version\" ; ",
+            "SHOW VERSION; SHOW VERSION",
+        ] {
+            let (theirs, ours) = (theirs.query(command), ours.query(command));
+            assert_eq!((ours.kinds(), ours.tags()), (theirs.kinds(), theirs.tags()), "{command}");
+            assert_eq!(ours.error(), theirs.error(), "{command}");
+        }
+    }
+
+    #[test]
+    fn exporter_finds_all_metrics_of_pgbouncer() {
+        let (bouncer, balancer) = (Pgbouncer::start(shared()), start(|conf| conf));
+        let target = balancer.target("pgbouncer").with_user("stats");
+        let theirs = exported_metrics(&ConnectTarget { port: bouncer.port, ..target.clone() });
+        let ours = exported_metrics(&target);
+        let missing: Vec<&String> = theirs.iter().filter(|line| !ours.contains(line)).collect();
+        assert!(missing.is_empty() && theirs.len() > 30, "{missing:?} of {theirs:?}");
+    }
+
+    #[test]
+    fn drivers_read_reports_in_both_protocols() {
+        let balancer = start(|conf| conf);
+        let target = balancer.target("pgbouncer").with_user("stats");
+        let ran = tools::run(&mut tools::python(&target, "console.py")).succeeded();
+        assert_eq!(
+            ran.out,
+            "simple pgbouncer 1\nextended pgbouncer 1\nbinary pgbouncer 1\nasyncpg pgbouncer 1 0\n"
+        );
+    }
 }

@@ -7,7 +7,7 @@ use crate::harness::{Balancer, Client, ConnectTarget, shared, wait};
 
 /// One worker for one session at a time, so that each session gets the connection of the previous one.
 fn one_worker() -> Conf {
-    Conf::of(shared()).weights([1, 0, 0]).set("num_init_children", "1")
+    Conf::drop_in(shared()).weights([1, 0, 0]).set("num_init_children", "1")
 }
 
 fn backend_pid(target: &ConnectTarget) -> String {
@@ -40,7 +40,7 @@ fn next_session_reuses_the_connection_after_discard_all() {
 fn pooled_connections_do_not_block_database_commands() {
     let cluster = shared();
     let database = cluster.database("left");
-    let balancer = Balancer::start(Conf::of(cluster).set("num_init_children", "4"));
+    let balancer = Balancer::start(Conf::drop_in(cluster).set("num_init_children", "4"));
     let mut client = Client::connect(&balancer.target("postgres"));
     let mut change = |used: &str, statement: &str| {
         // Several sessions, so that other workers have pooled connections, too.
@@ -193,7 +193,7 @@ fn a_connection_opens_when_a_session_first_needs_its_node() {
     let cluster = shared();
     let database = cluster.database("lazy");
     cluster.prepare(&database, "CREATE TABLE t (n int)");
-    let balancer = Balancer::start(Conf::of(cluster).weights([0, 1, 0]));
+    let balancer = Balancer::start(Conf::drop_in(cluster).weights([0, 1, 0]));
     let count = format!("SELECT count(*) FROM pg_stat_activity WHERE datname = '{database}'");
     let connections = || [0, 1, 2].map(|node| cluster.on_node(node, "postgres", &count));
     let mut client = Client::connect(&balancer.target(&database));

@@ -19,92 +19,6 @@ fn wait_primary(balancer: &Balancer, node: usize) {
 }
 
 #[test]
-fn externally_promoted_standby_stays_the_primary() {
-    let cluster = Cluster::private();
-    let [old, new, third] = &cluster.nodes[..] else { panic!("three nodes") };
-    // The old primary stays attached, so it must be its role that keeps statements away from it.
-    let conf = Conf::of(&cluster).weights([1, 1, 1]).set("backend_flag0", "'DISALLOW_TO_FAILOVER'");
-    let mut balancer = Balancer::start(conf);
-    old.kill();
-    new.promote();
-    let promoted = Instant::now();
-    balancer.wait_log("failover: set new primary node: 1");
-    let took = promoted.elapsed();
-    assert!(took < Duration::from_secs(5), "{took:?} with a period of a second");
-    balancer.wait_log("LOG:  find_primary_node: primary node is 1");
-    let log = balancer.log();
-    let mut details = log.lines().filter(|line| line.contains("DETAIL:  node 0 does not answer: "));
-    assert!(details.any(|line| line.ends_with("; node 1 is not in recovery, timeline 2")), "{log}");
-    let mut client = Client::connect(&balancer.target("postgres"));
-    client.query("CREATE TABLE written (port int)").succeeded();
-    let port = "INSERT INTO written SELECT inet_server_port() RETURNING port";
-    assert_eq!(client.query_value(port), new.port.to_string());
-
-    // The old primary is started again as it was, while the other standby follows the new one.
-    third.rebuild_as_standby(new, "node");
-    old.start();
-    balancer.wait_log("node 0 says it is a primary, and so does node 1: keeping node 1");
-    balancer.wait_log("DETAIL:  All standbys follow node 1. No reads are sent to node 0");
-    assert_ne!(column(&balancer, "status")[0], "down", "it stays attached, but gets no reads");
-    for _ in 0..20 {
-        let mut reader = Client::connect(&balancer.target("postgres"));
-        assert_ne!(reader.query_value("SELECT inet_server_port()"), old.port.to_string());
-        reader.terminate();
-    }
-    wait_primary(&balancer, 1);
-    assert_eq!(client.query_value(port), new.port.to_string());
-
-    let allowed = "'ALLOW_TO_FAILOVER'";
-    balancer.rewrite(|conf| conf.set("detach_false_primary", "on").set("backend_flag0", allowed));
-    balancer.reload();
-    balancer.wait_log("verify_backend_node_status: primary 0 owns only 0 standbys out of 1");
-    balancer.wait_log("DETAIL:  Node 1 is the true primary: all standbys follow node 1.");
-    balancer.wait_log("received degenerate backend request for node_id: 0 from pid");
-    balancer.wait_log("DETAIL:  false primary: all standbys follow node 1");
-    wait_primary(&balancer, 1);
-}
-
-/// No session has lost a server connection.
-#[test]
-fn primary_that_became_a_standby_gets_no_writes() {
-    let cluster = Cluster::private();
-    cluster.prepare("postgres", "CREATE TABLE written (port int)");
-    let conf = Conf::of(&cluster).set("sr_check_period", "3600").set("num_init_children", "1");
-    let balancer = Balancer::start(conf.set("backend_flag0", "'DISALLOW_TO_FAILOVER'"));
-    wait::until_equal(vec!["up".to_owned(); 3], || column(&balancer, "status"));
-    let [old, new, _] = &cluster.nodes[..] else { panic!("three nodes") };
-    old.stop();
-    new.promote();
-    old.rebuild_as_standby(new, "node");
-    cluster.wait_streaming(1, 1);
-    let mut client = Client::connect(&balancer.target("postgres"));
-    let begun = Instant::now();
-    let port = client.query_value("INSERT INTO written SELECT inet_server_port() RETURNING port");
-    let took = begun.elapsed();
-    assert_eq!(port, new.port.to_string());
-    assert!(took < Duration::from_secs(15), "{took:?}");
-    balancer.wait_log("find_primary_node: primary node is 1");
-}
-
-/// A standby is promoted by mistake: the primary still runs, and the other standby follows it.
-#[test]
-fn second_primary_does_not_replace_the_first() {
-    let cluster = Cluster::private();
-    let balancer = Balancer::start(Conf::of(&cluster).weights([0, 1, 0]).set("detach_false_primary", "on"));
-    let mut client = Client::connect(&balancer.target("postgres"));
-    client.query("CREATE TABLE written (n int)").succeeded();
-    cluster.nodes[1].promote();
-    balancer.wait_log("node 1 says it is a primary, and so does node 0: keeping node 0");
-    balancer.wait_log("verify_backend_node_status: primary 1 owns only 0 standbys out of 1");
-    balancer.wait_log("received degenerate backend request for node_id: 1 from pid");
-    client.query("INSERT INTO written VALUES (1)").succeeded();
-    assert_eq!(cluster.on_node(0, "postgres", "SELECT count(*) FROM written"), "1");
-    wait_primary(&balancer, 0);
-    balancer.wait_log("failover: set new primary node");
-    assert_eq!(balancer.log().matches("failover: set new primary node").count(), 1);
-}
-
-#[test]
 fn always_primary_flag_overrides_the_detected_role() {
     let balancer = Balancer::start(Conf::of(shared()).set("backend_flag1", "'ALWAYS_PRIMARY'"));
     assert_eq!(column(&balancer, "role"), ["standby", "primary", "standby"]);
@@ -175,7 +89,7 @@ fn first_write_finds_primary_without_role_check() {
     let [primary, standby, third] = &cluster.nodes[..] else { panic!("three nodes") };
     let insert = "INSERT INTO written SELECT inet_server_port() RETURNING port";
     for (user, begins) in [("''", false), ("''", true), ("'missing'", false), ("'missing'", true)] {
-        let conf = Conf::of_nodes(&[standby, primary, third]).set("sr_check_user", user);
+        let conf = Conf::drop_in_with(&[standby, primary, third]).set("sr_check_user", user);
         let balancer = Balancer::start_unready(conf);
         let mut client = Client::connect(&balancer.target(&database));
         let begun = Instant::now();
@@ -193,5 +107,97 @@ fn first_write_finds_primary_without_role_check() {
         let reply = other.extended(insert, &[]).succeeded();
         assert_eq!(reply.value(), Some(primary.port.to_string()), "{user}");
         assert_eq!(column(&balancer, "role"), ["standby", "primary", "standby"], "{user}");
+    }
+}
+
+mod hosts {
+    use super::*;
+
+    #[test]
+    fn externally_promoted_standby_stays_the_primary() {
+        let cluster = Cluster::private();
+        let [old, new, third] = &cluster.nodes[..] else { panic!("three nodes") };
+        // The old primary stays attached, so it must be its role that keeps statements away from it.
+        let conf = Conf::of(&cluster).weights([1, 1, 1]).set("backend_flag0", "'DISALLOW_TO_FAILOVER'");
+        let mut balancer = Balancer::start(conf);
+        old.kill();
+        new.promote();
+        let promoted = Instant::now();
+        balancer.wait_log("failover: set new primary node: 1");
+        let took = promoted.elapsed();
+        assert!(took < Duration::from_secs(5), "{took:?} with a period of a second");
+        balancer.wait_log("LOG:  find_primary_node: primary node is 1");
+        let log = balancer.log();
+        let mut details = log.lines().filter(|line| line.contains("DETAIL:  node 0 does not answer: "));
+        assert!(details.any(|line| line.ends_with("; node 1 is not in recovery, timeline 2")), "{log}");
+        let mut client = Client::connect(&balancer.target("postgres"));
+        client.query("CREATE TABLE written (port int)").succeeded();
+        let port = "INSERT INTO written SELECT inet_server_port() RETURNING port";
+        assert_eq!(client.query_value(port), new.port.to_string());
+
+        // The old primary is started again as it was, while the other standby follows the new one.
+        third.rebuild_as_standby(new, "node");
+        old.start();
+        balancer.wait_log("node 0 says it is a primary, and so does node 1: keeping node 1");
+        balancer.wait_log("DETAIL:  All standbys follow node 1. No reads are sent to node 0");
+        assert_ne!(column(&balancer, "status")[0], "down", "it stays attached, but gets no reads");
+        for _ in 0..20 {
+            let mut reader = Client::connect(&balancer.target("postgres"));
+            assert_ne!(reader.query_value("SELECT inet_server_port()"), old.port.to_string());
+            reader.terminate();
+        }
+        wait_primary(&balancer, 1);
+        assert_eq!(client.query_value(port), new.port.to_string());
+
+        let allowed = "'ALLOW_TO_FAILOVER'";
+        balancer.rewrite(|conf| conf.set("detach_false_primary", "on").set("backend_flag0", allowed));
+        balancer.reload();
+        balancer.wait_log("verify_backend_node_status: primary 0 owns only 0 standbys out of 1");
+        balancer.wait_log("DETAIL:  Node 1 is the true primary: all standbys follow node 1.");
+        balancer.wait_log("received degenerate backend request for node_id: 0 from pid");
+        balancer.wait_log("DETAIL:  false primary: all standbys follow node 1");
+        wait_primary(&balancer, 1);
+    }
+
+    /// No session has lost a server connection.
+    #[test]
+    fn primary_that_became_a_standby_gets_no_writes() {
+        let cluster = Cluster::private();
+        cluster.prepare("postgres", "CREATE TABLE written (port int)");
+        let conf = Conf::of(&cluster).set("sr_check_period", "3600").set("num_init_children", "1");
+        let balancer = Balancer::start(conf.set("backend_flag0", "'DISALLOW_TO_FAILOVER'"));
+        wait::until_equal(vec!["up".to_owned(); 3], || column(&balancer, "status"));
+        let [old, new, _] = &cluster.nodes[..] else { panic!("three nodes") };
+        old.stop();
+        new.promote();
+        old.rebuild_as_standby(new, "node");
+        cluster.wait_streaming(1, 1);
+        let mut client = Client::connect(&balancer.target("postgres"));
+        let begun = Instant::now();
+        let port = client.query_value("INSERT INTO written SELECT inet_server_port() RETURNING port");
+        let took = begun.elapsed();
+        assert_eq!(port, new.port.to_string());
+        assert!(took < Duration::from_secs(15), "{took:?}");
+        balancer.wait_log("find_primary_node: primary node is 1");
+    }
+
+    /// A standby is promoted by mistake: the primary still runs, and the other standby follows it.
+    #[test]
+    fn second_primary_does_not_replace_the_first() {
+        let cluster = Cluster::private();
+        let balancer = Balancer::start(
+            Conf::of(&cluster).with_fixed_read_node().weights([0, 1, 0]).set("detach_false_primary", "on"),
+        );
+        let mut client = Client::connect(&balancer.target("postgres"));
+        client.query("CREATE TABLE written (n int)").succeeded();
+        cluster.nodes[1].promote();
+        balancer.wait_log("node 1 says it is a primary, and so does node 0: keeping node 0");
+        balancer.wait_log("verify_backend_node_status: primary 1 owns only 0 standbys out of 1");
+        balancer.wait_log("received degenerate backend request for node_id: 1 from pid");
+        client.query("INSERT INTO written VALUES (1)").succeeded();
+        assert_eq!(cluster.on_node(0, "postgres", "SELECT count(*) FROM written"), "1");
+        wait_primary(&balancer, 0);
+        balancer.wait_log("failover: set new primary node");
+        assert_eq!(balancer.log().matches("failover: set new primary node").count(), 1);
     }
 }

@@ -17,7 +17,7 @@ use crate::harness::tools::{self, CommandOutput};
 use crate::harness::{Balancer, Client, ports, shared, wait};
 
 fn start() -> Balancer {
-    Balancer::start(Conf::of(shared()).set("num_init_children", "3"))
+    Balancer::start(Conf::drop_in(shared()).set("num_init_children", "3"))
 }
 
 fn run(balancer: &Balancer, arguments: &[&str]) -> CommandOutput {
@@ -128,7 +128,7 @@ fn killed_worker_is_replaced_without_affecting_others() {
 
 #[test]
 fn every_kind_of_child_is_replaced() {
-    let conf = Conf::of(shared()).set("num_init_children", "3").set("rest_api_enabled", "on");
+    let conf = Conf::drop_in(shared()).set("num_init_children", "3").set("rest_api_enabled", "on");
     let balancer =
         Balancer::start(conf.set("mqtt_enabled", "on").set("mqtt_port", &ports::free().to_string()));
     wait::until_true("the MQTT process", || balancer.child_titled(": MQTT").is_some());
@@ -194,7 +194,7 @@ fn pid_file_prevents_a_second_instance() {
 
 #[test]
 fn stale_pid_file_does_not_prevent_the_start() {
-    let balancer = Balancer::start_with(Conf::of(shared()), &[("pgbalancer.pid", "999999999\0")]);
+    let balancer = Balancer::start_with(Conf::drop_in(shared()), &[("pgbalancer.pid", "999999999\0")]);
     let text = std::fs::read_to_string(balancer.dir.path().join("pgbalancer.pid")).unwrap();
     assert_eq!(text.trim_end_matches('\0'), balancer.pid().to_string());
 }
@@ -290,8 +290,9 @@ fn port_in_use_is_a_fatal_error() {
 /// another.
 #[test]
 fn client_signalled_to_a_full_worker_is_accepted_by_another() {
-    let conf =
-        Conf::of(shared()).set("num_init_children", "2").set("listen_addresses", "'127.0.0.1,127.0.0.2'");
+    let conf = Conf::drop_in(shared())
+        .set("num_init_children", "2")
+        .set("listen_addresses", "'127.0.0.1,127.0.0.2'");
     let balancer = Balancer::start(conf);
     let doors = ["127.0.0.1", "127.0.0.2"]
         .map(|host| ConnectTarget { host: host.to_owned(), ..balancer.target("postgres") });
@@ -313,7 +314,7 @@ fn client_signalled_to_a_full_worker_is_accepted_by_another() {
 
 #[test]
 fn stale_socket_file_is_replaced_but_an_active_one_is_not() {
-    let balancer = Balancer::prepare(Program::under_test(), Conf::of(shared()));
+    let balancer = Balancer::prepare(Program::under_test(), Conf::drop_in(shared()));
     let path = balancer.dir.path().join(format!(".s.PGSQL.{}", balancer.port));
     let live = std::os::unix::net::UnixListener::bind(&path).unwrap();
     process::give_to_server_user(&path);
@@ -345,7 +346,7 @@ fn all_configured_addresses_and_sockets_accept_clients() {
     let group = nix::unistd::Group::from_gid(std::fs::metadata(dirs[0].path()).unwrap().gid().into())
         .unwrap()
         .unwrap();
-    let conf = Conf::of(shared())
+    let conf = Conf::drop_in(shared())
         .set("listen_addresses", "'127.0.0.1, 127.0.0.2'")
         .set("unix_socket_directories", &format!("'{}, {}'", paths[0], paths[1]))
         .set("unix_socket_group", &format!("'{}'", group.name))
@@ -371,7 +372,7 @@ fn all_configured_addresses_and_sockets_accept_clients() {
 fn unknown_unix_socket_group_is_reported() {
     let balancer = Balancer::prepare(
         Program::under_test(),
-        Conf::of(shared()).set("unix_socket_group", "'no_such_group'"),
+        Conf::drop_in(shared()).set("unix_socket_group", "'no_such_group'"),
     );
     let ran = run(&balancer, &["-n"]);
     assert!(
@@ -384,13 +385,7 @@ fn unknown_unix_socket_group_is_reported() {
 /// Memory for io_uring is limited per user, and the kernel frees that of a killed process late.
 #[test]
 fn worker_without_io_uring_falls_back_to_epoll() {
-    let auto = Conf::of(shared()).set("num_init_children", "1").set("sessions_per_child", "2");
-    let balancer = Balancer::start(auto.clone().set("io_method", "auto"));
-    if !balancer.log_contains("io_method: io_uring") {
-        eprintln!("skipped, the kernel does not allow io_uring");
-        return;
-    }
-    drop(balancer);
+    let auto = Conf::drop_in(shared()).set("num_init_children", "1").set("sessions_per_child", "2");
     let balancer = Balancer::start(auto.set("io_method", "io_uring"));
     let pid = balancer.pid().to_string();
     tools::run(process::as_server_user(Path::new("prlimit")).args(["--pid", &pid, "--memlock=0"]))
@@ -400,9 +395,6 @@ fn worker_without_io_uring_falls_back_to_epoll() {
     let mut client = Client::connect(&balancer.target("postgres"));
     assert_eq!(client.query_value("SELECT 1"), "1");
     let maps = std::fs::read_to_string(format!("/proc/{}/maps", balancer.worker_of(&client))).unwrap();
-    if maps.contains("[io_uring]") {
-        eprintln!("skipped, the kernel does not count the memory of io_uring as locked");
-        return;
-    }
-    balancer.wait_log("; using epoll");
+    // Older kernels do not count the memory of io_uring as locked.
+    assert_ne!(maps.contains("[io_uring]"), balancer.log_contains("; using epoll"));
 }

@@ -6,6 +6,7 @@ use super::directly_and_proxied;
 use crate::harness::balancer::Conf;
 use crate::harness::client::{Client, PROTOCOL_3_0};
 use crate::harness::message::{Body, Reply};
+use crate::harness::recording_proxy::RecordingProxy;
 use crate::harness::{Balancer, ConnectTarget, shared, tools, wait};
 
 const PROTOCOL_3_2: i32 = 0x3_0002;
@@ -143,7 +144,7 @@ fn errors_of_every_phase_leave_the_session_usable() {
 fn failed_transaction_describes_statements_without_rows() {
     let cluster = shared();
     let database = cluster.database("failed_describe");
-    let balancer = Balancer::start(Conf::of(cluster).weights([0, 1, 0]));
+    let balancer = Balancer::start(Conf::of(cluster).with_fixed_read_node().weights([0, 1, 0]));
     balancer.wait_roles();
     for target in [cluster.target(0, &database), balancer.target(&database)] {
         let mut client = Client::connect(&target);
@@ -401,4 +402,17 @@ fn warnings_of_the_server_during_login_reach_the_client() {
             client.terminate();
         }
     });
+}
+
+/// Both the client and the server are behind a proxy that splits the messages.
+#[test]
+fn messages_may_arrive_one_byte_at_a_time() {
+    let server = RecordingProxy::in_pieces(&shared().target(0, "postgres"), 1);
+    let conf = Conf::of(shared()).without_node(1).without_node(2);
+    let balancer = Balancer::start_unready(conf.set("backend_port0", &server.target().port.to_string()));
+    let proxy = RecordingProxy::in_pieces(&balancer.target("postgres"), 1);
+    let mut client = Client::connect(proxy.target());
+    assert_eq!(client.query_value("SELECT 'simple'"), "simple");
+    assert_eq!(client.extended("SELECT $1::text", &["extended"]).value().unwrap(), "extended");
+    assert_eq!(client.query("SELECT 1/0").error_code(), "22012");
 }

@@ -12,7 +12,7 @@ use crate::harness::memcached::Memcached;
 use crate::harness::{Balancer, Client, ConnectTarget, rest, shared, wait};
 
 fn cached(conf: Conf) -> Conf {
-    conf.set("memory_cache_enabled", "on").weights([1, 0, 0])
+    conf.with_fixed_read_node().set("memory_cache_enabled", "on").weights([1, 0, 0])
 }
 
 /// Runs a check with shared memory and with memcached, which must serve the same results.
@@ -23,7 +23,7 @@ fn with_each_cache(check: impl Fn(&str, &dyn Fn(Conf) -> Conf)) {
 }
 
 /// Number of reads answered from the cache.
-pub(super) fn cache_hits(client: &mut Client) -> u64 {
+pub(crate) fn cache_hits(client: &mut Client) -> u64 {
     client.query("SHOW POOL_CACHE").succeeded().column("num_cache_hits")[0].parse().unwrap()
 }
 
@@ -35,7 +35,7 @@ fn reader(fixture: &Fixture) -> Client {
 }
 
 /// True if the second of two equal reads is served from the cache.
-pub(super) fn is_cached(client: &mut Client, text: &str) -> bool {
+pub(crate) fn is_cached(client: &mut Client, text: &str) -> bool {
     let before = cache_hits(client);
     let (first, second) = (client.query(text).succeeded(), client.query(text).succeeded());
     assert_eq!(first.kinds(), second.kinds(), "{text}");
@@ -45,7 +45,8 @@ pub(super) fn is_cached(client: &mut Client, text: &str) -> bool {
 
 #[test]
 fn a_result_is_served_until_its_table_is_written() {
-    let fixture = Fixture::new("cache", |conf| cached(conf).set("log_min_messages", "debug1"));
+    let fixture =
+        Fixture::new("cache", |conf| cached(conf).with_statement_log().set("log_min_messages", "debug1"));
     let (mut one, mut two) = (fixture.client(), fixture.client());
     assert!(is_cached(&mut one, "SELECT n FROM t"));
     for cache in ["relation cache", "SELECT results"] {
@@ -60,11 +61,6 @@ fn a_result_is_served_until_its_table_is_written() {
     two.query("UPDATE t SET n = 2").succeeded();
     assert_eq!([one.query_value("SELECT n FROM t"), two.query_value("SELECT n FROM t")], ["2", "2"]);
     assert_eq!(cache_hits(&mut one), 3);
-}
-
-#[test]
-fn writes_invalidate_cached_results_of_their_tables() {
-    with_each_cache(check_writes_invalidate);
 }
 
 fn check_writes_invalidate(store: &str, cached: &dyn Fn(Conf) -> Conf) {
@@ -173,11 +169,6 @@ fn results_that_depend_on_more_than_tables_are_not_cached() {
     assert!(!is_cached(&mut client, "SELECT n FROM t"), "in a transaction");
 }
 
-#[test]
-fn cached_results_are_separate_for_each_role_and_setting() {
-    with_each_cache(check_roles_are_separate);
-}
-
 fn check_roles_are_separate(store: &str, cached: &dyn Fn(Conf) -> Conf) {
     let fixture = Fixture::new(&format!("cache_roles_{store}"), cached);
     fixture.cluster.prepare(
@@ -225,11 +216,6 @@ fn messages(client: &mut Client, formats: i16, build: impl FnOnce(&mut Client)) 
     client.read_until_ready().messages.into_iter().map(|message| (message.kind, message.body)).collect()
 }
 
-#[test]
-fn extended_protocol_responses_are_equal_from_the_cache() {
-    with_each_cache(check_extended_protocol);
-}
-
 fn check_extended_protocol(store: &str, cached: &dyn Fn(Conf) -> Conf) {
     let fixture = Fixture::new(&format!("cache_extended_{store}"), cached);
     let mut client = reader(&fixture);
@@ -270,7 +256,7 @@ fn check_extended_protocol(store: &str, cached: &dyn Fn(Conf) -> Conf) {
 ///
 /// Each writer increments the counter of one table, with different kinds of statements. A reader fails if it
 /// sees less than a confirmed value.
-pub(super) fn run_writers_and_readers(
+pub(crate) fn run_writers_and_readers(
     target: &ConnectTarget,
     over: &AtomicBool,
     kill: impl FnOnce(),
@@ -377,12 +363,9 @@ fn cached_results_can_be_removed_manually() {
     assert!(!is_there(&mut client));
 }
 
-pub(super) fn fixture_with_counters(topic: &str, change: impl FnOnce(Conf) -> Conf) -> Fixture {
+pub(crate) fn fixture_with_counters(topic: &str, change: impl FnOnce(Conf) -> Conf) -> Fixture {
     let fixture = Fixture::new(topic, |conf| {
-        change(cached(conf))
-            .set("num_init_children", "4")
-            .set("sessions_per_child", "8")
-            .without_statement_log()
+        change(cached(conf)).set("num_init_children", "4").set("sessions_per_child", "8")
     });
     for table in 0..3 {
         let sql = format!("CREATE TABLE c{table} (n bigint); INSERT INTO c{table} VALUES (0)");
@@ -456,4 +439,23 @@ fn definitions_invalidate_only_results_that_they_affect() {
     }
     two.query("TRUNCATE t").succeeded();
     assert!(one.query("SELECT n FROM t").succeeded().rows().is_empty());
+}
+
+mod interop {
+    use super::*;
+
+    #[test]
+    fn writes_invalidate_cached_results_of_their_tables() {
+        with_each_cache(check_writes_invalidate);
+    }
+
+    #[test]
+    fn cached_results_are_separate_for_each_role_and_setting() {
+        with_each_cache(check_roles_are_separate);
+    }
+
+    #[test]
+    fn extended_protocol_responses_are_equal_from_the_cache() {
+        with_each_cache(check_extended_protocol);
+    }
 }

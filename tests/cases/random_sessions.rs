@@ -152,16 +152,16 @@ const WITH_VALUE: &[&str] = &[
 ];
 
 /// Statements of which the sessions consist.
-pub(super) struct Vocabulary {
-    pub(super) reads: &'static [&'static str],
-    pub(super) errors: &'static [&'static str],
-    pub(super) writes: &'static [&'static str],
-    pub(super) begins: &'static [&'static str],
-    pub(super) inside: &'static [&'static str],
-    pub(super) settings: &'static [&'static str],
-    pub(super) prepared: &'static [&'static str],
+pub(crate) struct Vocabulary {
+    pub(crate) reads: &'static [&'static str],
+    pub(crate) errors: &'static [&'static str],
+    pub(crate) writes: &'static [&'static str],
+    pub(crate) begins: &'static [&'static str],
+    pub(crate) inside: &'static [&'static str],
+    pub(crate) settings: &'static [&'static str],
+    pub(crate) prepared: &'static [&'static str],
     /// Statements with one parameter.
-    pub(super) with_value: &'static [&'static str],
+    pub(crate) with_value: &'static [&'static str],
 }
 
 static VOCABULARY: Vocabulary = Vocabulary {
@@ -177,7 +177,7 @@ static VOCABULARY: Vocabulary = Vocabulary {
 
 /// Messages that the client sends before it reads the responses, or an event outside of the session.
 #[derive(Clone, Debug)]
-pub(super) enum Step {
+pub(crate) enum Step {
     Simple(String),
     /// Sends COPY data when the server asks for it, then CopyDone, or CopyFail if `fail` is set.
     CopyIn {
@@ -195,7 +195,7 @@ pub(super) enum Step {
 
 /// Changes in a database, by the cost of reverting them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Changes {
+pub(crate) enum Changes {
     None,
     Rows,
     Definitions,
@@ -214,7 +214,7 @@ impl Changes {
 
 /// Failure of a node behind pgbalancer.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Failure {
+pub(crate) enum Failure {
     /// An operator detaches the standby.
     Detach,
     /// The server crashes, and is started again.
@@ -222,7 +222,7 @@ pub(super) enum Failure {
 }
 
 #[derive(Clone, Debug)]
-pub(super) enum Op {
+pub(crate) enum Op {
     Parse(&'static str, String),
     Bind(&'static str, &'static str, Option<&'static str>),
     Describe(char, &'static str),
@@ -234,29 +234,29 @@ pub(super) enum Op {
 }
 
 /// xorshift64*.
-pub(super) struct Random {
+pub(crate) struct Random {
     state: u64,
     words: &'static Vocabulary,
 }
 
 impl Random {
-    pub(super) fn new(seed: u64, words: &'static Vocabulary) -> Random {
+    pub(crate) fn new(seed: u64, words: &'static Vocabulary) -> Random {
         Random { state: seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1, words }
     }
 
-    pub(super) fn below(&mut self, limit: usize) -> usize {
+    pub(crate) fn below(&mut self, limit: usize) -> usize {
         self.state ^= self.state >> 12;
         self.state ^= self.state << 25;
         self.state ^= self.state >> 27;
         (self.state.wrapping_mul(0x2545_F491_4F6C_DD1D) >> 33) as usize % limit
     }
 
-    pub(super) fn one<T: Copy>(&mut self, of: &[T]) -> T {
+    pub(crate) fn one<T: Copy>(&mut self, of: &[T]) -> T {
         of[self.below(of.len())]
     }
 
     /// Returns a statement that mostly suits the transaction state.
-    pub(super) fn sql(&mut self, state: char) -> &'static str {
+    pub(crate) fn sql(&mut self, state: char) -> &'static str {
         let words = self.words;
         let kinds: &[(usize, &[&str])] = match state {
             'E' => &[
@@ -299,7 +299,7 @@ impl Random {
         unreachable!()
     }
 
-    pub(super) fn step(&mut self, state: char) -> Step {
+    pub(crate) fn step(&mut self, state: char) -> Step {
         match self.below(20) {
             0..10 => Step::Simple(self.sql(state).to_owned()),
             10 => {
@@ -389,20 +389,20 @@ impl Random {
 }
 
 /// One of the two compared connections.
-pub(super) struct Side {
-    pub(super) client: Client,
-    pub(super) state: char,
-    pub(super) changes: Changes,
-    pub(super) is_closed: bool,
+pub(crate) struct Side {
+    pub(crate) client: Client,
+    pub(crate) state: char,
+    pub(crate) changes: Changes,
+    pub(crate) is_closed: bool,
     target: ConnectTarget,
     /// Session for `Step::Elsewhere`.
     other: Option<Client>,
     /// Executes `Step::Failure`.
-    pub(super) fail: Option<Box<dyn Fn(Failure) + Send>>,
+    pub(crate) fail: Option<Box<dyn Fn(Failure) + Send>>,
 }
 
 impl Side {
-    pub(super) fn new(target: &ConnectTarget, tables: &str) -> Side {
+    pub(crate) fn new(target: &ConnectTarget, tables: &str) -> Side {
         let mut client = Client::connect(target);
         client.query(tables).succeeded();
         Side {
@@ -417,7 +417,7 @@ impl Side {
     }
 
     /// Runs a step and returns the responses as text, without the parts that may differ.
-    pub(super) fn run(&mut self, step: &Step) -> Vec<String> {
+    pub(crate) fn run(&mut self, step: &Step) -> Vec<String> {
         let mut words = Vec::new();
         match step {
             Step::Simple(sql) => {
@@ -694,7 +694,7 @@ impl OtherClients {
 }
 
 /// Runs steps until the responses differ. Returns the steps and the difference.
-pub(super) fn compare(
+pub(crate) fn compare(
     [direct, through]: &mut [Side; 2],
     mut steps: impl FnMut(usize, char) -> Option<Step>,
     mut between: impl FnMut(char),
@@ -765,7 +765,7 @@ fn difference(mut expected: &[String], mut got: &[String]) -> String {
 }
 
 /// Removes steps as long as the comparison still fails.
-pub(super) fn shrink(
+pub(crate) fn shrink(
     mut steps: Vec<Step>,
     mut compare: impl FnMut(&[Step]) -> (Vec<Step>, Option<String>),
 ) -> (Vec<Step>, Option<String>) {
@@ -787,7 +787,7 @@ pub(super) fn shrink(
 }
 
 /// Describes a difference with the steps before it.
-pub(super) fn describe(seed: u64, steps: &[Step], difference: &str) -> String {
+pub(crate) fn describe(seed: u64, steps: &[Step], difference: &str) -> String {
     let mut story = String::new();
     for step in &steps[steps.len().saturating_sub(12)..] {
         writeln!(story, "    {step:?}").unwrap();
@@ -799,7 +799,7 @@ pub(super) fn describe(seed: u64, steps: &[Step], difference: &str) -> String {
 }
 
 /// Returns a number from the environment.
-pub(super) fn number(name: &str) -> Option<u64> {
+pub(crate) fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok().and_then(|text| text.parse().ok())
 }
 
@@ -815,12 +815,9 @@ fn random_sessions_get_what_a_direct_connection_gets() {
     let count = number("RANDOM_SESSIONS").unwrap_or(if first.is_some() { 1 } else { SESSIONS });
     let first = first.unwrap_or(1);
     // Within a step, standbys may lag behind.
-    let conf = Conf::of(cluster).without_statement_log().set("read_after_write", "session");
-    let shared = conf
-        .clone()
-        .set("sessions_per_child", "9")
-        .set("num_init_children", "1")
-        .set("pool_mode", "transaction");
+    let conf = Conf::of(cluster).set("read_after_write", "session");
+    let shared = conf.clone().set("num_init_children", "1");
+    let conf = conf.set("pool_mode", "session");
     let balancers = [
         conf.clone().set("statement_level_load_balance", "on"),
         conf.set("statement_level_load_balance", "off"),

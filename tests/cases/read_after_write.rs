@@ -23,7 +23,7 @@ struct ReadCounts {
 }
 
 /// Starts a cluster with these apply delays on its standbys.
-pub(super) fn delayed(delays: [&str; 2]) -> Cluster {
+pub(crate) fn delayed(delays: [&str; 2]) -> Cluster {
     let cluster = Cluster::private();
     cluster.prepare(
         "postgres",
@@ -111,73 +111,6 @@ fn read_while_written(cluster: &Cluster, mode: &str, write: &str, reads: usize) 
 }
 
 #[test]
-fn read_after_write_global_prevents_stale_reads() {
-    let cluster = delayed(["30ms", "3ms"]);
-    let reads = 8_000;
-    let began = Instant::now();
-    let seen = read_while_written(&cluster, "global", WRITE, reads);
-    let share = |of: &AtomicUsize| of.load(Ordering::Relaxed) * 100 / reads;
-    eprintln!(
-        "{} reads in {:?}: standbys served {}% of the table that is written every 10 ms, {}% of the other",
-        2 * reads,
-        began.elapsed(),
-        share(&seen.written_by_standby),
-        share(&seen.quiet_by_standby)
-    );
-    assert_eq!(seen.stale.load(Ordering::Relaxed), 0, "{seen:?}");
-    assert!(share(&seen.quiet_by_standby) > 90, "{seen:?}");
-    assert!(seen.written_by_standby.load(Ordering::Relaxed) > 0, "{seen:?}");
-    cluster.on_primary("postgres", "UPDATE counted SET n = (SELECT n FROM written)");
-    let seen = read_while_written(&cluster, "global", WRITE_BY_TRIGGER, 2_000);
-    assert_eq!(seen.stale.load(Ordering::Relaxed), 0, "{seen:?}");
-    // With read_after_write = off there must be stale reads, otherwise the checks above prove nothing.
-    let seen = read_while_written(&cluster, "off", WRITE, 2_000);
-    assert!(seen.stale.load(Ordering::Relaxed) > 0, "{seen:?}");
-}
-
-#[test]
-fn read_after_write_session_shows_own_writes() {
-    let cluster = delayed(["20ms", "0"]);
-    let stale = |mode: &str| {
-        let conf = Conf::of(&cluster).weights([0, 1, 0]).set("read_after_write", mode);
-        let balancer = Balancer::start(conf);
-        let mut client = Client::connect(&balancer.target("postgres"));
-        let (mut stale, mut by_standby) = (0, 0);
-        for turn in 0..100 {
-            let written: i64 = match turn % 3 {
-                0 => client.query_value(WRITE).parse().unwrap(),
-                1 => client.extended(WRITE, &[]).value().unwrap().parse().unwrap(),
-                _ => {
-                    client.query("BEGIN").succeeded();
-                    let n = client.query_value(WRITE).parse().unwrap();
-                    client.query("COMMIT").succeeded();
-                    n
-                }
-            };
-            for _ in 0..2 {
-                let row = client.query_value(READ);
-                let (port, n) = row.split_once(' ').unwrap();
-                stale += usize::from(n.parse::<i64>().unwrap() < written);
-                by_standby += usize::from(cluster.node_of_port(port) == 1);
-            }
-            if turn % 10 == 0 {
-                // Lets the standby catch up.
-                wait::until_true("the standby to serve again", || {
-                    let port = client.query_value("SELECT current_setting('port') FROM written");
-                    cluster.node_of_port(&port) == 1
-                });
-            }
-        }
-        (stale, by_standby)
-    };
-    let (off, _) = stale("off");
-    assert!(off > 0, "no stale read even with read_after_write = off");
-    let (own, by_standby) = stale("session");
-    eprintln!("of 200 reads behind writes a standby served {by_standby}");
-    assert_eq!(own, 0);
-}
-
-#[test]
 fn dml_adaptive_reads_written_tables_on_the_primary() {
     let fixture = Fixture::new("adaptive", |conf| {
         reads_on_node_1(conf)
@@ -256,21 +189,92 @@ fn dml_adaptive_global_reads_on_primary_after_start() {
     fixture.expect(&[("SELECT n FROM t", PRIMARY)]);
 }
 
-/// After a crash, a standby accepts connections before it has replayed all commits that it had before.
-#[test]
-fn restarted_standby_serves_no_older_data() {
-    let cluster = Cluster::private();
-    cluster.prepare("postgres", "CREATE TABLE written AS SELECT 0 AS n");
-    let conf = Conf::of(&cluster).weights([0, 1, 0]).set("read_after_write", "global");
-    let balancer = Balancer::start(conf.set("failover_on_backend_error", "off"));
-    let mut client = Client::connect(&balancer.target("postgres"));
-    client.query(WRITE).succeeded();
-    let on_standby = format!("{} 1", cluster.nodes[1].port);
-    wait::until_true("a read on the standby", || client.query_value(READ) == on_standby);
-    // Takes effect at the restart.
-    cluster.on_node(1, "postgres", "ALTER SYSTEM SET recovery_min_apply_delay = '1h'");
-    cluster.nodes[1].kill();
-    cluster.nodes[1].start();
-    let read = client.query_value(READ);
-    assert!(read.ends_with(" 1"), "{read}");
+mod hosts {
+    use super::*;
+
+    #[test]
+    fn read_after_write_global_prevents_stale_reads() {
+        let cluster = delayed(["30ms", "3ms"]);
+        let reads = 8_000;
+        let began = Instant::now();
+        let seen = read_while_written(&cluster, "global", WRITE, reads);
+        let share = |of: &AtomicUsize| of.load(Ordering::Relaxed) * 100 / reads;
+        eprintln!(
+            "{} reads in {:?}: standbys served {}% of the table that is written every 10 ms, {}% of the other",
+            2 * reads,
+            began.elapsed(),
+            share(&seen.written_by_standby),
+            share(&seen.quiet_by_standby)
+        );
+        assert_eq!(seen.stale.load(Ordering::Relaxed), 0, "{seen:?}");
+        assert!(share(&seen.quiet_by_standby) > 90, "{seen:?}");
+        assert!(seen.written_by_standby.load(Ordering::Relaxed) > 0, "{seen:?}");
+        cluster.on_primary("postgres", "UPDATE counted SET n = (SELECT n FROM written)");
+        let seen = read_while_written(&cluster, "global", WRITE_BY_TRIGGER, 2_000);
+        assert_eq!(seen.stale.load(Ordering::Relaxed), 0, "{seen:?}");
+        // With read_after_write = off there must be stale reads, otherwise the checks above prove nothing.
+        let seen = read_while_written(&cluster, "off", WRITE, 2_000);
+        assert!(seen.stale.load(Ordering::Relaxed) > 0, "{seen:?}");
+    }
+
+    #[test]
+    fn read_after_write_session_shows_own_writes() {
+        let cluster = delayed(["20ms", "0"]);
+        let stale = |mode: &str| {
+            let conf = Conf::of(&cluster).weights([0, 1, 0]).set("read_after_write", mode);
+            let balancer = Balancer::start(conf);
+            let mut client = Client::connect(&balancer.target("postgres"));
+            let (mut stale, mut by_standby) = (0, 0);
+            for turn in 0..100 {
+                let written: i64 = match turn % 3 {
+                    0 => client.query_value(WRITE).parse().unwrap(),
+                    1 => client.extended(WRITE, &[]).value().unwrap().parse().unwrap(),
+                    _ => {
+                        client.query("BEGIN").succeeded();
+                        let n = client.query_value(WRITE).parse().unwrap();
+                        client.query("COMMIT").succeeded();
+                        n
+                    }
+                };
+                for _ in 0..2 {
+                    let row = client.query_value(READ);
+                    let (port, n) = row.split_once(' ').unwrap();
+                    stale += usize::from(n.parse::<i64>().unwrap() < written);
+                    by_standby += usize::from(cluster.node_of_port(port) == 1);
+                }
+                if turn % 10 == 0 {
+                    // Lets the standby catch up.
+                    wait::until_true("the standby to serve again", || {
+                        let port = client.query_value("SELECT current_setting('port') FROM written");
+                        cluster.node_of_port(&port) == 1
+                    });
+                }
+            }
+            (stale, by_standby)
+        };
+        let (off, _) = stale("off");
+        assert!(off > 0, "no stale read even with read_after_write = off");
+        let (own, by_standby) = stale("session");
+        eprintln!("of 200 reads behind writes a standby served {by_standby}");
+        assert_eq!(own, 0);
+    }
+
+    /// After a crash, a standby accepts connections before it has replayed all commits that it had before.
+    #[test]
+    fn restarted_standby_serves_no_older_data() {
+        let cluster = Cluster::private();
+        cluster.prepare("postgres", "CREATE TABLE written AS SELECT 0 AS n");
+        let conf = Conf::of(&cluster).weights([0, 1, 0]).set("read_after_write", "global");
+        let balancer = Balancer::start(conf.set("failover_on_backend_error", "off"));
+        let mut client = Client::connect(&balancer.target("postgres"));
+        client.query(WRITE).succeeded();
+        let on_standby = format!("{} 1", cluster.nodes[1].port);
+        wait::until_true("a read on the standby", || client.query_value(READ) == on_standby);
+        // Takes effect at the restart.
+        cluster.on_node(1, "postgres", "ALTER SYSTEM SET recovery_min_apply_delay = '1h'");
+        cluster.nodes[1].kill();
+        cluster.nodes[1].start();
+        let read = client.query_value(READ);
+        assert!(read.ends_with(" 1"), "{read}");
+    }
 }

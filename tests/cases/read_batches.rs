@@ -34,7 +34,7 @@ impl Crowd {
         let database = cluster.database(topic);
         cluster
             .prepare(&database, "CREATE TABLE t AS SELECT n, n * 10 AS v FROM generate_series(1, 100) AS n");
-        let conf = Conf::of(cluster).set("rest_api_enabled", "on").without_statement_log().weights([1, 0, 0]);
+        let conf = Conf::of(cluster).with_fixed_read_node().set("rest_api_enabled", "on").weights([1, 0, 0]);
         let conf = conf.set("num_init_children", "1").set("sessions_per_child", "100");
         let conf = conf.set("pool_mode", "transaction").set("default_pool_size", "1");
         let balancer = Balancer::start_with(change(conf), &[pcp::CONF]);
@@ -191,54 +191,6 @@ fn clients_leave_a_waiting_batch_without_the_others() {
         assert_eq!(reply.succeeded().value(), Some(((number + 1) * 10).to_string()));
     }
     assert_eq!(crowd.clients[2].query_value("SELECT v FROM t WHERE n = 3"), "30");
-}
-
-/// The batch has locked one table and waits for the other. Then the standby must replay a lock of the first one.
-#[test]
-fn reads_of_a_batch_are_repeated_after_a_recovery_conflict() {
-    let cluster = Cluster::private();
-    cluster.on_node(1, "postgres", "ALTER SYSTEM SET max_standby_streaming_delay = 0");
-    cluster.on_node(1, "postgres", "SELECT pg_reload_conf()");
-    let mut crowd = Crowd::on(&cluster, "read_batch_conflict", 6, |conf| conf.weights([0, 1, 0]));
-    crowd.hold = "SELECT 1";
-    let database = crowd.target.database.clone();
-    cluster.prepare(&database, "CREATE TABLE u AS SELECT 1 AS one");
-    // The read that finds out that the pool is full runs alone, so it must not need the locks.
-    let send = |client: &mut Client, number: usize| {
-        let from = if number == 0 { "(VALUES (1, 10)) AS one (n, v)" } else { "t, u" };
-        client.simple(&format!("SELECT v FROM {from} WHERE n = {}", number + 1));
-    };
-    let (mut locker, mut standby) =
-        [0, 1].map(|node| Client::connect(&cluster.target(node, &database))).into();
-    // A batch is given up after 250 ms, so the server itself begins the conflict as soon as the batch waits.
-    let resume_when_blocked = "DO $$ BEGIN
-        WHILE NOT EXISTS (SELECT FROM pg_locks WHERE NOT granted) LOOP PERFORM pg_sleep(0.002); END LOOP;
-        PERFORM pg_wal_replay_resume(); END $$";
-    // Standbys get only WAL that is flushed.
-    let flush = || cluster.on_primary("postgres", "SELECT pg_logical_emit_message(true, '', '')");
-    // On a busy machine, the first read may run alone.
-    wait::until_true("a conflict with a batch", || {
-        crowd.warm_up(&send);
-        let before = crowd.metric("pgbalancer_repeated_reads_total");
-        locker.query("BEGIN; LOCK TABLE u").succeeded();
-        flush();
-        cluster.catch_up();
-        standby.query("SELECT pg_wal_replay_pause()").succeeded();
-        locker.query("LOCK TABLE t; COMMIT").succeeded();
-        flush();
-        standby.simple(resume_when_blocked).send();
-        crowd.send_all(&send);
-        standby.read_until_ready().succeeded();
-        let mut errors = Vec::new();
-        for (number, reply) in crowd.clients.iter_mut().map(Client::read_until_ready).enumerate() {
-            match reply.value() {
-                Some(value) => assert_eq!(value, ((number + 1) * 10).to_string()),
-                None => errors.push(reply.error_code()),
-            }
-        }
-        assert!(errors.len() <= 1 && errors.iter().all(|code| code.starts_with("40")), "{errors:?}");
-        errors.is_empty() && crowd.metric("pgbalancer_repeated_reads_total") > before
-    });
 }
 
 #[test]
@@ -465,4 +417,56 @@ fn client_that_does_not_read_delays_no_other() {
     }
     crowd.warm_up(&send);
     (0..2000).for_each(|_| assert_eq!(slow.read_until_ready().value().map(|row| row.len()), Some(8000)));
+}
+
+mod hosts {
+    use super::*;
+
+    /// The batch has locked one table and waits for the other. Then the standby must replay a lock of the first one.
+    #[test]
+    fn reads_of_a_batch_are_repeated_after_a_recovery_conflict() {
+        let cluster = Cluster::private();
+        cluster.on_node(1, "postgres", "ALTER SYSTEM SET max_standby_streaming_delay = 0");
+        cluster.on_node(1, "postgres", "SELECT pg_reload_conf()");
+        let mut crowd = Crowd::on(&cluster, "read_batch_conflict", 6, |conf| conf.weights([0, 1, 0]));
+        crowd.hold = "SELECT 1";
+        let database = crowd.target.database.clone();
+        cluster.prepare(&database, "CREATE TABLE u AS SELECT 1 AS one");
+        // The read that finds out that the pool is full runs alone, so it must not need the locks.
+        let send = |client: &mut Client, number: usize| {
+            let from = if number == 0 { "(VALUES (1, 10)) AS one (n, v)" } else { "t, u" };
+            client.simple(&format!("SELECT v FROM {from} WHERE n = {}", number + 1));
+        };
+        let (mut locker, mut standby) =
+            [0, 1].map(|node| Client::connect(&cluster.target(node, &database))).into();
+        // A batch is given up after 250 ms, so the server itself begins the conflict as soon as the batch waits.
+        let resume_when_blocked = "DO $$ BEGIN
+        WHILE NOT EXISTS (SELECT FROM pg_locks WHERE NOT granted) LOOP PERFORM pg_sleep(0.002); END LOOP;
+        PERFORM pg_wal_replay_resume(); END $$";
+        // Standbys get only WAL that is flushed.
+        let flush = || cluster.on_primary("postgres", "SELECT pg_logical_emit_message(true, '', '')");
+        // On a busy machine, the first read may run alone.
+        wait::until_true("a conflict with a batch", || {
+            crowd.warm_up(&send);
+            let before = crowd.metric("pgbalancer_repeated_reads_total");
+            locker.query("BEGIN; LOCK TABLE u").succeeded();
+            flush();
+            cluster.catch_up();
+            standby.query("SELECT pg_wal_replay_pause()").succeeded();
+            locker.query("LOCK TABLE t; COMMIT").succeeded();
+            flush();
+            standby.simple(resume_when_blocked).send();
+            crowd.send_all(&send);
+            standby.read_until_ready().succeeded();
+            let mut errors = Vec::new();
+            for (number, reply) in crowd.clients.iter_mut().map(Client::read_until_ready).enumerate() {
+                match reply.value() {
+                    Some(value) => assert_eq!(value, ((number + 1) * 10).to_string()),
+                    None => errors.push(reply.error_code()),
+                }
+            }
+            assert!(errors.len() <= 1 && errors.iter().all(|code| code.starts_with("40")), "{errors:?}");
+            errors.is_empty() && crowd.metric("pgbalancer_repeated_reads_total") > before
+        });
+    }
 }

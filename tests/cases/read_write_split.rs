@@ -28,7 +28,7 @@ fn each_statement_goes_where_it_can_run() {
 
 #[test]
 fn reads_reach_every_standby_and_writes_only_the_primary() {
-    let fixture = Fixture::new("spread", |conf| conf.weights([0, 1, 1]));
+    let fixture = Fixture::new("spread", |conf| conf.with_fixed_read_node().weights([0, 1, 1]));
     let since = fixture.log_positions();
     for number in 0..40 {
         let mut client = fixture.client();
@@ -49,7 +49,7 @@ fn reads_reach_every_standby_and_writes_only_the_primary() {
 
 #[test]
 fn session_keeps_its_load_balance_node() {
-    let fixture = Fixture::new("sticky", |conf| conf.weights([1, 1, 1]));
+    let fixture = Fixture::new("sticky", |conf| conf.with_fixed_read_node().weights([1, 1, 1]));
     for _ in 0..5 {
         let since = fixture.log_positions();
         let mut client = fixture.client();
@@ -103,7 +103,7 @@ fn primary_is_found_at_any_position_in_the_file() {
     let database = cluster.database("order");
     cluster.prepare(&database, "CREATE TABLE t (n int)");
     let [primary, one, two] = &cluster.nodes[..] else { panic!("three nodes") };
-    let balancer = Balancer::start(Conf::of_nodes(&[two, one, primary]).weights([1, 0, 0]));
+    let balancer = Balancer::start(Conf::drop_in_with(&[two, one, primary]).weights([1, 0, 0]));
     let fixture = Fixture { cluster, database, balancer };
     fixture.expect(&[("SELECT n FROM t", &[2]), ("INSERT INTO t VALUES (1)", PRIMARY)]);
 }
@@ -245,29 +245,6 @@ fn function_lists_decide_the_node() {
     ]);
 }
 
-#[test]
-fn standby_with_replication_delay_gets_no_reads() {
-    let cluster = Cluster::private();
-    cluster.prepare("postgres", "CREATE TABLE t (n int)");
-    let conf = reads_on_node_1(Conf::of(&cluster)).set("delay_threshold", "100000");
-    let balancer = Balancer::start(conf);
-    let target = balancer.target("postgres");
-    let mut client = Client::connect(&target);
-    let mut reads_on = |what: &str, expected: usize| {
-        wait::until_true(what, || {
-            let port =
-                client.query_value("SELECT current_setting('port') FROM (SELECT count(*) FROM t) AS x");
-            cluster.node_of_port(&port) == expected
-        });
-    };
-    reads_on("reads to go to the standby", 1);
-    cluster.on_node(1, "postgres", "SELECT pg_wal_replay_pause()");
-    cluster.on_primary("postgres", "INSERT INTO t SELECT generate_series(1, 50000)");
-    reads_on("reads to leave the standby that is behind", 0);
-    cluster.on_node(1, "postgres", "SELECT pg_wal_replay_resume()");
-    reads_on("reads to come back", 1);
-}
-
 /// Managed servers cannot report their delay, and `sr_check_period = 0` is the documented setting for them.
 #[test]
 fn standby_serves_reads_if_delays_are_not_checked() {
@@ -306,7 +283,7 @@ fn redirect_preference_lists_choose_the_node_for_reads() {
 
 #[test]
 fn session_leaves_a_node_that_only_stood_in_for_another() {
-    let conf = Conf::of(shared()).without_statement_log().set("rest_api_enabled", "on");
+    let conf = Conf::of(shared()).set("rest_api_enabled", "on");
     let redirected = conf.clone().weights([0, 1, 0]).set("user_redirect_preference_list", "'postgres:2'");
     // Node 2 is meant to serve the reads. While it is detached, the second node of each pair does.
     for (conf, substitute) in [(conf.weights([0, 0, 1]), 0), (redirected, 1)] {
@@ -321,7 +298,7 @@ fn session_leaves_a_node_that_only_stood_in_for_another() {
 
 #[test]
 fn session_leaves_a_node_that_has_lost_its_weight() {
-    let balancer = Balancer::start(Conf::of(shared()).without_statement_log().weights([0, 1, 0]));
+    let balancer = Balancer::start(Conf::of(shared()).with_fixed_read_node().weights([0, 1, 0]));
     let [mut client, mut operator] = [(); 2].map(|()| Client::connect(&balancer.target("postgres")));
     wait_reads_on(&mut client, 1);
     for command in ["PGPOOL WEIGHT 2 1", "PGPOOL WEIGHT 1 0"] {
@@ -464,14 +441,44 @@ fn partial_datestyle_setting_keeps_the_rest() {
     assert_eq!(client.query_value(read), "2001-02-03 ISO, DMY");
 }
 
-#[test]
-fn standby_without_name_is_read_if_it_lacks_nothing() {
-    let cluster = Cluster::private_with_standbys(None, 1);
-    let conf = Conf::of(&cluster).set("backend_weight0", "0").set("delay_threshold_by_time", "1000");
-    let balancer = Balancer::start(conf);
-    wait::until_equal(cluster.nodes[1].port.to_string(), || {
-        Client::connect(&balancer.target("postgres")).query_value("SELECT inet_server_port()")
-    });
-    let missing = "delay_threshold_by_time needs backend_application_name0, backend_application_name1: ";
-    assert!(balancer.log_contains(missing));
+mod hosts {
+    use super::*;
+
+    #[test]
+    fn standby_with_replication_delay_gets_no_reads() {
+        let cluster = Cluster::private();
+        cluster.prepare("postgres", "CREATE TABLE t (n int)");
+        let conf = reads_on_node_1(Conf::of(&cluster)).set("delay_threshold", "100000");
+        let balancer = Balancer::start(conf);
+        let target = balancer.target("postgres");
+        let mut client = Client::connect(&target);
+        let mut reads_on = |what: &str, expected: usize| {
+            wait::until_true(what, || {
+                let port =
+                    client.query_value("SELECT current_setting('port') FROM (SELECT count(*) FROM t) AS x");
+                cluster.node_of_port(&port) == expected
+            });
+        };
+        reads_on("reads to go to the standby", 1);
+        cluster.on_node(1, "postgres", "SELECT pg_wal_replay_pause()");
+        cluster.on_primary("postgres", "INSERT INTO t SELECT generate_series(1, 50000)");
+        reads_on("reads to leave the standby that is behind", 0);
+        cluster.on_node(1, "postgres", "SELECT pg_wal_replay_resume()");
+        reads_on("reads to come back", 1);
+    }
+
+    #[test]
+    fn standby_without_name_is_read_if_it_lacks_nothing() {
+        let cluster = Cluster::private_with_standbys(None, 1);
+        let conf = Conf::of(&cluster)
+            .with_fixed_read_node()
+            .set("backend_weight0", "0")
+            .set("delay_threshold_by_time", "1000");
+        let balancer = Balancer::start(conf);
+        wait::until_equal(cluster.nodes[1].port.to_string(), || {
+            Client::connect(&balancer.target("postgres")).query_value("SELECT inet_server_port()")
+        });
+        let missing = "delay_threshold_by_time needs backend_application_name0, backend_application_name1: ";
+        assert!(balancer.log_contains(missing));
+    }
 }

@@ -110,80 +110,6 @@ fn ordinary_users_may_not_call_the_functions() {
     }
 }
 
-/// Compares names, parameters and results with those of Debian's package, if it is installed.
-#[test]
-fn signatures_equal_those_of_the_c_functions() {
-    let cluster = shared();
-    let (ours, theirs) = (cluster.database("recovery"), cluster.database("recovery"));
-    if cluster.on_primary(&theirs, "SELECT 1 FROM pg_available_extensions WHERE name = 'pgpool_recovery'")
-        != "1"
-    {
-        eprintln!("skipped: there is no package with the C functions here (scripts/need test)");
-        return;
-    }
-    install_functions(&cluster.target(0, &ours));
-    cluster.on_primary(&theirs, "CREATE EXTENSION pgpool_recovery");
-    let signatures = |database: &str| {
-        let sql = "SELECT string_agg(format('%s %s(%s) %s %s %s', pg_get_function_result(oid), proname, \
-            pg_get_function_identity_arguments(oid), proisstrict, provolatile, pronamespace::regnamespace), '; ' \
-            ORDER BY proname, pronargs) FROM pg_proc WHERE proname LIKE 'pgpool%'";
-        cluster.on_primary(database, sql)
-    };
-    assert_eq!(signatures(&ours), signatures(&theirs));
-
-    // The C functions let the shell expand arguments; the SQL functions quote them.
-    let dir = process::server_dir("arguments");
-    let file = dir.path().join("arguments");
-    cluster.primary().script("both", &recording_script(&file));
-    for (database, arrives) in [(&ours, "$(printf injected)"), (&theirs, "injected")] {
-        cluster.on_primary(database, "SELECT pgpool_recovery('both', '$(printf injected)', 'd')");
-        assert_eq!(recorded_arguments(&file)[1], arrives);
-    }
-}
-
-#[test]
-fn the_functions_work_with_the_oldest_and_the_newest_server() {
-    for version in other_versions() {
-        let cluster = Cluster::private_with_version(Some(version));
-        let target = cluster.target(0, "postgres");
-        install_functions(&target);
-        let dir = process::server_dir("archive");
-        let mut client = Client::connect(&target);
-        arguments_arrive(&cluster, &mut client, dir.path());
-
-        let archive = format!("ALTER SYSTEM SET archive_command = 'cp %p {}/%f'", dir.path().display());
-        client.query("ALTER SYSTEM SET archive_mode = on").succeeded();
-        client.query(&archive).succeeded();
-        drop(client);
-        cluster.primary().stop();
-        cluster.primary().start();
-        let mut client = Client::connect(&target);
-        let switch = format!("SELECT pgpool_switch_xlog('{}')", dir.path().display());
-        let place = client.query_value(&switch);
-        let file = client.query_value(&format!("SELECT pg_walfile_name('{place}')"));
-        let size = std::fs::metadata(dir.path().join(&file)).unwrap().len();
-        assert_eq!(size % (1 << 20), 0, "{file}");
-
-        let before = client.query_value("SELECT pg_conf_load_time()");
-        assert_eq!(client.query_value("SELECT pgpool_pgctl('reload', '')"), "t");
-        wait::until_true("the server to reload", || {
-            client.query_value("SELECT pg_conf_load_time()") != before
-        });
-        // The calling session ends with the server, but pg_ctl must go on.
-        let postmaster = cluster.primary().postmaster_pid();
-        // The response may or may not arrive before that.
-        client.simple("SELECT pgpool_pgctl('restart', 'fast')").send();
-        wait::until_true("the server to be another one", || {
-            let now = cluster.primary().postmaster_pid();
-            now.is_some() && now != postmaster
-        });
-        wait::until_true("it to take clients", || {
-            let listens = std::net::TcpStream::connect((target.host.as_str(), target.port)).is_ok();
-            listens && Client::try_connect(&target, &[]).is_ok()
-        });
-    }
-}
-
 /// compat/sql/install copies the files for `CREATE EXTENSION`.
 #[test]
 fn install_script_copies_the_extension() {
@@ -197,4 +123,77 @@ fn install_script_copies_the_extension() {
     process::write(&control, "default_version = '9'");
     assert!(!install().ok);
     assert_eq!(std::fs::read_to_string(&control).unwrap(), "default_version = '9'");
+}
+
+mod interop {
+    use super::*;
+
+    /// Compares names, parameters and results with those of Debian's package.
+    #[test]
+    fn signatures_equal_those_of_the_c_functions() {
+        let cluster = shared();
+        let (ours, theirs) = (cluster.database("recovery"), cluster.database("recovery"));
+        crate::harness::tier::require_interop();
+        install_functions(&cluster.target(0, &ours));
+        cluster.on_primary(&theirs, "CREATE EXTENSION pgpool_recovery");
+        let signatures = |database: &str| {
+            let sql = "SELECT string_agg(format('%s %s(%s) %s %s %s', pg_get_function_result(oid), proname, \
+            pg_get_function_identity_arguments(oid), proisstrict, provolatile, pronamespace::regnamespace), '; ' \
+            ORDER BY proname, pronargs) FROM pg_proc WHERE proname LIKE 'pgpool%'";
+            cluster.on_primary(database, sql)
+        };
+        assert_eq!(signatures(&ours), signatures(&theirs));
+
+        // The C functions let the shell expand arguments; the SQL functions quote them.
+        let dir = process::server_dir("arguments");
+        let file = dir.path().join("arguments");
+        cluster.primary().script("both", &recording_script(&file));
+        for (database, arrives) in [(&ours, "$(printf injected)"), (&theirs, "injected")] {
+            cluster.on_primary(database, "SELECT pgpool_recovery('both', '$(printf injected)', 'd')");
+            assert_eq!(recorded_arguments(&file)[1], arrives);
+        }
+    }
+
+    #[test]
+    fn the_functions_work_with_the_oldest_and_the_newest_server() {
+        for version in other_versions() {
+            let cluster = Cluster::private_with_version(Some(version));
+            let target = cluster.target(0, "postgres");
+            install_functions(&target);
+            let dir = process::server_dir("archive");
+            let mut client = Client::connect(&target);
+            arguments_arrive(&cluster, &mut client, dir.path());
+
+            let archive = format!("ALTER SYSTEM SET archive_command = 'cp %p {}/%f'", dir.path().display());
+            client.query("ALTER SYSTEM SET archive_mode = on").succeeded();
+            client.query(&archive).succeeded();
+            drop(client);
+            cluster.primary().stop();
+            cluster.primary().start();
+            let mut client = Client::connect(&target);
+            let switch = format!("SELECT pgpool_switch_xlog('{}')", dir.path().display());
+            let place = client.query_value(&switch);
+            let file = client.query_value(&format!("SELECT pg_walfile_name('{place}')"));
+            let size = std::fs::metadata(dir.path().join(&file)).unwrap().len();
+            assert_eq!(size % (1 << 20), 0, "{file}");
+
+            let before = client.query_value("SELECT pg_conf_load_time()");
+            assert_eq!(client.query_value("SELECT pgpool_pgctl('reload', '')"), "t");
+            wait::until_true("the server to reload", || {
+                client.query_value("SELECT pg_conf_load_time()") != before
+            });
+            // The calling session ends with the server, but pg_ctl must go on.
+            let postmaster = cluster.primary().postmaster_pid();
+            // The response may or may not arrive before that.
+            client.simple("SELECT pgpool_pgctl('restart', 'fast')").send();
+            wait::until_true("the server to be another one", || {
+                let now = cluster.primary().postmaster_pid();
+                now.is_some() && now != postmaster
+            });
+            wait::until_true("it to take clients", || {
+                let listens = std::net::TcpStream::connect((target.host.as_str(), target.port)).is_ok();
+                listens && Client::try_connect(&target, &[]).is_ok()
+            });
+        }
+    }
 }

@@ -10,7 +10,7 @@ const RELOAD: &str = "/api/v1/control/reload";
 
 #[test]
 fn rejected_configuration_file_fails_the_reload() {
-    let conf = Conf::of(shared()).set("rest_api_enabled", "on").set("client_idle_limit", "77");
+    let conf = Conf::drop_in(shared()).set("rest_api_enabled", "on").set("client_idle_limit", "77");
     let mut balancer = Balancer::start_with(conf, &[pcp::CONF]);
     balancer.rewrite(|conf| conf.set("client_idle_limit", "'soon'"));
     let message = post(&balancer, RELOAD, "").error_message(409);
@@ -29,7 +29,7 @@ fn rejected_configuration_file_fails_the_reload() {
 
 #[test]
 fn rejected_pool_hba_file_fails_the_reload() {
-    let conf = Conf::of(shared()).set("rest_api_enabled", "on").set("enable_pool_hba", "on");
+    let conf = Conf::drop_in(shared()).set("rest_api_enabled", "on").set("enable_pool_hba", "on");
     let rules = ("pool_hba.conf", "host all all all trust\nlocal all all trust\n");
     let balancer = Balancer::start_with(conf, &[pcp::CONF, rules]);
     process::write(&balancer.dir.path().join(rules.0), "host all all\n");
@@ -38,35 +38,6 @@ fn rejected_pool_hba_file_fails_the_reload() {
     let ran = balancer.command(&["reload"]).output().unwrap();
     let told = String::from_utf8(ran.stderr).unwrap();
     assert!(ran.status.code() == Some(1) && told.contains("pool_hba.conf:1: "), "{told}");
-}
-
-#[test]
-fn reload_reports_changes_and_pending_restarts() {
-    let conf = Conf::of(shared()).set("rest_api_enabled", "on").set("client_idle_limit", "77");
-    let passwords = ("pool_passwd", "no separator\n");
-    let mut balancer = Balancer::start_with(conf, &[pcp::CONF, passwords]);
-    let begin = balancer.log().len();
-    balancer.rewrite(|conf| conf.set("client_idle_limit", "78").set("num_init_children", "9"));
-    let result = post(&balancer, RELOAD, "").success_json();
-    assert_eq!(result["changed"], serde_json::json!(["client_idle_limit"]));
-    assert_eq!(result["needs_restart"], serde_json::json!(["num_init_children"]));
-    let changes = "changed: client_idle_limit; restart needed for: num_init_children";
-    let line = format!("WARNING:  reload config files. {changes}\n");
-    assert!(balancer.log_contains(&line));
-    // What is in force already is not reported again.
-    let pending = "restart needed for: num_init_children";
-    // pgpool-II's tool shows notices with this option only.
-    let told = pcp::tool(&balancer, "pcp_reload_config -d").succeeded().out;
-    assert!(told.contains(pending) && told.contains("Command Successful"), "{told}");
-    let mut bctl = Command::new(tools::own_tool("bctl"));
-    let port = balancer.rest_port().to_string();
-    let told = tools::run(bctl.args(["--port", &port, "reload"])).succeeded();
-    assert_eq!(told.out, format!("Configuration reloaded; {pending}\n"));
-    // Each reload logs a problem once, however many processes there are.
-    let log = balancer.log()[begin..].to_owned();
-    for text in ["reload config files.", "line has no \":\""] {
-        assert_eq!(log.matches(text).count(), 3, "{log}");
-    }
 }
 
 fn node_column(client: &mut Client, name: &str) -> Vec<String> {
@@ -78,7 +49,7 @@ fn nodes_added_and_removed_by_reload_end_no_transaction() {
     let cluster = shared();
     let database = cluster.database("changed_nodes");
     cluster.prepare(&database, "CREATE TABLE t (n int)");
-    let conf = Conf::of(cluster).set("rest_api_enabled", "on").weights([0, 0, 1]);
+    let conf = Conf::drop_in(cluster).set("rest_api_enabled", "on").weights([0, 0, 1]);
     let mut balancer = Balancer::start(conf.clone());
     let target = balancer.target(&database);
     let (mut reader, mut writer) = (Client::connect(&target), Client::connect(&target));
@@ -110,4 +81,37 @@ fn nodes_added_and_removed_by_reload_end_no_transaction() {
     writer.query("INSERT INTO t VALUES (2)").succeeded();
     writer.query("COMMIT").succeeded();
     assert_eq!(cluster.on_primary(&database, "SELECT count(*) FROM t"), "2");
+}
+
+mod interop {
+    use super::*;
+
+    #[test]
+    fn reload_reports_changes_and_pending_restarts() {
+        let conf = Conf::drop_in(shared()).set("rest_api_enabled", "on").set("client_idle_limit", "77");
+        let passwords = ("pool_passwd", "no separator\n");
+        let mut balancer = Balancer::start_with(conf, &[pcp::CONF, passwords]);
+        let begin = balancer.log().len();
+        balancer.rewrite(|conf| conf.set("client_idle_limit", "78").set("num_init_children", "9"));
+        let result = post(&balancer, RELOAD, "").success_json();
+        assert_eq!(result["changed"], serde_json::json!(["client_idle_limit"]));
+        assert_eq!(result["needs_restart"], serde_json::json!(["num_init_children"]));
+        let changes = "changed: client_idle_limit; restart needed for: num_init_children";
+        let line = format!("WARNING:  reload config files. {changes}\n");
+        assert!(balancer.log_contains(&line));
+        // What is in force already is not reported again.
+        let pending = "restart needed for: num_init_children";
+        // pgpool-II's tool shows notices with this option only.
+        let told = pcp::debian_tool(&balancer, "pcp_reload_config -d").succeeded().out;
+        assert!(told.contains(pending) && told.contains("Command Successful"), "{told}");
+        let mut bctl = Command::new(tools::own_tool("bctl"));
+        let port = balancer.rest_port().to_string();
+        let told = tools::run(bctl.args(["--port", &port, "reload"])).succeeded();
+        assert_eq!(told.out, format!("Configuration reloaded; {pending}\n"));
+        // Each reload logs a problem once, however many processes there are.
+        let log = balancer.log()[begin..].to_owned();
+        for text in ["reload config files.", "line has no \":\""] {
+            assert_eq!(log.matches(text).count(), 3, "{log}");
+        }
+    }
 }

@@ -14,37 +14,6 @@ const SETUP: &str = "
     $$BEGIN PERFORM set_config('search_path', tenant || ', public', true); END$$";
 
 #[test]
-fn search_path_set_by_a_function_applies_on_standbys() {
-    let cluster = Cluster::private_with_standbys(Some(18), 1);
-    cluster.prepare("postgres", SETUP);
-    for mode in ["session", "transaction"] {
-        let conf = Conf::of(&cluster).set("backend_weight0", "0").set("pool_mode", mode);
-        let balancer = Balancer::start(conf);
-        let mut client = Client::connect(&balancer.target("postgres"));
-        let mut read = |changes: &[&str], expected: &str| {
-            for change in changes {
-                client.query(change).succeeded();
-            }
-            let sql = "SELECT name FROM own";
-            let replies = [client.query(sql), client.extended(sql, &[])];
-            for reply in replies {
-                let value = reply.succeeded().value();
-                assert_eq!(value.as_deref(), Some(expected), "{changes:?}, pool_mode = {mode}");
-            }
-            client.query_value("SELECT current_setting('port') FROM own")
-        };
-        read(&["SET search_path TO one, public"], "one");
-        read(&["SELECT enter('two')"], "two");
-        read(&["BEGIN", "SELECT enter('one')", "ROLLBACK"], "two");
-        read(&["BEGIN", "SELECT enter_local('one')", "COMMIT"], "two");
-        read(&["BEGIN", "SELECT enter('one')", "COMMIT"], "one");
-        // Reads are balanced although the statement does not show the value.
-        let port = read(&["SELECT set_config('search_path', lower('TWO'), false)"], "two");
-        assert_eq!(cluster.node_of_port(&port), 1, "pool_mode = {mode}");
-    }
-}
-
-#[test]
 fn reads_see_settings_that_functions_have_changed() {
     let changes = [
         "SELECT enter('2')",
@@ -60,9 +29,7 @@ fn reads_see_settings_that_functions_have_changed() {
         "EXPLAIN ANALYZE SELECT set_config('app.tenant', '2', false)",
     ];
     for mode in ["session", "transaction"] {
-        let fixture = Fixture::new("hidden_settings", |conf| {
-            reads_on_node_1(conf).set("pool_mode", mode).without_statement_log()
-        });
+        let fixture = Fixture::new("hidden_settings", |conf| reads_on_node_1(conf).set("pool_mode", mode));
         fixture.cluster.prepare(
             &fixture.database,
             "CREATE FUNCTION enter(tenant text) RETURNS text LANGUAGE plpgsql AS
@@ -111,4 +78,40 @@ fn setting_of_a_function_survives_an_earlier_rollback() {
     assert_eq!(client.query("SELECT 1/0").error_code(), "22012");
     client.query("COMMIT; SET app.a = 'first'; SELECT enter('second')").succeeded();
     assert_eq!(client.query_value("SELECT current_setting('app.a') FROM t"), "second");
+}
+
+mod interop {
+    use super::*;
+
+    #[test]
+    fn search_path_set_by_a_function_applies_on_standbys() {
+        let cluster = Cluster::private_with_standbys(Some(18), 1);
+        cluster.prepare("postgres", SETUP);
+        for mode in ["session", "transaction"] {
+            let conf =
+                Conf::of(&cluster).with_fixed_read_node().set("backend_weight0", "0").set("pool_mode", mode);
+            let balancer = Balancer::start(conf);
+            let mut client = Client::connect(&balancer.target("postgres"));
+            let mut read = |changes: &[&str], expected: &str| {
+                for change in changes {
+                    client.query(change).succeeded();
+                }
+                let sql = "SELECT name FROM own";
+                let replies = [client.query(sql), client.extended(sql, &[])];
+                for reply in replies {
+                    let value = reply.succeeded().value();
+                    assert_eq!(value.as_deref(), Some(expected), "{changes:?}, pool_mode = {mode}");
+                }
+                client.query_value("SELECT current_setting('port') FROM own")
+            };
+            read(&["SET search_path TO one, public"], "one");
+            read(&["SELECT enter('two')"], "two");
+            read(&["BEGIN", "SELECT enter('one')", "ROLLBACK"], "two");
+            read(&["BEGIN", "SELECT enter_local('one')", "COMMIT"], "two");
+            read(&["BEGIN", "SELECT enter('one')", "COMMIT"], "one");
+            // Reads are balanced although the statement does not show the value.
+            let port = read(&["SELECT set_config('search_path', lower('TWO'), false)"], "two");
+            assert_eq!(cluster.node_of_port(&port), 1, "pool_mode = {mode}");
+        }
+    }
 }

@@ -10,8 +10,8 @@ use crate::harness::pcp;
 use crate::harness::rest::{get, open, over_unix, post, request, schema_errors, send_raw, shell};
 use crate::harness::{Balancer, Client, Cluster, process, shared, wait};
 
-pub(super) fn start(change: impl FnOnce(Conf) -> Conf) -> Balancer {
-    let conf = Conf::of(shared()).set("rest_api_enabled", "on").weights([0, 1, 0]);
+pub(crate) fn start(change: impl FnOnce(Conf) -> Conf) -> Balancer {
+    let conf = Conf::drop_in(shared()).set("rest_api_enabled", "on").weights([0, 1, 0]);
     let balancer = Balancer::start_with(change(conf), &[pcp::CONF]);
     balancer.wait_roles();
     balancer
@@ -131,28 +131,6 @@ fn log_rotation_requires_logging_collector() {
         post(&silent, "/api/v1/control/logrotate", "").success_json();
         std::fs::read_dir(logs.path()).unwrap().count() > 1
     });
-}
-
-#[test]
-fn a_node_is_promoted() {
-    let cluster = Cluster::private();
-    let script = super::failover_under_load::promote_script(&cluster, "exec PG_CTL -D \"$1\" -w promote");
-    let conf = Conf::of(&cluster)
-        .with_data_directories(&cluster)
-        .set("rest_api_enabled", "on")
-        .set("failover_command", &format!("'{} %R'", script.1.display()));
-    let balancer = Balancer::start(conf);
-    assert_eq!(
-        post(&balancer, "/api/v1/nodes/0/promote", "").error_message(409),
-        "node 0 is the primary already"
-    );
-    let mut stream = events(&balancer, "/api/v1/events");
-    let done = post(&balancer, "/api/v1/nodes/1/promote", "").success_json();
-    assert_eq!(done["message"], "Node promoted to primary");
-    wait::until_equal(json!("primary"), || node(&balancer, 1)["role"].clone());
-    let failover = stream.wait("failover");
-    assert_eq!((&failover["old"], &failover["new"]), (&json!("0"), &json!("1")), "{failover}");
-    assert!(get(&balancer, "/metrics").body.contains("pgbalancer_failover_total{reason=\"operator\"} 1\n"));
 }
 
 #[test]
@@ -445,26 +423,6 @@ fn readings_are_streamed_only_on_request() {
 }
 
 #[test]
-fn slow_event_reader_gets_the_number_of_missed_events() {
-    let balancer = start(|conf| conf);
-    // The event ring holds 1024 events.
-    for _ in 0..520 {
-        post(&balancer, "/api/v1/control/pause", "").success_json();
-        post(&balancer, "/api/v1/control/resume", "").success_json();
-    }
-    let list = get(&balancer, "/api/v1/events?follow=0&since=1").success_json();
-    assert_eq!(list["events"].as_array().unwrap().len(), 1024);
-    let missed = list["missed"].as_u64().unwrap();
-    assert!(missed > 10, "{missed}");
-    let mut stream = events(&balancer, "/api/v1/events?since=1");
-    let first = stream.next();
-    // On a busy machine, further events may have been lost since.
-    let missed_now: u64 = first["new"].as_str().unwrap().parse().unwrap();
-    assert!(first["kind"] == "missed" && (missed..missed + 10).contains(&missed_now), "{first}");
-    assert_eq!((&first["id"], &stream.next()["id"]), (&json!(missed_now + 1), &json!(missed_now + 2)));
-}
-
-#[test]
 fn killed_rest_process_is_replaced_and_tokens_stay_valid() {
     let balancer = start(|conf| conf);
     let mut client = Client::connect(&balancer.target("postgres"));
@@ -503,7 +461,7 @@ fn route_endpoint_reports_the_node_of_a_statement() {
 
 #[test]
 fn route_endpoint_needs_a_login_only_for_the_catalog() {
-    let conf = Conf::of(shared()).set("rest_api_enabled", "on").set("sr_check_user", "'no_such_role'");
+    let conf = Conf::drop_in(shared()).set("rest_api_enabled", "on").set("sr_check_user", "'no_such_role'");
     let balancer = Balancer::start_unready(conf);
     let ask = |sql: &str, user: &str| {
         post(
@@ -521,49 +479,105 @@ fn route_endpoint_needs_a_login_only_for_the_catalog() {
     assert_eq!(ask("SELECT * FROM t", "postgres").success_json()["reason"], "read");
 }
 
-#[test]
-fn recovery_runs_in_background_and_blocks_other_recoveries() {
-    let cluster = Cluster::private();
-    cluster.prepare_recovery();
-    // The first stage waits until the test creates a file.
-    let (go, real) = (process::server_dir("go"), cluster.primary().data().join("recovery_1st_stage"));
-    std::fs::rename(&real, cluster.primary().data().join("real_stage")).unwrap();
-    let gate = go.path().join("go");
-    let text = format!(
-        "#!/bin/sh\nwhile [ ! -e {} ]; do sleep 0.1; done\nexec \"$(dirname \"$0\")/real_stage\" \"$@\"\n",
-        gate.display()
-    );
-    cluster.primary().script("recovery_1st_stage", &text);
-    let conf = Conf::of(&cluster)
-        .with_data_directories(&cluster)
-        .set("rest_api_enabled", "on")
-        .set("recovery_user", "'postgres'")
-        .set("recovery_1st_stage_command", "'recovery_1st_stage'");
-    let balancer = Balancer::start_with(conf, &[pcp::CONF]);
-    balancer.wait_roles();
-    assert!(post(&balancer, "/api/v1/nodes/1/recovery", "").error_message(409).contains("is alive"));
-    for id in [1, 2] {
-        post(&balancer, &format!("/api/v1/nodes/{id}/detach"), "").success_json();
+mod hosts {
+    use super::*;
+
+    #[test]
+    fn slow_event_reader_gets_the_number_of_missed_events() {
+        let balancer = start(|conf| conf);
+        // The event ring holds 1024 events.
+        for _ in 0..520 {
+            post(&balancer, "/api/v1/control/pause", "").success_json();
+            post(&balancer, "/api/v1/control/resume", "").success_json();
+        }
+        let list = get(&balancer, "/api/v1/events?follow=0&since=1").success_json();
+        assert_eq!(list["events"].as_array().unwrap().len(), 1024);
+        let missed = list["missed"].as_u64().unwrap();
+        assert!(missed > 10, "{missed}");
+        let mut stream = events(&balancer, "/api/v1/events?since=1");
+        let first = stream.next();
+        // On a busy machine, further events may have been lost since.
+        let missed_now: u64 = first["new"].as_str().unwrap().parse().unwrap();
+        assert!(first["kind"] == "missed" && (missed..missed + 10).contains(&missed_now), "{first}");
+        assert_eq!((&first["id"], &stream.next()["id"]), (&json!(missed_now + 1), &json!(missed_now + 2)));
     }
-    cluster.nodes[1].kill();
-    let begun = post(&balancer, "/api/v1/nodes/1/recovery", "");
-    assert_eq!((begun.status, &begun.json()["status"]), (202, &json!("accepted")));
-    let state = || get(&balancer, "/api/v1/nodes/1/recovery").success_json();
-    wait::until_equal(json!(["running", "command of the 1st stage"]), || {
-        json!([state()["state"], state()["step"]])
-    });
-    assert_eq!(get(&balancer, "/api/v1/nodes/2/recovery").success_json()["state"], "none");
-    let busy = "another node is being recovered";
-    assert_eq!(post(&balancer, "/api/v1/nodes/2/recovery", "").error_message(409), busy);
-    let tool = pcp::tool(&balancer, "pcp_recovery_node 2");
-    assert!(tool.err.contains("already processing another recovery request"), "{} {}", tool.out, tool.err);
-    assert_eq!(node(&balancer, 1)["status"], "down");
-    process::write(&gate, "");
-    wait::until("the node to be in use", std::time::Duration::from_secs(90), || {
-        (node(&balancer, 1)["status"] != "down").then_some(())
-    });
-    balancer.wait_log("recover node 1: done");
-    wait::until_equal(json!(["done", ""]), || json!([state()["state"], state()["reason"]]));
-    assert!(state()["ended_at"].as_u64() >= state()["started_at"].as_u64() && state()["started_at"].is_u64());
-    assert!(balancer.log_contains("attach node 1: done"));
+
+    #[test]
+    fn a_node_is_promoted() {
+        let cluster = Cluster::private();
+        let script =
+            crate::hosts::failover_under_load::promote_script(&cluster, "exec PG_CTL -D \"$1\" -w promote");
+        let conf = Conf::of(&cluster)
+            .with_data_directories(&cluster)
+            .set("rest_api_enabled", "on")
+            .set("failover_command", &format!("'{} %R'", script.1.display()));
+        let balancer = Balancer::start(conf);
+        assert_eq!(
+            post(&balancer, "/api/v1/nodes/0/promote", "").error_message(409),
+            "node 0 is the primary already"
+        );
+        let mut stream = events(&balancer, "/api/v1/events");
+        let done = post(&balancer, "/api/v1/nodes/1/promote", "").success_json();
+        assert_eq!(done["message"], "Node promoted to primary");
+        wait::until_equal(json!("primary"), || node(&balancer, 1)["role"].clone());
+        let failover = stream.wait("failover");
+        assert_eq!((&failover["old"], &failover["new"]), (&json!("0"), &json!("1")), "{failover}");
+        assert!(
+            get(&balancer, "/metrics").body.contains("pgbalancer_failover_total{reason=\"operator\"} 1\n")
+        );
+    }
+
+    #[test]
+    fn recovery_runs_in_background_and_blocks_other_recoveries() {
+        let cluster = Cluster::private();
+        cluster.prepare_recovery();
+        // The first stage waits until the test creates a file.
+        let (go, real) = (process::server_dir("go"), cluster.primary().data().join("recovery_1st_stage"));
+        std::fs::rename(&real, cluster.primary().data().join("real_stage")).unwrap();
+        let gate = go.path().join("go");
+        let text = format!(
+            "#!/bin/sh\nwhile [ ! -e {} ]; do sleep 0.1; done\nexec \"$(dirname \"$0\")/real_stage\" \"$@\"\n",
+            gate.display()
+        );
+        cluster.primary().script("recovery_1st_stage", &text);
+        let conf = Conf::of(&cluster)
+            .with_data_directories(&cluster)
+            .set("rest_api_enabled", "on")
+            .set("recovery_user", "'postgres'")
+            .set("recovery_1st_stage_command", "'recovery_1st_stage'");
+        let balancer = Balancer::start_with(conf, &[pcp::CONF]);
+        balancer.wait_roles();
+        assert!(post(&balancer, "/api/v1/nodes/1/recovery", "").error_message(409).contains("is alive"));
+        for id in [1, 2] {
+            post(&balancer, &format!("/api/v1/nodes/{id}/detach"), "").success_json();
+        }
+        cluster.nodes[1].kill();
+        let begun = post(&balancer, "/api/v1/nodes/1/recovery", "");
+        assert_eq!((begun.status, &begun.json()["status"]), (202, &json!("accepted")));
+        let state = || get(&balancer, "/api/v1/nodes/1/recovery").success_json();
+        wait::until_equal(json!(["running", "command of the 1st stage"]), || {
+            json!([state()["state"], state()["step"]])
+        });
+        assert_eq!(get(&balancer, "/api/v1/nodes/2/recovery").success_json()["state"], "none");
+        let busy = "another node is being recovered";
+        assert_eq!(post(&balancer, "/api/v1/nodes/2/recovery", "").error_message(409), busy);
+        let tool = pcp::tool(&balancer, "pcp_recovery_node 2");
+        assert!(
+            tool.err.contains("already processing another recovery request"),
+            "{} {}",
+            tool.out,
+            tool.err
+        );
+        assert_eq!(node(&balancer, 1)["status"], "down");
+        process::write(&gate, "");
+        wait::until("the node to be in use", std::time::Duration::from_secs(90), || {
+            (node(&balancer, 1)["status"] != "down").then_some(())
+        });
+        balancer.wait_log("recover node 1: done");
+        wait::until_equal(json!(["done", ""]), || json!([state()["state"], state()["reason"]]));
+        assert!(
+            state()["ended_at"].as_u64() >= state()["started_at"].as_u64() && state()["started_at"].is_u64()
+        );
+        assert!(balancer.log_contains("attach node 1: done"));
+    }
 }

@@ -12,18 +12,18 @@ use crate::harness::{Balancer, pcp, shared, wait};
 const SECRET: &str = "0123456789abcdef0123456789abcdef";
 
 /// SCRAM verifier of the password `pencil`.
-pub(super) const SCRAM: &str = "SCRAM-SHA-256$4096:W22ZaJ0SNY7soEsUEjb6gQ==$\
+pub(crate) const SCRAM: &str = "SCRAM-SHA-256$4096:W22ZaJ0SNY7soEsUEjb6gQ==$\
                      WG5d8oPm3OtcPnkdi4Uo7BkeZkBFzpcXkuLmtbsT4qY=:wfPLwcE6nTWhTAmQ7tl2KeoiWGPlZqQxSrmfPwDl2dU=";
 
-pub(super) fn with_tokens(conf: Conf) -> Conf {
+pub(crate) fn with_tokens(conf: Conf) -> Conf {
     conf.set("rest_api_jwt_enabled", "on").set("rest_api_jwt_secret", &format!("'{SECRET}'"))
 }
 
-pub(super) fn login(balancer: &Balancer, user: &str, password: &str) -> Response {
+pub(crate) fn login(balancer: &Balancer, user: &str, password: &str) -> Response {
     post(balancer, "/api/v1/auth/login", &json!({"username": user, "password": password}).to_string())
 }
 
-pub(super) fn token(answer: Response) -> String {
+pub(crate) fn token(answer: Response) -> String {
     answer.success_json()["token"].as_str().expect("a token").to_owned()
 }
 
@@ -32,7 +32,7 @@ fn shown(balancer: &Balancer, method: &str, path: &str, token: &str) -> Response
 }
 
 #[test]
-pub(super) fn tokens_are_required_except_for_login_and_health() {
+pub(crate) fn tokens_are_required_except_for_login_and_health() {
     let balancer = start(with_tokens);
     for (method, path) in [
         ("GET", "/api/v1/status"),

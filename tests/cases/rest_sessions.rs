@@ -11,7 +11,7 @@ use crate::harness::tools::{self, own_tool};
 use crate::harness::{Balancer, Client, Cluster, pcp, shared, wait};
 
 fn start(change: impl FnOnce(Conf) -> Conf) -> Balancer {
-    let conf = Conf::of(shared()).weights([1, 0, 0]).set("rest_api_enabled", "on");
+    let conf = Conf::drop_in(shared()).weights([1, 0, 0]).set("rest_api_enabled", "on");
     Balancer::start_with(change(conf), &[pcp::CONF])
 }
 
@@ -101,22 +101,6 @@ fn waiting_statement_is_shown_with_its_reason() {
 }
 
 #[test]
-fn write_without_a_primary_waits_for_one() {
-    let cluster = Cluster::private();
-    let conf = Conf::of(&cluster).set("rest_api_enabled", "on").set("failover_wait_timeout", "60");
-    let balancer = Balancer::start(conf);
-    let mut client = Client::connect(&balancer.target("postgres"));
-    client.query("SELECT 1").succeeded();
-    cluster.nodes[0].kill();
-    client.simple("CREATE TABLE late (n int)").send();
-    let session = waiting(&balancer, &client, "primary");
-    assert_eq!(session["statement"], "CREATE TABLE late (n int)", "{session}");
-    cluster.nodes[1].promote();
-    client.read_until_ready().succeeded();
-    waiting(&balancer, &client, "client");
-}
-
-#[test]
 fn statements_are_shown_to_operators_only() {
     let database = shared().database("secret_texts");
     let secret = "rest-secret-of-at-least-32-characters";
@@ -138,4 +122,24 @@ fn statements_are_shown_to_operators_only() {
     wait::until("the statement", Duration::from_secs(30), || is_shown(&operator).then_some(()));
     assert!(!is_shown(&viewer));
     client.cancel();
+}
+
+mod hosts {
+    use super::*;
+
+    #[test]
+    fn write_without_a_primary_waits_for_one() {
+        let cluster = Cluster::private();
+        let conf = Conf::drop_in(&cluster).set("rest_api_enabled", "on").set("failover_wait_timeout", "60");
+        let balancer = Balancer::start(conf);
+        let mut client = Client::connect(&balancer.target("postgres"));
+        client.query("SELECT 1").succeeded();
+        cluster.nodes[0].kill();
+        client.simple("CREATE TABLE late (n int)").send();
+        let session = waiting(&balancer, &client, "primary");
+        assert_eq!(session["statement"], "CREATE TABLE late (n int)", "{session}");
+        cluster.nodes[1].promote();
+        client.read_until_ready().succeeded();
+        waiting(&balancer, &client, "client");
+    }
 }

@@ -19,7 +19,7 @@ fn settings_of_the_role_are_those_of_the_primary() {
     let view = "CREATE VIEW role AS SELECT current_setting('transaction_read_only') AS setting";
     cluster.prepare(&database, view);
     for mode in ["session", "transaction"] {
-        let conf = Conf::of(cluster).weights([0, 1, 1]).set("pool_mode", mode);
+        let conf = Conf::of(cluster).with_fixed_read_node().weights([0, 1, 1]).set("pool_mode", mode);
         let balancer = Balancer::start(conf);
         for sql in READS {
             let mut client = Client::connect(&balancer.target(&database));

@@ -22,7 +22,7 @@ fn planted(name: &str) -> String {
 
 #[test]
 fn secrets_are_in_no_report_and_not_in_the_log() {
-    let mut conf = Conf::of(shared())
+    let mut conf = Conf::drop_in(shared())
         .set("enable_pool_hba", "on")
         .set("pool_passwd", "'pool_passwd'")
         .set("log_min_messages", "debug5")
@@ -75,19 +75,22 @@ fn secrets_are_in_no_report_and_not_in_the_log() {
     }
 }
 
-/// Checks the owner of the files in /proc, since root can read the memory in any case.
-#[test]
-fn process_memory_is_not_readable() {
-    if !nix::unistd::Uid::effective().is_root() {
-        return;
-    }
-    let balancer = Balancer::start(Conf::of(shared()));
-    let processes = balancer.children();
-    assert!(processes.len() > 8);
-    for pid in processes {
-        // The /proc files of a process that is not dumpable belong to root, whatever user runs it.
-        let owner =
-            std::os::unix::fs::MetadataExt::uid(&std::fs::metadata(format!("/proc/{pid}/environ")).unwrap());
-        assert_eq!(owner, 0, "{pid}");
+mod hosts {
+    use super::*;
+
+    /// Checks the owner of the files in /proc, since root can read the memory in any case.
+    #[test]
+    fn process_memory_is_not_readable() {
+        crate::harness::tier::require_root();
+        let balancer = Balancer::start(Conf::drop_in(shared()));
+        let processes = balancer.children();
+        assert!(processes.len() > 8);
+        for pid in processes {
+            // The /proc files of a process that is not dumpable belong to root, whatever user runs it.
+            let owner = std::os::unix::fs::MetadataExt::uid(
+                &std::fs::metadata(format!("/proc/{pid}/environ")).unwrap(),
+            );
+            assert_eq!(owner, 0, "{pid}");
+        }
     }
 }

@@ -4,9 +4,9 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::thread;
 
-use super::operations_under_load::count;
 use crate::harness::balancer::Conf;
 use crate::harness::{Balancer, Client, ConnectTarget, shared};
+use crate::hosts::operations_under_load::count;
 
 const CLIENTS: usize = 100;
 
@@ -84,7 +84,7 @@ fn run_client(target: &ConnectTarget, number: usize, transactions: usize) {
 
 #[test]
 fn no_session_sees_the_state_of_another() {
-    let conf = Conf::of(shared()).without_statement_log().weights([1, 0, 0]).set("pool_mode", "transaction");
+    let conf = Conf::of(shared()).weights([1, 0, 0]).set("pool_mode", "transaction");
     let conf = conf.set("num_init_children", "2").set("sessions_per_child", "100");
     let balancer = Balancer::start(conf.set("default_pool_size", "20"));
     let target = balancer.target(&shared().database("session_isolation"));

@@ -6,7 +6,7 @@ use crate::harness::{Balancer, Client, shared, wait};
 /// One worker with two sessions.
 fn start_with_two_sessions(conf: Conf) -> (Balancer, Client, Client) {
     let conf = conf.set("num_init_children", "1").set("sessions_per_child", "4");
-    let balancer = Balancer::start(conf.without_statement_log());
+    let balancer = Balancer::start(conf);
     let clients = ["one", "two"].map(|_| Client::connect(&balancer.target("postgres")));
     let [one, two] = clients;
     (balancer, one, two)
@@ -70,7 +70,8 @@ fn pgpool_set_survives_a_reload() {
 #[test]
 fn routing_and_idle_limit_can_be_set_per_session() {
     let cluster = shared();
-    let (balancer, mut one, mut two) = start_with_two_sessions(Conf::of(cluster).weights([0, 1, 0]));
+    let (balancer, mut one, mut two) =
+        start_with_two_sessions(Conf::of(cluster).with_fixed_read_node().weights([0, 1, 0]));
     let comment = "/* a comment */ SELECT inet_server_port()";
     let [primary, standby] = [0, 1].map(|node| cluster.nodes[node].port.to_string());
     assert_eq!(one.query_value(comment), primary);

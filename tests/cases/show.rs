@@ -4,7 +4,7 @@ use crate::harness::balancer::Conf;
 use crate::harness::{Balancer, Client, process, shared, wait};
 
 fn start() -> (Balancer, Client) {
-    let conf = Conf::of(shared())
+    let conf = Conf::drop_in(shared())
         .weights([1, 1, 2])
         .set("num_init_children", "3")
         .set("max_pool", "2")
@@ -59,7 +59,7 @@ fn pool_nodes_shows_role_status_weight_and_reads() {
     let cluster = shared();
     let database = cluster.database("nodes");
     cluster.prepare(&database, "CREATE TABLE t (n int)");
-    let balancer = Balancer::start(Conf::of(cluster).weights([0, 0, 1]));
+    let balancer = Balancer::start(Conf::drop_in(cluster).weights([0, 0, 1]));
     let mut client = Client::connect(&balancer.target(&database));
     for _ in 0..5 {
         client.query("SELECT n FROM t").succeeded();
@@ -155,7 +155,7 @@ fn parameters_show_their_value_and_an_unknown_one_is_an_error() {
 
 #[test]
 fn passwords_are_not_shown() {
-    let balancer = Balancer::start(Conf::of(shared()).set("sr_check_password", "'very_private'"));
+    let balancer = Balancer::start(Conf::drop_in(shared()).set("sr_check_password", "'very_private'"));
     let mut client = Client::connect(&balancer.target("postgres"));
     for command in ["SHOW POOL_STATUS", "PGPOOL SHOW ALL", "PGPOOL SHOW sr_check_password"] {
         let reply = client.query(command).succeeded();

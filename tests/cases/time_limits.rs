@@ -1,9 +1,9 @@
 //! Time limits of statements and transactions: they end the work on the servers, and the session continues.
 
-use super::native_replication::independent_servers;
 use crate::harness::balancer::Conf;
 use crate::harness::message::{Body, Reply};
 use crate::harness::{Balancer, Client, ConnectTarget, shared, wait};
+use crate::hosts::native_replication::independent_servers;
 
 const SLEEP: &str = "SELECT pg_sleep(60)";
 
@@ -208,7 +208,10 @@ fn limits_apply_on_standbys_and_joined_nodes() {
     );
     cluster.catch_up();
     let balancer = start(|conf| {
-        conf.weights([0, 1, 0]).set("query_timeout", "200ms").set("idle_transaction_timeout", "400ms")
+        conf.with_fixed_read_node()
+            .weights([0, 1, 0])
+            .set("query_timeout", "200ms")
+            .set("idle_transaction_timeout", "400ms")
     });
     let target = balancer.target(&database);
     let mut client = Client::connect(&target);
@@ -284,22 +287,31 @@ fn reload_changes_limits_of_open_sessions() {
     assert!(metrics.contains("canceling statement due to statement timeout (query_timeout)"), "{metrics}");
 }
 
-#[test]
-fn replicated_session_ends_with_its_transaction() {
-    let cluster = independent_servers(2);
-    let conf = Conf::of(&cluster).set("backend_clustering_mode", "'native_replication'");
-    let balancer =
-        Balancer::start_unready(conf.set("query_timeout", "300ms").set("idle_transaction_timeout", "300ms"));
-    let mut client = Client::connect(&balancer.target("postgres"));
-    client.query("CREATE TABLE t (n int)").succeeded();
-    for is_simple in [true, false] {
-        assert_ended(&run(&mut client, is_simple, "INSERT INTO t SELECT 1 FROM pg_sleep(60)"), "57014", 'I');
+mod hosts {
+    use super::*;
+
+    #[test]
+    fn replicated_session_ends_with_its_transaction() {
+        let cluster = independent_servers(2);
+        let conf = Conf::of(&cluster).set("backend_clustering_mode", "'native_replication'");
+        let balancer = Balancer::start_unready(
+            conf.set("query_timeout", "300ms").set("idle_transaction_timeout", "300ms"),
+        );
+        let mut client = Client::connect(&balancer.target("postgres"));
+        client.query("CREATE TABLE t (n int)").succeeded();
+        for is_simple in [true, false] {
+            assert_ended(
+                &run(&mut client, is_simple, "INSERT INTO t SELECT 1 FROM pg_sleep(60)"),
+                "57014",
+                'I',
+            );
+        }
+        client.query("BEGIN").succeeded();
+        client.query("INSERT INTO t VALUES (1)").succeeded();
+        let last = client.read_until('E').error().unwrap();
+        assert_eq!((last.severity.as_str(), last.code.as_str()), ("FATAL", "25P03"));
+        wait::until_true("the rollback", || {
+            (0..2).all(|node| cluster.on_node(node, "postgres", "SELECT count(*) FROM t") == "0")
+        });
     }
-    client.query("BEGIN").succeeded();
-    client.query("INSERT INTO t VALUES (1)").succeeded();
-    let last = client.read_until('E').error().unwrap();
-    assert_eq!((last.severity.as_str(), last.code.as_str()), ("FATAL", "25P03"));
-    wait::until_true("the rollback", || {
-        (0..2).all(|node| cluster.on_node(node, "postgres", "SELECT count(*) FROM t") == "0")
-    });
 }

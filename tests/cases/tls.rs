@@ -137,13 +137,6 @@ fn large_values_arrive_unchanged_in_both_directions() {
     assert_eq!(shared().on_primary(&database, "SELECT md5(a) FROM t"), direct);
 }
 
-#[test]
-fn a_cancel_request_over_tls_reaches_its_statement() {
-    let site = Site::start(|conf, _| conf);
-    let ran = tools::run(&mut tools::python(&site.balancer.target("postgres"), "tls_cancel.py")).succeeded();
-    assert_eq!(ran.out, "cancelled\n");
-}
-
 /// Connects and sends an SSLRequest followed by the bytes in `behind`. Returns the connection and the
 /// response.
 fn send_ssl_request(balancer: &Balancer, behind: &[u8]) -> (TcpStream, Vec<u8>) {
@@ -268,39 +261,6 @@ fn session_is_not_resumed_after_certificate_revocation() {
         format!("sslmode=require sslcert={} sslkey={}", client.cert.display(), client.key.display());
     wait::until_true("the new list", || !site.psql(&settings, "SELECT 1").ok);
     assert!(!site.resumes_session(&files).contains("\nReused"));
-}
-
-#[test]
-fn reload_applies_new_certificate_and_keeps_sessions() {
-    let mut site = Site::start(|conf, _| conf);
-    let mut old = tools::python(&site.balancer.target("postgres"), "tls_stays.py");
-    let mut old = old.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-    let mut ask = |number: &str| {
-        old.stdin.as_mut().unwrap().write_all(format!("{number}\n").as_bytes()).unwrap();
-        let mut answer = [0; 2];
-        old.stdout.as_mut().unwrap().read_exact(&mut answer).unwrap();
-        assert_eq!(answer, [number.as_bytes(), b"\n"].concat()[..]);
-    };
-    ask("1");
-
-    let stranger = Authority::new();
-    let pair = stranger.sign("server", "localhost", "DNS:localhost");
-    let settings = format!("sslmode=verify-full sslrootcert={}", stranger.cert().display());
-    assert!(!site.psql(&settings, "SELECT 1").ok);
-    site.balancer
-        .rewrite(|conf| conf.set("ssl_cert", &quoted(&pair.cert)).set("ssl_key", &quoted(&pair.key)));
-    site.balancer.reload();
-    wait::until_true("the new certificate", || site.psql(&settings, "SELECT 1").ok);
-
-    // Files that cannot be used change nothing.
-    site.balancer.rewrite(|conf| conf.set("ssl_key", &quoted(&site.pair.key)));
-    site.balancer.reload();
-    site.balancer.wait_log("the old certificates stay in force: ssl_key: ");
-    site.psql(&settings, "SELECT 1").succeeded();
-
-    ask("2");
-    old.kill().unwrap();
-    old.wait().unwrap();
 }
 
 /// Without TLS, passwords would be readable on the network, so invalid files must not switch it off.
@@ -482,49 +442,6 @@ impl TlsCluster {
 }
 
 #[test]
-fn server_connections_follow_backend_sslmode() {
-    let secured = TlsCluster::new();
-    let ca = quoted(&secured.authority.cert());
-    let on = Ok("true TLSv1.3".to_owned());
-    let off = Ok("false -".to_owned());
-    let conf = || secured.conf();
-    assert_eq!(secured.session_tls_state(conf()), off);
-    for mode in ["prefer", "require"] {
-        assert_eq!(secured.session_tls_state(secured.each(conf(), mode)), on, "{mode}");
-    }
-    for mode in ["disable", "allow"] {
-        assert_eq!(secured.session_tls_state(secured.each(conf(), mode)), off, "{mode}");
-    }
-    for mode in ["verify-ca", "verify-full"] {
-        assert_eq!(
-            secured.session_tls_state(secured.each(conf().set("ssl_ca_cert", &ca), mode)),
-            on,
-            "{mode}"
-        );
-    }
-    // A certificate of an unknown authority, and one for another host.
-    let strangers = Authority::new();
-    let stranger = quoted(&strangers.cert());
-    let seen = secured.session_tls_state(secured.each(conf().set("ssl_ca_cert", &stranger), "verify-ca"));
-    assert!(seen.as_ref().is_err_and(|text| text.contains("certificate verify failed")), "{seen:?}");
-    let by_number = (0..3).fold(conf().set("ssl_ca_cert", &ca), |conf, node| {
-        conf.set(&format!("backend_hostname{node}"), "'127.0.0.1'")
-    });
-    let seen = secured.session_tls_state(secured.each(by_number, "verify-full"));
-    assert!(seen.as_ref().is_err_and(|text| text.contains("IP address mismatch")), "{seen:?}");
-    // A server may require TLS although the mode prefers none, and the other way round. The checks of the
-    // nodes must use the same mode, or no primary would be found.
-    secured.rules("hostssl all postgres 127.0.0.1/32 reject\n");
-    assert_eq!(secured.session_tls_state(secured.each(conf(), "prefer")), off);
-    Balancer::start(secured.each(conf(), "prefer"));
-    secured.rules("hostnossl all postgres 127.0.0.1/32 reject\n");
-    let tls_only = Client::try_connect(&secured.cluster.target(0, "postgres"), &[]);
-    assert!(tls_only.is_err(), "the rule holds");
-    assert_eq!(secured.session_tls_state(secured.each(conf(), "allow")), on);
-    Balancer::start(secured.each(conf(), "allow"));
-}
-
-#[test]
 fn server_without_tls_is_an_error_with_mode_require() {
     let conf = || Conf::of(shared());
     let all =
@@ -535,28 +452,6 @@ fn server_without_tls_is_an_error_with_mode_require() {
     let balancer = door_of(all(conf(), "require"));
     let ran = tools::run(tools::psql(&balancer.target("postgres")).args(["-c", "SELECT 1"]));
     assert!(!ran.ok && ran.err.contains("does not support TLS"), "{}", ran.err);
-}
-
-#[test]
-fn cancel_request_to_a_server_uses_tls() {
-    let secured = TlsCluster::new();
-    // The server accepts unencrypted cancel requests whatever its rules say, so a proxy records the
-    // connections.
-    let tap = RecordingProxy::start(&secured.cluster.target(0, "postgres"));
-    let conf = secured.conf().set("backend_port0", &tap.target().port.to_string());
-    let balancer = Balancer::start(secured.each(conf.weights([1, 0, 0]), "require"));
-    let target = balancer.target("postgres");
-    let mut client = Client::connect(&target);
-    client.simple("SELECT pg_sleep(60)").send();
-    let mut other = Client::connect(&target);
-    wait::until_true("the statement to run", || {
-        let sql = "SELECT count(*) FROM pg_stat_activity WHERE query LIKE '%pg_sleep(60)%' AND pid <> pg_backend_pid()";
-        other.query(&format!("/*NO LOAD BALANCE*/ {sql}")).value().as_deref() != Some("0")
-    });
-    client.cancel();
-    assert_eq!(client.read_until_ready().error().map(|error| error.code.clone()).as_deref(), Some("57014"));
-    let begun = tap.first_packets();
-    assert!(begun.len() > 2 && begun.iter().all(|bytes| *bytes == SSL_REQUEST), "{begun:x?}");
 }
 
 #[test]
@@ -626,54 +521,6 @@ fn scram_channel_binding_works_with_clients() {
     assert!(!ran.ok && ran.err.contains("password authentication failed"), "{}", ran.err);
 }
 
-/// The server rejects a channel binding to any certificate but its own.
-#[test]
-fn scram_channel_binding_works_with_servers() {
-    let secured = TlsCluster::new();
-    secured.rules("hostssl all scram_user 127.0.0.1/32 scram-sha-256\n");
-    let rules = "host all all 127.0.0.1/32 trust\n";
-    let conf = secured.each(secured.conf(), "require");
-    let conf = conf.set("enable_pool_hba", "on").set("pool_passwd", "'pool_passwd'");
-    let passwords = "scram_user:TEXTscram_user_secret\n";
-    let balancer = Balancer::start_with(conf, &[("pool_hba.conf", rules), ("pool_passwd", passwords)]);
-    let target = balancer.target("postgres").with_user("scram_user");
-    assert_eq!(Client::connect(&target).query_value("SELECT current_user"), "scram_user");
-}
-
-#[test]
-fn client_certificate_authenticates_the_named_user() {
-    for program in [Program::under_test(), Program::Pgpool("/usr/sbin/pgpool".into())] {
-        let is_pgpool = matches!(program, Program::Pgpool(_));
-        let rules = "hostssl all all 127.0.0.1/32 cert\nlocal all all trust\n";
-        let authority = Authority::new();
-        let pair = authority.sign("server", "localhost", "DNS:localhost");
-        let [own, other] = ["postgres", "somebody"].map(|name| authority.sign(name, name, "DNS:client"));
-        let conf = with_tls(Conf::of(shared()).set("enable_pool_hba", "on"), &pair)
-            .set("ssl_ca_cert", &quoted(&authority.cert()));
-        let balancer = Balancer::start_program(program, conf, &[("pool_hba.conf", rules)]);
-        let site = Site { authority, pair, balancer };
-        let with = |pair: &CertifiedKey| {
-            site.psql(
-                &format!("sslmode=require sslcert={} sslkey={}", pair.cert.display(), pair.key.display()),
-                "SELECT 'in'",
-            )
-        };
-        assert_eq!(with(&own).succeeded().out, "in\n");
-        let refused = [with(&other), site.psql("sslmode=require", "SELECT 1")];
-        assert!(refused.iter().all(|ran| !ran.ok), "{refused:?}");
-        // Monitoring waits for these messages of pgpool-II.
-        let message = "LOG:  SSL certificate authentication for user \"postgres\"";
-        site.balancer.wait_log(&format!("{message} with Pgpool-II is successful\n"));
-        site.balancer.wait_log(&format!("{message} failed\n"));
-        if !is_pgpool {
-            let text = "certificate authentication failed for user \"postgres\"";
-            assert!(refused.iter().all(|ran| ran.err.contains(text)), "{refused:?}");
-            site.balancer.wait_log("the certificate is for \"somebody\"");
-            site.balancer.wait_log("connection has no verified client certificate");
-        }
-    }
-}
-
 #[test]
 fn ident_map_assigns_certificates_to_users() {
     let rules = "hostssl all all 127.0.0.1/32 cert map=staff\n";
@@ -700,4 +547,169 @@ fn ident_map_assigns_certificates_to_users() {
     std::fs::write(site.balancer.dir.path().join("pool_ident.conf"), "staff /( postgres\n").unwrap();
     site.balancer.reload();
     site.balancer.wait_log("pool_ident.conf:1: regex parse error");
+}
+
+mod hosts {
+    use super::*;
+
+    #[test]
+    fn server_connections_follow_backend_sslmode() {
+        let secured = TlsCluster::new();
+        let ca = quoted(&secured.authority.cert());
+        let on = Ok("true TLSv1.3".to_owned());
+        let off = Ok("false -".to_owned());
+        let conf = || secured.conf();
+        assert_eq!(secured.session_tls_state(conf()), off);
+        for mode in ["prefer", "require"] {
+            assert_eq!(secured.session_tls_state(secured.each(conf(), mode)), on, "{mode}");
+        }
+        for mode in ["disable", "allow"] {
+            assert_eq!(secured.session_tls_state(secured.each(conf(), mode)), off, "{mode}");
+        }
+        for mode in ["verify-ca", "verify-full"] {
+            assert_eq!(
+                secured.session_tls_state(secured.each(conf().set("ssl_ca_cert", &ca), mode)),
+                on,
+                "{mode}"
+            );
+        }
+        // A certificate of an unknown authority, and one for another host.
+        let strangers = Authority::new();
+        let stranger = quoted(&strangers.cert());
+        let seen = secured.session_tls_state(secured.each(conf().set("ssl_ca_cert", &stranger), "verify-ca"));
+        assert!(seen.as_ref().is_err_and(|text| text.contains("certificate verify failed")), "{seen:?}");
+        let by_number = (0..3).fold(conf().set("ssl_ca_cert", &ca), |conf, node| {
+            conf.set(&format!("backend_hostname{node}"), "'127.0.0.1'")
+        });
+        let seen = secured.session_tls_state(secured.each(by_number, "verify-full"));
+        assert!(seen.as_ref().is_err_and(|text| text.contains("IP address mismatch")), "{seen:?}");
+        // A server may require TLS although the mode prefers none, and the other way round. The checks of the
+        // nodes must use the same mode, or no primary would be found.
+        secured.rules("hostssl all postgres 127.0.0.1/32 reject\n");
+        assert_eq!(secured.session_tls_state(secured.each(conf(), "prefer")), off);
+        Balancer::start(secured.each(conf(), "prefer"));
+        secured.rules("hostnossl all postgres 127.0.0.1/32 reject\n");
+        let tls_only = Client::try_connect(&secured.cluster.target(0, "postgres"), &[]);
+        assert!(tls_only.is_err(), "the rule holds");
+        assert_eq!(secured.session_tls_state(secured.each(conf(), "allow")), on);
+        Balancer::start(secured.each(conf(), "allow"));
+    }
+
+    #[test]
+    fn cancel_request_to_a_server_uses_tls() {
+        let secured = TlsCluster::new();
+        // The server accepts unencrypted cancel requests whatever its rules say, so a proxy records the
+        // connections.
+        let tap = RecordingProxy::start(&secured.cluster.target(0, "postgres"));
+        let conf = secured.conf().set("backend_port0", &tap.target().port.to_string());
+        let balancer = Balancer::start(secured.each(conf.weights([1, 0, 0]), "require"));
+        let target = balancer.target("postgres");
+        let mut client = Client::connect(&target);
+        client.simple("SELECT pg_sleep(60)").send();
+        let mut other = Client::connect(&target);
+        wait::until_true("the statement to run", || {
+            let sql = "SELECT count(*) FROM pg_stat_activity WHERE query LIKE '%pg_sleep(60)%' AND pid <> pg_backend_pid()";
+            other.query(&format!("/*NO LOAD BALANCE*/ {sql}")).value().as_deref() != Some("0")
+        });
+        client.cancel();
+        assert_eq!(
+            client.read_until_ready().error().map(|error| error.code.clone()).as_deref(),
+            Some("57014")
+        );
+        let begun = tap.first_packets();
+        assert!(begun.len() > 2 && begun.iter().all(|bytes| *bytes == SSL_REQUEST), "{begun:x?}");
+    }
+
+    /// The server rejects a channel binding to any certificate but its own.
+    #[test]
+    fn scram_channel_binding_works_with_servers() {
+        let secured = TlsCluster::new();
+        secured.rules("hostssl all scram_user 127.0.0.1/32 scram-sha-256\n");
+        let rules = "host all all 127.0.0.1/32 trust\n";
+        let conf = secured.each(secured.conf(), "require");
+        let conf = conf.set("enable_pool_hba", "on").set("pool_passwd", "'pool_passwd'");
+        let passwords = "scram_user:TEXTscram_user_secret\n";
+        let balancer = Balancer::start_with(conf, &[("pool_hba.conf", rules), ("pool_passwd", passwords)]);
+        let target = balancer.target("postgres").with_user("scram_user");
+        assert_eq!(Client::connect(&target).query_value("SELECT current_user"), "scram_user");
+    }
+}
+
+mod interop {
+    use super::*;
+
+    #[test]
+    fn a_cancel_request_over_tls_reaches_its_statement() {
+        let site = Site::start(|conf, _| conf);
+        let ran =
+            tools::run(&mut tools::python(&site.balancer.target("postgres"), "tls_cancel.py")).succeeded();
+        assert_eq!(ran.out, "cancelled\n");
+    }
+
+    #[test]
+    fn reload_applies_new_certificate_and_keeps_sessions() {
+        let mut site = Site::start(|conf, _| conf);
+        let mut old = tools::python(&site.balancer.target("postgres"), "tls_stays.py");
+        let mut old = old.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let mut ask = |number: &str| {
+            old.stdin.as_mut().unwrap().write_all(format!("{number}\n").as_bytes()).unwrap();
+            let mut answer = [0; 2];
+            old.stdout.as_mut().unwrap().read_exact(&mut answer).unwrap();
+            assert_eq!(answer, [number.as_bytes(), b"\n"].concat()[..]);
+        };
+        ask("1");
+
+        let stranger = Authority::new();
+        let pair = stranger.sign("server", "localhost", "DNS:localhost");
+        let settings = format!("sslmode=verify-full sslrootcert={}", stranger.cert().display());
+        assert!(!site.psql(&settings, "SELECT 1").ok);
+        site.balancer
+            .rewrite(|conf| conf.set("ssl_cert", &quoted(&pair.cert)).set("ssl_key", &quoted(&pair.key)));
+        site.balancer.reload();
+        wait::until_true("the new certificate", || site.psql(&settings, "SELECT 1").ok);
+
+        // Files that cannot be used change nothing.
+        site.balancer.rewrite(|conf| conf.set("ssl_key", &quoted(&site.pair.key)));
+        site.balancer.reload();
+        site.balancer.wait_log("the old certificates stay in force: ssl_key: ");
+        site.psql(&settings, "SELECT 1").succeeded();
+
+        ask("2");
+        old.kill().unwrap();
+        old.wait().unwrap();
+    }
+
+    #[test]
+    fn client_certificate_authenticates_the_named_user() {
+        for program in [Program::under_test(), Program::Pgpool("/usr/sbin/pgpool".into())] {
+            let is_pgpool = matches!(program, Program::Pgpool(_));
+            let rules = "hostssl all all 127.0.0.1/32 cert\nlocal all all trust\n";
+            let authority = Authority::new();
+            let pair = authority.sign("server", "localhost", "DNS:localhost");
+            let [own, other] = ["postgres", "somebody"].map(|name| authority.sign(name, name, "DNS:client"));
+            let conf = with_tls(Conf::of(shared()).set("enable_pool_hba", "on"), &pair)
+                .set("ssl_ca_cert", &quoted(&authority.cert()));
+            let balancer = Balancer::start_program(program, conf, &[("pool_hba.conf", rules)]);
+            let site = Site { authority, pair, balancer };
+            let with = |pair: &CertifiedKey| {
+                site.psql(
+                    &format!("sslmode=require sslcert={} sslkey={}", pair.cert.display(), pair.key.display()),
+                    "SELECT 'in'",
+                )
+            };
+            assert_eq!(with(&own).succeeded().out, "in\n");
+            let refused = [with(&other), site.psql("sslmode=require", "SELECT 1")];
+            assert!(refused.iter().all(|ran| !ran.ok), "{refused:?}");
+            // Monitoring waits for these messages of pgpool-II.
+            let message = "LOG:  SSL certificate authentication for user \"postgres\"";
+            site.balancer.wait_log(&format!("{message} with Pgpool-II is successful\n"));
+            site.balancer.wait_log(&format!("{message} failed\n"));
+            if !is_pgpool {
+                let text = "certificate authentication failed for user \"postgres\"";
+                assert!(refused.iter().all(|ran| ran.err.contains(text)), "{refused:?}");
+                site.balancer.wait_log("the certificate is for \"somebody\"");
+                site.balancer.wait_log("connection has no verified client certificate");
+            }
+        }
+    }
 }

@@ -53,43 +53,8 @@ fn span_counts(balancer: &Balancer) -> [f64; 2] {
     })
 }
 
-#[test]
-fn statements_are_sent_as_spans_in_the_trace_of_the_client() {
-    let collector = FakeApiServer::start(|_| (200, "{}".to_owned()));
-    let balancer = start(|conf| with_collector(conf.without_statement_log(), collector.port, "0"));
-    let mut client = Client::connect(&balancer.target("postgres"));
-    client.query("SELECT 'not sampled'").succeeded();
-    let traced = format!("SELECT 1/0, 'secret' /*traceparent='00-{TRACE}-{PARENT}-01'*/");
-    client.query(&traced).error().unwrap();
-    let parameterized = format!("SELECT $1::int /*traceparent='00-{TRACE}-{PARENT}-01'*/");
-    client.extended(&parameterized, &["7"]).succeeded();
-    let mut requests = Vec::new();
-    wait::until_true("both spans", || {
-        requests.extend(collector.take_requests());
-        spans(&requests).len() >= 2
-    });
-    let found = spans(&requests);
-    assert_eq!(found.len(), 2, "{found:#?}");
-    for span in &found {
-        assert_eq!((&span["traceId"], &span["parentSpanId"]), (&TRACE.into(), &PARENT.into()));
-        assert_eq!((attribute(span, "db.namespace"), attribute(span, "user.name")), ("postgres", "postgres"));
-        assert_eq!(attribute(span, "pgbalancer.node_id"), "1");
-        let time = |key: &str| span[key].as_str().unwrap().parse::<u128>().unwrap();
-        assert!(time("startTimeUnixNano") <= time("endTimeUnixNano"));
-    }
-    assert_eq!(attribute(&found[0], "db.query.text"), "SELECT ?/?, ?");
-    assert_eq!(attribute(&found[0], "db.response.status_code"), "22012");
-    assert_eq!(attribute(&found[1], "db.query.text"), "SELECT $1::int");
-    assert!(found[1]["status"].is_null());
-    assert_eq!(requests[0].line, "POST /v1/traces");
-    assert_eq!(requests[0].headers["content-type"], "application/json");
-    assert_eq!(requests[0].headers["x-key"], "secret");
-    check_schema(&requests[0].body);
-    wait::until_equal([2.0, 0.0], || span_counts(&balancer));
-}
-
 fn check_schema(body: &str) {
-    let python = tools::target_dir().join("venv/bin/python3");
+    let python = tools::installed("venv/bin/python3");
     let mut decoder = Command::new(python).args(["-c", DECODE]).stdin(Stdio::piped()).spawn().unwrap();
     std::io::Write::write_all(&mut decoder.stdin.take().unwrap(), body.as_bytes()).unwrap();
     assert!(decoder.wait().unwrap().success(), "{body}");
@@ -105,4 +70,46 @@ fn rejected_spans_are_counted_and_delay_no_statement() {
     }
     wait::until_equal([0.0, 10.0], || span_counts(&balancer));
     balancer.wait_log("could not send traces to http://127.0.0.1:");
+}
+
+mod interop {
+    use super::*;
+
+    #[test]
+    fn statements_are_sent_as_spans_in_the_trace_of_the_client() {
+        let collector = FakeApiServer::start(|_| (200, "{}".to_owned()));
+        let balancer = start(|conf| with_collector(conf, collector.port, "0"));
+        let mut client = Client::connect(&balancer.target("postgres"));
+        client.query("SELECT 'not sampled'").succeeded();
+        let traced = format!("SELECT 1/0, 'secret' /*traceparent='00-{TRACE}-{PARENT}-01'*/");
+        client.query(&traced).error().unwrap();
+        let parameterized = format!("SELECT $1::int /*traceparent='00-{TRACE}-{PARENT}-01'*/");
+        client.extended(&parameterized, &["7"]).succeeded();
+        let mut requests = Vec::new();
+        wait::until_true("both spans", || {
+            requests.extend(collector.take_requests());
+            spans(&requests).len() >= 2
+        });
+        let found = spans(&requests);
+        assert_eq!(found.len(), 2, "{found:#?}");
+        for span in &found {
+            assert_eq!((&span["traceId"], &span["parentSpanId"]), (&TRACE.into(), &PARENT.into()));
+            assert_eq!(
+                (attribute(span, "db.namespace"), attribute(span, "user.name")),
+                ("postgres", "postgres")
+            );
+            assert_eq!(attribute(span, "pgbalancer.node_id"), "1");
+            let time = |key: &str| span[key].as_str().unwrap().parse::<u128>().unwrap();
+            assert!(time("startTimeUnixNano") <= time("endTimeUnixNano"));
+        }
+        assert_eq!(attribute(&found[0], "db.query.text"), "SELECT ?/?, ?");
+        assert_eq!(attribute(&found[0], "db.response.status_code"), "22012");
+        assert_eq!(attribute(&found[1], "db.query.text"), "SELECT $1::int");
+        assert!(found[1]["status"].is_null());
+        assert_eq!(requests[0].line, "POST /v1/traces");
+        assert_eq!(requests[0].headers["content-type"], "application/json");
+        assert_eq!(requests[0].headers["x-key"], "secret");
+        check_schema(&requests[0].body);
+        wait::until_equal([2.0, 0.0], || span_counts(&balancer));
+    }
 }

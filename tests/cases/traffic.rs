@@ -29,7 +29,7 @@ fn statements_and_errors_are_counted_by_user_database_and_node() {
     let cluster = shared();
     let database = cluster.database("traffic");
     cluster.prepare(&database, "CREATE TABLE t (n int); GRANT ALL ON t TO alice");
-    let balancer = Balancer::start(Conf::of(cluster).weights([0, 1, 0]));
+    let balancer = Balancer::start(Conf::of(cluster).with_fixed_read_node().weights([0, 1, 0]));
     let target = balancer.target(&database);
     let mut asker = Client::connect(&balancer.target("postgres"));
     let mut client = Client::connect(&target);

@@ -8,7 +8,6 @@ use crate::harness::{Balancer, Client, ConnectTarget, shared, wait};
 /// One worker with many sessions, all on the primary.
 fn sharing(mode: &str) -> Conf {
     Conf::of(shared())
-        .without_statement_log()
         .weights([1, 0, 0])
         .set("num_init_children", "1")
         .set("sessions_per_child", "40")

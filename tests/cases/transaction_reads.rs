@@ -93,7 +93,7 @@ fn reads_follow_a_read_that_needs_the_primary() {
 #[test]
 fn reads_of_a_transaction_stay_on_one_standby() {
     let fixture = Fixture::new("tx_one_standby", |conf| {
-        conf.weights([0, 1, 1]).set("statement_level_load_balance", "on").without_statement_log()
+        conf.with_fixed_read_node().weights([0, 1, 1]).set("statement_level_load_balance", "on")
     });
     let mut client = fixture.client();
     for is_extended in [false, true] {
@@ -109,7 +109,7 @@ fn reads_of_a_transaction_stay_on_one_standby() {
 
 #[test]
 fn start_transaction_keeps_its_command_tag() {
-    let fixture = Fixture::new("tx_tag", |conf| reads_on_node_1(conf).without_statement_log());
+    let fixture = Fixture::new("tx_tag", |conf| reads_on_node_1(conf));
     let mut client = fixture.client();
     for is_extended in [false, true] {
         for begin in ["START TRANSACTION", "start transaction read only", "BEGIN"] {
@@ -185,9 +185,7 @@ fn next_client_starts_outside_the_open_transaction() {
 #[test]
 fn start_time_of_a_transaction_is_the_same_on_all_nodes() {
     for pool_mode in POOL_MODES {
-        let fixture = Fixture::new("tx_time", |conf| {
-            reads_on_node_1(conf).set("pool_mode", pool_mode).without_statement_log()
-        });
+        let fixture = Fixture::new("tx_time", |conf| reads_on_node_1(conf).set("pool_mode", pool_mode));
         fixture.cluster.prepare(
             &fixture.database,
             "CREATE VIEW moment AS SELECT now() FROM t;

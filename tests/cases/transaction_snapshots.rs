@@ -35,8 +35,7 @@ fn run(client: &mut Client, is_extended: bool, sql: &str) -> Reply {
 /// Calls `check` for both pool modes, with and without the fast path, and for both protocols.
 fn in_each_mode(topic: &str, check: impl Fn(&Fixture, bool)) {
     for mode in ["session", "transaction"] {
-        let fixture =
-            Fixture::new(topic, |conf| reads_on_node_1(conf).without_statement_log().set("pool_mode", mode));
+        let fixture = Fixture::new(topic, |conf| reads_on_node_1(conf).set("pool_mode", mode));
         for is_extended in [false, true] {
             check(&fixture, is_extended);
         }

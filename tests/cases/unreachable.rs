@@ -50,7 +50,10 @@ fn read_for_an_unreachable_node_runs_elsewhere_or_fails() {
     let cluster = shared();
     let database = cluster.database("elsewhere");
     cluster.prepare(&database, "CREATE TABLE t (n int)");
-    let conf = Conf::of(cluster).weights([0, 0, 1]).set("backend_port2", &ports::free().to_string());
+    let conf = Conf::of(cluster)
+        .with_fixed_read_node()
+        .weights([0, 0, 1])
+        .set("backend_port2", &ports::free().to_string());
     let balancer = Balancer::start_unready(conf.set("sr_check_period", "0"));
     let start = Instant::now();
     let mut client = Client::connect(&balancer.target(&database));
@@ -65,8 +68,11 @@ fn node_with_slow_logins_stays_attached() {
     // The kernel accepts the connections, but they get no response.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let port = silent.local_addr().unwrap().port().to_string();
-    let conf =
-        Conf::of(shared()).weights([0, 0, 1]).set("backend_port2", &port).set("connect_timeout", "300");
+    let conf = Conf::of(shared())
+        .with_fixed_read_node()
+        .weights([0, 0, 1])
+        .set("backend_port2", &port)
+        .set("connect_timeout", "300");
     let balancer = Balancer::start_unready(conf.set("sr_check_period", "0"));
     let mut read_up_to = 0;
     // The second session is late enough to see the effect of the first failure.

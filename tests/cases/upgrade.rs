@@ -15,8 +15,8 @@ use crate::harness::mosquitto::Mosquitto;
 use crate::harness::{Balancer, Client, ConnectTarget, pcp, process, rest, shared, tools, wait};
 
 /// A program with its pid file; the process named there at the end is stopped on drop.
-pub(super) struct UpgradeFixture {
-    pub(super) balancer: Balancer,
+pub(crate) struct UpgradeFixture {
+    pub(crate) balancer: Balancer,
 }
 
 impl UpgradeFixture {
@@ -39,7 +39,7 @@ impl UpgradeFixture {
     }
 
     /// Runs `--upgrade` and returns the pid of the new supervisor.
-    pub(super) fn upgrade(&self) -> i32 {
+    pub(crate) fn upgrade(&self) -> i32 {
         let old = self.pid();
         let ran = self.balancer.command(&["--upgrade"]).output().unwrap();
         let output = String::from_utf8_lossy(&ran.stderr).into_owned();
@@ -78,28 +78,6 @@ fn start_client_load(
             count.fetch_add(1, Ordering::Relaxed);
         }
     })
-}
-
-#[test]
-fn new_program_takes_over_the_mqtt_connection() {
-    let broker = Mosquitto::start();
-    let all = broker.subscribe(&["-t", "pgbalancer/#"]);
-    let conf =
-        conf().set("mqtt_enabled", "on").set("mqtt_port", &broker.port.to_string()).set("mqtt_qos", "1");
-    let fixture =
-        UpgradeFixture::start(conf.set("mqtt_reconnect_delay_max", "1").set("rest_api_enabled", "on"));
-    all.wait_on_topic("pgbalancer/status", |got| got.payload == "online");
-    let mut session = Client::connect(&fixture.target());
-    fixture.upgrade();
-    let told = || all.all().into_iter().filter(|got| got.topic == "pgbalancer/status").collect::<Vec<_>>();
-    wait::until_true("the new program to be there for good", || {
-        rest::get(&fixture.balancer, "/api/v1/mqtt").success_json()["connected"] == true
-            && told().last().is_some_and(|got| got.payload == "online")
-            && told().len() > 1
-    });
-    rest::post(&fixture.balancer, "/api/v1/control/reload", "").success_json();
-    all.wait_on_topic("pgbalancer/events/config_reload", |_| true);
-    assert_eq!(session.query_value("SELECT 1"), "1", "the old program still serves");
 }
 
 /// Runs a query over a Unix socket.
@@ -419,4 +397,31 @@ fn old_sessions_are_reported_cancelled_and_terminated() {
         assert!(client.is_closed_within(wait::LIMIT), "{name}");
     }
     wait::until_equal(1, || sessions(&mut new).len());
+}
+
+mod interop {
+    use super::*;
+
+    #[test]
+    fn new_program_takes_over_the_mqtt_connection() {
+        let broker = Mosquitto::start();
+        let all = broker.subscribe(&["-t", "pgbalancer/#"]);
+        let conf =
+            conf().set("mqtt_enabled", "on").set("mqtt_port", &broker.port.to_string()).set("mqtt_qos", "1");
+        let fixture =
+            UpgradeFixture::start(conf.set("mqtt_reconnect_delay_max", "1").set("rest_api_enabled", "on"));
+        all.wait_on_topic("pgbalancer/status", |got| got.payload == "online");
+        let mut session = Client::connect(&fixture.target());
+        fixture.upgrade();
+        let told =
+            || all.all().into_iter().filter(|got| got.topic == "pgbalancer/status").collect::<Vec<_>>();
+        wait::until_true("the new program to be there for good", || {
+            rest::get(&fixture.balancer, "/api/v1/mqtt").success_json()["connected"] == true
+                && told().last().is_some_and(|got| got.payload == "online")
+                && told().len() > 1
+        });
+        rest::post(&fixture.balancer, "/api/v1/control/reload", "").success_json();
+        all.wait_on_topic("pgbalancer/events/config_reload", |_| true);
+        assert_eq!(session.query_value("SELECT 1"), "1", "the old program still serves");
+    }
 }

@@ -185,7 +185,7 @@ async function pagesAreAccessible(page) {
 async function main() {
   const directories = process.env.PATH.split(':');
   const program = directories.map((dir) => path.join(dir, 'chromium')).find((file) => fs.existsSync(file));
-  check(program !== undefined, 'there is no chromium in PATH: run scripts/need test');
+  check(program !== undefined, 'there is no chromium in PATH: run scripts/need interop');
   const browser = await chromium.launch({ executablePath: program, args: ['--no-sandbox'] });
   const context = await browser.newContext({ viewport: DESKTOP, colorScheme: 'light', locale: 'en-GB', timezoneId: 'UTC' });
   const page = await context.newPage();

@@ -7,7 +7,7 @@ use crate::harness::{Balancer, Client, process, shared};
 #[test]
 fn show_pool_cache_without_cache_is_equal() {
     let told = [Program::Pgpool(PGPOOL.into()), Program::under_test()].map(|program| {
-        let balancer = Balancer::start_program(program, Conf::of(shared()), &[]);
+        let balancer = Balancer::start_program(program, Conf::drop_in(shared()), &[]);
         balancer.wait_roles();
         let mut client = Client::connect(&balancer.target("postgres"));
         let reply = client.query("SHOW POOL_CACHE");
@@ -60,7 +60,7 @@ fn same_results_are_cached_except_listed_ones() {
              CREATE TABLE days (d date); INSERT INTO days VALUES ('2020-02-02');
              CREATE FUNCTION reader() RETURNS int STABLE LANGUAGE sql AS 'SELECT 1'",
         );
-        let conf = Conf::of(cluster)
+        let conf = Conf::drop_in(cluster)
             .weights([1, 0, 0])
             .set("memory_cache_enabled", "on")
             .set("memqcache_oiddir", &format!("'{}'", directory.path().display()));

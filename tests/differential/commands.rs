@@ -60,7 +60,7 @@ struct Side {
 
 impl Side {
     fn new(program: Program) -> Side {
-        let balancer = Balancer::prepare(program, Conf::of(shared()).set("num_init_children", "2"));
+        let balancer = Balancer::prepare(program, Conf::drop_in(shared()).set("num_init_children", "2"));
         let link = balancer.dir.path().join("pgpool");
         std::fs::copy(balancer.program_path(), &link).unwrap();
         process::write(&balancer.dir.path().join("bad.conf"), "port = twelve\n");

@@ -160,7 +160,7 @@ fn pool_passwd_of_each_program_works_with_the_other() {
     assert_eq!(mine, theirs);
     let under_test = Program::Pgbalancer(env!("CARGO_BIN_EXE_pgbalancer").into());
     for (program, passwords) in [(under_test, theirs), (Program::Pgpool(PGPOOL.into()), mine)] {
-        let conf = Conf::of(shared()).set("enable_pool_hba", "on").set("pool_passwd", "'pool_passwd'");
+        let conf = Conf::drop_in(shared()).set("enable_pool_hba", "on").set("pool_passwd", "'pool_passwd'");
         let hba = "local all all trust\nhost all postgres all trust\nhost all scram_user all scram-sha-256\n\
                    host all all all md5\n";
         let files = [("pool_hba.conf", hba), ("pool_passwd", &passwords), (".pgpoolkey", "pgpoolkey\n")];

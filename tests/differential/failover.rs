@@ -9,7 +9,7 @@ use regex::Regex;
 use super::PGPOOL;
 use super::log_lines::differences;
 use crate::harness::balancer::{Conf, Program};
-use crate::harness::pcp::{self, tool};
+use crate::harness::pcp::{self, debian_tool};
 use crate::harness::{Balancer, Cluster, process, wait};
 
 const ALL: &str = "%d %h %p %D %m %H %M %P %r %R %N %S";
@@ -79,10 +79,9 @@ impl Side {
         process::write(&scripts.path().join("follow"), wait);
         process::write(&scripts.path().join("failback"), ":\n");
         let command = |name: &str| format!("'sh {} {ALL}'", scripts.path().join(name).display());
-        let conf = Conf::of(&cluster)
+        let conf = Conf::drop_in(&cluster)
             .set("num_init_children", "2")
             .set("log_line_prefix", "'%P|'")
-            .without_statement_log()
             .set("health_check_period", "1")
             .set("health_check_user", "'postgres'")
             .set("sr_check_database", "'postgres'")
@@ -107,7 +106,7 @@ impl Side {
                 last
             }
             Step::Tool(line, last) => {
-                tool(&self.balancer, line).succeeded();
+                debian_tool(&self.balancer, line).succeeded();
                 last
             }
         };

@@ -34,7 +34,7 @@ struct Side {
 
 impl Side {
     fn start(program: Program, dead_port: u16) -> Side {
-        let conf = Conf::of(shared())
+        let conf = Conf::drop_in(shared())
             .set("backend_port2", &dead_port.to_string())
             .set("health_check_user", "'postgres'")
             .set("health_check_period", "1")

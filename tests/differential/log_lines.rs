@@ -199,7 +199,8 @@ impl Side {
         let cluster = shared();
         let database = cluster.database("loglines");
         cluster.prepare(&database, "CREATE TABLE t (n int)");
-        let conf = Conf::of(cluster)
+        let conf = Conf::drop_in(cluster)
+            .with_statement_log()
             .weights([0, 1, 0])
             .set("num_init_children", "2")
             .set("log_line_prefix", "'%P|'")

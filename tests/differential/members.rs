@@ -58,11 +58,11 @@ const LINES: [&str; 11] =
 #[test]
 fn watchdog_info_of_pgbalancer_and_pgpool_is_equal() {
     // The member compared with pgpool-II is the leader after the first one has left.
-    let mut all = mixed(&Conf::of(shared()));
+    let mut all = mixed(&Conf::drop_in(shared()));
     let (own, debians) = (pcp::own_tools(), Path::new(DEBIAN_TOOLS));
     for line in LINES {
         wait_until_equal(line, || [&all[2], &all[1]].map(|member| info(debians, member, line)));
-        wait_until_equal(line, || [debians, own.path()].map(|tools| info(tools, &all[2], line)));
+        wait_until_equal(line, || [debians, own.as_path()].map(|tools| info(tools, &all[2], line)));
     }
     // Like pgpool-II, pgbalancer rejects an ID that is not a number.
     wait_until_equal("-n x", || [&all[2], &all[1]].map(|member| info(debians, member, "-n x")));
@@ -70,7 +70,7 @@ fn watchdog_info_of_pgbalancer_and_pgpool_is_equal() {
     assert_eq!(all_of(&all[1]).1.len(), 5, "{:?}", all_of(&all[1]));
     // Each member lists itself first.
     let first = |member: &Balancer| {
-        let out = pcp::tool(member, "pcp_watchdog_info").succeeded().out;
+        let out = pcp::debian_tool(member, "pcp_watchdog_info").succeeded().out;
         out.lines().nth(2).unwrap_or_default().contains(&member.port.to_string())
     };
     assert!(first(&all[1]) && first(&all[2]));
@@ -141,7 +141,8 @@ fn wd_port(member: &Balancer, id: usize) -> u16 {
 
 #[test]
 fn wd_cli_equals_that_of_pgpool() {
-    let conf = Conf::of(shared()).set("wd_lifecheck_method", "'external'").set("wd_ipc_socket_dir", "'/tmp'");
+    let conf =
+        Conf::drop_in(shared()).set("wd_lifecheck_method", "'external'").set("wd_ipc_socket_dir", "'/tmp'");
     let all = mixed(&conf);
     for asked in [&all[1], &all[2]] {
         for line in SAME {
@@ -199,7 +200,7 @@ fn wd_cli_equals_that_of_pgpool() {
 /// The leader compares the settings of joining members with its own, and warns about differences.
 #[test]
 fn leader_warns_about_different_settings_of_members() {
-    let mut all = members(&Conf::of(shared()), 3, &[0]);
+    let mut all = members(&Conf::drop_in(shared()), 3, &[0]);
     all[1].rewrite(|conf| conf.set("max_pool", "9").set("wd_priority", "5"));
     all[0].start_prepared();
     all[0].wait_log("I am the cluster leader node");

@@ -67,8 +67,11 @@ impl TestedProgram {
              CREATE VIEW v_catalog AS SELECT count(*) AS n FROM pg_class",
         );
         // All reads go to node 1, so that routing is not random. One worker, so that the log is in order.
-        let conf =
-            Conf::of(cluster).weights([0, 1, 0]).set("num_init_children", "1").set("sr_check_period", "1");
+        let conf = Conf::drop_in(cluster)
+            .with_statement_log()
+            .weights([0, 1, 0])
+            .set("num_init_children", "1")
+            .set("sr_check_period", "1");
         let balancer = Balancer::start_program(program, conf, &[]);
         balancer.wait_roles();
         let target = balancer.target(&database);

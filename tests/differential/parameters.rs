@@ -264,7 +264,7 @@ struct Side {
 
 impl Side {
     fn start(program: Program, changes: &[(&str, &str)]) -> Side {
-        let conf = changes.iter().fold(Conf::of(shared()), |conf, (name, value)| conf.set(name, value));
+        let conf = changes.iter().fold(Conf::drop_in(shared()), |conf, (name, value)| conf.set(name, value));
         let balancer = Balancer::start_program(program, conf, &[]);
         balancer.wait_roles();
         let client = Client::connect(&balancer.target("postgres"));

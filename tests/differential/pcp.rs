@@ -171,7 +171,7 @@ impl Side {
     ) -> Side {
         let is_theirs = matches!(program, Program::Pgpool(_));
         let nodes: Vec<_> = cluster.nodes.iter().take(2).collect();
-        let mut conf = change(Conf::of_nodes(&nodes))
+        let mut conf = change(Conf::drop_in_with(&nodes))
             .set("backend_weight0", "0")
             .set("backend_weight1", "1")
             .set("num_init_children", "1")
@@ -350,11 +350,11 @@ impl RecoveryFixture {
 
     /// Waits until node 1 has this state and no replication delay; returns `pcp_node_info` without ports.
     fn nodes(&self, [role, own, state]: [&str; 3]) -> String {
-        wait::until_equal([role, own, "0", state].map(str::to_owned), || {
-            let node = pcp::node(&self.side.balancer, 1);
-            [6, 7, 8, 9].map(|column| node[column].clone())
+        // pgpool-II clears the replication state at the beginning of each check.
+        let has_node = |line: &str| line.contains(&format!(" {role} {own} 0 {state} "));
+        let output = wait::until("the state of node 1", wait::LIMIT, || {
+            Some(self.side.tool("pcp_node_info")).filter(|all| all.lines().skip(1).any(has_node))
         });
-        let output = self.side.tool("pcp_node_info");
         let ports = self.cluster.nodes.iter().map(|node| (node.port.to_string(), format!("PORT{}", node.id)));
         ports.fold(output, |said, (port, name)| said.replace(&port, &name))
     }
@@ -438,7 +438,7 @@ fn own_pcp_tools_print_the_same_for_both_programs() {
                 continue;
             }
             let [their, our] = wait_until_equal(&line, || {
-                [Path::new("/usr/sbin"), own.path()].map(|tools| output(tools, &line, &password))
+                [Path::new("/usr/sbin"), own.as_path()].map(|tools| output(tools, &line, &password))
             });
             let is_known = OWN.iter().any(|(known, _)| line.starts_with(known));
             if (their == our) == is_known {
@@ -448,7 +448,7 @@ fn own_pcp_tools_print_the_same_for_both_programs() {
         // Commands with an effect, only by pgbalancer's tools.
         let tool = |line: &str| {
             let line = format!("{line} -w -U {}", pcp::USER);
-            output(own.path(), &line, &format!("*:*:{}:{}", pcp::USER, pcp::PASSWORD))
+            output(own.as_path(), &line, &format!("*:*:{}:{}", pcp::USER, pcp::PASSWORD))
         };
         for (line, status) in [
             ("pcp_detach_node -g 1", "3"),
@@ -471,7 +471,7 @@ fn own_pcp_tools_print_the_same_for_both_programs() {
         side.balancer.wait_idle();
         let stop = format!("pcp_stop_pgpool -m f -w -U {}", pcp::USER);
         let password = format!("*:*:{}:{}", pcp::USER, pcp::PASSWORD);
-        let ran = run(&mut pcp::tool_from(own.path(), &side.balancer, &stop, &password));
+        let ran = run(&mut pcp::tool_from(own.as_path(), &side.balancer, &stop, &password));
         assert_eq!(ran.succeeded().out, "pcp_stop_pgpool -- Command Successful\n");
         assert!(side.balancer.exit().success());
     }
@@ -482,7 +482,7 @@ fn own_pcp_tools_print_the_same_for_both_programs() {
 #[test]
 fn pcp_password_can_be_typed_at_a_terminal() {
     let own = pcp::own_tools();
-    let balancer = Balancer::start_with(Conf::of(shared()), &[pcp::CONF]);
+    let balancer = Balancer::start_with(Conf::drop_in(shared()), &[pcp::CONF]);
     let right = format!("*:*:{}:{}", pcp::USER, pcp::PASSWORD);
     for (option, typed, file, told) in [
         ("-W", pcp::PASSWORD, "", true),
@@ -493,7 +493,7 @@ fn pcp_password_can_be_typed_at_a_terminal() {
         ("-w", "nothing asks", right.as_str(), true),
     ] {
         let line = format!("pcp_node_count {option} -U {}", pcp::USER);
-        let output = [Path::new("/usr/sbin"), own.path()].map(|tools| {
+        let output = [Path::new("/usr/sbin"), own.as_path()].map(|tools| {
             let tool = pcp::tool_from(tools, &balancer, &line, file);
             run(&mut tools::at_terminal(typed, &tool))
         });
@@ -513,10 +513,10 @@ fn pcp_password_can_be_typed_at_a_terminal() {
 fn own_pcp_tools_print_the_same_help_and_option_errors() {
     let own = pcp::own_tools();
     let mut tools = 0;
-    for entry in std::fs::read_dir(own.path()).unwrap() {
-        let name = entry.unwrap().file_name();
+    let names = std::fs::read_dir(&own).unwrap().map(|entry| entry.unwrap().file_name());
+    for name in names.filter(|name| name.to_string_lossy().starts_with("pcp_")) {
         for option in ["--help", "-?", "--version", "-V", "--nonsense", "-Z", "-h", "-m"] {
-            let output = [Path::new("/usr/sbin"), own.path()].map(|tools| {
+            let output = [Path::new("/usr/sbin"), own.as_path()].map(|tools| {
                 let ran = run(Command::new(tools.join(&name)).arg(option));
                 let output = format!("{}--- errors\n{}--- success: {}", ran.out, ran.err, ran.ok);
                 output.replace(&format!("{}/", tools.display()), "")
@@ -545,7 +545,7 @@ fn pcp_stop_pgpool_prints_the_same_in_all_modes() {
         .enumerate()
     {
         let line = format!("pcp_stop_pgpool {mode} -w -U {}", pcp::USER);
-        let tools = if number % 2 == 0 { Path::new("/usr/sbin") } else { own.path() };
+        let tools = if number % 2 == 0 { Path::new("/usr/sbin") } else { own.as_path() };
         let programs = [Program::Pgpool(PathBuf::from(PGPOOL)), Program::under_test()];
         let output = programs.map(|program| {
             let mut side = Side::start(shared(), program, "postgres");
@@ -573,7 +573,7 @@ fn pcp_proc_info_of_a_process_equals_that_of_pgpool() {
     }
     for options in ["-P PID", "PID", "--process-id=PID -v", "PID -a"] {
         let output = sides.each_ref().map(|side| {
-            let pids = pcp::tool(&side.balancer, "pcp_proc_count").succeeded().out;
+            let pids = pcp::debian_tool(&side.balancer, "pcp_proc_count").succeeded().out;
             let pid = pids.split_whitespace().last().unwrap().to_owned();
             let line = format!("pcp_proc_info {}", options.replace("PID", &pid));
             side.tool(&line)
@@ -600,7 +600,7 @@ fn own_pcp_tools_find_the_password_in_same_places() {
         (String::new(), "*:*:other:x", 0o600, false),
     ] {
         std::fs::write(&typed, &answer).unwrap();
-        let output = [Path::new("/usr/sbin"), own.path()].map(|tools| {
+        let output = [Path::new("/usr/sbin"), own.as_path()].map(|tools| {
             let line = format!("pcp_node_count -U {} -v", pcp::USER);
             let tool = pcp::tool_from(tools, &side.balancer, &line, in_file);
             let file = tool.get_envs().find_map(|(name, value)| (name == "PCPPASSFILE").then_some(value?));
@@ -614,7 +614,7 @@ fn own_pcp_tools_find_the_password_in_same_places() {
             // With unsafe permissions pgpool-II's tools print the warning only with -d.
             let err: String =
                 ran.err.split_inclusive('\n').filter(|line| !line.starts_with("WARNING: ")).collect();
-            assert_eq!(err != ran.err, mode == 0o640 && tools == own.path(), "{}", ran.err);
+            assert_eq!(err != ran.err, mode == 0o640 && tools == own.as_path(), "{}", ran.err);
             (ran.ok, ran.out, err)
         });
         assert_eq!((output[0].0, output[0].1.ends_with(" 2\n")), (served, served), "{output:?}");
@@ -634,7 +634,8 @@ fn own_pcp_watchdog_info_prints_the_same() {
             .set(&format!("heartbeat_port{id}"), &port())
             .set(&format!("heartbeat_device{id}"), "''")
     };
-    let conf = Conf::of(shared()).set("use_watchdog", "on").set("enable_consensus_with_half_votes", "on");
+    let conf =
+        Conf::drop_in(shared()).set("use_watchdog", "on").set("enable_consensus_with_half_votes", "on");
     let conf = member(member(conf, 0), 1);
     let files = [pcp::CONF, ("pgpool_node_id", "0\n")];
     let balancer = Balancer::start_program(Program::Pgpool(PathBuf::from(PGPOOL)), conf, &files);
@@ -648,7 +649,7 @@ fn own_pcp_watchdog_info_prints_the_same() {
     let debians = Path::new("/usr/sbin");
     wait::until_true("a leader", || output(debians, "").1.contains(" LEADER "));
     for line in ["", "-v", "0", "-v 1", "-n 3", "-d", "-n -1", "--watchdog-id=0 --verbose"] {
-        wait::until_equal(output(debians, line), || output(own.path(), line));
+        wait::until_equal(output(debians, line), || output(own.as_path(), line));
     }
 }
 
@@ -658,8 +659,8 @@ fn pcp_pool_status_equals_show_pool_status() {
     let ours = Side::start(shared(), Program::under_test(), "postgres");
     let mut client = Client::connect(&ours.balancer.target("postgres"));
     let shown = client.query("SHOW POOL_STATUS").succeeded();
-    let plain = pcp::tool(&ours.balancer, "pcp_pool_status");
-    let verbose = pcp::tool(&ours.balancer, "pcp_pool_status -v");
+    let plain = pcp::debian_tool(&ours.balancer, "pcp_pool_status");
+    let verbose = pcp::debian_tool(&ours.balancer, "pcp_pool_status -v");
     let (mut expected, mut expected_verbose) = (String::new(), String::new());
     for (number, row) in shown.rows().into_iter().enumerate() {
         let row: Vec<String> = row.into_iter().map(Option::unwrap_or_default).collect();
@@ -684,7 +685,10 @@ fn pcp_pool_status_equals_show_pool_status() {
 fn pcp_node_info_format_selects_the_column_layout() {
     let mut side = Side::start(shared(), Program::under_test(), "postgres");
     // Replication delay, and two columns of pg_stat_replication.
-    let columns = |side: &Side| pcp::node(&side.balancer, 1)[8..11].join(" ");
+    let columns = |side: &Side| {
+        let line = pcp::debian_tool(&side.balancer, "pcp_node_info 1").succeeded().out;
+        line.split_whitespace().collect::<Vec<_>>()[8..11].join(" ")
+    };
     wait::until_true("the older layout", || columns(&side).ends_with(" streaming async"));
     side.balancer.rewrite(|conf| conf.set("pcp_node_info_format", "4.4"));
     side.balancer.reload();

@@ -4,9 +4,9 @@
 use std::path::PathBuf;
 
 use super::PGPOOL;
-use crate::cases::native_replication::{assert_equal_on_nodes, checksum_query};
 use crate::harness::balancer::{Conf, Program};
 use crate::harness::{Balancer, Client, Cluster};
+use crate::hosts::native_replication::{assert_equal_on_nodes, checksum_query};
 
 /// Statements, each with a unique number.
 const STATEMENTS: &[&str] = &[
@@ -54,7 +54,7 @@ const DIFFERENCES: &[(&str, &[(&str, &str)])] = &[
 fn nodes_of_each(program: Program, mode: &str) -> Vec<(String, Vec<usize>)> {
     let cluster = Cluster::private_with_standbys(None, 1);
     cluster.standbys().iter().for_each(|node| node.promote());
-    let conf = Conf::of(&cluster)
+    let conf = Conf::drop_in(&cluster)
         .set("backend_clustering_mode", &format!("'{mode}'"))
         .set("backend_weight0", "0")
         .set("num_init_children", "2");
@@ -113,7 +113,7 @@ fn outcomes_of_strings(program: Program) -> Vec<Outcome> {
     let is_pgbalancer = matches!(program, Program::Pgbalancer(_));
     let cluster = Cluster::private_with_standbys(None, 1);
     cluster.standbys().iter().for_each(|node| node.promote());
-    let conf = Conf::of(&cluster)
+    let conf = Conf::drop_in(&cluster)
         .set("backend_clustering_mode", "'native_replication'")
         .set("num_init_children", "2");
     let balancer = Balancer::start_program(program, conf, &[]);

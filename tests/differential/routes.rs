@@ -396,8 +396,11 @@ struct Side {
 
 impl Side {
     fn start(program: Program, database: &str, conf: &str) -> Side {
-        let mut settings =
-            Conf::of(shared()).weights([0, 1, 0]).set("num_init_children", "4").set("sr_check_period", "1");
+        let mut settings = Conf::drop_in(shared())
+            .with_statement_log()
+            .weights([0, 1, 0])
+            .set("num_init_children", "4")
+            .set("sr_check_period", "1");
         if let Some((name, value)) = conf.split_once(" = ") {
             settings = settings.set(name, value);
         }
@@ -528,7 +531,7 @@ fn rest_api_routes_like_explain_route() {
     cluster.catch_up();
     let (mut compared, mut wrong) = (0, Vec::new());
     for conf in confs {
-        let mut settings = Conf::of(cluster).weights([0, 1, 0]).set("rest_api_enabled", "on");
+        let mut settings = Conf::drop_in(cluster).weights([0, 1, 0]).set("rest_api_enabled", "on");
         if let Some((name, value)) = conf.split_once(" = ") {
             settings = settings.set(name, value);
         }

@@ -22,7 +22,7 @@ fn can_log_in(balancer: &Balancer, user: &str, password: &str) -> bool {
 #[test]
 fn servers_with_clear_text_logins_get_the_clients_password() {
     for program in both_programs() {
-        let conf = Conf::of(shared()).set("num_init_children", "2");
+        let conf = Conf::drop_in(shared()).set("num_init_children", "2");
         let balancer = Balancer::start_program(program, conf, &[("pool_passwd", "")]);
         for _ in 0..2 {
             assert!(can_log_in(&balancer, "password_user", "password_user_secret"), "{}", balancer.log());
@@ -35,7 +35,7 @@ fn servers_with_clear_text_logins_get_the_clients_password() {
 #[test]
 fn servers_decide_about_passwords_that_they_get_in_clear_text() {
     let outdated = "password_user:md500000000000000000000000000000000\n";
-    let conf = Conf::of(shared()).set("num_init_children", "2").set("pool_passwd", "'pool_passwd'");
+    let conf = Conf::drop_in(shared()).set("num_init_children", "2").set("pool_passwd", "'pool_passwd'");
     let balancer = Balancer::start_with(conf, &[("pool_passwd", outdated)]);
     assert!(can_log_in(&balancer, "password_user", "password_user_secret"), "{}", balancer.log());
     assert!(!can_log_in(&balancer, "password_user", "wrong"));
@@ -47,7 +47,7 @@ fn short_addresses_in_pool_hba_have_the_meaning_of_pgpool() {
         [("0/0", true), ("127.1/32", true), ("127/8", false), ("127.0 255.0.0.0", true), ("10/8", false)]
     {
         for program in both_programs() {
-            let conf = Conf::of(shared()).set("num_init_children", "2").set("enable_pool_hba", "on");
+            let conf = Conf::drop_in(shared()).set("num_init_children", "2").set("enable_pool_hba", "on");
             let rule = format!("host all all {address} trust\n");
             let balancer = Balancer::start_program(program, conf, &[("pool_hba.conf", &rule)]);
             assert_eq!(can_log_in(&balancer, "alice", ""), is_allowed, "{address}\n{}", balancer.log());
@@ -59,7 +59,7 @@ fn short_addresses_in_pool_hba_have_the_meaning_of_pgpool() {
 fn unusual_values_and_missing_files_do_not_prevent_the_start() {
     for program in both_programs() {
         let is_pgpool = matches!(program, Program::Pgpool(_));
-        let mut conf = Conf::of(shared())
+        let mut conf = Conf::drop_in(shared())
             .set("num_init_children", "2")
             .set("pool_passwd", "'new_passwd'")
             .set("log_statement", "'all'");
@@ -81,7 +81,7 @@ fn unusual_values_and_missing_files_do_not_prevent_the_start() {
 /// In 4.7 the time is that of the last notification; Debian's version ends both clients.
 #[test]
 fn notifications_keep_listening_clients_connected() {
-    let balancer = Balancer::start_unready(Conf::of(shared()).set("client_idle_limit", "2"));
+    let balancer = Balancer::start_unready(Conf::drop_in(shared()).set("client_idle_limit", "2"));
     let target = balancer.target(&shared().database("idle_listeners"));
     let (mut listening, mut idle) = (Client::connect(&target), Client::connect(&target));
     listening.query("LISTEN news").succeeded();
@@ -100,7 +100,7 @@ fn notifications_keep_listening_clients_connected() {
 fn statements_fail_at_once_if_failover_is_disallowed() {
     for program in both_programs() {
         let cluster = Cluster::private_with_standbys(None, 1);
-        let conf = Conf::of(&cluster)
+        let conf = Conf::drop_in(&cluster)
             .set("num_init_children", "2")
             .set("backend_flag0", "'DISALLOW_TO_FAILOVER'")
             .set("backend_weight0", "0");
@@ -123,7 +123,7 @@ fn statements_fail_at_once_if_failover_is_disallowed() {
 fn refused_tls_handshake_is_logged_with_its_reason() {
     let authority = Authority::new();
     let pair = authority.sign("server", "server", "DNS:localhost");
-    let conf = Conf::of(shared())
+    let conf = Conf::drop_in(shared())
         .set("ssl", "on")
         .set("ssl_cert", &format!("'{}'", pair.cert.display()))
         .set("ssl_key", &format!("'{}'", pair.key.display()))

@@ -13,8 +13,8 @@ use nix::unistd::Pid;
 
 use super::client::Client;
 use super::cluster::{Cluster, ConnectTarget, Node};
-use super::namespace::Host;
-use super::{ports, process, shared, wait};
+use super::network::Host;
+use super::{ports, process, shared, tier, wait};
 
 /// Lines of a configuration file. Setting a name again replaces its value.
 #[derive(Clone, Default)]
@@ -23,34 +23,53 @@ pub(crate) struct Conf {
 }
 
 impl Conf {
-    /// Creates a minimal configuration with all nodes of a cluster.
+    /// Creates the configuration that users are advised to run, with all nodes of a cluster and a small pool.
     pub(crate) fn of(cluster: &Cluster) -> Conf {
-        Conf::of_nodes(&cluster.nodes.iter().collect::<Vec<_>>())
+        Conf::drop_in(cluster)
+            .set("num_init_children", "2")
+            .set("sessions_per_child", "100")
+            .set("pool_mode", "transaction")
+            .set("default_pool_size", "5")
+            .set("statement_level_load_balance", "on")
+            .set("read_after_write", "global")
     }
 
-    /// Creates a minimal configuration with these nodes, numbered in this order.
-    pub(crate) fn of_nodes(nodes: &[&Node]) -> Conf {
+    /// Creates a configuration with the defaults of pgpool-II: one session per worker, with connections of its own.
+    pub(crate) fn drop_in(cluster: &Cluster) -> Conf {
+        Conf::drop_in_with(&cluster.nodes.iter().collect::<Vec<_>>())
+    }
+
+    /// As `drop_in`, with these nodes, numbered in this order.
+    pub(crate) fn drop_in_with(nodes: &[&Node]) -> Conf {
         let mut conf = Conf::default()
             .set("backend_clustering_mode", "'streaming_replication'")
             .set("listen_addresses", "'localhost'")
             .set("num_init_children", "8")
             .set("sr_check_user", "'postgres'")
             .set("sr_check_period", "1")
-            .set("health_check_period", "0")
-            .set("log_per_node_statement", "on");
+            .set("health_check_period", "0");
         for (id, node) in nodes.iter().enumerate() {
             conf = conf
-                .set(&format!("backend_hostname{id}"), "'127.0.0.1'")
+                .set(&format!("backend_hostname{id}"), &format!("'{}'", node.host))
                 .set(&format!("backend_port{id}"), &node.port.to_string())
                 .set(&format!("backend_weight{id}"), "1");
         }
         conf
     }
 
-    /// Disables the log line for each statement, as in most installations. Only then queries take the fast
-    /// path (`session/query/fast_path.rs`).
-    pub(crate) fn without_statement_log(self) -> Conf {
-        self.set("log_per_node_statement", "off")
+    /// Lets the weights alone decide where reads run: a session keeps its node, also if that lacks recent writes.
+    pub(crate) fn with_fixed_read_node(self) -> Conf {
+        self.set("read_after_write", "off").set("statement_level_load_balance", "off")
+    }
+
+    /// Removes the pool limit. With it, sessions that ask for WAL positions can wait for each other's connections.
+    pub(crate) fn without_pool_limit(self) -> Conf {
+        self.set("default_pool_size", "0")
+    }
+
+    /// Enables the log line for each statement. This closes the fast path (`session/query/fast_path.rs`).
+    pub(crate) fn with_statement_log(self) -> Conf {
+        self.set("log_per_node_statement", "on")
     }
 
     /// Sets a parameter. `value` is written as it is, so strings need quotes.
@@ -113,6 +132,7 @@ pub(crate) struct Balancer {
     program: Program,
     child: Option<Child>,
     pub(crate) dir: tempfile::TempDir,
+    host: String,
     pub(crate) port: u16,
     /// Ports and directories of this instance.
     instance_conf: Conf,
@@ -187,9 +207,9 @@ impl Balancer {
         balancer
     }
 
-    /// Starts a prepared instance on another host, which cannot be connected to from here.
+    /// Starts a prepared instance on another host.
     pub(crate) fn start_on(&mut self, host: &Host) {
-        self.launcher = host.launcher();
+        (self.launcher, self.host) = (host.launcher(), host.address.clone());
         self.start_again(&[]);
     }
 
@@ -212,6 +232,9 @@ impl Balancer {
     }
 
     fn new_instance(program: Program, conf: Conf, files: &[(&str, &str)]) -> Balancer {
+        if matches!(program, Program::Pgpool(_)) {
+            tier::require_interop();
+        }
         let dir = process::server_dir("balancer");
         for (name, text) in files {
             process::write(&dir.path().join(name), text);
@@ -221,6 +244,7 @@ impl Balancer {
             program,
             child: None,
             dir,
+            host: "127.0.0.1".to_owned(),
             port: 0,
             instance_conf: Conf::default(),
             conf,
@@ -257,12 +281,7 @@ impl Balancer {
 
     fn spawn(&mut self) {
         let log = File::create(self.log_path()).unwrap();
-        let mut command = self.command(&self.options);
-        if let [program, arguments @ ..] = self.launcher.as_slice() {
-            let mut starter = Command::new(program);
-            starter.args(arguments).arg(command.get_program()).args(command.get_args());
-            command = starter;
-        }
+        let mut command = process::launched_by(&self.launcher, self.command(&self.options));
         let child = command.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
         self.child = Some(child);
     }
@@ -337,7 +356,7 @@ impl Balancer {
             let places = std::mem::take(&mut self.instance_conf);
             self.instance_conf = places.set("rest_api_port", &ports::free().to_string());
         }
-        // scripts/test runs all cases with each method; pgpool-II has no such parameter.
+        // scripts/test repeats the cases about I/O with the other method; pgpool-II has no such parameter.
         if let (false, Ok(method)) = (old, std::env::var("PGBALANCER_IO_METHOD")) {
             self.instance_conf =
                 std::mem::take(&mut self.instance_conf).set("io_method", &format!("'{method}'"));
@@ -377,14 +396,14 @@ impl Balancer {
     /// Returns the target for connections through the program.
     pub(crate) fn target(&self, database: &str) -> ConnectTarget {
         ConnectTarget {
-            host: "127.0.0.1".to_owned(),
+            host: self.host.clone(),
             port: self.port,
             user: "postgres".to_owned(),
             database: database.to_owned(),
         }
     }
 
-    /// As `door`, over the Unix-domain socket, for clients that accept a path as host.
+    /// As `target`, over the Unix-domain socket, for clients that accept a path as host.
     pub(crate) fn unix_target(&self, database: &str) -> ConnectTarget {
         ConnectTarget { host: self.dir.path().to_str().unwrap().to_owned(), ..self.target(database) }
     }
@@ -415,6 +434,15 @@ impl Balancer {
 
     pub(crate) fn signal(&self, signal: Signal) {
         kill(Pid::from_raw(self.pid()), signal).unwrap();
+    }
+
+    /// Stops all processes with SIGSTOP, until `resume`.
+    pub(crate) fn freeze(&self) {
+        process::signal_with_children(self.pid(), Signal::SIGSTOP);
+    }
+
+    pub(crate) fn resume(&self) {
+        process::signal_with_children(self.pid(), Signal::SIGCONT);
     }
 
     /// Waits until the program has started, and all its children wait for work.

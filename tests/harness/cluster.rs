@@ -12,8 +12,9 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use super::client::Client;
+use super::network::Host;
 use super::node_log::NodeLog;
-use super::{ports, tools, wait};
+use super::{databases, ports, tier, tools, wait};
 
 const STANDBYS: usize = 2;
 
@@ -41,7 +42,10 @@ pub(crate) fn other_versions() -> Vec<u32> {
 
 pub(crate) struct Node {
     pub(crate) id: usize,
+    pub(crate) host: String,
     pub(crate) port: u16,
+    /// Beginning of a command that runs on the host of the server; empty for the host of the test.
+    pub(super) launcher: Vec<String>,
     pub(crate) log: NodeLog,
     pub(super) dir: PathBuf,
     /// Directory of the server's programs.
@@ -51,7 +55,8 @@ pub(crate) struct Node {
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
     _user: File,
-    _private: Option<tempfile::TempDir>,
+    /// Directory of the lock file of a private cluster.
+    private: Option<tempfile::TempDir>,
 }
 
 /// Target of a client connection: a PostgreSQL server, or the program under test.
@@ -74,15 +79,19 @@ impl ConnectTarget {
 }
 
 /// Returns the cluster of this test run. The first caller starts it.
-///
-/// The databases of the tests stay until the cluster is removed. So a run with another I/O method does not
-/// continue with this cluster: both together would need twice the disk space.
 pub(crate) fn shared() -> &'static Cluster {
     static SHARED: OnceLock<Cluster> = OnceLock::new();
-    SHARED.get_or_init(|| {
-        let method = std::env::var("PGBALANCER_IO_METHOD").unwrap_or_default();
-        join_or_start(&Path::new(env!("CARGO_TARGET_TMPDIR")).join(method), None, None, STANDBYS)
-    })
+    let layout = Layout { version: None, standbys: STANDBYS, hosts: &[] };
+    SHARED.get_or_init(|| join_or_start(Path::new(env!("CARGO_TARGET_TMPDIR")), None, &layout))
+}
+
+/// The servers of a new cluster.
+struct Layout<'a> {
+    /// Major version of PostgreSQL, unless it is that of Debian.
+    version: Option<u32>,
+    standbys: usize,
+    /// A host for each server. Without hosts, the servers use free ports on the host of the test.
+    hosts: &'a [Host],
 }
 
 impl Cluster {
@@ -103,9 +112,19 @@ impl Cluster {
 
     /// Starts a primary with this number of standbys for one test.
     pub(crate) fn private_with_standbys(version: Option<u32>, standbys: usize) -> Cluster {
+        Cluster::start_private(&Layout { version, standbys, hosts: &[] })
+    }
+
+    /// Starts a primary on the first host and a standby on each other one, all on port 5432.
+    pub(super) fn on_hosts(hosts: &[Host]) -> Cluster {
+        Cluster::start_private(&Layout { version: None, standbys: hosts.len() - 1, hosts })
+    }
+
+    fn start_private(layout: &Layout) -> Cluster {
+        tier::require_hosts();
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().to_owned();
-        join_or_start(&path, Some(dir), version, standbys)
+        join_or_start(&path, Some(dir), layout)
     }
 
     pub(crate) fn primary(&self) -> &Node {
@@ -119,11 +138,16 @@ impl Cluster {
     /// Returns the target for direct connections to a node.
     pub(crate) fn target(&self, node: usize, database: &str) -> ConnectTarget {
         ConnectTarget {
-            host: "127.0.0.1".to_owned(),
+            host: self.nodes[node].host.clone(),
             port: self.nodes[node].port,
             user: "postgres".to_owned(),
             database: database.to_owned(),
         }
+    }
+
+    /// Returns the targets for direct connections to the database `postgres`, by node ID.
+    pub(crate) fn targets(&self) -> Vec<ConnectTarget> {
+        self.nodes.iter().map(|node| self.target(node.id, "postgres")).collect()
     }
 
     /// Creates a database and waits until every node has it.
@@ -133,6 +157,9 @@ impl Cluster {
         let name = format!("{topic}_{}_{number}", std::process::id());
         self.primary().assert_running();
         self.on_primary("postgres", &format!("CREATE DATABASE {name}"));
+        if self.private.is_none() {
+            databases::drop_at_end(self.target(0, &name));
+        }
         self.catch_up();
         name
     }
@@ -172,12 +199,7 @@ impl Cluster {
 }
 
 /// Returns the cluster that belongs to the lock file in `dir`; starts it if it does not run.
-fn join_or_start(
-    dir: &Path,
-    private: Option<tempfile::TempDir>,
-    version: Option<u32>,
-    standbys: usize,
-) -> Cluster {
+fn join_or_start(dir: &Path, private: Option<tempfile::TempDir>, layout: &Layout) -> Cluster {
     std::fs::create_dir_all(dir).unwrap();
     let lock_path = dir.join("cluster.lock");
     let ready_path = dir.join("cluster.lock.ready");
@@ -189,33 +211,34 @@ fn join_or_start(
     user.lock_shared().unwrap();
 
     if let Some(nodes) =
-        std::fs::read_to_string(&ready_path).ok().and_then(|at| running_nodes(Path::new(at.trim())))
+        std::fs::read_to_string(&ready_path).ok().and_then(|at| running_nodes(Path::new(at.trim()), &[]))
     {
-        return Cluster { nodes, _user: user, _private: private };
+        return Cluster { nodes, _user: user, private };
     }
-    let servers = start(dir, version, standbys);
+    let servers = start(dir, layout);
     start_guard(&servers, &lock_path);
-    let nodes = running_nodes(&servers).expect("the servers that were just started");
-    let cluster = Cluster { nodes, _user: user, _private: private };
+    let nodes = running_nodes(&servers, layout.hosts).expect("the servers that were just started");
+    let cluster = Cluster { nodes, _user: user, private };
     cluster.prepare("postgres", ROLES);
     std::fs::write(&ready_path, servers.to_str().unwrap()).unwrap();
     cluster
 }
 
-fn start(dir: &Path, version: Option<u32>, standbys: usize) -> PathBuf {
+fn start(dir: &Path, &Layout { version, standbys, hosts }: &Layout) -> PathBuf {
     let servers = tempfile::Builder::new().prefix("pgbalancer-test.").tempdir().unwrap().keep();
     let hba = dir.join("cluster.hba");
     std::fs::write(&hba, HBA).unwrap();
     let mut script = script();
     if let Some(version) = version {
-        let bin = tools::target_dir().join(format!("postgres/{version}/bin"));
-        assert!(bin.is_dir(), "{} is missing: run scripts/need test", bin.display());
-        script.env("PGBIN", bin);
+        script.env("PGBIN", tools::installed(&format!("postgres/{version}/bin")));
     }
-    // Ports from `ports::free` are not given to other tests of this process.
-    let nodes: Vec<String> = (0..=standbys).map(|_| ports::free().to_string()).collect();
+    let port = |_| if hosts.is_empty() { ports::free().to_string() } else { "5432".to_owned() };
+    let ports: Vec<String> = (0..=standbys).map(port).collect();
+    let hosts: Vec<String> = hosts.iter().map(|host| format!("{}@{}", host.address, host.pid())).collect();
     let output = script
-        .env("PORTS", nodes.join(" "))
+        .env("PORTS", ports.join(" "))
+        .env("HOSTS", hosts.join(" "))
+        .env("WAL_SIZE", "192MB")
         .arg("up")
         .arg(&servers)
         .arg(standbys.to_string())
@@ -246,16 +269,19 @@ fn script() -> Command {
 
 /// Returns the nodes of the cluster in `dir` if it runs. After a power failure the file exists without
 /// servers.
-fn running_nodes(dir: &Path) -> Option<Vec<Node>> {
+fn running_nodes(dir: &Path, hosts: &[Host]) -> Option<Vec<Node>> {
     let text = std::fs::read_to_string(dir.join("nodes")).ok()?;
     let bin = PathBuf::from(std::fs::read_to_string(dir.join("bin")).ok()?.trim_end());
     let node = |line: &str| {
         let (id, port) = line.split_once(' ')?;
         let (id, port): (usize, u16) = (id.parse().ok()?, port.parse().ok()?);
-        std::net::TcpStream::connect(("127.0.0.1", port)).ok()?;
+        let host = hosts.get(id).map_or("127.0.0.1", |host| &host.address).to_owned();
+        std::net::TcpStream::connect((host.as_str(), port)).ok()?;
         Some(Node {
             id,
+            host,
             port,
+            launcher: hosts.get(id).map(Host::launcher).unwrap_or_default(),
             log: NodeLog::new(dir.join(format!("node{id}.log"))),
             dir: dir.to_owned(),
             bin: bin.clone(),

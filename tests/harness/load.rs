@@ -18,14 +18,15 @@ pub(crate) struct LoadReport {
     pub(crate) errors: Vec<(Duration, Report)>,
     /// Broken connections, with their time.
     pub(crate) disconnects: Vec<(Duration, String)>,
-    /// When each successful round ended.
-    times: Vec<Duration>,
 }
 
 impl LoadReport {
-    /// Returns when the first successful round after `moment` ended.
-    pub(crate) fn first_after(&self, moment: Duration) -> Option<Duration> {
-        self.times.iter().copied().filter(|at| *at > moment).min()
+    /// Adds the results of other clients.
+    pub(super) fn merge(mut self, other: LoadReport) -> LoadReport {
+        self.completed_rounds += other.completed_rounds;
+        self.errors.extend(other.errors);
+        self.disconnects.extend(other.disconnects);
+        self
     }
 }
 
@@ -56,7 +57,6 @@ pub(crate) fn run(client: &mut Client, sql: &str) -> Result<Reply, WorkError> {
 /// Clients that are running.
 pub(crate) struct Load {
     stop: Arc<AtomicBool>,
-    started: Instant,
     results: Arc<Mutex<LoadReport>>,
     threads: Vec<JoinHandle<()>>,
 }
@@ -78,12 +78,11 @@ impl Load {
             })
         };
         let threads = (0..clients).map(thread).collect();
-        Load { stop, started, results, threads }
+        Load { stop, results, threads }
     }
 
-    /// Returns the time since the start.
-    pub(crate) fn now(&self) -> Duration {
-        self.started.elapsed()
+    pub(super) fn clients(&self) -> usize {
+        self.threads.len()
     }
 
     /// Returns the number of successful rounds so far.
@@ -129,10 +128,7 @@ fn run_client(
         let at = started.elapsed();
         let mut results = results.lock().unwrap();
         match result {
-            Ok(()) => {
-                results.completed_rounds += 1;
-                results.times.push(at);
-            }
+            Ok(()) => results.completed_rounds += 1,
             Err(WorkError::ErrorResponse(report)) => results.errors.push((at, report)),
             Err(WorkError::ConnectionLost(error)) => results.disconnects.push((at, error.to_string())),
         }

@@ -96,6 +96,7 @@ pub(crate) fn enable_cache_at(port: u16, conf: Conf) -> Conf {
 }
 
 fn spawn(arguments: &[&str]) -> Child {
+    super::tier::require_interop();
     let mut command = process::as_server_user(Path::new("memcached"));
     command.args(arguments).args(["-U", "0"]);
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()

@@ -46,6 +46,7 @@ impl Mosquitto {
 
     /// Starts a broker with further lines in its configuration; `DIR` stands for its directory.
     pub(crate) fn start_with(lines: &str, options: Vec<String>) -> Mosquitto {
+        super::tier::require_interop();
         let dir = process::server_dir("mosquitto");
         let port = ports::free();
         let lines = lines.replace("DIR", &dir.path().display().to_string());

@@ -2,86 +2,35 @@
 
 use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::process::Command;
 
-use nix::unistd::Uid;
+use nix::mount::{MsFlags, mount};
+use nix::sched::{CloneFlags, unshare};
 
 use super::cluster::Node;
-use super::{process, tools, wait};
+use super::{process, tier, tools};
 
-/// Environment variable that is set inside the namespaces.
-const INSIDE: &str = "PGBALANCER_TEST_NAMESPACE";
-
-/// True inside the namespaces. Outside, runs the test with this name once more inside and returns false.
-pub(crate) fn enter_namespace(name: &str) -> bool {
-    if std::env::var_os(INSIDE).is_some() {
-        ip(&["link", "set", "lo", "up"]);
-        // The rules of the tests must come before the rule that finds local addresses.
-        ip(&["rule", "add", "pref", "100", "lookup", "local"]);
-        ip(&["rule", "del", "pref", "0"]);
-        return true;
-    }
-    if !Uid::effective().is_root() {
-        eprintln!("skipped: only root can drop packets and fill disks for a test");
-        return false;
-    }
-    let mut command = Command::new("unshare");
-    command.args(["--net", "--mount", "--"]).arg(std::env::current_exe().unwrap());
-    command.args(["--exact", name, "--nocapture", "--include-ignored"]).env(INSIDE, "1");
-    let ran = tools::run(&mut command);
-    eprintln!("{}", ran.err);
-    assert!(ran.ok && ran.out.contains("1 passed"), "inside:\n{}\n{}", ran.out, ran.err);
-    false
+/// Moves the calling thread, and the threads and processes that it starts later, to new namespaces. The shared cluster
+/// cannot be reached from there.
+#[track_caller]
+pub(crate) fn enter() {
+    tier::require_root();
+    unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS).expect("the privilege to create namespaces");
+    mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>).unwrap();
+    ip("link set lo up");
+    // The rules of the tests must come before the rule that finds local addresses.
+    ip("rule add pref 100 lookup local");
+    ip("rule del pref 0");
 }
 
-fn ip(arguments: &[&str]) {
-    tools::run(Command::new("ip").args(arguments)).succeeded();
-}
-
-/// Another host: a network namespace that exists as long as the process in it.
-pub(crate) struct Host(Child);
-
-impl Host {
-    pub(crate) fn new() -> Host {
-        let host = Host(Command::new("unshare").args(["--net", "--", "sleep", "infinity"]).spawn().unwrap());
-        let net = |id: &str| std::fs::read_link(format!("/proc/{id}/ns/net")).ok();
-        let id = host.0.id().to_string();
-        wait::until_true("another namespace", || net(&id).is_some_and(|other| Some(other) != net("self")));
-        host
-    }
-
-    /// Moves a network interface of the test to this host.
-    pub(crate) fn add_interface(&self, interface: &str) {
-        ip(&["link", "set", interface, "netns", &self.0.id().to_string()]);
-    }
-
-    /// Returns the beginning of a command that runs on this host.
-    pub(crate) fn launcher(&self) -> Vec<String> {
-        ["nsenter", "-t", &self.0.id().to_string(), "-n", "--"].map(str::to_owned).to_vec()
-    }
-
-    /// Runs a shell command on this host and returns its output.
-    pub(crate) fn run(&self, line: &str) -> String {
-        let id = self.0.id().to_string();
-        tools::run(Command::new("nsenter").args(["-t", &id, "-n", "--", "sh", "-ec", line])).succeeded().out
-    }
-}
-
-impl Drop for Host {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
+/// Runs `ip` with these arguments, and returns its output.
+pub(crate) fn ip(arguments: &str) -> String {
+    tools::run(Command::new("ip").args(arguments.split_whitespace())).succeeded().out
 }
 
 /// Drops all packets from this address, without ICMP errors.
 pub(crate) fn cut_off(address: &str) {
-    ip(&["rule", "add", "pref", "50", "from", address, "blackhole"]);
-}
-
-/// Reverts `cut_off`.
-pub(crate) fn reconnect(address: &str) {
-    ip(&["rule", "del", "pref", "50", "from", address]);
+    ip(&format!("rule add pref 50 from {address} blackhole"));
 }
 
 /// Redirects all DNS queries to the returned socket. They remain unanswered unless the caller responds.

@@ -13,14 +13,11 @@ pub(crate) struct Service {
 }
 
 impl Service {
-    /// Creates the service; `None` without root. Each password is the user name with the suffix `_secret`.
+    /// Creates the service. Each password is the user name with the suffix `_secret`.
     /// The account check rejects `locked` and `*_expired`; the script has another suffix with no valid
     /// password.
-    pub(crate) fn new() -> Option<Service> {
-        if !nix::unistd::Uid::effective().is_root() {
-            eprintln!("skipped: only root can create a PAM service");
-            return None;
-        }
+    pub(crate) fn new() -> Service {
+        super::tier::require_root();
         let (dir, script) = process::script(
             "check",
             "#!/bin/sh\ncase $PAM_TYPE in\n\
@@ -38,7 +35,7 @@ impl Service {
             "auth required pam_exec.so quiet expose_authtok {script}\naccount required pam_exec.so quiet {script}\n"
         );
         std::fs::write(&path, rules).unwrap();
-        Some(Service { name, dir, path })
+        Service { name, dir, path }
     }
 }
 

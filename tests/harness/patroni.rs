@@ -101,7 +101,7 @@ impl PatroniCluster {
 
     fn spawn_agent(&self, home: &Path) -> Child {
         let mut command = process::as_server_user_with_access(Path::new("setsid"));
-        spawn(command.arg(tools::target_dir().join("venv/bin/patroni")).arg("patroni.yml"), home)
+        spawn(command.arg(tools::installed("venv/bin/patroni")).arg("patroni.yml"), home)
     }
 
     /// Kills only the agent of a member. Its server runs on.
@@ -128,7 +128,10 @@ impl PatroniCluster {
     /// Stops agent and server of a member in order.
     pub(crate) fn stop_member(&mut self, id: usize) {
         kill(Pid::from_raw(self.members[id].agent.id().cast_signed()), Signal::SIGTERM).unwrap();
-        self.members[id].agent.wait().unwrap();
+        let data = self.dir.join(&self.members[id].name).join("data");
+        wait::until_true("the server to stop", || process::processes_in(&data).is_empty());
+        // After an outage of etcd, the agent does not always exit.
+        self.kill_agent(id);
     }
 
     pub(crate) fn kill_etcd(&mut self) {
@@ -217,6 +220,7 @@ impl Drop for PatroniCluster {
 
 /// Starts etcd, which listens for clients on this address.
 pub(crate) fn spawn_etcd(dir: &Path, host: &str, port: u16, peer_port: u16) -> Child {
+    super::tier::require_interop();
     let home = dir.join("node-etcd");
     std::fs::create_dir_all(&home).unwrap();
     process::give_to_server_user(&home);

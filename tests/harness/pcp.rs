@@ -2,28 +2,27 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use pgbalancer::auth::pcp_conf;
 
 use super::Balancer;
-use super::tools::{CommandOutput, run};
+use super::tools::{CommandOutput, own_tool, run};
 use super::wait;
 
 /// Debian's tools. Their version expects the older output of `pcp_node_info`.
-const TOOLS: &str = "/usr/sbin";
+fn debian_tools() -> &'static Path {
+    super::tier::require_interop();
+    Path::new("/usr/sbin")
+}
 
-/// Returns a directory with the tools of pgbalancer under all their names.
-pub(crate) fn own_tools() -> tempfile::TempDir {
-    let dir = tempfile::tempdir().unwrap();
-    for tool in std::fs::read_dir(TOOLS).unwrap() {
-        let name = tool.unwrap().file_name();
-        if name.to_string_lossy().starts_with("pcp_") {
-            std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_pgbalancer"), dir.path().join(name)).unwrap();
-        }
-    }
-    dir
+/// Returns the directory with the tools of pgbalancer under all their names.
+pub(crate) fn own_tools() -> PathBuf {
+    let pages = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/man")).unwrap();
+    let tools: Vec<PathBuf> =
+        pages.map(|page| own_tool(page.unwrap().path().file_stem().unwrap().to_str().unwrap())).collect();
+    tools[0].parent().unwrap().to_owned()
 }
 
 pub(crate) const USER: &str = "operator";
@@ -33,21 +32,31 @@ pub(crate) const PASSWORD: &str = "operator_secret";
 pub(crate) const CONF: (&str, &str) = ("pcp.conf", "# users\noperator:e627748cbde4b7f6884323adf5981000\n");
 
 /// Runs a tool with these arguments; the password is in a file.
+/// Runs a tool of pgbalancer.
 pub(crate) fn tool(balancer: &Balancer, line: &str) -> CommandOutput {
+    run(&mut logged_in(&own_tools(), balancer, line))
+}
+
+/// Runs a tool of pgpool-II.
+pub(crate) fn debian_tool(balancer: &Balancer, line: &str) -> CommandOutput {
     run(&mut tool_command(balancer, line))
 }
 
+/// Returns the command for a tool of pgpool-II.
 pub(crate) fn tool_command(balancer: &Balancer, line: &str) -> Command {
-    let words = format!("{line} -w -U {USER}");
-    tool_with_password(balancer, &words, &format!("*:*:{USER}:{PASSWORD}"))
+    logged_in(debian_tools(), balancer, line)
 }
 
-/// Returns the command for a tool with exactly these arguments, and this line as its password file.
+fn logged_in(tools: &Path, balancer: &Balancer, line: &str) -> Command {
+    tool_from(tools, balancer, &format!("{line} -w -U {USER}"), &format!("*:*:{USER}:{PASSWORD}"))
+}
+
+/// Returns the command for a tool of pgpool-II with exactly these arguments, and this line as its password file.
 pub(crate) fn tool_with_password(balancer: &Balancer, line: &str, password: &str) -> Command {
-    tool_from(Path::new(TOOLS), balancer, line, password)
+    tool_from(debian_tools(), balancer, line, password)
 }
 
-/// As `bare_tool`, with tools from another directory.
+/// As `tool_with_password`, with tools from another directory.
 pub(crate) fn tool_from(tools: &Path, balancer: &Balancer, line: &str, password: &str) -> Command {
     let mut words = line.split_whitespace();
     // The tools have no time limit. In the foreground they can prompt on a terminal.

@@ -1,24 +1,26 @@
 //! Free ports below the kernel's range for outgoing connections.
 //!
-//! Each process starts at another position in the range, so that processes that start together do not
-//! collide.
+//! A port stays reserved until the test ends, also while nothing listens on it. The reservation is an abstract
+//! Unix-domain socket, which the kernel removes with its process.
 
 use std::net::TcpListener;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::sync::Mutex;
 
 const FIRST: u32 = 20_000;
 const COUNT: u32 = 12_000;
 
-static NEXT: AtomicU32 = AtomicU32::new(0);
+static RESERVED: Mutex<Vec<UnixDatagram>> = Mutex::new(Vec::new());
 
 pub(crate) fn free() -> u16 {
+    // Servers of a test that has just ended may still use its ports.
     let start = std::process::id().wrapping_mul(379);
-    for _ in 0..COUNT {
-        let step = NEXT.fetch_add(1, Ordering::Relaxed);
-        let port = (FIRST + start.wrapping_add(step) % COUNT) as u16;
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
-            return port;
-        }
-    }
-    panic!("no free port");
+    let mut ports = (0..COUNT).map(|step| (FIRST + start.wrapping_add(step) % COUNT) as u16);
+    ports.find(|port| reserve(*port) && TcpListener::bind(("127.0.0.1", *port)).is_ok()).expect("a free port")
+}
+
+fn reserve(port: u16) -> bool {
+    let name = SocketAddr::from_abstract_name(format!("pgbalancer-test-port-{port}")).unwrap();
+    UnixDatagram::bind_addr(&name).map(|socket| RESERVED.lock().unwrap().push(socket)).is_ok()
 }

@@ -82,6 +82,21 @@ pub(crate) fn accessible_copy(program: &Path, dir: &Path) -> PathBuf {
     copy
 }
 
+/// Returns the command with these words before it, if there are any. Its environment is not kept then.
+pub(super) fn launched_by(launcher: &[String], command: Command) -> Command {
+    let [program, arguments @ ..] = launcher else { return command };
+    let mut launched = Command::new(program);
+    launched.args(arguments).arg(command.get_program()).args(command.get_args());
+    launched
+}
+
+/// Sends a signal to a process and its children. Some may have ended before.
+pub(super) fn signal_with_children(pid: i32, signal: Signal) {
+    for pid in std::iter::once(pid).chain(children(pid)) {
+        let _ = kill(Pid::from_raw(pid), signal);
+    }
+}
+
 /// Stops a process with SIGSTOP.
 pub(crate) fn stop(pid: i32) {
     kill(Pid::from_raw(pid), Signal::SIGSTOP).unwrap();
@@ -200,7 +215,7 @@ pub(crate) fn seconds_to_keepalive(local: u16, remote: u16) -> Option<u64> {
 
 /// Returns a field of /proc/net/tcp.
 fn socket_field(local: u16, remote: u16, index: usize) -> Option<String> {
-    let table = std::fs::read_to_string("/proc/net/tcp").ok()?;
+    let table = std::fs::read_to_string("/proc/thread-self/net/tcp").ok()?;
     let (local, remote) = (format!(":{local:04X}"), format!(":{remote:04X}"));
     table.lines().find_map(|line| {
         let words: Vec<&str> = line.split_whitespace().collect();

@@ -19,6 +19,7 @@ pub(crate) struct Prometheus {
 impl Prometheus {
     /// Starts Prometheus with these rules. Twice a second it scrapes the targets and evaluates the rules.
     pub(crate) fn start(rules: &str, targets: &[u16]) -> Prometheus {
+        super::tier::require_interop();
         let dir = process::server_dir("prometheus");
         process::write(&dir.path().join("rules.yml"), rules);
         let targets: Vec<String> = targets.iter().map(|port| format!("'127.0.0.1:{port}'")).collect();

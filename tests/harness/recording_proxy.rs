@@ -1,12 +1,15 @@
-//! A proxy that records what a server sends to its clients.
+//! A proxy that records what a server sends to its clients, and can deliver bytes in small pieces.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use super::cluster::ConnectTarget;
 use super::message::Message;
+
+const BUFFER: usize = 16 * 1024;
 
 /// Forwards connections to a server and records the responses.
 pub(crate) struct RecordingProxy {
@@ -18,6 +21,11 @@ pub(crate) struct RecordingProxy {
 
 impl RecordingProxy {
     pub(crate) fn start(target: &ConnectTarget) -> RecordingProxy {
+        RecordingProxy::in_pieces(target, BUFFER)
+    }
+
+    /// Starts a proxy that sends at most this number of bytes at once, in both directions.
+    pub(crate) fn in_pieces(target: &ConnectTarget, piece: usize) -> RecordingProxy {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         let heard = Arc::new(Mutex::new(Vec::new()));
@@ -40,12 +48,11 @@ impl RecordingProxy {
                         first.lock().unwrap().push(bytes);
                         let _ = to_server.write_all(&bytes);
                     }
-                    let _ = std::io::copy(&mut from_client, &mut to_server);
-                    let _ = to_server.shutdown(Shutdown::Write);
+                    forward(from_client, to_server, piece, |_| {});
                 });
                 let all = Arc::clone(&all);
                 std::thread::spawn(move || {
-                    forward(server, client, |bytes| all.lock().unwrap()[number].extend(bytes))
+                    forward(server, client, piece, |bytes| all.lock().unwrap()[number].extend(bytes))
                 });
             }
         });
@@ -77,12 +84,17 @@ impl RecordingProxy {
     }
 }
 
-fn forward(mut from: TcpStream, mut to: TcpStream, mut note: impl FnMut(&[u8])) {
-    let mut buffer = [0; 16 * 1024];
+fn forward(mut from: TcpStream, mut to: TcpStream, piece: usize, mut note: impl FnMut(&[u8])) {
+    let mut buffer = vec![0; piece];
+    let _ = to.set_nodelay(true);
     while let Ok(count @ 1..) = from.read(&mut buffer) {
         note(&buffer[..count]);
         if to.write_all(&buffer[..count]).is_err() {
             break;
+        }
+        if piece < BUFFER {
+            // Otherwise the receiver reads several pieces at once.
+            std::thread::sleep(Duration::from_micros(200));
         }
     }
     let _ = to.shutdown(Shutdown::Write);

@@ -3,12 +3,11 @@
 
 use std::path::{Path, PathBuf};
 
-use nix::sys::signal::{Signal, kill};
+use nix::sys::signal::Signal;
 use nix::sys::statvfs::statvfs;
-use nix::unistd::Pid;
 
 use super::cluster::{Cluster, Node};
-use super::process::{self, as_server_user, children, is_alive};
+use super::process::{self, as_server_user, is_alive};
 use super::{Client, tools, wait};
 
 impl Node {
@@ -52,7 +51,7 @@ impl Node {
         text.lines().nth(6)?.split_whitespace().nth(1).map(str::to_owned)
     }
 
-    /// Stops all processes of the server, so that it hangs as with a dead disk or a cut cable. `go_on`
+    /// Stops all processes of the server, so that it hangs as with a dead disk or a cut cable. `resume`
     /// reverts it.
     pub(crate) fn freeze(&self) {
         self.signal_all(Signal::SIGSTOP);
@@ -62,13 +61,8 @@ impl Node {
         self.signal_all(Signal::SIGCONT);
     }
 
-    /// Sends a signal to all processes of the server. Some may have ended before.
     fn signal_all(&self, signal: Signal) {
-        let pid = self.postmaster_pid().expect("a running server");
-        let all = std::iter::once(pid).chain(children(pid));
-        all.for_each(|pid| {
-            let _ = kill(Pid::from_raw(pid), signal);
-        });
+        process::signal_with_children(self.postmaster_pid().expect("a running server"), signal);
     }
 
     /// Starts the server on its existing data, and waits until it accepts connections.
@@ -90,7 +84,7 @@ impl Node {
     fn pg_ctl(&self, arguments: &[&str]) {
         let mut command = as_server_user(&self.bin.join("pg_ctl"));
         command.arg("-D").arg(self.data()).arg("-s").args(arguments);
-        tools::run(&mut command).succeeded();
+        tools::run(&mut process::launched_by(&self.launcher, command)).succeeded();
     }
 
     /// Rebuilds the data directory as a standby of `primary`, and starts the server. `name`: its
@@ -98,8 +92,10 @@ impl Node {
     pub(crate) fn rebuild_as_standby(&self, primary: &Node, name: &str) {
         self.kill();
         std::fs::remove_dir_all(self.data()).unwrap();
-        let from =
-            format!("host=127.0.0.1 port={} user=postgres application_name={name}{}", primary.port, self.id);
+        let from = format!(
+            "host={} port={} user=postgres application_name={name}{}",
+            primary.host, primary.port, self.id
+        );
         let mut command = as_server_user(&tools::pg_bin().join("pg_basebackup"));
         command.arg("-D").arg(self.data()).args([
             "-R",

@@ -27,6 +27,7 @@ impl Slapd {
 
     /// Starts a server with further users.
     pub(crate) fn start_with(users: &[String]) -> Slapd {
+        super::tier::require_interop();
         let dir = process::server_dir("slapd");
         let path = dir.path().display().to_string();
         certificate(dir.path());

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
 use super::cluster::ConnectTarget;
+use super::tier;
 
 /// Output and success of a program that has ended.
 #[derive(Debug)]
@@ -44,7 +45,7 @@ pub(crate) fn own_tool(name: &str) -> PathBuf {
 
 pub(crate) fn run(command: &mut Command) -> CommandOutput {
     let name = command.get_program().to_owned();
-    command.output().unwrap_or_else(|error| panic!("{name:?}: {error}; run scripts/need server test")).into()
+    command.output().unwrap_or_else(|error| panic!("{name:?}: {error}; scripts/need installs it")).into()
 }
 
 /// Returns a psql command without startup file, which prints unaligned rows.
@@ -61,14 +62,14 @@ pub(crate) fn pgbench(server: &ConnectTarget) -> Command {
 
 /// Returns a command for a script of tests/clients, run by the Python that has psycopg.
 pub(crate) fn python(server: &ConnectTarget, script: &str) -> Command {
-    let mut command = Command::new(target_dir().join("venv/bin/python"));
+    let mut command = Command::new(installed("venv/bin/python"));
     command.arg(script_path(script));
     with_environment(command, server)
 }
 
 /// Returns a command that runs a program on a terminal and types `typed` at the password prompt.
 pub(crate) fn at_terminal(typed: &str, program: &Command) -> Command {
-    let mut command = Command::new(target_dir().join("venv/bin/python"));
+    let mut command = Command::new(installed("venv/bin/python"));
     command.arg(script_path("typed.py")).arg(typed).arg(program.get_program()).args(program.get_args());
     let set = program.get_envs().filter_map(|(name, value)| Some((name, value?)));
     command.envs(set).stdin(Stdio::null());
@@ -78,7 +79,7 @@ pub(crate) fn at_terminal(typed: &str, program: &Command) -> Command {
 /// Returns a command for a script of tests/clients, run by Node.js with node-postgres.
 pub(crate) fn node(server: &ConnectTarget, script: &str) -> Command {
     let mut command = Command::new("node");
-    command.arg(script_path(script)).env("NODE_PATH", target_dir().join("node/node_modules"));
+    command.arg(script_path(script)).env("NODE_PATH", installed("node/node_modules"));
     with_environment(command, server)
 }
 
@@ -107,7 +108,15 @@ fn script_path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/clients").join(name)
 }
 
-/// Returns cargo's target directory, where `scripts/need` installs the libraries of the clients.
+/// Returns the path of something that `scripts/need interop` has installed in cargo's target directory.
+#[track_caller]
+pub(crate) fn installed(name: &str) -> PathBuf {
+    tier::require_interop();
+    let path = target_dir().join(name);
+    assert!(path.exists(), "{} is missing: run scripts/need interop", path.display());
+    path
+}
+
 pub(crate) fn target_dir() -> &'static Path {
     Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap()
 }

@@ -157,19 +157,23 @@ fn simulation_with_same_seed_is_identical() {
     }
 }
 
-#[test]
-fn simulation_detects_injected_faults() {
-    /// Number of runs within which a fault must be detected.
-    const ENOUGH: u64 = 150;
-    let segment = set_up();
-    for mutation in Mutation::ALL {
-        let found = (1..=ENOUGH).find_map(|seed| {
-            let wrong = run(seed, segment, None, false).violation.is_none();
-            run(seed, segment, Some(mutation), false).violation.filter(|_| wrong).map(|text| (seed, text))
-        });
-        match found {
-            Some((seed, text)) => eprintln!("{mutation:?}: seed {seed}: {text}"),
-            None => panic!("{mutation:?} is not detected in {ENOUGH} runs"),
+mod long {
+    use super::*;
+
+    #[test]
+    fn simulation_detects_injected_faults() {
+        /// Number of runs within which a fault must be detected.
+        const ENOUGH: u64 = 150;
+        let segment = set_up();
+        for mutation in Mutation::ALL {
+            let found = (1..=ENOUGH).find_map(|seed| {
+                let wrong = run(seed, segment, None, false).violation.is_none();
+                run(seed, segment, Some(mutation), false).violation.filter(|_| wrong).map(|text| (seed, text))
+            });
+            match found {
+                Some((seed, text)) => eprintln!("{mutation:?}: seed {seed}: {text}"),
+                None => panic!("{mutation:?} is not detected in {ENOUGH} runs"),
+            }
         }
     }
 }

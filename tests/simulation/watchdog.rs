@@ -339,27 +339,31 @@ fn members_of_a_watchdog_agree_despite_faults() {
 /// existing leader, and a second until the host of a dead leader has refused a connection.
 const MAX_ELECTION_TICKS: u64 = 4 * SECOND;
 
-#[test]
-fn members_elect_a_new_leader_within_4_seconds() {
-    let mut slow = Vec::new();
-    let first = number("WATCHDOG_SEED");
-    for seed in first.map_or(0..500, |first| first..first + 1) {
-        let mut world = World::new(seed, 3);
-        let first = world.dice.below(3) as usize;
-        for id in (0..3).map(|id| (first + id) % 3) {
-            world.start(id);
-            (0..world.dice.below(3 * SECOND)).for_each(|_| world.tick());
+mod long {
+    use super::*;
+
+    #[test]
+    fn members_elect_a_new_leader_within_4_seconds() {
+        let mut slow = Vec::new();
+        let first = number("WATCHDOG_SEED");
+        for seed in first.map_or(0..500, |first| first..first + 1) {
+            let mut world = World::new(seed, 3);
+            let first = world.dice.below(3) as usize;
+            for id in (0..3).map(|id| (first + id) % 3) {
+                world.start(id);
+                (0..world.dice.below(3 * SECOND)).for_each(|_| world.tick());
+            }
+            world.run_until(15 * SECOND, "a first leader", World::is_united);
+            (0..world.dice.below(30 * SECOND)).for_each(|_| world.tick());
+            let leads = |process: &Process| process.watchdog.rows().0.leader();
+            let leader = world.processes[0].as_ref().and_then(leads).unwrap();
+            world.kill(leader);
+            let killed = world.now;
+            world.run_until(30 * SECOND, "another leader", World::is_united);
+            if world.now - killed > MAX_ELECTION_TICKS {
+                slow.push((seed, world.now - killed));
+            }
         }
-        world.run_until(15 * SECOND, "a first leader", World::is_united);
-        (0..world.dice.below(30 * SECOND)).for_each(|_| world.tick());
-        let leads = |process: &Process| process.watchdog.rows().0.leader();
-        let leader = world.processes[0].as_ref().and_then(leads).unwrap();
-        world.kill(leader);
-        let killed = world.now;
-        world.run_until(30 * SECOND, "another leader", World::is_united);
-        if world.now - killed > MAX_ELECTION_TICKS {
-            slow.push((seed, world.now - killed));
-        }
+        assert!(slow.is_empty(), "seeds that needed more than {MAX_ELECTION_TICKS} ticks: {slow:?}");
     }
-    assert!(slow.is_empty(), "seeds that needed more than {MAX_ELECTION_TICKS} ticks: {slow:?}");
 }

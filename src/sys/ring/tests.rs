@@ -1,5 +1,4 @@
 //! Tests of the ring with socket pairs: buffers and data are returned, shortages are reported.
-#![allow(unsafe_code)]
 
 use std::io::Write;
 use std::os::fd::AsRawFd;
@@ -7,8 +6,14 @@ use std::os::unix::net::UnixStream;
 
 use super::*;
 
-fn ring() -> Option<Ring> {
-    Ring::new(400).inspect_err(|e| eprintln!("no io_uring here: {e}")).ok()
+fn ring() -> Ring {
+    Ring::new(400).expect("a kernel that allows io_uring")
+}
+
+/// `scripts/test` skips the other tests of io_uring if this one fails.
+#[test]
+fn kernel_allows_io_uring() {
+    assert!(Ring::new(400).is_ok());
 }
 
 fn next(ring: &mut Ring) -> Completion {
@@ -23,7 +28,7 @@ fn next(ring: &mut Ring) -> Completion {
 
 #[test]
 fn missing_buffers_are_reported_and_no_data_is_lost() {
-    let Some(mut ring) = ring() else { return };
+    let mut ring = ring();
     let pairs: Vec<_> = (0..400).map(|_| UnixStream::pair().unwrap()).collect();
     for (number, (ours, peer)) in pairs.iter().enumerate() {
         (&mut &*peer).write_all(b"hello").unwrap();
@@ -53,7 +58,7 @@ fn missing_buffers_are_reported_and_no_data_is_lost() {
 
 #[test]
 fn lost_buffer_is_replaced() {
-    let Some(mut ring) = ring() else { return };
+    let mut ring = ring();
     let (ours, mut peer) = UnixStream::pair().unwrap();
     ring.receive(ours.as_raw_fd(), 7).unwrap();
     for _ in 0..1000 {
@@ -67,7 +72,7 @@ fn lost_buffer_is_replaced() {
 
 #[test]
 fn cancelled_send_returns_its_data() {
-    let Some(mut ring) = ring() else { return };
+    let mut ring = ring();
     let (ours, _peer) = UnixStream::pair().unwrap();
     ring.send(ours.as_raw_fd(), 3, vec![1; 8 << 20], 0).unwrap();
     ring.enter(Some(Duration::from_millis(10))).unwrap();
@@ -83,7 +88,7 @@ fn cancelled_send_returns_its_data() {
 
 #[test]
 fn ring_with_pending_requests_can_be_dropped() {
-    let Some(mut ring) = ring() else { return };
+    let mut ring = ring();
     let (ours, _peer) = UnixStream::pair().unwrap();
     ring.receive(ours.as_raw_fd(), 0).unwrap();
     ring.send(ours.as_raw_fd(), 0, vec![1; 8 << 20], 0).unwrap();

@@ -6,5 +6,7 @@ use std::path::Path;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|text: &str| {
-    let _ = pgbalancer::config::parse_text(text, Path::new("fuzz.conf"), &|_| Err(std::io::ErrorKind::NotFound.into()));
+    let _ = pgbalancer::config::parse_text(text, Path::new("fuzz.conf"), &|_| {
+        Err(std::io::ErrorKind::NotFound.into())
+    });
 });

@@ -7,5 +7,5 @@ use libfuzzer_sys::fuzz_target;
 mod sql;
 
 fuzz_target!(|bytes: &[u8]| {
-    let _ = pgbalancer::sql::facts(&sql::make(bytes));
+    let _ = pgbalancer::sql::parse_query(&sql::make(bytes));
 });

@@ -2,15 +2,23 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use pgbalancer::auth::hba::{self, Client, Host, Peer, Verdict};
+use pgbalancer::auth::hba::{self, Client, HbaMatch, Host, Peer};
 
 fuzz_target!(|text: &str| {
     let mut include = |name: &str| Ok(format!("{name} @{name}"));
     let Ok(rules) = hba::parse(text, "pool_hba.conf", &mut include) else { return };
-    for host in [Host::Unasked, Host::Nameless, Host::Named("a.example")] {
+    for host in [Host::NotLookedUp, Host::NoName, Host::Named("a.example")] {
         let peer = Peer::Ip("10.0.0.1".parse().expect("an address"));
-        let client = Client { peer, tls: true, user: "u", database: "d", is_physical_replication: false, host, interfaces: &Vec::new };
-        let verdict = rules.check(&client);
-        assert!(host == Host::Unasked || verdict != Verdict::HostWanted);
+        let client = Client {
+            peer,
+            tls: true,
+            user: "u",
+            database: "d",
+            is_physical_replication: false,
+            host,
+            interfaces: &Vec::new,
+        };
+        let found = rules.find_rule(&client);
+        assert!(host == Host::NotLookedUp || found != HbaMatch::NeedsHostName);
     }
 });

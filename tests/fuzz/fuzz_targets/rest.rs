@@ -2,25 +2,25 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
+use pgbalancer::api::rest::{AccessLevel, EventQuery, MatchedEndpoint, Peer, Policy, RequestHead};
 use pgbalancer::auth::token::Tokens;
-use pgbalancer::api::rest::{Feed, Found, Head, Need, Peer, Policy};
 
 fuzz_target!(|fields: (String, String, Option<String>, Option<String>, Option<String>, Option<String>)| {
     let (method, target, host, origin, authorization, last_event) = &fields;
-    let head = Head {
+    let head = RequestHead {
         method,
         target,
         host: host.as_deref(),
         origin: origin.as_deref(),
         authorization: authorization.as_deref(),
         last_event: last_event.as_deref(),
-        ..Head::default()
+        ..RequestHead::default()
     };
-    let policy = Policy { asks_for_tokens: true, hosts: Vec::new() };
+    let policy = Policy { requires_token: true, ..Policy::default() };
     let peer = Peer::Ip([192, 0, 2, 1].into());
     let _ = policy.check_host(&head, peer);
-    assert!(policy.admit(Need::Viewer, &head, peer, &Tokens::new(b"secret"), 0).is_err());
-    if let Ok(found) = Found::of(&head) {
-        let _ = (found.number(), Feed::of(&found, &head));
+    assert!(policy.authorize(AccessLevel::Viewer, &head, peer, &Tokens::new(b"secret"), 0).is_err());
+    if let Ok(found) = MatchedEndpoint::find(&head) {
+        let _ = (found.path_number(), EventQuery::parse(&found, &head));
     }
 });

@@ -10,9 +10,12 @@ const VERIFIER: &str = "SCRAM-SHA-256$1:W22ZaJ0SNY7soEsUEjb6gQ==$WG5d8oPm3OtcPnk
 fuzz_target!(|bytes: &[u8]| {
     let mut pieces = bytes.splitn(2, |byte| *byte == 0);
     let (first, last) = (pieces.next().unwrap_or_default(), pieces.next().unwrap_or_default());
-    for (is_plus, end_point) in [(false, None), (false, Some(b"hash".to_vec())), (true, Some(b"hash".to_vec()))] {
+    for (is_plus, end_point) in
+        [(false, None), (false, Some(b"hash".to_vec())), (true, Some(b"hash".to_vec()))]
+    {
         let Some(verifier) = Verifier::parse(VERIFIER) else { return };
-        let server = ServerExchange::from_verifier(verifier, "nonce".to_owned()).over(end_point);
+        let server =
+            ServerExchange::from_verifier(verifier, "nonce".to_owned()).with_channel_binding(end_point);
         if let Ok((server, _)) = server.client_first(is_plus, first) {
             assert!(server.client_final(last, &mut SaltedKeys::new()).is_err());
         }

@@ -12,7 +12,7 @@ fuzz_target!(|bytes: &[u8]| {
     let mut packet = (bytes.len() as u32 + 8).to_be_bytes().to_vec();
     packet.extend([0, 3, 0, 2]);
     packet.extend(bytes);
-    if let Ok(startup::First::Startup(found)) = startup::parse(&packet) {
+    if let Ok(startup::FirstPacket::Startup(found)) = startup::parse(&packet) {
         assert!((1..64).contains(&found.user.len()) && (1..64).contains(&found.database.len()));
     }
     let _ = frontend::query(bytes);

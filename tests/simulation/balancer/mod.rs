@@ -70,29 +70,6 @@ fn missed(compared: &[Compared], policy: usize, slack: f64) -> Vec<String> {
     compared.iter().flat_map(|one| one.missed(policy, slack)).collect()
 }
 
-#[test]
-fn balancer_meets_its_targets() {
-    let Some(seeds) = number("BALANCER_SEEDS") else {
-        let compared = compare(scenario::judged(), DEFAULT_SEEDS);
-        let ours = missed(&compared, OURS, 1.02);
-        assert!(ours.is_empty(), "{ours:#?}");
-        // The targets must be demanding: every other algorithm misses some of them.
-        for (policy, name) in POLICIES.iter().enumerate().skip(1) {
-            assert!(!missed(&compared, policy, 1.02).is_empty(), "{name}");
-        }
-        return;
-    };
-    let first = number("BALANCER_FIRST").unwrap_or(DEFAULT_SEEDS.start);
-    let seeds = first..first + seeds.max(2);
-    let (judged, others) =
-        (compare(scenario::judged(), seeds.clone()), compare(scenario::others(), seeds.clone()));
-    let text = table::render(&judged, &others, seeds.end - seeds.start);
-    eprintln!("{text}");
-    write(&text, &judged, first..first + 5);
-    let ours = missed(&judged, OURS, 1.0);
-    assert!(ours.is_empty(), "{ours:#?}");
-}
-
 /// Writes the tables and plots to doc/.
 fn write(tables: &str, judged: &[Compared], seeds: std::ops::Range<u64>) {
     const MARKS: [&str; 2] = ["<!-- tables: rendered -->\n", "<!-- tables end -->"];
@@ -122,5 +99,32 @@ fn balancer_runs_are_reproducible() {
     for (policy, name) in POLICIES.iter().enumerate() {
         let (first, second) = (measure_run(scenario, policy, 7), measure_run(scenario, policy, 7));
         assert_eq!((first.latencies, first.sent), (second.latencies, second.sent), "{name}");
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn balancer_meets_its_targets() {
+        let Some(seeds) = number("BALANCER_SEEDS") else {
+            let compared = compare(scenario::judged(), DEFAULT_SEEDS);
+            let ours = missed(&compared, OURS, 1.02);
+            assert!(ours.is_empty(), "{ours:#?}");
+            // The targets must be demanding: every other algorithm misses some of them.
+            for (policy, name) in POLICIES.iter().enumerate().skip(1) {
+                assert!(!missed(&compared, policy, 1.02).is_empty(), "{name}");
+            }
+            return;
+        };
+        let first = number("BALANCER_FIRST").unwrap_or(DEFAULT_SEEDS.start);
+        let seeds = first..first + seeds.max(2);
+        let (judged, others) =
+            (compare(scenario::judged(), seeds.clone()), compare(scenario::others(), seeds.clone()));
+        let text = table::render(&judged, &others, seeds.end - seeds.start);
+        eprintln!("{text}");
+        write(&text, &judged, first..first + 5);
+        let ours = missed(&judged, OURS, 1.0);
+        assert!(ours.is_empty(), "{ours:#?}");
     }
 }

@@ -1,0 +1,193 @@
+//! The alert rules and the Grafana dashboard in `packaging`, evaluated by a real Prometheus.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::process::Command;
+
+use serde_json::Value;
+
+use crate::cases::upgrade::UpgradeFixture;
+use crate::harness::certs::Authority;
+use crate::harness::prometheus::Prometheus;
+use crate::harness::recovery::source;
+use crate::harness::{Balancer, Client, Cluster, ConnectTarget, members, process, rest, tools, wait};
+use crate::hosts::failover::{ALL_PLACEHOLDERS, Scripts, conf, promote_command};
+
+/// Prometheus and the alerts that it has sent for a target.
+struct Alerts {
+    prometheus: Prometheus,
+    target: u16,
+    seen: BTreeSet<String>,
+}
+
+impl Alerts {
+    /// Waits until these alerts fire.
+    fn expect(&mut self, names: &[&str]) {
+        for name in names {
+            let name = format!("Pgbalancer{name}");
+            wait::until_true(&name, || self.prometheus.firing(self.target).contains(&name));
+            self.seen.insert(name);
+        }
+    }
+
+    /// Waits until no other alerts than these fire.
+    fn expect_only(&self, names: &[&str]) {
+        let expected: BTreeSet<String> = names.iter().map(|name| format!("Pgbalancer{name}")).collect();
+        wait::until_equal(expected, || self.prometheus.firing(self.target));
+    }
+}
+
+fn rules_path() -> PathBuf {
+    source("packaging/alert-rules.yml")
+}
+
+/// Returns the rules without their waiting times.
+fn immediate_rules() -> String {
+    let text = std::fs::read_to_string(rules_path()).unwrap();
+    let lines = text.lines().filter(|line| !line.trim_start().starts_with("for: "));
+    lines.collect::<Vec<_>>().join("\n") + "\n"
+}
+
+fn alert_names() -> BTreeSet<String> {
+    let text = std::fs::read_to_string(rules_path()).unwrap();
+    text.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")).map(str::to_owned).collect()
+}
+
+#[test]
+fn promtool_accepts_the_alert_rules() {
+    let checked = tools::run(Command::new("promtool").args(["check", "rules"]).arg(rules_path())).succeeded();
+    assert!(checked.out.contains(&format!("{} rules found", alert_names().len())), "{}", checked.out);
+}
+
+/// The documentation explains each alert.
+#[test]
+fn each_alert_is_documented() {
+    let text = std::fs::read_to_string(source("doc/monitoring.md")).unwrap();
+    for name in alert_names() {
+        let short = name.strip_prefix("Pgbalancer").unwrap();
+        assert!(text.lines().any(|line| line.starts_with('|') && line.contains(short)), "{short}");
+    }
+}
+
+#[test]
+fn real_fault_triggers_each_alert() {
+    let cluster = Cluster::private();
+    cluster.on_primary("postgres", "CREATE ROLE monitor SUPERUSER LOGIN");
+    cluster.catch_up();
+    let (scripts, authority) = (Scripts::new(), Authority::new());
+    let pair = authority.sign("server", "localhost", "DNS:localhost");
+    let permission = scripts.path("permission");
+    let failover = format!(
+        "until [ -e '{}' ]; do sleep 0.05; done\n{}\nexit 3",
+        permission.display(),
+        promote_command(&cluster)
+    );
+    let conf = conf(&cluster)
+        .set("sessions_per_child", "5")
+        .set("rest_api_enabled", "on")
+        .set("rest_api_exporter_metrics", "on")
+        .set("sr_check_user", "'monitor'")
+        .set("health_check_user", "'monitor'")
+        .set("auth_failure_delay", "0")
+        .set("ssl", "on")
+        .set("ssl_cert", &format!("'{}'", pair.cert.display()))
+        .set("ssl_key", &format!("'{}'", pair.key.display()))
+        .set("failover_command", &scripts.command("failover", ALL_PLACEHOLDERS, &failover));
+    let mut lonely = members::members(&conf, 3, &[]).into_iter().next().unwrap();
+    lonely.start_prepared();
+    let mut fixture = UpgradeFixture { balancer: Balancer::start(conf) };
+    let target = fixture.balancer.target("postgres");
+    let ports = [fixture.balancer.rest_port(), lonely.rest_port()];
+    let prometheus = Prometheus::start(&immediate_rules(), &ports);
+    let mut alerts = Alerts { prometheus, target: ports[1], seen: BTreeSet::new() };
+    alerts.expect(&["NoQuorum"]);
+    drop(lonely);
+    alerts.target = ports[0];
+    alerts.expect(&["CertificateExpires"]);
+    alerts.expect_only(&["CertificateExpires"]);
+    cause_client_alerts(&mut alerts, &target);
+    cause_configuration_alerts(&mut alerts, &mut fixture.balancer);
+    cause_replication_alerts(&mut alerts, &cluster);
+    check_dashboard(&alerts.prometheus);
+
+    let mut writer = Client::connect(&target);
+    cluster.nodes[0].kill();
+    writer.simple("CREATE TABLE t (n int)").send();
+    alerts.expect(&["NodeDown", "ClientsWaiting"]);
+    process::write(&permission, "");
+    writer.read_until_ready().succeeded();
+    alerts.expect(&["Failover", "ScriptFailed"]);
+
+    fixture.upgrade();
+    alerts.expect(&["UpgradeUnfinished"]);
+    writer.terminate();
+    drop(fixture);
+    alerts.expect(&["Down"]);
+    assert_eq!(alerts.seen, alert_names());
+}
+
+fn cause_client_alerts(alerts: &mut Alerts, target: &ConnectTarget) {
+    let mut client = Client::connect(target);
+    client.query("SELECT pg_sleep(1.1)").succeeded();
+    alerts.expect(&["SlowStatements"]);
+    client.query("SELECT 1/0").error().unwrap();
+    alerts.expect(&["AbortedTransactions"]);
+    for _ in 0..35 {
+        assert!(Client::try_connect(&target.with_user("nobody"), &[]).is_err());
+    }
+    alerts.expect(&["FailedLogins"]);
+    client.query("PGPOOL PAUSE").succeeded();
+    alerts.expect(&["Paused", "NotReady"]);
+    client.query("PGPOOL RESUME").succeeded();
+    let others: Vec<Client> = (0..8).map(|_| Client::connect(target)).collect();
+    alerts.expect(&["ManyClients"]);
+    others.into_iter().for_each(Client::terminate);
+}
+
+fn cause_configuration_alerts(alerts: &mut Alerts, balancer: &mut Balancer) {
+    balancer.rewrite(|conf| conf.set("num_init_children", "'many'"));
+    rest::post(balancer, "/api/v1/control/reload", "");
+    alerts.expect(&["ReloadFailed"]);
+    balancer.rewrite(|conf| conf.set("num_init_children", "3"));
+    rest::post(balancer, "/api/v1/control/reload", "").success_json();
+    alerts.expect(&["RestartPending"]);
+    assert!(!alerts.prometheus.firing(alerts.target).contains("PgbalancerReloadFailed"));
+}
+
+fn cause_replication_alerts(alerts: &mut Alerts, cluster: &Cluster) {
+    cluster.on_node(2, "postgres", "SELECT pg_wal_replay_pause()");
+    for _ in 0..7 {
+        // Fills a segment of 16 MiB.
+        cluster.on_primary(
+            "postgres",
+            "SELECT pg_logical_emit_message(false, 'a', 'b'); SELECT pg_switch_wal()",
+        );
+    }
+    alerts.expect(&["ReplicationDelay"]);
+    cluster.on_node(2, "postgres", "SELECT pg_wal_replay_resume()");
+    cluster.on_primary("postgres", "ALTER ROLE monitor NOLOGIN");
+    cluster.catch_up();
+    for node in 0..3 {
+        let sql = "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE usename = 'monitor'";
+        cluster.on_node(node, "postgres", sql);
+    }
+    alerts.expect(&["ReplicationDelayUnknown", "HealthCheckFailed"]);
+    cluster.on_primary("postgres", "ALTER ROLE monitor LOGIN");
+    wait::until_true("the replication check", || {
+        !alerts.prometheus.firing(alerts.target).contains("PgbalancerReplicationDelayUnknown")
+    });
+}
+
+/// Checks that each panel of the dashboard has data.
+fn check_dashboard(prometheus: &Prometheus) {
+    let text = std::fs::read_to_string(source("packaging/grafana-dashboard.json")).unwrap();
+    let dashboard: Value = serde_json::from_str(&text).unwrap();
+    let targets =
+        dashboard["panels"].as_array().unwrap().iter().flat_map(|panel| panel["targets"].as_array());
+    for expression in targets.flatten().filter_map(|target| target["expr"].as_str()) {
+        let query = expression.replace("$instance", ".*").replace("$__rate_interval", "1m");
+        // These features are off.
+        let is_optional = ["_cache_", "_mqtt_"].iter().any(|part| expression.contains(part));
+        assert!(prometheus.count(&query) > 0 || is_optional, "{expression}");
+    }
+}

@@ -1,0 +1,14 @@
+//! Tests of `make test-interop`: other programs, and other versions of PostgreSQL.
+
+mod alerts;
+mod auth_matrix;
+mod dashboard;
+mod etcd_election;
+mod init_script;
+mod memcached;
+mod mqtt;
+mod newer_syntax;
+mod pcp;
+mod random_sequences;
+mod versions;
+mod wal_positions;

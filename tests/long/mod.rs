@@ -1,0 +1,3 @@
+//! Tests of `make test-long`, which take too long for each change.
+
+mod rest_schema;
