@@ -513,7 +513,7 @@ fn pcp_password_can_be_typed_at_a_terminal() {
 fn own_pcp_tools_print_the_same_help_and_option_errors() {
     let own = pcp::own_tools();
     let mut tools = 0;
-    let names = std::fs::read_dir(&own).unwrap().map(|entry| entry.unwrap().file_name());
+    let names = std::fs::read_dir("/usr/sbin").unwrap().map(|entry| entry.unwrap().file_name());
     for name in names.filter(|name| name.to_string_lossy().starts_with("pcp_")) {
         for option in ["--help", "-?", "--version", "-V", "--nonsense", "-Z", "-h", "-m"] {
             let output = [Path::new("/usr/sbin"), own.as_path()].map(|tools| {

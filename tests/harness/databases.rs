@@ -30,9 +30,16 @@ pub(super) fn drop_at_end(target: ConnectTarget) {
 
 impl Drop for Database {
     fn drop(&mut self) {
-        if !HAS_FAILED.load(Ordering::Relaxed) {
-            let sql = format!("DROP DATABASE IF EXISTS {} WITH (FORCE)", self.0.database);
-            Client::connect(&self.0.with_database("postgres")).query(&sql).succeeded();
+        if HAS_FAILED.load(Ordering::Relaxed) {
+            return;
         }
+        let name = &self.0.database;
+        let mut client = Client::connect(&self.0.with_database("postgres"));
+        // FORCE does not end prepared transactions.
+        let prepared = format!("SELECT quote_literal(gid) FROM pg_prepared_xacts WHERE database = '{name}'");
+        for gid in client.query(&prepared).succeeded().rows().into_iter().flatten().flatten() {
+            Client::connect(&self.0).query(&format!("ROLLBACK PREPARED {gid}")).succeeded();
+        }
+        client.query(&format!("DROP DATABASE IF EXISTS {name} WITH (FORCE)")).succeeded();
     }
 }
