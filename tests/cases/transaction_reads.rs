@@ -109,7 +109,7 @@ fn reads_of_a_transaction_stay_on_one_standby() {
 
 #[test]
 fn start_transaction_keeps_its_command_tag() {
-    let fixture = Fixture::new("tx_tag", |conf| reads_on_node_1(conf));
+    let fixture = Fixture::new("tx_tag", reads_on_node_1);
     let mut client = fixture.client();
     for is_extended in [false, true] {
         for begin in ["START TRANSACTION", "start transaction read only", "BEGIN"] {

@@ -22,7 +22,7 @@ fuzz_target!(|bytes: &[u8]| {
     }
     // Skip high iteration counts: they only cost time.
     if !first.windows(4).any(|at| at[..2] == *b"i=" && at[2..].iter().all(u8::is_ascii_digit)) {
-        let (client, _) = ClientExchange::start("secret", Binding::Impossible, "nonce".to_owned());
+        let (client, _) = ClientExchange::start("secret", Binding::NoTls, "nonce".to_owned());
         if let Ok((client, _)) = client.server_first(first, &mut SaltedKeys::new()) {
             assert!(client.server_final(last).is_err());
         }
