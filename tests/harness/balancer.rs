@@ -24,7 +24,11 @@ pub(crate) struct Conf {
 
 impl Conf {
     /// Creates the configuration that users are advised to run, with all nodes of a cluster and a small pool.
+    /// pgpool-II has no such settings, so it gets those of `drop_in`.
     pub(crate) fn of(cluster: &Cluster) -> Conf {
+        if matches!(Program::under_test(), Program::Pgpool(_)) {
+            return Conf::drop_in(cluster);
+        }
         Conf::drop_in(cluster)
             .set("num_init_children", "2")
             .set("sessions_per_child", "100")

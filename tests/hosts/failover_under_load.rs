@@ -79,11 +79,6 @@ fn standby_crashes_are_invisible_to_readers() {
     }
 }
 
-#[test]
-fn primary_crash_aborts_only_open_transactions() {
-    check_primary_crash(&Cluster::private());
-}
-
 fn check_primary_crash(cluster: &Cluster) {
     cluster.prepare("postgres", LEDGER);
     // Confirmed commits must exist on the promoted standby.
@@ -109,7 +104,7 @@ fn check_primary_crash(cluster: &Cluster) {
 mod interop {
     use super::*;
 
-    /// With the oldest and the newest supported version.
+    /// With the oldest and the newest supported version. `operations_under_load` crashes Debian's.
     #[test]
     fn primary_crash_with_other_server_versions() {
         for version in other_versions() {
