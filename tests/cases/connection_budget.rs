@@ -141,7 +141,6 @@ fn waiting_read_moves_to_a_node_with_a_free_connection() {
     let database = shared().database("waiting_read");
     let balancer = start(|conf| {
         conf.with_fixed_read_node()
-            .with_fixed_read_node()
             .weights([0, 1, 1])
             .set("num_init_children", "1")
             .set("default_pool_size", "1")

@@ -66,8 +66,10 @@ fn session_keeps_its_load_balance_node() {
 
 #[test]
 fn statement_level_load_balance_uses_every_node() {
-    let fixture =
-        Fixture::new("statement", |conf| conf.weights([1, 1, 1]).set("statement_level_load_balance", "on"));
+    let fixture = Fixture::new("statement", |conf| {
+        // Other tests write all the time, so `global` could keep all reads on the primary.
+        conf.weights([1, 1, 1]).set("statement_level_load_balance", "on").set("read_after_write", "off")
+    });
     let since = fixture.log_positions();
     let mut client = fixture.client();
     for _ in 0..60 {
