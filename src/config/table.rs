@@ -436,6 +436,10 @@ parameters! {
             "Command to run after a backend was detached.";
         failover_by_sql: bool = switch(false), Reload,
             "Promotes a standby by SQL if there is no failover_command (pgbalancer only).";
+        failover_max_loss_bytes: i64 = bytes(1_048_576, 0, i64::MAX), Reload,
+            "WAL that failover_by_sql may lose with asynchronous replication (pgbalancer only).";
+        failover_max_loss_time: Duration = seconds(5, 0, INT_MAX), Reload,
+            "Time of commits that failover_by_sql may lose with asynchronous replication (pgbalancer only).";
         server_restart_command: String = text(""), Reload,
             "Command to restart the old primary in a switchover; '': pg_ctl on its host (pgbalancer only).";
         failback_command: String = text(""), Reload,

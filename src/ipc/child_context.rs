@@ -89,6 +89,8 @@ pub struct Files {
     pub pcp: PathBuf,
     /// Key of encrypted passwords; the file may be missing.
     pub key: PathBuf,
+    /// Record of the last primary; the file may be missing. `-D` keeps it, because it protects commits.
+    pub primary_record: PathBuf,
 }
 
 /// A listening socket, shared by all processes of a role.

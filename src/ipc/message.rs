@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 pub use crate::admin::StopMode;
 use crate::admin::{DatabaseChange, ReloadReport, SessionId, StatementFingerprint, Weight};
 use crate::cluster::failover;
+use crate::cluster::probe::succession::Record;
 use crate::pool::{IdleFilter, YieldRequest};
 use crate::shm::EventNote;
 use crate::sys::socket::{receive_packet, send_packet};
@@ -99,6 +100,8 @@ pub enum Request {
     InvalidateCache,
     /// Record an event. The only request without a reply.
     NoteEvent(EventNote),
+    /// Keep this record of the replication check for the next failover. Not answered.
+    NoteRecord(Box<Record>),
 }
 
 /// The reply to a request.
@@ -173,6 +176,8 @@ pub enum ChildCommand {
     ExitIfIdle,
     /// For the replication check: check the nodes now.
     CheckNodes,
+    /// For the replication check: accept this node as the next primary.
+    AcceptPrimary(NodeId),
     /// For the watchdog process: propose a change of a node to the other members.
     Propose(Proposal),
     /// For workers: node states or query holds have changed; retry the sessions that wait for this.

@@ -4,4 +4,5 @@
 
 pub mod auth_query;
 pub mod client;
+pub mod conninfo;
 pub mod stream;

@@ -13,6 +13,7 @@ pub mod mqtt;
 mod node_queries;
 mod online_recovery;
 pub mod pcp;
+mod record_writer;
 mod reloading_file;
 pub mod replication_check;
 pub mod rest;

@@ -8,16 +8,24 @@ use std::time::Duration;
 use super::background_tasks::BackgroundTasks;
 use crate::auth::pool_passwd::Secret;
 use crate::cluster::health;
-use crate::cluster::probe::query::query_node;
+use crate::cluster::probe::query::{query_history, query_node};
+use crate::cluster::probe::succession::Branch;
 use crate::cluster::probe::{Answer, Reply};
 use crate::log;
 use crate::pgclient::client::{Client, ClientError, Target};
 use crate::types::NodeId;
 
-/// How to connect to a node.
-pub(super) struct Job {
+/// An account on a node.
+pub(super) struct Login {
     pub(super) target: Target,
     pub(super) secret: Option<Secret>,
+}
+
+/// How to connect to a node.
+pub(super) struct Job {
+    pub(super) login: Login,
+    /// Reads the timeline history if the other login may not.
+    pub(super) admin: Option<Login>,
     /// Limit for the login, and again for the queries.
     pub(super) limit: Duration,
 }
@@ -30,10 +38,16 @@ pub(super) struct NodeQueries {
     epoch: u64,
 }
 
+/// A connection, and the last timeline of its server. A history changes only with a restart.
+struct Connection {
+    client: Client,
+    branch: Option<Branch>,
+}
+
 #[derive(Default)]
 struct NodeState {
     busy: bool,
-    client: Option<Client>,
+    client: Option<Connection>,
     /// Reply with the last error, until the node answers again.
     failing: Option<Reply>,
 }
@@ -41,7 +55,7 @@ struct NodeState {
 struct Finished {
     id: NodeId,
     epoch: u64,
-    client: Option<Client>,
+    client: Option<Connection>,
     outcome: Result<Answer, ClientError>,
 }
 
@@ -117,7 +131,7 @@ impl AsFd for NodeQueries {
 }
 
 impl Finished {
-    fn of(id: NodeId, epoch: u64, client: Option<Client>, job: &Job) -> Finished {
+    fn of(id: NodeId, epoch: u64, client: Option<Connection>, job: &Job) -> Finished {
         match query_or_reconnect(client, job) {
             Ok((client, answer)) => Finished { id, epoch, client: Some(client), outcome: Ok(answer) },
             Err(error) => Finished { id, epoch, client: None, outcome: Err(error) },
@@ -140,13 +154,35 @@ fn failure(node: NodeId, error: ClientError) -> Reply {
 }
 
 /// Queries over the kept connection; if that fails, as the server may have restarted, over a new one.
-fn query_or_reconnect(kept: Option<Client>, job: &Job) -> Result<(Client, Answer), ClientError> {
-    if let Some(mut client) = kept
-        && let Ok(answer) = query_node(&mut client, job.limit)
+fn query_or_reconnect(kept: Option<Connection>, job: &Job) -> Result<(Connection, Answer), ClientError> {
+    if let Some(mut connection) = kept
+        && let Ok(answer) = connection.query(job)
     {
-        return Ok((client, answer));
+        return Ok((connection, answer));
     }
-    let mut client = Client::connect(&job.target, job.secret.as_ref(), job.limit)?;
-    let answer = query_node(&mut client, job.limit)?;
-    Ok((client, answer))
+    let mut connection = Connection { client: job.login.connect(job.limit)?, branch: None };
+    let answer = connection.query(job)?;
+    Ok((connection, answer))
+}
+
+impl Login {
+    fn connect(&self, limit: Duration) -> Result<Client, ClientError> {
+        Client::connect(&self.target, self.secret.as_ref(), limit)
+    }
+}
+
+impl Connection {
+    fn query(&mut self, job: &Job) -> Result<Answer, ClientError> {
+        let answer = query_node(&mut self.client, job.limit)?;
+        let Some(Branch { timeline, .. }) = answer.branch() else { return Ok(answer) };
+        if self.branch.as_ref().is_none_or(|known| known.timeline != timeline) {
+            let as_admin = || {
+                let mut client = job.admin.as_ref()?.connect(job.limit).ok()?;
+                query_history(&mut client, timeline, job.limit).ok()?
+            };
+            let history = query_history(&mut self.client, timeline, job.limit)?.or_else(as_admin);
+            self.branch = Some(Branch { timeline, history });
+        }
+        Ok(Answer { history: self.branch.as_ref().and_then(|branch| branch.history.clone()), ..answer })
+    }
 }

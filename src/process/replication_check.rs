@@ -10,10 +10,12 @@ use std::time::{Duration, Instant};
 
 use super::check_login;
 use super::delay_source::DelaySource;
-use super::node_queries::{Job, NodeQueries};
+use super::node_queries::{Job, Login, NodeQueries};
+use super::record_writer::RecordWriter;
 use super::statistics::Statistics;
 use crate::auth::pool_passwd::PoolPasswd;
-use crate::cluster::failover::{self, Cause};
+use crate::cluster::failover::{self, Cause, ServerLogin};
+use crate::cluster::probe::succession::{Policy, Record};
 use crate::cluster::probe::{
     Answer, CheckInterval, CheckedNode, Findings, Reply, Round, Rules, Tracker, external_delay_messages,
 };
@@ -52,6 +54,7 @@ struct Check {
     node_queries: NodeQueries,
     delays: DelaySource,
     tracker: Tracker,
+    record_writer: RecordWriter,
     check_interval: CheckInterval,
     round: Option<Round>,
     /// Start of the last round.
@@ -73,12 +76,15 @@ struct Check {
 
 impl Check {
     fn new(context: ChildContext) -> io::Result<Check> {
+        let path = context.files.primary_record.clone();
+        let record = Record::load(&path).inspect_err(|why| log!(Warning, "{why}")).unwrap_or_default();
         let mut check = Check {
             signals: Signals::new()?,
+            record_writer: RecordWriter::start(path, record.clone())?,
             passwords: PoolPasswd::default(),
             node_queries: NodeQueries::new()?,
             delays: DelaySource::new()?,
-            tracker: Tracker::default(),
+            tracker: Tracker::with_record(record),
             check_interval: CheckInterval::default(),
             round: None,
             last_round_start: None,
@@ -114,6 +120,10 @@ impl Check {
                 match incoming {
                     FromSupervisor::Disconnected => return Ok(()),
                     FromSupervisor::Command(ChildCommand::CheckNodes) => self.is_round_requested = true,
+                    FromSupervisor::Command(ChildCommand::AcceptPrimary(node)) => {
+                        self.tracker.accept(node, clock::unix_seconds());
+                        self.is_round_requested = true;
+                    }
                     _ => (),
                 }
             }
@@ -275,6 +285,10 @@ impl Check {
             probe.connections = self.available_connections(&nodes, *id);
         }
         self.check_interval.note_round(findings.primary_uncertain, now);
+        self.record_writer.write(self.tracker.record(), self.context.config.failover_by_sql);
+        if self.context.config.failover_by_sql {
+            self.request(&Request::NoteRecord(Box::new(self.tracker.record().clone())));
+        }
         self.apply(findings);
         self.learn_position(&nodes, current);
     }
@@ -319,6 +333,7 @@ impl Check {
             delay_threshold,
             delay_threshold_micros,
             detach_false_primary: config.detach_false_primary,
+            is_sole_promoter: Policy::configured(config).is_sole_promoter,
             leadership: match is_aurora(config) {
                 true => Leadership::Unmanaged,
                 false => self.context.segment.leadership(),
@@ -349,6 +364,9 @@ impl Check {
         if let Some(node) = findings.returned_primary {
             let is_latest = findings.is_returned_latest;
             self.request(&Request::Failover(failover::Request::PrimaryReturned { node, is_latest }));
+        }
+        if let Some(report) = findings.report {
+            self.request(&Request::Failover(failover::Request::Report(report)));
         }
         findings.events.into_iter().for_each(|event| self.request(&Request::NoteEvent(event)));
         for (node, reason) in findings.dead_standbys {
@@ -404,10 +422,14 @@ fn period(config: &Config) -> Duration {
 }
 
 fn job(config: &Config, passwords: &PoolPasswd, backend: &Backend) -> Job {
-    let user = config.sr_check_user.clone();
+    let login = |user: &str, password: &str, database: &str| Login {
+        secret: check_login::secret(passwords, user, password),
+        target: check_login::target(backend, user.to_owned(), database),
+    };
+    let admin = Some(ServerLogin::configured(config)).filter(|admin| admin.user != config.sr_check_user);
     Job {
-        secret: check_login::secret(passwords, &user, &config.sr_check_password),
-        target: check_login::target(backend, user, &config.sr_check_database),
+        login: login(&config.sr_check_user, &config.sr_check_password, &config.sr_check_database),
+        admin: admin.map(|admin| login(&admin.user, &admin.password, &admin.database)),
         limit: check_login::connect_limit(config, backend),
     }
 }

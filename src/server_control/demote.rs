@@ -5,11 +5,13 @@ use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::follow::wait_streaming;
+use super::sql_servers::{Failure, RELOAD};
 use super::{
-    MIN_VERSION, POLL_INTERVAL, ServerControl, TaskError, constant, is_in_recovery, value, value_within,
+    MIN_VERSION, POLL_INTERVAL, ServerControl, Servers, TaskError, constant, is_in_recovery, promote, value,
+    value_within,
 };
 use crate::pgclient::client::{Client, ClientError};
+use crate::pgclient::conninfo::Fence;
 use crate::types::NodeId;
 
 /// Limit for a checkpoint. Without it, the stop of the primary would take as long while clients are waiting.
@@ -18,6 +20,9 @@ const CHECKPOINT_LIMIT: Duration = Duration::from_secs(60);
 const CONNECTION_LIMIT: Duration = Duration::from_secs(15);
 /// Limit for the stop of the primary and the replay of its WAL.
 const STOP_LIMIT: Duration = Duration::from_secs(20);
+
+/// How long the old primary may take until it accepts connections again.
+const RESTART_TIME: Duration = Duration::from_secs(60);
 
 const IS_SUPERUSER: &str = "SELECT rolsuper FROM pg_catalog.pg_roles WHERE rolname = current_user";
 /// Written by PostgreSQL when it starts as a standby, and removed by a promotion.
@@ -39,8 +44,7 @@ impl ServerControl {
             return unable(format!("user \"{}\" is not a superuser: set recovery_user", self.login.user));
         }
         let mut standby = self.connect(new)?;
-        let until = Instant::now() + CONNECTION_LIMIT;
-        wait_streaming(&mut standby, None, until).map_err(|why| format!("node {new}: {why}"))?;
+        wait_streaming(&mut standby).map_err(|why| format!("node {new}: {why}"))?;
         for (node, client) in [(old, &mut primary), (new, &mut standby)] {
             let ended = client.rows("CHECKPOINT", CHECKPOINT_LIMIT);
             ended.map_err(|error| format!("checkpoint of node {node}: {error}"))?;
@@ -54,7 +58,7 @@ impl ServerControl {
         let mut standby = self.connect(new)?;
         let written = value(&mut primary, "SELECT pg_catalog.pg_current_wal_insert_lsn()");
         let written = written.map_err(|error| format!("node {old}: {error}"))?;
-        self.point_old_primary(&mut primary, old, &mut standby, new)?;
+        self.point_old_primary(&mut primary, old, new, None).map_err(|failure| failure.text)?;
         let stopped = self.restart(&mut primary, restart).and_then(|()| {
             wait_for_all_wal(&mut standby, &written).map_err(|why| format!("node {new}: {why}"))
         });
@@ -64,17 +68,35 @@ impl ServerControl {
         })
     }
 
+    /// Makes the old primary writable again, unless the other node was promoted after all.
+    pub(super) fn restore(
+        &self,
+        servers: &mut dyn Servers,
+        old: NodeId,
+        new: NodeId,
+    ) -> Result<(), TaskError> {
+        let role = self.try_connect(new).and_then(|mut client| is_in_recovery(&mut client));
+        if let Ok(false) = role {
+            return Err(format!("node {new} is the primary").into());
+        }
+        let until = Instant::now() + RESTART_TIME;
+        while self.try_connect(old).is_err() && Instant::now() < until {
+            thread::sleep(POLL_INTERVAL);
+        }
+        Ok(promote(servers, old, self.policy.is_sole_promoter)?)
+    }
+
+    /// Restarts a former primary as a standby. A clean stop would write a checkpoint that the new primary lacks.
+    pub(super) fn rejoin(&self, client: &mut Client, old: NodeId, new: NodeId) -> Result<(), Failure> {
+        // The fence stays until the server has started as a standby.
+        self.point_old_primary(client, old, new, Some(Fence::Writes))?;
+        self.say(&format!("node {old} has no WAL that node {new} lacks: restarting it as a standby"));
+        Ok(restart_itself(client, "immediate")?)
+    }
+
     fn restart(&self, primary: &mut Client, command: &str) -> Result<(), String> {
         if command.is_empty() {
-            let bin = value(primary, "SELECT setting FROM pg_catalog.pg_config WHERE name = 'BINDIR'");
-            let data = value(primary, "SELECT pg_catalog.current_setting('data_directory')");
-            let (bin, data) = (bin.map_err(|e| e.to_string())?, data.map_err(|e| e.to_string())?);
-            return match run_on_server(primary, &restart_line(&bin, &data)) {
-                // The server may stop before it answers. Whether it stops is seen by its last WAL.
-                Err(ClientError::Closed | ClientError::Io(_)) => Ok(()),
-                Err(ClientError::Server { code, .. }) if code == ADMIN_SHUTDOWN => Ok(()),
-                other => other.map_err(|error| error.to_string()),
-            };
+            return restart_itself(primary, "fast").map_err(|error| error.to_string());
         }
         run_on_server(primary, MARK).map_err(|error| error.to_string())?;
         self.run_here(command)
@@ -115,16 +137,46 @@ impl ServerControl {
     }
 }
 
+/// Waits until a standby streams. It may just have lost the connection.
+fn wait_streaming(client: &mut Client) -> Result<(), String> {
+    const IS_STREAMING: &str =
+        "SELECT count(*) > 0 FROM pg_catalog.pg_stat_wal_receiver WHERE status = 'streaming'";
+    let (until, mut is_reloaded) = (Instant::now() + CONNECTION_LIMIT, false);
+    let mut query = |query| value(client, query).map_err(|error| error.to_string());
+    while query(IS_STREAMING)? != "t" {
+        if Instant::now() >= until {
+            return Err("it does not stream; its log has the reason".to_owned());
+        }
+        if !std::mem::replace(&mut is_reloaded, true) {
+            query(RELOAD)?;
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+    Ok(())
+}
+
+/// Lets a server restart itself as a standby, with this shutdown mode of `pg_ctl`.
+fn restart_itself(client: &mut Client, mode: &str) -> Result<(), ClientError> {
+    let bin = value(client, "SELECT setting FROM pg_catalog.pg_config WHERE name = 'BINDIR'")?;
+    let data = value(client, "SELECT pg_catalog.current_setting('data_directory')")?;
+    match run_on_server(client, &restart_line(&bin, &data, mode)) {
+        // The server may stop before it answers.
+        Err(ClientError::Closed | ClientError::Io(_)) => Ok(()),
+        Err(ClientError::Server { code, .. }) if code == ADMIN_SHUTDOWN => Ok(()),
+        other => other,
+    }
+}
+
 /// Returns the command line that restarts the server as a standby, without waiting for the result.
 ///
 /// A server that stops ends its sessions with all their programs, also the shell that runs this line: it must ignore
 /// the signal. systemd would kill a server that its own service has started, so there the server only stops.
-fn restart_line(bin: &str, data: &str) -> String {
+fn restart_line(bin: &str, data: &str, mode: &str) -> String {
     let [program, data] = [&format!("{bin}/pg_ctl"), data].map(quote_word);
     format!(
         "trap '' HUP INT QUIT TERM; test -x {program} && {MARK} || exit 1; action=restart; \
          if grep -qs 'postgres[^/]*[.]service' /proc/self/cgroup; then action=stop; fi; \
-         {program} $action -s -m fast -D {data} </dev/null &"
+         {program} $action -s -m {mode} -D {data} </dev/null &"
     )
 }
 
@@ -182,7 +234,7 @@ mod tests {
         fs::write(&program, "#!/bin/sh\nkill -TERM 0\n: >stopped\n").unwrap();
         fs::set_permissions(&program, Permissions::from_mode(0o755)).unwrap();
         let mut shell = Command::new("/bin/sh");
-        shell.arg("-c").arg(restart_line(path, path) + " wait").current_dir(&dir).process_group(0);
+        shell.arg("-c").arg(restart_line(path, path, "fast") + " wait").current_dir(&dir).process_group(0);
         assert!(shell.status().unwrap().success());
         assert!(dir.path().join("stopped").exists() && dir.path().join("standby.signal").exists());
     }

@@ -3,10 +3,11 @@
 //! Executes the tasks that the failover manager decides on. Each one blocks, so it runs in a process of its own
 //! (`supervisor::server_task`). Its output is logged line by line; the last line is the result.
 
-mod conninfo;
 mod demote;
-mod follow;
-mod promote;
+mod reconcile;
+mod replace;
+mod servers;
+mod sql_servers;
 
 use std::fs::File;
 use std::io::Write;
@@ -15,14 +16,22 @@ use std::time::Duration;
 
 use crate::auth::pool_passwd::Secret;
 use crate::cluster::failover::{ServerLogin, ServerTask};
+use crate::cluster::probe::succession::{Policy, Record, Refusal};
 use crate::config::Backend;
 use crate::pgclient::client::{Client, ClientError, Limits, Target};
 use crate::types::NodeId;
+
+pub use reconcile::{Reconciliation, reconcile};
+pub use replace::{promote, replace_primary};
+pub use servers::{ChangeError, Servers};
+use sql_servers::SqlServers;
 
 /// Exit code of a task that failed.
 pub const FAILED: i32 = 1;
 /// Exit code of a task that this login or server does not allow. It has changed nothing.
 pub const UNABLE: i32 = 2;
+/// Exit code of a failover that has promoted no server. The result is a [`Refusal`] in JSON.
+pub const REFUSED: i32 = 3;
 
 /// Limit for a query that needs no work. A server under full load may take seconds for it.
 const LIMIT: Duration = Duration::from_secs(5);
@@ -38,6 +47,7 @@ const MIN_VERSION: u32 = 13;
 enum TaskError {
     Failed(String),
     Unable(String),
+    Refused(Refusal),
 }
 
 impl From<String> for TaskError {
@@ -46,44 +56,58 @@ impl From<String> for TaskError {
     }
 }
 
-/// Servers of the cluster, and the login for them.
+/// Servers of the cluster, and all that a task needs to know about them.
 #[derive(Debug)]
 pub struct ServerControl {
-    backends: Vec<Backend>,
-    login: ServerLogin,
-    secret: Option<Secret>,
-    output: File,
+    pub backends: Vec<Backend>,
+    /// Nodes that are attached.
+    pub usable: Vec<NodeId>,
+    pub record: Record,
+    pub policy: Policy,
+    pub login: ServerLogin,
+    pub secret: Option<Secret>,
+    /// Gets progress and result.
+    pub output: File,
 }
 
 impl ServerControl {
-    /// Creates the control of these servers. `output` gets progress and result.
-    pub fn new(
-        backends: Vec<Backend>,
-        login: ServerLogin,
-        secret: Option<Secret>,
-        output: File,
-    ) -> ServerControl {
-        ServerControl { backends, login, secret, output }
-    }
-
     /// Executes a task and returns the exit code of its process.
     pub fn run(&self, task: &ServerTask) -> i32 {
         let done = |()| "done".to_owned();
+        let servers = &mut SqlServers::new(self);
         let result = match task {
             ServerTask::Prepare { old, new } => self.prepare(*old, *new).map(done),
             ServerTask::Demote { old, new, restart } => self.demote(*old, *new, restart).map(done),
-            ServerTask::Choose { nodes, old } => self.choose(nodes, *old).map(|node| node.to_string()),
-            ServerTask::Promote { node } => self.promote(*node, Duration::ZERO).map(done),
-            ServerTask::Restore { old, new } => self.restore(*old, *new).map(done),
-            ServerTask::Follow { nodes, primary } => self.follow(nodes, *primary).map(done),
+            ServerTask::Replace(task) => replace_primary(servers, task, &self.record, self.policy)
+                .map(|node| node.to_string())
+                .map_err(TaskError::Refused),
+            ServerTask::Promote { node } => {
+                promote(servers, *node, self.policy.is_sole_promoter).map(done).map_err(TaskError::Failed)
+            }
+            ServerTask::Restore { old, new } => self.restore(servers, *old, *new).map(done),
+            ServerTask::Follow { nodes, primary } => self.reconcile(
+                servers,
+                Reconciliation { nodes, primary: *primary, kept: &[], is_new_primary: true },
+            ),
+            ServerTask::Repair { nodes, primary, kept } => self
+                .reconcile(servers, Reconciliation { nodes, primary: *primary, kept, is_new_primary: false }),
         };
         let (text, code) = match result {
             Ok(text) => (text, 0),
             Err(TaskError::Failed(why)) => (why, FAILED),
             Err(TaskError::Unable(why)) => (why, UNABLE),
+            Err(TaskError::Refused(refusal)) => {
+                (serde_json::to_string(&refusal).unwrap_or_default(), REFUSED)
+            }
         };
         self.say(&text);
         code
+    }
+
+    fn reconcile(&self, servers: &mut SqlServers, task: Reconciliation) -> Result<String, TaskError> {
+        let result = reconcile(servers, task, &self.record);
+        self.drop_old_slots(task.nodes, task.primary);
+        Ok(result.map(|()| "done".to_owned())?)
     }
 
     /// Writes a line of output. The supervisor may have stopped reading.
@@ -97,6 +121,10 @@ impl ServerControl {
     }
 
     fn try_connect(&self, node: NodeId) -> Result<Client, ClientError> {
+        self.connect_within(node, LOGIN_LIMITS)
+    }
+
+    fn connect_within(&self, node: NodeId, limits: Limits) -> Result<Client, ClientError> {
         let backend = self.backend(node).map_err(|_| ClientError::Closed)?;
         let target = Target {
             host: backend.hostname.clone(),
@@ -107,7 +135,7 @@ impl ServerControl {
             tls: backend.tls.clone(),
             password_command: backend.password_command.clone(),
         };
-        Client::connect(&target, self.secret.as_ref(), LOGIN_LIMITS)
+        Client::connect(&target, self.secret.as_ref(), limits)
     }
 
     fn connect(&self, node: NodeId) -> Result<Client, String> {

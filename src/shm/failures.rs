@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use strum::{EnumCount, EnumIter, IntoStaticStr};
 
 use super::encoding::row;
+use super::fixed_str::FixedStr;
 use super::layout;
 use super::segment::Segment;
 
@@ -88,7 +89,31 @@ row! {
     }
 }
 
+row! {
+    /// Why no standby is promoted (`cluster::probe::succession::Refusal`).
+    pub struct RefusalRow {
+        /// Empty unless a promotion is refused.
+        pub reason: FixedStr<256>,
+        /// The node that an operator can promote nevertheless.
+        pub candidate: Option<u64>,
+        /// WAL that this node lacks, if that is known.
+        pub loss_bytes: Option<u64>,
+        /// Time in which that WAL was written, if that is known.
+        pub loss_seconds: Option<u64>,
+    }
+}
+
 impl Segment {
+    /// Returns why no standby is promoted, while there is no primary.
+    pub fn refusal(&self) -> Option<RefusalRow> {
+        Some(self.read::<RefusalRow>(self.layout.refusal())).filter(|row| !row.reason.as_str().is_empty())
+    }
+
+    /// Stores why no standby is promoted. Only for the supervisor.
+    pub fn set_refusal(&self, row: &RefusalRow) {
+        self.write(self.layout.refusal(), row);
+    }
+
     /// Counts a failure.
     pub fn count_failure(&self, failure: CountedFailure) {
         if let Some(word) = self.word(Some(self.layout.failures(failure))) {

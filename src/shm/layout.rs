@@ -16,6 +16,7 @@
 //! rules     × workers                   reads on the primary × RULES              that worker
 //! events    × rings × EVENTS            cell EventRow                             supervisor
 //! files                                 cell ConfigFilesRow                       supervisor
+//! refusal                               cell RefusalRow                           supervisor
 //! mqtt                                  cell MqttRow                              MQTT process
 //! recovery                              cell RecoveryRow                          process that recovers a node
 //! guesses   × GUESSES                   end of the login throttle                 any worker
@@ -54,7 +55,7 @@ use super::blocked_statements::BlockedStatement;
 use super::counters::COUNTERS;
 use super::database_holds::DatabaseHold;
 use super::encoding::ShmEncode;
-use super::failures::{ConfigFilesRow, CountedFailure};
+use super::failures::{ConfigFilesRow, CountedFailure, RefusalRow};
 use super::routing_stats::RULES;
 use super::rows::{
     CatalogRow, EventRow, FailoverReason, HealthRow, KeyRow, MqttRow, NodeState, PoolRow, Probe, RecoveryRow,
@@ -143,7 +144,8 @@ const EVENTS_AT: usize = EPOCHS_AT + EPOCHS;
 
 const RECOVERED_AT: usize = EVENTS_AT + Ring::ALL.len() * EVENTS * size::<EventRow>();
 const CONFIG_FILES_AT: usize = RECOVERED_AT + size::<RecoveryRow>();
-const MQTT_AT: usize = CONFIG_FILES_AT + size::<ConfigFilesRow>();
+const REFUSAL_AT: usize = CONFIG_FILES_AT + size::<ConfigFilesRow>();
+const MQTT_AT: usize = REFUSAL_AT + size::<RefusalRow>();
 const GUESSES_AT: usize = MQTT_AT + size::<MqttRow>();
 /// Too many to fill: entries expire faster than so many failed logins can be checked.
 pub(super) const THROTTLE_SLOTS: usize = 32_768;
@@ -286,6 +288,11 @@ impl Layout {
     pub(super) fn event(&self, ring: Ring, number: u64) -> Option<Range<usize>> {
         let place = usize::try_from(number % EVENTS as u64).ok()?;
         cell::<EventRow>(EVENTS_AT + (ring as usize * EVENTS + place) * size::<EventRow>())
+    }
+
+    /// Why no standby is promoted.
+    pub(super) fn refusal(&self) -> Option<Range<usize>> {
+        cell::<RefusalRow>(REFUSAL_AT)
     }
 
     /// Status of the MQTT process.
@@ -601,6 +608,7 @@ mod tests {
             mark(layout.last_event(ring)..layout.last_event(ring) + 1);
             (0..EVENTS as u64).for_each(|number| mark(layout.event(ring, number).unwrap()));
         }
+        mark(layout.refusal().unwrap());
         mark(layout.mqtt().unwrap());
         mark(layout.last_recovery().unwrap());
         mark(layout.throttle_entry(0).unwrap()..layout.throttle_entry(THROTTLE_SLOTS - 1).unwrap() + 1);

@@ -36,7 +36,7 @@ pub use commit_log::WrittenTable;
 pub use counters::{NodeCounters, Totals};
 pub use database_holds::DatabaseHold;
 pub use events::{RecordedEvents, RecoveryOwner};
-pub use failures::{ConfigFilesRow, CountedFailure};
+pub use failures::{ConfigFilesRow, CountedFailure, RefusalRow};
 pub use fixed_str::FixedStr;
 pub use layout::{Sizes, format_id};
 pub use leadership::Leadership;
@@ -45,7 +45,7 @@ pub use routing_stats::RULES;
 pub use rows::{
     Admission, CancelKey, EVENT_VALUES, EventKind, EventNote, EventRow, FailoverReason, HealthRow, MqttRow,
     NodeRow, NodeStatus, PgRole, PgStatus, PoolHead, PoolRow, Probe, QueryHold, RecoveryRow, Ring,
-    SessionRow, SessionStatus, WaitRow, WorkerRow,
+    SessionRow, SessionStatus, Standing, WaitRow, WorkerRow,
 };
 pub use segment::Segment;
 pub use server_passwords::PasswordSlot;

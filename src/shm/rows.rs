@@ -229,6 +229,46 @@ row! {
     }
 }
 
+code! {
+    /// Relation of a server's data to that of the primary (`cluster::probe::succession`).
+    pub enum Standing {
+        /// The server does not answer, or does not tell its timeline.
+        Unknown = 0,
+        /// It is not in recovery, and may be the primary.
+        Primary = 1,
+        /// It is in recovery, and has only WAL that the primary has, too.
+        Standby = 2,
+        /// It has the timeline of a promotion that was not accepted yet.
+        Ahead = 3,
+        /// It is not in recovery, but a failover has replaced it.
+        Superseded = 4,
+        /// It has WAL that contradicts that of the primary.
+        Diverged = 5,
+        /// It has another system identifier.
+        Foreign = 6,
+    }
+}
+
+impl Standing {
+    /// True if the server can be neither the primary nor a standby as it is.
+    pub fn needs_rebuild(self) -> bool {
+        matches!(self, Standing::Superseded | Standing::Diverged | Standing::Foreign)
+    }
+
+    /// Returns a description, worded to follow "node N".
+    pub fn describe(self) -> &'static str {
+        match self {
+            Standing::Unknown => "has an unknown timeline",
+            Standing::Primary => "may be the primary",
+            Standing::Standby => "is a standby on the timeline of the primary",
+            Standing::Ahead => "is on a later timeline than the last primary",
+            Standing::Superseded => "runs as a primary, but was replaced by a failover",
+            Standing::Diverged => "has WAL that contradicts that of the primary",
+            Standing::Foreign => "has the data of another cluster",
+        }
+    }
+}
+
 row! {
     /// Result of the replication check for a node.
     pub struct Probe {
@@ -253,6 +293,10 @@ row! {
         pub asked_at: u64,
         /// The node is a second primary or follows one, so its data may differ from the primary's.
         pub diverged: bool,
+        /// Relation of its data to that of the primary.
+        pub standing: Standing,
+        /// The server has waited for its disk for seconds, without flushing any WAL.
+        pub is_stalled: bool,
         /// Primary that the node streams from, directly or through other standbys, if known.
         pub root: Option<u64>,
         /// Explanation of the role, shown after it.

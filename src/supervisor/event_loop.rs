@@ -397,6 +397,7 @@ impl Supervisor {
             let Some(socket) = &child.socket else { return };
             match receive::<Request>(socket) {
                 Received::Message(Request::NoteEvent(note)) => self.segment.note_reported_event(&note),
+                Received::Message(Request::NoteRecord(record)) => self.failover.record = *record,
                 Received::Message(request) => {
                     let pid = child.pid;
                     let outcome = self.handle(request, pid);
@@ -479,7 +480,7 @@ impl Supervisor {
                 Answer::Done
             }
             // Already recorded by `serve`.
-            Request::NoteEvent(_) => Answer::Done,
+            Request::NoteEvent(_) | Request::NoteRecord(_) => Answer::Done,
         };
         Outcome::Answered(answer)
     }
@@ -505,11 +506,15 @@ impl Supervisor {
     }
 
     pub(super) fn request_replication_check(&self) {
+        self.send_to_replication_check(ChildCommand::CheckNodes);
+    }
+
+    pub(super) fn send_to_replication_check(&self, command: ChildCommand) {
         let sockets = self.processes.slots.iter().filter(|slot| slot.role.process == "sr_check_worker");
         for slot in sockets {
             if let State::Running(Child { socket: Some(socket), .. }) = &slot.state {
                 // If its queue is full, its next regular check comes soon.
-                let _ = send_to_child(socket, &FromSupervisor::Command(ChildCommand::CheckNodes));
+                let _ = send_to_child(socket, &FromSupervisor::Command(command.clone()));
             }
         }
     }

@@ -9,10 +9,11 @@ use super::start::Launch;
 use super::status_file::StatusFile;
 use super::upgrade::ServiceOwner;
 use crate::cluster::failover::{self, Action, CatchUp, Input, Manager, Node, Reply, Rules, ScriptEnd};
+use crate::cluster::probe::succession::{Record, Refusal};
 use crate::config::Config;
 use crate::ipc::message::{Answer, ChildCommand, FromSupervisor, send_to_child};
 use crate::log::Line;
-use crate::shm::{QueryHold, Segment};
+use crate::shm::{FixedStr, QueryHold, RefusalRow, Segment};
 use crate::sys::clock;
 use crate::sys::process::{Ending, ProcessId};
 
@@ -23,6 +24,8 @@ const DRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 pub(super) struct Failover {
     pub(super) manager: Manager,
     pub(super) scripts: Scripts,
+    /// The last record of the replication check.
+    pub(super) record: Record,
     status_file: StatusFile,
     /// Zero of the manager's clock.
     started_at: Instant,
@@ -45,6 +48,7 @@ impl Failover {
         Failover {
             manager,
             scripts: Scripts::default(),
+            record: Record::default(),
             status_file: StatusFile::new(config, launch),
             started_at: Instant::now(),
             catch_up: None,
@@ -82,6 +86,10 @@ impl Supervisor {
                     return Outcome::Answered(Answer::Refused(why.to_owned()));
                 }
             },
+            // The other program has a replication check of its own.
+            ServiceOwner::New if matches!(request, failover::Request::Report(_)) => {
+                return Outcome::Answered(Answer::Done);
+            }
             ServiceOwner::New => return Outcome::Answered(self.forward_to_successor(request, by)),
         }
         if let Some(answer) = self.refuse_failover_in_pause(&request) {
@@ -95,7 +103,7 @@ impl Supervisor {
             return Outcome::Answered(answer);
         }
         let promoted = match &request {
-            failover::Request::Promote { node, .. } => Some(*node),
+            failover::Request::Promote { node, .. } | failover::Request::AcceptLoss { node } => Some(*node),
             _ => None,
         };
         let outcome =
@@ -139,6 +147,10 @@ impl Supervisor {
                     self.set_status(node, status, &reason, detached_by_operator);
                 }
                 Action::SetPrimary(primary) => self.set_primary(primary),
+                Action::AcceptPrimary(node) => {
+                    self.send_to_replication_check(ChildCommand::AcceptPrimary(node))
+                }
+                Action::SetRefusal(refusal) => self.publish_refusal(refusal.as_ref()),
                 Action::SetHold(hold) => {
                     self.failover.catch_up = None;
                     self.segment.set_hold(hold);
@@ -170,6 +182,16 @@ impl Supervisor {
             self.step_manager(input);
         }
         outcome
+    }
+
+    fn publish_refusal(&self, refusal: Option<&Refusal>) {
+        let row = refusal.map(|refusal| RefusalRow {
+            reason: FixedStr::from(refusal.obstacle.to_string().as_str()),
+            candidate: refusal.candidate.map(|node| node as u64),
+            loss_bytes: refusal.loss.map(|loss| loss.bytes),
+            loss_seconds: refusal.loss.and_then(|loss| loss.seconds),
+        });
+        self.segment.set_refusal(&row.unwrap_or_default());
     }
 
     /// Writes the status file, unless the other program of an upgrade is in service and writes it.

@@ -80,6 +80,9 @@ impl Supervisor {
     /// Refuses to take a node out during a pause: its server is probably being restarted. A server that is still
     /// down afterwards is reported again.
     pub(super) fn refuse_failover_in_pause(&mut self, request: &failover::Request) -> Option<Answer> {
+        if matches!(request, failover::Request::Report(_)) && self.segment.pause().is_some() {
+            return Some(Answer::Refused("no server is changed during a pause".to_owned()));
+        }
         let (failover::Request::Failed { node, reason, cause }
         | failover::Request::FailureConfirmed { node, reason, cause }) = request
         else {

@@ -122,6 +122,9 @@ impl Output {
             (0, Ok(node)) => ScriptEnd::Chose(node),
             (server_control::FAILED, _) => ScriptEnd::Failed(last),
             (server_control::UNABLE, _) => ScriptEnd::Unable(last),
+            (server_control::REFUSED, _) => {
+                serde_json::from_str(&last).map_or(ScriptEnd::Failed(last), ScriptEnd::Refused)
+            }
             _ => ScriptEnd::Exited(status),
         }
     }

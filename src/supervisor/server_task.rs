@@ -5,6 +5,7 @@ use std::io;
 use super::event_loop::Supervisor;
 use crate::auth::pool_passwd;
 use crate::cluster::failover::{ScriptId, ServerLogin, ServerTask};
+use crate::cluster::probe::succession::Policy;
 use crate::server_control::ServerControl;
 use crate::sys::{shell, title};
 
@@ -17,7 +18,10 @@ impl Supervisor {
             let passwords = pool_passwd::load(self.files.pool_passwd.as_deref(), &self.files.key).0;
             let login = ServerLogin::configured(&self.config);
             let secret = passwords.secret(&login.user, &login.password);
-            ServerControl::new(self.config.backends(), login, secret, output).run(task)
+            let usable = self.failover.manager.nodes().iter().filter(|node| node.is_usable());
+            let (backends, usable) = (self.config.backends(), usable.map(|node| node.id).collect());
+            let (record, policy) = (self.failover.record.clone(), Policy::configured(&self.config));
+            ServerControl { backends, usable, record, policy, login, secret, output }.run(task)
         })?;
         self.failover.scripts.add(id, task.to_string(), shell, true);
         Ok(())

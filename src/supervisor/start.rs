@@ -17,6 +17,7 @@ use super::status_file::StatusFile;
 use super::upgrade::{InheritedFds, Predecessor, Program, ServiceOwner, SharedMemory};
 use crate::auth::hba;
 use crate::auth::{pool_key, scram, server_password};
+use crate::cluster::probe::succession::Record;
 use crate::config::{self, Config, IoMethod, MemqcacheMethod};
 use crate::ipc::child_context::AccessConfig;
 use crate::ipc::child_context::Files;
@@ -285,6 +286,7 @@ pub fn files(launch: &Launch, config: &Config) -> Files {
         hba: launch.hba_path.clone(),
         pcp: launch.pcp_path.clone(),
         key: launch.key_path.clone().unwrap_or_else(key_path),
+        primary_record: StatusFile::new(config, launch).sibling_path(Record::FILE_NAME),
         pool_passwd: (!config.pool_passwd.is_empty()).then(|| directory.join(&config.pool_passwd)),
     }
 }

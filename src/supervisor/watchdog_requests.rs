@@ -8,6 +8,7 @@ use super::event_loop::Supervisor;
 use super::process_table::{Child, State};
 use super::reply_queue::Outcome;
 use crate::cluster::failover::{Input, Manager, Node, Request, Rules, Ticket};
+use crate::cluster::probe::Report;
 use crate::config::WdLeaderElection;
 use crate::ipc::message::{Answer, ChildCommand, FromSupervisor, send_to_child};
 use crate::shm::NodeStatus;
@@ -28,18 +29,23 @@ impl Supervisor {
         if decides || row.is_running && row.leader() == Some(self.config.own_member) {
             return Ok(request);
         }
+        let not_leading = || {
+            let text = "this member does not lead: promote the server through the leader";
+            Err(Outcome::Answered(Answer::Refused(text.to_owned())))
+        };
         if self.config.wd_leader_election == WdLeaderElection::Etcd {
             // The members have no contact, so each one manages its own view of the nodes. Only the leader changes servers.
-            let text = "this member does not lead: promote the server through the leader";
             return match request {
-                Request::Promote { .. } => Err(Outcome::Answered(Answer::Refused(text.to_owned()))),
+                Request::Promote { .. } | Request::AcceptLoss { .. } => not_leading(),
+                Request::Report(report) => Ok(Request::Report(Report { repairs: Vec::new(), ..report })),
                 request => Ok(request),
             };
         }
         match request {
+            Request::AcceptLoss { .. } => not_leading(),
             // Only the leader does auto_failback.
             Request::NodeResponding { node, .. } => Ok(Request::NodeResponding { node, streams: false }),
-            Request::PrimaryReturned { .. } => Err(Outcome::Answered(Answer::Done)),
+            Request::PrimaryReturned { .. } | Request::Report(_) => Err(Outcome::Answered(Answer::Done)),
             // Quarantine applies to this member only, and so does its end.
             Request::Attach { node } if self.segment.node(node).status == NodeStatus::Quarantine => {
                 Ok(request)

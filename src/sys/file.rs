@@ -10,13 +10,14 @@ use std::path::Path;
 ///
 /// The new file gets this mode and the user of this process, whatever was there before. No link is followed.
 pub fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
-    put(path, content, mode).map(drop)
+    put(path, content, mode, |_| Ok(()))
 }
 
 /// Like `replace`, but returns only when the content is on the disk.
 pub fn replace_durably(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-    put(path, content, mode)?.sync_all()?;
+    // Before the rename: otherwise a power failure could leave an empty file.
+    put(path, content, mode, File::sync_all)?;
     // The directory entry must be on the disk, too. It is no error if the directory cannot be opened for
     // this.
     File::open(directory.unwrap_or(Path::new("."))).map_or(Ok(()), |directory| directory.sync_all())
@@ -27,15 +28,15 @@ pub fn create_private_file(path: &Path) -> io::Result<()> {
     OpenOptions::new().write(true).create_new(true).mode(0o600).open(path).map(drop)
 }
 
-fn put(path: &Path, content: &[u8], mode: u32) -> io::Result<File> {
+fn put(path: &Path, content: &[u8], mode: u32, finish: fn(&File) -> io::Result<()>) -> io::Result<()> {
     let mut new = path.to_owned().into_os_string();
     new.push(".new");
     // A process that died may have left it.
     let _ = fs::remove_file(&new);
     let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&new)?;
     file.write_all(content)?;
-    fs::rename(new, path)?;
-    Ok(file)
+    finish(&file)?;
+    fs::rename(new, path)
 }
 
 #[cfg(test)]

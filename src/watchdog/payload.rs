@@ -137,16 +137,17 @@ impl Proposal {
     /// Node concerned.
     pub fn node(&self) -> Option<NodeId> {
         use failover::Request::{
-            Attach, Detach, Failed, FailureConfirmed, ForceDetach, NodeResponding, Primary, PrimaryReturned,
-            Promote, Quarantine,
+            AcceptLoss, Attach, Detach, Failed, FailureConfirmed, ForceDetach, NodeResponding, Primary,
+            PrimaryReturned, Promote, Quarantine, Report,
         };
         match &self.request {
             Failed { node, .. } | NodeResponding { node, .. } | Detach { node, .. } | Attach { node } => {
                 Some(*node)
             }
             Promote { node, .. } | Quarantine { node, .. } | FailureConfirmed { node, .. } => Some(*node),
-            PrimaryReturned { node, .. } | ForceDetach { node } => Some(*node),
+            PrimaryReturned { node, .. } | ForceDetach { node } | AcceptLoss { node } => Some(*node),
             Primary { node } => *node,
+            Report(_) => None,
         }
     }
 

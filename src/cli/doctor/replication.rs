@@ -81,6 +81,7 @@ fn rules() -> Rules {
         delay_threshold: 0,
         delay_threshold_micros: 0,
         detach_false_primary: false,
+        is_sole_promoter: false,
         leadership: Leadership::Unmanaged,
         external_delays: None,
     }

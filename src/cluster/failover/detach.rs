@@ -258,6 +258,7 @@ impl Manager {
         self.write_status_file();
         if self.main().is_none() {
             self.log(Level::Log, "failover: no valid backend node found");
+            self.lost_together = self.nodes.iter().map(|node| node.id).collect();
         }
         if to == NodeStatus::Down {
             let PreviousRoles { primary, main } = before;

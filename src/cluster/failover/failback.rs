@@ -71,7 +71,7 @@ impl Manager {
                 self.fail_back(id);
             }
             NodeStatus::Down if streams && self.can_auto_failback(id) => {
-                self.failback_from.insert(id, self.now + self.rules.auto_failback_interval);
+                self.failback_from.insert(id, self.now + self.rules.failback_interval());
                 self.log(Level::Log, format!("request auto failback, node id:{id}"));
                 return self.attach(id, by);
             }
@@ -94,10 +94,10 @@ impl Manager {
             && !(has_script && self.scripts.is_following())
     }
 
-    /// True if `auto_failback` may attach the node.
+    /// True if a failed standby returns by itself. A failover by SQL needs its standbys, so it implies `auto_failback`.
     /// Not while a change is in progress or scripts set up nodes.
     fn can_auto_failback(&self, id: NodeId) -> bool {
-        self.rules.auto_failback
+        (self.rules.auto_failback || self.rules.promotes_by_sql() || self.lost_together.contains(&id))
             && self.rules.streaming
             && self.primary.is_some()
             && !self.is_busy()
@@ -126,6 +126,7 @@ impl Manager {
             return self.log(Level::Log, text);
         }
         self.returning = self.returning.filter(|returning| *returning != id);
+        self.lost_together.retain(|lost| *lost != id);
         self.log(Level::Log, format!("=== Starting fail back. reconnect {place} ==="));
         if let Some(up) = self.nodes.iter().find(|node| node.is_usable()) {
             let text = format!("Node {} is not down (status: {})", up.id, up.status_code());
@@ -147,7 +148,7 @@ impl Manager {
         }
         if self.primary.is_none() && self.had_primary {
             self.lose_primary();
-            if self.rules.promotes_by_sql() {
+            if self.rules.promotes_by_sql() && self.successor.is_none() {
                 self.retry_promotion_later();
             }
         }

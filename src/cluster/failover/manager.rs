@@ -8,9 +8,11 @@ use super::detach::{DETACHED, FAILED_PRIMARY, is_detached_by_operator};
 use super::failback::FailedPrimary;
 use super::node::{Node, Rules};
 use super::planned::Planned;
+use super::reconcile::Reconciler;
 use super::request::{Action, Input, NodeStates, Reply, Request, Ticket};
 use super::scripts::Scripts;
 use super::switchover::Switchover;
+use crate::cluster::probe::succession::Refusal;
 use crate::log::Level;
 use crate::shm::{FailoverReason, NodeStatus, QueryHold};
 use crate::sys::process::ProcessId;
@@ -28,8 +30,13 @@ pub struct Manager {
     pub(super) had_primary: bool,
     /// The primary, or the last one.
     pub(super) last_primary: Option<NodeId>,
-    /// The standby that was asked by SQL to become the primary.
-    pub(super) promoting: Option<NodeId>,
+    /// The node that was promoted by SQL, until the replication check has found it.
+    pub(super) successor: Option<NodeId>,
+    /// Why the last attempt has promoted no server.
+    pub(super) refusal: Option<Refusal>,
+    pub(super) reconciler: Reconciler,
+    /// Nodes that were down when the last one in use failed. This host's network may have been the cause.
+    pub(super) lost_together: Vec<NodeId>,
     /// Time of the next attempt to replace the lost primary by SQL. Attempts continue after the end of the search.
     pub(super) retry_promotion_at: Option<Duration>,
     /// The old primary of a switchover, which is attached as soon as it streams from the new one.
@@ -110,7 +117,10 @@ impl Manager {
             started_at: None,
             had_primary: false,
             last_primary: None,
-            promoting: None,
+            successor: None,
+            refusal: None,
+            reconciler: Reconciler::default(),
+            lost_together: Vec::new(),
             retry_promotion_at: None,
             returning: None,
             failed_primary: None,
@@ -166,7 +176,10 @@ impl Manager {
         let planned = self.planned.as_ref().map(Planned::due);
         let switchover = self.switchover.as_ref().and_then(Switchover::due);
         let scripts = self.scripts.due(&self.rules);
-        [search, planned, switchover, scripts, self.retry_promotion_at].into_iter().flatten().min()
+        [search, planned, switchover, scripts, self.retry_promotion_at, self.reconciler.due()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// True while a change, search, planned change or script is unfinished.
@@ -237,13 +250,15 @@ impl Manager {
             Request::Primary { node } => self.on_primary_reported(node),
             Request::Detach { node, gracefully } => self.detach(node, gracefully, by),
             Request::ForceDetach { node } => self.force_detach(node, by),
-            Request::Attach { node } => self.attach(node, by),
-            Request::Promote { .. } if self.rules.is_managed => Reply::Refused(
+            Request::Report(report) => self.on_report(report, by),
+            Request::Attach { node } => self.attach_for_operator(node, by),
+            Request::Promote { .. } | Request::AcceptLoss { .. } if self.rules.is_managed => Reply::Refused(
                 "another program manages the servers: use that one to promote a server".to_owned(),
             ),
             Request::Promote { node, switchover, gracefully } => {
                 self.promote(node, switchover, gracefully, by)
             }
+            Request::AcceptLoss { node } => self.accept_loss(node),
             Request::Quarantine { node, reason } => self.quarantine(node, &reason),
         }
     }
@@ -254,6 +269,7 @@ impl Manager {
         self.retry_promotion();
         self.check_planned_change();
         self.check_switchover();
+        self.answer_attaches(0);
     }
 
     /// Continues everything that is no longer blocked.
@@ -396,6 +412,7 @@ impl Manager {
         self.retry_promotion_at = None;
         self.drop_planned(|_| true, "this process no longer manages the nodes");
         self.drop_switchover("this process no longer manages the nodes");
+        self.drop_attaches("this process no longer manages the nodes");
         self.attaches.clear();
         self.scripts.drop_waiting();
     }
@@ -434,7 +451,10 @@ impl Manager {
     pub(super) fn set_primary(&mut self, primary: Option<NodeId>) {
         self.had_primary |= primary.is_some();
         self.last_primary = primary.or(self.last_primary);
-        self.promoting = self.promoting.filter(|_| primary.is_none());
+        self.successor = self.successor.filter(|_| primary.is_none());
+        if primary.is_some() && self.refusal.take().is_some() {
+            self.act(Action::SetRefusal(None));
+        }
         self.retry_promotion_at = self.retry_promotion_at.filter(|_| primary.is_none());
         if primary.is_some() && self.failed_primary.take().is_some() {
             self.is_file_outdated = true;

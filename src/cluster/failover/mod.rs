@@ -15,6 +15,7 @@ mod follow_primary;
 mod manager;
 mod node;
 mod planned;
+mod reconcile;
 mod request;
 mod scripts;
 mod server_task;
@@ -31,7 +32,7 @@ pub use detach::{DETACHED, FAILED_PRIMARY, is_detached_by_operator};
 pub use manager::Manager;
 pub use node::{Node, Rules, ServerLogin};
 pub use request::{Action, Command, Input, NodeStates, Reply, Request, Script, ScriptEnd, ScriptId, Ticket};
-pub use server_task::ServerTask;
+pub use server_task::{Replacement, ServerTask};
 
 /// Cause of a node failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

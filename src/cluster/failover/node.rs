@@ -72,8 +72,8 @@ impl Node {
     }
 }
 
-/// `auto_failback_interval` if another program manages the servers.
-const MANAGED_FAILBACK_INTERVAL: Duration = Duration::from_secs(1);
+/// `auto_failback_interval` if another program manages the servers, or if `auto_failback` is off.
+const SHORT_FAILBACK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Login with which the servers are promoted and restarted: `recovery_user`, or else `sr_check_user`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -141,6 +141,11 @@ impl Rules {
         self.failover_by_sql && self.failover_command.is_empty()
     }
 
+    /// Minimum time between two automatic attachments of a node, also if `auto_failback` is only implied.
+    pub(super) fn failback_interval(&self) -> Duration {
+        if self.auto_failback { self.auto_failback_interval } else { SHORT_FAILBACK_INTERVAL }
+    }
+
     /// Takes the parameters from the configuration.
     pub fn configured(config: &Config) -> Rules {
         let is_managed = config.has_external_manager();
@@ -160,7 +165,7 @@ impl Rules {
             search_primary_node_timeout: config.search_primary_node_timeout,
             auto_failback: config.auto_failback || is_managed,
             auto_failback_interval: match is_managed {
-                true => MANAGED_FAILBACK_INTERVAL,
+                true => SHORT_FAILBACK_INTERVAL,
                 false => config.auto_failback_interval,
             },
             // The members may have other IDs for the nodes, and the manager decides for all of them.

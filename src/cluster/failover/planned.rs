@@ -110,6 +110,9 @@ impl Manager {
             let text = format!("specified node is already primary node, can't promote node id {id}");
             return Reply::Refused(text);
         }
+        if !is_usable && switchover && self.primary.is_none() {
+            return self.refuse_without_primary(id);
+        }
         if !is_usable && switchover {
             return Reply::Refused(not_valid_for_failover(node));
         }
@@ -133,9 +136,7 @@ impl Manager {
     }
 
     fn plan_switchover(&mut self, id: NodeId, gracefully: bool, by: ProcessId) -> Reply {
-        let Some(primary) = self.primary else {
-            return Reply::Refused("there is no primary node to switch over from".to_owned());
-        };
+        let Some(primary) = self.primary else { return self.refuse_without_primary(id) };
         if let Some(refused) = self.disallowed(primary, by).or_else(|| self.occupied(true)) {
             return refused;
         }

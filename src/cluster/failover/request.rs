@@ -5,6 +5,8 @@ use serde::{Deserialize, Serialize};
 use super::Cause;
 use super::node::{Node, Rules};
 use super::server_task::ServerTask;
+use crate::cluster::probe::Report;
+use crate::cluster::probe::succession::Refusal;
 use crate::log::Level;
 use crate::shm::{CountedFailure, NodeStatus, PgRole, QueryHold};
 use crate::sys::process::ProcessId;
@@ -41,6 +43,13 @@ pub enum Request {
     Primary {
         /// The primary.
         node: Option<NodeId>,
+    },
+    /// Result of the replication check: how the servers differ from the wanted state.
+    Report(Report),
+    /// An operator makes a node the primary while there is none, although it may lack acknowledged commits.
+    AcceptLoss {
+        /// The new primary: a standby, or a server that runs as a primary already.
+        node: NodeId,
     },
     /// An operator detaches a node.
     Detach {
@@ -119,8 +128,10 @@ pub enum ScriptEnd {
     Killed(i32),
     /// Could not be started, for this reason.
     NotStarted(String),
-    /// [`ServerTask::Choose`] has found this node.
+    /// [`ServerTask::Replace`] has seen this node run as the rightful primary.
     Chose(NodeId),
+    /// [`ServerTask::Replace`] has promoted no server.
+    Refused(Refusal),
     /// A server task failed, for this reason.
     Failed(String),
     /// A server task is not possible with this login or server, for this reason. It has changed nothing.
@@ -196,6 +207,10 @@ pub enum Action {
     },
     /// Change the primary.
     SetPrimary(Option<NodeId>),
+    /// Tell the replication check to accept this node as the next primary. It records and announces it.
+    AcceptPrimary(NodeId),
+    /// Publish why no server is promoted; `None`: that is no longer the case.
+    SetRefusal(Option<Refusal>),
     /// Change the work that sessions must hold back.
     SetHold(QueryHold),
     /// Write the status file.

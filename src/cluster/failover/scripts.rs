@@ -32,6 +32,8 @@ pub(super) struct Scripts {
     abandoned: Vec<Run>,
     pub(super) follow: Option<Follow>,
     pub(super) following: Option<Run>,
+    /// [`ServerTask::Repair`]. No other work waits for it.
+    pub(super) repairing: Option<Run>,
 }
 
 /// Work that waits for earlier scripts.
@@ -158,7 +160,16 @@ impl Scripts {
     /// True while a standby is being chosen or promoted by SQL.
     pub(super) fn is_promoting_by_sql(&self) -> bool {
         let running = self.running.as_ref().map(|run| &run.kind);
-        matches!(running, Some(RunKind::Task(ServerTask::Choose { .. } | ServerTask::Promote { .. })))
+        matches!(running, Some(RunKind::Task(ServerTask::Replace(_) | ServerTask::Promote { .. })))
+    }
+
+    /// True while a script or task makes this node a standby of a new primary.
+    pub(super) fn is_repointing(&self, node: NodeId) -> bool {
+        self.following.as_ref().is_some_and(|run| match &run.kind {
+            RunKind::Task(ServerTask::Follow { nodes, primary }) => nodes.contains(&node) || *primary == node,
+            RunKind::Script(_, id) => *id == node,
+            RunKind::Task(_) => false,
+        })
     }
 
     pub(super) fn next_id(&mut self) -> ScriptId {
@@ -176,6 +187,7 @@ impl Scripts {
             .running
             .iter()
             .chain(&self.following)
+            .chain(&self.repairing)
             .chain(&self.abandoned)
             .map(|run| run.next_progress_log);
         let running = self.running.as_ref().filter(|run| run.has_timeout());
@@ -197,6 +209,7 @@ impl Manager {
             let Some(work) = self.scripts.waiting.pop_front() else { return };
             self.scripts.running = match work {
                 Work::Script(job) => self.start_job(job),
+                Work::Task(ServerTask::Replace(_)) if self.primary.is_some() => None,
                 Work::Task(task) => Some(self.start_task(task)),
             };
         }
@@ -264,7 +277,7 @@ impl Manager {
         let is_it = |run: &mut Run| run.id == id;
         let scripts = &mut self.scripts;
         let run = scripts.running.take_if(is_it).or_else(|| scripts.following.take_if(is_it));
-        let run = run.or_else(|| {
+        let run = run.or_else(|| scripts.repairing.take_if(is_it)).or_else(|| {
             let at = scripts.abandoned.iter().position(|run| run.id == id)?;
             Some(scripts.abandoned.remove(at))
         });
@@ -286,6 +299,7 @@ impl Manager {
             ScriptEnd::Failed(why) => {
                 self.log(Level::Warning, format!("{name} failed after {took:.1} s: {why}"))
             }
+            ScriptEnd::Refused(_) => {}
             ScriptEnd::Unable(why) => self.log(Level::Log, format!("{name} is not possible: {why}")),
         }
         if !matches!(end, ScriptEnd::Exited(0) | ScriptEnd::Chose(_) | ScriptEnd::Unable(_)) {
@@ -305,7 +319,8 @@ impl Manager {
     pub(super) fn watch_scripts(&mut self) {
         let now = self.now;
         let scripts = &mut self.scripts;
-        let runs = scripts.running.iter_mut().chain(&mut scripts.following).chain(&mut scripts.abandoned);
+        let runs = [&mut scripts.running, &mut scripts.following, &mut scripts.repairing];
+        let runs = runs.into_iter().flatten().chain(&mut scripts.abandoned);
         let words: Vec<String> = runs.filter_map(|run| run.progress_message(now)).collect();
         for word in words {
             self.log(Level::Log, word);
@@ -330,10 +345,10 @@ impl Manager {
         true
     }
 
-    /// Stops `follow_primary_command`, because the primary has changed again.
+    /// Stops `follow_primary_command` and the tasks that re-point standbys, because the primary has changed again.
     pub(super) fn stop_following(&mut self) {
         self.scripts.follow = None;
-        if let Some(run) = self.scripts.following.take() {
+        for run in [self.scripts.following.take(), self.scripts.repairing.take()].into_iter().flatten() {
             self.log(Level::Log, format!("terminating {}: the primary has changed again", run.name()));
             self.act(Action::End(run.id));
             self.abandon(run);

@@ -9,6 +9,8 @@ use super::node::Node;
 use super::planned::Goal;
 use super::request::{Action, ScriptEnd};
 use super::scripts::{Run, RunKind};
+use super::switchover::Switchover;
+use crate::cluster::probe::succession::{Obstacle, Refusal};
 use crate::log::Level;
 use crate::types::NodeId;
 
@@ -17,6 +19,25 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The same after `search_primary_node_timeout`.
 const LATE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The same if the standbys reach the primary. Each attempt interrupts their streaming for a moment.
+const REACHABLE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Time in which the replication check finds a node that was promoted.
+const DISCOVERY_TIME: Duration = Duration::from_secs(3);
+
+/// The arguments of [`ServerTask::Replace`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Replacement {
+    /// All nodes. A detached one may be the only one with a commit.
+    pub nodes: Vec<NodeId>,
+    /// Nodes that an operator has detached.
+    pub detached: Vec<NodeId>,
+    /// The node to promote, if no other one has more WAL.
+    pub preferred: Option<NodeId>,
+    /// The preferred node is promoted, whatever it lacks.
+    pub accepts_loss: bool,
+}
 
 /// A task on the servers of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,14 +58,9 @@ pub enum ServerTask {
         /// Command line that restarts the server; empty: the server starts `pg_ctl`.
         restart: String,
     },
-    /// Finds the standby with the most WAL. Fails if the old primary is running.
-    Choose {
-        /// The standbys.
-        nodes: Vec<NodeId>,
-        /// The old primary.
-        old: Option<NodeId>,
-    },
-    /// Promotes a standby. Once the server was asked to, ends only with the promotion or the server.
+    /// Replaces a lost primary by the standby with the most WAL, if that is safe.
+    Replace(Replacement),
+    /// Promotes the standby of a switchover.
     Promote {
         /// The standby.
         node: NodeId,
@@ -63,6 +79,15 @@ pub enum ServerTask {
         /// The new primary.
         primary: NodeId,
     },
+    /// Corrects servers that differ from the wanted state.
+    Repair {
+        /// The servers.
+        nodes: Vec<NodeId>,
+        /// The primary.
+        primary: NodeId,
+        /// Nodes that keep their source, because an operator or a script is in charge of them.
+        kept: Vec<NodeId>,
+    },
 }
 
 impl Display for ServerTask {
@@ -70,10 +95,11 @@ impl Display for ServerTask {
         match self {
             ServerTask::Prepare { new, .. } => write!(f, "check before the switchover to node {new}"),
             ServerTask::Demote { old, .. } => write!(f, "restart of node {old} as a standby"),
-            ServerTask::Choose { .. } => write!(f, "choice of the new primary"),
+            ServerTask::Replace(_) => write!(f, "replacement of the primary"),
             ServerTask::Promote { node } => write!(f, "promotion of node {node}"),
             ServerTask::Restore { old, .. } => write!(f, "return to node {old}"),
             ServerTask::Follow { primary, .. } => write!(f, "change of the standbys to node {primary}"),
+            ServerTask::Repair { nodes, .. } => write!(f, "repair of nodes {nodes:?}"),
         }
     }
 }
@@ -82,17 +108,20 @@ impl Manager {
     /// Returns the task that replaces `failover_command`; `None` if no node must be promoted.
     /// `target`: node to promote, if it is still usable.
     pub(super) fn sql_failover(&self, target: Option<NodeId>) -> Option<ServerTask> {
-        if !self.rules.failover_by_sql || !self.had_primary || self.primary.is_some() {
+        if !self.rules.failover_by_sql || !self.had_primary || self.primary.or(self.successor).is_some() {
             return None;
         }
-        // Only one node is ever asked to become the primary, until it has failed itself.
-        let target = self.promoting.or(target.filter(|id| self.is_usable(*id)));
-        if let Some(node) = target {
-            return Some(ServerTask::Promote { node });
-        }
-        let usable = self.nodes.iter().filter(|node| node.is_usable());
-        let nodes: Vec<NodeId> = usable.map(|node| node.id).collect();
-        (!nodes.is_empty()).then_some(ServerTask::Choose { nodes, old: self.last_primary })
+        let complete = self.switchover.as_ref().and_then(Switchover::complete_standby);
+        Some(match target.filter(|id| self.is_usable(*id) && complete == Some(*id)) {
+            Some(node) => ServerTask::Promote { node },
+            None => ServerTask::Replace(self.replacement(target)),
+        })
+    }
+
+    pub(super) fn replacement(&self, preferred: Option<NodeId>) -> Replacement {
+        let detached = self.nodes.iter().filter(|node| node.is_detached).map(|node| node.id).collect();
+        let nodes = self.nodes.iter().map(|node| node.id).collect();
+        Replacement { nodes, detached, preferred, accepts_loss: false }
     }
 
     fn is_usable(&self, id: NodeId) -> bool {
@@ -102,11 +131,12 @@ impl Manager {
     pub(super) fn start_task(&mut self, task: ServerTask) -> Run {
         match task {
             ServerTask::Prepare { .. } => self.await_check(),
-            ServerTask::Promote { node } => self.promoting = Some(node),
+            ServerTask::Replace(_) | ServerTask::Demote { .. } => self.stop_following(),
             _ => {}
         }
         let id = self.scripts.next_id();
-        self.log(Level::Log, format!("{task}: started"));
+        // A refused failover is attempted each second.
+        self.log(if self.refusal.is_some() { Level::Debug1 } else { Level::Log }, format!("{task}: started"));
         self.act(Action::RunTask(id, task.clone()));
         Run::new(id, RunKind::Task(task), self.now)
     }
@@ -116,32 +146,60 @@ impl Manager {
         match (task, problem) {
             (ServerTask::Prepare { old, .. }, problem) => self.on_prepared(*old, end, problem),
             (ServerTask::Demote { old, .. }, problem) => self.on_demoted(*old, problem),
-            (ServerTask::Choose { .. }, None) => {
-                if let ScriptEnd::Chose(node) = end
-                    && self.is_usable(*node)
-                    && self.primary.is_none()
-                {
-                    self.scripts.add_first(ServerTask::Promote { node: *node });
-                }
-            }
-            (ServerTask::Choose { .. }, Some(_)) => self.retry_promotion_later(),
-            (ServerTask::Promote { .. }, Some(why)) => {
-                self.promoting = None;
-                if self.switchover.is_some() {
-                    self.expect_failure(why);
-                } else {
-                    self.retry_promotion_later();
-                }
-            }
             (ServerTask::Restore { old, .. }, problem) => self.on_restored(*old, problem),
-            // The server has hung during its promotion, so it was detached.
-            (ServerTask::Promote { node }, None) if !self.is_usable(*node) => {
-                self.log(Level::Log, format!("node {node} was promoted: attaching it again"));
-                self.scripts.drop_failover(*node);
-                self.attaches.push_back(*node);
-            }
-            (ServerTask::Promote { .. }, None) | (ServerTask::Follow { .. }, _) => {}
+            (ServerTask::Replace(task), problem) => self.on_replaced(task, end, problem),
+            (ServerTask::Promote { .. }, Some(why)) if self.switchover.is_some() => self.expect_failure(why),
+            (ServerTask::Promote { .. }, Some(_)) => self.retry_promotion_later(),
+            (ServerTask::Promote { node }, None) => self.announce_successor(*node),
+            (ServerTask::Follow { .. } | ServerTask::Repair { .. }, _) => {}
         }
+    }
+
+    fn on_replaced(&mut self, task: &Replacement, end: &ScriptEnd, problem: Option<String>) {
+        if self.primary.is_some() {
+            return;
+        }
+        self.retry_promotion_later();
+        match end {
+            // An operator has detached the primary, and its server still runs.
+            ScriptEnd::Chose(node) if self.last_primary == Some(*node) && task.detached.contains(node) => {
+                if task.accepts_loss {
+                    self.announce_successor(*node);
+                }
+            }
+            ScriptEnd::Chose(node) => self.announce_successor(*node),
+            ScriptEnd::Refused(refusal) => self.note_refusal(refusal),
+            _ => {}
+        }
+        if let Some(why) = problem.filter(|_| task.preferred.is_some()) {
+            self.expect_failure(why);
+        }
+    }
+
+    fn note_refusal(&mut self, refusal: &Refusal) {
+        if matches!(refusal.obstacle, Obstacle::PrimaryReachable(_)) {
+            self.retry_promotion_at = self.retry_promotion_at.max(Some(self.now + REACHABLE_RETRY_INTERVAL));
+        }
+        if self.refusal.as_ref() != Some(refusal) {
+            self.log(Level::Warning, format!("no standby is promoted: {refusal}"));
+            self.refusal = Some(refusal.clone());
+            self.act(Action::SetRefusal(Some(refusal.clone())));
+        }
+    }
+
+    /// Lets the replication check record a node that runs as a primary, and announce it. It may have been detached.
+    pub(super) fn announce_successor(&mut self, node: NodeId) {
+        if self.primary.is_some() {
+            return;
+        }
+        if !self.is_usable(node) {
+            self.log(Level::Log, format!("node {node} runs as the primary: attaching it"));
+            self.scripts.drop_failover(node);
+            self.attaches.push_back(node);
+        }
+        self.successor = Some(node);
+        self.retry_promotion_at = Some(self.now + DISCOVERY_TIME);
+        self.act(Action::AcceptPrimary(node));
     }
 
     /// Continues the switchover after the check of its servers.
@@ -165,21 +223,26 @@ impl Manager {
 
     /// Starts another attempt to replace the lost primary, if it is due.
     pub(super) fn retry_promotion(&mut self) {
-        if self.retry_promotion_at.take_if(|at| *at <= self.now).is_some()
-            && let Some(task) = self.sql_failover(None)
-        {
-            self.scripts.add_task(task);
+        if self.retry_promotion_at.take_if(|at| *at <= self.now).is_none() {
+            return;
+        }
+        self.successor = None;
+        match self.sql_failover(None) {
+            Some(_) if !self.scripts.is_idle() || self.switchover.is_some() => self.retry_promotion_later(),
+            Some(task) => self.scripts.add_task(task),
+            None => {}
         }
     }
 
-    /// Ends tasks without a purpose: the check for a cancelled switchover, and the promotion of a node if
-    /// another one is the primary.
+    /// Ends tasks without a purpose: the check for a cancelled switchover, and a promotion if another node is
+    /// the primary.
     pub(super) fn end_needless_task(&mut self) {
         let has_plan = self.planned.is_some();
         let primary = self.primary;
         let is_needless = |task: &ServerTask| match task {
             ServerTask::Prepare { .. } => !has_plan,
             ServerTask::Promote { node } => primary.is_some_and(|primary| primary != *node),
+            ServerTask::Replace(_) => primary.is_some(),
             _ => false,
         };
         if let Some(id) = self.scripts.take_task(is_needless) {
@@ -210,6 +273,7 @@ impl ScriptEnd {
     fn problem(&self) -> Option<String> {
         match self {
             ScriptEnd::Exited(0) | ScriptEnd::Chose(_) => None,
+            ScriptEnd::Refused(refusal) => Some(refusal.to_string()),
             ScriptEnd::Exited(status) => Some(format!("exit status {status}")),
             ScriptEnd::Killed(signal) => Some(format!("killed by signal {signal}")),
             ScriptEnd::NotStarted(why) | ScriptEnd::Failed(why) | ScriptEnd::Unable(why) => Some(why.clone()),

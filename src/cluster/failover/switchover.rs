@@ -47,6 +47,11 @@ enum Stage {
 }
 
 impl Switchover {
+    /// Returns the node to promote, if it has all WAL of the old primary because that has stopped cleanly.
+    pub(super) fn complete_standby(&self) -> Option<NodeId> {
+        (self.is_demoted && self.stage == Stage::Promotion).then_some(self.new)
+    }
+
     pub(super) fn due(&self) -> Option<Duration> {
         // The other stages end with their server tasks.
         (self.stage == Stage::Promotion).then_some(self.until)
@@ -143,7 +148,7 @@ impl Manager {
 
     /// Notes that a node was detached, which may be the one to promote.
     pub(super) fn note_lost_node(&mut self, node: NodeId) {
-        self.promoting = self.promoting.filter(|promoting| *promoting != node);
+        self.successor = self.successor.filter(|successor| *successor != node);
         if self.switchover.as_ref().is_some_and(|switchover| switchover.new == node) {
             self.expect_failure(format!("node {node} was detached"));
         }
@@ -215,6 +220,7 @@ impl Manager {
             self.scripts.add(job);
         } else {
             self.restore_primary(old, &text);
+            self.act(Action::AcceptPrimary(old));
             // They have lost the connection when it restarted.
             self.follow_by_sql(old);
         }

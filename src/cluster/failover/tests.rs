@@ -97,6 +97,8 @@ impl Rig {
                 format!("> task {task:?}")
             }
             Action::End(script) => format!("> end {script}"),
+            Action::AcceptPrimary(node) => format!("> accept {node}"),
+            Action::SetRefusal(refusal) => format!("> refusal {}", refusal.is_some()),
             Action::CheckNodes => "> look".to_owned(),
             Action::CountFailure(failure) => {
                 self.failures.push(failure);

@@ -1,6 +1,6 @@
 //! Tests of standbys that lose their primary, and of primaries that return or are replaced.
 
-use super::tests::{RULES, failed, node, on_timeline, standby_of, texts, with_status};
+use super::tests::{RULES, chosen, failed, node, on_timeline, standby_of, texts, with_status};
 use super::*;
 
 /// A standby without a WAL receiver, as after the death of its primary.
@@ -96,10 +96,10 @@ fn replaced_primary_loses_its_role() {
     for (name, others, expected) in cases {
         let two = vec![node(0, on_timeline(1)), node(1, on_timeline(2))];
         let asked: Vec<CheckedNode> = two.into_iter().chain(others).collect();
-        let found = [&[1][..], &[]].map(|promoted| choose(&asked, Some(0), promoted, None).primary);
+        let found = [&[1][..], &[]].map(|promoted| chosen(&asked, Some(0), promoted).primary);
         assert_eq!(found, expected.map(Some), "{name}");
         assert_eq!(
-            choose(&asked, Some(1), &[], None).primary,
+            chosen(&asked, Some(1), &[]).primary,
             Some(1),
             "{name}: a returning primary gets no writes"
         );

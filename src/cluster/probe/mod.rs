@@ -1,6 +1,6 @@
 //! Evaluates a round of the replication check: roles, replication delay, and which node is the primary.
 //!
-//! Uses no socket, clock or shared memory. `process::sr_check` queries the nodes, passes the answers to
+//! Uses no socket, clock or shared memory. `process::replication_check` queries the nodes, passes the answers to
 //! [`Tracker::round`] and applies the findings: probes to write, a new primary to announce, messages to log.
 
 mod delay;
@@ -14,13 +14,18 @@ mod primary;
 pub mod query;
 mod round;
 mod row;
+pub mod succession;
 #[cfg(test)]
 mod tests;
+mod warnings;
 
 use std::collections::BTreeMap;
 
+use serde::{Deserialize, Serialize};
+
 use crate::config::{Backend, LogStandbyDelay};
 use crate::log::{Level, Line};
+use crate::pgclient::conninfo::{Fence, Source};
 use crate::shm::{EventNote, Leadership, NodeStatus, PgRole, Probe};
 use crate::types::NodeId;
 
@@ -29,9 +34,11 @@ use failures::DeadStandbys;
 use following::Following;
 pub use interval::CheckInterval;
 pub use position::{Lsn, parse_last_record_end, parse_lsn, parse_timeline};
-pub use primary::node_with_address;
 use primary::{Choice, accept_leader, choose, returned_primary, streams_from};
+pub use primary::{follows, node_with_address, streams_from_standby};
 pub use round::Round;
+use succession::{Assessment, Branch, Change, Context, Fork, Record, assess, plan_repairs};
+use warnings::Warnings;
 
 /// Answers of one node.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -53,6 +60,52 @@ pub struct Answer {
     /// True if a standby streams from any server; `None` if that is unknown.
     pub is_receiving: Option<bool>,
     pub connections: Option<ConnectionCount>,
+    /// Identifies the cluster: all copies of one `initdb` have the same.
+    pub system_id: Option<u64>,
+    /// Timeline of the last WAL of a standby that does not stream.
+    pub stored_timeline: Option<u32>,
+    /// Ancestors of the timeline; `None` if the login may not read them.
+    pub history: Option<Vec<Fork>>,
+    /// WAL position that a primary has flushed.
+    pub flushed: Option<Lsn>,
+    /// WAL position that a standby has received. `None` after its start, until it has replayed the WAL on its disk.
+    pub received: Option<Lsn>,
+    /// A WAL receiver process exists, even one that is still connecting.
+    pub has_receiver: bool,
+    /// `primary_conninfo`; `None` if the login may not read it.
+    pub source: Option<Source>,
+    /// The setting of a primary; empty if commits wait for no standby.
+    pub synchronous_standby_names: String,
+    /// A process of a primary waits for a write to the disk.
+    pub waits_for_disk: bool,
+}
+
+impl Answer {
+    /// Returns the timeline of the server's last WAL.
+    pub fn branch(&self) -> Option<Branch> {
+        Some(Branch { timeline: self.timeline.or(self.stored_timeline)?, history: self.history.clone() })
+    }
+
+    /// Returns the end of the WAL on the server's disk. A promotion replays all of it.
+    pub fn wal_end(&self) -> Option<Lsn> {
+        self.flushed.or(self.received.max(self.lsn))
+    }
+
+    /// Returns what pgbalancer has stopped on the server.
+    pub fn fence(&self) -> Option<Fence> {
+        self.source.as_ref()?.fence
+    }
+
+    /// True if a standby gets no more WAL until its fence is removed.
+    pub fn is_receiver_stopped(&self) -> bool {
+        self.fence().is_some() && !self.has_receiver
+    }
+
+    /// True if `primary_conninfo` names this node.
+    fn is_pointed_at(&self, backend: &Backend) -> bool {
+        let address = self.source.as_ref().and_then(|source| source.address.as_ref());
+        address.is_some_and(|(host, port)| primary::is_address_of(host, *port, backend))
+    }
 }
 
 /// Client connections of a server.
@@ -74,6 +127,8 @@ impl ConnectionCount {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Replica {
     pub application_name: String,
+    /// Address of the standby's host; empty if it is unknown.
+    pub address: String,
     pub state: String,
     pub sync_state: String,
     /// Null in PostgreSQL if the standby has caught up and nothing is being written.
@@ -110,15 +165,26 @@ pub struct CheckedNode {
 }
 
 impl CheckedNode {
-    fn id(&self) -> NodeId {
+    /// Returns the node ID.
+    pub fn id(&self) -> NodeId {
         self.backend.id
+    }
+
+    fn address(&self) -> String {
+        format!("{}:{}", self.backend.hostname, self.backend.port)
+    }
+
+    /// True if the node is a standby that reports to stream. It does so for a minute from a silent host, too.
+    pub fn is_receiving(&self) -> bool {
+        self.answer().is_some_and(|answer| answer.is_receiving == Some(true))
     }
 
     fn is_usable(&self) -> bool {
         matches!(self.status, NodeStatus::Waiting | NodeStatus::Up)
     }
 
-    fn answer(&self) -> Option<&Answer> {
+    /// Returns the answer, if there is one.
+    pub fn answer(&self) -> Option<&Answer> {
         match &self.reply {
             Reply::Answered(answer) => Some(answer),
             _ => None,
@@ -126,7 +192,7 @@ impl CheckedNode {
     }
 
     /// True if the node reports to be a primary.
-    fn claims_primary(&self) -> bool {
+    pub fn claims_primary(&self) -> bool {
         self.answer().is_some_and(|answer| !answer.in_recovery)
     }
 
@@ -153,6 +219,8 @@ pub struct Rules {
     pub delay_threshold_micros: u64,
     /// `detach_false_primary`.
     pub detach_false_primary: bool,
+    /// See [`succession::Policy::is_sole_promoter`].
+    pub is_sole_promoter: bool,
     /// Whether an external manager names the primary.
     pub leadership: Leadership,
     /// Last output of `replication_delay_source_cmd`, if that is set; empty if the command failed.
@@ -177,16 +245,36 @@ pub struct Findings {
     pub false_primaries: Vec<(NodeId, String)>,
     /// The primary is uncertain, so the next round should follow soon.
     pub primary_uncertain: bool,
+    /// For the failover manager; `None` if all is well, and it knows that.
+    pub report: Option<Report>,
     pub events: Vec<EventNote>,
     pub lines: Vec<Line>,
+}
+
+/// How the servers differ from the wanted state.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Report {
+    /// No node may be used as the primary.
+    pub lacks_primary: bool,
+    /// The node that was the primary last, if there is none now.
+    pub last_primary: Option<NodeId>,
+    /// Nodes that run as primaries and must not be attached, each with the reason.
+    pub rivals: Vec<(NodeId, String)>,
+    /// Changes that the servers need.
+    pub repairs: Vec<(NodeId, Change)>,
 }
 
 /// State kept between rounds, so that only changes are logged.
 #[derive(Debug, Default)]
 pub struct Tracker {
     primary: Option<NodeId>,
-    /// The last primary that was in use, and its timeline.
-    last_used: Option<(NodeId, u32)>,
+    record: Record,
+    /// The primary in use and the chosen one in the last round.
+    last_round: (Option<NodeId>, Option<NodeId>),
+    /// The node that is about to become the primary, and the time of its acceptance (Unix seconds).
+    accepted: Option<(NodeId, u64)>,
+    last_report: Report,
+    warnings: Warnings,
     roles: BTreeMap<NodeId, PgRole>,
     /// Times at which standbys were found to be primaries (Unix seconds).
     promotions: BTreeMap<NodeId, u64>,
@@ -211,6 +299,21 @@ struct FalsePrimaryCheck {
 }
 
 impl Tracker {
+    /// Creates a tracker that continues with the record of an earlier process.
+    pub fn with_record(record: Record) -> Tracker {
+        Tracker { record, ..Tracker::default() }
+    }
+
+    /// Returns the record after the last round. It must be on the disk before a new primary is announced.
+    pub fn record(&self) -> &Record {
+        &self.record
+    }
+
+    /// Accepts a node as the next primary, whatever its history. `now`: Unix seconds.
+    pub fn accept(&mut self, node: NodeId, now: u64) {
+        self.accepted = Some((node, now));
+    }
+
     /// Evaluates a round. `current` is the primary that is in use now.
     pub fn round(
         &mut self,
@@ -221,37 +324,101 @@ impl Tracker {
     ) -> Findings {
         let mut findings = Findings::default();
         let known = current.filter(|_| rules.has_roles);
-        let promoted = self.recent_promotions(nodes, now);
-        let mut choice = match rules.leadership {
-            Leadership::Unmanaged => choose(nodes, known, &promoted, self.last_used),
-            Leadership::Managed(leader) => accept_leader(nodes, known, leader),
+        let (mut choice, assessment) = match rules.leadership {
+            Leadership::Unmanaged => self.choose_unmanaged(nodes, known, rules, now, &mut findings),
+            Leadership::Managed(leader) => (accept_leader(nodes, known, leader), Assessment::default()),
         };
-        if rules.detach_false_primary && rules.leadership == Leadership::Unmanaged {
-            self.detach(&mut choice, nodes, &mut findings);
-        }
+        choice.unfit = nodes.iter().map(CheckedNode::id).filter(|id| assessment.is_unfit(*id)).collect();
+        choice.unfit.retain(|id| Some(*id) != choice.primary);
         self.following.update(nodes, &mut choice, &mut findings);
         findings.dead_standbys = self.dead_standbys.update(nodes, choice.primary, now);
         self.note_failures(nodes, &mut findings.lines);
         self.note_roles(nodes, &choice, &mut findings.lines);
         self.note_other_primaries(&choice, rules, &mut findings.lines);
-        findings.probes =
-            nodes.iter().map(|node| (node.id(), row::probe(node, nodes, &choice, rules, now))).collect();
+        self.warnings.note_standings(nodes, &assessment, choice.primary, &mut findings.lines);
+        self.warnings.note_disks(nodes, now, &mut findings.lines);
+        for node in nodes {
+            let (standing, is_stalled) =
+                (assessment.standing(node.id()), self.warnings.is_stalled(node.id()));
+            let probe = row::probe(node, nodes, &choice, rules, now);
+            findings.probes.push((node.id(), Probe { standing, is_stalled, ..probe }));
+        }
         delay::push_delay_messages(&findings.probes, choice.primary, rules, &mut findings.lines);
-        findings.responding_nodes = responding_nodes(nodes, choice.primary);
-        findings.returned_primary = returned_primary(nodes, &choice, rules.leadership);
-        let with_timeline = |id| {
-            let node = nodes.iter().find(|node| Some(node.id()) == id)?;
-            Some((node.id(), node.answer()?.timeline?))
-        };
-        let returned = with_timeline(findings.returned_primary).zip(self.last_used);
-        findings.is_returned_latest = rules.leadership != Leadership::Unmanaged
-            || returned.is_some_and(|(it, last)| it == last || it.1 > last.1);
-        self.last_used = with_timeline(choice.primary).or(self.last_used);
+        findings.responding_nodes = responding_nodes(nodes, &choice);
+        findings.returned_primary = returned_primary(nodes, &choice, &assessment, rules.leadership);
+        findings.is_returned_latest = findings.returned_primary.is_some()
+            && (rules.leadership != Leadership::Unmanaged || self.record.primary_node(nodes).is_some());
         findings.primary_uncertain |= choice.is_uncertain(nodes);
+        findings.report = self.report(nodes, &assessment, choice.primary);
         if choice.primary != current {
             findings.new_primary = Some(choice.primary);
         }
         findings
+    }
+
+    /// Chooses the primary among the servers that may be it, and records it. The assessment is relative to it.
+    fn choose_unmanaged(
+        &mut self,
+        nodes: &[CheckedNode],
+        current: Option<NodeId>,
+        rules: &Rules,
+        now: u64,
+        findings: &mut Findings,
+    ) -> (Choice, Assessment) {
+        const ACCEPTANCE_SECONDS: u64 = 10;
+        // An operator, a watchdog member or the program before an upgrade has named the primary.
+        if let Some(named) = current.filter(|_| current != self.last_round.0 && current != self.last_round.1)
+        {
+            self.accept(named, now);
+        }
+        let is_valid = |(id, at): &(NodeId, u64)| {
+            current.map_or(now.saturating_sub(*at) < ACCEPTANCE_SECONDS, |current| current == *id)
+        };
+        self.accepted = self.accepted.filter(is_valid);
+        let promoted = self.recent_promotions(nodes, now);
+        let accepted = self.accepted.map(|(id, _)| id);
+        let context =
+            Context { current, accepted, is_sole_promoter: rules.is_sole_promoter, promoted: &promoted };
+        // A service that needs ALWAYS_PRIMARY may have no timelines.
+        let has_timelines = nodes.iter().all(|node| !node.backend.always_primary);
+        let judge = |record: &Record, context| match has_timelines {
+            true => assess(nodes, record, context),
+            false => Assessment::default(),
+        };
+        let mut choice = choose(nodes, context, &judge(&self.record, context));
+        if rules.detach_false_primary {
+            self.detach(&mut choice, nodes, findings);
+        }
+        self.last_round = (current, choice.primary);
+        let answering = nodes.iter().find(|node| Some(node.id()) == choice.primary && node.claims_primary());
+        self.accepted = self.accepted.filter(|_| answering.is_none());
+        if let Some(primary) = choice.primary.filter(|_| has_timelines) {
+            self.record.note_primary(nodes, primary, now);
+        }
+        let assessment = judge(&self.record, Context { current: choice.primary, ..context });
+        let kept = answering.map(CheckedNode::id).filter(|_| choice.primary == current);
+        self.record.note_rivals(nodes, &assessment, kept);
+        (choice, assessment)
+    }
+
+    fn report(
+        &mut self,
+        nodes: &[CheckedNode],
+        assessment: &Assessment,
+        primary: Option<NodeId>,
+    ) -> Option<Report> {
+        let is_rival =
+            |node: &&CheckedNode| node.claims_primary() && assessment.standing(node.id()).needs_rebuild();
+        let rival = |node: &CheckedNode| (node.id(), assessment.standing(node.id()).describe().to_owned());
+        let answering = nodes.iter().find(|node| Some(node.id()) == primary && node.claims_primary());
+        let report = Report {
+            lacks_primary: primary.is_none(),
+            last_primary: self.record.primary_node(nodes).map(CheckedNode::id).filter(|_| primary.is_none()),
+            rivals: nodes.iter().filter(is_rival).map(rival).collect(),
+            repairs: answering.map(|primary| plan_repairs(nodes, assessment, primary)).unwrap_or_default(),
+        };
+        let before = std::mem::replace(&mut self.last_report, report.clone());
+        (report != Report::default() || before != report).then_some(report)
     }
 
     /// Returns the nodes in use that were standbys a minute ago and are primaries now.
@@ -386,10 +553,12 @@ impl Tracker {
 }
 
 /// Returns the detached or waiting nodes that answer.
-fn responding_nodes(nodes: &[CheckedNode], primary: Option<NodeId>) -> Vec<(NodeId, bool)> {
+fn responding_nodes(nodes: &[CheckedNode], choice: &Choice) -> Vec<(NodeId, bool)> {
     let waits = |node: &&CheckedNode| matches!(node.status, NodeStatus::Down | NodeStatus::Waiting);
     let answering = nodes.iter().filter(waits).filter(|node| node.answer().is_some());
-    let primary = nodes.iter().find(|node| Some(node.id()) == primary);
-    let streams = |node: &CheckedNode| primary.is_some_and(|primary| streams_from(node, primary));
+    let primary = nodes.iter().find(|node| Some(node.id()) == choice.primary);
+    let streams = |node: &CheckedNode| {
+        primary.is_some_and(|primary| streams_from(node, primary)) && !choice.has_diverged(node, nodes)
+    };
     answering.map(|node| (node.id(), streams(node))).collect()
 }

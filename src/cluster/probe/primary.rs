@@ -1,6 +1,7 @@
 //! Chooses the primary if several nodes, or none, report to be one.
 
-use super::{Answer, CheckedNode, Replica, Reply, Upstream};
+use super::succession::{Assessment, Context};
+use super::{Answer, CheckedNode, Replica, Reply};
 use crate::config::Backend;
 use crate::shm::{Leadership, NodeStatus};
 use crate::types::NodeId;
@@ -17,13 +18,22 @@ pub(super) struct Choice {
     pub(super) outdated: Vec<NodeId>,
     /// Nodes that accept writes while no member holds the leader lock of an external manager.
     pub(super) suspended: Vec<NodeId>,
+    /// Nodes whose WAL contradicts that of the primary; see [`Assessment::is_unfit`].
+    pub(super) unfit: Vec<NodeId>,
 }
 
 impl Choice {
     /// Returns a choice in which only one node is a primary.
     fn only(primary: Option<NodeId>) -> Choice {
         let none = Vec::new;
-        Choice { primary, other_primaries: none(), owner: None, outdated: none(), suspended: none() }
+        Choice {
+            primary,
+            other_primaries: none(),
+            owner: None,
+            outdated: none(),
+            suspended: none(),
+            unfit: none(),
+        }
     }
 }
 
@@ -51,19 +61,12 @@ pub(super) fn accept_leader(
     }
 }
 
-/// Chooses the primary.
-/// The order of precedence is: a node with ALWAYS_PRIMARY; the successor of the current primary; the current
-/// primary if it still is one, so that a returning old primary does not take over; the node that all standbys
-/// follow; the one promoted last; the first one. If none reports to be a primary, the current one is kept
-/// while it is only silent: its failure is decided elsewhere.
-/// `promoted`: standbys that were promoted recently; `last_used`: the last primary that was in use, and its
-/// timeline.
-pub(super) fn choose(
-    nodes: &[CheckedNode],
-    current: Option<NodeId>,
-    promoted: &[NodeId],
-    last_used: Option<(NodeId, u32)>,
-) -> Choice {
+/// Chooses the primary among the nodes that may be it.
+/// The order of precedence is: a node with ALWAYS_PRIMARY; the accepted node; the successor of the current primary; the
+/// current primary if it still is one; the node that all standbys follow; the one promoted last; the first one. If none
+/// reports to be a primary, the current one is kept while it is only silent: its failure is decided elsewhere.
+pub(super) fn choose(nodes: &[CheckedNode], context: Context, assessment: &Assessment) -> Choice {
+    let Context { current, accepted, promoted, .. } = context;
     let usable = || nodes.iter().filter(|node| node.is_usable());
     let alone = Choice::only;
     if let Some(node) = usable().find(|node| node.backend.always_primary) {
@@ -75,13 +78,14 @@ pub(super) fn choose(
         let known = current.filter(|id| usable().any(|node| node.id() == *id));
         return alone(known.or_else(|| usable().filter(has_no_login).map(CheckedNode::id).min()));
     }
-    let candidates: Vec<&CheckedNode> = usable().filter(|node| node.claims_primary()).collect();
-    let owner = if candidates.len() > 1 { owner(nodes) } else { None };
+    let primaries: Vec<&CheckedNode> = usable().filter(|node| node.claims_primary()).collect();
+    let may_be = |id: NodeId| assessment.may_be_primary(id) && accepted.is_none_or(|accepted| accepted == id);
+    let candidates: Vec<&CheckedNode> = primaries.iter().copied().filter(|node| may_be(node.id())).collect();
+    let owner = if primaries.len() > 1 { owner(nodes).filter(|id| may_be(*id)) } else { None };
     let silent = current.filter(|id| usable().any(|node| node.id() == *id && node.answer().is_none()));
     let newest = || {
         let timeline = |node: &CheckedNode| node.answer().and_then(|answer| answer.timeline);
-        let usable = candidates.iter().filter(|node| !lacks_writes(node, last_used, silent.is_some(), nodes));
-        usable.max_by_key(|node| (timeline(node), std::cmp::Reverse(node.id())))
+        candidates.iter().max_by_key(|node| (timeline(node), std::cmp::Reverse(node.id())))
     };
     let current_primary = candidates.iter().find(|node| Some(node.id()) == current);
     let successor = current_primary
@@ -92,23 +96,8 @@ pub(super) fn choose(
         .or(owner)
         .or_else(|| newest().map(|node| node.id()))
         .or(silent);
-    let other_primaries = candidates.iter().map(|node| node.id()).filter(|id| Some(*id) != primary).collect();
+    let other_primaries = primaries.iter().map(|node| node.id()).filter(|id| Some(*id) != primary).collect();
     Choice { other_primaries, owner, ..Choice::only(primary) }
-}
-
-/// True if a node that claims to be the primary lacks writes of the primary used last, and another node may have
-/// them: a standby that does not follow it, or that primary if it `may_return`, since it is only silent.
-fn lacks_writes(
-    node: &CheckedNode,
-    last_used: Option<(NodeId, u32)>,
-    may_return: bool,
-    nodes: &[CheckedNode],
-) -> bool {
-    let timeline = node.answer().and_then(|answer| answer.timeline);
-    let is_older = timeline.zip(last_used).is_some_and(|(own, (_, newer))| own < newer);
-    let is_abandoned = standbys(nodes).next().is_some()
-        && standbys(nodes).all(|standby| follows(standby, node, nodes) != Some(true));
-    is_older && (may_return || is_abandoned)
 }
 
 /// True if `newest` has replaced the current primary, so that writes to the current one would be lost.
@@ -166,8 +155,10 @@ impl Choice {
     /// True if the node is a second primary or does not follow the primary, so that its data may differ from
     /// the primary's.
     pub(super) fn has_diverged(&self, node: &CheckedNode, nodes: &[CheckedNode]) -> bool {
-        let is_rival = |id: NodeId| self.other_primaries.contains(&id);
+        // Without a primary, a promoted node may be about to become it.
+        let is_rival = |id: NodeId| self.primary.is_some() && self.other_primaries.contains(&id);
         self.outdated.contains(&node.id())
+            || self.unfit.contains(&node.id())
             || self.suspended.contains(&node.id())
             || !self.other_primaries.is_empty()
                 && (is_rival(node.id()) || root(node, nodes).is_some_and(is_rival))
@@ -189,6 +180,7 @@ impl Choice {
 pub(super) fn returned_primary(
     nodes: &[CheckedNode],
     choice: &Choice,
+    assessment: &Assessment,
     leadership: Leadership,
 ) -> Option<NodeId> {
     if let Leadership::Managed(leader) = leadership {
@@ -196,11 +188,10 @@ pub(super) fn returned_primary(
         return leader.filter(|id| nodes.iter().filter(is_back).any(|node| node.id() == *id));
     }
     let timeline = |node: &CheckedNode| node.answer().and_then(|answer| answer.timeline);
-    let primaries = || nodes.iter().filter(|node| node.claims_primary());
+    let primaries =
+        || nodes.iter().filter(|node| node.claims_primary() && assessment.may_be_primary(node.id()));
     let returned = primaries().max_by_key(|node| timeline(node)).filter(|_| choice.primary.is_none())?;
-    let newest = nodes.iter().map(timeline).max().flatten();
-    let is_newest =
-        timeline(returned) == newest && primaries().filter(|node| timeline(node) == newest).count() == 1;
+    let is_newest = primaries().filter(|node| timeline(node) == timeline(returned)).count() == 1;
     let followers = || standbys(nodes).filter(|node| !choice.outdated.contains(&node.id()));
     let has_followers =
         followers().next().is_none() || followers().any(|node| follows(node, returned, nodes) == Some(true));
@@ -212,9 +203,17 @@ pub(super) fn streams_from(standby: &CheckedNode, sender: &CheckedNode) -> bool 
     receives_from(standby, sender) || is_listed_by(standby, sender)
 }
 
+/// True if a standby reports to stream from a node that is a standby, too.
+pub fn streams_from_standby(standby: &CheckedNode, nodes: &[CheckedNode]) -> bool {
+    nodes
+        .iter()
+        .any(|sender| sender.answer().is_some_and(|it| it.in_recovery) && receives_from(standby, sender))
+}
+
 fn receives_from(standby: &CheckedNode, sender: &CheckedNode) -> bool {
     let upstream = standby.answer().and_then(|answer| answer.upstream.as_ref());
-    standby.id() != sender.id() && upstream.is_some_and(|upstream| is_address_of(upstream, &sender.backend))
+    standby.id() != sender.id()
+        && upstream.is_some_and(|it| is_address_of(&it.host, it.port, &sender.backend))
 }
 
 fn is_listed_by(standby: &CheckedNode, sender: &CheckedNode) -> bool {
@@ -269,11 +268,13 @@ fn first_sender<'a>(node: &'a CheckedNode, nodes: &'a [CheckedNode]) -> Option<&
 
 /// Returns whether a standby gets the WAL of this primary; `None` if that is unknown.
 /// If its sender is unknown, for example because the server has several names, the timeline decides.
-pub(super) fn follows(standby: &CheckedNode, primary: &CheckedNode, nodes: &[CheckedNode]) -> Option<bool> {
+pub fn follows(standby: &CheckedNode, primary: &CheckedNode, nodes: &[CheckedNode]) -> Option<bool> {
     let timeline = standby.answer()?.timeline;
     let Some(first) = first_sender(standby, nodes) else { return Some(false) };
     if first.claims_primary() {
-        return Some(first.id() == primary.id());
+        // A standby beyond the fork connects to the primary again and again, but stays on its own timeline.
+        let is_behind = timeline.zip(first.answer()?.timeline).is_some_and(|(own, newer)| own < newer);
+        return Some(first.id() == primary.id() && !is_behind);
     }
     let is_receiving = first.answer().map(|answer| answer.is_receiving);
     if is_receiving == Some(Some(false)) {
@@ -286,17 +287,14 @@ pub(super) fn follows(standby: &CheckedNode, primary: &CheckedNode, nodes: &[Che
 
 /// Returns the node with this address, if it is known by this name.
 pub fn node_with_address(host: &str, port: u16, backends: &[Backend]) -> Option<NodeId> {
-    let upstream = Upstream { host: host.to_owned(), port };
-    backends.iter().find(|backend| is_address_of(&upstream, backend)).map(|backend| backend.id)
+    backends.iter().find(|backend| is_address_of(host, port, backend)).map(|backend| backend.id)
 }
 
-/// True if `upstream` is this node.
+/// True if the address is that of this node.
 /// Different names of one host are not recognized, except for the local host; then the standby counts as
 /// following an unknown node.
-fn is_address_of(upstream: &Upstream, backend: &Backend) -> bool {
-    let same_host =
-        || upstream.host == backend.hostname || is_local(&upstream.host) && is_local(&backend.hostname);
-    upstream.port == backend.port && same_host()
+pub(super) fn is_address_of(host: &str, port: u16, backend: &Backend) -> bool {
+    port == backend.port && (host == backend.hostname || is_local(host) && is_local(&backend.hostname))
 }
 
 fn is_local(host: &str) -> bool {

@@ -2,18 +2,21 @@
 
 use std::time::{Duration, Instant};
 
+use super::succession::{Fork, parse_history};
 use super::{
     Answer, ConnectionCount, Lsn, Replica, Upstream, parse_last_record_end, parse_lsn, parse_timeline,
 };
 use crate::catalog::relcache::INSERT_POSITION_SQL;
 use crate::pgclient::client::{Client, ClientError, Row};
+use crate::pgclient::conninfo::Source;
 use crate::sys::clock;
 
 const ROLE: &str = "SELECT pg_catalog.pg_is_in_recovery()";
 const TIMELINE: &str = "SELECT pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn())";
-const REPLAYED: &str = "SELECT pg_catalog.pg_last_wal_replay_lsn()";
+const REPLAYED: &str = "SELECT pg_catalog.pg_last_wal_replay_lsn(), pg_catalog.pg_last_wal_receive_lsn()";
 const REPLICAS: &str = "SELECT application_name, state, sync_state, \
-    (pg_catalog.date_part('epoch', replay_lag) * 1000000)::pg_catalog.int8 FROM pg_catalog.pg_stat_replication";
+    (pg_catalog.date_part('epoch', replay_lag) * 1000000)::pg_catalog.int8, client_addr \
+    FROM pg_catalog.pg_stat_replication";
 /// Without privileges all columns are null, but the row shows that the standby is connected to a server.
 const RECEIVER: &str =
     "SELECT status, received_tli, sender_host, sender_port FROM pg_catalog.pg_stat_wal_receiver";
@@ -21,6 +24,23 @@ const OLD_RECEIVER: &str = "SELECT status, received_tli FROM pg_catalog.pg_stat_
 /// Timeline in the control file of a standby. It may be outdated until the next restartpoint.
 const STORED_TIMELINE: &str = "SELECT greatest(c.timeline_id, r.min_recovery_end_timeline) \
     FROM pg_catalog.pg_control_checkpoint() c, pg_catalog.pg_control_recovery() r";
+/// The same from the names of the WAL files, which are never outdated.
+const NEWEST_WAL_FILE: &str =
+    "SELECT max(name COLLATE \"C\") FROM pg_catalog.pg_ls_waldir() WHERE name ~ '^[0-9A-F]{24}$'";
+
+/// Identity, settings and processes of a server. Privileges are asked for first, so that the server logs no errors.
+const SETUP: &str = "SELECT (SELECT system_identifier FROM pg_catalog.pg_control_system()), \
+    CASE WHEN pg_catalog.pg_has_role('pg_read_all_settings', 'USAGE') \
+        THEN pg_catalog.current_setting('primary_conninfo', true) END, \
+    pg_catalog.current_setting('cluster_name'), \
+    CASE WHEN pg_catalog.current_setting('synchronous_commit') NOT IN ('off', 'local') \
+        THEN pg_catalog.current_setting('synchronous_standby_names') END, \
+    bool_or(backend_type = 'walreceiver'), \
+    bool_or(wait_event_type = 'IO' AND wait_event ~* '^(wal|datafile).*(write|sync|extend)'), \
+    pg_catalog.has_function_privilege('pg_catalog.pg_ls_waldir()', 'EXECUTE') FROM pg_catalog.pg_stat_activity";
+
+const MAY_READ_FILES: &str =
+    "SELECT pg_catalog.has_function_privilege('pg_catalog.pg_read_file(text)', 'EXECUTE')";
 
 /// Limit and number of client connections. `reserved_connections` exists since version 16.
 const CONNECTIONS: &str = "SELECT pg_catalog.current_setting('max_connections')::pg_catalog.int8 \
@@ -33,7 +53,7 @@ const MIN_VERSION: u32 = 10;
 /// First version in which pg_stat_wal_receiver has the sender's host and port.
 const MIN_SENDER_VERSION: u32 = 11;
 
-/// Runs all queries within `limit`.
+/// Runs all queries within `limit`, except that for [`Answer::history`].
 pub fn query_node(client: &mut Client, limit: Duration) -> Result<Answer, ClientError> {
     let (asked_at, deadline) = (clock::monotonic_micros(), Instant::now() + limit);
     let mut rows = |query| client.rows(query, deadline.saturating_duration_since(Instant::now()));
@@ -42,36 +62,70 @@ pub fn query_node(client: &mut Client, limit: Duration) -> Result<Answer, Client
         Some("f") => false,
         _ => return Err(ClientError::Answer(ROLE)),
     };
+    let mut answer = Answer { in_recovery, asked_at, ..Answer::default() };
     if client.major_version() < MIN_VERSION {
-        return Ok(Answer { in_recovery, asked_at, ..Answer::default() });
+        return Ok(answer);
     }
-    let written = format!("SELECT pg_catalog.pg_current_wal_lsn(), {INSERT_POSITION_SQL}");
+    let written = format!(
+        "SELECT pg_catalog.pg_current_wal_lsn(), {INSERT_POSITION_SQL}, pg_catalog.pg_current_wal_flush_lsn()"
+    );
     let tells_sender = client.major_version() >= MIN_SENDER_VERSION;
     let mut allowed_rows =
         |query| none_if_refused(client.rows(query, deadline.saturating_duration_since(Instant::now())));
-    let connections = connection_count(&allowed_rows(CONNECTIONS)?.unwrap_or_default());
+    answer.connections = connection_count(&allowed_rows(CONNECTIONS)?.unwrap_or_default());
+    let setup = allowed_rows(SETUP)?.unwrap_or_default();
+    add_setup(&mut answer, &setup);
     if in_recovery {
-        let lsn = lsn(&allowed_rows(REPLAYED)?.unwrap_or_default());
-        let receiver = allowed_rows(if tells_sender { RECEIVER } else { OLD_RECEIVER })?;
-        let mut answer = Answer { in_recovery, asked_at, lsn, connections, ..Answer::default() };
-        receiver.iter().for_each(|rows| add_receiver(&mut answer, rows));
-        if answer.is_receiving == Some(true) && answer.timeline.is_none() {
-            answer.timeline = allowed_rows(STORED_TIMELINE)?.and_then(|rows| single(&rows)?.parse().ok());
+        allowed_rows(if tells_sender { RECEIVER } else { OLD_RECEIVER })?
+            .inspect(|it| add_receiver(&mut answer, it));
+        // After the receiver: if that has stopped, the positions are final.
+        let positions = allowed_rows(REPLAYED)?.unwrap_or_default();
+        (answer.lsn, answer.received) = (lsn(&positions), column(&positions, 1).and_then(parse_lsn));
+        if answer.timeline.is_none() {
+            answer.stored_timeline = match column(&setup, 6) {
+                Some("t") => allowed_rows(NEWEST_WAL_FILE)?.and_then(|rows| parse_timeline(single(&rows)?)),
+                _ => allowed_rows(STORED_TIMELINE)?.and_then(|rows| single(&rows)?.parse().ok()),
+            };
+            answer.timeline = answer.stored_timeline.filter(|_| answer.is_receiving == Some(true));
         }
         return Ok(answer);
     }
     let mut rows = |query| allowed_rows(query).map(Option::unwrap_or_default);
     let written = rows(&written)?;
     Ok(Answer {
-        in_recovery,
-        asked_at,
         lsn: lsn(&written),
-        inserted: written.first().and_then(|row| parse_last_record_end(row.get(1)?.as_deref()?)),
+        inserted: column(&written, 1).and_then(parse_last_record_end),
+        flushed: column(&written, 2).and_then(parse_lsn),
         timeline: single(&rows(TIMELINE)?).and_then(parse_timeline),
         replicas: rows(REPLICAS)?.iter().map(replica).collect(),
-        connections,
-        ..Answer::default()
+        ..answer
     })
+}
+
+/// Returns the ancestors of a timeline; `None` if the login may not read the file, which needs a superuser.
+pub fn query_history(
+    client: &mut Client,
+    timeline: u32,
+    limit: Duration,
+) -> Result<Option<Vec<Fork>>, ClientError> {
+    if timeline == 1 {
+        return Ok(Some(Vec::new()));
+    }
+    let mut rows = |query: &str| none_if_refused(client.rows(query, limit)).map(Option::unwrap_or_default);
+    if single(&rows(MAY_READ_FILES)?) != Some("t") {
+        return Ok(None);
+    }
+    let file = rows(&format!("SELECT pg_catalog.pg_read_file('pg_wal/{timeline:08X}.history')"))?;
+    Ok(single(&file).and_then(parse_history))
+}
+
+fn add_setup(answer: &mut Answer, rows: &[Row]) {
+    let text = |at| column(rows, at);
+    answer.system_id = text(0).and_then(|id| id.parse().ok()).map(i64::cast_unsigned);
+    answer.source = text(1).map(|conninfo| Source::parse(conninfo, text(2).unwrap_or_default()));
+    answer.synchronous_standby_names = text(3).unwrap_or_default().to_owned();
+    answer.has_receiver = text(4) == Some("t");
+    answer.waits_for_disk = !answer.in_recovery && text(5) == Some("t");
 }
 
 /// Replaces the error of a refused query by `None`.
@@ -87,11 +141,15 @@ fn none_if_refused(rows: Result<Vec<Row>, ClientError>) -> Result<Option<Vec<Row
 }
 
 fn single(rows: &[Row]) -> Option<&str> {
-    rows.first()?.first()?.as_deref()
+    column(rows, 0)
+}
+
+fn column(rows: &[Row], at: usize) -> Option<&str> {
+    rows.first()?.get(at)?.as_deref()
 }
 
 fn connection_count(rows: &[Row]) -> Option<ConnectionCount> {
-    let number = |column: usize| rows.first()?.get(column)?.as_deref()?.parse().ok();
+    let number = |at| column(rows, at)?.parse().ok();
     Some(ConnectionCount { limit: number(0)?, open: number(1)? })
 }
 
@@ -105,6 +163,7 @@ fn add_receiver(answer: &mut Answer, rows: &[Row]) {
     let text = |column: usize| row.get(column).and_then(Option::as_deref);
     let is_streaming = !row.is_empty() && text(0).is_none_or(|status| status == "streaming");
     answer.is_receiving = Some(is_streaming);
+    answer.has_receiver |= !row.is_empty();
     if is_streaming {
         answer.timeline = text(1).and_then(|timeline| timeline.parse().ok());
         answer.upstream = text(2)
@@ -117,6 +176,7 @@ fn replica(row: &Row) -> Replica {
     let text = |column: usize| row.get(column).cloned().flatten();
     Replica {
         application_name: text(0).unwrap_or_default(),
+        address: text(4).unwrap_or_default(),
         state: text(1).unwrap_or_default(),
         sync_state: text(2).unwrap_or_default(),
         lag_micros: text(3)

@@ -38,7 +38,7 @@ pub(super) fn probe(
         diverged,
         root: root(node, nodes).map(|root| root as u64),
         why: FixedStr::from(why(node, nodes, choice).as_str()),
-        connections: None,
+        ..Probe::default()
     }
 }
 
@@ -72,6 +72,9 @@ pub(super) fn why(node: &CheckedNode, nodes: &[CheckedNode], choice: &Choice) ->
         },
         Reply::Answered(answer) => match (choice.primary, answer.timeline) {
             (Some(primary), _) if !is_primary => rival_of(primary),
+            _ if choice.unfit.contains(&node.id()) => {
+                "is not in recovery, but lacks data of the last primary".to_owned()
+            }
             (_, Some(timeline)) => format!("is not in recovery, timeline {timeline}"),
             (_, None) => "is not in recovery".to_owned(),
         },

@@ -9,6 +9,7 @@ pub(super) const RULES: Rules = Rules {
     delay_threshold: 0,
     delay_threshold_micros: 0,
     detach_false_primary: false,
+    is_sole_promoter: false,
     leadership: Leadership::Unmanaged,
     external_delays: None,
 };
@@ -59,6 +60,11 @@ pub(super) fn standby_of(id: NodeId) -> Reply {
 
 pub(super) fn failed() -> Reply {
     Reply::Failed("connection refused".to_owned())
+}
+
+/// Chooses among nodes of which nothing speaks against being the primary.
+pub(super) fn chosen(nodes: &[CheckedNode], current: Option<NodeId>, promoted: &[NodeId]) -> Choice {
+    choose(nodes, Context { current, promoted, ..Context::default() }, &Assessment::default())
 }
 
 pub(super) fn texts(findings: &Findings) -> Vec<&str> {
@@ -127,10 +133,10 @@ fn primary_is_chosen_by_precedence() {
         ("no nodes", vec![], None, None),
     ];
     for (name, asked, current, expected) in cases {
-        assert_eq!(choose(&asked, current, &[], None).primary, expected, "{name}");
+        assert_eq!(chosen(&asked, current, &[]).primary, expected, "{name}");
     }
     for status in [Up, Waiting] {
-        assert_eq!(choose(&[with_status(status, 0, primary(1))], None, &[], None).primary, Some(0));
+        assert_eq!(chosen(&[with_status(status, 0, primary(1))], None, &[]).primary, Some(0));
     }
 }
 
@@ -192,7 +198,7 @@ fn owner_is_the_node_that_all_standbys_follow() {
         ),
     ];
     for (name, asked, expected) in cases {
-        assert_eq!(choose(&asked, Some(0), &[], None).owner, expected, "{name}");
+        assert_eq!(chosen(&asked, Some(0), &[]).owner, expected, "{name}");
     }
 }
 
@@ -442,6 +448,7 @@ fn detached_nodes_that_answer_are_reported_each_round() {
 #[test]
 fn delay_is_computed_in_bytes_and_time() {
     let replica = |lag_micros| Replica {
+        address: String::new(),
         application_name: "server1".to_owned(),
         state: "streaming".to_owned(),
         sync_state: "async".to_owned(),

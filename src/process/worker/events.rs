@@ -137,6 +137,7 @@ impl Worker {
                 Some(FromSupervisor::Answer(answer)) => self.on_supervisor_answer(answer),
                 Some(FromSupervisor::Command(
                     ChildCommand::CheckNodes
+                    | ChildCommand::AcceptPrimary(_)
                     | ChildCommand::Propose(_)
                     | ChildCommand::SetWatchdogMembership(_)
                     | ChildCommand::ClusterCommand(_),

@@ -69,6 +69,7 @@ impl Checks {
                 delay_threshold: 0,
                 delay_threshold_micros: 0,
                 detach_false_primary: config.detach_false_primary,
+                is_sole_promoter: false,
                 leadership: Leadership::Unmanaged,
                 external_delays: None,
             },
@@ -81,6 +82,10 @@ impl Checks {
     /// Requests a round without delay.
     pub(super) fn request_round(&mut self) {
         self.round_requested = true;
+    }
+
+    pub(super) fn accept(&mut self, node: NodeId, now: Micros) {
+        self.tracker.accept(node, now / SECOND);
     }
 
     fn next(&self, held: bool, now: Instant) -> Instant {
@@ -200,6 +205,7 @@ impl World {
             state: "streaming".to_owned(),
             sync_state: if self.cluster.is_synchronous { "sync" } else { "async" }.to_owned(),
             lag_micros: Some(0),
+            ..Replica::default()
         };
         let feeder = node.upstream.filter(|upstream| {
             let upstream = &self.cluster.nodes[*upstream];
@@ -209,15 +215,14 @@ impl World {
             in_recovery,
             asked_at,
             lsn: Some(node.storage.position()),
-            inserted: None,
             timeline: (!in_recovery).then_some(node.storage.timeline),
             replicas: self.cluster.nodes.iter().filter(feeds).map(replica).collect(),
             is_receiving: in_recovery.then_some(feeder.is_some()),
-            connections: None,
             upstream: feeder.filter(|_| in_recovery).map(|upstream| Upstream {
                 host: "127.0.0.1".to_owned(),
                 port: FIRST_PORT + upstream as u16,
             }),
+            ..Answer::default()
         }
     }
 
@@ -259,6 +264,9 @@ impl World {
         }
         if let Some(node) = findings.returned_primary {
             self.send_request(Request::PrimaryReturned { node, is_latest: findings.is_returned_latest });
+        }
+        if let Some(report) = findings.report {
+            self.send_request(Request::Report(report));
         }
         for (node, reason) in findings.dead_standbys {
             if self.supervisor.checks.health_rules[node].period.is_none() {

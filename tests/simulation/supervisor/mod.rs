@@ -150,6 +150,7 @@ impl World {
             }
             Action::Run(script) => self.run_script(script),
             Action::RunTask(_, task) => self.fail(format!("there is no login for {task}")),
+            Action::AcceptPrimary(node) => self.supervisor.checks.accept(node, now),
             Action::End(id) => self.end_script(id),
             Action::CheckNodes => {
                 self.supervisor.checks.request_round();
@@ -157,6 +158,7 @@ impl World {
             }
             Action::AnswerDeferred(_, reply) => self.on_command_result(&reply),
             Action::AskMembers { .. }
+            | Action::SetRefusal(_)
             | Action::WriteStatusFile
             | Action::CountFailure(_)
             | Action::Answer(_)

@@ -1,8 +1,80 @@
-//! Changes host and port in `primary_conninfo`, and keeps all other settings.
+//! Reads and changes `primary_conninfo`, and keeps all other settings in it.
+
+/// What pgbalancer has stopped on a server.
+///
+/// It is noted at the start of `primary_conninfo`, so that each later process can revert it. libpq refuses the unknown
+/// option, and this stops the WAL receiver.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fence {
+    /// The WAL receiver of a standby.
+    Receiver,
+    /// The writes of a former primary, with `default_transaction_read_only`.
+    Writes,
+}
+
+impl Fence {
+    /// Returns the text before the original connection string.
+    pub fn prefix(self) -> &'static str {
+        match self {
+            Fence::Receiver => "stopped_by_pgbalancer=receiver ",
+            Fence::Writes => "stopped_by_pgbalancer=writes ",
+        }
+    }
+
+    /// Returns the fence in a connection string, and the original string.
+    pub fn split(conninfo: &str) -> (Option<Fence>, &str) {
+        let strip = |fence: Fence| Some((Some(fence), conninfo.strip_prefix(fence.prefix())?));
+        strip(Fence::Receiver).or_else(|| strip(Fence::Writes)).unwrap_or((None, conninfo))
+    }
+}
+
+/// Where and how a standby is configured to stream.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Source {
+    /// Host and port; `None` if there are none or several.
+    pub address: Option<(String, u16)>,
+    /// Its name in `synchronous_standby_names`.
+    pub name: String,
+    pub fence: Option<Fence>,
+}
+
+impl Source {
+    /// Interprets the parameters `primary_conninfo` and `cluster_name`.
+    pub fn parse(conninfo: &str, cluster_name: &str) -> Source {
+        let (fence, conninfo) = Fence::split(conninfo);
+        let settings = match conninfo.split_once("://") {
+            Some((_, rest)) => uri_settings(rest),
+            None => parse(conninfo).unwrap_or_default(),
+        };
+        let get = |name: &str| settings.iter().rev().find(|(key, _)| key == name).map(|(_, it)| it.as_str());
+        let host = get("host").or_else(|| get("hostaddr")).filter(|host| !host.contains(','));
+        let address = host.map(str::to_owned).zip(get("port").map_or(Some(5432), |port| port.parse().ok()));
+        let names = [get("application_name").unwrap_or_default(), cluster_name];
+        let name = names.into_iter().find(|name| !name.is_empty()).unwrap_or("walreceiver");
+        Source { address, name: name.to_owned(), fence }
+    }
+}
+
+/// Splits a URI without its scheme into user, hosts, and the rest.
+fn split_uri(rest: &str) -> (&str, &str, &str) {
+    let (authority, end) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
+    let (user, hosts) = authority.rsplit_once('@').unwrap_or(("", authority));
+    (user, hosts, end)
+}
+
+fn uri_settings(rest: &str) -> Vec<(String, String)> {
+    let (_, hosts, end) = split_uri(rest);
+    let (host, port) =
+        hosts.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')).unwrap_or((hosts, "5432"));
+    let address = [("host", host.trim_matches(['[', ']'])), ("port", port)];
+    let parameters = end.split(['?', '&']).filter_map(|setting| setting.split_once('='));
+    let decode = |value| percent_encoding::percent_decode_str(value).decode_utf8_lossy().into_owned();
+    address.into_iter().chain(parameters).map(|(key, value)| (key.to_owned(), decode(value))).collect()
+}
 
 /// Returns the connection string with this address. `None` if it cannot be changed: it is invalid, or it lists
 /// several hosts, with which the standby finds the primary by itself.
-pub(super) fn with_address(conninfo: &str, host: &str, port: u16) -> Option<String> {
+pub fn with_address(conninfo: &str, host: &str, port: u16) -> Option<String> {
     if let Some((scheme, rest)) = conninfo.split_once("://") {
         return uri_with_address(scheme, rest, host, port);
     }
@@ -16,7 +88,7 @@ pub(super) fn with_address(conninfo: &str, host: &str, port: u16) -> Option<Stri
 }
 
 /// As `with_address`, with the application name of another standby.
-pub(super) fn of_other_standby(conninfo: &str, name: &str, host: &str, port: u16) -> Option<String> {
+pub fn of_other_standby(conninfo: &str, name: &str, host: &str, port: u16) -> Option<String> {
     let mut settings = parse(&with_address(conninfo, host, port)?)?;
     settings.retain(|(key, _)| key != "application_name");
     let name = (!name.is_empty()).then(|| ("application_name".to_owned(), name.to_owned()));
@@ -24,8 +96,7 @@ pub(super) fn of_other_standby(conninfo: &str, name: &str, host: &str, port: u16
 }
 
 fn uri_with_address(scheme: &str, rest: &str, host: &str, port: u16) -> Option<String> {
-    let (authority, end) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
-    let (user, hosts) = authority.rsplit_once('@').map_or(("", authority), |(user, hosts)| (user, hosts));
+    let (user, hosts, end) = split_uri(rest);
     let is_address =
         |setting: &str| ["host=", "hostaddr=", "port="].iter().any(|key| setting.starts_with(key));
     if hosts.contains(',') || end.split(['?', '&']).any(is_address) {
@@ -114,6 +185,23 @@ mod tests {
         }
         assert_eq!(with_address("postgres://a", "::1", 1).as_deref(), Some("postgres://[::1]:1"));
         assert_eq!(with_address("postgres://a", "/tmp", 1).as_deref(), Some("postgres://%2Ftmp:1"));
+    }
+
+    #[test]
+    fn source_has_address_name_and_fence() {
+        let fenced = format!("{}host=db1 application_name=a", Fence::Receiver.prefix());
+        for (conninfo, cluster_name, address, name, fence) in [
+            ("", "", None, "walreceiver", None),
+            ("host=a,b", "15/main", None, "15/main", None),
+            (&fenced, "15/main", Some(("db1", 5432)), "a", Some(Fence::Receiver)),
+            ("postgres://u:p@[::1]:7/x?application_name=a%20b", "", Some(("::1", 7)), "a b", None),
+        ] {
+            let address = address.map(|(host, port)| (host.to_owned(), port));
+            assert_eq!(
+                Source::parse(conninfo, cluster_name),
+                Source { address, name: name.to_owned(), fence }
+            );
+        }
     }
 
     #[test]

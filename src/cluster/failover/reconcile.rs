@@ -1,0 +1,189 @@
+//! Compares the reports of the replication check with the wanted state, and starts the tasks that are missing.
+//! So a failover continues after a restart of the program, and a server that returns later is corrected, too.
+
+use std::time::Duration;
+
+use super::manager::{Manager, PreviousRoles, unknown_node};
+use super::request::{Action, Reply, Ticket};
+use super::server_task::{Replacement, ServerTask};
+use crate::cluster::probe::Report;
+use crate::cluster::probe::succession::{Change, Refusal};
+use crate::log::Level;
+use crate::shm::FailoverReason;
+use crate::sys::process::ProcessId;
+use crate::types::NodeId;
+
+/// Time after the start in which the primary may still be starting, too.
+const START_GRACE: Duration = Duration::from_secs(10);
+
+/// First and longest interval at which a repair without effect is repeated.
+const MIN_REPAIR_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_REPAIR_INTERVAL: Duration = Duration::from_secs(16);
+
+/// Time in which the replication check notices that a former primary was rebuilt.
+const RECHECK_TIME: Duration = Duration::from_millis(1500);
+
+/// The last report, and what was done about it.
+#[derive(Debug, Default)]
+pub(super) struct Reconciler {
+    report: Report,
+    /// Repairs that were started, the earliest time of their repetition, and the interval before it.
+    attempted: Vec<(NodeId, Change)>,
+    repeat_at: Duration,
+    interval: Duration,
+    /// Requests to attach a node that was a rival of the primary at the last check, each with its time limit.
+    attaches: Vec<(NodeId, Ticket, Duration)>,
+}
+
+impl Reconciler {
+    pub(super) fn due(&self) -> Option<Duration> {
+        self.attaches.iter().map(|(.., until)| *until).min()
+    }
+
+    fn rivalry(&self, node: NodeId) -> Option<&str> {
+        self.report.rivals.iter().find(|(id, _)| *id == node).map(|(_, why)| why.as_str())
+    }
+}
+
+impl Manager {
+    pub(super) fn on_report(&mut self, report: Report, by: ProcessId) -> Reply {
+        self.reconciler.report = report;
+        self.answer_attaches(by);
+        self.begin_missed_failover();
+        self.begin_repair();
+        Reply::Done
+    }
+
+    /// Attaches a node for an operator, unless it runs as a primary that was replaced.
+    pub(super) fn attach_for_operator(&mut self, id: NodeId, by: ProcessId) -> Reply {
+        if self.reconciler.rivalry(id).is_none() {
+            return self.attach(id, by);
+        }
+        // The server may have been rebuilt since the last check.
+        let ticket = self.next_ticket();
+        self.reconciler.attaches.push((id, ticket, self.now + RECHECK_TIME));
+        self.act(Action::CheckNodes);
+        Reply::Done
+    }
+
+    pub(super) fn answer_attaches(&mut self, by: ProcessId) {
+        for (id, ticket, until) in std::mem::take(&mut self.reconciler.attaches) {
+            let reply = match self.reconciler.rivalry(id) {
+                None => self.attach(id, by),
+                Some(why) if until <= self.now => {
+                    Reply::Refused(format!("node {id} {why}: rebuild it first"))
+                }
+                Some(_) => {
+                    self.reconciler.attaches.push((id, ticket, until));
+                    continue;
+                }
+            };
+            self.act(Action::AnswerDeferred(ticket, reply));
+        }
+    }
+
+    /// Refuses the requests that wait for the next check.
+    pub(super) fn drop_attaches(&mut self, why: &str) {
+        for (_, ticket, _) in std::mem::take(&mut self.reconciler.attaches) {
+            self.act(Action::AnswerDeferred(ticket, Reply::Refused(why.to_owned())));
+        }
+    }
+
+    /// Starts a failover that no failure of a node has started: the primary was lost before the start of the program,
+    /// or answers with the wrong data.
+    fn begin_missed_failover(&mut self) {
+        let may_start = !self.had_primary
+            && self.failed_primary.is_none()
+            && self.now < self.started_at.unwrap_or_default() + START_GRACE;
+        let is_handled =
+            self.retry_promotion_at.is_some() || self.switchover.is_some() || !self.scripts.is_idle();
+        let is_lost = self.reconciler.report.lacks_primary && self.primary.is_none();
+        if !self.rules.promotes_by_sql() || self.rules.use_watchdog || !is_lost || may_start || is_handled {
+            return;
+        }
+        if self.had_primary {
+            // Another program may be about to finish a switchover.
+            return self.retry_promotion_at = Some(self.now + START_GRACE);
+        }
+        self.log(Level::Warning, "no primary was found since the start: starting a failover");
+        self.begin_late_failover(FailoverReason::HealthCheck);
+        self.retry_promotion_at = Some(self.now);
+    }
+
+    /// Holds writes back, and notes the roles before a failover that does not begin with the detach of the primary.
+    fn begin_late_failover(&mut self, reason: FailoverReason) {
+        (self.had_primary, self.failover_reason) = (true, reason);
+        let primary = self.last_primary.or(self.reconciler.report.last_primary);
+        self.last_primary = primary;
+        let before = primary.map(|_| PreviousRoles { primary, main: self.main() });
+        let change = self.change();
+        change.before = change.before.or(before);
+        self.lose_primary();
+    }
+
+    /// Makes a node the primary although it may lack acknowledged commits. The reply waits for the result.
+    pub(super) fn accept_loss(&mut self, id: NodeId) -> Reply {
+        if self.node(id).is_none() {
+            return unknown_node(id);
+        }
+        if !self.rules.streaming {
+            return Reply::Refused("not in streaming replication mode".to_owned());
+        }
+        if let Some(primary) = self.primary {
+            return Reply::Refused(format!("node {primary} is the primary: a switchover loses nothing"));
+        }
+        if let Some(refused) = self.occupied(false) {
+            return refused;
+        }
+        self.log(Level::Warning, format!("an operator accepts the loss of all commits that node {id} lacks"));
+        self.begin_late_failover(FailoverReason::Operator);
+        let ticket = self.next_ticket();
+        self.await_promotion(ticket, (self.last_primary.unwrap_or(id), true), id);
+        if self.rules.failover_by_sql {
+            let task = Replacement { accepts_loss: true, ..self.replacement(Some(id)) };
+            self.scripts.add_first(ServerTask::Replace(task));
+        } else {
+            self.announce_successor(id);
+        }
+        Reply::Done
+    }
+
+    /// Returns the refusal of a switchover while there is no primary.
+    pub(super) fn refuse_without_primary(&self, id: NodeId) -> Reply {
+        let command = Refusal::command(id);
+        Reply::Refused(format!(
+            "there is no primary node to switch over from; to risk a loss of commits, run: {command}"
+        ))
+    }
+
+    fn begin_repair(&mut self) {
+        let is_settled = self.change.is_none() && self.planned.is_none() && self.switchover.is_none();
+        let repairs = self.rules.failover_by_sql && self.rules.streaming && is_settled;
+        let Some(primary) = self.primary.filter(|_| repairs && self.scripts.repairing.is_none()) else {
+            return;
+        };
+        let may_repoint = |id: NodeId| {
+            self.rules.follow_primary_command.is_empty()
+                && self.node(id).is_some_and(|node| !node.is_detached)
+        };
+        let is_wanted = |(id, change): &&(NodeId, Change)| {
+            !self.scripts.is_repointing(*id) && (!change.repoints() || may_repoint(*id))
+        };
+        let wanted: Vec<(NodeId, Change)> =
+            self.reconciler.report.repairs.iter().filter(is_wanted).copied().collect();
+        let mut nodes: Vec<NodeId> = wanted.iter().map(|(id, _)| *id).collect();
+        nodes.dedup();
+        let kept = nodes.iter().copied().filter(|id| !may_repoint(*id)).collect();
+        let state = &mut self.reconciler;
+        state.attempted.retain(|repair| wanted.contains(repair));
+        let is_new = wanted.iter().any(|repair| !state.attempted.contains(repair));
+        if wanted.is_empty() || !is_new && self.now < state.repeat_at {
+            return;
+        }
+        state.interval =
+            if is_new { MIN_REPAIR_INTERVAL } else { MAX_REPAIR_INTERVAL.min(state.interval * 2) };
+        state.repeat_at = self.now + state.interval;
+        state.attempted = wanted;
+        self.scripts.repairing = Some(self.start_task(ServerTask::Repair { nodes, primary, kept }));
+    }
+}

@@ -1,0 +1,253 @@
+//! Decides which server may be the primary, and which standby may be promoted.
+//!
+//! [`assess`] compares system identifier, timeline history and position of each server with the [`Record`] of the last
+//! primary. The replication check, the failover, attaching and `doctor` all start from its result. Uses no socket or
+//! clock.
+
+mod branch;
+mod promotion;
+mod quorum;
+mod record;
+mod repair;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use super::primary::follows;
+use super::{Answer, CheckedNode, Lsn};
+use crate::shm::Standing;
+use crate::types::NodeId;
+
+pub use branch::{Branch, Fork, parse_history};
+pub use promotion::{Election, Loss, Obstacle, Policy, Refusal, Successor};
+pub use record::Record;
+use record::RecordedPrimary;
+pub use repair::{Change, plan_repairs, rebuild_commands};
+
+/// What is known besides the answers of the servers and the record.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Context<'a> {
+    /// The primary that is in use.
+    pub current: Option<NodeId>,
+    /// The node that a failover or an operator has made the primary. It is one, whatever its history.
+    pub accepted: Option<NodeId>,
+    /// Only this program promotes servers, so any other promotion is an accident.
+    pub is_sole_promoter: bool,
+    /// Nodes that were standbys a minute ago, and may have been promoted by a script or another program.
+    pub promoted: &'a [NodeId],
+}
+
+/// Result of [`assess`].
+#[derive(Debug, Clone, Default)]
+pub struct Assessment {
+    standings: BTreeMap<NodeId, Standing>,
+    /// Position up to which each node has the WAL of the recorded primary, if it is known.
+    reaches: BTreeMap<NodeId, Lsn>,
+    /// Nodes that lack commits of the recorded primary or have others, as far as it is known.
+    unfit: Vec<NodeId>,
+}
+
+impl Assessment {
+    /// Returns the relation of a node to the primary.
+    pub fn standing(&self, node: NodeId) -> Standing {
+        self.standings.get(&node).copied().unwrap_or_default()
+    }
+
+    /// True unless the node's answer shows that it must not be the primary.
+    pub fn may_be_primary(&self, node: NodeId) -> bool {
+        matches!(self.standing(node), Standing::Primary | Standing::Unknown)
+    }
+
+    /// True if the node must serve no reads. This lasts while it does not answer.
+    pub fn is_unfit(&self, node: NodeId) -> bool {
+        self.unfit.contains(&node)
+    }
+
+    fn reach(&self, node: NodeId) -> Option<Lsn> {
+        self.reaches.get(&node).copied()
+    }
+
+    /// True for a former primary that has written nothing after the position at which it was replaced.
+    pub fn can_rejoin(&self, node: &CheckedNode) -> bool {
+        let written = node.answer().and_then(|answer| answer.inserted);
+        self.standing(node.id()) == Standing::Superseded
+            && written.zip(self.reach(node.id())).is_some_and(|(written, reach)| written <= reach)
+    }
+}
+
+/// Relates each server to the last primary, or without a record to the other servers.
+pub fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -> Assessment {
+    let primary = record.primary.as_ref().filter(|primary| !is_cluster_replaced(nodes, record, primary));
+    let case = Case { nodes, record, primary, context };
+    let mut assessment = Assessment::default();
+    for node in nodes {
+        let Some((answer, branch)) = node.answer().and_then(|answer| Some((answer, answer.branch()?))) else {
+            assessment.unfit.extend(record.exclusion(node).map(|_| node.id()));
+            continue;
+        };
+        let standing = match () {
+            () if !answer.in_recovery && context.accepted == Some(node.id()) => Standing::Primary,
+            () if case.is_foreign(answer) => Standing::Foreign,
+            () if answer.in_recovery => case.judge_standby(answer, &branch),
+            () => case.judge_primary(node, &branch),
+        };
+        let shared = primary.map_or(Some(Lsn::MAX), |primary| primary.branch.shared_with(&branch));
+        let reach = shared.zip(answer.wal_end()).map(|(shared, end)| shared.min(end));
+        assessment.reaches.extend(reach.filter(|_| standing != Standing::Foreign).map(|it| (node.id(), it)));
+        assessment.standings.insert(node.id(), standing);
+        let lacks_commits = standing == Standing::Ahead && !answer.in_recovery && case.contradicts(&branch);
+        if standing.needs_rebuild() || lacks_commits {
+            assessment.unfit.push(node.id());
+        }
+    }
+    assessment
+}
+
+/// True if all servers belong to another cluster than the recorded one, for example after `pg_upgrade`.
+fn is_cluster_replaced(nodes: &[CheckedNode], record: &Record, primary: &RecordedPrimary) -> bool {
+    let was_member =
+        |node: &CheckedNode| node.address() == primary.address || record.names.contains_key(&node.address());
+    nodes
+        .iter()
+        .all(|node| node.answer().map_or(!was_member(node), |it| differ(it.system_id, primary.system_id)))
+}
+
+/// True if both system identifiers are known and not equal.
+fn differ(one: Option<u64>, other: Option<u64>) -> bool {
+    one.zip(other).is_some_and(|(one, other)| one != other)
+}
+
+/// The input of [`assess`].
+struct Case<'a> {
+    nodes: &'a [CheckedNode],
+    record: &'a Record,
+    primary: Option<&'a RecordedPrimary>,
+    context: Context<'a>,
+}
+
+impl Case<'_> {
+    fn standbys(&self) -> impl Iterator<Item = (&CheckedNode, &Answer)> {
+        self.nodes.iter().filter_map(|node| Some((node, node.answer().filter(|answer| answer.in_recovery)?)))
+    }
+
+    fn is_foreign(&self, answer: &Answer) -> bool {
+        if let Some(primary) = self.primary {
+            return differ(answer.system_id, primary.system_id);
+        }
+        let mut standbys = self.standbys().peekable();
+        standbys.peek().is_some() && standbys.all(|(_, standby)| differ(answer.system_id, standby.system_id))
+    }
+
+    fn is_followed(&self, node: &CheckedNode) -> bool {
+        self.standbys().any(|(standby, _)| follows(standby, node, self.nodes) == Some(true))
+    }
+
+    /// True if the recorded primary was seen beyond the position at which the branch has left it.
+    fn contradicts(&self, branch: &Branch) -> bool {
+        self.primary.is_some_and(|it| it.branch.shared_with(branch).is_some_and(|end| end < it.position()))
+    }
+
+    fn judge_standby(&self, answer: &Answer, branch: &Branch) -> Standing {
+        let Some(primary) = self.primary else { return Standing::Standby };
+        let recorded = &primary.branch;
+        // Two promotions at the same position have equal histories: only the source tells them apart.
+        let source = self.nodes.iter().find(|node| answer.is_pointed_at(&node.backend));
+        let excluded = source.and_then(|source| self.record.exclusion(source));
+        let is_twin =
+            excluded.is_some_and(|it| it.timeline == branch.timeline && it.timeline >= recorded.timeline);
+        // A part of a record may have been received behind the fork, so the replayed position counts.
+        let is_past_fork =
+            || recorded.shared_with(branch).zip(answer.lsn).is_some_and(|(end, lsn)| lsn > end);
+        match () {
+            () if is_twin => Standing::Diverged,
+            () if branch.timeline > recorded.timeline && branch.continues(recorded) => Standing::Ahead,
+            () if recorded.continues(branch) && !is_past_fork() => Standing::Standby,
+            () => Standing::Diverged,
+        }
+    }
+
+    fn judge_primary(&self, node: &CheckedNode, branch: &Branch) -> Standing {
+        let unless_succeeded = || match self.is_succeeded(node, branch) {
+            true => Standing::Superseded,
+            false => Standing::Primary,
+        };
+        let excluded =
+            self.record.exclusion(node).filter(|_| self.primary.is_some() || self.record.primary.is_none());
+        let Some(primary) = self.primary else {
+            return if excluded.is_some() { Standing::Superseded } else { unless_succeeded() };
+        };
+        let is_later = branch.timeline > primary.branch.timeline;
+        match () {
+            () if excluded.is_some_and(|it| it.is_former || !is_later) => Standing::Superseded,
+            () if !branch.continues(&primary.branch) && is_later => Standing::Diverged,
+            () if !branch.continues(&primary.branch) => Standing::Superseded,
+            () if is_later => self.judge_promoted(node, branch, excluded.is_some()),
+            () if self.has_lost_wal(node, primary) => Standing::Diverged,
+            // Another server with the same WAL may have taken over the disk, or the address has changed.
+            () if self.record.primary_node(self.nodes).is_some_and(|recorded| recorded.id() != node.id()) => {
+                let is_behind =
+                    node.answer().and_then(Answer::wal_end).is_some_and(|end| end < primary.position());
+                if self.context.is_sole_promoter || is_behind {
+                    Standing::Superseded
+                } else {
+                    unless_succeeded()
+                }
+            }
+            () => unless_succeeded(),
+        }
+    }
+
+    /// Judges a primary whose timeline has resulted from that of the recorded one.
+    fn judge_promoted(&self, node: &CheckedNode, branch: &Branch, is_excluded: bool) -> Standing {
+        let recorded = self.record.primary_node(self.nodes).filter(|recorded| recorded.id() != node.id());
+        let running = recorded.filter(|recorded| recorded.claims_primary());
+        if self.context.is_sole_promoter {
+            return match () {
+                () if is_excluded => Standing::Diverged,
+                () if running.is_none() && self.is_followed(node) => Standing::Primary,
+                // The failover applies its limits to it, as to a standby.
+                () => Standing::Ahead,
+            };
+        }
+        let is_intended = self.context.promoted.contains(&node.id()) || self.is_followed(node);
+        let is_doubtful =
+            is_excluded || running.is_some_and(CheckedNode::is_usable) && self.contradicts(branch);
+        if is_doubtful && !is_intended { Standing::Diverged } else { Standing::Primary }
+    }
+
+    /// True if a standby has WAL that this primary has had and lost, as after the restore of a disk snapshot.
+    fn has_lost_wal(&self, node: &CheckedNode, primary: &RecordedPrimary) -> bool {
+        let Some(end) = node.answer().and_then(|answer| answer.flushed) else { return false };
+        let is_ahead = |answer: &Answer| {
+            answer.lsn > Some(end)
+                && !self.is_foreign(answer)
+                && answer.branch().as_ref() == Some(&primary.branch)
+        };
+        end < primary.position() && self.standbys().any(|(_, answer)| is_ahead(answer))
+    }
+
+    /// True if another server shows that a failover has replaced this primary while it was not in use.
+    fn is_succeeded(&self, node: &CheckedNode, own: &Branch) -> bool {
+        let system_id = node.answer().and_then(|answer| answer.system_id);
+        let is_evidence = |other: &CheckedNode| {
+            let Some((answer, branch)) = other.answer().and_then(|it| Some((it, it.branch()?))) else {
+                return false;
+            };
+            if branch.timeline <= own.timeline || differ(answer.system_id, system_id) {
+                return false;
+            }
+            match answer.in_recovery {
+                true => self.judge_standby(answer, &branch) != Standing::Diverged,
+                // It may have been promoted by accident.
+                false => {
+                    self.record.exclusion(other).is_none()
+                        && self.primary.is_none_or(|primary| branch.continues(&primary.branch))
+                        && !self.contradicts(&branch)
+                        && !self.is_followed(node)
+                }
+            }
+        };
+        self.context.current != Some(node.id()) && self.nodes.iter().any(is_evidence)
+    }
+}

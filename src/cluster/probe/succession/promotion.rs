@@ -1,0 +1,284 @@
+//! Chooses the server that replaces a lost primary, or refuses because acknowledged commits would be lost.
+
+use std::cmp::Reverse;
+use std::fmt::{self, Display, Formatter};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::quorum::Quorum;
+use super::record::{Record, RecordedPrimary};
+use super::{Assessment, Context, assess};
+use crate::cluster::probe::{Answer, CheckedNode, Lsn, Reply};
+use crate::config::Config;
+use crate::shm::Standing;
+use crate::types::NodeId;
+
+/// Parameters of a failover by SQL.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Policy {
+    /// `failover_max_loss_bytes`.
+    pub max_loss_bytes: u64,
+    /// `failover_max_loss_time`.
+    pub max_loss_time: Duration,
+    /// No script, other program or other instance promotes servers.
+    pub is_sole_promoter: bool,
+    /// The standbys are re-pointed by SQL, and not by `follow_primary_command`.
+    pub repoints: bool,
+}
+
+impl Policy {
+    /// Takes the parameters from the configuration.
+    pub fn configured(config: &Config) -> Policy {
+        let by_sql = config.failover_by_sql && !config.has_external_manager();
+        Policy {
+            max_loss_bytes: config.failover_max_loss_bytes.unsigned_abs(),
+            max_loss_time: config.failover_max_loss_time,
+            is_sole_promoter: by_sql && config.failover_command.is_empty() && !config.use_watchdog,
+            repoints: config.follow_primary_command.is_empty(),
+        }
+    }
+
+    fn allows(&self, loss: Loss) -> bool {
+        loss.bytes <= self.max_loss_bytes
+            && loss.seconds.is_some_and(|time| time <= self.max_loss_time.as_secs())
+    }
+}
+
+/// WAL of the primary that a server lacks, as of the last observation of the primary.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Loss {
+    pub bytes: u64,
+    /// Time in which the primary wrote it; `None` if it began before the first observation.
+    pub seconds: Option<u64>,
+}
+
+impl Display for Loss {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        match self.seconds {
+            Some(seconds) => write!(f, "{} bytes of WAL, written in {seconds} s", self.bytes),
+            None => write!(f, "{} bytes of WAL, written in an unknown time", self.bytes),
+        }
+    }
+}
+
+/// Why no server is promoted.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Obstacle {
+    /// No standby with the data of the primary answers, except those that an operator has detached.
+    NoCandidate,
+    /// There is no record of the primary.
+    NeverObserved,
+    /// The server of the primary runs, but refuses the login.
+    PrimaryRuns(NodeId),
+    /// This standby gets a new connection to the primary.
+    PrimaryReachable(NodeId),
+    /// This standby may still be connected to the primary.
+    StillStreaming(NodeId),
+    /// This standby has the WAL of a later primary.
+    LaterTimeline(NodeId),
+    /// Synchronous replication: these nodes, and this number of other standbys, may be the only ones with a commit.
+    NoQuorum { nodes: Vec<NodeId>, others: usize },
+    /// Synchronous replication: the candidate lacks WAL from before the present standbys confirmed commits.
+    BehindQuorum,
+    /// Asynchronous replication: the loss exceeds a limit.
+    LossLimit,
+    /// The server has refused its promotion, or has stopped, for this reason.
+    PromotionFailed(String),
+}
+
+impl Display for Obstacle {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        match self {
+            Obstacle::NoCandidate => f.write_str("no attached standby with the data of the primary answers"),
+            Obstacle::NeverObserved => f.write_str("the primary was never observed, so the loss is unknown"),
+            Obstacle::PrimaryRuns(node) => {
+                write!(f, "the server of node {node} is running, but refuses the login")
+            }
+            Obstacle::PrimaryReachable(node) => write!(f, "node {node} still reaches the primary"),
+            Obstacle::StillStreaming(node) => write!(f, "could not stop the WAL receiver of node {node}"),
+            Obstacle::LaterTimeline(node) => {
+                write!(f, "node {node} has WAL of a later primary, which does not answer")
+            }
+            Obstacle::NoQuorum { nodes, others } => {
+                let nodes = nodes.iter().map(|node| format!("node {node}"));
+                let others = (*others > 0).then(|| "a standby that is no node".to_owned());
+                let all: Vec<String> = nodes.chain(others).collect();
+                write!(f, "synchronous commits may exist only on {}", all.join(" or "))
+            }
+            Obstacle::BehindQuorum => {
+                f.write_str("the best standby has not caught up with the synchronous commits")
+            }
+            Obstacle::LossLimit => {
+                f.write_str("the loss exceeds failover_max_loss_bytes or failover_max_loss_time")
+            }
+            Obstacle::PromotionFailed(why) => f.write_str(why),
+        }
+    }
+}
+
+/// The decision to promote no server.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Refusal {
+    pub obstacle: Obstacle,
+    /// The best server, which an operator can promote nevertheless.
+    pub candidate: Option<NodeId>,
+    /// What it lacks, if that is known.
+    pub loss: Option<Loss>,
+}
+
+impl Refusal {
+    /// Returns the command that accepts the loss.
+    pub fn command(node: NodeId) -> String {
+        format!("bctl nodes promote {node} --accept-loss")
+    }
+}
+
+impl Display for Refusal {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.obstacle)?;
+        let Some(node) = self.candidate else { return Ok(()) };
+        if let Some(loss) = self.loss {
+            write!(f, "; at the last observation of the primary, node {node} lacks {loss}")?;
+        }
+        write!(f, "; to accept the loss, run: {}", Refusal::command(node))
+    }
+}
+
+/// The result of an [`Election`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Successor {
+    /// The node is the rightful primary already.
+    Running(NodeId),
+    /// The node replaces the primary. It may have been promoted already.
+    Elected { node: NodeId, loss: Loss },
+}
+
+/// The servers of a cluster that has no primary.
+#[derive(Debug, Clone, Copy)]
+pub struct Election<'a> {
+    pub nodes: &'a [CheckedNode],
+    pub record: &'a Record,
+    pub policy: Policy,
+    /// Nodes that an operator has detached. They win only with more WAL than all others.
+    pub detached: &'a [NodeId],
+    /// The node that wins among equal ones.
+    pub preferred: Option<NodeId>,
+    /// Nodes whose promotion has failed. Their answers are from before it.
+    pub abandoned: &'a [NodeId],
+    /// Only the positions of standbys with a stopped WAL receiver count. Otherwise the result is a forecast.
+    pub is_final: bool,
+}
+
+impl Election<'_> {
+    /// Returns the next primary.
+    ///
+    /// # Errors
+    /// It could lack a synchronous commit, or more asynchronous commits than the policy allows.
+    pub fn decide(&self) -> Result<Successor, Refusal> {
+        let context = Context { is_sole_promoter: self.policy.is_sole_promoter, ..Context::default() };
+        let assessment = assess(self.nodes, self.record, context);
+        let with = |standing| {
+            let assessment = &assessment;
+            self.nodes.iter().filter(move |node| assessment.standing(node.id()) == standing)
+        };
+        if let Some(node) = with(Standing::Primary).max_by_key(|node| (timeline(node), Reverse(node.id()))) {
+            return Ok(Successor::Running(node.id()));
+        }
+        let promoted = with(Standing::Ahead).filter(|node| node.claims_primary());
+        let candidates: Vec<&CheckedNode> = with(Standing::Standby)
+            .chain(promoted)
+            .filter(|node| !self.abandoned.contains(&node.id()))
+            .collect();
+        let best = candidates.iter().max_by_key(|node| self.rank(node, &assessment)).map(|node| node.id());
+        if let Some(node) = with(Standing::Ahead).find(|node| !node.claims_primary()).map(CheckedNode::id) {
+            return Err(Refusal {
+                obstacle: Obstacle::LaterTimeline(node),
+                candidate: Some(node),
+                loss: None,
+            });
+        }
+        let refuse = |obstacle, loss| Err(Refusal { obstacle, candidate: best, loss });
+        let Some(node) = best.filter(|_| candidates.iter().any(|node| !self.detached.contains(&node.id())))
+        else {
+            return refuse(Obstacle::NoCandidate, None);
+        };
+        let Some((primary, reach)) = self.record.primary.as_ref().zip(assessment.reach(node)) else {
+            return refuse(Obstacle::NeverObserved, None);
+        };
+        let loss = primary.loss(reach);
+        match self.find_obstacle(primary, reach, &assessment) {
+            Some(obstacle) => refuse(obstacle, Some(loss)),
+            None => Ok(Successor::Elected { node, loss }),
+        }
+    }
+
+    fn rank(&self, node: &CheckedNode, assessment: &Assessment) -> impl Ord + use<> {
+        let id = node.id();
+        // Positions are comparable only along the timeline of the recorded primary.
+        let timeline = timeline(node).filter(|_| self.record.primary.is_none());
+        let is_attached = (!self.detached.contains(&id), node.is_usable());
+        (
+            timeline,
+            assessment.reach(id),
+            node.claims_primary(),
+            self.preferred == Some(id),
+            is_attached,
+            Reverse(id),
+        )
+    }
+
+    fn find_obstacle(
+        &self,
+        primary: &RecordedPrimary,
+        reach: Lsn,
+        assessment: &Assessment,
+    ) -> Option<Obstacle> {
+        let old = self.record.primary_node(self.nodes);
+        if let Some(old) = old.filter(|old| matches!(old.reply, Reply::Refused(_))) {
+            return Some(Obstacle::PrimaryRuns(old.id()));
+        }
+        let Some(quorum) = Quorum::parse(&primary.synchronous.standby_names) else {
+            // Another standby may show that the primary wrote more than was observed.
+            let known = self.nodes.iter().filter_map(|node| assessment.reach(node.id())).max().unwrap_or(0);
+            let is_allowed = self.policy.allows(primary.loss(reach))
+                && known.saturating_sub(reach) <= self.policy.max_loss_bytes;
+            return (!is_allowed).then_some(Obstacle::LossLimit);
+        };
+        if reach < primary.synchronous.since {
+            return Some(Obstacle::BehindQuorum);
+        }
+        let is_covered = |node: &CheckedNode| self.is_covered(node, reach, assessment);
+        // The old primary has started as a standby.
+        let is_complete = |old: &CheckedNode| assessment.reach(old.id()) >= Some(primary.position());
+        if old.is_some_and(|old| !old.claims_primary() && is_covered(old) && is_complete(old)) {
+            return None;
+        }
+        let may_confirm = |node: &&CheckedNode| {
+            let address = node.address();
+            address != primary.address
+                && self.record.names.get(&address).is_none_or(|name| quorum.includes(name))
+                && !self
+                    .record
+                    .excluded
+                    .get(&address)
+                    .is_some_and(|it| it.is_absent && node.answer().is_none())
+        };
+        let unknown = self.nodes.iter().filter(may_confirm).filter(|node| !is_covered(node));
+        let nodes: Vec<NodeId> = unknown.map(CheckedNode::id).collect();
+        let others = primary.synchronous.other_standbys;
+        (nodes.len() + others >= quorum.size).then_some(Obstacle::NoQuorum { nodes, others })
+    }
+
+    /// True if the node has confirmed no commit beyond `reach`, and cannot confirm one any more.
+    fn is_covered(&self, node: &CheckedNode, reach: Lsn, assessment: &Assessment) -> bool {
+        let is_settled = |answer: &Answer| {
+            !answer.in_recovery || !self.is_final || answer.is_receiver_stopped() && answer.received.is_some()
+        };
+        node.answer().is_some_and(is_settled) && assessment.reach(node.id()).is_some_and(|own| own <= reach)
+    }
+}
+
+fn timeline(node: &CheckedNode) -> Option<u32> {
+    Some(node.answer()?.branch()?.timeline)
+}

@@ -1,0 +1,77 @@
+//! Logs servers that must be rebuilt, and finds servers whose disk has stalled.
+
+use std::collections::BTreeMap;
+
+use super::succession::{Assessment, Record, Refusal, rebuild_commands};
+use super::{CheckedNode, Lsn};
+use crate::log::{Level, Line};
+use crate::shm::Standing;
+use crate::types::NodeId;
+
+/// Time without progress after which a disk counts as stalled.
+const STALL_SECONDS: u64 = 5;
+
+/// State kept between rounds, so that only changes are logged.
+#[derive(Debug, Default)]
+pub(super) struct Warnings {
+    /// The standing that was logged last, and the primary at that time.
+    standings: BTreeMap<NodeId, (Standing, Option<NodeId>)>,
+    /// Primaries that have waited for their disk in each round: the flushed position, and since when (Unix seconds).
+    waiting: BTreeMap<NodeId, (Option<Lsn>, u64)>,
+    stalled: Vec<NodeId>,
+}
+
+impl Warnings {
+    pub(super) fn is_stalled(&self, node: NodeId) -> bool {
+        self.stalled.contains(&node)
+    }
+
+    pub(super) fn note_disks(&mut self, nodes: &[CheckedNode], now: u64, lines: &mut Vec<Line>) {
+        for (id, answer) in nodes.iter().filter_map(|node| Some((node.id(), node.answer()?))) {
+            let before = self.waiting.remove(&id).filter(|(flushed, _)| *flushed == answer.flushed);
+            let since = before.map_or(now, |(_, since)| since);
+            self.waiting.extend(answer.waits_for_disk.then_some((id, (answer.flushed, since))));
+            let is_stalled = answer.waits_for_disk && now.saturating_sub(since) >= STALL_SECONDS;
+            if is_stalled && !self.is_stalled(id) {
+                self.stalled.push(id);
+                let text = format!("the disk of node {id} has completed no write for {STALL_SECONDS} s");
+                lines.push(Line::new(Level::Warning, text));
+            } else if !is_stalled && self.is_stalled(id) {
+                self.stalled.retain(|stalled| *stalled != id);
+                lines.push(Line::new(Level::Log, format!("the disk of node {id} completes writes again")));
+            }
+        }
+    }
+
+    pub(super) fn note_standings(
+        &mut self,
+        nodes: &[CheckedNode],
+        assessment: &Assessment,
+        primary: Option<NodeId>,
+        lines: &mut Vec<Line>,
+    ) {
+        for node in nodes.iter().filter(|node| node.answer().is_some()) {
+            let (id, standing) = (node.id(), assessment.standing(node.id()));
+            let now = (if assessment.can_rejoin(node) { Standing::Standby } else { standing }, primary);
+            if self.standings.insert(id, now) == Some(now) || !now.0.needs_rebuild() {
+                continue;
+            }
+            let line =
+                Line::new(Level::Warning, format!("node {id} {}: it is not used", standing.describe()));
+            lines.push(match nodes.iter().find(|node| Some(node.id()) == primary) {
+                Some(_) if standing == Standing::Foreign => {
+                    line.hint(format!("Check backend_hostname{id}, or rebuild the server with pg_basebackup."))
+                }
+                Some(primary) => {
+                    let commands = rebuild_commands(&node.backend, &primary.backend);
+                    line.hint(format!("To rebuild it, run on its host: {commands}"))
+                }
+                None => line.hint(format!(
+                    "If it has the right data, run \"{}\", or remove {} from work_dir and restart pgbalancer.",
+                    Refusal::command(id),
+                    Record::FILE_NAME
+                )),
+            });
+        }
+    }
+}
