@@ -42,6 +42,7 @@ impl StatementEffect {
     fn of_statement(statement: &Statement) -> StatementEffect {
         match &statement.kind {
             Kind::Commit { .. } | Kind::PrepareTransaction => StatementEffect::Commits,
+            Kind::CommitPrepared | Kind::RollbackPrepared => StatementEffect::Commits,
             Kind::Rollback { .. } => StatementEffect::RollsBack,
             Kind::Begin(_) | Kind::Reset { .. } | Kind::ResetAll | Kind::Set { local: false, .. } => StatementEffect::Reads,
             Kind::Select | Kind::Show(_) | Kind::Execute(_) | Kind::CopyTo { to_client: true }

@@ -46,7 +46,7 @@ impl Worker {
 
     /// Cancels the running statements of a session.
     pub(super) fn cancel_session(&mut self, place: u32, number: u64) {
-        self.cancel_statements(place, number, Session::cancel);
+        self.cancel_statements(place, number, Session::cancel_for_operator);
     }
 
     /// Ends a session and cancels its statements, as servers would notice the lost client only much later.

@@ -1,6 +1,7 @@
 //! Limits that protect the servers: time limits of statements and transactions, and blocked statements.
 
 pub(super) mod blocked_statements;
+pub(super) mod cancelled_commit;
 pub(super) mod deadline;
 pub(super) mod schedule;
 pub(super) mod time_limits;

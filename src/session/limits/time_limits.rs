@@ -2,6 +2,7 @@
 //!
 //! * A running statement is cancelled on its servers. The client's next messages wait until the cancel request is done,
 //!   as it could cancel the next statement otherwise. The server's error is replaced by that of the limit.
+//!   A commit that succeeds nevertheless is uncertain (`cancelled_commit`).
 //! * An idle transaction is rolled back at once. The client gets the error with its next statement; then the transaction
 //!   is an aborted one (`failover/aborted_transaction`).
 //! * Replicated sessions end, as with PostgreSQL's own limits for transactions.
@@ -240,6 +241,7 @@ impl Session {
         }
         self.fail_copy_in(ctx, limit);
         let targets = self.cancel_targets(ctx);
+        self.note_own_cancel(ctx);
         self.wait_for_cancel();
         ctx.shared.tasks.push(WorkerTask::CancelStatements { client: self.slot, targets });
     }

@@ -29,7 +29,11 @@ pub(in crate::session) struct Pipeline {
     pub(in crate::session) copy_in: Option<NodeId>,
     /// Number of the request that the client is sending messages for.
     pub(in crate::session) request_number: u64,
-    /// Statements sent in that request.
+    /// Number of the request after the last one that may write data.
+    pub(in crate::session) written_before: u64,
+    /// Number of the request after the last one that pgbalancer has cancelled.
+    pub(in crate::session) cancelled_before: u64,
+    /// Statements sent in the current request.
     pub(in crate::session) sent_statements: usize,
     /// Statements completed since the last ReadyForQuery.
     pub(in crate::session) completed_statements: usize,
@@ -44,6 +48,17 @@ impl Pipeline {
     /// True if no request is outstanding.
     pub(in crate::session) fn is_all_answered(&self) -> bool {
         self.outstanding == 0 && self.batch_node.is_none()
+    }
+
+    /// True if an outstanding request may write data.
+    pub(in crate::session) fn has_unanswered_write(&self) -> bool {
+        self.oldest_unanswered() < self.written_before
+    }
+
+    /// True if pgbalancer has cancelled the request that is being answered.
+    #[inline]
+    pub(in crate::session) fn is_cancelled(&self) -> bool {
+        self.oldest_unanswered() < self.cancelled_before
     }
 
     /// Removes the first of `commit_tags`.

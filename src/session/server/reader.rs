@@ -6,6 +6,7 @@
 use super::responses::ResponseAction;
 use crate::net::HIGH_WATER;
 use crate::pool::{InternalQuery, OutstandingRequest, ServerConn};
+use crate::session::limits::cancelled_commit::CancelledCommit;
 use crate::session::query::fast_path::FastPath;
 use crate::session::{AttachedServer, Ctx, Session, SessionPhase};
 use crate::shm::SessionCount;
@@ -133,7 +134,21 @@ impl Session {
             if whole.is_none() && must_be_complete(backend, header) {
                 break;
             }
-            let action = self.on_server_message(ctx, node, slot, header, whole);
+            let mut commit = CancelledCommit::Unaffected;
+            if self.pipeline.is_cancelled() {
+                commit = self.check_cancelled_commit(ctx, slot, rest);
+                self.forward_to_client(ctx, bytes.get(from..at));
+                from = at;
+                if commit == CancelledCommit::Report {
+                    self.report_cancelled_commit(ctx, node);
+                } else if commit == CancelledCommit::Disconnect {
+                    return self.drop_running_server(ctx, node, "a commit was cancelled");
+                }
+            }
+            let mut action = self.on_server_message(ctx, node, slot, header, whole);
+            if commit == CancelledCommit::Withhold {
+                action = ResponseAction::Drop;
+            }
             let received = header.length.min(rest.len());
             if received < header.length
                 && let Some(backend) = ctx.pool.get(slot)

@@ -211,6 +211,9 @@ impl Session {
         // The node for reads may depend on it.
         self.writes.in_session = true;
         self.balance.forget_read_node();
+        if write >= WriteKind::NamedTables {
+            self.pipeline.written_before = self.pipeline.request_number + 1;
+        }
         match &mut self.transaction {
             Some(tx) => tx.writes.kind = tx.writes.kind.max(write),
             None if write >= WriteKind::NamedTables => self.writes.last_commit = LastCommit::Unknown,

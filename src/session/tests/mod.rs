@@ -1,5 +1,6 @@
 //! Tests of session behaviour over a fake transport.
 
+mod cancelled_commit;
 mod catalog_locks;
 mod connection_loss;
 mod fake_server;

@@ -8,10 +8,10 @@ use crate::session::WorkerTask;
 use crate::session::limits::schedule::LimitSchedule;
 use crate::wire::backend::{Notice, TxStatus, put_error, put_ready};
 
-const WRITE: &str = "INSERT INTO t VALUES (1)";
+pub(super) const WRITE: &str = "INSERT INTO t VALUES (1)";
 
 /// Lets some time pass, then checks the limits; returns the number of cancel requests.
-fn wait_and_check(fixture: &mut SessionFixture, seconds: u64) -> usize {
+pub(super) fn wait_and_check(fixture: &mut SessionFixture, seconds: u64) -> usize {
     fixture.wait(seconds);
     fixture.shared.limit_schedule = LimitSchedule::default();
     fixture.step(|session, ctx| session.check_time_limits(ctx));
@@ -22,7 +22,7 @@ fn wait_and_check(fixture: &mut SessionFixture, seconds: u64) -> usize {
     fixture.take_tasks().into_iter().map(cancelled).sum()
 }
 
-fn cancelled_by_server(status: TxStatus) -> Vec<u8> {
+pub(super) fn cancelled_by_server(status: TxStatus) -> Vec<u8> {
     let (severity, code, message) = ("ERROR", "57014", "canceling statement due to user request");
     let mut out = Vec::new();
     put_error(&mut out, &Notice { severity, code, message, detail: None, hint: None });

@@ -1,0 +1,122 @@
+//! Reports a commit as uncertain (08007) if pgbalancer has cancelled its request.
+//!
+//! A cancel request ends the wait for synchronous standbys. PostgreSQL then reports success, although a failover may lose
+//! the commit. Its warning can be suppressed, so each commit counts that was outstanding at the time of the cancel request.
+//! This includes those after a 57014: before version 18, one cancel request can reach two statements.
+//!
+//! The server has committed, so the session records a success. Only the client gets an error.
+
+use crate::pool::OutstandingRequest;
+use crate::session::query::fast_path::FastPath;
+use crate::session::{CancelTarget, Ctx, Session};
+use crate::types::NodeId;
+use crate::wire::backend::{self, Notice};
+use crate::wire::frame;
+
+/// Command tags of statements that wait for synchronous standbys.
+const COMMIT_TAGS: [&[u8]; 4] =
+    [b"COMMIT\0", b"PREPARE TRANSACTION\0", b"COMMIT PREPARED\0", b"ROLLBACK PREPARED\0"];
+
+/// ReadyForQuery outside a transaction.
+const READY_IDLE: &[u8] = b"Z\0\0\0\x05I";
+
+/// SQLSTATE of the warning about a cancelled wait.
+const WARNING: &[u8] = b"01000";
+
+/// Handling of a server message for a cancelled request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::session) enum CancelledCommit {
+    /// It confirms no commit.
+    Unaffected,
+    /// The last CommandComplete: the client does not get it.
+    Withhold,
+    /// The ReadyForQuery: the error precedes it.
+    Report,
+    /// The request continues after its commit, but a client expects that an error ends it. So the connection is closed.
+    Disconnect,
+}
+
+impl Session {
+    /// Cancels the running statements for an operator: returns the cancel requests to send to the servers.
+    pub fn cancel_for_operator(&mut self, ctx: &mut Ctx<'_>) -> Vec<CancelTarget> {
+        let targets = self.cancel(ctx);
+        if !targets.is_empty() {
+            self.note_own_cancel(ctx);
+        }
+        targets
+    }
+
+    /// Records that pgbalancer cancels the outstanding requests, and not the client.
+    pub(super) fn note_own_cancel(&mut self, ctx: &Ctx<'_>) {
+        let pipeline = &mut self.pipeline;
+        pipeline.cancelled_before = pipeline.request_number + u64::from(pipeline.batch_node.is_some());
+        let routes = &ctx.routes;
+        if !routes.load_balance || routes.quirks || !routes.functions.is_empty() {
+            // The catalog was not asked whether the functions of a read write.
+            pipeline.written_before = pipeline.cancelled_before;
+        }
+        self.balance.fast_path = FastPath::Closed;
+    }
+
+    /// Judges the server message at the start of `bytes`, before it is handled.
+    #[cold]
+    pub(in crate::session) fn check_cancelled_commit(
+        &mut self,
+        ctx: &Ctx<'_>,
+        slot: u32,
+        bytes: &[u8],
+    ) -> CancelledCommit {
+        let is_primary = self.servers.links.iter().any(|link| link.pool_slot == slot && link.was_primary);
+        let is_for_client = ctx.pool.peek(slot).is_some_and(|backend| backend.internal_query().is_none());
+        let Some((kind, body, rest)) = split_message(bytes).filter(|_| is_primary && is_for_client) else {
+            return CancelledCommit::Unaffected;
+        };
+        let is_commit = kind == b'C' && COMMIT_TAGS.contains(&body);
+        // The warning also reveals a write that routing has taken for a read.
+        if is_commit || kind == b'N' && backend::error(body).is_ok_and(|fields| fields.code == WARNING) {
+            let pipeline = &mut self.pipeline;
+            pipeline.written_before = pipeline.written_before.max(pipeline.oldest_unanswered() + 1);
+        }
+        match kind {
+            _ if self.pipeline.query_failed || !self.pipeline.has_unanswered_write() => {
+                CancelledCommit::Unaffected
+            }
+            b'C' if is_ready_next(rest) => CancelledCommit::Withhold,
+            b'C' if is_commit => CancelledCommit::Disconnect,
+            b'Z' if bytes.starts_with(READY_IDLE) => CancelledCommit::Report,
+            _ => CancelledCommit::Unaffected,
+        }
+    }
+
+    /// Sends the error for a commit that standbys may lack.
+    pub(in crate::session) fn report_cancelled_commit(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
+        let message =
+            "the request was cancelled during its commit; whether the commit is durable is not known";
+        let detail = "The primary has committed, but synchronous standbys may lack the commit.";
+        crate::log!(Log, "backend {}: {}", node, message);
+        self.result_cache.stop_recording();
+        let notice = Notice { severity: "ERROR", code: "08007", message, detail: Some(detail), hint: None };
+        self.send_to_client(ctx, |out| backend::put_error(out, &notice));
+        let end = self
+            .servers
+            .backend(ctx, node)
+            .and_then(|backend| backend.outstanding.iter().find(|request| request.ends_with_ready()));
+        // After a Sync of pgbalancer, the client's batch is still open.
+        self.pipeline.skip_to_sync |= end == Some(&OutstandingRequest::Sync { is_internal: true });
+    }
+}
+
+/// Returns type and body of the first message, and the bytes after it.
+fn split_message(bytes: &[u8]) -> Option<(u8, &[u8], &[u8])> {
+    let header = frame::header(bytes).ok()??;
+    let (message, rest) = bytes.split_at_checked(header.length)?;
+    Some((header.kind, message.get(frame::HEADER_LENGTH..)?, rest))
+}
+
+/// True if ReadyForQuery outside a transaction follows, apart from asynchronous messages.
+fn is_ready_next(mut bytes: &[u8]) -> bool {
+    while let Some((b'N' | b'S' | b'A', _, rest)) = split_message(bytes) {
+        bytes = rest;
+    }
+    bytes.starts_with(READY_IDLE)
+}
