@@ -19,6 +19,8 @@ pub struct ClusterView {
     pub primary: Option<NodeId>,
     /// The usable node with the lowest ID.
     pub main: Option<NodeId>,
+    /// Usable nodes that acknowledge no packets; reads avoid them. Empty if that applies to all usable nodes.
+    pub suspects: Vec<NodeId>,
     /// Work that sessions must hold back during a failover or switchover.
     pub hold: QueryHold,
     /// An operator has paused all new transactions.
@@ -79,7 +81,14 @@ impl ClusterView {
         let held_databases = segment.database_holds().collect();
         let blocked_statements = segment.blocked_statements().collect();
         let primary = primary.filter(usable);
-        ClusterView { primary, main, nodes, hold, paused, held_databases, blocked_statements }
+        let suspects = find_suspects(segment, &nodes);
+        ClusterView { primary, main, suspects, nodes, hold, paused, held_databases, blocked_statements }
+    }
+
+    /// True if reads should avoid the node.
+    #[inline]
+    pub fn is_suspect(&self, id: NodeId) -> bool {
+        self.suspects.contains(&id)
     }
 
     /// True if new transactions in the database must wait for an operator.
@@ -121,6 +130,13 @@ impl ClusterView {
     pub fn is_usable(&self, id: NodeId) -> bool {
         self.node(id).is_some_and(|node| node.usable)
     }
+}
+
+/// Returns the usable nodes that are suspect, unless all are: then reads have no better node.
+fn find_suspects(segment: &Segment, nodes: &[NodeView]) -> Vec<NodeId> {
+    let usable = || nodes.iter().filter(|node| node.usable).map(|node| node.id);
+    let suspects: Vec<NodeId> = usable().filter(|id| segment.is_suspect(*id)).collect();
+    if suspects.len() < usable().count() { suspects } else { Vec::new() }
 }
 
 /// State of one node.

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use super::background_tasks::BackgroundTasks;
 use super::check_login;
+use super::silence_check::SilenceCheck;
 use crate::auth::pool_passwd::{PoolPasswd, Secret};
 use crate::cluster::down_request;
 use crate::cluster::failover::{self, Cause};
@@ -48,6 +49,7 @@ struct Check {
     passwords: PoolPasswd,
     tasks: BackgroundTasks<Outcome>,
     checker: Checker,
+    silence: SilenceCheck,
     /// Counters at the last reported result.
     reported: HealthRow,
 }
@@ -62,6 +64,7 @@ impl Check {
             passwords: check_login::load_passwords(&context),
             tasks: BackgroundTasks::new()?,
             checker: Checker::new(node, context.segment.health(node)),
+            silence: SilenceCheck::new(node)?,
             reported: context.segment.health(node),
             context,
         })
@@ -69,10 +72,16 @@ impl Check {
 
     fn serve(&mut self) -> io::Result<()> {
         loop {
-            let sleep = self.advance();
-            let fds = [self.signals.as_fd(), self.context.supervisor.as_fd(), self.tasks.as_fd()];
-            if poll::readable(fds, sleep)?[2] {
+            let next_probe = self.silence.advance(&self.context.segment, &self.context.config);
+            let sleep = self.advance().into_iter().chain(next_probe).min();
+            let supervisor = self.context.supervisor.as_fd();
+            let fds = [self.signals.as_fd(), supervisor, self.tasks.as_fd(), self.silence.as_fd()];
+            let [_, _, has_result, has_probe] = poll::readable(fds, sleep)?;
+            if has_result {
                 self.tasks.drain();
+            }
+            if has_probe {
+                self.silence.drain();
             }
             while let Some(signal) = self.signals.read() {
                 match signal {

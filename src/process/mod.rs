@@ -17,6 +17,7 @@ mod record_writer;
 mod reloading_file;
 pub mod replication_check;
 pub mod rest;
+mod silence_check;
 mod statistics;
 pub mod watchdog;
 pub mod worker;

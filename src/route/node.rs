@@ -15,6 +15,7 @@ pub type Draw<'a> = &'a mut dyn FnMut(f64, &dyn Fn(&NodeView) -> bool) -> Option
 ///
 /// A redirect preference gets its share of the draws. The rest goes to the other nodes, and so does
 /// everything while the preferred node is not usable. If no node has a weight, the main node serves.
+/// Suspect nodes are not drawn. A preference for the primary still applies, because its reads may need the newest data.
 pub fn choose_balance_node(
     cluster: &ClusterView,
     config: &RouteConfig,
@@ -29,8 +30,13 @@ pub fn choose_balance_node(
         return cluster.writer();
     }
     let random = random.clamp(0.0, 1.0);
+    let draw = &mut |random: f64, is_allowed: &dyn Fn(&NodeView) -> bool| {
+        draw(random, &|node| is_allowed(node) && !cluster.is_suspect(node.id))
+    };
     let preferred = preference.and_then(|preference| draw_preferred(cluster, preference, random, draw));
-    preferred.or_else(|| draw(random, &|_| true)).or(cluster.main)
+    let fallback =
+        || cluster.main.map(|main| cluster.writer().filter(|_| cluster.is_suspect(main)).unwrap_or(main));
+    preferred.or_else(|| draw(random, &|_| true)).or_else(fallback)
 }
 
 /// True if a session may keep its load balance node: [`choose_balance_node`] could still draw it.
@@ -44,7 +50,7 @@ pub fn may_keep_balance_node(
 ) -> bool {
     // A preference may refer to roles, which are not known without a primary.
     if preference.is_some() && cluster.primary.is_none() {
-        return true;
+        return !cluster.is_suspect(node);
     }
     let draw_it_if_possible = &mut |random: f64, is_allowed: &dyn Fn(&NodeView) -> bool| {
         cluster
@@ -75,10 +81,13 @@ fn draw_preferred(
     let usable = |id: NodeId| cluster.node(id).is_some_and(|node| node.usable);
     let writer = cluster.writer().filter(|id| usable(*id));
     let node = match to {
-        RedirectTo::Node(id) => Some(id).filter(|id| usable(*id))?,
+        RedirectTo::Node(id) => {
+            Some(id).filter(|id| usable(*id) && (Some(*id) == writer || !cluster.is_suspect(*id)))?
+        }
         RedirectTo::Primary => writer?,
         RedirectTo::Standby => {
             let standby = draw(rest, &|node| Some(node.id) != writer);
+            let writer = writer.filter(|id| !cluster.is_suspect(*id));
             return if use_preferred { standby } else { writer.or(standby) };
         }
     };
@@ -111,7 +120,7 @@ pub fn candidates<'a>(
     is_allowed: &'a dyn Fn(&NodeView) -> bool,
 ) -> impl Iterator<Item = Candidate> + 'a {
     let eligible = move || cluster.nodes.iter().filter(|node| node.shares_reads() && is_allowed(node));
-    let is_within = |node: &&NodeView| matches!(lag(node, config), Lag::Within);
+    let is_within = |node: &&NodeView| matches!(lag(cluster, node, config), Lag::Within);
     // With prefer_lower_delay_standby the share of lagging standbys goes to the other standbys only.
     let weight_factor = if config.prefer_lower_delay_standby {
         let standbys = || eligible().filter(|node| !node.is_primary);
@@ -136,12 +145,12 @@ pub fn node_for_read(cluster: &ClusterView, config: &RouteConfig, balance_node: 
     let Some(node) = cluster.node(balance_node).filter(|node| node.usable) else {
         return (fallback, Reason::NodeUnusable(balance_node));
     };
-    let why = match lag(node, config) {
+    let why = match lag(cluster, node, config) {
         Lag::Within => return (balance_node, Reason::BalanceNode),
         Lag::Over => Reason::DelayOver(balance_node),
         Lag::Unknown => Reason::DelayUnknown(balance_node),
     };
-    if config.prefer_lower_delay_standby
+    if (config.prefer_lower_delay_standby || cluster.is_suspect(fallback))
         && let Some(better) = least_lagging_standby(cluster, config)
     {
         return (better, Reason::LowerDelay(balance_node));
@@ -173,7 +182,8 @@ fn relative_delay(node: &NodeView, config: &RouteConfig) -> f32 {
 }
 
 /// Compares the delay with each threshold that is set; an unknown delay is within none.
-fn lag(node: &NodeView, config: &RouteConfig) -> Lag {
+/// The exception is a suspect primary: no delay can be measured then, and the primary would not answer the read.
+fn lag(cluster: &ClusterView, node: &NodeView, config: &RouteConfig) -> Lag {
     let mut unknown = false;
     for (limit, lag) in limits(node, config) {
         match lag {
@@ -183,7 +193,8 @@ fn lag(node: &NodeView, config: &RouteConfig) -> Lag {
             None => unknown = true,
         }
     }
-    if unknown && !config.quirks { Lag::Unknown } else { Lag::Within }
+    let is_primary_suspect = || cluster.primary.is_some_and(|primary| cluster.is_suspect(primary));
+    if unknown && !config.quirks && !is_primary_suspect() { Lag::Unknown } else { Lag::Within }
 }
 
 /// Returns the standby with the lowest delay among those that may serve reads.
@@ -191,8 +202,8 @@ fn least_lagging_standby(cluster: &ClusterView, config: &RouteConfig) -> Option<
     cluster
         .nodes
         .iter()
-        .filter(|node| node.shares_reads() && !node.is_primary)
-        .filter(|node| matches!(lag(node, config), Lag::Within))
+        .filter(|node| node.shares_reads() && !node.is_primary && !cluster.is_suspect(node.id))
+        .filter(|node| matches!(lag(cluster, node, config), Lag::Within))
         .min_by_key(|node| {
             if config.delay_threshold_micros > 0 {
                 (node.lag_micros, node.lag_bytes)

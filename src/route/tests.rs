@@ -10,6 +10,7 @@ use std::rc::Rc;
 use super::config::CheckTemp;
 use super::dml_adaptive::Relationships;
 use super::*;
+use crate::config::RedirectTo;
 use crate::sql::parse_query;
 
 fn choose(
@@ -1340,4 +1341,19 @@ fn single_node_asks_the_catalog_only_for_batches() {
     assert_eq!(route("SELECT * FROM t", &idle(), &config), only);
     assert_eq!(route("SELECT * FROM ask_t", &in_tx(), &config), only);
     assert_eq!(route("SELECT * FROM ask_t", &idle(), &RouteConfig::default()), only);
+}
+
+#[test]
+fn suspect_node_is_drawn_only_as_preferred_primary() {
+    let config = RouteConfig::default();
+    for random in [0.0, 0.3, 0.99] {
+        let view = ClusterView { suspects: vec![0, 2], ..cluster() };
+        let draw = |to: Option<RedirectTo>| {
+            let preference = to.map(|to| Preference { to, weight: 1.0 });
+            let by_weight = &mut |random, may: &dyn Fn(&NodeView) -> bool| draw_by_weight(&view, random, may);
+            choose_balance_node(&view, &config, preference, random, by_weight)
+        };
+        let targets = [None, Some(RedirectTo::Node(2)), Some(RedirectTo::Standby), Some(RedirectTo::Primary)];
+        assert_eq!(targets.map(draw), [Some(1), Some(1), Some(1), Some(0)]);
+    }
 }

@@ -121,7 +121,8 @@ impl SessionTable {
 
     /// Reads the cluster state, closes unusable idle connections, and notifies the sessions concerned.
     fn update_cluster_view(&mut self, wire: &mut dyn Transport) {
-        self.shared.view = ClusterView::snapshot(&self.shared.segment, &self.shared.common.config);
+        let view = ClusterView::snapshot(&self.shared.segment, &self.shared.common.config);
+        let before = std::mem::replace(&mut self.shared.view, view);
         let view = &self.shared.view;
         if !view.blocked_statements.is_empty() {
             self.slots.iter_mut().flatten().for_each(|session| session.leave_fast_path());
@@ -129,6 +130,11 @@ impl SessionTable {
         self.pool.drop_idle(wire, |backend| !view.is_usable(backend.node));
         for slot in self.find_slots(|session| session.is_affected_by_cluster(&self.shared)) {
             self.run_step(wire, slot, |session, ctx| session.on_cluster_changed(ctx));
+        }
+        for node in self.shared.view.suspects.clone().into_iter().filter(|node| !before.is_suspect(*node)) {
+            for slot in self.find_slots(|session| session.is_attached_to(node)) {
+                self.run_step(wire, slot, |session, ctx| session.leave_suspect_node(ctx, node));
+            }
         }
         self.move_listeners(wire);
     }

@@ -28,7 +28,8 @@
 //! passwords × PASSWORDS                 owner, claim, cell with a text            process with the claim
 //! nodes     × nodes                     status, weight, cell NodeState            supervisor
 //!                                       cell Probe                                replication check
-//!                                       cell HealthRow                            health check of that node
+//!                                       cell HealthRow, suspect                   health check of that node
+//!                                       time until which the disk counts as full  any worker
 //! workers   × workers                   sessions used, quiet, pause quiet,        that worker
 //!                                       cell WorkerRow
 //! sessions  × workers × sessions        status, cancel pid, compact cell          that worker
@@ -167,7 +168,7 @@ pub(super) const PASSWORDS: usize = 256;
 const PASSWORD_CELL: usize = 2 + 1024;
 const PASSWORD: usize = 2 + PASSWORD_CELL;
 const HEAD: usize = PASSWORDS_AT + PASSWORDS * PASSWORD;
-const NODE: usize = 2 + size::<NodeState>() + size::<Probe>() + size::<HealthRow>();
+const NODE: usize = 2 + size::<NodeState>() + size::<Probe>() + size::<HealthRow>() + 2;
 const WORKER: usize = 3 + size::<WorkerRow>();
 const COUNTER_WORDS: usize = 1 + COUNTERS;
 /// Words of a `replayed` or `tables` row; each is read and written on its own, without a seqlock.
@@ -408,6 +409,16 @@ impl Layout {
         cell::<HealthRow>(self.probe(id)?.end)
     }
 
+    /// 1 if the node is suspect.
+    pub(super) fn suspect(&self, id: usize) -> Option<usize> {
+        Some(self.health(id)?.end)
+    }
+
+    /// Time until which the disk of the node counts as full.
+    pub(super) fn full_disk_until(&self, id: usize) -> Option<usize> {
+        Some(self.suspect(id)? + 1)
+    }
+
     pub(super) fn worker(&self, worker: usize) -> Option<Range<usize>> {
         cell::<WorkerRow>(self.drained_pause(worker)? + 1)
     }
@@ -639,6 +650,7 @@ mod tests {
             mark(layout.node_state(node).unwrap());
             mark(layout.probe(node).unwrap());
             mark(layout.health(node).unwrap());
+            mark(layout.suspect(node).unwrap()..layout.full_disk_until(node).unwrap() + 1);
         }
         for worker in 0..sizes.workers {
             mark(layout.snapshot_lock(worker).unwrap());

@@ -17,6 +17,7 @@ mod fixed_str;
 mod former;
 mod layout;
 mod leadership;
+mod node_alerts;
 mod pause;
 mod result_store;
 mod routing_stats;

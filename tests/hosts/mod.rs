@@ -18,6 +18,7 @@ mod replication;
 mod server_failures;
 mod server_passwords;
 mod setup;
+mod silent_nodes;
 mod snapshot_isolation;
 mod sql_failover;
 mod switchover;

@@ -211,8 +211,10 @@ impl Session {
             if let Some(login) = ctx.pool.known_login(&self.identity.key) {
                 return self.continue_startup(ctx, &login);
             }
-            self.servers.shared_pooling.is_waiting =
-                self.servers.links.is_empty() && ctx.pool.wait_for_login(&self.identity.key, self.slot);
+            // The other login may wait for a suspect node.
+            self.servers.shared_pooling.is_waiting = self.servers.links.is_empty()
+                && ctx.shared.view.suspects.is_empty()
+                && ctx.pool.wait_for_login(&self.identity.key, self.slot);
             if self.servers.shared_pooling.is_waiting {
                 return;
             }
@@ -220,8 +222,9 @@ impl Session {
         loop {
             let view = &ctx.shared.view;
             let usable = |node: &NodeId| self.servers.is_node_usable(ctx.shared, *node);
-            let mut wanted = view.primary.into_iter().chain(view.main).chain(view.nodes.iter().map(|n| n.id));
-            let Some(node) = wanted.find(usable) else { return self.wait_for_first_server(ctx) };
+            let wanted = view.primary.into_iter().chain(view.main).chain(view.nodes.iter().map(|n| n.id));
+            let node = wanted.filter(usable).min_by_key(|node| view.is_suspect(*node));
+            let Some(node) = node else { return self.wait_for_first_server(ctx) };
             match self.attach_node(ctx, node) {
                 Attach::Ready(slot) => return self.on_first_server_ready(ctx, slot),
                 Attach::Wait => {

@@ -9,4 +9,5 @@ pub(super) mod read_only_error;
 pub(super) mod replay;
 pub(super) mod replay_buffer;
 pub(super) mod state;
+mod suspect_node;
 pub(super) mod wait;

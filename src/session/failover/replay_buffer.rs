@@ -55,6 +55,9 @@ pub(in crate::session) struct ReplayBuffer {
     pub(in crate::session) last_query: Option<Rc<ParsedQuery>>,
     /// Length of the replayed messages at the head of the input.
     replaying_bytes: usize,
+    /// They have left a suspect node, so they may be replayed once more.
+    is_replay_spared: bool,
+    spares_next_replay: bool,
     /// They ran on the primary: the catalog must confirm that they only read.
     pub(in crate::session) must_confirm_read: bool,
     /// Standby that has rejected the request; its next rejection is returned to the client.
@@ -73,7 +76,7 @@ impl ReplayBuffer {
         }
         self.node = Some(node);
         self.is_current_replayable |= is_replayable && self.requests.is_empty();
-        let (offset, is_replay) = (self.messages.len(), self.replaying_bytes > 0);
+        let (offset, is_replay) = (self.messages.len(), self.replaying_bytes > 0 && !self.is_replay_spared);
         if self.requests.capacity() == 0 {
             // Most clients wait for each response.
             self.requests.reserve_exact(1);
@@ -228,10 +231,11 @@ impl ReplayBuffer {
     /// Removes all requests; returns the messages from request `first` on, to be replayed.
     pub(in crate::session) fn take(&mut self, first: Option<usize>) -> Vec<u8> {
         let mut messages = Vec::new();
+        let is_spared = std::mem::take(&mut self.spares_next_replay);
         let mut replayed_requests = self.requests.iter().skip(first.unwrap_or(usize::MAX));
         self.must_confirm_read |= replayed_requests
             .any(|request| !request.to_standby && request.effect != StatementEffect::Nothing);
-        let surplus = if first == Some(0) { self.forwarded_metadata } else { 0 };
+        let surplus = if first == Some(0) { self.forwarded_metadata + self.duplicate_metadata } else { 0 };
         if let Some(request) = first.and_then(|first| self.requests.get(first)) {
             messages = self.messages.split_off(request.offset);
         }
@@ -239,7 +243,19 @@ impl ReplayBuffer {
         self.forwarded_metadata = 0;
         self.duplicate_metadata = surplus;
         self.replaying_bytes += messages.len();
+        self.is_replay_spared = is_spared;
         messages
+    }
+
+    /// Sets whether the next `take` leaves the requests their one replay after a failure.
+    pub(in crate::session) fn spare_next_replay(&mut self, is_spared: bool) {
+        self.spares_next_replay = is_spared;
+    }
+
+    /// True if the first request may use a portal of an earlier one: it starts with no Query, Parse or Bind.
+    pub(in crate::session) fn starts_with_portal(&self) -> bool {
+        let kind = self.requests.front().and_then(|request| self.messages.get(request.offset));
+        !matches!(kind, Some(b'Q' | b'P' | b'B'))
     }
 
     /// True if the head of the input is being replayed.

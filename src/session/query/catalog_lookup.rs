@@ -130,14 +130,18 @@ impl Session {
                 !matches!(question, Question::Temporary | Question::InsertLsn | Question::Settings)
                     && self.balance.catalog.of_transaction.is_none()
             })
-            .filter(|node| self.servers.is_node_usable(ctx.shared, *node));
+            .filter(|node| self.servers.is_node_responsive(ctx.shared, *node));
+        // Only the primary has temporary objects.
+        let may_use_standby =
+            matches!(question, Question::Function(_) | Question::Relation(_)) && self.is_default_state();
+        let is_skipped = |node: &NodeId| may_use_standby && ctx.shared.view.is_suspect(*node);
         let preferred_node = load_balance_node
             .or(self.transaction.as_ref().and_then(|tx| tx.write_node))
-            .or(ctx.shared.view.writer());
+            .or(ctx.shared.view.writer().filter(|node| !is_skipped(node)));
         // Without a primary, any other node has the same catalog.
         preferred_node.or_else(|| {
             let mut nodes = ctx.shared.view.nodes.iter().map(|node| node.id);
-            nodes.find(|node| self.servers.is_node_usable(ctx.shared, *node))
+            nodes.find(|node| self.servers.is_node_responsive(ctx.shared, *node)).or(ctx.shared.view.writer())
         })
     }
 

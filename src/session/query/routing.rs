@@ -33,6 +33,11 @@ impl Servers {
     pub(in crate::session) fn is_node_usable(&self, shared: &WorkerState, node: NodeId) -> bool {
         shared.view.is_usable(node) && !self.is_avoided(shared.now, node)
     }
+
+    /// As above, and the node is not suspect.
+    pub(in crate::session) fn is_node_responsive(&self, shared: &WorkerState, node: NodeId) -> bool {
+        self.is_node_usable(shared, node) && !shared.view.is_suspect(node)
+    }
 }
 
 impl Session {
@@ -250,7 +255,7 @@ impl Session {
         let shared = &*ctx.shared;
         let nodes = read_node.into_iter().chain(shared.view.nodes.iter().map(|node| node.id));
         let mut standbys = nodes.filter(|node| Some(*node) != shared.view.primary);
-        standbys.find(|node| self.servers.is_node_usable(shared, *node))
+        standbys.find(|node| self.servers.is_node_responsive(shared, *node))
     }
 
     /// Returns the node on which to end a read-only transaction that the write node does not know of.
@@ -449,7 +454,7 @@ impl Session {
         if let Some(node) = self.transaction_read_node(&ctx.routes) {
             // Without it, the write node must serve the read: another standby may lag behind.
             let is_available =
-                self.has_snapshot_on(Some(node)) || self.servers.is_node_usable(ctx.shared, node);
+                self.has_snapshot_on(Some(node)) || self.servers.is_node_responsive(ctx.shared, node);
             return is_available.then_some(node);
         }
         let shared = &mut *ctx.shared;

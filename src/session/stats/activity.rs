@@ -262,6 +262,9 @@ impl Session {
             _ => &counters.error,
         };
         counter.fetch_add(1, Relaxed);
+        if fields.code == b"53100" {
+            ctx.shared.segment.note_full_disk(node);
+        }
     }
 
     /// Sets the status that SHOW POOL_PROCESSES displays, according to the transaction status.
