@@ -52,6 +52,7 @@ struct Read {
 struct History {
     writes: BTreeMap<Value, Write>,
     reads: Vec<Read>,
+    failed_reads: Vec<String>,
 }
 
 /// Results of the checks. A value in a list of reads is the one that the read has missed.
@@ -68,6 +69,8 @@ pub(crate) struct Verdict {
     pub(crate) stale_reads: Vec<Value>,
     /// Reads without a value that their session has read before.
     pub(crate) backward_reads: Vec<Value>,
+    /// Errors of the clients that only read.
+    pub(crate) failed_reads: Vec<String>,
     /// Pairs of nodes that were writable at the same time, and for how long.
     pub(crate) two_primaries: Vec<([usize; 2], Duration)>,
     /// Running standbys that get no WAL from the primary at the end.
@@ -223,7 +226,12 @@ fn read(
         writers - 1
     );
     let (session, begun) = (client.local_port(), Instant::now());
-    let rows = load::run(client, &sql)?.rows();
+    let record = |error: &WorkError| {
+        if number >= writers {
+            history.lock().unwrap().failed_reads.push(format!("{error:?}"));
+        }
+    };
+    let rows = load::run(client, &sql).inspect_err(record)?.rows();
     let seen = rows.iter().map(|row| row[0].as_deref().unwrap().parse().unwrap()).collect();
     history.lock().unwrap().reads.push(Read { client: number, session, begun, ended: Instant::now(), seen });
     Ok(())
@@ -248,6 +256,7 @@ impl History {
             failed_but_applied: (self.with_outcome(Outcome::Failed))
                 .filter(|value| stored.contains_key(value) || was_read(*value))
                 .collect(),
+            failed_reads: self.failed_reads.clone(),
             without_writes: longest_gap(acknowledged().map(|value| self.writes[&value].ended), period),
             ..Verdict::default()
         };

@@ -10,7 +10,7 @@ use crate::harness::{Balancer, Client, Cluster, process, tools, wait};
 pub(crate) const CLIENTS: usize = 32;
 
 /// Standbys are attached again automatically, and sessions share four workers.
-fn conf(cluster: &Cluster) -> Conf {
+pub(super) fn conf(cluster: &Cluster) -> Conf {
     Conf::of(cluster)
         .without_pool_limit()
         .with_data_directories(cluster)
@@ -79,11 +79,15 @@ fn standby_crashes_are_invisible_to_readers() {
     }
 }
 
-fn check_primary_crash(cluster: &Cluster) {
-    cluster.prepare("postgres", LEDGER);
-    // Confirmed commits must exist on the promoted standby.
+/// Lets commits wait for both standbys, so that a promoted standby has all acknowledged writes.
+pub(super) fn make_synchronous(cluster: &Cluster) {
     cluster.on_primary("postgres", "ALTER SYSTEM SET synchronous_standby_names = '2 (node1, node2)'");
     cluster.on_primary("postgres", "SELECT pg_reload_conf()");
+}
+
+fn check_primary_crash(cluster: &Cluster) {
+    cluster.prepare("postgres", LEDGER);
+    make_synchronous(cluster);
     let (_scripts, script) = promote_script(cluster, "exec PG_CTL -D \"$1\" -w promote");
     let command = format!("'{} %R'", script.display());
     let balancer = Balancer::start(conf(cluster).set("failover_command", &command));

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use super::failover_under_load::promote_script;
 use crate::harness::balancer::Conf;
 use crate::harness::cluster::Node;
-use crate::harness::load::{self, Load};
+use crate::harness::history::{LEDGER, Workload};
 use crate::harness::{Balancer, Client, Cluster, wait};
 
 fn column(balancer: &Balancer, column: &str) -> Vec<String> {
@@ -135,38 +135,35 @@ fn replaced_primary_stays_detached_after_its_restart() {
 #[test]
 fn writes_leave_a_primary_that_was_replaced() {
     let cluster = Cluster::private();
-    cluster.prepare("postgres", "CREATE TABLE t (client int, round bigint, port text)");
+    cluster.prepare("postgres", LEDGER);
     // The default period.
     let conf =
         Conf::of(&cluster).with_fixed_read_node().set("sr_check_period", "10").set("num_init_children", "16");
     let balancer = Balancer::start(conf);
-    let write = |client: &mut Client, number: usize, round: u64| {
-        let sql = format!("INSERT INTO t VALUES ({number}, {round}, current_setting('port'))");
-        load::run(client, &sql).map(drop)
-    };
-    let load = Load::start(&balancer.target("postgres"), 8, write);
-    wait::until_true("all clients to be at work", || load.completed_rounds() > 100);
+    let workload = Workload::start(&[balancer.target("postgres")], 8, cluster.targets());
     let mut in_transaction = Client::connect(&balancer.target("postgres"));
     in_transaction.query("BEGIN").succeeded();
-    in_transaction.query("INSERT INTO t VALUES (-1, 0, '')").succeeded();
+    in_transaction.query("INSERT INTO ledger VALUES (-1, 0)").succeeded();
     cluster.nodes[1].promote();
     repoint(&cluster, 2, &cluster.nodes[1]);
     // Node 2 may need pg_rewind, because it has later writes of the old primary.
     let abandoned = Instant::now();
-    let count = "SELECT count(*) FROM t WHERE client >= 0";
+    let count = "SELECT count(*) FROM ledger WHERE client >= 0";
     let written_there = || cluster.on_node(0, "postgres", count);
     balancer.wait_log("find_primary_node: primary node is 1");
     let took = abandoned.elapsed();
     eprintln!("the new primary was found after {took:?}");
     assert!(took < Duration::from_secs(3), "{took:?}");
     wait::until_equal("primary".to_owned(), || column(&balancer, "role")[1].clone());
-    let (old, before) = (written_there(), load.completed_rounds());
-    wait::until_true("work to go on", || load.completed_rounds() > before + 200);
+    let old = written_there();
+    workload.wait_writes();
     assert_eq!(written_there(), old, "no write reaches the old primary");
     assert!(!in_transaction.query("COMMIT").error_code().is_empty(), "the transaction is lost");
-    let results = load.finish();
-    assert!(results.disconnects.is_empty(), "{:?}", results.disconnects);
-    assert!(results.errors.iter().all(|(_, error)| error.code == "08007"), "{:?}", results.errors);
+    // Writes between the promotion and its detection are lost.
+    let verdict = workload.finish(1);
+    assert_eq!(verdict.duplicated, []);
+    assert_eq!(verdict.failed_but_applied, []);
+    verdict.assert_only_open_transactions_failed(8);
 }
 
 #[test]

@@ -1,13 +1,12 @@
 //! Real server failures while clients are at work: log messages, client errors and waiting times.
 
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use super::failover_under_load::{self, make_synchronous};
 use crate::harness::balancer::Conf;
 use crate::harness::cluster::Node;
-use crate::harness::load::{self, Load, LoadReport, WorkError};
+use crate::harness::history::{LEDGER, Verdict, Workload};
 use crate::harness::namespace;
 use crate::harness::network::Site;
 use crate::harness::recovery::{source, with_settings};
@@ -15,8 +14,7 @@ use crate::harness::{Balancer, Client, Cluster, process, wait};
 
 const TABLE: &str = "CREATE TABLE t (a int)";
 
-const READERS: usize = 8;
-const WRITERS: usize = 4;
+const WRITERS: usize = 8;
 
 /// Time limit for detaching a failed node.
 ///
@@ -24,22 +22,17 @@ const WRITERS: usize = 4;
 const DETACH_LIMIT: Duration = Duration::from_secs(15);
 
 fn conf(cluster: &Cluster) -> Conf {
-    Conf::of(cluster)
-        .without_pool_limit()
-        .with_data_directories(cluster)
-        .set("num_init_children", "4")
-        .set("sessions_per_child", "20")
+    failover_under_load::conf(cluster)
         .set("health_check_period", "1")
         .set("health_check_timeout", "2")
         .set("health_check_user", "'postgres'")
         .set("health_check_max_retries", "1")
         .set("health_check_retry_delay", "1")
-        .set("connect_timeout", "2000")
+        // Longer than the health checks take, or a new connection of a session could detach the node first.
+        .set("connect_timeout", "20000")
         .set("read_after_write", "session")
         .set("failover_wait_timeout", "20")
         .set("search_primary_node_timeout", "10")
-        .set("auto_failback", "on")
-        .set("auto_failback_interval", "1")
 }
 
 /// Creates a failover script.
@@ -90,72 +83,22 @@ fn wait_detach_logged(balancer: &Balancer, cluster: &Cluster, node: usize) {
     );
 }
 
-/// Clients at work, and the longest time that any of them needed for one piece of work.
-struct Work {
-    load: Load,
-    slowest: Arc<AtomicU64>,
+fn start_workload(balancer: &Balancer, cluster: &Cluster) -> Workload {
+    cluster.prepare("postgres", LEDGER);
+    Workload::start(&[balancer.target("postgres")], WRITERS, cluster.targets())
 }
 
-impl Work {
-    fn start(
-        balancer: &Balancer,
-        clients: usize,
-        piece: impl Fn(&mut Client) -> Result<(), WorkError> + Send + Sync + 'static,
-    ) -> Work {
-        let slowest = Arc::new(AtomicU64::new(0));
-        let load = Load::start(&balancer.target("postgres"), clients, {
-            let slowest = Arc::clone(&slowest);
-            move |client, _, _| {
-                let begun = Instant::now();
-                let result = piece(client);
-                slowest.fetch_max(begun.elapsed().as_millis() as u64, Ordering::Relaxed);
-                result
-            }
-        });
-        wait::until_true("the clients to be at work", || load.completed_rounds() > 200);
-        Work { load, slowest }
-    }
-
-    fn wait_for_progress(&self) {
-        let before = self.load.completed_rounds();
-        wait::until_true("the work to go on", || self.load.completed_rounds() > before + 200);
-    }
-
-    /// Stops the clients and returns their results; fails if a client has waited longer than `limit`.
-    #[track_caller]
-    fn end(self, limit: Duration) -> LoadReport {
-        let results = self.load.finish();
-        let slowest = Duration::from_millis(self.slowest.load(Ordering::Relaxed));
-        assert!(slowest <= limit, "a client waited {slowest:?}");
-        results
-    }
-}
-
-fn read(client: &mut Client) -> Result<(), WorkError> {
-    load::run(client, "SELECT count(*) FROM t").map(drop)
-}
-
-fn write(client: &mut Client) -> Result<(), WorkError> {
-    load::run(client, "INSERT INTO t VALUES (1)").map(drop)
-}
-
+/// Waits for further writes and stops the clients. Fails if a write was lost, a read failed, or clients waited too long.
 #[track_caller]
-fn assert_no_errors(results: &LoadReport) {
-    assert!(
-        results.errors.is_empty() && results.disconnects.is_empty(),
-        "{:?} {:?}",
-        results.errors,
-        results.disconnects
-    );
-}
-
-/// All clients stay connected, but a write in progress when the primary was lost is not repeated.
-#[track_caller]
-fn assert_one_error_per_client(results: &LoadReport, clients: usize) {
-    assert!(results.disconnects.is_empty(), "{:?}", results.disconnects);
-    assert!(results.errors.len() <= clients, "{:?}", results.errors);
-    let others: Vec<_> = results.errors.iter().filter(|(_, error)| !error.code.starts_with("08")).collect();
-    assert!(others.is_empty(), "{others:?}");
+fn finish(workload: Workload, primary: usize) -> Verdict {
+    workload.wait_writes();
+    let verdict = workload.finish(primary);
+    verdict.assert_durable();
+    assert_eq!(verdict.stale_own_reads, []);
+    assert!(verdict.failed_reads.is_empty(), "{:?}", verdict.failed_reads);
+    assert!(verdict.clients.disconnects.is_empty(), "{:?}", verdict.clients.disconnects);
+    assert!(verdict.without_reads.max(verdict.without_writes) <= DETACH_LIMIT, "the clients waited too long");
+    verdict
 }
 
 fn cluster_with_table() -> Cluster {
@@ -164,34 +107,20 @@ fn cluster_with_table() -> Cluster {
     cluster
 }
 
-/// Starts reads and writes, causes a failure with `fail`, and waits with `until` for the reaction.
-fn run_with_failure(
-    balancer: &Balancer,
-    fail: impl FnOnce(),
-    until: impl FnOnce(),
-) -> (LoadReport, LoadReport) {
-    let readers = Work::start(balancer, READERS, read);
-    let writers = Work::start(balancer, WRITERS, write);
-    fail();
-    until();
-    readers.wait_for_progress();
-    writers.wait_for_progress();
-    (readers.end(DETACH_LIMIT), writers.end(DETACH_LIMIT))
-}
-
 #[test]
 fn hung_standby_is_detached_and_comes_back() {
     let cluster = cluster_with_table();
     let balancer = Balancer::start(conf(&cluster));
     let node = &cluster.nodes[1];
-    let (reads, writes) = run_with_failure(&balancer, || node.freeze(), || wait_status(&balancer, 1, "down"));
+    let workload = start_workload(&balancer, &cluster);
+    node.freeze();
+    wait_status(&balancer, 1, "down");
     wait_log_lines(
         &balancer,
         &["health check retrying on DB node: 1 (round:1)", "health check failed on node 1 (timeout:1)"],
     );
     wait_detach_logged(&balancer, &cluster, 1);
-    assert_no_errors(&reads);
-    assert_no_errors(&writes);
+    finish(workload, 0).assert_only_open_transactions_failed(WRITERS);
     node.resume();
     wait_status(&balancer, 1, "up");
     wait_log_lines(&balancer, &[&format!("=== Failback done. reconnect host 127.0.0.1({}) ===", node.port)]);
@@ -203,13 +132,10 @@ fn hung_primary_is_replaced_and_stays_detached() {
     let (_dir, script) = sample(&cluster);
     let balancer = Balancer::start(conf(&cluster).set("failover_command", &command(&script)));
     let node = &cluster.nodes[0];
-    let (reads, writes) = run_with_failure(
-        &balancer,
-        || node.freeze(),
-        || {
-            wait::until_equal("primary".to_owned(), || column(&balancer, "role")[1].clone());
-        },
-    );
+    make_synchronous(&cluster);
+    let workload = start_workload(&balancer, &cluster);
+    node.freeze();
+    wait::until_equal("primary".to_owned(), || column(&balancer, "role")[1].clone());
     wait_detach_logged(&balancer, &cluster, 0);
     wait_log_lines(
         &balancer,
@@ -220,14 +146,11 @@ fn hung_primary_is_replaced_and_stays_detached() {
             "failover: set new primary node: 1",
         ],
     );
-    assert_no_errors(&reads);
-    assert_one_error_per_client(&writes, WRITERS);
+    workload.wait_writes();
     // The old primary continues without knowing of the failover. Of the two primaries, only the new one gets
     // writes.
     node.resume();
-    let writers = Work::start(&balancer, WRITERS, write);
-    writers.wait_for_progress();
-    assert_no_errors(&writers.end(DETACH_LIMIT));
+    finish(workload, 1).assert_only_open_transactions_failed(WRITERS);
     assert_eq!(column(&balancer, "status")[0], "down");
     assert_eq!(column(&balancer, "role")[..2], ["standby", "primary"]);
 }
@@ -236,14 +159,13 @@ fn hung_primary_is_replaced_and_stays_detached() {
 fn standby_with_lost_packets_is_detached_and_comes_back() {
     let site = Site::start(2);
     let (cluster, host) = (&site.cluster, &site.servers[1]);
-    cluster.prepare("postgres", TABLE);
     let balancer = site.start_balancer(conf(cluster));
-    let (reads, writes) =
-        run_with_failure(&balancer, || host.silence(), || wait_status(&balancer, 1, "down"));
+    let workload = start_workload(&balancer, cluster);
+    host.silence();
+    wait_status(&balancer, 1, "down");
     wait_log_lines(&balancer, &["health check failed on node 1 (timeout:1)"]);
     wait_detach_logged(&balancer, cluster, 1);
-    assert_no_errors(&reads);
-    assert_no_errors(&writes);
+    finish(workload, 0).assert_only_open_transactions_failed(WRITERS);
     host.reconnect();
     wait_status(&balancer, 1, "up");
 }
@@ -252,26 +174,21 @@ fn standby_with_lost_packets_is_detached_and_comes_back() {
 fn primary_with_lost_packets_is_replaced() {
     let site = Site::start(2);
     let cluster = &site.cluster;
-    cluster.prepare("postgres", TABLE);
+    make_synchronous(cluster);
     let (_dir, script) = process::script(
         "failover.sh",
         format!("#!/bin/sh\nexec {}/pg_ctl -D ${{10}} -w promote\n", cluster.nodes[0].bin.display()),
     );
     let mut balancer = site.start_balancer(conf(cluster).set("failover_command", &command(&script)));
-    let (reads, writes) = run_with_failure(
-        &balancer,
-        || site.servers[0].silence(),
-        || {
-            wait::until_equal("primary".to_owned(), || column(&balancer, "role")[1].clone());
-        },
-    );
+    let workload = start_workload(&balancer, cluster);
+    site.servers[0].silence();
+    wait::until_equal("primary".to_owned(), || column(&balancer, "role")[1].clone());
     wait_detach_logged(&balancer, cluster, 0);
     wait_log_lines(
         &balancer,
         &["failover_command for node 0 succeeded", "failover: set new primary node: 1"],
     );
-    assert_no_errors(&reads);
-    assert_one_error_per_client(&writes, WRITERS);
+    finish(workload, 1).assert_only_open_transactions_failed(WRITERS);
     // Stopping pgbalancer does not wait for the node, either.
     let begun = Instant::now();
     balancer.stop();
@@ -313,7 +230,8 @@ fn primary_crashed_by_a_full_disk_is_replaced() {
     node.start();
     cluster.wait_streaming(0, 2);
     let balancer = Balancer::start(conf(&cluster).set("failover_command", &command(&script)));
-    let readers = Work::start(&balancer, READERS, read);
+    make_synchronous(&cluster);
+    let workload = start_workload(&balancer, &cluster);
     let mut client = Client::connect(&balancer.target("postgres"));
     client.query("CREATE TABLE filler (a int)").succeeded();
     // Fills the disk with WAL until the server crashes.
@@ -326,8 +244,7 @@ fn primary_crashed_by_a_full_disk_is_replaced() {
         &["=== Starting degeneration", "execute command: ", "failover: set new primary node: 1"],
     );
     client.query("INSERT INTO t VALUES (1)").succeeded();
-    readers.wait_for_progress();
-    assert_no_errors(&readers.end(DETACH_LIMIT));
+    finish(workload, 1);
     assert!(node.log.text().contains("No space left on device"));
 }
 
@@ -345,12 +262,11 @@ fn server_that_rejects_health_checks_stays_attached() {
     cluster.prepare("postgres", "CREATE ROLE checker LOGIN");
     let conf = conf(&cluster).set("health_check_user", "'checker'");
     let balancer = Balancer::start(conf);
-    let readers = Work::start(&balancer, READERS, read);
+    let workload = start_workload(&balancer, &cluster);
     set_hba(&cluster, 1, "host all checker all reject");
     wait_log_lines(&balancer, &["pg_hba.conf rejects connection for host \"127.0.0.1\", user \"checker\""]);
     let checks = || balancer.log().matches("rejects connection").count();
-    readers.wait_for_progress();
-    assert_no_errors(&readers.end(DETACH_LIMIT));
+    finish(workload, 0).assert_only_open_transactions_failed(0);
     assert_eq!(column(&balancer, "status")[1], "up");
     assert!(checks() < 10, "it is logged once, not every second");
 }
@@ -391,7 +307,8 @@ fn failed_failover_command_is_logged_and_waiting_ends() {
         .set("search_primary_node_timeout", "5")
         .set("failover_wait_timeout", "2");
     let balancer = Balancer::start(conf);
-    let readers = Work::start(&balancer, READERS, read);
+    make_synchronous(&cluster);
+    let workload = start_workload(&balancer, &cluster);
     let mut client = client_without_primary(&balancer, &cluster);
     wait_log_lines(
         &balancer,
@@ -407,13 +324,12 @@ fn failed_failover_command_is_logged_and_waiting_ends() {
     let begun = Instant::now();
     assert_eq!(client.query("INSERT INTO t VALUES (1)").error_code(), "25006");
     assert!(begun.elapsed() < Duration::from_secs(2));
-    readers.wait_for_progress();
-    assert_no_errors(&readers.end(DETACH_LIMIT));
     // An operator promotes a standby.
     cluster.nodes[2].promote();
     wait::until_equal("primary".to_owned(), || column(&balancer, "role")[2].clone());
     wait_log_lines(&balancer, &["failover: set new primary node: 2"]);
     client.query("INSERT INTO t VALUES (1)").succeeded();
+    finish(workload, 2);
 }
 
 #[test]
@@ -432,7 +348,8 @@ fn hung_failover_command_is_waited_for_within_limits() {
         .set("search_primary_node_timeout", "3")
         .set("failover_wait_timeout", "2");
     let balancer = Balancer::start(conf);
-    let readers = Work::start(&balancer, READERS, read);
+    make_synchronous(&cluster);
+    let workload = start_workload(&balancer, &cluster);
     let mut client = client_without_primary(&balancer, &cluster);
     wait_log_lines(
         &balancer,
@@ -441,7 +358,6 @@ fn hung_failover_command_is_waited_for_within_limits() {
             "no primary node was found within search_primary_node_timeout (3 s)",
         ],
     );
-    readers.wait_for_progress();
     // The command promotes the standby in the end.
     process::write(&go, "");
     // In either order, since pgbalancer no longer waits for the command.
@@ -449,7 +365,7 @@ fn hung_failover_command_is_waited_for_within_limits() {
     wait_log_lines(&balancer, &["failover: set new primary node: 1"]);
     wait::until_equal("primary".to_owned(), || column(&balancer, "role")[1].clone());
     client.query("INSERT INTO t VALUES (1)").succeeded();
-    assert_no_errors(&readers.end(DETACH_LIMIT));
+    finish(workload, 1);
 }
 
 #[test]
