@@ -27,7 +27,7 @@ pub(crate) mod recording_proxy;
 pub(crate) mod recovery;
 pub(crate) mod rest;
 pub(crate) mod server_control;
-mod server_watch;
+pub(crate) mod server_watch;
 pub(crate) mod slapd;
 pub(crate) mod tier;
 pub(crate) mod tools;

@@ -93,6 +93,11 @@ pub(super) fn standbys_that_do_not_follow(servers: &[ConnectTarget], primary: us
     (0..servers.len()).filter(is_astray).collect()
 }
 
+/// Returns the first value of a query on a new connection, or `None` if there is none in time.
+pub(crate) fn ask_once(server: &ConnectTarget, sql: &str) -> Option<String> {
+    ask(server, &mut None, sql)
+}
+
 /// Returns the first value of a query, or `None` if the server does not answer. Keeps a good connection in `kept`.
 fn ask(server: &ConnectTarget, kept: &mut Option<Client>, sql: &str) -> Option<String> {
     let target = Target {
@@ -106,7 +111,7 @@ fn ask(server: &ConnectTarget, kept: &mut Option<Client>, sql: &str) -> Option<S
     };
     let mut client =
         kept.take().or_else(|| Client::connect(&target, None, Limits::from(ANSWER_LIMIT)).ok())?;
-    let value = client.rows(sql, ANSWER_LIMIT).ok()?[0][0].clone();
+    let value = client.rows(sql, ANSWER_LIMIT).ok()?.first()?[0].clone();
     *kept = Some(client);
     value
 }

@@ -40,3 +40,8 @@ pub(crate) fn until_equal<T: PartialEq + std::fmt::Debug>(expected: T, mut probe
 pub(crate) fn until_true(what: &str, mut probe: impl FnMut() -> bool) {
     until(what, LIMIT, || probe().then_some(()));
 }
+
+/// Lets a fault last for this time.
+pub(crate) fn hold(time: Duration) {
+    std::thread::sleep(time);
+}

@@ -24,11 +24,6 @@ fn conf(site: &Site) -> Conf {
         .set("health_check_timeout", "20")
 }
 
-fn hold(time: Duration) {
-    let end = Instant::now() + time;
-    wait::until_true("the end of the fault", || Instant::now() > end);
-}
-
 fn start_workload(site: &Site, balancer: &Balancer) -> Workload {
     Workload::start(&[balancer.target("postgres")], 2, site.cluster.targets())
 }
@@ -60,7 +55,7 @@ fn silent_standby_pauses_reads_only_briefly() {
     });
     wait::until_true("reads", || readers.completed_rounds() > 200);
     site.servers[1].silence();
-    hold(SILENCE);
+    wait::hold(SILENCE);
     site.heal();
     assert!(readers.finish().errors.is_empty());
     let (without_reads, without_writes) = finish(workload, &balancer);
@@ -80,7 +75,7 @@ fn silent_primary_pauses_reads_and_logins_only_briefly() {
     Client::connect(&balancer.target("template1")).query("SELECT lower('A')").succeeded();
     let login = start.elapsed();
     eprintln!("login and first read took {login:?}");
-    hold(SILENCE.saturating_sub(login));
+    wait::hold(SILENCE.saturating_sub(login));
     site.heal();
     let (without_reads, _) = finish(workload, &balancer);
     assert!(without_reads.max(login) < MAX_PAUSE, "{without_reads:?} {login:?}");
@@ -92,7 +87,7 @@ fn short_pause_or_silence_of_all_servers_is_harmless() {
     let balancer = site.start_balancer(conf(&site));
     let workload = start_workload(&site, &balancer);
     site.cluster.nodes.iter().for_each(|node| node.freeze());
-    hold(Duration::from_secs(1));
+    wait::hold(Duration::from_secs(1));
     site.cluster.nodes.iter().for_each(|node| node.resume());
     workload.wait_writes();
     assert!(!balancer.log_contains("suspect"));

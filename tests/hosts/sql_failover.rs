@@ -91,12 +91,12 @@ fn standby_with_the_most_wal_is_promoted() {
     wait_statuses(&balancer, ["down", "up", "up"]);
 }
 
-/// A lock on node 1 delays the replay, and so the promotion. Meanwhile the server hangs.
+/// A lock on node 1 delays the replay, and so the promotion. Meanwhile the server hangs until it is detached.
 #[test]
 fn slow_and_hung_promotion_is_awaited() {
     let cluster = Cluster::private();
     cluster.prepare("postgres", "CREATE TABLE t (n int)");
-    let balancer = start(without_scripts(&cluster).set("health_check_timeout", "3"));
+    let balancer = start(without_scripts(&cluster).set("health_check_timeout", "1"));
     let mut reader = Client::connect(&cluster.target(1, "postgres"));
     reader.query("BEGIN").succeeded();
     reader.query("SELECT count(*) FROM t").succeeded();

@@ -1,16 +1,11 @@
 //! The test hosts and the history checker themselves: each planted fault must be noticed.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::harness::balancer::Conf;
 use crate::harness::history::{LEDGER, Workload};
 use crate::harness::network::{Host, Site};
 use crate::harness::{Client, wait};
-
-fn hold(time: Duration) {
-    let end = Instant::now() + time;
-    wait::until_true("the end of the fault", || Instant::now() > end);
-}
 
 #[test]
 fn packets_are_dropped_in_one_or_both_directions() {
@@ -54,7 +49,7 @@ fn checker_reports_each_planted_fault() {
     let workload = start(balancer.target("postgres"));
     cluster.on_node(1, "postgres", "SELECT pg_wal_replay_pause()");
     balancer.freeze();
-    hold(Duration::from_secs(1));
+    wait::hold(Duration::from_secs(1));
     balancer.resume();
     let mut primary = Client::connect(&cluster.target(0, "postgres"));
     primary.query("ALTER TABLE ledger ADD CONSTRAINT refuse CHECK (false) NOT VALID").succeeded();

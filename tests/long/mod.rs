@@ -1,3 +1,4 @@
 //! Tests of `make test-long`, which take too long for each change.
 
+mod fault_sequences;
 mod rest_schema;

@@ -14,7 +14,7 @@ mod event;
 mod mutations;
 mod network;
 mod postgres;
-mod rng;
+pub(crate) mod rng;
 mod scenario;
 mod schedule;
 mod statement;

@@ -94,7 +94,12 @@ impl Rig {
             }
             Action::RunTask(id, task) => {
                 self.running.push(id);
-                format!("> task {task:?}")
+                match task {
+                    ServerTask::Replace(task) => {
+                        format!("> task Replace {:?} {}", task.preferred, task.accepts_loss)
+                    }
+                    task => format!("> task {task:?}"),
+                }
             }
             Action::End(script) => format!("> end {script}"),
             Action::AcceptPrimary(node) => format!("> accept {node}"),
@@ -858,7 +863,7 @@ fn invalid_promotions_are_refused() {
     rig.fail(0);
     rig.end_script(0);
     rig.ask(promote(2, true));
-    assert_eq!(rig.refusal(), "there is no primary node to switch over from");
+    assert!(rig.refusal().ends_with("run: bctl nodes promote 2 --accept-loss"), "{}", rig.refusal());
     // The search is waiting for such a promotion.
     rig.ask(promote(2, false));
     assert_eq!((rig.refusal(), rig.manager.primary()), ("", Some(2)));

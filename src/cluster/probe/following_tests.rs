@@ -32,7 +32,7 @@ fn standbys_that_do_not_follow_the_primary_are_found() {
         (
             "old primary that is detached",
             vec![with_status(NodeStatus::Down, 0, on_timeline(1)), node(2, standby_of(0))],
-            vec![2],
+            vec![0, 2],
         ),
         (
             "nothing is known",
@@ -244,10 +244,9 @@ fn attached_former_primary_does_not_replace_the_last_one() {
     tracker.round(&before, Some(1), &RULES, 1);
     let mut round = |nodes: Vec<CheckedNode>, now| tracker.round(&nodes, None, &RULES, now).new_primary;
     assert_eq!(round(vec![node(0, former()), node(1, failed()), node(2, alone())], 2), None);
-    // An operator has made the standby follow it, or there is no other node.
-    assert_eq!(round(vec![node(0, former()), node(1, failed()), node(2, standby_of(0))], 3), Some(Some(0)));
-    let mut tracker = Tracker::default();
-    tracker.round(&before, Some(1), &RULES, 1);
+    assert_eq!(round(vec![node(0, former()), node(1, failed()), node(2, standby_of(0))], 3), None);
     let alone = [node(0, former()), node(1, failed())];
-    assert_eq!(tracker.round(&alone, None, &RULES, 2).new_primary, Some(Some(0)));
+    assert_eq!(tracker.round(&alone, None, &RULES, 4).new_primary, None);
+    tracker.accept(0, 5);
+    assert_eq!(tracker.round(&alone, None, &RULES, 5).new_primary, Some(Some(0)));
 }

@@ -346,8 +346,9 @@ impl Tracker {
         delay::push_delay_messages(&findings.probes, choice.primary, rules, &mut findings.lines);
         findings.responding_nodes = responding_nodes(nodes, &choice);
         findings.returned_primary = returned_primary(nodes, &choice, &assessment, rules.leadership);
-        findings.is_returned_latest = findings.returned_primary.is_some()
-            && (rules.leadership != Leadership::Unmanaged || self.record.primary_node(nodes).is_some());
+        let returned = nodes.iter().find(|node| Some(node.id()) == findings.returned_primary);
+        findings.is_returned_latest = returned
+            .is_some_and(|node| rules.leadership != Leadership::Unmanaged || self.record.is_latest(node));
         findings.primary_uncertain |= choice.is_uncertain(nodes);
         findings.report = self.report(nodes, &assessment, choice.primary);
         if choice.primary != current {

@@ -79,7 +79,8 @@ pub(super) fn choose(nodes: &[CheckedNode], context: Context, assessment: &Asses
         return alone(known.or_else(|| usable().filter(has_no_login).map(CheckedNode::id).min()));
     }
     let primaries: Vec<&CheckedNode> = usable().filter(|node| node.claims_primary()).collect();
-    let may_be = |id: NodeId| assessment.may_be_primary(id) && accepted.is_none_or(|accepted| accepted == id);
+    let awaited = accepted.filter(|_| current.is_none());
+    let may_be = |id: NodeId| assessment.may_be_primary(id) && awaited.is_none_or(|awaited| awaited == id);
     let candidates: Vec<&CheckedNode> = primaries.iter().copied().filter(|node| may_be(node.id())).collect();
     let owner = if primaries.len() > 1 { owner(nodes).filter(|id| may_be(*id)) } else { None };
     let silent = current.filter(|id| usable().any(|node| node.id() == *id && node.answer().is_none()));

@@ -1,6 +1,10 @@
 //! Failover and switchover with server tasks in place of scripts.
 
 use super::*;
+use crate::cluster::probe::Report;
+use crate::cluster::probe::succession::{Change, Obstacle, Refusal};
+
+const REPLACE: &str = "task Replace None false";
 
 const SWITCHOVER: Request = Request::Promote { node: 2, switchover: true, gracefully: false };
 
@@ -47,14 +51,13 @@ fn started(lines: Vec<String>) -> Vec<String> {
 #[test]
 fn lost_primary_is_replaced_by_the_chosen_standby() {
     let mut rig = Rig::new(by_sql());
-    assert_eq!(started(rig.fail(0)), ["task Choose { nodes: [1, 2], old: Some(0) }"]);
-    assert_eq!(rig.end(ScriptEnd::Chose(2)), ["task Promote { node: 2 }"]);
-    // Another failure changes nothing about the choice.
+    assert_eq!(started(rig.fail(0)), [REPLACE]);
     assert!(started(rig.fail(1)).is_empty());
-    assert_eq!(rig.done(), ["task Promote { node: 2 }"]);
+    let script = rig.running.remove(0);
+    let lines = rig.step(Input::ScriptEnded { script, end: ScriptEnd::Chose(2) });
+    assert!(lines.contains(&"> accept 2".to_owned()) && started(lines).is_empty());
     let lines = started(rig.ask(Request::Primary { node: Some(2) }));
     assert!(lines.is_empty(), "no standby is left: {lines:?}");
-    rig.done();
     assert!(!rig.manager.is_busy());
 }
 
@@ -62,7 +65,7 @@ fn lost_primary_is_replaced_by_the_chosen_standby() {
 fn failed_choice_is_repeated_until_there_is_a_primary() {
     let mut rig = Rig::new(by_sql());
     rig.fail(0);
-    let choose = ["task Choose { nodes: [1, 2], old: Some(0) }"];
+    let choose = [REPLACE];
     for _ in 0..3 {
         assert!(rig.fails().is_empty());
         assert_eq!(started(rig.pass(seconds(1))), choose);
@@ -79,41 +82,80 @@ fn missing_script_is_replaced_by_sql() {
         let mut rig = Rig::new(Rules { failover_by_sql: true, ..rules() });
         rig.fail(0);
         rig.end(end);
-        assert_eq!(started(rig.pass(seconds(1))), vec!["task Choose { nodes: [1, 2], old: Some(0) }"; tasks]);
+        assert_eq!(started(rig.pass(seconds(1))), vec![REPLACE; tasks]);
     }
 }
 
 #[test]
-fn hung_promotion_is_not_replaced_by_another_one() {
+fn detached_node_is_attached_after_its_promotion() {
     let mut rig = Rig::new(by_sql());
     rig.fail(0);
-    rig.end(ScriptEnd::Chose(1));
-    // The health check detaches the hung server.
     assert!(started(rig.fail(1)).is_empty());
-    assert!(started(rig.pass(seconds(1000))).is_empty());
-    // It was promoted after all.
-    assert!(rig.done().is_empty());
+    assert!(started(rig.pass(seconds(1000))).is_empty(), "one task at a time");
+    assert!(rig.end(ScriptEnd::Chose(1)).is_empty());
     rig.ask(Request::Primary { node: Some(1) });
     assert_eq!((rig.statuses(), rig.manager.primary()), (vec![Down, Waiting, Up], Some(1)));
 }
 
 #[test]
-fn stopped_server_ends_its_promotion() {
+fn promoted_node_that_fails_at_once_is_replaced() {
     let mut rig = Rig::new(by_sql());
     rig.fail(0);
     rig.end(ScriptEnd::Chose(1));
-    rig.fail(1);
-    assert_eq!(rig.fails(), ["task Choose { nodes: [2], old: Some(0) }"]);
+    assert_eq!(started(rig.fail(1)), [REPLACE]);
 }
 
 #[test]
 fn promotion_ends_when_another_node_is_the_primary() {
     let mut rig = Rig::new(by_sql());
     rig.fail(0);
-    rig.end(ScriptEnd::Chose(1));
     let lines = rig.ask(Request::Primary { node: Some(2) });
-    assert!(lines.contains(&"> end 2".to_owned()), "{lines:?}");
+    assert!(lines.contains(&"> end 1".to_owned()), "{lines:?}");
     assert_eq!(started(lines), ["task Follow { nodes: [1], primary: 2 }"]);
+}
+
+#[test]
+fn refusal_is_published_once_and_can_be_overruled() {
+    let mut rig = Rig::new(by_sql());
+    let refusal = Refusal { obstacle: Obstacle::LossLimit, candidate: Some(2), loss: None };
+    rig.fail(0);
+    for is_new in [true, false] {
+        rig.pass(seconds(1));
+        let script = rig.running.remove(0);
+        let lines = rig.step(Input::ScriptEnded { script, end: ScriptEnd::Refused(refusal.clone()) });
+        assert_eq!(lines.contains(&"> refusal true".to_owned()), is_new);
+    }
+    assert_eq!(started(rig.ask(Request::AcceptLoss { node: 2 })), ["task Replace Some(2) true"]);
+    rig.end(ScriptEnd::Chose(2));
+    assert!(rig.ask(Request::Primary { node: Some(2) }).contains(&"> refusal false".to_owned()));
+    assert_eq!((rig.refusal(), rig.waiting.len()), ("", 0));
+}
+
+#[test]
+fn repair_without_effect_is_repeated_less_often() {
+    let mut rig = Rig::new(by_sql());
+    let report = Report { repairs: vec![(1, Change::Follow(0))], ..Report::default() };
+    let mut starts = Vec::new();
+    for second in 0..50 {
+        if !started(rig.ask(Request::Report(report.clone()))).is_empty() {
+            starts.push(second);
+            rig.fails();
+        }
+        rig.pass(seconds(1));
+    }
+    assert_eq!(starts, [0, 1, 3, 7, 15, 31, 47]);
+}
+
+#[test]
+fn replaced_primary_is_attached_only_after_its_rebuild() {
+    let mut rig = Rig::new(by_sql());
+    rig.fail(1);
+    let rivals = vec![(1, "was replaced".to_owned())];
+    rig.ask_all([Request::Report(Report { rivals, ..Report::default() }), Request::Attach { node: 1 }]);
+    rig.pass(seconds(2));
+    assert_eq!(rig.refusal(), "node 1 was replaced: rebuild it first");
+    rig.ask_all([Request::Attach { node: 1 }, Request::Report(Report::default())]);
+    assert_eq!((rig.statuses()[1], rig.waiting.len()), (Waiting, 0));
 }
 
 #[test]
@@ -160,7 +202,7 @@ fn failover_ends_the_check_for_a_switchover() {
     rig.ask(SWITCHOVER);
     let lines = rig.fail(0);
     assert!(lines.contains(&"> end 1".to_owned()), "{lines:?}");
-    assert_eq!(started(lines), ["task Promote { node: 2 }"]);
+    assert_eq!(started(lines), ["task Replace Some(2) false"]);
 }
 
 /// With scripts, a login without privileges is no reason to refuse the switchover.
@@ -207,7 +249,7 @@ fn lost_old_primary_is_replaced_after_a_failed_switchover() {
     let mut rig = Rig::new(by_sql());
     rig.begin_switchover();
     rig.fails();
-    assert_eq!(rig.fails(), ["task Choose { nodes: [1, 2], old: Some(0) }"]);
+    assert_eq!(rig.fails(), [REPLACE]);
     let why = "switchover to node 2 failed: no luck; node 0 could not become the primary again: no luck";
     assert_eq!(rig.refusal(), why);
 }
@@ -236,8 +278,7 @@ fn promotion_is_attempted_until_it_succeeds() {
     if !rig.running.is_empty() {
         rig.fails();
     }
-    let choose = "task Choose { nodes: [1, 2], old: Some(0) }";
-    assert_eq!(started(rig.pass(seconds(10))), [choose]);
+    assert_eq!(started(rig.pass(seconds(10))), [REPLACE]);
 }
 
 #[test]
@@ -246,7 +287,7 @@ fn standby_that_returns_last_is_promoted() {
     for node in [1, 2, 0] {
         rig.fail(node);
     }
-    assert!(rig.running.is_empty());
+    rig.fails();
     rig.ask(Request::Attach { node: 2 });
-    assert_eq!(started(rig.pass(seconds(1))), ["task Choose { nodes: [2], old: Some(0) }"]);
+    assert_eq!(started(rig.pass(seconds(1))), [REPLACE]);
 }

@@ -139,6 +139,14 @@ impl Record {
         nodes.iter().find(|node| node.address() == primary.address)
     }
 
+    /// True if the node is the recorded primary, or was promoted after it.
+    pub fn is_latest(&self, node: &CheckedNode) -> bool {
+        let timeline = node.answer().and_then(|answer| answer.timeline);
+        self.primary
+            .as_ref()
+            .is_some_and(|it| it.address == node.address() || timeline > Some(it.branch.timeline))
+    }
+
     /// Returns the entry of a server that still has the timeline with which it was excluded.
     pub(super) fn exclusion(&self, node: &CheckedNode) -> Option<&Excluded> {
         let timeline = node.answer().and_then(Answer::branch).map(|branch| branch.timeline);

@@ -1,0 +1,308 @@
+//! Failover by SQL on separate hosts: no acknowledged commit is lost without the consent of an operator.
+
+use std::process::Command;
+use std::time::Duration;
+
+use nix::sys::signal::Signal;
+use pgbalancer::cluster::probe::succession::Record;
+
+use super::failover::{status_file, wait_statuses};
+use crate::harness::balancer::{Conf, Program};
+use crate::harness::history::{LEDGER, Verdict, Workload};
+use crate::harness::network::Site;
+use crate::harness::pcp::{self, tool};
+use crate::harness::server_watch::ask_once;
+use crate::harness::{Balancer, Client, process, tools, wait};
+
+pub(crate) const ANY_ONE: &str = "ANY 1 (node0, node1, node2)";
+
+/// Three servers and pgbalancer with the settings of doc/failover.md.
+pub(crate) struct Trial {
+    pub(crate) balancer: Balancer,
+    pub(crate) site: Site,
+}
+
+impl Trial {
+    /// `standby_names`: `synchronous_standby_names` of all servers.
+    pub(crate) fn start(standby_names: &str, change: impl FnOnce(Conf) -> Conf) -> Trial {
+        let site = Site::start(2);
+        let cluster = &site.cluster;
+        let mut conf = Conf::of(cluster)
+            .without_pool_limit()
+            .with_data_directories(cluster)
+            .set("listen_addresses", "'*'")
+            .set("pcp_listen_addresses", "'*'")
+            .set("failover_by_sql", "on")
+            .set("recovery_user", "'postgres'")
+            .set("health_check_user", "'postgres'")
+            .set("health_check_period", "1")
+            .set("health_check_timeout", "2");
+        for node in 0..3 {
+            conf = conf.set(&format!("backend_application_name{node}"), &format!("'node{node}'"));
+            let set = format!("ALTER SYSTEM SET synchronous_standby_names = '{standby_names}'");
+            cluster.on_node(node, "postgres", &set);
+            cluster.on_node(node, "postgres", "SELECT pg_reload_conf()");
+        }
+        cluster.prepare("postgres", LEDGER);
+        let mut balancer = Balancer::prepare(Program::under_test(), change(conf));
+        process::write(&balancer.dir.path().join(pcp::CONF.0), pcp::CONF.1);
+        balancer.start_on(&site.balancer_host);
+        balancer.wait_roles();
+        Trial { balancer, site }
+    }
+
+    pub(crate) fn start_workload(&self) -> Workload {
+        Workload::start(&[self.balancer.target("postgres")], 2, self.site.cluster.targets())
+    }
+
+    /// Returns `None` if the server does not answer.
+    pub(crate) fn ask(&self, node: usize, sql: &str) -> Option<String> {
+        ask_once(&self.site.cluster.target(node, "postgres"), sql)
+    }
+
+    fn is_promoted(&self, node: usize) -> bool {
+        self.ask(node, "SELECT pg_is_in_recovery()").as_deref() == Some("f")
+    }
+
+    /// Waits until clients write, and returns the node that gets their writes.
+    pub(crate) fn wait_primary(&self) -> usize {
+        let sql = "/*NO LOAD BALANCE*/ SELECT host(inet_server_addr()) WHERE NOT pg_is_in_recovery()";
+        let target = self.balancer.target("postgres");
+        let address = wait::until("a primary", wait::LIMIT * 2, || ask_once(&target, sql));
+        self.site.servers.iter().position(|host| host.address == address).unwrap()
+    }
+
+    pub(crate) fn finish(&self, workload: Workload) -> Verdict {
+        workload.wait_writes();
+        workload.finish(self.wait_primary())
+    }
+
+    /// Waits for the reason why no standby is promoted, and checks that none is.
+    fn assert_refusal(&self, reason: &str) {
+        let line = format!("no standby is promoted: {reason}");
+        wait::until_true(&line, || self.is_promoted(2) || self.balancer.log_contains(&line));
+        assert!(!self.is_promoted(1) && !self.is_promoted(2));
+    }
+
+    fn wait_read_only(&self, node: usize) {
+        wait::until_equal(Some("on".to_owned()), || self.ask(node, "SHOW transaction_read_only"));
+    }
+
+    /// Holds a lock that delays the replay of the next WAL on node 1, and so its promotion.
+    fn block_replay(&self) -> Client {
+        let cluster = &self.site.cluster;
+        cluster.prepare("postgres", "CREATE TABLE locked ()");
+        cluster.on_node(1, "postgres", "ALTER SYSTEM SET max_standby_streaming_delay = -1");
+        cluster.on_node(1, "postgres", "SELECT pg_reload_conf()");
+        let mut reader = Client::connect(&cluster.target(1, "postgres"));
+        reader.query("BEGIN; TABLE locked").succeeded();
+        cluster.on_primary("postgres", "TRUNCATE locked");
+        let written = cluster.on_primary("postgres", "SELECT pg_current_wal_flush_lsn()");
+        let has_all = format!("SELECT pg_last_wal_receive_lsn() >= '{written}'");
+        wait::until_true("the lock", || (1..3).all(|node| self.ask(node, &has_all).as_deref() == Some("t")));
+        reader
+    }
+
+    /// Kills the primary, and waits until node 1 is asked to replace it. Node 2 must not get more WAL.
+    fn kill_primary_for_node_1(&self) {
+        self.site.servers[2].cut_from(&self.site.servers[0]);
+        self.site.cluster.nodes[0].kill();
+        wait::until_true("pg_promote()", || self.site.cluster.nodes[1].data().join("promote").exists());
+    }
+}
+
+#[test]
+fn standby_follows_after_a_silent_failure() {
+    let trial = Trial::start(ANY_ONE, |conf| conf);
+    let workload = trial.start_workload();
+    trial.site.servers[0].silence();
+    trial.finish(workload).assert_sound();
+    let first = trial.wait_primary();
+    let count = || trial.ask(trial.wait_primary(), "SELECT count(*) FROM ledger").unwrap();
+    let rows = count();
+    trial.site.cluster.nodes[first].kill();
+    wait::until_true("the second failover", || trial.is_promoted(3 - first));
+    assert_eq!(count(), rows);
+}
+
+#[test]
+fn synchronous_commits_wait_for_their_only_standby() {
+    let trial = Trial::start(ANY_ONE, |conf| conf);
+    let (servers, workload) = (&trial.site.servers, trial.start_workload());
+    servers[2].cut_from(&servers[0]);
+    servers[1].cut_from(&trial.site.balancer_host);
+    wait::until_equal("up\ndown\nup\n".to_owned(), || status_file(&trial.balancer));
+    workload.wait_writes();
+    trial.site.cluster.nodes[0].kill();
+    trial.assert_refusal("synchronous commits may exist only on node 1");
+    assert!(trial.balancer.log_contains("bctl nodes promote 2 --accept-loss"));
+    trial.site.heal();
+    trial.finish(workload).assert_sound();
+    assert_eq!(trial.wait_primary(), 1, "the detached standby");
+}
+
+#[test]
+fn loss_beyond_the_limit_waits_for_the_old_primary() {
+    let trial = Trial::start("", |conf| conf.set("failover_max_loss_time", "1"));
+    let (servers, workload) = (&trial.site.servers, trial.start_workload());
+    servers[1..].iter().for_each(|standby| standby.cut_from(&servers[0]));
+    wait::hold(Duration::from_secs(4));
+    trial.site.cluster.nodes[0].kill();
+    trial.assert_refusal("the loss exceeds");
+    trial.site.heal();
+    trial.site.cluster.nodes[0].start();
+    wait::until_true("the standbys", || {
+        trial.ask(0, "SELECT count(*) FROM pg_stat_replication").unwrap() == "2"
+    });
+    trial.finish(workload).assert_durable();
+    assert_eq!(trial.wait_primary(), 0);
+}
+
+#[test]
+fn old_primary_never_returns_with_its_old_data() {
+    let mut trial = Trial::start("", |conf| conf);
+    let old = &trial.site.cluster.nodes[0];
+    old.kill();
+    wait::until_true("a failover", || trial.is_promoted(1) || trial.is_promoted(2));
+    let new = trial.wait_primary();
+    trial.start_workload().finish(new).assert_sound();
+    old.start();
+    trial.wait_read_only(0);
+    let refused = tool(&trial.balancer, "pcp_attach_node 0").err;
+    assert!(refused.contains("was replaced by a failover"), "{refused}");
+
+    // A new instance sees only the old primary, and a standby on a later timeline.
+    trial.balancer.stop();
+    let record = trial.balancer.dir.path().join(Record::FILE_NAME);
+    std::fs::remove_file(record).unwrap();
+    trial.site.servers[new].cut_from(&trial.site.balancer_host);
+    trial.balancer.start_again(&["-D"]);
+    trial.balancer.wait_log("node 0 runs as a primary, but was replaced by a failover");
+    assert!(!trial.balancer.log_contains("primary node is 0"));
+    trial.site.heal();
+    assert_eq!(trial.wait_primary(), new);
+}
+
+#[test]
+fn printed_commands_rebuild_the_old_primary() {
+    let trial = Trial::start(ANY_ONE, |conf| conf);
+    let old = &trial.site.cluster.nodes[0];
+    let workload = trial.start_workload();
+    old.kill();
+    trial.finish(workload).assert_sound();
+    old.start();
+    trial.wait_read_only(0);
+    let log = trial.balancer.log();
+    let commands = log.lines().find_map(|line| Some(line.split_once("run on its host: ")?.1)).unwrap();
+    let mut shell = process::as_server_user("sh".as_ref());
+    let line =
+        format!("PATH={}:$PATH; {{ {commands}; }} >>{}.log 2>&1", old.bin.display(), old.data().display());
+    shell.args(["-c", &line]);
+    let launcher = trial.site.servers[0].launcher();
+    let mut on_host = Command::new(&launcher[0]);
+    tools::run(on_host.args(&launcher[1..]).arg(shell.get_program()).args(shell.get_args())).succeeded();
+    wait_statuses(&trial.balancer, ["up", "up", "up"]);
+    assert_eq!(trial.ask(0, "SHOW default_transaction_read_only").unwrap(), "off");
+}
+
+#[test]
+fn old_primary_without_own_wal_returns_as_a_standby() {
+    let trial = Trial::start("", |conf| conf);
+    // It would log the running transactions at some time.
+    let writer = trial.ask(0, "SELECT pid FROM pg_stat_activity WHERE backend_type = 'background writer'");
+    process::stop(writer.unwrap().parse().unwrap());
+    trial.site.cluster.prepare("postgres", "INSERT INTO ledger VALUES (0, 0)");
+    trial.site.servers[0].silence();
+    wait::until_true("a failover", || trial.is_promoted(1));
+    assert_eq!(trial.wait_primary(), 1);
+    trial.site.heal();
+    wait_statuses(&trial.balancer, ["up", "up", "up"]);
+    trial.site.cluster.wait_streaming(1, 2);
+    assert_eq!(trial.ask(0, "SHOW default_transaction_read_only").unwrap(), "off");
+}
+
+#[test]
+fn standby_promoted_by_accident_is_never_chosen() {
+    let trial = Trial::start(ANY_ONE, |conf| conf);
+    let workload = trial.start_workload();
+    trial.site.cluster.nodes[1].promote();
+    trial.balancer.wait_log("node 1 has WAL that contradicts that of the primary");
+    workload.wait_writes();
+    // One standby is left, so it could confirm no commit after its promotion.
+    trial.site.cluster.on_node(2, "postgres", "ALTER SYSTEM RESET synchronous_standby_names");
+    trial.site.cluster.nodes[0].kill();
+    let verdict = trial.finish(workload);
+    verdict.assert_durable();
+    assert_eq!(trial.wait_primary(), 2);
+}
+
+#[test]
+fn primary_that_died_before_the_start_is_replaced() {
+    let mut trial = Trial::start(ANY_ONE, |conf| conf);
+    trial.balancer.stop();
+    trial.site.cluster.nodes[0].kill();
+    trial.balancer.start_again(&[]);
+    let primary = trial.wait_primary();
+    trial.start_workload().finish(primary).assert_sound();
+}
+
+#[test]
+fn failover_is_finished_after_a_crash_of_pgbalancer() {
+    let mut trial = Trial::start(ANY_ONE, |conf| conf);
+    let reader = trial.block_replay();
+    trial.kill_primary_for_node_1();
+    let children = trial.balancer.children();
+    trial.balancer.signal(Signal::SIGKILL);
+    trial.balancer.exit();
+    wait::until_true("the end of all processes", || !children.iter().any(|pid| process::is_alive(*pid)));
+    drop(reader);
+    wait::until_true("the promotion", || trial.is_promoted(1));
+    trial.balancer.start_again(&[]);
+    assert_eq!(trial.wait_primary(), 1);
+    trial.start_workload().finish(1).assert_sound();
+    assert!(trial.ask(1, "SHOW primary_conninfo").unwrap().starts_with("host="));
+}
+
+#[test]
+fn standbys_return_after_an_outage_of_the_own_network() {
+    let trial = Trial::start(ANY_ONE, |conf| conf);
+    let workload = trial.start_workload();
+    trial.site.servers.iter().for_each(|server| server.cut_from(&trial.site.balancer_host));
+    trial.balancer.wait_log("no valid backend node found");
+    trial.site.heal();
+    workload.wait_writes();
+    wait_statuses(&trial.balancer, ["up", "up", "up"]);
+    assert_eq!(trial.wait_primary(), 0);
+    trial.site.cluster.nodes[0].kill();
+    trial.finish(workload).assert_sound();
+}
+
+#[test]
+fn primary_that_standbys_reach_is_not_replaced() {
+    let trial = Trial::start("", |conf| conf);
+    let cluster = &trial.site.cluster;
+    let direct = Workload::start(&[cluster.target(0, "postgres")], 2, cluster.targets());
+    trial.site.servers[0].cut_from(&trial.site.balancer_host);
+    trial.assert_refusal("node ");
+    assert!(trial.balancer.log_contains("still reaches the primary"));
+    trial.site.heal();
+    assert_eq!(trial.wait_primary(), 0);
+    trial.finish(direct).assert_sound();
+}
+
+#[test]
+fn standby_that_goes_silent_in_its_promotion_is_replaced() {
+    let trial = Trial::start("", |conf| conf);
+    let reader = trial.block_replay();
+    trial.kill_primary_for_node_1();
+    trial.site.servers[1].cut_from(&trial.site.balancer_host);
+    assert_eq!(trial.wait_primary(), 2);
+    let workload = trial.start_workload();
+    // Both have timeline 2 now.
+    drop(reader);
+    wait::until_true("the promotion", || trial.is_promoted(1));
+    trial.site.heal();
+    trial.wait_read_only(1);
+    trial.finish(workload).assert_durable();
+    assert_eq!(trial.wait_primary(), 2);
+}

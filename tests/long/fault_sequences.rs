@@ -1,0 +1,132 @@
+//! Random sequences of faults on separate hosts with synchronous replication, and the pauses that clients see.
+
+use std::time::Duration;
+
+use nix::sys::signal::Signal;
+
+use crate::harness::{process, wait};
+use crate::hosts::safe_failover::{ANY_ONE, Trial};
+use crate::simulation::rng::Rng;
+
+const FAULTS: usize = 4;
+
+fn number(variable: &str, default: u64) -> u64 {
+    std::env::var(variable).map_or(default, |text| text.parse().unwrap())
+}
+
+/// Causes a fault, and returns its description. `stopped`: servers that were killed.
+fn cause_fault(trial: &mut Trial, dice: &mut Rng, stopped: &mut Vec<usize>) -> String {
+    let is_writable = |node: &usize| trial.ask(*node, "SHOW transaction_read_only").as_deref() == Some("off");
+    let primary = (0..3).find(is_writable).filter(|_| dice.chance(60));
+    let node = primary.unwrap_or_else(|| dice.below(3) as usize);
+    let other = (node + dice.between(1, 2) as usize) % 3;
+    let (site, servers) = (&trial.site, &trial.site.servers);
+    let name = match dice.below(9) {
+        0 | 1 if !stopped.contains(&node) => {
+            site.cluster.nodes[node].kill();
+            stopped.push(node);
+            "crash"
+        }
+        2 | 3 => {
+            servers[node].silence();
+            "silence"
+        }
+        4 => {
+            servers[node].drop_from(&servers[other]);
+            "one-way cut"
+        }
+        5 => {
+            servers[node].cut_from(&site.balancer_host);
+            "cut from pgbalancer"
+        }
+        6 if !stopped.contains(&node) => {
+            site.cluster.nodes[node].freeze();
+            wait::hold(Duration::from_millis(dice.between(500, 5000)));
+            site.cluster.nodes[node].resume();
+            "hang"
+        }
+        7 => {
+            let children = trial.balancer.children();
+            trial.balancer.signal(Signal::SIGKILL);
+            trial.balancer.exit();
+            wait::until_true("the end of all processes", || {
+                !children.iter().any(|pid| process::is_alive(*pid))
+            });
+            trial.balancer.start_again(&[]);
+            "crash of pgbalancer"
+        }
+        _ => {
+            repair(trial, stopped);
+            "repair"
+        }
+    };
+    format!("{name} ({node}, {other})")
+}
+
+fn repair(trial: &Trial, stopped: &mut Vec<usize>) {
+    trial.site.heal();
+    stopped.drain(..).for_each(|node| trial.site.cluster.nodes[node].start());
+}
+
+fn run_sequence(seed: u64) {
+    let (mut dice, mut stopped) = (Rng::new(seed), Vec::new());
+    let mut trial = Trial::start(ANY_ONE, |conf| conf);
+    let workload = trial.start_workload();
+    for _ in 0..FAULTS {
+        eprintln!("seed {seed}: {}", cause_fault(&mut trial, &mut dice, &mut stopped));
+        wait::hold(Duration::from_millis(dice.between(0, 6000)));
+    }
+    repair(&trial, &mut stopped);
+    // Until the last failover has ended, the primary may be one that is about to be replaced.
+    wait::hold(Duration::from_secs(8));
+    let primary = trial.wait_primary();
+    let is_reported = |node: usize| {
+        let is_about_it =
+            |line: &str| line.contains(&format!("node {node} ")) && line.ends_with("it is not used");
+        trial.balancer.log().lines().any(is_about_it)
+    };
+    let is_settled = |node: usize| match trial.ask(node, "SELECT pg_is_in_recovery()").as_deref() {
+        Some("f") => {
+            is_reported(node) && trial.ask(node, "SHOW transaction_read_only").as_deref() == Some("on")
+        }
+        _ => is_reported(node) || trial.ask(node, "SELECT status FROM pg_stat_wal_receiver").is_some(),
+    };
+    wait::until_true("standbys that follow", || (0..3).filter(|node| *node != primary).all(is_settled));
+    // After two failovers, no standby may be left to confirm commits.
+    trial.site.cluster.on_node(primary, "postgres", "ALTER SYSTEM RESET synchronous_standby_names");
+    trial.site.cluster.on_node(primary, "postgres", "SELECT pg_reload_conf()");
+    let verdict = trial.finish(workload);
+    verdict.assert_durable();
+    assert!(verdict.not_following.iter().all(|node| is_reported(*node)), "{:?}", verdict.not_following);
+    let rebuild: Vec<usize> = (0..3).filter(|node| *node != primary && is_reported(*node)).collect();
+    eprintln!("seed {seed}: primary {primary}, to rebuild: {rebuild:?}");
+}
+
+#[test]
+fn fault_sequences_lose_no_synchronous_commit() {
+    let first = number("FAULT_SEQUENCES_SEED", 1);
+    for seed in first..first + number("FAULT_SEQUENCES", 30) {
+        // The network namespace of a site belongs to its thread.
+        std::thread::spawn(move || run_sequence(seed)).join().expect("a sequence without a fault");
+    }
+}
+
+#[test]
+fn silent_primary_pauses_writes_for_seconds() {
+    let trial = Trial::start(ANY_ONE, |conf| conf.set("read_after_write", "session"));
+    let workload = trial.start_workload();
+    trial.site.cluster.nodes.iter().for_each(|node| node.freeze());
+    wait::hold(Duration::from_secs(1));
+    trial.site.cluster.nodes.iter().for_each(|node| node.resume());
+    workload.wait_writes();
+    assert!(!trial.balancer.log_contains("Starting degeneration"), "a short pause is no failure");
+    trial.finish(workload).assert_only_open_transactions_failed(0);
+
+    trial.site.cluster.prepare("postgres", crate::harness::history::LEDGER);
+    let workload = trial.start_workload();
+    trial.site.servers[0].silence();
+    let verdict = trial.finish(workload);
+    verdict.assert_durable();
+    assert!(verdict.without_writes <= Duration::from_secs(6), "{:?}", verdict.without_writes);
+    assert!(verdict.without_reads <= Duration::from_millis(1500), "{:?}", verdict.without_reads);
+}
