@@ -178,6 +178,8 @@ pub enum ChildCommand {
     CheckNodes,
     /// For the replication check: accept this node as the next primary.
     AcceptPrimary(NodeId),
+    /// For the replication check: the new program of an upgrade writes the record of the primary from now on.
+    StopRecording,
     /// For the watchdog process: propose a change of a node to the other members.
     Propose(Proposal),
     /// For workers: node states or query holds have changed; retry the sessions that wait for this.

@@ -54,7 +54,7 @@ struct Check {
     node_queries: NodeQueries,
     delays: DelaySource,
     tracker: Tracker,
-    record_writer: RecordWriter,
+    record_writer: Option<RecordWriter>,
     check_interval: CheckInterval,
     round: Option<Round>,
     /// Start of the last round.
@@ -80,7 +80,7 @@ impl Check {
         let record = Record::load(&path).inspect_err(|why| log!(Warning, "{why}")).unwrap_or_default();
         let mut check = Check {
             signals: Signals::new()?,
-            record_writer: RecordWriter::start(path, record.clone())?,
+            record_writer: Some(RecordWriter::start(path, record.clone())?),
             passwords: PoolPasswd::default(),
             node_queries: NodeQueries::new()?,
             delays: DelaySource::new()?,
@@ -120,6 +120,7 @@ impl Check {
                 match incoming {
                     FromSupervisor::Disconnected => return Ok(()),
                     FromSupervisor::Command(ChildCommand::CheckNodes) => self.is_round_requested = true,
+                    FromSupervisor::Command(ChildCommand::StopRecording) => self.record_writer = None,
                     FromSupervisor::Command(ChildCommand::AcceptPrimary(node)) => {
                         self.tracker.accept(node, clock::unix_seconds());
                         self.is_round_requested = true;
@@ -285,12 +286,18 @@ impl Check {
             probe.connections = self.available_connections(&nodes, *id);
         }
         self.check_interval.note_round(findings.primary_uncertain, now);
-        self.record_writer.write(self.tracker.record(), self.context.config.failover_by_sql);
-        if self.context.config.failover_by_sql {
-            self.request(&Request::NoteRecord(Box::new(self.tracker.record().clone())));
-        }
+        self.save_record();
         self.apply(findings);
         self.learn_position(&nodes, current);
+    }
+
+    /// Passes the record on before a new primary is announced. Only a failover by SQL needs the positions in it.
+    fn save_record(&mut self) {
+        let (record, by_sql) = (self.tracker.record(), self.context.config.failover_by_sql);
+        self.record_writer.iter_mut().for_each(|writer| writer.write(record, by_sql));
+        if by_sql {
+            self.request(&Request::NoteRecord(Box::new(record.clone())));
+        }
     }
 
     /// Returns the number of connections that a server has for sessions; without an answer, the last known one.

@@ -204,7 +204,7 @@ impl ServerControl {
 }
 
 /// Sets the fence of a server and its connection string, and reloads its configuration.
-/// [`Fence::Writes`] is noted before the server becomes read-only, and removed after it is writable again.
+/// The fence is noted last, so that an interrupted change is repeated.
 fn rewrite_conninfo(
     client: &mut Client,
     fence: Option<Fence>,
@@ -213,14 +213,13 @@ fn rewrite_conninfo(
     let old = value(client, CONNINFO)?;
     let (old_fence, original) = Fence::split(&old);
     let new = format!("{}{}", fence.map_or("", Fence::prefix), rewrite(original));
-    if old_fence == Some(Fence::Writes) && fence != old_fence {
+    if fence == Some(Fence::Writes) {
+        value(client, "ALTER SYSTEM SET default_transaction_read_only = on")?;
+    } else if old_fence == Some(Fence::Writes) {
         value(client, "ALTER SYSTEM RESET default_transaction_read_only")?;
     }
     if new != old {
         value(client, &format!("ALTER SYSTEM SET primary_conninfo = {}", constant(&new)))?;
-    }
-    if fence == Some(Fence::Writes) {
-        value(client, "ALTER SYSTEM SET default_transaction_read_only = on")?;
     }
     value(client, RELOAD).map(drop)
 }

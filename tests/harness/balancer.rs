@@ -518,6 +518,14 @@ impl Balancer {
         wait::until_true(&format!("\"{text}\" in the log"), || self.log_contains(text));
     }
 
+    /// Kills the program, as a crash does, and waits until its processes have ended.
+    pub(crate) fn kill(&mut self) {
+        let children = self.children();
+        self.signal(Signal::SIGKILL);
+        self.exit();
+        wait::until_true("the end of all processes", || !children.iter().any(|pid| process::is_alive(*pid)));
+    }
+
     /// Stops the program with a fast shutdown. Its directory with the log remains.
     pub(crate) fn stop(&mut self) {
         let Some(mut child) = self.child.take() else { return };

@@ -63,7 +63,7 @@ pub(crate) fn tool_from(tools: &Path, balancer: &Balancer, line: &str, password:
     let mut command = Command::new("timeout");
     command.args(["--foreground", "60"]).arg(tools.join(words.next().unwrap())).args(words);
     if !line.contains("-h ") {
-        command.args(["-h", "localhost"]);
+        command.args(["-h", &balancer.target("").host.replace("127.0.0.1", "localhost")]);
     }
     if !line.contains("-p ") {
         command.arg("-p").arg(balancer.pcp_port().to_string());

@@ -3,7 +3,6 @@
 use std::process::Command;
 use std::time::Duration;
 
-use nix::sys::signal::Signal;
 use pgbalancer::cluster::probe::succession::Record;
 
 use super::failover::{status_file, wait_statuses};
@@ -185,8 +184,13 @@ fn old_primary_never_returns_with_its_old_data() {
 
 #[test]
 fn printed_commands_rebuild_the_old_primary() {
-    let trial = Trial::start(ANY_ONE, |conf| conf);
+    let mut trial = Trial::start(ANY_ONE, |conf| conf);
     let old = &trial.site.cluster.nodes[0];
+    trial.balancer.stop();
+    trial.site.cluster.on_primary("postgres", "ALTER SYSTEM SET wal_log_hints = on");
+    old.stop();
+    old.start();
+    trial.balancer.start_again(&[]);
     let workload = trial.start_workload();
     old.kill();
     trial.finish(workload).assert_sound();
@@ -251,10 +255,7 @@ fn failover_is_finished_after_a_crash_of_pgbalancer() {
     let mut trial = Trial::start(ANY_ONE, |conf| conf);
     let reader = trial.block_replay();
     trial.kill_primary_for_node_1();
-    let children = trial.balancer.children();
-    trial.balancer.signal(Signal::SIGKILL);
-    trial.balancer.exit();
-    wait::until_true("the end of all processes", || !children.iter().any(|pid| process::is_alive(*pid)));
+    trial.balancer.kill();
     drop(reader);
     wait::until_true("the promotion", || trial.is_promoted(1));
     trial.balancer.start_again(&[]);

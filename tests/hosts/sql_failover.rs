@@ -154,3 +154,21 @@ fn server_restart_command_restarts_the_old_primary() {
     assert_one_cluster(&balancer, &cluster, 1);
     assert!(balancer.log_contains("execute command: "));
 }
+
+/// With the privileges of doc/failover.md.
+#[test]
+fn failover_needs_no_superuser() {
+    let cluster = Cluster::private();
+    let grants = "CREATE TABLE t (n int); GRANT pg_monitor, pg_signal_backend TO alice;
+        GRANT EXECUTE ON FUNCTION pg_promote, pg_reload_conf TO alice;
+        GRANT ALTER SYSTEM ON PARAMETER primary_conninfo, default_transaction_read_only TO alice";
+    cluster.prepare("postgres", grants);
+    let balancer = start(without_scripts(&cluster).set("sr_check_user", "'alice'"));
+    cluster.nodes[0].kill();
+    wait::until_equal("primary".to_owned(), || roles(&balancer)[1].clone());
+    cluster.wait_streaming(1, 1);
+    cluster.nodes[0].start();
+    wait::until_equal("on".to_owned(), || cluster.on_node(0, "postgres", "SHOW transaction_read_only"));
+    Client::connect(&balancer.target("postgres")).query("INSERT INTO t VALUES (1)").succeeded();
+    wait_statuses(&balancer, ["down", "up", "up"]);
+}

@@ -1,10 +1,10 @@
 //! Random sequences of faults on separate hosts with synchronous replication, and the pauses that clients see.
 
+use std::process::Command;
 use std::time::Duration;
 
-use nix::sys::signal::Signal;
-
-use crate::harness::{process, wait};
+use crate::harness::history::LEDGER;
+use crate::harness::{Client, process, tools, wait};
 use crate::hosts::safe_failover::{ANY_ONE, Trial};
 use crate::simulation::rng::Rng;
 
@@ -46,12 +46,7 @@ fn cause_fault(trial: &mut Trial, dice: &mut Rng, stopped: &mut Vec<usize>) -> S
             "hang"
         }
         7 => {
-            let children = trial.balancer.children();
-            trial.balancer.signal(Signal::SIGKILL);
-            trial.balancer.exit();
-            wait::until_true("the end of all processes", || {
-                !children.iter().any(|pid| process::is_alive(*pid))
-            });
+            trial.balancer.kill();
             trial.balancer.start_again(&[]);
             "crash of pgbalancer"
         }
@@ -122,11 +117,32 @@ fn silent_primary_pauses_writes_for_seconds() {
     assert!(!trial.balancer.log_contains("Starting degeneration"), "a short pause is no failure");
     trial.finish(workload).assert_only_open_transactions_failed(0);
 
-    trial.site.cluster.prepare("postgres", crate::harness::history::LEDGER);
+    trial.site.cluster.prepare("postgres", LEDGER);
     let workload = trial.start_workload();
     trial.site.servers[0].silence();
     let verdict = trial.finish(workload);
     verdict.assert_durable();
     assert!(verdict.without_writes <= Duration::from_secs(6), "{:?}", verdict.without_writes);
     assert!(verdict.without_reads <= Duration::from_millis(1500), "{:?}", verdict.without_reads);
+}
+
+/// Needs a loop device: the WAL of the primary is on a file system that is frozen.
+#[test]
+fn stalled_disk_of_the_primary_is_reported() {
+    let mut trial = Trial::start("", |conf| conf);
+    let (primary, dir) = (&trial.site.cluster.nodes[0], process::server_dir("disk"));
+    let run = |line: &str| {
+        let mut shell = Command::new("sh");
+        tools::run(shell.args(["-ec", line]).env("WAL", primary.data().join("pg_wal")).current_dir(&dir))
+    };
+    trial.balancer.stop();
+    primary.stop();
+    run("truncate -s 300M image; mkfs.ext4 -q image; mv $WAL old; mkdir $WAL; mount image $WAL; cp -a old/. $WAL")
+        .succeeded();
+    primary.start();
+    trial.balancer.start_again(&[]);
+    let mut client = Client::connect(&trial.balancer.target("postgres"));
+    run("fsfreeze -f $WAL; (sleep 9; fsfreeze -u $WAL; umount -l $WAL) >/dev/null 2>&1 &").succeeded();
+    client.query("INSERT INTO ledger VALUES (0, 0)").succeeded();
+    assert!(trial.balancer.log_contains("the disk of node 0 has completed no write"));
 }

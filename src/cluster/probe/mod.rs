@@ -76,6 +76,8 @@ pub struct Answer {
     pub source: Option<Source>,
     /// The setting of a primary; empty if commits wait for no standby.
     pub synchronous_standby_names: String,
+    /// Only sessions that change `synchronous_commit` wait for these standbys.
+    pub commits_locally: bool,
     /// A process of a primary waits for a write to the disk.
     pub waits_for_disk: bool,
 }

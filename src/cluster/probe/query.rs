@@ -33,11 +33,11 @@ const SETUP: &str = "SELECT (SELECT system_identifier FROM pg_catalog.pg_control
     CASE WHEN pg_catalog.pg_has_role('pg_read_all_settings', 'USAGE') \
         THEN pg_catalog.current_setting('primary_conninfo', true) END, \
     pg_catalog.current_setting('cluster_name'), \
-    CASE WHEN pg_catalog.current_setting('synchronous_commit') NOT IN ('off', 'local') \
-        THEN pg_catalog.current_setting('synchronous_standby_names') END, \
+    pg_catalog.current_setting('synchronous_standby_names'), \
     bool_or(backend_type = 'walreceiver'), \
     bool_or(wait_event_type = 'IO' AND wait_event ~* '^(wal|datafile).*(write|sync|extend)'), \
-    pg_catalog.has_function_privilege('pg_catalog.pg_ls_waldir()', 'EXECUTE') FROM pg_catalog.pg_stat_activity";
+    pg_catalog.has_function_privilege('pg_catalog.pg_ls_waldir()', 'EXECUTE'), \
+    pg_catalog.current_setting('synchronous_commit') IN ('off', 'local') FROM pg_catalog.pg_stat_activity";
 
 const MAY_READ_FILES: &str =
     "SELECT pg_catalog.has_function_privilege('pg_catalog.pg_read_file(text)', 'EXECUTE')";
@@ -124,6 +124,7 @@ fn add_setup(answer: &mut Answer, rows: &[Row]) {
     answer.system_id = text(0).and_then(|id| id.parse().ok()).map(i64::cast_unsigned);
     answer.source = text(1).map(|conninfo| Source::parse(conninfo, text(2).unwrap_or_default()));
     answer.synchronous_standby_names = text(3).unwrap_or_default().to_owned();
+    answer.commits_locally = text(7) == Some("t");
     answer.has_receiver = text(4) == Some("t");
     answer.waits_for_disk = !answer.in_recovery && text(5) == Some("t");
 }

@@ -138,6 +138,7 @@ impl Worker {
                 Some(FromSupervisor::Command(
                     ChildCommand::CheckNodes
                     | ChildCommand::AcceptPrimary(_)
+                    | ChildCommand::StopRecording
                     | ChildCommand::Propose(_)
                     | ChildCommand::SetWatchdogMembership(_)
                     | ChildCommand::ClusterCommand(_),

@@ -344,6 +344,7 @@ impl Supervisor {
         );
         self.notify_systemd(|notifier| notifier.set_main_pid(pid));
         self.hand_over_nodes();
+        self.send_to_replication_check(ChildCommand::StopRecording);
         self.stop(StopMode::Smart, exit::OK);
         // Two MQTT connections with the same client id would make the broker close each other.
         self.processes.signal(Number::SIGTERM, |role| role.process == "mqtt");

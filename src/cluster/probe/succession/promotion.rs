@@ -238,13 +238,15 @@ impl Election<'_> {
         if let Some(old) = old.filter(|old| matches!(old.reply, Reply::Refused(_))) {
             return Some(Obstacle::PrimaryRuns(old.id()));
         }
-        let Some(quorum) = Quorum::parse(&primary.synchronous.standby_names) else {
-            // Another standby may show that the primary wrote more than was observed.
-            let known = self.nodes.iter().filter_map(|node| assessment.reach(node.id())).max().unwrap_or(0);
-            let is_allowed = self.policy.allows(primary.loss(reach))
-                && known.saturating_sub(reach) <= self.policy.max_loss_bytes;
-            return (!is_allowed).then_some(Obstacle::LossLimit);
-        };
+        let quorum = Quorum::parse(&primary.synchronous.standby_names);
+        // Another standby may show that the primary wrote more than was observed.
+        let known = self.nodes.iter().filter_map(|node| assessment.reach(node.id())).max().unwrap_or(0);
+        let is_allowed = self.policy.allows(primary.loss(reach))
+            && known.saturating_sub(reach) <= self.policy.max_loss_bytes;
+        if !is_allowed && (quorum.is_none() || primary.synchronous.is_optional) {
+            return Some(Obstacle::LossLimit);
+        }
+        let quorum = quorum?;
         if reach < primary.synchronous.since {
             return Some(Obstacle::BehindQuorum);
         }

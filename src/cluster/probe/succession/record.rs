@@ -46,6 +46,8 @@ pub(super) struct RecordedPrimary {
 pub(super) struct Synchronous {
     /// `synchronous_standby_names`; empty if commits wait for no standby.
     pub(super) standby_names: String,
+    /// By default, commits do not wait for them.
+    pub(super) is_optional: bool,
     /// Standbys that can confirm commits and are no nodes, such as `pg_receivewal`.
     pub(super) other_standbys: usize,
     /// Position at which this state was first seen. Earlier commits may be on other standbys, or on none.
@@ -176,7 +178,8 @@ impl Record {
         self.excluded.remove(&address);
         let standby_names = answer.synchronous_standby_names.clone();
         let other_standbys = self.count_other_standbys(nodes, primary, answer);
-        let synchronous = Synchronous { standby_names, other_standbys, since: lsn };
+        let synchronous =
+            Synchronous { standby_names, is_optional: answer.commits_locally, other_standbys, since: lsn };
         let recorded = self.primary.get_or_insert_with(|| RecordedPrimary {
             address,
             system_id,

@@ -51,7 +51,13 @@ pub fn plan_repairs(
             }
             _ => {
                 let must_follow = standing == Standing::Standby && is_astray(node, answer, primary, nodes);
-                [must_follow.then_some(Change::Follow(primary.id())), fence.map(|_| Change::Release)]
+                // The login of the replication check may be unable to see a fence.
+                let may_be_fenced =
+                    fence.is_some() || answer.source.is_none() && answer.is_receiving == Some(false);
+                [
+                    must_follow.then_some(Change::Follow(primary.id())),
+                    may_be_fenced.then_some(Change::Release),
+                ]
             }
         };
         repairs.extend(changes.into_iter().flatten().map(|change| (node.id(), change)));

@@ -142,6 +142,10 @@ fn synchronous_failover_needs_a_quorum_of_stopped_standbys() {
     for names in ["FIRST 2 (a, b)", "a"] {
         assert_eq!(elect(&record(names, &["a", "b"]), Some(a(20)), None), Ok(1), "{names}");
     }
+    let mut optional = any.clone();
+    optional.primary.as_mut().unwrap().synchronous.is_optional = true;
+    assert_eq!(elect(&optional, Some(a(20)), Some(b(30))), Err(Obstacle::LossLimit));
+    assert_eq!(elect(&optional, Some(a(100)), None), missing(&[2], 0));
     let with_archiver = record("ANY 1 (*)", &["a", "b", "pg_receivewal"]);
     assert_eq!(elect(&with_archiver, Some(a(100)), Some(b(100))), missing(&[], 1));
 }
