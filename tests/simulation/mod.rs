@@ -11,6 +11,7 @@ mod balancer;
 mod client;
 mod cluster;
 mod event;
+mod failover;
 mod mutations;
 mod network;
 mod postgres;

@@ -1,0 +1,223 @@
+//! The guarantees of a failover. They are checked against the model, not against pgbalancer's view of it.
+
+use pgbalancer::cluster::probe::CheckedNode;
+use pgbalancer::cluster::probe::succession::Change;
+use pgbalancer::pgclient::conninfo::Fence;
+use pgbalancer::shm::Probe;
+use pgbalancer::types::NodeId;
+
+use super::super::schedule::{Micros, SECOND};
+use super::World;
+use super::postgres::{Cluster, RECORD_BYTES, Receiver, Server, WalRecord};
+use super::scenario::FaultKind;
+
+/// A server with one of its timelines.
+type Branch = (NodeId, u32);
+
+#[derive(Default)]
+pub(super) struct Judge {
+    /// The primaries that were in use, in order.
+    pub(super) primaries: Vec<Branch>,
+    /// Primaries that pgbalancer has seen next to the one in use.
+    pub(super) rivals: Vec<Branch>,
+    /// Acknowledged synchronous commits: the number of records up to each one, and its record.
+    commits: Vec<(usize, WalRecord)>,
+    /// Time and WAL of the last observation of the primary in use.
+    observed: (Micros, Vec<WalRecord>),
+    /// Standbys that have reached the primary and pgbalancer since the start of the last attempt to replace it.
+    pub(super) witnesses: Vec<NodeId>,
+}
+
+/// The servers at the moment of their answers to the replication check.
+pub(super) struct Snapshot {
+    at: Micros,
+    /// Timeline, number of records, and the servers that lack a replayed record.
+    servers: Vec<(u32, usize, Vec<NodeId>)>,
+}
+
+impl Snapshot {
+    pub(super) fn of(cluster: &Cluster) -> Snapshot {
+        let all = &cluster.servers;
+        let lacking = |it: &Server| (0..all.len()).filter(|id| !all[*id].contains(it, it.replayed)).collect();
+        Snapshot {
+            at: cluster.now,
+            servers: all.iter().map(|it| (it.timeline(), it.wal.len(), lacking(it))).collect(),
+        }
+    }
+}
+
+impl World {
+    /// Returns the primary that is in use, or was last.
+    pub(super) fn last_primary(&self) -> NodeId {
+        self.judge.primaries.last().map_or(0, |(id, _)| *id)
+    }
+
+    /// True for a former primary that has not become a standby.
+    fn is_replaced(&self, id: NodeId) -> bool {
+        let server = &self.cluster.servers[id];
+        id != self.last_primary()
+            && !server.is_standby
+            && self.judge.primaries.contains(&(id, server.timeline()))
+    }
+
+    /// Notes that a server has acknowledged the commit in the last of these records.
+    pub(super) fn judge_commit(&mut self, id: NodeId, records: usize) {
+        if self.cluster.scenario.quorum.is_some() {
+            self.judge.commits.push((records, self.cluster.servers[id].wal[records - 1]));
+            let primary = self.last_primary();
+            if !self.cluster.servers[primary].contains(&self.cluster.servers[id], records) {
+                self.fail(format!(
+                    "node {id} acknowledges a synchronous commit after node {primary} has replaced it"
+                ));
+            }
+        }
+    }
+
+    pub(super) fn judge_new_primary(&mut self, id: NodeId) {
+        let (server, scenario, judge) = (&self.cluster.servers[id], &self.cluster.scenario, &self.judge);
+        let branch = (id, server.timeline());
+        if judge.primaries.last() == Some(&branch) {
+            return;
+        }
+        let (observed_at, observed) = &judge.observed;
+        let lost = &observed[observed.iter().zip(&server.wal).take_while(|(old, new)| old == new).count()..];
+        let bytes = lost.len() as u64 * RECORD_BYTES;
+        let time = lost.first().map_or(0, |first| observed_at - first.written_at);
+        // The record has whole seconds, taken at the end of a round of up to one second.
+        let is_too_much = bytes > scenario.max_loss_bytes || time > (scenario.max_loss_seconds + 2) * SECOND;
+        let lacks = |(records, record): &(usize, WalRecord)| server.wal.get(records - 1) != Some(record);
+        let problem = match () {
+            () if judge.commits.iter().any(lacks) => Some("lacks a synchronous commit"),
+            () if scenario.quorum.is_none() && is_too_much => Some("lacks more than the limits allow"),
+            () if judge.primaries.contains(&branch) => Some("was superseded"),
+            () if judge.rivals.contains(&branch) => Some("was seen next to the primary in use"),
+            () => None,
+        };
+        if let Some(problem) = problem {
+            self.fail(format!("the new primary, node {id}, {problem}"));
+        }
+        if !self.judge.primaries.is_empty() {
+            self.count(match (&self.cluster.scenario.quorum, bytes) {
+                (Some(_), _) => "failover: synchronous",
+                (None, 0) => "failover: asynchronous",
+                (None, _) => "failover: asynchronous, with a loss",
+            });
+        }
+        self.judge.primaries.push(branch);
+    }
+
+    /// Judges a round of the replication check. `before`: the primary that was in use before it.
+    pub(super) fn judge_round(
+        &mut self,
+        nodes: &[CheckedNode],
+        probes: &[(NodeId, Probe)],
+        snapshot: &Snapshot,
+        before: Option<NodeId>,
+    ) {
+        let Some(primary) = self.announced_primary().filter(|id| nodes[*id].claims_primary()) else { return };
+        self.judge.observed =
+            (snapshot.at, self.cluster.servers[primary].wal[..snapshot.servers[primary].1].to_vec());
+        for (id, probe) in probes.iter().filter(|(id, _)| *id != primary && nodes[*id].answer().is_some()) {
+            let (timeline, _, lacking) = &snapshot.servers[*id];
+            if nodes[*id].claims_primary()
+                && before == Some(primary)
+                && !self.judge.rivals.contains(&(*id, *timeline))
+            {
+                self.count("a second primary is seen");
+                self.judge.rivals.push((*id, *timeline));
+            }
+            if lacking.contains(&primary) && !probe.diverged {
+                self.fail(format!("node {id} has diverged from node {primary}, but may serve reads"));
+            }
+        }
+    }
+
+    /// Drops the witnesses that are disturbed now.
+    pub(super) fn update_witnesses(&mut self) {
+        let (primary, cluster) = (self.last_primary(), &self.cluster);
+        self.judge.witnesses.retain(|&id| {
+            let server = &cluster.servers[id];
+            let follows =
+                server.is_standby && server.promotion_end.is_none() && server.source == Some(primary);
+            // Known gap: a standby starts no receiver while it has WAL to replay, so it cannot test the primary.
+            let has_backlog =
+                server.replayed < server.wal.len() && cluster.has_fault(FaultKind::SlowReplay, id);
+            follows
+                && !has_backlog
+                && cluster.is_writable(primary)
+                && cluster.servers[primary].can_feed(server)
+                && cluster.connects(id, primary)
+                && cluster.accepts_login(id)
+        });
+    }
+
+    /// Judges a change that reaches its server without delay.
+    pub(super) fn judge_change(&mut self, id: NodeId, change: Change) {
+        match change {
+            Change::Promote if self.cluster.servers[id].promotion_end.is_none() => {
+                self.count("promotion");
+                if let Some(witness) = self.judge.witnesses.first() {
+                    self.fail(format!("node {id} is promoted while node {witness} can reach the primary"));
+                }
+            }
+            Change::Release | Change::Follow(_)
+                if self.is_replaced(id) && self.cluster.servers[id].fence == Some(Fence::Writes) =>
+            {
+                self.fail(format!("node {id}, a former primary, is made writable again"));
+            }
+            Change::Rejoin(_) => self.count("a former primary rejoins"),
+            _ => {}
+        }
+    }
+
+    /// Returns the kind of the final state, or what is still wrong with it.
+    pub(super) fn judge_end(&self) -> Result<&'static str, String> {
+        let (cluster, Some(balancer)) = (&self.cluster, &self.balancer) else {
+            return Err("no pgbalancer".to_owned());
+        };
+        let is_lost =
+            |id: NodeId| cluster.has_fault(FaultKind::Crash, id) || cluster.has_fault(FaultKind::Silence, id);
+        let mut others = cluster.servers.iter().enumerate().filter(|(id, _)| !is_lost(*id));
+        let Some(primary) = self.announced_primary() else {
+            // The standbys of a replaced primary must stay stopped.
+            let is_stranded = |server: &Server| server.source.is_some_and(|source| self.is_replaced(source));
+            return match others.find(|(_, it)| it.is_standby && it.fence.is_some() && !is_stranded(it)) {
+                _ if balancer.refusal.is_none() => Err("there is no primary and no refusal".to_owned()),
+                _ if cluster.scenario.is_plain => Err("the failover is refused without a reason".to_owned()),
+                Some((id, _)) => Err(format!("node {id} keeps its fence after a refusal")),
+                None if cluster.faults.is_empty() => Ok("end: refusal although all servers run"),
+                None => Ok("end: refusal"),
+            };
+        };
+        if is_lost(primary) || !cluster.is_writable(primary) {
+            return Err(format!("the primary, node {primary}, accepts no writes"));
+        }
+        for (id, server) in others {
+            let is_streaming = match server.receiver {
+                Receiver::Streaming { from, .. } => {
+                    !is_lost(from) && cluster.servers[primary].can_feed(&cluster.servers[from])
+                }
+                _ => false,
+            };
+            // A cascading standby keeps its source, even a lost one.
+            let is_cascading =
+                cluster.scenario.cascading == Some(id) && server.source == Some(1) && is_lost(1);
+            // A former primary rejoins only if its fork is known, and no operator has detached it.
+            let node = &balancer.manager.nodes()[id];
+            let must_follow = cluster.servers[primary].can_feed(server)
+                && (server.is_standby || cluster.scenario.reads_histories && !node.is_detached);
+            let problem = match () {
+                () if self.is_replaced(id) && cluster.is_writable(id) => {
+                    "is a former primary and accepts writes"
+                }
+                () if !must_follow || is_cascading => continue,
+                () if server.fence.is_some() => "keeps its fence",
+                () if id != primary && !is_streaming => "does not follow the primary",
+                () if !node.is_usable() => "is not attached",
+                () => continue,
+            };
+            return Err(format!("node {id} {problem}"));
+        }
+        Ok("end: one primary")
+    }
+}

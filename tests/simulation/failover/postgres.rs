@@ -1,0 +1,401 @@
+//! Model of PostgreSQL servers with streaming replication, and of the network between them. Uses no decision of
+//! pgbalancer.
+
+use std::collections::BTreeMap;
+
+use pgbalancer::cluster::probe::succession::{Change, Fork};
+use pgbalancer::cluster::probe::{Answer, Lsn, Replica, Reply, Upstream};
+use pgbalancer::pgclient::conninfo::{Fence, Source};
+use pgbalancer::types::NodeId;
+
+use super::super::rng::Rng;
+use super::super::schedule::{MILLISECOND, Micros, SECOND};
+use super::scenario::{BALANCER, Fault, FaultKind, Scenario};
+
+/// Size of each WAL record.
+pub(super) const RECORD_BYTES: Lsn = 100;
+/// `wal_receiver_timeout` and `wal_sender_timeout`.
+const STREAM_TIMEOUT: Micros = 60 * SECOND;
+/// `wal_retrieve_retry_interval`.
+const RETRY_INTERVAL: Micros = 5 * SECOND;
+
+/// A WAL record. Two servers with an equal record also have the same WAL before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct WalRecord {
+    writer: NodeId,
+    timeline: u32,
+    pub(super) written_at: Micros,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Receiver {
+    #[default]
+    Absent,
+    /// The process exists, but its source is silent or has forked before the standby's position.
+    Waiting,
+    Streaming {
+        from: NodeId,
+        heard_at: Micros,
+    },
+}
+
+#[derive(Clone, Copy)]
+struct Sender {
+    heard_at: Micros,
+    /// Number of records that the standby has confirmed; `None` if it cannot stream.
+    confirmed: Option<usize>,
+}
+
+#[derive(Default)]
+pub(super) struct Server {
+    pub(super) wal: Vec<WalRecord>,
+    pub(super) replayed: usize,
+    history: Vec<Fork>,
+    /// The highest timeline of which the server has fetched the history file.
+    known_timeline: u32,
+    pub(super) is_standby: bool,
+    /// Time from which the server accepts logins; `None` while it is stopped.
+    ready_at: Option<Micros>,
+    /// `primary_conninfo`, and whether the receiver still has an earlier value.
+    pub(super) source: Option<NodeId>,
+    pub(super) fence: Option<Fence>,
+    has_new_conninfo: bool,
+    pub(super) receiver: Receiver,
+    retry_at: Micros,
+    /// A receiver has been started since the start of the server.
+    has_receive_position: bool,
+    /// End of the promotion that is in progress.
+    pub(super) promotion_end: Option<Micros>,
+    senders: BTreeMap<NodeId, Sender>,
+    /// Changes that were sent, and wait in the network or for a hung server.
+    pub(super) late_changes: Vec<Change>,
+}
+
+impl Server {
+    pub(super) fn timeline(&self) -> u32 {
+        self.wal.last().map_or(1, |record| record.timeline)
+    }
+
+    /// True if the server has the first `count` records of `other`.
+    pub(super) fn contains(&self, other: &Server, count: usize) -> bool {
+        self.wal.get(count - 1) == other.wal.get(count - 1)
+    }
+
+    /// True if the server has all WAL of `standby`.
+    pub(super) fn can_feed(&self, standby: &Server) -> bool {
+        self.contains(standby, standby.wal.len())
+    }
+
+    fn append(&mut self, record: WalRecord) {
+        if record.timeline != self.timeline() {
+            self.history.push(Fork { timeline: self.timeline(), end: lsn(self.wal.len()) });
+        }
+        self.wal.push(record);
+    }
+
+    fn stop(&mut self) {
+        (self.ready_at, self.receiver, self.promotion_end) = (None, Receiver::Absent, None);
+        (self.has_receive_position, self.retry_at) = (false, 0);
+        self.senders.clear();
+        self.late_changes.clear();
+    }
+}
+
+fn lsn(records: usize) -> Lsn {
+    records as Lsn * RECORD_BYTES
+}
+
+pub(super) struct Cluster {
+    pub(super) servers: Vec<Server>,
+    pub(super) scenario: Scenario,
+    /// The faults that are in effect.
+    pub(super) faults: Vec<Fault>,
+    pub(super) now: Micros,
+    dice: Rng,
+}
+
+impl Cluster {
+    /// Creates a cluster whose primary is node 0.
+    pub(super) fn new(scenario: Scenario, dice: Rng) -> Cluster {
+        let server = |id: NodeId| Server {
+            wal: vec![WalRecord { writer: 0, timeline: 1, written_at: 0 }],
+            replayed: 1,
+            is_standby: id > 0,
+            ready_at: Some(0),
+            source: (id > 0).then_some(if scenario.cascading == Some(id) { 1 } else { 0 }),
+            ..Server::default()
+        };
+        Cluster {
+            servers: (0..scenario.nodes).map(server).collect(),
+            scenario,
+            faults: Vec::new(),
+            now: 0,
+            dice,
+        }
+    }
+
+    pub(super) fn has_fault(&self, kind: FaultKind, host: NodeId) -> bool {
+        self.faults.iter().any(|fault| fault.kind == kind && fault.host == host)
+    }
+
+    /// True if packets arrive in this direction, and both processes get to run.
+    pub(super) fn delivers(&self, from: NodeId, to: NodeId) -> bool {
+        !self.faults.iter().any(|fault| fault.blocks(from, to))
+    }
+
+    pub(super) fn connects(&self, one: NodeId, other: NodeId) -> bool {
+        self.delivers(one, other) && self.delivers(other, one)
+    }
+
+    pub(super) fn is_running(&self, id: NodeId) -> bool {
+        self.servers[id].ready_at.is_some_and(|at| at <= self.now) && !self.has_fault(FaultKind::Hang, id)
+    }
+
+    pub(super) fn accepts_login(&self, id: NodeId) -> bool {
+        self.is_running(id)
+            && self.connects(BALANCER, id)
+            && !self.has_fault(FaultKind::TooManyConnections, id)
+    }
+
+    pub(super) fn is_writable(&self, id: NodeId) -> bool {
+        self.is_running(id) && !self.servers[id].is_standby && self.servers[id].fence != Some(Fence::Writes)
+    }
+
+    /// Writes a record on a primary, and returns the number of its records.
+    pub(super) fn write(&mut self, id: NodeId) -> usize {
+        let server = &mut self.servers[id];
+        server.append(WalRecord { writer: id, timeline: server.timeline(), written_at: self.now });
+        server.replayed = server.wal.len();
+        server.replayed
+    }
+
+    /// Returns the number of records whose commits no longer wait for a standby.
+    pub(super) fn confirmed(&self, id: NodeId) -> usize {
+        let Some(quorum) = &self.scenario.quorum else { return self.servers[id].wal.len() };
+        let senders = self.servers[id].senders.iter().filter(|(standby, _)| **standby < quorum.listed);
+        let positions = senders.filter_map(|(_, sender)| sender.confirmed);
+        let mut positions: Vec<usize> =
+            positions.take(if quorum.is_any { usize::MAX } else { quorum.size }).collect();
+        positions.sort_unstable();
+        positions.iter().rev().nth(quorum.size - 1).copied().unwrap_or(0)
+    }
+
+    /// Lets each server work for one tick.
+    pub(super) fn step(&mut self) {
+        let now = self.now;
+        for id in 0..self.servers.len() {
+            if self.has_fault(FaultKind::Crash, id) {
+                self.servers[id].stop();
+            } else if self.servers[id].ready_at.is_none() {
+                self.servers[id].ready_at = Some(now + self.dice.between(50, 1500) * MILLISECOND);
+                if !self.servers[id].is_standby {
+                    // The checkpoint at the end of crash recovery.
+                    self.write(id);
+                }
+            }
+            if !self.is_running(id) {
+                continue;
+            }
+            if self.delivers(BALANCER, id) {
+                for change in std::mem::take(&mut self.servers[id].late_changes) {
+                    self.change(id, change);
+                }
+            }
+            self.servers[id].senders.retain(|_, sender| now < sender.heard_at + STREAM_TIMEOUT);
+            if self.servers[id].is_standby {
+                self.recover(id);
+                self.receive(id);
+            }
+        }
+    }
+
+    /// Runs the startup process. It starts and stops the receiver only when it has replayed all WAL.
+    fn recover(&mut self, id: NodeId) {
+        let (now, is_slow) = (self.now, self.has_fault(FaultKind::SlowReplay, id));
+        let server = &mut self.servers[id];
+        if !is_slow {
+            server.replayed = server.wal.len();
+        }
+        if server.replayed < server.wal.len() {
+            return;
+        }
+        if std::mem::take(&mut server.has_new_conninfo) || server.promotion_end.is_some() {
+            self.disconnect(id);
+        }
+        let server = &mut self.servers[id];
+        if server.promotion_end.take_if(|end| *end <= now).is_some() {
+            let timeline = server.known_timeline.max(server.timeline()) + 1;
+            server.append(WalRecord { writer: id, timeline, written_at: now });
+            (server.is_standby, server.replayed) = (false, server.wal.len());
+        } else if server.promotion_end.is_none()
+            && !matches!(server.receiver, Receiver::Streaming { .. })
+            && server.retry_at <= now
+        {
+            self.connect(id);
+        }
+    }
+
+    fn disconnect(&mut self, id: NodeId) {
+        if let Receiver::Streaming { from, .. } = std::mem::take(&mut self.servers[id].receiver)
+            && self.delivers(id, from)
+        {
+            self.servers[from].senders.remove(&id);
+        }
+    }
+
+    fn connect(&mut self, id: NodeId) {
+        let (now, server) = (self.now, &mut self.servers[id]);
+        (server.retry_at, server.has_receive_position) = (now + RETRY_INTERVAL, true);
+        server.receiver = Receiver::Absent;
+        let Some(from) = server.source.filter(|_| server.fence.is_none()) else { return };
+        if !self.connects(id, from) {
+            // TCP repeats its SYN.
+            (self.servers[id].receiver, self.servers[id].retry_at) = (Receiver::Waiting, now + 2 * SECOND);
+            return;
+        }
+        let can_stream = self.servers[from].can_feed(&self.servers[id]);
+        let timeline = self.servers[from].timeline();
+        if self.is_running(from) && (can_stream || timeline > self.servers[id].timeline()) {
+            self.servers[from]
+                .senders
+                .insert(id, Sender { heard_at: now, confirmed: can_stream.then_some(0) });
+            let server = &mut self.servers[id];
+            server.known_timeline = server.known_timeline.max(timeline);
+            server.receiver =
+                if can_stream { Receiver::Streaming { from, heard_at: now } } else { Receiver::Waiting };
+        }
+    }
+
+    fn receive(&mut self, id: NodeId) {
+        let Receiver::Streaming { from, heard_at } = self.servers[id].receiver else { return };
+        let (now, is_heard) = (self.now, self.delivers(from, id));
+        if is_heard && !self.servers[from].senders.contains_key(&id) || now >= heard_at + STREAM_TIMEOUT {
+            self.disconnect(id);
+        } else if is_heard && self.dice.chance(self.scenario.stream_chance) {
+            while let Some(record) = self.servers[from].wal.get(self.servers[id].wal.len()).copied() {
+                self.servers[id].append(record);
+            }
+            self.servers[id].receiver = Receiver::Streaming { from, heard_at: now };
+            if self.delivers(id, from) {
+                let confirmed = Some(self.servers[id].wal.len());
+                self.servers[from].senders.insert(id, Sender { heard_at: now, confirmed });
+            }
+        }
+    }
+
+    /// Executes the statements of a change. Returns false if the server answers with an error.
+    pub(super) fn change(&mut self, id: NodeId, change: Change) -> bool {
+        let server = &mut self.servers[id];
+        let before = (server.source, server.fence);
+        (server.source, server.fence) = match change {
+            Change::Promote if server.is_standby => {
+                server.promotion_end.get_or_insert(self.now + self.scenario.promotion_time);
+                return true;
+            }
+            Change::Promote => return false,
+            Change::StopReceiver => (server.source, Some(Fence::Receiver)),
+            Change::StopWrites => (server.source, Some(Fence::Writes)),
+            Change::Release => (server.source, None),
+            Change::Follow(primary) => (Some(primary), None),
+            Change::Rejoin(primary) => {
+                server.stop();
+                server.is_standby = true;
+                (Some(primary), Some(Fence::Writes))
+            }
+        };
+        server.has_new_conninfo |= before != (server.source, server.fence);
+        server.retry_at = self.now;
+        true
+    }
+
+    /// Makes a diverged server a standby of the primary, as `pg_rewind` does. Returns whether that has happened.
+    pub(super) fn rebuild(&mut self, id: NodeId, primary: NodeId) -> bool {
+        let source = &self.servers[primary];
+        let is_possible =
+            self.is_writable(primary) && self.connects(id, primary) && !source.can_feed(&self.servers[id]);
+        if is_possible {
+            let (wal, history, replayed) = (source.wal.clone(), source.history.clone(), source.wal.len());
+            self.servers[id] = Server {
+                wal,
+                history,
+                replayed,
+                is_standby: true,
+                source: Some(primary),
+                ..Server::default()
+            };
+        }
+        is_possible
+    }
+
+    /// Returns the result of a login and the queries of a task.
+    pub(super) fn reply(&self, id: NodeId) -> Reply {
+        match self.servers[id].ready_at {
+            _ if !self.connects(BALANCER, id) => Reply::TimedOut,
+            None => Reply::Failed("connection refused".to_owned()),
+            Some(at) if at > self.now => Reply::Refused("the database system is starting up".to_owned()),
+            _ if self.has_fault(FaultKind::TooManyConnections, id) => {
+                Reply::Refused("too many clients".to_owned())
+            }
+            Some(_) => Reply::Answered(self.answer(id)),
+        }
+    }
+
+    fn answer(&self, id: NodeId) -> Answer {
+        let server = &self.servers[id];
+        let (timeline, end) = (Some(server.timeline()), Some(lsn(server.wal.len())));
+        let name = server.source.map_or("walreceiver".to_owned(), |_| format!("node{id}"));
+        let address = server.source.map(|source| (format!("db{source}"), 5432));
+        let common = Answer {
+            in_recovery: server.is_standby,
+            lsn: Some(lsn(server.replayed)),
+            system_id: Some(1),
+            history: (self.scenario.reads_histories || timeline == Some(1)).then(|| server.history.clone()),
+            source: Some(Source { address, name, fence: server.fence }),
+            synchronous_standby_names: self.scenario.standby_names.clone(),
+            ..Answer::default()
+        };
+        if !server.is_standby {
+            let replicas =
+                server.senders.iter().map(|(standby, sender)| self.replica(*standby, sender)).collect();
+            return Answer { inserted: end, flushed: end, timeline, replicas, ..common };
+        }
+        let upstream = match server.receiver {
+            Receiver::Streaming { from, .. } => Some(Upstream { host: format!("db{from}"), port: 5432 }),
+            _ => None,
+        };
+        Answer {
+            received: end.filter(|_| server.has_receive_position),
+            has_receiver: server.receiver != Receiver::Absent,
+            is_receiving: Some(upstream.is_some()),
+            timeline: timeline.filter(|_| upstream.is_some()),
+            stored_timeline: timeline.filter(|_| upstream.is_none()),
+            upstream,
+            ..common
+        }
+    }
+
+    fn replica(&self, standby: NodeId, sender: &Sender) -> Replica {
+        let is_listed = self.scenario.quorum.as_ref().is_some_and(|quorum| standby < quorum.listed);
+        Replica {
+            application_name: format!("node{standby}"),
+            address: format!("db{standby}"),
+            state: sender.confirmed.map_or("startup", |_| "streaming").to_owned(),
+            sync_state: if is_listed { "quorum" } else { "async" }.to_owned(),
+            lag_micros: None,
+        }
+    }
+
+    /// Describes the servers for the trace.
+    pub(super) fn describe(&self) -> String {
+        let describe = |(id, it): (NodeId, &Server)| {
+            let role = if it.is_standby { "standby" } else { "primary" };
+            let (timeline, records) = (it.timeline(), it.wal.len());
+            let (replayed, source, fence, receiver) = (it.replayed, it.source, it.fence, it.receiver);
+            format!(
+                "\n{:14}{id}: {role} {timeline}/{records} ({replayed}) {source:?} {fence:?} {receiver:?}",
+                ""
+            )
+        };
+        self.servers.iter().enumerate().map(describe).collect()
+    }
+}
