@@ -100,7 +100,7 @@ impl Answer {
 
     /// True if a standby gets no more WAL until its fence is removed.
     pub fn is_receiver_stopped(&self) -> bool {
-        self.fence().is_some() && !self.has_receiver
+        self.in_recovery && self.fence().is_some() && !self.has_receiver
     }
 
     /// True if `primary_conninfo` names this node.
