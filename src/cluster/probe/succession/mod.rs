@@ -96,8 +96,8 @@ pub fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -> Asses
         let reach = shared.zip(answer.wal_end()).map(|(shared, end)| shared.min(end));
         assessment.reaches.extend(reach.filter(|_| standing != Standing::Foreign).map(|it| (node.id(), it)));
         assessment.standings.insert(node.id(), standing);
-        let lacks_commits = standing == Standing::Ahead && !answer.in_recovery && case.contradicts(&branch);
-        if standing.needs_rebuild() || lacks_commits {
+        let is_rival = standing == Standing::Ahead && !answer.in_recovery;
+        if standing.needs_rebuild() || is_rival && (context.current.is_some() || case.contradicts(&branch)) {
             assessment.unfit.push(node.id());
         }
     }
