@@ -239,6 +239,8 @@ impl Case<'_> {
             }
             match answer.in_recovery {
                 true => self.judge_standby(answer, &branch) != Standing::Diverged,
+                // The record names each primary before its use, so this promotion was an accident or was given up.
+                false if self.context.is_sole_promoter && self.primary.is_some() => false,
                 // It may have been promoted by accident.
                 false => {
                     self.record.exclusion(other).is_none()
