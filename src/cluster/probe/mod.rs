@@ -346,7 +346,7 @@ impl Tracker {
             findings.probes.push((node.id(), Probe { standing, is_stalled, ..probe }));
         }
         delay::push_delay_messages(&findings.probes, choice.primary, rules, &mut findings.lines);
-        findings.responding_nodes = responding_nodes(nodes, &choice);
+        findings.responding_nodes = responding_nodes(nodes, &choice, rules);
         findings.returned_primary = returned_primary(nodes, &choice, &assessment, rules.leadership);
         let returned = nodes.iter().find(|node| Some(node.id()) == findings.returned_primary);
         findings.is_returned_latest = returned
@@ -556,12 +556,15 @@ impl Tracker {
 }
 
 /// Returns the detached or waiting nodes that answer.
-fn responding_nodes(nodes: &[CheckedNode], choice: &Choice) -> Vec<(NodeId, bool)> {
+fn responding_nodes(nodes: &[CheckedNode], choice: &Choice, rules: &Rules) -> Vec<(NodeId, bool)> {
     let waits = |node: &&CheckedNode| matches!(node.status, NodeStatus::Down | NodeStatus::Waiting);
     let answering = nodes.iter().filter(waits).filter(|node| node.answer().is_some());
     let primary = nodes.iter().find(|node| Some(node.id()) == choice.primary);
     let streams = |node: &CheckedNode| {
-        primary.is_some_and(|primary| streams_from(node, primary)) && !choice.has_diverged(node, nodes)
+        // `auto_failback` of pgpool-II ignores cascading standbys, but a failover by SQL needs all standbys.
+        let cascades = rules.is_sole_promoter && primary::root(node, nodes) == choice.primary;
+        primary.is_some_and(|primary| streams_from(node, primary) || cascades && node.is_receiving())
+            && !choice.has_diverged(node, nodes)
     };
     answering.map(|node| (node.id(), streams(node))).collect()
 }
