@@ -76,7 +76,8 @@ pub(super) fn choose(nodes: &[CheckedNode], context: Context, assessment: &Asses
     if nodes.iter().all(|node| node.answer().is_none()) && nodes.iter().any(|node| has_no_login(&node)) {
         // Sessions find the primary when they write (`session::failover::primary_search`).
         let known = current.filter(|id| usable().any(|node| node.id() == *id));
-        return alone(known.or_else(|| usable().filter(has_no_login).map(CheckedNode::id).min()));
+        let guesses = usable().filter(has_no_login).map(CheckedNode::id);
+        return alone(known.or_else(|| guesses.filter(|id| assessment.may_be_primary(*id)).min()));
     }
     let primaries: Vec<&CheckedNode> = usable().filter(|node| node.claims_primary()).collect();
     let awaited = accepted.filter(|_| current.is_none());

@@ -46,6 +46,8 @@ pub struct Assessment {
     reaches: BTreeMap<NodeId, Lsn>,
     /// Nodes that lack commits of the recorded primary or have others, as far as it is known.
     unfit: Vec<NodeId>,
+    /// Nodes without an answer that are not the primary, because no failover has chosen them.
+    unchosen: Vec<NodeId>,
 }
 
 impl Assessment {
@@ -54,9 +56,9 @@ impl Assessment {
         self.standings.get(&node).copied().unwrap_or_default()
     }
 
-    /// True unless the node's answer shows that it must not be the primary.
+    /// True unless the node's answer or the record shows that it must not be the primary.
     pub fn may_be_primary(&self, node: NodeId) -> bool {
-        matches!(self.standing(node), Standing::Primary | Standing::Unknown)
+        matches!(self.standing(node), Standing::Primary | Standing::Unknown) && !self.unchosen.contains(&node)
     }
 
     /// True if the node must serve no reads. This lasts while it does not answer.
@@ -84,6 +86,10 @@ pub fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -> Asses
     for node in nodes {
         let Some((answer, branch)) = node.answer().and_then(|answer| Some((answer, answer.branch()?))) else {
             assessment.unfit.extend(record.exclusion(node).map(|_| node.id()));
+            let is_other = primary.is_some_and(|primary| primary.address != node.address());
+            if is_other && context.is_sole_promoter && node.is_silent() {
+                assessment.unchosen.push(node.id());
+            }
             continue;
         };
         let standing = match () {
