@@ -162,8 +162,11 @@ impl Failover<'_> {
             return Err(Obstacle::StillStreaming(*node));
         }
         let until = self.seen.servers.now() + CONNECT_TIME;
-        while self.seen.servers.now() < until {
+        let mut is_over = false;
+        while !is_over {
             self.seen.servers.sleep(POLL_INTERVAL);
+            // A hung server delays the result of a query, so the last one must begin after the limit.
+            is_over = self.seen.servers.now() >= until;
             self.seen.refresh(&self.standbys());
             let has_moved = |id: &NodeId| {
                 stuck
