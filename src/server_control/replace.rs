@@ -8,7 +8,7 @@ use super::POLL_INTERVAL;
 use super::servers::{Observations, Servers};
 use crate::cluster::failover::Replacement;
 use crate::cluster::probe::succession::{Change, Election, Obstacle, Policy, Record, Refusal, Successor};
-use crate::cluster::probe::{Answer, CheckedNode, Reply, streams_from_standby};
+use crate::cluster::probe::{Answer, CheckedNode, Reply, follows, streams_from_standby};
 use crate::pgclient::conninfo::Fence;
 use crate::types::NodeId;
 
@@ -137,9 +137,16 @@ impl Failover<'_> {
         self.seen.select(|node| is_standby(node) && !self.abandoned.contains(&node.id()))
     }
 
-    /// Returns the standbys that report to stream from a server that is no standby.
+    /// Returns the standbys that report to stream from a server that may be the lost primary.
     fn streaming(&self) -> Vec<NodeId> {
-        self.seen.select(|node| node.is_receiving() && !streams_from_standby(node, &self.seen.nodes))
+        let nodes = &self.seen.nodes;
+        let old = self.record.primary_node(nodes).map(CheckedNode::id);
+        let follows_other = |node: &CheckedNode| {
+            let mut others = nodes.iter().filter(|other| other.claims_primary() && Some(other.id()) != old);
+            others.any(|other| follows(node, other, nodes) == Some(true))
+        };
+        self.seen
+            .select(|node| node.is_receiving() && !streams_from_standby(node, nodes) && !follows_other(node))
     }
 
     /// Stops the WAL receivers, after a test that none of them can connect to the primary.

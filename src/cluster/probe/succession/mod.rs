@@ -209,9 +209,11 @@ impl Case<'_> {
         let recorded = self.record.primary_node(self.nodes).filter(|recorded| recorded.id() != node.id());
         let running = recorded.filter(|recorded| recorded.claims_primary());
         if self.context.is_sole_promoter {
+            let is_follower = |old: &CheckedNode| follows(old, node, self.nodes) == Some(true);
             return match () {
                 () if is_excluded => Standing::Diverged,
-                () if running.is_none() && self.is_followed(node) => Standing::Primary,
+                // Other followers prove nothing: a cascading standby follows an accident, too.
+                () if recorded.is_some_and(is_follower) => Standing::Primary,
                 // The failover applies its limits to it, as to a standby.
                 () => Standing::Ahead,
             };

@@ -191,7 +191,12 @@ impl Election<'_> {
             .filter(|node| !self.abandoned.contains(&node.id()))
             .collect();
         let best = candidates.iter().max_by_key(|node| self.rank(node, &assessment)).map(|node| node.id());
-        if let Some(node) = with(Standing::Ahead).find(|node| !node.claims_primary()).map(CheckedNode::id) {
+        let branch = |node: &CheckedNode| node.answer().and_then(Answer::branch);
+        let has_primary = |standby: &CheckedNode| {
+            candidates.iter().any(|node| node.claims_primary() && branch(node) == branch(standby))
+        };
+        let is_orphan = |node: &&CheckedNode| !node.claims_primary() && !has_primary(node);
+        if let Some(node) = with(Standing::Ahead).find(is_orphan).map(CheckedNode::id) {
             return Err(Refusal {
                 obstacle: Obstacle::LaterTimeline(node),
                 candidate: Some(node),
