@@ -25,7 +25,7 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// The other standbys stay stopped, so that the old primary completes no synchronous commit until they are re-pointed.
 ///
 /// # Errors
-/// No promotion is safe or possible. The WAL receivers run again.
+/// No promotion is safe or possible. The WAL receivers run again, unless their source was replaced earlier.
 pub fn replace_primary(
     servers: &mut dyn Servers,
     task: &Replacement,
@@ -33,12 +33,16 @@ pub fn replace_primary(
     policy: Policy,
 ) -> Result<NodeId, Refusal> {
     let seen = Observations::new(servers, &task.nodes);
-    let mut failover = Failover { seen, task, record, policy, abandoned: Vec::new(), stopped: Vec::new() };
+    let stranded =
+        seen.select(|node| node.answer().is_some_and(|answer| record.is_pointed_at_former(answer)));
+    let mut failover =
+        Failover { seen, task, record, policy, abandoned: Vec::new(), stopped: Vec::new(), stranded };
     let is_stopped = |node: &CheckedNode| node.answer().and_then(Answer::fence) == Some(Fence::Receiver);
     failover.stopped = failover.seen.select(is_stopped);
     let result = failover.run();
     let mut released = failover.stopped;
     released.retain(|_| result.is_err() || !policy.repoints);
+    released.retain(|node| !policy.repoints || !failover.stranded.contains(node));
     released.extend(result.as_ref().ok().filter(|node| !released.contains(node)));
     failover.seen.change(&released, Change::Release);
     result
@@ -85,6 +89,8 @@ struct Failover<'a> {
     abandoned: Vec<NodeId>,
     /// Nodes that may have a stopped WAL receiver.
     stopped: Vec<NodeId>,
+    /// Standbys of a primary that was replaced earlier. They stay stopped until they are re-pointed.
+    stranded: Vec<NodeId>,
 }
 
 impl Failover<'_> {
@@ -92,7 +98,8 @@ impl Failover<'_> {
         let forecast = self.decide(false);
         if let Ok(Successor::Running(node)) = forecast {
             // Its standbys need no other source.
-            let stopped = std::mem::take(&mut self.stopped);
+            let mut stopped = std::mem::take(&mut self.stopped);
+            stopped.retain(|node| !self.stranded.contains(node));
             self.seen.change(&stopped, Change::Release);
             return Ok(node);
         }
@@ -163,7 +170,8 @@ impl Failover<'_> {
         let received =
             |seen: &Observations, id| seen.node(id).and_then(CheckedNode::answer).map(|it| it.received);
         let before: Vec<_> = stuck.iter().map(|id| received(&self.seen, *id)).collect();
-        let tested = self.seen.select(|node| node.answer().is_some_and(Answer::is_receiver_stopped));
+        let mut tested = self.seen.select(|node| node.answer().is_some_and(Answer::is_receiver_stopped));
+        tested.retain(|node| !self.stranded.contains(node));
         let failed = self.seen.change(&tested, Change::Release).len();
         if let Some(node) = stuck.first().filter(|_| failed == tested.len()) {
             return Err(Obstacle::StillStreaming(*node));

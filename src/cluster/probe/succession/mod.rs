@@ -48,6 +48,8 @@ pub struct Assessment {
     unfit: Vec<NodeId>,
     /// Nodes without an answer that are not the primary, because no failover has chosen them.
     unchosen: Vec<NodeId>,
+    /// Standbys whose source is a replaced primary.
+    stranded: Vec<NodeId>,
 }
 
 impl Assessment {
@@ -102,6 +104,7 @@ pub fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -> Asses
         let reach = shared.zip(answer.wal_end()).map(|(shared, end)| shared.min(end));
         assessment.reaches.extend(reach.filter(|_| standing != Standing::Foreign).map(|it| (node.id(), it)));
         assessment.standings.insert(node.id(), standing);
+        assessment.stranded.extend(record.is_pointed_at_former(answer).then(|| node.id()));
         let is_rival = standing == Standing::Ahead && !answer.in_recovery;
         if standing.needs_rebuild() || is_rival && (context.current.is_some() || case.contradicts(&branch)) {
             assessment.unfit.push(node.id());

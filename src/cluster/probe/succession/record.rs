@@ -155,6 +155,13 @@ impl Record {
         self.excluded.get(&node.address()).filter(|it| timeline.is_none_or(|own| own == it.timeline))
     }
 
+    /// True for a standby whose source is a replaced primary. Without its fence, it would confirm the commits of that.
+    pub fn is_pointed_at_former(&self, answer: &Answer) -> bool {
+        let address = answer.source.as_ref().and_then(|source| source.address.as_ref());
+        let source = address.and_then(|(host, port)| self.excluded.get(&format!("{host}:{port}")));
+        answer.in_recovery && source.is_some_and(|it| it.is_former)
+    }
+
     /// Records the primary that is in use. `now`: Unix seconds.
     pub fn note_primary(&mut self, nodes: &[CheckedNode], primary: NodeId, now: u64) {
         let Some(node) = nodes.iter().find(|node| node.id() == primary) else { return };

@@ -54,10 +54,8 @@ pub fn plan_repairs(
                 // The login of the replication check may be unable to see a fence.
                 let may_be_fenced =
                     fence.is_some() || answer.source.is_none() && answer.is_receiving == Some(false);
-                [
-                    must_follow.then_some(Change::Follow(primary.id())),
-                    may_be_fenced.then_some(Change::Release),
-                ]
+                let is_needless = may_be_fenced && !assessment.stranded.contains(&node.id());
+                [must_follow.then_some(Change::Follow(primary.id())), is_needless.then_some(Change::Release)]
             }
         };
         repairs.extend(changes.into_iter().flatten().map(|change| (node.id(), change)));
