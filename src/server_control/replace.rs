@@ -37,7 +37,11 @@ pub fn replace_primary(
         seen.select(|node| node.answer().is_some_and(|answer| record.is_pointed_at_former(answer)));
     let mut failover =
         Failover { seen, task, record, policy, abandoned: Vec::new(), stopped: Vec::new(), stranded };
-    let is_stopped = |node: &CheckedNode| node.answer().and_then(Answer::fence) == Some(Fence::Receiver);
+    let is_stopped = |node: &CheckedNode| {
+        // A former primary that has rejoined still has the fence of its writes.
+        node.answer()
+            .is_some_and(|it| it.fence().is_some_and(|fence| it.in_recovery || fence == Fence::Receiver))
+    };
     failover.stopped = failover.seen.select(is_stopped);
     let result = failover.run();
     let mut released = failover.stopped;
