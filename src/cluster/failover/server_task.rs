@@ -162,10 +162,8 @@ impl Manager {
         self.retry_promotion_later();
         match end {
             // An operator has detached the primary, and its server still runs.
-            ScriptEnd::Chose(node) if self.last_primary == Some(*node) && task.detached.contains(node) => {
-                if task.accepts_loss {
-                    self.announce_successor(*node);
-                }
+            ScriptEnd::Chose(node)
+                if self.last_primary == Some(*node) && task.detached.contains(node) && !task.accepts_loss => {
             }
             ScriptEnd::Chose(node) => self.announce_successor(*node),
             ScriptEnd::Refused(refusal) => self.note_refusal(refusal),

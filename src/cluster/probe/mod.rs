@@ -146,6 +146,7 @@ pub struct Upstream {
 
 /// Result of querying one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "most replies are answers, and there is one per node")]
 pub enum Reply {
     /// Not queried: there is no login for the check, or the clustering mode has no roles.
     NotQueried,
