@@ -135,7 +135,8 @@ fn synchronous_commits_wait_for_their_only_standby() {
     trial.site.cluster.nodes[0].kill();
     trial.assert_refusal("synchronous commits may exist only on node 1");
     assert!(trial.balancer.log_contains("bctl nodes promote 2 --accept-loss"));
-    trial.site.heal();
+    // The host of the primary would still send the last WAL to node 2.
+    [&servers[1], &trial.site.balancer_host].iter().for_each(|host| host.reconnect());
     trial.finish(workload).assert_sound();
     assert_eq!(trial.wait_primary(), 1, "the detached standby");
 }
@@ -305,5 +306,6 @@ fn standby_that_goes_silent_in_its_promotion_is_replaced() {
     trial.site.heal();
     trial.wait_read_only(1);
     trial.finish(workload).assert_durable();
+    assert!(trial.is_promoted(1), "as a standby, it would mix the WAL of both");
     assert_eq!(trial.wait_primary(), 2);
 }

@@ -52,8 +52,8 @@ impl Warnings {
     ) {
         for node in nodes.iter().filter(|node| node.answer().is_some()) {
             let (id, standing) = (node.id(), assessment.standing(node.id()));
-            let now = (if assessment.can_rejoin(node) { Standing::Standby } else { standing }, primary);
-            if self.standings.insert(id, now) == Some(now) || !now.0.needs_rebuild() {
+            let now = (standing, primary);
+            if self.standings.insert(id, now) == Some(now) || !standing.needs_rebuild() {
                 continue;
             }
             let line =
@@ -64,7 +64,8 @@ impl Warnings {
                 }
                 Some(primary) => {
                     let commands = rebuild_commands(&node.backend, &primary.backend);
-                    line.hint(format!("To rebuild it, run on its host: {commands}"))
+                    let unless = if assessment.can_rejoin(id) { " if it does not return as a standby" } else { "" };
+                    line.hint(format!("To rebuild it{unless}, run on its host: {commands}"))
                 }
                 None => line.hint(format!(
                     "If it has the right data, run \"{}\", or remove {} from work_dir and restart pgbalancer.",

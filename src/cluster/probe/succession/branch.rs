@@ -29,6 +29,11 @@ pub struct Branch {
 }
 
 impl Branch {
+    /// Returns the position of the promotion that has started the timeline, if there was one and it is known.
+    pub(super) fn start(&self) -> Option<Lsn> {
+        Some(self.history.as_ref()?.last()?.end)
+    }
+
     /// True if this branch is `ancestor`, or has resulted from it by promotions.
     pub fn continues(&self, ancestor: &Branch) -> bool {
         let Some(own) = &self.history else { return self.timeline >= ancestor.timeline };

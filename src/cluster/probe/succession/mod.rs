@@ -50,6 +50,7 @@ pub struct Assessment {
     unchosen: Vec<NodeId>,
     /// Standbys whose source is a replaced primary.
     stranded: Vec<NodeId>,
+    rejoinable: Vec<NodeId>,
 }
 
 impl Assessment {
@@ -73,10 +74,8 @@ impl Assessment {
     }
 
     /// True for a former primary that has written nothing after the position at which it was replaced.
-    pub fn can_rejoin(&self, node: &CheckedNode) -> bool {
-        let written = node.answer().and_then(|answer| answer.inserted);
-        self.standing(node.id()) == Standing::Superseded
-            && written.zip(self.reach(node.id())).is_some_and(|(written, reach)| written <= reach)
+    pub fn can_rejoin(&self, node: NodeId) -> bool {
+        self.rejoinable.contains(&node)
     }
 }
 
@@ -100,7 +99,20 @@ pub fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -> Asses
             () if answer.in_recovery => case.judge_standby(answer, &branch),
             () => case.judge_primary(node, &branch),
         };
-        let shared = primary.map_or(Some(Lsn::MAX), |primary| primary.branch.shared_with(&branch));
+        let shared = match primary.map(|primary| primary.branch.shared_with(&branch)) {
+            // Another promotion at the same position has given it an equal history, but other WAL.
+            Some(Some(Lsn::MAX)) if standing.needs_rebuild() => branch.start(),
+            Some(shared) => shared,
+            None => Some(Lsn::MAX),
+        };
+        let is_ancestor =
+            primary.is_some_and(|it| branch.timeline < it.branch.timeline && it.branch.continues(&branch));
+        if standing == Standing::Superseded
+            && is_ancestor
+            && answer.inserted.is_some_and(|end| Some(end) <= shared)
+        {
+            assessment.rejoinable.push(node.id());
+        }
         let reach = shared.zip(answer.wal_end()).map(|(shared, end)| shared.min(end));
         assessment.reaches.extend(reach.filter(|_| standing != Standing::Foreign).map(|it| (node.id(), it)));
         assessment.standings.insert(node.id(), standing);

@@ -251,7 +251,7 @@ impl Record {
             } else if node.claims_primary() && is_rival && self.exclusion(node).is_none() {
                 self.excluded
                     .insert(node.address(), Excluded { timeline, is_former: false, is_absent: false });
-            } else if !node.claims_primary() || assessment.can_rejoin(node) {
+            } else if !node.claims_primary() || assessment.can_rejoin(node.id()) {
                 self.excluded.entry(node.address()).and_modify(|it| it.is_absent = false);
             }
         }

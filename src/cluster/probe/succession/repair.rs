@@ -47,7 +47,7 @@ pub fn plan_repairs(
         let changes = match standing {
             Standing::Superseded if fence != Some(Fence::Writes) => [Some(Change::StopWrites), None],
             Standing::Superseded => {
-                [assessment.can_rejoin(node).then_some(Change::Rejoin(primary.id())), None]
+                [assessment.can_rejoin(node.id()).then_some(Change::Rejoin(primary.id())), None]
             }
             _ => {
                 let must_follow = standing == Standing::Standby && is_astray(node, answer, primary, nodes);

@@ -211,6 +211,8 @@ fn repairs_lead_to_one_primary_with_standbys() {
     assert_eq!(repairs(Some(primary(&[], 100)), None), [(0, Change::StopWrites)]);
     assert_eq!(repairs(stopped(100), None), [(0, Change::Rejoin(1))]);
     assert_eq!(repairs(stopped(101), None), []);
+    let twin = stopped(150).map(|old| Answer { source: old.source, ..primary(&[100], 150) });
+    assert_eq!(repairs(twin, None), [], "its timeline 2 is another one");
     assert_eq!(repairs(None, Some(standby("b", &[], 90))), [(2, Change::Follow(1))]);
     assert_eq!(repairs(None, Some(standby("b", &[], 101))), [], "it must not confirm commits of node 0");
 }
