@@ -32,6 +32,11 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations: {summary: 'Node {{ $labels.node_id }} ({{ $labels.hostname }}) is down or detached'}
+      - alert: PgbalancerNodeFaulty
+        expr: pgbalancer_backend_faulty == 1
+        for: 30s
+        labels: {severity: critical}
+        annotations: {summary: 'The server of node {{ $labels.node_id }} ({{ $labels.hostname }}) has a fault'}
       - alert: PgbalancerHealthCheckFailed
         expr: increase(pgbalancer_health_check_failures_total[10m]) > 0
         labels: {severity: warning}

@@ -10,6 +10,7 @@ mod blocked_statements;
 mod cache;
 mod columns;
 mod health;
+mod node_fault;
 mod nodes;
 mod operator_command;
 mod overview;
@@ -32,6 +33,7 @@ pub use adaptive::{AdaptiveReport, NodeScore, adaptive_report, scores_text};
 pub use blocked_statements::{BlockReport, StatementFingerprint, blocked_statements};
 pub use cache::{CacheReport, cache};
 pub use health::{HealthReport, health};
+pub use node_fault::NodeFault;
 pub use nodes::{NodeReport, Role, nodes, pg_status_text, status_text};
 pub use operator_command::{
     Actor, Command, DatabaseChange, MAX_WEIGHT, ReloadReport, StopMode, Weight, audit, check, find_node,

@@ -1,6 +1,6 @@
 //! Reports on backends.
 
-use super::{Context, time_text};
+use super::{Context, NodeFault, time_text};
 use crate::cluster::failover;
 use crate::cluster::probe::seconds_text;
 use crate::config::{Backend, ClusteringMode, Config, ShowRow};
@@ -21,8 +21,10 @@ pub struct NodeReport {
     pub port: u16,
     /// Status in pgbalancer.
     pub status: NodeStatus,
-    /// Status in one word, which distinguishes detached and lagging nodes.
+    /// Status in one word, which distinguishes detached, faulty and lagging nodes.
     pub state: &'static str,
+    /// What is wrong with its server.
+    pub fault: Option<NodeFault>,
     /// Result of the last check of the server.
     pub pg_status: PgStatus,
     /// Reason for its status; may be empty.
@@ -111,11 +113,13 @@ fn node(context: &Context<'_>, backend: Backend) -> NodeReport {
     // The position of a former primary that has diverged is not a delay.
     let delay =
         |lag: Option<u64>| lag.filter(|_| probe.pg_role == PgRole::Standby).or_else(|| has_none.then_some(0));
+    let fault = NodeFault::find(context.segment, backend.id, &row);
     NodeReport {
         id: backend.id,
         port: backend.port,
         status: row.status,
-        state: state_text(config, &row),
+        state: fault.filter(|_| row.status.is_used()).map_or(state_text(config, &row), NodeFault::name),
+        fault,
         pg_status: probe.pg_status,
         reason: row.reason.to_string(),
         weight: weight(context, &backend),

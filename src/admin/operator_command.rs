@@ -26,6 +26,8 @@ pub enum Command {
     ForceDetach { node: NodeId },
     /// Promote a node to primary; with `switchover` the old primary becomes a standby.
     Promote { node: NodeId, switchover: bool, gracefully: bool },
+    /// Make a node the primary while there is none, although it may lack acknowledged commits.
+    AcceptLoss { node: NodeId },
     /// Run online recovery: rebuild a node that is down from the primary, and attach it.
     Recover { node: NodeId },
     /// Reload the configuration.
@@ -124,7 +126,7 @@ impl Command {
         match self {
             Command::Attach { .. } => "ATTACH",
             Command::Detach { .. } | Command::ForceDetach { .. } => "DETACH",
-            Command::Promote { .. } => "PROMOTE",
+            Command::Promote { .. } | Command::AcceptLoss { .. } => "PROMOTE",
             Command::Recover { .. } => "RECOVER",
             Command::Reload => "RELOAD",
             Command::RotateLog => "LOGROTATE",
@@ -208,6 +210,7 @@ impl fmt::Display for Command {
                 let how = [with(*switchover, " with switchover"), with(*gracefully, " gracefully")];
                 write!(f, "promote node {node}{}", how.concat())
             }
+            Command::AcceptLoss { node } => write!(f, "promote node {node} and accept the loss"),
             Command::Recover { node } => write!(f, "recover node {node}"),
             Command::Reload => f.write_str("reload the configuration"),
             Command::RotateLog => f.write_str("rotate the log"),
@@ -308,7 +311,7 @@ pub fn find_node(context: &Context<'_>, number: i64) -> Result<Backend, AdminErr
 pub fn check(command: &Command, context: &Context<'_>) -> Result<(), AdminError> {
     match *command {
         Command::BlockStatement { ref reason, .. } => check_reason(reason),
-        Command::Attach { node } => find(context, node).map(drop),
+        Command::Attach { node } | Command::AcceptLoss { node } => find(context, node).map(drop),
         Command::Detach { node, .. } | Command::ForceDetach { node } => {
             let backend = find(context, node)?;
             check_in_use(context, node)?;

@@ -1,8 +1,9 @@
 //! Summary of the cluster, and the readiness check.
 
 use super::nodes::{self, node_row};
-use super::{Context, process_workers, status_text};
-use crate::shm::{PgStatus, QueryHold};
+use super::{Context, NodeFault, process_workers, status_text};
+use crate::config::Backend;
+use crate::shm::QueryHold;
 use crate::types::NodeId;
 
 /// Summary of pgbalancer and its nodes.
@@ -18,7 +19,7 @@ pub struct Overview {
     pub max_clients: u64,
     /// Configured nodes.
     pub nodes: usize,
-    /// Nodes in use and not known to be down.
+    /// Nodes in use and without a known fault.
     pub healthy_nodes: usize,
     /// Running worker processes.
     pub workers: usize,
@@ -35,15 +36,17 @@ pub fn overview(context: &Context<'_>) -> Overview {
     let segment = context.segment;
     let (sizes, workers) = (segment.sizes(), process_workers(context));
     let backends = context.config.backends();
-    let is_healthy =
-        |row: &crate::shm::NodeRow| row.status.is_used() && row.probe.pg_status != PgStatus::Down;
+    let is_healthy = |backend: &&Backend| {
+        let row = node_row(context, backend);
+        row.status.is_used() && NodeFault::find(segment, backend.id, &row).is_none()
+    };
     Overview {
         started_at: segment.started_at(),
         uptime: context.now.saturating_sub(segment.started_at()),
         clients: workers.iter().map(|worker| worker.sessions).sum(),
         max_clients: sizes.workers.saturating_mul(sizes.sessions_per_worker) as u64,
         nodes: backends.len(),
-        healthy_nodes: backends.iter().filter(|backend| is_healthy(&node_row(context, backend))).count(),
+        healthy_nodes: backends.iter().filter(is_healthy).count(),
         idle_workers: workers.iter().filter(|worker| worker.sessions == 0).count(),
         workers: workers.len(),
         primary: primary(context),
@@ -96,7 +99,7 @@ pub fn readiness(context: &Context<'_>) -> Result<(), String> {
 mod tests {
     use super::super::tests::{NOW, config, context, segment};
     use super::*;
-    use crate::shm::{NodeStatus, Probe, WorkerRow};
+    use crate::shm::{NodeStatus, PgStatus, Probe, WorkerRow};
 
     #[test]
     fn clients_nodes_and_workers_are_counted() {

@@ -70,7 +70,9 @@ impl<T> PendingCommands<T> {
         let timeout = match command {
             // May wait for transactions, and then for failover_command.
             Command::Detach { .. } => ANSWER_TIMEOUT + 2 * self.drain_timeout,
-            Command::Promote { .. } => SWITCHOVER_TIMEOUT + 2 * self.drain_timeout,
+            Command::Promote { .. } | Command::AcceptLoss { .. } => {
+                SWITCHOVER_TIMEOUT + 2 * self.drain_timeout
+            }
             _ => ANSWER_TIMEOUT,
         };
         let deadline = now + timeout;
@@ -138,6 +140,7 @@ fn request(command: &Command) -> Option<Request> {
         Command::Promote { node, switchover, gracefully } => {
             Request::Failover(failover::Request::Promote { node, switchover, gracefully })
         }
+        Command::AcceptLoss { node } => Request::Failover(failover::Request::AcceptLoss { node }),
         Command::Reload => Request::Reload,
         Command::RotateLog => Request::RotateLog,
         Command::Stop(mode) => Request::Stop(mode),

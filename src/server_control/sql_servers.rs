@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use super::servers::{ChangeError, Servers};
 use super::{LIMIT, ServerControl, constant, value};
-use crate::cluster::probe::query::{query_history, query_node};
+use crate::cluster::probe::query::query_node_with_history;
 use crate::cluster::probe::succession::Change;
 use crate::cluster::probe::{Answer, CheckedNode, Reply};
 use crate::pgclient::client::{Client, ClientError, Limits};
@@ -45,14 +45,11 @@ impl<'a> SqlServers<'a> {
         let kept = self.clients.lock().ok().and_then(|mut clients| clients.remove(&node));
         let is_kept = kept.is_some();
         let mut client = kept.map_or_else(|| self.control.connect_within(node, OBSERVATION_LIMITS), Ok)?;
-        let mut answer = match query_node(&mut client, OBSERVATION_LIMITS.whole) {
+        let answer = match query_node_with_history(&mut client, OBSERVATION_LIMITS.whole) {
             // The server may have restarted.
             Err(error) if is_kept && !error.is_timeout() => return self.query(node),
             result => result?,
         };
-        if let Some(branch) = answer.branch() {
-            answer.history = query_history(&mut client, branch.timeline, OBSERVATION_LIMITS.whole)?;
-        }
         if let Ok(mut clients) = self.clients.lock() {
             clients.insert(node, client);
         }

@@ -92,7 +92,7 @@ row! {
 row! {
     /// Why no standby is promoted (`cluster::probe::succession::Refusal`).
     pub struct RefusalRow {
-        /// Empty unless a promotion is refused.
+        /// The obstacle and the estimated loss; empty unless a promotion is refused.
         pub reason: FixedStr<256>,
         /// The node that an operator can promote nevertheless.
         pub candidate: Option<u64>,

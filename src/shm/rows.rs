@@ -274,6 +274,8 @@ row! {
     pub struct Probe {
         /// Whether the node answers.
         pub pg_status: PgStatus,
+        /// The node was queried, and has not answered in time.
+        pub has_timed_out: bool,
         /// Role that the node reports.
         pub pg_role: PgRole,
         /// Replication delay in bytes.
@@ -354,6 +356,8 @@ code! {
         Quorum = 20,
         /// A standby has lost its connection to the primary, or follows it again.
         Replication = 21,
+        /// No standby is promoted. The event's node is the one that an operator can promote.
+        FailoverRefused = 22,
     }
 }
 
@@ -373,7 +377,7 @@ impl Ring {
 
 impl EventKind {
     /// All kinds, in the order of their numbers.
-    pub const ALL: [EventKind; 22] = [
+    pub const ALL: [EventKind; 23] = [
         EventKind::Start,
         EventKind::NodeStatus,
         EventKind::Primary,
@@ -396,6 +400,7 @@ impl EventKind {
         EventKind::Member,
         EventKind::Quorum,
         EventKind::Replication,
+        EventKind::FailoverRefused,
     ];
 
     /// Name in all management interfaces.
@@ -423,6 +428,7 @@ impl EventKind {
             EventKind::Member => "watchdog_member",
             EventKind::Quorum => "watchdog_quorum",
             EventKind::Replication => "replication",
+            EventKind::FailoverRefused => "failover_refused",
         }
     }
 
@@ -451,7 +457,7 @@ row! {
         pub old: FixedStr<24>,
         /// New state.
         pub new: FixedStr<24>,
-        pub reason: FixedStr<96>,
+        pub reason: FixedStr<256>,
         /// Numbers that belong to the event; [`EventRow::figures`] has their names.
         pub values: [u64; EVENT_VALUES],
     }

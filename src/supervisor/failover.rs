@@ -13,7 +13,7 @@ use crate::cluster::probe::succession::{Record, Refusal};
 use crate::config::Config;
 use crate::ipc::message::{Answer, ChildCommand, FromSupervisor, send_to_child};
 use crate::log::Line;
-use crate::shm::{FixedStr, QueryHold, RefusalRow, Segment};
+use crate::shm::{EventKind, FixedStr, QueryHold, RefusalRow, Segment};
 use crate::sys::clock;
 use crate::sys::process::{Ending, ProcessId};
 
@@ -186,12 +186,21 @@ impl Supervisor {
 
     fn publish_refusal(&self, refusal: Option<&Refusal>) {
         let row = refusal.map(|refusal| RefusalRow {
-            reason: FixedStr::from(refusal.obstacle.to_string().as_str()),
+            reason: FixedStr::from(refusal.explain().as_str()),
             candidate: refusal.candidate.map(|node| node as u64),
             loss_bytes: refusal.loss.map(|loss| loss.bytes),
             loss_seconds: refusal.loss.and_then(|loss| loss.seconds),
         });
         self.segment.set_refusal(&row.unwrap_or_default());
+        if let Some(refusal) = refusal {
+            self.segment.note_event(
+                EventKind::FailoverRefused,
+                refusal.candidate,
+                "",
+                "",
+                &refusal.to_string(),
+            );
+        }
     }
 
     /// Writes the status file, unless the other program of an upgrade is in service and writes it.

@@ -59,7 +59,7 @@ pub struct Launch {
 impl Launch {
     /// Returns the path of a file or directory that may be relative to the working directory, which is `/` for
     /// a daemon.
-    pub(super) fn working_path(&self, path: &str) -> PathBuf {
+    pub(crate) fn working_path(&self, path: &str) -> PathBuf {
         let working_directory = std::env::current_dir().ok().filter(|_| self.foreground);
         working_directory.unwrap_or_else(|| PathBuf::from("/")).join(path)
     }

@@ -158,7 +158,7 @@ async function nodeIsDetachedAndAttached(page) {
 
 async function failureIsSeenAndFoundLater(page) {
   await ask('kill node 2');
-  await see(page, /^Node 2 is (down|no answer)/);
+  await see(page, /^Node 2 (is down|does not answer)/);
   await open(page, 'history');
   const event = page.locator('.events li').filter({ hasText: 'Node 2 is down' }).first();
   const time = await event.locator('time').textContent({ timeout: LIMIT });
@@ -180,6 +180,25 @@ async function pagesAreAccessible(page) {
       if (name === 'cluster' && colorScheme === 'dark' && size === PHONE) await shoot(page, 'phone');
     }
   }
+}
+
+async function faultsAreNeverShownAsGood(page) {
+  await open(page, 'cluster');
+  await ask('promote node 1');
+  await see(page, /^Node [01] (has WAL that contradicts|runs as a primary, but|accepts writes, but)/);
+  await ask('freeze the servers');
+  await see(page, 'Node 0 does not answer.');
+  await see(page, 'Node 1 does not answer.');
+  await page.locator('.summary.bad').waitFor();
+  await ask('resume the servers');
+  // tests/hosts/safe_failover.rs checks this field with a real refusal.
+  const failover_refusal = { reason: 'node 1 lacks 9 bytes', command: 'bctl nodes promote 1 --accept-loss' };
+  await page.route('**/api/v1/status', async (route) => {
+    await route.fulfill({ json: { ...(await (await route.fetch()).json()), failover_refusal } });
+  });
+  await see(page, failover_refusal.reason);
+  await see(page, failover_refusal.command);
+  await page.unrouteAll({ behavior: 'ignoreErrors' });
 }
 
 async function main() {
@@ -205,6 +224,7 @@ async function main() {
     nodeIsDetachedAndAttached,
     failureIsSeenAndFoundLater,
     pagesAreAccessible,
+    faultsAreNeverShownAsGood,
   ];
   for (const test of tests) {
     const start = Date.now();

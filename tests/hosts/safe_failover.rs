@@ -31,6 +31,7 @@ impl Trial {
             .with_data_directories(cluster)
             .set("listen_addresses", "'*'")
             .set("pcp_listen_addresses", "'*'")
+            .set("rest_api_enabled", "on")
             .set("failover_by_sql", "on")
             .set("recovery_user", "'postgres'")
             .set("health_check_user", "'postgres'")
@@ -57,6 +58,19 @@ impl Trial {
     /// Returns `None` if the server does not answer.
     pub(crate) fn ask(&self, node: usize, sql: &str) -> Option<String> {
         ask_once(&self.site.cluster.target(node, "postgres"), sql)
+    }
+
+    /// Runs `bctl` on the host of pgbalancer, and returns its output and errors.
+    pub(crate) fn bctl(&self, words: &str) -> String {
+        let (program, home) = (tools::own_tool("bctl"), self.balancer.dir.path().display());
+        let port = self.balancer.rest_port();
+        self.site
+            .balancer_host
+            .run(&format!("HOME={home} {} -p {port} {words} 2>&1 || true", program.display()))
+    }
+
+    pub(crate) fn doctor(&self) -> String {
+        self.bctl(&format!("doctor --file {}", self.balancer.conf_path().display()))
     }
 
     fn is_promoted(&self, node: usize) -> bool {
@@ -110,6 +124,11 @@ impl Trial {
     }
 }
 
+#[track_caller]
+fn assert_contains(text: &str, part: &str) {
+    assert!(text.contains(part), "no \"{part}\" in:\n{text}");
+}
+
 #[test]
 fn standby_follows_after_a_silent_failure() {
     let trial = Trial::start(ANY_ONE, |conf| conf);
@@ -159,6 +178,61 @@ fn loss_beyond_the_limit_waits_for_the_old_primary() {
 }
 
 #[test]
+fn refusal_is_shown_with_the_command_that_ends_it() {
+    let mut trial = Trial::start("", |conf| conf.set("failover_max_loss_bytes", "1000"));
+    let (servers, command) = (&trial.site.servers, "nodes promote 1 --accept-loss");
+    assert_contains(&trial.bctl(&format!("{command} --yes")), "node 0 is the primary");
+    [2, 1].iter().for_each(|standby| servers[*standby].cut_from(&servers[0]));
+    trial.site.cluster.on_primary("postgres", "INSERT INTO ledger SELECT 9, generate_series(1, 1000)");
+    wait::until_true("the delay", || {
+        let node: serde_json::Value = serde_json::from_str(&trial.bctl("-j nodes 1")).unwrap();
+        node["replication_lag_bytes"].as_u64() > Some(50_000)
+    });
+    trial.site.cluster.nodes[0].kill();
+    trial.assert_refusal("the loss exceeds");
+    let assert_complete = |report: String| {
+        ["the loss exceeds", "node 1 lacks ", command].iter().for_each(|part| assert_contains(&report, part));
+    };
+    [trial.doctor(), trial.bctl("status"), trial.bctl("events")].into_iter().for_each(assert_complete);
+    let metrics =
+        trial.site.balancer_host.run(&format!("curl -s localhost:{}/metrics", trial.balancer.rest_port()));
+    assert_contains(&metrics, "\npgbalancer_failover_refused 1\n");
+    assert!(!metrics.contains("pgbalancer_failover_refused_loss_bytes 0"));
+    assert_contains(&trial.bctl("nodes promote 1 --yes"), command);
+
+    trial.balancer.stop();
+    assert_complete(trial.doctor());
+    trial.balancer.start_again(&[]);
+    wait::until_true("the refusal after the restart", || trial.bctl("status").contains(command));
+    assert_contains(&trial.bctl(&format!("{command} --yes")), "Node 1 promoted");
+    assert!(!trial.bctl("status").contains("Refused"));
+    trial.start_workload().finish(1).assert_sound();
+}
+
+#[test]
+fn faults_of_servers_are_never_shown_as_healthy() {
+    let trial = Trial::start("", |conf| conf.set("health_check_timeout", "60"));
+    let cluster = &trial.site.cluster;
+    assert_contains(&trial.doctor(), "no problems");
+    trial.bctl("nodes detach 2");
+    cluster.on_node(1, "postgres", "SELECT pg_wal_replay_pause()");
+    for _ in 0..3 {
+        cluster.on_primary(
+            "postgres",
+            "SELECT pg_logical_emit_message(false, 'a', 'b'); SELECT pg_switch_wal()",
+        );
+    }
+    Client::connect(&trial.balancer.target("postgres")).query("DO $$ BEGIN RAISE disk_full; END $$");
+    let report = trial.doctor();
+    for part in ["node 0: the server has reported a full disk", "MB behind", "bctl nodes attach 2"] {
+        assert_contains(&report, part);
+    }
+    assert_contains(&trial.bctl("nodes 0"), "Status: disk_full");
+    trial.site.servers[0].silence();
+    wait::until_true("the silence", || trial.bctl("nodes 0").contains("Status: no_answer"));
+}
+
+#[test]
 fn old_primary_never_returns_with_its_old_data() {
     let mut trial = Trial::start("", |conf| conf);
     let old = &trial.site.cluster.nodes[0];
@@ -170,6 +244,9 @@ fn old_primary_never_returns_with_its_old_data() {
     trial.wait_read_only(0);
     let refused = tool(&trial.balancer, "pcp_attach_node 0").err;
     assert!(refused.contains("was replaced by a failover"), "{refused}");
+    let report = trial.doctor();
+    assert_contains(&report, "node 0: the server is a second primary");
+    assert_contains(&report, &format!("--source-server='host={} ", trial.site.servers[new].address));
 
     // A new instance sees only the old primary, and a standby on a later timeline.
     trial.balancer.stop();
@@ -232,6 +309,8 @@ fn standby_promoted_by_accident_is_never_chosen() {
     let workload = trial.start_workload();
     trial.site.cluster.nodes[1].promote();
     trial.balancer.wait_log("node 1 has WAL that contradicts that of the primary");
+    assert_contains(&trial.doctor(), "node 1: the server is a second primary");
+    assert_contains(&trial.bctl("nodes 1"), "Status: diverged");
     workload.wait_writes();
     // One standby is left, so it could confirm no commit after its promotion.
     trial.site.cluster.on_node(2, "postgres", "ALTER SYSTEM RESET synchronous_standby_names");
@@ -287,6 +366,7 @@ fn primary_that_standbys_reach_is_not_replaced() {
     trial.site.servers[0].cut_from(&trial.site.balancer_host);
     trial.assert_refusal("node ");
     assert!(trial.balancer.log_contains("still reaches the primary"));
+    assert_contains(&trial.doctor(), "still reaches the primary");
     trial.site.heal();
     assert_eq!(trial.wait_primary(), 0);
     trial.finish(direct).assert_sound();

@@ -132,6 +132,8 @@ fn cause_client_alerts(alerts: &mut Alerts, target: &ConnectTarget) {
     alerts.expect(&["SlowStatements"]);
     client.query("SELECT 1/0").error().unwrap();
     alerts.expect(&["AbortedTransactions"]);
+    client.query("DO $$ BEGIN RAISE disk_full; END $$").error().unwrap();
+    alerts.expect(&["NodeFaulty"]);
     for _ in 0..35 {
         assert!(Client::try_connect(&target.with_user("nobody"), &[]).is_err());
     }

@@ -142,6 +142,9 @@ fn dashboard_answers_questions_and_changes_the_cluster() {
                 balancer.rewrite(|conf| conf.set("log_connections", "on").set("max_pool", "7"));
             }
             "kill node 2" => cluster.nodes[2].kill(),
+            "promote node 1" => cluster.nodes[1].promote(),
+            "freeze the servers" => cluster.nodes[..2].iter().for_each(|node| node.freeze()),
+            "resume the servers" => cluster.nodes[..2].iter().for_each(|node| node.resume()),
             other => panic!("{other}"),
         }
         writeln!(replies, "done").unwrap();

@@ -143,6 +143,8 @@ fn stalled_disk_of_the_primary_is_reported() {
     trial.balancer.start_again(&[]);
     let mut client = Client::connect(&trial.balancer.target("postgres"));
     run("fsfreeze -f $WAL; (sleep 9; fsfreeze -u $WAL; umount -l $WAL) >/dev/null 2>&1 &").succeeded();
-    client.query("INSERT INTO ledger VALUES (0, 0)").succeeded();
+    client.simple("INSERT INTO ledger VALUES (0, 0)").send();
+    wait::until_true("the report", || trial.bctl("nodes 0").contains("Status: disk_stalled"));
+    client.read_until_ready().succeeded();
     assert!(trial.balancer.log_contains("the disk of node 0 has completed no write"));
 }

@@ -9,6 +9,7 @@ export interface Status {
   clustering_mode: string
   paused: boolean
   started_at: number
+  failover_refusal: { reason: string; command: string | null } | null
 }
 
 export interface Node {
@@ -17,6 +18,7 @@ export interface Node {
   port: number
   status: string
   state: string
+  fault: string
   role: string
   role_reason: string
   reason: string

@@ -29,12 +29,19 @@ export function ClusterPage({ status, nodes, history, events, mayChange, onChang
   const locks = usePolled<{ locks: Lock[] }>('locks', 5)
   const blocked = locks.data?.locks.filter((lock) => lock.depth > 0 && (lock.duration ?? 0) > LONG_WAIT).length ?? 0
   const { tone, title, details } = summary(nodes, standbys)
+  const refusal = status.failover_refusal
   const node = nodes.find((one) => one.id === selected)
   const rate = history?.nodes.reduce((sum, one) => sum + (one.statements.at(-1) ?? 0), 0)
   return (
     <>
       <section class={`summary ${tone}`}>
         <h1 aria-live="polite">{title}</h1>
+        {refusal && <p>No standby is promoted: {refusal.reason}.</p>}
+        {refusal?.command && (
+          <p>
+            To accept the loss, run <code>{refusal.command}</code>
+          </p>
+        )}
         {details.map((text) => (
           <p>{text}</p>
         ))}

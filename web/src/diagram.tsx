@@ -40,7 +40,7 @@ export function Diagram({ nodes, standbys, history, onSelect }: DiagramProps) {
 
 /** Line from the server that sends the WAL, with the delay. */
 function Path({ node, standby }: { node: Node; standby: Standby | undefined }) {
-  const isBroken = !isInUse(node) || node.pg_status === 'down' || standby?.cause === 'disconnected'
+  const isBroken = !isInUse(node) || ['no_answer', 'diverged', 'not_following'].includes(node.state) || standby?.cause === 'disconnected'
   const delay = lag(node)
   const isCurrent = standby?.cause == null && (node.replication_lag_bytes ?? 0) < SMALL_DELAY && (node.replication_lag_seconds ?? 0) < 1
   const text = isBroken ? 'not replicating' : delay === undefined ? 'delay unknown' : isCurrent ? 'in sync' : `${delay} behind`

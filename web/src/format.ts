@@ -75,6 +75,8 @@ export function sentence(event: Event): string {
       return `${node} is now a ${event.new}`
     case 'failover_start':
       return `Failover starts: node ${event.old} is no longer the primary`
+    case 'failover_refused':
+      return 'No standby is promoted'
     case 'failover':
       return `Node ${event.new} has replaced node ${event.old} as the primary`
     case 'failover_end':
@@ -115,7 +117,7 @@ export function isListed({ kind, old, new: now }: Event): boolean {
 /** Importance of an event: selects its colour. */
 export function tone(event: Event): 'good' | 'bad' | 'plain' {
   const isBad =
-    ['failover_start', 'process_crash'].includes(event.kind) ||
+    ['failover_start', 'failover_refused', 'process_crash'].includes(event.kind) ||
     ['down', 'quarantine', 'none', 'not following', 'failed', 'absent'].includes(event.new)
   if (isBad) return isByOperator(event) ? 'plain' : 'bad'
   const isRepaired = event.kind === 'failover_end' || event.new === 'following' || event.old === 'down'

@@ -32,6 +32,7 @@ export function NodeDialog({ node, standby, mayChange, onClose, onChange }: Node
         </Fact>
         <Fact name="State">
           <span class={`state ${tone}`}>{state}</span>
+          {node.fault !== '' && <small>{node.fault}</small>}
           {node.reason !== '' && <small>{node.reason}</small>}
           {node.last_status_change !== null && <small>since {time(node.last_status_change)}</small>}
         </Fact>

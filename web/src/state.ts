@@ -16,6 +16,11 @@ const STATES: Record<string, [Tone, string]> = {
   unused: ['off', 'Unused'],
   down: ['bad', 'Down'],
   quarantine: ['bad', 'Quarantine'],
+  no_answer: ['bad', 'No answer'],
+  diverged: ['bad', 'Diverged'],
+  not_following: ['bad', 'Not following'],
+  disk_stalled: ['bad', 'Disk stalled'],
+  disk_full: ['bad', 'Disk full'],
 }
 
 export function toneOf(state: string | null): Tone {
@@ -33,9 +38,13 @@ export function isBehind(node: Node, standby: Standby | undefined): boolean {
 
 /** Returns colour and name of a node's state. */
 export function stateOf(node: Node, standby: Standby | undefined): [Tone, string] {
-  if (isInUse(node) && node.pg_status === 'down') return ['bad', 'No answer']
-  if (isBehind(node, standby)) return ['warn', 'Lagging']
+  if (node.fault === '' && isBehind(node, standby)) return ['warn', 'Lagging']
   return STATES[node.state] ?? ['off', node.state]
+}
+
+function describeFault(node: Node): string {
+  if (node.fault !== '') return `Node ${node.id} ${node.fault}.`
+  return `Node ${node.id} is ${stateOf(node, undefined)[1].toLowerCase()}${node.reason === '' ? '' : `: ${node.reason}`}.`
 }
 
 /** Returns the sentences at the top: the primary first, then everything that is wrong. */
@@ -43,11 +52,13 @@ export function summary(nodes: Node[], standbys: Standby[]): { tone: Tone; title
   const of = (node: Node) => standbys.find((standby) => standby.node === node.id)
   const head = nodes.find((node) => ['primary', 'main'].includes(node.role) && isInUse(node))
   const others = nodes.filter((node) => node !== head)
-  const faults = others.filter((node) => !isInUse(node) || node.pg_status === 'down')
+  const faults = nodes.filter((node) => !isInUse(node) || node.fault !== '')
   const behind = others.filter((node) => !faults.includes(node) && isBehind(node, of(node)))
+  const unknown = others.filter((node) => !faults.includes(node) && !behind.includes(node) && lag(node) === undefined)
   const details = [
-    ...faults.map((node) => `Node ${node.id} is ${stateOf(node, undefined)[1].toLowerCase()}${node.reason === '' ? '' : `: ${node.reason}`}.`),
+    ...faults.map(describeFault),
     ...behind.map((node) => `Node ${node.id} is ${lag(node) ?? 'an unknown time'} behind. ${of(node)?.explanation ?? ''}`.trim()),
+    ...unknown.map((node) => `The delay of node ${node.id} is unknown.`),
   ]
   if (head === undefined) return { tone: 'bad', title: 'There is no primary. Writes wait.', details }
   const title = `Node ${head.id} is the ${head.role === 'main' ? 'main node' : 'primary'}`
@@ -55,7 +66,7 @@ export function summary(nodes: Node[], standbys: Standby[]): { tone: Tone; title
     const rest = others.length === 0 ? '' : head.role === 'main' ? ', and all nodes are up' : ', and all standbys are up to date'
     return { tone: 'good', title: `${title}${rest}.`, details }
   }
-  const isBad = faults.some((node) => stateOf(node, undefined)[0] === 'bad')
+  const isBad = faults.some((node) => node.fault !== '' || stateOf(node, undefined)[0] === 'bad')
   return { tone: isBad ? 'bad' : 'warn', title: `${title}.`, details }
 }
 

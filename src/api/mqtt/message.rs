@@ -38,7 +38,11 @@ pub fn messages(row: &EventRow, cluster: &ClusterInfo) -> Vec<Message> {
         EventKind::HealthCheck | EventKind::Statistics => Vec::new(),
         EventKind::Failover if cluster.failover => failover(row, cluster),
         EventKind::Failover => Vec::new(),
-        EventKind::FailoverStart | EventKind::FailoverEnd if !cluster.failover => Vec::new(),
+        EventKind::FailoverStart | EventKind::FailoverRefused | EventKind::FailoverEnd
+            if !cluster.failover =>
+        {
+            Vec::new()
+        }
         EventKind::Ai => vec![message(cluster, &topic::AI, "", &happening())],
         kind => {
             let mut all = node_messages(row, cluster);

@@ -93,6 +93,8 @@ request! {
         pub switchover: Option<bool>,
         /// Wait for running transactions.
         pub gracefully: Option<bool>,
+        /// Only while there is no primary: promote the node although it may lack acknowledged commits.
+        pub accept_loss: Option<bool>,
     }
 
     /// Load balancing weight.
@@ -198,8 +200,12 @@ pub(super) fn detach(view: &ReportContext<'_>, matched: &MatchedEndpoint, body: 
 
 pub(super) fn promote(view: &ReportContext<'_>, matched: &MatchedEndpoint, body: &[u8]) -> CommandResult {
     let body: PromoteBody = parse_body(body)?;
+    let node = node_id(view, matched)?;
+    if body.accept_loss == Some(true) {
+        return Ok(Command::AcceptLoss { node });
+    }
     Ok(Command::Promote {
-        node: node_id(view, matched)?,
+        node,
         switchover: body.switchover.unwrap_or(true),
         gracefully: body.gracefully.unwrap_or(false),
     })
@@ -310,7 +316,7 @@ pub fn success_result(command: &Command) -> ActionResult {
     let message = match command {
         Command::Attach { .. } => "Node attached successfully".to_owned(),
         Command::Detach { .. } | Command::ForceDetach { .. } => "Node detached successfully".to_owned(),
-        Command::Promote { .. } => "Node promoted to primary".to_owned(),
+        Command::Promote { .. } | Command::AcceptLoss { .. } => "Node promoted to primary".to_owned(),
         Command::Recover { .. } => "Node recovered".to_owned(),
         Command::Reload => "Configuration reloaded successfully".to_owned(),
         Command::RotateLog => "Log files rotated successfully".to_owned(),

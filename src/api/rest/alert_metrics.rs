@@ -46,6 +46,7 @@ pub(super) fn alert_metrics(page: &mut Page, data: &MetricsData<'_>, history: &M
     waiting(page, data);
     config_files(page, data);
     failures(page, data);
+    faults(page, data);
     page.node_metric(
         "backend_replication_lag_unknown",
         "gauge",
@@ -64,6 +65,20 @@ pub(super) fn alert_metrics(page: &mut Page, data: &MetricsData<'_>, history: &M
     }
     traffic(page, data, history);
     traces(page, data);
+}
+
+fn faults(page: &mut Page, data: &MetricsData<'_>) {
+    let about = "1 if the server does not answer, has diverged, does not follow the primary, or has a stalled or full disk.";
+    page.node_metric("backend_faulty", "gauge", about, &data.nodes, |node| u8::from(node.fault.is_some()));
+    let refusal = data.context.segment.refusal();
+    let about = "1 while no standby may replace the lost primary.";
+    page.metric("failover_refused", "gauge", about, u8::from(refusal.is_some()));
+    let losses = refusal.map_or([Some(0); 2], |row| [row.loss_bytes, row.loss_seconds]);
+    let [bytes, seconds] = losses.map(|loss| loss.map_or(f64::NAN, |loss| loss as f64));
+    let about = "WAL that the best standby lacks while a failover is refused; NaN if unknown.";
+    page.metric("failover_refused_loss_bytes", "gauge", about, bytes);
+    let about = "Time in which the primary wrote that WAL; NaN if unknown.";
+    page.metric("failover_refused_loss_seconds", "gauge", about, seconds);
 }
 
 fn traces(page: &mut Page, data: &MetricsData<'_>) {

@@ -103,7 +103,7 @@ answer! {
         pub connections: u64,
         /// Configured nodes.
         pub nodes: usize,
-        /// Nodes that are in use and not known to be down.
+        /// Nodes that are in use and have no known fault.
         pub healthy_nodes: usize,
         /// Worker processes.
         pub processes: usize,
@@ -123,6 +123,22 @@ answer! {
         pub paused: bool,
         /// Start time (unix seconds).
         pub started_at: u64,
+        /// Why no standby replaces the lost primary; null unless a failover is refused.
+        pub failover_refusal: Option<FailoverRefusal>,
+    }
+
+    /// Decision to promote no standby.
+    pub(super) struct FailoverRefusal {
+        /// Reason, with the estimated loss.
+        pub reason: String,
+        /// The best node, which an operator can promote nevertheless.
+        pub candidate: Option<usize>,
+        /// WAL that it lacked at the last observation of the primary; null if unknown.
+        pub loss_bytes: Option<u64>,
+        /// Time in which that WAL was written; null if unknown.
+        pub loss_seconds: Option<u64>,
+        /// Command that promotes it and accepts the loss.
+        pub command: Option<String>,
     }
 
     /// Backend node.
@@ -135,8 +151,11 @@ answer! {
         pub port: u16,
         /// Status in pgbalancer: up, down, waiting, unused or quarantine.
         pub status: &'static str,
-        /// Like `status`, but also detached (by an operator) and lagging (beyond `delay_threshold`).
+        /// Like `status`, but also detached (by an operator), lagging (beyond `delay_threshold`), and the faults of
+        /// a node in use: no_answer, diverged, not_following, disk_stalled and disk_full.
         pub state: &'static str,
+        /// Description of the server's fault; empty if none is known.
+        pub fault: &'static str,
         /// Load balancing weight, relative to the other nodes.
         pub weight: f64,
         /// Role in pgbalancer: primary, standby, main or replica.
@@ -189,7 +208,7 @@ answer! {
 
     /// State of the cluster, and health check statistics.
     pub(super) struct Health {
-        /// healthy (all nodes), degraded (some nodes) or down (no node is healthy).
+        /// healthy (all nodes), degraded (some nodes, or no primary) or down (no node is healthy).
         pub health: &'static str,
         /// Results of the checks.
         pub checks: Checks,

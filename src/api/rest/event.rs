@@ -15,8 +15,8 @@ answer! {
         pub id: u64,
         /// Time (unix seconds with three decimals).
         pub at: f64,
-        /// Event type: node_status, primary, role, failover_start, failover, failover_end, failback,
-        /// promotion, replication, recovery, reload, pause, resume, process_crash, start or stop. Readings:
+        /// Event type: node_status, primary, role, failover_start, failover_refused, failover, failover_end,
+        /// failback, promotion, replication, recovery, reload, pause, resume, process_crash, start or stop. Readings:
         /// health_check, statistics, process_start or ai. A stream may also contain missed, which reports lost
         /// events.
         pub kind: &'static str,

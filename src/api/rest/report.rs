@@ -2,20 +2,21 @@
 
 use super::ReportContext;
 use super::body::{
-    Adaptive, CacheStats, Checks, Health, HealthNumbers, Member, Mqtt, MqttTopic, Node, NodeHealth, Nodes,
-    Parameter, Parameters, Pool, PoolStats, Pools, Process, ProcessWithPools, Processes, Recovery, Status,
-    Versions, WatchdogInfo, WatchdogStatus,
+    Adaptive, CacheStats, Checks, FailoverRefusal, Health, HealthNumbers, Member, Mqtt, MqttTopic, Node,
+    NodeHealth, Nodes, Parameter, Parameters, Pool, PoolStats, Pools, Process, ProcessWithPools, Processes,
+    Recovery, Status, Versions, WatchdogInfo, WatchdogStatus,
 };
 use super::error::ApiError;
 use super::request::MatchedEndpoint;
 use crate::admin::{
-    self, AdminError, HealthReport, NodeReport, PoolReport, Role, TrafficReport, WatchdogReport,
+    self, AdminError, HealthReport, NodeFault, NodeReport, PoolReport, Role, TrafficReport, WatchdogReport,
     pg_status_text, status_text,
 };
 use crate::api::mqtt::topic::TOPICS;
+use crate::cluster::probe::succession::Refusal;
 use crate::config;
 use crate::identity;
-use crate::shm::{MemberRow, RecoveryRow, WorkerRow};
+use crate::shm::{MemberRow, RecoveryRow, RefusalRow, WorkerRow};
 
 type Result<T> = std::result::Result<T, ApiError>;
 
@@ -42,7 +43,19 @@ pub(super) fn status(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<St
         max_connections: overview.max_clients,
         paused: overview.is_paused,
         started_at: overview.started_at,
+        failover_refusal: view.admin.segment.refusal().map(refusal_of),
     })
+}
+
+fn refusal_of(row: RefusalRow) -> FailoverRefusal {
+    let candidate = row.candidate.and_then(|node| usize::try_from(node).ok());
+    FailoverRefusal {
+        reason: row.reason.to_string(),
+        candidate,
+        loss_bytes: row.loss_bytes,
+        loss_seconds: row.loss_seconds,
+        command: candidate.map(Refusal::command),
+    }
 }
 
 fn parameter_value(view: &ReportContext<'_>, name: &str) -> String {
@@ -82,6 +95,7 @@ fn node_of(view: &ReportContext<'_>, report: NodeReport) -> Node {
         port: report.port,
         status: status_text(report.status),
         state: report.state,
+        fault: report.fault.map_or("", NodeFault::describe),
         weight: report.weight,
         role: report.role.name(),
         replication_lag: report.delay_bytes,
@@ -103,7 +117,7 @@ pub(super) fn health(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<He
     let overview = admin::overview(&view.admin);
     let health = match overview.healthy_nodes {
         0 => "down",
-        some if some < overview.nodes => "degraded",
+        some if some < overview.nodes || overview.primary.is_none() => "degraded",
         _ => "healthy",
     };
     Ok(Health {

@@ -311,6 +311,9 @@ pub(super) enum Nodes {
         /// Wait until running transactions have finished
         #[arg(short, long)]
         gracefully: bool,
+        /// While there is no primary: promote the node although it may lack acknowledged commits
+        #[arg(long, conflicts_with_all = ["switchover", "no_switchover", "gracefully"])]
+        accept_loss: bool,
     },
     /// Set the load balancing weight of a node
     Weight {

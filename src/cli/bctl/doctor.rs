@@ -4,16 +4,27 @@ use std::path::PathBuf;
 
 use serde_json::json;
 
+use super::api::Api;
 use super::format::escape_control;
 use super::output::{Output, print};
-use super::settings::Format;
+use super::settings::{Format, Settings};
 use super::table;
-use crate::cli::doctor::{self, Problem};
+use crate::cli::doctor::{self, LiveReports, Problem};
 use crate::cli::tool_launch;
 
+/// Returns `None` unless a pgbalancer answers.
+fn live_reports(settings: &Settings) -> Option<LiveReports> {
+    let mut api = Api::new(settings).ok()?;
+    let mut get = |path, key| api.get(path).ok()?.value.get(key).cloned();
+    Some(LiveReports {
+        nodes: serde_json::from_value(get("/nodes", "nodes")?).ok()?,
+        refusal: serde_json::from_value(get("/status", "failover_refusal")?).ok()?,
+    })
+}
+
 /// Prints all problems with their solutions. False if there are any.
-pub(super) fn run(out: Output, file: Option<PathBuf>) -> bool {
-    let diagnosis = doctor::diagnose(&tool_launch(file));
+pub(super) fn run(settings: &Settings, out: Output, file: Option<PathBuf>) -> bool {
+    let diagnosis = doctor::diagnose(&tool_launch(file), live_reports(settings).unwrap_or_default());
     let problems = &diagnosis.problems;
     match out.format {
         Format::Json => {

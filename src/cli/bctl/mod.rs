@@ -148,7 +148,7 @@ fn run_command(command: Command, settings: &Settings, out: Output, joined: bool)
         Command::Route { sql, user, database, application } => {
             report::route(&mut api()?, out, &sql, &user, &database, &application)?;
         }
-        Command::Doctor { file } => return Ok(doctor::run(out, file)),
+        Command::Doctor { file } => return Ok(doctor::run(settings, out, file)),
         Command::Top { once } => top::run(&mut api()?, out, once)?,
         Command::Login => action::login(&mut Api::without_token(settings)?, out)?,
         Command::Logout => action::logout(settings, out)?,
@@ -194,7 +194,10 @@ fn nodes(
             action::detach(api, out, id, gracefully, without_terminal)
         }
         (Some(Nodes::Recovery { id }), _) => action::recovery(api, out, id),
-        (Some(Nodes::Promote { id, switchover, no_switchover, gracefully }), _) => {
+        (Some(Nodes::Promote { id, accept_loss: true, .. }), _) => {
+            action::promote(api, out, id, Some(serde_json::json!({ "accept_loss": true })), without_terminal)
+        }
+        (Some(Nodes::Promote { id, switchover, no_switchover, gracefully, .. }), _) => {
             let is_default = !(switchover || no_switchover || gracefully);
             let options = serde_json::json!({ "switchover": !no_switchover, "gracefully": gracefully });
             action::promote(api, out, id, (!is_default).then_some(options), without_terminal)

@@ -66,8 +66,12 @@ impl Output {
         }
         let words = [
             (GREEN, ["up", "healthy", "passed"].as_slice()),
-            (RED, ["down", "failed", "quarantine"].as_slice()),
-            (YELLOW, ["waiting", "degraded", "unused"].as_slice()),
+            (
+                RED,
+                ["down", "failed", "quarantine", "no_answer", "diverged", "disk_stalled", "disk_full"]
+                    .as_slice(),
+            ),
+            (YELLOW, ["waiting", "degraded", "unused", "not_following"].as_slice()),
         ];
         let mut out = String::with_capacity(text.len());
         for line in text.split_inclusive('\n') {

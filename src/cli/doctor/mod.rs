@@ -4,18 +4,25 @@
 //! [`server`] logs in and collects facts; the other modules judge them without I/O on the network.
 
 mod files;
+mod instance;
 mod logins;
 mod replication;
 mod server;
 mod settings;
 
 use std::thread;
+use std::time::Duration;
 
-use crate::config::{self, Config};
+use crate::config::{self, Backend, Config};
 use crate::supervisor::Launch;
 use crate::types::NodeId;
+use instance::Instance;
+pub(super) use instance::LiveReports;
 use logins::Accounts;
 use server::ServerFacts;
+
+/// Time in which a standby replays a burst of writes.
+const CATCH_UP_TIME: Duration = Duration::from_secs(2);
 
 /// A problem with its solution.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -68,7 +75,7 @@ impl Diagnosis {
 }
 
 /// Runs all checks. The servers are checked in parallel, each with a time limit.
-pub(super) fn diagnose(launch: &Launch) -> Diagnosis {
+pub(super) fn diagnose(launch: &Launch, live: LiveReports) -> Diagnosis {
     let path = launch.config_path.display();
     let loaded = match config::load(&launch.config_path) {
         Ok(loaded) if launch.config_path.exists() => loaded,
@@ -86,10 +93,13 @@ pub(super) fn diagnose(launch: &Launch) -> Diagnosis {
     let mut problems = files::problems(launch, &loaded);
     let config = &loaded.config;
     problems.extend(settings::problems(launch, config));
-    let facts = examine_all(config, &Accounts::read(launch, config));
+    // Before the servers are queried, so that the record is not newer than their answers.
+    let (instance, found) = Instance::read(launch, config, live);
+    problems.extend(found);
+    let facts = examine_cluster(config, &Accounts::read(launch, config));
     problems.extend(server::problems(launch, config, &facts));
     problems.extend(logins::problems(launch, config, &facts));
-    problems.extend(replication::problems(launch, config, &facts));
+    problems.extend(replication::problems(launch, config, &facts, &instance));
     Diagnosis {
         problems: merge(problems),
         servers: facts.iter().filter(|facts| facts.failure.is_none()).count(),
@@ -97,8 +107,22 @@ pub(super) fn diagnose(launch: &Launch) -> Diagnosis {
     }
 }
 
-fn examine_all(config: &Config, accounts: &Accounts) -> Vec<ServerFacts> {
-    let backends = config.backends();
+/// Examines all servers, and standbys that are far behind a second time.
+fn examine_cluster(config: &Config, accounts: &Accounts) -> Vec<ServerFacts> {
+    let mut backends = config.backends();
+    let mut facts = examine_all(config, &backends, accounts);
+    let behind = replication::far_behind(config, &facts);
+    if !behind.is_empty() {
+        thread::sleep(CATCH_UP_TIME);
+        backends.retain(|backend| behind.contains(&backend.id));
+        facts.retain(|server| !behind.contains(&server.node));
+        facts.extend(examine_all(config, &backends, accounts));
+        facts.sort_by_key(|server| server.node);
+    }
+    facts
+}
+
+fn examine_all(config: &Config, backends: &[Backend], accounts: &Accounts) -> Vec<ServerFacts> {
     thread::scope(|scope| {
         let start = |backend| {
             thread::Builder::new().spawn_scoped(scope, move || server::examine(config, backend, accounts))

@@ -1,69 +1,92 @@
 //! Roles and replication, judged by the rules of the replication check.
 
 use super::Problem;
+use super::instance::Instance;
 use super::server::{ServerFacts, psql};
+use crate::cluster::probe::succession::{Election, Policy, Refusal, Successor, rebuild_commands};
 use crate::cluster::probe::{Answer, CheckedNode, Reply, Rules, Tracker};
 use crate::config::{Backend, ClusteringMode, Config, LogStandbyDelay};
-use crate::shm::{EventKind, Leadership, NodeStatus};
+use crate::shm::{EventKind, Leadership, NodeStatus, PgRole, Probe, Standing};
 use crate::supervisor::Launch;
 use crate::sys::clock;
 use crate::types::NodeId;
 
+/// Replication delay that is a problem even without `delay_threshold`: one WAL segment.
+const MAX_DELAY_BYTES: u64 = 16 << 20;
+
 /// Returns the problems of roles and replication.
-pub(super) fn problems(launch: &Launch, config: &Config, facts: &[ServerFacts]) -> Vec<Problem> {
+pub(super) fn problems(
+    launch: &Launch,
+    config: &Config,
+    facts: &[ServerFacts],
+    instance: &Instance,
+) -> Vec<Problem> {
     let backends = config.backends();
     if config.backend_clustering_mode != ClusteringMode::StreamingReplication || backends.len() < 2 {
         return Vec::new();
     }
     let nodes: Vec<CheckedNode> = backends.iter().map(|backend| checked_node(backend, facts)).collect();
     let answers: Vec<(&Backend, &Answer)> =
-        nodes.iter().filter_map(|node| Some((&node.backend, answer(node)?))).collect();
+        nodes.iter().filter_map(|node| Some((&node.backend, node.answer()?))).collect();
     if answers.is_empty() {
         return Vec::new();
     }
-    let mut problems = foreign_servers(launch, facts, &backends);
-    let primaries: Vec<&(&Backend, &Answer)> =
-        answers.iter().filter(|(_, answer)| !answer.in_recovery).collect();
-    if primaries.is_empty()
-        && answers.len() == backends.len()
-        && backends.iter().all(|backend| !backend.always_primary)
-    {
-        problems.extend(no_primary(&answers));
-        return problems;
-    }
-    let flagged = wrong_flags(launch, &answers, !primaries.is_empty());
+    let flagged = wrong_flags(launch, &answers, nodes.iter().any(CheckedNode::claims_primary));
     if !flagged.is_empty() {
         // The flag hides the true primary from the following checks.
-        problems.extend(flagged);
-        return problems;
+        return flagged;
     }
-    let findings = Tracker::default().round(&nodes, None, &rules(), clock::unix_seconds());
+    let mut tracker = Tracker::with_record(instance.record.clone());
+    let findings = tracker.round(&nodes, None, &rules(config), clock::unix_seconds());
     let chosen = findings.new_primary.flatten();
-    let Some((primary, primary_answer)) = answers.iter().find(|(backend, _)| Some(backend.id) == chosen)
-    else {
-        return problems;
-    };
-    for (rival, _) in primaries.iter().filter(|(backend, _)| backend.id != primary.id) {
-        let (id, text) = (rival.id, "the server is a second primary: its data differs from node");
-        let fix = format!(
-            "stop the server and rebuild it as a standby of {}:{}, with pg_rewind, or with: bctl nodes detach {id} && bctl nodes recovery {id}",
-            primary.hostname, primary.port
-        );
-        problems.push(Problem::of_node(id, format!("{text} {}", primary.id), fix));
+    let primary = backends.iter().find(|backend| Some(backend.id) == chosen);
+    let is_recorded = instance.record.primary_node(&nodes).is_some();
+    let mut problems = Vec::new();
+    for (backend, (id, probe)) in backends.iter().zip(&findings.probes) {
+        let astray =
+            findings.events.iter().find(|it| it.kind == EventKind::Replication && it.node == Some(*id));
+        let is_rival = probe.pg_role == PgRole::Primary && probe.diverged && primary.is_some();
+        problems.extend(match (primary, astray) {
+            _ if probe.standing == Standing::Foreign => Some(foreign_server(launch, backend)),
+            _ if probe.standing.needs_rebuild() || is_rival => {
+                Some(diverged(backend, probe, primary, is_recorded))
+            }
+            (Some(primary), Some(event)) => Some(not_following(backend, primary, &event.reason)),
+            (Some(_), None) => delayed(config, backend, probe).or_else(|| left_down(*id, probe, instance)),
+            (None, _) => None,
+        });
     }
-    for event in findings.events.iter().filter(|event| event.kind == EventKind::Replication) {
-        if let Some(backend) = backends.iter().find(|backend| Some(backend.id) == event.node) {
-            problems.push(not_following(backend, primary, &event.reason));
-        }
+    // A server that refuses the logins of this check may be a working primary.
+    let are_roles_known = facts.iter().all(|server| server.answer.is_some() || server.failure.is_some());
+    if let Some(refusal) = &instance.refusal {
+        problems.push(refused_failover(&refusal.reason, refusal.candidate));
+    } else if chosen.is_none() && are_roles_known {
+        problems.extend(no_primary(config, &nodes, instance));
     }
-    problems.extend(unknown_names(launch, &answers, primary.id, primary_answer));
+    if let Some((primary, answer)) = answers.iter().find(|(backend, _)| Some(backend.id) == chosen) {
+        problems.extend(unknown_names(launch, &answers, primary.id, answer));
+    }
     problems
 }
 
-fn answer(node: &CheckedNode) -> Option<&Answer> {
-    match &node.reply {
-        Reply::Answered(answer) => Some(answer),
-        _ => None,
+/// Returns the standbys whose delay would be a problem if it lasted.
+pub(super) fn far_behind(config: &Config, facts: &[ServerFacts]) -> Vec<NodeId> {
+    let position = |server: &ServerFacts, in_recovery| {
+        server.answer.as_ref().filter(|it| it.in_recovery == in_recovery)?.lsn
+    };
+    let written = facts.iter().filter_map(|server| position(server, false)).max().unwrap_or(0);
+    let is_behind = |replayed| written.saturating_sub(replayed) > max_delay(config);
+    facts
+        .iter()
+        .filter(|server| position(server, true).is_some_and(is_behind))
+        .map(|server| server.node)
+        .collect()
+}
+
+fn max_delay(config: &Config) -> u64 {
+    match config.delay_limits() {
+        (0, _) => MAX_DELAY_BYTES,
+        (bytes, _) => bytes.min(MAX_DELAY_BYTES),
     }
 }
 
@@ -74,46 +97,101 @@ fn checked_node(backend: &Backend, facts: &[ServerFacts]) -> CheckedNode {
     CheckedNode { backend: backend.clone(), status: NodeStatus::Up, reply }
 }
 
-fn rules() -> Rules {
+fn rules(config: &Config) -> Rules {
     Rules {
         has_roles: true,
         log_standby_delay: LogStandbyDelay::None,
         delay_threshold: 0,
         delay_threshold_micros: 0,
         detach_false_primary: false,
-        is_sole_promoter: false,
+        is_sole_promoter: Policy::configured(config).is_sole_promoter,
         leadership: Leadership::Unmanaged,
         external_delays: None,
     }
 }
 
-/// Servers with the data of another cluster.
-fn foreign_servers(launch: &Launch, facts: &[ServerFacts], backends: &[Backend]) -> Vec<Problem> {
-    let ids: Vec<(NodeId, &str)> =
-        facts.iter().filter_map(|server| Some((server.node, server.system_id.as_deref()?))).collect();
-    let count = |id: &str| ids.iter().filter(|(_, other)| *other == id).count();
-    let Some((_, usual)) = ids.iter().max_by_key(|(node, id)| (count(id), std::cmp::Reverse(*node))) else {
-        return Vec::new();
-    };
-    let foreign = ids.iter().filter(|(_, id)| id != usual);
-    foreign
-        .filter_map(|(node, _)| {
-            let backend = backends.iter().find(|backend| backend.id == *node)?;
-            let text = format!("the server {}:{} has the data of another cluster", backend.hostname, backend.port);
-            let conf = launch.config_path.display();
-            let fix = format!("correct backend_hostname{node} and backend_port{node} in {conf}, or rebuild the server with pg_basebackup");
-            Some(Problem::of_node(*node, text, fix))
-        })
-        .collect()
+fn foreign_server(launch: &Launch, backend: &Backend) -> Problem {
+    let (id, conf) = (backend.id, launch.config_path.display());
+    let text = format!("the server {}:{} {}", backend.hostname, backend.port, Standing::Foreign.describe());
+    let fix = format!(
+        "correct backend_hostname{id} and backend_port{id} in {conf}, or rebuild the server with pg_basebackup"
+    );
+    Problem::of_node(id, text, fix)
 }
 
-/// All servers are standbys: the one with the most WAL should be promoted.
-fn no_primary(answers: &[(&Backend, &Answer)]) -> Option<Problem> {
-    let (best, _) =
-        answers.iter().max_by_key(|(backend, answer)| (answer.lsn, std::cmp::Reverse(backend.id)))?;
-    let text =
-        format!("there is no primary: all servers are in recovery. Node {} has the newest data", best.id);
-    Some(Problem::new(text, format!("promote it: {}", psql(best, "SELECT pg_promote()"))))
+/// A server that must be rebuilt. `is_recorded`: it is known which server has got the writes of the clients.
+fn diverged(backend: &Backend, probe: &Probe, primary: Option<&Backend>, is_recorded: bool) -> Problem {
+    let (id, why) = (backend.id, probe.standing.describe());
+    let Some(primary) = primary else {
+        let fix = "keep its data until there is a primary again, then repeat this check";
+        return Problem::of_node(id, format!("the server {why}"), fix);
+    };
+    let text = match probe.pg_role {
+        PgRole::Primary => {
+            format!("the server is a second primary: its data differs from node {}", primary.id)
+        }
+        _ => format!("the server {why}"),
+    };
+    let caution = match is_recorded {
+        true => String::new(),
+        false => format!(
+            "no primary is recorded in work_dir, so make sure that node {} has the right data; then ",
+            primary.id
+        ),
+    };
+    let commands = rebuild_commands(backend, primary);
+    Problem::of_node(
+        id,
+        text,
+        format!("{caution}rebuild it as a standby, on {}: {commands}", backend.hostname),
+    )
+}
+
+fn delayed(config: &Config, backend: &Backend, probe: &Probe) -> Option<Problem> {
+    let bytes = probe.lag_bytes.filter(|bytes| *bytes > max_delay(config))?;
+    let text = format!("the standby is {:.1} MB behind the primary", bytes as f64 / 1e6);
+    let resume = psql(backend, "SELECT pg_wal_replay_resume()");
+    let fix = format!("check its long queries, its disk and its network; if its replay is paused: {resume}");
+    Some(Problem::of_node(backend.id, text, fix))
+}
+
+fn left_down(id: NodeId, probe: &Probe, instance: &Instance) -> Option<Problem> {
+    let state = if instance.status.detached.contains(&id) { "detached" } else { "down" };
+    let text = format!("the server works, but is not used: the node is {state}");
+    (probe.pg_role != PgRole::Unknown && instance.status.down.contains(&id))
+        .then(|| Problem::of_node(id, text, format!("bctl nodes attach {id}")))
+}
+
+fn refused_failover(reason: &str, candidate: Option<NodeId>) -> Problem {
+    let accept = candidate.map(|node| format!("; or accept the loss: {}", Refusal::command(node)));
+    let fix = format!("start the missing servers, or repair the network{}", accept.unwrap_or_default());
+    Problem::new(format!("there is no primary, and no standby is promoted: {reason}"), fix)
+}
+
+/// Tells what a failover would do now.
+fn no_primary(config: &Config, nodes: &[CheckedNode], instance: &Instance) -> Option<Problem> {
+    let (record, detached, policy) =
+        (&instance.record, &instance.status.detached, Policy::configured(config));
+    let election =
+        Election { nodes, record, policy, detached, preferred: None, abandoned: &[], is_final: false };
+    let by_sql = config.failover_by_sql && !config.has_external_manager();
+    let best = match election.decide() {
+        Err(refusal) if by_sql => return Some(refused_failover(&refusal.explain(), refusal.candidate)),
+        Err(refusal) => refusal.candidate?,
+        Ok(Successor::Running(node) | Successor::Elected { node, .. }) => node,
+    };
+    let fix = match () {
+        () if by_sql => {
+            "start pgbalancer: it promotes a standby, unless one still reaches the primary".to_owned()
+        }
+        // A server without an answer may be a primary, and has its own problem.
+        () if nodes.iter().any(|node| node.answer().is_none()) => return None,
+        () => format!(
+            "promote it: {}",
+            psql(&nodes.iter().find(|node| node.id() == best)?.backend, "SELECT pg_promote()")
+        ),
+    };
+    Some(Problem::new(format!("there is no primary. Node {best} has the newest data"), fix))
 }
 
 fn wrong_flags(launch: &Launch, answers: &[(&Backend, &Answer)], has_primary: bool) -> Vec<Problem> {

@@ -6,7 +6,7 @@ use super::Problem;
 use super::logins::{Account, Accounts, quote};
 use crate::auth::server_login::LoginError;
 use crate::cluster::probe::Answer;
-use crate::cluster::probe::query::query_node;
+use crate::cluster::probe::query::query_node_with_history;
 use crate::config::{Backend, Config, PoolMode};
 use crate::pgclient::client::{Client, ClientError, Target};
 use crate::sql::quote_literal;
@@ -71,8 +71,6 @@ pub(super) struct ServerFacts {
     /// Connections that only superusers or certain roles get.
     pub(super) reserved_connections: u64,
     pub(super) pending_restart: Vec<String>,
-    /// Identifies the cluster that the server belongs to.
-    pub(super) system_id: Option<String>,
     /// Validity of the server's certificate, if the connection uses TLS.
     pub(super) certificate: Option<Validity>,
 }
@@ -173,7 +171,7 @@ impl ServerFacts {
     /// Reads all facts. What the user may not see stays unknown.
     fn read(&mut self, client: &mut Client, users: &[&str]) {
         self.certificate = client.server_certificate();
-        self.answer = query_node(client, STEP_TIMEOUT).ok();
+        self.answer = query_node_with_history(client, STEP_TIMEOUT).ok();
         let mut rows = |sql: &str| client.rows(sql, STEP_TIMEOUT).unwrap_or_default();
         for row in rows(
             "SELECT name, setting FROM pg_catalog.pg_settings WHERE name IN ('max_connections', \
@@ -188,8 +186,6 @@ impl ServerFacts {
         }
         let pending = rows("SELECT name FROM pg_catalog.pg_settings WHERE pending_restart ORDER BY name");
         self.pending_restart = pending.into_iter().flatten().flatten().collect();
-        let system_id = rows("SELECT system_identifier FROM pg_catalog.pg_control_system()");
-        self.system_id = system_id.into_iter().flatten().flatten().next();
         let names: Vec<String> = users.iter().map(|user| quote_literal(user)).collect();
         let sql = format!(
             "SELECT rolname, rolcanlogin, coalesce(rolvaliduntil < pg_catalog.now(), false), rolsuper OR \

@@ -102,6 +102,15 @@ pub fn query_node(client: &mut Client, limit: Duration) -> Result<Answer, Client
     })
 }
 
+/// As [`query_node`], with [`Answer::history`], which gets a `limit` of its own.
+pub fn query_node_with_history(client: &mut Client, limit: Duration) -> Result<Answer, ClientError> {
+    let mut answer = query_node(client, limit)?;
+    if let Some(branch) = answer.branch() {
+        answer.history = query_history(client, branch.timeline, limit)?;
+    }
+    Ok(answer)
+}
+
 /// Returns the ancestors of a timeline; `None` if the login may not read the file, which needs a superuser.
 pub fn query_history(
     client: &mut Client,

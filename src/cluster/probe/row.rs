@@ -26,6 +26,7 @@ pub(super) fn probe(
     let state = if diverged && role(node) == PgRole::Standby { NOT_FOLLOWING } else { delay.state };
     Probe {
         pg_status,
+        has_timed_out: node.reply == Reply::TimedOut,
         pg_role: role(node),
         lag_bytes: delay.bytes,
         lag_micros: delay.micros,

@@ -128,6 +128,17 @@ pub struct Refusal {
 }
 
 impl Refusal {
+    /// Returns the obstacle and the estimated loss as text.
+    pub fn explain(&self) -> String {
+        let obstacle = &self.obstacle;
+        match self.candidate.zip(self.loss) {
+            Some((node, loss)) => {
+                format!("{obstacle}; at the last observation of the primary, node {node} lacks {loss}")
+            }
+            None => obstacle.to_string(),
+        }
+    }
+
     /// Returns the command that accepts the loss.
     pub fn command(node: NodeId) -> String {
         format!("bctl nodes promote {node} --accept-loss")
@@ -136,11 +147,8 @@ impl Refusal {
 
 impl Display for Refusal {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.obstacle)?;
+        f.write_str(&self.explain())?;
         let Some(node) = self.candidate else { return Ok(()) };
-        if let Some(loss) = self.loss {
-            write!(f, "; at the last observation of the primary, node {node} lacks {loss}")?;
-        }
         write!(f, "; to accept the loss, run: {}", Refusal::command(node))
     }
 }

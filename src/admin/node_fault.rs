@@ -1,0 +1,94 @@
+//! Faults of a server that the status of its node does not show. All reports take them from here.
+
+use crate::shm::{NodeRow, PgRole, PgStatus, Segment, Standing};
+use crate::types::NodeId;
+
+/// The most serious fault of a server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NodeFault {
+    /// Its data does not fit that of the primary.
+    Diverged(Standing),
+    /// It accepts writes, but another node or none is the primary.
+    FalsePrimary,
+    /// Its host is silent, or the replication check gets no answer.
+    NoAnswer,
+    /// It is a standby that gets no WAL from the primary.
+    NotFollowing,
+    /// Its writes do not complete.
+    DiskStalled,
+    /// Statements fail with 53100.
+    DiskFull,
+}
+
+impl NodeFault {
+    /// Returns the fault of a node. One that is not in use has a fault only if it must be rebuilt.
+    pub(super) fn find(segment: &Segment, id: NodeId, row: &NodeRow) -> Option<NodeFault> {
+        let probe = &row.probe;
+        let is_silent = segment.is_suspect(id) || probe.has_timed_out || probe.pg_status == PgStatus::Down;
+        Some(match () {
+            () if probe.standing.needs_rebuild() => NodeFault::Diverged(probe.standing),
+            () if !row.status.is_used() => return None,
+            () if is_silent => NodeFault::NoAnswer,
+            () if probe.diverged && probe.pg_role == PgRole::Primary => NodeFault::FalsePrimary,
+            () if probe.diverged => NodeFault::NotFollowing,
+            () if probe.is_stalled => NodeFault::DiskStalled,
+            () if segment.has_full_disk(id) => NodeFault::DiskFull,
+            () => return None,
+        })
+    }
+
+    /// Returns the name that reports show as the state of the node.
+    pub fn name(self) -> &'static str {
+        match self {
+            NodeFault::Diverged(_) | NodeFault::FalsePrimary => "diverged",
+            NodeFault::NoAnswer => "no_answer",
+            NodeFault::NotFollowing => "not_following",
+            NodeFault::DiskStalled => "disk_stalled",
+            NodeFault::DiskFull => "disk_full",
+        }
+    }
+
+    /// Returns a description, worded to follow "node N".
+    pub fn describe(self) -> &'static str {
+        match self {
+            NodeFault::Diverged(standing) => standing.describe(),
+            NodeFault::FalsePrimary => "accepts writes, but is not the primary",
+            NodeFault::NoAnswer => "does not answer",
+            NodeFault::NotFollowing => "does not follow the primary",
+            NodeFault::DiskStalled => "has a disk that completes no writes",
+            NodeFault::DiskFull => "has reported a full disk within the last minute",
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::{config, context, segment};
+    use super::super::{nodes, overview};
+    use super::*;
+    use crate::shm::Probe;
+
+    #[test]
+    fn node_with_a_fault_is_not_healthy() {
+        let (segment, config) = (segment(1), config(""));
+        let context = context(&segment, &config);
+        let shown = || (nodes(&context)[1].state, overview(&context).healthy_nodes);
+        let good = segment.node(1).probe;
+        for (probe, state) in [
+            (Probe { standing: Standing::Foreign, ..good }, "diverged"),
+            (Probe { diverged: true, pg_role: PgRole::Primary, ..good }, "diverged"),
+            (Probe { diverged: true, ..good }, "not_following"),
+            (Probe { has_timed_out: true, ..good }, "no_answer"),
+            (Probe { is_stalled: true, ..good }, "disk_stalled"),
+        ] {
+            segment.set_probe(1, probe);
+            assert_eq!(shown(), (state, 1));
+        }
+        segment.set_probe(1, good);
+        assert_eq!(shown(), ("waiting", 2));
+        segment.note_full_disk(1);
+        assert_eq!(shown(), ("disk_full", 1));
+        segment.set_suspect(1, true);
+        assert_eq!(shown(), ("no_answer", 1));
+    }
+}

@@ -1,0 +1,79 @@
+//! The knowledge of pgbalancer itself: its files in `work_dir`, and the reports of a running instance.
+
+use std::io::ErrorKind;
+
+use serde::Deserialize;
+
+use super::Problem;
+use crate::admin::NodeFault;
+use crate::cluster::probe::succession::Record;
+use crate::cluster::status_file::{self, SavedStatus};
+use crate::config::Config;
+use crate::supervisor::Launch;
+use crate::types::NodeId;
+
+/// Parts of the REST API's responses, with facts that one query of the servers cannot show.
+#[derive(Debug, Default)]
+pub(in crate::cli) struct LiveReports {
+    pub(in crate::cli) nodes: Vec<LiveNode>,
+    pub(in crate::cli) refusal: Option<LiveRefusal>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(in crate::cli) struct LiveNode {
+    id: NodeId,
+    host: String,
+    port: u16,
+    state: String,
+}
+
+#[derive(Debug, Deserialize)]
+pub(in crate::cli) struct LiveRefusal {
+    pub(super) reason: String,
+    pub(super) candidate: Option<NodeId>,
+}
+
+/// State of the pgbalancer that uses the configuration; empty if it has never run.
+#[derive(Debug, Default)]
+pub(super) struct Instance {
+    pub(super) record: Record,
+    pub(super) status: SavedStatus,
+    pub(super) refusal: Option<LiveRefusal>,
+}
+
+impl Instance {
+    /// Reads the state, and returns it with the problems that it shows by itself.
+    pub(super) fn read(launch: &Launch, config: &Config, live: LiveReports) -> (Instance, Vec<Problem>) {
+        let (mut instance, mut problems) = (Instance::default(), Vec::new());
+        let unreadable =
+            |text| Problem::new(text, "run this check as the user of pgbalancer, or repair the file");
+        let directory = launch.working_path(&config.work_dir);
+        match Record::load(&directory.join(Record::FILE_NAME)) {
+            // The record is not kept up to date while another program names the primary.
+            Ok(_) if config.has_external_manager() => {}
+            Ok(record) => instance.record = record,
+            Err(text) => problems.push(unreadable(text)),
+        }
+        let path = directory.join(status_file::NAME);
+        match std::fs::read(&path) {
+            Ok(bytes) => instance.status = status_file::read(&bytes),
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            Err(error) => problems.push(unreadable(format!("could not read {}: {error}", path.display()))),
+        }
+        // The instance that has answered may serve another cluster.
+        let backends = config.backends();
+        let configured = backends.iter().map(|backend| (backend.id, &backend.hostname, backend.port));
+        if configured.eq(live.nodes.iter().map(|node| (node.id, &node.host, node.port))) {
+            instance.refusal = live.refusal;
+            problems.extend(live.nodes.iter().filter_map(disk_problem));
+        }
+        (instance, problems)
+    }
+}
+
+fn disk_problem(node: &LiveNode) -> Option<Problem> {
+    let fault =
+        [NodeFault::DiskStalled, NodeFault::DiskFull].into_iter().find(|it| it.name() == node.state)?;
+    let fix = format!("repair the disk on {}, or stop the server, so that another one takes over", node.host);
+    Some(Problem::of_node(node.id, format!("the server {}", fault.describe()), fix))
+}
