@@ -62,11 +62,15 @@ impl Client {
 
     /// Opens a connection without sending anything.
     pub(crate) fn open(target: &ConnectTarget) -> Client {
-        let stream = TcpStream::connect((target.host.as_str(), target.port)).expect("a listening server");
+        Client::try_open(target).expect("a listening server")
+    }
+
+    pub(super) fn try_open(target: &ConnectTarget) -> io::Result<Client> {
+        let stream = TcpStream::connect((target.host.as_str(), target.port))?;
         stream.set_read_timeout(Some(wait::LIMIT)).unwrap();
         stream.set_write_timeout(Some(wait::LIMIT)).unwrap();
         stream.set_nodelay(true).unwrap();
-        Client {
+        Ok(Client {
             stream,
             out: Vec::new(),
             port: target.port,
@@ -74,7 +78,7 @@ impl Client {
             key: Vec::new(),
             parameters: BTreeMap::new(),
             greeting: Vec::new(),
-        }
+        })
     }
 
     fn log_in(&mut self) -> Result<(), Report> {

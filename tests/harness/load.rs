@@ -6,8 +6,12 @@ use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use super::client::PROTOCOL_3_0;
 use super::message::{Reply, Report};
 use super::{Client, ConnectTarget};
+
+/// Pause after a refused connection, while the program restarts.
+const RECONNECT_PAUSE: Duration = Duration::from_millis(20);
 
 /// Results of all clients. Times are relative to the start.
 #[derive(Default, Debug)]
@@ -105,6 +109,12 @@ impl Drop for Load {
     }
 }
 
+fn connect(target: &ConnectTarget) -> Result<Client, WorkError> {
+    let mut client = Client::try_open(target).inspect_err(|_| thread::sleep(RECONNECT_PAUSE))?;
+    client.send_startup(target, PROTOCOL_3_0, &[]).map_err(WorkError::ErrorResponse)?;
+    Ok(client)
+}
+
 fn run_client(
     target: &ConnectTarget,
     stop: &AtomicBool,
@@ -117,13 +127,13 @@ fn run_client(
         if stop.load(Ordering::Relaxed) {
             return;
         }
-        let result = match client.take().map_or_else(|| Client::try_connect(target, &[]), Ok) {
+        let result = match client.take().map_or_else(|| connect(target), Ok) {
             Ok(mut connected) => {
                 let result = work(&mut connected, round);
                 client = (!matches!(result, Err(WorkError::ConnectionLost(_)))).then_some(connected);
                 result
             }
-            Err(report) => Err(WorkError::ErrorResponse(report)),
+            Err(error) => Err(error),
         };
         let at = started.elapsed();
         let mut results = results.lock().unwrap();

@@ -3,6 +3,8 @@
 use std::process::Command;
 use std::time::Duration;
 
+use pgbalancer::shm::Standing;
+
 use crate::harness::history::LEDGER;
 use crate::harness::{Client, process, tools, wait};
 use crate::hosts::safe_failover::{ANY_ONE, Trial};
@@ -75,16 +77,18 @@ fn run_sequence(seed: u64) {
     // Until the last failover has ended, the primary may be one that is about to be replaced.
     wait::hold(Duration::from_secs(8));
     let primary = trial.wait_primary();
-    let is_reported = |node: usize| {
-        let is_about_it =
-            |line: &str| line.contains(&format!("node {node} ")) && line.ends_with("it is not used");
-        trial.balancer.log().lines().any(is_about_it)
+    let fault = |node: usize| {
+        let report: serde_json::Value =
+            serde_json::from_str(&trial.bctl(&format!("-j nodes {node}"))).unwrap();
+        report["fault"].as_str().unwrap().to_owned()
     };
-    let is_settled = |node: usize| match trial.ask(node, "SELECT pg_is_in_recovery()").as_deref() {
-        Some("f") => {
-            is_reported(node) && trial.ask(node, "SHOW transaction_read_only").as_deref() == Some("on")
-        }
-        _ => is_reported(node) || trial.ask(node, "SELECT status FROM pg_stat_wal_receiver").is_some(),
+    let is_replaced = |node: usize| fault(node) == Standing::Superseded.describe();
+    // A promotion that was given up can still take place when the host returns.
+    let has_diverged = |node: usize| fault(node) == Standing::Diverged.describe();
+    let is_reported = |node: usize| is_replaced(node) || has_diverged(node);
+    let is_settled = |node: usize| match is_replaced(node) {
+        true => trial.ask(node, "SHOW transaction_read_only").as_deref() == Some("on"),
+        false => has_diverged(node) || trial.ask(node, "SELECT status FROM pg_stat_wal_receiver").is_some(),
     };
     wait::until_true("standbys that follow", || (0..3).filter(|node| *node != primary).all(is_settled));
     // After two failovers, no standby may be left to confirm commits.
