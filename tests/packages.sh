@@ -90,8 +90,6 @@ serves() {
 
 ARCH=$(dpkg --print-architecture)
 VERSIONS=(1.0.0 1.0.1)
-# Fast compression.
-export DPKG_DEB_COMPRESSOR_TYPE=gzip DPKG_DEB_COMPRESSOR_LEVEL=1
 mkdir -p "$PACKAGES"
 rm -f "$PACKAGES"/pgbalancer*
 for version in "${VERSIONS[@]}"; do
