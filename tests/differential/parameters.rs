@@ -179,6 +179,8 @@ const NEW: &[(&str, &[&str])] = &[
             "read_after_write",
             "failover_by_sql",
             "server_restart_command",
+            "failover_max_loss_bytes",
+            "failover_max_loss_time",
             "failover_session_policy",
             "failover_wait_timeout",
             "max_pause_duration",

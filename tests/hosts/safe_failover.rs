@@ -1,5 +1,6 @@
 //! Failover by SQL on separate hosts: no acknowledged commit is lost without the consent of an operator.
 
+use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 use std::time::Duration;
 
@@ -45,7 +46,9 @@ impl Trial {
         }
         cluster.prepare("postgres", LEDGER);
         let mut balancer = Balancer::prepare(Program::under_test(), change(conf));
-        process::write(&balancer.dir.path().join(pcp::CONF.0), pcp::CONF.1);
+        let passwords = balancer.dir.path().join(pcp::CONF.0);
+        process::write(&passwords, pcp::CONF.1);
+        std::fs::set_permissions(passwords, PermissionsExt::from_mode(0o600)).unwrap();
         balancer.start_on(&site.balancer_host);
         balancer.wait_roles();
         Trial { balancer, site }
