@@ -11,10 +11,11 @@ use crate::sql::{Kind, Name, ParseOutcome, ParsedQuery, Statement};
 const PRIMARY_FUNCTIONS: [&str; 4] =
     ["txid_current", "pg_current_xact_id", "pg_walfile_name", "pg_walfile_name_offset"];
 
-/// Functions that are not volatile but report on their session or node: they must run on the primary.
+/// Functions that report on their session or node: they must run on the primary, whatever their volatility.
 ///
 /// Functions that begin with `pg_stat_` are treated the same way.
-const NODE_FUNCTIONS: [&str; 3] = ["pg_backend_pid", "pg_listening_channels", "pg_my_temp_schema"];
+const NODE_FUNCTIONS: [&str; 4] =
+    ["pg_backend_pid", "pg_export_snapshot", "pg_listening_channels", "pg_my_temp_schema"];
 
 /// Obstacles to load balancing a statement, as far as the catalog is known.
 #[derive(Default)]
@@ -101,7 +102,7 @@ impl RoutingInput<'_> {
                     self.catalog.function(name),
                     Some(Volatility::ChangesSettings | Volatility::Unreadable)
                 )
-                || (statement.relations.is_empty()
+                || (statement.relations.iter().all(|relation| relation.name.starts_with("pg_"))
                     && (fails_on_standby(name) || &*name.name == "pg_is_in_recovery"))
         };
         statement.modifies

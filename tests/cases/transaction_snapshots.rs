@@ -196,3 +196,30 @@ fn quirks_balance_the_reads_of_each_isolation_level() {
     assert_eq!(fixture.cluster.node_of_port(&client.query_value(PORT)), 1);
     client.query("COMMIT").succeeded();
 }
+
+#[test]
+fn snapshot_is_exported_only_on_the_primary() {
+    in_each_mode("snapshot_export", |fixture, is_extended| {
+        let begin = READ_ONLY_BEGINS[0][0];
+        for export in [
+            "SELECT pg_export_snapshot()",
+            "SELECT pg_export_snapshot(), pg_is_in_recovery()",
+            "SELECT pg_export_snapshot(), pg_is_in_recovery(), (SELECT count(*) FROM pg_stat_wal_receiver)",
+        ] {
+            let mut client = fixture.client();
+            let mut attempt = || {
+                for sql in ["ROLLBACK", begin, COUNT] {
+                    run(&mut client, is_extended, sql).succeeded();
+                }
+                run(&mut client, is_extended, export)
+            };
+            assert_eq!(attempt().error_code(), "40001", "{export}");
+            let snapshot = attempt().succeeded().rows()[0][0].clone().unwrap();
+            fixture.cluster.prepare(&fixture.database, "INSERT INTO t VALUES (1)");
+            let mut reader = fixture.client();
+            reader.query(begin).succeeded();
+            reader.query(&format!("SET TRANSACTION SNAPSHOT '{snapshot}'")).succeeded();
+            assert_eq!(reader.query_value(COUNT), client.query_value(COUNT), "{export}");
+        }
+    });
+}

@@ -30,6 +30,8 @@ impl Session {
             return;
         }
         let keeps_snapshot = self.keeps_snapshot();
+        self.balance.avoids_standby_snapshots |=
+            keeps_snapshot && query.statements.iter().any(exports_snapshot);
         let takes_snapshot = |kind: &Kind| is_read(kind) || (keeps_snapshot && is_write(kind));
         let has_read = query.statements.iter().any(|statement| takes_snapshot(&statement.kind));
         if let Some(tx) = self.transaction.as_mut().filter(|_| has_read)
@@ -124,8 +126,14 @@ fn may_read_tables(statement: &Statement, catalog: &dyn Catalog) -> bool {
     };
     let only_reads = is_read(&statement.kind) && !statement.modifies && !statement.row_locks;
     matches!(statement.kind, Kind::Do | Kind::Call)
+        || exports_snapshot(statement)
         || only_reads
             && (statement.relations.iter().any(is_table) || statement.functions.iter().any(is_of_user))
+}
+
+/// True if other sessions will read with the snapshot of the statement. They can import it only on the write node.
+fn exports_snapshot(statement: &Statement) -> bool {
+    statement.functions.iter().any(|function| &*function.name == "pg_export_snapshot")
 }
 
 fn is_read(kind: &Kind) -> bool {
