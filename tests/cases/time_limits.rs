@@ -287,6 +287,66 @@ fn reload_changes_limits_of_open_sessions() {
     assert!(metrics.contains("canceling statement due to statement timeout (query_timeout)"), "{metrics}");
 }
 
+#[test]
+fn batch_without_sync_is_limited_and_frees_its_connection() {
+    let database = shared().database("no_sync");
+    shared().prepare(&database, "CREATE TABLE t (n int); CREATE TABLE locked (n int)");
+    let mut locker = Client::connect(&shared().target(0, &database));
+    locker.query("BEGIN; LOCK locked IN SHARE MODE").succeeded();
+    let insert = "INSERT INTO t VALUES (1), (2) RETURNING n";
+    // (limit, error, statement, rows to execute, with Flush)
+    for case @ (limit, code, sql, rows, flushes) in [
+        ("query_timeout", "57014", SLEEP, Some(0), true),
+        ("query_timeout", "57014", insert, Some(0), true),
+        ("query_timeout", "57014", insert, Some(1), true),
+        ("query_timeout", "57014", insert, Some(0), false),
+        ("query_timeout", "57014", "INSERT INTO locked VALUES (1)", None, true),
+        ("idle_transaction_timeout", "25P03", insert, Some(0), true),
+    ] {
+        let balancer = start(|conf| {
+            conf.set(&format!("{limit}_list"), "'user:postgres:500ms'").set("default_pool_size", "1")
+        });
+        let [mut client, mut other] = [(); 2].map(|()| Client::connect(&balancer.target(&database)));
+        client.parse("", sql).bind("", "", &[]);
+        if let Some(rows) = rows {
+            client.execute("", rows);
+        }
+        if flushes {
+            client.flush();
+        }
+        assert_eq!(client.send().read_until('E').error_code(), code, "{case:?}");
+        assert_eq!(other.query_value("SELECT 1"), "1", "{case:?}");
+        assert_eq!(client.execute("", 0).sync().send().read_until_ready().kinds(), "Z", "{case:?}");
+        assert_eq!(shared().on_primary(&database, "SELECT count(*) FROM t"), "0", "{case:?}");
+        assert_eq!(client.query_value("SELECT 1"), "1");
+    }
+}
+
+#[test]
+fn idle_limit_of_the_server_keeps_its_sqlstate() {
+    let database = shared().database("server_limit");
+    shared().prepare(&database, "CREATE TABLE t (n int)");
+    let balancer = start(super::fixture::reads_on_node_1);
+    let target = balancer.target(&database);
+    let mut client = Client::try_connect(&target, &[("idle_in_transaction_session_timeout", "1s")]).unwrap();
+    let (read, write) = ("SELECT n FROM t", "INSERT INTO t VALUES (1)");
+    for (first, node, next, status) in [(read, 1, read, 'E'), (write, 0, "COMMIT", 'I')] {
+        client.query("BEGIN").succeeded();
+        client.query(first).succeeded();
+        wait::until_equal("0".to_owned(), || active(&target, node));
+        assert_ended(&client.query(next), "25P03", status);
+        client.query("ROLLBACK").succeeded();
+    }
+    // Only the standby is idle here, not the client.
+    for sql in ["BEGIN", read, write, "SELECT pg_sleep(1.5)"] {
+        client.query(sql).succeeded();
+    }
+    assert_eq!(client.query("COMMIT").succeeded().tags(), ["COMMIT"]);
+    client.query("CREATE TEMP TABLE own (n int)").succeeded();
+    client.query("BEGIN; SELECT 1").succeeded();
+    assert_eq!(client.read().unwrap().report().code, "25P03", "a pinned session ends");
+}
+
 mod hosts {
     use super::*;
 

@@ -91,6 +91,7 @@ impl Session {
             return false;
         }
         let Some(at) = self.servers.links.iter().position(|link| link.node == node) else { return false };
+        let is_left_behind = lost.was_idle_in_transaction() && self.has_transaction_moved_from(node);
         let link = self.servers.links.remove(at);
         self.balance.fast_path = FastPath::Closed;
         self.result_cache.stop_recording();
@@ -114,7 +115,7 @@ impl Session {
         }
         if ctx.config.failover_session_policy == FailoverSessionPolicy::Disconnect && !lost.is_server_running
         {
-            self.fatal(ctx, "57P01", &message);
+            self.fatal(ctx, lost.session_end_code(), &message);
             return false;
         }
         if let Some(mut session) = self.replicated() {
@@ -124,7 +125,7 @@ impl Session {
         if link.was_primary
             && let Some(what) = lost_state(&self.state, &self.pipeline)
         {
-            self.fatal(ctx, "57P01", &format!("{message}; the session has lost {what}"));
+            self.fatal(ctx, lost.session_end_code(), &format!("{message}; the session has lost {what}"));
             return false;
         }
         self.forget_read_only_error(node);
@@ -133,16 +134,23 @@ impl Session {
         let is_transaction_lost = self.transaction.as_ref().is_some_and(|tx| tx.depends_on(node));
         let is_busy = queries > 0 || self.pipeline.batch_node == Some(node);
         // An aborted transaction cannot be lost again.
-        let is_open = is_busy || !self.is_aborted();
+        let is_open = is_busy || !(self.is_aborted() || is_left_behind);
         if is_open && (is_transaction_lost || (link.in_transaction && self.failed_on().is_none())) {
-            self.on_transaction_lost(ctx, node, queries, &message);
+            self.on_transaction_lost(ctx, node, queries, &message, &lost);
         } else if is_busy {
-            self.on_statements_lost(ctx, node, queries, &message, lost.is_terminated_by_admin());
+            self.on_statements_lost(ctx, node, queries, &message, &lost);
         }
         if self.input.streaming.to == Some(node) {
             self.input.streaming.to = None;
         }
         true
+    }
+
+    /// True if the transaction has only read on `node`, and continues on its write node. That one decides whether the
+    /// client is idle.
+    fn has_transaction_moved_from(&self, node: NodeId) -> bool {
+        self.transaction.as_ref().is_some_and(|tx| tx.write_node.is_some() && !tx.depends_on(node))
+            && !self.has_snapshot_on(Some(node))
     }
 
     fn report_shutdown(&self, ctx: &mut Ctx<'_>, node: NodeId, lost: &LostConnection) {
@@ -177,8 +185,12 @@ impl Session {
         node: NodeId,
         queries: usize,
         message: &str,
-        terminated_by_admin: bool,
+        lost: &LostConnection,
     ) {
+        if lost.timeout_code().is_some() {
+            // It would exceed the limit on the next node, too.
+            self.failover.replay_buffer.exclude_current_request();
+        }
         let is_open = self.pipeline.batch_node == Some(node);
         let count = queries + usize::from(is_open);
         let effects = self.failover.replay_buffer.effects(count);
@@ -195,7 +207,7 @@ impl Session {
                 "08007",
                 format!("{message}; whether the statement took effect is not known"),
             ),
-            false => ErrorReply::Local("08006", message.to_owned()),
+            false => ErrorReply::Local(lost.timeout_code().unwrap_or("08006"), message.to_owned()),
         };
         for at in 0..failed.min(queries) {
             let unknown = effects
@@ -213,7 +225,7 @@ impl Session {
                 // The message that is being streamed is replayed from its start.
                 self.input.streaming = Streaming { remaining: 0, to: None };
             }
-            self.replay_messages(ctx, node, messages, message, terminated_by_admin);
+            self.replay_messages(ctx, node, messages, message, lost.is_terminated_by_admin());
         }
     }
 
@@ -257,12 +269,20 @@ impl Session {
     }
 
     /// Handles a transaction that was open on the lost node. Nothing of it is replayed.
-    fn on_transaction_lost(&mut self, ctx: &mut Ctx<'_>, node: NodeId, queries: usize, message: &str) {
+    fn on_transaction_lost(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        queries: usize,
+        message: &str,
+        lost: &LostConnection,
+    ) {
         let is_open = self.pipeline.batch_node == Some(node);
         let is_busy = queries > 0 || is_open;
         let count = queries + usize::from(is_open);
         let end_effect = self.transaction_end_effect(count).filter(|_| is_busy);
-        let commits = end_effect == Some(StatementEffect::Commits);
+        let commits = end_effect == Some(StatementEffect::Commits) && !lost.was_idle_in_transaction();
+        let code = lost.timeout_code().unwrap_or("08006");
         let was_client_informed = self.failed_on().is_some();
         let mut errored = false;
         if is_busy {
@@ -275,10 +295,9 @@ impl Session {
             message.to_owned()
         };
         if let Some(tx) = &mut self.transaction {
-            tx.aborted =
-                Some(Box::new(Aborted::new("08006", message.clone(), is_busy || was_client_informed)));
+            tx.aborted = Some(Box::new(Aborted::new(code, message.clone(), is_busy || was_client_informed)));
         }
-        let code = if commits { "08007" } else { "08006" };
+        let code = if commits { "08007" } else { code };
         for at in 0..queries {
             if end_effect.is_some() && at + 1 == queries && !is_open {
                 self.end_uncertain_transaction(ctx, commits);

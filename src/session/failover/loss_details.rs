@@ -4,6 +4,9 @@ use std::collections::VecDeque;
 
 use crate::pool::{FatalError, OutstandingRequest, ServerConn};
 
+/// SQLSTATE of `idle_in_transaction_session_timeout`.
+const IDLE_IN_TRANSACTION: &str = "25P03";
+
 /// Data of a lost server connection.
 #[derive(Debug, Default)]
 pub struct LostConnection {
@@ -42,6 +45,21 @@ impl LostConnection {
 
     pub(in crate::session) fn text(&self) -> &str {
         self.fatal_error.as_ref().map_or(&self.reason, |error| &error.text)
+    }
+
+    /// Returns the SQLSTATE if the server has ended a transaction that exceeded one of its time limits.
+    pub(in crate::session) fn timeout_code(&self) -> Option<&'static str> {
+        [IDLE_IN_TRANSACTION, "25P04"].into_iter().find(|code| *code == self.code())
+    }
+
+    /// True after `idle_in_transaction_session_timeout`: the server has run none of the unanswered requests.
+    pub(in crate::session) fn was_idle_in_transaction(&self) -> bool {
+        self.code() == IDLE_IN_TRANSACTION
+    }
+
+    /// Returns the SQLSTATE for a session that ends with the connection.
+    pub(in crate::session) fn session_end_code(&self) -> &'static str {
+        self.timeout_code().unwrap_or(if self.code() == "57P05" { "57P05" } else { "57P01" })
     }
 
     /// True if an administrator has terminated the connection or shuts the server down.

@@ -52,6 +52,8 @@ impl TimeLimit {
 pub(in crate::session) struct Occupation {
     /// A statement is running.
     pub(in crate::session) statement: Option<Instant>,
+    /// A batch lacks its Sync, and none of its statements is being executed.
+    pub(in crate::session) batch: Option<Instant>,
     /// A transaction is open, also that of a single statement.
     pub(in crate::session) transaction: Option<Instant>,
     /// The client sends nothing in an open transaction.
@@ -62,7 +64,7 @@ impl Occupation {
     /// Returns the limit that ends first, and its end.
     pub(in crate::session) fn first_deadline(self, timeouts: &Timeouts) -> Option<(Instant, TimeLimit)> {
         let ends = [
-            (self.statement, timeouts.query, TimeLimit::Query),
+            (self.statement.or(self.batch), timeouts.query, TimeLimit::Query),
             (self.transaction, timeouts.transaction, TimeLimit::Transaction),
             (self.idle, timeouts.idle_transaction, TimeLimit::IdleTransaction),
         ];
@@ -89,8 +91,9 @@ mod tests {
             idle_transaction: Timeout::from_millis(idle),
             query_wait: Timeout::from_millis(1),
         };
-        let running = Occupation { statement: Some(at(10)), transaction: Some(start), idle: None };
-        let idle = Occupation { statement: None, transaction: Some(start), idle: Some(at(10)) };
+        let running =
+            Occupation { statement: Some(at(10)), batch: None, transaction: Some(start), idle: None };
+        let idle = Occupation { statement: None, batch: None, transaction: Some(start), idle: Some(at(10)) };
         for (occupation, timeouts, expected) in [
             (running, timeouts(50, 0, 5), Some((at(60), TimeLimit::Query))),
             (running, timeouts(50, 55, 5), Some((at(55), TimeLimit::Transaction))),

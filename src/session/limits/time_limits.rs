@@ -5,6 +5,7 @@
 //!   A commit that succeeds nevertheless is uncertain (`cancelled_commit`).
 //! * An idle transaction is rolled back at once. The client gets the error with its next statement; then the transaction
 //!   is an aborted one (`failover/aborted_transaction`).
+//! * A batch without its Sync is made to fail, and is then ended on its server, which frees the connection.
 //! * Replicated sessions end, as with PostgreSQL's own limits for transactions.
 
 use std::rc::Rc;
@@ -33,6 +34,9 @@ const RECHECK_INTERVAL: Duration = Duration::from_millis(25);
 
 /// SQLSTATE for the text that fails an incomplete batch.
 const SYNTAX_ERROR: &[u8] = b"42601";
+
+/// SQLSTATE of a statement that a cancel request has ended.
+const QUERY_CANCELED: &[u8] = b"57014";
 
 /// Time limits of a session, and the statement that has exceeded one.
 #[derive(Default)]
@@ -186,29 +190,31 @@ impl Session {
 
     fn occupation(&self, ctx: &Ctx<'_>) -> Occupation {
         let Some(progress) = &self.limits.progress else { return Occupation::default() };
-        // After an error, only the client can end its batch.
+        // After an error, the server skips the statements of the batch.
         let is_skipping = self.pipeline.batch_node.is_some() && self.pipeline.query_failed;
-        if !matches!(self.phase, SessionPhase::Active) || self.is_aborted() || is_skipping {
+        if !matches!(self.phase, SessionPhase::Active) || self.is_aborted() {
             return Occupation::default();
         }
         let is_running = self.pipeline.outstanding > 0
             || self.replication.is_running()
             || self.input.is_blocked && !self.is_waiting_for_cluster() && self.is_running_internal_query(ctx);
         let running = self.activity.timing.running_since();
-        let statement = running.or(is_running.then_some(progress.request_start));
+        let statement = running.or(is_running.then_some(progress.request_start)).filter(|_| !is_skipping);
         let transaction = match &self.transaction {
             Some(tx) => Some(tx.started),
             None if self.replication.status() != TxStatus::Idle => Some(progress.transaction_start),
             None if self.pipeline.batch_node.is_some() => Some(progress.transaction_start),
             None => statement,
         };
-        let is_idle = statement.is_none()
-            && self.status() != TxStatus::Idle
-            && self.pipeline.is_all_answered()
-            && self.input.bytes.is_empty();
+        let awaits_client = match self.pipeline.batch_node {
+            Some(_) => is_skipping || self.pipeline.batch_count.is_answered(),
+            None => self.status() != TxStatus::Idle,
+        };
+        let is_idle = statement.is_none() && awaits_client && self.input.bytes.is_empty();
         let last_end = self.activity.timing.last_end();
         let idle = last_end.map_or(self.input.last_active, |end| end.max(self.input.last_active));
-        Occupation { statement, transaction, idle: is_idle.then_some(idle) }
+        let batch = (self.pipeline.batch_node.is_some() && !self.input.is_blocked).then_some(idle);
+        Occupation { statement, batch, transaction, idle: is_idle.then_some(idle) }
     }
 
     /// True if a server works for a message of the client that was not sent yet.
@@ -228,10 +234,16 @@ impl Session {
             {
                 return;
             }
-            Some(cancelled) => cancelled.last_request = now,
+            Some(cancelled) => {
+                cancelled.last_request = now;
+                if let Some(node) = self.pipeline.batch_node.filter(|_| self.input.streaming.remaining == 0) {
+                    // The statement may have ended: without a Flush, the server holds its response back.
+                    self.is_batch_answered(ctx, node);
+                }
+            }
             None => {
                 self.report_time_limit(ctx, limit);
-                self.limits.set_cancelled(limit, b"57014", started, now);
+                self.limits.set_cancelled(limit, QUERY_CANCELED, started, now);
             }
         }
         if self.pipeline.is_all_answered() && !self.is_replicated() {
@@ -278,7 +290,11 @@ impl Session {
         self.pipeline.awaits_cancel = false;
         self.failover.replay_buffer.exclude_current_request();
         let is_busy = |slot: u32| ctx.pool.peek(slot).is_some_and(ServerConn::has_client_request);
-        let busy = self.servers.links.iter().filter(|link| is_busy(link.pool_slot));
+        let busy = self
+            .servers
+            .links
+            .iter()
+            .filter(|link| is_busy(link.pool_slot) || self.pipeline.batch_node == Some(link.node));
         let nodes: Vec<_> = busy.map(|link| link.node).collect();
         for node in nodes {
             self.drop_running_server(ctx, node, "it has ignored the cancel request after a timeout");
@@ -312,10 +328,25 @@ impl Session {
 
     /// Fails a transaction while the client has an incomplete batch: a Sync of pgbalancer would commit its first part.
     fn fail_open_batch(&mut self, ctx: &mut Ctx<'_>, limit: TimeLimit, node: NodeId) {
-        if self.limits.cancelled_mut().is_some() {
+        if self.input.streaming.remaining > 0 {
+            // No other message can be sent within that of the client.
+            self.report_time_limit(ctx, limit);
+            let (code, text) = limit.error();
+            return self.fatal(ctx, code, text);
+        }
+        if self.pipeline.query_failed {
+            // With outstanding requests, the error may be that of an earlier one.
+            if self.pipeline.outstanding == 0 {
+                self.end_batch(ctx, node);
+            }
             return;
         }
-        self.report_time_limit(ctx, limit);
+        match self.limits.cancelled_mut().map(|cancelled| (cancelled.expected_code, cancelled.started)) {
+            // The server has not reached the failing text: a Parse or Bind waits, for example for a lock.
+            Some((SYNTAX_ERROR, started)) => return self.cancel_statement(ctx, limit, started),
+            Some(_) => {}
+            None => self.report_time_limit(ctx, limit),
+        }
         self.limits.set_cancelled(limit, SYNTAX_ERROR, ctx.shared.now, ctx.shared.now);
         let Some(backend) = self.servers.backend(ctx, node) else { return };
         let mut out = Vec::new();
@@ -329,7 +360,9 @@ impl Session {
     /// Returns the error of the exceeded limit, if this error of a server comes from the cancel request.
     pub(in crate::session) fn time_limit_error(&mut self, error: &ErrorFields<'_>) -> Option<Rc<[u8]>> {
         let progress = self.limits.progress.as_mut()?;
-        let cancelled = progress.cancelled.take_if(|cancelled| cancelled.expected_code == error.code)?;
+        let cancelled = progress
+            .cancelled
+            .take_if(|cancelled| [cancelled.expected_code, QUERY_CANCELED].contains(&error.code))?;
         let (code, message) = cancelled.limit.error();
         let detail = format!("The limit is set by {} of pgbalancer.", cancelled.limit.parameter());
         let notice = Notice { severity: "ERROR", code, message, detail: Some(&detail), hint: None };

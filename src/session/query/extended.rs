@@ -541,11 +541,10 @@ impl Session {
     /// True if all messages of the batch are answered without an error; otherwise requests the responses.
     /// A server skips a simple query after an error in the batch, so its response is unknown before.
     pub(in crate::session) fn is_batch_answered(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> bool {
-        let BatchCount { sent, answered, flushed } = &mut self.pipeline.batch_count;
-        if answered >= sent && !self.pipeline.query_failed {
+        if self.pipeline.batch_count.is_answered() && !self.pipeline.query_failed {
             return true;
         }
-        if !std::mem::replace(flushed, true) {
+        if !std::mem::replace(&mut self.pipeline.batch_count.flushed, true) {
             let mut out = Vec::new();
             frontend::put_flush(&mut out);
             self.send_to_node(ctx, node, &out);
@@ -603,6 +602,11 @@ impl BatchCount {
     fn note_sent(&mut self) {
         self.sent += 1;
         self.flushed = false;
+    }
+
+    /// True if each message has its response.
+    pub(in crate::session) fn is_answered(&self) -> bool {
+        self.answered >= self.sent
     }
 
     /// Counts a response of the node that has the batch.

@@ -202,8 +202,7 @@ impl Session {
         if !ctx.config.shares_connections() {
             return;
         }
-        let may_share = !self.pipeline.skip_to_sync
-            && !self.is_replicated()
+        let may_share = !self.is_replicated()
             && !self.failover.replay_buffer.is_replaying()
             && self.pipeline.effects.is_empty()
             && self.is_default_state()
