@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use thiserror::Error;
 
+use super::settings::own_settings;
 use super::stream::{Stream, remaining};
 use crate::auth::pool_passwd::Secret;
 use crate::auth::scram::{self, SaltedKeys};
@@ -129,6 +130,8 @@ pub struct Client {
     input: Vec<u8>,
     /// `server_version` as reported by the server.
     version: String,
+    /// `own_settings` must be applied before the next query.
+    needs_settings: bool,
 }
 
 impl Client {
@@ -168,7 +171,8 @@ impl Client {
                 Some(wanted) => stream.negotiate_tls(&target.host, wanted, again, deadline)?,
                 None => stream,
             };
-            let mut client = Client { stream, input: Vec::new(), version: String::new() };
+            let mut client =
+                Client { stream, input: Vec::new(), version: String::new(), needs_settings: true };
             let logged_in = client.log_in(target, secret, deadline);
             Ok((client, logged_in))
         };
@@ -183,6 +187,12 @@ impl Client {
             other => (client, other),
         };
         logged_in.map(|()| client)
+    }
+
+    /// Sends no settings before the first query. For a peer that is a proxy: a SET would wait for its primary.
+    pub fn without_own_settings(mut self) -> Client {
+        self.needs_settings = false;
+        self
     }
 
     /// Validity of the server's certificate; `None` without TLS.
@@ -260,7 +270,24 @@ impl Client {
         })
     }
 
+    /// Overrides the settings of the role. The startup packet cannot do that, since the version is not known yet.
+    fn apply_settings(&mut self, deadline: Instant) -> Result<(), ClientError> {
+        let settings = own_settings(self.major_version());
+        let statements: Vec<String> =
+            settings.map(|(name, value)| format!("SET {name} = '{value}'")).collect();
+        self.send_query(&statements.join("; "), deadline)?;
+        match self.read_result(|client| client.message(deadline)) {
+            // The query may work without them.
+            Err(error) if error.is_connection_usable() => self.needs_settings = true,
+            result => drop(result?),
+        }
+        Ok(())
+    }
+
     fn send_query(&mut self, query: &str, deadline: Instant) -> Result<(), ClientError> {
+        if std::mem::take(&mut self.needs_settings) {
+            self.apply_settings(deadline)?;
+        }
         let mut out = Vec::new();
         frontend::put_query(&mut out, query.as_bytes());
         self.send(&out, deadline)
@@ -434,7 +461,7 @@ mod tests {
         backend::put_command_complete(&mut result, "SELECT 1");
         backend::put_ready(&mut result, TxStatus::Idle);
         with_server(vec![welcome(), refusal(true), result], |target| {
-            let mut client = Client::connect(target, None, LIMIT).unwrap();
+            let mut client = Client::connect(target, None, LIMIT).unwrap().without_own_settings();
             assert_eq!(client.major_version(), 15);
             let refused = client.rows("SELECT 1", LIMIT).unwrap_err();
             assert!(refused.is_connection_usable());

@@ -5,4 +5,5 @@
 pub mod auth_query;
 pub mod client;
 pub mod conninfo;
+pub mod settings;
 pub mod stream;

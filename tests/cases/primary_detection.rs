@@ -110,6 +110,20 @@ fn first_write_finds_primary_without_role_check() {
     }
 }
 
+#[test]
+fn replication_check_ignores_the_settings_of_its_role() {
+    let database = shared().database("check_role");
+    for setting in ["default_transaction_isolation = serializable", "role = alice"] {
+        shared().prepare("postgres", &format!("ALTER ROLE postgres IN DATABASE {database} SET {setting}"));
+    }
+    let conf = Conf::of(shared()).set("sr_check_database", &format!("'{database}'"));
+    let balancer = Balancer::start(conf);
+    let mut client = Client::connect(&balancer.target("postgres"));
+    wait::until_true("the roles", || {
+        client.query("SHOW POOL_NODES").column("pg_role") == ["primary", "standby", "standby"]
+    });
+}
+
 mod hosts {
     use super::*;
 

@@ -141,6 +141,7 @@ impl MemberChecker {
     fn run_query(&self) -> Result<(), ClientError> {
         let limits = Limits { connect: ANSWER_TIMEOUT, whole: ANSWER_TIMEOUT };
         Client::connect(&self.target, self.secret.as_ref(), limits)?
+            .without_own_settings()
             .rows(&self.query, ANSWER_TIMEOUT)
             .map(drop)
     }

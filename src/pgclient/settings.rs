@@ -1,0 +1,29 @@
+//! Settings of pgbalancer's own connections. They override those of the role and of the database.
+
+/// First major version that has the parameter, its name and its value.
+///
+/// `search_path` stays, because `auth_query` may depend on it.
+const SETTINGS: [(u32, &str, &str); 13] = [
+    (0, "statement_timeout", "0"),
+    (17, "transaction_timeout", "0"),
+    (14, "idle_session_timeout", "0"),
+    (0, "idle_in_transaction_session_timeout", "0"),
+    (0, "lock_timeout", "0"),
+    // A standby rejects all queries at SERIALIZABLE.
+    (0, "default_transaction_isolation", "read committed"),
+    (0, "role", "none"),
+    (0, "exit_on_error", "off"),
+    (0, "standard_conforming_strings", "on"),
+    (0, "DateStyle", "ISO"),
+    (0, "IntervalStyle", "postgres"),
+    (0, "extra_float_digits", "1"),
+    (0, "bytea_output", "hex"),
+];
+
+/// Returns names and values for a server with this major version.
+pub fn own_settings(major_version: u32) -> impl Iterator<Item = (&'static str, &'static str)> {
+    SETTINGS
+        .into_iter()
+        .filter(move |(since, ..)| *since <= major_version)
+        .map(|(_, name, value)| (name, value))
+}
