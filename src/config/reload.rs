@@ -7,9 +7,8 @@ use super::param::{Change, Param};
 use super::table::PARAMETERS;
 use super::{Config, InvalidConfig, Note, show};
 
-/// Parameters that stay as long as the backend is configured, as its connections and its status belong to that
-/// server. A discovered server is identified by its name, so its address may change.
-const FIXED_IN_USE: [&str; 3] = ["backend_hostname", "backend_port", "backend_data_directory"];
+/// Parameters that name the server of a node.
+const SERVER_PARAMETERS: [&str; 3] = ["backend_hostname", "backend_port", "backend_data_directory"];
 
 /// Result of a reload.
 #[derive(Debug)]
@@ -49,11 +48,12 @@ fn merge(running: &Config, loaded: Loaded) -> Reloaded {
 fn changes(running: &Config, new: &Config) -> Vec<(&'static Param, Option<usize>, bool)> {
     let ids = |config: &Config| config.backends().iter().map(|backend| backend.id).collect::<Vec<_>>();
     let (used, wanted) = (ids(running), ids(new));
-    // Without any backend, no client could connect.
-    let is_kept = |id: &usize| used.contains(id) && (wanted.contains(id) || wanted.is_empty());
+    // Without any backend, no client could connect. Replicated sessions cannot move to another server.
+    let replicates = running.backend_clustering_mode.replicates();
+    let is_kept = |id: &usize| used.contains(id) && (replicates && wanted.contains(id) || wanted.is_empty());
     let with_effect = |(param, id): (&'static Param, Option<usize>)| {
         let bound = !new.has_external_manager()
-            && FIXED_IN_USE.contains(&param.name)
+            && SERVER_PARAMETERS.contains(&param.name)
             && id.as_ref().is_some_and(is_kept);
         (param, id, bound || param.change == Change::Init)
     };
@@ -146,16 +146,16 @@ mod tests {
              backend_hostname2 = 'c'\nbackend_port2 = 5432\nssl = on\nmax_pool = 4\n",
         );
         let result = merge(&running, new);
-        assert_eq!(
-            result.needs_restart,
-            ["port", "backend_hostname0", "backend_port0", "backend_data_directory0", "ssl"]
-        );
+        assert_eq!(result.needs_restart, ["port", "ssl"]);
         assert_eq!(
             result.changed,
             [
+                "backend_hostname0",
                 "backend_hostname2",
+                "backend_port0",
                 "backend_port2",
                 "backend_weight0",
+                "backend_data_directory0",
                 "log_connections",
                 "health_check_period",
                 "health_check_period1"
@@ -169,8 +169,15 @@ mod tests {
         );
         let backends = config.backends();
         assert_eq!(backends.len(), 3);
-        assert_eq!((backends[0].hostname.as_str(), backends[0].port, backends[0].weight), ("a", 5432, 3.0));
+        assert_eq!((backends[0].hostname.as_str(), backends[0].port, backends[0].weight), ("z", 5433, 3.0));
         assert_eq!(backends[2].hostname, "c");
+    }
+
+    #[test]
+    fn replicated_node_keeps_its_address() {
+        let text = format!("{RUNNING}backend_clustering_mode = 'native_replication'\n");
+        let result = merge(&parse(&text).config, parse(&text.replace("port0 = 5432", "port0 = 5433")));
+        assert_eq!(result.needs_restart, ["backend_port0"]);
     }
 
     #[test]

@@ -11,7 +11,7 @@ mod tokens;
 
 pub use commands::{ConsoleCommand, help, help_columns, parse_console_command};
 pub use pgbouncer::{
-    FixedSetting, Operation, PgbouncerCommand, parse_pgbouncer_command, put_help, put_set_ignored,
-    put_typed_columns, put_typed_row,
+    FixedSetting, Operation, PgbouncerCommand, parse_pgbouncer_command, put_help, put_restart_needed,
+    put_set_ignored, put_typed_columns, put_typed_row,
 };
 pub use result::{ConsoleResult, encode, explain_columns, put_columns, put_row};

@@ -288,6 +288,11 @@ pub fn put_set_ignored(out: &mut Vec<u8>) {
     put_notice("SET ignored", None, out);
 }
 
+/// Appends the notice that a `RELOAD` has not applied all changes.
+pub fn put_restart_needed(out: &mut Vec<u8>) {
+    put_notice("some changed parameters need a restart", Some("The log of pgbalancer names them."), out);
+}
+
 fn put_notice(message: &str, detail: Option<&str>, out: &mut Vec<u8>) {
     backend::put_notice(
         out,

@@ -49,6 +49,8 @@ pub enum Request {
     AddressChanged(NodeId),
     /// Close these idle connections in all workers.
     CloseIdle(IdleFilter),
+    /// End the sessions in this database, which a client has dropped by force.
+    DatabaseDropped(String),
     /// Let each worker with more connections than its share close one.
     YieldConnections(YieldRequest),
     /// Cancel what the session with this process ID runs on nodes other than that of the process.

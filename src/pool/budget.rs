@@ -3,12 +3,12 @@
 //! A worker publishes a new connection first, and then counts. Of two workers that open one at the same time, at
 //! least one sees the other's, so a limit is never exceeded.
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use super::server_limits::Limit;
 use super::{Checkout, CheckoutRequest, Key, Phase, Pool, ServerConn};
-use crate::auth::server_login::RequestedAuth;
 use crate::config::{Config, limit_in_list};
 use crate::net::Transport;
 use crate::shm::{PoolRow, Segment};
@@ -97,6 +97,13 @@ impl Budget {
 }
 
 impl Usage {
+    /// Returns the numbers with more or fewer connections of the same user and database.
+    fn plus(self, change: i64) -> Usage {
+        let [pool, user, database, node] =
+            [self.pool, self.user, self.database, self.node].map(|count| count.saturating_add_signed(change));
+        Usage { pool, user, database, node }
+    }
+
     fn count(segment: &Segment, node: NodeId, key: &Key) -> Usage {
         let wanted = PoolRow {
             user: key.user.as_str().into(),
@@ -160,40 +167,61 @@ impl Pool {
         }
     }
 
-    /// Opens a connection for each pool that has sessions, but fewer connections than `min_pool_size`. Called once a
-    /// second. Only for users whose password is known.
-    pub(super) fn open_minimum(&mut self, wire: &mut dyn Transport, now: Instant) {
-        if self.settings.budget.min_size == 0 {
-            return;
-        }
-        let used: Vec<(NodeId, Rc<Key>)> = self
-            .shared
-            .pools
-            .values()
-            .filter(|pool| pool.has_members())
-            .flat_map(|pool| pool.nodes().into_iter().map(|node| (node, Rc::clone(pool.key()))))
-            .collect();
-        for (node, key) in used {
-            let has_credentials = self.known_login(&key).is_some_and(|login| {
-                login.auth_kind == RequestedAuth::Trust || self.passwords.get(&key.user).is_some()
-            });
-            let has_enough = |usage: Usage| usage.pool >= self.settings.budget.min_size;
-            let (true, Some((segment, _))) = (has_credentials, self.shared_rows) else { continue };
-            if has_enough(Usage::count(&segment, node, &key)) {
-                continue;
-            }
-            let request = CheckoutRequest {
-                session: NO_SESSION,
-                application_name: None,
-                client_password: None,
-                scram_keys: None,
-                waited: Duration::ZERO,
-                is_exempt: false,
-            };
-            if let Checkout::Opening(slot) = self.open(wire, &key, node, request, now)
-                && let Some(connection) = self.get(slot)
+    /// Opens connections up to `min_pool_size`, as far as the limits allow. `login`: request of any session with this
+    /// key. Called once a second.
+    pub fn open_minimum(
+        &mut self,
+        wire: &mut dyn Transport,
+        key: &Rc<Key>,
+        node: NodeId,
+        login: CheckoutRequest<'_>,
+        now: Instant,
+    ) {
+        let Some((segment, _)) = self.shared_rows else { return };
+        let request = CheckoutRequest { session: NO_SESSION, waited: Duration::ZERO, ..login };
+        let server = segment.node(node).probe.connections;
+        for _ in 0..self.settings.budget.min_size {
+            let (budget, usage) = (&self.settings.budget, Usage::count(&segment, node, key).plus(1));
+            if usage.pool > budget.min_size
+                || budget.exceeded(node, key, usage, server, Duration::ZERO).is_some()
+                || self.full_servers.server_limit(node, key).is_some()
+                || self.free_row_index(node) >= self.settings.max_per_node
             {
-                connection.session = None;
+                return;
+            }
+            let Checkout::Opening(slot) = self.open(wire, key, node, request, now) else { return };
+            self.get(slot).into_iter().for_each(|connection| connection.session = None);
+            if usage.pool == 1 {
+                // The first one shows whether the login works.
+                return;
+            }
+        }
+    }
+
+    /// Closes idle connections above the limits, after a reload. If that is not enough, those in use are replaced.
+    pub(super) fn apply_lower_limits(&mut self, wire: &mut dyn Transport) {
+        let Some((segment, worker)) = self.shared_rows.filter(|_| self.settings.transaction_pooling) else {
+            return;
+        };
+        let mut pools: BTreeMap<_, Vec<u32>> = BTreeMap::new();
+        for (slot, connection) in self.slots().filter(|(_, connection)| !connection.usage.is_exempt) {
+            let is_in_use = !matches!(connection.phase, Phase::Idle);
+            pools.entry((is_in_use, connection.node, Rc::clone(&connection.key))).or_default().push(slot);
+        }
+        for ((is_in_use, node, key), slots) in pools {
+            self.publish_rows(&segment, worker);
+            let mut usage = Usage::count(&segment, node, &key);
+            for slot in slots {
+                if self.settings.budget.exceeded(node, &key, usage, None, Duration::MAX).is_none() {
+                    break;
+                }
+                if is_in_use {
+                    // It is unknown which ones will be released first.
+                    self.get(slot).into_iter().for_each(|connection| connection.attempt.is_outdated = true);
+                } else {
+                    self.close_connection(wire, slot);
+                    usage = usage.plus(-1);
+                }
             }
         }
     }

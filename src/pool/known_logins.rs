@@ -71,6 +71,18 @@ impl Pool {
         self.logins.known.get(key).cloned()
     }
 
+    /// True if a worker has a connection to the database on this node. Only that proves that it was not dropped.
+    pub fn is_connected_to(&self, node: NodeId, database: &str) -> bool {
+        let mut is_connected =
+            self.slots().any(|(_, it)| it.node == node && !it.is_opening() && it.key.database == database);
+        if let Some((segment, own)) = self.shared_rows.filter(|_| !is_connected) {
+            segment.for_each_connection(node, |worker, row| {
+                is_connected |= worker != own && row.backend_pid != 0 && row.database.as_str() == database;
+            });
+        }
+        is_connected
+    }
+
     /// Lets the session wait if another one is logging in with the same key: its result will do for both.
     /// [`Outcome::MayRetry`] follows.
     pub fn wait_for_login(&mut self, key: &Key, session: u32) -> bool {

@@ -188,6 +188,12 @@ impl Failure {
         Failure { server_error: Some(answer), text: fields.to_string(), kind }
     }
 
+    /// Returns the server's ErrorResponse if the database does not exist.
+    pub fn missing_database_error(&self) -> Option<&[u8]> {
+        let error = self.server_error.as_deref()?;
+        (crate::wire::backend::error(error.get(5..)?).ok()?.code == b"3D000").then_some(error)
+    }
+
     /// True if a later attempt may succeed without any change of configuration.
     pub fn is_transient(&self) -> bool {
         matches!(
@@ -333,7 +339,7 @@ struct ChangedRow {
 pub type Connectors = HashMap<NodeId, Rc<Connector>>;
 
 /// Time that PostgreSQL's CountOtherDBBackends() waits for other sessions to leave a database.
-const DATABASE_IN_USE_TIMEOUT: Duration = Duration::from_secs(5);
+pub const DATABASE_IN_USE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Server connections of a worker.
 pub struct Pool {
@@ -495,7 +501,6 @@ impl Pool {
     /// Closes connections after their deadline. Called once a second.
     pub fn tick(&mut self, wire: &mut dyn Transport, now: Instant) {
         self.remove_unused_shared_pools();
-        self.open_minimum(wire, now);
         self.expire_yields(now);
         self.full_servers.tick(now);
         self.resolver.tick(now);

@@ -54,7 +54,8 @@ impl Pool {
         }
     }
 
-    /// Applies new settings. Connections to the former address of a node are replaced, if its new one is an IP address.
+    /// Applies new settings. Connections to the former address of a node are replaced, and those above the limits
+    /// are closed.
     pub fn change_settings(&mut self, wire: &mut dyn Transport, settings: Settings, now: Instant) {
         let former = std::mem::replace(&mut self.settings, settings).node_addresses;
         let has_moved = |node: &&NodeAddress| {
@@ -65,10 +66,17 @@ impl Pool {
         let moved: Vec<NodeAddress> =
             self.settings.node_addresses.iter().filter(has_moved).cloned().collect();
         for node in moved {
-            if let Resolved::Known(current) = self.resolver.resolve(&node.host, node.port, now) {
-                self.leave_old_addresses(wire, &node, &current, now);
+            // No statement may reach the old server while the new name is looked up.
+            let current = match self.resolver.resolve(&node.host, node.port, now) {
+                Resolved::Known(current) => current,
+                _ => Vec::new(),
+            };
+            self.leave_old_addresses(wire, &node, &current, now);
+            for connection in self.connections.iter_mut().flatten().filter(|it| it.node == node.node) {
+                connection.attempt.is_replaced_server = connection.attempt.is_outdated;
             }
         }
+        self.apply_lower_limits(wire);
     }
 
     /// Replaces the connections to old addresses of a host: idle ones are closed, and those in use are marked.
@@ -118,7 +126,7 @@ impl Pool {
             let Some(backend) = self.get(slot) else { continue };
             match backend.phase {
                 Phase::Idle => self.close_connection(wire, slot),
-                Phase::Connecting(_) => {
+                Phase::Connecting(_) if !current.is_empty() => {
                     wire.close(backend.conn);
                     backend.attempt.deadline = Some(now + node.connect_timeout);
                     if let Err(failure) = self.try_addresses(wire, slot, current.to_vec(), None) {

@@ -13,6 +13,12 @@ impl ServerParameters {
         all.find(|(known, _)| known.eq_ignore_ascii_case(name.as_bytes())).map(|(_, value)| &**value)
     }
 
+    /// Returns the major version of the server, if it has reported it.
+    pub fn major_version(&self) -> Option<u32> {
+        let digits = self.get("server_version")?.split(|byte| !byte.is_ascii_digit()).next()?;
+        std::str::from_utf8(digits).ok()?.parse().ok()
+    }
+
     /// Returns names and values.
     pub fn iter(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         self.0.iter().map(|(name, value)| (&**name, &**value))

@@ -221,6 +221,8 @@ pub struct ConnectionAttempt {
     /// The host name has another address now, or an operator wants a new connection: it is closed as soon as it
     /// is not in use.
     pub is_outdated: bool,
+    /// The configuration names another server for its node now, so not even a pinned session may keep it.
+    pub is_replaced_server: bool,
     /// It was in use when its server seemed to crash. Its session may keep it, but no other one gets it.
     pub(super) may_be_dead: bool,
 }
@@ -385,22 +387,15 @@ impl ServerConn {
         self.outstanding.pop_front_if(|first| matches!(first, OutstandingRequest::Close { .. }))
     }
 
-    /// Returns the major version of the server, if it has reported it.
-    fn major_version(&self) -> Option<u32> {
-        let digits =
-            self.login.parameters.get("server_version")?.split(|byte| !byte.is_ascii_digit()).next()?;
-        std::str::from_utf8(digits).ok()?.parse().ok()
-    }
-
     /// True if the server has the command WAIT FOR LSN.
     pub fn can_wait_for_lsn(&self) -> bool {
-        self.major_version() >= Some(MIN_VERSION_WITH_WAIT)
+        self.login.parameters.major_version() >= Some(MIN_VERSION_WITH_WAIT)
     }
 
     /// True if AND CHAIN keeps the options of a transaction that has failed. Older servers reset them, unless a
     /// savepoint was set.
     pub fn chains_options_after_error(&self) -> bool {
-        self.major_version() >= Some(MIN_VERSION_WITH_CHAINED_OPTIONS)
+        self.login.parameters.major_version() >= Some(MIN_VERSION_WITH_CHAINED_OPTIONS)
     }
 
     /// True if it waits until the standby has replayed a WAL position.

@@ -106,15 +106,6 @@ impl SharedPool {
         &self.pool_key.key
     }
 
-    pub(super) fn has_members(&self) -> bool {
-        self.member_count.get() > 0
-    }
-
-    /// Returns the nodes that its sessions have used.
-    pub(super) fn nodes(&self) -> Vec<NodeId> {
-        self.queues.borrow().iter().map(|queue| queue.node).collect()
-    }
-
     /// Returns the nodes for which sessions wait, and since when the first of them does.
     pub(super) fn waiting_heads(&self) -> Vec<(NodeId, Instant)> {
         let queues = self.queues.borrow();
@@ -300,7 +291,7 @@ impl Pool {
     ) {
         let unix_now = self.unix_now;
         let Some(backend) = self.connections.get_mut(slot as usize).and_then(Option::as_mut) else { return };
-        if backend.attempt.may_be_dead {
+        if backend.attempt.may_be_dead || backend.attempt.is_outdated {
             shared_pool.with_queue(backend.node, |queue| queue.remove_busy(slot));
             return self.close_connection(wire, slot);
         }

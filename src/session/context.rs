@@ -246,6 +246,8 @@ pub enum WorkerTask {
     ReportResponding(NodeId),
     /// Close idle connections of all workers to free server slots.
     CloseIdleConnections(IdleFilter),
+    /// End the sessions of all workers in this database.
+    DatabaseDropped(String),
     /// Ask the workers with the most connections to close one.
     YieldConnections(YieldRequest),
     /// Fetch a result from memcached for the session with this number in this slot.

@@ -3,11 +3,12 @@
 //! Does not depend on the kind of sockets, so that the simulation runs the same code. A panic in a session
 //! ends only that session.
 
+use std::collections::HashSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
 use super::{Ctx, Listeners, LostConnection, Session, WorkerState, WorkerTask};
-use crate::cluster::view::ClusterView;
+use crate::cluster::view::{ClusterView, NodeView};
 use crate::log;
 use crate::net::{ConnId, Owner, Transport};
 use crate::pool::{Outcome, Phase, Pool, ServerConn, is_read_batch};
@@ -139,6 +140,13 @@ impl SessionTable {
         self.move_listeners(wire);
     }
 
+    /// True if the next `refresh_cluster_view` may end a pause.
+    #[inline]
+    pub fn may_have_resumed(&self) -> bool {
+        let WorkerState { view, segment, generation, .. } = &self.shared;
+        (view.paused || !view.held_databases.is_empty()) && segment.generation() != *generation
+    }
+
     /// True if no transaction may begin now.
     pub fn must_quiesce(&self) -> bool {
         self.shared.view.paused || self.shared.view.hold == QueryHold::Transactions
@@ -178,6 +186,30 @@ impl SessionTable {
     fn leave_outdated_servers(&mut self, wire: &mut dyn Transport) {
         for slot in self.find_slots(|session| session.has_outdated_server(&self.pool)) {
             self.run_step(wire, slot, |session, ctx| session.leave_outdated_servers(ctx));
+        }
+    }
+
+    /// Opens the connections of `min_pool_size` for each user and database, with the login of one of their sessions.
+    pub fn open_minimum(&mut self, wire: &mut dyn Transport) {
+        if self.pool.settings.budget.min_size == 0 {
+            return;
+        }
+        let view = &self.shared.view;
+        let balances = self.shared.common.routes.load_balance;
+        let is_used = |node: &&NodeView| view.writer() == Some(node.id) || balances && node.shares_reads();
+        let mut seen = HashSet::new();
+        for session in self.slots.iter().flatten() {
+            let key = &session.identity.key;
+            if session.servers.shared_pooling.shared_pool.is_some()
+                && key.is_poolable(true)
+                && !view.is_paused(&key.database)
+                && seen.insert((&key.user, &key.database))
+            {
+                let request = session.checkout_request(self.shared.now);
+                for node in view.nodes.iter().filter(is_used) {
+                    self.pool.open_minimum(wire, key, node.id, request, self.shared.now);
+                }
+            }
         }
     }
 

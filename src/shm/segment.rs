@@ -342,11 +342,14 @@ impl Segment {
     /// Calls `visit` with the worker and the row of each connection to a node, including those being opened.
     ///
     /// Of two processes that each write a row and then count, at least one sees the other's row.
+    ///
+    /// The programs before an upgrade have their own pools, so their connections are exempt here.
     pub fn for_each_connection(&self, node: NodeId, mut visit: impl FnMut(usize, &PoolRow)) {
         fence(Ordering::SeqCst);
         for worker in 0..self.all_workers() {
             for pool in 0..self.pools_used(worker, node) {
-                let row = self.pool(worker, pool, node);
+                let mut row = self.pool(worker, pool, node);
+                row.is_exempt |= worker >= self.sizes.workers;
                 if !row.user.as_str().is_empty() {
                     visit(worker, &row);
                 }

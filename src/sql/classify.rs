@@ -97,7 +97,16 @@ fn utility_statement(node: Node<'_>) -> Statement {
             let kind = Kind::Lock { mode_conflicts_with_writes: s.mode >= kinds::ROW_EXCLUSIVE_LOCK };
             statement_with_relations(kind, s.relations(), false)
         }
-        Node::DropdbStmt(s) => exclusive_database_statement(s.dbname()),
+        // FORCE is the only option.
+        Node::DropdbStmt(s) => Statement {
+            is_forced: s.options().iter().next().is_some(),
+            ..exclusive_database_statement(s.dbname())
+        },
+        Node::AlterDatabaseStmt(s)
+            if s.options().iter().any(|option| option.defname() == Some("tablespace")) =>
+        {
+            exclusive_database_statement(s.dbname())
+        }
         Node::RenameStmt(s) if kinds::is_database(s.rename_type) => exclusive_database_statement(s.subname()),
         Node::CreatedbStmt(s) => {
             let template = s.options().iter().find(|option| option.defname() == Some("template"));

@@ -190,6 +190,8 @@ pub struct Statement {
     pub executes: Option<Box<str>>,
     /// Database that must have no other sessions, because it is dropped, renamed or copied.
     pub exclusive_database: Option<Box<str>>,
+    /// The statement ends these sessions itself: DROP DATABASE WITH (FORCE).
+    pub is_forced: bool,
     /// For DDL and TRUNCATE: queries whose results may change.
     pub affects: AffectedResults,
 }
@@ -281,6 +283,7 @@ impl Statement {
             current_of: None,
             executes: None,
             exclusive_database: None,
+            is_forced: false,
             affects: AffectedResults::Any,
         }
     }

@@ -71,9 +71,6 @@ impl Supervisor {
         StatementFingerprint(fingerprint): StatementFingerprint,
         reason: Option<&str>,
     ) -> Answer {
-        if self.service_owner != ServiceOwner::Current {
-            return Answer::Refused("an upgrade is in progress: reconnect and try again".to_owned());
-        }
         let mut last_generation = self.segment.generation();
         let error = match reason {
             Some(reason) => {
@@ -87,7 +84,7 @@ impl Supervisor {
             None => (!self.segment.unblock_statement(fingerprint)).then_some("this statement is not blocked"),
         };
         self.announce_cluster_changes(&mut last_generation);
-        if error.is_none() {
+        if error.is_none() && self.service_owner == ServiceOwner::Current {
             self.save_blocked_statements();
         }
         error.map_or(Answer::Done, |error| Answer::Refused(error.to_owned()))

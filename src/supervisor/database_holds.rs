@@ -1,16 +1,12 @@
 //! Pauses, closes and clears single databases, for the console database `pgbouncer`.
 
 use super::event_loop::Supervisor;
-use super::upgrade::ServiceOwner;
 use crate::admin::DatabaseChange;
 use crate::ipc::message::{Answer, ChildCommand};
 use crate::shm::DatabaseHold;
 
 impl Supervisor {
     pub(super) fn change_database(&mut self, database: &str, change: DatabaseChange) -> Answer {
-        if self.service_owner != ServiceOwner::Current {
-            return Answer::Refused("an upgrade is in progress: reconnect and try again".to_owned());
-        }
         let known = self.segment.database_holds().find(|hold| hold.database.as_str() == database);
         let mut hold = known.unwrap_or(DatabaseHold { database: database.into(), ..DatabaseHold::default() });
         match change {

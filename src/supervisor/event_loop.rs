@@ -439,9 +439,10 @@ impl Supervisor {
             }
             Request::NodeMoved(node) => self.on_node_moved(node, false),
             Request::AddressChanged(node) => self.on_node_moved(node, true),
-            Request::CloseIdle(filter) => self.broadcast(&ChildCommand::CloseIdle(filter)),
-            Request::YieldConnections(request) => self.broadcast(&ChildCommand::YieldConnections(request)),
-            Request::CancelOnOtherNodes(pid) => self.broadcast(&ChildCommand::CancelOnOtherNodes(pid)),
+            Request::CloseIdle(_)
+            | Request::YieldConnections(_)
+            | Request::CancelOnOtherNodes(_)
+            | Request::DatabaseDropped(_) => self.apply_to_all_programs(request),
             Request::Reload => self.reload(),
             Request::RotateLog => self.rotate_log(),
             Request::CancelSession(id) | Request::TerminateSession(id) => {
@@ -449,12 +450,13 @@ impl Supervisor {
             }
             Request::Pause => return self.pause(),
             Request::Resume => self.resume(),
-            Request::ChangeDatabase { database, change } => self.change_database(&database, change),
-            Request::BlockStatement { fingerprint, reason } => {
-                self.block_statement(fingerprint, Some(&reason))
-            }
-            Request::UnblockStatement(fingerprint) => self.block_statement(fingerprint, None),
-            Request::SetWeight { node, weight } => self.set_weight(node, weight),
+            Request::ChangeDatabase { .. }
+            | Request::BlockStatement { .. }
+            | Request::UnblockStatement(_)
+            | Request::SetWeight { .. } => match self.service_owner {
+                ServiceOwner::Current => self.apply_to_all_programs(request),
+                _ => Answer::Refused("an upgrade is in progress: reconnect and try again".to_owned()),
+            },
             Request::ResetAdaptive => self.reset_adaptive_state(),
             Request::SetWatchdogMembership(on) => {
                 match self.send_to_watchdog(ChildCommand::SetWatchdogMembership(on)) {
@@ -483,6 +485,27 @@ impl Supervisor {
             Request::NoteEvent(_) | Request::NoteRecord(_) => Answer::Done,
         };
         Outcome::Answered(answer)
+    }
+
+    /// Executes a request that concerns all sessions, also those of the programs before an upgrade.
+    pub(super) fn apply_to_all_programs(&mut self, request: Request) -> Answer {
+        let answer = match request.clone() {
+            Request::CloseIdle(filter) => self.broadcast(&ChildCommand::CloseIdle(filter)),
+            Request::YieldConnections(request) => self.broadcast(&ChildCommand::YieldConnections(request)),
+            Request::CancelOnOtherNodes(pid) => self.broadcast(&ChildCommand::CancelOnOtherNodes(pid)),
+            Request::DatabaseDropped(name) => self.broadcast(&ChildCommand::EndDatabaseSessions(name)),
+            Request::ChangeDatabase { database, change } => self.change_database(&database, change),
+            Request::BlockStatement { fingerprint, reason } => {
+                self.block_statement(fingerprint, Some(&reason))
+            }
+            Request::UnblockStatement(fingerprint) => self.block_statement(fingerprint, None),
+            Request::SetWeight { node, weight } => self.set_weight(node, weight),
+            _ => Answer::Refused("the request concerns only one program".to_owned()),
+        };
+        if answer == Answer::Done && self.predecessor.is_some() {
+            return self.forward_to_predecessor(request);
+        }
+        answer
     }
 
     /// Passes a request on to all workers.

@@ -1,7 +1,6 @@
 //! Commands of operators for sessions and node weights.
 
 use super::event_loop::Supervisor;
-use super::upgrade::ServiceOwner;
 use crate::admin::{self, AdminError, SessionId, Weight};
 use crate::config::Config;
 use crate::ipc::message::{Answer, ChildCommand, Request};
@@ -28,9 +27,6 @@ impl Supervisor {
 
     /// Sets the load-balancing weight of a node, until the next start or a reload that changes it.
     pub(super) fn set_weight(&mut self, node: NodeId, weight: Weight) -> Answer {
-        if self.service_owner != ServiceOwner::Current {
-            return Answer::Refused("an upgrade is in progress: reconnect and try again".to_owned());
-        }
         if !self.config.backends().iter().any(|backend| backend.id == node) {
             return Answer::Refused(format!("there is no node {node}"));
         }

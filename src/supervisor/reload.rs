@@ -7,7 +7,7 @@ use crate::admin::ReloadReport;
 use crate::auth::{hba, pool_passwd};
 use crate::config;
 use crate::ipc::child_context::Files;
-use crate::ipc::message::Answer;
+use crate::ipc::message::{Answer, Request};
 use crate::log::{Level, Line};
 use crate::shm::{ConfigFilesRow, EventKind};
 use crate::sys::clock;
@@ -31,6 +31,7 @@ impl Supervisor {
             Ok(reloaded) => {
                 let before = std::mem::replace(&mut self.config, reloaded.config);
                 self.reload_weights(&before);
+                self.reload_addresses(&before);
                 self.adaptive_state.schedule_check(&self.config);
                 crate::log::configure(crate::config::log_settings(&self.config, self.launch.debug));
                 reloaded.notes.iter().for_each(|note| crate::log!(Warning, "{note}"));
@@ -59,6 +60,28 @@ impl Supervisor {
         self.notify_systemd(Notifier::ready);
         self.publish_files_state(!rejections.is_empty(), pending_restart);
         if rejections.is_empty() { Answer::Reloaded(report) } else { Answer::Refused(rejections.join("; ")) }
+    }
+
+    /// Forgets what is known about the former server of each node that has a new address.
+    fn reload_addresses(&self, before: &config::Config) {
+        let before = before.backends();
+        let mut moved = self.config.backends();
+        moved.retain(|new| {
+            before
+                .iter()
+                .any(|old| old.id == new.id && (&old.hostname, old.port) != (&new.hostname, new.port))
+        });
+        if moved.is_empty() {
+            return;
+        }
+        moved.iter().for_each(|backend| self.segment.forget_replayed(backend.id));
+        self.segment.invalidate_results();
+        // Sessions from before an upgrade must not write to the former server.
+        if self.predecessor.is_some()
+            && let Answer::Refused(reason) = self.forward_to_predecessor(Request::Reload)
+        {
+            crate::log!(Warning, "{reason}");
+        }
     }
 
     /// Stores the result of the last start or reload for metrics.

@@ -32,6 +32,20 @@ fn auth_query_reads_password_from_primary() {
 }
 
 #[test]
+fn min_pool_size_uses_the_proof_of_a_client() {
+    let database = shared().database("minimum_scram");
+    let balancer = start(|conf| conf.set("min_pool_size", "3"));
+    let mut psql = tools::psql(&balancer.target(&database).with_user("scram_user"));
+    let mut psql =
+        psql.env("PGPASSWORD", "scram_user_secret").stdin(std::process::Stdio::piped()).spawn().unwrap();
+    let sql = format!(
+        "SELECT count(*) FROM pg_stat_activity WHERE datname = '{database}' AND usename = 'scram_user'"
+    );
+    wait::until_equal("3".to_owned(), || shared().on_primary("postgres", &sql));
+    assert!(psql.wait().unwrap().success());
+}
+
+#[test]
 fn auth_query_hides_whether_a_user_exists() {
     let balancer = start(|conf| conf);
     let told = |user: &str| {

@@ -233,6 +233,51 @@ fn old_connections_are_replaced_and_the_minimum_is_kept() {
     });
 }
 
+#[test]
+fn reload_applies_a_lower_pool_size() {
+    let database = shared().database("lower_size");
+    let mut balancer = start(|conf| conf.set("default_pool_size", "6"));
+    let mut clients = clients(&balancer.target(&database), 6);
+    let run = |clients: &mut [Client], sql| clients.iter_mut().for_each(|it| drop(it.query(sql).succeeded()));
+    run(&mut clients, "BEGIN; SELECT 1");
+    run(&mut clients[3..], "COMMIT");
+    balancer.rewrite(|conf| conf.set("default_pool_size", "2"));
+    balancer.reload();
+    wait::until_equal(3, || connections(shared(), &database));
+    run(&mut clients[..3], "COMMIT");
+    run(&mut clients, "SELECT 1");
+    wait::until_true("the new size", || connections(shared(), &database) <= 2);
+}
+
+#[test]
+fn minimum_is_opened_on_each_used_node_after_a_login() {
+    let database = shared().database("minimum");
+    let balancer = start(|conf| conf.weights([0, 1, 0]).set("min_pool_size", "3"));
+    let _client = Client::connect(&balancer.target(&database));
+    let sql = format!("SELECT count(*) FROM pg_stat_activity WHERE datname = '{database}'");
+    wait::until_equal(["3", "3", "0"].map(String::from), || {
+        [0, 1, 2].map(|node| shared().on_node(node, "postgres", &sql))
+    });
+}
+
+#[test]
+fn empty_query_takes_no_further_connection() {
+    let database = shared().database("empty_query");
+    shared().prepare(&database, "CREATE TABLE t (n int)");
+    let balancer = start(|conf| {
+        let conf = conf.weights([0, 1, 0]).set("num_init_children", "1");
+        conf.set("default_pool_size", "1").set("query_wait_timeout", "2")
+    });
+    let [mut pinned, mut first, mut second] = [(); 3].map(|()| Client::connect(&balancer.target(&database)));
+    first.query("INSERT INTO t VALUES (1)").succeeded();
+    // The only connection to the primary is taken, and that to the standby must stay free.
+    pinned.query("CREATE TEMP TABLE own (n int)").succeeded();
+    for client in [&mut pinned, &mut first, &mut second] {
+        assert_eq!(client.query("-- ping").kinds(), "IZ");
+        client.extended("", &[]).succeeded();
+    }
+}
+
 mod hosts {
     use super::*;
 

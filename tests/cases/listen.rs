@@ -241,6 +241,27 @@ fn notifications_of_other_sessions_are_never_own() {
     }
 }
 
+#[test]
+fn listener_outlives_the_idle_session_timeout_of_its_role() {
+    let database = shared().database("idle_listener");
+    shared().prepare(
+        "postgres",
+        &format!("ALTER ROLE alice IN DATABASE {database} SET idle_session_timeout = '1s'"),
+    );
+    let balancer = Balancer::start(sharing(5));
+    let target = balancer.target(&database).with_user("alice");
+    let mut client = Client::try_connect(&target, &[("client_encoding", "UTF8")]).unwrap();
+    client.query("LISTEN jobs").succeeded();
+    // A later connection reaches the limit.
+    assert_eq!(
+        Client::connect(&shared().target(0, &database).with_user("alice")).read().unwrap().report().code,
+        "57P05"
+    );
+    shared().prepare(&database, "NOTIFY jobs, 'next'");
+    assert_eq!(next_notification(&mut client), "jobs:next");
+    assert_eq!(count_processes(&database, "application_name = 'pgbalancer listener'"), 1);
+}
+
 mod hosts {
     use super::*;
 

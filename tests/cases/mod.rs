@@ -27,6 +27,7 @@ mod console_commands;
 mod container;
 mod copy;
 mod cursors;
+mod dropped_databases;
 mod encodings;
 mod executed_statements;
 pub(crate) mod fixture;

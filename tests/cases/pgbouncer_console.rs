@@ -9,13 +9,13 @@ use crate::harness::{Balancer, Client, Cluster, ConnectTarget, ports, shared, to
 const HBA: &str = "local all all trust\nhost all all all trust\n";
 
 /// Starts pgbalancer with the users `boss` and `stats` of the console.
-fn start(change: impl FnOnce(Conf) -> Conf) -> Balancer {
+pub(super) fn start(change: impl FnOnce(Conf) -> Conf) -> Balancer {
     let conf = Conf::of(shared()).set("enable_pool_hba", "on").set("num_init_children", "4");
     let conf = conf.set("pgbouncer_admin_users", "'boss'").set("pgbouncer_stats_users", "'stats'");
     Balancer::start_with(change(conf), &[("pool_hba.conf", HBA)])
 }
 
-fn console(balancer: &Balancer, user: &str) -> Client {
+pub(super) fn console(balancer: &Balancer, user: &str) -> Client {
     Client::connect(&balancer.target("pgbouncer").with_user(user))
 }
 
@@ -251,6 +251,34 @@ fn kill_client_ends_a_session() {
     });
 }
 
+#[test]
+fn listening_client_survives_the_pause_of_its_database() {
+    let database = shared().database("pause_listen");
+    let balancer = start(|conf| conf.set("failover_wait_timeout", "1").set("min_pool_size", "2"));
+    let (mut client, mut boss) = (Client::connect(&balancer.target(&database)), console(&balancer, "boss"));
+    client.query("LISTEN jobs").succeeded();
+    boss.query(&format!("PAUSE {database}")).succeeded();
+    assert!(!client.is_closed_within(std::time::Duration::from_secs(3)));
+    let count = format!("SELECT count(*) FROM pg_stat_activity WHERE datname = '{database}'");
+    assert_eq!(shared().on_primary("postgres", &count), "0");
+    boss.query(&format!("RESUME {database}")).succeeded();
+    assert_eq!(client.read_until('A').kinds(), "NA", "notifications may have been lost");
+    shared().prepare(&database, "NOTIFY jobs, 'next'");
+    assert!(client.read().unwrap().body.ends_with(b"next\0"));
+}
+
+#[test]
+fn reload_moves_a_node_and_reports_other_changes() {
+    let mut balancer = start(|conf| conf.weights([0, 1, 0]).without_node(2));
+    let (mut client, mut boss) = (Client::connect(&balancer.target("postgres")), console(&balancer, "boss"));
+    let mut read_node = || shared().node_of_port(&client.query_value("SHOW port"));
+    wait::until_equal(1, &mut read_node);
+    let port = shared().nodes[2].port.to_string();
+    balancer.rewrite(|conf| conf.set("backend_port1", &port).set("num_init_children", "5"));
+    assert_eq!(boss.query("RELOAD").notices()[0].message, "some changed parameters need a restart");
+    wait::until_equal(2, &mut read_node);
+}
+
 mod interop {
     use super::*;
 
@@ -338,5 +366,41 @@ mod interop {
             ran.out,
             "simple pgbouncer 1\nextended pgbouncer 1\nbinary pgbouncer 1\nasyncpg pgbouncer 1 0\n"
         );
+    }
+}
+
+mod hosts {
+    use super::*;
+
+    #[test]
+    fn reload_in_a_pause_moves_all_writes_to_the_new_server() {
+        let servers = [Cluster::without_standbys(), Cluster::without_standbys()];
+        servers.iter().for_each(|server| server.prepare("postgres", "CREATE TABLE t (n int)"));
+        let address = |conf: Conf, at: usize, host| {
+            conf.set("backend_hostname0", host).set("backend_port0", &servers[at].primary().port.to_string())
+        };
+        let mut balancer = start(|conf| address(conf.without_node(1).without_node(2), 0, "'127.0.0.1'"));
+        let mut boss = console(&balancer, "boss");
+        let mut client = Client::connect(&balancer.target("postgres"));
+        for (at, host) in [(1, "'127.0.0.1'"), (0, "'localhost'")] {
+            let mut pinned = Client::connect(&balancer.target("postgres"));
+            pinned.query("CREATE TEMP TABLE own (n int)").succeeded();
+            client.query("DELETE FROM t").succeeded();
+            boss.query("PAUSE").succeeded();
+            // The worker learns of the reload and of the end of the pause at once.
+            let worker = Some(balancer.worker_of(&client)).filter(|pid| *pid != balancer.worker_of(&boss));
+            client.simple("INSERT INTO t VALUES (1)").send();
+            worker.into_iter().for_each(crate::harness::process::stop);
+            balancer.rewrite(|conf| address(conf, at, host));
+            assert!(boss.query("RELOAD").succeeded().notices().is_empty());
+            boss.query("RESUME").succeeded();
+            worker.into_iter().for_each(crate::harness::process::resume);
+            client.read_until_ready().succeeded();
+            assert_eq!(servers[at].on_primary("postgres", "SELECT count(*) FROM t"), "1");
+            assert_eq!(pinned.read().unwrap().report().code, "57P01");
+            let checks = "SELECT count(*) > 0 FROM pg_stat_activity WHERE datname IS NOT NULL AND pid <> pg_backend_pid()";
+            wait::until_equal("f".to_owned(), || servers[1 - at].on_primary("postgres", checks));
+        }
+        client.query("DELETE FROM t").succeeded();
     }
 }

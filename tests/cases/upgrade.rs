@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
+use super::pgbouncer_console;
 use crate::harness::balancer::{Conf, Program};
 use crate::harness::mosquitto::Mosquitto;
 use crate::harness::{Balancer, Client, ConnectTarget, pcp, process, rest, shared, tools, wait};
@@ -397,6 +398,47 @@ fn old_sessions_are_reported_cancelled_and_terminated() {
         assert!(client.is_closed_within(wait::LIMIT), "{name}");
     }
     wait::until_equal(1, || sessions(&mut new).len());
+}
+
+#[test]
+fn commands_of_operators_reach_old_sessions() {
+    let database = shared().database("old_sessions");
+    let fixture = UpgradeFixture { balancer: pgbouncer_console::start(|conf| conf) };
+    let mut old = Client::connect(&fixture.balancer.target(&database));
+    fixture.upgrade();
+    fixture.balancer.wait_log("has taken over");
+    let mut operator = Client::connect(&fixture.target());
+    let mut error = || old.query("SELECT 1 + 1").error().map(|error| error.code);
+    operator.query("PGPOOL BLOCK 'SELECT 1 + 1' 'too slow'").succeeded();
+    wait::until_equal(Some("57B01".to_owned()), &mut error);
+    operator.query("PGPOOL UNBLOCK 'SELECT 1 + 1'").succeeded();
+    wait::until_equal(None, &mut error);
+    let mut boss = pgbouncer_console::console(&fixture.balancer, "boss");
+    for command in ["PAUSE", "RESUME"] {
+        boss.query(&format!("{command} {database}")).succeeded();
+    }
+    assert_eq!(error(), None);
+    boss.query(&format!("KILL {database}")).succeeded();
+    assert_eq!(old.read().unwrap().report().code, "57P01");
+}
+
+#[test]
+fn old_connections_leave_the_pool_to_the_new_program() {
+    let database = shared().database("old_pool");
+    let conf = conf().set("num_init_children", "1").set("default_pool_size", "1");
+    let fixture = UpgradeFixture::start(conf.weights([1, 0, 0]).set("query_wait_timeout", "2"));
+    let target = fixture.balancer.target(&database);
+    let mut old = Client::connect(&target);
+    old.query("BEGIN").succeeded();
+    let pid = old.query_value("SELECT pg_backend_pid()");
+    fixture.upgrade();
+    fixture.balancer.wait_log("has taken over");
+    let mut new = Client::connect(&target);
+    let count = format!("SELECT count(*) FROM pg_stat_activity WHERE pid = {pid}");
+    assert_eq!(new.query_value(&count), "1");
+    old.query("COMMIT").succeeded();
+    wait::until_equal("0".to_owned(), || new.query_value(&count));
+    assert_eq!(old.query_value("SELECT 1"), "1");
 }
 
 mod interop {

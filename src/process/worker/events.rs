@@ -74,7 +74,7 @@ impl Worker {
 
     /// Handles a readable descriptor that is not a socket.
     #[inline(never)]
-    fn on_watched_fd(&mut self, number: usize) -> Option<i32> {
+    pub(super) fn on_watched_fd(&mut self, number: usize) -> Option<i32> {
         match number {
             SIGNALS => {
                 while let Some(signal) = self.signals.read() {

@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::Worker;
+use super::{TICK, Worker};
 use crate::config::ProcessManagementMode;
 use crate::shm::WorkerRow;
 use crate::supervisor::{NO_RESTART, RESTART};
@@ -113,8 +113,16 @@ impl Worker {
     }
 
     /// Closes server connections that have been idle for longer than `connection_life_time`, and replaces those older
-    /// than `server_lifetime`.
-    pub(super) fn expire_connections(&mut self, now: Instant) {
+    /// than `server_lifetime`. Opens those of `min_pool_size`.
+    pub(super) fn maintain_connections(&mut self, now: Instant) {
+        if self.stopping {
+            // After an upgrade, the new program needs the server slots.
+            self.sessions
+                .pool
+                .drop_idle(&mut self.net, |connection| connection.usage.idle_since + TICK <= now);
+        } else {
+            self.sessions.open_minimum(&mut self.net);
+        }
         if let Some(life) = self.sessions.shared.common.config.connection_life_time {
             self.sessions.pool.drop_unused(&mut self.net, life, now);
         }

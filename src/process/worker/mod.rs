@@ -133,6 +133,12 @@ impl Worker {
                 crate::log!(Fatal, "worker could not wait for events: {}", e);
                 return super::FAILED;
             }
+            // A reload before the end of a pause must apply to the statements that have waited.
+            if self.sessions.may_have_resumed()
+                && let Some(code) = self.on_watched_fd(SIGNALS)
+            {
+                return code;
+            }
             is_steady = !self.refresh_state() && timeout.is_none() && !self.sessions.must_quiesce();
             while let Some(event) = self.net.next_event() {
                 is_steady &= matches!(event, Event::Received(..));
@@ -263,7 +269,7 @@ impl Worker {
             self.accepting.paused_until = None;
         }
         self.sessions.tick(&mut self.net, now);
-        self.expire_connections(now);
+        self.maintain_connections(now);
         self.net.tick(now);
         self.tick_cancels();
         self.tick_commands(now);
@@ -292,6 +298,7 @@ impl Worker {
         match signal {
             Signal::Terminate => {
                 self.stopping = true;
+                self.sessions.pool.drop_idle(&mut self.net, |_| true);
                 self.net.stop_listening();
                 self.send_all_delayed_errors();
                 // The kernel may have woken only this worker for a waiting client.
@@ -351,6 +358,7 @@ impl Worker {
                 let _ = sys::process::send_signal(pid, sys::signals::WAKE);
             }
             WorkerTask::CloseIdleConnections(room) => self.send_to_supervisor(&Request::CloseIdle(room)),
+            WorkerTask::DatabaseDropped(name) => self.send_to_supervisor(&Request::DatabaseDropped(name)),
             WorkerTask::YieldConnections(request) => {
                 self.send_to_supervisor(&Request::YieldConnections(request));
             }

@@ -257,6 +257,12 @@ impl Session {
         if is_executed {
             return match self.must_wait_for_servers(ctx, operation) {
                 true => Err(Step::Stall),
+                false
+                    if matches!(operation, Operation::Reload)
+                        && ctx.shared.segment.config_files().pending_restart > 0 =>
+                {
+                    Ok(Answer::Done(operation.tag(), console::put_restart_needed))
+                }
                 false => Ok(Answer::Done(operation.tag(), |_| ())),
             };
         }

@@ -208,7 +208,9 @@ impl Session {
             return self.attach_walsender(ctx);
         }
         if self.can_start_without_server(ctx) {
-            if let Some(login) = ctx.pool.known_login(&self.identity.key) {
+            if let Some(login) = ctx.pool.known_login(&self.identity.key)
+                && !self.must_verify_database(ctx)
+            {
                 return self.continue_startup(ctx, &login);
             }
             // The other login may wait for a suspect node.
@@ -267,6 +269,13 @@ impl Session {
             && self.identity.key.is_poolable(true)
             && self.login.sent_password.is_none()
             && view.primary.is_some_and(|node| self.servers.is_node_usable(ctx.shared, node))
+    }
+
+    /// True if the database may have been dropped since the last login, and the primary can tell that now.
+    fn must_verify_database(&self, ctx: &Ctx<'_>) -> bool {
+        let view = &ctx.shared.view;
+        let primary = view.primary.filter(|node| !view.paused && !view.is_suspect(*node));
+        primary.is_some_and(|node| !ctx.pool.is_connected_to(node, &self.identity.key.database))
     }
 
     /// Continues the startup on the session's first server connection.

@@ -221,7 +221,8 @@ impl Session {
         let is_pinned = self.state.pinned_reason().is_some();
         let is_outdated = |link: &&AttachedServer| {
             let is_needed = is_pinned && link.was_primary;
-            !is_needed && ctx.pool.peek(link.pool_slot).is_some_and(|backend| backend.attempt.is_outdated)
+            let attempt = ctx.pool.peek(link.pool_slot).map(|backend| &backend.attempt);
+            attempt.is_some_and(|attempt| attempt.is_outdated && !is_needed || attempt.is_replaced_server)
         };
         let outdated: Vec<NodeId> =
             self.servers.links.iter().filter(is_outdated).map(|link| link.node).collect();

@@ -7,7 +7,9 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use super::listener::{Connection, Listener};
+use crate::cluster::view::ClusterView;
 use crate::net::Transport;
+use crate::pgclient::settings::own_settings;
 use crate::pool::{Key, Pool};
 
 /// First number that stands for a listening connection where the pool expects the slot of a session.
@@ -130,15 +132,26 @@ impl Listeners {
 
     /// Returns a session for each closed connection that may be opened now. Another attempt uses another session,
     /// since the login of the last one may have failed.
-    pub(super) fn sessions_to_open(&self, now: Instant) -> Vec<u32> {
-        let is_due =
-            |entry: &&Entry| entry.listener.connection == Connection::Closed && entry.retry_at <= now;
+    pub(super) fn sessions_to_open(&self, view: &ClusterView, now: Instant) -> Vec<u32> {
+        let is_due = |entry: &&Entry| {
+            entry.listener.connection == Connection::Closed
+                && entry.retry_at <= now
+                && !view.is_database_paused(&entry.listener.database)
+        };
         self.entries.iter().filter(is_due).filter_map(|entry| entry.listener.member(entry.failures)).collect()
     }
 
     /// Returns the numbers of the connections for which `predicate` is true.
     pub(super) fn find(&self, predicate: impl Fn(&Listener) -> bool) -> Vec<u32> {
         self.entries.iter().filter(|entry| predicate(&entry.listener)).map(|entry| entry.id).collect()
+    }
+
+    /// Keeps a pause from counting towards `failover_wait_timeout`.
+    pub(super) fn exclude_pauses(&mut self, view: &ClusterView, now: Instant) {
+        for entry in self.entries.iter_mut().filter(|entry| view.is_paused(&entry.listener.database)) {
+            // The pause may last until the next tick.
+            entry.lost_at = entry.lost_at.map(|_| now + RETRY_INTERVAL);
+        }
     }
 
     /// Returns the sessions whose connection was lost before this moment and not replaced.
@@ -198,8 +211,11 @@ impl Listeners {
     }
 }
 
-/// Returns the key of a listening connection. Payloads arrive in UTF-8.
-pub(super) fn listener_key(user: &str, database: &str) -> Rc<Key> {
-    let options = vec![("client_encoding".to_owned(), "UTF8".to_owned())];
+/// Returns the key of a listening connection. Payloads arrive in UTF-8. The settings also keep it from taking a pooled
+/// connection of the sessions.
+pub(super) fn listener_key(user: &str, database: &str, major_version: u32) -> Rc<Key> {
+    let settings = own_settings(major_version).chain([("client_encoding", "UTF8")]);
+    let mut options: Vec<_> = settings.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+    options.sort();
     Rc::new(Key { user: user.to_owned(), database: database.to_owned(), options })
 }

@@ -179,7 +179,8 @@ impl Session {
             waited: Duration::ZERO,
             is_exempt: true,
         };
-        let key = listener_key(&self.identity.key.user, database);
+        let version = self.state.parameters.major_version().unwrap_or(0);
+        let key = listener_key(&self.identity.key.user, database, version);
         let writer = ctx.shared.view.writer();
         let checkout = writer.map(|node| ctx.pool.checkout(ctx.wire, &key, node, request, ctx.shared.now));
         let Some(entry) = ctx.shared.listeners.get(id) else { return };

@@ -110,6 +110,9 @@ impl Session {
                 return questions.into_iter().next().map_or(Placement::NoNode, Placement::QueryCatalog);
             }
         };
+        if route.reason == Reason::Empty && ctx.config.shares_connections() {
+            return self.place_empty_query(ctx);
+        }
         // Otherwise a session that only writes would never return its connection.
         let may_release = ctx.config.shares_connections() && self.transaction.is_none();
         if (may_release || matches!(route.target, Target::LoadBalanceNode | Target::Standby))
@@ -154,6 +157,19 @@ impl Session {
             Some(node) => Placement::Node { node, write: route.write },
             None => Placement::NoNode,
         }
+    }
+
+    /// Places an empty query on a connection that the session has, if possible. It reads nothing, so it needs no WAL
+    /// position.
+    fn place_empty_query(&mut self, ctx: &mut Ctx<'_>) -> Placement {
+        let write_node = self.write_node(ctx);
+        let attached = self.servers.links.iter().map(|link| link.node);
+        let attached = attached
+            .filter(|node| self.servers.is_node_responsive(ctx.shared, *node))
+            .max_by_key(|node| Some(*node) == write_node);
+        let node =
+            self.pipeline.batch_node.or(attached).or_else(|| self.read_node(ctx, StatementClass::UNKNOWN));
+        node.or(write_node).map_or(Placement::NoNode, |node| Placement::Node { node, write: WriteKind::No })
     }
 
     /// Decides about a statement, or about the one that an EXECUTE runs.

@@ -125,6 +125,7 @@ impl Session {
         if self.must_wait_to_begin(ctx) {
             return Err(self.wait_to_begin(ctx));
         }
+        self.wait_for_exclusive_database(ctx, query)?;
         self.prepare_channels(ctx, query)?;
         let may_wait = self.writes.begin_lsn_wait();
         // Each iteration excludes one unreachable node.

@@ -165,6 +165,18 @@ impl Session {
         }
     }
 
+    /// Returns what the pool needs to open a connection for this session.
+    pub(in crate::session) fn checkout_request(&self, now: Instant) -> CheckoutRequest<'_> {
+        CheckoutRequest {
+            session: self.slot,
+            application_name: self.identity.application_name(),
+            client_password: self.login.sent_password.as_ref(),
+            scram_keys: self.login.proved_secret.as_ref(),
+            waited: self.connection_wait(now),
+            is_exempt: self.identity.key.is_replication(),
+        }
+    }
+
     pub(in crate::session) fn checkout_server(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Checkout {
         // Many new clients must not open a connection each if a few are enough for their statements.
         let may_wait = self.servers.links.is_empty() && !self.has_open_transaction();
@@ -174,14 +186,7 @@ impl Session {
         if self.servers.shared_pooling.is_waiting {
             return Checkout::Full;
         }
-        let request = CheckoutRequest {
-            session: self.slot,
-            application_name: self.identity.application_name(),
-            client_password: self.login.sent_password.as_ref(),
-            scram_keys: self.login.proved_secret.as_ref(),
-            waited: self.connection_wait(ctx.shared.now),
-            is_exempt: self.identity.key.is_replication(),
-        };
+        let request = self.checkout_request(ctx.shared.now);
         let checkout = ctx.pool.checkout(ctx.wire, &self.identity.key, node, request, ctx.shared.now);
         if !matches!(checkout, Checkout::Full) {
             self.count_checkout(ctx, node, &checkout);
@@ -240,6 +245,8 @@ impl Session {
             // Reads can go to other nodes.
             self.avoid_node(ctx, node);
             self.process_input(ctx);
+        } else if let Some(error) = failure.missing_database_error() {
+            self.send_and_close(ctx, error);
         } else if !failure.is_transient() {
             let message = format!("failed to connect to backend {node}: {}", failure.text);
             self.reject_waiting_message(ctx, ErrorReply::Local("08006", message));

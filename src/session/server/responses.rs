@@ -116,12 +116,13 @@ impl Session {
     }
 
     /// Counts a completed statement, and records what its command tag tells.
-    fn on_command_complete(&mut self, ctx: &Ctx<'_>, tag: &[u8]) {
+    fn on_command_complete(&mut self, ctx: &mut Ctx<'_>, tag: &[u8]) {
         self.pipeline.completed_statements += 1;
         self.activity.on_execute_done(ctx);
         match tag {
             b"COMMIT\0" => self.pipeline.commit_tags.push(true),
             b"ROLLBACK\0" => self.pipeline.commit_tags.push(false),
+            b"DROP DATABASE\0" => self.on_database_dropped(ctx),
             _ => {}
         }
         // PREPARE TRANSACTION commits nothing; COMMIT PREPARED counts as a write to any table.

@@ -216,8 +216,8 @@ impl Session {
             CounterClass::Update => &counters.update,
             CounterClass::Delete => &counters.delete,
             CounterClass::Ddl => {
-                if let Some(database) =
-                    query.single().and_then(|statement| statement.exclusive_database.as_deref())
+                for database in
+                    query.statements.iter().filter_map(|statement| statement.exclusive_database.as_deref())
                 {
                     // The server waits some seconds for other connections to the database: close idle ones.
                     ctx.shared

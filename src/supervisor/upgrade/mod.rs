@@ -48,7 +48,7 @@ enum UpgradeMessage {
     Failed(String),
     /// From the new program: cancel request for a session that the old program may have.
     Cancel { pid: i32, key: Vec<u8>, ticket: Ticket },
-    /// From the new program: command of an operator for a session of the old program.
+    /// From the new program: request that concerns sessions of the old program.
     SessionCommand(message::Request),
     /// From the old program: the cancel request is done.
     Cancelled(Ticket),
@@ -311,12 +311,13 @@ impl Supervisor {
                     self.cancel_for(pid, key, ticket)
                 }
                 Received::Message(UpgradeMessage::SessionCommand(request)) => {
-                    if let message::Request::CancelSession(id) | message::Request::TerminateSession(id) =
-                        request
-                    {
-                        // A session that has ended needs no command.
-                        drop(self.send_session_command(id, request));
-                    }
+                    use message::Request::{CancelSession, Reload, TerminateSession};
+                    // The new program has answered the request already.
+                    drop(match request {
+                        CancelSession(id) | TerminateSession(id) => self.send_session_command(id, request),
+                        Reload => self.reload(),
+                        _ => self.apply_to_all_programs(request),
+                    });
                 }
                 Received::Message(UpgradeMessage::Stop(mode)) => self.stop(mode, exit::OK),
                 Received::Message(UpgradeMessage::Nodes(told, hold)) => self.follow_successor(told, hold),
@@ -381,7 +382,7 @@ impl Supervisor {
         self.on_cancel_done(ticket);
     }
 
-    /// Passes an operator's command for a session to the old program.
+    /// Passes a request that concerns its sessions to the old program.
     pub(super) fn forward_to_predecessor(&self, request: message::Request) -> Answer {
         let sent = self
             .predecessor
