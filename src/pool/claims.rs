@@ -1,26 +1,39 @@
 //! Fair division of server connections when a limit is reached (`budget`).
 //!
 //! Sessions usually get a released connection of their own shared pool. A session that finds none there claims one
-//! from those that have more: another shared pool, another user, or another worker.
+//! from another shared pool, another user, or another worker. Within a worker, the sessions of a user and database are served
+//! in the order of arrival, with a tolerance that saves resets and logins. Users and workers get equal shares.
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use super::server_limits::IdleFilter;
-use super::{Key, Outcome, Phase, Pool, ServerConn, SharedPool};
+use super::server_limits::{BUDGET_INTERVAL, IdleFilter, Limit};
+use super::{CheckoutRequest, Key, Outcome, Phase, Pool, ServerConn, SharedPool};
 use crate::net::Transport;
 use crate::types::NodeId;
 
 /// Waiting time after which a session claims a connection of others.
 const PATIENCE: Duration = Duration::from_millis(10);
 
+/// Time for which a connection in use stays open, although others wait for its place.
+const TURN: Duration = Duration::from_millis(200);
+
+/// Idle time after which a connection is closed for others.
+const UNUSED: Duration = Duration::from_millis(20);
+
+/// Time without a released connection after which a worker asks for more than its share.
+const STANDSTILL: Duration = Duration::from_millis(500);
+
 /// Interval at which other workers are asked for connections.
 const YIELD_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Time after which an unfulfilled request of another worker is dropped.
-const YIELD_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time after which a request of another worker is dropped, unless it is repeated.
+const YIELD_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// Maximum number of limits for which other workers are asked at once.
+const MAX_REQUESTS: usize = 16;
 
 /// A session that needs a connection and belongs to no shared pool.
 #[derive(Debug)]
@@ -29,6 +42,15 @@ struct Outsider {
     node: NodeId,
     key: Rc<Key>,
     since: Instant,
+    credentials: Credentials,
+}
+
+/// What decides whether a session may use a connection that another one has opened.
+#[derive(Clone, Copy, Debug)]
+struct Credentials {
+    has_proved: bool,
+    /// Only a login to the server can check the password of the client.
+    needs_login: bool,
 }
 
 /// A claim for the next suitable connection that is released.
@@ -38,6 +60,7 @@ struct Claim {
     key: Rc<Key>,
     since: Instant,
     claimant: Claimant,
+    credentials: Credentials,
 }
 
 #[derive(Debug)]
@@ -48,11 +71,14 @@ enum Claimant {
     Session(u32),
 }
 
-/// Request to workers with more than `keep` matching connections to close one of them.
+/// Request to the other workers to close a matching connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct YieldRequest {
+    worker: usize,
+    limit: Limit,
     filter: IdleFilter,
-    keep: usize,
+    /// Number of connections that a worker keeps if it uses them; `None`: all.
+    keep: Option<usize>,
 }
 
 /// Claims of this worker's sessions, and requests of other workers.
@@ -64,6 +90,8 @@ pub(super) struct Claims {
     yields: Vec<(YieldRequest, Instant)>,
     /// When other workers were asked last.
     asked_at: Option<Instant>,
+    /// When they were asked for unused connections, too.
+    asked_for_unused_at: Option<Instant>,
     /// Requests for other workers.
     requests: Vec<YieldRequest>,
 }
@@ -77,8 +105,24 @@ impl Claims {
 
 impl Pool {
     /// Lets a session outside of shared pools wait for a connection; [`Outcome::MayRetry`] follows.
-    pub fn wait_outside(&mut self, session: u32, node: NodeId, key: &Rc<Key>, since: Instant) {
-        self.claims.outsiders.push(Outsider { session, node, key: Rc::clone(key), since });
+    pub fn wait_outside(
+        &mut self,
+        request: CheckoutRequest<'_>,
+        node: NodeId,
+        key: &Rc<Key>,
+        since: Instant,
+    ) {
+        let credentials = Credentials {
+            has_proved: request.scram_keys.is_some(),
+            needs_login: request.client_password.is_some_and(|sent| sent.is_unverified),
+        };
+        self.claims.outsiders.push(Outsider {
+            session: request.session,
+            node,
+            key: Rc::clone(key),
+            since,
+            credentials,
+        });
         self.shared.waiting_count += 1;
     }
 
@@ -87,9 +131,12 @@ impl Pool {
         self.claims.outsiders.retain(|outsider| outsider.session != session);
     }
 
-    /// Drops requests of other workers that are too old. Called once a second.
+    /// Drops claims and requests of other workers that are too old. Called once a second.
     pub(super) fn expire_yields(&mut self, now: Instant) {
         self.claims.yields.retain(|(_, until)| now < *until);
+        if self.shared.waiting_count == 0 {
+            self.claims.claims.clear();
+        }
     }
 
     /// Returns the requests for other workers.
@@ -97,16 +144,14 @@ impl Pool {
         std::mem::take(&mut self.claims.requests)
     }
 
-    /// Lets the sessions outside of shared pools try again, if their limit may have changed.
-    pub(super) fn wake_outsiders(&mut self, now: Instant) {
+    /// Removes the sessions outside of shared pools that may try again, and returns them with the start of their wait.
+    pub(super) fn wake_outsiders(&mut self, now: Instant) -> Vec<(Instant, u32)> {
         let outsiders = std::mem::take(&mut self.claims.outsiders);
-        let (waiting, woken): (Vec<Outsider>, Vec<Outsider>) = outsiders
-            .into_iter()
-            .partition(|outsider| self.full_servers.must_wait(outsider.node, &outsider.key, now));
+        let (waiting, woken): (Vec<Outsider>, Vec<Outsider>) =
+            outsiders.into_iter().partition(|outsider| self.chances(outsider.node, &outsider.key, now) == 0);
         self.shared.waiting_count += waiting.len();
         self.claims.outsiders = waiting;
-        self.outcomes
-            .extend(woken.into_iter().map(|outsider| Outcome::MayRetry { session: outsider.session }));
+        woken.into_iter().map(|outsider| (outsider.since, outsider.session)).collect()
     }
 
     /// Collects the claims of all sessions that have waited for too long. Called while sessions wait.
@@ -122,6 +167,7 @@ impl Pool {
                 key: Rc::clone(pool.key()),
                 since,
                 claimant: Claimant::Pool(Rc::clone(pool)),
+                credentials: Credentials { has_proved: pool.has_proved(), needs_login: false },
             })
             .collect();
         claims.extend(self.claims.outsiders.iter().map(|outsider| Claim {
@@ -129,6 +175,7 @@ impl Pool {
             key: Rc::clone(&outsider.key),
             since: outsider.since,
             claimant: Claimant::Session(outsider.session),
+            credentials: outsider.credentials,
         }));
         claims.retain(|claim| {
             is_late(claim.since) && self.full_servers.limit(claim.node, &claim.key).is_some()
@@ -138,33 +185,41 @@ impl Pool {
         self.ask_other_workers(now);
     }
 
-    /// Gives a released connection to others, if they have fewer. Returns false if it stays.
+    /// Gives a released connection to others, if it is their turn. Returns false if it stays.
     pub(super) fn hand_over(&mut self, wire: &mut dyn Transport, slot: u32, now: Instant) -> bool {
         let Some(connection) = self.peek(slot) else { return false };
-        let (node, key) = (connection.node, Rc::clone(&connection.key));
-        let yielded = self.claims.yields.iter().position(|(request, _)| {
-            request.filter.matches_connection(node, &key, Duration::MAX)
-                && self.count_matching(&request.filter) > request.keep
-        });
-        if let Some(at) = yielded {
-            self.claims.yields.swap_remove(at);
-            self.close_connection(wire, slot);
+        let is_due = |(request, until): &(YieldRequest, Instant)| {
+            now < *until && self.must_yield(request, connection, now)
+        };
+        if let Some(at) = self.claims.yields.iter().position(is_due) {
+            let (request, _) = self.claims.yields.remove(at);
+            self.close_for_worker(wire, slot, request.limit, now);
             return true;
         }
-        let Some(at) = self.claims.claims.iter().position(|claim| self.may_take(claim, connection)) else {
+        let Some(at) = self.claims.claims.iter().position(|claim| self.may_take(claim, connection, now))
+        else {
             return false;
         };
+        let can_reuse = self.claims.claims.get(at).is_some_and(|claim| self.can_reuse(claim, connection));
         let claim = self.claims.claims.remove(at);
         let Some(session) = self.next_session(&claim) else { return false };
-        if *claim.key == *key && self.can_recycle() {
+        if can_reuse {
             self.recycle(wire, slot, session, now);
             self.outcomes.push(Outcome::Opening { session, pool_slot: slot });
         } else {
             self.close_connection(wire, slot);
-            self.full_servers.remove_limit(node, &claim.key);
+            self.full_servers.remove_limit(claim.node, &claim.key);
             self.outcomes.push(Outcome::MayRetry { session });
         }
         true
+    }
+
+    /// True if a reset makes the connection fit for the claimant.
+    fn can_reuse(&self, claim: &Claim, connection: &ServerConn) -> bool {
+        claim.key == connection.key
+            && !claim.credentials.needs_login
+            && (claim.credentials.has_proved || !connection.login.requires_scram_proof)
+            && self.can_recycle()
     }
 
     /// Removes the session that a claim is for from its queue.
@@ -172,41 +227,58 @@ impl Pool {
         match &claim.claimant {
             Claimant::Pool(pool) => pool.pop_waiting(claim.node),
             Claimant::Session(session) => {
-                let at = self.claims.outsiders.iter().position(|outsider| outsider.session == *session)?;
+                // Another session may have got the slot.
+                let is_it = |it: &Outsider| {
+                    it.session == *session && it.since == claim.since && it.node == claim.node
+                };
+                let at = self.claims.outsiders.iter().position(is_it)?;
                 Some(self.claims.outsiders.remove(at).session)
             }
         }
     }
 
-    /// True if the owner of the connection has more of them than the claimant.
-    fn may_take(&self, claim: &Claim, connection: &ServerConn) -> bool {
-        if claim.node != connection.node {
+    /// True if the claimant comes before the shared pool to which the connection was released.
+    fn may_take(&self, claim: &Claim, connection: &ServerConn, now: Instant) -> bool {
+        let (node, owner) = (connection.node, connection.shared_pool.as_ref());
+        let since = match &claim.claimant {
+            _ if claim.node != node => None,
+            Claimant::Pool(pool) if owner.is_some_and(|owner| Rc::ptr_eq(owner, pool)) => None,
+            Claimant::Pool(pool) => pool.waits_since(node),
+            Claimant::Session(_) => Some(claim.since),
+        };
+        let Some(since) = since else { return false };
+        let lead =
+            owner.and_then(|owner| owner.waits_since(node)).unwrap_or(now).saturating_duration_since(since);
+        if self.can_reuse(claim, connection) {
+            return lead >= PATIENCE;
+        }
+        if !has_had_turn(connection, now) {
             return false;
         }
-        let count = |is_counted: &dyn Fn(&ServerConn) -> bool| {
-            self.slots().filter(|(_, other)| other.node == claim.node && is_counted(other)).count()
-        };
-        if *claim.key == *connection.key {
-            let is_in = |pool: &Rc<SharedPool>, other: &ServerConn| {
-                other.shared_pool.as_ref().is_some_and(|of| Rc::ptr_eq(of, pool))
-            };
-            let claimed = match &claim.claimant {
-                Claimant::Pool(pool) => count(&|other| is_in(pool, other)),
-                Claimant::Session(_) => 0,
-            };
-            return connection
-                .shared_pool
-                .as_ref()
-                .is_none_or(|pool| claimed < count(&|other| is_in(pool, other)));
+        if has_same_names(&claim.key, &connection.key) {
+            return lead >= TURN;
         }
-        let Some(limit) = self.full_servers.limit(claim.node, &claim.key) else { return false };
-        let counts =
-            |key: &Key| count(&|other| other.key.user == key.user && other.key.database == key.database);
-        IdleFilter::for_limit(limit, claim.node, &claim.key).matches_connection(
-            connection.node,
-            &connection.key,
-            Duration::MAX,
-        ) && counts(&claim.key) < counts(&connection.key)
+        let Some(limit) = self.full_servers.limit(node, &claim.key) else { return false };
+        let (claimed, owned) = (
+            self.connections_of(node, &claim.key).count(),
+            self.connections_of(node, &connection.key).count(),
+        );
+        let is_due = claimed == 0 || claimed + 1 < owned || lead >= TURN && self.is_at_standstill(claim, now);
+        is_due
+            && IdleFilter::for_limit(limit, node, &claim.key)
+                .matches_names(&connection.key.user, &connection.key.database)
+    }
+
+    /// Returns the connections for the statements of this user in this database.
+    fn connections_of(&self, node: NodeId, key: &Key) -> impl Iterator<Item = &ServerConn> {
+        let all = self.slots().map(|(_, connection)| connection);
+        all.filter(move |it| it.node == node && !it.usage.is_exempt && has_same_names(&it.key, key))
+    }
+
+    /// True if long transactions or pinned sessions hold the whole share of the claimant. They may wait for it.
+    fn is_at_standstill(&self, claim: &Claim, now: Instant) -> bool {
+        claim.since + STANDSTILL <= now
+            && self.connections_of(claim.node, &claim.key).all(|it| it.usage.idle_since + STANDSTILL <= now)
     }
 
     fn count_matching(&self, filter: &IdleFilter) -> usize {
@@ -215,43 +287,90 @@ impl Pool {
         self.slots().filter(|(_, b)| counts(b)).count()
     }
 
-    /// Asks the workers with more than their share to close connections, if this one has less.
+    /// Asks the other workers for connections beyond their share, and for those that they do not use.
     fn ask_other_workers(&mut self, now: Instant) {
         let Some((segment, worker)) = self.shared_rows else { return };
-        if self.claims.asked_at.is_some_and(|at| now < at + YIELD_INTERVAL) {
+        if self.claims.claims.is_empty() || self.claims.asked_at.is_some_and(|at| now < at + YIELD_INTERVAL) {
             return;
         }
-        let Some(claim) = self.claims.claims.first() else { return };
-        let Some(limit) = self.full_servers.limit(claim.node, &claim.key) else { return };
-        let filter = IdleFilter::for_limit(limit, claim.node, &claim.key);
-        let mut counts = vec![0; segment.all_workers()];
-        segment.for_each_connection(claim.node, |owner, row| {
-            if !row.is_exempt
-                && filter.matches_names(row.user.as_str(), row.database.as_str())
-                && let Some(count) = counts.get_mut(owner)
-            {
-                *count += 1;
-            }
-        });
-        if let Some(keep) = fair_share(&counts, worker) {
-            self.claims.requests.push(YieldRequest { filter, keep });
-        }
         self.claims.asked_at = Some(now);
+        let asks_for_unused = self.claims.asked_for_unused_at.is_none_or(|at| at + TURN <= now);
+        if asks_for_unused {
+            self.claims.asked_for_unused_at = Some(now);
+        }
+        let mut filters = Vec::new();
+        for claim in &self.claims.claims {
+            let Some(limit) = self.full_servers.limit(claim.node, &claim.key) else { continue };
+            let filter = IdleFilter::for_limit(limit, claim.node, &claim.key);
+            if filters.contains(&filter) {
+                continue;
+            }
+            let mut counts = vec![0; segment.all_workers()];
+            segment.for_each_connection(claim.node, |owner, row| {
+                if !row.is_exempt
+                    && filter.matches_names(row.user.as_str(), row.database.as_str())
+                    && let Some(count) = counts.get_mut(owner)
+                {
+                    *count += 1;
+                }
+            });
+            let keep = if self.is_at_standstill(claim, now) { Some(0) } else { fair_share(&counts, worker) };
+            let others_have_any =
+                counts.iter().enumerate().any(|(other, count)| other != worker && *count > 0);
+            if others_have_any && (keep.is_some() || asks_for_unused) {
+                self.claims.requests.push(YieldRequest { worker, limit, filter: filter.clone(), keep });
+            }
+            filters.push(filter);
+            if filters.len() == MAX_REQUESTS {
+                break;
+            }
+        }
     }
 
     /// Closes a matching connection for another worker, now or when one is released.
     pub fn yield_connection(&mut self, wire: &mut dyn Transport, request: YieldRequest, now: Instant) {
-        if self.count_matching(&request.filter) <= request.keep {
+        if self.shared_rows.is_some_and(|(_, worker)| worker == request.worker) {
             return;
         }
-        let has_closed_one = self.close_oldest(wire, |backend| {
-            matches!(backend.phase, Phase::Idle)
-                && request.filter.matches_connection(backend.node, &backend.key, Duration::MAX)
-        });
-        if !has_closed_one {
-            self.claims.yields.push((request, now + YIELD_TIMEOUT));
+        self.claims
+            .yields
+            .retain(|(earlier, _)| earlier.worker != request.worker || earlier.filter != request.filter);
+        let idle = self
+            .slots()
+            .filter(|(_, it)| matches!(it.phase, Phase::Idle) && self.must_yield(&request, it, now));
+        match idle.min_by_key(|(_, it)| it.usage.idle_since) {
+            Some((slot, _)) => self.close_for_worker(wire, slot, request.limit, now),
+            None if request.keep.is_some() => self.claims.yields.push((request, now + YIELD_TIMEOUT)),
+            None => {}
         }
     }
+
+    /// True if an idle connection must be closed for the request.
+    fn must_yield(&self, request: &YieldRequest, connection: &ServerConn, now: Instant) -> bool {
+        let has_too_many = || request.keep.is_some_and(|keep| self.count_matching(&request.filter) > keep);
+        request.filter.matches_connection(connection.node, &connection.key, Duration::MAX)
+            && (is_unused(connection, now) || has_had_turn(connection, now) && has_too_many())
+    }
+
+    /// Closes a connection, and leaves its place free until the other worker has tried again.
+    fn close_for_worker(&mut self, wire: &mut dyn Transport, slot: u32, limit: Limit, now: Instant) {
+        let Some((node, key)) = self.peek(slot).map(|it| (it.node, Rc::clone(&it.key))) else { return };
+        self.close_connection(wire, slot);
+        self.full_servers.record_budget(node, &key, limit, now + BUDGET_INTERVAL);
+    }
+}
+
+/// True if no session has needed the connection for a while.
+pub(super) fn is_unused(connection: &ServerConn, now: Instant) -> bool {
+    matches!(connection.phase, Phase::Idle) && connection.usage.idle_since + UNUSED <= now
+}
+
+fn has_had_turn(connection: &ServerConn, now: Instant) -> bool {
+    connection.usage.created_at + TURN <= now
+}
+
+fn has_same_names(one: &Key, other: &Key) -> bool {
+    one.user == other.user && one.database == other.database
 }
 
 /// Returns the share of each worker in the connections, if this worker has less. If there are fewer connections than

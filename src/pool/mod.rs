@@ -589,13 +589,17 @@ impl Pool {
         request: CheckoutRequest<'_>,
         now: Instant,
     ) -> Checkout {
-        match self.find_reusable_slot(key, node, request, true).filter(|_| self.can_recycle()) {
+        match self.find_recyclable_slot(key, node, request) {
             Some(slot) => {
                 self.recycle(wire, slot, request.session, now);
                 Checkout::Opening(slot)
             }
             None => Checkout::Full,
         }
+    }
+
+    fn find_recyclable_slot(&self, key: &Key, node: NodeId, request: CheckoutRequest<'_>) -> Option<u32> {
+        self.find_reusable_slot(key, node, request, true).filter(|_| self.can_recycle())
     }
 
     /// Finds the connection that became idle last, because its caches are the warmest; otherwise one that is
@@ -662,9 +666,8 @@ impl Pool {
     ) -> bool {
         let filter = IdleFilter::for_limit(limit, node, key);
         self.close_oldest(wire, |backend| {
-            let idle = now.saturating_duration_since(backend.usage.idle_since);
-            matches!(backend.phase, Phase::Idle)
-                && filter.matches_connection(backend.node, &backend.key, idle)
+            claims::is_unused(backend, now)
+                && filter.matches_connection(backend.node, &backend.key, Duration::MAX)
         })
     }
 

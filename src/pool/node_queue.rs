@@ -58,6 +58,8 @@ pub struct WaitingRead {
     pub query: Rc<ParsedQuery>,
     /// It uses the simple query protocol.
     pub is_simple: bool,
+    /// Startup name of its session.
+    pub application_name: Option<Rc<str>>,
 }
 
 /// Short statements that may run at the same time.
@@ -87,6 +89,7 @@ impl WaitingRead {
     fn may_join(&self, first: &WaitingRead) -> bool {
         self.query.is_short_read()
             && self.is_simple == first.is_simple
+            && self.application_name == first.application_name
             && self.query.batch_group.get() == first.query.batch_group.get()
     }
 }
@@ -225,8 +228,11 @@ mod tests {
         let mut queue = NodeQueue::new(0);
         for (session, read) in (0..).zip(reads) {
             queue.add_waiter(session, now);
-            queue.waiting[session as usize].read =
-                read.map(|(query, is_simple)| WaitingRead { query: Rc::clone(query), is_simple });
+            queue.waiting[session as usize].read = read.map(|(query, is_simple)| WaitingRead {
+                query: Rc::clone(query),
+                is_simple,
+                application_name: None,
+            });
         }
         queue
     }

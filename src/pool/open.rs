@@ -44,7 +44,9 @@ impl Pool {
         let slot = self.insert(backend);
         if let Some(limit) = self.exceeded_budget(node, key, request) {
             self.full_servers.record_budget(node, key, limit, now);
-            if !self.close_unused(wire, limit, node, key, now) {
+            if self.find_recyclable_slot(key, node, request).is_some()
+                || !self.close_unused(wire, limit, node, key, now)
+            {
                 self.take(slot);
                 return self.checkout_when_full(wire, key, node, request, now);
             }

@@ -46,7 +46,7 @@ impl Pool {
     }
 
     /// True if the reset queries remove everything that a session may have left.
-    pub(super) fn can_recycle(&self) -> bool {
+    pub fn can_recycle(&self) -> bool {
         self.settings.reset_queries.iter().any(|query| query.eq_ignore_ascii_case("discard all"))
     }
 
@@ -63,6 +63,7 @@ impl Pool {
 
     /// Sends the next reset query, or makes the connection idle after the last.
     fn send_next_reset_query(&mut self, wire: &mut dyn Transport, slot: u32) {
+        let resets_all = self.can_recycle();
         let Some(backend) = self.connections.get_mut(slot as usize).and_then(Option::as_mut) else { return };
         let Phase::Resetting(done) = &mut backend.phase else { return };
         while let Some(query) = self.settings.reset_queries.get(*done) {
@@ -89,6 +90,11 @@ impl Pool {
             );
         }
         backend.attempt.deadline = None;
+        if resets_all {
+            backend.reset_application_name();
+        } else if !backend.has_application_name(backend.login.application_name.as_deref()) {
+            backend.application_name = None;
+        }
         backend.is_clean = true;
         backend.statements.clear();
         backend.shared_pool = None;

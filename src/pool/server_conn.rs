@@ -78,6 +78,8 @@ pub enum InternalQuery {
     FailTransaction,
     /// Applies the session's settings to this connection.
     Settings,
+    /// Sets the `application_name` of the session's startup message.
+    ApplicationName,
     /// Reads the catalog; the first column of the first row is kept.
     CatalogQuery,
     /// Ends the savepoint around a catalog query.
@@ -134,6 +136,8 @@ pub struct ServerConn {
     pub statements: NameMap<u64>,
     /// Shared pool that it was last released to, unless it has been reset since.
     pub shared_pool: Option<Rc<SharedPool>>,
+    /// Current `application_name`, as a client would write it; `None`: unknown.
+    pub application_name: Option<Rc<str>>,
     pub row: RowState,
     pub key: Rc<Key>,
     pub results: Results,
@@ -235,6 +239,7 @@ pub struct Usage {
     pub checked_out_at: u64,
     pub released_at: u64,
     pub idle_since: Instant,
+    pub(super) created_at: Instant,
     /// See `CheckoutRequest`.
     pub is_exempt: bool,
 }
@@ -279,6 +284,7 @@ impl ServerConn {
             statements_to_close: Vec::new(),
             statements: NameMap::default(),
             shared_pool: None,
+            application_name: Some(application_name.as_deref().unwrap_or_default().into()),
             results: Results::default(),
             pending_cancels: 0,
             login: ServerLogin {
@@ -305,9 +311,21 @@ impl ServerConn {
                 checked_out_at: 0,
                 released_at: 0,
                 idle_since: now,
+                created_at: now,
                 is_exempt: false,
             },
         }
+    }
+
+    /// True if it has this `application_name` now.
+    #[inline]
+    pub fn has_application_name(&self, name: Option<&str>) -> bool {
+        self.application_name.as_deref() == Some(name.unwrap_or_default())
+    }
+
+    /// Records that it has the `application_name` of its login again.
+    pub fn reset_application_name(&mut self) {
+        self.application_name = Some(self.login.application_name.as_deref().unwrap_or_default().into());
     }
 
     /// Appends an internal query to `out`. A simple query drops the unnamed statement.

@@ -13,13 +13,13 @@ use crate::types::NodeId;
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The same for the limits of pgbalancer, where an attempt only counts connections.
-const BUDGET_INTERVAL: Duration = Duration::from_millis(20);
+pub(super) const BUDGET_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Time after which an unused limit entry is removed.
 const ENTRY_LIFETIME: Duration = Duration::from_secs(60);
 
 /// Kind of connection limit.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Limit {
     /// `max_connections`.
     Server,

@@ -32,11 +32,10 @@ pub fn is_read_batch(session: u32) -> bool {
     (FIRST_BATCH_ID..2 * FIRST_BATCH_ID).contains(&session)
 }
 
-/// Session properties that a server can see, except prepared statements.
+/// Session properties that a server can see, except prepared statements and the startup `application_name`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SharedPoolKey {
     pub key: Rc<Key>,
-    pub application_name: Option<String>,
     /// The session's client has given a SCRAM proof, so it may use connections opened with its keys.
     pub has_proved: bool,
     /// SET statements that reproduce the session's settings.
@@ -110,6 +109,16 @@ impl SharedPool {
     pub(super) fn waiting_heads(&self) -> Vec<(NodeId, Instant)> {
         let queues = self.queues.borrow();
         queues.iter().filter_map(|queue| Some((queue.node, queue.waiting.front()?.since))).collect()
+    }
+
+    /// Returns since when the first session waits for the node.
+    pub(super) fn waits_since(&self, node: NodeId) -> Option<Instant> {
+        Some(self.queues.borrow().iter().find(|queue| queue.node == node)?.waiting.front()?.since)
+    }
+
+    /// True if its sessions may use connections that were opened with SCRAM keys of a client.
+    pub(super) fn has_proved(&self) -> bool {
+        self.pool_key.has_proved
     }
 
     /// Removes the first session that waits for the node.
@@ -187,8 +196,12 @@ impl Pool {
                         && self.slots().filter(|(_, connection)| is_opening(connection)).count()
                             >= concurrency
                 };
+                // The first in the queue may take an idle connection of others.
+                let is_behind = |since| queue.waiting.front().is_some_and(|first| first.since < since);
                 if let Some(since) = waits_since
-                    && (self.full_servers.is_budget_used(node, shared_pool.key(), now) || opens_enough())
+                    && (self.full_servers.is_budget_used(node, shared_pool.key(), now)
+                        && (is_behind(since) || self.idle_count(node, shared_pool.key()) == 0)
+                        || opens_enough())
                 {
                     queue.add_waiter(session, since);
                     self.shared.waiting_count += 1;
@@ -255,6 +268,40 @@ impl Pool {
         now: Instant,
     ) {
         self.release_to(wire, &member.0, slot, now);
+    }
+
+    /// Takes back a connection that was assigned to a queued session, which stops waiting before it learns of that.
+    pub fn revoke_connection(&mut self, session: u32) {
+        let mut revoked = None;
+        self.outcomes.retain(|outcome| match *outcome {
+            Outcome::CheckedOut { session: to, pool_slot } | Outcome::Opening { session: to, pool_slot }
+                if to == session =>
+            {
+                revoked = Some(pool_slot);
+                false
+            }
+            Outcome::MayRetry { session: to } => to != session,
+            _ => true,
+        });
+        let Some((slot, connection)) = revoked.and_then(|slot| Some((slot, self.get(slot)?))) else { return };
+        if connection.session.take_if(|to| *to == session).is_some()
+            && matches!(connection.phase, Phase::CheckedOut)
+        {
+            connection.phase = Phase::Idle;
+            if let Some(shared_pool) = &connection.shared_pool {
+                shared_pool.with_queue(connection.node, |queue| {
+                    queue.remove_busy(slot);
+                    queue.add_idle(slot, true);
+                });
+            }
+        }
+    }
+
+    /// Returns the number of idle connections with this key, with any settings.
+    pub(super) fn idle_count(&self, node: NodeId, key: &Rc<Key>) -> usize {
+        self.slots()
+            .filter(|(_, it)| matches!(it.phase, Phase::Idle) && it.node == node && it.key == *key)
+            .count()
     }
 
     /// Gives a connection that was meant for several sessions to one of them.
@@ -425,31 +472,33 @@ impl Pool {
         }
         self.shared.served_at = Some(now);
         self.shared.waiting_count = 0;
-        // At a limit, one session finds out for all others of its user whether it still applies.
-        let mut tried: Vec<(NodeId, &Rc<Key>)> = Vec::new();
+        self.renew_claims(now);
+        let mut woken = self.wake_outsiders(now);
         for shared_pool in self.shared.pools.values() {
             let key = &shared_pool.pool_key.key;
             for (node, _) in shared_pool.waiting_heads() {
                 let limits = self.limits(shared_pool, node, now);
-                let mut queues = shared_pool.queues.borrow_mut();
-                let Some(queue) = queues.iter_mut().find(|queue| queue.node == node) else { continue };
-                let is_limited = self.full_servers.limit(queue.node, key).is_some();
-                let available = queue.free_places_for_waiters(limits, now);
-                let must_wait = available == 0
-                    || self.full_servers.must_wait(queue.node, key, now)
-                    || is_limited && tried.contains(&(queue.node, key));
-                if !must_wait {
-                    let available = if is_limited { 1 } else { available };
-                    tried.push((queue.node, key));
-                    let turns = queue.waiting.drain(..available.min(queue.waiting.len()));
-                    self.outcomes.extend(turns.map(|waiter| Outcome::MayRetry { session: waiter.session }));
-                }
-                self.shared.waiting_count += queue.waiting.len();
+                let chances = self.chances(node, key, now);
+                self.shared.waiting_count += shared_pool.with_queue(node, |queue| {
+                    let count =
+                        queue.free_places_for_waiters(limits, now).min(chances).min(queue.waiting.len());
+                    woken.extend(queue.waiting.drain(..count).map(|waiter| (waiter.since, waiter.session)));
+                    queue.waiting.len()
+                });
             }
         }
-        self.wake_outsiders(now);
-        self.renew_claims(now);
+        woken.sort_by_key(|(since, _)| *since);
+        self.outcomes.extend(woken.into_iter().map(|(_, session)| Outcome::MayRetry { session }));
         !self.outcomes.is_empty()
+    }
+
+    /// Returns how many waiting sessions may get a connection now. At a limit, one of them finds out from time to time
+    /// whether it still applies.
+    pub(super) fn chances(&self, node: NodeId, key: &Rc<Key>, now: Instant) -> usize {
+        match self.is_at_limit(node, key) {
+            true => self.idle_count(node, key) + usize::from(!self.full_servers.must_wait(node, key, now)),
+            false => usize::MAX,
+        }
     }
 
     /// Removes shared pools without sessions and connections. Called once a second.

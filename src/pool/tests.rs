@@ -417,7 +417,6 @@ fn name_lookup_timeout_fails_the_connection() {
 fn pool_key(settings: &[&str]) -> SharedPoolKey {
     SharedPoolKey {
         key: key("u"),
-        application_name: None,
         has_proved: false,
         settings: settings.iter().map(|sql| (*sql).into()).collect(),
     }
@@ -447,7 +446,10 @@ fn short_reads_on_local_servers_share_the_processors() {
         fixture.now += Duration::from_micros(1);
         let found = fixture.pool.checkout_shared(member, node, session, true, Some(fixture.now), fixture.now);
         if found == SharedCheckout::Wait {
-            member.offer_read(session, WaitingRead { query: Rc::clone(&query), is_simple: true });
+            member.offer_read(
+                session,
+                WaitingRead { query: Rc::clone(&query), is_simple: true, application_name: None },
+            );
         }
         found
     };

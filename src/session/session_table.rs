@@ -255,6 +255,8 @@ impl SessionTable {
                 self.run_step(wire, slot, |session, ctx| session.check_connection_wait(ctx));
             } else if is_waiting {
                 self.run_step(wire, slot, |session, ctx| session.retry_waiting(ctx));
+            } else if self.pool.settings.transaction_pooling && session.may_have_spare_connection() {
+                self.run_step(wire, slot, |session, ctx| session.return_scarce_connections(ctx));
             }
         }
     }
@@ -459,7 +461,12 @@ impl SessionTable {
         log::exchange_client(&mut session.activity.log_identity);
         session.exchange_log_levels();
         let mut ctx = Ctx::new(session, wire, &mut self.pool, &mut self.shared);
-        let done = catch_unwind(AssertUnwindSafe(|| step(session, &mut ctx)));
+        let done = catch_unwind(AssertUnwindSafe(|| {
+            step(session, &mut ctx);
+            if session.may_have_spare_connection() && ctx.pool.settings.transaction_pooling {
+                session.return_spare_connections(&mut ctx);
+            }
+        }));
         log::exchange_client(&mut session.activity.log_identity);
         if log::has_client_notices() || session.has_pending_notices() {
             let notices = log::take_client_notices();

@@ -70,6 +70,7 @@ mod secrets;
 mod session_isolation;
 mod session_overrides;
 mod show;
+mod small_pool;
 mod time_limits;
 mod tls;
 mod tokio;

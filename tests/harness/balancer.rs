@@ -66,11 +66,6 @@ impl Conf {
         self.set("read_after_write", "off").set("statement_level_load_balance", "off")
     }
 
-    /// Removes the pool limit. With it, sessions that ask for WAL positions can wait for each other's connections.
-    pub(crate) fn without_pool_limit(self) -> Conf {
-        self.set("default_pool_size", "0")
-    }
-
     /// Enables the log line for each statement. This closes the fast path (`session/query/fast_path.rs`).
     pub(crate) fn with_statement_log(self) -> Conf {
         self.set("log_per_node_statement", "on")

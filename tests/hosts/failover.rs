@@ -71,7 +71,6 @@ fn expected_arguments(
 /// Checks the health of each node every second.
 pub(crate) fn conf(cluster: &Cluster) -> Conf {
     Conf::of(cluster)
-        .without_pool_limit()
         .with_data_directories(cluster)
         .set("num_init_children", "2")
         .set("sessions_per_child", "20")

@@ -12,7 +12,6 @@ pub(crate) const CLIENTS: usize = 32;
 /// Standbys are attached again automatically, and sessions share four workers.
 pub(super) fn conf(cluster: &Cluster) -> Conf {
     Conf::of(cluster)
-        .without_pool_limit()
         .with_data_directories(cluster)
         .set("num_init_children", "4")
         .set("sessions_per_child", "20")

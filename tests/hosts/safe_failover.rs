@@ -28,7 +28,6 @@ impl Trial {
         let site = Site::start(2);
         let cluster = &site.cluster;
         let mut conf = Conf::of(cluster)
-            .without_pool_limit()
             .with_data_directories(cluster)
             .set("listen_addresses", "'*'")
             .set("pcp_listen_addresses", "'*'")

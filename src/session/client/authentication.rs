@@ -348,6 +348,10 @@ impl Session {
     /// Authenticates the client by the method that a server has requested.
     pub(in crate::session) fn on_server_auth_request(&mut self, ctx: &mut Ctx<'_>, login: &KnownLogin) {
         let requested_auth = login.auth_kind;
+        if requested_auth != RequestedAuth::Trust && self.can_start_without_server(ctx) {
+            // The client may take long to answer.
+            self.release_login_servers(ctx);
+        }
         if self.login.sent_password.is_none() {
             return match self.can_request_password(ctx, requested_auth) {
                 true => self.request_password(ctx),
@@ -407,10 +411,14 @@ impl Session {
 
     pub(in crate::session) fn request_password(&mut self, ctx: &mut Ctx<'_>) {
         // Existing connections may have been opened with another password.
+        self.release_login_servers(ctx);
+        self.start_authentication(ctx, AuthMethod::Clear, PasswordChecker::Internal);
+    }
+
+    fn release_login_servers(&mut self, ctx: &mut Ctx<'_>) {
         for link in std::mem::take(&mut self.servers.links) {
             ctx.pool.release(ctx.wire, link.pool_slot, !link.opening, ctx.shared.now);
         }
-        self.start_authentication(ctx, AuthMethod::Clear, PasswordChecker::Internal);
     }
 
     pub(in crate::session) fn reject_password(&mut self, ctx: &mut Ctx<'_>, why: &str) {

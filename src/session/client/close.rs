@@ -259,6 +259,7 @@ impl Session {
         if let Some(console) = self.console.used_mut() {
             console.pending_command = None;
         }
+        self.servers.shared_pooling.end_wait();
         let simple = matches!(self.input.bytes.first(), Some(b'Q' | b'F'));
         if let Ok(Some(header)) = crate::wire::frame::header(&self.input.bytes) {
             let received = header.length.min(self.input.bytes.len());

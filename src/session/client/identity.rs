@@ -27,7 +27,7 @@ pub(in crate::session) struct ClientIdentity {
     pub(in crate::session) awaits_host_name: bool,
     pub(in crate::session) started: Instant,
     /// `application_name` of the startup message.
-    pub(in crate::session) application_name: Option<Box<str>>,
+    pub(in crate::session) application_name: Option<Rc<str>>,
     /// Minor version of the protocol that the client has requested.
     pub(in crate::session) protocol_minor: u32,
     /// Process ID and secret key for the client's cancel requests.

@@ -13,19 +13,34 @@ pub(in crate::session) struct Input {
     /// The client will send nothing more, but may still read responses.
     pub(in crate::session) has_ended: bool,
     pub(in crate::session) streaming: Streaming,
+    /// The rest of the message is not dropped, but sent as CopyData messages of their own.
+    pub(in crate::session) is_within_copy_data: bool,
     /// When the client last sent something, or last waited for a response.
     pub(in crate::session) last_active: Instant,
 }
 
 impl Input {
+    /// True if the node has received only a part of a message. Nothing else may be sent to it.
+    pub(in crate::session) fn is_mid_message(&self, node: NodeId) -> bool {
+        self.streaming.remaining > 0 && self.streaming.to == Some(node)
+    }
+
     /// Creates an empty buffer.
     pub(in crate::session) fn new(now: Instant) -> Input {
-        let streaming = Streaming { remaining: 0, to: None };
-        Input { bytes: Vec::new(), is_blocked: false, has_ended: false, streaming, last_active: now }
+        let streaming = Streaming::default();
+        Input {
+            bytes: Vec::new(),
+            is_blocked: false,
+            has_ended: false,
+            streaming,
+            is_within_copy_data: false,
+            last_active: now,
+        }
     }
 }
 
 /// Rest of a long client message, which is streamed or dropped.
+#[derive(Default)]
 pub(in crate::session) struct Streaming {
     pub(in crate::session) remaining: usize,
     /// Node that receives it; `None`: dropped.

@@ -77,6 +77,8 @@ impl Session {
         }
         self.consume_input(ctx);
         if !self.input.is_blocked {
+            self.servers.shared_pooling.end_wait();
+            self.servers.shared_pooling.has_left_write_node = false;
             ctx.wire.resume(self.client);
         }
     }
@@ -158,6 +160,9 @@ impl Session {
         let part = rest.get(..self.input.streaming.remaining.min(rest.len())).unwrap_or_default();
         if let Some(node) = self.input.streaming.to {
             self.send_to_node(ctx, node, part);
+        } else if self.input.is_within_copy_data {
+            self.input.is_within_copy_data = part.len() < self.input.streaming.remaining;
+            self.send_copy_part(ctx, part);
         }
         self.input.streaming.remaining -= part.len();
         part.len()
@@ -206,7 +211,7 @@ impl Session {
     #[inline(always)]
     fn dispatch_message(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
         if header.length > MAX_SHORT_MESSAGE
-            && matches!(header.kind, b'D' | b'E' | b'C' | b'S' | b'H' | b'X' | b'f')
+            && matches!(header.kind, b'D' | b'E' | b'C' | b'S' | b'H' | b'X' | b'c' | b'f')
         {
             self.fatal(ctx, "08P01", &format!("message of type {:?} is too long", header.kind as char));
             return Step::Incomplete;
@@ -311,6 +316,14 @@ impl Session {
     /// follows the data.
     #[inline(never)]
     fn copy_message(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
+        if rest.len() < header.length {
+            if header.kind != b'd' {
+                return Step::Incomplete;
+            }
+            self.send_copy_part(ctx, rest.get(frame::HEADER_LENGTH..).unwrap_or_default());
+            self.input.is_within_copy_data = true;
+            return self.input.skip_or_stream(header, rest, None);
+        }
         let node = self.pipeline.copy_in.or_else(|| self.busy_node(ctx));
         if header.kind != b'd'
             && self.pipeline.copy_in.take().is_none()
@@ -323,11 +336,26 @@ impl Session {
         let header = match header.kind {
             // All complete CopyData messages go in one piece, unless each of them is logged.
             b'd' if !ctx.config.log_client_messages => {
-                Header { length: frame::run_length(b'd', rest), ..header }
+                let length = frame::run_length(b'd', rest);
+                Header {
+                    length: if length > rest.len() { frame::complete_length(rest) } else { length },
+                    ..header
+                }
             }
             _ => header,
         };
         self.send_frame(ctx, node, header, rest)
+    }
+
+    /// Sends a part of a CopyData message as a complete one; their boundaries have no meaning. The server may end the COPY
+    /// at any time, and must then be ready for internal queries and other sessions.
+    fn send_copy_part(&mut self, ctx: &mut Ctx<'_>, part: &[u8]) {
+        let node = self.pipeline.copy_in.or_else(|| self.busy_node(ctx));
+        let (Some(node), Ok(length)) = (node, u32::try_from(part.len() + 4)) else { return };
+        self.failover.replay_buffer.exclude_last_request();
+        let [a, b, c, d] = length.to_be_bytes();
+        self.send_to_node(ctx, node, &[b'd', a, b, c, d]);
+        self.send_to_node(ctx, node, part);
     }
 
     /// Returns the node that has not answered the client's last messages yet.
@@ -371,7 +399,7 @@ impl Session {
         self.pipeline.outstanding += 1;
         self.pipeline.request_number += 1;
         self.pipeline.sent_statements = 0;
-        self.writes.positions_queried = false;
+        self.writes.allow_position_queries();
     }
 
     pub(in crate::session) fn send_to_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId, bytes: &[u8]) {

@@ -189,7 +189,7 @@ impl Session {
         self.identity.protocol_minor = startup.minor();
         let key = Rc::new(Key { user: startup.user, database: startup.database, options });
         self.identity.key = ctx.pool.known.keys.share(key);
-        self.identity.application_name = startup.application_name.map(String::into_boxed_str);
+        self.identity.application_name = startup.application_name.map(Rc::from);
         self.set_log_identity(ctx);
         self.write_row(ctx, SessionStatus::Connecting);
         self.set_status(ctx, SessionStatus::Connecting);
@@ -198,6 +198,7 @@ impl Session {
 
     /// Attaches the first server, which provides the parameters: the primary, or else any other node.
     pub(in crate::session) fn attach_first_server(&mut self, ctx: &mut Ctx<'_>) {
+        self.stop_waiting_for_connection(ctx.pool);
         if let Some(waiting) = &mut self.failover.wait {
             waiting.is_active = false;
         }
@@ -263,7 +264,7 @@ impl Session {
 
     /// True if the session shares server connections and a node will be there for its statements: then it needs
     /// no connection of its own to start.
-    fn can_start_without_server(&self, ctx: &Ctx<'_>) -> bool {
+    pub(super) fn can_start_without_server(&self, ctx: &Ctx<'_>) -> bool {
         let (config, view) = (&ctx.config, &ctx.shared.view);
         config.shares_connections()
             && self.identity.key.is_poolable(true)

@@ -223,7 +223,7 @@ impl Session {
             self.avoid_node(ctx, node);
             if self.input.streaming.to == Some(node) {
                 // The message that is being streamed is replayed from its start.
-                self.input.streaming = Streaming { remaining: 0, to: None };
+                self.input.streaming = Streaming::default();
             }
             self.replay_messages(ctx, node, messages, message, lost.is_terminated_by_admin());
         }

@@ -260,9 +260,7 @@ impl Session {
 
     /// Ends a COPY FROM STDIN: a server that waits for data ignores cancel requests.
     fn fail_copy_in(&mut self, ctx: &mut Ctx<'_>, limit: TimeLimit) {
-        if self.input.streaming.remaining == 0
-            && let Some(node) = self.pipeline.copy_in.take()
-        {
+        if let Some(node) = self.pipeline.copy_in.take_if(|node| !self.input.is_mid_message(*node)) {
             let mut out = Vec::new();
             frontend::put_copy_fail(&mut out, limit.error().1);
             self.send_to_node(ctx, node, &out);

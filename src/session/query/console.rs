@@ -123,7 +123,7 @@ impl Session {
             Target::Primary | Target::AllSessionNodes => write_node,
         };
         self.balance.statement_node = None;
-        self.writes.positions_queried = false;
+        self.writes.allow_position_queries();
         let number = |node: NodeId| node.to_string();
         let candidates = explanation.candidates.iter().copied().map(number).collect::<Vec<_>>().join(", ");
         let row = vec![

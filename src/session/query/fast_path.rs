@@ -134,7 +134,9 @@ impl Session {
     fn fast_route(&mut self, ctx: &mut Ctx<'_>, query: &ParsedQuery, text: &[u8]) -> Option<FastRoute> {
         let FastTarget { node, write, is_write_node } = self.fast_target(ctx, query, text)?;
         if self.servers.attached_server(node).is_none() {
-            let may_wait = !self.has_open_transaction();
+            // At a limit, the general path decides whether a session with other connections waits.
+            let may_wait = !self.has_open_transaction()
+                && (self.servers.links.is_empty() || !ctx.pool.is_at_limit(node, &self.identity.key));
             let slot = self.checkout_shared(ctx, node, may_wait, Some(query))?;
             self.add_server(ctx, node, slot, false);
         }
@@ -143,6 +145,7 @@ impl Session {
         if !backend.outstanding.is_empty()
             || !backend.statements_to_close.is_empty()
             || (is_write_node && link.in_transaction)
+            || self.state.lacks_application_name(&self.identity, backend)
             || self.state.gucs.has_newer_than(link.guc_version, is_write_node)
         {
             return None;

@@ -137,6 +137,13 @@ impl Session {
                 {
                     (node, WriteKind::No)
                 }
+                Placement::QueryCatalog(Question::ReplayLsn(node, _))
+                    if self.pipeline.is_all_answered()
+                        && matches!(self.connect_node(ctx, node), Some(Attach::Failed)) =>
+                {
+                    self.read_elsewhere(ctx, node);
+                    continue;
+                }
                 Placement::QueryCatalog(question) => return Err(self.query_catalog(ctx, question)),
                 Placement::NoNode => return Err(self.wait_for_any_node(ctx)),
             };
@@ -170,10 +177,23 @@ impl Session {
                 Attach::Failed if Some(node) == ctx.shared.view.writer() => {
                     return Err(self.wait_for_node(ctx, node));
                 }
-                Attach::Failed => self.avoid_node(ctx, node),
+                Attach::Failed => self.read_elsewhere(ctx, node),
             }
         }
         Err(self.wait_for_any_node(ctx))
+    }
+
+    /// Excludes a node to which the session gets no connection.
+    fn read_elsewhere(&mut self, ctx: &Ctx<'_>, node: NodeId) {
+        if !self.servers.is_avoided(ctx.shared.now, node) {
+            self.avoid_node(ctx, node);
+        }
+        let write_node = self.write_node(ctx);
+        // Later reads must not return to the node: it lacks the snapshot.
+        if let Some(tx) = self.transaction.as_mut().filter(|tx| tx.last_read_node == Some(node)) {
+            tx.last_read_node = write_node.or(Some(node));
+        }
+        self.balance.forget_read_node();
     }
 
     pub(in crate::session) fn or_error_reply(

@@ -28,7 +28,11 @@ impl Session {
             // Settings decide what a backslash means: it could hide the end of the text.
             && text.is_none_or(|text| memchr::memchr(b'\\', text).is_none());
         if let Some((_, shared_pool)) = pooling.shared_pool.as_ref().filter(|_| is_allowed) {
-            let read = WaitingRead { query: Rc::clone(query), is_simple: text.is_some() };
+            let read = WaitingRead {
+                query: Rc::clone(query),
+                is_simple: text.is_some(),
+                application_name: self.identity.application_name.clone(),
+            };
             shared_pool.offer_read(self.slot, read);
         }
     }
@@ -37,7 +41,11 @@ impl Session {
     pub(super) fn join_read_batch(&mut self, ctx: &mut Ctx<'_>, batch: &mut ReadBatch) -> bool {
         let can_join = self.servers.shared_pooling.is_waiting
             && self.balance.fast_path == FastPath::Open
-            && self.transaction.is_none();
+            && self.transaction.is_none()
+            && ctx
+                .pool
+                .peek(batch.pool_slot)
+                .is_some_and(|it| !self.state.lacks_application_name(&self.identity, it));
         if !can_join {
             return false;
         }
@@ -118,7 +126,7 @@ impl Session {
         self.servers.shared_pooling.is_waiting = false;
         self.pipeline.last_was_simple = member.form == Form::Simple;
         self.pipeline.request_number += 1;
-        self.writes.positions_queried = false;
+        self.writes.allow_position_queries();
         self.count_statement(ctx, node, &member.query);
         if member.form == Form::Named {
             self.activity.count(SessionCount::Binds, 1);

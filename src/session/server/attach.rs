@@ -29,8 +29,8 @@ pub(in crate::session) enum Attach {
 
 /// True if no statement may be sent before the end of the request.
 fn is_awaited(request: &OutstandingRequest) -> bool {
-    use InternalQuery::{CatalogQuery, Prepare, Settings};
-    matches!(request, OutstandingRequest::Internal(Settings | CatalogQuery | Prepare))
+    use InternalQuery::{ApplicationName, CatalogQuery, Prepare, Settings};
+    matches!(request, OutstandingRequest::Internal(Settings | ApplicationName | CatalogQuery | Prepare))
 }
 
 impl Servers {
@@ -43,6 +43,11 @@ impl Servers {
 impl Session {
     /// Attaches `node` and brings it to the state of the session.
     pub(in crate::session) fn attach_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Attach {
+        self.attach_with_state(ctx, node, true)
+    }
+
+    /// As above. Internal queries save the round trip for `application_name` (`needs_name`).
+    fn attach_with_state(&mut self, ctx: &mut Ctx<'_>, node: NodeId, needs_name: bool) -> Attach {
         if let Some(incomplete) = self.connect_node(ctx, node) {
             return incomplete;
         }
@@ -86,6 +91,10 @@ impl Session {
                 wait = true;
             }
         }
+        // An outstanding request may be changing the name.
+        if needs_name && self.pipeline.is_all_answered() {
+            wait |= self.state.put_application_name(&self.identity, backend, inside, wait, out);
+        }
         if is_write_node && !inside {
             wait |= put_channels(&self.state, self.listening.used(), link, backend, out);
         }
@@ -117,7 +126,7 @@ impl Session {
             None => true,
         };
         if needs_transaction {
-            return self.attach_node(ctx, node);
+            return self.attach_with_state(ctx, node, false);
         }
         if let Some(incomplete) = self.connect_node(ctx, node) {
             return incomplete;
@@ -133,9 +142,12 @@ impl Session {
 
     /// Takes a connection to `node` from the pool, unless the session has one. Returns a result if that is not
     /// possible at once.
-    fn connect_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Option<Attach> {
+    pub(in crate::session) fn connect_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Option<Attach> {
         if self.servers.attached_server(node).is_some() {
             return None;
+        }
+        if self.servers.shared_pooling.is_waiting {
+            return Some(Attach::Wait);
         }
         match self.checkout_server(ctx, node) {
             Checkout::Ready(slot) => {
@@ -194,19 +206,6 @@ impl Session {
         checkout
     }
 
-    /// Sets this session's application_name on a connection that was opened with another one.
-    pub(in crate::session) fn sync_application_name(&mut self, ctx: &mut Ctx<'_>, slot: u32) {
-        let wanted = self.identity.application_name();
-        let Some(backend) = ctx.pool.get(slot) else { return };
-        if backend.login.application_name.as_deref() == wanted {
-            return;
-        }
-        let text = format!("SET application_name TO '{}'", wanted.unwrap_or_default().replace('\'', "''"));
-        let mut out = Vec::new();
-        backend.put_query(&mut out, text.as_bytes(), InternalQuery::Settings);
-        ctx.wire.send(backend.conn, &out);
-    }
-
     /// Handles a server connection that is now open.
     pub fn on_backend_ready(&mut self, ctx: &mut Ctx<'_>, slot: u32) {
         // In modes without replication checks, nothing else marks the node as up.
@@ -217,11 +216,11 @@ impl Session {
         }
         if let Some(link) = self.servers.links.iter_mut().find(|link| link.pool_slot == slot) {
             link.opening = false;
-            self.sync_application_name(ctx, slot);
         }
         if matches!(self.phase, crate::session::SessionPhase::Active) {
             self.process_input(ctx);
         } else {
+            self.send_application_name(ctx, slot);
             self.on_first_server_ready(ctx, slot);
         }
     }
@@ -260,8 +259,12 @@ impl Session {
 
     /// Avoids the node for reads of this session for a while.
     pub(in crate::session) fn avoid_node(&mut self, ctx: &Ctx<'_>, node: NodeId) {
+        self.avoid_node_until(node, ctx.shared.now + AVOID_DURATION);
+    }
+
+    pub(super) fn avoid_node_until(&mut self, node: NodeId, until: Instant) {
         self.servers.avoided_nodes.retain(|(avoided, _)| *avoided != node);
-        self.servers.avoided_nodes.push((node, ctx.shared.now + AVOID_DURATION));
+        self.servers.avoided_nodes.push((node, until));
         self.balance.statement_node = None;
     }
 

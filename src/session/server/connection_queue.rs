@@ -20,6 +20,9 @@ const WAITED_TOO_LONG: &str = "53Q01";
 /// Time after which a read that waits for a connection may use another node.
 const MOVE_AFTER: Duration = Duration::from_millis(500);
 
+/// Time for which reads that must not wait avoid a node without a free connection.
+const AVOID_FULL_NODE: Duration = Duration::from_millis(20);
+
 /// Attempts to choose that node by the rules of load balancing.
 const DRAWS: usize = 16;
 
@@ -45,17 +48,25 @@ impl Session {
         let since = self.servers.shared_pooling.start_waiting(ctx.shared.now);
         match &self.servers.shared_pooling.shared_pool {
             Some((_, shared_pool)) => ctx.pool.enqueue(shared_pool, node, self.slot, since),
-            None => ctx.pool.wait_outside(self.slot, node, &self.identity.key, since),
+            None => ctx.pool.wait_outside(self.checkout_request(since), node, &self.identity.key, since),
         }
     }
 
     /// Queues the session, as all connections to `node` that pgbalancer may open are in use.
+    ///
+    /// With a connection that it must keep, a session waits only for the write node, so that no sessions wait for each other.
+    /// Its read is routed again without `node`. It returns here only if no other node can serve it.
     pub(in crate::session) fn wait_for_budget(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Attach {
-        if !self.servers.links.is_empty() && self.transaction.is_some() && self.write_node(ctx) != Some(node)
-        {
-            // Sessions that wait for each other's connections would never end. The write node serves the read, too.
+        let (write_node, now) = (self.write_node(ctx), ctx.shared.now);
+        let has_write_node = self.servers.links.iter().any(|link| Some(link.node) == write_node);
+        // Routing may change during each wait. A read must not go back and forth for ever.
+        let keeps_one = has_write_node && self.servers.shared_pooling.has_left_write_node
+            || self.servers.links.iter().any(|link| self.must_keep(link));
+        if keeps_one && write_node != Some(node) && !self.servers.is_avoided(now, node) {
+            self.avoid_node_until(node, now + AVOID_FULL_NODE);
             return Attach::Failed;
         }
+        self.servers.shared_pooling.has_left_write_node |= has_write_node;
         self.queue_for_connection(ctx, node);
         Attach::Wait
     }
@@ -106,6 +117,7 @@ impl Session {
                 self.servers.shared_pooling.membership = Membership::None;
                 return;
             }
+            pool.revoke_connection(self.slot);
             match &self.servers.shared_pooling.shared_pool {
                 Some((_, shared_pool)) => shared_pool.stop_waiting(self.slot),
                 None => pool.stop_waiting_outside(self.slot),
@@ -159,7 +171,6 @@ impl Session {
             let text = format!("no server connection became free in {} s", waited.as_secs());
             crate::log!(Log, "could not run statement: {}", text);
             ctx.shared.segment.count_failure(CountedFailure::QueryWaitTimeout);
-            self.servers.shared_pooling.end_wait();
             return self.reject_waiting_message(ctx, ErrorReply::Local(WAITED_TOO_LONG, text));
         }
         if config.query_wait_notify.is_some_and(|limit| waited >= limit)

@@ -7,4 +7,5 @@ pub(super) mod lsn_wait;
 pub(super) mod process_id;
 pub(super) mod reader;
 pub(super) mod responses;
+mod spare_connections;
 pub(super) mod transaction_pooling;

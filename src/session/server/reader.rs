@@ -163,6 +163,7 @@ impl Session {
             match action {
                 ResponseAction::Forward | ResponseAction::Drop => {}
                 ResponseAction::ReportFailedTransaction => self.send_ready_for_query(ctx, TxStatus::Failed),
+                ResponseAction::ReportApplicationName => self.report_application_name(ctx),
                 ResponseAction::HoldReady => self.end_listening_request(ctx),
                 ResponseAction::ReportChangedTypes => self.send_changed_types(ctx),
                 ResponseAction::ReplaceError(body) => {

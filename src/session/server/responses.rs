@@ -23,6 +23,8 @@ pub(in crate::session) enum ResponseAction {
     ReportFailedTransaction,
     /// Replace a ReadyForQuery, since notifications may precede it.
     HoldReady,
+    /// Replace a ParameterStatus with the `application_name` of another session.
+    ReportApplicationName,
     /// Replace an error: the types of a prepared statement have changed.
     ReportChangedTypes,
     /// Replace an error by the ErrorResponse with this body.
@@ -81,6 +83,9 @@ impl Session {
             b'C' if internal_query == Some(InternalQuery::WaitForLsn) => {
                 self.servers.on_lsn_replayed(ctx, node);
                 return ResponseAction::Drop;
+            }
+            b'S' if self.note_application_name(backend, body) && internal_query.is_none() => {
+                return ResponseAction::ReportApplicationName;
             }
             b'S' => return self.on_parameter(ctx, node, body, internal_query.is_some()),
             b'A' => return self.on_notification(ctx, slot, body),
@@ -376,6 +381,14 @@ impl Session {
                     return ResponseAction::DropNode(error);
                 }
             }
+            InternalQuery::ApplicationName => match error {
+                Some(error) => return ResponseAction::DropNode(error),
+                // The server may have shortened it.
+                None => {
+                    backend.application_name =
+                        Some(self.identity.application_name.clone().unwrap_or_default())
+                }
+            },
             InternalQuery::Prepare => {
                 let prepared = self.prepared.preparing.take();
                 if let (Some(prepared), Some(error), Some(body)) = (prepared, error, body) {

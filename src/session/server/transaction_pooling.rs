@@ -33,6 +33,8 @@ pub(in crate::session) struct SharedPooling {
     pub(in crate::session) membership: Membership,
     /// The client was told that it waits.
     pub(super) has_told_client: bool,
+    /// The message has returned a connection to the write node in order to wait for another node.
+    pub(in crate::session) has_left_write_node: bool,
     /// A prepared statement is too long to be copied to another connection.
     pub(in crate::session) has_uncopyable_statement: bool,
 }
@@ -91,10 +93,6 @@ impl Session {
         self.servers.links.push(link);
         self.servers.shared_pooling.end_wait();
         self.activity.count(SessionCount::ServerAssignments, 1);
-        // The connections of a shared pool have the name of its sessions.
-        if !opening && applied.is_none() {
-            self.sync_application_name(ctx, pool_slot);
-        }
     }
 
     /// Returns which settings a reused connection has, if it comes from the session's shared pool. Its statements that
@@ -195,6 +193,17 @@ impl Session {
         }
     }
 
+    /// True if any connection with the settings of the session can serve it.
+    pub(super) fn may_share(&self) -> bool {
+        !self.is_replicated()
+            && !self.failover.replay_buffer.is_replaying()
+            && self.pipeline.effects.is_empty()
+            && self.is_default_state()
+            && self.state.pinned_objects().is_none()
+            && self.login.sent_password.is_none()
+            && !self.servers.shared_pooling.has_uncopyable_statement
+    }
+
     /// Joins the pool of equal sessions, or leaves it, after all outstanding requests. This must happen
     /// before the next statement is sent, since its response may take the fast path, which checks only the
     /// pool.
@@ -202,14 +211,7 @@ impl Session {
         if !ctx.config.shares_connections() {
             return;
         }
-        let may_share = !self.is_replicated()
-            && !self.failover.replay_buffer.is_replaying()
-            && self.pipeline.effects.is_empty()
-            && self.is_default_state()
-            && self.state.pinned_objects().is_none()
-            && self.login.sent_password.is_none()
-            && !self.servers.shared_pooling.has_uncopyable_statement;
-        if !may_share {
+        if !self.may_share() {
             self.servers.shared_pooling.shared_pool = None;
             return;
         }
@@ -220,14 +222,13 @@ impl Session {
         }
         let pool_key = SharedPoolKey {
             key: Rc::clone(&self.identity.key),
-            application_name: self.identity.application_name().map(str::to_owned),
             has_proved: self.login.proved_secret.is_some(),
             settings: self.state.gucs.all(),
         };
         self.servers.shared_pooling.shared_pool = Some((newest, ctx.pool.join(pool_key)));
     }
 
-    /// Returns the connections on which the session has no state. There must be no outstanding requests.
+    /// Returns the connections on which the session has no state. Its shared pool must be up to date.
     #[inline]
     pub(in crate::session) fn release_shared(&mut self, ctx: &mut Ctx<'_>) {
         if self.servers.shared_pooling.shared_pool.is_some() {
@@ -239,21 +240,15 @@ impl Session {
     fn release_unpinned(&mut self, ctx: &mut Ctx<'_>) {
         let Some((_, shared_pool)) = &self.servers.shared_pooling.shared_pool else { return };
         let settings = &self.state.gucs;
-        let name = self.identity.application_name();
-        let (primary, shutting_down_node) = (ctx.shared.view.primary, self.servers.shutting_down_node);
-        let is_releasable = |backend: &ServerConn, link: &AttachedServer| {
-            let is_in_use = link.is_pinned() || link.opening || link.in_transaction;
-            let is_unusable = link.paused || link.is_former_primary || link.is_detached;
-            !is_in_use
-                && !is_unusable
-                && shutting_down_node != Some(link.node)
-                && backend.can_release_shared()
-                && backend.login.application_name.as_deref() == name
-                && !settings.has_newer_than(link.guc_version, primary == Some(link.node))
-        };
+        let primary = ctx.shared.view.primary;
         let mut at = 0;
         while let Some(link) = self.servers.links.get(at) {
-            match ctx.pool.get(link.pool_slot).filter(|backend| is_releasable(backend, link)) {
+            let is_releasable = |backend: &&mut ServerConn| {
+                !self.is_in_use(link)
+                    && self.servers.is_at_rest(link, backend)
+                    && !settings.has_newer_than(link.guc_version, primary == Some(link.node))
+            };
+            match ctx.pool.get(link.pool_slot).filter(is_releasable) {
                 Some(backend) => {
                     backend.statements.remove(b"");
                     ctx.pool.release_shared(ctx.wire, shared_pool, link.pool_slot, ctx.shared.now);

@@ -21,6 +21,13 @@ pub(super) struct Entry {
     local: bool,
     /// Standbys reject it, so only the primary gets it, and a new primary after a failover.
     primary_only: bool,
+    /// It gives the setting a value, and does not reset it.
+    has_value: bool,
+}
+
+/// True if these settings leave the named one with a value.
+pub(super) fn has_value(entries: &[Entry], name: &str) -> bool {
+    entries.iter().rfind(|entry| &*entry.name == name).is_some_and(|entry| entry.has_value)
 }
 
 /// Numbers of the newest settings that a node has.
@@ -74,7 +81,7 @@ impl GucTracker {
             }
             _ => return,
         };
-        self.add(name, local, false, &sql);
+        self.add_value(name, None, local, &sql);
     }
 
     /// Records a successful call of `set_config`.
@@ -89,7 +96,7 @@ impl GucTracker {
         }
         let serializable = || value.and_then(Isolation::parse) == Some(Isolation::Serializable);
         let primary_only = name == "default_transaction_isolation" && serializable();
-        self.add(name, local, primary_only, sql);
+        self.add(name, local, primary_only, value.is_some(), sql);
     }
 
     /// Records SET SESSION CHARACTERISTICS.
@@ -107,7 +114,7 @@ impl GucTracker {
         }
     }
 
-    fn add(&mut self, name: &str, local: bool, primary_only: bool, sql: &str) {
+    fn add(&mut self, name: &str, local: bool, primary_only: bool, has_value: bool, sql: &str) {
         // SET LOCAL hides the previous value, but does not replace it.
         self.entries.retain(|entry| &*entry.name != name || (local && !entry.local));
         self.last += 1;
@@ -117,6 +124,7 @@ impl GucTracker {
             sql: sql.into(),
             local,
             primary_only,
+            has_value,
         });
     }
 

@@ -139,8 +139,7 @@ impl Session {
     pub(super) fn query_types(&mut self, ctx: &mut Ctx<'_>, node: NodeId, name: &[u8], id: u64) {
         // Messages that the client has sent ahead may close the statement, and must stay together up to their Sync. A
         // part of a message may have been sent, too.
-        let is_mid_message = self.input.streaming.remaining > 0 && self.input.streaming.to == Some(node);
-        if self.pipeline.batch_node == Some(node) || is_mid_message {
+        if self.pipeline.batch_node == Some(node) || self.input.is_mid_message(node) {
             return;
         }
         let Some(backend) = self.servers.backend(ctx, node).filter(|backend| backend.outstanding.is_empty())

@@ -1,6 +1,7 @@
 //! State that follows the session to every server: settings, prepared statements, temporary tables, the transaction
 //! and the writes that later reads must see.
 
+mod application_name;
 pub(super) mod executed_statements;
 pub(super) mod guc;
 pub(super) mod known_types;

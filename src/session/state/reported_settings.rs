@@ -15,7 +15,8 @@ use crate::wire::backend::{self, TxStatus};
 use crate::wire::encoding::ClientEncoding;
 
 /// Reported settings that change results, in lower case.
-const TRACKED: [&str; 6] = [
+const TRACKED: [&str; 7] = [
+    "application_name",
     "search_path",
     "timezone",
     "datestyle",

@@ -112,6 +112,12 @@ impl ServerState {
             .find(|at| self.savepoints.get(*at).is_some_and(|it| *it.name == *name))
     }
 
+    /// True if the session has given the setting a value. `at_begin`: before its open transaction.
+    pub(super) fn has_setting(&self, name: &str, at_begin: bool) -> bool {
+        let savepoint = self.savepoints.first().filter(|_| at_begin);
+        super::guc::has_value(savepoint.map_or(&self.gucs.entries, |savepoint| &savepoint.settings), name)
+    }
+
     /// True if a savepoint is set.
     pub(in crate::session) fn has_savepoint(&self) -> bool {
         self.savepoints.len() > 1

@@ -40,6 +40,8 @@ pub(in crate::session) struct WriteTracker {
     pub(in crate::session) in_session: bool,
     /// No more WAL positions are queried for the waiting statement.
     pub(in crate::session) positions_queried: bool,
+    /// The primary was asked for it. Other sessions may commit faster than it answers, so it is asked only once.
+    has_asked_primary: bool,
     pub(in crate::session) last_commit: LastCommit,
     pub(in crate::session) unfinished: OnDemand<UnfinishedWrites>,
     pub(in crate::session) lsn_wait: LsnWait,
@@ -168,6 +170,12 @@ impl LaggingStandbys {
 }
 
 impl WriteTracker {
+    /// Allows the next statement to query WAL positions.
+    #[inline]
+    pub(in crate::session) fn allow_position_queries(&mut self) {
+        (self.positions_queried, self.has_asked_primary) = (false, false);
+    }
+
     /// Handles the result of a position query; `commits`: number of commits before the query.
     pub(in crate::session) fn on_position(
         &mut self,
@@ -184,6 +192,7 @@ impl WriteTracker {
         let shared = &mut *ctx.shared;
         match (question, lsn) {
             (Question::InsertLsn, Some(lsn)) => {
+                self.has_asked_primary = true;
                 shared.segment.record_primary_position(commits, lsn);
                 if let Some(primary) = shared.view.primary.filter(|_| self.last_commit != LastCommit::None) {
                     self.last_commit = LastCommit::UpTo(primary, lsn);
@@ -330,8 +339,10 @@ impl Session {
             }
         };
         let Some(needed) = needed else {
-            let may_ask =
-                !self.writes.positions_queried && write_node.is_some() && write_node == shared.view.primary;
+            let may_ask = !self.writes.positions_queried
+                && !self.writes.has_asked_primary
+                && write_node.is_some()
+                && write_node == shared.view.primary;
             return if may_ask { Err(Question::InsertLsn) } else { Ok(self.read_on(write_node)) };
         };
         if replayed >= needed {

@@ -1,0 +1,109 @@
+//! The `application_name` of the startup message, on connections that other sessions have opened or used.
+//!
+//! A name that the session sets later is one of its settings (`guc`). Without such a setting, a connection gets the startup
+//! name before the next statement.
+
+use std::fmt::Write;
+
+use crate::pool::{InternalQuery, ServerConn};
+use crate::session::client::identity::ClientIdentity;
+use crate::session::{Ctx, ServerState, Session};
+use crate::sql::{Kind, SetConfig, Statement};
+use crate::wire::backend::{self, TxStatus};
+
+const NAME: &str = "application_name";
+
+impl ServerState {
+    /// True if the connection needs the startup name of the session.
+    #[inline(always)]
+    pub(in crate::session) fn lacks_application_name(
+        &self,
+        identity: &ClientIdentity,
+        server: &ServerConn,
+    ) -> bool {
+        !server.has_application_name(identity.application_name()) && !self.has_setting(NAME, false)
+    }
+
+    /// Appends the query that sets the startup name; returns whether it is needed. `is_inside`: the transaction is open on
+    /// the connection; `follows_settings`: queries before it may reset the name.
+    pub(in crate::session) fn put_application_name(
+        &self,
+        identity: &ClientIdentity,
+        server: &mut ServerConn,
+        is_inside: bool,
+        follows_settings: bool,
+        out: &mut Vec<u8>,
+    ) -> bool {
+        let name = identity.application_name();
+        let differs = !server.has_application_name(name)
+            || follows_settings && server.login.application_name.as_deref() != name;
+        let is_needed = differs && !self.has_setting(NAME, !is_inside) && server.tx != TxStatus::Failed;
+        if is_needed {
+            server.put_query(
+                out,
+                set_sql(name.unwrap_or_default()).as_bytes(),
+                InternalQuery::ApplicationName,
+            );
+        }
+        is_needed
+    }
+}
+
+impl Session {
+    /// Sets the name on the connection of a login.
+    pub(in crate::session) fn send_application_name(&self, ctx: &mut Ctx<'_>, slot: u32) {
+        let mut out = Vec::new();
+        if let Some(server) = ctx.pool.get(slot)
+            && self.state.put_application_name(&self.identity, server, false, false, &mut out)
+        {
+            ctx.wire.send(server.conn, &out);
+        }
+    }
+
+    /// Records a ParameterStatus for the connection. Returns true if it reports a reset to the name with which the connection
+    /// was opened: the client expects its own.
+    pub(in crate::session) fn note_application_name(&self, server: &mut ServerConn, body: &[u8]) -> bool {
+        let Ok((b"application_name", value)) = backend::parameter_status(body) else { return false };
+        if server.login.parameters.get(NAME) != Some(value) {
+            server.application_name = Some(String::from_utf8_lossy(value).into());
+            return false;
+        }
+        server.reset_application_name();
+        let statements = self.pipeline.statements_with_effects(self.pipeline.oldest_unanswered(), usize::MAX);
+        let is_reset = statements.filter_map(resets_name).last();
+        !server.has_application_name(self.identity.application_name())
+            && is_reset.unwrap_or_else(|| !self.state.has_setting(NAME, false))
+    }
+
+    /// Tells the client that it has its startup name again.
+    pub(in crate::session) fn report_application_name(&mut self, ctx: &mut Ctx<'_>) {
+        let name = self.identity.application_name().unwrap_or_default().as_bytes();
+        if self.state.report_parameter(NAME.as_bytes(), name) {
+            self.send_to_client(ctx, |out| backend::put_parameter_status(out, NAME.as_bytes(), name));
+        }
+    }
+}
+
+/// Returns whether a statement resets the name or gives it a value; `None` if it does neither.
+fn resets_name(statement: &Statement) -> Option<bool> {
+    let is_name = |config: &SetConfig| matches!(config, SetConfig::Known { name, .. } if &**name == NAME);
+    match &statement.kind {
+        Kind::Set { name, value, .. } if &**name == NAME => Some(value.is_none()),
+        Kind::Reset { name } if &**name == NAME => Some(true),
+        Kind::ResetAll | Kind::DiscardAll => Some(true),
+        _ => statement.set_config.iter().any(is_name).then_some(false),
+    }
+}
+
+/// Returns a SET that is valid in every encoding. Other bytes than ASCII are replaced as by PostgreSQL 16.
+fn set_sql(name: &str) -> String {
+    let mut sql = String::new();
+    for byte in name.bytes() {
+        match byte {
+            b'\'' | b'\\' => sql.extend([char::from(byte); 2]),
+            b' '..=b'~' => sql.push(char::from(byte)),
+            _ => _ = write!(sql, "\\\\x{byte:02x}"),
+        }
+    }
+    format!("SET {NAME} TO {}'{sql}'", if sql.contains('\\') { "E" } else { "" })
+}

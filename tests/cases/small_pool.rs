@@ -1,0 +1,254 @@
+//! Progress and fairness if there are far fewer server connections than clients.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::thread;
+use std::time::Instant;
+
+use super::fixture::{Fixture, reads_on_node_1};
+use crate::harness::balancer::Conf;
+use crate::harness::message::Body;
+use crate::harness::{Balancer, Client, shared, tools};
+
+const WRITE: &str = "INSERT INTO t VALUES (2)";
+const PORT: &str = "SELECT inet_server_port()";
+
+/// One worker with one connection per node. Reads go to node 1.
+fn start(topic: &str, change: impl FnOnce(Conf) -> Conf) -> Fixture {
+    Fixture::new(topic, |conf| {
+        let conf = conf.weights([0, 1, 0]).set("num_init_children", "1").set("default_pool_size", "1");
+        change(conf.set("query_wait_timeout", "8").set("query_wait_notify", "1"))
+    })
+}
+
+fn run(client: &mut Client, statements: &[&str]) {
+    statements.iter().for_each(|statement| drop(client.query(statement).succeeded()));
+}
+
+fn named(fixture: &Fixture, name: &str) -> Client {
+    Client::try_connect(&fixture.target(), &[("application_name", name)]).unwrap()
+}
+
+/// Returns a client whose transaction has the connection to the standby.
+fn hold_standby(fixture: &Fixture) -> Client {
+    let mut holder = fixture.client();
+    holder.parse("", "BEGIN").bind("", "", &[]).execute("", 0).sync().send().read_until_ready();
+    assert_eq!(fixture.cluster.node_of_port(&holder.query_value(PORT)), 1);
+    holder
+}
+
+/// Lets all clients repeat a step until each has done so `rounds` times. Returns the highest count.
+fn compete(clients: Vec<Client>, rounds: usize, step: impl Fn(usize, &mut Client) + Sync) -> usize {
+    let (unfinished, step, begin) = (&AtomicUsize::new(clients.len()), &step, Instant::now());
+    thread::scope(|scope| {
+        let spawn = |(number, mut client): (usize, Client)| {
+            scope.spawn(move || {
+                let mut count = 0;
+                while unfinished.load(Relaxed) > 0 {
+                    assert!(begin.elapsed().as_secs() < 30, "client {number} has done {count} steps");
+                    step(number, &mut client);
+                    count += 1;
+                    unfinished.fetch_sub(usize::from(count == rounds), Relaxed);
+                }
+                count
+            })
+        };
+        let threads: Vec<_> = clients.into_iter().enumerate().map(spawn).collect();
+        threads.into_iter().map(|thread| thread.join().unwrap()).max().unwrap()
+    })
+}
+
+/// Returns this many clients of each of two workers.
+fn clients_by_worker(fixture: &Fixture, count: usize) -> [Vec<Client>; 2] {
+    let first = fixture.client();
+    let worker = fixture.balancer.worker_of(&first);
+    let mut groups = [vec![first], Vec::new()];
+    while groups.iter().any(|group| group.len() < count) {
+        let client = fixture.client();
+        groups[usize::from(fixture.balancer.worker_of(&client) != worker)].push(client);
+    }
+    groups.map(|group| group.into_iter().take(count).collect())
+}
+
+#[test]
+fn reads_after_writes_do_not_wait_for_each_other() {
+    for scope in ["session", "global"] {
+        let fixture = start(&format!("positions_{scope}"), |conf| {
+            conf.set("read_after_write", scope).set("default_pool_size", "2")
+        });
+        fixture.cluster.prepare(&fixture.database, "CREATE TABLE c AS SELECT generate_series(0, 19) id, 0 n");
+        compete((0..20).map(|_| fixture.client()).collect(), 10, |id, client| {
+            let written = client.query_value(&format!("UPDATE c SET n = n + 1 WHERE id = {id} RETURNING n"));
+            assert_eq!(client.query_value(&format!("SELECT n FROM c WHERE id = {id}")), written);
+        });
+    }
+}
+
+#[test]
+fn waiting_read_returns_the_connection_of_its_catalog_query() {
+    let fixture = start("wait_catalog", reads_on_node_1);
+    let cases: [&[&str]; 3] = [&["LISTEN a"], &["SELECT 1", "BEGIN"], &["SET work_mem = '7MB'", "BEGIN"]];
+    for (number, before) in cases.into_iter().enumerate() {
+        fixture.cluster.prepare(&fixture.database, &format!("CREATE TABLE new{number} AS SELECT 1"));
+        let mut waiter = fixture.client();
+        run(&mut waiter, before);
+        let mut holder = hold_standby(&fixture);
+        waiter.simple(&format!("{PORT} FROM new{number}")).send().read_until('N');
+        run(&mut holder, &[WRITE, "COMMIT"]);
+        assert_eq!(fixture.cluster.node_of_port(&waiter.read_until_ready().succeeded().value().unwrap()), 1);
+    }
+}
+
+#[test]
+fn transaction_on_a_standby_holds_no_other_connection() {
+    let fixture = start("spare_primary", reads_on_node_1);
+    let mut reader = hold_standby(&fixture);
+    run(&mut reader, &["SELECT n FROM t"]);
+    run(&mut fixture.client(), &[WRITE]);
+}
+
+#[test]
+fn session_that_keeps_the_primary_waits_for_no_standby() {
+    let fixture = start("kept_primary", |conf| conf.set("read_after_write", "session"));
+    let _holder = hold_standby(&fixture);
+    let mut pinned = fixture.client();
+    run(&mut pinned, &["DECLARE c CURSOR WITH HOLD FOR SELECT 1", PORT, WRITE, "SELECT n FROM t"]);
+}
+
+#[test]
+fn pinned_session_leaves_the_standby_to_others() {
+    let fixture = start("pinned_standby", reads_on_node_1);
+    let (mut pinned, mut other) = (fixture.client(), fixture.client());
+    run(&mut pinned, &[PORT, "CREATE TEMP TABLE own ()", PORT]);
+    run(&mut other, &[PORT]);
+    run(&mut pinned, &["TABLE own"]);
+}
+
+#[test]
+fn connection_that_lacks_a_setting_is_returned() {
+    let fixture = start("spare_settings", reads_on_node_1);
+    let mut client = hold_standby(&fixture);
+    run(&mut client, &["SET work_mem = '7MB'", "COMMIT"]);
+    assert_ne!(fixture.client().query_value("SELECT current_setting('work_mem')"), "7MB");
+}
+
+#[test]
+fn connection_is_returned_after_a_skipped_batch() {
+    let fixture = start("spare_batch", reads_on_node_1);
+    let mut client = fixture.client();
+    for sql in ["SELECT 1 / 0", WRITE] {
+        client.parse("", sql).bind("", "", &[]).execute("", 0);
+    }
+    client.send().read_until('E');
+    client.sync().send().read_until_ready();
+    run(&mut fixture.client(), &[PORT, WRITE]);
+}
+
+#[test]
+fn unanswered_password_request_holds_no_connection() {
+    let conf = Conf::of(shared()).set("num_init_children", "1").set("default_pool_size", "1");
+    let conf = conf.set("query_wait_timeout", "8").set("pool_passwd", "'pool_passwd'");
+    let balancer = Balancer::start_with(conf, &[("pool_passwd", "md5_user:TEXTmd5_user_secret\n")]);
+    balancer.wait_roles();
+    let target = balancer.target("postgres").with_user("md5_user");
+    let mut slow = Client::open(&target);
+    slow.send_packet(b"\0\x03\0\0user\0md5_user\0database\0postgres\0\0");
+    slow.read_until('R');
+    tools::run(
+        tools::psql(&target).args(["-c", "SELECT txid_current()"]).env("PGPASSWORD", "md5_user_secret"),
+    )
+    .succeeded();
+}
+
+#[test]
+fn copy_that_fails_within_a_message_frees_its_connection() {
+    let fixture = start("copy_cut", |conf| conf);
+    let mut client = fixture.client();
+    client.simple("COPY t FROM STDIN").send().read_until('G');
+    client.send_raw(b"d\0\0\0\x08bad\nd\0\0\x01\x041\n");
+    assert_eq!(client.read_until_ready().error_code(), "22P02");
+    run(&mut fixture.client(), &[WRITE]);
+    client.send_raw(&b"1\n".repeat(127));
+    client.message('c', Body::default());
+    assert_eq!(client.query_value("SELECT count(*) FROM t"), "2");
+}
+
+#[test]
+fn application_names_share_one_connection() {
+    let fixture = start("names", |conf| conf.weights([1, 0, 0]));
+    let names = ["web", r"it's a \ worker", ""];
+    let mut clients = names.map(|name| named(&fixture, name));
+    let mut processes = BTreeSet::new();
+    let changes: [&[&str]; 6] = [
+        &[],
+        &["BEGIN", "SELECT 1", "ROLLBACK"],
+        &["SET application_name = 'other'", "RESET application_name"],
+        &["RESET ALL"],
+        &["BEGIN", "SET application_name = 'web'", "ROLLBACK"],
+        &["DISCARD ALL"],
+    ];
+    for change in changes {
+        clients.iter_mut().for_each(|client| run(client, change));
+        for (client, name) in clients.iter_mut().zip(names) {
+            assert_eq!(client.query_value("SHOW application_name"), name, "{change:?}");
+            assert_eq!(client.parameters["application_name"], name, "{change:?}");
+            processes.insert(client.query_value("SELECT pg_backend_pid()"));
+        }
+    }
+    assert_eq!(processes.len(), 1);
+    clients[1].extended("SELECT set_config('application_name', $1, false)", &["job 7"]).succeeded();
+    assert_eq!(clients[0].query_value("SHOW application_name"), "web");
+    assert_eq!(clients[1].query_value("SHOW application_name"), "job 7");
+}
+
+#[test]
+fn clients_with_their_own_names_get_equal_turns() {
+    let fixture = start("turns_names", |conf| reads_on_node_1(conf).set("default_pool_size", "2"));
+    let clients = (0..12).map(|number| named(&fixture, &format!("app{}", number / 2))).collect();
+    let most = compete(clients, 200, |number, client| {
+        let name = client.query_value("SELECT current_setting('application_name') FROM t");
+        assert_eq!(name, format!("app{}", number / 2));
+    });
+    assert!(most < 1000, "{most}");
+}
+
+#[test]
+fn clients_with_other_settings_or_options_get_turns() {
+    let fixture = start("turns_keys", |conf| conf.set("default_pool_size", "2"));
+    let connect = |number: usize| {
+        let size = format!("{}kB", 100 + number / 2);
+        let options = [("work_mem", size.as_str())];
+        let mut client = Client::try_connect(&fixture.target(), &options[..usize::from(number < 4)]).unwrap();
+        if number >= 4 {
+            run(&mut client, &[&format!("SET work_mem = '{size}'")]);
+        }
+        client
+    };
+    compete((0..12).map(connect).collect(), 20, |number, client| {
+        assert_eq!(client.query_value("SHOW work_mem"), format!("{}kB", 100 + number / 2));
+    });
+}
+
+#[test]
+fn workers_keep_the_only_connection_for_a_turn() {
+    let fixture = start("turns_workers", |conf| conf.set("num_init_children", "2").weights([1, 0, 0]));
+    let clients = clients_by_worker(&fixture, 3).into_iter().flatten().collect();
+    let processes = std::sync::Mutex::new(Vec::new());
+    compete(clients, 30, |_, client| {
+        let process = client.query_value("SELECT pg_backend_pid(), pg_sleep(0.005)");
+        processes.lock().unwrap().push(process);
+    });
+    let processes = processes.into_inner().unwrap();
+    let logins = processes.iter().collect::<BTreeSet<_>>().len();
+    assert!(logins * 5 < processes.len(), "{logins} logins for {} transactions", processes.len());
+}
+
+#[test]
+fn worker_with_its_share_gets_an_unused_connection() {
+    let fixture =
+        start("unused_share", |conf| conf.set("num_init_children", "2").set("default_pool_size", "2"));
+    let [mut here, mut there] = clients_by_worker(&fixture, 2);
+    run(&mut here[0], &["BEGIN", WRITE]);
+    run(&mut there[0], &[WRITE]);
+    run(&mut here[1], &[WRITE]);
+}
