@@ -174,6 +174,24 @@ fn copy_that_fails_within_a_message_frees_its_connection() {
 }
 
 #[test]
+fn statement_with_a_described_portal_is_prepared_again() {
+    let fixture = start("described_portal", reads_on_node_1);
+    let mut client = fixture.client();
+    run(&mut client, &["PREPARE p AS SELECT n FROM t"]);
+    for _ in 0..2 {
+        client
+            .bind("", "p", &[])
+            .describe('P', "")
+            .execute("", 0)
+            .sync()
+            .send()
+            .read_until_ready()
+            .succeeded();
+        run(&mut fixture.client(), &[PORT]);
+    }
+}
+
+#[test]
 fn application_names_share_one_connection() {
     let fixture = start("names", |conf| conf.weights([1, 0, 0]));
     let names = ["web", r"it's a \ worker", ""];

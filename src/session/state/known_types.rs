@@ -261,8 +261,9 @@ impl Session {
             return is_internal;
         };
         // PREPARE cannot be repeated with the known parameter types.
-        let has_other_parameters =
-            matches!(prepared.source, PrepareSource::Sql) && known.parameters != parameters;
+        let has_other_parameters = matches!(prepared.source, PrepareSource::Sql)
+            && known.parameters.is_some()
+            && known.parameters != parameters;
         if Some(known.result) != result || has_other_parameters {
             if let Some(backend) = self.servers.backend(ctx, node) {
                 backend.statements.insert(&name, REJECTED_ID);
