@@ -83,6 +83,19 @@ pub(crate) fn node(server: &ConnectTarget, script: &str) -> Command {
     with_environment(command, server)
 }
 
+/// Returns a command for a script of tests/clients/applications, which is ended after five minutes.
+pub(crate) fn application(server: &ConnectTarget, script: &str) -> Command {
+    let root = installed("applications");
+    let interpreter = if script.ends_with(".py") { "venv/bin/python" } else { "nodejs/bin/node" };
+    let mut command = Command::new("timeout");
+    command
+        .args(["--verbose", "5m"])
+        .arg(root.join(interpreter))
+        .arg(script_path("applications").join(script));
+    command.env("NODE_PATH", root.join("node/node_modules"));
+    with_environment(command, server)
+}
+
 fn client(program: &str, server: &ConnectTarget) -> Command {
     with_environment(Command::new(pg_bin().join(program)), server)
 }
@@ -108,12 +121,13 @@ fn script_path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/clients").join(name)
 }
 
-/// Returns the path of something that `scripts/need interop` has installed in cargo's target directory.
+/// Returns the path of something that `scripts/need` has installed in cargo's target directory.
 #[track_caller]
 pub(crate) fn installed(name: &str) -> PathBuf {
     tier::require_interop();
     let path = target_dir().join(name);
-    assert!(path.exists(), "{} is missing: run scripts/need interop", path.display());
+    let group = if name.starts_with("applications") { "applications" } else { "interop" };
+    assert!(path.exists(), "{} is missing: run scripts/need {group}", path.display());
     path
 }
 

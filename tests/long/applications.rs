@@ -1,0 +1,108 @@
+//! Real applications on five server connections per node, with a standby that is 200 ms behind.
+//!
+//! A script of `tests/clients/applications` checks its own results, and writes each error of the application to standard
+//! error. Then it prints `idle`, and keeps its sessions until its input ends.
+
+use std::io::{BufRead, BufReader};
+use std::process::{Command, Stdio};
+
+use crate::harness::balancer::{Conf, Program};
+use crate::harness::{Balancer, Cluster, ports, rest, tools, wait};
+
+struct Fixture {
+    balancer: Balancer,
+    database: String,
+    _cluster: Cluster,
+}
+
+impl Fixture {
+    fn start() -> Fixture {
+        let cluster = Cluster::private();
+        let database = cluster.database("application");
+        cluster.on_node(1, "postgres", "ALTER SYSTEM SET recovery_min_apply_delay = '200ms'");
+        cluster.on_node(1, "postgres", "SELECT pg_reload_conf()");
+        let conf = Conf::of(&cluster).set("rest_api_enabled", "on").set("query_wait_timeout", "20");
+        Fixture { balancer: Balancer::start(conf), database, _cluster: cluster }
+    }
+
+    /// Returns the sessions that are pinned.
+    fn pinned_sessions(&self) -> Vec<String> {
+        let report = rest::get(&self.balancer, "/api/v1/sessions").success_json();
+        let sessions = report["sessions"].as_array().unwrap();
+        assert!(!sessions.is_empty(), "the application has closed its sessions");
+        let is_pinned = |session: &&serde_json::Value| {
+            session.get("pinned_by").unwrap().as_str().is_some_and(|cause| !cause.is_empty())
+        };
+        sessions.iter().filter(is_pinned).map(ToString::to_string).collect()
+    }
+}
+
+/// Runs a script, and checks that it has no error and leaves no session pinned.
+fn check(script: &str, arguments: &[&str]) {
+    let fixture = Fixture::start();
+    let errors = tempfile::NamedTempFile::new().unwrap();
+    let read_errors = || std::fs::read_to_string(errors.path()).unwrap();
+    let mut command = tools::application(&fixture.balancer.target(&fixture.database), script);
+    command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(errors.reopen().unwrap());
+    let mut child = command.spawn().unwrap();
+    let line = BufReader::new(child.stdout.as_mut().unwrap()).lines().next().map(Result::unwrap);
+    assert_eq!(line.as_deref(), Some("idle"), "{}", read_errors());
+    if !matches!(Program::under_test(), Program::Direct) {
+        wait::until_equal(Vec::new(), || fixture.pinned_sessions());
+    }
+    let status = child.wait().unwrap();
+    assert!(status.success() && read_errors().is_empty(), "{status}: {}", read_errors());
+}
+
+#[test]
+fn django_migrates_and_serves_requests() {
+    check("django_site.py", &[]);
+}
+
+#[test]
+fn asyncpg_pool_serves_requests() {
+    check("asyncpg_pool.py", &[]);
+}
+
+#[test]
+fn procrastinate_runs_each_job_once() {
+    check("procrastinate_jobs.py", &[]);
+}
+
+#[test]
+fn graphile_worker_runs_each_job_once() {
+    check("job_queues.js", &["graphile-worker"]);
+}
+
+#[test]
+fn pg_boss_runs_each_job_once() {
+    check("job_queues.js", &["pg-boss"]);
+}
+
+#[test]
+fn gitea_migrates_and_serves_requests() {
+    let program = tools::installed("applications/gitea/bin/gitea");
+    check("gitea_site.py", &[program.to_str().unwrap(), &ports::free().to_string()]);
+}
+
+/// Its sessions are never idle. Pinned ones would let the others wait until the end, or fail.
+#[test]
+fn sysbench_threads_share_the_connections() {
+    let fixture = Fixture::start();
+    let target = fixture.balancer.target(&fixture.database);
+    let sysbench = |arguments: &[&str]| {
+        let mut command = Command::new("sysbench");
+        command.args(["oltp_read_write", "--db-driver=pgsql", "--tables=2", "--rand-type=uniform"]);
+        command.arg(format!("--pgsql-host={}", target.host)).arg(format!("--pgsql-port={}", target.port));
+        command.arg(format!("--pgsql-user={}", target.user)).arg(format!("--pgsql-db={}", target.database));
+        let out = tools::run(command.args(arguments)).succeeded().out;
+        assert!(!out.contains("FATAL"), "{out}");
+        out
+    };
+    sysbench(&["prepare"]);
+    let out = sysbench(&["--threads=20", "--events=600", "--time=0", "run"]);
+    let line = out.lines().find(|line| line.contains("events (avg/stddev):")).unwrap();
+    let deviation: f64 = line.rsplit('/').next().unwrap().parse().unwrap();
+    assert!(deviation < 15.0, "each thread should run about 30 transactions: {out}");
+    sysbench(&["cleanup"]);
+}
