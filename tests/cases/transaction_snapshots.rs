@@ -198,6 +198,17 @@ fn quirks_balance_the_reads_of_each_isolation_level() {
 }
 
 #[test]
+fn transaction_of_duckdb_reads_on_the_primary() {
+    let fixture = Fixture::new("duckdb", reads_on_node_1);
+    let mut client = fixture.client();
+    assert_eq!(fixture.cluster.node_of_port(&client.query_value(PORT)), 1);
+    client.query("BEGIN TRANSACTION ISOLATION LEVEL REPEATABLE READ READ ONLY").succeeded();
+    assert_eq!(fixture.cluster.node_of_port(&client.query_value(PORT)), 0);
+    let export = client.query("SELECT pg_is_in_recovery(), pg_export_snapshot()").succeeded();
+    assert_eq!(export.column("pg_is_in_recovery"), ["f"]);
+}
+
+#[test]
 fn snapshot_is_exported_only_on_the_primary() {
     in_each_mode("snapshot_export", |fixture, is_extended| {
         let begin = READ_ONLY_BEGINS[0][0];

@@ -52,6 +52,7 @@ impl Session {
         let placement = self.place_statement(ctx, replaced.as_deref().unwrap_or(query), text);
         if let Placement::Node { node, .. } = placement {
             self.note_read_node(query, node);
+            self.note_snapshot_export(query, text);
         }
         placement
     }

@@ -13,7 +13,17 @@ use crate::session::{AttachedServer, Ctx, Session, Transaction};
 use crate::sql::{Isolation, Kind, Name, ParsedQuery, Statement};
 use crate::types::NodeId;
 
+/// BEGIN as DuckDB spells it. Nothing else identifies its sessions.
+const DUCKDB_BEGIN: &[u8] = b"BEGIN TRANSACTION ISOLATION LEVEL REPEATABLE READ READ ONLY";
+
 impl Session {
+    /// Lets a session that exports snapshots take them on the write node. DuckDB exports one at any time, and ignores an
+    /// error instead of retrying, so it must be recognized before its first read.
+    pub(in crate::session) fn note_snapshot_export(&mut self, query: &ParsedQuery, text: &[u8]) {
+        self.balance.avoids_standby_snapshots |=
+            text == DUCKDB_BEGIN || query.statements.iter().any(exports_snapshot);
+    }
+
     /// Returns the node that must serve the next read of the transaction.
     ///
     /// With `disable_load_balance_on_write = dml_adaptive`, each table decides, unless a snapshot must be kept.
@@ -30,8 +40,6 @@ impl Session {
             return;
         }
         let keeps_snapshot = self.keeps_snapshot();
-        self.balance.avoids_standby_snapshots |=
-            keeps_snapshot && query.statements.iter().any(exports_snapshot);
         let takes_snapshot = |kind: &Kind| is_read(kind) || (keeps_snapshot && is_write(kind));
         let has_read = query.statements.iter().any(|statement| takes_snapshot(&statement.kind));
         if let Some(tx) = self.transaction.as_mut().filter(|_| has_read)
