@@ -139,6 +139,13 @@ impl Pool {
         }
     }
 
+    /// True if a session of this or another worker waits for a connection to the node.
+    pub fn is_awaited(&self, node: NodeId) -> bool {
+        self.claims.outsiders.iter().any(|outsider| outsider.node == node)
+            || self.claims.yields.iter().any(|(request, _)| request.filter.matches_node(node))
+            || self.shared.pools.values().any(|pool| pool.waits_since(node).is_some())
+    }
+
     /// Returns the requests for other workers.
     pub fn take_yield_requests(&mut self) -> Vec<YieldRequest> {
         std::mem::take(&mut self.claims.requests)

@@ -72,10 +72,12 @@ impl IdleFilter {
             && self.database.as_deref().is_none_or(|wanted| wanted == database)
     }
 
-    pub(super) fn matches_connection(&self, node: NodeId, key: &Key, idle: Duration) -> bool {
+    pub(super) fn matches_node(&self, node: NodeId) -> bool {
         self.node.is_none_or(|wanted| wanted == node)
-            && self.matches_names(&key.user, &key.database)
-            && idle >= self.idle
+    }
+
+    pub(super) fn matches_connection(&self, node: NodeId, key: &Key, idle: Duration) -> bool {
+        self.matches_node(node) && self.matches_names(&key.user, &key.database) && idle >= self.idle
     }
 }
 

@@ -21,6 +21,9 @@ const FIRST_BATCH_ID: u32 = 1 << 30;
 /// Sessions per server of this host above which short reads wait for a processor.
 const SESSIONS_PER_NODE: usize = 4;
 
+/// Time after which a session no longer waits for connections that are being opened, if others are idle.
+const SLOW_LOGIN: Duration = Duration::from_millis(100);
+
 /// Returns the number that stands for a batch of reads on the connection in this slot.
 fn batch_id(pool_slot: u32) -> u32 {
     FIRST_BATCH_ID + pool_slot
@@ -197,11 +200,15 @@ impl Pool {
                             >= concurrency
                 };
                 // The first in the queue may take an idle connection of others.
-                let is_behind = |since| queue.waiting.front().is_some_and(|first| first.since < since);
+                let may_take_other = |since| {
+                    queue.waiting.front().is_none_or(|first| first.since >= since)
+                        && self.idle_count(node, shared_pool.key()) > 0
+                };
                 if let Some(since) = waits_since
-                    && (self.full_servers.is_budget_used(node, shared_pool.key(), now)
-                        && (is_behind(since) || self.idle_count(node, shared_pool.key()) == 0)
-                        || opens_enough())
+                    && match self.full_servers.is_budget_used(node, shared_pool.key(), now) {
+                        true => !may_take_other(since),
+                        false => opens_enough() && (now < since + SLOW_LOGIN || !may_take_other(since)),
+                    }
                 {
                     queue.add_waiter(session, since);
                     self.shared.waiting_count += 1;

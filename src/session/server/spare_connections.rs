@@ -47,11 +47,10 @@ impl Session {
         }
     }
 
-    /// Returns the connections to standbys of a session outside of shared pools, if a limit is reached. Called once a
+    /// Returns the connections to standbys of a session outside of shared pools, if others wait for them. Called once a
     /// second, since they must be reset.
     pub(in crate::session) fn return_scarce_connections(&mut self, ctx: &mut Ctx<'_>) {
-        let is_scarce = |link: &AttachedServer| ctx.pool.is_at_limit(link.node, &self.identity.key);
-        if self.servers.links.iter().any(|link| is_scarce(link) && !self.must_keep(link)) {
+        if self.servers.links.iter().any(|link| !self.must_keep(link) && ctx.pool.is_awaited(link.node)) {
             self.return_connections(ctx, true);
         }
     }
