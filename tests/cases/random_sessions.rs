@@ -11,7 +11,11 @@ use std::time::{Duration, Instant};
 use crate::harness::balancer::Conf;
 use crate::harness::client::Client;
 use crate::harness::message::{Body, Message};
+use crate::harness::recording_proxy::RecordingProxy;
 use crate::harness::{Balancer, Cluster, ConnectTarget, shared, wait};
+
+/// Start of the `application_name` of the other clients.
+const OTHER_NAME: &str = "other client";
 
 const STEPS: usize = 300;
 const SESSIONS: u64 = 12;
@@ -453,6 +457,12 @@ impl Side {
                 words.push(self.state.to_string());
             }
         }
+        if ["RESET ALL", "DISCARD ALL"].iter().any(|reset| format!("{step:?}").contains(reset)) {
+            // Until the end of the request, the connection has the name with which it was opened.
+            for word in words.iter_mut().filter(|word| word.starts_with('D') && word.contains(OTHER_NAME)) {
+                *word = format!("D {}", b"\0\x01\0\0\0\0".escape_ascii());
+            }
+        }
         let mut parameters: Vec<_> = self.client.parameters.iter().collect();
         parameters.sort();
         words.push(format!("{parameters:?}"));
@@ -650,7 +660,10 @@ impl StandbyReplay {
 
 /// Other clients, which share server connections with the tested session in transaction pooling.
 struct OtherClients {
-    clients: Vec<Client>,
+    /// Each with the number of its unanswered requests.
+    clients: Vec<(Client, usize)>,
+    /// There are fewer connections than clients, so they may wait for the tested session.
+    may_wait: bool,
     random: Random,
 }
 
@@ -679,19 +692,70 @@ impl OtherClients {
     fn run_random_statements(&mut self) {
         for _ in 0..self.random.below(3).min(self.clients.len()) {
             let at = self.random.below(self.clients.len());
-            let client = &mut self.clients[at];
+            let (client, unanswered) = &mut self.clients[at];
+            while *unanswered > 0 && client.has_unread_data() {
+                Self::read_answer(client, unanswered);
+            }
+            if *unanswered > 0 {
+                continue;
+            }
             if self.random.below(3) == 0 {
                 let (name, sql) =
                     (self.random.one(&["", "s1", "s2"]), self.random.one(&["SELECT 1", "SELECT 2"]));
                 client.close('S', name).parse(name, sql).bind("", name, &[]).execute("", 0).sync();
             } else {
-                client.simple(self.random.one(Self::DO));
+                let sql = self.random.one(Self::DO);
+                client.simple(sql);
+                if self.may_wait && sql.starts_with("BEGIN") {
+                    client.simple("ROLLBACK");
+                    *unanswered += 1;
+                }
             }
             client.send();
-            client.read_until('Z');
+            *unanswered += 1;
+            if !self.may_wait {
+                Self::read_answer(client, unanswered);
+            }
+        }
+    }
+
+    fn read_answer(client: &mut Client, unanswered: &mut usize) {
+        client.read_until('Z');
+        *unanswered -= 1;
+    }
+
+    /// Checks that all are served under their own names, while the others are idle.
+    fn check_progress(&mut self) {
+        for (number, (client, unanswered)) in self.clients.iter_mut().enumerate() {
+            while *unanswered > 0 {
+                Self::read_answer(client, unanswered);
+            }
+            client.query("ROLLBACK").succeeded();
+            assert_eq!(client.query_value("SHOW application_name"), format!("{OTHER_NAME} {number}"));
         }
     }
 }
+
+/// Parameters that select code paths. Within a step, standbys may lag behind, so `read_after_write` is never off.
+const PARAMETERS: &[(&str, &[&str])] = &[
+    ("read_after_write", &["session", "session", "global"]),
+    ("statement_level_load_balance", &["on", "off"]),
+    ("load_balance_mode", &["on", "on", "on", "off"]),
+    ("disable_load_balance_on_write", &["transaction", "transaction", "trans_transaction", "always"]),
+    ("log_per_node_statement", &["off", "off", "on"]),
+    ("pool_concurrency", &["0", "1", "4"]),
+    ("num_init_children", &["1", "1", "1", "2"]),
+];
+
+/// Values of `pool_mode` and `default_pool_size`, which the seeds use in turn.
+const POOLS: [(&str, usize); 6] = [
+    ("session", 5),
+    ("transaction", 1),
+    ("transaction", 2),
+    ("session", 5),
+    ("transaction", 5),
+    ("reads", 5),
+];
 
 /// Runs steps until the responses differ. Returns the steps and the difference.
 pub(crate) fn compare(
@@ -814,26 +878,27 @@ fn random_sessions_get_what_a_direct_connection_gets() {
     let first = number("RANDOM_SESSIONS_SEED");
     let count = number("RANDOM_SESSIONS").unwrap_or(if first.is_some() { 1 } else { SESSIONS });
     let first = first.unwrap_or(1);
-    // Within a step, standbys may lag behind.
-    let conf = Conf::of(cluster).set("read_after_write", "session");
-    let shared = conf.clone().set("num_init_children", "1");
-    let conf = conf.set("pool_mode", "session");
-    let balancers = [
-        conf.clone().set("statement_level_load_balance", "on"),
-        conf.set("statement_level_load_balance", "off"),
-        shared,
-    ]
-    .map(Balancer::start);
     let mut replay = StandbyReplay::new(cluster);
     let mut failed = Vec::new();
     for seed in first..first + count {
-        let at = seed as usize % balancers.len();
-        let balancer = &balancers[at];
-        let doors = [cluster.target(0, &databases[0]), balancer.target(&databases[1])];
+        let mut random = Random::new(!seed, &VOCABULARY);
+        let (mode, size) = POOLS[seed as usize % POOLS.len()];
+        let conf = Conf::of(cluster).set("pool_mode", mode).set("default_pool_size", &size.to_string());
+        let conf = PARAMETERS.iter().fold(conf, |conf, (name, values)| conf.set(name, random.one(values)));
+        let balancer = Balancer::start(conf.set("query_wait_notify", "0"));
+        let target = balancer.target(&databases[1]);
+        let proxy = (random.below(3) == 0).then(|| RecordingProxy::in_pieces(&target, 7 + random.below(40)));
+        let doors = [
+            cluster.target(0, &databases[0]),
+            proxy.as_ref().map_or(&target, RecordingProxy::target).clone(),
+        ];
+        let connect = |number| {
+            let name = format!("{OTHER_NAME} {number}");
+            (Client::try_connect(&target, &[("application_name", &name)]).unwrap(), 0)
+        };
+        let clients = (0..if mode == "session" { 0 } else { 3 }).map(connect).collect();
+        let mut neighbours = OtherClients { clients, may_wait: size < 5, random };
         let mut random = Random::new(seed, &VOCABULARY);
-        let others = if at == 2 { 3 } else { 0 };
-        let clients = (0..others).map(|_| Client::connect(&doors[1])).collect();
-        let mut neighbours = OtherClients { clients, random: Random::new(seed, &VOCABULARY) };
         let mut run = |steps: &mut dyn FnMut(usize, char) -> Option<Step>| {
             let mut sides = doors.each_ref().map(|door| Side::new(door, TABLES));
             replay.wait();
@@ -844,6 +909,7 @@ fn random_sessions_get_what_a_direct_connection_gets() {
                 neighbours.run_random_statements();
             });
             sides.into_iter().for_each(|side| side.client.terminate());
+            neighbours.check_progress();
             compared
         };
         let (mut steps, mut difference) =

@@ -86,7 +86,7 @@ fn run_client(target: &ConnectTarget, number: usize, transactions: usize) {
 fn no_session_sees_the_state_of_another() {
     let conf = Conf::of(shared()).weights([1, 0, 0]).set("pool_mode", "transaction");
     let conf = conf.set("num_init_children", "2").set("sessions_per_child", "100");
-    let balancer = Balancer::start(conf.set("default_pool_size", "20"));
+    let balancer = Balancer::start(conf);
     let target = balancer.target(&shared().database("session_isolation"));
     let transactions = count("ISOLATED_TRANSACTIONS", 10_000).div_ceil(CLIENTS);
     thread::scope(|scope| {

@@ -56,4 +56,6 @@ pub(super) enum Event {
     HealthReply(NodeId, Micros),
     /// Checks whether a client has waited too long.
     CheckWaitingClients,
+    /// The timer of a worker whose sessions wait for connections.
+    ServeQueue(usize),
 }

@@ -38,7 +38,7 @@ use world::{EventCounts, Outcome, World};
 const RUNS: u64 = 250;
 
 /// Events that must occur in at least one of these runs.
-const REQUIRED_EVENTS: [&str; 28] = [
+const REQUIRED_EVENTS: [&str; 29] = [
     "a COPY is lost",
     "a client disconnects",
     "a client is slow",
@@ -58,6 +58,7 @@ const REQUIRED_EVENTS: [&str; 28] = [
     "a standby reports a wrong state",
     "a statement times out",
     "a transaction is lost",
+    "a worker asks for a connection",
     "a worker is killed",
     "a write is in doubt",
     "a write succeeds on the next primary",

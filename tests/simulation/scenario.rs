@@ -118,6 +118,11 @@ pub(super) struct Scenario {
     pub(super) pause: Micros,
     /// Synchronous replication: commits wait for the standbys.
     pub(super) is_synchronous: bool,
+    /// There is a `default_pool_size`.
+    pub(super) has_pool_limit: bool,
+    /// Numbers of different values of `application_name`, and of another startup option.
+    pub(super) names: usize,
+    pub(super) options: usize,
     pub(super) configuration: String,
     pub(super) faults: Vec<Fault>,
     pub(super) latency: Micros,
@@ -169,6 +174,9 @@ impl Scenario {
             clients,
             steps,
             pause: if is_crowd { 0 } else { *dice.pick(&[2 * MILLISECOND, 100 * MILLISECOND, SECOND]) },
+            has_pool_limit: false,
+            names: 1,
+            options: 1,
             is_crowd,
             is_synchronous,
             configuration: configuration(dice, nodes, freshness, is_crowd),
@@ -189,6 +197,22 @@ impl Scenario {
             self.faults.truncate(2);
             self.faults.extend(commands(dice, self.nodes));
         }
+        self
+    }
+
+    /// Adds a pool limit to most scenarios with transaction pooling, and parameters that select other code paths.
+    pub(super) fn with_variations(mut self, dice: &mut Rng) -> Scenario {
+        (self.names, self.options) = (*dice.pick(&[1, 2, 12]), *dice.pick(&[1, 1, 1, 2]));
+        self.has_pool_limit = self.configuration.contains("pool_mode = transaction") && dice.chance(80);
+        if self.has_pool_limit {
+            let size = dice.pick(&[1, 2, 5]);
+            self.configuration += &format!("default_pool_size = {size}\nquery_wait_notify = 0\n");
+            // Others wait during the pauses of transactions and pinned sessions.
+            self.pause = self.pause.min(100 * MILLISECOND);
+        }
+        let lines =
+            ["log_statement = on\n", "read_batch_size = 1\n", "relcache_query_target = load_balance_node\n"];
+        self.configuration.extend(lines.into_iter().filter(|_| dice.chance(15)));
         self
     }
 

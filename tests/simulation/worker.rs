@@ -7,11 +7,14 @@ use std::time::{Duration, Instant};
 use pgbalancer::catalog::relcache::RelCache;
 use pgbalancer::config::{self, Config};
 use pgbalancer::net::{ConnId, Owner, Peer, Resolver, Waker};
-use pgbalancer::pool::{Phase, Pool, ServerConn, Settings};
+use pgbalancer::pool::{Phase, Pool, ServerConn, Settings, YieldRequest, is_read_batch};
 use pgbalancer::session::{Listeners, Session, SessionTable, WorkerState, WorkerTask};
 use pgbalancer::shm::Segment;
+use pgbalancer::types::NodeId;
 
+use super::event::Event;
 use super::network::{Arrival, Network, Sockets};
+use super::schedule::MILLISECOND;
 
 /// Parses the configuration of a run.
 pub(super) fn configuration(text: &str) -> Config {
@@ -29,6 +32,10 @@ const BATCHED_READ: &[u8] = b"SELECT n FROM ledger WHERE n = 1";
 pub(super) struct Worker {
     number: usize,
     sessions: SessionTable,
+    /// An `Event::ServeQueue` is planned.
+    is_queue_planned: bool,
+    /// Requests for connections that arrive with it.
+    requests: Vec<YieldRequest>,
 }
 
 impl Worker {
@@ -44,8 +51,14 @@ impl Worker {
         shared.relations = RelCache::new(64, None, segment, true);
         let resolver = Resolver::new(Waker::new().expect("a waker"));
         let nonce = Box::new(|| "nonce".to_owned());
-        let pool = Pool::new(Settings::from_config(config), Rc::default(), resolver, nonce);
-        Worker { number, sessions: SessionTable::new(slots, pool, shared) }
+        let mut pool = Pool::new(Settings::from_config(config), Rc::default(), resolver, nonce);
+        pool.shared_rows = Some((segment, number));
+        Worker {
+            number,
+            is_queue_planned: false,
+            requests: Vec::new(),
+            sessions: SessionTable::new(slots, pool, shared),
+        }
     }
 
     pub(super) fn sessions(&self) -> usize {
@@ -108,6 +121,48 @@ impl Worker {
         self.finish_turn(network)
     }
 
+    /// Receives the request of a worker for a connection.
+    pub(super) fn request_connection(&mut self, network: &mut Network, request: YieldRequest) {
+        self.requests.push(request);
+        self.plan_queue(network);
+    }
+
+    fn plan_queue(&mut self, network: &mut Network) {
+        if !std::mem::replace(&mut self.is_queue_planned, true) {
+            network.schedule.after(10 * MILLISECOND, Event::ServeQueue(self.number));
+        }
+    }
+
+    /// Serves the sessions and workers that wait for connections.
+    pub(super) fn serve_queue(&mut self, network: &mut Network, now: Instant) -> Vec<WorkerTask> {
+        self.is_queue_planned = false;
+        let wire = &mut Sockets { network, worker: self.number };
+        self.sessions.refresh_cluster_view(wire, now);
+        for request in self.requests.drain(..) {
+            self.sessions.pool.yield_connection(wire, request, now);
+        }
+        self.sessions.pool.serve_queue(now);
+        self.finish_turn(network)
+    }
+
+    /// True if a session waits for a connection to the node.
+    pub(super) fn awaits(&self, node: NodeId) -> bool {
+        self.sessions.pool.is_awaited(node)
+    }
+
+    /// Returns the connections without a request or a transaction, each with the client that holds it.
+    pub(super) fn unused_connections(&self) -> impl Iterator<Item = (&ServerConn, Option<ConnId>)> {
+        let is_unused = |it: &ServerConn| {
+            !it.usage.is_exempt && (matches!(it.phase, Phase::Idle) || it.can_release_shared())
+        };
+        let unused = self
+            .sessions
+            .pool
+            .slots()
+            .filter(move |(_, it)| is_unused(it) && !it.session.is_some_and(is_read_batch));
+        unused.map(|(slot, it)| (it, self.sessions.owner(Owner::Backend(slot)).map(|(_, client)| client)))
+    }
+
     /// Ends a turn of the event loop.
     fn finish_turn(&mut self, network: &mut Network) -> Vec<WorkerTask> {
         // The network is too slow for reads to be short.
@@ -115,6 +170,9 @@ impl Worker {
         let tasks = self.sessions.process_pending(&mut Sockets { network, worker: self.number });
         self.sessions.take_ended();
         self.sessions.report_quiesced();
+        if self.sessions.pool.queue_interval().is_some() {
+            self.plan_queue(network);
+        }
         tasks
     }
 }

@@ -56,7 +56,6 @@ pub(super) struct Effects {
 }
 
 pub(super) struct Client {
-    pub(super) number: usize,
     pub(super) stage: Stage,
     pub(super) connection: Option<usize>,
     checker: Checker,
@@ -75,6 +74,10 @@ pub(super) struct Client {
     expects_end: bool,
     pub(super) is_leaving: bool,
     refuses_reads: bool,
+    /// Its `application_name`, and the value of another startup option.
+    startup: [String; 2],
+    /// Its session has sent a statement that may leave state on the primary.
+    pub(super) may_be_pinned: bool,
     /// It has sent more than one query or batch without waiting.
     is_pipelined: bool,
     /// It has the result of a COMMIT or DISCARD ALL, but not yet the ReadyForQuery after it.
@@ -96,7 +99,6 @@ pub(super) struct LastRequest {
 impl Client {
     pub(super) fn new(number: usize, mut dice: Rng, scenario: &Scenario) -> Client {
         Client {
-            number,
             stage: Stage::Disconnected,
             connection: None,
             checker: Checker::new(),
@@ -106,6 +108,8 @@ impl Client {
             steps: scenario.steps,
             refuses_reads: scenario.refuses_reads(),
             is_pipelined: false,
+            startup: [format!("client{}", number % scenario.names), (number % scenario.options).to_string()],
+            may_be_pinned: false,
             has_commit_tag: false,
             last_request: LastRequest::default(),
             waits_since: None,
@@ -130,9 +134,9 @@ impl Client {
         self.expects_end = false;
         self.is_leaving = false;
         let mut packet = Vec::new();
-        // Clients with equal names can share server connections.
-        let name = format!("client{}", self.number / 8);
-        let options = [("user", "u"), ("database", "d"), ("application_name", name.as_str())];
+        self.may_be_pinned = false;
+        let [name, option] = self.startup.each_ref().map(String::as_str);
+        let options = [("user", "u"), ("database", "d"), ("application_name", name), ("sim.option", option)];
         frontend::put_startup(&mut packet, PROTOCOL_3_0, &options);
         packet
     }
@@ -181,6 +185,10 @@ impl Client {
             writes: sent.iter().any(|sent| !sent.ids.is_empty()),
             failed: false,
         };
+        self.may_be_pinned |= sent.iter().map(|sent| &sent.effective_statement).any(|statement| {
+            statement.pins_session()
+                || matches!(statement, Statement::WritingFunction(_) | Statement::SyntaxError)
+        });
         self.checker.outstanding.extend(plan.outstanding);
         self.copy = plan.copy;
         self.is_leaving = plan.terminates;

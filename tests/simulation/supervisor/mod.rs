@@ -79,6 +79,12 @@ impl World {
                 self.supervisor.checks.request_round();
                 self.plan_check(MILLISECOND);
             }
+            if let WorkerTask::YieldConnections(request) = &task {
+                self.count_event("a worker asks for a connection");
+                for worker in &mut self.workers {
+                    worker.request_connection(&mut self.network, request.clone());
+                }
+            }
             if let WorkerTask::Unreachable { node, reason, cause } = task {
                 self.trace.note(self.now(), || format!("a worker reports that node {node} failed: {reason}"));
                 let delay = self.supervisor.dice.between(10, MILLISECOND);

@@ -18,6 +18,12 @@ impl World {
         if !self.clients[client].is_free() {
             return;
         }
+        let it = &self.clients[client];
+        let is_done = it.steps == 0 || now >= self.end_of_recovery();
+        if self.scenario.has_pool_limit && is_done && (it.may_be_pinned || !it.is_idle()) {
+            // It would keep a server connection for ever.
+            return self.reconnect_client(client, "the client is done");
+        }
         let bytes = if self.now() >= self.end_of_recovery() {
             match self.final_steps[client] {
                 0 if !self.clients[client].is_idle() => {
@@ -44,11 +50,16 @@ impl World {
             .note(now, || format!("client {client} sends: {}", self.clients[client].describe_outstanding()));
         self.network.send(connection, End::Worker, &bytes);
         if self.clients[client].is_leaving {
-            self.network.close(connection, End::Peer, "the client sent Terminate");
-            let verdict = self.clients[client].disconnect(&mut self.ledger);
-            self.check_result(client, verdict);
-            self.network.schedule.after(MILLISECOND, Event::Client(client));
+            self.reconnect_client(client, "the client sent Terminate");
         }
+    }
+
+    fn reconnect_client(&mut self, client: usize, reason: &'static str) {
+        let Some(connection) = self.clients[client].connection else { return };
+        self.network.close(connection, End::Peer, reason);
+        let verdict = self.clients[client].disconnect(&mut self.ledger);
+        self.check_result(client, verdict);
+        self.network.schedule.after(MILLISECOND, Event::Client(client));
     }
 
     pub(super) fn connect_client(&mut self, client: usize) {

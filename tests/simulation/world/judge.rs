@@ -79,7 +79,30 @@ impl World {
         }
     }
 
+    /// Checks that no session waits for a node while a connection to it is idle, or could be released.
+    fn check_progress(&mut self) {
+        let (now, earlier) = (self.now(), std::mem::take(&mut self.wasted_since));
+        for (number, worker) in self.workers.iter().enumerate() {
+            for (server, holder) in worker.unused_connections() {
+                let pinned = self.clients.iter().filter(|client| client.may_be_pinned);
+                let mut pinned = pinned.filter_map(|client| self.network.connections.get(client.connection?));
+                let may_be_primary = server.node == 0 || !self.scenario.faults.is_empty();
+                let is_kept = may_be_primary && pinned.any(|it| it.worker == number && Some(it.id) == holder);
+                if !is_kept && self.workers.iter().any(|worker| worker.awaits(server.node)) {
+                    let key = (server.node, server.pid, server.usage.checkout_count);
+                    self.wasted_since.insert(key, earlier.get(&key).copied().unwrap_or(now));
+                }
+            }
+        }
+        if let Some(((node, pid, _), _)) =
+            self.wasted_since.iter().find(|(_, since)| now - **since >= 3 * SECOND)
+        {
+            self.fail(format!("a session waits for node {node}, whose process {pid} is unused"));
+        }
+    }
+
     pub(super) fn check_waiting_clients(&mut self) {
+        self.check_progress();
         let now = self.now();
         for client in 0..self.clients.len() {
             if self.clients[client].waits_since.is_some_and(|since| now - since > MAX_CLIENT_WAIT) {

@@ -47,7 +47,9 @@ pub(super) struct World {
     pub(super) mutation: Option<Mutation>,
     pub(super) deliveries: u64,
     clients: Vec<Client>,
-    workers: Vec<Worker>,
+    pub(super) workers: Vec<Worker>,
+    /// Time since which a connection is unused although a session waits, by node, process ID and number of checkouts.
+    wasted_since: BTreeMap<(usize, i32, u64), Micros>,
     ledger: WriteHistory,
     base: Instant,
     /// Standbys that have a planned `Event::Stream`.
@@ -77,7 +79,9 @@ pub(super) struct Outcome {
 impl World {
     pub(super) fn new(seed: u64, segment: Segment, mutation: Option<Mutation>, is_traced: bool) -> World {
         let mut dice = Rng::new(seed);
-        let scenario = Scenario::draw(&mut dice).with_commands(&mut Rng::new(!seed));
+        let scenario = Scenario::draw(&mut dice)
+            .with_commands(&mut Rng::new(!seed))
+            .with_variations(&mut Rng::new(seed.rotate_left(32)));
         segment.reset();
         let config = Rc::new(configuration(&scenario.configuration));
         let mut network = Network::new(dice.split());
@@ -105,6 +109,7 @@ impl World {
             mutation,
             ledger: WriteHistory::new(scenario.required_freshness),
             deliveries: 0,
+            wasted_since: BTreeMap::new(),
             violation: None,
             losses: Vec::new(),
             event_counts: EventCounts::new(),
@@ -227,6 +232,11 @@ impl World {
                 let tasks = self.workers[worker].tick(&mut self.network, now);
                 self.run_worker_tasks(tasks);
                 self.network.schedule.after(SECOND, Event::Tick(worker));
+            }
+            Event::ServeQueue(worker) => {
+                let now = self.instant();
+                let tasks = self.workers[worker].serve_queue(&mut self.network, now);
+                self.run_worker_tasks(tasks);
             }
             Event::Client(client) => self.step_client(client),
             Event::StartFault(fault) => self.start_fault(fault),
