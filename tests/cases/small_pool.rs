@@ -77,7 +77,9 @@ fn reads_after_writes_do_not_wait_for_each_other() {
             conf.set("read_after_write", scope).set("default_pool_size", "2")
         });
         fixture.cluster.prepare(&fixture.database, "CREATE TABLE c AS SELECT generate_series(0, 19) id, 0 n");
-        compete((0..20).map(|_| fixture.client()).collect(), 10, |id, client| {
+        // The standby lags behind such commits.
+        let connect = |_| Client::try_connect(&fixture.target(), &[("synchronous_commit", "off")]).unwrap();
+        compete((0..20).map(connect).collect(), 30, |id, client| {
             let written = client.query_value(&format!("UPDATE c SET n = n + 1 WHERE id = {id} RETURNING n"));
             assert_eq!(client.query_value(&format!("SELECT n FROM c WHERE id = {id}")), written);
         });
@@ -177,7 +179,11 @@ fn copy_that_fails_within_a_message_frees_its_connection() {
 fn statement_with_a_described_portal_is_prepared_again() {
     let fixture = start("described_portal", reads_on_node_1);
     let mut client = fixture.client();
-    run(&mut client, &["PREPARE p AS SELECT n FROM t"]);
+    // The second statement prevents a query for the types.
+    for sql in ["PREPARE p AS SELECT n FROM t", "SET work_mem = '7MB'"] {
+        client.parse("", sql).bind("", "", &[]).execute("", 0);
+    }
+    client.sync().send().read_until_ready().succeeded();
     for _ in 0..2 {
         client
             .bind("", "p", &[])
