@@ -233,6 +233,7 @@ fn clients_with_their_own_names_get_equal_turns() {
         let name = client.query_value("SELECT current_setting('application_name') FROM t");
         assert_eq!(name, format!("app{}", number / 2));
     });
+    eprintln!("the fastest client has done {most} reads while the slowest did 200");
     assert!(most < 1000, "{most}");
 }
 
@@ -264,7 +265,8 @@ fn workers_keep_the_only_connection_for_a_turn() {
     });
     let processes = processes.into_inner().unwrap();
     let logins = processes.iter().collect::<BTreeSet<_>>().len();
-    assert!(logins * 5 < processes.len(), "{logins} logins for {} transactions", processes.len());
+    eprintln!("{logins} logins for {} transactions", processes.len());
+    assert!(logins * 5 < processes.len());
 }
 
 #[test]

@@ -145,7 +145,7 @@ impl Session {
         if !backend.outstanding.is_empty()
             || !backend.statements_to_close.is_empty()
             || (is_write_node && link.in_transaction)
-            || self.state.lacks_application_name(&self.identity, backend)
+            || self.state.lacks_application_name(self.identity.application_name(), backend)
             || self.state.gucs.has_newer_than(link.guc_version, is_write_node)
         {
             return None;

@@ -45,7 +45,7 @@ impl Session {
             && ctx
                 .pool
                 .peek(batch.pool_slot)
-                .is_some_and(|it| !self.state.lacks_application_name(&self.identity, it));
+                .is_some_and(|it| !self.state.lacks_application_name(self.identity.application_name(), it));
         if !can_join {
             return false;
         }

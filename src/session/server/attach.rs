@@ -93,7 +93,8 @@ impl Session {
         }
         // An outstanding request may be changing the name.
         if needs_name && self.pipeline.is_all_answered() {
-            wait |= self.state.put_application_name(&self.identity, backend, inside, wait, out);
+            wait |=
+                self.state.put_application_name(self.identity.application_name(), backend, inside, wait, out);
         }
         if is_write_node && !inside {
             wait |= put_channels(&self.state, self.listening.used(), link, backend, out);

@@ -6,7 +6,6 @@
 use std::fmt::Write;
 
 use crate::pool::{InternalQuery, ServerConn};
-use crate::session::client::identity::ClientIdentity;
 use crate::session::{Ctx, ServerState, Session};
 use crate::sql::{Kind, SetConfig, Statement};
 use crate::wire::backend::{self, TxStatus};
@@ -16,25 +15,20 @@ const NAME: &str = "application_name";
 impl ServerState {
     /// True if the connection needs the startup name of the session.
     #[inline(always)]
-    pub(in crate::session) fn lacks_application_name(
-        &self,
-        identity: &ClientIdentity,
-        server: &ServerConn,
-    ) -> bool {
-        !server.has_application_name(identity.application_name()) && !self.has_setting(NAME, false)
+    pub(in crate::session) fn lacks_application_name(&self, name: Option<&str>, server: &ServerConn) -> bool {
+        !server.has_application_name(name) && !self.has_setting(NAME, false)
     }
 
     /// Appends the query that sets the startup name; returns whether it is needed. `is_inside`: the transaction is open on
     /// the connection; `follows_settings`: queries before it may reset the name.
     pub(in crate::session) fn put_application_name(
         &self,
-        identity: &ClientIdentity,
+        name: Option<&str>,
         server: &mut ServerConn,
         is_inside: bool,
         follows_settings: bool,
         out: &mut Vec<u8>,
     ) -> bool {
-        let name = identity.application_name();
         let differs = !server.has_application_name(name)
             || follows_settings && server.login.application_name.as_deref() != name;
         let is_needed = differs && !self.has_setting(NAME, !is_inside) && server.tx != TxStatus::Failed;
@@ -54,7 +48,13 @@ impl Session {
     pub(in crate::session) fn send_application_name(&self, ctx: &mut Ctx<'_>, slot: u32) {
         let mut out = Vec::new();
         if let Some(server) = ctx.pool.get(slot)
-            && self.state.put_application_name(&self.identity, server, false, false, &mut out)
+            && self.state.put_application_name(
+                self.identity.application_name(),
+                server,
+                false,
+                false,
+                &mut out,
+            )
         {
             ctx.wire.send(server.conn, &out);
         }
