@@ -83,9 +83,10 @@ pub fn rebuild_commands(node: &Backend, primary: &Backend) -> String {
         "" => String::new(),
         name => format!(" application_name={name}"),
     };
+    let source = format!("host={} port={} user=postgres", primary.hostname, primary.port);
+    // Before PostgreSQL 16, pg_rewind sees a promotion only after the next checkpoint, and else does nothing.
     format!(
-        "pg_ctl -D {data} stop -m fast && pg_rewind -D {data} -R --source-server='host={} port={} user=postgres{name}' \
-         && pg_ctl -D {data} start",
-        primary.hostname, primary.port
+        "pg_ctl -D {data} stop -m fast && psql '{source}' -c CHECKPOINT \
+         && pg_rewind -D {data} -R --source-server='{source}{name}' && pg_ctl -D {data} start"
     )
 }
