@@ -45,7 +45,7 @@ pub use processes::{
 };
 pub use replication::{LagCause, REPLICATION_SQL, ReplicationReport, ServerReplication, replication};
 pub use route::{RouteReport, RouteRequest, ServerAnswers, StateBefore, route};
-pub use sessions::{SessionId, SessionReport, find_session, sessions, state_text};
+pub use sessions::{SessionId, SessionReport, find_session, pinned_sessions, sessions, state_text};
 pub use traffic::{Latency, NodeLatency, TrafficReport, TrafficRow, traffic};
 pub use waiting::{WaitReport, waiting_clients};
 pub use watchdog::{WatchdogReport, watchdog};

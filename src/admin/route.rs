@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use super::Context;
 use super::adaptive::NodeScore;
-use crate::catalog::relcache::{self, RelCache};
+use crate::catalog::relcache::RelCache;
 use crate::cluster::probe::parse_last_record_end;
 use crate::route::{
     self, ClusterView, Question, ReadAfterWrite, RouteConfig, SessionView, SharedWrites, Target,
@@ -75,7 +75,7 @@ impl ServerAnswers {
             Question::InsertLsn => segment.commits(),
             _ => self.relations.epoch(database),
         };
-        (relcache::question_sql(question), StateBefore(state))
+        (self.relations.question_sql(question), StateBefore(state))
     }
 
     /// Adds the answer to a question. An empty answer stands for a failed query; it selects the primary.
@@ -94,7 +94,7 @@ impl ServerAnswers {
                 self.has_positions = true;
             }
             (Question::InsertLsn | Question::ReplayLsn(..), None) => self.has_positions = true,
-            _ => self.relations.put(database, question, answer.as_bytes(), before.0, Instant::now()),
+            _ => drop(self.relations.put(database, question, answer.as_bytes(), before.0, Instant::now())),
         }
     }
 }

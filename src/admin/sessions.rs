@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::processes::{session, session_sources, workers};
 use super::{AdminError, Context, time_text};
 use crate::net::join_port;
-use crate::shm::{FixedStr, Segment, SessionRow, SessionStatus, WorkerRow};
+use crate::shm::{FixedStr, PinCause, Segment, SessionRow, SessionStatus, WorkerRow};
 use crate::sys::process::ProcessId;
 use crate::types::NodeId;
 
@@ -62,11 +62,22 @@ pub struct SessionReport {
     pub connected_at: u64,
     /// Load balance node, if chosen for the whole session.
     pub node: Option<NodeId>,
+    /// Why it keeps a server connection; see [`SessionReport::pinned_by`].
+    pub pin_cause: PinCause,
+    pin_detail: FixedStr<96>,
 }
 
 /// Returns the clients of all workers.
 pub fn sessions(context: &Context<'_>) -> impl Iterator<Item = SessionReport> {
-    let segment = context.segment;
+    sessions_in(context.segment)
+}
+
+/// Returns the clients that keep a server connection between their transactions.
+pub fn pinned_sessions(segment: &Segment) -> impl Iterator<Item = SessionReport> {
+    sessions_in(segment).filter(|session| session.pin_cause != PinCause::None)
+}
+
+fn sessions_in(segment: &Segment) -> impl Iterator<Item = SessionReport> {
     let of_worker = move |(index, worker): (usize, WorkerRow)| {
         let sources = session_sources(segment, index, worker.pid);
         let report = move |(slot, row)| report_of(worker.pid, slot, &row);
@@ -91,6 +102,8 @@ pub(super) fn report_of(pid: ProcessId, place: u32, row: &SessionRow) -> Session
         state: state_text(row.status),
         connected_at: row.connected_at,
         node: row.balance_node(),
+        pin_cause: row.pin_cause,
+        pin_detail: row.pin_detail,
     }
 }
 
@@ -108,6 +121,11 @@ pub fn state_text(status: SessionStatus) -> &'static str {
 }
 
 impl SessionReport {
+    /// Returns the cause of its pin with the setting or code; `None` if it is not pinned.
+    pub fn pinned_by(&self) -> Option<String> {
+        self.pin_cause.describe(self.pin_detail.as_str())
+    }
+
     /// Returns the row of `SHOW pool_sessions`.
     pub(super) fn values(self) -> Vec<String> {
         vec![
@@ -170,6 +188,8 @@ mod tests {
         segment.set_session(1, 1, &row);
         let id = SessionId { pid: 11, place: 1, number: 1 };
         let expected = SessionReport {
+            pin_cause: PinCause::None,
+            pin_detail: FixedStr::default(),
             id,
             pid: 11,
             user: "ann".into(),

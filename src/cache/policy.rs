@@ -228,7 +228,7 @@ fn written_tables<'s>(
             for name in &statement.functions {
                 match catalog.function(name) {
                     None => return Err(Some(Question::Function(name.clone()))),
-                    Some(Volatility::Volatile | Volatility::ChangesSettings | Volatility::Unreadable) => {
+                    Some(Volatility::Volatile | Volatility::Unreadable) => {
                         return Err(None);
                     }
                     Some(_) => {}
@@ -268,6 +268,14 @@ mod tests {
     struct Names;
 
     impl Catalog for Names {
+        fn left_state(
+            &self,
+            _: crate::sql::Access,
+            _: &Name,
+        ) -> Option<Vec<crate::catalog::left_state::LeftState>> {
+            Some(Vec::new())
+        }
+
         fn function(&self, function: &Name) -> Option<Volatility> {
             Some(match &*function.name {
                 "lower" | "count" | "sum" => Volatility::Immutable,

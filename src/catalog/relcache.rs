@@ -1,9 +1,10 @@
 //! Relation cache: catalog properties of functions and relations, per worker and database.
 //!
 //! Workers share their answers in shared memory (`enable_shared_relcache`). The cache sends no queries
-//! itself: on a miss the session runs [`question_sql`] on a node and stores the answer with `put`. Answers
+//! itself: on a miss the session runs [`RelCache::question_sql`] on a node and stores the answer with `put`. Answers
 //! hold for every search_path, because a name without a schema is looked up in all schemas and the strictest
 //! answer wins. DDL that passes through any worker invalidates the answers of its database in all workers.
+//! Answers expire, too, since a migration may connect directly.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -17,9 +18,11 @@ use foldhash::fast::RandomState;
 use lru::LruCache;
 use sha2::{Digest, Sha256};
 
+use super::found_state::FoundState;
+use super::left_state::{LeftState, LeftStates, SEPARATOR, decode_hex, reached_code_sql};
 use crate::config::Config;
 use crate::shm::{CatalogKey, Segment};
-use crate::sql::{Columns, Name, ParseOutcome, ParsedQuery, parse_query, quote_literal};
+use crate::sql::{Access, Columns, Name, ParseOutcome, ParsedQuery, StateChange, parse_query, quote_literal};
 use crate::types::NodeId;
 
 /// A question that only a server can answer. Only `Function` and `Relation` are cached here.
@@ -41,6 +44,18 @@ pub enum Question {
     Settings,
     /// Columns and defaults of this table, for native replication, which caches them itself.
     Columns(Name),
+    /// State of the session's connection to this node.
+    SessionState { node: NodeId, with_settings: bool },
+}
+
+impl Question {
+    /// Returns the question about a function or a relation.
+    pub fn about(access: Access, name: &Name) -> Question {
+        match access {
+            Access::Call => Question::Function(name.clone()),
+            Access::Read | Access::Write => Question::Relation(name.clone()),
+        }
+    }
 }
 
 /// Volatility of all functions with a given name.
@@ -58,9 +73,7 @@ pub enum Volatility {
     VolatileBuiltin,
     /// A user-defined one is volatile, or no such function exists: it may do anything.
     Volatile,
-    /// The same, and its source changes settings of the session.
-    ChangesSettings,
-    /// The catalog could not be read: it may do anything, also change settings.
+    /// The catalog could not be read: it may do anything.
     Unreadable,
 }
 
@@ -93,6 +106,8 @@ pub trait Catalog {
     fn function(&self, function: &Name) -> Option<Volatility>;
     /// Returns the properties of `relation`.
     fn relation(&self, relation: &Name) -> Option<Relation>;
+    /// Returns the session state that this use of a function or a relation may leave.
+    fn left_state(&self, access: Access, name: &Name) -> Option<Vec<LeftState>>;
 }
 
 /// Relation cache of one worker.
@@ -108,6 +123,8 @@ pub struct RelCache {
     segment: Segment,
     /// Exchanges answers with other workers (`enable_shared_relcache`).
     shared: bool,
+    /// Value of `function_state_list`.
+    declared: Rc<str>,
 }
 
 struct Database {
@@ -118,6 +135,8 @@ struct Database {
     epoch: u64,
     /// See [`RelCache::state`].
     state: u64,
+    /// Time of the oldest answer since the last invalidation.
+    oldest: Option<Instant>,
     functions: Answers<Volatility>,
     relations: Answers<Relation>,
     /// Questions without an answer in shared memory, and when that was last checked.
@@ -129,11 +148,14 @@ struct Database {
 /// time.
 const MISS_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Lifetime of answers without `relcache_expire`, if an old answer could show one client the state or the rows of another.
+const DEFAULT_LIFETIME: Duration = Duration::from_secs(60);
+
 type Answers<T> = LruCache<Name, Entry<T>, RandomState>;
 
 struct Entry<T> {
     known: T,
-    at: Instant,
+    left: Rc<LeftStates>,
 }
 
 impl RelCache {
@@ -148,24 +170,46 @@ impl RelCache {
             expire,
             segment,
             shared,
+            declared: Rc::default(),
         }
     }
 
     /// Creates an empty cache with the configured size, expiry and sharing.
     pub fn configured(config: &Config, segment: Segment) -> RelCache {
         let size = usize::try_from(config.relcache_size).unwrap_or(1);
-        RelCache::new(size, config.relcache_expire, segment, config.enable_shared_relcache)
+        let must_expire = config.shares_connections() || config.memory_cache_enabled;
+        let expire = config.relcache_expire.or(must_expire.then_some(DEFAULT_LIFETIME));
+        let declared = config.function_state_list.as_str().into();
+        RelCache { declared, ..RelCache::new(size, expire, segment, config.enable_shared_relcache) }
     }
 
     /// Creates an empty, unshared cache, for a session that sees uncommitted catalog changes.
     pub fn new_private(&self) -> RelCache {
-        RelCache::new(self.size, self.expire, self.segment, false)
+        RelCache {
+            declared: Rc::clone(&self.declared),
+            ..RelCache::new(self.size, None, self.segment, false)
+        }
+    }
+
+    /// Drops the answers of each database in which one has expired. Called once a second.
+    pub fn expire(&mut self, now: Instant) {
+        let Some(lifetime) = self.expire else { return };
+        for database in &mut self.databases {
+            if database.oldest.is_some_and(|at| now.saturating_duration_since(at) >= lifetime) {
+                database.forget(database.epoch);
+            }
+        }
+    }
+
+    /// Returns the query for `question`: one row with one column, independent of search_path.
+    pub fn question_sql(&self, question: &Question) -> String {
+        question_sql(question, &self.declared)
     }
 
     /// Returns the catalog of one database, for one routing decision.
     pub fn catalog<'a>(&'a mut self, database: &'a str, now: Instant) -> CachedCatalog<'a> {
         let (size, expire, segment) = (self.size, self.expire, self.segment);
-        let shared = self.shared.then_some(segment);
+        let shared = self.shared.then(|| (segment, Rc::clone(&self.declared)));
         CachedCatalog {
             name: database,
             database: self.current_database(database).map(RefCell::new),
@@ -177,12 +221,8 @@ impl RelCache {
     }
 
     /// Returns a number that identifies the current catalog state of a database.
-    /// It changes when answers are invalidated and is never reused in this process. `None` if answers expire
-    /// by time.
+    /// It changes when answers are invalidated and is never reused in this process.
     pub fn state(&mut self, database: &str) -> Option<u64> {
-        if self.expire.is_some() {
-            return None;
-        }
         self.current_database(database).map(|known| known.state)
     }
 
@@ -216,17 +256,27 @@ impl RelCache {
         at
     }
 
-    /// Stores the result of [`question_sql`], which is empty if the query failed, unless the catalog epoch differs
-    /// from `epoch`. That was read before the question was sent.
-    pub fn put(&mut self, database: &str, question: &Question, value: &[u8], epoch: u64, now: Instant) {
-        let catalog = self.catalog(database, now);
+    /// Stores the answer of a server, which is empty if the query failed, unless the catalog epoch differs from `epoch`.
+    /// That was read before the question was sent. Returns the state that the object may leave.
+    pub fn put(
+        &mut self,
+        database: &str,
+        question: &Question,
+        value: &[u8],
+        epoch: u64,
+        now: Instant,
+    ) -> Rc<LeftStates> {
+        let (properties, left) = split_answer(question, value)
+            .unwrap_or_else(|| ("", LeftStates::always(StateChange::Unreadable, "failed catalog query")));
+        let (catalog, left) = (self.catalog(database, now), Rc::new(left));
         if catalog.database.as_ref().is_some_and(|known| known.borrow().epoch == epoch) {
-            catalog.store(question, value, now);
+            catalog.store(question, properties.as_bytes(), Rc::clone(&left), now);
             // A query that failed here may succeed in another worker.
-            if !value.is_empty() {
-                catalog.store_shared(question, value, epoch);
+            if !properties.is_empty() {
+                catalog.store_shared(question, properties, &left, epoch);
             }
         }
+        left
     }
 
     /// Invalidates the answers of a database in all workers; called after DDL.
@@ -235,17 +285,42 @@ impl RelCache {
     }
 }
 
+/// Splits the answer of a server into the properties and the state; `None` if the query has failed.
+fn split_answer<'a>(question: &Question, value: &'a [u8]) -> Option<(&'a str, LeftStates)> {
+    let text = std::str::from_utf8(value).ok().filter(|text| !text.is_empty())?;
+    match (question, text.rsplit_once(SEPARATOR)) {
+        // No such function exists yet.
+        (Question::Function(name), Some(("2", ""))) => {
+            Some(("2", LeftStates::always(StateChange::Unknown, &format!("function {name}"))))
+        }
+        (_, parts) => {
+            let (properties, code) = parts.unwrap_or((text, ""));
+            Some((properties, LeftStates::of_reached_code(code)?))
+        }
+    }
+}
+
 impl Database {
     fn new(name: &str, place: usize, epoch: u64) -> Database {
         let functions = LruCache::unbounded_with_hasher(RandomState::default());
         let relations = LruCache::unbounded_with_hasher(RandomState::default());
         let missed = LruCache::unbounded_with_hasher(RandomState::default());
-        Database { name: Box::from(name), place, epoch, state: next_state(), functions, relations, missed }
+        Database {
+            name: Box::from(name),
+            place,
+            epoch,
+            state: next_state(),
+            oldest: None,
+            functions,
+            relations,
+            missed,
+        }
     }
 
     fn forget(&mut self, epoch: u64) {
         self.epoch = epoch;
         self.state = next_state();
+        self.oldest = None;
         self.functions.clear();
         self.relations.clear();
         self.missed.clear();
@@ -264,68 +339,81 @@ pub struct CachedCatalog<'a> {
     database: Option<RefCell<&'a mut Database>>,
     size: usize,
     expire: Option<Duration>,
-    shared: Option<Segment>,
+    /// Shared memory, and the value of `function_state_list` that its answers must belong to.
+    shared: Option<(Segment, Rc<str>)>,
     now: Instant,
 }
 
 impl CachedCatalog<'_> {
-    fn fresh<T: Clone>(&self, entry: Option<&Entry<T>>) -> Option<T> {
-        let is_fresh =
-            |at: Instant| self.expire.is_none_or(|expire| self.now.saturating_duration_since(at) < expire);
-        entry.filter(|entry| is_fresh(entry.at)).map(|entry| entry.known.clone())
-    }
-
-    fn store(&self, question: &Question, value: &[u8], at: Instant) {
-        let Some(known) = &self.database else { return };
-        let mut known = known.borrow_mut();
+    fn store(&self, question: &Question, properties: &[u8], left: Rc<LeftStates>, at: Instant) {
+        let Some(database) = &self.database else { return };
+        let mut database = database.borrow_mut();
+        database.oldest = Some(database.oldest.map_or(at, |oldest| oldest.min(at)));
         match question {
             Question::Function(name) => {
+                let leaves_state = left.after(Access::Call).iter().any(|it| it.change.is_expected());
+                let known = match volatility(properties) {
+                    known @ (Volatility::VolatileBuiltin | Volatility::Unreadable) => known,
+                    _ if leaves_state => Volatility::Volatile,
+                    known => known,
+                };
+                bounded(&mut database.functions, name.clone(), Entry { known, left }, self.size);
+            }
+            Question::Relation(name) => {
                 bounded(
-                    &mut known.functions,
+                    &mut database.relations,
                     name.clone(),
-                    Entry { known: volatility(value), at },
+                    Entry { known: relation(properties), left },
                     self.size,
                 );
             }
-            Question::Relation(name) => {
-                bounded(&mut known.relations, name.clone(), Entry { known: relation(value), at }, self.size);
-            }
-            Question::Temporary
-            | Question::InsertLsn
-            | Question::ReplayLsn(..)
-            | Question::InRecovery(_)
-            | Question::Settings
-            | Question::Columns(_) => {}
+            _ => {}
         }
     }
 
-    fn store_shared(&self, question: &Question, value: &[u8], epoch: u64) {
-        if let (Some(segment), Some(key)) = (self.shared, key(self.name, question))
-            && let Ok(value) = std::str::from_utf8(value)
+    fn store_shared(&self, question: &Question, properties: &str, left: &LeftStates, epoch: u64) {
+        if let Some((segment, declared)) = &self.shared
+            && let Some(key) = key(self.name, declared, question)
+            && let Ok(value) = serde_json::to_string(&(properties, left))
         {
             crate::log!(Debug1, "committing relation cache to cache storage");
-            segment.store_catalog_answer(key, epoch, value);
+            segment.store_catalog_answer(key, epoch, &value);
         }
+    }
+
+    /// Returns a part of the answer about an object, from this cache or from shared memory.
+    fn find<T>(&self, access: Access, name: &Name, get: impl Fn(&mut Database) -> Option<T>) -> Option<T> {
+        let find = || get(&mut self.database.as_ref()?.borrow_mut());
+        find().or_else(|| self.load_shared(&Question::about(access, name)).then(find).flatten())
     }
 
     /// Copies the answer of another worker from shared memory; returns false if there is none.
     fn load_shared(&self, question: &Question) -> bool {
-        let (Some(segment), Some(known)) = (self.shared, &self.database) else { return false };
+        let (Some((segment, declared)), Some(known)) = (&self.shared, &self.database) else { return false };
         let is_recent = |at: &Instant| self.now.saturating_duration_since(*at) < MISS_RETRY_INTERVAL;
         if known.borrow_mut().missed.get(question).is_some_and(is_recent) {
             return false;
         }
         let epoch = known.borrow().epoch;
         let Some((value, age)) =
-            key(self.name, question).and_then(|key| segment.find_catalog_answer(key, epoch))
+            key(self.name, declared, question).and_then(|key| segment.find_catalog_answer(key, epoch))
         else {
             bounded(&mut known.borrow_mut().missed, question.clone(), self.now, self.size);
             return false;
         };
-        if self.expire.is_some_and(|expire| age >= expire) {
+        // An older answer would soon take all others with it.
+        if self.expire.is_some_and(|expire| age > expire / 2) {
             return false;
         }
-        self.store(question, value.as_bytes(), self.now.checked_sub(age).unwrap_or(self.now));
+        let Ok((properties, left)) = serde_json::from_str::<(String, LeftStates)>(&value) else {
+            return false;
+        };
+        self.store(
+            question,
+            properties.as_bytes(),
+            Rc::new(left),
+            self.now.checked_sub(age).unwrap_or(self.now),
+        );
         true
     }
 }
@@ -339,32 +427,35 @@ fn bounded<K: Hash + Eq, V>(entries: &mut LruCache<K, V, RandomState>, key: K, v
 }
 
 impl Catalog for CachedCatalog<'_> {
-    fn function(&self, function: &Name) -> Option<Volatility> {
-        let find = || self.fresh(self.database.as_ref()?.borrow_mut().functions.get(function));
-        find().or_else(|| self.load_shared(&Question::Function(function.clone())).then(find).flatten())
+    fn function(&self, name: &Name) -> Option<Volatility> {
+        self.find(Access::Call, name, |database| Some(database.functions.get(name)?.known))
     }
 
-    fn relation(&self, relation: &Name) -> Option<Relation> {
-        let find = || self.fresh(self.database.as_ref()?.borrow_mut().relations.get(relation));
-        find().or_else(|| self.load_shared(&Question::Relation(relation.clone())).then(find).flatten())
+    fn relation(&self, name: &Name) -> Option<Relation> {
+        self.find(Access::Read, name, |database| Some(database.relations.get(name)?.known.clone()))
+    }
+
+    fn left_state(&self, access: Access, name: &Name) -> Option<Vec<LeftState>> {
+        self.find(access, name, |database| {
+            let left = match access {
+                Access::Call => &database.functions.get(name)?.left,
+                Access::Read | Access::Write => &database.relations.get(name)?.left,
+            };
+            Some(left.after(access).to_vec())
+        })
     }
 }
 
 /// Returns the key of a shared answer: 128 bits of a SHA-256, so that collisions cannot be constructed.
-fn key(database: &str, question: &Question) -> Option<CatalogKey> {
+fn key(database: &str, declared: &str, question: &Question) -> Option<CatalogKey> {
     let (kind, name) = match question {
         Question::Function(name) => (b'f', name),
         Question::Relation(name) => (b'r', name),
-        Question::Temporary
-        | Question::InsertLsn
-        | Question::ReplayLsn(..)
-        | Question::InRecovery(_)
-        | Question::Settings
-        | Question::Columns(_) => return None,
+        _ => return None,
     };
     let schema = name.schema.as_deref();
     let mut hash = Sha256::new();
-    for part in [database, schema.unwrap_or_default(), &name.name] {
+    for part in [database, declared, schema.unwrap_or_default(), &name.name] {
         hash.update(part.len().to_ne_bytes());
         hash.update(part);
     }
@@ -380,15 +471,16 @@ fn key(database: &str, question: &Question) -> Option<CatalogKey> {
 pub const INSERT_POSITION_SQL: &str = "pg_catalog.concat_ws(' ', pg_catalog.pg_current_wal_insert_lsn(), \
     pg_catalog.pg_size_bytes(pg_catalog.current_setting('wal_segment_size')), pg_catalog.current_setting('wal_block_size'))";
 
-/// Returns the query for `question`: one row with one column, independent of search_path.
+/// Returns the query for `question`. `declared`: value of `function_state_list`.
 ///
 /// A missing function counts as volatile: it may be created before the answer expires, and the primary is
 /// always a correct target. Exceptions are `pg_catalog`, where an older server may lack the function that the
 /// parser substitutes for `EXTRACT`, and names of types (`date(x)` is then a cast).
-pub fn question_sql(question: &Question) -> String {
+fn question_sql(question: &Question, declared: &str) -> String {
     match question {
-        Question::Function(name) => function_sql(name),
-        Question::Relation(name) => relation_sql(name),
+        Question::Function(name) => function_sql(name, declared),
+        Question::Relation(name) => relation_sql(name, declared),
+        Question::SessionState { with_settings, .. } => FoundState::sql(*with_settings),
         Question::Temporary => TEMPORARY_SQL.to_owned(),
         Question::InsertLsn => format!("SELECT {INSERT_POSITION_SQL}"),
         Question::ReplayLsn(..) => "SELECT pg_catalog.pg_last_wal_replay_lsn()".to_owned(),
@@ -401,7 +493,7 @@ pub fn question_sql(question: &Question) -> String {
 }
 
 /// Describes the query for `question` in the log of statements (`log_per_node_statement`). The query itself has up to
-/// 2 kB, and would be found by scripts that search the log for statements of clients.
+/// 10 kB, and would be found by scripts that search the log for statements of clients.
 pub fn describe_question(question: &Question) -> String {
     let (source, name) = match question {
         Question::Function(name) => ("pg_proc", Some(name)),
@@ -411,6 +503,7 @@ pub fn describe_question(question: &Question) -> String {
         Question::InsertLsn => ("pg_current_wal_insert_lsn()", None),
         Question::ReplayLsn(..) => ("pg_last_wal_replay_lsn()", None),
         Question::InRecovery(_) => ("pg_is_in_recovery()", None),
+        Question::SessionState { .. } => ("pg_lock_status()", None),
         Question::Settings => ("pg_settings", None),
     };
     let about = name.map(|name| format!(" about {}", name.quoted())).unwrap_or_default();
@@ -424,12 +517,12 @@ pub fn wait_for_lsn_sql(lsn: u64, options: &str) -> String {
 }
 
 /// Returns the query for a function's volatility.
-/// Its result is 6 for functions that change settings, 2 for other user-defined volatile or missing functions, 1
+/// Its result is 2 for user-defined volatile or missing functions, 1
 /// for built-in volatile ones, 3 for user-defined stable ones, 5 if these do not read the time, 4 if all are
-/// immutable, and 0 otherwise.
-fn function_sql(name: &Name) -> String {
+/// immutable, and 0 otherwise. The code that they reach follows.
+fn function_sql(name: &Name, declared: &str) -> String {
     let functions = format!(
-        "SELECT 1 FROM pg_catalog.pg_proc WHERE proname OPERATOR(pg_catalog.=) {}{}",
+        "SELECT 'call', oid FROM pg_catalog.pg_proc WHERE proname OPERATOR(pg_catalog.=) {}{}",
         quote_literal(&name.name),
         in_schema("pronamespace", name),
     );
@@ -451,23 +544,21 @@ fn function_sql(name: &Name) -> String {
         "{functions} AND provolatile OPERATOR(pg_catalog.=) 's' \
          AND pronamespace OPERATOR(pg_catalog.<>) {PG_CATALOG}"
     );
-    let (changes_settings, reads_time) = (source_check(CHANGES_SETTINGS), source_check(READS_TIME));
-    let user_defined = format!("{functions} AND pronamespace OPERATOR(pg_catalog.<>) {PG_CATALOG}");
+    let (reads_time, code) = (source_check(READS_TIME), reached_code_sql(&functions, declared));
     format!(
-        "SELECT CASE WHEN EXISTS ({user_defined} AND {changes_settings}) THEN 6 \
-         WHEN EXISTS ({volatile} AND pronamespace OPERATOR(pg_catalog.<>) {PG_CATALOG}){missing} THEN 2 \
+        "SELECT CASE WHEN EXISTS ({volatile} AND pronamespace OPERATOR(pg_catalog.<>) {PG_CATALOG}){missing} THEN 2 \
          WHEN EXISTS ({volatile}) THEN 1 \
          WHEN EXISTS ({stable} AND {reads_time}) THEN 3 \
          WHEN EXISTS ({stable}) THEN 5 \
          WHEN EXISTS ({functions} AND provolatile OPERATOR(pg_catalog.<>) 'i') THEN 0 \
-         WHEN EXISTS ({functions}) THEN 4 ELSE 0 END"
+         WHEN EXISTS ({functions}) THEN 4 ELSE 0 END::pg_catalog.text OPERATOR(pg_catalog.||) {code}"
     )
 }
 
 /// Returns the query for a relation's properties.
 /// Its result is a letter for each property, a bar, and the view definitions, each of which ends with a
-/// semicolon.
-fn relation_sql(name: &Name) -> String {
+/// semicolon. The code that a read or a write reaches follows.
+fn relation_sql(name: &Name, declared: &str) -> String {
     // Excludes temporary relations, which each session tracks itself.
     let columns = "oid, relkind, relpersistence, relnamespace, relhasrules, relrowsecurity, reltype";
     let all = format!(
@@ -494,9 +585,11 @@ fn relation_sql(name: &Name) -> String {
     let letter = |letter: char, condition: &str| {
         format!("CASE WHEN EXISTS (SELECT 1 FROM found WHERE {condition}) THEN '{letter}' END")
     };
+    let roots = "SELECT access, oid FROM found, pg_catalog.unnest(ARRAY['read', 'write']) AS access";
+    let code = reached_code_sql(roots, declared);
     format!(
         "{all} SELECT pg_catalog.concat({}, {}, {}, {}, {}, {}, {}, '|', (SELECT pg_catalog.string_agg(pg_catalog.pg_get_viewdef(oid), ' ') \
-         FROM found WHERE relkind OPERATOR(pg_catalog.=) 'v' AND NOT {ours}))",
+         FROM found WHERE relkind OPERATOR(pg_catalog.=) 'v' AND NOT {ours}), {code})",
         letter('u', "relpersistence OPERATOR(pg_catalog.=) 'u'"),
         letter('c', &ours),
         letter('s', "relkind OPERATOR(pg_catalog.=) 'S'"),
@@ -589,15 +682,6 @@ fn source_check(condition: &str) -> String {
     )
 }
 
-/// Condition for a source that changes settings beyond the transaction. Settings that the server reports do not
-/// count (`session::state::reported_settings`).
-const CHANGES_SETTINGS: &str = "pg_catalog.regexp_replace(source, pg_catalog.concat( \
-    '(set_config[[:space:]]*[(][[:space:]]*''|set[[:space:]]+)(timezone|datestyle|intervalstyle', \
-    CASE WHEN pg_catalog.current_setting('server_version_num')::pg_catalog.int4 OPERATOR(pg_catalog.>=) 180000 \
-    THEN '|search_path' END, \
-    ')|set_config[[:space:]]*[(][^;]*,[[:space:]]*true[[:space:]]*[)]|set[[:space:]]+local[[:space:]]'), '', 'gi') \
-    OPERATOR(pg_catalog.~*) 'set_config|(^|;|''|[$]|[[:<:]](begin|then|else|loop)[[:>:]])[[:space:]]*(re)?set[[:space:]]'";
-
 /// Condition for a source that may read the time.
 const READS_TIME: &str = "source OPERATOR(pg_catalog.~*) \
     '[[:<:]]((now|age|transaction_timestamp)[[:space:]]*[(]|now''|today|tomorrow|yesterday|localtime|current_(date|time))'";
@@ -616,7 +700,6 @@ fn volatility(value: &[u8]) -> Volatility {
         b"3" => Volatility::StableUserDefined,
         b"4" => Volatility::Immutable,
         b"5" => Volatility::StableWithoutTime,
-        b"6" => Volatility::ChangesSettings,
         b"" => Volatility::Unreadable,
         _ => Volatility::Volatile,
     }
@@ -650,15 +733,7 @@ fn relation(value: &[u8]) -> Relation {
 /// Parses the answer to [`Question::Temporary`]; `None` if it is malformed.
 pub fn temporary(value: &[u8]) -> Option<Vec<Name>> {
     let text = std::str::from_utf8(value).ok()?;
-    let digit = |byte: u8| char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
-    let byte = |digits: &[u8]| match digits {
-        [high, low] => Some((digit(*high)? << 4) | digit(*low)?),
-        _ => None,
-    };
-    let name = |hex: &str| {
-        let bytes: Option<Vec<u8>> = hex.as_bytes().chunks(2).map(byte).collect();
-        Some(Name::new(None, &String::from_utf8(bytes?).ok()?))
-    };
+    let name = |hex: &str| Some(Name::new(None, &String::from_utf8(decode_hex(hex)?).ok()?));
     text.split_ascii_whitespace().map(name).collect()
 }
 
@@ -700,6 +775,7 @@ mod tests {
     }
 
     fn get(cache: &mut RelCache, database: &str, name: &str, now: Instant) -> Option<Volatility> {
+        cache.expire(now);
         cache.catalog(database, now).function(&Name::new(None, name))
     }
 
@@ -748,7 +824,11 @@ mod tests {
         assert_eq!(state, one.state("a"));
         one.invalidate("a");
         assert_ne!(state, one.state("a"));
-        assert_eq!(cache(10, 60).state("a"), None);
+        let (mut expiring, now) = (cache(10, 60), Instant::now());
+        put(&mut expiring, "a", &function("f"), "0", now);
+        let state = expiring.state("a");
+        expiring.expire(now + Duration::from_secs(60));
+        assert_ne!(state, expiring.state("a"), "cached routes expire with the answers");
     }
 
     #[test]
@@ -828,8 +908,9 @@ mod tests {
                     Question::Function(Name::new(schema, nasty)),
                     Question::Relation(Name::new(schema, nasty)),
                     Question::Temporary,
+                    Question::SessionState { node: 0, with_settings: true },
                 ] {
-                    let sql = question_sql(&question);
+                    let sql = question_sql(&question, "s.f*:stateless");
                     let facts = crate::sql::parse_query(&sql);
                     let one = facts.single().unwrap_or_else(|| panic!("not one statement: {sql}"));
                     assert_eq!(one.kind, crate::sql::Kind::Select);
@@ -843,7 +924,7 @@ mod tests {
     #[test]
     fn missing_function_counts_only_if_it_can_be_created() {
         let asks_for_missing =
-            |schema| question_sql(&Question::Function(Name::new(schema, "f"))).contains("NOT");
+            |schema| question_sql(&Question::Function(Name::new(schema, "f")), "").contains("OR NOT (EXISTS");
         assert!(asks_for_missing(None) && asks_for_missing(Some("s")));
         assert!(!asks_for_missing(Some("pg_catalog")));
     }

@@ -54,6 +54,36 @@ pub(super) fn check_relationships(text: &str) -> Result<String, String> {
     parse_relationships(text).map(|_| text.to_owned())
 }
 
+/// What `function_state_list` says about a function.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FunctionState {
+    Stateless,
+    Stateful,
+}
+
+/// Parses `function_state_list`. A name may have a schema, and `*` stands for any characters.
+///
+/// # Errors
+/// The text for the first invalid item.
+pub fn parse_function_states(text: &str) -> Result<Vec<(&str, FunctionState)>, String> {
+    let is_name =
+        |name: &str| !name.is_empty() && name.chars().all(|it| it.is_alphanumeric() || "_.*".contains(it));
+    items(text)
+        .map(|item| match item.split_once(':').map(|(name, state)| (name.trim(), state.trim())) {
+            Some((name, "stateless")) if is_name(name) => Ok((name, FunctionState::Stateless)),
+            Some((name, "stateful")) if is_name(name) => Ok((name, FunctionState::Stateful)),
+            _ => Err(format!(
+                "\"{item}\" is not name:stateless or name:stateful; write * for special characters"
+            )),
+        })
+        .collect()
+}
+
+/// Checks `function_state_list` for the parameter table.
+pub(super) fn check_function_states(text: &str) -> Result<String, String> {
+    parse_function_states(text).map(|_| text.to_owned())
+}
+
 /// Returns the limit of a name in a list of `name:limit`.
 pub fn limit_in_list(text: &str, name: &str) -> Option<u64> {
     items(text)

@@ -39,7 +39,10 @@ pub use check::MIN_JWT_SECRET_LENGTH;
 pub use discovered::{DiscoveredNode, read_nodes, write_nodes};
 pub use enums::*;
 pub use field::PerNode;
-pub use lists::{Redirect, RedirectTo, Relationship, limit_in_list, parse_redirects, parse_relationships};
+pub use lists::{
+    FunctionState, Redirect, RedirectTo, Relationship, limit_in_list, parse_function_states, parse_redirects,
+    parse_relationships,
+};
 pub use load::{Loaded, load, parse_text};
 pub use logging::{log_levels, log_settings};
 pub use migrate::{Migrated, migrate};

@@ -127,6 +127,8 @@ parameters! {
             "Event loop of workers; auto: io_uring, but epoll if sessions_per_child = 1 (pgbalancer only).";
         pool_mode: PoolMode = words("session", PoolMode::WORDS).sample("reads"), Init,
             "When server connections are released; reads: after each transaction until a write (pgbalancer only).";
+        function_state_list: String = checked("", lists::check_function_states), Reload,
+            "Session state of functions: name:stateless or name:stateful, comma-separated (pgbalancer only).";
         pool_concurrency: i64 = int(6, 0, INT_MAX), Init,
             "Short statements that run at once per worker and backend; 0 means no limit (pgbalancer only).";
         read_batch_size: i64 = int(64, 1, 1000), Reload,
@@ -609,7 +611,7 @@ parameters! {
         cache_unsafe_memqcache_table_list: Vec<String> = patterns(',').was(&["black_memqcache_table_list"]), Reload,
             "Tables and views whose results are never cached (regular expressions).";
         relcache_expire: Option<Duration> = seconds(0, 0, i64::MAX), Init,
-            "Lifetime of relation cache entries; 0 means no limit.";
+            "Lifetime of relation cache entries; 0: no limit, but 60 s with shared connections or query cache.";
         relcache_size: i64 = int(256, 0, INT_MAX), Init,
             "Number of relation cache entries of each worker.";
         enable_shared_relcache: bool = switch(true), Init,

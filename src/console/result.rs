@@ -31,6 +31,8 @@ pub fn explain_columns() -> Vec<String> {
         "counts_as_write",
         "scores",
         "may_be_batched",
+        "leaves_state",
+        "pinned_by",
     ]
     .map(str::to_owned)
     .into()

@@ -133,7 +133,7 @@ impl Pool {
                         self.fail_connection(wire, slot, failure);
                     }
                 }
-                _ => backend.attempt.is_outdated = true,
+                _ => (backend.attempt.is_outdated, backend.attempt.has_old_address) = (true, true),
             }
         }
     }

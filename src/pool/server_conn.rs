@@ -225,6 +225,8 @@ pub struct ConnectionAttempt {
     /// The host name has another address now, or an operator wants a new connection: it is closed as soon as it
     /// is not in use.
     pub is_outdated: bool,
+    /// It is outdated because of its address, at which nothing may answer any more.
+    pub has_old_address: bool,
     /// The configuration names another server for its node now, so not even a pinned session may keep it.
     pub is_replaced_server: bool,
     /// It was in use when its server seemed to crash. Its session may keep it, but no other one gets it.

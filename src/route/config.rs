@@ -52,6 +52,8 @@ pub struct RouteConfig {
     pub mutation_tracking: MutationTracking,
     /// Waiting reads are sent together, if the catalog allows it (`read_batch_size`).
     pub batches_reads: bool,
+    /// The catalog is asked which session state functions, triggers and views leave.
+    pub follows_state: bool,
 }
 
 /// How long writes are remembered (`track_table_mutation_*`), in microseconds.
@@ -143,6 +145,9 @@ impl From<&Config> for RouteConfig {
             quirks: config.pgpool_quirks,
             read_after_write: config.read_after_write,
             batches_reads: config.batches_reads(),
+            follows_state: (config.shares_connections() || !config.pgpool_quirks)
+                && config.backend_clustering_mode != Mode::Raw
+                && !config.backend_clustering_mode.replicates(),
             mutation_tracking: MutationTracking {
                 factor: config.track_table_mutation_ttl_factor,
                 max_staleness_micros: clock::micros(config.track_table_mutation_max_staleness),
@@ -201,6 +206,7 @@ impl Default for RouteConfig {
             quirks: false,
             read_after_write: ReadAfterWrite::Off,
             batches_reads: false,
+            follows_state: true,
             mutation_tracking: MutationTracking {
                 factor: 5.0,
                 max_staleness_micros: 60_000_000,

@@ -106,7 +106,7 @@ impl Explanation {
     /// Returns the functions with their volatility, separated by commas.
     pub fn functions_text(&self) -> String {
         let one = |(name, volatility): &(Name, Option<Volatility>)| match volatility {
-            Some(Volatility::VolatileBuiltin | Volatility::Volatile | Volatility::ChangesSettings) => {
+            Some(Volatility::VolatileBuiltin | Volatility::Volatile) => {
                 format!("{name} (volatile)")
             }
             Some(Volatility::Unreadable) => format!("{name} (unknown)"),

@@ -34,6 +34,7 @@ pub use rules::decide;
 pub use session_history::{SessionHistory, SessionRule};
 pub use shared_writes::SharedWrites;
 
+pub use crate::catalog::left_state::LeftState;
 pub use crate::catalog::relcache::{Catalog, Question, Relation, Volatility};
 pub use crate::cluster::view::{ClusterView, NodeView};
 pub use crate::config::{PatternError, PatternList};

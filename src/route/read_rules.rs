@@ -47,7 +47,9 @@ impl RoutingInput<'_> {
             (None, None) => {
                 let mut questions = checks.relations_to_ask;
                 questions.append(&mut checks.functions_to_ask);
-                if questions.is_empty() {
+                if let Some(reason) = self.state_reason(statement, &mut questions) {
+                    route_to(Target::Primary, reason, WriteKind::No)
+                } else if questions.is_empty() {
                     let (target, reason, write) = (Target::LoadBalanceNode, Reason::Read, WriteKind::No);
                     let StatementChecks { required_commit, may_read_time, .. } = checks;
                     let depends_on_session = self.depends_on_session();
@@ -93,7 +95,7 @@ impl RoutingInput<'_> {
         }
     }
 
-    /// Returns the functions for which it is unknown whether they change settings. Later reads depend on that.
+    /// Returns the functions for which it is unknown whether they write. Later reads depend on that.
     pub(super) fn unknown_functions(&self, statement: &Statement) -> Vec<Question> {
         let mut checks = StatementChecks::default();
         let (session, config) = (self.session(), self.config);
@@ -117,12 +119,6 @@ impl RoutingInput<'_> {
             checks.functions_to_ask.extend(relations.cloned().map(Question::Relation));
             if !checks.functions_to_ask.is_empty() {
                 return Err(checks.functions_to_ask);
-            }
-        }
-        if statement.kind == Kind::Call {
-            let questions = self.unknown_functions(statement);
-            if !questions.is_empty() {
-                return Err(questions);
             }
         }
         Ok(self.write_kind(statement))

@@ -120,6 +120,9 @@ pub enum Reason {
     /// Calls a volatile function.
     #[strum(to_string = "function {0} is volatile")]
     VolatileFunction(Name),
+    /// Runs this function or view, which leaves a setting, a lock or other state of the session.
+    #[strum(to_string = "{0} leaves session state")]
+    LeavesState(Box<str>),
     /// Mentions a temporary relation or type of the session, perhaps in a literal.
     #[strum(to_string = "mentions a temporary table or type of the session")]
     MentionsTemp,

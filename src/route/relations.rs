@@ -98,10 +98,6 @@ impl RoutingInput<'_> {
         let is_session_function = |name: &Name| {
             is_node_specific(name)
                 || name.name.contains("advisory")
-                || matches!(
-                    self.catalog.function(name),
-                    Some(Volatility::ChangesSettings | Volatility::Unreadable)
-                )
                 || (statement.relations.iter().all(|relation| relation.name.starts_with("pg_"))
                     && (fails_on_standby(name) || &*name.name == "pg_is_in_recovery"))
         };
@@ -111,6 +107,25 @@ impl RoutingInput<'_> {
             || !statement.set_config.is_empty()
             || self.session().history.unknown_setting
             || statement.functions.iter().any(is_session_function)
+            || self.state_reason(statement, &mut Vec::new()).is_some()
+    }
+
+    /// Returns the reason if the statement runs code that leaves session state. Adds what the catalog must be asked.
+    pub(super) fn state_reason(
+        &self,
+        statement: &Statement,
+        questions: &mut Vec<Question>,
+    ) -> Option<Reason> {
+        statement.used_objects().filter(|_| self.config.follows_state).find_map(|(access, name)| {
+            let Some(states) = self.catalog.left_state(access, name) else {
+                let question = Question::about(access, name);
+                if !questions.contains(&question) {
+                    questions.push(question);
+                }
+                return None;
+            };
+            Some(Reason::LeavesState(states.into_iter().find(|state| state.change.is_expected())?.source))
+        })
     }
 
     /// Checks the relations of a statement, or of the view `within`. Views are added to `views`.

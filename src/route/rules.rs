@@ -54,9 +54,9 @@ pub fn decide(
         return route_to(Target::Node(node), Reason::ProcessOfNode(pid), WriteKind::No);
     }
     if input.follows_snapshot() {
-        // A function that changes settings must run on the primary.
-        let questions: Vec<_> =
-            query.statements.iter().flat_map(|one| input.unknown_functions(one)).collect();
+        // Code that leaves session state must run on the primary.
+        let mut questions = Vec::new();
+        query.statements.iter().for_each(|one| drop(input.state_reason(one, &mut questions)));
         if !questions.is_empty() {
             return Decision::QueryCatalog(questions);
         }

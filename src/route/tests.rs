@@ -28,6 +28,10 @@ fn choose(
 struct TestCatalog;
 
 impl Catalog for TestCatalog {
+    fn left_state(&self, _: crate::sql::Access, _: &Name) -> Option<Vec<crate::route::LeftState>> {
+        Some(Vec::new())
+    }
+
     fn function(&self, function: &Name) -> Option<Volatility> {
         let begins = |words: &[&str]| words.iter().any(|begin| function.name.starts_with(begin));
         if begins(&["ask"]) {

@@ -10,6 +10,7 @@ use super::listen::Listeners;
 use super::read_batch::ReadBatches;
 use super::state::write_tracking::LaggingStandbys;
 use super::stats::activity::log_internal;
+use super::stats::pins::PinnedSessions;
 use crate::admin::{Actor, Command};
 use crate::auth::external::LookupRequest;
 use crate::auth::hba::Hba;
@@ -93,6 +94,7 @@ pub struct WorkerState {
     pub parsed_queries: sql::ParseCache,
     pub relations: RelCache,
     pub observed: ObservedNodes,
+    pub(super) pinned_sessions: PinnedSessions,
     /// Connections that listen for several sessions.
     pub listeners: Listeners,
     /// Reads of several sessions that run together.
@@ -179,6 +181,7 @@ impl WorkerState {
             parsed_queries: sql::ParseCache::new(PARSE_CACHE_SIZE),
             relations: RelCache::configured(&config, segment),
             observed: ObservedNodes::default(),
+            pinned_sessions: PinnedSessions::default(),
             listeners: Listeners::default(),
             read_batches: ReadBatches::default(),
             cache: None,

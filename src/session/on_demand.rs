@@ -32,6 +32,7 @@ share_defaults!(
     super::query::console::ConsoleState,
     super::query::result_cache::ResultCacheState,
     super::replicated::Replication,
+    super::state::code_state::StateCheck,
     super::state::pinned::PinnedState,
     super::state::prepared::PreparedStatements,
     super::state::reported_settings::ReportedSettings,

@@ -230,6 +230,7 @@ impl SessionTable {
     /// Handles timeouts and retries waiting sessions. Called once a second.
     pub fn tick(&mut self, wire: &mut dyn Transport, now: Instant) {
         self.pool.tick(wire, now);
+        self.shared.relations.expire(now);
         if self.pool.roles.take_change() {
             let sessions = self.slots.iter_mut().flatten();
             sessions.for_each(|session| session.load_timeouts(&mut self.shared, &self.pool.roles));

@@ -19,6 +19,7 @@ mod layout;
 mod leadership;
 mod node_alerts;
 mod pause;
+mod pin_cause;
 mod result_store;
 mod routing_stats;
 mod rows;
@@ -41,6 +42,7 @@ pub use failures::{ConfigFilesRow, CountedFailure, RefusalRow};
 pub use fixed_str::FixedStr;
 pub use layout::{Sizes, format_id};
 pub use leadership::Leadership;
+pub use pin_cause::PinCause;
 pub use result_store::{ResultCounter, ResultStore, ResultsUsage};
 pub use routing_stats::RULES;
 pub use rows::{

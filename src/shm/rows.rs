@@ -633,6 +633,9 @@ row! {
         pub cancel_pid: i32,
         /// Secret part of the cancel key.
         pub cancel_key: CancelKey,
+        /// Why it keeps a server connection, and the setting or code that has caused it.
+        pub pin_cause: super::PinCause,
+        pub pin_detail: FixedStr<96>,
     }
 }
 

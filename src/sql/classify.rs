@@ -2,6 +2,7 @@
 //!
 //! Statements that are not listed here become `Kind::Ddl` or `Kind::Other`, which both count as writes.
 
+use super::code::{Code, StateChange};
 use super::collect::{TooDeep, collect, is_role_setting, is_temp, qualified_name, relation_name};
 use super::insert_defaults::quote_ident;
 use super::newer_syntax::NULL_SETTING;
@@ -24,19 +25,23 @@ pub(super) fn statement(node: Node<'_>) -> Result<Statement, TooDeep> {
         }
         Node::ExecuteStmt(s) => {
             let arguments = u16::try_from(s.params().iter().count()).unwrap_or(u16::MAX);
-            Ok(Statement { arguments, ..Statement::new(Kind::Execute(boxed(s.name()))) })
+            let code = Code::of_inner(&query(Node::NodeList(s.params()), Kind::Select)?);
+            Ok(Statement { arguments, ..Statement::with_code(Kind::Execute(boxed(s.name())), code) })
         }
         Node::DeclareCursorStmt(s) => {
             let inner = Box::new(statement(s.query())?);
             let hold = s.options & kinds::CURSOR_OPT_HOLD != 0;
-            Ok(Statement::new(Kind::Declare { name: boxed(s.portalname()), hold, inner }))
+            let code = Code::of_inner(&inner);
+            Ok(Statement::with_code(Kind::Declare { name: boxed(s.portalname()), hold, inner }, code))
         }
         Node::ExplainStmt(s) => {
             let inner = Box::new(statement(s.query())?);
             let analyze = s.options().iter().any(|option| {
                 option.defname() == Some("analyze") && option_value(option.arg()).unwrap_or(true)
             });
-            Ok(Statement::new(Kind::Explain { analyze, inner }))
+            // The planner calls functions, too.
+            let code = if analyze { Code::of_inner(&inner) } else { Code::with_change(StateChange::Unknown) };
+            Ok(Statement::with_code(Kind::Explain { analyze, inner }, code))
         }
         Node::CallStmt(s) => {
             let mut found = Statement::new(Kind::Call);
@@ -112,6 +117,12 @@ fn utility_statement(node: Node<'_>) -> Statement {
             let template = s.options().iter().find(|option| option.defname() == Some("template"));
             exclusive_database_statement(template.and_then(|option| constant(option.arg())).as_deref())
         }
+        Node::DoStmt(s) => {
+            let body = s.args().iter().find(|option| option.defname() == Some("as"));
+            let body = body.and_then(|option| constant(option.arg()));
+            Statement::with_code(Kind::Do, Code::scan(&body.unwrap_or_default()))
+        }
+        Node::LoadStmt(_) => Statement::with_code(Kind::Other, Code::with_change(StateChange::Process)),
         node => Statement::new(simple_kind(node)),
     }
 }
@@ -130,11 +141,10 @@ fn simple_kind(node: Node<'_>) -> Kind {
         Node::ListenStmt(s) => Kind::Listen(boxed(s.conditionname())),
         Node::UnlistenStmt(s) => Kind::Unlisten(s.conditionname().map(Box::from)),
         Node::NotifyStmt(_) => Kind::Notify,
-        Node::DoStmt(_) => Kind::Do,
         Node::VacuumStmt(_) => Kind::Vacuum,
         Node::CheckPointStmt(_) => Kind::Checkpoint,
-        // LOAD is neither data nor definition; CLUSTER rewrites a table.
-        Node::LoadStmt(_) | Node::ClusterStmt(_) => Kind::Other,
+        // CLUSTER rewrites a table.
+        Node::ClusterStmt(_) => Kind::Other,
         _ => Kind::Ddl,
     }
 }

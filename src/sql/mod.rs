@@ -6,6 +6,7 @@
 
 mod batch_limit;
 mod classify;
+mod code;
 mod collect;
 mod copy_defaults;
 mod effect;
@@ -25,6 +26,7 @@ mod tokens;
 mod unparsed;
 mod volatile_calls;
 
+pub use code::{Access, Code, StateChange};
 pub use copy_defaults::{AddedValue, CopyAdditions, RowFormat};
 pub use effect::StatementEffect;
 pub use fingerprint::{Fingerprint, fingerprint};

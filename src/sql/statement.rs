@@ -7,6 +7,7 @@ use std::fmt;
 use std::num::NonZeroU64;
 
 use super::batch_limit::BatchLimit;
+use super::code::Code;
 use super::effect::StatementEffect;
 use super::fingerprint::{Fingerprint, fingerprint};
 use super::insert_defaults::quote_ident;
@@ -33,6 +34,8 @@ pub struct ParsedQuery {
     ///
     /// Set only if the session must remember nothing else about the statement.
     pub primary_at: Cell<Option<(u64, bool)>>,
+    /// Catalog state in which the text leaves no state on its server connection.
+    pub stateless_at: Cell<Option<u64>>,
     /// Number of the routing rule that sent the text to the primary, for statistics.
     pub primary_rule: Cell<u8>,
     /// Calls lastval() or currval(), which depend on the server connection used before.
@@ -67,6 +70,7 @@ impl ParsedQuery {
             refused_at: Cell::new(None),
             balanced_at: Cell::new(None),
             primary_at: Cell::new(None),
+            stateless_at: Cell::new(None),
             primary_rule: Cell::new(0),
             is_updatable_portal: Cell::new(false),
             is_logged: Cell::new(false),
@@ -194,6 +198,8 @@ pub struct Statement {
     pub is_forced: bool,
     /// For DDL and TRUNCATE: queries whose results may change.
     pub affects: AffectedResults,
+    /// Code that it runs besides `functions` and `relations`, such as the body of DO.
+    pub code: Option<Box<Code>>,
 }
 
 /// Server processes that a statement cancels or terminates.
@@ -285,11 +291,15 @@ impl Statement {
             exclusive_database: None,
             is_forced: false,
             affects: AffectedResults::Any,
+            code: None,
         }
     }
-}
 
-impl Statement {
+    /// Creates a statement that runs this code.
+    pub(super) fn with_code(kind: Kind, code: Code) -> Statement {
+        Statement { code: (code != Code::default()).then(|| Box::new(code)), ..Statement::new(kind) }
+    }
+
     /// Returns the name of the prepared statement that must exist on its node.
     pub fn prepared_name(&self) -> Option<&str> {
         match &self.kind {

@@ -2,6 +2,7 @@
 //!
 //! The words only separate statements with limited effects from those that may change anything in the session.
 
+use super::code::Code;
 use super::statement::{Kind, Statement};
 use super::tokens::{Mark, all_marks, scan};
 
@@ -80,7 +81,9 @@ pub(super) fn unparsed_statement(text: &str, is_start: bool) -> Statement {
     Statement::new(match first {
         _ if marks.iter().any(may_change_session) => Kind::Unknown,
         Some(first) if is_one_of(first, &DEFINITIONS) => Kind::Ddl,
-        Some(first) if is_one_of(first, &QUERIES) => Kind::Other,
+        Some(first) if is_one_of(first, &QUERIES) => {
+            return Statement::with_code(Kind::Other, Code::scan(text));
+        }
         _ => Kind::Unknown,
     })
 }

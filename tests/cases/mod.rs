@@ -69,6 +69,7 @@ mod role_settings;
 mod secrets;
 mod session_isolation;
 mod session_overrides;
+mod session_state;
 mod show;
 mod small_pool;
 mod time_limits;

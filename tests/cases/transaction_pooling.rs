@@ -53,7 +53,10 @@ fn sessions_that_only_write_return_their_connections() {
 fn session_state_pins_the_server_connection() {
     let cluster = shared();
     let database = cluster.database("stays");
-    cluster.prepare(&database, "CREATE TABLE t (id serial); CREATE FUNCTION leaves_something() RETURNS int LANGUAGE sql AS 'SELECT 1'");
+    cluster.prepare(
+        &database,
+        "CREATE TABLE t (id serial); CREATE FUNCTION leaves_nothing() RETURNS int LANGUAGE sql AS 'SELECT 1'",
+    );
     // (statement, whether it pins the connection with `reads`, and with `transaction`)
     let cases = [
         ("SELECT 1", false, false),
@@ -64,8 +67,8 @@ fn session_state_pins_the_server_connection() {
         ("SET work_mem = '7MB'", true, true),
         ("INSERT INTO t DEFAULT VALUES", true, false),
         ("SELECT nextval('t_id_seq')", true, false),
-        ("DO 'BEGIN END'", true, true),
-        ("SELECT leaves_something()", true, true),
+        ("DO 'BEGIN END'", true, false),
+        ("SELECT leaves_nothing()", true, false),
         ("BEGIN", true, true),
         ("CREATE TEMP TABLE mine ()", true, true),
         ("LISTEN mine", false, false),

@@ -49,6 +49,10 @@ const SCHEMA: &str = "
 struct Described;
 
 impl Catalog for Described {
+    fn left_state(&self, _: pgbalancer::sql::Access, _: &Name) -> Option<Vec<pgbalancer::route::LeftState>> {
+        Some(Vec::new())
+    }
+
     fn function(&self, function: &Name) -> Option<Volatility> {
         Some(match (function.schema.as_deref(), &*function.name) {
             (None | Some("other"), "writer")

@@ -63,6 +63,8 @@ answer! {
         pub wait: Option<&'static str>,
         /// Process IDs on `backend_node` that hold the lock.
         pub blocked_by: Vec<i32>,
+        /// Why the session keeps a server connection between its transactions; null if it does not.
+        pub pinned_by: Option<String>,
     }
 
     /// All client sessions.
@@ -150,6 +152,7 @@ fn session(found: SessionActivity, shows_statements: bool) -> Session {
     let complete = statement.as_deref().filter(|text| text.chars().count() < MAX_REPORTED_STATEMENT);
     let fingerprint = complete.map(|text| StatementFingerprint::of(text).to_string());
     Session {
+        pinned_by: session.pinned_by(),
         id: session.id,
         pid: session.pid,
         user: session.user,

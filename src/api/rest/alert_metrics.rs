@@ -3,11 +3,13 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
+use strum::IntoEnumIterator;
+
 use super::metrics::MetricsData;
 use super::prometheus_text::Page;
 use crate::admin::{self, TrafficRow};
 use crate::route;
-use crate::shm::{CountedFailure, OTHERS};
+use crate::shm::{CountedFailure, OTHERS, PinCause};
 
 /// Maximum number of users and databases with metrics of their own.
 const MAX_USERS: usize = 200;
@@ -44,6 +46,7 @@ impl MetricsHistory {
 /// Appends these metrics to the page.
 pub(super) fn alert_metrics(page: &mut Page, data: &MetricsData<'_>, history: &MetricsHistory) {
     waiting(page, data);
+    pins(page, data);
     config_files(page, data);
     failures(page, data);
     faults(page, data);
@@ -104,6 +107,19 @@ fn waiting(page: &mut Page, data: &MetricsData<'_>) {
     }
     let about = "Clients that a program before an upgrade still serves.";
     page.metric("clients_of_old_program", "gauge", about, admin::clients_of_old_program(data.context));
+}
+
+fn pins(page: &mut Page, data: &MetricsData<'_>) {
+    let causes: Vec<PinCause> = admin::pinned_sessions(data.context.segment).map(|it| it.pin_cause).collect();
+    page.family(
+        "pinned_sessions",
+        "gauge",
+        "Sessions that keep a server connection between their transactions.",
+    );
+    for cause in PinCause::iter().filter(|cause| *cause != PinCause::None) {
+        let count = causes.iter().filter(|it| **it == cause).count();
+        page.sample("pinned_sessions", &[("cause", cause.into())], count);
+    }
 }
 
 fn config_files(page: &mut Page, data: &MetricsData<'_>) {

@@ -152,6 +152,7 @@ const SESSION: &[Field] = &[
     plain("Node", "backend_node|node"),
     plain("Backend PID", "backend_pid"),
     plain("Blocked By", "blocked_by"),
+    plain("Pinned By", "pinned_by"),
     field("Connected", "connected_at", Kind::Time),
     field("Duration", "duration", Kind::Seconds),
     plain("Fingerprint", "fingerprint"),

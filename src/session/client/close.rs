@@ -11,7 +11,7 @@ use crate::wire::{frame, frontend};
 pub(in crate::session) enum ErrorReply {
     /// SQLSTATE and text.
     Local(&'static str, String),
-    /// ErrorResponse of a server.
+    /// Complete ErrorResponse, usually of a server.
     FromServer(Vec<u8>),
 }
 
@@ -19,6 +19,13 @@ impl ErrorReply {
     /// Error if no node can run the statement.
     pub(in crate::session) fn no_node_available() -> ErrorReply {
         ErrorReply::Local("57P03", NO_NODE_AVAILABLE.to_owned())
+    }
+
+    /// Error of pgbalancer that may have a DETAIL.
+    pub(in crate::session) fn with_detail(code: &str, message: &str, detail: Option<&str>) -> ErrorReply {
+        let mut frame = Vec::new();
+        backend::put_error(&mut frame, &Notice { severity: "ERROR", code, message, detail, hint: None });
+        ErrorReply::FromServer(frame)
     }
 
     pub(in crate::session) fn put(&self, out: &mut Vec<u8>) {
@@ -205,7 +212,10 @@ impl Session {
         }
         for link in std::mem::take(&mut self.servers.links) {
             // A batch without its Sync still has outstanding responses.
-            let clean = can_reuse_servers && !link.opening && self.pipeline.batch_node != Some(link.node);
+            let clean = can_reuse_servers
+                && !link.opening
+                && self.pipeline.batch_node != Some(link.node)
+                && self.can_reset(ctx, &link);
             ctx.pool.release(ctx.wire, link.pool_slot, clean, ctx.shared.now);
         }
         if ctx.config.log_disconnections {

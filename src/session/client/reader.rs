@@ -224,6 +224,12 @@ impl Session {
             return step;
         }
         match header.kind {
+            _ if self.state.check.used().is_some()
+                && !self.pipeline.skip_to_sync
+                && self.check_left_state(ctx) =>
+            {
+                Step::Stall
+            }
             b'X' if self.must_answer_before_end(ctx) => Step::Stall,
             b'X' => {
                 self.on_terminate_message(ctx);

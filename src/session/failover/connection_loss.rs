@@ -11,7 +11,7 @@ use super::loss_details::LostConnection;
 use super::lost_state::lost_state;
 use crate::cluster::failover::Cause;
 use crate::config::FailoverSessionPolicy;
-use crate::pool::{OutstandingRequest, ServerConn};
+use crate::pool::{InternalQuery, OutstandingRequest, ServerConn};
 use crate::session::client::close::ErrorReply;
 use crate::session::query::fast_path::FastPath;
 use crate::session::{Ctx, PrepareSource, Servers, Session, SessionPhase, Streaming, WorkerTask};
@@ -122,13 +122,15 @@ impl Session {
             session.on_replica_lost(ctx, node, &lost);
             return !self.is_closed();
         }
-        if link.was_primary
-            && let Some(what) = lost_state(&self.state, &self.pipeline)
-        {
+        if let Some(what) = lost_state(&self.state, &self.pipeline, &link) {
             self.fatal(ctx, lost.session_end_code(), &format!("{message}; the session has lost {what}"));
             return false;
         }
         self.forget_read_only_error(node);
+        self.forget_code_on(node);
+        if lost.outstanding.contains(&OutstandingRequest::Internal(InternalQuery::CatalogQuery)) {
+            self.balance.catalog.query = None;
+        }
         let queries = lost.client_request_count();
         self.forget_lost_objects(node, std::mem::take(&mut lost.outstanding));
         let is_transaction_lost = self.transaction.as_ref().is_some_and(|tx| tx.depends_on(node));
@@ -172,7 +174,6 @@ impl Session {
         if self.pipeline.copy_in == Some(node) {
             self.pipeline.copy_in = None;
         }
-        self.balance.catalog.query = None;
         self.prepared.preparing = None;
         self.prepared.just_parsed = None;
         self.prepared.descriptions.forget_node(node);

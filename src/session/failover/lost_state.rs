@@ -1,14 +1,23 @@
-//! Finds the session state that is lost with the primary and cannot be restored.
+//! Finds the session state that is lost with a server connection and cannot be restored.
 //!
 //! The effects of a request are recorded at its ReadyForQuery. But the client may rely on a statement as soon as it
 //! has the CommandComplete, for example in a pipeline. So the statements of an unfinished request count, too.
 
 use crate::session::state::pinned::PinnedState;
-use crate::session::{Pipeline, ServerState};
+use crate::session::{AttachedServer, Pipeline, ServerState};
+use crate::shm::PinCause;
 use crate::sql::{Kind, SetConfig, Statement};
 
 /// Returns the state that the client expects to have, and that no other server can get.
-pub(super) fn lost_state(state: &ServerState, pipeline: &Pipeline) -> Option<&'static str> {
+pub(super) fn lost_state(
+    state: &ServerState,
+    pipeline: &Pipeline,
+    link: &AttachedServer,
+) -> Option<&'static str> {
+    let pin = state.pin_on(link);
+    if pin.is_some() || !link.was_primary {
+        return pin.map(describe);
+    }
     let completed = || {
         let (request, count) = (pipeline.oldest_unanswered(), pipeline.completed_statements);
         pipeline.statements_with_effects(request, count).map(Statement::run_statement)
@@ -23,11 +32,22 @@ pub(super) fn lost_state(state: &ServerState, pipeline: &Pipeline) -> Option<&'s
     let mut pinned = PinnedState::default();
     completed().for_each(|statement| pinned.note(statement));
     let has_run_unknown = completed().any(|statement| statement.kind == Kind::Unknown);
-    state
-        .pinned_reason()
-        .or(pinned.locks())
-        .or(has_run_unknown.then_some("state that only the server knows"))
+    pinned
+        .locks()
+        .or(has_run_unknown.then_some(PinCause::UnknownState))
+        .map(describe)
         .or_else(|| (has_committed() && is_changed()).then_some("the state of its last transaction"))
+}
+
+fn describe(cause: PinCause) -> &'static str {
+    match cause {
+        PinCause::TemporaryObject => "its temporary tables",
+        PinCause::AdvisoryLock => "its advisory locks",
+        PinCause::Listen => "its LISTEN channels",
+        PinCause::Cursor => "its cursors WITH HOLD",
+        PinCause::Setting => "settings that only the server knows",
+        _ => "state that only the server knows",
+    }
 }
 
 /// True if the statement changes session state that remains after a commit.

@@ -66,7 +66,11 @@ impl Session {
                 || tx.aborted.is_some()
                 || link.in_transaction && portals.names().any(is_needed)
         });
-        !has_transaction && !self.has_snapshot_on(node) && !self.is_replicated() && !backend.is_mid_message()
+        !has_transaction
+            && self.state.pin_on(link).is_none()
+            && !self.has_snapshot_on(node)
+            && !self.is_replicated()
+            && !backend.is_mid_message()
     }
 
     /// True if the session waits for the primary although a standby would do, and has no state there.
@@ -74,9 +78,8 @@ impl Session {
     fn can_leave_primary(&self, link: &AttachedServer, requests: usize, catalog: Option<u64>) -> bool {
         let pooling = &self.servers.shared_pooling;
         // A connection of its own has more state after a write, such as the result of lastval().
-        let has_state = link.is_pinned()
+        let has_state = link.is_pinned(&self.state)
             || link.listens
-            || self.state.pinned_reason().is_some()
             || !self.is_default_state()
             || pooling.has_uncopyable_statement
             || self.writes.in_session && pooling.shared_pool.is_none() && !link.opening;

@@ -162,10 +162,10 @@ impl Session {
             .links
             .iter()
             .find(|link| self.has_lost_primary_role(link, ctx.shared))
-            .map(|link| link.node);
-        if let Some(node) = former_primary {
+            .map(|link| (link.node, self.state.pin_on(link).is_some()));
+        if let Some((node, is_pinned)) = former_primary {
             let is_busy = self.is_busy_on(ctx, node);
-            if self.state.pinned_reason().is_some() || is_busy && self.transaction.is_some() {
+            if is_pinned || is_busy && self.transaction.is_some() {
                 return self.drop_former_primary(ctx, node);
             }
             // A node that is a standby now rejects writes not executed yet, and they are replayed.
@@ -214,13 +214,12 @@ impl Session {
 
     /// Drops connections to old addresses that nothing uses now. State that only such a server has keeps the
     /// connection open.
-    fn drop_outdated_servers(&mut self, ctx: &mut Ctx<'_>) {
+    pub(in crate::session) fn drop_outdated_servers(&mut self, ctx: &mut Ctx<'_>) {
         if self.is_replicated() || !self.has_outdated_server(ctx.pool) {
             return;
         }
-        let is_pinned = self.state.pinned_reason().is_some();
         let is_outdated = |link: &&AttachedServer| {
-            let is_needed = is_pinned && link.was_primary;
+            let is_needed = self.state.pin_on(link).is_some();
             let attempt = ctx.pool.peek(link.pool_slot).map(|backend| &backend.attempt);
             attempt.is_some_and(|attempt| attempt.is_outdated && !is_needed || attempt.is_replaced_server)
         };
@@ -229,6 +228,15 @@ impl Session {
         for node in outdated {
             if self.is_busy_on(ctx, node) {
                 self.servers.attached_server(node).into_iter().for_each(|link| link.is_detached = true);
+            } else if self.servers.attached_server(node).is_some_and(|link| link.cleanup.is_unchecked())
+                && self
+                    .servers
+                    .backend(ctx, node)
+                    .is_some_and(|it| !it.attempt.has_old_address && !it.attempt.is_replaced_server)
+            {
+                // The answer leads here again.
+                self.ask_server_later(node, "");
+                self.check_left_state(ctx);
             } else if !self.is_closed() {
                 self.drop_running_server(ctx, node, "its connections are being replaced");
             }

@@ -391,7 +391,7 @@ impl Session {
     fn unlisten_on_servers(&mut self, ctx: &mut Ctx<'_>) {
         for link in self.servers.links.iter_mut().filter(|link| link.listens) {
             (link.listens, link.lists_channels) = (false, false);
-            let text = if link.is_pinned() || self.state.pinned_objects().is_some() {
+            let text = if link.is_pinned(&self.state) {
                 // A function or a block may listen on other channels there.
                 let names = self.state.shared_channels().iter().map(|name| quote_identifier(name));
                 names.map(|name| format!("UNLISTEN {name}")).collect::<Vec<_>>().join("; ")

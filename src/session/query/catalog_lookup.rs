@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use crate::catalog::left_state::SEPARATOR;
 use crate::catalog::relcache::{self, RelCache};
 use crate::config::RelcacheQueryTarget;
 use crate::log;
@@ -9,7 +10,9 @@ use crate::pool::InternalQuery;
 use crate::route::Question;
 use crate::session::server::attach::Attach;
 use crate::session::server::lsn_wait::SEPARATE_WAIT_OPTIONS;
+use crate::session::state::pinned::Pin;
 use crate::session::{Ctx, Session, Step};
+use crate::shm::PinCause;
 use crate::types::NodeId;
 use crate::wire::backend::TxStatus;
 
@@ -28,9 +31,19 @@ fn depends_on_session_state(question: &Question) -> bool {
 /// True if the query reads tables, and so locks them until the end of the transaction.
 fn reads_tables(question: &Question) -> bool {
     match question {
-        Question::Function(_) | Question::Relation(_) | Question::Temporary | Question::Columns(_) => true,
+        Question::Function(_)
+        | Question::Relation(_)
+        | Question::Temporary
+        | Question::Columns(_)
+        | Question::SessionState { .. } => true,
         Question::InsertLsn | Question::ReplayLsn(..) | Question::InRecovery(_) | Question::Settings => false,
     }
+}
+
+/// Replaces the properties in an answer that cannot be decoded. The code after them is in ASCII.
+fn without_properties(answer: &[u8]) -> Cow<'_, str> {
+    let code = answer.rsplit(|byte| char::from(*byte) == SEPARATOR).next().unwrap_or_default();
+    format!("invalid{SEPARATOR}{}", String::from_utf8_lossy(code)).into()
 }
 
 /// Catalog data of a session.
@@ -75,12 +88,26 @@ impl Session {
                 return self.query_catalog(ctx, question);
             }
         };
+        let in_transaction = self.is_transaction_open_on(ctx, node);
+        self.send_catalog_query(ctx, node, slot, question, in_transaction);
+        Some(Step::Stall)
+    }
+
+    /// Sends a catalog query on the session's connection in this pool slot.
+    pub(in crate::session) fn send_catalog_query(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        slot: u32,
+        question: Question,
+        in_transaction: bool,
+    ) {
         let (sql, description) = match &question {
             Question::ReplayLsn(_, lsn) if self.servers.can_wait_for_lsn(ctx, node) => {
                 let sql = relcache::wait_for_lsn_sql(*lsn, SEPARATE_WAIT_OPTIONS);
                 (sql.clone(), sql)
             }
-            _ => (relcache::question_sql(&question), relcache::describe_question(&question)),
+            _ => (ctx.shared.relations.question_sql(&question), relcache::describe_question(&question)),
         };
         let sql = if reads_tables(&question) { format!("{WITHOUT_JIT}{sql}") } else { sql };
         // Read before the query is sent: the answer may lack later changes.
@@ -88,7 +115,7 @@ impl Session {
             Question::InsertLsn => ctx.shared.segment.commits(),
             _ => ctx.shared.relations.epoch(&self.identity.key.database),
         };
-        if reads_tables(&question) && self.is_transaction_open_on(ctx, node) {
+        if reads_tables(&question) && in_transaction {
             // Releases the locks on catalog tables, which the client's transaction would keep until its end.
             // The end is a query of its own, so that it also runs if the catalog query fails.
             let sql = format!("SAVEPOINT {SAVEPOINT}; {sql}");
@@ -99,7 +126,6 @@ impl Session {
             ctx.run_described_query(slot, &sql, &description, InternalQuery::CatalogQuery);
         }
         self.balance.catalog.query = Some(Box::new((question, state)));
-        Some(Step::Stall)
     }
 
     /// True if the node runs a transaction of the session.
@@ -160,15 +186,19 @@ impl Session {
             log::Line::new(log::Level::Log, text).context(during).emit();
         }
         let value = answer.as_deref().unwrap_or_default();
-        if value.is_empty() && (question == Question::Temporary || self.has_called(&question)) {
-            // Reads must not miss a temporary table, or a setting that a called function has changed.
-            self.mark_settings_unknown();
+        if value.is_empty() && question == Question::Temporary {
+            // Reads must not miss a temporary table.
+            self.add_pin(
+                self.write_node(ctx)
+                    .map(|node| Pin::new(PinCause::UnknownState, node, "failed catalog query")),
+            );
         }
         // Definitions of views are in the encoding of the client.
         let encoding = self.state.gucs.encoding;
-        let text = encoding.of_text(value).decode(value).unwrap_or(Cow::Borrowed("invalid"));
+        let text = encoding.of_text(value).decode(value).unwrap_or_else(|| without_properties(value));
         match &question {
             Question::Temporary => self.state.temp_tables.set(relcache::temporary(value).unwrap_or_default()),
+            Question::SessionState { node, .. } => self.on_found_state(ctx, *node, value),
             Question::Settings => self.on_settings(value),
             Question::InRecovery(node) => self.failover.on_node_role(ctx, *node, value),
             Question::InsertLsn | Question::ReplayLsn(..) => {
@@ -183,7 +213,9 @@ impl Session {
                 let shared = &mut *ctx.shared;
                 let relations =
                     self.balance.catalog.of_transaction.as_deref_mut().unwrap_or(&mut shared.relations);
-                relations.put(&self.identity.key.database, &question, text.as_bytes(), state, shared.now);
+                let left =
+                    relations.put(&self.identity.key.database, &question, text.as_bytes(), state, shared.now);
+                self.on_left_states(ctx, &question, &left);
             }
         }
     }

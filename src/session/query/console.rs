@@ -107,6 +107,9 @@ impl Session {
                 return Err(self.query_catalog(ctx, question));
             }
         };
+        if let Some(question) = self.question_before(ctx, &query).filter(|_| self.failed_on().is_none()) {
+            return Err(self.query_catalog(ctx, question));
+        }
         let (write_node, class) = (self.write_node(ctx), ctx.shared.class(&query, text));
         let node = match &explanation.route.target {
             Target::LoadBalanceNode => {
@@ -137,6 +140,8 @@ impl Session {
             explanation.write().to_owned(),
             self.scores_text(ctx, &explanation.candidates, class),
             if explanation.may_be_batched { "yes" } else { "no" }.to_owned(),
+            self.describe_left_state(ctx, &query),
+            self.pin_cause(ctx).and_then(|(cause, detail)| cause.describe(&detail)).unwrap_or_default(),
         ];
         Ok(ConsoleResult::Table { columns: console::explain_columns(), rows: vec![row] })
     }

@@ -311,7 +311,7 @@ impl Session {
         self.balance.fast_path = FastPath::AwaitingResponse { reopens: true };
         if write.is_write() {
             self.note_plain_write(write);
-            self.mark_pinned(ctx, node, query, write);
+            self.mark_written(ctx, node, write);
         }
         self.balance.statement_node = None;
         self.buffer_request(ctx, node);
@@ -371,7 +371,8 @@ impl Session {
             && shared.cache.is_none()
             && ctx.config.log_backend_messages == LogBackendMessages::None
         {
-            let reopens = previous_path == FastPath::Open && write != WriteKind::AnyTable;
+            let reopens =
+                previous_path == FastPath::Open && write != WriteKind::AnyTable && self.is_default_state();
             self.balance.fast_path = FastPath::AwaitingResponse { reopens };
         }
     }

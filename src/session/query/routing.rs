@@ -12,6 +12,7 @@ use crate::session::failover::aborted_transaction::starts_with_transaction_end;
 use crate::session::state::prepared_statements_view::lists_prepared_statements;
 use crate::session::stats::activity::changes_session;
 use crate::session::{Ctx, Portal, PrepareSource, Servers, Session, WorkerState};
+use crate::shm::PinCause;
 use crate::sql::{Kind, Name, ParsedQuery, Statement};
 use crate::types::NodeId;
 
@@ -90,7 +91,7 @@ impl Session {
         if let Some(placement) = self.place_by_state(ctx, query, text) {
             return placement;
         }
-        self.check_called_functions(ctx);
+        self.resolve_earlier_code(ctx);
         self.clear_outdated_rejection(ctx, query);
         let decision = self.decide_executed(ctx, query, text);
         let route = match decision {
@@ -114,11 +115,11 @@ impl Session {
         if route.reason == Reason::Empty && ctx.config.shares_connections() {
             return self.place_empty_query(ctx);
         }
-        // Otherwise a session that only writes would never return its connection.
-        let may_release = ctx.config.shares_connections() && self.transaction.is_none();
-        if (may_release || matches!(route.target, Target::LoadBalanceNode | Target::Standby))
-            && let Some(question) = self.question_about_called_functions()
-        {
+        let question = match route.target {
+            Target::LoadBalanceNode | Target::Standby => self.question_about_earlier_code(),
+            _ => self.question_before(ctx, query),
+        };
+        if let Some(question) = question {
             return Placement::QueryCatalog(question);
         }
         self.balance.rule = route.reason.rule_number();
@@ -198,7 +199,8 @@ impl Session {
     /// that could not be parsed, and may write.
     fn is_unknown_statement(&self, target: &Target) -> bool {
         matches!(target, Target::Prepared(name)
-            if self.state.has_unknown_role && !self.prepared.statements.contains(&self.state.gucs.encoding.name(name)))
+            if [PinCause::UnknownState, PinCause::PreparedStatement].iter().any(|it| self.state.pinned.has(*it))
+                && !self.prepared.statements.contains(&self.state.gucs.encoding.name(name)))
     }
 
     /// Returns the portal of a Bind message that a statement refers to by a cursor name. Only its node has
@@ -333,6 +335,7 @@ impl Session {
             });
             if let (Some(state), Decision::Route(route)) = (state, &decision)
                 && !changes_session(query)
+                && self.is_stateless(ctx, query)
             {
                 balanced_route.may_read_time = route.may_read_time;
                 let is_cached = if *route == balanced_route {
@@ -341,10 +344,7 @@ impl Session {
                         .reads_transaction_time
                         .set(query.reads_transaction_time.get() || route.may_read_time);
                     true
-                } else if self.is_plain_primary_query(query, route)
-                    && !ctx.routes.must_track_tables()
-                    && self.keeps_settings(ctx, query)
-                {
+                } else if self.is_plain_primary_query(query, route) && !ctx.routes.must_track_tables() {
                     query.primary_at.set(Some((state, route.write.is_write())));
                     query.primary_rule.set(route.reason.rule_number());
                     true
@@ -389,8 +389,8 @@ impl Session {
     /// Its reads may then go where those of any other session may.
     pub(in crate::session) fn is_default_state(&self) -> bool {
         self.console.config.is_none()
-            && !self.state.has_unknown_setting
-            && !self.state.reported.has_unchecked_functions()
+            && !self.state.has_unknown_setting()
+            && self.state.check.used().is_none()
             && !self.state.is_serializable
             && self.balance.catalog.of_transaction.is_none()
             && self.state.temp_tables.is_certainly_empty()
@@ -408,7 +408,7 @@ impl Session {
             tx_wrote: tx.map_or(WriteKind::No, |tx| tx.writes.kind),
             any_tx_wrote: self.writes.in_earlier_transaction,
             session_wrote: self.writes.in_session,
-            unknown_setting: self.state.has_unknown_setting || tx.is_some_and(|tx| tx.has_unknown_setting),
+            unknown_setting: self.state.has_unknown_setting() || tx.is_some_and(|tx| tx.has_unknown_setting),
             serializable: tx.map_or(is_serializable, |tx| tx.is_serializable(is_serializable)),
             snapshot_on_write_node: self.needs_snapshot_on_write_node(routes),
         }

@@ -61,7 +61,7 @@ impl Session {
         let has_write_node = self.servers.links.iter().any(|link| Some(link.node) == write_node);
         // Routing may change during each wait. A read must not go back and forth for ever.
         let keeps_one = has_write_node && self.servers.shared_pooling.has_left_write_node
-            || self.servers.links.iter().any(|link| self.must_keep(link));
+            || self.servers.links.iter().any(|link| self.must_keep(ctx, link));
         if keeps_one && write_node != Some(node) && !self.servers.is_avoided(now, node) {
             self.avoid_node_until(node, now + AVOID_FULL_NODE);
             return Attach::Failed;
@@ -171,7 +171,12 @@ impl Session {
             let text = format!("no server connection became free in {} s", waited.as_secs());
             crate::log!(Log, "could not run statement: {}", text);
             ctx.shared.segment.count_failure(CountedFailure::QueryWaitTimeout);
-            return self.reject_waiting_message(ctx, ErrorReply::Local(WAITED_TOO_LONG, text));
+            let error = ErrorReply::with_detail(
+                WAITED_TOO_LONG,
+                &text,
+                self.describe_pinned_sessions(ctx).as_deref(),
+            );
+            return self.reject_waiting_message(ctx, error);
         }
         if config.query_wait_notify.is_some_and(|limit| waited >= limit)
             && !self.servers.shared_pooling.has_told_client

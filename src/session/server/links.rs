@@ -6,8 +6,9 @@ use thin_vec::ThinVec;
 
 use super::transaction_pooling::SharedPooling;
 use crate::pool::{InternalQuery, ServerConn};
-use crate::session::Ctx;
+use crate::session::state::code_state::Cleanup;
 use crate::session::state::guc::GucVersion;
+use crate::session::{Ctx, ServerState};
 use crate::types::NodeId;
 
 /// Server connections that the session uses, and nodes that it avoids.
@@ -45,13 +46,13 @@ pub(in crate::session) struct AttachedServer {
     pub(in crate::session) listens: bool,
     /// It does so on all of them: `pg_listening_channels()` returns the right result.
     pub(in crate::session) lists_channels: bool,
-    /// The server may have session state that pgbalancer cannot see (`mark_pinned`).
-    pub(in crate::session) pin: Pin,
+    pub(in crate::session) cleanup: Cleanup,
+    pub(in crate::session) written: Written,
 }
 
-/// What keeps a server connection with its session.
+/// Requests that have written on a connection, which keep it with its session if `pool_mode = reads`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::session) enum Pin {
+pub(in crate::session) enum Written {
     None,
     /// Only the request with this number.
     Request(u64),
@@ -75,10 +76,16 @@ impl Servers {
 }
 
 impl AttachedServer {
-    /// True if no other session may use the connection.
+    /// True if a write keeps the connection with the session.
     #[inline]
-    pub(in crate::session) fn is_pinned(&self) -> bool {
-        self.pin != Pin::None
+    pub(in crate::session) fn has_written(&self) -> bool {
+        self.written != Written::None
+    }
+
+    /// True if no other session may use the connection, now or until it is cleaned.
+    #[inline]
+    pub(in crate::session) fn is_pinned(&self, state: &ServerState) -> bool {
+        self.has_written() || self.cleanup != Cleanup::default() || state.pin_on(self).is_some()
     }
 
     /// Rolls back the client's transaction on this node.

@@ -20,15 +20,17 @@ impl Session {
     /// True if the connection is pinned, or has the transaction or the batch of the client.
     #[inline(always)]
     pub(super) fn is_in_use(&self, link: &AttachedServer) -> bool {
-        link.is_pinned()
+        link.is_pinned(&self.state)
             || link.in_transaction
             || self.pipeline.batch_node == Some(link.node)
             || self.transaction.as_ref().is_some_and(|tx| tx.aborted.is_none() && tx.depends_on(link.node))
     }
 
     /// True if the session cannot return the connection, even after its internal queries.
-    pub(super) fn must_keep(&self, link: &AttachedServer) -> bool {
-        self.is_in_use(link) || link.was_primary && !self.may_share() || !self.identity.key.is_poolable(true)
+    pub(super) fn must_keep(&self, ctx: &Ctx<'_>, link: &AttachedServer) -> bool {
+        self.is_in_use(link)
+            || link.was_primary && !self.may_share(ctx)
+            || !self.identity.key.is_poolable(true)
     }
 
     /// True if the session has more connections than its running request needs.
@@ -40,7 +42,7 @@ impl Session {
     /// Returns spare connections. Called after each event of the session.
     #[inline(never)]
     pub(in crate::session) fn return_spare_connections(&mut self, ctx: &mut Ctx<'_>) {
-        if !self.servers.links.iter().all(|link| self.is_in_use(link)) {
+        if self.state.check.used().is_some() || !self.servers.links.iter().all(|link| self.is_in_use(link)) {
             self.update_shared_pooling(ctx);
             let is_waiting = self.servers.shared_pooling.is_waiting;
             self.return_connections(ctx, is_waiting);
@@ -50,7 +52,8 @@ impl Session {
     /// Returns the connections to standbys of a session outside of shared pools, if others wait for them. Called once a
     /// second, since they must be reset.
     pub(in crate::session) fn return_scarce_connections(&mut self, ctx: &mut Ctx<'_>) {
-        if self.servers.links.iter().any(|link| !self.must_keep(link) && ctx.pool.is_awaited(link.node)) {
+        if self.servers.links.iter().any(|link| !self.must_keep(ctx, link) && ctx.pool.is_awaited(link.node))
+        {
             self.return_connections(ctx, true);
         }
     }
@@ -62,7 +65,7 @@ impl Session {
             return;
         }
         let joined_at = self.servers.shared_pooling.shared_pool.as_ref().map(|(at, _)| *at);
-        let is_member = joined_at == Some(self.state.gucs.newest()) && self.may_share();
+        let is_member = joined_at == Some(self.state.gucs.newest()) && self.may_share(ctx);
         if is_member {
             self.release_shared(ctx);
         }
@@ -71,7 +74,8 @@ impl Session {
         }
         while let Some(at) = self.servers.links.iter().position(|link| {
             let backend = ctx.pool.peek(link.pool_slot);
-            !self.must_keep(link) && backend.is_some_and(|backend| self.servers.is_at_rest(link, backend))
+            !self.must_keep(ctx, link)
+                && backend.is_some_and(|backend| self.servers.is_at_rest(link, backend))
         }) {
             let link = self.servers.links.remove(at);
             ctx.pool.release(ctx.wire, link.pool_slot, ctx.pool.can_recycle(), ctx.shared.now);

@@ -8,15 +8,16 @@
 use std::rc::Rc;
 use std::time::Instant;
 
-use super::links::Pin;
+use super::links::Written;
 use crate::config::PoolMode;
 use crate::pool::{ServerConn, SharedCheckout, SharedPoolHandle, SharedPoolKey};
-use crate::route::WriteKind;
+use crate::route::{Mode, WriteKind};
 use crate::session::client::close::ErrorReply;
 use crate::session::read_batch::Membership;
+use crate::session::state::code_state::Cleanup;
 use crate::session::state::guc::GucVersion;
-use crate::session::{AttachedServer, Ctx, Session, SessionPhase};
-use crate::shm::SessionCount;
+use crate::session::{AttachedServer, Ctx, PrepareSource, Session, SessionPhase};
+use crate::shm::{PinCause, SessionCount};
 use crate::sql::ParsedQuery;
 use crate::types::NodeId;
 
@@ -35,7 +36,7 @@ pub(in crate::session) struct SharedPooling {
     pub(super) has_told_client: bool,
     /// The message has returned a connection to the write node in order to wait for another node.
     pub(in crate::session) has_left_write_node: bool,
-    /// A prepared statement is too long to be copied to another connection.
+    /// A prepared statement is or was too long to be copied to another connection.
     pub(in crate::session) has_uncopyable_statement: bool,
 }
 
@@ -86,7 +87,8 @@ impl Session {
             is_detached: false,
             listens: false,
             lists_channels: false,
-            pin: Pin::None,
+            cleanup: Cleanup::default(),
+            written: Written::None,
         };
         // Most sessions use one or two nodes.
         self.servers.links.reserve_exact(1);
@@ -106,39 +108,29 @@ impl Session {
         shared_pool.is_same_pool(backend.shared_pool.as_ref()).then(|| self.state.gucs.applied_by(*newest))
     }
 
-    /// Pins the session to its connection to `node` if a statement may leave state there.
-    /// Triggers and functions with unknown effects may do so.
-    pub(in crate::session) fn mark_pinned(
-        &mut self,
-        ctx: &Ctx<'_>,
-        node: NodeId,
-        query: &ParsedQuery,
-        write: WriteKind,
-    ) {
-        let has_lists = !ctx.routes.functions.is_empty();
-        let is_unjudged = || query.statements.iter().any(|statement| !statement.functions.is_empty());
-        let harmless = if ctx.config.pool_mode == PoolMode::Reads {
-            WriteKind::SessionState
-        } else {
-            WriteKind::NamedTables
-        };
-        if (write > harmless || (has_lists && is_unjudged()))
+    /// Keeps the connection to `node` after a write, if `pool_mode = reads`.
+    #[inline]
+    pub(in crate::session) fn mark_written(&mut self, ctx: &Ctx<'_>, node: NodeId, write: WriteKind) {
+        if ctx.config.pool_mode == PoolMode::Reads
+            && write > WriteKind::SessionState
             && let Some(link) = self.servers.attached_server(node)
         {
-            let own = Pin::Request(self.pipeline.request_number);
-            link.pin = if link.pin == Pin::None || link.pin == own { own } else { Pin::Several };
+            let own = Written::Request(self.pipeline.request_number);
+            link.written =
+                if link.written == Written::None || link.written == own { own } else { Written::Several };
+            if !self.state.is_pin_shown {
+                self.show_pin(ctx);
+            }
         }
     }
 
-    /// Undoes `mark_pinned` for the request that `node` rejects with a syntax error, if it has run nothing.
+    /// Undoes `mark_written` for the request that `node` rejects with a syntax error, if it has run nothing.
     pub(in crate::session) fn on_syntax_error(&mut self, node: NodeId) {
         let request = self.pipeline.oldest_unanswered();
-        let link = self.servers.attached_server(node).filter(|link| link.pin == Pin::Request(request));
-        let Some(link) = link.filter(|_| self.pipeline.completed_statements == 0) else { return };
-        link.pin = Pin::None;
-        if !self.servers.links.iter().any(AttachedServer::is_pinned) {
-            // Statements that may create temporary tables unseen pin their connection.
-            self.state.temp_tables.mark_certain();
+        let link =
+            self.servers.attached_server(node).filter(|link| link.written == Written::Request(request));
+        if let Some(link) = link.filter(|_| self.pipeline.completed_statements == 0) {
+            link.written = Written::None;
         }
     }
 
@@ -153,7 +145,8 @@ impl Session {
             self.transaction.as_ref().is_some_and(|tx| tx.writes.kind >= WriteKind::NamedTables);
         let is_lost = !has_written
             && self.pipeline.batch_node.is_none()
-            && !self.servers.links.iter().any(AttachedServer::is_pinned);
+            && !self.servers.links.iter().any(|link| link.is_pinned(&self.state))
+            && self.reason_not_to_share(ctx).is_none();
         if is_lost {
             let text = "lastval() and currval() see only the current transaction, since other sessions use the connection \
                         between transactions (pool_mode = transaction): use RETURNING, or pool_mode = reads";
@@ -164,44 +157,66 @@ impl Session {
 
     /// Returns unneeded connections after a statement on the general path, if they are shared.
     pub(in crate::session) fn update_shared_pooling(&mut self, ctx: &mut Ctx<'_>) {
+        if self.state.check.used().is_some() && !self.is_closed() {
+            self.check_left_state(ctx);
+        }
+        self.release_at_rest(ctx);
+        // The state that has kept an old connection may have ended.
+        if !self.servers.links.is_empty() && matches!(self.phase, SessionPhase::Active) {
+            self.drop_outdated_servers(ctx);
+        }
+    }
+
+    /// Returns the connections without state, unless a request or a transaction needs them.
+    pub(in crate::session) fn release_at_rest(&mut self, ctx: &mut Ctx<'_>) {
         let is_at_rest = matches!(self.phase, SessionPhase::Active)
             && self.pipeline.is_all_answered()
             && !self.is_awaiting_notifications()
             && !self.servers.shared_pooling.is_waiting;
         if is_at_rest {
-            self.ask_about_called_functions(ctx);
             self.join_shared_pool(ctx);
             // After a time limit, the servers have no transaction any more, although the client has.
             if self.transaction.is_none() || self.is_aborted() {
                 self.release_shared(ctx);
+                if self.state.is_pin_shown || !self.servers.links.is_empty() {
+                    self.show_pin(ctx);
+                }
             }
         }
     }
 
-    /// Finds out whether functions that the session has called in a transaction have changed settings. Until then it
-    /// keeps its connection.
-    fn ask_about_called_functions(&mut self, ctx: &mut Ctx<'_>) {
-        if self.transaction.is_some() || !ctx.config.shares_connections() {
-            return;
-        }
-        self.check_called_functions(ctx);
-        if let Some(question) = self.question_about_called_functions()
-            && self.write_node(ctx).is_some_and(|node| self.servers.attached_server(node).is_some())
-        {
-            // The answer leads here again.
-            self.query_catalog(ctx, question);
+    /// Returns why the session shares none of its connections.
+    pub(in crate::session) fn reason_not_to_share(&self, ctx: &Ctx<'_>) -> Option<PinCause> {
+        let has_uncopyable_statement = || {
+            let statements = &self.prepared.statements;
+            let mut all = statements.names().filter_map(|name| statements.get(name));
+            all.any(|prepared| matches!(prepared.source, PrepareSource::OnlyOnNode(_)))
+        };
+        match () {
+            () if self.console.config.is_some() => Some(PinCause::OwnParameters),
+            () if self.login.sent_password.is_some() => Some(PinCause::ClearPassword),
+            () if ctx.routes.mode == Mode::Raw => Some(PinCause::RawMode),
+            () => (self.servers.shared_pooling.has_uncopyable_statement && has_uncopyable_statement())
+                .then_some(PinCause::PreparedStatement),
         }
     }
 
+    /// True if the reset at the end of the session removes all that it may have left on the connection.
+    pub(in crate::session) fn can_reset(&self, ctx: &Ctx<'_>, link: &AttachedServer) -> bool {
+        let has_state = link.cleanup != Cleanup::default() || self.state.pin_on(link).is_some();
+        let is_reset_complete = ctx.pool.can_recycle() || !ctx.config.shares_connections();
+        !has_state
+            || is_reset_complete
+                && !link.cleanup.must_look_up
+                && !self.state.pinned.has(PinCause::ProcessState)
+    }
+
     /// True if any connection with the settings of the session can serve it.
-    pub(super) fn may_share(&self) -> bool {
+    pub(super) fn may_share(&self, ctx: &Ctx<'_>) -> bool {
         !self.is_replicated()
             && !self.failover.replay_buffer.is_replaying()
             && self.pipeline.effects.is_empty()
-            && self.is_default_state()
-            && self.state.pinned_objects().is_none()
-            && self.login.sent_password.is_none()
-            && !self.servers.shared_pooling.has_uncopyable_statement
+            && self.reason_not_to_share(ctx).is_none()
     }
 
     /// Joins the pool of equal sessions, or leaves it, after all outstanding requests. This must happen
@@ -211,7 +226,7 @@ impl Session {
         if !ctx.config.shares_connections() {
             return;
         }
-        if !self.may_share() {
+        if !self.may_share(ctx) {
             self.servers.shared_pooling.shared_pool = None;
             return;
         }

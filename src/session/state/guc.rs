@@ -163,6 +163,20 @@ impl GucTracker {
         self.begin
     }
 
+    /// True if the session has set this parameter to a known value.
+    pub(super) fn has_value(&self, name: &str) -> bool {
+        let is_reset =
+            |sql: &str| sql.trim_start().get(..5).is_some_and(|word| word.eq_ignore_ascii_case("reset"));
+        self.entries.iter().any(|entry| *entry.name == *name && !is_reset(&entry.sql))
+    }
+
+    /// Returns what a node has after all its settings were reset. Another DISCARD ALL would drop its statements.
+    pub(super) fn version_after_reset(&self) -> GucVersion {
+        let resets =
+            self.entries.iter().take_while(|entry| matches!(&*entry.name, "discard all" | "reset all"));
+        GucVersion::default().at_least(resets.last().map_or(0, |entry| entry.number))
+    }
+
     /// Returns all settings as statements.
     pub(in crate::session) fn all(&self) -> Vec<Rc<str>> {
         self.entries.iter().map(|entry| Rc::clone(&entry.sql)).collect()

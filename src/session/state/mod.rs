@@ -2,6 +2,7 @@
 //! and the writes that later reads must see.
 
 mod application_name;
+pub(super) mod code_state;
 pub(super) mod executed_statements;
 pub(super) mod guc;
 pub(super) mod known_types;

@@ -1,14 +1,80 @@
-//! Session state that cannot be restored on another server, besides temporary tables: LISTEN channels,
-//! cursors WITH HOLD, advisory locks.
+//! Session state that cannot be restored on another server, besides the temporary tables that statements name.
 //!
-//! Derived from the text of successful statements; what functions do is not visible. In case of doubt the
-//! state is assumed to exist: ending a session is safer than losing an advisory lock unnoticed.
+//! LISTEN channels, cursors WITH HOLD and advisory locks are tracked by the text of successful statements. All other state
+//! is a [`Pin`]. In case of doubt the state is assumed to exist: ending a session is safer than losing a lock unnoticed.
 
-use crate::sql::{Advisory, Kind, Statement};
+use crate::shm::PinCause;
+use crate::sql::{Advisory, Kind, StateChange, Statement};
+use crate::types::NodeId;
+
+/// Number of pins above which settings are not told apart.
+const MAX_PINS: usize = 100;
+
+/// State on one server connection that the statements do not show exactly.
+#[derive(Debug)]
+pub(in crate::session) struct Pin {
+    cause: PinCause,
+    node: NodeId,
+    /// Name of the setting, if it is one and the name is known.
+    setting: Box<str>,
+    /// Code that has left the state; empty for a statement of the client.
+    source: Box<str>,
+    /// First request that can remove the state. A RESET in an earlier one may have run before the code.
+    removable_from: u64,
+    /// The open transaction has reset the setting.
+    is_reset: bool,
+}
+
+impl Pin {
+    pub(in crate::session) fn new(cause: PinCause, node: NodeId, source: &str) -> Pin {
+        Pin {
+            cause,
+            node,
+            setting: Box::default(),
+            source: source.into(),
+            removable_from: 0,
+            is_reset: false,
+        }
+    }
+
+    /// Returns the pin after a change; `None` if no state is expected.
+    pub(super) fn after(change: &StateChange, node: NodeId, source: &str) -> Option<Pin> {
+        let pin = |cause| Pin::new(cause, node, source);
+        Some(match change {
+            StateChange::Removal | StateChange::Unknown => return None,
+            StateChange::Objects => pin(PinCause::SessionObject),
+            StateChange::Lock => pin(PinCause::AdvisoryLock),
+            StateChange::Setting(name) => Pin { setting: name.clone(), ..pin(PinCause::Setting) },
+            StateChange::AnySetting | StateChange::Unreadable => pin(PinCause::UnknownState),
+            StateChange::Process => pin(PinCause::ProcessState),
+        })
+    }
+
+    /// Returns the pin for code in a request that may still be outstanding.
+    pub(super) fn of_request(self, request: u64) -> Pin {
+        Pin { removable_from: request + 1, ..self }
+    }
+
+    /// Returns the text for reports.
+    pub(super) fn describe(&self) -> Option<String> {
+        self.cause.describe(&self.detail())
+    }
+
+    fn detail(&self) -> String {
+        let parts = [&*self.setting, &*self.source];
+        parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(", ")
+    }
+
+    /// True if the server cannot tell whether the state exists. Such state may change the result of any read.
+    fn is_hidden(&self) -> bool {
+        matches!(self.cause, PinCause::Setting | PinCause::UnknownState | PinCause::ProcessState)
+    }
+}
 
 #[derive(Debug, Default)]
 pub(in crate::session) struct PinnedState {
     pub(super) objects: PinnedObjects,
+    pins: Vec<Pin>,
     /// Number of advisory locks held, as far as they can be counted. They survive a rollback.
     locks: u64,
     /// There may be more locks than counted.
@@ -54,7 +120,7 @@ impl PinnedState {
             Kind::CloseCursor(None) => objects.cursors.clear(),
             Kind::DiscardAll => {
                 *objects = PinnedObjects::default();
-                (self.locks, self.uncounted) = (0, false);
+                self.clear_locks();
             }
             _ => {}
         }
@@ -62,7 +128,7 @@ impl PinnedState {
 
     fn note_locks(&mut self, advisory: &Advisory) {
         if advisory.releases_all {
-            (self.locks, self.uncounted) = (0, false);
+            self.clear_locks();
         }
         self.locks += u64::from(advisory.acquired);
         if advisory.uncounted {
@@ -80,9 +146,84 @@ impl PinnedState {
         }
     }
 
-    /// Returns the kind of advisory locks, if there are any.
-    pub(in crate::session) fn locks(&self) -> Option<&'static str> {
-        (self.locks > 0 || self.uncounted).then_some("its advisory locks")
+    /// Returns the cause if statements have taken advisory locks.
+    pub(in crate::session) fn locks(&self) -> Option<PinCause> {
+        (self.locks > 0 || self.uncounted).then_some(PinCause::AdvisoryLock)
+    }
+
+    /// Records that the server has no advisory locks.
+    pub(super) fn clear_locks(&mut self) {
+        (self.locks, self.uncounted) = (0, false);
+    }
+
+    /// Adds a pin, or renews an equal one.
+    pub(super) fn add(&mut self, mut pin: Pin) {
+        if self.pins.len() >= MAX_PINS && pin.cause == PinCause::Setting {
+            (pin.cause, pin.setting) = (PinCause::UnknownState, Box::default());
+        }
+        match self
+            .pins
+            .iter_mut()
+            .find(|it| (it.cause, it.node, &it.setting) == (pin.cause, pin.node, &pin.setting))
+        {
+            Some(known) => {
+                *known = Pin { removable_from: known.removable_from.max(pin.removable_from), ..pin }
+            }
+            None => self.pins.push(pin),
+        }
+    }
+
+    /// Replaces the pins on a node that its server can report.
+    pub(super) fn set_found(&mut self, node: NodeId, causes: &[PinCause], source: &str) {
+        self.pins.retain(|pin| pin.node != node || pin.is_hidden() || causes.contains(&pin.cause));
+        for cause in causes {
+            if !self.causes_on(node).any(|known| known == *cause) {
+                self.pins.push(Pin::new(*cause, node, source));
+            }
+        }
+    }
+
+    /// True if the node has state that only its server can declare as ended.
+    pub(super) fn has_found_state(&self, node: NodeId) -> bool {
+        self.pins.iter().any(|pin| pin.node == node && !pin.is_hidden())
+    }
+
+    /// True if reads need the connection that has the state.
+    pub(super) fn has_hidden_state(&self) -> bool {
+        self.pins.iter().any(Pin::is_hidden)
+    }
+
+    /// True if any node has a pin with this cause.
+    pub(in crate::session) fn has(&self, cause: PinCause) -> bool {
+        self.pins.iter().any(|pin| pin.cause == cause)
+    }
+
+    pub(super) fn causes_on(&self, node: NodeId) -> impl Iterator<Item = PinCause> {
+        self.pins.iter().filter(move |pin| pin.node == node).map(|pin| pin.cause)
+    }
+
+    /// Returns the setting and the code of the first pin with this cause.
+    pub(in crate::session) fn detail(&self, cause: PinCause) -> String {
+        self.pins.iter().find(|pin| pin.cause == cause).map(Pin::detail).unwrap_or_default()
+    }
+
+    /// Records a successful SET, RESET or DISCARD ALL of this request.
+    pub(super) fn note_reset(&mut self, kind: &Kind, request: u64) {
+        for pin in self.pins.iter_mut().filter(|pin| pin.removable_from <= request) {
+            pin.is_reset |= match kind {
+                Kind::Set { name, local: false, .. } | Kind::Reset { name } => pin.setting == *name,
+                Kind::ResetAll => {
+                    pin.cause == PinCause::Setting
+                        && !matches!(&*pin.setting, "role" | "session_authorization")
+                }
+                _ => *kind == Kind::DiscardAll && pin.cause != PinCause::ProcessState,
+            };
+        }
+    }
+
+    /// Ends the pins that a committed transaction has reset. A rollback brings their state back.
+    pub(super) fn end_resets(&mut self, committed: bool) {
+        self.pins.retain_mut(|pin| !(std::mem::take(&mut pin.is_reset) && committed));
     }
 }
 
@@ -93,11 +234,11 @@ impl PinnedObjects {
     }
 
     /// Returns the kind of the objects, if there are any besides these channels.
-    pub(super) fn kind(&self, shared_channels: &[Box<str>]) -> Option<&'static str> {
+    pub(super) fn kind(&self, shared_channels: &[Box<str>]) -> Option<PinCause> {
         if !self.channels.iter().all(|channel| shared_channels.contains(channel)) {
-            Some("its LISTEN channels")
+            Some(PinCause::Listen)
         } else if !self.cursors.is_empty() {
-            Some("its cursors WITH HOLD")
+            Some(PinCause::Cursor)
         } else {
             None
         }
@@ -115,7 +256,7 @@ mod tests {
     use super::*;
     use crate::sql::parse_query;
 
-    fn after(texts: &[&str]) -> Option<&'static str> {
+    fn after(texts: &[&str]) -> Option<PinCause> {
         let mut pinned = PinnedState::default();
         texts.iter().for_each(|text| pinned.note(parse_query(text).single().unwrap()));
         pinned.objects.kind(&[]).or(pinned.locks())
@@ -124,7 +265,7 @@ mod tests {
     #[test]
     fn pinned_objects_are_tracked_until_released() {
         let (channels, cursors, locks) =
-            (Some("its LISTEN channels"), Some("its cursors WITH HOLD"), Some("its advisory locks"));
+            (Some(PinCause::Listen), Some(PinCause::Cursor), Some(PinCause::AdvisoryLock));
         let lock = "SELECT pg_advisory_lock(1)";
         let cursor = "DECLARE c CURSOR WITH HOLD FOR SELECT 1";
         for (texts, held) in [

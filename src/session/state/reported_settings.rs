@@ -1,15 +1,13 @@
 //! Settings that the server reports (ParameterStatus), so that changes inside functions are known, too.
 //!
-//! Without the report, a read on another node would use the old value after a function has changed it. So reads stay
-//! on the write node after functions whose source changes settings.
+//! Without the report, a read on another node would use the old value after a function has changed it. Other settings
+//! pin the session (`code_state`).
 
 use std::borrow::Cow;
 
 use crate::pool::ServerParameters;
-use crate::route::{Catalog, Question, Volatility, WriteKind};
-use crate::session::on_demand::OnDemand;
 use crate::session::{Ctx, PendingEffect, ServerState, Session};
-use crate::sql::{Kind, Name, ParsedQuery, SetConfig, Statement};
+use crate::sql::{Kind, SetConfig, Statement};
 use crate::types::NodeId;
 use crate::wire::backend::{self, TxStatus};
 use crate::wire::encoding::ClientEncoding;
@@ -32,19 +30,10 @@ pub(in crate::session) struct ReportedSettings {
     changed: Vec<&'static str>,
     /// Settings that a function has changed in the open transaction: its end may restore them.
     hidden: Vec<&'static str>,
-    /// Functions that the session has called, and of which it is unknown whether they change settings.
-    unchecked_functions: Vec<Name>,
     /// Parameters at the last ReadyForQuery, if one has changed since.
     before_request: Option<ServerParameters>,
     /// Parameters at the begin of the open transaction, if an earlier request of it has changed one.
     at_begin: Option<ServerParameters>,
-}
-
-impl OnDemand<ReportedSettings> {
-    /// True if the session has called functions that may change settings.
-    pub(in crate::session) fn has_unchecked_functions(&self) -> bool {
-        self.used().is_some_and(|reported| !reported.unchecked_functions.is_empty())
-    }
 }
 
 impl ServerState {
@@ -154,114 +143,6 @@ impl Session {
             self.state.reported.used_mut().into_iter().for_each(|reported| reported.hidden.clear());
         }
     }
-}
-
-impl Session {
-    /// Keeps reads on the write node after a function or a DO block that may have changed settings which the server
-    /// does not report: their new values are unknown.
-    pub(in crate::session) fn note_hidden_settings(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        query: &ParsedQuery,
-        text: &[u8],
-        write: WriteKind,
-    ) {
-        if self.state.has_unknown_role || !must_follow_settings(ctx) {
-            return;
-        }
-        let has_block = query.statements.iter().any(|one| one.kind == Kind::Do);
-        let mut changes_settings = has_block && may_change_settings(text);
-        for one in &query.statements {
-            // Routing has looked up the functions of a single read, unless the session has written before.
-            let is_unchecked = write.is_write()
-                || one.kind != Kind::Select
-                || query.statements.len() > 1
-                || self.writes.in_earlier_transaction;
-            for name in &one.run_statement().functions {
-                match self.may_function_change_settings(ctx, name) {
-                    Some(may_change) => changes_settings |= may_change,
-                    None if is_unchecked && !self.state.reported.unchecked_functions.contains(name) => {
-                        self.state.reported.unchecked_functions.push(name.clone());
-                    }
-                    None => {}
-                }
-            }
-        }
-        if changes_settings {
-            self.mark_settings_unknown();
-        } else if self.state.reported.has_unchecked_functions() {
-            self.balance.forget_read_node();
-        }
-    }
-
-    /// True if the functions of a statement certainly leave the settings as they are, or if that does not matter.
-    pub(in crate::session) fn keeps_settings(&mut self, ctx: &mut Ctx<'_>, query: &ParsedQuery) -> bool {
-        let mut functions = query.statements.iter().flat_map(|one| &one.functions).peekable();
-        if functions.peek().is_none() || !must_follow_settings(ctx) {
-            return true;
-        }
-        let catalog = ctx.shared.relations.catalog(&self.identity.key.database, ctx.shared.now);
-        let may_change = |it| matches!(it, Volatility::ChangesSettings | Volatility::Unreadable);
-        functions.all(|name| catalog.function(name).is_some_and(|it| !may_change(it)))
-    }
-
-    /// Checks the functions that were unknown when the session called them, if the catalog knows them now.
-    pub(in crate::session) fn check_called_functions(&mut self, ctx: &mut Ctx<'_>) {
-        let Some(reported) = self.state.reported.used_mut() else { return };
-        for name in std::mem::take(&mut reported.unchecked_functions) {
-            match self.may_function_change_settings(ctx, &name) {
-                Some(true) => return self.mark_settings_unknown(),
-                Some(false) => {}
-                None => self.state.reported.unchecked_functions.push(name),
-            }
-        }
-    }
-
-    /// Looks up a function in the catalog as the transaction sees it; `None` if the catalog must be queried first.
-    fn may_function_change_settings(&mut self, ctx: &mut Ctx<'_>, name: &Name) -> Option<bool> {
-        let relations =
-            self.balance.catalog.of_transaction.as_deref_mut().unwrap_or(&mut ctx.shared.relations);
-        match relations.catalog(&self.identity.key.database, ctx.shared.now).function(name)? {
-            Volatility::Unreadable => None,
-            volatility => Some(volatility == Volatility::ChangesSettings),
-        }
-    }
-
-    /// Returns the next question about functions that the session has called: a read on another node needs the
-    /// answer.
-    pub(in crate::session) fn question_about_called_functions(&self) -> Option<Question> {
-        let can_ask = self.pipeline.batch_node.is_none() && self.failed_on().is_none();
-        self.state.reported.unchecked_functions.last().filter(|_| can_ask).cloned().map(Question::Function)
-    }
-
-    /// True if the session has called the function in question, and it may have changed settings.
-    pub(in crate::session) fn has_called(&self, question: &Question) -> bool {
-        matches!(question, Question::Function(name) if self.state.reported.unchecked_functions.contains(name))
-    }
-
-    /// Keeps reads on the write node, since other nodes may lack settings.
-    pub(in crate::session) fn mark_settings_unknown(&mut self) {
-        (self.state.has_unknown_setting, self.state.has_unknown_role) = (true, true);
-        self.balance.forget_read_node();
-        self.state.reported.used_mut().into_iter().for_each(|reported| reported.unchecked_functions.clear());
-    }
-}
-
-/// True if reads may run on a node that lacks the settings which a function has changed.
-fn must_follow_settings(ctx: &Ctx<'_>) -> bool {
-    let routes = &ctx.routes;
-    routes.load_balance && !routes.quirks && ctx.shared.view.nodes.len() > 1
-}
-
-/// True if a DO block may change settings: a statement in it is RESET or SET, or calls functions.
-fn may_change_settings(block: &[u8]) -> bool {
-    block.to_ascii_lowercase().split(|byte| *byte == b';').any(|statement| {
-        let words = statement.split(|byte| !byte.is_ascii_alphanumeric() && *byte != b'_');
-        let words: Vec<&[u8]> = words.collect();
-        let has = |word: &&str| words.contains(&word.as_bytes());
-        ["set_config", "perform", "execute", "call", "reset"].iter().any(has)
-            || (has(&"set") && !has(&"update"))
-    })
 }
 
 /// True if a statement sets or restores the setting. `is_hidden`: a function has changed it before, which the

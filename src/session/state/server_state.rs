@@ -7,12 +7,16 @@ use std::rc::Rc;
 
 use thin_vec::ThinVec;
 
+use super::code_state::StateCheck;
 use super::guc::{Entry, GucTracker, GucVersion};
 use super::pinned::{PinnedObjects, PinnedState};
 use super::reported_settings::ReportedSettings;
 use super::temp_tables::TempTables;
+use crate::catalog::found_state::FoundState;
 use crate::pool::ServerParameters;
+use crate::session::AttachedServer;
 use crate::session::on_demand::OnDemand;
+use crate::shm::PinCause;
 use crate::sql::Isolation;
 
 /// Settings, temporary tables and other state that the session has on its servers.
@@ -22,11 +26,13 @@ pub(in crate::session) struct ServerState {
     pub(in crate::session) is_serializable: bool,
     /// `default_transaction_isolation` is REPEATABLE READ or SERIALIZABLE.
     pub(in crate::session) is_repeatable_read: bool,
-    /// A setting has a value that only the server knows: of `set_config`, or of a statement that could not be
-    /// parsed.
-    pub(in crate::session) has_unknown_setting: bool,
-    /// The same may apply to the role, which RESET ALL keeps.
-    pub(in crate::session) has_unknown_role: bool,
+    /// Catalog queries since the last statement.
+    pub(super) lookups: u8,
+    /// The outstanding requests may contain DDL.
+    pub(super) has_pending_ddl: bool,
+    /// The row in shared memory has the cause of a pin.
+    pub(in crate::session) is_pin_shown: bool,
+    pub(in crate::session) check: OnDemand<StateCheck>,
     pub(in crate::session) gucs: GucTracker,
     pub(in crate::session) temp_tables: OnDemand<TempTables>,
     pub(in crate::session) pinned: OnDemand<PinnedState>,
@@ -75,6 +81,7 @@ impl ServerState {
 
     /// Records ROLLBACK TO: restores the state and keeps the savepoint.
     pub(in crate::session) fn roll_back_to(&mut self, name: &str) {
+        self.pinned.used_mut().into_iter().for_each(|pinned| pinned.end_resets(false));
         if let Some(at) = self.find_savepoint(name) {
             self.savepoints.truncate(at + 1);
             self.restore(at);
@@ -91,6 +98,7 @@ impl ServerState {
         }
         self.savepoints.clear();
         self.gucs.end();
+        self.pinned.used_mut().into_iter().for_each(|pinned| pinned.end_resets(committed));
         if let Some(tables) = self.temp_tables.used_mut() {
             tables.end();
         }
@@ -135,18 +143,46 @@ impl ServerState {
         self.gucs.missing(applied, is_primary, at_begin.map(|savepoint| savepoint.settings.as_slice()))
     }
 
-    /// Returns the session state that cannot be restored on another node, if there is any. Changes by the open
-    /// transaction are not counted.
-    pub(in crate::session) fn pinned_reason(&self) -> Option<&'static str> {
+    /// Returns the state that only this connection has, if there is any. Such a connection is never released or
+    /// replaced, and its loss ends the session. Objects of the open transaction are not counted.
+    #[inline]
+    pub(in crate::session) fn pin_on(&self, link: &AttachedServer) -> Option<PinCause> {
+        if self.pinned.used().is_none() && self.temp_tables.used().is_none() {
+            return None;
+        }
+        self.find_pin_on(link)
+    }
+
+    fn find_pin_on(&self, link: &AttachedServer) -> Option<PinCause> {
+        let is_committed = |cause: &PinCause| *cause != PinCause::SessionObject || self.savepoints.is_empty();
+        self.tracked_pin()
+            .filter(|_| link.was_primary)
+            .or_else(|| self.pinned.causes_on(link.node).find(is_committed))
+    }
+
+    /// Returns the state on the primary that the statements themselves show.
+    pub(super) fn tracked_pin(&self) -> Option<PinCause> {
         let at_begin = self.savepoints.first();
         let tables = at_begin.map_or(self.temp_tables.used(), |savepoint| savepoint.temp_tables.as_ref());
-        if tables.is_some_and(TempTables::is_any) {
-            Some("its temporary tables")
-        } else if self.has_unknown_setting {
-            Some("settings that only the server knows")
-        } else {
-            self.pinned_objects()
+        tables.is_some_and(TempTables::is_any).then_some(PinCause::TemporaryObject).or(self.pinned_objects())
+    }
+
+    /// Removes tracked state that the primary does not have.
+    pub(super) fn correct_tracked_state(&mut self, found: &FoundState) {
+        if !found.has_locks {
+            self.pinned.clear_locks();
         }
+        if !found.has_temporary_objects {
+            self.temp_tables = OnDemand::default();
+        } else if !self.temp_tables.is_any() {
+            self.temp_tables.mark_uncertain();
+        }
+    }
+
+    /// True if a setting, or other state that reads depend on, is known only to the server.
+    #[inline]
+    pub(in crate::session) fn has_unknown_setting(&self) -> bool {
+        self.pinned.used().is_some_and(PinnedState::has_hidden_state)
     }
 
     /// True if a commit of the open transaction would leave new settings, temporary tables or pinned objects.
@@ -158,8 +194,7 @@ impl ServerState {
                 || self.pinned.used().is_some_and(has_objects))
     }
 
-    /// Returns the kind of pinned objects or locks, as `pinned_reason`, without temporary tables and settings.
-    pub(in crate::session) fn pinned_objects(&self) -> Option<&'static str> {
+    fn pinned_objects(&self) -> Option<PinCause> {
         let pinned = self.pinned.used()?;
         let objects = self.committed_objects();
         objects.and_then(|objects| objects.kind(&pinned.shared_channels)).or(pinned.locks())
@@ -216,7 +251,7 @@ mod tests {
         for sql in ["SET a.x = 1", "DROP TABLE a", "LISTEN c", "SELECT pg_advisory_lock(1)"] {
             run(&mut state, sql);
         }
-        assert_eq!(state.pinned_reason(), Some("its temporary tables"), "DROP may be rolled back");
+        assert_eq!(state.tracked_pin(), Some(PinCause::TemporaryObject), "DROP may be rolled back");
         state.savepoint("s");
         run(&mut state, "CREATE TEMP TABLE b (x int)");
         run(&mut state, "LISTEN d");
@@ -227,7 +262,7 @@ mod tests {
         state.end(false);
         assert!(has(&state, "a") && state.gucs.all().is_empty());
         run(&mut state, "DROP TABLE a");
-        assert_eq!(state.pinned_reason(), Some("its advisory locks"));
+        assert_eq!(state.tracked_pin(), Some(PinCause::AdvisoryLock));
     }
 
     #[test]
@@ -249,14 +284,14 @@ mod tests {
             state.begin();
             run(&mut state, "LISTEN a");
             run(&mut state, "CREATE TEMP TABLE a (x int)");
-            assert_eq!(state.pinned_reason(), None, "not yet");
+            assert_eq!(state.tracked_pin(), None, "not yet");
             state.end(committed);
-            assert_eq!(state.pinned_reason(), committed.then_some("its temporary tables"));
-            assert_eq!(state.pinned_objects(), committed.then_some("its LISTEN channels"));
+            assert_eq!(state.tracked_pin(), committed.then_some(PinCause::TemporaryObject));
+            assert_eq!(state.pinned_objects(), committed.then_some(PinCause::Listen));
         }
         state.begin();
         run(&mut state, "UNLISTEN a");
-        assert_eq!(state.pinned_objects(), Some("its LISTEN channels"), "still");
+        assert_eq!(state.pinned_objects(), Some(PinCause::Listen), "still");
         state.end(true);
         assert_eq!(state.pinned_objects(), None);
     }

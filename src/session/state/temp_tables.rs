@@ -44,11 +44,6 @@ impl TempTables {
         }
     }
 
-    /// Records that there are no other relations than the listed ones.
-    pub(in crate::session) fn mark_certain(&mut self) {
-        self.is_uncertain = false;
-    }
-
     /// True if there is certainly at least one.
     pub(in crate::session) fn is_any(&self) -> bool {
         !self.names.is_empty()

@@ -9,14 +9,15 @@ use std::borrow::Cow;
 use std::time::Instant;
 
 use super::guc::{GucTracker, GucVersion};
-use super::pinned::PinnedState;
+use super::pinned::{Pin, PinnedState};
 use super::write_tracking::{LastCommit, WriteSet};
 use crate::pool::{InternalQuery, ServerConn};
 use crate::route::WriteKind;
 use crate::session::failover::aborted_transaction::Aborted;
 use crate::session::on_demand::OnDemand;
 use crate::session::{AttachedServer, Ctx, PendingEffect, ServerState, Session, WorkerTask};
-use crate::sql::{BeginOptions, Isolation, Kind, Name, ParseOutcome, SetConfig, Statement};
+use crate::shm::PinCause;
+use crate::sql::{BeginOptions, Isolation, Kind, Name, ParseOutcome, SetConfig, StateChange, Statement};
 use crate::types::NodeId;
 use crate::wire::backend::TxStatus;
 
@@ -362,9 +363,10 @@ impl Session {
                 self.state.temp_tables = OnDemand::default();
             }
             Kind::Ddl => self.invalidate_catalog(ctx, statement),
+            Kind::Do if statement.has_code_with_ddl() => self.invalidate_catalog(ctx, statement),
             Kind::Discard => self.state.temp_tables.mark_uncertain(),
             Kind::Unknown => {
-                (self.state.has_unknown_setting, self.state.has_unknown_role) = (true, true);
+                self.add_pin(Some(Pin::new(PinCause::UnknownState, node, "unparsed statement")));
                 self.state.temp_tables.mark_uncertain();
                 self.invalidate_catalog(ctx, statement);
             }
@@ -402,6 +404,9 @@ impl Session {
                 | Kind::ResetAll
                 | Kind::DiscardAll
         ) {
+            if let Some(pinned) = self.state.pinned.used_mut() {
+                pinned.note_reset(&statement.kind, effect.request_number);
+            }
             let text = self.state.complete_datestyle(&statement.kind).map(Cow::Owned);
             let text = text.or_else(|| effect.text_of(statement).map(Cow::Borrowed));
             self.note_setting(node, statement, text.as_deref());
@@ -427,7 +432,7 @@ impl Session {
             self.end_transaction(ctx, Some(node), committed, false);
             self.mark_begin(Some(node));
         }
-        (self.state.has_unknown_setting, self.state.has_unknown_role) = (true, true);
+        self.add_pin(Some(Pin::new(PinCause::UnknownState, node, "unparsed statement")));
         ctx.shared.relations.invalidate(&self.identity.key.database);
     }
 
@@ -493,7 +498,7 @@ impl Session {
                     (tx.writes.kind, tx.has_unknown_setting) = (WriteKind::AnyTable, true);
                 }
                 (SetConfig::Unknown { local: true, .. }, None) => {}
-                (SetConfig::Unknown { name, may_set_role, local: false }, _) => {
+                (SetConfig::Unknown { name, local: false, .. }, _) => {
                     let value =
                         name.as_deref().and_then(|name| Some((name, self.state.reported_value(name)?)));
                     match value {
@@ -501,19 +506,13 @@ impl Session {
                             self.change_settings(node, |settings| settings.note_config(name, &value, false));
                         }
                         None => {
-                            self.state.has_unknown_setting = true;
-                            self.state.has_unknown_role |= may_set_role;
+                            self.add_pin(
+                                StateChange::of_call(config).and_then(|change| Pin::after(&change, node, "")),
+                            );
                         }
                     }
                 }
             }
-        }
-        match statement.kind {
-            Kind::ResetAll => self.state.has_unknown_setting = self.state.has_unknown_role,
-            Kind::DiscardAll => {
-                (self.state.has_unknown_setting, self.state.has_unknown_role) = (false, false)
-            }
-            _ => {}
         }
     }
 

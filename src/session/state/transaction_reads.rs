@@ -7,10 +7,10 @@
 //! write, that snapshot must be on the write node: only there, PostgreSQL finds conflicts with later commits.
 //! A snapshot cannot move: if it is on a standby, a read of tables that needs the write node fails.
 
-use crate::route::{Catalog, OnWrite, RouteConfig, Volatility};
+use crate::route::{Catalog, LeftState, OnWrite, RouteConfig, Volatility};
 use crate::session::client::close::ErrorReply;
 use crate::session::{AttachedServer, Ctx, Session, Transaction};
-use crate::sql::{Isolation, Kind, Name, ParsedQuery, Statement};
+use crate::sql::{Access, Isolation, Kind, Name, ParsedQuery, StateChange, Statement};
 use crate::types::NodeId;
 
 /// BEGIN as DuckDB spells it. Nothing else identifies its sessions.
@@ -129,8 +129,11 @@ impl Session {
 fn may_read_tables(statement: &Statement, catalog: &dyn Catalog) -> bool {
     use Volatility::{StableUserDefined, StableWithoutTime, Volatile};
     let is_table = |name: &Name| !name.name.starts_with("pg_");
+    let changes_setting =
+        |state: &LeftState| matches!(state.change, StateChange::Setting(_) | StateChange::AnySetting);
     let is_of_user = |name: &Name| {
         matches!(catalog.function(name), Some(StableUserDefined | StableWithoutTime | Volatile))
+            && !catalog.left_state(Access::Call, name).iter().flatten().any(changes_setting)
     };
     let only_reads = is_read(&statement.kind) && !statement.modifies && !statement.row_locks;
     matches!(statement.kind, Kind::Do | Kind::Call)

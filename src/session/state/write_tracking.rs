@@ -238,9 +238,6 @@ impl Session {
             return;
         }
         self.note_plain_write(write);
-        if write == WriteKind::AnyTable {
-            self.state.temp_tables.mark_uncertain();
-        }
         let routes = &ctx.routes;
         let mut tables = Vec::new();
         if routes.must_track_tables() && write >= WriteKind::NamedTables {

@@ -131,8 +131,12 @@ impl Session {
         if ctx.shared.cache.is_some() {
             self.note_cached_statement(ctx, node, executed_query);
         }
-        self.mark_pinned(ctx, node, executed_query, write);
-        self.note_hidden_settings(ctx, executed_query, text, write);
+        self.mark_written(ctx, node, write);
+        self.note_code(ctx, node, executed_query, write);
+        if !Rc::ptr_eq(executed_query, query) {
+            // The arguments of EXECUTE.
+            self.note_code(ctx, node, query, write);
+        }
         self.note_used_cursors(ctx, node, query);
         self.count_statement(ctx, node, query);
         self.failover.replay_buffer.note_statement(query);
@@ -422,6 +426,7 @@ pub(in crate::session) fn changes_session(query: &ParsedQuery) -> bool {
                 || !statement.set_config.is_empty()
                 || !statement.signaled.is_none()
                 || PinnedState::is_changed_by(statement)
+                || statement.has_code_with_ddl()
                 || matches!(
                     statement.kind,
                     Kind::Ddl

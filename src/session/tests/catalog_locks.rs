@@ -47,13 +47,13 @@ fn catalog_query_does_not_open_the_transaction() {
     fixture.run_query("SELECT 1", STANDBY, "SELECT 1", TxStatus::Idle);
     // Answered by pgbalancer.
     fixture.run_query("BEGIN", PRIMARY, "BEGIN", TxStatus::InTransaction);
-    fixture.client_sends(&query("SELECT n FROM t"));
+    fixture.client_sends(&query("SELECT n FROM u"));
     let [sent] = &fixture.sent_to(PRIMARY)[..] else { panic!("one query") };
     assert!(sent.starts_with("Q SET LOCAL jit = off; WITH RECURSIVE found"), "{sent}");
     let mut answer = b"D\0\0\0\x0b\0\x01\0\0\0\x01|".to_vec();
     answer.extend(complete("SELECT 1", TxStatus::Idle));
     fixture.node_sends(PRIMARY, &answer);
-    assert_eq!(fixture.sent_to(STANDBY), ["+ BEGIN", "Q SELECT n FROM t"]);
+    assert_eq!(fixture.sent_to(STANDBY), ["+ BEGIN", "Q SELECT n FROM u"]);
     // The primary joins with its first statement.
     fixture.node_sends(STANDBY, crate::session::query::fast_path::BEGIN_RESPONSE);
     fixture.node_sends(STANDBY, &complete("SELECT 1", TxStatus::InTransaction));

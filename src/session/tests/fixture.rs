@@ -5,7 +5,7 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use crate::catalog::relcache::RelCache;
+use crate::catalog::relcache::{Question, RelCache};
 use crate::cluster::view::{ClusterView, NodeView};
 use crate::config;
 use crate::net::{Address, ConnId, Owner, Peer, Resolver, Transport, Waker};
@@ -14,6 +14,7 @@ use crate::route::adaptive::Model;
 use crate::session::query::fast_path::BEGIN_RESPONSE;
 use crate::session::{Ctx, LostConnection, Session, WorkerState, WorkerTask};
 use crate::shm::{PgRole, Probe, QueryHold, Segment, Sizes};
+use crate::sql::{Access, Name};
 use crate::types::NodeId;
 use crate::wire::backend::{self, TxStatus};
 use crate::wire::{frame, frontend};
@@ -163,7 +164,32 @@ impl SessionFixture {
             Box::new(|| "nonce".into()),
         );
         let session = Session::new(0, CLIENT, Peer::Local, now, None);
-        SessionFixture { wire: FakeTransport::default(), pool, shared, session, refusing_nodes: Vec::new() }
+        let mut fixture = SessionFixture {
+            wire: FakeTransport::default(),
+            pool,
+            shared,
+            session,
+            refusing_nodes: Vec::new(),
+        };
+        // The catalog is asked about all other objects.
+        fixture.cache_answer(Access::Read, "t", b"|");
+        for (function, volatility) in [
+            ("now", b"0"),
+            ("lag", b"4"),
+            ("pg_cancel_backend", b"1"),
+            ("pg_terminate_backend", b"1"),
+            ("p", b"2"),
+        ] {
+            fixture.cache_answer(Access::Call, function, volatility);
+        }
+        fixture
+    }
+
+    /// Stores an answer of the catalog.
+    pub(super) fn cache_answer(&mut self, access: Access, name: &str, answer: &[u8]) {
+        let (question, epoch) =
+            (Question::about(access, &Name::new(None, name)), self.shared.relations.epoch("d"));
+        self.shared.relations.put("d", &question, answer, epoch, self.shared.now);
     }
 
     /// Runs a step of the session and opens the requested connections.

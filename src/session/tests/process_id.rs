@@ -36,9 +36,6 @@ fn pg_cancel_backend_cancels_on_other_nodes() {
     for pid in [5, 6] {
         let sql = format!("SELECT pg_cancel_backend({pid})");
         fixture.client_sends(&query(&sql));
-        if fixture.sent_to(PRIMARY).first().is_some_and(|sent| sent.contains("SELECT CASE")) {
-            fixture.node_sends(PRIMARY, &complete("SELECT 0", TxStatus::Idle));
-        }
         fixture.node_sends(PRIMARY, &complete("SELECT 1", TxStatus::Idle));
         let tasks = fixture.take_tasks();
         assert!(matches!(&tasks[..], [WorkerTask::CancelOnOtherNodes(of)] if *of == pid), "{tasks:?}");
@@ -49,12 +46,6 @@ fn pg_cancel_backend_cancels_on_other_nodes() {
 fn bound_process_id_selects_the_node_while_types_are_compared() {
     let mut fixture = SessionFixture::new("");
     fixture.shared.segment.set_pool(0, 0, STANDBY, &PoolRow { backend_pid: 70, ..PoolRow::default() });
-    // The catalog answer is kept for the batches below.
-    fixture.client_sends(&query("SELECT pg_cancel_backend(5)"));
-    fixture.node_sends(PRIMARY, &complete("SELECT 0", TxStatus::Idle));
-    fixture.node_sends(PRIMARY, &complete("SELECT 1", TxStatus::Idle));
-    fixture.sent_to(PRIMARY);
-
     let mut answer = Vec::new();
     put_parse_complete(&mut answer);
     answer.extend_from_slice(b"t\0\0\0\x0a\0\x01\0\0\0\x17");

@@ -236,18 +236,18 @@ fn cancel_request_reaches_a_batch_without_sync() {
 fn cancel_ends_the_statement_but_not_its_catalog_query() {
     let mut fixture = SessionFixture::new("");
     fixture.client_got();
-    fixture.client_sends(&query("SELECT n FROM t"));
+    fixture.client_sends(&query("SELECT n FROM u"));
     assert_eq!(fixture.sent_to(PRIMARY).len(), 1);
     assert_eq!(fixture.cancel(), 0);
     let reply = fixture.client_bytes();
     assert!(reply.windows(5).any(|code| code == b"57014") && reply.ends_with(b"Z\0\0\0\x05I"), "{reply:?}");
     // The next statement uses the result of the catalog query, and is served.
-    fixture.client_sends(&query("SELECT n FROM t"));
+    fixture.client_sends(&query("SELECT n FROM u"));
     assert!(fixture.sent_to(STANDBY).is_empty());
     let mut answer = b"D\0\0\0\x0b\0\x01\0\0\0\x01|".to_vec();
     answer.extend(complete("SELECT 1", TxStatus::Idle));
     fixture.node_sends(PRIMARY, &answer);
-    assert_eq!(fixture.sent_to(STANDBY), ["Q SELECT n FROM t"]);
+    assert_eq!(fixture.sent_to(STANDBY), ["Q SELECT n FROM u"]);
     assert!(fixture.client_got().is_empty());
     // A running statement is canceled on its server.
     assert_eq!(fixture.cancel(), 1);
@@ -257,7 +257,7 @@ fn cancel_ends_the_statement_but_not_its_catalog_query() {
 fn extended_statement_waiting_for_the_catalog_is_canceled() {
     let mut fixture = SessionFixture::new("");
     fixture.client_got();
-    fixture.client_sends(&parse_bind_execute("", "SELECT n FROM t"));
+    fixture.client_sends(&parse_bind_execute("", "SELECT n FROM u"));
     assert_eq!(fixture.cancel(), 0);
     fixture.node_sends(PRIMARY, &complete("SELECT 0", TxStatus::Idle));
     let reply = fixture.client_bytes();
@@ -357,18 +357,18 @@ fn pipelined_writes_are_announced_when_completed() {
 #[test]
 fn transaction_pipelined_after_a_batch_reads_its_own_write() {
     let mut fixture = SessionFixture::new("");
-    fixture.client_sends(&parse_bind_execute("", "INSERT INTO a VALUES (1)"));
+    fixture.client_sends(&parse_bind_execute("", "INSERT INTO t VALUES (1)"));
     let mut batch = parse_bind_execute("", "BEGIN");
     batch.truncate(batch.len() - SYNC.len());
-    batch.extend(parse_bind_execute("", "INSERT INTO a VALUES (2)"));
+    batch.extend(parse_bind_execute("", "INSERT INTO t VALUES (2)"));
     fixture.client_sends(&batch);
     fixture.node_sends(PRIMARY, &extended_response(true, TxStatus::Idle));
     let mut answer = b"1\0\0\0\x042\0\0\0\x04C\0\0\0\x0aBEGIN\0".to_vec();
     answer.extend(extended_response(true, TxStatus::InTransaction));
     fixture.node_sends(PRIMARY, &answer);
     fixture.sent_to(PRIMARY);
-    fixture.client_sends(&query("SELECT n FROM a"));
-    assert_eq!(fixture.sent_to(PRIMARY), ["Q SELECT n FROM a"]);
+    fixture.client_sends(&query("SELECT n FROM t"));
+    assert_eq!(fixture.sent_to(PRIMARY), ["Q SELECT n FROM t"]);
 }
 
 #[test]

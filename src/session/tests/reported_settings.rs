@@ -7,6 +7,10 @@ use crate::wire::backend::{
     put_parse_complete, put_ready,
 };
 
+/// Answers of the catalog: a function `f` with the source `SET a.b = 1`, and one in another language.
+const SETS: &[u8] = b"2#f,source,660153455420612e62203d2031";
+const UNKNOWN: &[u8] = b"2#f,other,6601";
+
 /// Runs `sql` on the primary, which reports a new `search_path`.
 fn change_search_path(fixture: &mut SessionFixture, sql: &str, tag: &str, value: &str, status: TxStatus) {
     fixture.client_sends(&query(sql));
@@ -95,7 +99,7 @@ fn read_after_failed_catalog_query_misses_no_setting() {
     let read = Some("Q SELECT 1".to_owned());
     let volatile = read_after_unreadable_function([Some(b" "), Some(b"2")]);
     assert_eq!(volatile, [None, read.clone()]);
-    for changes_settings in [Some(&b"6"[..]), None] {
+    for changes_settings in [Some(SETS), None] {
         assert_eq!(read_after_unreadable_function([Some(b" "), changes_settings]), [read.clone(), None]);
     }
 }
@@ -103,7 +107,7 @@ fn read_after_failed_catalog_query_misses_no_setting() {
 #[test]
 fn read_after_failed_catalog_query_misses_no_temporary_table() {
     let read = Some("Q SELECT 1".to_owned());
-    assert_eq!(read_after_unreadable_function([None, Some(b"2")]), [read, None]);
+    assert_eq!(read_after_unreadable_function([None, Some(UNKNOWN)]), [read, None]);
 }
 
 #[test]
@@ -134,7 +138,7 @@ fn function_called_after_failed_transaction_is_checked() {
     fixture.sent_to(PRIMARY);
     fixture.node_sends(PRIMARY, &response);
     let read = Some("Q SELECT 1".to_owned());
-    assert_eq!(read_after_function(&mut fixture, [Some(b" "), Some(b"6")]), [read, None]);
+    assert_eq!(read_after_function(&mut fixture, [Some(b" "), Some(SETS)]), [read, None]);
 }
 
 #[test]

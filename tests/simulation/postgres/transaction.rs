@@ -356,6 +356,18 @@ impl ServerSession {
 
     /// Answers an internal query of the program, which returns one value; `None` if it is none.
     pub(super) fn answer_internal_query(&mut self, text: &str, storage: &Storage) -> Option<String> {
+        if text.contains("pg_lock_status()") {
+            let kinds = [
+                ("lock: ", self.locks.len()),
+                ("temporary: ", self.temp.len()),
+                ("cursor: ", self.cursors.len()),
+            ];
+            let found = kinds.iter().filter(|(_, count)| *count > 0).map(|(kind, _)| *kind);
+            return Some(format!("found {}", found.collect::<String>()));
+        }
+        if matches!(text, "RESET SESSION AUTHORIZATION" | "RESET ROLE") {
+            return Some(String::new());
+        }
         if text.contains("pg_my_temp_schema()") && text.starts_with("WITH RECURSIVE found") {
             let hex = |name: &String| name.bytes().map(|byte| format!("{byte:02x}")).collect::<String>();
             // The space tells an empty list from a failed query.

@@ -54,14 +54,20 @@ fn read_on_the_primary_is_replayed_on_a_standby() {
     assert_eq!(fixture.sent_to(STANDBY), ["Q SELECT 1"]);
 }
 
+/// Sends a call of a function. DDL of another session then invalidates what the catalog has said about it.
+fn call_function(fixture: &mut SessionFixture, form: &str) {
+    let sql = "SELECT f()";
+    fixture.cache_answer(crate::sql::Access::Call, "f", b"2");
+    fixture.client_sends(&if form == "simple" { query(sql) } else { parse_bind_execute("", sql) });
+    fixture.shared.relations.invalidate("d");
+}
+
 #[test]
 fn function_call_is_replayed_only_if_it_is_read_only() {
-    for (letter, sql) in
-        [(b'0', "SELECT f()"), (b'3', "SELECT f()"), (b'1', "SELECT f()"), (b'2', "SELECT f()")]
-    {
+    for letter in *b"0312" {
         for form in ["simple", "extended"] {
             let mut fixture = session_reading_on(PRIMARY, form);
-            fixture.client_sends(&if form == "simple" { query(sql) } else { parse_bind_execute("", sql) });
+            call_function(&mut fixture, form);
             let first = fixture.sent_to(PRIMARY);
             let other = fail_over(&mut fixture, PRIMARY);
             assert_eq!((fixture.sent_to(other).len(), fixture.client_got()), (1, vec![]), "catalog query");
@@ -79,7 +85,7 @@ fn function_call_is_replayed_only_if_it_is_read_only() {
 #[test]
 fn statement_after_a_failed_replay_is_described() {
     let mut fixture = session_reading_on(PRIMARY, "simple");
-    fixture.client_sends(&query("SELECT f()"));
+    call_function(&mut fixture, "simple");
     fixture.node_sends(PRIMARY, b"T\0\0\0\x06\0\0");
     let other = fail_over(&mut fixture, PRIMARY);
     fixture.node_sends(other, &catalog_response(b'2'));
@@ -93,8 +99,7 @@ fn statement_after_a_failed_replay_is_described() {
 fn timeout_of_possible_write_reports_unknown_result() {
     for form in ["simple", "extended"] {
         let mut fixture = session_reading_with(PRIMARY, form, "failover_wait_timeout = 5");
-        let sql = "SELECT f()";
-        fixture.client_sends(&if form == "simple" { query(sql) } else { parse_bind_execute("", sql) });
+        call_function(&mut fixture, form);
         // No server can tell whether the function only reads.
         fixture.detach_node(STANDBY, false);
         fixture.start_failover();

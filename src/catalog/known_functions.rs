@@ -1,0 +1,72 @@
+//! What functions without a readable source leave on their connection: those of PostgreSQL and of common extensions.
+//!
+//! Volatility does not tell: `isn_weak(boolean)` and the setters of hll and orafce are IMMUTABLE.
+
+use crate::sql::StateChange;
+
+/// Libraries that leave no state, apart from the functions in `by_name`. Without the version in their file names.
+const STATELESS_LIBRARIES: &str = "_int amcheck autoinc bloom btree_gin btree_gist citext cube dblink dict_int dict_xsyn \
+    earthdistance fuzzystrmatch h3 hll hstore insert_username ip4r isn lo ltree moddatetime orafce pageinspect pg_bigm \
+    pg_buffercache pg_cron pg_freespacemap pg_prewarm pg_stat_statements pg_trgm pg_uuidv7 pg_visibility pg_walinspect \
+    pgcrypto pgrowlocks pgstattuple pgxml postgis postgis_raster postgis_sfcgal postgis_topology postgres_fdw refint rum \
+    seg sslinfo tablefunc tcn timescaledb unaccent uuid vector";
+
+/// Functions with state that DISCARD ALL does not remove.
+const WITH_PROCESS_STATE: &str = "setseed pg_backup_start pg_start_backup pg_replication_origin_session_setup \
+    dblink_connect dblink_connect_u isn_weak hll_set_defaults hll_set_max_sparse hll_set_output_version http_set_curlopt \
+    set_user set_user_u set_session_auth pgv_set pgv_insert hypopg_create_index hypopg_hide_index";
+
+/// The same for orafce, where the names alone are too common.
+const ORAFCE_WITH_STATE: &str = "seed initialize set_nonbizday unset_nonbizday default_holidays use_easter unuse_easter \
+    use_great_friday unuse_great_friday include_start noinclude_start set_nls_sort setsubst enable disable serveroutput \
+    put put_line pack_message receive_message register fopen";
+
+/// Functions that run SQL from their arguments.
+const WITH_DYNAMIC_SQL: &str = "query_to_xml query_to_xml_and_xmlschema ts_stat ts_rewrite crosstab crosstab2 crosstab3 \
+    crosstab4 connectby xpath_table st_fromflatgeobuftotable";
+
+fn is_in(list: &str, name: &str) -> bool {
+    list.split(' ').any(|item| item == name)
+}
+
+/// Returns the change by a function of PostgreSQL or of a known extension; `None` if it leaves nothing.
+pub(super) fn by_name(name: &str) -> Option<StateChange> {
+    match name.strip_suffix("_shared").unwrap_or(name) {
+        "pg_advisory_lock" | "pg_try_advisory_lock" => Some(StateChange::Lock),
+        "pg_advisory_unlock" | "pg_advisory_unlock_all" => Some(StateChange::Removal),
+        "set_limit" => Some(StateChange::Setting("pg_trgm.similarity_threshold".into())),
+        _ if is_in(WITH_PROCESS_STATE, name) => Some(StateChange::Process),
+        _ => is_in(WITH_DYNAMIC_SQL, name).then_some(StateChange::Unknown),
+    }
+}
+
+/// Returns the change by a function in C. `file`: its library, as in `pg_proc.probin`.
+pub(super) fn in_library(name: &str, file: &str, is_immutable: bool) -> Option<StateChange> {
+    let file = file.rsplit('/').next().unwrap_or(file);
+    let library = file.split(['-', '.']).next().unwrap_or(file);
+    if library == "orafce" && is_in(ORAFCE_WITH_STATE, name) {
+        return Some(StateChange::Process);
+    }
+    // An immutable function can hardly leave anything that the server reports or a reset removes.
+    let is_stateless = is_immutable || is_in(STATELESS_LIBRARIES, library);
+    by_name(name).or((!is_stateless).then_some(StateChange::Unknown))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn library_decides_unless_the_function_is_listed() {
+        for (name, file, is_immutable, expected) in [
+            ("uuid_generate_v4", "$libdir/uuid-ossp", false, None),
+            ("st_generatepoints", "$libdir/postgis-3", false, None),
+            ("isn_weak", "$libdir/isn", true, Some(StateChange::Process)),
+            ("seed", "orafce", true, Some(StateChange::Process)),
+            ("seed", "own.so", true, None),
+            ("seed", "own.so", false, Some(StateChange::Unknown)),
+        ] {
+            assert_eq!(in_library(name, file, is_immutable), expected, "{name} in {file}");
+        }
+    }
+}

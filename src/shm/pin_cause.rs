@@ -1,0 +1,49 @@
+//! Reasons for which a session keeps a server connection between its transactions.
+#![forbid(unsafe_code)]
+
+use strum::{EnumIter, IntoStaticStr};
+
+use super::encoding::code;
+
+code! {
+    /// Why a session is pinned. Reports and metrics use the name in snake case.
+    #[derive(EnumIter, IntoStaticStr)]
+    #[strum(serialize_all = "snake_case")]
+    pub enum PinCause {
+        /// The session is not pinned.
+        None = 0,
+        TemporaryObject = 1,
+        AdvisoryLock = 2,
+        /// LISTEN without a listening connection.
+        Listen = 3,
+        /// A cursor WITH HOLD.
+        Cursor = 4,
+        /// A statement that cannot be prepared on another connection.
+        PreparedStatement = 5,
+        /// Code that creates one of the above; the server has not been asked yet.
+        SessionObject = 6,
+        /// A setting with a value that only the server knows.
+        Setting = 7,
+        /// Anything that DISCARD ALL removes.
+        UnknownState = 8,
+        /// State that ends only with the server process, such as a loaded library.
+        ProcessState = 9,
+        /// A write with `pool_mode = reads`.
+        Write = 10,
+        /// `PGPOOL SET`.
+        OwnParameters = 11,
+        /// The server has checked the client's password for this connection.
+        ClearPassword = 12,
+        /// `backend_clustering_mode = raw`.
+        RawMode = 13,
+    }
+}
+
+impl PinCause {
+    /// Returns the text for reports, such as `setting (app.tenant, function enter)`; `None` without a cause.
+    pub fn describe(self, detail: &str) -> Option<String> {
+        let name: &str = self.into();
+        (self != PinCause::None)
+            .then(|| if detail.is_empty() { name.to_owned() } else { format!("{name} ({detail})") })
+    }
+}
