@@ -176,6 +176,11 @@ impl Failover<'_> {
         let before: Vec<_> = stuck.iter().map(|id| received(&self.seen, *id)).collect();
         let mut tested = self.seen.select(|node| node.answer().is_some_and(Answer::is_receiver_stopped));
         tested.retain(|node| !self.stranded.contains(node));
+        let has_backlog =
+            |id: &NodeId| self.seen.node(*id).and_then(CheckedNode::answer).is_some_and(Answer::has_backlog);
+        if let Some(node) = tested.first().filter(|_| !is_gone && tested.iter().all(has_backlog)) {
+            return Err(Obstacle::StillReplaying(*node));
+        }
         let failed = self.seen.change(&tested, Change::Release).len();
         if let Some(node) = stuck.first().filter(|_| failed == tested.len()) {
             return Err(Obstacle::StillStreaming(*node));

@@ -375,6 +375,25 @@ fn primary_that_standbys_reach_is_not_replaced() {
 }
 
 #[test]
+fn standbys_with_wal_to_replay_prove_no_failure() {
+    let trial = Trial::start("", |conf| conf);
+    let cluster = &trial.site.cluster;
+    let on_standbys = |sql| (1..3).for_each(|node| drop(cluster.on_node(node, "postgres", sql)));
+    on_standbys("SELECT pg_wal_replay_pause()");
+    (0..3).for_each(|_| drop(cluster.on_primary("postgres", "CREATE TABLE late (); DROP TABLE late")));
+    let written = cluster.on_primary("postgres", "SELECT pg_current_wal_flush_lsn()");
+    let has_all = format!("SELECT pg_last_wal_receive_lsn() >= '{written}'");
+    wait::until_true("the WAL", || (1..3).all(|node| trial.ask(node, &has_all).as_deref() == Some("t")));
+    trial.site.servers[0].cut_from(&trial.site.balancer_host);
+    cluster.on_primary("postgres", "SELECT pg_terminate_backend(pid) FROM pg_stat_replication");
+    trial.assert_refusal("node 1 must replay its WAL");
+    on_standbys("SELECT pg_wal_replay_resume()");
+    trial.balancer.wait_log("still reaches the primary");
+    trial.site.heal();
+    assert_eq!(trial.wait_primary(), 0);
+}
+
+#[test]
 fn standby_that_goes_silent_in_its_promotion_is_replaced() {
     let trial = Trial::start("", |conf| conf);
     let reader = trial.block_replay();

@@ -80,6 +80,8 @@ pub struct Answer {
     pub commits_locally: bool,
     /// A process of a primary waits for a write to the disk.
     pub waits_for_disk: bool,
+    /// The startup process of a standby does something else than wait for WAL.
+    pub is_startup_busy: bool,
 }
 
 impl Answer {
@@ -101,6 +103,12 @@ impl Answer {
     /// True if a standby gets no more WAL until its fence is removed.
     pub fn is_receiver_stopped(&self) -> bool {
         self.in_recovery && self.fence().is_some() && !self.has_receiver
+    }
+
+    /// True if a standby starts no WAL receiver, since it has WAL to replay. The positions alone do not tell: the last
+    /// record may be incomplete.
+    pub fn has_backlog(&self) -> bool {
+        self.is_startup_busy && !self.has_receiver && self.received.is_none_or(|end| self.lsn < Some(end))
     }
 
     /// True if `primary_conninfo` names this node.

@@ -37,7 +37,9 @@ const SETUP: &str = "SELECT (SELECT system_identifier FROM pg_catalog.pg_control
     bool_or(backend_type = 'walreceiver'), \
     bool_or(wait_event_type = 'IO' AND wait_event ~* '^(wal|datafile).*(write|sync|extend)'), \
     pg_catalog.has_function_privilege('pg_catalog.pg_ls_waldir()', 'EXECUTE'), \
-    pg_catalog.current_setting('synchronous_commit') IN ('off', 'local') FROM pg_catalog.pg_stat_activity";
+    pg_catalog.current_setting('synchronous_commit') IN ('off', 'local'), \
+    bool_or(backend_type = 'startup' AND coalesce(wait_event, '') !~* '^recovery(wal|retrieve)') \
+    FROM pg_catalog.pg_stat_activity";
 
 const MAY_READ_FILES: &str =
     "SELECT pg_catalog.has_function_privilege('pg_catalog.pg_read_file(text)', 'EXECUTE')";
@@ -136,6 +138,7 @@ fn add_setup(answer: &mut Answer, rows: &[Row]) {
     answer.commits_locally = text(7) == Some("t");
     answer.has_receiver = text(4) == Some("t");
     answer.waits_for_disk = !answer.in_recovery && text(5) == Some("t");
+    answer.is_startup_busy = text(8) == Some("t");
 }
 
 /// Replaces the error of a refused query by `None`.

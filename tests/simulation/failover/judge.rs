@@ -139,7 +139,7 @@ impl World {
             let server = &cluster.servers[id];
             let follows =
                 server.is_standby && server.promotion_end.is_none() && server.source == Some(primary);
-            // Known gap: a standby starts no receiver while it has WAL to replay, so it cannot test the primary.
+            // A standby starts no receiver while it has WAL to replay. The test by another one is enough then.
             let has_backlog =
                 server.replayed < server.wal.len() && cluster.has_fault(FaultKind::SlowReplay, id);
             follows

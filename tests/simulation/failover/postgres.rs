@@ -365,6 +365,7 @@ impl Cluster {
         };
         Answer {
             received: end.filter(|_| server.has_receive_position),
+            is_startup_busy: server.replayed < server.wal.len(),
             has_receiver: server.receiver != Receiver::Absent,
             is_receiving: Some(upstream.is_some()),
             timeline: timeline.filter(|_| upstream.is_some()),

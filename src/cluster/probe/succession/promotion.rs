@@ -75,6 +75,8 @@ pub enum Obstacle {
     PrimaryReachable(NodeId),
     /// This standby may still be connected to the primary.
     StillStreaming(NodeId),
+    /// No standby has tried to connect to the primary: like this one, all have WAL to replay first.
+    StillReplaying(NodeId),
     /// This standby has the WAL of a later primary.
     LaterTimeline(NodeId),
     /// Synchronous replication: these nodes, and this number of other standbys, may be the only ones with a commit.
@@ -97,6 +99,9 @@ impl Display for Obstacle {
             }
             Obstacle::PrimaryReachable(node) => write!(f, "node {node} still reaches the primary"),
             Obstacle::StillStreaming(node) => write!(f, "could not stop the WAL receiver of node {node}"),
+            Obstacle::StillReplaying(node) => {
+                write!(f, "node {node} must replay its WAL before it can test the primary")
+            }
             Obstacle::LaterTimeline(node) => {
                 write!(f, "node {node} has WAL of a later primary, which does not answer")
             }
