@@ -232,6 +232,9 @@ fn timeout_never_cancels_another_statement() {
     let database = shared().database("borderline");
     let balancer = start(|conf| conf.set("query_timeout", "50ms"));
     let target = balancer.target(&database);
+    // The first catalog query may outlast the limit of its statement, and that of the next one.
+    let mut first = Client::connect(&target);
+    wait::until_true("the catalog", || first.query("SELECT pg_sleep(0.001)").error().is_none());
     let threads: Vec<_> = (0..6)
         .map(|number| {
             let target = target.clone();
