@@ -3,7 +3,7 @@
 /// First major version that has the parameter, its name and its value.
 ///
 /// `search_path` stays, because `auth_query` may depend on it.
-const SETTINGS: [(u32, &str, &str); 13] = [
+const SETTINGS: [(u32, &str, &str); 14] = [
     (0, "statement_timeout", "0"),
     (17, "transaction_timeout", "0"),
     (14, "idle_session_timeout", "0"),
@@ -11,6 +11,8 @@ const SETTINGS: [(u32, &str, &str); 13] = [
     (0, "lock_timeout", "0"),
     // A standby rejects all queries at SERIALIZABLE.
     (0, "default_transaction_isolation", "read committed"),
+    // The estimated cost of the catalog queries is so high that the server would compile them for seconds.
+    (11, "jit", "off"),
     (0, "role", "none"),
     (0, "exit_on_error", "off"),
     (0, "standard_conforming_strings", "on"),

@@ -166,6 +166,7 @@ const NEW: &[(&str, &[&str])] = &[
             "tcp_keepalives_*",
             "sessions_per_child",
             "pool_mode",
+            "function_state_list",
             "pool_concurrency",
             "read_batch_size",
             "pcp_socket_group",
