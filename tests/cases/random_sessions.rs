@@ -694,7 +694,8 @@ impl OtherClients {
             let at = self.random.below(self.clients.len());
             let (client, unanswered) = &mut self.clients[at];
             while *unanswered > 0 && client.has_unread_data() {
-                Self::read_answer(client, unanswered);
+                // A notification arrives also while the request waits for the connection of the tested session.
+                *unanswered -= usize::from(client.read().unwrap().kind == 'Z');
             }
             if *unanswered > 0 {
                 continue;
