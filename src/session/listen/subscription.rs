@@ -307,7 +307,8 @@ impl Session {
     pub(in crate::session) fn end_listening_request(&mut self, ctx: &mut Ctx<'_>) {
         self.update_subscriptions(ctx);
         self.unlisten_on_servers(ctx);
-        self.listening.is_ready_held = true;
+        // The cleaning of a connection must not listen there again.
+        (self.listening.is_ready_held, self.listening.must_list_channels) = (true, false);
         let waits = self.listening.may_notify && self.state.has_shared_channels() && self.request_sync(ctx);
         if !waits {
             self.release_ready(ctx);
