@@ -18,6 +18,9 @@ use crate::types::NodeId;
 /// First number that stands for a batch of reads where the pool expects the slot of a session.
 const FIRST_BATCH_ID: u32 = 1 << 30;
 
+/// Time after which a login no longer keeps other sessions from opening a connection.
+const HUNG_LOGIN: Duration = Duration::from_secs(1);
+
 /// Sessions per server of this host above which short reads wait for a processor.
 const SESSIONS_PER_NODE: usize = 4;
 
@@ -191,7 +194,10 @@ impl Pool {
             }
             let Some(slot) = self.take_idle(&shared_pool, queue) else {
                 let is_opening = |connection: &ServerConn| {
-                    connection.is_opening() && connection.node == node && connection.key == *shared_pool.key()
+                    connection.is_opening()
+                        && connection.node == node
+                        && connection.key == *shared_pool.key()
+                        && now < connection.usage.idle_since + HUNG_LOGIN
                 };
                 let concurrency = self.settings.concurrency;
                 let opens_enough = || {

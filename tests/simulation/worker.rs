@@ -31,7 +31,7 @@ const BATCHED_READ: &[u8] = b"SELECT n FROM ledger WHERE n = 1";
 /// A worker.
 pub(super) struct Worker {
     number: usize,
-    sessions: SessionTable,
+    pub(super) sessions: SessionTable,
     /// An `Event::ServeQueue` is planned.
     is_queue_planned: bool,
     /// Requests for connections that arrive with it.

@@ -185,10 +185,7 @@ impl Client {
             writes: sent.iter().any(|sent| !sent.ids.is_empty()),
             failed: false,
         };
-        self.may_be_pinned |= sent.iter().map(|sent| &sent.effective_statement).any(|statement| {
-            statement.pins_session()
-                || matches!(statement, Statement::WritingFunction(_) | Statement::SyntaxError)
-        });
+        self.may_be_pinned |= sent.iter().any(|sent| sent.effective_statement.pins_session());
         self.checker.outstanding.extend(plan.outstanding);
         self.copy = plan.copy;
         self.is_leaving = plan.terminates;

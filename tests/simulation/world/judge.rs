@@ -89,7 +89,11 @@ impl World {
                 let may_be_primary = server.node == 0 || !self.scenario.faults.is_empty();
                 let is_kept = may_be_primary && pinned.any(|it| it.worker == number && Some(it.id) == holder);
                 if !is_kept && self.workers.iter().any(|worker| worker.awaits(server.node)) {
-                    let key = (server.node, server.pid, server.usage.checkout_count);
+                    // With `pool_concurrency`, sessions take turns on fewer connections than are idle.
+                    let all =
+                        worker.sessions.pool.slots().map(|(_, it)| it).filter(|it| it.node == server.node);
+                    let counted = all.filter(|it| holder.is_none() || it.pid == server.pid);
+                    let key = (server.node, server.pid, counted.map(|it| it.usage.checkout_count).sum());
                     self.wasted_since.insert(key, earlier.get(&key).copied().unwrap_or(now));
                 }
             }
