@@ -118,7 +118,7 @@ impl Session {
             let own = Written::Request(self.pipeline.request_number);
             link.written =
                 if link.written == Written::None || link.written == own { own } else { Written::Several };
-            if !self.state.is_pin_shown {
+            if self.state.shown_pin == PinCause::None {
                 self.show_pin(ctx);
             }
         }
@@ -178,7 +178,7 @@ impl Session {
             // After a time limit, the servers have no transaction any more, although the client has.
             if self.transaction.is_none() || self.is_aborted() {
                 self.release_shared(ctx);
-                if self.state.is_pin_shown || !self.servers.links.is_empty() {
+                if self.state.shown_pin != PinCause::None || !self.servers.links.is_empty() {
                     self.show_pin(ctx);
                 }
             }

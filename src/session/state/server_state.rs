@@ -30,8 +30,8 @@ pub(in crate::session) struct ServerState {
     pub(super) lookups: u8,
     /// The outstanding requests may contain DDL.
     pub(super) has_pending_ddl: bool,
-    /// The row in shared memory has the cause of a pin.
-    pub(in crate::session) is_pin_shown: bool,
+    /// Cause that the row in shared memory has.
+    pub(in crate::session) shown_pin: PinCause,
     pub(in crate::session) check: OnDemand<StateCheck>,
     pub(in crate::session) gucs: GucTracker,
     pub(in crate::session) temp_tables: OnDemand<TempTables>,

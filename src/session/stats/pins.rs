@@ -31,11 +31,12 @@ impl Session {
     /// Writes the cause to the session's row in shared memory.
     #[inline(never)]
     pub(in crate::session) fn show_pin(&mut self, ctx: &Ctx<'_>) {
-        let pin = self.pin_cause(ctx);
-        if !std::mem::replace(&mut self.state.is_pin_shown, pin.is_some()) && pin.is_none() {
+        let (pin_cause, detail) = self.pin_cause(ctx).unwrap_or_default();
+        // Only state has a detail, which can change while the cause stays.
+        let has_detail = pin_cause != PinCause::None && self.state.pinned.used().is_some();
+        if std::mem::replace(&mut self.state.shown_pin, pin_cause) == pin_cause && !has_detail {
             return;
         }
-        let (pin_cause, detail) = pin.unwrap_or_default();
         let pin_detail = FixedStr::from(detail.as_str());
         let (segment, worker, slot) = (ctx.shared.segment, ctx.shared.worker, self.slot as usize);
         let row = segment.session(worker, slot);
