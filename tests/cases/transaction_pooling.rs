@@ -108,6 +108,7 @@ fn sequence_values_are_separate_for_each_session() {
             "reads" => assert_eq!(one.query_value("SELECT lastval()"), given),
             _ => {
                 assert_eq!(one.query("SELECT lastval()").error_code(), "55000");
+                one.query("SELECT pg_advisory_lock(1)").succeeded();
                 assert_eq!(one.extended("SELECT currval('t_id_seq')", &[]).error_code(), "55000");
             }
         }

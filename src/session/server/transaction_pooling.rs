@@ -143,10 +143,8 @@ impl Session {
         }
         let has_written =
             self.transaction.as_ref().is_some_and(|tx| tx.writes.kind >= WriteKind::NamedTables);
-        let is_lost = !has_written
-            && self.pipeline.batch_node.is_none()
-            && !self.servers.links.iter().any(|link| link.is_pinned(&self.state))
-            && self.reason_not_to_share(ctx).is_none();
+        // Other sessions may have used a pinned connection, too, before its pin.
+        let is_lost = !has_written && self.pipeline.batch_node.is_none() && ctx.routes.mode != Mode::Raw;
         if is_lost {
             let text = "lastval() and currval() see only the current transaction, since other sessions use the connection \
                         between transactions (pool_mode = transaction): use RETURNING, or pool_mode = reads";
