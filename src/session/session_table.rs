@@ -309,6 +309,15 @@ impl SessionTable {
                 Some(ServerConn { phase: Phase::CheckedOut, session: Some(session), .. }) => {
                     (*session, Some(slot))
                 }
+                Some(ServerConn { phase: Phase::Idle | Phase::Resetting(_), node, .. }) => {
+                    let node = *node;
+                    self.pool.on_received(wire, slot, bytes);
+                    if self.pool.peek(slot).is_none() {
+                        // The pool has closed it after the last error of its server, so `on_closed` will not follow.
+                        self.shared.segment.forget_replayed(node);
+                    }
+                    return;
+                }
                 Some(_) => return self.pool.on_received(wire, slot, bytes),
                 None => return,
             },

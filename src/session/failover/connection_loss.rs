@@ -101,6 +101,7 @@ impl Session {
         crate::log!(Log, "{}", message);
         self.report_shutdown(ctx, node, &lost);
         if lost.is_server_down() {
+            ctx.shared.segment.forget_replayed(node);
             ctx.pool.on_server_down(ctx.wire, node);
         }
         if lost.is_mid_message {
