@@ -228,9 +228,9 @@ fn old_connections_are_replaced_and_the_minimum_is_kept() {
     });
     let mut client = Client::connect(&balancer.target(&database));
     let first = client.query_value("SELECT pg_backend_pid()");
-    wait::until_true("another server process", || {
-        client.query_value("SELECT pg_backend_pid()") != first && connections(cluster, &database) >= 2
-    });
+    wait::until_true("another server process", || client.query_value("SELECT pg_backend_pid()") != first);
+    // A busy client closes an old connection at once, and the next one is opened only a second later.
+    wait::until_true("the minimum", || connections(cluster, &database) >= 2);
 }
 
 #[test]
