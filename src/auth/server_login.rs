@@ -8,6 +8,7 @@ use super::client_login::AuthMethod;
 use super::md5;
 use super::pool_passwd::Secret;
 use super::scram::{Binding, ClientExchange, ClientProof, MECHANISM, MECHANISM_PLUS, SaltedKeys, ScramError};
+use crate::config::RequireAuth;
 use crate::wire::backend::Authentication;
 use crate::wire::frontend;
 
@@ -59,6 +60,8 @@ pub enum LoginError {
     Command(String),
     #[error("backend asks for authentication method {0}, which is not supported")]
     Unsupported(i32),
+    #[error("backend asks for authentication method \"{0}\", which backend_require_auth does not allow")]
+    Forbidden(&'static str),
     #[error("backend offers none of the SASL mechanisms that are supported: {0}")]
     NoMechanism(String),
     #[error("backend sent an authentication message out of order")]
@@ -75,6 +78,7 @@ pub struct ServerLogin {
     /// Hash of the server's certificate, if the connection uses TLS.
     end_point: Option<Vec<u8>>,
     requested_auth: RequestedAuth,
+    require_auth: RequireAuth,
     state: State,
 }
 
@@ -85,6 +89,7 @@ enum State {
     Answered,
     ScramFirst(ClientExchange),
     ScramFinal(ClientProof),
+    Done,
     Over,
 }
 
@@ -98,6 +103,7 @@ impl ServerLogin {
             nonce,
             end_point: None,
             requested_auth: RequestedAuth::Trust,
+            require_auth: RequireAuth::default(),
             state: State::Start,
         }
     }
@@ -106,6 +112,17 @@ impl ServerLogin {
     pub fn with_channel_binding(mut self, end_point: Option<Vec<u8>>) -> Self {
         self.end_point = end_point;
         self
+    }
+
+    /// Limits the methods that the server may ask for.
+    pub fn with_require_auth(mut self, require_auth: RequireAuth) -> Self {
+        self.require_auth = require_auth;
+        self
+    }
+
+    /// True if the server has completed the authentication.
+    pub fn is_done(&self) -> bool {
+        matches!(self.state, State::Done)
     }
 
     /// Method that the server has requested so far.
@@ -121,10 +138,13 @@ impl ServerLogin {
         keys: &mut SaltedKeys,
     ) -> Result<Step, LoginError> {
         let state = std::mem::replace(&mut self.state, State::Over);
+        if matches!(state, State::Start) {
+            self.check_method(&message)?;
+        }
         self.state = match (state, message) {
             // AuthenticationOk during SCRAM comes from a server that has not proved that it knows the
             // password.
-            (State::Start | State::Answered, Authentication::Ok) => return Ok(Step::Done),
+            (State::Start | State::Answered, Authentication::Ok) => State::Done,
             (State::Start, Authentication::CleartextPassword) => self.password(out)?,
             (State::Start, Authentication::Md5 { salt }) => self.md5(salt, out)?,
             (State::Start, Authentication::Sasl(offered)) => self.scram(&offered, out)?,
@@ -140,7 +160,19 @@ impl ServerLogin {
             (_, Authentication::Unsupported(code)) => return Err(LoginError::Unsupported(code)),
             _ => return Err(LoginError::OutOfOrder),
         };
-        Ok(Step::Continue)
+        Ok(if self.is_done() { Step::Done } else { Step::Continue })
+    }
+
+    /// Checks the first message of the server against `backend_require_auth`.
+    fn check_method(&self, first: &Authentication<'_>) -> Result<(), LoginError> {
+        let method = match first {
+            Authentication::Ok => "none",
+            Authentication::CleartextPassword => "password",
+            Authentication::Md5 { .. } => "md5",
+            Authentication::Sasl(_) => "scram-sha-256",
+            _ => return Ok(()),
+        };
+        if self.require_auth.allows(method) { Ok(()) } else { Err(LoginError::Forbidden(method)) }
     }
 
     fn password(&mut self, out: &mut Vec<u8>) -> Result<State, LoginError> {

@@ -19,6 +19,7 @@ mod pattern;
 mod pattern_list;
 mod reload;
 pub mod render;
+mod require_auth;
 mod session_overrides;
 mod show;
 pub mod table;
@@ -50,6 +51,7 @@ pub use mqtt::Broker;
 pub use password_command::PasswordCommand;
 pub use pattern_list::{PatternError, PatternList};
 pub use reload::{PendingChange, Reloaded, pending_changes, reload};
+pub use require_auth::RequireAuth;
 pub use session_overrides::{SessionOverrides, SetError};
 pub use show::{
     ParamDescription, PlainSetting, Show, ShowRow, describe_all, describe_one, setting_value, show, status,
@@ -158,6 +160,8 @@ pub struct Backend {
     pub tls: Option<ServerTlsConfig>,
     /// Prints the passwords of some users; `None` if there is no command.
     pub password_command: Option<PasswordCommand>,
+    /// Authentication methods that the server may ask for.
+    pub require_auth: RequireAuth,
 }
 
 impl Config {
@@ -195,6 +199,7 @@ impl Config {
             always_primary: has("ALWAYS_PRIMARY"),
             tls: self.server_tls(id),
             password_command: self.password_command(id),
+            require_auth: self.require_auth(),
         })
     }
 

@@ -13,6 +13,7 @@ use super::enums::*;
 use super::field::{ConfigField, PerNode};
 use super::lists;
 use super::param::*;
+use super::require_auth;
 use super::timeouts;
 
 macro_rules! parameters {
@@ -102,7 +103,11 @@ parameters! {
             "ALLOW_TO_FAILOVER or DISALLOW_TO_FAILOVER, and ALWAYS_PRIMARY, separated by |.";
         backend_sslmode: PerNode<BackendSslmode> =
             words("auto", BackendSslmode::WORDS).each().example("'verify-full'"), Reload,
-            "libpq's sslmode for the backend; auto: prefer if ssl is on, else disable (pgbalancer only).";
+            "libpq's sslmode for the backend; auto: prefer, with ssl_* only if ssl is on (pgbalancer only).";
+        backend_sslrootcert: String = text(""), Reload,
+            "CA certificates for verify-ca and verify-full; '' uses ssl_ca_cert (pgbalancer only).";
+        backend_require_auth: String = checked("", require_auth::check), Reload,
+            "Methods that servers may ask for, as require_auth of libpq; '' allows all (pgbalancer only).";
         backend_clustering_mode: ClusteringMode =
             words("streaming_replication", ClusteringMode::WORDS), Init,
             "Replication method; native_replication and snapshot_isolation are done by pgbalancer.";

@@ -26,6 +26,7 @@ impl Config {
             key: file(&self.ssl_key),
             ca_cert: file(&self.ssl_ca_cert),
             ca_cert_dir: file(&self.ssl_ca_cert_dir),
+            server_ca_cert: PathBuf::new(),
             crl: file(&self.ssl_crl_file),
             dh_params: file(&self.ssl_dh_params_file),
             ciphers: self.ssl_ciphers.clone(),
@@ -37,18 +38,29 @@ impl Config {
         }
     }
 
-    /// Returns the TLS settings for a node. As in pgpool-II `ssl` decides, unless `backend_sslmode` is set.
+    /// Returns the TLS settings for a node; `None` if TLS is disabled.
     pub fn server_tls(&self, node: NodeId) -> Option<ServerTlsConfig> {
-        let mode = match self.backend_sslmode.get(node) {
+        self.tls_with_mode(*self.backend_sslmode.get(node))
+    }
+
+    /// Returns the TLS settings for a server with this `backend_sslmode`.
+    pub fn tls_with_mode(&self, mode: BackendSslmode) -> Option<ServerTlsConfig> {
+        let mode = match mode {
             BackendSslmode::Auto if self.ssl => SslMode::Prefer,
-            BackendSslmode::Auto | BackendSslmode::Disable => SslMode::Disable,
+            // With `ssl = off`, a file of pgpool-II may name certificates that do not exist.
+            BackendSslmode::Auto => return Some(ServerTlsConfig::unverified(SslMode::Prefer)),
+            BackendSslmode::Disable => return None,
             BackendSslmode::Allow => SslMode::Allow,
             BackendSslmode::Prefer => SslMode::Prefer,
             BackendSslmode::Require => SslMode::Require,
             BackendSslmode::VerifyCa => SslMode::VerifyCa,
             BackendSslmode::VerifyFull => SslMode::VerifyFull,
         };
-        (mode != SslMode::Disable).then(|| ServerTlsConfig { mode, settings: self.tls() })
+        let mut settings = self.tls();
+        if mode >= SslMode::VerifyCa && !self.backend_sslrootcert.is_empty() {
+            settings.server_ca_cert = self.path(&self.backend_sslrootcert);
+        }
+        Some(ServerTlsConfig { mode, settings })
     }
 
     /// True if `ssl` is on without a certificate: only server connections can use TLS.
@@ -91,14 +103,14 @@ impl Config {
     /// A file or value cannot be used.
     pub fn connectors(&self) -> Result<Vec<(NodeId, Connector)>, TlsError> {
         let wanted = self.backends().into_iter().filter_map(|backend| Some((backend.id, backend.tls?)));
-        let mut made: Vec<(NodeId, Connector)> = Vec::new();
+        let mut made: Vec<(NodeId, Connector, Settings)> = Vec::new();
         for (node, wanted) in wanted {
-            let connector = match made.first() {
-                Some((_, first)) => first.with_same_files(&wanted)?,
+            let connector = match made.iter().find(|(.., settings)| *settings == wanted.settings) {
+                Some((_, same, _)) => same.with_same_files(&wanted)?,
                 None => Connector::new(&wanted)?,
             };
-            made.push((node, connector));
+            made.push((node, connector, wanted.settings));
         }
-        Ok(made)
+        Ok(made.into_iter().map(|(node, connector, _)| (node, connector)).collect())
     }
 }

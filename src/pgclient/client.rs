@@ -14,7 +14,7 @@ use crate::auth::pool_passwd::Secret;
 use crate::auth::scram::{self, SaltedKeys};
 use crate::auth::server_login::{LoginError, ServerLogin, Step};
 use crate::auth::server_password::{self, PasswordRequest};
-use crate::config::PasswordCommand;
+use crate::config::{PasswordCommand, RequireAuth};
 use crate::sys::shortage;
 use crate::tls::{INVALID_AUTHORIZATION, ServerTlsConfig, SslMode, Validity};
 use crate::wire::backend;
@@ -37,6 +37,8 @@ pub struct Target {
     pub tls: Option<ServerTlsConfig>,
     /// Prints the passwords of some users, which are then used instead of others.
     pub password_command: Option<PasswordCommand>,
+    /// Authentication methods that the server may ask for.
+    pub require_auth: RequireAuth,
 }
 
 /// Why a connection or query failed.
@@ -176,7 +178,14 @@ impl Client {
             let logged_in = client.log_in(target, secret, deadline);
             Ok((client, logged_in))
         };
-        let (client, logged_in) = attempt(false)?;
+        let (client, logged_in) = match attempt(false) {
+            Err(ClientError::Tls { .. })
+                if target.tls.as_ref().is_some_and(ServerTlsConfig::is_handshake_optional) =>
+            {
+                attempt(true)?
+            }
+            first => first?,
+        };
         let mode = target.tls.as_ref().map_or(SslMode::Disable, |wanted| wanted.mode);
         let (client, logged_in) = match logged_in {
             Err(ClientError::Server { code, .. })
@@ -221,8 +230,9 @@ impl Client {
         ];
         frontend::put_startup(&mut out, PROTOCOL_3_0, &options);
         self.send(&out, deadline)?;
-        let mut login =
-            ServerLogin::new(&target.user, secret, nonce()?).with_channel_binding(self.stream.end_point());
+        let mut login = ServerLogin::new(&target.user, secret, nonce()?)
+            .with_channel_binding(self.stream.end_point())
+            .with_require_auth(target.require_auth);
         let mut keys = SaltedKeys::default();
         let mut logged_in = false;
         loop {
@@ -428,6 +438,7 @@ mod tests {
             application_name: "test",
             tls: None,
             password_command: None,
+            require_auth: Default::default(),
         }
     }
 

@@ -49,8 +49,14 @@ impl Stream {
         self.write_all(&request)?;
         // Reads exactly one byte: all that follows belongs to the handshake.
         let mut answer = [0];
-        if self.read(&mut answer)? == 0 {
-            return Err(ClientError::Closed);
+        match (self.read_exact(&mut answer), answer) {
+            (Ok(()), [b'S' | b'N']) => {}
+            // Not a problem of TLS: the peer is no working PostgreSQL server.
+            (Ok(()), [other]) => return Err(ClientError::Unexpected(other)),
+            (Err(error), _) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                return Err(ClientError::Closed);
+            }
+            (Err(error), _) => return Err(error.into()),
         }
         let begins = wanted.mode.parse_ssl_answer(&answer).map_err(|reason| failed(reason.to_owned()))?;
         match self {
@@ -58,10 +64,13 @@ impl Stream {
                 let connector = Connector::new(wanted).map_err(|e| failed(e.to_string()))?;
                 let ssl = connector.start(host).map_err(|e| failed(tls::reasons(&e)))?;
                 let mut stream = SslStream::new(ssl, stream).map_err(|e| failed(tls::reasons(&e)))?;
-                stream.do_handshake().map_err(|e| match e.into_io_error() {
-                    Ok(error) => ClientError::from(error),
-                    Err(error) => failed(error.to_string()),
-                })?;
+                while let Err(error) = stream.do_handshake() {
+                    match error.into_io_error() {
+                        Ok(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                        Ok(error) => return Err(error.into()),
+                        Err(error) => return Err(failed(error.to_string())),
+                    }
+                }
                 Ok(Stream::Tls(Box::new(stream)))
             }
             plain => Ok(plain),

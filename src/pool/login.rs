@@ -5,6 +5,7 @@ use super::{Failure, ServerParameters};
 use crate::auth::pool_passwd::Secret;
 use crate::auth::scram::SaltedKeys;
 use crate::auth::server_login::{self, LoginError, RequestedAuth};
+use crate::config::RequireAuth;
 use crate::sql::Isolation;
 use crate::wire::{backend, frame::Header, frontend};
 
@@ -71,6 +72,12 @@ impl Login {
         self
     }
 
+    /// Limits the methods that the server may ask for.
+    pub fn with_require_auth(mut self, require_auth: RequireAuth) -> Login {
+        self.auth = self.auth.with_require_auth(require_auth);
+        self
+    }
+
     /// Also queries the roles of the user, if they are needed.
     pub fn with_roles(mut self, are_needed: bool) -> Login {
         self.roles = are_needed.then(Vec::new);
@@ -119,6 +126,7 @@ impl Login {
                 self.pid = pid;
                 self.cancel_key = key.to_vec();
             }
+            b'Z' if !self.auth.is_done() => return Err(broken(&LoginError::OutOfOrder)),
             b'Z' if self.outstanding_queries == 1 => return Ok(Progress::Ready),
             b'Z' if self.is_authenticated => self.outstanding_queries -= 1,
             b'Z' => {
@@ -152,4 +160,12 @@ impl Login {
         }
         Ok(Progress::More)
     }
+}
+
+#[test]
+fn server_must_complete_the_authentication() {
+    let (mut out, ready) = (Vec::new(), b"Z\0\0\0\x05I");
+    let mut login = Login::start("ann", "shop", None, &[], None, String::new(), &mut out);
+    let header = crate::wire::frame::header(ready).unwrap().unwrap();
+    assert!(login.on_message(header, ready, &mut out, &mut SaltedKeys::new()).is_err());
 }

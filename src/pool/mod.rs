@@ -48,7 +48,7 @@ use shared::SharedPools;
 use crate::auth::pool_passwd::{PoolPasswd, Secret};
 use crate::auth::scram::SaltedKeys;
 use crate::auth::server_login::RequestedAuth;
-use crate::config::{Config, PasswordCommand};
+use crate::config::{Config, PasswordCommand, RequireAuth};
 use crate::net::{Resolver, Transport};
 use crate::shm::Segment;
 use crate::sys::host;
@@ -108,6 +108,8 @@ pub struct NodeAddress {
     pub connect_timeout: Duration,
     /// Prints the passwords of some users.
     pub password_command: Option<PasswordCommand>,
+    /// Authentication methods that the server may ask for.
+    pub require_auth: RequireAuth,
 }
 
 /// Why a connection could not be checked out.
@@ -300,6 +302,7 @@ impl Settings {
             port: backend.port,
             connect_timeout: config.connect_timeout.get(backend.id).unwrap_or(NO_CONNECT_TIMEOUT),
             password_command: backend.password_command,
+            require_auth: backend.require_auth,
         });
         Settings {
             node_addresses: sites.collect(),
@@ -471,7 +474,7 @@ impl Pool {
     ) -> Option<(u32, NodeId)> {
         let backend = self.get(slot)?;
         if matches!(backend.phase, Phase::TlsHandshake) {
-            self.fail_connection(wire, slot, Failure::permanent(reason.to_string()));
+            self.on_handshake_failed(wire, slot, reason);
             return None;
         }
         if matches!(backend.phase, Phase::Connecting(_) | Phase::RequestingTls | Phase::Login(_)) {

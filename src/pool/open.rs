@@ -204,6 +204,10 @@ impl Pool {
             return self.fail_connection(wire, slot, failure);
         }
         let nonce = (self.make_nonce)();
+        let node = self.peek(slot).and_then(|backend| self.node_address(backend.node));
+        let Some(require_auth) = node.map(|node| node.require_auth) else {
+            return self.fail_connection(wire, slot, Failure::stale("the node was removed".to_owned()));
+        };
         let Some(backend) = self.connections.get_mut(slot as usize).and_then(Option::as_mut) else { return };
         let mut out = Vec::new();
         let secret = backend.login.scram_keys.clone();
@@ -220,7 +224,10 @@ impl Pool {
             &mut out,
         );
         let end_point = backend.login.tls_info.as_ref().and_then(|secured| secured.end_point.clone());
-        let login = login.with_channel_binding(end_point).with_roles(self.roles.are_needed);
+        let login = login
+            .with_channel_binding(end_point)
+            .with_require_auth(require_auth)
+            .with_roles(self.roles.are_needed);
         backend.phase = Phase::Login(Box::new(login));
         wire.send(backend.conn, &out);
     }

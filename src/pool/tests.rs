@@ -65,7 +65,15 @@ fn key(user: &str) -> Rc<Key> {
 
 fn address(node: NodeId, host: &str, processors: Option<usize>) -> NodeAddress {
     let connect_timeout = Duration::from_secs(5);
-    NodeAddress { node, host: host.into(), port: 5001, processors, connect_timeout, password_command: None }
+    NodeAddress {
+        node,
+        host: host.into(),
+        port: 5001,
+        processors,
+        connect_timeout,
+        password_command: None,
+        require_auth: Default::default(),
+    }
 }
 
 impl PoolFixture {

@@ -78,13 +78,27 @@ impl Pool {
         let is_tls_mismatch = code.is_some_and(|body| {
             backend::error(body).is_ok_and(|fields| fields.code == INVALID_AUTHORIZATION.as_bytes())
         });
-        let Some(found) = self.peek(slot).filter(|found| is_tls_mismatch && !found.login.is_tls_retry) else {
-            return false;
-        };
+        let is_secured = self.peek(slot).is_some_and(|found| found.login.tls_info.is_some());
+        is_tls_mismatch && self.reconnect_once(wire, slot, |connector| connector.mode.can_retry(is_secured))
+    }
+
+    /// Reconnects without TLS if the mode allows that, or else fails the connection.
+    pub(super) fn on_handshake_failed(&mut self, wire: &mut dyn Transport, slot: u32, reason: &str) {
+        if !self.reconnect_once(wire, slot, |connector| connector.is_handshake_optional) {
+            self.fail_connection(wire, slot, Failure::permanent(reason.to_owned()));
+        }
+    }
+
+    /// Starts the second attempt of the modes `allow` and `prefer`. Returns false if there is none.
+    fn reconnect_once(
+        &mut self,
+        wire: &mut dyn Transport,
+        slot: u32,
+        is_allowed: impl Fn(&Connector) -> bool,
+    ) -> bool {
+        let Some(found) = self.peek(slot).filter(|found| !found.login.is_tls_retry) else { return false };
         let (conn, address) = (found.conn, found.login.address.clone());
-        let is_secured = found.login.tls_info.is_some();
-        let connector = self.connectors.get(&found.node);
-        let can_retry = connector.is_some_and(|connector| connector.mode.can_retry(is_secured));
+        let can_retry = self.connectors.get(&found.node).is_some_and(|connector| is_allowed(connector));
         let Some(address @ Address::Tcp(_)) = address.filter(|_| can_retry) else { return false };
         let Ok(new_conn) = wire.connect(&address, Owner::Backend(slot)) else { return false };
         wire.close(conn);

@@ -32,6 +32,7 @@ pub(super) fn target(backend: &Backend, user: String, database: &str) -> Target 
         application_name: "pgbalancer",
         tls: backend.tls.clone(),
         password_command: backend.password_command.clone(),
+        require_auth: backend.require_auth,
     }
 }
 

@@ -93,6 +93,7 @@ fn target(plan: &Plan, node: &Backend, database: &str) -> Target {
         application_name: "pgbalancer",
         tls: node.tls.clone(),
         password_command: node.password_command.clone(),
+        require_auth: node.require_auth,
     }
 }
 

@@ -134,6 +134,7 @@ impl ServerControl {
             application_name: "pgbalancer failover",
             tls: backend.tls.clone(),
             password_command: backend.password_command.clone(),
+            require_auth: backend.require_auth,
         };
         Client::connect(&target, self.secret.as_ref(), limits)
     }

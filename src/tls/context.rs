@@ -125,7 +125,13 @@ pub(super) fn client(settings: &Settings) -> Result<SslContext, TlsError> {
     if !settings.cert.as_os_str().is_empty() && !settings.key.as_os_str().is_empty() {
         own_certificate(&mut builder, settings)?;
     }
-    let checks = load_authorities(&mut builder, settings)?;
+    let file = &settings.server_ca_cert;
+    let checks = if file.as_os_str().is_empty() {
+        load_authorities(&mut builder, settings)?
+    } else {
+        map_file_error("backend_sslrootcert", file, builder.set_ca_file(file))?;
+        true
+    };
     builder.set_verify(if checks { SslVerifyMode::PEER } else { SslVerifyMode::NONE });
     map_value_error("ssl", "on", builder.set_alpn_protos(ALPN_LIST))?;
     Ok(builder.build())

@@ -27,6 +27,8 @@ pub struct Settings {
     pub key: PathBuf,
     pub ca_cert: PathBuf,
     pub ca_cert_dir: PathBuf,
+    /// `backend_sslrootcert`: replaces the other authorities and their CRL towards a server.
+    pub server_ca_cert: PathBuf,
     pub crl: PathBuf,
     pub dh_params: PathBuf,
     pub ciphers: String,
@@ -146,12 +148,25 @@ pub struct ServerTlsConfig {
 }
 
 impl ServerTlsConfig {
+    /// Encrypts without any files: the certificate of the server is not checked.
+    pub fn unverified(mode: SslMode) -> ServerTlsConfig {
+        let (min_version, max_version) = ("TLSv1.2".to_owned(), "newest".to_owned());
+        ServerTlsConfig { mode, settings: Settings { min_version, max_version, ..Settings::default() } }
+    }
+
+    /// True if an attempt without TLS follows a failed handshake. A rejected certificate stays an error.
+    pub fn is_handshake_optional(&self) -> bool {
+        self.mode == SslMode::Prefer && !self.has_authorities()
+    }
+
+    fn has_authorities(&self) -> bool {
+        let Settings { ca_cert, ca_cert_dir, server_ca_cert, .. } = &self.settings;
+        [ca_cert, ca_cert_dir, server_ca_cert].iter().any(|path| !path.as_os_str().is_empty())
+    }
+
     fn check(&self) -> Result<(), TlsError> {
-        let settings = &self.settings;
-        let knows_nobody =
-            settings.ca_cert.as_os_str().is_empty() && settings.ca_cert_dir.as_os_str().is_empty();
-        if self.mode >= SslMode::VerifyCa && knows_nobody {
-            let text = "this parameter or ssl_ca_cert_dir must be set to verify the certificates of servers";
+        if self.mode >= SslMode::VerifyCa && !self.has_authorities() {
+            let text = "this parameter, backend_sslrootcert or ssl_ca_cert_dir must be set to verify the certificates of servers";
             return Err(TlsError::new("ssl_ca_cert", text));
         }
         Ok(())
@@ -163,6 +178,8 @@ impl ServerTlsConfig {
 pub struct Connector {
     context: SslContext,
     pub mode: SslMode,
+    /// See [`ServerTlsConfig::is_handshake_optional`].
+    pub is_handshake_optional: bool,
 }
 
 impl Connector {
@@ -175,7 +192,11 @@ impl Connector {
     /// A parameter or its file cannot be used.
     pub fn new(wanted: &ServerTlsConfig) -> Result<Connector, TlsError> {
         wanted.check()?;
-        Ok(Connector { context: context::client(&wanted.settings)?, mode: wanted.mode })
+        Ok(Connector {
+            context: context::client(&wanted.settings)?,
+            mode: wanted.mode,
+            is_handshake_optional: wanted.is_handshake_optional(),
+        })
     }
 
     /// Creates a connector for another server with the same files, without reading them again.
@@ -184,7 +205,11 @@ impl Connector {
     /// The mode needs a certificate authority, and none is set.
     pub fn with_same_files(&self, wanted: &ServerTlsConfig) -> Result<Connector, TlsError> {
         wanted.check()?;
-        Ok(Connector { context: self.context.clone(), mode: wanted.mode })
+        Ok(Connector {
+            context: self.context.clone(),
+            mode: wanted.mode,
+            is_handshake_optional: wanted.is_handshake_optional(),
+        })
     }
 
     /// Creates the client side of a new connection to `host`.

@@ -388,21 +388,7 @@ struct TlsCluster {
 impl TlsCluster {
     fn new() -> TlsCluster {
         let (cluster, authority) = (Cluster::private(), Authority::new());
-        let pair = authority.sign("node", "localhost", "DNS:localhost");
-        for node in std::iter::once(cluster.primary()).chain(cluster.standbys()) {
-            let mut client = Client::connect(&cluster.target(node.id, "postgres"));
-            for sql in [
-                format!("ALTER SYSTEM SET ssl_cert_file = {}", quoted(&pair.cert)),
-                format!("ALTER SYSTEM SET ssl_key_file = {}", quoted(&pair.key)),
-                "ALTER SYSTEM SET ssl = on".to_owned(),
-                "SELECT pg_reload_conf()".to_owned(),
-            ] {
-                client.query(&sql).succeeded();
-            }
-            wait::until_true("the server to have TLS", || {
-                client.query("SHOW ssl").value().as_deref() == Some("on")
-            });
-        }
+        authority.secure(&cluster);
         TlsCluster { cluster, authority }
     }
 
@@ -452,6 +438,33 @@ fn server_without_tls_is_an_error_with_mode_require() {
     let balancer = door_of(all(conf(), "require"));
     let ran = tools::run(tools::psql(&balancer.target("postgres")).args(["-c", "SELECT 1"]));
     assert!(!ran.ok && ran.err.contains("does not support TLS"), "{}", ran.err);
+}
+
+#[test]
+fn backend_require_auth_limits_sessions_and_checks() {
+    let conf = Conf::of(shared())
+        .set("enable_pool_hba", "on")
+        .set("pool_passwd", "'pool_passwd'")
+        .set("backend_require_auth", "'none,scram-sha-256'")
+        .set("health_check_period", "1")
+        .set("health_check_user", "'password_user'");
+    let passwords =
+        ["scram", "md5", "password"].map(|kind| format!("{kind}_user:TEXT{kind}_user_secret\n")).concat();
+    let files = [("pool_hba.conf", "host all all all trust\n"), ("pool_passwd", &passwords)];
+    let mut balancer = Balancer::start_with(conf, &files);
+    let refusal = |method| format!("\"{method}\", which backend_require_auth does not allow");
+    balancer.wait_log(&refusal("password"));
+    let target = balancer.target("postgres");
+    let run = |user: &str| tools::run(tools::psql(&target.with_user(user)).args(["-c", "SELECT 1"]));
+    run("scram_user").succeeded();
+    for method in ["password", "md5"] {
+        let ran = run(&format!("{method}_user"));
+        assert!(ran.err.contains(&refusal(method)), "{}", ran.err);
+    }
+    balancer.rewrite(|conf| conf.set("backend_require_auth", "'!none'").set("sr_check_user", "'scram_user'"));
+    balancer.reload();
+    wait::until_true("the new rule", || run("md5_user").ok);
+    assert!(run("alice").err.contains(&refusal("none")));
 }
 
 #[test]
@@ -559,7 +572,12 @@ mod hosts {
         let on = Ok("true TLSv1.3".to_owned());
         let off = Ok("false -".to_owned());
         let conf = || secured.conf();
-        assert_eq!(secured.session_tls_state(conf()), off);
+        // With `ssl = off` the default mode reads no files.
+        assert_eq!(secured.session_tls_state(conf().set("ssl_ca_cert", "'missing.crt'")), on);
+        // The servers need TLS 1.2, so the handshake fails.
+        let old =
+            conf().set("ssl_min_protocol_version", "'TLSv1.1'").set("ssl_max_protocol_version", "'TLSv1.1'");
+        assert_eq!(secured.session_tls_state(secured.each(old, "prefer")), off);
         for mode in ["prefer", "require"] {
             assert_eq!(secured.session_tls_state(secured.each(conf(), mode)), on, "{mode}");
         }
@@ -578,6 +596,10 @@ mod hosts {
         let stranger = quoted(&strangers.cert());
         let seen = secured.session_tls_state(secured.each(conf().set("ssl_ca_cert", &stranger), "verify-ca"));
         assert!(seen.as_ref().is_err_and(|text| text.contains("certificate verify failed")), "{seen:?}");
+        for (servers, clients, works) in [(&ca, &stranger, true), (&stranger, &ca, false)] {
+            let conf = conf().set("backend_sslrootcert", servers).set("ssl_ca_cert", clients);
+            assert_eq!(secured.session_tls_state(secured.each(conf, "verify-ca")).is_ok(), works);
+        }
         let by_number = (0..3).fold(conf().set("ssl_ca_cert", &ca), |conf, node| {
             conf.set(&format!("backend_hostname{node}"), "'127.0.0.1'")
         });

@@ -173,7 +173,8 @@ const NEW: &[(&str, &[&str])] = &[
             "pcp_socket_permissions",
             "pcp_node_info_format",
             "io_method",
-            "backend_sslmode*",
+            "backend_ssl*",
+            "backend_require_auth",
             "backend_discovery*",
             "ssl_min_protocol_version",
             "ssl_max_protocol_version",
@@ -348,7 +349,9 @@ fn parameters_shown_equal_those_of_pgpool() {
         let nodes: Vec<String> = nodes.map(names).collect();
         assert!(nodes.len() >= 50, "{nodes:?}");
         let known = |row: &&(String, String)| {
-            !["backend_sslmode", "backend_discovery"].iter().any(|new| row.0.starts_with(new))
+            !["backend_ssl", "backend_require_auth", "backend_discovery"]
+                .iter()
+                .any(|new| row.0.starts_with(new))
         };
         assert_eq!(our.iter().filter(known).take(nodes.len()).map(names).collect::<Vec<_>>(), nodes);
         for group in [

@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::{process, tools};
+use super::{Client, Cluster, process, tools, wait};
 
 /// A certificate authority in its own directory, with the certificates that it has signed.
 pub(crate) struct Authority {
@@ -44,6 +44,25 @@ impl Authority {
     /// Creates a certificate with this common name for these hosts (`DNS:localhost,IP:127.0.0.1`).
     pub(crate) fn sign(&self, file: &str, common_name: &str, hosts: &str) -> CertifiedKey {
         self.sign_for(file, common_name, hosts, 2)
+    }
+
+    /// Switches TLS on in all servers, with a certificate for `localhost`.
+    pub(crate) fn secure(&self, cluster: &Cluster) {
+        let pair = self.sign("node", "localhost", "DNS:localhost");
+        for node in &cluster.nodes {
+            let mut client = Client::connect(&cluster.target(node.id, "postgres"));
+            for sql in [
+                format!("ALTER SYSTEM SET ssl_cert_file = '{}'", pair.cert.display()),
+                format!("ALTER SYSTEM SET ssl_key_file = '{}'", pair.key.display()),
+                "ALTER SYSTEM SET ssl = on".to_owned(),
+                "SELECT pg_reload_conf()".to_owned(),
+            ] {
+                client.query(&sql).succeeded();
+            }
+            wait::until_true("the server to have TLS", || {
+                client.query("SHOW ssl").value().as_deref() == Some("on")
+            });
+        }
     }
 
     /// Creates a certificate that has already expired.

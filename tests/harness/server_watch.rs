@@ -108,6 +108,7 @@ fn ask(server: &ConnectTarget, kept: &mut Option<Client>, sql: &str) -> Option<S
         application_name: "watch",
         tls: None,
         password_command: None,
+        require_auth: Default::default(),
     };
     let mut client =
         kept.take().or_else(|| Client::connect(&target, None, Limits::from(ANSWER_LIMIT)).ok())?;

@@ -8,6 +8,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use crate::harness::balancer::Program;
+use crate::harness::certs::Authority;
 use crate::harness::tools::{self, CommandOutput};
 use crate::harness::{Cluster, ConnectTarget, ports, process, shared, wait};
 
@@ -62,7 +63,7 @@ fn address(cluster: &Cluster, node: usize) -> String {
 
 fn grant(cluster: &Cluster) {
     let sql = "GRANT pg_monitor TO scram_user; GRANT SELECT (rolname, rolpassword) ON pg_authid TO scram_user; \
-               GRANT CREATE ON SCHEMA public TO scram_user";
+               GRANT CREATE ON SCHEMA public TO md5_user";
     cluster.prepare("postgres", sql);
 }
 
@@ -114,12 +115,16 @@ fn init_writes_a_configuration_that_works() {
         database: "postgres".to_owned(),
     };
     let psql = |sql: &str| {
-        let ran = tools::run(tools::psql(&target).args(["-c", sql]).env("PGPASSWORD", PASSWORD));
+        let ran = tools::run(
+            tools::psql(&target.with_user("md5_user")).args(["-c", sql]).env("PGPASSWORD", "md5_user_secret"),
+        );
         ran.ok.then_some(ran.out)
     };
     wait::until("the first write", wait::LIMIT, || psql("CREATE TABLE t AS SELECT 1 AS n"));
     assert_eq!(psql("INSERT INTO t VALUES (2)").as_deref(), Some("INSERT 0 1\n"));
     assert_eq!(psql("SELECT count(*) FROM t").as_deref(), Some("2\n"));
+    let own = tools::run(tools::psql(&target).args(["-c", "SELECT 1"]).env("PGPASSWORD", PASSWORD));
+    assert!(!own.ok && own.err.contains("reject"), "the user of the checks is no client: {}", own.err);
     let mut unseen: Vec<String> = cluster.nodes.iter().map(|node| format!("{}\n", node.port)).collect();
     wait::until_true("a read on each node", || {
         let port = psql("SELECT inet_server_port()").unwrap();
@@ -142,9 +147,33 @@ fn init_explains_a_wrong_server_or_login() {
     site.assert_refused(PASSWORD, &["--primary", "no-such-host.invalid"], "could not resolve host");
     site.assert_refused("wrong", &["--primary", &primary], "password authentication failed");
     site.assert_refused("", &["--primary", &primary], "Set PGPASSWORD");
+    let cleartext = ["-U", "password_user", "--primary", &primary];
+    site.assert_refused("password_user_secret", &cleartext, "PGREQUIREAUTH");
     let advice = format!("use --primary {primary}");
     site.assert_refused("", &["-U", "postgres", "--primary", &standby], &advice);
     site.assert_refused("", &["-U", "alice", "--primary", &primary], "GRANT pg_monitor TO \"alice\"");
+}
+
+#[test]
+fn init_writes_the_strictest_sslmode_that_works() {
+    let (cluster, authority, site) = (Cluster::without_standbys(), Authority::new(), Site::new());
+    authority.secure(&cluster);
+    let expect = |host: &str, mode: &str| {
+        let primary = format!("{host}:{}", cluster.primary().port);
+        let ran = site.init("", &["-U", "postgres", "--force", "--primary", &primary]).succeeded();
+        assert!(ran.err.contains("all addresses without TLS"), "{}", ran.err);
+        let text = site.read("pgbalancer.conf");
+        assert!(text.contains(&format!("backend_sslmode0 = '{mode}'")), "{text}");
+        assert!(text.contains("backend_require_auth = '!password'"), "{text}");
+    };
+    expect("localhost", "require");
+    let certificates = std::fs::read_to_string(authority.cert()).unwrap();
+    std::fs::create_dir(site.dir.path().join(".postgresql")).unwrap();
+    process::write(&site.dir.path().join(".postgresql/root.crt"), &certificates);
+    expect("localhost", "verify-full");
+    expect("127.0.0.1", "verify-ca");
+    assert_eq!(site.read("server-ca.crt"), certificates);
+    assert!(!site.read("pool_hba.conf").contains("reject"), "a superuser stays a client");
 }
 
 #[test]

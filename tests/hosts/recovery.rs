@@ -218,6 +218,7 @@ fn long_recovery_stage_reports_progress() {
         application_name: "test",
         tls: None,
         password_command: None,
+        require_auth: Default::default(),
     };
     let mut client =
         Asking::connect(&target, None, Limits { connect: wait::LIMIT, whole: wait::LIMIT }).unwrap();

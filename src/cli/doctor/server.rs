@@ -39,6 +39,9 @@ impl From<ClientError> for LoginFailure {
         match error {
             ClientError::Server { code, text } => LoginFailure::Server { code, text },
             ClientError::Login(LoginError::Scram(error)) => LoginFailure::Connection(error.to_string()),
+            ClientError::Login(error @ LoginError::Forbidden(_)) => {
+                LoginFailure::Connection(error.to_string())
+            }
             ClientError::Login(error) => LoginFailure::Secret(error.to_string()),
             error => LoginFailure::Connection(error.to_string()),
         }
@@ -147,6 +150,7 @@ fn log_in(backend: &Backend, account: &Account, databases: &[String]) -> Result<
             application_name: "pgbalancer",
             tls: backend.tls.clone(),
             password_command: backend.password_command.clone(),
+            require_auth: backend.require_auth,
         };
         match Client::connect(&target, account.secret.as_ref(), STEP_TIMEOUT) {
             // Another database may have other rules.

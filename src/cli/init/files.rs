@@ -11,8 +11,10 @@ use nix::unistd::{Uid, User};
 use zeroize::Zeroizing;
 
 use super::login::Login;
+use super::server_trust::CA_FILE;
 use super::servers::Server;
 use crate::auth::md5;
+use crate::config::BackendSslmode;
 use crate::supervisor::Launch;
 use crate::sys::{file, random};
 
@@ -79,12 +81,15 @@ impl Plan {
         let password = md5::hex_digest(&key, &[]);
         let texts = [
             pool_passwd(login)?,
-            Zeroizing::new(HBA.to_owned()),
+            Zeroizing::new(pool_hba(servers, &login.user)),
             Zeroizing::new(format!("{OPERATOR}:{}\n", *md5::hex_digest(password.as_bytes(), &[]))),
             Zeroizing::new(format!("*:{pcp_port}:{OPERATOR}:{}\n", *password)),
-            Zeroizing::new(config_text([port, pcp_port, rest_port], servers, &login.user, directory)),
+            Zeroizing::new(config_text([port, pcp_port, rest_port], servers, login, directory)),
         ];
-        let files = paths(launch).into_iter().zip(texts).collect();
+        let files = ca_file(launch, replaces_files, servers, login)?
+            .into_iter()
+            .chain(paths(launch).into_iter().zip(texts))
+            .collect();
         Ok(Plan { config: launch.config_path.clone(), port, files })
     }
 
@@ -94,11 +99,11 @@ impl Plan {
         write_all(&self.config, files)
     }
 
-    pub(super) fn print_next_step(&self, user: &str) {
+    pub(super) fn print_next_step(&self) {
         let (config, port) = (self.config.display(), self.port);
         eprintln!(
             "\nStart pgbalancer in the foreground:\n\n    pgbalancer -f {config} -n\n\nThen connect:\n\n    \
-             psql -h localhost -p {port} -U {user} -d postgres"
+             psql -h localhost -p {port} -U USER -d DATABASE"
         );
     }
 }
@@ -159,12 +164,43 @@ fn free_ports(usual: [u16; 3]) -> [u16; 3] {
     usual.map(|first| (first..first.saturating_add(50)).find(is_free).unwrap_or(first))
 }
 
-/// Accepts md5 hashes and SCRAM verifiers, whatever the roles have.
-const HBA: &str = "# Clients log in with their PostgreSQL passwords. The first matching line applies.
+/// Returns the copy of the user's CA certificates, if a server needs it.
+fn ca_file(
+    launch: &Launch,
+    replaces_files: bool,
+    servers: &[Server],
+    login: &Login,
+) -> Result<Option<(PathBuf, Zeroizing<String>)>, String> {
+    let needed = login.trust.own_certificates.clone().filter(|_| servers.iter().any(Server::is_verified));
+    let Some(text) = needed else { return Ok(None) };
+    let path = launch.config_path.with_file_name(CA_FILE);
+    if !replaces_files && path.exists() && !fs::read_to_string(&path).is_ok_and(|old| old == text) {
+        return Err(format!("{} exists already\nReplace it with --force.", path.display()));
+    }
+    Ok(Some((path, Zeroizing::new(text))))
+}
+
+/// Accepts md5 hashes and SCRAM verifiers, whatever the roles have. Rejects the user of the checks, unless it is a
+/// superuser: administrators need that role.
+fn pool_hba(servers: &[Server], user: &str) -> String {
+    let rejection = match servers.iter().any(|server| server.is_superuser) {
+        true => String::new(),
+        false => format!(
+            "# The role of pgbalancer can read password hashes: it is not for clients.
+local   all       \"{user}\"       reject
+host    all       \"{user}\"  all  reject
+
+"
+        ),
+    };
+    format!(
+        "# Clients log in with their PostgreSQL passwords. The first matching line applies.
 # TYPE  DATABASE  USER  ADDRESS  METHOD
-local   all       all            md5
+{rejection}local   all       all            md5
 host    all       all   all      md5
-";
+"
+    )
+}
 
 fn pool_passwd(login: &Login) -> Result<Zeroizing<String>, String> {
     let Some(password) = &login.password else { return Ok(Zeroizing::default()) };
@@ -182,9 +218,10 @@ fn is_plain(value: &str) -> bool {
 fn config_text(
     [port, pcp_port, rest_port]: [u16; 3],
     servers: &[Server],
-    user: &str,
+    login: &Login,
     directory: &str,
 ) -> String {
+    let user = &login.user;
     let mut text = format!(
         "# Written by `pgbalancer init`. All parameters: pgbalancer.conf.sample, doc/ref/configuration.md
 
@@ -210,10 +247,11 @@ port = {port}
         if let Some(path) = server.data_directory.as_ref().filter(|path| is_plain(path)) {
             set("data_directory", &format!("'{path}'"));
         }
-        if server.requires_tls {
-            set("sslmode", "require");
+        if server.sslmode != BackendSslmode::Auto {
+            set("sslmode", &format!("'{}'", server.sslmode.word()));
         }
     }
+    text.push_str(&login.trust.config_lines(servers.iter().any(Server::is_verified)));
     let _ = write!(
         text,
         "

@@ -8,12 +8,13 @@ use zeroize::Zeroizing;
 
 use super::super::passfile;
 use super::address::Address;
+use super::server_trust::ServerTrust;
 use crate::auth::pool_passwd::Secret;
 use crate::auth::server_login::LoginError;
-use crate::config::Config;
+use crate::config::BackendSslmode;
 use crate::pgclient::client::{Client, ClientError, Target};
 use crate::sys::terminal;
-use crate::tls::{ServerTlsConfig, SslMode};
+use crate::tls::INVALID_AUTHORIZATION;
 
 /// User if neither `-U` nor PGUSER is set.
 const DEFAULT_USER: &str = "pgbalancer";
@@ -28,6 +29,7 @@ pub(super) struct Login {
     pub(super) user: String,
     /// `None` if the servers ask for none.
     pub(super) password: Option<Zeroizing<String>>,
+    pub(super) trust: ServerTrust,
 }
 
 impl Login {
@@ -35,14 +37,19 @@ impl Login {
         let variable = |name| env::var(name).ok().filter(|value| !value.is_empty());
         let user = user.or_else(|| variable("PGUSER")).unwrap_or_else(|| DEFAULT_USER.to_owned());
         // Such a name could not be written to the files.
-        if user.is_empty() || user.contains(|letter: char| "'\\:#".contains(letter) || letter.is_control()) {
+        if user.is_empty() || user.contains(|letter: char| "'\\:#\"".contains(letter) || letter.is_control())
+        {
             return Err(format!("user name \"{}\" cannot be used", user.escape_debug()));
         }
-        Ok(Login { user, password: variable("PGPASSWORD").map(Zeroizing::new) })
+        Ok(Login {
+            user,
+            password: variable("PGPASSWORD").map(Zeroizing::new),
+            trust: ServerTrust::from_environment()?,
+        })
     }
 
-    /// Logs in, and asks for the password if the server needs one. True if the server requires TLS.
-    pub(super) fn connect(&mut self, address: &Address) -> Result<(Client, bool), ClientError> {
+    /// Logs in, and asks for the password if the server needs one. Also returns the strictest mode that works.
+    pub(super) fn connect(&mut self, address: &Address) -> Result<(Client, BackendSslmode), ClientError> {
         if self.password.is_none() {
             let fields = [&*address.host, &address.port.to_string(), DATABASE, &self.user];
             let path = passfile::path("PGPASSFILE", ".pgpass");
@@ -60,7 +67,7 @@ impl Login {
         }
     }
 
-    fn connect_with_password(&self, address: &Address) -> Result<(Client, bool), ClientError> {
+    fn connect_with_password(&self, address: &Address) -> Result<(Client, BackendSslmode), ClientError> {
         let secret = self.password.as_ref().map(|password| Secret::Plain(password.clone()));
         let connect = |tls| {
             let target = Target {
@@ -71,19 +78,21 @@ impl Login {
                 application_name: "pgbalancer init",
                 tls,
                 password_command: None,
+                require_auth: self.trust.require_auth(),
             };
             Client::connect(&target, secret.as_ref(), TIME_LIMIT)
         };
-        match connect(None) {
-            Ok(client) => Ok((client, false)),
-            // pg_hba.conf may accept only connections with TLS.
-            Err(ClientError::Server { code, text }) if code == "28000" => {
-                let tls = ServerTlsConfig { mode: SslMode::Require, settings: Config::default().tls() };
-                let result = connect(Some(tls)).map(|client| (client, true));
-                result.map_err(|_| ClientError::Server { code, text })
+        let mut result = Err(ClientError::Closed);
+        for (mode, tls) in self.trust.attempts(&address.host) {
+            result = connect(tls).map(|client| (client, mode));
+            match &result {
+                Err(ClientError::Tls { .. }) => {}
+                // pg_hba.conf may accept only connections without TLS.
+                Err(ClientError::Server { code, .. }) if code == INVALID_AUTHORIZATION => {}
+                _ => break,
             }
-            Err(error) => Err(error),
         }
+        result
     }
 
     /// Describes a failed login with its remedy.
@@ -102,6 +111,11 @@ impl Login {
                  \x20   CREATE ROLE \"{user}\" LOGIN PASSWORD '…' IN ROLE pg_monitor;\n\
                  \x20   GRANT SELECT (rolname, rolpassword) ON pg_authid TO \"{user}\";"
             ),
+            ClientError::Login(LoginError::Forbidden(method)) => format!(
+                "Use scram-sha-256 in pg_hba.conf of the server, or list \"{method}\" and the methods of your users in \
+                 PGREQUIREAUTH."
+            ),
+            ClientError::Tls { .. } => "Check PGSSLROOTCERT and the certificate of the server.".to_owned(),
             ClientError::Server { .. } | ClientError::Login(_) => "See the log of the server.".to_owned(),
             _ => "Check the host name and the port, and listen_addresses of the server.".to_owned(),
         };

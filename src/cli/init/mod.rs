@@ -3,9 +3,11 @@
 mod address;
 mod files;
 mod login;
+mod server_trust;
 mod servers;
 
 use crate::supervisor::Launch;
+use crate::sys::host::is_own_address;
 use crate::types::exit;
 pub(super) use address::Address;
 use files::Plan;
@@ -28,7 +30,7 @@ pub(super) struct Options {
 /// Runs the command. All problems are printed with their remedy; then nothing is written.
 pub(super) fn run(options: &Options, launch: &Launch) -> u8 {
     let written = prepare(options, launch);
-    let (plan, login) = match written {
+    let plan = match written {
         Ok(written) => written,
         Err(text) => {
             eprintln!("{text}\nnothing was written");
@@ -41,12 +43,12 @@ pub(super) fn run(options: &Options, launch: &Launch) -> u8 {
     }
     let code = super::control::test(launch);
     if code == exit::OK {
-        plan.print_next_step(&login.user);
+        plan.print_next_step();
     }
     code
 }
 
-fn prepare(options: &Options, launch: &Launch) -> Result<(Plan, Login), String> {
+fn prepare(options: &Options, launch: &Launch) -> Result<Plan, String> {
     let Some(primary) = &options.primary else {
         return Err("the primary is missing: pgbalancer init --primary HOST".to_owned());
     };
@@ -57,5 +59,30 @@ fn prepare(options: &Options, launch: &Launch) -> Result<(Plan, Login), String> 
         let role = if id == 0 { "primary" } else { "standby" };
         eprintln!("node {id}: {role} {}", server.address);
     });
-    Ok((Plan::new(launch, options.replaces_files, &found, &login)?, login))
+    print_warnings(&found, &login.user);
+    Plan::new(launch, options.replaces_files, &found, &login)
+}
+
+/// Warns of the risks that the written files leave.
+fn print_warnings(servers: &[servers::Server], user: &str) {
+    let exposed =
+        servers.iter().filter(|server| !server.is_verified() && !is_own_address(&server.address.host));
+    let exposed: Vec<String> = exposed.map(|server| server.address.to_string()).collect();
+    if !exposed.is_empty() {
+        eprintln!(
+            "WARNING: no certificate proves the identity of {}\nHINT: Set ssl = on there, and name the CA file in \
+             PGSSLROOTCERT.",
+            exposed.join(", ")
+        );
+    }
+    if servers.iter().any(|server| server.is_superuser) {
+        eprintln!(
+            "WARNING: the checks use the superuser \"{user}\", which can also log in as a client\nHINT: Name a role \
+             only for pgbalancer with -U."
+        );
+    }
+    eprintln!(
+        "WARNING: pgbalancer will listen on all addresses without TLS\nHINT: Set ssl, ssl_cert and ssl_key, or \
+         listen_addresses = 'localhost'."
+    );
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::address::{Address, DEFAULT_PORT};
 use super::login::Login;
+use crate::config::BackendSslmode;
 use crate::pgclient::client::{Client, ClientError, Row};
 use crate::sys::host::is_own_address;
 
@@ -20,8 +21,10 @@ const NEIGHBOURS: u16 = 5;
 /// A server of the cluster.
 pub(super) struct Server {
     pub(super) address: Address,
-    /// It accepts only connections with TLS.
-    pub(super) requires_tls: bool,
+    /// The strictest mode that works.
+    pub(super) sslmode: BackendSslmode,
+    /// True if the role of the login is a superuser.
+    pub(super) is_superuser: bool,
     /// Name of the standby in `pg_stat_replication`, if it is known.
     pub(super) application_name: Option<String>,
     pub(super) data_directory: Option<String>,
@@ -104,7 +107,7 @@ fn report_missing(connected: &[Connected], found: &[Server], sender: usize) {
 
 impl Server {
     fn open(address: &Address, login: &mut Login) -> Result<Server, ClientError> {
-        let (mut client, requires_tls) = login.connect(address)?;
+        let (mut client, sslmode) = login.connect(address)?;
         let state = "SELECT pg_is_in_recovery(), system_identifier FROM pg_control_system()";
         let state = client.rows(state, QUERY_TIMEOUT)?;
         let value = |column| state.first().and_then(|row: &Row| row.get(column).cloned().flatten());
@@ -118,7 +121,8 @@ impl Server {
                     WHERE conninfo IS NOT NULL";
         Ok(Server {
             address: address.clone(),
-            requires_tls,
+            sslmode,
+            is_superuser: optional("SHOW is_superuser").as_deref() == Some("on"),
             application_name: optional(name),
             data_directory: optional("SELECT current_setting('data_directory')"),
             own_port: optional("SELECT current_setting('port')"),
@@ -127,6 +131,11 @@ impl Server {
             system_id: value(1).unwrap_or_default(),
             client,
         })
+    }
+
+    /// True if the certificate of the server is checked.
+    pub(super) fn is_verified(&self) -> bool {
+        matches!(self.sslmode, BackendSslmode::VerifyCa | BackendSslmode::VerifyFull)
     }
 
     fn describe_standby(&mut self) -> String {

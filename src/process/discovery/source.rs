@@ -204,6 +204,7 @@ fn aurora_source(config: &Config, passwords: &PoolPasswd) -> Result<Source, Stri
         application_name: "pgbalancer",
         tls: tls.clone(),
         password_command: password_command.clone(),
+        require_auth: config.require_auth(),
     };
     let known = backends.iter().map(|backend| target(&backend.hostname, backend.port));
     let endpoints = aurora::endpoints(addresses).map(|(host, port)| target(host, port));

@@ -20,6 +20,7 @@ use crate::shm::Segment;
 use crate::supervisor::ChildContext;
 use crate::sys::command::{self, CommandResult};
 use crate::sys::interfaces;
+use crate::tls::{ServerTlsConfig, SslMode};
 use crate::watchdog::{Input, LivenessEvent, Network, QueryCheck, interface_error, members};
 
 /// Exit codes of the shell if it cannot run a command.
@@ -97,8 +98,9 @@ fn start_queries(context: &ChildContext, tasks: &BackgroundTasks<LivenessEvent>)
             user: user.clone(),
             database: config.wd_lifecheck_dbname.clone(),
             application_name: "pgbalancer",
-            tls: None,
+            tls: Some(ServerTlsConfig::unverified(SslMode::Prefer)),
             password_command: None,
+            require_auth: config.require_auth().cleartext_rule(),
         };
         let checker = MemberChecker::new(member.id, target, secret.clone(), config);
         let (sender, unseen) = (tasks.sender(), Arc::clone(&unseen));

@@ -111,6 +111,7 @@ impl SessionFixture {
             port: 5001,
             connect_timeout: Duration::from_secs(9),
             password_command: None,
+            require_auth: Default::default(),
         };
         let settings = Settings {
             node_addresses: vec![address(PRIMARY), address(STANDBY)],
