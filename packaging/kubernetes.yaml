@@ -36,6 +36,25 @@ spec:
     - name: postgresql
       port: 5432
       targetPort: postgresql
+---
+# Source: pgbalancer/templates/service.yaml
+apiVersion: v1
+kind: Service
+metadata:
+  name: pgbalancer-management
+  labels:
+    app.kubernetes.io/name: pgbalancer
+    app.kubernetes.io/instance: pgbalancer
+    app.kubernetes.io/version: "1.0.0"
+    app.kubernetes.io/managed-by: Helm
+spec:
+  type: ClusterIP
+  # Each pod has its own sessions and tokens.
+  sessionAffinity: ClientIP
+  selector:
+    app.kubernetes.io/name: pgbalancer
+    app.kubernetes.io/instance: pgbalancer
+  ports:
     - name: http
       port: 8080
       targetPort: http
@@ -122,6 +141,8 @@ spec:
               value: "5432"
             - name: PGPOOL_PARAMS_READ_AFTER_WRITE
               value: "session"
+            - name: PGPOOL_PARAMS_REST_API_ALLOWED_HOSTS
+              value: "pgbalancer-management,pgbalancer-management.default.svc"
             - name: PGPOOL_PARAMS_REST_API_ENABLED
               value: "on"
             - name: PGPOOL_PARAMS_REST_API_LISTEN_ADDRESSES

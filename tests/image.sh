@@ -30,14 +30,16 @@ check_chart() {
     render >"$WORK/default.yaml"
     [ -z "${UPDATE_MANIFEST:-}" ] || cp "$WORK/default.yaml" "$ROOT/packaging/kubernetes.yaml"
     check 'packaging/kubernetes.yaml is up to date' diff "$ROOT/packaging/kubernetes.yaml" "$WORK/default.yaml"
-    render --set tlsSecret=tls,service.type=LoadBalancer,nodeSelector.disk=fast >"$WORK/more.yaml"
+    render --set tlsSecret=tls,adminSecret=admin,service.type=LoadBalancer,nodeSelector.disk=fast >"$WORK/more.yaml"
+    check 'the Service for clients has no management port' \
+        no grep 'targetPort: http' <(sed -n '/type: LoadBalancer/,/^---/p' "$WORK/more.yaml")
     check 'Kubernetes accepts the manifests' "$TARGET/venv/bin/kubernetes-validate" --strict "$WORK/default.yaml" "$WORK/more.yaml"
 }
 
 # Writes the environment variables of the chart's container to $WORK/variables.
 write_variables() {
     render --set "servers[0].host=127.0.0.1,servers[0].port=$PRIMARY,servers[1].host=127.0.0.1,servers[1].port=$STANDBY" \
-        --set "parameters.port=$PORT,parameters.rest_api_port=$REST,parameters.pcp_port=$(free_port)" |
+        --set "adminSecret=admin,parameters.port=$PORT,parameters.rest_api_port=$REST,parameters.pcp_port=$(free_port)" |
         "$TARGET/venv/bin/python" -c '
 import sys, yaml
 secret = {"username": "pgbalancer", "password": "secret"}
@@ -85,6 +87,10 @@ check 'the liveness probe succeeds' ready healthz
 check 'the readiness probe succeeds' wait_for 30 'readiness' ready readyz
 in_image_once() { (in_image "$@"); }
 check 'the health check of the image succeeds' in_image_once "$SCRIPTS/healthcheck.sh"
+check 'changes need a credential' needs_credential
+check 'bctl works in the container' in_image_once bctl -p "$REST" reload
+check 'the user of adminSecret logs in' curl --silent --fail -H 'Host: pgbalancer-management' \
+    -d '{"username": "pgbalancer", "password": "secret"}' "http://127.0.0.1:$REST/api/v1/auth/login"
 check 'psql connects over the socket' in_image_once psql -h "$STATE" -p "$PORT" -U postgres -d postgres -c 'SELECT 1'
 
 PGPASSWORD=app "$PSQL" -X -h 127.0.0.1 -p "$PORT" -U app -d postgres -c 'SELECT pg_sleep(60)' >/dev/null 2>&1 &

@@ -65,12 +65,17 @@ serves() {
     check 'the package is installed' inside sh -c "$1"
     check 'it has the licences of the libraries' has_notices
     PORT=$(free_port)
+    REST=$(free_port)
     sed -i "s/^backend_hostname0 = .*/backend_hostname0 = '127.0.0.1'\nbackend_port0 = $PRIMARY/
         s/^#backend_hostname1 = .*/backend_hostname1 = '127.0.0.1'\nbackend_port1 = $STANDBY/
-        s/^port = .*/port = $PORT\npcp_port = $(free_port)\nrest_api_port = $(free_port)/" "$conf"
+        s/^port = .*/port = $PORT\npcp_port = $(free_port)\nrest_api_port = $REST/" "$conf"
     sed -i 's/change-me/secret/' "$SYSTEM/etc/pgbalancer/pool_passwd"
     check 'the service starts' inside systemctl start pgbalancer
     check 'the first query succeeds' sql app 'CREATE TABLE IF NOT EXISTS t AS SELECT 1'
+    check 'changes need a credential' needs_credential
+    check 'bctl works for root' inside bctl -p "$REST" reload
+    check 'bctl works for the user of the service' inside runuser -u postgres -- bctl -p "$REST" reload
+    check 'bctl changes nothing for other users' no inside runuser -u nobody -- bctl -p "$REST" reload
 
     echo 'SELECT count(*) FROM t;' >"$WORK/read.sql"
     PGPASSWORD=app "$(pg_bin)/pgbench" -n -c 32 -T 20 -R 500 -f "$WORK/read.sql" -h 127.0.0.1 -p "$PORT" -U app postgres \

@@ -53,6 +53,13 @@ impl PcpConf {
         (found, notes)
     }
 
+    /// Returns the stored passwords of a user; `None` if it is unknown.
+    pub fn account(&self, user: &str) -> Option<Zeroizing<String>> {
+        let lines = self.users.iter().filter(|(name, _)| name == user.as_bytes());
+        let stored: String = lines.map(|(_, stored)| stored.as_str()).collect();
+        (!stored.is_empty()).then(|| stored.into())
+    }
+
     /// True if `said` is the response to `salt` for one of the user's passwords.
     /// Takes as long for unknown users.
     pub fn is_valid_response(&self, user: &[u8], salt: [u8; 4], response: &[u8]) -> bool {

@@ -33,6 +33,8 @@ struct User {
     name: String,
     role: Role,
     verifier: StoredVerifier,
+    /// Role and verifier as in the file.
+    account: Zeroizing<String>,
 }
 
 #[derive(Clone)]
@@ -112,6 +114,11 @@ impl RestUsers {
         (admitted && known.is_some()).then_some(user.role)
     }
 
+    /// Returns the stored role and verifier of a user; `None` if it is unknown.
+    pub fn account(&self, name: &str) -> Option<Zeroizing<String>> {
+        self.users.iter().find(|user| user.name == name).map(|user| user.account.clone())
+    }
+
     fn dummy_user(&self, name: &str) -> Option<&User> {
         let mut hasher = DefaultHasher::new();
         name.hash(&mut hasher);
@@ -129,7 +136,12 @@ fn parse_line(line: &[u8]) -> Result<User, &'static str> {
     }
     let role = [Role::Viewer, Role::Operator].into_iter().find(|known| known.name() == role);
     let role = role.ok_or("role is neither viewer nor operator")?;
-    Ok(User { name: name.to_owned(), role, verifier: StoredVerifier::parse(verifier)? })
+    Ok(User {
+        account: rest.to_owned().into(),
+        name: name.to_owned(),
+        role,
+        verifier: StoredVerifier::parse(verifier)?,
+    })
 }
 
 impl fmt::Debug for RestUsers {

@@ -20,7 +20,7 @@ const MAX_TOKEN_LENGTH: usize = 4096;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// May read everything except for the statements of sessions.
+    /// May read everything except for the statements of sessions and the texts in the configuration.
     Viewer,
     /// May also make changes.
     Operator,
@@ -42,6 +42,8 @@ pub struct Claims {
     /// User name.
     pub sub: String,
     pub role: Role,
+    /// State of the account at the login; see [`Tokens::stamp`].
+    pub account: String,
     /// Time of issue (Unix seconds).
     pub iat: u64,
     /// Time of expiry (Unix seconds).
@@ -61,6 +63,8 @@ pub enum TokenError {
     Signature,
     #[error("it has expired")]
     Expired,
+    #[error("its user was removed or changed")]
+    Revoked,
 }
 
 /// Issues and checks tokens.
@@ -68,6 +72,12 @@ pub struct Tokens {
     encoding: EncodingKey,
     decoding: DecodingKey,
     key_id: String,
+    /// Hash state that contains the secret.
+    stamp_key: Sha256,
+}
+
+fn short_hex(hash: &[u8]) -> String {
+    hash.iter().take(8).map(|byte| format!("{byte:02x}")).collect()
 }
 
 impl Tokens {
@@ -81,8 +91,14 @@ impl Tokens {
         Tokens {
             encoding: EncodingKey::from_secret(&*key),
             decoding: DecodingKey::from_secret(&*key),
-            key_id: id.iter().take(8).map(|byte| format!("{byte:02x}")).collect(),
+            key_id: short_hex(&id),
+            stamp_key: Sha256::new().chain_update(b"pgbalancer account").chain_update(secret),
         }
+    }
+
+    /// Returns a text that changes with the stored role or password of a user, and reveals neither.
+    pub fn stamp(&self, account: &str) -> String {
+        short_hex(&self.stamp_key.clone().chain_update(account).finalize())
     }
 
     /// Issues a token with these claims.
@@ -187,7 +203,7 @@ mod tests {
     const NOW: u64 = 1_800_000_000;
 
     fn claims() -> Claims {
-        Claims { sub: "ann".to_owned(), role: Role::Viewer, iat: NOW, exp: NOW + 60 }
+        Claims { sub: "ann".to_owned(), role: Role::Viewer, account: String::new(), iat: NOW, exp: NOW + 60 }
     }
 
     fn part(text: &str) -> String {
@@ -210,9 +226,11 @@ mod tests {
         let parts: Vec<&str> = token.split('.').collect();
         let id = &tokens.key_id;
         let head = |alg: &str| part(&format!("{{\"alg\":\"{alg}\",\"typ\":\"JWT\",\"kid\":\"{id}\"}}"));
-        let operator =
-            part(&format!("{{\"sub\":\"ann\",\"role\":\"operator\",\"iat\":1,\"exp\":{}}}", NOW * 2));
-        let endless = part("{\"sub\":\"ann\",\"role\":\"viewer\",\"iat\":1}");
+        let operator = part(&format!(
+            "{{\"sub\":\"ann\",\"role\":\"operator\",\"account\":\"\",\"iat\":1,\"exp\":{}}}",
+            NOW * 2
+        ));
+        let endless = part("{\"sub\":\"ann\",\"role\":\"viewer\",\"account\":\"\",\"iat\":1}");
         let signed = |message: String| {
             let key = Sha256::new().chain_update(b"pgbalancer token key").chain_update(b"secret").finalize();
             let mac = Hmac::<Sha256>::new_from_slice(&key).unwrap().chain_update(&message).finalize();

@@ -212,6 +212,14 @@ impl Config {
         }
     }
 
+    /// True if every client on this host is an operator of the REST API, without a credential.
+    pub fn is_rest_api_open(&self) -> bool {
+        self.rest_api_enabled
+            && self.rest_api_trust_local
+            && self.rest_api_jwt_secret.len() < MIN_JWT_SECRET_LENGTH
+            && self.rest_api_auth_file.is_empty()
+    }
+
     /// True if sessions of a worker share server connections, which they release before they end.
     pub fn shares_connections(&self) -> bool {
         self.pool_mode != PoolMode::Session

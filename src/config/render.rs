@@ -185,6 +185,7 @@ mod tests {
             sessions_per_child: 5000,
             pool_mode: PoolMode::Reads,
             read_after_write: ReadAfterWrite::Session,
+            rest_api_trust_local: false,
             ..defaults.clone()
         };
         assert_eq!((loaded.config, loaded.notes), (many, vec![]));

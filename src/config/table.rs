@@ -650,6 +650,8 @@ parameters! {
             "Port of the REST API (pgbalancer only).";
         rest_api_ssl: bool = switch(false), Reload,
             "Uses HTTPS on rest_api_port, with ssl_cert and ssl_key (pgbalancer only).";
+        rest_api_trust_local: bool = switch(true).sample("off"), Reload,
+            "Makes all local clients operators, if no secret or file of users is set (pgbalancer only).";
         rest_api_jwt_enabled: bool = switch(false), Reload,
             "Requires a JSON Web Token (pgbalancer only).";
         rest_api_jwt_secret: String =

@@ -1,13 +1,15 @@
 //! Authentication and authorization of the REST API.
 
+use std::io::{Read, Write};
+
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::{Value, json};
 
 use super::rest::start;
 use crate::harness::balancer::{Conf, Program};
-use crate::harness::rest::{Response, get, over_unix, post, request};
-use crate::harness::{Balancer, pcp, shared, wait};
+use crate::harness::rest::{Response, get, open, over_unix, post, read_to_end, request};
+use crate::harness::{Balancer, pcp, process, shared, wait};
 
 const SECRET: &str = "0123456789abcdef0123456789abcdef";
 
@@ -123,6 +125,40 @@ fn users_of_a_file_have_roles() {
     assert!(refused.contains("role operator"), "{refused}");
     shown(&balancer, "POST", "/api/v1/nodes/1/detach", &bob).success_json();
     balancer.wait_log("REST user \"cy\" from 127.0.0.1(");
+    process::write(&balancer.dir.path().join("users"), format!("ann:viewer:{SCRAM}\nbob:viewer:{SCRAM}\n"));
+    assert_eq!([ann, bob].map(|token| shown(&balancer, "GET", "/api/v1/nodes", &token).status), [200, 401]);
+}
+
+#[test]
+fn token_ends_with_its_user_or_password() {
+    let balancer = start(|conf| conf);
+    let token = token(login(&balancer, pcp::USER, pcp::PASSWORD));
+    let mut events = open(&balancer);
+    let head = format!("Host: localhost\r\nConnection: close\r\nAuthorization: Bearer {token}");
+    write!(events, "GET /api/v1/events HTTP/1.1\r\n{head}\r\n\r\n").unwrap();
+    events.read_exact(&mut [0]).unwrap();
+    for users in [format!("{}:{SECRET}\n", pcp::USER), String::new()] {
+        process::write(&balancer.dir.path().join("pcp.conf"), users);
+        let refused = shown(&balancer, "GET", "/api/v1/status", &token).error_message(401);
+        assert!(refused.contains("removed or changed"), "{refused}");
+    }
+    post(&balancer, "/api/v1/control/reload", "").success_json();
+    assert!(!String::from_utf8_lossy(&read_to_end(&mut events)).contains("reload"));
+}
+
+#[test]
+fn api_is_open_with_a_warning_until_a_secret_is_set() {
+    let mut balancer = start(|conf| conf);
+    balancer.wait_log("WARNING:  every user of this host may control pgbalancer");
+    let path = "/api/v1/ai-stats/reset";
+    post(&balancer, path, "").success_json();
+    balancer.rewrite(|conf| conf.set("rest_api_jwt_secret", &format!("'{SECRET}'")));
+    balancer.reload();
+    wait::until_equal(401, || post(&balancer, path, "").status);
+    post(&balancer, "/api/v1/auth/login", "").error_message(401);
+    get(&balancer, "/api/v1/status").success_json();
+    over_unix(&balancer, "POST", path).success_json();
+    shown(&balancer, "POST", path, &token(login(&balancer, pcp::USER, pcp::PASSWORD))).success_json();
 }
 
 #[test]

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use pgbalancer::auth::token::{Claims, Role, Tokens};
 use serde_json::{Value, json};
 
+use super::rest_access::{login, token};
 use crate::harness::balancer::Conf;
 use crate::harness::rest::{get, post, request};
 use crate::harness::tools::{self, own_tool};
@@ -103,24 +103,20 @@ fn waiting_statement_is_shown_with_its_reason() {
 #[test]
 fn statements_are_shown_to_operators_only() {
     let database = shared().database("secret_texts");
-    let secret = "rest-secret-of-at-least-32-characters";
-    let balancer = start(|conf| {
-        conf.set("rest_api_jwt_enabled", "on").set("rest_api_jwt_secret", &format!("'{secret}'"))
-    });
+    let balancer = start(|conf| conf.set("rest_api_trust_local", "off"));
     let mut client = Client::connect(&balancer.target(&database));
     client.simple("SELECT 'a password', pg_sleep(60)").send();
-    let token = |role| {
-        let claims = Claims { sub: "ann".to_owned(), role, iat: 0, exp: u64::from(u32::MAX) };
-        format!("Authorization: Bearer {}\r\n", Tokens::new(secret.as_bytes()).issue(&claims).unwrap())
-    };
-    let (operator, viewer) = (token(Role::Operator), token(Role::Viewer));
+    let operator = format!("Authorization: Bearer {}\r\n", token(login(&balancer, pcp::USER, pcp::PASSWORD)));
     let is_shown = |token: &str| {
         let found = request(&balancer, "GET", "/api/v1/sessions", token, "");
         assert_eq!(found.status, 200, "{}", found.body);
         found.body.contains("a password")
     };
     wait::until("the statement", Duration::from_secs(30), || is_shown(&operator).then_some(()));
-    assert!(!is_shown(&viewer));
+    assert!(!is_shown(""));
+    let mut bctl = std::process::Command::new(tools::own_tool("bctl"));
+    bctl.env_clear().args(["-j", "-p", &balancer.rest_port().to_string(), "sessions"]);
+    assert!(tools::run(&mut bctl).succeeded().out.contains("a password"));
     client.cancel();
 }
 

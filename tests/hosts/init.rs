@@ -1,6 +1,7 @@
 //! `pgbalancer init` writes a configuration that works at the first start.
 
 use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Child, Stdio};
 
@@ -95,8 +96,8 @@ fn init_writes_a_configuration_that_works() {
     }
     // Other tests look for free ports, too.
     let mut text = site.read("pgbalancer.conf");
-    let port = ports::free();
-    for (name, port) in [("port", port), ("pcp_port", ports::free()), ("rest_api_port", ports::free())] {
+    let (port, rest_port) = (ports::free(), ports::free());
+    for (name, port) in [("port", port), ("pcp_port", ports::free()), ("rest_api_port", rest_port)] {
         text.push_str(&format!("{name} = {port}\n"));
     }
     text.push_str(&format!(
@@ -134,6 +135,20 @@ fn init_writes_a_configuration_that_works() {
     let nodes = psql("SHOW POOL_NODES").unwrap();
     let count = |role: &str| nodes.lines().filter(|line| line.contains(role)).count();
     assert_eq!((count("|primary|"), count("|standby|")), (1, 2), "{nodes}");
+    assert_only_owners_are_operators(&site, rest_port);
+}
+
+fn assert_only_owners_are_operators(site: &Site, port: u16) {
+    let bctl = |user: &str, arguments: &[&str]| {
+        let user = nix::unistd::User::from_name(user).unwrap().unwrap();
+        let mut command = std::process::Command::new(&site.program);
+        command.arg0("bctl").uid(user.uid.as_raw()).gid(user.gid.as_raw()).env_clear();
+        command.env("BCTL_PORT", port.to_string()).args(arguments).output().unwrap().status.code().unwrap()
+    };
+    std::fs::set_permissions(site.dir.path(), PermissionsExt::from_mode(0o755)).unwrap();
+    assert_eq!(["root", "postgres", "nobody"].map(|user| bctl(user, &["reload"])), [0, 0, 3]);
+    let socket = format!("unix:{}/.s.PGREST.{port}", site.dir.path().display());
+    assert_eq!(["status", "reload"].map(|command| bctl("nobody", &["-H", &socket, command])), [0, 3]);
 }
 
 #[test]

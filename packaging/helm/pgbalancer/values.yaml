@@ -7,6 +7,10 @@ servers:
 # hashes of the clients' users. doc/install.md has its privileges.
 loginSecret: pgbalancer-login
 
+# Secret with the keys username and password of an operator of the dashboard and the REST API. Without it, only bctl in
+# a pod may change things.
+adminSecret: ""
+
 replicas: 2
 
 image:
@@ -28,6 +32,7 @@ parameters:
 # Secret with tls.crt and tls.key for connections of clients.
 tlsSecret: ""
 
+# Service for clients. The REST API and the metrics have the Service NAME-management, inside the cluster only.
 service:
   type: ClusterIP
   port: 5432

@@ -54,7 +54,7 @@ answer! {
         pub user: String,
         /// Role: operator or viewer.
         pub role: &'static str,
-        /// True if the client may change things. Without `rest_api_jwt_enabled`, clients on other hosts may not.
+        /// True if the client may change things.
         pub may_change: bool,
     }
 }

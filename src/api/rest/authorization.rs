@@ -1,8 +1,10 @@
 //! Authorization of REST requests by client address, requested host name and token.
 //!
-//! Without tokens (`rest_api_jwt_enabled = off`) every client may read, and clients on this host may change
-//! things. A browser on this host may send requests that its user did not intend. Therefore the `Host` header
-//! must name this host, which prevents DNS rebinding, and requests of foreign pages are refused.
+//! Every client may read, unless `rest_api_jwt_enabled` is on. Changes need a token, or the Unix socket and the user
+//! of the service. An open API takes them from all clients on this host instead.
+//!
+//! A browser may send requests that its user did not intend. Therefore the `Host` header must name this host, which
+//! prevents DNS rebinding, and requests of foreign pages are refused.
 
 use std::net::IpAddr;
 
@@ -11,13 +13,21 @@ use subtle::ConstantTimeEq;
 use super::endpoints::AccessLevel;
 use super::error::ApiError;
 use super::request::RequestHead;
-use crate::auth::token::{Role, Tokens};
+use crate::auth::token::{Claims, Role, TokenError};
+
+/// Response header with the path of the Unix socket, on which root and the user of the service are operators.
+pub const SOCKET_HEADER: &str = "pgbalancer-socket";
+
+/// Returns the claims of a valid token.
+type CheckToken<'a> = &'a dyn Fn(&str) -> Result<Claims, TokenError>;
 
 /// Address of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Peer {
     /// The Unix socket; its permissions restrict access.
     Unix,
+    /// Root or the user of the service, on the Unix socket.
+    Owner,
     Ip(IpAddr),
 }
 
@@ -25,7 +35,7 @@ impl Peer {
     /// Returns the address of a TCP client.
     pub fn ip(self) -> Option<IpAddr> {
         match self {
-            Peer::Unix => None,
+            Peer::Unix | Peer::Owner => None,
             Peer::Ip(ip) => Some(ip),
         }
     }
@@ -33,7 +43,7 @@ impl Peer {
     /// True if the client is on this host.
     pub fn is_local(self) -> bool {
         match self {
-            Peer::Unix => true,
+            Peer::Unix | Peer::Owner => true,
             Peer::Ip(ip) => ip.to_canonical().is_loopback(),
         }
     }
@@ -44,6 +54,8 @@ impl Peer {
 pub struct Policy {
     /// True if every request needs a token, except for public endpoints.
     pub requires_token: bool,
+    /// True if all clients on this host are operators, and no others.
+    pub is_open: bool,
     /// Names of this host.
     pub hosts: Vec<String>,
     /// Token that permits only to read the metrics; empty if there is none.
@@ -65,7 +77,7 @@ impl Policy {
     /// The request is refused.
     pub fn check_host(&self, head: &RequestHead<'_>, peer: Peer) -> Result<(), ApiError> {
         // Web pages cannot reach the Unix socket.
-        if peer != Peer::Unix {
+        if peer.ip().is_some() {
             match head.host {
                 Some(host) if self.is_own_host(host) => {}
                 Some(host) => {
@@ -122,40 +134,43 @@ impl Policy {
         required: AccessLevel,
         head: &RequestHead<'_>,
         peer: Peer,
-        tokens: &Tokens,
-        now: u64,
+        check_token: CheckToken<'_>,
     ) -> Result<Identity, ApiError> {
         if required == AccessLevel::Metrics && self.has_metrics_token(head) {
             return Ok(Identity { user: String::new(), role: Role::Viewer });
         }
-        let token_identity = head.authorization.map(|text| identify(text, tokens, now)).transpose()?;
-        let has_token = token_identity.is_some();
-        let identity = match token_identity {
-            Some(identity) => identity,
+        let identity = match head.authorization {
+            Some(text) => identify(text, check_token)?,
             None if self.requires_token && required != AccessLevel::Public => {
                 return Err(unauthorized("Valid JWT token required. Get token from POST /api/v1/auth/login"));
             }
             None => {
-                let role =
-                    if peer.is_local() && !self.requires_token { Role::Operator } else { Role::Viewer };
-                Identity { user: String::new(), role }
+                let is_trusted = peer == Peer::Owner || (self.is_open && peer.is_local());
+                Identity { user: String::new(), role: if is_trusted { Role::Operator } else { Role::Viewer } }
             }
         };
-        let allowed = match required {
-            AccessLevel::Public | AccessLevel::Metrics | AccessLevel::Viewer => return Ok(identity),
-            AccessLevel::Operator => identity.role == Role::Operator,
-        };
-        if !allowed && (has_token || self.requires_token) {
-            return Err(ApiError::new(403, "the role operator is required, the token has the role viewer"));
+        match identity.role {
+            _ if required != AccessLevel::Operator => Ok(identity),
+            // Even with a token, since an open API issues them without a password.
+            _ if self.is_open && !peer.is_local() => Err(ApiError::new(
+                403,
+                "changes are taken from this host only (loopback or the Unix socket); for others set \
+                 rest_api_trust_local = off",
+            )),
+            Role::Operator => Ok(identity),
+            Role::Viewer if head.authorization.is_some() => {
+                Err(ApiError::new(403, "the role operator is required, the token has the role viewer"))
+            }
+            Role::Viewer => Err(unauthorized(
+                "changes need a login (bctl -U NAME login, or POST /api/v1/auth/login), or bctl on the host of \
+                 pgbalancer as root or as the user of the service",
+            )),
         }
-        // Without `rest_api_jwt_enabled`, only clients on this host may change things, even with a valid
-        // token.
-        if !allowed || (!self.requires_token && !peer.is_local()) {
-            let text = "changes are taken from this host only (loopback or the Unix socket); for others set \
-                        rest_api_jwt_enabled = on";
-            return Err(ApiError::new(403, text));
-        }
-        Ok(identity)
+    }
+
+    /// True if the client could have more rights on the Unix socket.
+    pub fn recommends_socket(&self, peer: Peer) -> bool {
+        !self.is_open && !self.requires_token && peer.ip().is_some() && peer.is_local()
     }
 }
 
@@ -165,10 +180,10 @@ fn bearer_token(authorization: &str) -> Option<&str> {
     scheme.eq_ignore_ascii_case("bearer").then_some(token.trim())
 }
 
-fn identify(authorization: &str, tokens: &Tokens, now: u64) -> Result<Identity, ApiError> {
+fn identify(authorization: &str, check_token: CheckToken<'_>) -> Result<Identity, ApiError> {
     let token =
         bearer_token(authorization).ok_or_else(|| unauthorized("Authorization must be: Bearer <token>"))?;
-    match tokens.check(token, now) {
+    match check_token(token) {
         Ok(claims) => Ok(Identity { user: claims.sub, role: claims.role }),
         Err(error) => {
             Err(unauthorized(&format!("invalid token: {error}; POST /api/v1/auth/login returns a new one")))
@@ -201,7 +216,7 @@ fn shortened(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::auth::token::Claims;
+    use crate::auth::token::Tokens;
 
     const NOW: u64 = 1_800_000_000;
     const LOOPBACK: Peer = Peer::Ip(IpAddr::V4(std::net::Ipv4Addr::LOCALHOST));
@@ -272,11 +287,22 @@ mod tests {
     }
 
     #[test]
+    fn only_the_owner_changes_things_without_a_token() {
+        for (peer, expected) in
+            [(Peer::Owner, None), (Peer::Unix, Some(401)), (LOOPBACK, Some(401)), (remote(), Some(401))]
+        {
+            let (head, check) = (RequestHead::default(), |_: &str| Err(TokenError::Malformed));
+            let found = Policy::default().authorize(AccessLevel::Operator, &head, peer, &check);
+            assert_eq!(found.err().map(|refusal| refusal.status), expected, "{peer:?}");
+        }
+    }
+
+    #[test]
     fn access_depends_on_role_and_address() {
         use AccessLevel::{Metrics, Operator as Change, Public, Viewer as Look};
         let tokens = Tokens::new(b"secret");
         let token = |role, exp| {
-            let claims = Claims { sub: "ann".to_owned(), role, iat: NOW, exp };
+            let claims = Claims { sub: "ann".to_owned(), role, account: String::new(), iat: NOW, exp };
             Some(format!("Bearer {}", tokens.issue(&claims).unwrap()))
         };
         let (viewer, operator) = (token(Role::Viewer, NOW + 9), token(Role::Operator, NOW + 9));
@@ -309,10 +335,14 @@ mod tests {
             (true, Change, LOOPBACK, &fixed, Err(401)),
             (false, Metrics, remote(), &None, Ok("")),
         ] {
-            let policy =
-                Policy { requires_token: on, metrics_token: "metrics-token".to_owned(), ..Policy::default() };
+            let policy = Policy {
+                requires_token: on,
+                is_open: !on,
+                metrics_token: "metrics-token".to_owned(),
+                ..Policy::default()
+            };
             let head = RequestHead { authorization: shown.as_deref(), ..RequestHead::default() };
-            let found = policy.authorize(required, &head, peer, &tokens, NOW);
+            let found = policy.authorize(required, &head, peer, &|token| tokens.check(token, NOW));
             let found =
                 found.as_ref().map(|identity| identity.user.as_str()).map_err(|refusal| refusal.status);
             assert_eq!(found, expected, "{on} {required:?} {peer:?} {shown:?}");

@@ -370,7 +370,7 @@ pub static ENDPOINTS: &[Endpoint] = &[
         error_statuses: &[429, 503],
         ..Endpoint::get(
             "/api/v1/auth/login",
-            "Returns a token for a user name and password. If neither tokens nor users are configured, a request from this \
+            "Returns a token for a user name and password. If the API is open, a request from this \
              host needs no body.",
             Content::Json(LoginResult::schema),
             Handler::Login,

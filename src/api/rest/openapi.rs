@@ -67,7 +67,7 @@ fn operation(endpoint: &Endpoint) -> Value {
         operation["requestBody"] =
             json!({"required": required, "content": {"application/json": {"schema": schema}}});
     }
-    // A token is only needed with rest_api_jwt_enabled = on.
+    // Whether a token is needed depends on the configuration.
     if endpoint.access != AccessLevel::Public {
         operation["security"] = json!([{}, {"token": []}]);
     }

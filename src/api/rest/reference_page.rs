@@ -21,13 +21,15 @@ Enabled by `rest_api_enabled = on`. It listens on `rest_api_listen_addresses`, p
 
 Access:
 
-* `rest_api_jwt_enabled = off` (default): every client may read; only clients on this host (loopback or the Unix socket) may
-  change things.
-* `rest_api_jwt_enabled = on`: requests need a token (`Authorization: Bearer …`), with the role viewer to read or operator to
-  change things. `POST /api/v1/auth/login` returns one for the users of pcp.conf, which are operators, or for those of
+* Every client may read. Changes, statements and texts in the configuration need the role operator: a token
+  (`Authorization: Bearer …`), or the Unix socket as root or as the user of the service.
+* The API is open if the file has none of `rest_api_trust_local = off`, a valid `rest_api_jwt_secret` and `rest_api_auth_file`.
+  Then all clients on this host may change things, and no others.
+* With `rest_api_jwt_enabled = on` all requests need a token.
+* `POST /api/v1/auth/login` returns a token for the users of pcp.conf, which are operators, or for those of
   `rest_api_auth_file`. Its lines are `name:role:verifier`; a verifier is a SCRAM-SHA-256 secret as PostgreSQL stores it, or
   an argon2 hash in PHC format. Each address may fail ten times a minute. `rest_api_jwt_secret` needs at least 32 bytes;
-  changing it invalidates all tokens.
+  changing it invalidates all tokens. Removing or changing a user invalidates that user's tokens.
 * `rest_api_metrics_token` is a fixed token for `/metrics` only. It does not expire.
 * A token is checked even if none is needed. `Host` must be localhost, an IP address, or a name in
   `rest_api_listen_addresses` or `rest_api_allowed_hosts`; requests of pages from other origins are refused.

@@ -44,6 +44,7 @@ impl<'a> Api<'a> {
         if settings.ask_password {
             api.log_in()?;
         }
+        api.client.may_use_socket = settings.username.is_none();
         Ok(api)
     }
 

@@ -14,6 +14,7 @@ use super::json;
 use super::server::Server;
 use super::settings::Tls;
 use super::{format, unix};
+use crate::api::rest::SOCKET_HEADER;
 use crate::process::http_client::root_certificates;
 
 /// Maximum size of a response in bytes.
@@ -48,6 +49,8 @@ pub(super) struct Client {
     uses_tls: bool,
     verbose: bool,
     token: Option<String>,
+    /// Requests may be repeated on the Unix socket, with the rights of the user of this process.
+    pub(super) may_use_socket: bool,
 }
 
 impl Client {
@@ -67,7 +70,14 @@ impl Client {
             Server::Tcp(..) => Agent::new_with_config(config),
             Server::Unix(path) => unix::agent(config, path.clone()),
         };
-        Ok(Client { agent, server: server.clone(), uses_tls: tls.is_some(), verbose, token: None })
+        Ok(Client {
+            agent,
+            server: server.clone(),
+            uses_tls: tls.is_some(),
+            verbose,
+            token: None,
+            may_use_socket: false,
+        })
     }
 
     /// Sets the token for the following requests.
@@ -150,7 +160,21 @@ impl Client {
             request.body(body).map(|request| self.run(request, limit))
         };
         let sent = sent.map_err(|error| Failure::Usage(format!("invalid request: {error}")))?;
-        sent.map_err(|error| self.request_error(&error))
+        let response = sent.map_err(|error| self.request_error(&error))?;
+        // Both kinds of requests have changed nothing.
+        match self.better_socket(&response).filter(|_| method == "GET" || response.status() == 401) {
+            Some(socket) => {
+                Client::new(&socket, None, self.verbose)?.send(method, path, body, timeout, headers)
+            }
+            None => Ok(response),
+        }
+    }
+
+    /// Returns the Unix socket of the server, if the user has more rights there.
+    fn better_socket(&self, response: &Response<Body>) -> Option<Server> {
+        let named =
+            response.headers().get(SOCKET_HEADER).filter(|_| self.may_use_socket && !self.has_token())?;
+        self.server.owned_socket(std::str::from_utf8(named.as_bytes()).ok()?).map(Server::Unix)
     }
 
     fn run(

@@ -1,7 +1,8 @@
 //! Address of the REST API: host and port, or a Unix socket.
 
 use std::fmt;
-use std::net::Ipv6Addr;
+use std::net::{IpAddr, Ipv6Addr};
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::PathBuf;
 
 use crate::net::join_port;
@@ -31,6 +32,17 @@ impl Server {
         } else {
             Err(format!("invalid host \"{host}\": use a name, an address, or unix:/path/of/the/socket"))
         }
+    }
+
+    /// Returns the socket that this server has named, if the user of this process is an operator there.
+    pub(super) fn owned_socket(&self, named: &str) -> Option<PathBuf> {
+        let Server::Tcp(host, port) = self else { return None };
+        let is_local = host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+        // Behind a forwarded port, the path may be that of another instance on this host.
+        let path = Some(PathBuf::from(named))
+            .filter(|path| is_local && path.ends_with(format!(".s.PGREST.{port}")))?;
+        let (socket, user) = (path.symlink_metadata().ok()?, nix::unistd::geteuid());
+        (socket.file_type().is_socket() && (user.is_root() || user.as_raw() == socket.uid())).then_some(path)
     }
 
     /// Returns the start of all URLs.
@@ -68,6 +80,17 @@ mod tests {
         ] {
             let server = Server::new(host, 8080).unwrap();
             assert_eq!((server.to_string().as_str(), server.base_url(false).as_str()), (shown, base));
+        }
+    }
+
+    #[test]
+    fn socket_of_another_instance_is_not_used() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(".s.PGREST.8080");
+        let _socket = std::os::unix::net::UnixListener::bind(&path).unwrap();
+        for (host, port, is_used) in [("::1", 8080, true), ("localhost", 9090, false), ("db", 8080, false)] {
+            let socket = Server::new(host, port).unwrap().owned_socket(path.to_str().unwrap());
+            assert_eq!(socket.is_some(), is_used, "{host} {port}");
         }
     }
 

@@ -44,15 +44,16 @@ fn describe(variables: &mut Variables, directory: &Path) -> Result<Files, Vec<St
     };
     let directory = directory.to_string_lossy();
     let pid_file = format!("{directory}/pgpool.pid");
-    let places = [
+    let defaults = [
         ("unix_socket_directories", &*directory),
         ("pcp_socket_dir", &directory),
         ("work_dir", &directory),
         ("pid_file_name", &pid_file),
+        ("rest_api_trust_local", "off"),
     ];
-    let places = places.map(|(name, value)| (name.to_owned(), value.to_owned()));
+    let defaults = defaults.map(|(name, value)| (name.to_owned(), value.to_owned()));
     // Before the settings of the variables, which may replace them.
-    files.settings.splice(0..0, places);
+    files.settings.splice(0..0, defaults);
     let mut mistakes = std::mem::take(&mut variables.mistakes);
     mistakes.extend(files.mistakes());
     if mistakes.is_empty() { Ok(files) } else { Err(mistakes) }

@@ -103,7 +103,9 @@ impl Plan {
         let (config, port) = (self.config.display(), self.port);
         eprintln!(
             "\nStart pgbalancer in the foreground:\n\n    pgbalancer -f {config} -n\n\nThen connect:\n\n    \
-             psql -h localhost -p {port} -U USER -d DATABASE"
+             psql -h localhost -p {port} -U USER -d DATABASE\n\nbctl works as root and as the user that runs \
+             pgbalancer.\nOthers, and the dashboard, log in as {OPERATOR} with the password in {}.",
+            self.config.with_file_name("pcppass").display()
         );
     }
 }
@@ -276,6 +278,7 @@ pool_mode = reads
 
 # For bctl, and for the PCP tools: PCPPASSFILE=pcppass pcp_node_info -U {OPERATOR}
 rest_api_enabled = on
+rest_api_trust_local = off
 rest_api_port = {rest_port}
 pcp_port = {pcp_port}
 

@@ -204,6 +204,7 @@ mod tests {
             host = '0.0.0.0'
             port = 6432
             admin_username = 'admin'
+            enable_prometheus_exporter = true
             admin_password = 'top'
             connect_timeout = 1500
             idle_client_in_transaction_timeout = 5000
@@ -230,6 +231,7 @@ mod tests {
             "listen_addresses = '*'",
             "connect_timeout = 2s",
             "load_balance_mode = on",
+            "rest_api_trust_local = off",
             "pgbouncer_admin_users = 'admin'",
         ];
         assert_lines(&converted.config, &expected);

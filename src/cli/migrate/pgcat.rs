@@ -211,6 +211,7 @@ fn clients(general: &Table, out: &mut Converted) {
     }
     if is_on(general, "enable_prometheus_exporter") {
         out.set("rest_api_enabled", "on");
+        out.set("rest_api_trust_local", "off");
         out.set_text("rest_api_listen_addresses", "*");
         out.set(
             "rest_api_port",

@@ -6,6 +6,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
+use hyper::header::HeaderValue;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -20,7 +21,7 @@ use super::connection_limit::{ActiveRequest, HttpConnection};
 use super::error_body::ErrorBodyStream;
 use super::reply;
 use super::write_timeout::WriteTimeout;
-use crate::api::rest::Peer;
+use crate::api::rest::{Peer, SOCKET_HEADER};
 use crate::supervisor::{Listener, ListenerKind};
 use crate::sys::socket::set_nodelay;
 use crate::tls::Acceptor;
@@ -41,6 +42,14 @@ pub(super) struct Origin {
     pub(super) peer: Peer,
     /// Text for the log.
     pub(super) text: String,
+}
+
+/// Returns the path of the Unix socket, if there is one.
+pub(super) fn socket_path(listeners: &[Listener]) -> Option<HeaderValue> {
+    listeners.iter().find_map(|listener| match &listener.kind {
+        ListenerKind::Unix(path) => std::path::absolute(path).ok()?.to_str()?.parse().ok(),
+        ListenerKind::Tcp(_) => None,
+    })
 }
 
 /// Starts a task for each listener that accepts its clients.
@@ -81,12 +90,12 @@ async fn accept_tcp(server: &Rc<Server>, listener: &TcpListener) {
 async fn accept_unix(server: &Rc<Server>, listener: &UnixListener) {
     loop {
         match listener.accept().await {
-            Ok((socket, _)) => spawn_connection(
-                server,
-                socket,
-                None,
-                Origin { peer: Peer::Unix, text: "[local]".to_owned() },
-            ),
+            Ok((socket, _)) => {
+                let owners = [0, nix::unistd::geteuid().as_raw()];
+                let is_owner = socket.peer_cred().is_ok_and(|client| owners.contains(&client.uid()));
+                let peer = if is_owner { Peer::Owner } else { Peer::Unix };
+                spawn_connection(server, socket, None, Origin { peer, text: "[local]".to_owned() });
+            }
             Err(error) => pause(&error).await,
         }
     }
@@ -146,6 +155,11 @@ async fn serve<S: AsyncRead + AsyncWrite + Unpin + 'static>(
         async move {
             let answer = server.answer(request, &origin).await;
             let mut response = answer.unwrap_or_else(|refusal| reply::error_response(&refusal));
+            if let Some(path) = &server.socket_path
+                && server.policy.borrow().recommends_socket(origin.peer)
+            {
+                response.headers_mut().insert(SOCKET_HEADER, path.clone());
+            }
             response.body_mut().set_active_request(busy);
             Ok::<_, Infallible>(response)
         }

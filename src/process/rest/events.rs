@@ -33,6 +33,7 @@ impl Server {
         self: &Rc<Self>,
         feed: EventQuery,
         is_head: bool,
+        may_read: impl Fn(&Server) -> bool + 'static,
     ) -> Result<Response<ResponseBody>, ApiError> {
         let segment = self.context.borrow().segment;
         if !feed.follows {
@@ -52,14 +53,20 @@ impl Server {
         let (sender, receiver) = mpsc::channel(1);
         let server = Rc::clone(self);
         spawn_local(async move {
-            server.stream_events(&sender, feed.ring, since).await;
+            server.stream_events(&sender, feed.ring, since, may_read).await;
             server.streams.set(server.streams.get() - 1);
         });
         Ok(reply::events(receiver))
     }
 
-    /// Sends events until the client disconnects or the process shuts down.
-    async fn stream_events(&self, client: &Sender<Bytes>, ring: Ring, since: u64) {
+    /// Sends events until the client disconnects or loses its rights, or the process shuts down.
+    async fn stream_events(
+        &self,
+        client: &Sender<Bytes>,
+        ring: Ring,
+        since: u64,
+        may_read: impl Fn(&Server) -> bool,
+    ) {
         let segment = self.context.borrow().segment;
         let stopping = self.stopping.subscribe();
         let (mut seen, mut last_sent) = (since, Instant::now());
@@ -74,7 +81,7 @@ impl Server {
             }
             if !text.is_empty() {
                 last_sent = Instant::now();
-                if client.send(std::mem::take(&mut text).into()).await.is_err() {
+                if !may_read(self) || client.send(std::mem::take(&mut text).into()).await.is_err() {
                     return;
                 }
             }

@@ -16,7 +16,7 @@ use crate::api::json;
 use crate::api::rest::{ApiError, LoginBody, LoginResult, parse_body};
 use crate::auth::pcp_conf;
 use crate::auth::rest_users::{self, RestUsers};
-use crate::auth::token::{Claims, Role};
+use crate::auth::token::{Claims, Role, TokenError};
 use crate::config::Config;
 use crate::process::reloading_file::ReloadingFile;
 use crate::shm::CountedFailure;
@@ -48,29 +48,28 @@ impl Server {
         body: &[u8],
     ) -> Result<Response<ResponseBody>, ApiError> {
         let file = self.auth_file.borrow().clone();
-        let asks = self.policy.borrow().requires_token || file.0.is_some();
         if body.trim_ascii().is_empty() {
             // Old scripts send no password. The token permits only what local clients may do without one.
-            return match !asks && origin.peer.is_local() {
-                true => self.token(String::new(), Role::Operator),
-                false => Err(ApiError::new(401, "user and password are required")),
+            return match self.account_stamp("").filter(|_| origin.peer.is_local()) {
+                Some(account) => self.token(String::new(), Role::Operator, account),
+                None => Err(ApiError::new(401, "user and password are required")),
             };
         }
         let LoginBody { username, password } = parse_body(body)?;
         let password = Zeroizing::new(password);
+        self.check_throttle(origin)?;
+        // Before the password is checked, since the file may change meanwhile.
+        let account = self.account_stamp(&username);
         let role = match file.0 {
             Some(file) => self.check_in_thread(origin, file, username.clone(), password).await?,
-            None => {
-                self.check_throttle(origin)?;
-                self.is_pcp_user(&username, &password).then_some(Role::Operator)
-            }
+            None => self.is_pcp_user(&username, &password).then_some(Role::Operator),
         };
         let name = username.escape_debug().take(128).collect::<String>();
-        match role {
-            Some(role) => {
+        match role.zip(account) {
+            Some((role, account)) => {
                 self.attempts.borrow_mut().reset(origin.peer.ip());
                 crate::log!(Log, "REST user \"{name}\" from {}: login as {}: done", origin.text, role.name());
-                self.token(username, role)
+                self.token(username, role, account)
             }
             None => {
                 self.context.borrow().segment.count_failure(CountedFailure::Rest);
@@ -79,6 +78,23 @@ impl Server {
                 Err(ApiError::new(401, "username and/or password does not match"))
             }
         }
+    }
+
+    /// Returns the claims of a token that is valid at time `now`, if its user is unchanged.
+    pub(super) fn check_token(&self, token: &str, now: u64) -> Result<Claims, TokenError> {
+        let claims = self.tokens.borrow().check(token, now)?;
+        let is_unchanged = self.account_stamp(&claims.sub).is_some_and(|stamp| stamp == claims.account);
+        if is_unchanged { Ok(claims) } else { Err(TokenError::Revoked) }
+    }
+
+    /// Returns the stamp for the tokens of a user, if it exists. An open API has a user without a name.
+    fn account_stamp(&self, user: &str) -> Option<String> {
+        let account = match &self.auth_file.borrow().0 {
+            _ if user.is_empty() => self.policy.borrow().is_open.then(Zeroizing::default),
+            Some(file) => file.lock().unwrap_or_else(PoisonError::into_inner).current().account(user),
+            None => self.pcp_users.borrow_mut().current().account(user),
+        };
+        Some(self.tokens.borrow().stamp(&account?))
     }
 
     fn check_throttle(&self, origin: &Origin) -> Result<(), ApiError> {
@@ -118,10 +134,10 @@ impl Server {
             && password.len() <= MAX_PASSWORD_LENGTH
     }
 
-    fn token(&self, user: String, role: Role) -> Result<Response<ResponseBody>, ApiError> {
+    fn token(&self, user: String, role: Role, account: String) -> Result<Response<ResponseBody>, ApiError> {
         let expiry = self.context.borrow().config.rest_api_jwt_expiry.as_secs();
         let now = clock::unix_seconds();
-        let claims = Claims { sub: user, role, iat: now, exp: now.saturating_add(expiry) };
+        let claims = Claims { sub: user, role, account, iat: now, exp: now.saturating_add(expiry) };
         let token = self.tokens.borrow().issue(&claims);
         let token =
             token.map_err(|error| ApiError::new(503, format!("could not create a token: {error}")))?;

@@ -23,6 +23,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use hyper::body::Bytes;
+use hyper::header::HeaderValue;
 use tokio::runtime;
 use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::task::{JoinHandle, LocalSet};
@@ -87,7 +88,7 @@ fn run_server(context: ChildContext) -> io::Result<()> {
         let signals = Signals::new()?;
         let mut context = context;
         let listeners = std::mem::take(&mut context.listeners);
-        let server = Rc::new(Server::new(context)?);
+        let server = Rc::new(Server::new(context, connection::socket_path(&listeners))?);
         let accept_tasks = connection::open(&server, listeners)?;
         crate::log!(Log, "REST API process: {} started", process::own_id());
         server.run(&signals, accept_tasks).await
@@ -98,9 +99,11 @@ fn run_server(context: ChildContext) -> io::Result<()> {
 struct Server {
     context: RefCell<ChildContext>,
     policy: RefCell<Rc<Policy>>,
+    /// Path of the Unix socket.
+    socket_path: Option<HeaderValue>,
     /// TLS settings for TCP clients; `None` if TLS is off.
     acceptor: RefCell<Option<Rc<Acceptor>>>,
-    tokens: RefCell<Rc<Tokens>>,
+    tokens: RefCell<Tokens>,
     pcp_users: RefCell<ReloadingFile<PcpConf>>,
     auth_file: RefCell<AuthFile>,
     attempts: RefCell<LoginThrottle>,
@@ -128,15 +131,16 @@ struct Server {
 }
 
 impl Server {
-    fn new(context: ChildContext) -> io::Result<Server> {
+    fn new(context: ChildContext, socket_path: Option<HeaderValue>) -> io::Result<Server> {
         let document = serde_json::to_vec(&document()).unwrap_or_default();
         let tag = format!("\"{:016x}\"", tag(&document));
         let config = &context.config;
         Ok(Server {
+            socket_path,
             policy: RefCell::new(Rc::new(policy(config))),
             // If TLS fails, the process exits and is restarted: passwords must not be sent in clear text.
             acceptor: RefCell::new(first_acceptor(&context).map_err(io::Error::other)?),
-            tokens: RefCell::new(Rc::new(tokens(config, &context.token_seed))),
+            tokens: RefCell::new(tokens(config, &context.token_seed)),
             pcp_users: RefCell::new(ReloadingFile::new(context.files.pcp.clone(), pcp_conf::load)),
             auth_file: RefCell::new(AuthFile::of(config)),
             attempts: RefCell::new(LoginThrottle::default()),
@@ -238,7 +242,7 @@ impl Server {
         self.lists.discard_parameters();
         self.commands.borrow_mut().reload(config);
         *self.policy.borrow_mut() = Rc::new(policy(config));
-        *self.tokens.borrow_mut() = Rc::new(tokens(config, &context.token_seed));
+        *self.tokens.borrow_mut() = tokens(config, &context.token_seed);
         *self.auth_file.borrow_mut() = AuthFile::of(config);
         self.pcp_users.borrow_mut().reload();
     }
@@ -281,7 +285,14 @@ fn policy(config: &Config) -> Policy {
     let named = config.rest_api_listen_addresses.iter().chain(&config.rest_api_allowed_hosts).cloned();
     let hosts = named.chain(host).filter(|name| !name.is_empty() && name != "*").collect();
     let metrics_token = config.rest_api_metrics_token.clone();
-    Policy { requires_token: config.rest_api_jwt_enabled, hosts, metrics_token }
+    let is_open = config.is_rest_api_open();
+    if is_open {
+        crate::log!(
+            Warning,
+            "every user of this host may control pgbalancer through the REST API: set rest_api_trust_local = off"
+        );
+    }
+    Policy { requires_token: config.rest_api_jwt_enabled, is_open, hosts, metrics_token }
 }
 
 /// Signs tokens with `rest_api_jwt_secret`, or with a random key if that is too short.

@@ -18,9 +18,9 @@ use super::servers::Activity;
 use crate::admin::{Actor, Command, Context};
 use crate::api::json;
 use crate::api::rest::{
-    AccessLevel, ApiError, Asset, Content, EventQuery, Handler, IdentityResult, MatchedEndpoint,
-    PendingChanges, ReloadResult, ReportContext, RequestHead, RoutingError, ServerActivity, accepted_result,
-    success_result,
+    AccessLevel, ApiError, Asset, Content, EventQuery, Handler, Identity, IdentityResult, MatchedEndpoint,
+    Peer, PendingChanges, ReloadResult, ReportContext, RequestHead, RoutingError, ServerActivity,
+    accepted_result, success_result,
 };
 use crate::auth::token::Role;
 use crate::config;
@@ -53,14 +53,14 @@ impl Server {
     ) -> Result<Response<ResponseBody>, ApiError> {
         let (parts, body) = request.into_parts();
         let head = head(&parts)?;
-        let (policy, tokens) = (Rc::clone(&self.policy.borrow()), Rc::clone(&self.tokens.borrow()));
+        let (policy, now) = (Rc::clone(&self.policy.borrow()), clock::unix_seconds());
         if let Some(asset) = Asset::find(head.method, head.target) {
             // Links on other sites may lead to the dashboard.
             policy.check_host(&RequestHead { fetch_site: None, ..head }, origin.peer)?;
             return Ok(reply::asset(asset, head.if_none_match));
         }
         policy.check_host(&head, origin.peer)?;
-        let admit = |need| policy.authorize(need, &head, origin.peer, &tokens, clock::unix_seconds());
+        let admit = |need| self.authorize(need, &head, origin.peer, now);
         let found = match MatchedEndpoint::find(&head) {
             Ok(found) => found,
             // Only authorized clients learn that an endpoint does not exist.
@@ -79,7 +79,16 @@ impl Server {
             }
             Handler::Route => self.route(&self.read(body).await?).await,
             Handler::Document => Ok(reply::with_etag(&self.document.0, &self.document.1, head.if_none_match)),
-            Handler::Events => self.events(EventQuery::parse(&found, &head)?, found.is_head),
+            Handler::Events => {
+                let (authorization, peer) = (head.authorization.map(str::to_owned), origin.peer);
+                // A stream outlasts the expiry of its token, but not its user.
+                let may_read = move |server: &Server| {
+                    let head =
+                        RequestHead { authorization: authorization.as_deref(), ..RequestHead::default() };
+                    server.authorize(AccessLevel::Viewer, &head, peer, now).is_ok()
+                };
+                self.events(EventQuery::parse(&found, &head)?, found.is_head, may_read)
+            }
             Handler::Identity => {
                 let may_change = admit(AccessLevel::Operator).is_ok();
                 let result = IdentityResult { user: actor.user, role: identity.role.name(), may_change };
@@ -97,6 +106,16 @@ impl Server {
                 self.command(command, actor, found.endpoint.status).await
             }
         }
+    }
+
+    fn authorize(
+        &self,
+        required: AccessLevel,
+        head: &RequestHead<'_>,
+        peer: Peer,
+        now: u64,
+    ) -> Result<Identity, ApiError> {
+        self.policy.borrow().authorize(required, head, peer, &|token| self.check_token(token, now))
     }
 
     fn report(

@@ -5,6 +5,10 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 
 {{- define "pgbalancer.metadata" -}}
 name: {{ .Release.Name }}
+{{ include "pgbalancer.labels" . }}
+{{- end }}
+
+{{- define "pgbalancer.labels" -}}
 labels:
   {{- include "pgbalancer.selector" . | nindent 2 }}
   app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}

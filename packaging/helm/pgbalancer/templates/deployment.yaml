@@ -47,6 +47,15 @@ spec:
                 secretKeyRef:
                   name: {{ .Values.loginSecret }}
                   key: password
+            {{- with $secret := .Values.adminSecret }}
+            {{- range $variable, $key := dict "USER" "username" "PASSWORD" "password" }}
+            - name: PGPOOL_PCP_{{ $variable }}
+              valueFrom:
+                secretKeyRef:
+                  name: {{ $secret }}
+                  key: {{ $key }}
+            {{- end }}
+            {{- end }}
             {{- range $parameter := list "SR_CHECK_USER" "HEALTH_CHECK_USER" "AUTH_USER" }}
             - name: PGPOOL_PARAMS_{{ $parameter }}
               valueFrom: *username
@@ -59,12 +68,14 @@ spec:
             - name: PGPOOL_PARAMS_BACKEND_WEIGHT{{ $number }}
               value: {{ hasKey $server "weight" | ternary $server.weight 1 | quote }}
             {{- end }}
+            {{- $management := printf "%s-management" (trunc 52 .Release.Name) }}
             {{- $defaults := dict
               "port" 5432
               "sr_check_period" 5
               "health_check_period" 5
               "auth_query" "SELECT rolname, rolpassword FROM pg_authid WHERE rolname = $1"
               "rest_api_enabled" "on"
+              "rest_api_allowed_hosts" (printf "%s,%s.%s.svc" $management $management .Release.Namespace)
               "rest_api_listen_addresses" "*" }}
             {{- range $name, $value := merge (deepCopy .Values.parameters) $defaults }}
             - name: PGPOOL_PARAMS_{{ upper $name }}

@@ -14,6 +14,19 @@ spec:
     - name: postgresql
       port: {{ .Values.service.port }}
       targetPort: postgresql
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .Release.Name | trunc 52 }}-management
+  {{- include "pgbalancer.labels" . | nindent 2 }}
+spec:
+  type: ClusterIP
+  # Each pod has its own sessions and tokens.
+  sessionAffinity: ClientIP
+  selector:
+    {{- include "pgbalancer.selector" . | nindent 4 }}
+  ports:
     - name: http
       port: 8080
       targetPort: http
