@@ -23,6 +23,8 @@ mod traffic;
 mod waiting;
 mod watchdog;
 
+use std::borrow::Cow;
+
 use thiserror::Error;
 
 pub use activity::{
@@ -156,6 +158,24 @@ pub struct Context<'a> {
     pub now: u64,
 }
 
+impl Context<'_> {
+    /// True unless the request comes from the session of an ordinary user.
+    pub fn is_privileged(&self) -> bool {
+        self.session.is_none_or(|session| session.is_superuser)
+    }
+
+    /// True if the request may show what this user does.
+    fn may_see(&self, user: &str) -> bool {
+        let is_own =
+            |own: RequestingSession| self.segment.session(own.slot.0, own.slot.1).user.as_str() == user;
+        self.is_privileged() || self.session.is_some_and(is_own)
+    }
+
+    fn visible_config(&self) -> Cow<'_, Config> {
+        self.config.as_seen_by(self.is_privileged())
+    }
+}
+
 /// Properties of the requesting session that reports show.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RequestingSession {
@@ -163,7 +183,7 @@ pub struct RequestingSession {
     pub balance_node: Option<NodeId>,
     /// Worker and slot of the session; see [`Segment::session`].
     pub slot: (usize, usize),
-    /// The user may see the statements of other users.
+    /// The user may see other users, and all texts in the configuration.
     pub is_superuser: bool,
 }
 
@@ -191,7 +211,7 @@ pub fn handle(request: Request, context: &Context<'_>) -> Result<Reply, AdminErr
         Request::ShowCache => table(columns::CACHE, vec![cache(context).values()]),
         Request::ShowVersion => table(columns::VERSION, vec![vec![identity::pool_version()]]),
         Request::ShowStatus => table(columns::PARAMETERS, parameters(status(context))),
-        Request::ConfigShow(name) => match config::show(context.config, &name) {
+        Request::ConfigShow(name) => match config::show(&context.visible_config(), &name) {
             Some(Show::One { name, value }) => Reply::Table { columns: vec![name], rows: vec![vec![value]] },
             Some(Show::Rows(rows)) => table(columns::PARAMETERS, parameters(rows)),
             None => return Err(AdminError::UnknownParameter(name)),
@@ -216,7 +236,7 @@ pub fn is_paused(context: &Context<'_>) -> bool {
 pub fn status(context: &Context<'_>) -> Vec<ShowRow> {
     let backends = context.config.backends();
     let mut rows = Vec::new();
-    for mut row in config::status(context.config) {
+    for mut row in config::status(&context.visible_config()) {
         if let Some(share) = row.item.strip_prefix("backend_weight").and_then(|id| nodes::share(context, id))
         {
             row.value = format!("{share:.6}");

@@ -1,8 +1,8 @@
 //! Reports on worker processes, their clients and their pooled connections.
 
 use super::{AdminError, Context, time_text};
-use crate::config::ProcessManagementMode;
-use crate::shm::{PoolRow, Segment, SessionRow, SessionStatus, WorkerRow};
+use crate::config::{MASK, ProcessManagementMode};
+use crate::shm::{FixedStr, PoolRow, Segment, SessionRow, SessionStatus, WorkerRow};
 use crate::sys::process::ProcessId;
 use crate::types::NodeId;
 
@@ -42,14 +42,19 @@ fn served_text(worker: &WorkerRow) -> String {
     worker.client_connections.saturating_sub(worker.sessions).to_string()
 }
 
+/// Masks a value that belongs to another user. The row stays, since monitors count the rows.
+fn visible(context: &Context<'_>, user: &FixedStr<64>, value: &str) -> String {
+    if value.is_empty() || context.may_see(user.as_str()) { value } else { MASK }.to_owned()
+}
+
 fn process(context: &Context<'_>, worker: &WorkerRow, session: &SessionRow, pool: &PoolRow) -> Vec<String> {
     let counter = if pool.pool_counter == 0 { String::new() } else { pool.pool_counter.to_string() };
     vec![
         worker.pid.to_string(),
         start_text(context, worker),
         served_text(worker),
-        session.database.to_string(),
-        session.user.to_string(),
+        visible(context, &session.user, session.database.as_str()),
+        visible(context, &session.user, session.user.as_str()),
         time_text(pool.backend_connected_at),
         counter,
         session.status.name().to_owned(),
@@ -155,13 +160,9 @@ impl PoolReport {
         let (worker, row) = (&self.worker, &self.row);
         let session = self.session_slot.map(|(worker, slot)| context.segment.session(worker, slot));
         let session = session.unwrap_or_default();
-        // Statements may contain data: as in pg_stat_activity, only superusers see those of other users.
-        let may_see = |(worker, slot)| {
-            let is_own = |(worker, slot)| context.segment.session(worker, slot).user == session.user;
-            let is_visible = context.session.is_none_or(|own| own.is_superuser || is_own(own.slot));
-            is_visible.then(|| context.segment.session_statement(worker, slot))
-        };
-        let statement = self.session_slot.and_then(may_see).unwrap_or_default();
+        let slot = self.session_slot.filter(|_| context.may_see(session.user.as_str()));
+        let statement =
+            slot.map(|(worker, slot)| context.segment.session_statement(worker, slot)).unwrap_or_default();
         let port = if session.client_port == 0 { String::new() } else { session.client_port.to_string() };
         vec![
             worker.pid.to_string(),
@@ -169,8 +170,8 @@ impl PoolReport {
             served_text(worker),
             self.pool_id.to_string(),
             self.node.to_string(),
-            row.database.to_string(),
-            row.user.to_string(),
+            visible(context, &row.user, row.database.as_str()),
+            visible(context, &row.user, row.user.as_str()),
             time_text(row.backend_connected_at),
             time_text(row.client_connected_at),
             time_text(row.client_disconnected_at),
@@ -183,8 +184,8 @@ impl PoolReport {
             u8::from(row.session_plus_1 != 0).to_string(),
             self.status.name().to_owned(),
             u8::from(session.balance_node() == Some(self.node)).to_string(),
-            session.client_host.to_string(),
-            port,
+            visible(context, &session.user, session.client_host.as_str()),
+            visible(context, &session.user, &port),
             statement,
         ]
     }

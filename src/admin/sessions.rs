@@ -67,9 +67,9 @@ pub struct SessionReport {
     pin_detail: FixedStr<96>,
 }
 
-/// Returns the clients of all workers.
+/// Returns the clients of all workers that the request may see.
 pub fn sessions(context: &Context<'_>) -> impl Iterator<Item = SessionReport> {
-    sessions_in(context.segment)
+    sessions_in(context.segment).filter(|session| context.may_see(session.user.as_str()))
 }
 
 /// Returns the clients that keep a server connection between their transactions.

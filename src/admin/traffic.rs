@@ -51,7 +51,7 @@ pub fn traffic(context: &Context<'_>) -> TrafficReport {
     let workers = 0..segment.sizes().workers;
     let parts = workers.flat_map(|worker| ids.iter().flat_map(move |node| segment.traffic(worker, *node)));
     for Traffic { user, database, node, statements, errors, micros } in parts {
-        if statements > 0 || errors > 0 {
+        if (statements > 0 || errors > 0) && context.may_see(user.as_str()) {
             let sum = sums.entry((node, user.to_string(), database.to_string())).or_default();
             *sum = (sum.0 + statements, sum.1 + errors, sum.2.saturating_add(micros));
         }

@@ -54,7 +54,8 @@ pub use reload::{PendingChange, Reloaded, pending_changes, reload};
 pub use require_auth::RequireAuth;
 pub use session_overrides::{SessionOverrides, SetError};
 pub use show::{
-    ParamDescription, PlainSetting, Show, ShowRow, describe_all, describe_one, setting_value, show, status,
+    MASK, ParamDescription, PlainSetting, Show, ShowRow, describe_all, describe_one, setting_value, show,
+    status,
 };
 pub use table::Config;
 pub use timeouts::{Timeout, Timeouts};

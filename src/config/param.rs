@@ -15,6 +15,8 @@ pub enum Change {
     Reload,
     /// At reload; a session can also override the value.
     Session,
+    /// As `Session`, but only for superusers, since the value controls the log or limits the client.
+    Superuser,
 }
 
 /// Whether a parameter has values per node.
@@ -35,6 +37,8 @@ pub struct Spec {
     pub nodes: Nodes,
     /// True for a secret, which is shown as `*****`.
     pub hidden: bool,
+    /// True for a text that all users may see.
+    pub public: bool,
     /// Value for the sample file that is more instructive than the default.
     pub example: Option<&'static str>,
     /// Value that the sample file sets, as recommended for new installations. The default is pgpool-II's.
@@ -73,6 +77,12 @@ impl Spec {
     /// Marks the value as secret.
     pub const fn hidden(mut self) -> Spec {
         self.hidden = true;
+        self
+    }
+
+    /// Shows a text to users without privileges, too.
+    pub const fn public(mut self) -> Spec {
+        self.public = true;
         self
     }
 
@@ -195,7 +205,15 @@ impl Group {
 }
 
 const fn spec(kind: Kind) -> Spec {
-    Spec { kind, nodes: Nodes::One, hidden: false, example: None, sample: None, old_names: &[] }
+    Spec {
+        kind,
+        nodes: Nodes::One,
+        hidden: false,
+        public: false,
+        example: None,
+        sample: None,
+        old_names: &[],
+    }
 }
 
 pub(super) const INT_MAX: i64 = i32::MAX as i64;

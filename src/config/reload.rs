@@ -74,13 +74,18 @@ pub struct PendingChange {
 }
 
 /// Reads the configuration file, and returns its values that are not in force.
-pub fn pending_changes(running: &Config, path: &Path) -> Result<Vec<PendingChange>, InvalidConfig> {
+pub fn pending_changes(
+    running: &Config,
+    path: &Path,
+    is_privileged: bool,
+) -> Result<Vec<PendingChange>, InvalidConfig> {
     load::read_file(path).map_err(|error| load::unreadable(path, &error))?;
     let new = load::load(path)?.config;
+    let (seen, new_seen) = (running.as_seen_by(is_privileged), new.as_seen_by(is_privileged));
     let pending = |(param, id, needs_restart): (&Param, Option<usize>, bool)| PendingChange {
         name: param.name_of(id),
-        value: show::shown(running, param, id),
-        new_value: show::shown(&new, param, id),
+        value: show::shown(&seen, param, id),
+        new_value: show::shown(&new_seen, param, id),
         needs_restart,
     };
     Ok(changes(running, &new).into_iter().map(pending).collect())

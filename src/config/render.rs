@@ -63,7 +63,7 @@ fn value_hints(param: &Param) -> Vec<String> {
     }
     match param.change {
         Change::Init => parts.push("restart".to_owned()),
-        Change::Reload | Change::Session => {}
+        Change::Reload | Change::Session | Change::Superuser => {}
     }
     parts
 }
@@ -126,6 +126,7 @@ fn reference_row(param: &Param) -> String {
         Change::Init => "restart",
         Change::Reload => "reload",
         Change::Session => "session",
+        Change::Superuser => "session (superuser)",
     };
     let mut about = param.description.to_owned();
     if !param.spec.old_names.is_empty() {

@@ -20,6 +20,8 @@ pub enum SetError {
     /// The parameter cannot be changed by a session.
     #[error("invalid Context, value for parameter \"{0}\" cannot be changed")]
     NotChangeable(String),
+    #[error("permission denied to set parameter \"{0}\"")]
+    NotPermitted(String),
     /// The value is invalid; `why` has the reason and the valid values.
     #[error("invalid value for parameter \"{name}\": \"{value}\"")]
     Invalid {
@@ -34,10 +36,14 @@ pub enum SetError {
 
 impl SessionOverrides {
     /// Sets a parameter, or resets it to the configured value if `value` is `None`.
-    pub fn change(&mut self, name: &str, value: Option<&str>) -> Result<(), SetError> {
+    pub fn change(&mut self, name: &str, value: Option<&str>, is_superuser: bool) -> Result<(), SetError> {
         let (param, _) = show::find(name).ok_or_else(|| SetError::Unknown(name.to_owned()))?;
-        if param.change != Change::Session {
-            return Err(SetError::NotChangeable(name.to_owned()));
+        match param.change {
+            Change::Init | Change::Reload => return Err(SetError::NotChangeable(name.to_owned())),
+            Change::Superuser if value.is_some() && !is_superuser => {
+                return Err(SetError::NotPermitted(name.to_owned()));
+            }
+            Change::Session | Change::Superuser => {}
         }
         let value = value.map(|text| parse(param, text)).transpose()?;
         self.set.retain(|(of, _)| of.name != param.name);
@@ -78,14 +84,14 @@ mod tests {
         let seconds = |count| Some(Duration::from_secs(count));
         let base = Config { client_idle_limit: seconds(7), ..Config::default() };
         let mut own = SessionOverrides::default();
-        own.change("LOG_statement", Some("on")).unwrap();
-        own.change("client_idle_limit", Some("5min")).unwrap();
-        own.change("client_idle_limit", Some("6min")).unwrap();
+        own.change("LOG_statement", Some("on"), true).unwrap();
+        own.change("client_idle_limit", Some("5min"), true).unwrap();
+        own.change("client_idle_limit", Some("6min"), true).unwrap();
         let config = own.apply_to(&base);
         assert!(config.log_statement && config.client_idle_limit == seconds(360));
-        own.change("client_idle_limit", None).unwrap();
+        own.change("client_idle_limit", None, true).unwrap();
         assert_eq!(own.apply_to(&base).client_idle_limit, seconds(7));
-        own.change("log_statement", None).unwrap();
+        own.change("log_statement", None, true).unwrap();
         assert!(own.is_empty() && own.apply_to(&base) == base);
     }
 
@@ -109,7 +115,7 @@ mod tests {
             ("client_idle_limit", "-1", "invalid value for parameter \"client_idle_limit\": \"-1\""),
             ("client_min_messages", "loud", "invalid value for parameter \"client_min_messages\": \"loud\""),
         ] {
-            assert_eq!(own.change(name, Some(value)).unwrap_err().to_string(), expected);
+            assert_eq!(own.change(name, Some(value), true).unwrap_err().to_string(), expected);
         }
         assert!(own.is_empty());
     }

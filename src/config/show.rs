@@ -1,9 +1,14 @@
 //! Parameters as shown to clients by `PGPOOL SHOW` and `SHOW pool_status`. Secrets are shown as `*****`.
 
+use std::borrow::Cow;
+
 use super::Config;
 use super::param::{Change, Group, Nodes, Param};
 use super::table::{self, PARAMETERS, of_group};
 use super::value::Value;
+
+/// Replaces a value that the user may not see.
+pub const MASK: &str = "*****";
 
 /// Result of `PGPOOL SHOW`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,6 +29,27 @@ pub struct ShowRow {
     pub value: String,
     /// Description in one line.
     pub description: &'static str,
+}
+
+impl Config {
+    /// Returns the configuration to show to a user. Commands, addresses and other texts may contain secrets, so only
+    /// privileged users see those that are neither public nor the default.
+    pub fn as_seen_by(&self, is_privileged: bool) -> Cow<'_, Config> {
+        let mut seen = Cow::Borrowed(self);
+        for param in PARAMETERS.iter().filter(|param| !is_privileged && !param.spec.public) {
+            let field = (param.field)(self);
+            for id in field.ids().into_iter().map(Some).chain([None]) {
+                let mask = match field.get(id) {
+                    value if value == param.spec.kind.default_value() => continue,
+                    Value::Text(_) => Value::Text(MASK.to_owned()),
+                    Value::List(_) => Value::List(vec![MASK.to_owned()]),
+                    _ => continue,
+                };
+                (param.field_mut)(seen.to_mut()).set(id, Some(mask));
+            }
+        }
+        seen
+    }
 }
 
 /// Answers `PGPOOL SHOW name` for a parameter, a group, or `all`; `None` if the name is unknown.
@@ -108,7 +134,7 @@ fn row(config: &Config, param: &Param, id: Option<usize>) -> ShowRow {
 pub(super) fn shown(config: &Config, param: &Param, id: Option<usize>) -> String {
     let value = (param.field)(config).get(id);
     match param.spec.nodes {
-        _ if param.spec.hidden => "*****".to_owned(),
+        _ if param.spec.hidden => MASK.to_owned(),
         Nodes::One => param.spec.kind.show(&value),
         // As in pgpool-II, values per node have no unit.
         Nodes::Each(_) | Nodes::AllOrEach(_) => param.spec.kind.format_plain(&value),
@@ -207,7 +233,7 @@ pub fn status(config: &Config) -> Vec<ShowRow> {
 
 fn status_row(config: &Config, param: &Param, id: Option<usize>) -> ShowRow {
     let value = match (param.field)(config).get(id) {
-        _ if param.spec.hidden => "*****".to_owned(),
+        _ if param.spec.hidden => MASK.to_owned(),
         Value::Bool(on) => u8::from(on).to_string(),
         Value::Float(weight) if param.name == "backend_weight" => share(config, weight),
         value => param.spec.kind.format_plain(&value),

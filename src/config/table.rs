@@ -58,7 +58,7 @@ fn start<T: ConfigField>(spec: &Spec) -> T {
 
 parameters! {
     Connection {
-        listen_addresses: Vec<String> = list("localhost", ','), Init,
+        listen_addresses: Vec<String> = list("localhost", ',').public(), Init,
             "TCP/IP addresses to listen on for clients; '*' means all, '' none.";
         port: i64 = port(9999), Init,
             "Port for client connections, over TCP/IP and on the Unix-domain sockets.";
@@ -88,7 +88,7 @@ parameters! {
             "Session slots kept free by rejecting further clients; 0 makes clients wait instead.";
     }
     Backends {
-        backend_hostname: PerNode<String> = text("").each().example("'host1'"), Reload,
+        backend_hostname: PerNode<String> = text("").each().example("'host1'").public(), Reload,
             "Host name or address of the backend, or directory of its Unix-domain socket.";
         backend_port: PerNode<i64> = port(5432).each().example("5432"), Reload,
             "Port of the backend.";
@@ -96,10 +96,10 @@ parameters! {
             "Share of reads sent to the backend, relative to the other weights; 0 means none.";
         backend_data_directory: PerNode<String> = text("").each().example("'/data'"), Reload,
             "Data directory of the backend, passed to failover and recovery commands.";
-        backend_application_name: PerNode<String> = text("").each().example("'server0'"), Reload,
+        backend_application_name: PerNode<String> = text("").each().example("'server0'").public(), Reload,
             "application_name with which the standby connects to the primary for replication.";
         backend_flag: PerNode<String> =
-            checked("ALLOW_TO_FAILOVER", backend_flags).each().example("'ALLOW_TO_FAILOVER'"), Reload,
+            checked("ALLOW_TO_FAILOVER", backend_flags).each().example("'ALLOW_TO_FAILOVER'").public(), Reload,
             "ALLOW_TO_FAILOVER or DISALLOW_TO_FAILOVER, and ALWAYS_PRIMARY, separated by |.";
         backend_sslmode: PerNode<BackendSslmode> =
             words("auto", BackendSslmode::WORDS).each().example("'verify-full'"), Reload,
@@ -174,7 +174,7 @@ parameters! {
             "Idle time after which a cached server connection is closed; 0 disables this.";
         server_lifetime: Option<Duration> = seconds(0, 0, INT_MAX), Reload,
             "Age at which a server connection is replaced, after its transaction; 0: never (pgbalancer only).";
-        client_idle_limit: Option<Duration> = seconds(0, 0, INT_MAX), Session,
+        client_idle_limit: Option<Duration> = seconds(0, 0, INT_MAX), Superuser,
             "Idle time after which a client is disconnected; 0 disables this.";
         max_user_client_connections: i64 = int(0, 0, INT_MAX), Reload,
             "Maximum number of client connections per user; 0 means no limit (pgbalancer only).";
@@ -192,19 +192,19 @@ parameters! {
             "Server connections per database and backend; clients, if pool_mode = session (pgbalancer only).";
         max_db_connections_list: String = checked("", lists::check_limits), Reload,
             "Limits for individual databases: database:limit, comma-separated (pgbalancer only).";
-        query_timeout: String = checked("0", timeouts::check), Reload,
+        query_timeout: String = checked("0", timeouts::check).public(), Reload,
             "Maximum time of a statement, such as 30s; 0 means no limit (pgbalancer only).";
         query_timeout_list: String = checked("", timeouts::check_list), Reload,
             "Other values, as user:name:time, role:name:time or database:name:time (pgbalancer only).";
-        transaction_timeout: String = checked("0", timeouts::check), Reload,
+        transaction_timeout: String = checked("0", timeouts::check).public(), Reload,
             "Maximum time of a transaction; 0 means no limit (pgbalancer only).";
         transaction_timeout_list: String = checked("", timeouts::check_list), Reload,
             "Other values of transaction_timeout, as in query_timeout_list (pgbalancer only).";
-        idle_transaction_timeout: String = checked("0", timeouts::check), Reload,
+        idle_transaction_timeout: String = checked("0", timeouts::check).public(), Reload,
             "Maximum time between two statements of a transaction; 0 means no limit (pgbalancer only).";
         idle_transaction_timeout_list: String = checked("", timeouts::check_list), Reload,
             "Other values of idle_transaction_timeout, as in query_timeout_list (pgbalancer only).";
-        query_wait_timeout: String = checked("120", timeouts::check), Reload,
+        query_wait_timeout: String = checked("120", timeouts::check).public(), Reload,
             "Maximum time that a statement waits for a server connection; 0: no limit (pgbalancer only).";
         query_wait_timeout_list: String = checked("", timeouts::check_list), Reload,
             "Other values of query_wait_timeout, as in query_timeout_list (pgbalancer only).";
@@ -277,11 +277,11 @@ parameters! {
             "Prefix of log lines: %a application, %p PID, %P process, %t time, %m with ms, %d, %u, %l, %%.";
         log_format: LogFormat = words("text", LogFormat::WORDS), Reload,
             "text as in pgpool-II, or json with one object per line (pgbalancer only).";
-        log_min_messages: MessageLevel = words("warning", MessageLevel::WORDS), Session,
+        log_min_messages: MessageLevel = words("warning", MessageLevel::WORDS), Superuser,
             "Minimum severity of messages written to the log.";
         client_min_messages: MessageLevel = words("notice", MessageLevel::WORDS), Session,
             "Minimum severity of pgbalancer's own messages sent to the client.";
-        log_error_verbosity: LogErrorVerbosity = words("default", LogErrorVerbosity::WORDS), Session,
+        log_error_verbosity: LogErrorVerbosity = words("default", LogErrorVerbosity::WORDS), Superuser,
             "Amount of detail of each message.";
         log_connections: bool = switch(false), Reload,
             "Logs each client connection.";
@@ -291,17 +291,17 @@ parameters! {
             "Logs host names of clients in addition to IP addresses.";
         log_pcp_processes: bool = switch(false), Reload,
             "Logs the start and exit of PCP processes.";
-        log_min_duration_statement: Option<Duration> = millis(-1, -1, INT_MAX).never(-1), Session,
+        log_min_duration_statement: Option<Duration> = millis(-1, -1, INT_MAX).never(-1), Superuser,
             "Logs statements that run at least this long; 0 logs all, -1 none (pgbalancer only).";
-        log_statement: bool = switch(false), Session,
+        log_statement: bool = switch(false), Superuser,
             "Logs all SQL statements.";
-        log_per_node_statement: bool = switch(false), Session,
+        log_per_node_statement: bool = switch(false), Superuser,
             "Logs each statement once for each node that it is sent to.";
         notice_per_node_statement: bool = switch(false), Session,
             "Sends the client a NOTICE with the node that each statement is sent to.";
-        log_client_messages: bool = switch(false), Session,
+        log_client_messages: bool = switch(false), Superuser,
             "Logs protocol messages received from clients.";
-        log_backend_messages: LogBackendMessages = words("none", LogBackendMessages::WORDS), Session,
+        log_backend_messages: LogBackendMessages = words("none", LogBackendMessages::WORDS), Superuser,
             "Logs protocol messages received from backends.";
         log_standby_delay: LogStandbyDelay = words("if_over_threshold", LogStandbyDelay::WORDS), Reload,
             "When to log the replication delay of standbys.";
@@ -487,7 +487,7 @@ parameters! {
             "Command of the second stage, in the data directory of the primary.";
         recovery_timeout: Duration = seconds(90, 0, INT_MAX), Reload,
             "Maximum time for clients to disconnect, and for the recovered backend to start.";
-        client_idle_limit_in_recovery: Option<Duration> = seconds(0, -1, INT_MAX), Session,
+        client_idle_limit_in_recovery: Option<Duration> = seconds(0, -1, INT_MAX), Superuser,
             "Idle time after which clients are disconnected in the second stage; -1: at once, 0: never.";
     }
     Watchdog {

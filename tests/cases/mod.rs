@@ -45,6 +45,7 @@ mod memory;
 mod metrics;
 mod old_config;
 mod operator_commands;
+mod ordinary_users;
 mod pause;
 mod pgbouncer_console;
 mod pooling;

@@ -134,7 +134,7 @@ fn pgpool_terminate_needs_same_user_or_superuser() {
     let mut alice = named(&target.with_user("alice"), "alice");
     let mut bob = named(&target.with_user("bob"), "bob");
     let mut other_alice = named(&target.with_user("alice"), "alice2");
-    let id_of_bob = session_column(&mut alice, "bob", "session_id");
+    let id_of_bob = session_column(&mut bob, "bob", "session_id");
     let refused = alice.query(&format!("PGPOOL TERMINATE '{id_of_bob}'"));
     assert_eq!(error(&refused), "permission denied: superusers only, except for sessions of the same user");
     for command in ["PGPOOL PAUSE", "PGPOOL WEIGHT 1 5"] {

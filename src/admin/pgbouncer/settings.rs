@@ -44,8 +44,9 @@ const SETTINGS: &[(&str, &str)] = &[
 
 /// Rows of `SHOW CONFIG`, by name.
 pub(super) fn rows(context: &Context<'_>) -> Vec<Row> {
+    let visible = context.visible_config();
     let one = |(key, name): &(&str, &str)| {
-        let setting = setting_value(context.config, name)?;
+        let setting = setting_value(&visible, name)?;
         let changeable = if setting.is_reloadable { "yes" } else { "no" };
         Some(row![*key, setting.value, setting.default, changeable])
     };

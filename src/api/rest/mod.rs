@@ -49,6 +49,8 @@ use crate::admin::Context;
 /// Data for the reports.
 pub struct ReportContext<'a> {
     pub admin: Context<'a>,
+    /// The client may see all texts in the configuration.
+    pub is_operator: bool,
     /// Average of the last ten seconds.
     pub queries_per_second: f64,
     pub host: Host,

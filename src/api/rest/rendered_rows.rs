@@ -19,12 +19,14 @@ use crate::api::json::Json;
 pub struct ListCache {
     pub(super) pools: CachedList,
     pub(super) parameters: CachedList,
+    pub(super) viewer_parameters: CachedList,
 }
 
 impl ListCache {
     /// Discards the parameters after a change of the configuration.
     pub fn discard_parameters(&self) {
         self.parameters.0.take();
+        self.viewer_parameters.0.take();
     }
 }
 

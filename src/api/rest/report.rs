@@ -238,14 +238,19 @@ pub(super) fn pool_stats(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Resul
 }
 
 pub(super) fn parameters(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<Parameters> {
-    let all = || config::describe_all(view.admin.config).into_iter().map(parameter_of);
-    Ok(Parameters { parameters: view.lists.parameters.render_once(all) })
+    let all = || {
+        config::describe_all(&view.admin.config.as_seen_by(view.is_operator)).into_iter().map(parameter_of)
+    };
+    let list = if view.is_operator { &view.lists.parameters } else { &view.lists.viewer_parameters };
+    Ok(Parameters { parameters: list.render_once(all) })
 }
 
 pub(super) fn parameter(view: &ReportContext<'_>, matched: &MatchedEndpoint) -> Result<Parameter> {
     let name = matched.path_value();
     let unknown = || AdminError::UnknownParameter(name.escape_debug().to_string()).into();
-    config::describe_one(view.admin.config, name).map(parameter_of).ok_or_else(unknown)
+    config::describe_one(&view.admin.config.as_seen_by(view.is_operator), name)
+        .map(parameter_of)
+        .ok_or_else(unknown)
 }
 
 fn parameter_of(param: config::ParamDescription) -> Parameter {

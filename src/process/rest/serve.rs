@@ -67,14 +67,14 @@ impl Server {
             Err(RoutingError(refusal)) => return Err(admit(AccessLevel::Viewer).err().unwrap_or(refusal)),
         };
         let identity = admit(found.endpoint.access)?;
+        let is_operator = identity.role == Role::Operator;
         let actor = Actor { interface: "REST", user: identity.user, from: origin.text.clone() };
         match found.endpoint.handler {
-            Handler::Report(report) => self.report(report, &found),
+            Handler::Report(report) => self.report(report, &found, is_operator),
             Handler::ServerReport(report) => {
-                let shows_statements = identity.role == Role::Operator;
                 let Activity { processes, replication } = self.query_activity().await;
-                let activity = ServerActivity { processes, replication, shows_statements };
-                let bytes = report(&self.view(&self.context.borrow()), &found, &activity)?;
+                let activity = ServerActivity { processes, replication, shows_statements: is_operator };
+                let bytes = report(&self.view(&self.context.borrow(), is_operator), &found, &activity)?;
                 Ok(reply::uncached(found.endpoint.status, JSON, bytes))
             }
             Handler::Route => self.route(&self.read(body).await?).await,
@@ -96,13 +96,19 @@ impl Server {
             }
             Handler::PendingChanges => {
                 let context = self.context.borrow();
-                let found = config::pending_changes(&context.config, &context.config_path);
-                Ok(reply::uncached(200, JSON, json::text(&PendingChanges::from(found))))
+                let found = config::pending_changes(&context.config, &context.config_path, is_operator);
+                let mut changes = PendingChanges::from(found);
+                if !is_operator {
+                    // Errors quote the file.
+                    changes.error =
+                        changes.error.map(|_| "the file has an error, which operators can see".to_owned());
+                }
+                Ok(reply::uncached(200, JSON, json::text(&changes)))
             }
             Handler::Login => self.login(origin, &self.read(body).await?).await,
             Handler::Command(command) => {
                 let body = self.read(body).await?;
-                let command = command(&self.view(&self.context.borrow()), &found, &body)?;
+                let command = command(&self.view(&self.context.borrow(), is_operator), &found, &body)?;
                 self.command(command, actor, found.endpoint.status).await
             }
         }
@@ -122,12 +128,13 @@ impl Server {
         &self,
         report: fn(&ReportContext<'_>, &MatchedEndpoint) -> Result<Vec<u8>, ApiError>,
         found: &MatchedEndpoint,
+        is_operator: bool,
     ) -> Result<Response<ResponseBody>, ApiError> {
         let kind = match found.endpoint.content {
             Content::Text(kind) => kind,
             Content::Json(_) | Content::Events => JSON,
         };
-        let bytes = report(&self.view(&self.context.borrow()), found)?;
+        let bytes = report(&self.view(&self.context.borrow(), is_operator), found)?;
         Ok(reply::uncached(found.endpoint.status, kind, bytes))
     }
 
@@ -145,9 +152,10 @@ impl Server {
         Ok(reply::uncached(status, JSON, body))
     }
 
-    fn view<'a>(&'a self, context: &'a ChildContext) -> ReportContext<'a> {
+    fn view<'a>(&'a self, context: &'a ChildContext, is_operator: bool) -> ReportContext<'a> {
         ReportContext {
             admin: admin_context(context),
+            is_operator,
             queries_per_second: self.statement_rate.borrow().rate(),
             host: self.host.get(),
             lists: &self.lists,

@@ -3,6 +3,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::rc::Rc;
 
+use crate::pool::Key;
 use crate::types::NodeId;
 use crate::wire::backend;
 use crate::wire::{frame, frontend};
@@ -70,9 +71,10 @@ pub(super) enum Connection {
     Open { pool_slot: u32, node: NodeId, pid: i32 },
 }
 
-/// The shared connection to one database.
+/// The shared connection of one user to one database.
 #[derive(Debug)]
 pub(super) struct Listener {
+    user: String,
     pub(super) database: String,
     pub(super) connection: Connection,
     channels: HashMap<Box<str>, Channel>,
@@ -86,8 +88,9 @@ pub(super) struct Listener {
 }
 
 impl Listener {
-    pub(super) fn new(database: &str) -> Listener {
+    pub(super) fn new(user: &str, database: &str) -> Listener {
         Listener {
+            user: user.to_owned(),
             database: database.to_owned(),
             connection: Connection::Closed,
             channels: HashMap::new(),
@@ -96,6 +99,11 @@ impl Listener {
             out: Vec::new(),
             was_lost: false,
         }
+    }
+
+    /// True if the connection is for the sessions with this login.
+    pub(super) fn serves(&self, key: &Key) -> bool {
+        self.user == key.user && self.database == key.database
     }
 
     /// Adds a session to a channel; returns whether the server listens on it already.
@@ -287,7 +295,7 @@ mod tests {
 
     /// A listener with an open connection.
     fn listener() -> Listener {
-        let mut listener = Listener::new("db");
+        let mut listener = Listener::new("ann", "db");
         listener.on_open(7, 0, 100);
         listener
     }

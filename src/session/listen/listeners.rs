@@ -1,7 +1,6 @@
-//! The shared listening connections of a worker, one per database.
+//! The shared listening connections of a worker, one per user and database.
 //!
-//! A connection is opened with the login of any session that listens: LISTEN needs no right beyond CONNECT, which
-//! all sessions of the database have proved by their own login.
+//! Users share none: the user of a connection sees its channels in `pg_stat_activity`, and may terminate it.
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -69,15 +68,9 @@ impl Listeners {
     }
 
     /// Subscribes a session to a channel.
-    pub(super) fn subscribe(
-        &mut self,
-        database: &str,
-        channel: &str,
-        session: u32,
-        now: Instant,
-    ) -> Subscription {
-        let at = self.entries.iter().position(|entry| entry.listener.database == database);
-        let at = at.unwrap_or_else(|| self.add(database, now));
+    pub(super) fn subscribe(&mut self, key: &Key, channel: &str, session: u32, now: Instant) -> Subscription {
+        let at = self.entries.iter().position(|entry| entry.listener.serves(key));
+        let at = at.unwrap_or_else(|| self.add(key, now));
         let Some(entry) = self.entries.get_mut(at) else { return Subscription::Unavailable };
         if entry.listener.connection == Connection::Closed && entry.retry_at > now {
             return Subscription::Unavailable;
@@ -88,11 +81,11 @@ impl Listeners {
         }
     }
 
-    fn add(&mut self, database: &str, now: Instant) -> usize {
+    fn add(&mut self, key: &Key, now: Instant) -> usize {
         self.last_id = self.last_id.wrapping_add(1) % FIRST_ID;
         self.entries.push(Entry {
             id: FIRST_ID + self.last_id,
-            listener: Listener::new(database),
+            listener: Listener::new(&key.user, &key.database),
             retry_at: now,
             lost_at: None,
             failures: 0,
@@ -101,12 +94,9 @@ impl Listeners {
         self.entries.len() - 1
     }
 
-    /// Returns the connection for a database.
-    pub(super) fn of_database(&mut self, database: &str) -> Option<&mut Listener> {
-        self.entries
-            .iter_mut()
-            .map(|entry| &mut entry.listener)
-            .find(|listener| listener.database == database)
+    /// Returns the connection for a login.
+    pub(super) fn of_login(&mut self, key: &Key) -> Option<&mut Listener> {
+        self.entries.iter_mut().map(|entry| &mut entry.listener).find(|listener| listener.serves(key))
     }
 
     /// Returns the connection with this number.
@@ -114,9 +104,9 @@ impl Listeners {
         self.entries.iter_mut().find(|entry| entry.id == id)
     }
 
-    /// Starts to open the connection for a database, if it is closed and not needed to wait; returns its number.
-    pub(super) fn begin_to_open(&mut self, database: &str, now: Instant) -> Option<u32> {
-        let entry = self.entries.iter_mut().find(|entry| entry.listener.database == database)?;
+    /// Starts to open the connection for a login, if it is closed and not needed to wait; returns its number.
+    pub(super) fn begin_to_open(&mut self, key: &Key, now: Instant) -> Option<u32> {
+        let entry = self.entries.iter_mut().find(|entry| entry.listener.serves(key))?;
         if entry.listener.connection != Connection::Closed || entry.retry_at > now {
             return None;
         }

@@ -1,4 +1,4 @@
-//! LISTEN with shared server connections (`pool_mode`): one connection per database listens for all sessions of
+//! LISTEN with shared server connections (`pool_mode`): one connection per user and database listens for all sessions of
 //! the worker.
 //!
 //! 1. Before a LISTEN is sent to a server, the shared connection listens on the channel. So no notification after

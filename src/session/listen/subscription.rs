@@ -127,12 +127,12 @@ impl Session {
 
     /// Subscribes to a channel; returns false if the server does not listen on it yet.
     fn subscribe_channel(&mut self, ctx: &mut Ctx<'_>, channel: &str) -> bool {
-        let database = &self.identity.key.database;
-        let mut subscription = ctx.shared.listeners.subscribe(database, channel, self.slot, ctx.shared.now);
+        let mut subscription =
+            ctx.shared.listeners.subscribe(&self.identity.key, channel, self.slot, ctx.shared.now);
         if subscription == Subscription::Waiting {
             self.open_listener(ctx);
-            let database = &self.identity.key.database;
-            subscription = ctx.shared.listeners.subscribe(database, channel, self.slot, ctx.shared.now);
+            subscription =
+                ctx.shared.listeners.subscribe(&self.identity.key, channel, self.slot, ctx.shared.now);
         }
         ctx.shared.listeners.send(ctx.pool, ctx.wire);
         if subscription != Subscription::Unavailable {
@@ -140,7 +140,7 @@ impl Session {
         } else if !self.state.listens_on(channel) {
             // The session keeps its server connection.
             self.state.pinned.set_shared(channel, false);
-            if let Some(listener) = ctx.shared.listeners.of_database(&self.identity.key.database) {
+            if let Some(listener) = ctx.shared.listeners.of_login(&self.identity.key) {
                 listener.unsubscribe(channel, self.slot);
             }
         }
@@ -167,10 +167,9 @@ impl Session {
             && (channel.is_ascii() || (self.state.gucs.encoding.is_utf8() && channel.len() < MAX_NAME))
     }
 
-    /// Opens the listening connection of the database with the login of this session, if it is closed.
+    /// Opens the listening connection with the login of this session, if it is closed.
     pub(super) fn open_listener(&mut self, ctx: &mut Ctx<'_>) {
-        let database = &self.identity.key.database;
-        let Some(id) = ctx.shared.listeners.begin_to_open(database, ctx.shared.now) else { return };
+        let Some(id) = ctx.shared.listeners.begin_to_open(&self.identity.key, ctx.shared.now) else { return };
         let request = CheckoutRequest {
             session: id,
             application_name: Some("pgbalancer listener"),
@@ -180,7 +179,7 @@ impl Session {
             is_exempt: true,
         };
         let version = self.state.parameters.major_version().unwrap_or(0);
-        let key = listener_key(&self.identity.key.user, database, version);
+        let key = listener_key(&self.identity.key.user, &self.identity.key.database, version);
         let writer = ctx.shared.view.writer();
         let checkout = writer.map(|node| ctx.pool.checkout(ctx.wire, &key, node, request, ctx.shared.now));
         let Some(entry) = ctx.shared.listeners.get(id) else { return };
@@ -332,7 +331,7 @@ impl Session {
 
     /// Requests `on_notifications_synced`; returns false if there is no listening connection.
     fn request_sync(&mut self, ctx: &mut Ctx<'_>) -> bool {
-        let listener = ctx.shared.listeners.of_database(&self.identity.key.database);
+        let listener = ctx.shared.listeners.of_login(&self.identity.key);
         let is_requested = listener.is_some_and(|listener| listener.request_sync(self.slot));
         self.listening.sync_started = is_requested.then_some(ctx.shared.now);
         ctx.shared.listeners.send(ctx.pool, ctx.wire);
@@ -382,7 +381,7 @@ impl Session {
     /// Leaves the channels on which the client no longer listens after a transaction.
     fn update_subscriptions(&mut self, ctx: &mut Ctx<'_>) {
         let left = self.state.take_unused_shared_channels();
-        if let Some(listener) = ctx.shared.listeners.of_database(&self.identity.key.database) {
+        if let Some(listener) = ctx.shared.listeners.of_login(&self.identity.key) {
             left.iter().for_each(|channel| listener.unsubscribe(channel, self.slot));
             ctx.shared.listeners.send(ctx.pool, ctx.wire);
         }

@@ -164,7 +164,7 @@ impl Session {
             session: Some(admin::RequestingSession {
                 balance_node: self.balance.session_node,
                 slot: (shared.worker, self.slot as usize),
-                is_superuser: self.state.is_superuser(),
+                is_superuser: self.state.is_superuser() || self.is_console_admin(),
             }),
             now: shared.clock.unix_now,
         }

@@ -61,7 +61,7 @@ impl Session {
         value: Option<&str>,
     ) -> Result<&'static str, SetError> {
         let mut overrides = self.console.config.as_ref().map(|own| own.overrides.clone()).unwrap_or_default();
-        overrides.change(name, value)?;
+        overrides.change(name, value, self.admin_context(ctx).is_privileged())?;
         let config = (!overrides.is_empty())
             .then(|| Box::new(SessionConfig::with_overrides(overrides, &ctx.shared.common.config)));
         self.replace_session_config(ctx, config);
