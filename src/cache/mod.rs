@@ -8,6 +8,7 @@
 //! Must not depend on sessions or sockets.
 
 mod batch;
+mod custom_settings;
 mod key;
 mod memcached;
 mod policy;
@@ -15,12 +16,14 @@ mod recording;
 mod signed_entry;
 
 pub use batch::Batch;
+pub use custom_settings::CustomSettings;
 pub use key::Key;
 pub use memcached::{Action, Memcached};
 pub use policy::{Cacheability, Invalidation, TableLists, check_cacheable, find_invalidated};
 pub use recording::{Recording, RecordingState};
 pub use signed_entry::EntryName;
 
+use crate::catalog::relcache;
 use crate::config::{Config, MemqcacheMethod};
 use crate::shm::{ResultCounter, ResultStore, Segment, WrittenTable};
 use crate::sys::clock;
@@ -64,7 +67,8 @@ impl QueryCache {
             segment,
             results,
             max_result_size: configured_max_result_size(config),
-            expire: config.memqcache_expire.map(clock::micros),
+            // Privileges and policies may change without pgbalancer, so no result is valid for ever.
+            expire: config.memqcache_expire.or(relcache::lifetime(config)).map(clock::micros),
             invalidates_on_write: config.memqcache_auto_cache_invalidation,
             signer: is_remote.then(|| EntrySigner::new(&results.secret())),
         })

@@ -151,6 +151,12 @@ const MISS_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Lifetime of answers without `relcache_expire`, if an old answer could show one client the state or the rows of another.
 const DEFAULT_LIFETIME: Duration = Duration::from_secs(60);
 
+/// Returns the time after which answers expire, if any.
+pub fn lifetime(config: &Config) -> Option<Duration> {
+    let must_expire = config.shares_connections() || config.memory_cache_enabled;
+    config.relcache_expire.or(must_expire.then_some(DEFAULT_LIFETIME))
+}
+
 type Answers<T> = LruCache<Name, Entry<T>, RandomState>;
 
 struct Entry<T> {
@@ -177,8 +183,7 @@ impl RelCache {
     /// Creates an empty cache with the configured size, expiry and sharing.
     pub fn configured(config: &Config, segment: Segment) -> RelCache {
         let size = usize::try_from(config.relcache_size).unwrap_or(1);
-        let must_expire = config.shares_connections() || config.memory_cache_enabled;
-        let expire = config.relcache_expire.or(must_expire.then_some(DEFAULT_LIFETIME));
+        let expire = lifetime(config);
         let declared = config.function_state_list.as_str().into();
         RelCache { declared, ..RelCache::new(size, expire, segment, config.enable_shared_relcache) }
     }
@@ -485,7 +490,7 @@ fn question_sql(question: &Question, declared: &str) -> String {
         Question::InsertLsn => format!("SELECT {INSERT_POSITION_SQL}"),
         Question::ReplayLsn(..) => "SELECT pg_catalog.pg_last_wal_replay_lsn()".to_owned(),
         Question::InRecovery(_) => "SELECT pg_catalog.pg_is_in_recovery()".to_owned(),
-        Question::Settings => settings_sql(),
+        Question::Settings => settings_sql([]),
         Question::Columns(name) => {
             Columns::columns_query(&format!("pg_catalog.to_regclass({})", quote_literal(&name.quoted())))
         }
@@ -631,8 +636,8 @@ const TEMPORARY_SQL: &str = "WITH RECURSIVE found AS (SELECT oid FROM pg_catalog
 
 /// Returns the query for the roles and settings that a result depends on.
 /// The settings control name lookup, parsing of literals, and output formats. Settings unknown to the server
-/// are null.
-fn settings_sql() -> String {
+/// are null. `custom`: further settings, which are returned with their names.
+pub fn settings_sql<'a>(custom: impl IntoIterator<Item = &'a str>) -> String {
     let settings = [
         "search_path",
         "client_encoding",
@@ -653,7 +658,13 @@ fn settings_sql() -> String {
         "default_text_search_config",
         "quote_all_identifiers",
     ];
-    let settings = settings.map(|name| format!("pg_catalog.current_setting('{name}', true)")).join(", ");
+    let mut settings = settings.map(|name| format!("pg_catalog.current_setting('{name}', true)")).join(", ");
+    settings.extend(
+        custom
+            .into_iter()
+            .map(quote_literal)
+            .map(|name| format!(", {name}, pg_catalog.current_setting({name}, true)")),
+    );
     format!("SELECT (ARRAY[current_user, session_user, {settings}]::pg_catalog.text[])::pg_catalog.text")
 }
 

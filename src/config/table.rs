@@ -602,7 +602,7 @@ parameters! {
         memqcache_max_num_cache: i64 = int(1_000_000, 0, INT_MAX), Init,
             "Maximum number of cached results (shmem).";
         memqcache_expire: Option<Duration> = seconds(0, 0, INT_MAX), Init,
-            "Lifetime of a cached result; 0 means no limit.";
+            "Lifetime of a cached result; 0 uses that of the relation cache (relcache_expire).";
         memqcache_auto_cache_invalidation: bool = switch(true), Reload,
             "Discards cached results when one of their tables is written.";
         memqcache_maxcache: i64 = bytes(409_600, 0, INT_MAX), Init,

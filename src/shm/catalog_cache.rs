@@ -36,7 +36,16 @@ impl Segment {
 
     /// Invalidates the cached catalog of a database after DDL.
     pub fn invalidate_catalog(&self, database: &str) {
-        if let Some(epoch) = self.word(self.layout.epoch(Self::catalog_place(database))) {
+        self.raise_epoch(Self::catalog_place(database));
+    }
+
+    /// Invalidates the cached catalogs of all databases.
+    pub(super) fn invalidate_catalogs(&self) {
+        (0..EPOCHS).for_each(|place| self.raise_epoch(place));
+    }
+
+    fn raise_epoch(&self, place: usize) {
+        if let Some(epoch) = self.word(self.layout.epoch(place)) {
             epoch.fetch_add(1, Ordering::Release);
         }
     }

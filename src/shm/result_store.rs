@@ -90,6 +90,8 @@ impl Segment {
     /// Invalidates all results, after a change of the primary or at an operator's request.
     pub fn invalidate_results(&self) {
         if self.results().is_some() {
+            // Changes that have bypassed this program may also decide which results may be cached.
+            self.invalidate_catalogs();
             self.note_commit(&[None]);
         }
     }

@@ -44,6 +44,59 @@ pub(crate) fn is_cached(client: &mut Client, text: &str) -> bool {
 }
 
 #[test]
+fn tenants_are_separate_after_a_direct_migration() {
+    let fixture = Fixture::new("tenants", |conf| {
+        cached(conf)
+            .set("rest_api_enabled", "on")
+            .set("num_init_children", "2")
+            .set("sessions_per_child", "10")
+    });
+    let migrate = |sql| fixture.cluster.prepare(&fixture.database, sql);
+    migrate(
+        "INSERT INTO t SELECT generate_series(2, 20); GRANT SELECT ON t TO alice; CREATE FUNCTION enter(id text) \
+         RETURNS text LANGUAGE sql AS $$ SELECT set_config('app.tenant', id, false) $$",
+    );
+    let target = fixture.target().with_user("alice");
+    let mut tenants = Vec::new();
+    for way in [
+        "SET app.tenant = #",
+        "SELECT set_config('app.tenant', #::text, false)",
+        "SELECT set_config('app.' || 'tenant', '#', false)",
+        "SELECT enter('#')",
+        "-c app.tenant=#",
+    ] {
+        for _ in 0..2 {
+            let text = way.replace('#', &(tenants.len() + 1).to_string());
+            let option = text.starts_with('-').then_some(("options", text.as_str()));
+            let mut client = Client::try_connect(&target, option.as_slice()).unwrap();
+            if option.is_none() {
+                client.query(&text).succeeded();
+            }
+            tenants.push(client);
+        }
+    }
+    assert!(is_cached(&mut tenants[0], "SELECT count(*) FROM t"));
+    migrate(
+        "ALTER TABLE t ENABLE ROW LEVEL SECURITY; CREATE POLICY p ON t USING (n = current_setting('app.tenant')::int)",
+    );
+    for (tenant, client) in (1..).zip(&mut tenants) {
+        assert_eq!(client.query_value("SELECT n FROM t"), tenant.to_string());
+    }
+    rest::post(&fixture.balancer, "/api/v1/cache/invalidate", "").success_json();
+    assert!(!is_cached(&mut tenants[0], "SELECT count(*) FROM t"));
+}
+
+#[test]
+fn results_expire_with_the_catalog() {
+    let fixture = Fixture::new("revoked", |conf| cached(conf).set("relcache_expire", "1"));
+    fixture.cluster.prepare(&fixture.database, "GRANT SELECT ON t TO alice");
+    let mut client = Client::connect(&fixture.target().with_user("alice"));
+    wait::until_true("a cached result", || is_cached(&mut client, "SELECT n FROM t"));
+    fixture.cluster.prepare(&fixture.database, "REVOKE ALL ON t FROM alice");
+    wait::until_true("the refusal", || client.query("SELECT n FROM t").error().is_some());
+}
+
+#[test]
 fn a_result_is_served_until_its_table_is_written() {
     let fixture =
         Fixture::new("cache", |conf| cached(conf).with_statement_log().set("log_min_messages", "debug1"));

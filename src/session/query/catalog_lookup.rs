@@ -107,6 +107,10 @@ impl Session {
                 let sql = relcache::wait_for_lsn_sql(*lsn, SEPARATE_WAIT_OPTIONS);
                 (sql.clone(), sql)
             }
+            Question::Settings => (
+                relcache::settings_sql(self.result_cache.custom_settings.names()),
+                relcache::describe_question(&question),
+            ),
             _ => (ctx.shared.relations.question_sql(&question), relcache::describe_question(&question)),
         };
         let sql = if reads_tables(&question) { format!("{WITHOUT_JIT}{sql}") } else { sql };

@@ -10,8 +10,8 @@ use std::rc::Rc;
 use super::memcached_fetch::Fetch;
 use crate::admin::AdminError;
 use crate::cache::{
-    Batch, Cacheability, DataVersion, Invalidation, Key, QueryCache, Recording, RecordingState,
-    check_cacheable, find_invalidated,
+    Batch, Cacheability, CustomSettings, DataVersion, Invalidation, Key, QueryCache, Recording,
+    RecordingState, check_cacheable, find_invalidated,
 };
 use crate::log;
 use crate::route::Question;
@@ -34,6 +34,7 @@ pub(in crate::session) struct ResultCacheState {
     tables_to_invalidate: UnannouncedWrites,
     /// Settings that results depend on, and the number of the newest SET when they were queried.
     settings: Option<(u64, Rc<[u8]>)>,
+    pub(super) custom_settings: CustomSettings,
     /// Outstanding request to memcached.
     pub(in crate::session) fetch: Option<Fetch>,
 }
@@ -266,6 +267,7 @@ impl Session {
             self.transaction.is_none() && self.pipeline.is_all_answered() && self.pipeline.effects.is_empty();
         is_quiet
             && !self.pipeline.query_failed
+            && self.result_cache.custom_settings.is_complete()
             && !self.failover.replay_buffer.is_replaying()
             && !self.must_wait_to_begin(ctx)
             && cache.is_available()
@@ -364,7 +366,14 @@ impl Session {
 
     /// Stores the settings that results depend on, as returned by the server.
     pub(in crate::session) fn on_settings(&mut self, answer: &[u8]) {
-        self.result_cache.settings = Some((self.state.gucs.newest(), answer.into()));
+        let mut settings = answer.to_vec();
+        // The startup message may have custom settings, too. An empty answer means that the query has failed.
+        for (name, value) in self.identity.key.options.iter().filter(|_| !answer.is_empty()) {
+            if name.contains('.') || name == "options" {
+                settings.extend(format!("\0{name}\0{value}").bytes());
+            }
+        }
+        self.result_cache.settings = Some((self.state.gucs.newest(), settings.into()));
     }
 
     /// Records which tables a statement invalidates, and whether its result may be cached.
@@ -375,10 +384,12 @@ impl Session {
         query: &ParsedQuery,
     ) {
         let Some(cache) = ctx.shared.cache.clone() else { return };
-        let (invalidation, _) =
-            self.with_routing_input(ctx, |_, _, _, catalog| find_invalidated(query, catalog));
+        let mut custom = std::mem::take(&mut self.result_cache.custom_settings);
+        let (invalidation, sets) = self.with_routing_input(ctx, |_, _, _, catalog| {
+            (find_invalidated(query, catalog).0, custom.note(query, catalog))
+        });
+        self.result_cache.custom_settings = custom;
         let only_reads = matches!(&invalidation, Invalidation::Tables(tables) if tables.is_empty());
-        let sets = query.statements.iter().any(|statement| !statement.set_config.is_empty());
         if sets || invalidation == Invalidation::All {
             self.result_cache.settings = None;
         }
