@@ -1,6 +1,6 @@
 //! Checks that the parameter table cannot express, and checks of parameters against each other.
 
-use super::enums::{ClusteringMode, MqttVersion, ProcessManagementMode, WdLeaderElection};
+use super::enums::{ClusteringMode, MqttVersion, ProcessManagementMode, WdAuthMethod, WdLeaderElection};
 use super::load::ConfigBuilder;
 use super::{Config, ConfigError, FilePosition, Note, password_command};
 
@@ -23,6 +23,7 @@ pub(super) fn check_all(builder: &mut ConfigBuilder, own: Result<Option<usize>, 
     errors.extend(
         check_discovery(config).map(|text| error_at(builder.place("backend_discovery"), text.to_owned())),
     );
+    errors.extend(check_etcd(builder));
     if config.use_watchdog {
         errors.extend(check_watchdog(builder, own));
     }
@@ -50,6 +51,19 @@ fn check_auth_query(config: &Config) -> Option<String> {
         return Some("auth_query needs auth_user, the user that runs it".to_owned());
     }
     (!query.contains("$1")).then(|| "auth_query needs the parameter $1 for the user name".to_owned())
+}
+
+fn check_etcd(builder: &ConfigBuilder) -> Option<ConfigError> {
+    let Config { etcd_user, etcd_password, etcd_cert_file, etcd_key_file, .. } = &builder.config;
+    let pairs = [
+        ("etcd_user", "etcd_password", etcd_user.is_empty() == etcd_password.is_empty()),
+        ("etcd_cert_file", "etcd_key_file", etcd_cert_file.is_empty() == etcd_key_file.is_empty()),
+    ];
+    let (one, other, _) = pairs.into_iter().find(|(.., is_complete)| !is_complete)?;
+    Some(error_at(
+        builder.place(one).or(builder.place(other)),
+        format!("{one} and {other} must be set together"),
+    ))
 }
 
 fn check_discovery(config: &Config) -> Option<&'static str> {
@@ -201,6 +215,12 @@ fn check_watchdog(builder: &ConfigBuilder, own: Result<Option<usize>, String>) -
         });
         let text = "wd_leader_election = etcd needs wd_etcd_addresses with a path, such as http://etcd1:2379/pgbalancer";
         return (!has_path).then(|| error_at(place, text.to_owned()));
+    }
+    if config.wd_auth_method == WdAuthMethod::Tls && config.wd_authkey.is_empty() {
+        return Some(error_at(
+            builder.place("wd_auth_method"),
+            "wd_auth_method = tls needs wd_authkey".to_owned(),
+        ));
     }
     let own = match own {
         Err(text) => return Some(error_at(place, text)),

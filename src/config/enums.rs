@@ -159,6 +159,8 @@ words! {
         Members = "members",
         Etcd = "etcd",
     }
+    /// `wd_auth_method`: how members prove `wd_authkey`.
+    WdAuthMethod { Auto = "auto", Tls = "tls", Pgpool = "pgpool" }
     /// `wd_lifecheck_method`.
     WdLifecheckMethod { Query = "query", Heartbeat = "heartbeat", External = "external" }
 }

@@ -503,10 +503,22 @@ parameters! {
             "Whether the members choose their leader by votes, or by a lock in etcd (pgbalancer only).";
         wd_etcd_addresses: Vec<String> = list("", ','), Init,
             "Addresses of etcd, and the path of the leader lock there (pgbalancer only).";
+        etcd_user: String = text(""), Reload,
+            "User in etcd, for the leader election and for backend_discovery (pgbalancer only).";
+        etcd_password: String = text("").hidden(), Reload,
+            "Password of etcd_user (pgbalancer only).";
+        etcd_ca_file: String = text(""), Reload,
+            "CA certificates of etcd; '' uses backend_discovery_ca_file (pgbalancer only).";
+        etcd_cert_file: String = text(""), Reload,
+            "Client certificate for etcd (pgbalancer only).";
+        etcd_key_file: String = text(""), Reload,
+            "Private key of etcd_cert_file (pgbalancer only).";
         wd_priority: i64 = int(1, 0, INT_MAX), Init,
             "Priority in leader elections; the member with the highest value becomes leader.";
         wd_authkey: String = text("").hidden(), Reload,
             "Secret shared by all members; '' disables authentication.";
+        wd_auth_method: WdAuthMethod = words("auto", WdAuthMethod::WORDS), Reload,
+            "pgpool admits pgpool-II, on a trusted network; auto: tls if wd_authkey is set (pgbalancer only).";
         wd_ipc_socket_dir: String = text("/tmp"), Init,
             "Directory of the Unix-domain socket for watchdog commands.";
         wd_listen_address: String = text(""), Init,

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use super::{BackendSslmode, Config};
+use super::{BackendSslmode, Config, WdAuthMethod, WdLeaderElection};
 use crate::tls::{Acceptor, Connector, ServerTlsConfig, Settings, SslMode, TicketKeys, TlsError};
 use crate::types::NodeId;
 
@@ -61,6 +61,20 @@ impl Config {
             settings.server_ca_cert = self.path(&self.backend_sslrootcert);
         }
         Some(ServerTlsConfig { mode, settings })
+    }
+
+    /// True if watchdog members must prove `wd_authkey` by TLS.
+    pub fn members_need_tls(&self) -> bool {
+        self.wd_auth_method != WdAuthMethod::Pgpool && !self.wd_authkey.is_empty()
+    }
+
+    /// Returns a warning if only the network protects the watchdog.
+    pub fn watchdog_warning(&self) -> Option<&'static str> {
+        let has_port = self.use_watchdog && self.wd_leader_election == WdLeaderElection::Members;
+        (has_port && !self.members_need_tls()).then_some(match self.wd_authkey.is_empty() {
+            true => "wd_authkey is empty: the watchdog needs a trusted network",
+            false => "wd_auth_method is pgpool: the watchdog needs a trusted network",
+        })
     }
 
     /// True if `ssl` is on without a certificate: only server connections can use TLS.

@@ -6,11 +6,28 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use ureq::http::Response;
-use ureq::tls::{PemItem, RootCerts, TlsConfig, TlsProvider, parse_pem};
+use ureq::tls::{Certificate, ClientCert, PemItem, PrivateKey, RootCerts, TlsConfig, TlsProvider, parse_pem};
 use ureq::{Agent, Body};
 
 /// Maximum size of a response in bytes.
 const MAX_RESPONSE_SIZE: u64 = 4 << 20;
+
+/// Number of characters of an error response that are reported.
+const MAX_ERROR_LENGTH: usize = 200;
+
+/// Why a request has failed.
+pub(super) enum HttpError {
+    /// The server has answered with an error status.
+    Refused(String),
+    /// There is no usable answer in time.
+    Failed(String),
+}
+
+impl From<HttpError> for String {
+    fn from((HttpError::Refused(text) | HttpError::Failed(text)): HttpError) -> String {
+        text
+    }
+}
 
 /// HTTP client for JSON.
 pub(super) struct HttpClient(Agent);
@@ -21,15 +38,21 @@ impl HttpClient {
     ///
     /// # Errors
     /// The file cannot be used.
-    pub(super) fn new(limit: Duration, ca_file: Option<&Path>) -> Result<HttpClient, String> {
+    pub(super) fn new(
+        limit: Duration,
+        ca_file: Option<&Path>,
+        identity: Option<ClientCert>,
+    ) -> Result<HttpClient, String> {
         let tls = TlsConfig::builder()
             .provider(TlsProvider::NativeTls)
             .root_certs(root_certificates(ca_file)?)
+            .client_cert(identity)
             .build();
         let config = Agent::config_builder()
             .tls_config(tls)
             .timeout_global(Some(limit))
             .max_redirects(0)
+            .http_status_as_error(false)
             .proxy(None)
             .user_agent(concat!("pgbalancer/", env!("CARGO_PKG_VERSION")))
             .build();
@@ -41,24 +64,42 @@ impl HttpClient {
     /// # Errors
     /// There is no usable answer in time.
     pub(super) fn get<T: DeserializeOwned>(&self, url: &str) -> Result<T, String> {
-        read(url, self.0.get(url).call())
+        Ok(read(url, self.0.get(url).call())?)
     }
 
-    /// Sends a POST request.
+    /// Sends a POST request, with `token` as its Authorization header.
     ///
     /// # Errors
     /// There is no usable answer in time.
-    pub(super) fn post<T: DeserializeOwned>(&self, url: &str, body: &Value) -> Result<T, String> {
-        read(url, self.0.post(url).content_type("application/json").send(body.to_string()))
+    pub(super) fn post<T: DeserializeOwned>(
+        &self,
+        url: &str,
+        token: Option<&str>,
+        body: &Value,
+    ) -> Result<T, HttpError> {
+        let mut request = self.0.post(url).content_type("application/json");
+        if let Some(token) = token {
+            request = request.header("Authorization", token);
+        }
+        read(url, request.send(body.to_string()))
     }
 }
 
-fn read<T: DeserializeOwned>(url: &str, response: Result<Response<Body>, ureq::Error>) -> Result<T, String> {
-    let read = |mut response: Response<Body>| {
-        response.body_mut().with_config().limit(MAX_RESPONSE_SIZE).read_to_vec()
-    };
-    let body = response.and_then(read).map_err(|error| format!("{url}: {error}"))?;
-    serde_json::from_slice(&body).map_err(|error| format!("{url}: unexpected answer: {error}"))
+fn read<T: DeserializeOwned>(
+    url: &str,
+    response: Result<Response<Body>, ureq::Error>,
+) -> Result<T, HttpError> {
+    let failed = |error| HttpError::Failed(format!("{url}: {error}"));
+    let mut response = response.map_err(failed)?;
+    let body = response.body_mut().with_config().limit(MAX_RESPONSE_SIZE).read_to_vec().map_err(failed)?;
+    if !response.status().is_success() {
+        let text = String::from_utf8_lossy(&body);
+        let text: String =
+            text.chars().filter(|letter| !letter.is_control()).take(MAX_ERROR_LENGTH).collect();
+        return Err(HttpError::Refused(format!("{url}: {}: {text}", response.status())));
+    }
+    serde_json::from_slice(&body)
+        .map_err(|error| HttpError::Failed(format!("{url}: unexpected answer: {error}")))
 }
 
 /// Reads the CA certificates of a file; without one, those of the system count.
@@ -67,6 +108,20 @@ fn read<T: DeserializeOwned>(url: &str, response: Result<Response<Body>, ureq::E
 /// The file cannot be read, or has no certificates.
 pub(crate) fn root_certificates(file: Option<&Path>) -> Result<RootCerts, String> {
     let Some(path) = file else { return Ok(RootCerts::PlatformVerifier) };
+    Ok(read_certificates(path)?.into())
+}
+
+/// Reads a client certificate with its chain, and its key.
+///
+/// # Errors
+/// A file cannot be used.
+pub(super) fn client_certificate(cert: &Path, key: &Path) -> Result<ClientCert, String> {
+    let private = PrivateKey::from_pem(&crate::tls::read_private_key(key)?);
+    let private = private.map_err(|error| format!("{}: {error}", key.display()))?;
+    Ok(ClientCert::new_with_certs(&read_certificates(cert)?, private))
+}
+
+fn read_certificates(path: &Path) -> Result<Vec<Certificate<'static>>, String> {
     let text = std::fs::read(path).map_err(|error| format!("{}: {error}", path.display()))?;
     let certificates = parse_pem(&text).filter_map(|item| match item {
         Ok(PemItem::Certificate(certificate)) => Some(Ok(certificate)),
@@ -76,6 +131,6 @@ pub(crate) fn root_certificates(file: Option<&Path>) -> Result<RootCerts, String
     let certificates = certificates.collect::<Result<Vec<_>, _>>()?;
     match certificates.is_empty() {
         true => Err(format!("{}: contains no certificate", path.display())),
-        false => Ok(certificates.into()),
+        false => Ok(certificates),
     }
 }

@@ -5,6 +5,7 @@ mod check_login;
 mod commands;
 mod delay_source;
 mod discovery;
+mod etcd_client;
 pub mod health_check;
 pub(crate) mod http_client;
 pub mod logger;

@@ -3,18 +3,21 @@
 mod context;
 mod key;
 mod peer;
+mod shared_key;
 #[cfg(test)]
 mod tests;
 mod validity;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use openssl::error::ErrorStack;
 use openssl::ssl::{Ssl, SslContext};
 use thiserror::Error;
+use zeroize::Zeroizing;
 
 pub use context::TicketKeys;
 pub use peer::{TlsInfo, channel_binding_hash};
+pub use shared_key::SharedKey;
 pub use validity::{Validity, certificate_end, certificate_validity};
 
 /// Name of the protocol in the handshake (ALPN), registered with IANA for PostgreSQL.
@@ -232,6 +235,15 @@ impl Connector {
         ssl.set_connect_state();
         Ok(ssl)
     }
+}
+
+/// Reads a private key without a passphrase, and returns it as PKCS #8 in PEM.
+///
+/// # Errors
+/// The file cannot be used, or other users can read it.
+pub fn read_private_key(path: &Path) -> Result<Zeroizing<Vec<u8>>, String> {
+    let key = key::load(path, "").map_err(|error| error.text)?;
+    key.private_key_to_pem_pkcs8().map(Zeroizing::new).map_err(|errors| reasons(&errors))
 }
 
 /// Flag of error codes that are an errno. OpenSSL describes these in another entry of the stack.

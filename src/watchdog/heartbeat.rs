@@ -7,6 +7,8 @@ use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 use thiserror::Error;
 
+use super::Member;
+
 /// Length of a packet in bytes.
 pub const PACKET_LENGTH: usize = 352;
 
@@ -37,8 +39,8 @@ pub enum BadHeartbeat {
     /// Invalid host, port or time.
     #[error("invalid host, port or time")]
     Field,
-    /// Not signed with `wd_authkey`.
-    #[error("its signature does not match wd_authkey")]
+    /// Not signed with the key of its sender.
+    #[error("its signature does not match the key of the member")]
     Signature,
 }
 
@@ -81,6 +83,11 @@ impl Heartbeat {
             return Err(BadHeartbeat::Signature);
         }
         Ok(heartbeat)
+    }
+
+    /// True if the heartbeat names this member as its sender.
+    pub fn is_from(&self, member: &Member) -> bool {
+        member.host == self.from && member.pgpool_port == self.pgpool_port
     }
 
     /// Seconds and microseconds as in the packet; 32-bit seconds end in 2106.

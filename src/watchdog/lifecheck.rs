@@ -50,10 +50,7 @@ impl HeartbeatCheck {
         now: Instant,
         events: &mut Vec<LivenessEvent>,
     ) -> Option<usize> {
-        let is_it = |other: &&mut MonitoredMember| {
-            other.member.host == heartbeat.from && other.member.pgpool_port == heartbeat.pgpool_port
-        };
-        let other = self.members.iter_mut().find(is_it)?;
+        let other = self.members.iter_mut().find(|other| heartbeat.is_from(&other.member))?;
         let id = other.member.id;
         if heartbeat.sent <= other.sent && !other.is_dead {
             return Some(id);

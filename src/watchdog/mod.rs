@@ -5,6 +5,7 @@ mod cluster_command;
 mod consensus;
 mod election;
 mod heartbeat;
+mod heartbeat_keys;
 pub mod ipc;
 mod isolation;
 pub mod lease;
@@ -22,6 +23,7 @@ mod state;
 
 pub use cluster_command::ClusterCommand;
 pub use heartbeat::{BadHeartbeat, Heartbeat, PACKET_LENGTH};
+pub use heartbeat_keys::HeartbeatKeys;
 pub use ipc::IpcRequest;
 pub use isolation::{Network, interface_error};
 pub use lifecheck::{HeartbeatCheck, QueryCheck};

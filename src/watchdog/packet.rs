@@ -41,6 +41,10 @@ pub mod kind {
     pub const RECOVERY: u8 = b'r';
     pub const ASK_DATA: u8 = b'd';
     pub const COMMAND: u8 = b'!';
+    /// Only pgbalancer: the request for TLS, and its answer.
+    pub const START_TLS: u8 = b'~';
+    /// Only pgbalancer, and only over TLS: the key of the sender's heartbeats.
+    pub const HEARTBEAT_KEY: u8 = b'^';
 }
 
 impl Packet {

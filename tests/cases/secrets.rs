@@ -5,12 +5,13 @@ use crate::harness::tools::{self, psql};
 use crate::harness::{Balancer, rest, shared};
 
 /// Parameters that hold a password or a secret.
-const PARAMETERS: [&str; 8] = [
+const PARAMETERS: [&str; 9] = [
     "sr_check_password",
     "health_check_password",
     "health_check_password0",
     "recovery_password",
     "wd_authkey",
+    "etcd_password",
     "wd_lifecheck_password",
     "mqtt_password",
     "rest_api_jwt_secret",
@@ -28,6 +29,7 @@ fn secrets_are_in_no_report_and_not_in_the_log() {
         .set("log_min_messages", "debug5")
         .set("log_client_messages", "on")
         .set("log_backend_messages", "terse")
+        .set("etcd_user", "pgbalancer")
         .set("rest_api_enabled", "on");
     for name in PARAMETERS {
         conf = conf.set(name, &format!("'{}'", planted(name)));

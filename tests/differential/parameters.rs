@@ -211,6 +211,8 @@ const NEW: &[(&str, &[&str])] = &[
             "consensus_mode",
             "wd_leader_election",
             "wd_etcd_addresses",
+            "wd_auth_method",
+            "etcd_*",
             "ai_*",
             "rest_api_*",
             "mqtt_*",

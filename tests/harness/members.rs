@@ -19,6 +19,11 @@ pub(crate) fn members(conf: &Conf, count: usize, real: &[usize]) -> Vec<Balancer
         process::write(&member.dir.path().join("pgpool_node_id"), format!("{own}\n"));
         member.rewrite(|conf| {
             let conf = conf.set("use_watchdog", "on").set("wd_authkey", "'secret'");
+            let conf = if real.is_empty() || real.contains(&own) {
+                conf
+            } else {
+                conf.set("wd_auth_method", "pgpool")
+            };
             places.iter().enumerate().fold(conf, |conf, (id, (port, wd_port, heartbeat_port))| {
                 conf.set(&format!("hostname{id}"), "'localhost'")
                     .set(&format!("pgpool_port{id}"), &port.to_string())

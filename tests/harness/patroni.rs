@@ -220,13 +220,25 @@ impl Drop for PatroniCluster {
 
 /// Starts etcd, which listens for clients on this address.
 pub(crate) fn spawn_etcd(dir: &Path, host: &str, port: u16, peer_port: u16) -> Child {
+    spawn_etcd_with_tls(dir, host, port, peer_port, &[])
+}
+
+/// Starts etcd with these options for TLS; without any it serves HTTP.
+pub(crate) fn spawn_etcd_with_tls(
+    dir: &Path,
+    host: &str,
+    port: u16,
+    peer_port: u16,
+    tls: &[String],
+) -> Child {
+    let scheme = if tls.is_empty() { "http" } else { "https" };
     super::tier::require_interop();
     let home = dir.join("node-etcd");
     std::fs::create_dir_all(&home).unwrap();
     process::give_to_server_user(&home);
-    let (client, peer) = (format!("http://{host}:{port}"), format!("http://127.0.0.1:{peer_port}"));
+    let (client, peer) = (format!("{scheme}://{host}:{port}"), format!("http://127.0.0.1:{peer_port}"));
     let mut command = process::as_server_user(Path::new("setsid"));
-    command.args(["etcd", "--unsafe-no-fsync"]);
+    command.args(["etcd", "--unsafe-no-fsync"]).args(tls);
     command.args(["--data-dir", "data", "--listen-client-urls", &client, "--advertise-client-urls", &client]);
     command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
     command.args(["--initial-cluster", &format!("default={peer}")]);

@@ -26,4 +26,5 @@ mod switchover;
 mod syslog;
 mod test_hosts;
 mod watchdog;
+mod watchdog_access;
 mod watchdog_members;

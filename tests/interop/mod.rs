@@ -3,6 +3,7 @@
 mod alerts;
 mod auth_matrix;
 mod dashboard;
+mod etcd_access;
 mod etcd_election;
 mod init_script;
 mod memcached;

@@ -56,6 +56,7 @@ fn has_passwords(config: &Config) -> bool {
         &config.sr_check_password,
         &config.recovery_password,
         &config.wd_authkey,
+        &config.etcd_password,
         &config.rest_api_jwt_secret,
         &config.rest_api_metrics_token,
         config.health_check_password.get(0),

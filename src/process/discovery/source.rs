@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 
 use super::super::check_login;
+use super::super::etcd_client::EtcdClient;
 use super::super::http_client::HttpClient;
 use crate::auth::pool_passwd::{PoolPasswd, Secret};
 use crate::config::{BackendDiscovery, Config};
@@ -59,7 +60,7 @@ pub(super) struct Report {
 /// A source that is ready for one query.
 pub(super) enum Source {
     Patroni { http: HttpClient, urls: Vec<String>, memory: Memory },
-    Etcd { http: HttpClient, urls: Vec<Url> },
+    Etcd { client: EtcdClient, urls: Vec<Url> },
     Dns(Vec<String>),
     Aurora { targets: Vec<Target>, secret: Option<Secret>, pattern: String },
 }
@@ -76,7 +77,8 @@ impl Source {
     ) -> Result<Source, String> {
         let addresses = &config.backend_discovery_addresses;
         let ca_file = Some(&config.backend_discovery_ca_file).filter(|file| !file.is_empty());
-        let http = || HttpClient::new(REQUEST_TIMEOUT, ca_file.map(|file| config.path(file)).as_deref());
+        let http =
+            || HttpClient::new(REQUEST_TIMEOUT, ca_file.map(|file| config.path(file)).as_deref(), None);
         let urls = |port| addresses.iter().map(move |address| Url::parse(address, port));
         match config.backend_discovery {
             BackendDiscovery::Off => Err("backend_discovery is off".to_owned()),
@@ -87,7 +89,10 @@ impl Source {
                 );
                 Ok(Source::Patroni { http: http()?, urls: all, memory: memory.clone() })
             }
-            BackendDiscovery::Etcd => Ok(Source::Etcd { http: http()?, urls: urls(ETCD_PORT).collect() }),
+            BackendDiscovery::Etcd => Ok(Source::Etcd {
+                client: EtcdClient::configured(config, REQUEST_TIMEOUT),
+                urls: urls(ETCD_PORT).collect(),
+            }),
             BackendDiscovery::Dns => Ok(Source::Dns(addresses.clone())),
             BackendDiscovery::Aurora => aurora_source(config, passwords),
         }
@@ -107,7 +112,7 @@ impl Source {
         };
         match self {
             Source::Patroni { http, urls, memory } => ask_patroni(&http, &urls, memory),
-            Source::Etcd { http, urls } => ask_etcd(&http, &urls).map(report),
+            Source::Etcd { client, urls } => ask_etcd(&client, &urls).map(report),
             Source::Dns(names) => ask_dns(&names).map(report),
             Source::Aurora { targets, secret, pattern } => {
                 ask_aurora(&targets, secret.as_ref(), &pattern).map(report)
@@ -145,17 +150,16 @@ fn ask_patroni(http: &HttpClient, urls: &[String], memory: Memory) -> Result<Rep
     Ok(Report { is_confirmed: cluster.is_of_leader(url), topology: cluster.topology(), asked_at, memory })
 }
 
-fn ask_etcd(http: &HttpClient, urls: &[Url]) -> Result<Topology, String> {
+fn ask_etcd(client: &EtcdClient, urls: &[Url]) -> Result<Topology, String> {
     let path = urls.iter().map(|url| url.path.as_str()).find(|path| !path.is_empty());
     let path = path.ok_or("the address needs the path of the cluster, such as /service/demo")?;
     let prefix = key_prefix(path);
     first_answer(urls, |url| {
-        let answer: RangeAnswer = http.post(&format!("{}/v3/kv/range", url.base), &range_request(&prefix))?;
+        let answer: RangeAnswer = client.post(&url.base, "kv/range", &range_request(&prefix))?;
         let keys = ClusterKeys::read(&answer, &prefix);
         let lock_ttl = match keys.leader_lease() {
             Some(lease) => {
-                let url = format!("{}/v3/lease/timetolive", url.base);
-                http.post::<LeaseAnswer>(&url, &json!({ "ID": lease }))?.ttl()
+                client.post::<LeaseAnswer>(&url.base, "lease/timetolive", &json!({ "ID": lease }))?.ttl()
             }
             None => Duration::ZERO,
         };

@@ -1,18 +1,23 @@
 //! Connections to other members: one opened by this member and one by the other.
+//!
+//! A connection with TLS begins with a `START_TLS` packet in each direction. If TLS is needed, no other packet is sent or
+//! returned before the handshake.
 
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
 
+use super::authentication::Authentication;
 use crate::config::Config;
 use crate::log::{Level, Line};
 use crate::net::{ConnId, HIGH_WATER, Listener, Net, Owner, Resolved, Resolver, Transport};
 use crate::sys::socket::listen_tcp;
 use crate::watchdog::Member;
-use crate::watchdog::packet::Packet;
+use crate::watchdog::packet::{Packet, kind};
 
 /// Interval between attempts to connect.
 const CONNECT_INTERVAL: Duration = Duration::from_secs(1);
@@ -21,15 +26,50 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of incoming connections that are not identified yet.
 const MAX_UNIDENTIFIED: usize = 64;
 
+/// Progress of a connection.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    Connecting,
+    /// Waits for the first packet: the answer to `START_TLS`, or any packet on an incoming connection.
+    Negotiating,
+    Handshake,
+    /// Established without TLS, as with pgpool-II.
+    Plain,
+    /// Established; the peer has proved that it knows `wd_authkey`.
+    Secured,
+}
+
 /// Connection to a member.
 pub(super) struct Link {
     conn: ConnId,
     pub(super) member: Option<usize>,
     pub(super) from: Option<IpAddr>,
     is_dialled: bool,
-    is_established: bool,
+    stage: Stage,
+    /// True if the peer has sent a packet on the established connection.
+    has_answered: bool,
     since: Instant,
     pub(super) input: Vec<u8>,
+}
+
+impl Link {
+    pub(super) fn is_secured(&self) -> bool {
+        self.stage == Stage::Secured
+    }
+
+    fn is_established(&self) -> bool {
+        matches!(self.stage, Stage::Plain | Stage::Secured)
+    }
+
+    /// Names the peer for the log.
+    fn peer(&self) -> String {
+        let address = || self.from.map(|address| address.to_string()).unwrap_or_default();
+        self.member.map_or_else(address, |member| format!("member {member}"))
+    }
+
+    fn send_start_tls(&self, net: &mut Net) {
+        net.send(self.conn, &Packet { kind: kind::START_TLS, id: 0, data: Vec::new() }.bytes());
+    }
 }
 
 /// Attempts to connect to a member.
@@ -46,6 +86,7 @@ struct Dial {
 pub(super) struct MemberConnections {
     links: Vec<Option<Link>>,
     dials: BTreeMap<usize, Dial>,
+    authentication: Authentication,
 }
 
 /// Effect of a closed connection.
@@ -59,8 +100,27 @@ pub(super) enum CloseEffect {
 }
 
 impl MemberConnections {
-    pub(super) fn new() -> MemberConnections {
-        MemberConnections { links: Vec::new(), dials: BTreeMap::new() }
+    pub(super) fn new(authentication: Authentication) -> MemberConnections {
+        MemberConnections { links: Vec::new(), dials: BTreeMap::new(), authentication }
+    }
+
+    /// Applies new requirements. Returns the members that lose their last connection, because it has no TLS.
+    pub(super) fn reload(&mut self, net: &mut Net, authentication: Authentication) -> BTreeSet<usize> {
+        let mut members = BTreeSet::new();
+        for place in &mut self.links {
+            if let Some(link) = place.take_if(|link| authentication.needs_tls && link.stage == Stage::Plain) {
+                net.close(link.conn);
+                members.extend(link.member);
+            }
+        }
+        self.authentication = authentication;
+        members.retain(|member| !self.uses_tls(*member));
+        members
+    }
+
+    /// True if a connection with the member has TLS.
+    pub(super) fn uses_tls(&self, member: usize) -> bool {
+        self.links.iter().flatten().any(|link| link.member == Some(member) && link.is_secured())
     }
 
     /// Opens missing connections.
@@ -99,19 +159,24 @@ impl MemberConnections {
         }
     }
 
-    /// Adds an incoming connection; returns false if there are too many unidentified ones.
+    /// Adds an incoming connection. If too many are unidentified, the address with the most loses its oldest one.
     pub(super) fn add_incoming(
         &mut self,
+        net: &mut Net,
         conn: ConnId,
         slot: usize,
         from: Option<IpAddr>,
         now: Instant,
-    ) -> bool {
-        let strangers = self.links.iter().flatten().filter(|link| link.member.is_none()).count();
-        if strangers < MAX_UNIDENTIFIED {
-            self.put(slot, conn, None, from, now);
+    ) {
+        let strangers = || self.links.iter().flatten().filter(|link| link.member.is_none());
+        if strangers().count() >= MAX_UNIDENTIFIED {
+            let rank = |link: &&Link| {
+                (strangers().filter(|other| other.from == link.from).count(), Reverse(link.since))
+            };
+            let oldest = strangers().max_by_key(rank).map(|link| link.conn);
+            self.close_where(net, |link| Some(link.conn) == oldest);
         }
-        strangers < MAX_UNIDENTIFIED
+        self.put(slot, conn, None, from, now);
     }
 
     fn put(&mut self, slot: usize, conn: ConnId, member: Option<usize>, from: Option<IpAddr>, now: Instant) {
@@ -121,7 +186,8 @@ impl MemberConnections {
             member,
             from,
             is_dialled,
-            is_established: !is_dialled,
+            stage: if is_dialled { Stage::Connecting } else { Stage::Negotiating },
+            has_answered: false,
             since: now,
             input: Vec::new(),
         };
@@ -142,15 +208,59 @@ impl MemberConnections {
         self.links.get_mut(slot as usize)?.as_mut().filter(|link| link.conn == conn)
     }
 
-    /// Notes that an outgoing connection is established; returns the member.
-    pub(super) fn connected(&mut self, slot: u32, conn: ConnId) -> Option<usize> {
-        let link = self.get(slot, conn)?;
-        link.is_established = true;
-        let member = link.member?;
+    /// Asks for TLS on an outgoing connection. Returns the member if the connection is established without it.
+    pub(super) fn connected(&mut self, net: &mut Net, slot: u32, conn: ConnId) -> Option<usize> {
+        let member = self.get(slot, conn)?.member?;
         if let Some(dial) = self.dials.get_mut(&member) {
             dial.refused = 0;
         }
+        // A member that has connected with TLS may need it, so members can switch one after the other.
+        let wants_tls = self.authentication.needs_tls || self.uses_tls(member);
+        let link = self.get(slot, conn)?;
+        if wants_tls {
+            link.stage = Stage::Negotiating;
+            link.send_start_tls(net);
+            return None;
+        }
+        link.stage = Stage::Plain;
         Some(member)
+    }
+
+    /// Notes the end of a handshake. Returns the member of an outgoing connection.
+    pub(super) fn secured(&mut self, slot: u32, conn: ConnId) -> Option<usize> {
+        let link = self.get(slot, conn)?;
+        link.stage = Stage::Secured;
+        link.input.clear();
+        link.member
+    }
+
+    /// Returns the next packet of an established connection, or starts TLS.
+    ///
+    /// # Errors
+    /// The reason why the connection must be closed.
+    pub(super) fn next_packet(&mut self, net: &mut Net, slot: u32) -> Result<Option<Packet>, String> {
+        let Some(Some(link)) = self.links.get_mut(slot as usize) else { return Ok(None) };
+        let Some(packet) = Packet::take_from(&mut link.input)? else { return Ok(None) };
+        match link.stage {
+            Stage::Plain | Stage::Secured => {}
+            Stage::Negotiating if packet.kind == kind::START_TLS => {
+                let ssl = self.authentication.start_tls(link.member)?;
+                if !link.is_dialled {
+                    link.send_start_tls(net);
+                }
+                link.stage = Stage::Handshake;
+                net.secure(link.conn, Owner::Client(slot), ssl, &std::mem::take(&mut link.input));
+                return Ok(None);
+            }
+            Stage::Negotiating if !link.is_dialled && !self.authentication.needs_tls => {
+                link.stage = Stage::Plain
+            }
+            Stage::Connecting | Stage::Negotiating | Stage::Handshake => {
+                return Err("it does not use TLS".to_owned());
+            }
+        }
+        link.has_answered = true;
+        Ok(Some(packet))
     }
 
     /// Assigns an incoming connection to a member, and closes older incoming connections of that member.
@@ -165,11 +275,11 @@ impl MemberConnections {
         }
     }
 
-    /// Sends a packet, preferably over the outgoing connection.
+    /// Sends a packet, preferably with TLS and over the outgoing connection.
     pub(super) fn send(&mut self, net: &mut Net, member: usize, packet: &Packet) {
         let ours =
-            self.links.iter().flatten().filter(|link| link.member == Some(member) && link.is_established);
-        let Some(link) = ours.max_by_key(|link| link.is_dialled) else { return };
+            self.links.iter().flatten().filter(|link| link.member == Some(member) && link.is_established());
+        let Some(link) = ours.max_by_key(|link| (link.is_secured(), link.is_dialled)) else { return };
         // Packets for a member that does not read are dropped; it gets the current state later.
         if net.queued(link.conn) < HIGH_WATER {
             net.send(link.conn, &packet.bytes());
@@ -178,8 +288,12 @@ impl MemberConnections {
 
     /// Closes all connections with a member.
     pub(super) fn close_member(&mut self, net: &mut Net, member: usize) {
+        self.close_where(net, |link| link.member == Some(member));
+    }
+
+    fn close_where(&mut self, net: &mut Net, is_unwanted: impl Fn(&Link) -> bool) {
         for place in &mut self.links {
-            if let Some(link) = place.take_if(|link| link.member == Some(member)) {
+            if let Some(link) = place.take_if(|link| is_unwanted(link)) {
                 net.close(link.conn);
             }
         }
@@ -191,14 +305,25 @@ impl MemberConnections {
         let Some(link) = place.and_then(|place| place.take_if(|link| link.conn == conn)) else {
             return CloseEffect::Nothing;
         };
+        if link.stage == Stage::Handshake || link.stage == Stage::Negotiating && link.is_dialled {
+            self.authentication.log_failure(
+                &link.peer(),
+                &format!("could not authenticate it: {reason}"),
+                now,
+            );
+        }
         let Some(member) = link.member else { return CloseEffect::Nothing };
-        if self.links.iter().flatten().any(|link| link.member == Some(member) && link.is_established) {
+        if self.links.iter().flatten().any(|link| link.member == Some(member) && link.is_established()) {
             return CloseEffect::Nothing;
         }
         let Some(dial) = self.dials.get_mut(&member) else { return CloseEffect::Nothing };
-        if link.is_established {
+        if link.is_established() {
             // Reconnect at once to find out whether the member's process has ended or only the connection.
-            (dial.next, dial.refused) = (now, 0);
+            // A member that rejects this one would do so again.
+            if link.has_answered {
+                dial.next = now;
+            }
+            dial.refused = 0;
             return CloseEffect::Gone(member);
         }
         // The error is available only as text.
@@ -217,20 +342,16 @@ impl MemberConnections {
 
     /// Closes connections that have exceeded the time limit.
     pub(super) fn close_expired(&mut self, net: &mut Net, now: Instant) {
-        let is_late = |link: &mut Link| {
-            (!link.is_established || link.member.is_none())
+        self.close_where(net, |link| {
+            (!link.is_established() || link.member.is_none())
                 && now.saturating_duration_since(link.since) >= CONNECT_TIMEOUT
-        };
-        for place in &mut self.links {
-            if let Some(link) = place.take_if(is_late) {
-                net.close(link.conn);
-            }
-        }
+        });
     }
 
-    /// Closes a connection.
-    pub(super) fn close(&mut self, net: &mut Net, slot: u32) {
+    /// Closes a connection that has violated the protocol.
+    pub(super) fn reject(&mut self, net: &mut Net, slot: u32, why: &str, now: Instant) {
         if let Some(link) = self.links.get_mut(slot as usize).and_then(Option::take) {
+            self.authentication.log_failure(&link.peer(), why, now);
             net.close(link.conn);
         }
     }

@@ -13,7 +13,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use serde_json::{Value, json};
 
 use super::super::background_tasks::BackgroundTasks;
-use super::super::http_client::HttpClient;
+use super::super::etcd_client::EtcdClient;
 use super::event_source::EventSource;
 use super::virtual_ip::LeaderTasks;
 use crate::cluster::failover;
@@ -36,6 +36,7 @@ const TICK: Duration = Duration::from_millis(100);
 /// The lock in etcd, through its JSON gateway. All calls block.
 #[derive(Clone)]
 struct Lock {
+    client: EtcdClient,
     urls: Vec<Url>,
     /// Key in base64.
     key: String,
@@ -50,15 +51,19 @@ impl Lock {
         let path = urls.iter().map(|url| url.path.as_str()).find(|path| !path.is_empty());
         let path = path.ok_or_else(|| io::Error::other("wd_etcd_addresses needs the path of the lock"))?;
         let value = format!("{} {}", config.own_member, host::system_and_name());
-        Ok(Lock { key: BASE64.encode(format!("/{path}")), value: BASE64.encode(value), urls })
+        Ok(Lock {
+            key: BASE64.encode(format!("/{path}")),
+            value: BASE64.encode(value),
+            urls,
+            client: client(config),
+        })
     }
 
     /// Sends a request to one address after the other until one answers.
     fn post(&self, path: &str, body: &Value) -> Result<Value, String> {
-        let http = HttpClient::new(REQUEST_TIMEOUT / 2, None)?;
         let mut error = String::new();
         for url in &self.urls {
-            match http.post(&format!("{}/v3/{path}", url.base), body) {
+            match self.client.post(&url.base, path, body) {
                 Ok(answer) => return Ok(answer),
                 Err(text) => error = text,
             }
@@ -100,6 +105,10 @@ impl Lock {
         let holder = &answer["responses"][0]["response_range"]["kvs"][0]["value"];
         Ok(LeaseAnswer::Lost(decode(holder.as_str().unwrap_or_default())))
     }
+}
+
+fn client(config: &Config) -> EtcdClient {
+    EtcdClient::configured(config, REQUEST_TIMEOUT / 2)
 }
 
 fn decode(value: &str) -> String {
@@ -222,6 +231,9 @@ impl Election {
                 Signal::Terminate | Signal::Interrupt | Signal::Quit => return false,
                 Signal::Hangup => {
                     self.context.reload();
+                    self.lock.client = client(&self.context.config);
+                    // Other credentials may fail for another reason.
+                    self.has_failed = false;
                     self.tasks.reload(&self.context.config);
                 }
                 Signal::User1 | Signal::User2 | Signal::Child => {}

@@ -5,15 +5,20 @@
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
 
 use super::super::background_tasks::{BackgroundTasks, TaskSender};
 use crate::config::Config;
 use crate::log;
-use crate::sys::{clock, socket};
-use crate::watchdog::{Heartbeat, HeartbeatCheck, LivenessEvent, PACKET_LENGTH, members};
+use crate::sys::{clock, random, socket};
+use crate::watchdog::{
+    Heartbeat, HeartbeatCheck, HeartbeatKeys, LivenessEvent, Member, PACKET_LENGTH, members,
+};
 
 /// Default port for heartbeats, as in pgpool-II.
 const DEFAULT_PORT: u16 = 9694;
@@ -23,19 +28,71 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Number of heartbeats after which a name is resolved again.
 const HEARTBEATS_PER_LOOKUP: u32 = 30;
+/// Interval at which a sender looks whether the member has announced its key.
+const KEY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Keys and time of heartbeats, shared by the event loop and the threads.
+#[derive(Clone)]
+pub(super) struct Signer {
+    keys: Arc<Mutex<HeartbeatKeys>>,
+    started_at: Instant,
+    /// The same moment, since 1970.
+    epoch: Duration,
+}
+
+impl Signer {
+    pub(super) fn new(config: &Config) -> Signer {
+        let mut key = [0; 32];
+        random::fill(&mut key);
+        let keys = Arc::new(Mutex::new(HeartbeatKeys::new(BASE64.encode(key))));
+        let signer = Signer { keys, started_at: Instant::now(), epoch: clock::since_epoch() };
+        signer.configure(config);
+        signer
+    }
+
+    pub(super) fn configure(&self, config: &Config) {
+        self.keys().pgpool_key = (!config.members_need_tls()).then(|| config.wd_authkey.clone());
+    }
+
+    pub(super) fn keys(&self) -> MutexGuard<'_, HeartbeatKeys> {
+        self.keys.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Time since 1970, which does not go back with the system clock.
+    pub(super) fn time(&self) -> Duration {
+        self.epoch + self.started_at.elapsed()
+    }
+
+    /// Returns the heartbeat in a packet, if it counts.
+    fn read(&self, members: &[Member], packet: &[u8]) -> Result<Option<Heartbeat>, String> {
+        // The sender decides which key applies.
+        let heartbeat = Heartbeat::read(packet, "").map_err(|error| error.to_string())?;
+        let member = members.iter().find(|member| heartbeat.is_from(member));
+        let member =
+            member.ok_or_else(|| format!("\"{}\" is not a member", heartbeat.from.escape_debug()))?;
+        Ok(self.keys().admit(member.id, packet).map_err(|error| error.to_string())?.then_some(heartbeat))
+    }
+}
 
 /// Starts the threads, which report liveness events through `signs`.
 ///
 /// # Errors
 /// If no thread can be started.
-pub(super) fn start(config: &Config, tasks: &BackgroundTasks<LivenessEvent>) -> io::Result<()> {
+pub(super) fn start(
+    config: &Config,
+    signer: &Signer,
+    tasks: &BackgroundTasks<LivenessEvent>,
+) -> io::Result<()> {
     let members = members(config);
     let dead_time = config.wd_heartbeat_deadtime;
     let own = config.own_member;
     let check = Arc::new(Mutex::new(HeartbeatCheck::new(members.clone(), own, dead_time, Instant::now())));
     for address in own_addresses(config) {
-        let (check, key, sender) = (Arc::clone(&check), config.wd_authkey.clone(), tasks.sender());
-        tasks.start("heartbeats".to_owned(), move || receive_heartbeats(&address, &check, &key, &sender))?;
+        let (check, signer, members, sender) =
+            (Arc::clone(&check), signer.clone(), members.clone(), tasks.sender());
+        tasks.start("heartbeats".to_owned(), move || {
+            receive_heartbeats(&address, &check, &signer, &members, &sender)
+        })?;
     }
     let from = members
         .iter()
@@ -50,7 +107,8 @@ pub(super) fn start(config: &Config, tasks: &BackgroundTasks<LivenessEvent>) -> 
                 device: device.trim().to_owned(),
                 from: host.clone(),
                 pgpool_port,
-                key: config.wd_authkey.clone(),
+                member: member.id,
+                signer: signer.clone(),
                 pause: config.wd_heartbeat_keepalive,
             };
             tasks.start(format!("heartbeat {}", member.id), move || sender.run())?;
@@ -91,7 +149,8 @@ fn own_addresses(config: &Config) -> Vec<(String, u16)> {
 fn receive_heartbeats(
     (host, port): &(String, u16),
     check: &Mutex<HeartbeatCheck>,
-    key: &str,
+    signer: &Signer,
+    members: &[Member],
     sender: &TaskSender<LivenessEvent>,
 ) -> ! {
     let socket = listen(host, *port);
@@ -104,15 +163,14 @@ fn receive_heartbeats(
         match received {
             Ok((length, from)) => {
                 let packet = buffer.get(..length).unwrap_or_default();
-                let result =
-                    Heartbeat::read(packet, key).map_err(|error| error.to_string()).and_then(|heartbeat| {
-                        let unknown = || format!("\"{}\" is not a member", heartbeat.from.escape_debug());
-                        check.on_heartbeat(&heartbeat, now, &mut events).ok_or_else(unknown)
-                    });
-                // Logged only once, as any host can send packets.
-                if let (Err(why), false) = (result, warned) {
-                    warned = true;
-                    log!(Warning, "ignored heartbeat from {from}: {why}");
+                match signer.read(members, packet) {
+                    Ok(Some(heartbeat)) => drop(check.on_heartbeat(&heartbeat, now, &mut events)),
+                    // Logged only once, as any host can send packets.
+                    Err(why) if !warned => {
+                        warned = true;
+                        log!(Warning, "ignored heartbeat from {from}: {why}");
+                    }
+                    Ok(None) | Err(_) => {}
                 }
             }
             // The timeout for the next check.
@@ -154,7 +212,8 @@ struct Sender {
     device: String,
     from: String,
     pgpool_port: u16,
-    key: String,
+    member: usize,
+    signer: Signer,
     pause: Duration,
 }
 
@@ -162,6 +221,10 @@ impl Sender {
     fn run(&self) -> ! {
         let (mut current_socket, mut warned, mut left) = (None, false, 0);
         loop {
+            let Some(key) = self.signer.keys().signing_key(self.member).map(str::to_owned) else {
+                thread::sleep(KEY_INTERVAL);
+                continue;
+            };
             if current_socket.is_none() || left == 0 {
                 left = HEARTBEATS_PER_LOOKUP;
                 // If the name does not resolve, the previous socket stays in use.
@@ -173,9 +236,9 @@ impl Sender {
             let heartbeat = Heartbeat {
                 from: self.from.clone(),
                 pgpool_port: self.pgpool_port,
-                sent: clock::since_epoch(),
+                sent: self.signer.time(),
             };
-            match current_socket.as_ref().map(|socket| socket.send(&heartbeat.packet(&self.key))) {
+            match current_socket.as_ref().map(|socket| socket.send(&heartbeat.packet(&key))) {
                 // Refers to the previous heartbeat: the member does not run, which is no error here.
                 Some(Err(error)) if error.kind() != io::ErrorKind::ConnectionRefused => {
                     self.log_error_once(&error, &mut warned);

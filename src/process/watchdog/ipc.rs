@@ -5,6 +5,7 @@ use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -32,6 +33,8 @@ const IO_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct Ipc {
     tasks: BackgroundTasks<LivenessEvent>,
     path: PathBuf,
+    /// `wd_authkey`, shared with the thread.
+    key: Arc<Mutex<String>>,
 }
 
 impl Ipc {
@@ -43,15 +46,20 @@ impl Ipc {
         let (config, tasks) = (&context.config, BackgroundTasks::new()?);
         let (directory, port) = ipc::socket_location(config);
         let path = directory.join(ipc::socket(port));
+        let key = Arc::new(Mutex::new(config.wd_authkey.clone()));
         match socket::listen_unix(&path, BACKLOG, SOCKET_MODE, None) {
             Ok(listener) => {
-                let server =
-                    Server { config: config.clone(), segment: context.segment, sender: tasks.sender() };
+                let server = Server {
+                    config: config.clone(),
+                    key: Arc::clone(&key),
+                    segment: context.segment,
+                    sender: tasks.sender(),
+                };
                 tasks.start("wd_cli".to_owned(), move || server.run(&listener.into()))?;
             }
             Err(error) => log!(Warning, "could not listen on \"{}\" for wd_cli: {error}", path.display()),
         }
-        Ok(Ipc { tasks, path })
+        Ok(Ipc { tasks, path, key })
     }
 }
 
@@ -65,8 +73,9 @@ impl EventSource for Ipc {
         std::iter::from_fn(|| self.tasks.next_result()).map(Input::Liveness).collect()
     }
 
-    /// Changes nothing: the key is read only at startup.
-    fn reload(&mut self, _: &Config) {}
+    fn reload(&mut self, config: &Config) {
+        self.key.lock().unwrap_or_else(PoisonError::into_inner).clone_from(&config.wd_authkey);
+    }
 
     fn shut_down(&mut self) {
         let _ = std::fs::remove_file(&self.path);
@@ -75,6 +84,7 @@ impl EventSource for Ipc {
 
 struct Server {
     config: Config,
+    key: Arc<Mutex<String>>,
     segment: Segment,
     sender: TaskSender<LivenessEvent>,
 }
@@ -103,8 +113,8 @@ impl Server {
                 let mut data = vec![0; length];
                 client.read_exact(&mut data)?;
                 let own = self.config.own_member;
-                IpcRequest::read(kind, &data, &self.config.wd_authkey, own)
-                    .and_then(|request| self.execute(request))
+                let key = self.key.lock().unwrap_or_else(PoisonError::into_inner).clone();
+                IpcRequest::read(kind, &data, &key, own).and_then(|request| self.execute(request))
             }
             Err(why) => Err(why),
         };

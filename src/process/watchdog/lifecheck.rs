@@ -36,10 +36,10 @@ impl LifeCheck {
     ///
     /// # Errors
     /// If no thread can be started.
-    pub(super) fn new(context: &ChildContext) -> io::Result<LifeCheck> {
+    pub(super) fn new(context: &ChildContext, signer: &heartbeat::Signer) -> io::Result<LifeCheck> {
         let (config, tasks) = (&context.config, BackgroundTasks::new()?);
         match config.wd_lifecheck_method {
-            WdLifecheckMethod::Heartbeat => heartbeat::start(config, &tasks)?,
+            WdLifecheckMethod::Heartbeat => heartbeat::start(config, signer, &tasks)?,
             WdLifecheckMethod::Query => start_queries(context, &tasks)?,
             // An external program reports through the IPC socket.
             WdLifecheckMethod::External => {}

@@ -3,6 +3,7 @@
 //! A thin layer around `watchdog::Watchdog`, which makes the decisions. Writes the state of the members to
 //! shared memory, and asks the supervisor to change the status of nodes.
 
+mod authentication;
 mod connections;
 mod etcd_election;
 mod event_source;
@@ -19,15 +20,17 @@ use super::FAILED;
 use crate::cluster::failover::is_detached_by_operator;
 use crate::config::WdLeaderElection;
 use crate::log::{Level, Line};
-use crate::net::{ConnId, Event, Method, Net, Owner, Resolver};
+use crate::net::{ConnId, Event, Method, Net, Owner, Resolver, Transport};
 use crate::shm::{EventKind, EventNote, MemberRow, WatchdogRow};
 use crate::supervisor::{ChildCommand, ChildContext, FromSupervisor, Request};
 use crate::sys::signals::{Signal, Signals};
 use crate::sys::{clock, host, poll, process};
-use crate::watchdog::packet::Packet;
+use crate::watchdog::packet::{Packet, kind};
 use crate::watchdog::{Input, Member, MemberConfig, Output, Watchdog, members};
+use authentication::Authentication;
 use connections::{CloseEffect, MemberConnections, listeners};
 use event_source::EventSource;
+use heartbeat::Signer;
 use ipc::Ipc;
 use lifecheck::LifeCheck;
 use virtual_ip::LeaderTasks;
@@ -89,6 +92,7 @@ struct WatchdogProcess {
     context: ChildContext,
     resolver: Resolver,
     links: MemberConnections,
+    signer: Signer,
     members: Vec<Member>,
     watchdog: Watchdog,
     /// Start time, from which the time of the state machine counts.
@@ -113,8 +117,9 @@ impl WatchdogProcess {
         net.watch(&context.supervisor, SUPERVISOR)?;
         let resolver = Resolver::new(net.waker(NAMES)?);
         net.listen(true)?;
+        let signer = Signer::new(config);
         let event_sources: Vec<Box<dyn EventSource>> = vec![
-            Box::new(LifeCheck::new(&context)?),
+            Box::new(LifeCheck::new(&context, &signer)?),
             Box::new(LeaderTasks::new(config, context.segment)?),
             Box::new(Ipc::new(&context)?),
         ];
@@ -132,7 +137,8 @@ impl WatchdogProcess {
             net,
             signals,
             resolver,
-            links: MemberConnections::new(),
+            links: MemberConnections::new(Authentication::configured(config)?),
+            signer,
             members: others,
             watchdog,
             started_at: now,
@@ -183,8 +189,14 @@ impl WatchdogProcess {
         match event {
             Event::Incoming(listener) => self.accept(listener, now),
             Event::Connected(conn, Owner::Client(slot)) => {
-                if let Some(member) = self.links.connected(slot, conn) {
+                if let Some(member) = self.links.connected(&mut self.net, slot, conn) {
                     self.input(Input::Connected(member));
+                }
+            }
+            Event::Secured(conn, Owner::Client(slot), _) => {
+                if let Some(member) = self.links.secured(slot, conn) {
+                    self.input(Input::Connected(member));
+                    self.announce_heartbeat_key(conn);
                 }
             }
             Event::Received(conn, Owner::Client(slot), chunk) => {
@@ -192,7 +204,9 @@ impl WatchdogProcess {
                     link.input.extend_from_slice(chunk.bytes());
                 }
                 self.net.recycle(chunk);
-                self.process_packets(slot, conn);
+                if let Err(why) = self.process_packets(slot, conn) {
+                    self.links.reject(&mut self.net, slot, &why, now);
+                }
             }
             Event::Received(_, _, chunk) => self.net.recycle(chunk),
             Event::Closed(conn, Owner::Client(slot), reason) => {
@@ -255,36 +269,39 @@ impl WatchdogProcess {
             };
             let slot = self.links.free_slot();
             match self.net.add(socket, Owner::Client(slot as u32)) {
-                Ok(conn) if self.links.add_incoming(conn, slot, peer.ip(), now) => {}
-                Ok(conn) => crate::net::Transport::close(&mut self.net, conn),
+                Ok(conn) => self.links.add_incoming(&mut self.net, conn, slot, peer.ip(), now),
                 Err(error) => crate::log!(Warning, "watchdog: could not watch a connection: {error}"),
             }
         }
     }
 
-    /// Processes all complete packets of a connection.
-    fn process_packets(&mut self, slot: u32, conn: ConnId) {
+    /// Processes all complete packets of a connection. An error is the reason to close it.
+    fn process_packets(&mut self, slot: u32, conn: ConnId) -> Result<(), String> {
         while let Some(link) = self.links.get(slot, conn) {
-            let (from, member) = (link.from, link.member);
-            let packet = match Packet::take_from(&mut link.input) {
-                Ok(Some(packet)) => packet,
-                Ok(None) => return,
-                Err(why) => return self.close_connection(slot, &why),
-            };
-            let member = match member.map_or_else(|| self.watchdog.recognise(from, &packet), Ok) {
-                Ok(member) => member,
-                Err(why) => return self.close_connection(slot, &why),
-            };
-            if from.is_some() {
+            let (from, known, is_secured) = (link.from, link.member, link.is_secured());
+            let Some(packet) = self.links.next_packet(&mut self.net, slot)? else { break };
+            let member = known.map_or_else(|| self.watchdog.recognise(from, &packet), Ok)?;
+            if known.is_none() {
                 self.links.assign_member(&mut self.net, slot, member);
+                if is_secured {
+                    self.announce_heartbeat_key(conn);
+                }
             }
-            self.input(Input::Packet(member, packet));
+            if !self.links.uses_tls(member) {
+                self.signer.keys().forget(member);
+            }
+            match packet.kind {
+                kind::HEARTBEAT_KEY if is_secured => self.signer.keys().on_announcement(member, &packet.data),
+                _ => self.input(Input::Packet(member, packet)),
+            }
         }
+        Ok(())
     }
 
-    fn close_connection(&mut self, slot: u32, why: &str) {
-        crate::log!(Warning, "watchdog: closed a connection: {why}");
-        self.links.close(&mut self.net, slot);
+    /// Sends the key of this member's heartbeats. The connection must have TLS.
+    fn announce_heartbeat_key(&mut self, conn: ConnId) {
+        let data = self.signer.keys().announcement(self.signer.time());
+        self.net.send(conn, &Packet { kind: kind::HEARTBEAT_KEY, id: 0, data }.bytes());
     }
 
     fn input(&mut self, input: Input) {
@@ -356,6 +373,15 @@ impl WatchdogProcess {
         self.members = members(config).into_iter().filter(|member| member.id != config.own_member).collect();
         let setup = MemberConfig::configured(config, &host::system_and_name());
         self.event_sources.iter_mut().for_each(|one| one.reload(config));
+        self.signer.configure(config);
+        match Authentication::configured(config) {
+            Ok(authentication) => {
+                for member in self.links.reload(&mut self.net, authentication) {
+                    self.input(Input::Disconnected(member));
+                }
+            }
+            Err(error) => crate::log!(Warning, "watchdog: could not apply wd_authkey: {error}"),
+        }
         self.input(Input::Reload(Box::new(setup)));
     }
 }

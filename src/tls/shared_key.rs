@@ -1,0 +1,74 @@
+//! TLS 1.3 between instances of pgbalancer that know the same secret. Needs no certificates.
+//!
+//! The handshake proves the secret in both directions. It also names the receiver, so a connection cannot be redirected to
+//! another instance or service with the same secret.
+
+use std::io::Write;
+
+use openssl::error::ErrorStack;
+use openssl::hash::MessageDigest;
+use openssl::pkcs5::pbkdf2_hmac;
+use openssl::ssl::{Ssl, SslContextBuilder, SslMethod, SslVerifyMode, SslVersion};
+use zeroize::Zeroizing;
+
+/// Inputs of the key derivation, which slows down the guessing of a secret. They are part of the protocol.
+const SALT: &[u8] = b"pgbalancer shared key 1";
+const ITERATIONS: usize = 100_000;
+
+/// OpenSSL uses SHA-256 for the keys of its callbacks.
+const CIPHER_SUITES: &str = "TLS_AES_128_GCM_SHA256:TLS_CHACHA20_POLY1305_SHA256";
+
+/// Pre-shared key for TLS.
+pub struct SharedKey(Zeroizing<[u8; 32]>);
+
+impl SharedKey {
+    /// Derives the key, which takes some ten milliseconds.
+    ///
+    /// # Errors
+    /// Out of memory.
+    pub fn derive(secret: &str) -> Result<SharedKey, ErrorStack> {
+        let mut key = Zeroizing::new([0; 32]);
+        pbkdf2_hmac(secret.as_bytes(), SALT, ITERATIONS, MessageDigest::sha256(), key.as_mut())?;
+        Ok(SharedKey(key))
+    }
+
+    /// Creates the client side of a connection to the receiver with this name.
+    ///
+    /// # Errors
+    /// Out of memory.
+    pub fn connect(&self, receiver: &str) -> Result<Ssl, ErrorStack> {
+        let (mut builder, key, name) = (builder()?, self.0.clone(), format!("{receiver}\0"));
+        // No authority is loaded: a server that shows a certificate instead of the key is rejected.
+        builder.set_verify(SslVerifyMode::PEER);
+        builder.set_psk_client_callback(move |_, _, mut identity, mut room| {
+            let written = identity.write_all(name.as_bytes()).and_then(|()| room.write_all(&*key));
+            Ok(written.map_or(0, |()| key.len()))
+        });
+        let mut ssl = Ssl::new(&builder.build())?;
+        ssl.set_connect_state();
+        Ok(ssl)
+    }
+
+    /// Creates the server side of a connection for the receiver with this name.
+    ///
+    /// # Errors
+    /// Out of memory.
+    pub fn accept(&self, receiver: &str) -> Result<Ssl, ErrorStack> {
+        let (mut builder, key, name) = (builder()?, self.0.clone(), receiver.to_owned());
+        builder.set_num_tickets(0)?;
+        builder.set_psk_server_callback(move |_, identity, mut room| {
+            let has_key = identity == Some(name.as_bytes()) && room.write_all(&*key).is_ok();
+            Ok(if has_key { key.len() } else { 0 })
+        });
+        let mut ssl = Ssl::new(&builder.build())?;
+        ssl.set_accept_state();
+        Ok(ssl)
+    }
+}
+
+fn builder() -> Result<SslContextBuilder, ErrorStack> {
+    let mut builder = SslContextBuilder::new(SslMethod::tls())?;
+    builder.set_min_proto_version(Some(SslVersion::TLS1_3))?;
+    builder.set_ciphersuites(CIPHER_SUITES)?;
+    Ok(builder)
+}
