@@ -128,7 +128,7 @@ spec:
             - name: PGPOOL_PARAMS_BACKEND_WEIGHT1
               value: "1"
             - name: PGPOOL_PARAMS_AUTH_QUERY
-              value: "SELECT rolname, rolpassword FROM pg_authid WHERE rolname = $1"
+              value: "SELECT pgbalancer.password_of($1)"
             - name: PGPOOL_PARAMS_FAILOVER_ON_BACKEND_ERROR
               value: "off"
             - name: PGPOOL_PARAMS_HEALTH_CHECK_PERIOD

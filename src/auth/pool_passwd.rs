@@ -71,6 +71,15 @@ impl Secret {
             _ => false,
         }
     }
+
+    /// Returns bytes that differ between any two secrets that can log in to a server.
+    pub fn identity(&self) -> &[u8] {
+        match self {
+            Self::Md5(text) | Self::Plain(text) => text.as_bytes(),
+            Self::Proved(keys) => keys.server_key(),
+            Self::Scram(_) | Self::Aes(_) => &[],
+        }
+    }
 }
 
 impl fmt::Debug for Secret {

@@ -104,6 +104,7 @@ pub(super) fn parse(words: Vec<OsString>) -> Result<Arguments, ArgumentError> {
             Arg::Long("primary") => arguments.init.primary = Some(address(&mut parser)?),
             Arg::Long("standby") => arguments.init.standbys.push(address(&mut parser)?),
             Arg::Short('U') | Arg::Long("username") => arguments.init.user = Some(parser.value()?.string()?),
+            Arg::Long("print-sql") => arguments.init.prints_sql = true,
             Arg::Long("force") => arguments.init.replaces_files = true,
             Arg::Short('h') | Arg::Long("help") => {
                 return Ok(Arguments { action: Action::Help, ..arguments });

@@ -91,6 +91,7 @@ Options of init, which finds the standbys and writes a configuration:
       --standby=HOST[:PORT]  a standby that is not found; may be repeated
   -U, --username=NAME     role for the checks, with pg_monitor (default: $PGUSER, or pgbalancer);
                           its password comes from PGPASSWORD, ~/.pgpass or a prompt
+      --print-sql         only print the statements that prepare this role
       --force             replace existing files
 
 Start options:

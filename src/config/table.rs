@@ -234,6 +234,8 @@ parameters! {
             "Database in which auth_query runs (pgbalancer only).";
         auth_query_cache_expiry: Duration = seconds(60, 0, INT_MAX), Reload,
             "Time for which results of auth_query are cached; 0 disables caching (pgbalancer only).";
+        login_cache_ttl: Duration = seconds(10, 1, INT_MAX), Reload,
+            "Time after a login to a server in which clients of that user need none (pgbalancer only).";
         pgbouncer_admin_users: Vec<String> = list("", ','), Reload,
             "Users that may run all commands in the console database pgbouncer (pgbalancer only).";
         pgbouncer_stats_users: Vec<String> = list("", ','), Reload,

@@ -8,7 +8,7 @@ use crate::pgclient::client::Row;
 const INSTANCE: char = '?';
 
 /// Lists the instances and whether each is the writer. Deleted instances stay in the list for some time.
-pub const STATUS_SQL: &str = "SELECT server_id, session_id = 'MASTER_SESSION_ID' FROM aurora_replica_status() \
+pub const STATUS_SQL: &str = "SELECT server_id, session_id = 'MASTER_SESSION_ID' FROM pg_catalog.aurora_replica_status() \
     WHERE session_id = 'MASTER_SESSION_ID' OR last_update_timestamp IS NULL \
     OR last_update_timestamp > pg_catalog.now() - interval '5 minutes'";
 

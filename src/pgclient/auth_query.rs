@@ -1,193 +1,221 @@
-//! Passwords of users that are not in pool_passwd, read from a server (`auth_query`) and cached.
-//! Any client can cause a query by connecting, so queries and answers are limited in number.
+//! Passwords of users that are not in pool_passwd: the recommended `auth_query`, how a query runs, and its cache.
 
-use std::collections::{HashMap, HashSet};
-use std::fmt::Write;
+use std::num::NonZeroUsize;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use super::client::{Client, ClientError, Target};
+use lru::LruCache;
+use thiserror::Error;
+
+use super::client::{Client, ClientError, Row, Target};
 use crate::auth::pool_passwd::Secret;
+use crate::sql::quote_literal;
 
-/// Maximum number of concurrent queries; further unknown users are rejected meanwhile.
-const MAX_CONCURRENT_QUERIES: usize = 16;
+/// The recommended `auth_query`; [`setup_sql`] creates its function.
+pub const RECOMMENDED_QUERY: &str = "SELECT pgbalancer.password_of($1)";
 
-/// Maximum number of cached answers.
-const MAX_CACHED: usize = 4096;
+/// Body of that function, and the query for a user that may read `pg_authid` anyway.
+pub const DIRECT_QUERY: &str = "SELECT rolpassword FROM pg_catalog.pg_authid \
+    WHERE rolname = $1::pg_catalog.text AND rolcanlogin AND coalesce(rolvaliduntil > pg_catalog.now(), true)";
 
-/// Minimum age of an answer before a wrong password causes a new query.
-const MIN_REQUERY_AGE: Duration = Duration::from_secs(5);
+/// Maximum number of cached passwords, and again of names without one.
+const MAX_CACHED: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 
-/// Cached state of a user.
-#[derive(Debug, PartialEq, Eq)]
-pub enum UserLookup {
-    /// The user's secret; `None` if the user does not exist or has no password.
-    Cached(Option<Rc<Secret>>),
-    /// Unknown: the caller must start a query and call [`AuthQueryCache::query_started`].
-    Missing,
-    /// A query is running.
-    Pending,
-    /// Too many queries are running.
-    TooManyQueries,
+/// Time limit for the login, and again for each query.
+const TIME_LIMIT: Duration = Duration::from_secs(10);
+
+/// Age at which a connection is replaced, since the host name may have another address.
+const CONNECTION_LIFETIME: Duration = Duration::from_secs(60);
+
+/// Returns the statements with which a superuser prepares the role `user` for the checks and for `auth_query`.
+///
+/// The function has a new schema, because the owner of an existing one could replace it.
+pub fn setup_sql(user: &str) -> String {
+    let user = format!("\"{}\"", user.replace('"', "\"\""));
+    format!(
+        "BEGIN;
+GRANT pg_monitor TO {user};
+CREATE SCHEMA pgbalancer;
+CREATE FUNCTION pgbalancer.password_of(pg_catalog.text) RETURNS pg_catalog.text
+  LANGUAGE sql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS
+  '{DIRECT_QUERY}';
+REVOKE ALL ON FUNCTION pgbalancer.password_of FROM PUBLIC;
+GRANT USAGE ON SCHEMA pgbalancer TO {user};
+GRANT EXECUTE ON FUNCTION pgbalancer.password_of TO {user};
+COMMIT;
+"
+    )
 }
 
-/// Cached answers and running queries of one process.
-#[derive(Debug, Default)]
+/// Answers of `auth_query` in one process. Times are microseconds of CLOCK_MONOTONIC.
+#[derive(Debug)]
 pub struct AuthQueryCache {
-    cached: HashMap<String, (Instant, Option<Rc<Secret>>)>,
-    running_queries: HashSet<String>,
+    passwords: LruCache<String, (u64, Rc<Secret>)>,
+    /// Separate, since any client can invent names.
+    unknown: LruCache<String, u64>,
+}
+
+impl Default for AuthQueryCache {
+    fn default() -> Self {
+        AuthQueryCache { passwords: LruCache::sparse(MAX_CACHED), unknown: LruCache::sparse(MAX_CACHED) }
+    }
 }
 
 impl AuthQueryCache {
-    /// Looks up a user; ignores answers older than `expiry`.
-    pub fn find(&self, user: &str, expiry: Duration, now: Instant) -> UserLookup {
-        match self.cached.get(user) {
-            Some((at, secret)) if now.saturating_duration_since(*at) < expiry => {
-                UserLookup::Cached(secret.clone())
-            }
-            _ if self.running_queries.contains(user) => UserLookup::Pending,
-            _ if self.running_queries.len() >= MAX_CONCURRENT_QUERIES => UserLookup::TooManyQueries,
-            _ => UserLookup::Missing,
+    /// Returns the answer of a query that was started after `oldest`. Its `None`: the user has no valid password.
+    pub fn find(&mut self, user: &str, oldest: u64) -> Option<Option<Rc<Secret>>> {
+        let known = self.passwords.get(user).map(|(at, secret)| (*at, Some(Rc::clone(secret))));
+        let (at, secret) = known.or_else(|| Some((*self.unknown.get(user)?, None)))?;
+        (at > oldest).then_some(secret)
+    }
+
+    /// Records the answer of a query that was started at this time.
+    pub fn put(&mut self, user: &str, secret: Option<Rc<Secret>>, asked_at: u64) {
+        self.passwords.pop(user);
+        self.unknown.pop(user);
+        match secret {
+            Some(secret) => drop(self.passwords.put(user.to_owned(), (asked_at, secret))),
+            None => drop(self.unknown.put(user.to_owned(), asked_at)),
         }
-    }
-
-    /// Records that a query for the user was started.
-    pub fn query_started(&mut self, user: &str) {
-        self.running_queries.insert(user.to_owned());
-    }
-
-    /// Records the result of a query. Errors are not cached.
-    pub fn answered(&mut self, user: &str, answer: &Result<Option<Rc<Secret>>, String>, now: Instant) {
-        self.running_queries.remove(user);
-        if let Ok(secret) = answer {
-            if self.cached.len() >= MAX_CACHED {
-                self.cached.clear();
-            }
-            self.cached.insert(user.to_owned(), (now, secret.clone()));
-        }
-    }
-
-    /// Drops the answer after a wrong password, unless it is recent.
-    /// The password may have been changed on the server.
-    pub fn invalidate(&mut self, user: &str, now: Instant) {
-        self.cached.retain(|of, (at, _)| of != user || now.saturating_duration_since(*at) < MIN_REQUERY_AGE);
-    }
-
-    /// Drops all answers; called when the configuration has changed.
-    pub fn forget(&mut self) {
-        self.cached.clear();
     }
 }
 
-/// The configured `auth_query`, with `$1` for the user name, and how to connect.
+/// Why `auth_query` has no answer.
+#[derive(Clone, Debug, Error)]
+#[error("{text}")]
+pub struct LookupError {
+    pub cause: LookupFailure,
+    /// For the log. It may reveal whether the user exists.
+    pub text: String,
+}
+
+/// The part of a [`LookupError`] that any client may know.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+pub enum LookupFailure {
+    #[error("no server is available for auth_query")]
+    Unavailable,
+    #[error("the server has no free connection for auth_query")]
+    TooManyConnections,
+    #[error("auth_user cannot log in to the server")]
+    Login,
+    #[error("auth_query has failed")]
+    Query,
+}
+
+impl LookupFailure {
+    /// True if a later attempt may succeed without any change of configuration.
+    pub fn is_transient(self) -> bool {
+        matches!(self, Self::Unavailable | Self::TooManyConnections)
+    }
+
+    /// Returns the SQLSTATE for the client.
+    pub fn sqlstate(self) -> &'static str {
+        match self {
+            Self::Unavailable => "57P03",
+            Self::TooManyConnections => "53300",
+            Self::Login | Self::Query => "08004",
+        }
+    }
+
+    /// Classifies an error of this step.
+    fn with(self, error: &ClientError) -> LookupError {
+        let cause = match error {
+            ClientError::Server { code, .. } if code == "53300" => Self::TooManyConnections,
+            _ if error.is_refusal() => self,
+            _ => Self::Unavailable,
+        };
+        LookupError { cause, text: error.to_string() }
+    }
+}
+
+/// Runs `auth_query` on one server, over a connection that is opened on demand.
 #[derive(Debug)]
 pub struct UserQuery {
-    pub target: Target,
-    pub secret: Option<Secret>,
-    pub query: String,
-    /// Time limit for the connection including login, and again for the query.
-    pub limit: Duration,
+    target: Target,
+    secret: Option<Secret>,
+    query: String,
+    /// With the time of its login.
+    connection: Option<(Client, Instant)>,
 }
 
 impl UserQuery {
-    /// Queries a server for the user's secret. The error is for the log.
-    pub fn fetch_secret(&self, user: &str) -> Result<Option<Secret>, String> {
-        let rows = self.rows(user).map_err(|error| error.to_string())?;
-        let [row] = rows.as_slice() else {
-            return match rows.len() {
-                0 => Ok(None),
-                count => Err(format!("auth_query returned {count} rows")),
-            };
-        };
-        match row.as_slice() {
-            [_, None, ..] | [None] => Ok(None),
-            [Some(name), Some(password), ..] if name == user => Ok(Secret::parse(password)),
-            [Some(_), Some(_), ..] => Err("auth_query returned another user".to_owned()),
-            [Some(password)] => Ok(Secret::parse(password)),
-            _ => Err("auth_query returned a row without a user name".to_owned()),
-        }
+    /// `query` has `$1` for the name of the user; `secret` is the password of the user of `target`.
+    pub fn new(target: Target, secret: Option<Secret>, query: &str) -> UserQuery {
+        UserQuery { target, secret, query: query.to_owned(), connection: None }
     }
 
-    fn rows(&self, user: &str) -> Result<Vec<super::client::Row>, ClientError> {
-        let mut client = Client::connect(&self.target, self.secret.as_ref(), self.limit)?;
-        let query = self.query.trim().trim_end_matches(';');
-        client.rows(&format!("PREPARE pgbalancer_auth_query AS {query}"), self.limit)?;
-        client.rows(&format!("EXECUTE pgbalancer_auth_query ({})", quoted(user)), self.limit)
+    /// Returns the user's secret; `None` if the user does not exist or has no valid password.
+    ///
+    /// # Errors
+    /// The login or the query has failed.
+    pub fn fetch_secret(&mut self, user: &str) -> Result<Option<Secret>, LookupError> {
+        // The server may have closed the connection meanwhile.
+        if let Some((client, opened_at)) = &mut self.connection
+            && opened_at.elapsed() < CONNECTION_LIFETIME
+            && let Ok(secret) = query_secret(client, &self.query, user)
+        {
+            return Ok(secret);
+        }
+        self.disconnect();
+        let client = Client::connect(&self.target, self.secret.as_ref(), TIME_LIMIT);
+        let mut client = client.map_err(|error| LookupFailure::Login.with(&error))?;
+        let secret = query_secret(&mut client, &self.query, user)?;
+        self.connection = Some((client, Instant::now()));
+        Ok(secret)
+    }
+
+    /// Closes the connection.
+    pub fn disconnect(&mut self) {
+        self.connection = None;
     }
 }
 
-/// Quotes a text as a literal that does not depend on `standard_conforming_strings`.
-/// Requires UTF-8 as client encoding.
-fn quoted(text: &str) -> String {
-    let mut out = String::from("E'");
-    for letter in text.chars() {
-        match letter {
-            '\'' | '\\' => out.extend(['\\', letter]),
-            letter if letter.is_control() => {
-                let _ = write!(out, "\\u{:04x}", u32::from(letter));
-            }
-            letter => out.push(letter),
-        }
+/// Runs an `auth_query` for `user` on an open connection.
+///
+/// # Errors
+/// The query has failed, or its result has the wrong shape.
+pub fn query_secret(client: &mut Client, query: &str, user: &str) -> Result<Option<Secret>, LookupError> {
+    let (query, name) = (query.trim().trim_end_matches(';'), quote_literal(user));
+    let sql = format!("DEALLOCATE ALL; PREPARE auth_query AS {query}\n; EXECUTE auth_query ({name})");
+    let rows = client.rows(&sql, TIME_LIMIT).map_err(|error| LookupFailure::Query.with(&error))?;
+    secret_in(&rows, user).map_err(|text| LookupError { cause: LookupFailure::Query, text })
+}
+
+/// Reads a result with the password, or with the name and the password.
+fn secret_in(rows: &[Row], user: &str) -> Result<Option<Secret>, String> {
+    let row = match rows {
+        [] => return Ok(None),
+        [row] => row,
+        _ => return Err(format!("auth_query returned {} rows", rows.len())),
+    };
+    match row.as_slice() {
+        [_, None, ..] | [None] => Ok(None),
+        [Some(name), Some(password), ..] if name == user => Ok(Secret::parse(password)),
+        [Some(_), Some(_), ..] => Err("auth_query returned another user".to_owned()),
+        [Some(password)] => Ok(Secret::parse(password)),
+        _ => Err("auth_query returned a row without a user name".to_owned()),
     }
-    out.push('\'');
-    out
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const EXPIRY: Duration = Duration::from_secs(60);
-
-    fn secret(text: &str) -> Option<Rc<Secret>> {
-        Secret::parse(text).map(Rc::new)
+    #[test]
+    fn answer_is_used_until_it_is_too_old_whatever_names_are_invented() {
+        let (mut users, secret) = (AuthQueryCache::default(), Secret::parse("pw").map(Rc::new));
+        users.put("ann", secret.clone(), 10);
+        (0..=MAX_CACHED.get()).for_each(|number| users.put(&number.to_string(), None, 11));
+        assert_eq!([users.find("ann", 9), users.find("ann", 10)], [Some(secret), None]);
+        assert_eq!([users.find("0", 9), users.find("1", 9)], [None, Some(None)]);
+        users.put("ann", None, 12);
+        assert_eq!(users.find("ann", 9), Some(None));
     }
 
     #[test]
-    fn answer_is_used_until_it_expires() {
-        let (mut users, now) = (AuthQueryCache::default(), Instant::now());
-        assert_eq!(users.find("ann", EXPIRY, now), UserLookup::Missing);
-        users.query_started("ann");
-        assert_eq!(users.find("ann", EXPIRY, now), UserLookup::Pending);
-        users.answered("ann", &Ok(secret("pw")), now);
-        users.answered("bob", &Ok(None), now);
-        assert_eq!(users.find("ann", EXPIRY, now), UserLookup::Cached(secret("pw")));
-        assert_eq!(users.find("bob", EXPIRY, now), UserLookup::Cached(None));
-        assert_eq!(users.find("ann", EXPIRY, now + EXPIRY), UserLookup::Missing);
-        users.invalidate("ann", now);
-        assert_eq!(users.find("ann", EXPIRY, now), UserLookup::Cached(secret("pw")), "the answer is recent");
-        users.invalidate("ann", now + MIN_REQUERY_AGE);
-        assert_eq!(users.find("ann", EXPIRY, now + MIN_REQUERY_AGE), UserLookup::Missing);
-        assert_eq!(users.find("bob", EXPIRY, now + MIN_REQUERY_AGE), UserLookup::Cached(None));
-        users.answered("cy", &Err("no".to_owned()), now);
-        assert_eq!(users.find("cy", EXPIRY, now), UserLookup::Missing);
-        users.forget();
-        assert_eq!(users.find("bob", EXPIRY, now), UserLookup::Missing);
-    }
-
-    #[test]
-    fn queries_and_answers_are_limited() {
-        let (mut users, now) = (AuthQueryCache::default(), Instant::now());
-        for number in 0..MAX_CONCURRENT_QUERIES {
-            users.query_started(&number.to_string());
-        }
-        assert_eq!(users.find("late", EXPIRY, now), UserLookup::TooManyQueries);
-        for number in 0..=MAX_CACHED {
-            users.answered(&number.to_string(), &Ok(None), now);
-        }
-        assert!(users.cached.len() <= MAX_CACHED && users.running_queries.is_empty());
-    }
-
-    #[test]
-    fn user_name_is_quoted_safely() {
-        for (name, literal) in [
-            ("ann", "E'ann'"),
-            ("o'b", "E'o\\'b'"),
-            ("\\'; DROP--", "E'\\\\\\'; DROP--'"),
-            ("a\nb", "E'a\\u000ab'"),
-            ("\u{e4}", "E'\u{e4}'"),
-        ] {
-            assert_eq!(quoted(name), literal);
-        }
+    fn documents_have_the_recommended_statements() {
+        let page = include_str!("../../doc/passwords.md");
+        assert!(setup_sql("pgbalancer").lines().all(|line| page.contains(line)));
+        assert!(page.contains(RECOMMENDED_QUERY));
     }
 }

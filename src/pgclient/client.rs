@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 
 use thiserror::Error;
 
-use super::settings::own_settings;
+use super::settings::{SEARCH_PATH, own_settings};
 use super::stream::{Stream, remaining};
 use crate::auth::pool_passwd::Secret;
 use crate::auth::scram::{self, SaltedKeys};
 use crate::auth::server_login::{LoginError, ServerLogin, Step};
 use crate::auth::server_password::{self, PasswordRequest};
-use crate::config::{PasswordCommand, RequireAuth};
+use crate::config::{Backend, PasswordCommand, RequireAuth};
 use crate::sys::shortage;
 use crate::tls::{INVALID_AUTHORIZATION, ServerTlsConfig, SslMode, Validity};
 use crate::wire::backend;
@@ -39,6 +39,22 @@ pub struct Target {
     pub password_command: Option<PasswordCommand>,
     /// Authentication methods that the server may ask for.
     pub require_auth: RequireAuth,
+}
+
+impl Target {
+    /// Returns the login of a user to a configured node.
+    pub fn of(backend: &Backend, user: &str, database: &str) -> Target {
+        Target {
+            host: backend.hostname.clone(),
+            port: backend.port,
+            user: user.to_owned(),
+            database: database.to_owned(),
+            application_name: "pgbalancer",
+            tls: backend.tls.clone(),
+            password_command: backend.password_command.clone(),
+            require_auth: backend.require_auth,
+        }
+    }
 }
 
 /// Why a connection or query failed.
@@ -88,6 +104,14 @@ impl ClientError {
     /// True if the connection can run another query.
     pub fn is_connection_usable(&self) -> bool {
         matches!(self, Self::Server { .. })
+    }
+
+    /// True if the server is available, but rejects the login or the query.
+    pub fn is_refusal(&self) -> bool {
+        match self {
+            Self::Server { code, .. } => !backend::is_temporary_error(code.as_bytes()),
+            error => matches!(error, Self::Login(_) | Self::Tls { .. }),
+        }
     }
 
     /// True if the time limit was exceeded.
@@ -285,19 +309,29 @@ impl Client {
         let settings = own_settings(self.major_version());
         let statements: Vec<String> =
             settings.map(|(name, value)| format!("SET {name} = '{value}'")).collect();
-        self.send_query(&statements.join("; "), deadline)?;
-        match self.read_result(|client| client.message(deadline)) {
-            // The query may work without them.
-            Err(error) if error.is_connection_usable() => self.needs_settings = true,
-            result => drop(result?),
+        let mut run = |sql: &str| {
+            self.send_text(sql, deadline)?;
+            self.read_result(|client| client.message(deadline))
+        };
+        match run(&statements.join("; ")) {
+            Ok(_) => self.needs_settings = false,
+            // The query may work without the others.
+            Err(error) if error.is_connection_usable() => {
+                drop(run(&format!("SET search_path = {SEARCH_PATH}"))?)
+            }
+            Err(error) => return Err(error),
         }
         Ok(())
     }
 
     fn send_query(&mut self, query: &str, deadline: Instant) -> Result<(), ClientError> {
-        if std::mem::take(&mut self.needs_settings) {
+        if self.needs_settings {
             self.apply_settings(deadline)?;
         }
+        self.send_text(query, deadline)
+    }
+
+    fn send_text(&mut self, query: &str, deadline: Instant) -> Result<(), ClientError> {
         let mut out = Vec::new();
         frontend::put_query(&mut out, query.as_bytes());
         self.send(&out, deadline)

@@ -7,3 +7,4 @@ pub mod client;
 pub mod conninfo;
 pub mod settings;
 pub mod stream;
+pub mod superuser;

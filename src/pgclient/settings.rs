@@ -1,9 +1,11 @@
 //! Settings of pgbalancer's own connections. They override those of the role and of the database.
 
+/// Excludes all objects that users or the owner of a database can create.
+pub(super) const SEARCH_PATH: &str = "pg_catalog";
+
 /// First major version that has the parameter, its name and its value.
-///
-/// `search_path` stays, because `auth_query` may depend on it.
-const SETTINGS: [(u32, &str, &str); 14] = [
+const SETTINGS: [(u32, &str, &str); 15] = [
+    (0, "search_path", SEARCH_PATH),
     (0, "statement_timeout", "0"),
     (17, "transaction_timeout", "0"),
     (14, "idle_session_timeout", "0"),

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use super::server_limits::Limit;
-use super::{Checkout, CheckoutRequest, Key, Phase, Pool, ServerConn};
+use super::server_limits::{IdleFilter, Limit};
+use super::{Checkout, CheckoutRequest, Key, LoginNeed, Phase, Pool, ServerConn};
 use crate::config::{Config, limit_in_list};
 use crate::net::Transport;
 use crate::shm::{PoolRow, Segment};
@@ -16,6 +16,9 @@ use crate::types::NodeId;
 
 /// Slot of a session that does not exist.
 const NO_SESSION: u32 = u32::MAX;
+
+/// Seconds without a checkout after which a connection is not expected back soon. Its row may be 2 s behind.
+const STUCK_SECONDS: u64 = 3;
 
 /// The configured limits. Each applies to every node separately; 0 means no limit.
 #[derive(Clone, Debug, Default)]
@@ -35,6 +38,8 @@ pub struct Budget {
     pub databases: String,
     /// Connections to each node.
     pub nodes: Vec<(NodeId, u64)>,
+    /// Connections of a server that stay free for checks, `auth_query` and the logins of new clients.
+    pub own_reserve: u64,
 }
 
 /// Number of connections to a node.
@@ -65,7 +70,13 @@ impl Budget {
                 .iter()
                 .map(|backend| (backend.id, size(*config.backend_max_connections.get(backend.id))))
                 .collect(),
+            own_reserve: 2 + if config.auth_query.is_empty() { 0 } else { size(config.num_init_children) },
         }
+    }
+
+    /// Returns how many of the connections that a server has for pgbalancer are for statements: at least 90%.
+    fn without_reserve(&self, server: Option<u64>) -> Option<u64> {
+        server.map(|free| free - self.own_reserve.min(free / 10))
     }
 
     /// Returns the limit that the counted connections exceed. `server`: number of connections that the server has
@@ -126,19 +137,55 @@ impl Usage {
 }
 
 impl Pool {
-    /// Returns the limit that the newest connection exceeds, after publishing it.
+    /// Returns the limit that the newest connection exceeds, after publishing it. `is_brief`: it only logs in, so it may
+    /// exceed the size of its pool and use the reserve.
     pub(super) fn exceeded_budget(
         &mut self,
         node: NodeId,
         key: &Key,
         request: CheckoutRequest<'_>,
+        is_brief: bool,
     ) -> Option<Limit> {
         let (segment, worker) = self.shared_rows.filter(|_| self.settings.transaction_pooling)?;
         self.publish_rows(&segment, worker);
         let usage = Usage::count(&segment, node, key);
         let server = segment.node(node).probe.connections;
-        let usage = if request.is_exempt { Usage { node: usage.node, ..Usage::default() } } else { usage };
+        let (usage, server) = match request.is_exempt {
+            true => (Usage { node: usage.node, ..Usage::default() }, server),
+            false if is_brief => (Usage { pool: 0, ..usage }, server),
+            false => (usage, self.settings.budget.without_reserve(server)),
+        };
         self.settings.budget.exceeded(node, key, usage, server, request.waited)
+    }
+
+    /// Lets the connection in `slot` log in although it exceeds `limit`: instead of an idle one, or else for a moment, if
+    /// long transactions and pinned sessions hold all others. Returns false if it must wait.
+    pub(super) fn find_place_for_login(
+        &mut self,
+        wire: &mut dyn Transport,
+        slot: u32,
+        limit: Limit,
+        request: CheckoutRequest<'_>,
+    ) -> bool {
+        let (Some(connection), Some((segment, _))) = (self.peek(slot), self.shared_rows) else {
+            return false;
+        };
+        let (node, key) = (connection.node, Rc::clone(&connection.key));
+        if self.close_oldest(wire, |it| it.is_reusable() && it.node == node && it.key == key) {
+            self.get(slot).into_iter().for_each(|connection| connection.login.need = LoginNeed::None);
+            return true;
+        }
+        let (filter, mut moving) = (IdleFilter::for_limit(limit, node, &key), 0);
+        segment.for_each_connection(node, |_, row| {
+            let is_stuck = row.session_plus_1 > 0 && row.client_connected_at + STUCK_SECONDS <= self.unix_now;
+            moving += usize::from(
+                !is_stuck && !row.is_exempt && filter.matches_names(row.user.as_str(), row.database.as_str()),
+            );
+        });
+        // The new connection is one of them.
+        let is_allowed = moving <= 1 && self.exceeded_budget(node, &key, request, true).is_none();
+        self.get(slot).into_iter().for_each(|connection| connection.attempt.is_outdated = is_allowed);
+        is_allowed
     }
 
     /// Closes connections that have been idle for longer than `life`, except those of `min_pool_size`.
@@ -179,7 +226,7 @@ impl Pool {
     ) {
         let Some((segment, _)) = self.shared_rows else { return };
         let request = CheckoutRequest { session: NO_SESSION, waited: Duration::ZERO, ..login };
-        let server = segment.node(node).probe.connections;
+        let server = self.settings.budget.without_reserve(segment.node(node).probe.connections);
         for _ in 0..self.settings.budget.min_size {
             let (budget, usage) = (&self.settings.budget, Usage::count(&segment, node, key).plus(1));
             if usage.pool > budget.min_size

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use super::server_limits::{BUDGET_INTERVAL, IdleFilter, Limit};
-use super::{CheckoutRequest, Key, Outcome, Phase, Pool, ServerConn, SharedPool};
+use super::{CheckoutRequest, Key, LoginNeed, Outcome, Phase, Pool, ServerConn, SharedPool};
 use crate::net::Transport;
 use crate::types::NodeId;
 
@@ -49,8 +49,10 @@ struct Outsider {
 #[derive(Clone, Copy, Debug)]
 struct Credentials {
     has_proved: bool,
-    /// Only a login to the server can check the password of the client.
+    /// Only a login to the server can check the password or the access of the client.
     needs_login: bool,
+    /// See [`LoginNeed::Only`].
+    comes_first: bool,
 }
 
 /// A claim for the next suitable connection that is released.
@@ -114,7 +116,9 @@ impl Pool {
     ) {
         let credentials = Credentials {
             has_proved: request.scram_keys.is_some(),
-            needs_login: request.client_password.is_some_and(|sent| sent.is_unverified),
+            comes_first: request.login_need == LoginNeed::Only,
+            needs_login: request.login_need != LoginNeed::None
+                || request.client_password.is_some_and(|sent| sent.is_unverified),
         };
         self.claims.outsiders.push(Outsider {
             session: request.session,
@@ -174,7 +178,11 @@ impl Pool {
                 key: Rc::clone(pool.key()),
                 since,
                 claimant: Claimant::Pool(Rc::clone(pool)),
-                credentials: Credentials { has_proved: pool.has_proved(), needs_login: false },
+                credentials: Credentials {
+                    has_proved: pool.has_proved(),
+                    needs_login: false,
+                    comes_first: false,
+                },
             })
             .collect();
         claims.extend(self.claims.outsiders.iter().map(|outsider| Claim {
@@ -263,7 +271,7 @@ impl Pool {
             return false;
         }
         if has_same_names(&claim.key, &connection.key) {
-            return lead >= TURN;
+            return lead >= TURN || claim.credentials.comes_first;
         }
         let Some(limit) = self.full_servers.limit(node, &claim.key) else { return false };
         let (claimed, owned) = (

@@ -1,18 +1,35 @@
 //! What servers have reported at logins: with it, further sessions of the same user start without a server
 //! connection (`pool_mode`).
+//!
+//! Only a login shows whether a user still has access. So a client may start without one only for `login_cache_ttl` after
+//! the last login of any worker.
 
 use std::num::NonZeroUsize;
 use std::rc::Rc;
 
 use lru::LruCache;
 
-use super::{Key, Outcome, Pool, ServerConn, ServerParameters};
+use super::{CheckoutRequest, Failure, FailureKind, Key, Outcome, Pool, ServerConn, ServerParameters};
+use crate::auth::pool_passwd::Secret;
 use crate::auth::server_login::RequestedAuth;
+use crate::shm::{LoginId, Segment};
 use crate::sql::Isolation;
 use crate::types::NodeId;
 
 /// Maximum number of keys that are remembered. Clients choose the startup options, which are part of the key.
 const MAX_KNOWN: NonZeroUsize = NonZeroUsize::new(1000).unwrap();
+
+/// Whether a new client needs a login to a server.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum LoginNeed {
+    /// Any connection will do.
+    #[default]
+    None,
+    /// It needs a new connection, which replaces an idle one.
+    WithConnection,
+    /// It needs nothing but the login. Other new clients wait for it, so it comes first in a full pool.
+    Only,
+}
 
 /// Everything about a login to a server that a new session needs.
 #[derive(Debug, Clone)]
@@ -32,23 +49,36 @@ pub(super) struct KnownLogins {
     known: LruCache<Rc<Key>, KnownLogin>,
     /// Sessions that wait for the result of another session's login.
     waiters: Vec<u32>,
+    /// Logins of any worker that they wait for.
+    awaited: Vec<LoginId>,
+    /// Accepted logins that the other workers do not know yet.
+    accepted: Vec<LoginId>,
 }
 
 impl Default for KnownLogins {
     fn default() -> Self {
-        KnownLogins { known: LruCache::new(MAX_KNOWN), waiters: Vec::new() }
+        KnownLogins {
+            known: LruCache::new(MAX_KNOWN),
+            waiters: Vec::new(),
+            awaited: Vec::new(),
+            accepted: Vec::new(),
+        }
     }
 }
 
 impl KnownLogins {
     /// Records the completed login of a connection.
-    pub(super) fn record(&mut self, connection: &ServerConn) {
+    pub(super) fn record(&mut self, connection: &ServerConn, segment: Option<Segment>) {
         self.known.put(Rc::clone(&connection.key), connection.known_login());
+        self.accepted.push(connection.login.id);
+        if let Some(segment) = segment.filter(|_| connection.login.parameters.is_superuser()) {
+            self.accepted.push(segment.superuser_id(Some(connection.node), &connection.key.user));
+        }
     }
 
-    /// Forgets the login with this key.
-    pub(super) fn forget(&mut self, key: &Rc<Key>) {
-        self.known.pop(key);
+    /// True if sessions wait for a login whose end causes no event in this worker.
+    pub(super) fn is_waiting(&self) -> bool {
+        !self.awaited.is_empty()
     }
 }
 
@@ -66,6 +96,48 @@ impl ServerConn {
 }
 
 impl Pool {
+    /// Returns the ID of the login that a new connection for this request would have.
+    pub fn login_id(&self, node: NodeId, key: &Key, request: CheckoutRequest<'_>) -> LoginId {
+        let Some((segment, _)) = self.shared_rows else { return LoginId::default() };
+        // Clients with the new password must not keep the old one valid.
+        let secret = self.secret_for(&key.user, request).map(Secret::identity);
+        segment.login_id((node, &key.user, &key.database, key.is_replication(), secret))
+    }
+
+    /// Lets the session wait for the one that has claimed this login. [`Outcome::MayRetry`] follows.
+    pub fn wait_for_claimed_login(&mut self, id: LoginId, session: u32) {
+        self.logins.waiters.push(session);
+        if !self.logins.awaited.contains(&id) {
+            self.logins.awaited.push(id);
+        }
+    }
+
+    /// Tells the other workers of accepted logins, and learns of theirs. `now`: microseconds of CLOCK_MONOTONIC.
+    pub fn exchange_logins(&mut self, segment: &Segment, now: u64) {
+        for id in self.logins.accepted.drain(..) {
+            segment.record_accepted_login(id, now);
+            segment.release_login_claim(id);
+        }
+        if self.logins.awaited.iter().any(|id| !segment.is_login_claimed(*id, now)) {
+            self.wake_login_waiters();
+        }
+    }
+
+    /// Handles a connection that could not be opened.
+    pub(super) fn on_login_failed(&mut self, connection: &ServerConn, failure: &Failure) {
+        if matches!(failure.kind, FailureKind::Denied | FailureKind::Permanent) {
+            // The user or database may have been dropped.
+            self.logins.known.pop(&connection.key);
+        }
+        if let Some((segment, _)) = self.shared_rows {
+            if failure.is_refusal() {
+                segment.forget_accepted_login(connection.login.id);
+            }
+            segment.release_login_claim(connection.login.id);
+        }
+        self.wake_login_waiters();
+    }
+
     /// Returns the last login with this key, if a session can start without a server connection.
     pub fn known_login(&mut self, key: &Rc<Key>) -> Option<KnownLogin> {
         self.logins.known.get(key).cloned()
@@ -100,6 +172,7 @@ impl Pool {
 
     /// Wakes the sessions that wait for another login, after one has ended.
     pub(super) fn wake_login_waiters(&mut self) {
+        self.logins.awaited.clear();
         let waiters = std::mem::take(&mut self.logins.waiters);
         self.outcomes.extend(waiters.into_iter().map(|session| Outcome::MayRetry { session }));
     }

@@ -1,9 +1,9 @@
 //! Startup of a server connection, from the startup packet to ReadyForQuery. No I/O: frames in, bytes out.
 
 use super::roles::ROLES_SQL;
-use super::{Failure, ServerParameters};
+use super::{Failure, FailureKind, ServerParameters};
 use crate::auth::pool_passwd::Secret;
-use crate::auth::scram::SaltedKeys;
+use crate::auth::scram::{SaltedKeys, ScramError};
 use crate::auth::server_login::{self, LoginError, RequestedAuth};
 use crate::config::RequireAuth;
 use crate::sql::Isolation;
@@ -113,6 +113,9 @@ impl Login {
                     // The client can send the password that a hash in pool_passwd does not reveal.
                     LoginError::Unusable { .. } if requested_auth == RequestedAuth::Password => {
                         Failure::no_password(e.to_string(), requested_auth)
+                    }
+                    LoginError::Scram(ScramError::OtherVerifier) => {
+                        Failure { kind: FailureKind::Denied, ..Failure::permanent(e.to_string()) }
                     }
                     _ => Failure::permanent(e.to_string()),
                 })?;

@@ -29,7 +29,7 @@ use std::time::{Duration, Instant};
 
 pub use budget::Budget;
 pub use claims::YieldRequest;
-pub use known_logins::KnownLogin;
+pub use known_logins::{KnownLogin, LoginNeed};
 pub use known_values::Known;
 pub use name_map::NameMap;
 pub use node_queue::WaitingRead;
@@ -54,7 +54,7 @@ use crate::shm::Segment;
 use crate::sys::host;
 use crate::tls::Connector;
 use crate::types::NodeId;
-use crate::wire::backend::ErrorFields;
+use crate::wire::backend::{ErrorFields, is_temporary_error};
 use crate::wire::startup::Replication;
 
 /// Sessions with equal keys can use the same server connection one after the other.
@@ -190,10 +190,19 @@ impl Failure {
         Failure { server_error: Some(answer), text: fields.to_string(), kind }
     }
 
-    /// Returns the server's ErrorResponse if the database does not exist.
-    pub fn missing_database_error(&self) -> Option<&[u8]> {
-        let error = self.server_error.as_deref()?;
-        (crate::wire::backend::error(error.get(5..)?).ok()?.code == b"3D000").then_some(error)
+    /// Returns the connection limit that the server has reported.
+    pub fn exceeded_limit(&self) -> Option<Limit> {
+        self.fields().filter(|fields| fields.code == b"53300").map(|fields| exceeded_limit(&fields))
+    }
+
+    /// True if the server will not accept this user, password or database until an administrator acts.
+    pub fn is_refusal(&self) -> bool {
+        self.kind == FailureKind::Denied
+            || self.fields().is_some_and(|fields| !is_temporary_error(fields.code))
+    }
+
+    fn fields(&self) -> Option<ErrorFields<'_>> {
+        crate::wire::backend::error(self.server_error.as_deref()?.get(5..)?).ok()
     }
 
     /// True if a later attempt may succeed without any change of configuration.
@@ -240,6 +249,7 @@ pub struct CheckoutRequest<'a> {
     pub waited: Duration,
     /// The connection is not for the statements of one session, so only the limit of the node applies.
     pub is_exempt: bool,
+    pub login_need: LoginNeed,
 }
 
 /// Result of a checkout.
@@ -443,9 +453,10 @@ impl Pool {
             return Checkout::Opening(slot);
         }
         if self.full_servers.is_budget_used(node, key, now) {
-            return self.checkout_when_full(wire, key, node, request, now);
-        }
-        if !self.full_servers.may_connect(node, key, now) {
+            if request.login_need != LoginNeed::Only {
+                return self.checkout_when_full(wire, key, node, request, now);
+            }
+        } else if !self.full_servers.may_connect(node, key, now) {
             return Checkout::Failed(Failure::too_many_connections());
         }
         self.close_oldest_if_full(wire, node, key);
@@ -491,9 +502,9 @@ impl Pool {
         backend.session.map(|session| (session, backend.node))
     }
 
-    /// True if there are no outcomes and no changed rows to fetch.
+    /// True if there are no outcomes and no changed rows to fetch, and no logins of other workers to watch.
     pub fn has_no_updates(&self) -> bool {
-        self.outcomes.is_empty() && self.changed_rows.is_empty()
+        self.outcomes.is_empty() && self.changed_rows.is_empty() && !self.logins.is_waiting()
     }
 
     /// Returns the outcomes since the last call.
@@ -615,6 +626,9 @@ impl Pool {
         request: CheckoutRequest<'_>,
         with_settings: bool,
     ) -> Option<u32> {
+        if request.login_need != LoginNeed::None {
+            return None;
+        }
         let required_password =
             request.client_password.filter(|sent| sent.is_unverified).map(|sent| &sent.secret);
         self.slots()
@@ -636,6 +650,36 @@ impl Pool {
     /// True if the server has reached a limit that applies to connections with this key.
     pub fn is_at_limit(&self, node: NodeId, key: &Key) -> bool {
         self.full_servers.limit(node, key).is_some()
+    }
+
+    /// Returns the limit that the server itself has reported for connections with this key.
+    pub fn server_limit(&self, node: NodeId, key: &Key) -> Option<Limit> {
+        self.full_servers.server_limit(node, key)
+    }
+
+    /// Closes an idle connection that counts towards a limit of the server; returns whether there is one.
+    pub fn make_room(&mut self, wire: &mut dyn Transport, limit: Limit, node: NodeId, key: &Key) -> bool {
+        let filter = IdleFilter::for_limit(limit, node, key);
+        let has_room = self.close_oldest(wire, |it| {
+            it.is_reusable() && filter.matches_connection(it.node, &it.key, Duration::MAX)
+        });
+        if has_room {
+            self.full_servers.remove_limit(node, key);
+        }
+        has_room
+    }
+
+    /// True if a worker has a connection that counts towards the limit, and that is idle or shared.
+    pub fn may_get_room(&self, limit: Limit, node: NodeId, key: &Key) -> bool {
+        let (filter, mut is_found) = (IdleFilter::for_limit(limit, node, key), false);
+        if let Some((segment, _)) = self.shared_rows {
+            segment.for_each_connection(node, |_, row| {
+                is_found |= row.backend_pid != 0
+                    && (self.settings.transaction_pooling || row.session_plus_1 == 0)
+                    && filter.matches_names(row.user.as_str(), row.database.as_str());
+            });
+        }
+        is_found
     }
 
     fn close_oldest_if_full(&mut self, wire: &mut dyn Transport, node: NodeId, key: &Key) {

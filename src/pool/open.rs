@@ -6,8 +6,10 @@ use std::time::Instant;
 
 use super::login::{Login, Progress};
 use super::{
-    Checkout, CheckoutRequest, ClientPassword, Failure, FailureKind, Key, Outcome, Phase, Pool, ServerConn,
+    Checkout, CheckoutRequest, ClientPassword, Failure, FailureKind, Key, LoginNeed, Outcome, Phase, Pool,
+    ServerConn,
 };
+use crate::auth::pool_passwd::Secret;
 use crate::net::{Address, Owner, Resolved, Transport};
 use crate::sys::shortage;
 use crate::types::NodeId;
@@ -32,17 +34,19 @@ impl Pool {
         let row_index = self.free_row_index(node);
         let mut backend = ServerConn::new(node, row_index, Rc::clone(key), name, request.session, now);
         backend.attempt.deadline = Some(now + address.connect_timeout);
-        let takes_precedence =
-            |sent: &&ClientPassword| sent.overrides_pool_passwd || self.passwords.get(&key.user).is_none();
-        backend.login.client_password =
-            request.client_password.filter(takes_precedence).map(|sent| sent.secret.clone());
+        backend.login.client_password = self.client_password(&key.user, request).cloned();
         backend.login.has_unverified_password =
             request.client_password.is_some_and(|sent| sent.is_unverified);
         backend.login.scram_keys = request.scram_keys.cloned();
         backend.login.requires_scram_proof = request.scram_keys.is_some();
         backend.usage.is_exempt = request.is_exempt;
+        backend.login.id = self.login_id(node, key, request);
+        backend.login.need = request.login_need;
         let slot = self.insert(backend);
-        if let Some(limit) = self.exceeded_budget(node, key, request) {
+        if let Some(limit) = self.exceeded_budget(node, key, request, false)
+            && !(request.login_need == LoginNeed::Only
+                && self.find_place_for_login(wire, slot, limit, request))
+        {
             self.full_servers.record_budget(node, key, limit, now);
             if self.find_recyclable_slot(key, node, request).is_some()
                 || !self.close_unused(wire, limit, node, key, now)
@@ -73,8 +77,23 @@ impl Pool {
         }
     }
 
+    /// Returns the password that the client has sent, unless that of `pool_passwd` takes precedence.
+    fn client_password<'a>(&self, user: &str, request: CheckoutRequest<'a>) -> Option<&'a Secret> {
+        let takes_precedence =
+            |sent: &&ClientPassword| sent.overrides_pool_passwd || self.passwords.get(user).is_none();
+        request.client_password.filter(takes_precedence).map(|sent| &sent.secret)
+    }
+
+    /// Returns the secret with which a session logs in to servers without `backend_password_command`.
+    pub fn secret_for<'a>(&'a self, user: &str, request: CheckoutRequest<'a>) -> Option<&'a Secret> {
+        let proved = request.scram_keys.map(|keys| &**keys);
+        proved.or(self.client_password(user, request)).or(self.passwords.get(user))
+    }
+
     fn fail_checkout(&mut self, slot: u32, failure: Failure) -> Checkout {
-        self.take(slot);
+        if let Some(backend) = self.take(slot) {
+            self.on_login_failed(&backend, &failure);
+        }
         Checkout::Failed(failure)
     }
 
@@ -277,7 +296,7 @@ impl Pool {
         }
         match result {
             Ok(Progress::More) => {}
-            Ok(Progress::Ready) => self.on_login_complete(slot),
+            Ok(Progress::Ready) => self.on_login_complete(wire, slot),
             Err(failure) if self.retry_with_other_tls_mode(wire, slot, &failure) => {}
             Err(failure) if self.retry_with_new_password(wire, slot, &failure) => {}
             Err(failure) => self.fail_connection(wire, slot, failure),
@@ -285,7 +304,7 @@ impl Pool {
     }
 
     /// Completes the login and gives the connection to its session.
-    fn on_login_complete(&mut self, slot: u32) {
+    fn on_login_complete(&mut self, wire: &mut dyn Transport, slot: u32) {
         let Some(backend) = self.connections.get_mut(slot as usize).and_then(Option::as_mut) else { return };
         let Phase::Login(login) = std::mem::replace(&mut backend.phase, Phase::CheckedOut) else { return };
         backend.login.auth_kind = login.requested_auth();
@@ -305,8 +324,15 @@ impl Pool {
             Some(session) => self.outcomes.push(Outcome::Ready { session, pool_slot: slot }),
             None => backend.phase = Phase::Idle,
         }
-        self.logins.record(backend);
+        self.logins.record(backend, self.shared_rows.map(|(segment, _)| segment));
         let (node, key) = (backend.node, Rc::clone(&backend.key));
+        if backend.login.need != LoginNeed::None && !backend.attempt.is_outdated {
+            // The pool must not grow with each of these logins.
+            let conn = backend.conn;
+            self.close_oldest(wire, |it| {
+                it.is_reusable() && it.node == node && it.key == key && it.conn != conn
+            });
+        }
         self.full_servers.remove_limit(node, &key);
         self.wake_login_waiters();
         self.mark_row_changed(slot);
@@ -315,11 +341,7 @@ impl Pool {
     /// Closes a connection that is not in use yet, and reports the failure to the waiting session.
     pub(super) fn fail_connection(&mut self, wire: &mut dyn Transport, slot: u32, mut failure: Failure) {
         let Some(backend) = self.take(slot) else { return };
-        if matches!(failure.kind, FailureKind::Denied | FailureKind::Permanent) {
-            // The user or database may have been dropped.
-            self.logins.forget(&backend.key);
-        }
-        self.wake_login_waiters();
+        self.on_login_failed(&backend, &failure);
         if let FailureKind::TooManyConnections(Some(limit)) = failure.kind {
             // Replication connections have a limit of their own (max_wal_senders).
             match self.settings.transaction_pooling && !backend.key.is_replication() {

@@ -7,6 +7,11 @@ use std::rc::Rc;
 pub struct ServerParameters(Rc<Vec<(Vec<u8>, Vec<u8>)>>);
 
 impl ServerParameters {
+    /// True if the server has reported that the current role is a superuser.
+    pub fn is_superuser(&self) -> bool {
+        self.get("is_superuser") == Some(b"on")
+    }
+
     /// Returns the value of a parameter; upper and lower case of its name are equal.
     pub fn get(&self, name: &str) -> Option<&[u8]> {
         let mut all = self.0.iter();

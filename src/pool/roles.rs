@@ -8,10 +8,10 @@ use crate::config::Config;
 /// Returns the roles that the user is a member of, directly or through other roles. Unlike `pg_has_role()`, it returns
 /// only memberships that were granted, also for a superuser.
 pub(super) const ROLES_SQL: &[u8] = b"WITH RECURSIVE granted(id) AS (\
-    SELECT m.roleid FROM pg_catalog.pg_auth_members m JOIN pg_catalog.pg_roles u ON u.oid = m.member \
-    WHERE u.rolname = session_user \
-    UNION SELECT m.roleid FROM pg_catalog.pg_auth_members m JOIN granted ON granted.id = m.member) \
-    SELECT rolname FROM granted JOIN pg_catalog.pg_roles ON oid = id";
+    SELECT m.roleid FROM pg_catalog.pg_auth_members m JOIN pg_catalog.pg_roles u ON u.oid OPERATOR(pg_catalog.=) m.member \
+    WHERE u.rolname OPERATOR(pg_catalog.=) session_user \
+    UNION SELECT m.roleid FROM pg_catalog.pg_auth_members m JOIN granted ON granted.id OPERATOR(pg_catalog.=) m.member) \
+    SELECT rolname FROM granted JOIN pg_catalog.pg_roles ON oid OPERATOR(pg_catalog.=) id";
 
 /// Known roles by user.
 #[derive(Debug, Default)]

@@ -6,11 +6,11 @@ use std::time::Instant;
 
 use super::login::Login;
 use super::moved_servers::FailedAttempt;
-use super::{Key, NameMap, ServerParameters, SharedPool, is_read_batch};
+use super::{Key, LoginNeed, NameMap, ServerParameters, SharedPool, is_read_batch};
 use crate::auth::pool_passwd::Secret;
 use crate::auth::server_login::RequestedAuth;
 use crate::net::{Address, ConnId};
-use crate::shm::PoolRow;
+use crate::shm::{LoginId, PoolRow};
 use crate::sql::Isolation;
 use crate::tls::TlsInfo;
 use crate::types::NodeId;
@@ -184,6 +184,9 @@ pub struct Results {
 
 /// How the connection was opened, and what the server has reported then.
 pub struct ServerLogin {
+    pub(super) id: LoginId,
+    /// Why it was opened.
+    pub need: LoginNeed,
     /// Address of the server, for cancel requests.
     pub address: Option<Address>,
     /// Properties of the TLS connection, if there is one.
@@ -290,6 +293,8 @@ impl ServerConn {
             results: Results::default(),
             pending_cancels: 0,
             login: ServerLogin {
+                id: LoginId::default(),
+                need: LoginNeed::None,
                 address: None,
                 tls_info: None,
                 is_tls_retry: false,

@@ -472,7 +472,7 @@ impl Pool {
 
     /// Returns the interval for calling `serve_queue`, or `None` if no session waits.
     pub fn queue_interval(&self) -> Option<Duration> {
-        (self.shared.waiting_count > 0).then_some(SHORT_STATEMENT)
+        (self.shared.waiting_count > 0 || self.logins.is_waiting()).then_some(SHORT_STATEMENT)
     }
 
     /// Wakes queued sessions if running statements have turned out to be long. Returns true if there are

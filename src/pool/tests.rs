@@ -115,6 +115,7 @@ impl PoolFixture {
             scram_keys: self.scram_keys.as_ref(),
             waited: Duration::ZERO,
             is_exempt: false,
+            login_need: LoginNeed::None,
         };
         self.pool.checkout(&mut self.wire, &key, node, borrower, self.now)
     }
@@ -355,6 +356,7 @@ fn connection_with_client_password_needs_the_same_password() {
             scram_keys: None,
             waited: Duration::ZERO,
             is_exempt: false,
+            login_need: LoginNeed::None,
         };
         let key = Rc::clone(&fixture.key);
         fixture.pool.checkout(&mut fixture.wire, &key, 0, borrower, fixture.now)

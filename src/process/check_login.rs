@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use crate::auth::pool_passwd::{self, PoolPasswd, Secret};
 use crate::config::{Backend, Config};
-use crate::pgclient::client::Target;
 use crate::supervisor::ChildContext;
 
 /// Time limit if the configuration has 0 (none): an attempt must end some time.
@@ -20,20 +19,6 @@ pub(super) fn load_passwords(context: &ChildContext) -> PoolPasswd {
 /// Password of a user: the parameter if it is set, otherwise the entry in pool_passwd.
 pub(super) fn secret(passwords: &PoolPasswd, user: &str, parameter: &str) -> Option<Secret> {
     passwords.secret(user, parameter)
-}
-
-/// Address of a node with the user and database for a login.
-pub(super) fn target(backend: &Backend, user: String, database: &str) -> Target {
-    Target {
-        host: backend.hostname.clone(),
-        port: backend.port,
-        user,
-        database: database.to_owned(),
-        application_name: "pgbalancer",
-        tls: backend.tls.clone(),
-        password_command: backend.password_command.clone(),
-        require_auth: backend.require_auth,
-    }
 }
 
 /// `connect_timeout` of a node.

@@ -221,7 +221,7 @@ impl Attempt {
         };
         Attempt {
             secret: check_login::secret(passwords, &user, config.health_check_password.get(backend.id)),
-            target: check_login::target(backend, user, ""),
+            target: Target::of(backend, &user, ""),
             databases,
             limits: Limits {
                 connect: check_login::connect_limit(config, backend),

@@ -22,6 +22,7 @@ use crate::cluster::probe::{
 use crate::config::{Backend, BackendDiscovery, ClusteringMode, Config, LogStandbyDelay};
 use crate::ipc::message::{ChildCommand, FromSupervisor, Request};
 use crate::log;
+use crate::pgclient::client::Target;
 use crate::shm::{Leadership, NodeStatus, QueryHold};
 use crate::supervisor::ChildContext;
 use crate::sys::signals::{Signal, Signals};
@@ -431,7 +432,7 @@ fn period(config: &Config) -> Duration {
 fn job(config: &Config, passwords: &PoolPasswd, backend: &Backend) -> Job {
     let login = |user: &str, password: &str, database: &str| Login {
         secret: check_login::secret(passwords, user, password),
-        target: check_login::target(backend, user.to_owned(), database),
+        target: Target::of(backend, user, database),
     };
     let admin = Some(ServerLogin::configured(config)).filter(|admin| admin.user != config.sr_check_user);
     Job {

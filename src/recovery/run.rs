@@ -7,7 +7,6 @@ use super::error::RecoveryError;
 use super::plan::{Plan, Stage, Step};
 use super::server_functions::{self, Functions};
 use super::traits::{Server, Servers, Supervisor};
-use crate::config::Backend;
 use crate::log;
 use crate::log::{Level, Line};
 use crate::pgclient::client::{ClientError, Row, Target};
@@ -57,7 +56,7 @@ fn connect<S: Servers>(plan: &Plan, servers: &mut S) -> Result<(S::Server, Funct
     let with_stage = plan.steps.iter().any(|step| matches!(step, Step::Script(_)));
     let mut error = None;
     for database in &plan.databases {
-        let target = target(plan, &plan.source, database);
+        let target = Target::of(&plan.source, &plan.user, database);
         let found = servers.connect(&target, plan.connect).and_then(|mut server| {
             let functions = Functions::of(&server.rows(server_functions::FIND_FUNCTIONS, plan.timeout)?);
             Ok((server, functions))
@@ -82,19 +81,6 @@ fn connect<S: Servers>(plan: &Plan, servers: &mut S) -> Result<(S::Server, Funct
 fn no_function(plan: &Plan, function: &'static str) -> RecoveryError {
     let databases: Vec<String> = plan.databases.iter().map(|database| format!("\"{database}\"")).collect();
     RecoveryError::NoFunction { function, node: plan.source.id, databases: databases.join(" and ") }
-}
-
-fn target(plan: &Plan, node: &Backend, database: &str) -> Target {
-    Target {
-        host: node.hostname.clone(),
-        port: node.port,
-        user: plan.user.clone(),
-        database: database.to_owned(),
-        application_name: "pgbalancer",
-        tls: node.tls.clone(),
-        password_command: node.password_command.clone(),
-        require_auth: node.require_auth,
-    }
 }
 
 impl<S: Servers, V: Supervisor> Recovery<'_, S, V> {
@@ -200,7 +186,7 @@ impl<S: Servers, V: Supervisor> Recovery<'_, S, V> {
             );
             let left = deadline.saturating_duration_since(self.servers.now());
             let limit = left.min(self.plan.connect).max(POLL_INTERVAL);
-            let target = target(self.plan, node, database);
+            let target = Target::of(node, &self.plan.user, database);
             let reason = match self.servers.connect(&target, limit) {
                 Ok(server) => return self.check_standby(server),
                 Err(error) => error.to_string(),

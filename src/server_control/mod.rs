@@ -127,14 +127,8 @@ impl ServerControl {
     fn connect_within(&self, node: NodeId, limits: Limits) -> Result<Client, ClientError> {
         let backend = self.backend(node).map_err(|_| ClientError::Closed)?;
         let target = Target {
-            host: backend.hostname.clone(),
-            port: backend.port,
-            user: self.login.user.clone(),
-            database: self.login.database.clone(),
             application_name: "pgbalancer failover",
-            tls: backend.tls.clone(),
-            password_command: backend.password_command.clone(),
-            require_auth: backend.require_auth,
+            ..Target::of(backend, &self.login.user, &self.login.database)
         };
         Client::connect(&target, self.secret.as_ref(), limits)
     }

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Instant;
 
 use super::Session;
@@ -22,6 +23,7 @@ use crate::cluster::view::ClusterView;
 use crate::config::Config;
 use crate::net::{Address, ConnId, Transport};
 use crate::pgclient::auth_query::AuthQueryCache;
+use crate::pgclient::superuser::SuperuserCheck;
 use crate::pool::{IdleFilter, InternalQuery, Pool, ServerConn, YieldRequest};
 use crate::route::RouteConfig;
 use crate::route::adaptive::Candidate;
@@ -198,6 +200,11 @@ impl WorkerState {
         }
     }
 
+    /// Returns the result that `micros` had this long ago.
+    pub(super) fn micros_before(&self, age: std::time::Duration) -> u64 {
+        self.micros().saturating_sub(u64::try_from(age.as_micros()).unwrap_or(u64::MAX))
+    }
+
     /// True if no failover can replace the node (`DISALLOW_TO_FAILOVER`), so that waiting is useless.
     pub(super) fn is_exempt_from_failover(&self, node: NodeId) -> bool {
         self.common.config.backends().iter().any(|backend| backend.id == node && !backend.allow_to_failover)
@@ -233,8 +240,10 @@ pub enum WorkerTask {
     Unreachable { node: NodeId, reason: String, cause: Cause },
     /// Have the supervisor execute a command of the session with this number in this slot.
     Command { client: u32, session: u64, number: u64, actor: Actor, command: Command },
-    /// Run `auth_query` for this user.
-    RunAuthQuery(String),
+    /// Run `auth_query` for a new client.
+    RunAuthQuery(Arc<super::UserLookup>),
+    /// Ask the servers whether the user of a session is a superuser.
+    CheckSuperuser(Arc<SuperuserCheck>),
     /// Ask another thread (DNS, PAM, LDAP) on behalf of the session with this number in this slot.
     RunExternalCheck { client: u32, session: u64, request: LookupRequest },
     /// Send an authentication error after `auth_failure_delay`; the session has ended already.

@@ -26,6 +26,7 @@ mod tests;
 
 use std::time::Instant;
 
+pub use client::user_lookup::UserLookup;
 pub use context::{ActiveConfig, CancelTarget, Ctx, WorkerState, WorkerTask};
 pub use failover::loss_details::LostConnection;
 pub use listen::Listeners;
@@ -61,7 +62,7 @@ enum SessionPhase {
     /// authentication method of the server applies.
     AwaitingServer { is_authenticated: bool },
     /// `auth_query` is running; then the client is authenticated with this method.
-    AwaitingAuthQuery { method: AuthMethod },
+    AwaitingAuthQuery { method: AuthMethod, lookup: Option<std::sync::Arc<UserLookup>> },
     /// Exchanges authentication messages with the client.
     Authenticating {
         login: Box<crate::auth::client_login::ClientLogin>,

@@ -388,6 +388,7 @@ impl SessionTable {
 
     /// Handles what an event has caused in the pool and the snapshot lock; returns the worker's tasks.
     pub fn process_pending(&mut self, wire: &mut dyn Transport) -> Vec<WorkerTask> {
+        self.pool.exchange_logins(&self.shared.segment, self.shared.micros());
         loop {
             let outcomes = self.pool.take_outcomes();
             let admitted = self.shared.snapshot_lock.next_granted();

@@ -53,10 +53,15 @@ impl Segment {
     }
 
     fn throttle_slot(&self, from: Option<IpAddr>) -> usize {
+        usize::try_from(self.keyed_hash(from.map(throttled_address)) % layout::THROTTLE_SLOTS as u64)
+            .unwrap_or(0)
+    }
+
+    /// Returns a hash that is the same in all processes, and that no client can predict.
+    pub(super) fn keyed_hash(&self, value: impl Hash) -> u64 {
         let mut hasher = DefaultHasher::new();
-        self.load(Some(layout::THROTTLE_SECRET)).hash(&mut hasher);
-        from.map(throttled_address).hash(&mut hasher);
-        usize::try_from(hasher.finish() % layout::THROTTLE_SLOTS as u64).unwrap_or(0)
+        (self.load(Some(layout::THROTTLE_SECRET)), value).hash(&mut hasher);
+        hasher.finish()
     }
 }
 

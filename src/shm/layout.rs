@@ -20,6 +20,7 @@
 //! mqtt                                  cell MqttRow                              MQTT process
 //! recovery                              cell RecoveryRow                          process that recovers a node
 //! guesses   × GUESSES                   end of the login throttle                 any worker
+//! logins    × LOGIN_SETS                accepted logins, claim, wrong password    any worker
 //! keys      × KEYS                      cell KeyRow                               any (`seqlock::try_write`)
 //! watchdog                              cell WatchdogRow                          watchdog
 //! members   × MAX_MEMBERS               cell MemberRow                            watchdog
@@ -57,6 +58,7 @@ use super::counters::COUNTERS;
 use super::database_holds::DatabaseHold;
 use super::encoding::ShmEncode;
 use super::failures::{ConfigFilesRow, CountedFailure, RefusalRow};
+use super::recent_logins::SET_WORDS;
 use super::routing_stats::RULES;
 use super::rows::{
     CatalogRow, EventRow, FailoverReason, HealthRow, KeyRow, MqttRow, NodeState, PoolRow, Probe, RecoveryRow,
@@ -150,7 +152,10 @@ const MQTT_AT: usize = REFUSAL_AT + size::<RefusalRow>();
 const GUESSES_AT: usize = MQTT_AT + size::<MqttRow>();
 /// Too many to fill: entries expire faster than so many failed logins can be checked.
 pub(super) const THROTTLE_SLOTS: usize = 32_768;
-const KEYS_AT: usize = GUESSES_AT + THROTTLE_SLOTS;
+const LOGINS_AT: usize = GUESSES_AT + THROTTLE_SLOTS;
+/// For some thousand pairs of user and database.
+const LOGIN_SETS: usize = 2048;
+const KEYS_AT: usize = LOGINS_AT + LOGIN_SETS * SET_WORDS;
 /// Slots of the SCRAM key cache, for some thousand users. Colliding keys are only derived more often.
 const KEYS: usize = 4096;
 const WATCHDOG_AT: usize = KEYS_AT + KEYS * size::<KeyRow>();
@@ -348,6 +353,12 @@ impl Layout {
     /// Time until which failed logins of an address count.
     pub(super) fn throttle_entry(&self, index: usize) -> Option<usize> {
         (index < THROTTLE_SLOTS).then_some(GUESSES_AT + index)
+    }
+
+    /// A word of the set of recent logins to which this hash belongs.
+    pub(super) fn login_word(&self, hash: u64, word: usize) -> Option<usize> {
+        let set = usize::try_from(hash % LOGIN_SETS as u64).ok()?;
+        (word < SET_WORDS).then_some(LOGINS_AT + set * SET_WORDS + word)
     }
 
     /// Slot of the key with this name; another key may occupy it.
@@ -623,6 +634,7 @@ mod tests {
         mark(layout.mqtt().unwrap());
         mark(layout.last_recovery().unwrap());
         mark(layout.throttle_entry(0).unwrap()..layout.throttle_entry(THROTTLE_SLOTS - 1).unwrap() + 1);
+        mark(layout.login_word(0, 0).unwrap()..layout.login_word(u64::MAX, SET_WORDS - 1).unwrap() + 1);
         (0..KEYS as u64).for_each(|place| mark(layout.key([place; 4]).unwrap()));
         mark(layout.watchdog().unwrap());
         (0..MAX_MEMBERS).for_each(|id| mark(layout.member(id).unwrap()));

@@ -20,6 +20,7 @@ mod leadership;
 mod node_alerts;
 mod pause;
 mod pin_cause;
+mod recent_logins;
 mod result_store;
 mod routing_stats;
 mod rows;
@@ -43,6 +44,7 @@ pub use fixed_str::FixedStr;
 pub use layout::{Sizes, format_id};
 pub use leadership::Leadership;
 pub use pin_cause::PinCause;
+pub use recent_logins::LoginId;
 pub use result_store::{ResultCounter, ResultStore, ResultsUsage};
 pub use routing_stats::RULES;
 pub use rows::{

@@ -190,6 +190,12 @@ fn mechanisms(reader: &mut Reader<'_>) -> Result<Vec<String>, ParseError> {
     }
 }
 
+/// True for the SQLSTATE classes that describe the state of the server: transaction rollback, insufficient resources,
+/// operator intervention and system error.
+pub fn is_temporary_error(code: &[u8]) -> bool {
+    matches!(code.get(..2), Some(b"40" | b"53" | b"57" | b"58"))
+}
+
 /// Parses an ErrorResponse or NoticeResponse message.
 pub fn error(body: &[u8]) -> Result<ErrorFields<'_>, ParseError> {
     let mut reader = Reader::new("ErrorResponse", body);

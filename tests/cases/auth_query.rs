@@ -1,8 +1,9 @@
 //! `auth_query`: passwords of users that are missing in pool_passwd are read from the primary.
 
 use crate::harness::balancer::Conf;
+use crate::harness::message::Body;
 use crate::harness::tools::{self, CommandOutput};
-use crate::harness::{Balancer, ConnectTarget, shared, wait};
+use crate::harness::{Balancer, Client, ConnectTarget, shared, wait};
 
 const QUERY: &str = "'SELECT rolname, rolpassword FROM pg_authid WHERE rolname = $1;'";
 
@@ -70,7 +71,7 @@ fn failed_auth_query_refuses_login_and_is_logged() {
     let balancer = start(|conf| conf.set("auth_query", "'SELECT * FROM nosuch WHERE name = $1'"));
     let target = balancer.target("postgres").with_user("scram_user");
     let ran = log_in(&target, "scram_user_secret");
-    assert!(!ran.ok && ran.err.contains("password authentication failed"), "{}", ran.err);
+    assert!(ran.err.contains("auth_query has failed") && !ran.err.contains("nosuch"), "{}", ran.err);
     assert!(
         balancer
             .log_contains("auth_query for user \"scram_user\": ERROR: relation \"nosuch\" does not exist")
@@ -107,7 +108,8 @@ fn auth_user_logs_in_with_password_from_pool_passwd() {
     );
     let start = |passwords: &str| {
         let conf = Conf::of(shared()).set("enable_pool_hba", "on").set("pool_passwd", "'pool_passwd'");
-        let conf = conf.set("auth_query", "'SELECT * FROM known($1)'").set("auth_user", "'scram_user'");
+        let conf =
+            conf.set("auth_query", "'SELECT * FROM public.known($1)'").set("auth_user", "'scram_user'");
         let conf = conf.set("auth_dbname", &format!("'{database}'")).set("num_init_children", "1");
         Balancer::start_with(conf, &[("pool_hba.conf", HBA), ("pool_passwd", passwords)])
     };
@@ -121,11 +123,7 @@ fn auth_user_logs_in_with_password_from_pool_passwd() {
     ] {
         let balancer = start(passwords);
         let ran = log_in(&balancer.target("postgres").with_user("md5_user"), "md5_user_secret");
-        assert!(
-            !ran.ok && ran.err.contains("password authentication failed for user \"md5_user\""),
-            "{}",
-            ran.err
-        );
+        assert!(!ran.ok && ran.err.contains("auth_user cannot log in to the server"), "{}", ran.err);
         let log = balancer.log();
         assert!(
             log.lines().any(|line| line.contains("auth_query for user \"md5_user\"") && line.contains(says)),
@@ -145,4 +143,28 @@ fn auth_query_requires_auth_user_and_parameter() {
         let ran: CommandOutput = balancer.command(&["-t"]).output().unwrap().into();
         assert!(!ran.ok && ran.err.contains(says), "{}", ran.err);
     }
+}
+
+#[test]
+fn auth_query_ignores_the_search_path_of_its_database() {
+    let database = shared().database("lookup_path");
+    shared().prepare(&database, &format!("ALTER DATABASE {database} SET search_path = public"));
+    let query = QUERY.replace(';', " AND current_schemas(false) = $q${pg_catalog}$q$");
+    let balancer = start(|conf| conf.set("auth_query", &query).set("auth_dbname", &format!("'{database}'")));
+    log_in(&balancer.target("postgres").with_user("scram_user"), "scram_user_secret").succeeded();
+}
+
+#[test]
+fn lookups_of_unknown_names_refuse_no_known_user() {
+    let slow = "'SELECT (SELECT rolpassword FROM pg_authid WHERE rolname = $1) FROM pg_sleep(0.3)'";
+    let balancer = start(|conf| {
+        conf.set("auth_query", slow).set("authentication_timeout", "10").set("num_init_children", "1")
+    });
+    let target = balancer.target("postgres");
+    // Their lookups would take a minute.
+    for number in 0..200 {
+        let startup = Body::default().int32(3 << 16).text("user").text(&format!("unknown{number}"));
+        Client::open(&target).send_packet(&startup.bytes(&[0]).0);
+    }
+    log_in(&target.with_user("scram_user"), "scram_user_secret").succeeded();
 }

@@ -45,6 +45,18 @@ fn expect((code, problems): (i32, Vec<(String, String)>), text: &str, solution: 
 }
 
 #[test]
+fn old_or_failing_auth_query_is_found() {
+    let cluster = crate::harness::shared();
+    let conf = || Conf::drop_in(cluster).with_data_directories(cluster).set("auth_user", "'postgres'");
+    for (query, text) in [
+        ("'SELECT rolpassword FROM pg_authid WHERE rolname = $1'", "locked or expired roles"),
+        ("'SELECT password_of($1)'", "auth_query fails"),
+    ] {
+        expect(examine(conf().set("auth_query", query), ""), text, "init --print-sql");
+    }
+}
+
+#[test]
 fn broken_configurations_are_found_with_their_solution() {
     let cluster = crate::harness::shared();
     let good = || Conf::drop_in(cluster).with_data_directories(cluster);

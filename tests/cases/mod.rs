@@ -83,6 +83,7 @@ mod transaction_reads;
 mod transaction_snapshots;
 mod unreachable;
 pub(crate) mod upgrade;
+mod withdrawn_access;
 
 /// Runs the same checks with PostgreSQL directly and through pgbalancer. There all statements go to the
 /// primary, so that a check can read what it has just written.

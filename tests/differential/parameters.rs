@@ -203,6 +203,7 @@ const NEW: &[(&str, &[&str])] = &[
             "auth_failure_delay",
             "auth_user",
             "auth_dbname",
+            "login_cache_ttl",
             "max_db_connections*",
             "log_min_duration_statement",
             "pgpool_quirks",

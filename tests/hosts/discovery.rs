@@ -161,9 +161,9 @@ fn each_address_of_a_name_is_a_node() {
 fn writer_of_an_aurora_cluster_is_followed() {
     const STATUS: &str = "CREATE TABLE instances (server_id text, session_id text);
         INSERT INTO instances VALUES ('31', 'MASTER_SESSION_ID'), ('32', 'a'), ('33', 'b');
-        CREATE FUNCTION aurora_replica_status(OUT server_id text, OUT session_id text,
+        CREATE FUNCTION pg_catalog.aurora_replica_status(OUT server_id text, OUT session_id text,
             OUT last_update_timestamp timestamptz) RETURNS SETOF record LANGUAGE sql
-            AS 'SELECT server_id, session_id, now() FROM instances'";
+            AS 'SELECT server_id, session_id, now() FROM public.instances'";
     let cluster = Cluster::private();
     cluster.prepare("postgres", STATUS);
     let servers = separate_addresses(&cluster);

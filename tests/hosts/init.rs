@@ -63,9 +63,10 @@ fn address(cluster: &Cluster, node: usize) -> String {
 }
 
 fn grant(cluster: &Cluster) {
-    let sql = "GRANT pg_monitor TO scram_user; GRANT SELECT (rolname, rolpassword) ON pg_authid TO scram_user; \
-               GRANT CREATE ON SCHEMA public TO md5_user";
-    cluster.prepare("postgres", sql);
+    let print = ["init", "--print-sql", "-U", "scram_user"];
+    let sql =
+        tools::run(std::process::Command::new(env!("CARGO_BIN_EXE_pgbalancer")).args(print)).succeeded().out;
+    cluster.prepare("postgres", &format!("{sql} GRANT CREATE ON SCHEMA public TO md5_user"));
 }
 
 /// The program in the foreground, killed on drop.

@@ -142,6 +142,10 @@ impl ProvedKeys {
             server_key: verifier.server_key.clone(),
         }
     }
+
+    pub(in crate::auth) fn server_key(&self) -> &[u8] {
+        &*self.server_key
+    }
 }
 
 impl PartialEq for ProvedKeys {

@@ -83,8 +83,9 @@ pub enum ScramError {
     #[error("server asks for {0} SCRAM iterations, more than are accepted")]
     Iterations(u32),
     #[error(
-        "the server's SCRAM verifier has another salt or iteration count than that of pool_passwd: store in \
-         pool_passwd the rolpassword of pg_authid, which all nodes must share, or the password itself (TEXT or AES)"
+        "the server's SCRAM verifier has another salt or iteration count, so the password has expired or was set again; \
+         without auth_query, store in pool_passwd the rolpassword of pg_authid, which all nodes must share, or the \
+         password itself (TEXT or AES)"
     )]
     OtherVerifier,
     #[error("server refused the SCRAM exchange: {0}")]

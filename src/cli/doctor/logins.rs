@@ -4,6 +4,7 @@ use super::Problem;
 use super::server::{LoginFailure, Role, ServerFacts, psql};
 use crate::auth::pool_passwd::{self, PoolPasswd, Secret};
 use crate::config::{Backend, Config};
+use crate::pgclient::auth_query::RECOMMENDED_QUERY;
 use crate::supervisor::{self, Launch};
 use crate::types::NodeId;
 
@@ -117,7 +118,7 @@ impl Accounts {
 /// Returns the problems of all logins.
 pub(super) fn problems(launch: &Launch, config: &Config, facts: &[ServerFacts]) -> Vec<Problem> {
     let backends = config.backends();
-    let mut problems = Vec::new();
+    let mut problems = Vec::from_iter(auth_query_problem(launch, config, facts));
     for server in facts {
         let Some(backend) = backends.iter().find(|backend| backend.id == server.node) else { continue };
         for (account, failure) in &server.failed_logins {
@@ -125,6 +126,28 @@ pub(super) fn problems(launch: &Launch, config: &Config, facts: &[ServerFacts]) 
         }
     }
     problems
+}
+
+/// Returns the problem of an `auth_query` that fails, or that returns the passwords of locked roles.
+fn auth_query_problem(launch: &Launch, config: &Config, facts: &[ServerFacts]) -> Option<Problem> {
+    let query = config.auth_query.to_lowercase();
+    // pg_shadow has only roles that can log in.
+    let is_old = query.contains("pg_authid")
+        && !(query.contains("rolcanlogin") && query.contains("rolvaliduntil"))
+        || query.contains("pg_shadow") && !query.contains("valuntil");
+    let text = match facts.iter().find_map(|server| server.auth_query_error.as_ref()) {
+        Some(error) => format!("auth_query fails (its search_path is pg_catalog): {error}"),
+        None if is_old => "auth_query also returns the passwords of locked or expired roles".to_owned(),
+        None => return None,
+    };
+    let fix = format!(
+        "run the output of \"pgbalancer init --print-sql -U {}\" as superuser in the database {}, and set auth_query = \
+         '{RECOMMENDED_QUERY}' in {}",
+        config.auth_user,
+        config.auth_dbname,
+        launch.config_path.display()
+    );
+    Some(Problem::new(text, fix))
 }
 
 fn problem(

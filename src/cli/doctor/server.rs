@@ -8,6 +8,7 @@ use crate::auth::server_login::LoginError;
 use crate::cluster::probe::Answer;
 use crate::cluster::probe::query::query_node_with_history;
 use crate::config::{Backend, Config, PoolMode};
+use crate::pgclient::auth_query::query_secret;
 use crate::pgclient::client::{Client, ClientError, Target};
 use crate::sql::quote_literal;
 use crate::supervisor::Launch;
@@ -74,6 +75,8 @@ pub(super) struct ServerFacts {
     /// Connections that only superusers or certain roles get.
     pub(super) reserved_connections: u64,
     pub(super) pending_restart: Vec<String>,
+    /// Why `auth_query` fails there.
+    pub(super) auth_query_error: Option<String>,
     /// Validity of the server's certificate, if the connection uses TLS.
     pub(super) certificate: Option<Validity>,
 }
@@ -117,6 +120,10 @@ pub(super) fn examine(config: &Config, backend: &Backend, accounts: &Accounts) -
                     facts.read(&mut client, &names);
                     databases.extend(other_databases(&mut client));
                 }
+                if account.source == "auth_user" {
+                    let answer = query_secret(&mut client, &config.auth_query, &account.user);
+                    facts.auth_query_error = answer.err().map(|error| error.text);
+                }
                 facts.successful_accounts.push(account.user.clone());
             }
             Err(
@@ -142,16 +149,7 @@ fn log_in(backend: &Backend, account: &Account, databases: &[String]) -> Result<
     let others = databases.iter().filter(|_| account.database.is_none());
     let mut first_error = None;
     for database in own.chain(others).take(MAX_DATABASES) {
-        let target = Target {
-            host: backend.hostname.clone(),
-            port: backend.port,
-            user: account.user.clone(),
-            database: database.clone(),
-            application_name: "pgbalancer",
-            tls: backend.tls.clone(),
-            password_command: backend.password_command.clone(),
-            require_auth: backend.require_auth,
-        };
+        let target = Target::of(backend, &account.user, database);
         match Client::connect(&target, account.secret.as_ref(), STEP_TIMEOUT) {
             // Another database may have other rules.
             Err(ClientError::Server { code, text })

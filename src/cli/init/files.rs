@@ -233,6 +233,7 @@ port = {port}
 # Servers, in any order: pgbalancer finds the primary. A server with weight 0 gets no reads.
 "
     );
+    let auth_query = servers.first().map_or("", |primary| primary.auth_query);
     let is_unique = |name: &&String| {
         servers.iter().filter(|server| server.application_name.as_ref() == Some(*name)).count() == 1
     };
@@ -265,7 +266,7 @@ health_check_period = 5
 # Clients log in with their PostgreSQL passwords
 enable_pool_hba = on
 auth_user = '{user}'
-auth_query = 'SELECT rolname, rolpassword FROM pg_authid WHERE rolname = $1'
+auth_query = '{auth_query}'
 
 # Chooses a server for each read; a session always sees its own writes
 statement_level_load_balance = on

@@ -17,7 +17,7 @@ use crate::sys::terminal;
 use crate::tls::INVALID_AUTHORIZATION;
 
 /// User if neither `-U` nor PGUSER is set.
-const DEFAULT_USER: &str = "pgbalancer";
+pub(super) const DEFAULT_USER: &str = "pgbalancer";
 
 /// Database with the views that are read; `sr_check_database` has the same default.
 const DATABASE: &str = "postgres";
@@ -108,8 +108,8 @@ impl Login {
             ClientError::Server { code, .. } if code == "28P01" || code == "28000" => format!(
                 "Check the password in PGPASSWORD or ~/.pgpass, and pg_hba.conf of the server. To create the role, \
                  run as superuser on the primary:\n\
-                 \x20   CREATE ROLE \"{user}\" LOGIN PASSWORD '…' IN ROLE pg_monitor;\n\
-                 \x20   GRANT SELECT (rolname, rolpassword) ON pg_authid TO \"{user}\";"
+                 CREATE ROLE \"{user}\" LOGIN PASSWORD '…';\n{}",
+                crate::pgclient::auth_query::setup_sql(user).trim_end()
             ),
             ClientError::Login(LoginError::Forbidden(method)) => format!(
                 "Use scram-sha-256 in pg_hba.conf of the server, or list \"{method}\" and the methods of your users in \

@@ -6,6 +6,7 @@ mod login;
 mod server_trust;
 mod servers;
 
+use crate::pgclient::auth_query::setup_sql;
 use crate::supervisor::Launch;
 use crate::sys::host::is_own_address;
 use crate::types::exit;
@@ -25,10 +26,16 @@ pub(super) struct Options {
     pub(super) user: Option<String>,
     /// `--force`: replaces existing files.
     pub(super) replaces_files: bool,
+    /// `--print-sql`.
+    pub(super) prints_sql: bool,
 }
 
 /// Runs the command. All problems are printed with their remedy; then nothing is written.
 pub(super) fn run(options: &Options, launch: &Launch) -> u8 {
+    if options.prints_sql {
+        print!("{}", setup_sql(options.user.as_deref().unwrap_or(login::DEFAULT_USER)));
+        return exit::OK;
+    }
     let written = prepare(options, launch);
     let plan = match written {
         Ok(written) => written,

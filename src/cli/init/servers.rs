@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::address::{Address, DEFAULT_PORT};
 use super::login::Login;
 use crate::config::BackendSslmode;
+use crate::pgclient::auth_query::{DIRECT_QUERY, RECOMMENDED_QUERY, query_secret, setup_sql};
 use crate::pgclient::client::{Client, ClientError, Row};
 use crate::sys::host::is_own_address;
 
@@ -28,6 +29,8 @@ pub(super) struct Server {
     /// Name of the standby in `pg_stat_replication`, if it is known.
     pub(super) application_name: Option<String>,
     pub(super) data_directory: Option<String>,
+    /// A query that the role may run; only that of the primary is checked.
+    pub(super) auth_query: &'static str,
     /// The same for all servers of a cluster.
     system_id: String,
     in_recovery: bool,
@@ -124,6 +127,7 @@ impl Server {
             sslmode,
             is_superuser: optional("SHOW is_superuser").as_deref() == Some("on"),
             application_name: optional(name),
+            auth_query: RECOMMENDED_QUERY,
             data_directory: optional("SELECT current_setting('data_directory')"),
             own_port: optional("SELECT current_setting('port')"),
             sender_port: optional("SELECT sender_port FROM pg_stat_wal_receiver"),
@@ -153,29 +157,24 @@ impl Server {
         }
     }
 
-    /// Checks that the role may read all that pgbalancer needs.
+    /// Checks that the role may read all that pgbalancer needs, and chooses `auth_query`.
     fn check_privileges(&mut self, login: &Login) -> Result<(), String> {
-        let sql = "SELECT pg_has_role('pg_monitor', 'USAGE'), \
-                   has_column_privilege('pg_authid', 'rolname', 'SELECT') \
-                   AND has_column_privilege('pg_authid', 'rolpassword', 'SELECT')";
-        let rows = self.client.rows(sql, QUERY_TIMEOUT);
-        let rows = rows.map_err(|error| login.describe(&self.address, &error))?;
-        let has = |column: usize| rows.first().and_then(|row| row.get(column)?.as_deref()) == Some("t");
-        let user = &login.user;
-        let grants = [
-            (has(0), format!("GRANT pg_monitor TO \"{user}\";")),
-            (has(1), format!("GRANT SELECT (rolname, rolpassword) ON pg_authid TO \"{user}\";")),
-        ];
-        let missing: Vec<String> =
-            grants.into_iter().filter(|(has, _)| !has).map(|(_, grant)| format!("    {grant}")).collect();
-        match missing.is_empty() {
-            true => Ok(()),
-            false => Err(format!(
-                "\"{user}\" lacks privileges. Run as superuser on {}, in the database postgres:\n{}",
-                self.address,
-                missing.join("\n")
-            )),
-        }
+        let (user, address) = (&login.user, &self.address);
+        let rows =
+            self.client.rows("SELECT WHERE pg_catalog.pg_has_role('pg_monitor', 'USAGE')", QUERY_TIMEOUT);
+        let is_monitor = !rows.map_err(|error| login.describe(address, &error))?.is_empty();
+        let works = |query: &&str| query_secret(&mut self.client, query, user).is_ok();
+        let missing = match [RECOMMENDED_QUERY, DIRECT_QUERY].into_iter().find(works) {
+            Some(query) if is_monitor => {
+                self.auth_query = query;
+                return Ok(());
+            }
+            Some(_) => format!("GRANT pg_monitor TO \"{user}\";"),
+            None => setup_sql(user).trim_end().to_owned(),
+        };
+        Err(format!(
+            "\"{user}\" lacks privileges. Run as superuser on {address}, in the database postgres:\n{missing}"
+        ))
     }
 
     /// Returns the standbys that stream from this server.

@@ -7,6 +7,7 @@ use std::path::Path;
 use super::ini::{Ini, ReadFile, beside, parse_options, parse_users};
 use super::output::Converted;
 use crate::auth::hba;
+use crate::pgclient::auth_query::DIRECT_QUERY;
 
 /// How a setting of the section `pgbouncer` is converted.
 enum Rule {
@@ -132,10 +133,6 @@ static RULES: &[(&str, Rule)] = {
         ("verbose", Needless),
     ]
 };
-
-/// Query that pgbouncer uses without `auth_query`.
-const AUTH_QUERY: &str = "SELECT rolname, CASE WHEN rolvaliduntil < now() THEN NULL ELSE rolpassword END \
-    FROM pg_authid WHERE rolname=$1 AND rolcanlogin";
 
 /// Directory of the servers' sockets in Debian and Red Hat.
 const SOCKET_DIRECTORY: &str = "/var/run/postgresql";
@@ -357,7 +354,13 @@ fn logins(ini: &Ini, path: &Path, read: ReadFile<'_>, out: &mut Converted) {
     match ini.get("auth_user").filter(|user| !user.is_empty()) {
         Some(user) => {
             out.set_text("auth_user", user);
-            out.set_text("auth_query", ini.get("auth_query").unwrap_or(AUTH_QUERY));
+            out.set_text("auth_query", ini.get("auth_query").unwrap_or(DIRECT_QUERY));
+            if ini.get("auth_query").is_some_and(|query| !query.contains('.') && !query.contains("pg_")) {
+                out.note(
+                    "auth_query",
+                    "runs with search_path = pg_catalog: name the schema of its function or table",
+                );
+            }
             if ini.get("auth_dbname").is_none() {
                 out.note(
                     "auth_query",

@@ -15,8 +15,7 @@ use crate::api::json;
 use crate::api::rest::{ApiError, parse_route_request};
 use crate::auth::pool_passwd::Secret;
 use crate::cluster::view::ClusterView;
-use crate::pgclient::client::{Client, ClientError};
-use crate::process::check_login;
+use crate::pgclient::client::{Client, ClientError, Target};
 use crate::route::Question;
 use crate::supervisor::ChildContext;
 use crate::sys::random;
@@ -63,7 +62,7 @@ impl Server {
         let backends = context.config.backends();
         let of_node = |node: NodeId| backends.iter().find(move |backend| backend.id == node);
         let login = |node: NodeId, (user, secret): &(String, Option<Secret>)| {
-            let target = check_login::target(of_node(node)?, user.clone(), database);
+            let target = Target::of(of_node(node)?, &user, database);
             Some(Login { node, target, secret: secret.clone() })
         };
         nodes.into_iter().flat_map(|node| users.iter().filter_map(move |user| login(node, user))).collect()

@@ -81,9 +81,7 @@ impl Server {
             let in_use = backends.filter(|backend| context.segment.node(backend.id).status.is_used());
             let database = &context.config.sr_check_database;
             let login = |target, node| Login { node, target, secret: secret.clone() };
-            in_use
-                .map(|backend| login(check_login::target(&backend, user.clone(), database), backend.id))
-                .collect()
+            in_use.map(|backend| login(Target::of(&backend, &user, database), backend.id)).collect()
         };
         let Ok(Ok(_turn)) = timeout(ACTIVITY_TIMEOUT, self.server_queries.acquire()).await else {
             return Activity::default();

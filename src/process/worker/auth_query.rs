@@ -1,93 +1,118 @@
-//! Looks up users missing in pool_passwd on a server (`auth_query`), in a thread each, so that the event loop
-//! never blocks.
+//! Threads that ask the servers about users. `auth_query` has one per node, so that no other node waits for a silent host.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::rc::Rc;
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::io;
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::time::Duration;
+use std::sync::{Arc, Weak};
+use std::thread;
+use std::time::{Duration, Instant};
 
 use super::Worker;
-use crate::auth::pool_passwd::Secret;
 use crate::net::Waker;
-use crate::pgclient::auth_query::UserQuery;
-use crate::process::check_login;
-use crate::session::WorkerState;
+use crate::pgclient::auth_query::{LookupError, LookupFailure, UserQuery};
+use crate::pgclient::client::Target;
+use crate::pgclient::superuser::SuperuserCheck;
+use crate::session::{Session, UserLookup, WorkerState};
+use crate::types::NodeId;
 
-/// Time limit for the login, and again for the query.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Stack size of a thread in bytes; TLS needs the most.
+/// Stack size of a thread with a server connection, in bytes; TLS needs the most.
 const STACK: usize = 1 << 20;
 
-type Answer = (String, Result<Option<Secret>, String>);
+/// Time for which a connection stays open for further lookups. DROP DATABASE waits longer.
+const LINGER: Duration = Duration::from_secs(2);
+
+/// Time for which a failed login answers further lookups.
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Threads that run `auth_query`.
 pub(super) struct AuthQueries {
     waker: Waker,
-    sender: Sender<Answer>,
-    receiver: Receiver<Answer>,
+    /// Lookups of clients that have left are skipped, so they delay no others.
+    queues: HashMap<NodeId, Sender<Weak<UserLookup>>>,
 }
 
 impl AuthQueries {
     /// Wakes `waker` for every answer.
     pub(super) fn new(waker: Waker) -> AuthQueries {
-        let (sender, receiver) = channel();
-        AuthQueries { waker, sender, receiver }
+        AuthQueries { waker, queues: HashMap::new() }
     }
 
-    fn start(&self, user: String, query: UserQuery) -> Result<(), String> {
+    /// Lets the threads end after their lookups, since the configuration has changed.
+    pub(super) fn reload(&mut self) {
+        self.queues.clear();
+    }
+
+    /// Starts a lookup.
+    pub(super) fn start(&mut self, shared: &WorkerState, lookup: &Arc<UserLookup>) {
+        if let Err(error) = self.enqueue(shared, lookup) {
+            self.queues.remove(&lookup.node);
+            lookup.complete(Err(LookupError { cause: LookupFailure::Unavailable, text: error.to_string() }));
+            self.waker.wake();
+        }
+    }
+
+    /// Starts a check in a thread of its own.
+    pub(super) fn check_superuser(&self, check: &Arc<SuperuserCheck>) {
+        let (own, waker) = (Arc::clone(check), self.waker.clone());
         let work = move || {
-            // A session waits for the answer, so a panic must produce one too.
-            let answer = catch_unwind(AssertUnwindSafe(|| query.fetch_secret(&user)));
-            let answer = answer.unwrap_or_else(|_| Err("the query thread panicked".to_owned()));
-            (user, answer)
+            own.run();
+            waker.wake();
         };
-        let started = self.waker.spawn("users", STACK, &self.sender, work);
-        started.map_err(|error| format!("could not start a thread: {error}"))
+        if let Err(error) = thread::Builder::new().name("superuser".into()).stack_size(STACK).spawn(work) {
+            check.answer.get_or_init(|| Err(format!("could not start a thread: {error}")));
+            self.waker.wake();
+        }
+    }
+
+    fn enqueue(&mut self, shared: &WorkerState, lookup: &Arc<UserLookup>) -> io::Result<()> {
+        let queue = match self.queues.entry(lookup.node) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => {
+                let config = &shared.common.config;
+                let backend = config.backends().into_iter().find(|backend| backend.id == lookup.node);
+                let backend = backend.ok_or_else(|| io::Error::other("the node is not configured"))?;
+                let target = Target::of(&backend, &config.auth_user, &config.auth_dbname);
+                let secret = shared.auth.passwords.get(&config.auth_user).cloned();
+                let query = UserQuery::new(target, secret, &config.auth_query);
+                // Workers with one session each are too many to keep a connection.
+                let linger = if config.sessions_per_child > 1 { LINGER } else { Duration::ZERO };
+                let ((sender, receiver), waker) = (channel(), self.waker.clone());
+                let thread = thread::Builder::new().name("users".into()).stack_size(STACK);
+                thread.spawn(move || serve(query, &receiver, linger, &waker))?;
+                entry.insert(sender)
+            }
+        };
+        queue.send(Arc::downgrade(lookup)).map_err(io::Error::other)
+    }
+}
+
+/// Answers lookups until the queue is closed.
+fn serve(mut query: UserQuery, queue: &Receiver<Weak<UserLookup>>, linger: Duration, waker: &Waker) {
+    let mut failed_login: Option<(LookupError, Instant)> = None;
+    while let Ok(next) = queue.recv_timeout(linger).or_else(|_| {
+        query.disconnect();
+        queue.recv()
+    }) {
+        let Some(lookup) = next.upgrade() else { continue };
+        lookup.complete(match &failed_login {
+            Some((error, at)) if at.elapsed() < RETRY_INTERVAL => Err(error.clone()),
+            _ => query.fetch_secret(&lookup.user).inspect_err(|error| {
+                failed_login = (error.cause != LookupFailure::Query).then(|| (error.clone(), Instant::now()));
+            }),
+        });
+        waker.wake();
     }
 }
 
 impl Worker {
-    /// Starts a query for a user on behalf of a session.
-    pub(super) fn start_auth_query(&mut self, user: String) {
-        let started =
-            query(&self.sessions.shared).and_then(|query| self.auth_queries.start(user.clone(), query));
-        if let Err(text) = started {
-            self.on_auth_query_result(&user, Err(text));
-        }
-    }
-
-    /// Processes finished queries.
+    /// Lets the sessions continue whose answer has arrived, from their own lookup or from another one.
     pub(super) fn process_auth_query_results(&mut self) {
-        while let Ok((user, answer)) = self.auth_queries.receiver.try_recv() {
-            self.on_auth_query_result(&user, answer);
+        for slot in self.sessions.find_slots(Session::is_looking_up_user) {
+            self.with_session(slot, |session, ctx| session.retry_waiting(ctx));
+        }
+        for slot in self.sessions.find_slots(Session::has_superuser_answer) {
+            self.with_session(slot, |session, ctx| session.on_superuser_answer(ctx));
         }
     }
-
-    fn on_auth_query_result(&mut self, user: &str, answer: Result<Option<Secret>, String>) {
-        if let Err(text) = &answer {
-            crate::log!(Warning, "auth_query for user \"{user}\": {text}");
-        }
-        let answer = answer.map(|secret| secret.map(Rc::new));
-        let shared = &mut self.sessions.shared;
-        shared.auth.auth_query_cache.answered(user, &answer, shared.now);
-        let secret = answer.unwrap_or_default();
-        for slot in self.sessions.find_slots(|session| session.is_waiting_for_auth_query(user)) {
-            self.with_session(slot, |session, ctx| session.on_auth_query_result(ctx, secret.clone()));
-        }
-    }
-}
-
-/// Prepares the query for the primary, or for the main node if there is none.
-fn query(shared: &WorkerState) -> Result<UserQuery, String> {
-    let (config, view) = (&shared.common.config, &shared.view);
-    let node = view.primary.or(view.main).ok_or("no server is available")?;
-    let backends = config.backends();
-    let backend = backends.iter().find(|backend| backend.id == node).ok_or("no server is available")?;
-    Ok(UserQuery {
-        target: check_login::target(backend, config.auth_user.clone(), &config.auth_dbname),
-        secret: shared.auth.passwords.get(&config.auth_user).cloned(),
-        query: config.auth_query.clone(),
-        limit: QUERY_TIMEOUT,
-    })
 }

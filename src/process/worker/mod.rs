@@ -335,7 +335,8 @@ impl Worker {
             WorkerTask::Command { client, session, number, actor, command } => {
                 self.command(CommandRequester { client, session, number }, actor, command);
             }
-            WorkerTask::RunAuthQuery(user) => self.start_auth_query(user),
+            WorkerTask::RunAuthQuery(lookup) => self.auth_queries.start(&self.sessions.shared, &lookup),
+            WorkerTask::CheckSuperuser(check) => self.auth_queries.check_superuser(&check),
             WorkerTask::SendErrorLater { client, from, bytes } => {
                 self.refuse_later(DelayedError { client, bytes }, from)
             }

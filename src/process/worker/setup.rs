@@ -98,7 +98,8 @@ impl Worker {
         let (context, shared) = (&self.context, &mut self.sessions.shared);
         shared.common = ActiveConfig::new(Rc::new(context.config.clone()));
         shared.auth.passwords = Rc::new(check_login::load_passwords(context));
-        shared.auth.auth_query_cache.forget();
+        shared.auth.auth_query_cache = Default::default();
+        self.auth_queries.reload();
         shared.relations = RelCache::configured(&context.config, context.segment);
         shared.cache = QueryCache::new(&context.config, context.segment).map(Rc::new);
         // The thread of the old one sends its queue and ends.

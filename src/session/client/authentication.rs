@@ -13,7 +13,6 @@ use crate::auth::hba::{self, HbaMatch, Host, Interface, Map, Method};
 use crate::auth::password::Password;
 use crate::auth::pool_passwd::Secret;
 use crate::auth::server_login::RequestedAuth;
-use crate::pgclient::auth_query::UserLookup;
 use crate::pool::{ClientPassword, Failure, FailureKind, KnownLogin};
 use crate::session::{Ctx, Session, SessionPhase, Step, WorkerTask};
 use crate::shm::CountedFailure;
@@ -170,53 +169,12 @@ impl Session {
         self.reject_authentication(ctx, "28000", &text, &why);
     }
 
-    /// Runs `auth_query` for a user that is not in pool_passwd.
-    fn find_user_secret(&mut self, ctx: &mut Ctx<'_>, method: AuthMethod) {
-        let (config, user) = (&ctx.config, &self.identity.key.user);
-        if config.auth_query.is_empty() || ctx.shared.auth.passwords.get(user).is_some() {
-            return self.start_authentication(ctx, method, PasswordChecker::Internal);
-        }
-        let expiry = config.auth_query_cache_expiry;
-        self.phase = SessionPhase::AwaitingAuthQuery { method };
-        match ctx.shared.auth.auth_query_cache.find(user, expiry, ctx.shared.now) {
-            UserLookup::Cached(secret) => self.apply_auth_query_result(ctx, secret),
-            UserLookup::Pending => {}
-            UserLookup::Missing => {
-                ctx.shared.auth.auth_query_cache.query_started(user);
-                ctx.shared.tasks.push(WorkerTask::RunAuthQuery(user.clone()));
-            }
-            UserLookup::TooManyQueries => {
-                crate::log!(
-                    Warning,
-                    "skipping auth_query for user \"{user}\": too many users are being looked up"
-                );
-                self.apply_auth_query_result(ctx, None);
-            }
-        }
-    }
-
-    /// True if the session waits for the result of `auth_query` for this user.
-    pub fn is_waiting_for_auth_query(&self, user: &str) -> bool {
-        matches!(self.phase, SessionPhase::AwaitingAuthQuery { .. }) && self.identity.key.user == user
-    }
-
-    /// Handles the result of `auth_query`.
-    pub fn on_auth_query_result(&mut self, ctx: &mut Ctx<'_>, secret: Option<Rc<Secret>>) {
-        self.apply_auth_query_result(ctx, secret);
-        // The client may have sent data meanwhile.
-        self.process_input(ctx);
-    }
-
-    fn apply_auth_query_result(&mut self, ctx: &mut Ctx<'_>, secret: Option<Rc<Secret>>) {
-        let SessionPhase::AwaitingAuthQuery { method } = self.phase else { return };
-        // Most users on the servers have SCRAM verifiers: unknown users get SCRAM as well, to look the same.
-        let can_keep_method = secret.is_some() || method == AuthMethod::Clear;
-        let method = if can_keep_method { method } else { AuthMethod::Scram };
-        self.login.auth_query_secret = secret;
-        self.start_authentication(ctx, method, PasswordChecker::Internal);
-    }
-
-    fn start_authentication(&mut self, ctx: &mut Ctx<'_>, method: AuthMethod, checker: PasswordChecker) {
+    pub(super) fn start_authentication(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        method: AuthMethod,
+        checker: PasswordChecker,
+    ) {
         let (passwords, auth_query_secret) =
             (Rc::clone(&ctx.shared.auth.passwords), self.login.auth_query_secret.clone());
         let secret = passwords.get(&self.identity.key.user).or(auth_query_secret.as_deref());
@@ -415,14 +373,14 @@ impl Session {
         self.start_authentication(ctx, AuthMethod::Clear, PasswordChecker::Internal);
     }
 
-    fn release_login_servers(&mut self, ctx: &mut Ctx<'_>) {
+    pub(super) fn release_login_servers(&mut self, ctx: &mut Ctx<'_>) {
         for link in std::mem::take(&mut self.servers.links) {
             ctx.pool.release(ctx.wire, link.pool_slot, !link.opening, ctx.shared.now);
         }
     }
 
     pub(in crate::session) fn reject_password(&mut self, ctx: &mut Ctx<'_>, why: &str) {
-        ctx.shared.auth.auth_query_cache.invalidate(&self.identity.key.user, ctx.shared.now);
+        ctx.shared.segment.record_password_mismatch(&self.identity.key.user, ctx.shared.micros());
         let text = format!("password authentication failed for user \"{}\"", self.identity.key.user);
         self.reject_authentication(ctx, "28P01", &text, why);
     }

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use super::startup::Tls;
 use crate::auth::pool_passwd::Secret;
-use crate::pool::ClientPassword;
+use crate::pool::{ClientPassword, LoginNeed};
 
 /// State of the login, and the credentials for server connections.
 #[derive(Default)]
@@ -24,6 +24,9 @@ pub(in crate::session) struct Login {
     pub(in crate::session) proved_secret: Option<Rc<Secret>>,
     /// Password or verifier from `auth_query`, until the client is authenticated.
     pub(in crate::session) auth_query_secret: Option<Rc<Secret>>,
+    pub(in crate::session) need: LoginNeed,
+    /// When connections of pgbalancer were last found to fill a limit of the server.
+    pub(super) filled_limit_at: Option<Instant>,
 }
 
 impl Login {

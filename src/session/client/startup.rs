@@ -5,18 +5,13 @@
 
 use std::rc::Rc;
 
-use crate::cluster::view::NodeView;
 use crate::net::Owner;
-use crate::pool::{
-    Failure, FailureKind, Key, KnownLogin, PHYSICAL_REPLICATION, REPLICATION_OPTION, ServerConn,
-};
+use crate::pool::{Key, KnownLogin, LoginNeed, PHYSICAL_REPLICATION, REPLICATION_OPTION};
 use crate::route::adaptive::StatementClass;
 use crate::session::on_demand::OnDemand;
-use crate::session::server::attach::Attach;
 use crate::session::{Ctx, Session, SessionPhase, Step, WorkerTask};
-use crate::shm::{CountedFailure, QueryHold, SessionStatus};
+use crate::shm::{QueryHold, SessionStatus};
 use crate::tls::{self, Acceptor, TlsInfo};
-use crate::types::NodeId;
 use crate::wire::backend::{self, TxStatus};
 use crate::wire::encoding::ClientEncoding;
 use crate::wire::frame;
@@ -196,134 +191,16 @@ impl Session {
         self.apply_hba(ctx);
     }
 
-    /// Attaches the first server, which provides the parameters: the primary, or else any other node.
-    pub(in crate::session) fn attach_first_server(&mut self, ctx: &mut Ctx<'_>) {
-        self.stop_waiting_for_connection(ctx.pool);
-        if let Some(waiting) = &mut self.failover.wait {
-            waiting.is_active = false;
-        }
-        if ctx.shared.view.is_database_paused(&self.identity.key.database) {
-            return self.failover.wait_for_resume(ctx.shared.now);
-        }
-        if self.identity.key.is_replication() {
-            return self.attach_walsender(ctx);
-        }
-        if self.can_start_without_server(ctx) {
-            if let Some(login) = ctx.pool.known_login(&self.identity.key)
-                && !self.must_verify_database(ctx)
-            {
-                return self.continue_startup(ctx, &login);
-            }
-            // The other login may wait for a suspect node.
-            self.servers.shared_pooling.is_waiting = self.servers.links.is_empty()
-                && ctx.shared.view.suspects.is_empty()
-                && ctx.pool.wait_for_login(&self.identity.key, self.slot);
-            if self.servers.shared_pooling.is_waiting {
-                return;
-            }
-        }
-        loop {
-            let view = &ctx.shared.view;
-            let usable = |node: &NodeId| self.servers.is_node_usable(ctx.shared, *node);
-            let wanted = view.primary.into_iter().chain(view.main).chain(view.nodes.iter().map(|n| n.id));
-            let node = wanted.filter(usable).min_by_key(|node| view.is_suspect(*node));
-            let Some(node) = node else { return self.wait_for_first_server(ctx) };
-            match self.attach_node(ctx, node) {
-                Attach::Ready(slot) => return self.on_first_server_ready(ctx, slot),
-                Attach::Wait => {
-                    // A pooled connection may only be waiting for its new application_name: that is enough.
-                    if let Some(link) =
-                        self.servers.links.iter().find(|link| link.node == node && !link.opening)
-                    {
-                        let slot = link.pool_slot;
-                        self.on_first_server_ready(ctx, slot);
-                    }
-                    return;
-                }
-                Attach::Failed => self.avoid_node(ctx, node),
-            }
-        }
-    }
-
-    /// Waits for a node that can take the session, or rejects the client if none is expected.
-    fn wait_for_first_server(&mut self, ctx: &mut Ctx<'_>) {
-        let view = &ctx.shared.view;
-        let may_change = |node: &NodeView| node.usable && !ctx.shared.is_exempt_from_failover(node.id);
-        let may_come = view.hold == QueryHold::Writes || view.nodes.iter().any(may_change);
-        if may_come && self.failover.can_keep_waiting(ctx) {
-            self.servers.avoided_nodes.clear();
-            return;
-        }
-        if view.nodes.iter().any(|node| ctx.pool.is_at_limit(node.id, &self.identity.key)) {
-            return self.fatal(ctx, "53300", "Sorry, too many clients already");
-        }
-        let text = "all backend nodes are down, pgpool requires at least one valid node";
-        let hint = "repair the backend nodes and restart pgpool";
-        self.fatal_with(ctx, "57P03", text, None, Some(hint));
-    }
-
-    /// True if the session shares server connections and a node will be there for its statements: then it needs
-    /// no connection of its own to start.
-    pub(super) fn can_start_without_server(&self, ctx: &Ctx<'_>) -> bool {
-        let (config, view) = (&ctx.config, &ctx.shared.view);
-        config.shares_connections()
-            && self.identity.key.is_poolable(true)
-            && self.login.sent_password.is_none()
-            && view.primary.is_some_and(|node| self.servers.is_node_usable(ctx.shared, node))
-    }
-
-    /// True if the database may have been dropped since the last login, and the primary can tell that now.
-    fn must_verify_database(&self, ctx: &Ctx<'_>) -> bool {
-        let view = &ctx.shared.view;
-        let primary = view.primary.filter(|node| !view.paused && !view.is_suspect(*node));
-        primary.is_some_and(|node| !ctx.pool.is_connected_to(node, &self.identity.key.database))
-    }
-
-    /// Continues the startup on the session's first server connection.
-    pub(in crate::session) fn on_first_server_ready(&mut self, ctx: &mut Ctx<'_>, slot: u32) {
-        if let Some(login) = ctx.pool.peek(slot).map(ServerConn::known_login) {
-            self.continue_startup(ctx, &login);
-        }
-    }
-
     /// Starts the session, or first authenticates the client by the method of the server.
     pub(in crate::session) fn continue_startup(&mut self, ctx: &mut Ctx<'_>, login: &KnownLogin) {
+        self.login.need = LoginNeed::None;
+        self.servers.shared_pooling.end_wait();
         match self.phase {
             SessionPhase::AwaitingServer { is_authenticated: true } => self.complete_startup(ctx, login),
             SessionPhase::AwaitingServer { is_authenticated: false } => {
                 self.on_server_auth_request(ctx, login);
             }
             _ => {}
-        }
-    }
-
-    pub(in crate::session) fn on_first_server_failed(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        node: NodeId,
-        failure: &Failure,
-    ) {
-        if failure.is_transient() {
-            self.avoid_node(ctx, node);
-            self.attach_first_server(ctx);
-        } else if let FailureKind::NoPassword(requested_auth) = failure.kind
-            && self.can_request_password(ctx, requested_auth)
-        {
-            self.request_password(ctx);
-        } else if self.is_rejected_by_server(failure) {
-            let why = self.login.password_error.take().unwrap_or_else(|| failure.text.clone());
-            self.reject_password(ctx, &why);
-        } else if let Some(answer) = &failure.server_error {
-            if failure.kind == FailureKind::Denied {
-                ctx.shared.segment.count_failure(CountedFailure::Client);
-            }
-            // Return the server's own error, as a direct connection would.
-            let answer = answer.clone();
-            self.send_and_close(ctx, &answer);
-        } else {
-            ctx.shared.segment.count_failure(CountedFailure::Client);
-            let text = format!("failed to authenticate with backend {node}");
-            self.fatal_with(ctx, "28000", &text, Some(&failure.text), None);
         }
     }
 

@@ -86,8 +86,8 @@ impl Failover {
         }
     }
 
-    /// Lets a new client wait until its database is resumed.
-    pub(in crate::session) fn wait_for_resume(&mut self, now: Instant) {
+    /// Lets a new client wait until `authentication_timeout`.
+    pub(in crate::session) fn wait_without_limit(&mut self, now: Instant) {
         self.get_or_start_wait(now).is_active = true;
     }
 
@@ -260,6 +260,13 @@ impl Session {
         match self.phase {
             SessionPhase::Active => self.process_input(ctx),
             SessionPhase::AwaitingServer { .. } => self.attach_first_server(ctx),
+            SessionPhase::AwaitingAuthQuery { method, .. } => {
+                self.find_user_secret(ctx, method);
+                if matches!(self.phase, SessionPhase::Authenticating { .. }) {
+                    // The client may have sent data meanwhile.
+                    self.process_input(ctx);
+                }
+            }
             SessionPhase::PgbouncerConsole(_) => self.process_input(ctx),
             _ => {}
         }

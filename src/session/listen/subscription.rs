@@ -173,10 +173,9 @@ impl Session {
         let request = CheckoutRequest {
             session: id,
             application_name: Some("pgbalancer listener"),
-            client_password: self.login.sent_password.as_ref(),
-            scram_keys: self.login.proved_secret.as_ref(),
             waited: Duration::ZERO,
             is_exempt: true,
+            ..self.checkout_request(ctx.shared.now)
         };
         let version = self.state.parameters.major_version().unwrap_or(0);
         let key = listener_key(&self.identity.key.user, &self.identity.key.database, version);

@@ -4,11 +4,13 @@
 //! sent to a node before are finished first, so that responses stay in order.
 
 use std::rc::Rc;
+use std::sync::Arc;
 
 use super::console_set::SessionConfig;
 use super::supervisor_command::PendingCommand;
 use crate::admin::{self, NodeScore};
 use crate::console::{self, ConsoleCommand, ConsoleResult};
+use crate::pgclient::superuser::SuperuserCheck;
 use crate::route::adaptive::StatementClass;
 use crate::route::{self, NodeView, Target};
 use crate::session::client::close::ErrorReply;
@@ -28,6 +30,8 @@ pub(in crate::session) struct ConsoleState {
     pub(in crate::session) pending_command: Option<PendingCommand>,
     /// Number of the last such command.
     pub(in crate::session) last_command: u64,
+    /// The message at the head of the input waits for this answer.
+    pub(super) superuser_check: Option<Arc<SuperuserCheck>>,
 }
 
 impl Session {
@@ -61,6 +65,9 @@ impl Session {
         ctx: &mut Ctx<'_>,
         command: &ConsoleCommand,
     ) -> Result<ConsoleResult, Option<Step>> {
+        if let Err(message) = self.confirm_superuser(ctx, command)? {
+            return Ok(ConsoleResult::Error { message, detail: None });
+        }
         Ok(match command {
             ConsoleCommand::Report(request) => self.report(ctx, request.clone()).into(),
             ConsoleCommand::Command(command) => self.run_supervisor_command(ctx, command)?.into(),
@@ -164,7 +171,7 @@ impl Session {
             session: Some(admin::RequestingSession {
                 balance_node: self.balance.session_node,
                 slot: (shared.worker, self.slot as usize),
-                is_superuser: self.state.is_superuser() || self.is_console_admin(),
+                is_superuser: self.is_superuser(ctx) || self.is_console_admin(),
             }),
             now: shared.clock.unix_now,
         }

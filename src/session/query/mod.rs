@@ -13,5 +13,6 @@ pub(super) mod pipeline;
 pub(super) mod result_cache;
 pub(super) mod routing;
 pub(super) mod simple;
+mod superuser;
 pub(super) mod supervisor_command;
 pub(super) mod updatable_portal;

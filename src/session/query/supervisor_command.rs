@@ -3,7 +3,7 @@
 //! The message with the command stays at the head of the input until the supervisor has answered.
 
 use crate::admin::{self, Actor, AdminError, Command};
-use crate::session::{Ctx, ServerState, Session, Step, WorkerTask};
+use crate::session::{Ctx, Session, Step, WorkerTask};
 use crate::shm::FixedStr;
 
 /// A command that was sent to the supervisor.
@@ -20,13 +20,6 @@ pub(in crate::session) enum CommandProgress {
     /// The supervisor has not answered yet.
     Waiting,
     Finished(Result<(), AdminError>),
-}
-
-impl ServerState {
-    /// True if the servers have reported to the client that its user is a superuser.
-    pub(super) fn is_superuser(&self) -> bool {
-        self.parameters.get("is_superuser") == Some(b"on")
-    }
 }
 
 impl Session {
@@ -102,7 +95,7 @@ impl Session {
             }
             _ => false,
         };
-        if self.state.is_superuser() || is_own || self.is_console_admin() {
+        if self.is_superuser(ctx) || is_own || self.is_console_admin() {
             Ok(())
         } else {
             Err(AdminError::NotPermitted)

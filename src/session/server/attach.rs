@@ -187,6 +187,7 @@ impl Session {
             scram_keys: self.login.proved_secret.as_ref(),
             waited: self.connection_wait(now),
             is_exempt: self.identity.key.is_replication(),
+            login_need: self.login.need,
         }
     }
 
@@ -233,6 +234,9 @@ impl Session {
             return self.retry_connection(ctx);
         }
         self.report_unreachable(ctx, node, failure);
+        if failure.kind == FailureKind::Denied {
+            ctx.shared.segment.record_password_mismatch(&self.identity.key.user, ctx.shared.micros());
+        }
         if !matches!(self.phase, crate::session::SessionPhase::Active) {
             self.on_first_server_failed(ctx, node, failure);
             return;
@@ -245,8 +249,12 @@ impl Session {
             // Reads can go to other nodes.
             self.avoid_node(ctx, node);
             self.process_input(ctx);
-        } else if let Some(error) = failure.missing_database_error() {
+        } else if let Some(error) = failure.server_error.as_ref().filter(|_| failure.is_refusal()) {
             self.send_and_close(ctx, error);
+        } else if failure.is_refusal() {
+            let text =
+                format!("the password of user \"{}\" is no longer valid: reconnect", self.identity.key.user);
+            self.fatal_with(ctx, "28P01", &text, Some(&failure.text), None);
         } else if !failure.is_transient() {
             let message = format!("failed to connect to backend {node}: {}", failure.text);
             self.reject_waiting_message(ctx, ErrorReply::Local("08006", message));

@@ -224,6 +224,7 @@ impl SessionFixture {
                 self.wire.sent.remove(&backend.conn);
             }
         }
+        self.pool.exchange_logins(&self.shared.segment, self.shared.micros());
         for outcome in self.pool.take_outcomes() {
             match outcome {
                 Outcome::Ready { pool_slot, .. } => {

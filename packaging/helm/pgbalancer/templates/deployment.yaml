@@ -73,7 +73,7 @@ spec:
               "port" 5432
               "sr_check_period" 5
               "health_check_period" 5
-              "auth_query" "SELECT rolname, rolpassword FROM pg_authid WHERE rolname = $1"
+              "auth_query" "SELECT pgbalancer.password_of($1)"
               "rest_api_enabled" "on"
               "rest_api_allowed_hosts" (printf "%s,%s.%s.svc" $management $management .Release.Namespace)
               "rest_api_listen_addresses" "*" }}

@@ -1,0 +1,50 @@
+//! Asks the servers whether a user is still a superuser.
+//!
+//! A login of its own also notices a locked role, and works in a pause, with a full pool and in a failed transaction.
+
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use super::client::{Client, ClientError, Target};
+use crate::auth::pool_passwd::Secret;
+
+/// Time limit for the login to each server, and again for the query.
+const TIME_LIMIT: Duration = Duration::from_secs(3);
+
+/// First major version in which a membership may forbid SET ROLE.
+const MIN_VERSION_WITH_SET_OPTION: u32 = 16;
+
+/// A question that a session shares with the thread that answers it.
+#[derive(Debug)]
+pub struct SuperuserCheck {
+    /// The user's logins to the servers. The first server that is available decides.
+    pub targets: Vec<Target>,
+    pub secret: Option<Secret>,
+    /// The error tells why the answer is unknown.
+    pub answer: OnceLock<Result<bool, String>>,
+}
+
+impl SuperuserCheck {
+    /// Blocks until it has stored the answer.
+    pub fn run(&self) {
+        let mut answer = Err("no server is configured".to_owned());
+        for target in &self.targets {
+            let asked = self.ask(target);
+            let is_final = asked.as_ref().err().is_none_or(ClientError::is_refusal);
+            answer = asked.map_err(|error| error.to_string());
+            if is_final {
+                break;
+            }
+        }
+        self.answer.get_or_init(|| answer);
+    }
+
+    fn ask(&self, target: &Target) -> Result<bool, ClientError> {
+        let mut client = Client::connect(target, self.secret.as_ref(), TIME_LIMIT)?;
+        let right = if client.major_version() >= MIN_VERSION_WITH_SET_OPTION { "SET" } else { "MEMBER" };
+        let sql = format!(
+            "SELECT FROM pg_catalog.pg_roles WHERE rolsuper AND pg_catalog.pg_has_role(session_user, oid, '{right}')"
+        );
+        Ok(!client.rows(&sql, TIME_LIMIT)?.is_empty())
+    }
+}

@@ -1,0 +1,94 @@
+//! Whether a session has the rights of a superuser in the console.
+//!
+//! A server reports `is_superuser` at the login, but not that the role has lost this right. So a command asks a server each
+//! time. For reports, an answer or a login is valid for `login_cache_ttl`.
+
+use std::sync::{Arc, OnceLock};
+
+use crate::admin::Request;
+use crate::console::ConsoleCommand;
+use crate::pgclient::client::Target;
+use crate::pgclient::superuser::SuperuserCheck;
+use crate::session::{Ctx, Session, Step, WorkerTask};
+use crate::shm::LoginId;
+
+impl Session {
+    /// True if the current role is a superuser, and a server has recently confirmed that.
+    pub(in crate::session) fn is_superuser(&self, ctx: &Ctx<'_>) -> bool {
+        self.state.parameters.is_superuser() && ctx.is_recent_login(self.superuser_id(ctx))
+    }
+
+    fn superuser_id(&self, ctx: &Ctx<'_>) -> LoginId {
+        ctx.shared.segment.superuser_id(ctx.shared.view.writer(), &self.identity.key.user)
+    }
+
+    /// Brings `is_superuser` up to date if the command depends on it. The outer error is the step to take until then.
+    pub(super) fn confirm_superuser(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        command: &ConsoleCommand,
+    ) -> Result<Result<(), String>, Option<Step>> {
+        let must_ask = match command {
+            _ if !self.state.parameters.is_superuser() => false,
+            ConsoleCommand::Command(_) => self.console.pending_command.is_none(),
+            // These are the same for all users, and must not wait for a server.
+            ConsoleCommand::Report(
+                Request::ShowNodes
+                | Request::ShowCache
+                | Request::ShowVersion
+                | Request::ShowBackendStats
+                | Request::ShowHealthCheckStats
+                | Request::ShowAdaptive,
+            ) => false,
+            ConsoleCommand::Report(_) | ConsoleCommand::Set(..) => !self.is_superuser(ctx),
+            _ => false,
+        };
+        if !must_ask {
+            return Ok(Ok(()));
+        }
+        let check = self.console.superuser_check.take().unwrap_or_else(|| self.start_superuser_check(ctx));
+        let Some(answer) = check.answer.get() else {
+            self.console.superuser_check = Some(check);
+            return Err(Some(Step::Stall));
+        };
+        match answer {
+            Ok(true) => ctx.shared.segment.record_accepted_login(self.superuser_id(ctx), ctx.shared.micros()),
+            _ => ctx.shared.segment.forget_accepted_login(self.superuser_id(ctx)),
+        }
+        let Err(why) = answer else { return Ok(Ok(())) };
+        let text = format!("no server has confirmed that the user is a superuser: {why}");
+        if matches!(command, ConsoleCommand::Command(_)) {
+            return Ok(Err(text));
+        }
+        // The client gets this warning, and the result for ordinary users.
+        crate::log!(Warning, "{text}");
+        Ok(Ok(()))
+    }
+
+    fn start_superuser_check(&self, ctx: &mut Ctx<'_>) -> Arc<SuperuserCheck> {
+        let (view, key) = (&ctx.shared.view, &self.identity.key);
+        let mut backends = ctx.config.backends();
+        backends
+            .sort_by_key(|it| (!view.is_usable(it.id), view.is_suspect(it.id), view.writer() != Some(it.id)));
+        let check = Arc::new(SuperuserCheck {
+            targets: backends.iter().map(|backend| Target::of(backend, &key.user, &key.database)).collect(),
+            secret: ctx.pool.secret_for(&key.user, self.checkout_request(ctx.shared.now)).cloned(),
+            answer: OnceLock::new(),
+        });
+        ctx.shared.tasks.push(WorkerTask::CheckSuperuser(Arc::clone(&check)));
+        check
+    }
+
+    /// True if the session must be told that a server has answered.
+    pub fn has_superuser_answer(&self) -> bool {
+        self.console.superuser_check.as_ref().is_some_and(|check| check.answer.get().is_some())
+    }
+
+    /// Continues with the command that has waited for the answer.
+    pub fn on_superuser_answer(&mut self, ctx: &mut Ctx<'_>) {
+        let answered = self.console.superuser_check.clone();
+        self.process_input(ctx);
+        // If the command was cancelled, a later one must ask again.
+        self.console.superuser_check.take_if(|check| answered.is_some_and(|it| Arc::ptr_eq(&it, check)));
+    }
+}
