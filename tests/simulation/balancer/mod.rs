@@ -121,9 +121,8 @@ mod long {
         let seeds = first..first + seeds.max(2);
         let (judged, others) =
             (compare(scenario::judged(), seeds.clone()), compare(scenario::others(), seeds.clone()));
-        let text = table::render(&judged, &others, seeds.end - seeds.start);
-        eprintln!("{text}");
-        write(&text, &judged, first..first + 5);
+        eprintln!("{}", table::render(&judged, &others));
+        write(&table::summary(&judged, seeds.end - seeds.start), &judged, first..first + 5);
         let ours = missed(&judged, OURS, 1.0);
         assert!(ours.is_empty(), "{ours:#?}");
     }

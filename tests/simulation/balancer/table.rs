@@ -9,10 +9,17 @@ use super::{OURS, POLICIES};
 /// Heading and value of a column.
 type Column = (&'static str, fn(&Figures) -> f64);
 
+/// Renders the table of doc/adaptive.md.
+pub(super) fn summary(judged: &[Compared], seeds: u64) -> String {
+    let mut text =
+        format!("p99 in ms: means of {seeds} seeds, ± half the width of the 95 % confidence interval.\n\n");
+    table(&mut text, judged, |figures| figures.p99);
+    text
+}
+
 /// Renders a table for each latency figure, the error rates, and the shares of recovered nodes.
-pub(super) fn render(judged: &[Compared], others: &[Compared], seeds: u64) -> String {
+pub(super) fn render(judged: &[Compared], others: &[Compared]) -> String {
     let mut text = String::new();
-    let _ = writeln!(text, "Means of {seeds} seeds, ± half the width of the 95 % confidence interval.\n");
     for (title, rows) in [("Judged", judged), ("Others", others)] {
         for (name, of) in [
             ("p99", (|figures| figures.p99) as fn(&Figures) -> f64),
