@@ -243,6 +243,7 @@ fn incomplete_backends(builder: &ConfigBuilder) -> impl Iterator<Item = Note> {
     (0..crate::types::MAX_NODES).filter_map(|id| {
         let place = |name| builder.place_of(name, Some(id));
         let (place, text) = match (place("backend_hostname"), place("backend_port")) {
+            (Some(_), None) if builder.config.profile == super::Profile::Recommended => return None,
             (Some(place), None) if !builder.config.backend_hostname.get(id).is_empty() => {
                 let port = builder.config.backend_port.get(id);
                 (place, format!("backend_port{id} is not set: using {port}"))
@@ -264,6 +265,7 @@ fn nodes_without_known_delay(builder: &ConfigBuilder) -> Option<Note> {
     let config = &builder.config;
     let backends = config.backends();
     let is_needed = !config.delay_threshold_by_time.is_zero()
+        && config.delay_threshold_by_time < super::MIN_ESTIMATED_DELAY
         && config.backend_clustering_mode == ClusteringMode::StreamingReplication
         && config.replication_delay_source_cmd.is_empty()
         && backends.len() > 1;

@@ -103,6 +103,8 @@ words! {
         DmlAdaptive = "dml_adaptive",
         DmlAdaptiveGlobal = "dml_adaptive_global",
     }
+    /// `profile`: the defaults of all other parameters.
+    Profile { Pgpool = "pgpool", Recommended = "recommended" }
     /// `read_after_write`: whether a read must see the commits of its session, or of all sessions.
     ReadAfterWrite { Off = "off", Session = "session", Global = "global" }
     /// `load_balance_algorithm`. Also accepts the values of the older `load_balance_mode_algo`, and booleans.

@@ -114,6 +114,7 @@ pub fn parse_text(text: &str, file: &Path, read: Read<'_>) -> Result<Loaded, Inv
         old_defaults: Vec::new(),
     };
     builder.apply_settings(&lines.settings, &naming);
+    builder.apply_profile();
     builder.apply_old_watchdog_defaults(own_member);
     if file.starts_with(DEBIAN_CONFIG_DIR) {
         builder.apply_debian_defaults();
@@ -344,6 +345,16 @@ impl ConfigBuilder {
             let text = format!("{name} is not set: using {default}, the default of older versions");
             self.notes.push(Note { place: place.clone(), text });
             self.old_defaults.push(format!("{name} = {default}  # the default of older versions"));
+        }
+    }
+
+    fn apply_profile(&mut self) {
+        for param in table::PARAMETERS {
+            if let Some(value) =
+                param.profile_value(&self.config).filter(|_| self.place(param.name).is_none())
+            {
+                (param.field_mut)(&mut self.config).set(None, Some(value));
+            }
         }
     }
 

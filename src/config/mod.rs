@@ -17,6 +17,7 @@ pub mod param;
 mod password_command;
 mod pattern;
 mod pattern_list;
+mod profile;
 mod reload;
 pub mod render;
 mod require_auth;
@@ -60,6 +61,9 @@ pub use show::{
 pub use table::Config;
 pub use timeouts::{Timeout, Timeouts};
 pub use tls::TlsContexts;
+
+/// Lowest `delay_threshold_by_time` for which the positions of the replication check are exact enough.
+pub const MIN_ESTIMATED_DELAY: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// Position in a configuration file.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,6 +1,7 @@
 //! Row type of the parameter table, and short constructor functions for its rows.
 
 use super::field::ConfigField;
+use super::profile::Recommended;
 use super::table::Config;
 use super::unit::Unit;
 use super::value::{Kind, Word};
@@ -41,8 +42,8 @@ pub struct Spec {
     pub public: bool,
     /// Value for the sample file that is more instructive than the default.
     pub example: Option<&'static str>,
-    /// Value that the sample file sets, as recommended for new installations. The default is pgpool-II's.
-    pub sample: Option<&'static str>,
+    /// Default with `profile = recommended`, if it differs from pgpool-II's.
+    pub recommended: Option<Recommended>,
     /// Names in older versions and in other documents.
     pub old_names: &'static [&'static str],
 }
@@ -92,9 +93,14 @@ impl Spec {
         self
     }
 
-    /// Sets the value that is active in the sample file.
-    pub const fn sample(mut self, literal: &'static str) -> Spec {
-        self.sample = Some(literal);
+    /// Sets the default of the recommended profile.
+    pub const fn recommended(self, value: &'static str) -> Spec {
+        self.recommended_as(Recommended::Fixed(value))
+    }
+
+    /// As `recommended`, also for a derived value.
+    pub const fn recommended_as(mut self, value: Recommended) -> Spec {
+        self.recommended = Some(value);
         self
     }
 
@@ -135,6 +141,7 @@ impl Param {
 /// Sections of the parameter table, the sample file and the reference page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Group {
+    Profile,
     Connection,
     Backends,
     Pool,
@@ -168,6 +175,7 @@ impl Group {
     /// Returns the title of the section.
     pub fn title(self) -> &'static str {
         match self {
+            Group::Profile => "Profile",
             Group::Connection => "Connections",
             Group::Backends => "Backends",
             Group::Pool => "Processes and connection pooling",
@@ -211,7 +219,7 @@ const fn spec(kind: Kind) -> Spec {
         hidden: false,
         public: false,
         example: None,
-        sample: None,
+        recommended: None,
         old_names: &[],
     }
 }

@@ -4,7 +4,8 @@
 use std::fmt::Write;
 
 use super::param::{Change, Group, Nodes, Param};
-use super::table::PARAMETERS;
+use super::profile::Recommended;
+use super::table::{self, PARAMETERS};
 use super::unit;
 use super::value::Kind;
 
@@ -16,11 +17,42 @@ const HEAD: &str = "\
 # for the first node, name1 for the second, and so on.
 # Units: B kB MB GB TB for memory; us ms s min h d for time.
 # Changes take effect at a reload; parameters marked \"restart\" need a restart.
-# Active lines are recommended for new installations, while the defaults are those of pgpool-II.
-# A configuration file of pgpool-II can be used unchanged.
+# The defaults shown are those of the recommended profile. A file without a profile has those of pgpool-II.
 ";
 
-/// Renders `conf-samples/pgbalancer.conf.sample`: all parameters, commented out unless recommended.
+/// Parameters that most sites need; the reference starts with them.
+const COMMON: [&str; 25] = [
+    "profile",
+    "listen_addresses",
+    "port",
+    "backend_hostname",
+    "backend_port",
+    "backend_weight",
+    "backend_sslmode",
+    "backend_discovery",
+    "backend_discovery_addresses",
+    "sr_check_user",
+    "auth_query",
+    "ssl",
+    "ssl_cert",
+    "ssl_key",
+    "pool_mode",
+    "default_pool_size",
+    "query_timeout",
+    "idle_transaction_timeout",
+    "read_after_write",
+    "delay_threshold_by_time",
+    "failover_by_sql",
+    "failover_wait_timeout",
+    "log_min_duration_statement",
+    "rest_api_listen_addresses",
+    "rest_api_port",
+];
+
+const TABLE_HEAD: &str =
+    "| name | default | recommended | values | change | description |\n|---|---|---|---|---|---|\n";
+
+/// Renders `conf-samples/pgbalancer.conf.sample`: all parameters, commented out except for the profile.
 pub fn sample() -> String {
     let mut out = HEAD.to_owned();
     let mut last = None;
@@ -34,10 +66,10 @@ pub fn sample() -> String {
         if !hints.is_empty() {
             let _ = writeln!(out, "# {}", hints.join("; "));
         }
-        let _ = writeln!(out, "#{} = {}", sample_name(param), sample_value(param));
-        if let Some(value) = param.spec.sample {
-            let _ = writeln!(out, "{} = {value}", sample_name(param));
-        }
+        let _ = match param.group {
+            Group::Profile => writeln!(out, "profile = recommended"),
+            _ => writeln!(out, "#{} = {}", sample_name(param), sample_value(param)),
+        };
     }
     out
 }
@@ -47,7 +79,14 @@ fn sample_name(param: &Param) -> String {
 }
 
 fn sample_value(param: &Param) -> String {
-    param.spec.example.map_or_else(|| default(param), str::to_owned)
+    let fixed = || recommended(param).unwrap_or_else(|| default(param));
+    param.spec.example.map_or_else(fixed, str::to_owned)
+}
+
+/// Returns the default of the recommended profile, if it is a fixed value of its own.
+fn recommended(param: &Param) -> Option<String> {
+    let Some(Recommended::Fixed(text)) = param.spec.recommended else { return None };
+    param.spec.kind.parse(text).ok().map(|value| param.spec.kind.literal(&value))
 }
 
 fn default(param: &Param) -> String {
@@ -58,6 +97,9 @@ fn default(param: &Param) -> String {
 fn value_hints(param: &Param) -> Vec<String> {
     let mut parts = Vec::new();
     parts.extend(values(param));
+    if let Some(Recommended::Derived(description, _)) = param.spec.recommended {
+        parts.push(format!("if not set: {description}"));
+    }
     if let Nodes::AllOrEach(_) = param.spec.nodes {
         parts.push(format!("{}0 … for one node", param.name));
     }
@@ -95,16 +137,23 @@ Generated from the parameter table (`src/config/table.rs`). `N` is the number of
 be written without a number, for all nodes. *Change* tells when a new value takes effect: after a `restart` or
 a `reload`. Parameters marked `session` change at a reload, and a client can override them for its session with
 `PGPOOL SET`. Old names are accepted with a warning.
+
+*Default* applies to a file without `profile`, as in pgpool-II. *Recommended* is the default with
+`profile = recommended`, where that differs. A line in the file overrides both.
+
+## Parameters that most sites need
+
 "
     .to_owned();
+    out.push_str(TABLE_HEAD);
+    for param in COMMON.into_iter().filter_map(table::find) {
+        let _ = writeln!(out, "{}", reference_row(param));
+    }
     let mut last: Option<Group> = None;
     for param in PARAMETERS {
         if last.replace(param.group) != Some(param.group) {
             let title = param.group.title();
-            let _ = write!(
-                out,
-                "\n## {title}\n\n| name | default | values | change | description |\n|---|---|---|---|---|\n"
-            );
+            let _ = write!(out, "\n## {title}\n\n{TABLE_HEAD}");
         }
         let _ = writeln!(out, "{}", reference_row(param));
     }
@@ -135,7 +184,15 @@ fn reference_row(param: &Param) -> String {
     if param.spec.hidden {
         about.push_str(" Never shown.");
     }
-    format!("| `{name}` | `{}` | {values} | {change} | {} |", default(param), about.replace('|', "\\|"))
+    let recommended = match param.spec.recommended {
+        Some(Recommended::Derived(description, _)) => description.to_owned(),
+        _ => recommended(param).map(|value| format!("`{value}`")).unwrap_or_default(),
+    };
+    format!(
+        "| `{name}` | `{}` | {recommended} | {values} | {change} | {} |",
+        default(param),
+        about.replace('|', "\\|")
+    )
 }
 
 fn kind_name(kind: &Kind) -> &'static str {
@@ -152,7 +209,7 @@ fn kind_name(kind: &Kind) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{Config, Loaded, PoolMode, ReadAfterWrite, parse_text};
+    use crate::config::{Loaded, parse_text};
     use std::io;
     use std::path::Path;
 
@@ -171,6 +228,7 @@ mod tests {
     fn repository_files_match_the_parameter_table() {
         compare("conf-samples/pgbalancer.conf.sample", &sample());
         compare("doc/ref/configuration.md", &reference());
+        assert!(COMMON.iter().all(|name| table::find(name).is_some()));
     }
 
     fn read(text: &str) -> Loaded {
@@ -178,33 +236,18 @@ mod tests {
     }
 
     #[test]
-    fn sample_file_sets_only_recommended_values() {
-        let defaults = Config { base_dir: ".".into(), ..Config::default() };
-        let loaded = read(&sample());
-        let many = Config {
-            num_init_children: 2,
-            sessions_per_child: 5000,
-            pool_mode: PoolMode::Reads,
-            read_after_write: ReadAfterWrite::Session,
-            rest_api_trust_local: false,
-            ..defaults.clone()
-        };
-        assert_eq!((loaded.config, loaded.notes), (many, vec![]));
-
-        let is_setting =
-            |line: &&str| line.starts_with('#') && line.contains(" = ") && !line.starts_with("# ");
-        let text = sample();
-        let (mut lines, mut settings) = (String::new(), 0);
-        for line in text.lines().filter(is_setting) {
-            let line = line.trim_start_matches('#');
-            settings += 1;
-            if !line.split(' ').next().is_some_and(|name| name.ends_with('0')) {
-                lines += &format!("{line}\n");
-            }
+    fn sample_file_shows_the_recommended_profile() {
+        let mut text = sample();
+        let expected = read("profile = recommended").config;
+        assert_eq!(read(&text).config, expected);
+        for param in
+            PARAMETERS.iter().filter(|it| !matches!(it.spec.recommended, Some(Recommended::Derived(..))))
+        {
+            assert!(text.contains(&format!("{} = ", sample_name(param))));
+            text = text.replace(&format!("\n#{} = ", param.name), &format!("\n{} = ", param.name));
         }
-        assert_eq!(settings, PARAMETERS.len());
-        let loaded = read(&lines);
-        assert_eq!((loaded.config, loaded.notes), (defaults, vec![]));
+        let loaded = read(&text);
+        assert_eq!((loaded.config, loaded.notes), (expected, vec![]));
     }
 
     #[test]

@@ -176,7 +176,7 @@ pub fn describe_one(config: &Config, name: &str) -> Option<ParamDescription> {
 }
 
 fn describe(config: &Config, param: &Param, id: Option<usize>) -> ParamDescription {
-    let (default, kind) = (param.spec.kind.default_value(), &param.spec.kind);
+    let (default, kind) = (param.default_in(config), &param.spec.kind);
     ParamDescription {
         name: param.name_of(id),
         value: shown(config, param, id),
@@ -207,7 +207,7 @@ pub fn setting_value(config: &Config, name: &str) -> Option<PlainSetting> {
     };
     Some(PlainSetting {
         value: format((param.field)(config).get(None)),
-        default: format(param.spec.kind.default_value()),
+        default: format(param.default_in(config)),
         is_reloadable: param.change != Change::Init,
     })
 }

@@ -1,7 +1,7 @@
 //! Table of all parameters: name, type, default, range, unit, time of change and description. `Config`, the
 //! sample file and the reference page are generated from it.
 //! Names, ranges and defaults are those of pgpool-II, so that its files work; other parameters are marked
-//! "(pgbalancer only)".
+//! "(pgbalancer only)". `recommended` gives the default with `profile = recommended`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,6 +13,7 @@ use super::enums::*;
 use super::field::{ConfigField, PerNode};
 use super::lists;
 use super::param::*;
+use super::profile::{CHECK_USER, PID_FILE, WORK_DIR, WORKERS};
 use super::require_auth;
 use super::timeouts;
 
@@ -57,6 +58,10 @@ fn start<T: ConfigField>(spec: &Spec) -> T {
 }
 
 parameters! {
+    Profile {
+        profile: Profile = words("pgpool", Profile::WORDS), Init,
+            "Defaults of all other parameters: pgpool-II's, or the recommended ones (pgbalancer only).";
+    }
     Connection {
         listen_addresses: Vec<String> = list("localhost", ',').public(), Init,
             "TCP/IP addresses to listen on for clients; '*' means all, '' none.";
@@ -124,13 +129,13 @@ parameters! {
         process_management_strategy: ProcessManagementStrategy =
             words("gentle", ProcessManagementStrategy::WORDS), Reload,
             "How fast idle workers are stopped in dynamic mode.";
-        num_init_children: i64 = int(32, 1, INT_MAX).sample("2"), Init,
+        num_init_children: i64 = int(32, 1, INT_MAX).recommended_as(WORKERS), Init,
             "Number of worker processes; each serves sessions_per_child clients. Maximum in dynamic mode.";
-        sessions_per_child: i64 = int(1, 1, 100_000).sample("5000"), Init,
+        sessions_per_child: i64 = int(1, 1, 100_000).recommended("5000"), Init,
             "Maximum number of clients of a worker; 1 is the model of pgpool-II (pgbalancer only).";
         io_method: IoMethod = words("auto", IoMethod::WORDS), Init,
             "Event loop of workers; auto: io_uring, but epoll if sessions_per_child = 1 (pgbalancer only).";
-        pool_mode: PoolMode = words("session", PoolMode::WORDS).sample("reads"), Init,
+        pool_mode: PoolMode = words("session", PoolMode::WORDS).recommended("transaction"), Init,
             "When server connections are released; reads: after each transaction until a write (pgbalancer only).";
         function_state_list: String = checked("", lists::check_function_states), Reload,
             "Session state of functions: name:stateless or name:stateful, comma-separated (pgbalancer only).";
@@ -138,7 +143,7 @@ parameters! {
             "Short statements that run at once per worker and backend; 0 means no limit (pgbalancer only).";
         read_batch_size: i64 = int(64, 1, 1000), Reload,
             "Short reads that are sent to a backend together if they wait for it; 1: none (pgbalancer only).";
-        default_pool_size: i64 = int(0, 0, INT_MAX), Reload,
+        default_pool_size: i64 = int(0, 0, INT_MAX).recommended("40"), Reload,
             "Maximum number of server connections per user, database and backend; 0: no limit (pgbalancer only).";
         min_pool_size: i64 = int(0, 0, INT_MAX), Reload,
             "Server connections per user, database and backend that stay open when idle (pgbalancer only).";
@@ -170,7 +175,8 @@ parameters! {
             "Idle time after which a worker process is replaced; 0 disables this.";
         child_max_connections: i64 = int(0, 0, INT_MAX), Init,
             "Number of client connections after which a worker process is replaced; 0 disables this.";
-        connection_life_time: Option<Duration> = seconds(0, 0, INT_MAX).was(&["server_idle_timeout"]), Init,
+        connection_life_time: Option<Duration> =
+            seconds(0, 0, INT_MAX).was(&["server_idle_timeout"]).recommended("60"), Init,
             "Idle time after which a cached server connection is closed; 0 disables this.";
         server_lifetime: Option<Duration> = seconds(0, 0, INT_MAX), Reload,
             "Age at which a server connection is replaced, after its transaction; 0: never (pgbalancer only).";
@@ -212,7 +218,7 @@ parameters! {
             "Statements that reset a server connection at the end of a session, separated by semicolons.";
     }
     Authentication {
-        enable_pool_hba: bool = switch(false), Reload,
+        enable_pool_hba: bool = switch(false).recommended("on"), Reload,
             "Uses pool_hba.conf for client authentication.";
         pool_passwd: String = text("pool_passwd").hidden(), Init,
             "File with user names and passwords for authentication; '' disables it.";
@@ -228,11 +234,11 @@ parameters! {
             "Users whose passwords backend_password_command prints (pgbalancer only).";
         backend_password_lifetime: Duration = seconds(600, 10, INT_MAX), Reload,
             "Time for which a password of backend_password_command is valid (pgbalancer only).";
-        auth_user: String = text(""), Reload,
+        auth_user: String = text("").recommended_as(CHECK_USER), Reload,
             "User that runs auth_query; its password must be in pool_passwd (pgbalancer only).";
         auth_dbname: String = text("postgres"), Reload,
             "Database in which auth_query runs (pgbalancer only).";
-        auth_query_cache_expiry: Duration = seconds(60, 0, INT_MAX), Reload,
+        auth_query_cache_expiry: Duration = seconds(60, 0, INT_MAX).recommended("1"), Reload,
             "Time for which results of auth_query are cached; 0 disables caching (pgbalancer only).";
         login_cache_ttl: Duration = seconds(10, 1, INT_MAX), Reload,
             "Time after a login to a server in which clients of that user need none (pgbalancer only).";
@@ -335,9 +341,9 @@ parameters! {
             "Share of traced statements, besides those in a trace of the client (pgbalancer only).";
     }
     Files {
-        pid_file_name: String = text("/var/run/pgpool/pgpool.pid"), Init,
+        pid_file_name: String = text("/var/run/pgpool/pgpool.pid").recommended_as(PID_FILE), Init,
             "File with the process ID.";
-        work_dir: String = text("/tmp").was(&["logdir"]), Init,
+        work_dir: String = text("/tmp").was(&["logdir"]).recommended_as(WORK_DIR), Init,
             "Directory of pgpool_status and other state files.";
     }
     Balance {
@@ -360,7 +366,7 @@ parameters! {
             "Nodes for reads and replication of an application: application_name:node(weight), comma-separated.";
         user_redirect_preference_list: String = checked("", lists::check_redirects), Reload,
             "Nodes for the reads of a user: user:node(weight), comma-separated.";
-        allow_sql_comments: bool = switch(false), Session,
+        allow_sql_comments: bool = switch(false).recommended("on"), Session,
             "Allows load balancing of statements that begin with a comment.";
         disable_load_balance_on_write: DisableLoadBalanceOnWrite =
             words("transaction", DisableLoadBalanceOnWrite::WORDS), Reload,
@@ -369,9 +375,11 @@ parameters! {
             "For dml_adaptive: tables written indirectly, as table:table or function():table.";
         pgpool_quirks: bool = switch(false), Reload,
             "Routes as pgpool-II even where that is wrong; see compat/quirks.md (pgbalancer only).";
-        read_after_write: ReadAfterWrite = words("off", ReadAfterWrite::WORDS).sample("session"), Session,
+        read_after_write: ReadAfterWrite = words("off", ReadAfterWrite::WORDS).recommended("global"), Session,
             "Commits that a read must see: its session's, or all for client-side pools (pgbalancer only).";
-        statement_level_load_balance: bool = switch(false), Reload,
+        monotonic_reads: bool = switch(false).recommended("on"), Reload,
+            "Keeps a session from reading older data than it has read before (pgbalancer only).";
+        statement_level_load_balance: bool = switch(false).recommended("on"), Reload,
             "Chooses the node for each read instead of once per session.";
         track_table_mutation_table_size: i64 = int(2048, 128, 131_072), Init,
             "Number of slots for tracking written tables; two tables may share a slot.";
@@ -399,9 +407,9 @@ parameters! {
             "Database for the replication check.";
         delay_threshold: i64 = bytes(0, 0, i64::MAX), Reload,
             "Replication delay in bytes above which a standby gets no reads; 0 disables the check.";
-        delay_threshold_by_time: Duration = millis(0, 0, INT_MAX), Reload,
+        delay_threshold_by_time: Duration = millis(0, 0, INT_MAX).recommended("5000"), Reload,
             "Replication delay in time above which a standby gets no reads; 0 disables the check.";
-        prefer_lower_delay_standby: bool = switch(false), Reload,
+        prefer_lower_delay_standby: bool = switch(false).recommended("on"), Reload,
             "Prefers another standby to the primary for reads that a lagging standby cannot serve.";
         replication_delay_source_cmd: String = text(""), Reload,
             "Command that prints delays in ms, for all nodes or for the standbys; -1 means down.";
@@ -421,11 +429,13 @@ parameters! {
             "Detaches backends on which a write affected a different number of rows.";
     }
     HealthCheck {
-        health_check_period: PerNode<Option<Duration>> = seconds(0, 0, INT_MAX).all_or_each(), Reload,
+        health_check_period: PerNode<Option<Duration>> =
+            seconds(0, 0, INT_MAX).all_or_each().recommended("1"), Reload,
             "Interval between health checks; 0 disables them.";
-        health_check_timeout: PerNode<Option<Duration>> = seconds(20, 0, INT_MAX).all_or_each(), Reload,
+        health_check_timeout: PerNode<Option<Duration>> =
+            seconds(20, 0, INT_MAX).all_or_each().recommended("3"), Reload,
             "Timeout of one attempt; 0 means 1 minute.";
-        health_check_user: PerNode<String> = text("").all_or_each(), Reload,
+        health_check_user: PerNode<String> = text("").all_or_each().recommended_as(CHECK_USER), Reload,
             "User for the health check.";
         health_check_password: PerNode<String> = text("").hidden().all_or_each(), Reload,
             "Password of health_check_user; '' takes it from pool_passwd.";
@@ -435,7 +445,8 @@ parameters! {
             "Number of retries after a failed health check, before the backend is detached.";
         health_check_retry_delay: PerNode<Duration> = seconds(1, 0, INT_MAX).all_or_each(), Reload,
             "Delay between retries.";
-        connect_timeout: PerNode<Option<Duration>> = millis(10000, 0, INT_MAX).all_or_each(), Reload,
+        connect_timeout: PerNode<Option<Duration>> =
+            millis(10000, 0, INT_MAX).all_or_each().recommended("3000"), Reload,
             "Timeout for connecting to a backend; 0 leaves it to the operating system.";
         health_check_test: bool = switch(false), Init,
             "For tests: simulates failed backends with the file backend_down_request in work_dir.";
@@ -463,9 +474,9 @@ parameters! {
             "Detaches the invalid primary if there are two.";
         search_primary_node_timeout: Option<Duration> = seconds(300, 0, INT_MAX), Reload,
             "Maximum time to search for the new primary; 0 means no limit.";
-        auto_failback: bool = switch(false), Reload,
+        auto_failback: bool = switch(false).recommended("on"), Reload,
             "Attaches a detached standby when it streams from the primary again.";
-        auto_failback_interval: Duration = seconds(60, 0, INT_MAX), Reload,
+        auto_failback_interval: Duration = seconds(60, 0, INT_MAX).recommended("5"), Reload,
             "Minimum interval between automatic failbacks.";
         failover_session_policy: FailoverSessionPolicy = words("keep", FailoverSessionPolicy::WORDS), Reload,
             "Keeps or disconnects the sessions that use a failed backend (pgbalancer only).";
@@ -656,7 +667,7 @@ parameters! {
             "File that preserves the measurements over restarts; '' disables this (pgbalancer only).";
     }
     Rest {
-        rest_api_enabled: bool = switch(false).was(&["enable_rest_api"]), Init,
+        rest_api_enabled: bool = switch(false).was(&["enable_rest_api"]).recommended("on"), Init,
             "Enables the REST API (pgbalancer only).";
         rest_api_listen_addresses: Vec<String> = list("localhost", ',').was(&["rest_api_hostname"]), Init,
             "TCP/IP addresses to listen on for the REST API; '*' means all (pgbalancer only).";
@@ -664,7 +675,7 @@ parameters! {
             "Port of the REST API (pgbalancer only).";
         rest_api_ssl: bool = switch(false), Reload,
             "Uses HTTPS on rest_api_port, with ssl_cert and ssl_key (pgbalancer only).";
-        rest_api_trust_local: bool = switch(true).sample("off"), Reload,
+        rest_api_trust_local: bool = switch(true).recommended("off"), Reload,
             "Makes all local clients operators, if no secret or file of users is set (pgbalancer only).";
         rest_api_jwt_enabled: bool = switch(false), Reload,
             "Requires a JSON Web Token (pgbalancer only).";

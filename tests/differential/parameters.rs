@@ -178,6 +178,8 @@ const NEW: &[(&str, &[&str])] = &[
             "backend_discovery*",
             "ssl_min_protocol_version",
             "ssl_max_protocol_version",
+            "profile",
+            "monotonic_reads",
             "read_after_write",
             "failover_by_sql",
             "server_restart_command",
