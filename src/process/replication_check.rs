@@ -220,7 +220,7 @@ impl Check {
             self.last_delay_round_start = Some(now);
         }
         (self.last_round_start, self.is_round_requested) = (Some(now), false);
-        self.commits = (self.context.segment.commits(), clock::monotonic_micros());
+        self.commits = (self.context.segment.next_commit_number(), clock::monotonic_micros());
         let config = &self.context.config;
         if measures_delay(config) && reports_delay {
             self.delays.start(config, self.context.segment.primary());
@@ -286,6 +286,13 @@ impl Check {
         for (id, probe) in &mut findings.probes {
             probe.connections = self.available_connections(&nodes, *id);
         }
+        // With a health check, its parameters decide when a node that no session needs has failed.
+        findings
+            .dead_standbys
+            .retain(|(node, _)| self.context.config.health_check_period.get(*node).is_none());
+        findings
+            .dead_standbys
+            .extend(self.tracker.refusing_standbys(&nodes, self.context.segment.sessions_begun()));
         self.check_interval.note_round(findings.primary_uncertain, now);
         self.save_record();
         self.apply(findings);
@@ -314,14 +321,15 @@ impl Check {
     }
 
     /// Records the position up to which a standby must have replayed for its results to enter the query
-    /// cache. Written after the rows of the standbys, which reach this position only by the next round.
+    /// cache, or for sessions to move there. Written after the rows of the standbys, which reach this position only by
+    /// the next round.
     fn learn_position(&self, nodes: &[CheckedNode], primary: Option<NodeId>) {
         let (segment, (commits, looked_up)) = (&self.context.segment, self.commits);
         // An answer to a query of an earlier round may be older than those commits.
         if let Some(node) = nodes.iter().find(|node| Some(node.backend.id) == primary)
             && let Reply::Answered(answer) = &node.reply
             && let Some(inserted) = answer.inserted.filter(|_| answer.asked_at >= looked_up)
-            && segment.results().is_some()
+            && (segment.results().is_some() || self.context.config.monotonic_reads)
             && segment.primary() == primary
         {
             segment.record_primary_position(commits, inserted);
@@ -378,11 +386,8 @@ impl Check {
         }
         findings.events.into_iter().for_each(|event| self.request(&Request::NoteEvent(event)));
         for (node, reason) in findings.dead_standbys {
-            // With a health check, its parameters decide when the node has failed.
-            if self.context.config.health_check_period.get(node).is_none() {
-                let (reason, cause) = (format!("replication check: {reason}"), Cause::Session);
-                self.request(&Request::Failover(failover::Request::Failed { node, reason, cause }));
-            }
+            let (reason, cause) = (format!("replication check: {reason}"), Cause::Session);
+            self.request(&Request::Failover(failover::Request::Failed { node, reason, cause }));
         }
     }
 

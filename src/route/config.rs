@@ -48,6 +48,8 @@ pub struct RouteConfig {
     pub quirks: bool,
     /// `read_after_write`.
     pub read_after_write: ReadAfterWrite,
+    /// `monotonic_reads`, if the nodes have WAL positions.
+    pub monotonic_reads: bool,
     /// `track_table_mutation_*`, for `dml_adaptive_global`.
     pub mutation_tracking: MutationTracking,
     /// Waiting reads are sent together, if the catalog allows it (`read_batch_size`).
@@ -144,6 +146,8 @@ impl From<&Config> for RouteConfig {
             ),
             quirks: config.pgpool_quirks,
             read_after_write: config.read_after_write,
+            monotonic_reads: config.monotonic_reads
+                && config.backend_clustering_mode == Mode::StreamingReplication,
             batches_reads: config.batches_reads(),
             follows_state: (config.shares_connections() || !config.pgpool_quirks)
                 && config.backend_clustering_mode != Mode::Raw
@@ -205,6 +209,7 @@ impl Default for RouteConfig {
             relationships: Relationships::default(),
             quirks: false,
             read_after_write: ReadAfterWrite::Off,
+            monotonic_reads: false,
             batches_reads: false,
             follows_state: true,
             mutation_tracking: MutationTracking {

@@ -42,6 +42,6 @@ impl RecentWrites for SharedWrites<'_> {
     }
 
     fn newest_commit(&self) -> u64 {
-        self.segment.commits()
+        self.segment.last_write()
     }
 }

@@ -137,6 +137,7 @@ pub struct ObservedNodes {
     /// Primary of which the role is known; only a change needs another check before a write.
     pub(super) verified_primary: Option<NodeId>,
     pub(super) lagging_standbys: LaggingStandbys,
+    pub(super) move_turns: super::state::monotonic_reads::MoveTurns,
 }
 
 /// Relates the clock of the events to others.

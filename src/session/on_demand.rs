@@ -33,6 +33,7 @@ share_defaults!(
     super::query::result_cache::ResultCacheState,
     super::replicated::Replication,
     super::state::code_state::StateCheck,
+    super::state::monotonic_reads::ReadHistory,
     super::state::pinned::PinnedState,
     super::state::prepared::PreparedStatements,
     super::state::reported_settings::ReportedSettings,

@@ -21,6 +21,11 @@ use crate::types::NodeId;
 /// the loss only when it sends the result. Until then no cached read of its tables is current.
 const ABANDONED_MICROS: u64 = 300_000_000;
 
+/// Words of a `replayed` row.
+const EPOCH: usize = 3;
+const GOAL_LSN: usize = 4;
+const GOAL_COMMIT: usize = 5;
+
 /// Database and table; `None`: any table of any database.
 pub type WrittenTable<'a> = Option<(&'a str, &'a str)>;
 
@@ -48,14 +53,24 @@ impl Segment {
 
     /// Records a commit with writes to these tables. Must be called before the client is told of it.
     pub fn note_commit(&self, tables: &[WrittenTable<'_>]) {
-        let Some(commits) = self.word(Some(layout::COMMITS)) else { return };
-        let number = commits.fetch_add(1, Ordering::AcqRel) + 1;
+        let number = self.next_commit_number();
+        self.store_max(Some(layout::LAST_WRITE), number);
         for table in tables {
             self.store_max(self.layout.written(self.place(*table)).map(|at| at + 1), number);
         }
     }
 
-    /// Number of the last commit.
+    /// Allocates a commit number. Without a write, it stands for all that any node has shown until now.
+    pub fn next_commit_number(&self) -> u64 {
+        self.word(Some(layout::COMMITS)).map_or(0, |commits| commits.fetch_add(1, Ordering::AcqRel) + 1)
+    }
+
+    /// Number of the last commit with writes.
+    pub fn last_write(&self) -> u64 {
+        self.load(Some(layout::LAST_WRITE))
+    }
+
+    /// Last commit number.
     pub fn commits(&self) -> u64 {
         self.load(Some(layout::COMMITS))
     }
@@ -115,6 +130,10 @@ impl Segment {
     pub(super) fn forget_position(&self) {
         self.store(Some(layout::KNOWN_COMMITS), 0);
         self.store(Some(layout::KNOWN_LSN), 0);
+        for node in 0..self.sizes().nodes {
+            self.store(self.layout.replayed(node).map(|at| at + GOAL_COMMIT), 0);
+            self.store(self.layout.replayed(node).map(|at| at + GOAL_LSN), 0);
+        }
     }
 
     /// Records from which primary a node streams.
@@ -144,9 +163,18 @@ impl Segment {
         if lsn >= known {
             self.store_max(self.layout.replayed(node).map(|at| at + 1), commits);
         }
+        // A lagging node never has the newest position, so it keeps an older one as its goal. The words are read and
+        // written in the order of the known position.
+        let word = |offset: usize| self.layout.replayed(node).map(|at| at + offset);
+        let goal = self.load(word(GOAL_COMMIT));
+        if lsn >= self.load(word(GOAL_LSN)) {
+            self.store_max(word(1), goal);
+            self.store_max(word(GOAL_LSN), known);
+            self.store_max(word(GOAL_COMMIT), commits);
+        }
         // The primary may have changed meanwhile.
         if !self.follows_primary(node) {
-            self.forget_replayed(node);
+            self.reset_replayed(node);
         }
     }
 
@@ -158,6 +186,19 @@ impl Segment {
 
     /// Resets the replayed position, since the node may be another server now or have older data.
     pub fn forget_replayed(&self, node: NodeId) {
+        self.reset_replayed(node);
+        if let Some(epoch) = self.word(self.layout.replayed(node).map(|at| at + EPOCH)) {
+            epoch.fetch_add(1, Ordering::AcqRel);
+        }
+    }
+
+    /// Returns a number that changes whenever the node may have lost data that it had shown.
+    pub fn replay_epoch(&self, node: NodeId) -> u64 {
+        self.load(self.layout.replayed(node).map(|at| at + EPOCH))
+    }
+
+    /// Resets the replayed position of a node that keeps its data.
+    pub(super) fn reset_replayed(&self, node: NodeId) {
         let at = self.layout.replayed(node);
         self.store(at, 0);
         self.store(at.map(|at| at + 1), 0);
@@ -264,6 +305,16 @@ mod tests {
         assert_eq!(segment.replayed(1), (0, 0));
         segment.set_primary(Some(0), 1);
         assert_eq!(segment.known_position(), (0, 0));
+    }
+
+    #[test]
+    fn lagging_node_has_the_commits_of_older_positions() {
+        let segment = segment(10);
+        for (commit, has) in [(1, 0), (2, 0), (3, 1), (4, 1), (5, 3)] {
+            segment.record_primary_position(commit, 1000 + commit * 100);
+            segment.note_replayed(1, 800 + commit * 100);
+            assert_eq!(segment.replayed(1).1, has);
+        }
     }
 
     #[test]

@@ -10,7 +10,7 @@
 //!                                       newest turn of the snapshot lock          any worker
 //!                                       catalog epochs                            any worker that runs DDL
 //! answers   × answers                   cell CatalogRow                           any (`seqlock::try_write`)
-//! replayed  × nodes                     LSN, commit, primary                      any process
+//! replayed  × nodes                     LSN, commit, primary, epoch, goal         any process
 //! tables    × (tables + 1)              write time, commit, uncertain until       any process
 //! gate      × workers                   turns held, turns awaited                 that worker
 //! rules     × workers                   reads on the primary × RULES              that worker
@@ -137,7 +137,10 @@ const FAILURES_AT: usize = FAILOVERS_AT + FailoverReason::ALL.len();
 /// Number of traced statements that were sent to the collector, then of those that were dropped.
 pub(super) const SPANS: usize = FAILURES_AT + CountedFailure::COUNT;
 
-const EPOCHS_AT: usize = SPANS + 2;
+/// Number of the last commit with writes; other numbers only mark a time.
+pub(super) const LAST_WRITE: usize = SPANS + 2;
+
+const EPOCHS_AT: usize = LAST_WRITE + 1;
 /// Catalog epochs; databases with the same hash share one.
 pub(super) const EPOCHS: usize = 64;
 
@@ -176,8 +179,10 @@ const HEAD: usize = PASSWORDS_AT + PASSWORDS * PASSWORD;
 const NODE: usize = 2 + size::<NodeState>() + size::<Probe>() + size::<HealthRow>() + 2;
 const WORKER: usize = 3 + size::<WorkerRow>();
 const COUNTER_WORDS: usize = 1 + COUNTERS;
-/// Words of a `replayed` or `tables` row; each is read and written on its own, without a seqlock.
+/// Words of a `tables` row; each is read and written on its own, without a seqlock.
 const TRIPLE: usize = 3;
+/// As above, of a `replayed` row.
+const REPLAYED_WORDS: usize = 6;
 const GATE_WORDS: usize = 4;
 /// Words before the traffic of a worker: number of rows, and times of their copies.
 const TRAFFIC_HEAD: usize = 1 + statement_stats::COPIES;
@@ -232,7 +237,7 @@ impl Layout {
             table(pools, size::<PoolRow>(), &[sizes.workers, sizes.pools_per_worker, sizes.nodes])?;
         let answers = table(counters, COUNTER_WORDS, &[sizes.workers, sizes.nodes])?;
         let replayed = table(answers, size::<CatalogRow>(), &[sizes.catalog_entries])?;
-        let tables = table(replayed, TRIPLE, &[sizes.nodes])?;
+        let tables = table(replayed, REPLAYED_WORDS, &[sizes.nodes])?;
         let gate = table(tables, TRIPLE, &[sizes.tables.checked_add(1)?])?;
         let rules = table(gate, GATE_WORDS, &[sizes.workers])?;
         let traffic = table(rules, RULES, &[sizes.workers])?;
@@ -375,9 +380,9 @@ impl Layout {
     /// LSN that a node has replayed.
     ///
     /// Followed by its last commit and by the value of `PRIMARY_CHANGES` when it was seen to stream from the
-    /// primary.
+    /// primary. Then its replay epoch, and the LSN and commit that it must reach next.
     pub(super) fn replayed(&self, node: usize) -> Option<usize> {
-        (node < self.sizes.nodes).then(|| self.replayed + node * TRIPLE)
+        (node < self.sizes.nodes).then(|| self.replayed + node * REPLAYED_WORDS)
     }
 
     /// Last write time of a table; slot 0 is for all tables.
@@ -649,7 +654,7 @@ mod tests {
         }
         for node in 0..sizes.nodes {
             let replayed = layout.replayed(node).unwrap();
-            mark(replayed..replayed + TRIPLE);
+            mark(replayed..replayed + REPLAYED_WORDS);
         }
         for table in 0..=sizes.tables {
             let written = layout.written(table).unwrap();

@@ -151,12 +151,17 @@ impl Segment {
             let state: NodeState = self.read(self.layout.node_state(id));
             self.write(self.layout.node_state(id), &NodeState { changed_at: now, ..state });
         }
-        // The replayed positions belong to the former primary's WAL.
+        // The replayed positions belong to the former primary's WAL. They count until there is a new one, so that
+        // standbys can serve reads meanwhile.
         let primaries = self.load(Some(layout::PRIMARY_CHANGES)) + u64::from(primary.is_some());
         self.store(Some(layout::PRIMARY_CHANGES), primaries);
-        (0..self.sizes.nodes).for_each(|id| self.forget_replayed(id));
+        if primary.is_some() {
+            (0..self.sizes.nodes).for_each(|id| self.reset_replayed(id));
+        }
         self.store(Some(layout::PRIMARY), primary.map_or(0, |id| id as u64 + 1));
-        self.forget_position();
+        if primary.is_some() {
+            self.forget_position();
+        }
         self.increment_generation();
         // After the change, so that a reader that sees this commit also sees the new primary.
         self.invalidate_results();
@@ -246,6 +251,11 @@ impl Segment {
         }
         let (segment, worker) = self.place_of(worker);
         SessionStatus::from_word(segment.load(segment.layout.session_status(worker, slot)))
+    }
+
+    /// Number of sessions since the start.
+    pub fn sessions_begun(&self) -> u64 {
+        self.load(Some(layout::SESSIONS_BEGUN))
     }
 
     /// Allocates a session number.

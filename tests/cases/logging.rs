@@ -8,6 +8,19 @@ fn is_number(text: &str) -> bool {
 }
 
 #[test]
+fn statement_prepared_on_another_node_is_logged() {
+    let fixture = super::fixture::Fixture::new("parse_again", |conf| {
+        super::fixture::reads_on_node_1(conf).with_statement_log()
+    });
+    let mut client = fixture.client();
+    client.parse("s", "SELECT n FROM t").sync().send().read_until_ready().succeeded();
+    client.query("BEGIN; INSERT INTO t VALUES (2)").succeeded();
+    client.bind("", "s", &[]).execute("", 0).sync().send().read_until_ready().succeeded();
+    let is_parse = |line: &str| line.contains("DB node id: 0") && line.ends_with("Parse: SELECT n FROM t");
+    wait::until_true("the line", || fixture.balancer.log().lines().any(is_parse));
+}
+
+#[test]
 fn log_per_node_statement_names_node_and_backend() {
     let cluster = shared();
     let database = cluster.database("perlog");

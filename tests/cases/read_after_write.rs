@@ -52,6 +52,7 @@ fn read_while_written(cluster: &Cluster, mode: &str, write: &str, reads: usize) 
     let conf = Conf::of(cluster)
         .weights([0, 1, 1])
         .set("read_after_write", mode)
+        .set("monotonic_reads", "off")
         .set("num_init_children", "2")
         .set("sessions_per_child", "8");
     let balancer = Balancer::start(conf);
@@ -222,7 +223,7 @@ mod hosts {
         let cluster = delayed(["20ms", "0"]);
         let stale = |mode: &str| {
             let conf = Conf::of(&cluster).weights([0, 1, 0]).set("read_after_write", mode);
-            let balancer = Balancer::start(conf);
+            let balancer = Balancer::start(conf.set("monotonic_reads", "off"));
             let mut client = Client::connect(&balancer.target("postgres"));
             let (mut stale, mut by_standby) = (0, 0);
             for turn in 0..100 {

@@ -174,8 +174,16 @@ fn dead_standby_is_detached_without_a_health_check() {
     let conf = Conf::of(&cluster).with_fixed_read_node().weights([1, 0, 0]).set("failover_command", &command);
     let balancer = Balancer::start(conf);
     cluster.nodes[2].kill();
-    wait::until_equal("down".to_owned(), || column(&balancer, "status")[2].clone());
     let runs = || std::fs::read_to_string(scripts.path().join("runs")).unwrap_or_default();
     wait::until_equal("2 0\n".to_owned(), runs);
-    assert_eq!(column(&balancer, "status")[..2], ["up", "up"]);
+    wait::until_equal("up up down".to_owned(), || column(&balancer, "status").join(" "));
+}
+
+#[test]
+fn refusing_standby_is_detached_after_a_new_session() {
+    let cluster = Cluster::private();
+    let conf = Conf::drop_in(&cluster).weights([1, 0, 0]).set("health_check_period", "600");
+    let balancer = Balancer::start(conf.set("health_check_user", "'postgres'"));
+    cluster.nodes[2].stop();
+    wait::until_equal("up up down".to_owned(), || column(&balancer, "status").join(" "));
 }

@@ -7,6 +7,7 @@ pub(crate) mod failover_under_load;
 mod following;
 mod fresh_definitions;
 mod init;
+mod monotonic_reads;
 mod moved_servers;
 pub(crate) mod native_replication;
 pub(crate) mod operations_under_load;

@@ -16,6 +16,8 @@ pub(super) struct DeadStandbys {
     known: BTreeSet<NodeId>,
     /// Time of the first failure, or of the last report (Unix seconds).
     failing_since: BTreeMap<NodeId, u64>,
+    /// Number of sessions at the last round, for the standbys that refused the connection then.
+    refused_at: BTreeMap<NodeId, u64>,
 }
 
 impl DeadStandbys {
@@ -48,5 +50,24 @@ impl DeadStandbys {
             }
         }
         dead
+    }
+
+    /// Returns the standbys that a new session of pgpool-II would have detached: it connects to all nodes.
+    pub(super) fn refusing(&mut self, nodes: &[CheckedNode], sessions: u64) -> Vec<(NodeId, String)> {
+        let before = std::mem::take(&mut self.refused_at);
+        let mut found = Vec::new();
+        for node in nodes.iter().filter(|node| node.backend.allow_to_failover) {
+            // The second text is that of a Unix-domain socket.
+            if let Reply::Failed(reason) = &node.reply
+                && (reason.contains("refused") || reason.contains("No such file"))
+                && self.failing_since.contains_key(&node.id())
+            {
+                self.refused_at.insert(node.id(), sessions);
+                if before.get(&node.id()).is_some_and(|earlier| *earlier < sessions) {
+                    found.push((node.id(), reason.clone()));
+                }
+            }
+        }
+        found
     }
 }

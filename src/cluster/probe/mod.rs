@@ -10,6 +10,7 @@ mod following;
 mod following_tests;
 mod interval;
 mod position;
+mod position_history;
 mod primary;
 pub mod query;
 mod round;
@@ -34,6 +35,7 @@ use failures::DeadStandbys;
 use following::Following;
 pub use interval::CheckInterval;
 pub use position::{Lsn, parse_last_record_end, parse_lsn, parse_timeline};
+use position_history::PositionHistory;
 use primary::{Choice, accept_leader, choose, returned_primary, streams_from};
 pub use primary::{follows, node_with_address, streams_from_standby};
 pub use round::Round;
@@ -296,6 +298,7 @@ pub struct Tracker {
     false_primary_check: Option<FalsePrimaryCheck>,
     following: Following,
     dead_standbys: DeadStandbys,
+    positions: PositionHistory,
 }
 
 /// Primaries found to be false.
@@ -325,6 +328,12 @@ impl Tracker {
         self.accepted = Some((node, now));
     }
 
+    /// Returns the standbys that have refused connections before and after the start of a session, each with the
+    /// reason. Follows `round`. `sessions`: number of sessions so far.
+    pub fn refusing_standbys(&mut self, nodes: &[CheckedNode], sessions: u64) -> Vec<(NodeId, String)> {
+        self.dead_standbys.refusing(nodes, sessions)
+    }
+
     /// Evaluates a round. `current` is the primary that is in use now.
     pub fn round(
         &mut self,
@@ -348,10 +357,14 @@ impl Tracker {
         self.note_other_primaries(&choice, rules, &mut findings.lines);
         self.warnings.note_standings(nodes, &assessment, choice.primary, &mut findings.lines);
         self.warnings.note_disks(nodes, now, &mut findings.lines);
+        self.positions.update(nodes, choice.primary, rules, now);
         for node in nodes {
             let (standing, is_stalled) =
                 (assessment.standing(node.id()), self.warnings.is_stalled(node.id()));
-            let probe = row::probe(node, nodes, &choice, rules, now);
+            let mut probe = row::probe(node, nodes, &choice, rules, now);
+            if probe.pg_role == PgRole::Standby && !probe.diverged {
+                probe.lag_micros = self.positions.delay(node, probe.lag_micros, now);
+            }
             findings.probes.push((node.id(), Probe { standing, is_stalled, ..probe }));
         }
         delay::push_delay_messages(&findings.probes, choice.primary, rules, &mut findings.lines);

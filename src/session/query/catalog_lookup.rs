@@ -116,7 +116,7 @@ impl Session {
         let sql = if reads_tables(&question) { format!("{WITHOUT_JIT}{sql}") } else { sql };
         // Read before the query is sent: the answer may lack later changes.
         let state = match question {
-            Question::InsertLsn => ctx.shared.segment.commits(),
+            Question::InsertLsn => ctx.shared.segment.next_commit_number(),
             _ => ctx.shared.relations.epoch(&self.identity.key.database),
         };
         if reads_tables(&question) && in_transaction {

@@ -195,8 +195,10 @@ impl Session {
         }
         // SHOW does not choose the node for the reads of a transaction.
         let is_chosen = self.transaction.as_ref().is_none_or(|tx| tx.last_read_node == Some(node));
-        let is_for_all =
-            is_chosen && !ctx.routes.statement_level && self.writes.last_commit == LastCommit::None;
+        let is_for_all = is_chosen
+            && !ctx.routes.statement_level
+            && !ctx.routes.monotonic_reads
+            && self.writes.last_commit == LastCommit::None;
         self.balance.fast_read_node = (is_bound || is_for_all).then_some((now, node, self.balance.rule));
         Some(node)
     }
@@ -316,6 +318,7 @@ impl Session {
         self.balance.statement_node = None;
         self.buffer_request(ctx, node);
         self.failover.replay_buffer.note_statement(query);
+        self.begin_read(ctx, Some(node), query, text);
         self.count_statement(ctx, node, query);
         self.set_last_statement(ctx, text);
         self.set_status(ctx, SessionStatus::ExecuteCommand);
@@ -412,6 +415,7 @@ impl Session {
         (self.pipeline.outstanding, self.pipeline.completed_statements) = (0, 0);
         self.failover.replay_buffer.note_end();
         self.failover.replay_buffer.end_request(true);
+        self.end_reads(ctx);
         self.activity.on_execute_done(ctx);
         self.activity.on_request_done(ctx, self.pipeline.request_number - 1);
         self.balance.fast_path = if self.balance.fast_path == (FastPath::AwaitingResponse { reopens: true }) {

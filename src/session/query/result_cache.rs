@@ -251,6 +251,8 @@ impl Session {
             self.result_cache.pending_entry = self.new_pending_entry(ctx, cache, key, table_slots);
             return Ok(None);
         };
+        self.begin_read(ctx, None, query, text);
+        self.end_reads(ctx);
         self.log_statement(ctx, text);
         if ctx.config.log_per_node_statement {
             let statement = String::from_utf8_lossy(text);

@@ -127,6 +127,8 @@ impl Session {
         self.pipeline.last_was_simple = member.form == Form::Simple;
         self.pipeline.request_number += 1;
         self.writes.allow_position_queries();
+        self.begin_read(ctx, Some(node), &member.query, b"");
+        self.end_reads(ctx);
         self.count_statement(ctx, node, &member.query);
         if member.form == Form::Named {
             self.activity.count(SessionCount::Binds, 1);

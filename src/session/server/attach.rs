@@ -292,6 +292,8 @@ impl Session {
         node: NodeId,
         failure: &Failure,
     ) {
+        // A read does not wait for a node only to move.
+        self.writes.positions_queried |= self.writes.has_turn;
         if let FailureKind::TooManyConnections(limit) = failure.kind {
             let Some(limit) = limit else { return };
             ctx.shared.tasks.push(WorkerTask::CloseIdleConnections(IdleFilter::for_limit(

@@ -155,6 +155,7 @@ impl Session {
             let drawn = self.choose_load_balance_node(ctx.shared, StatementClass::UNKNOWN);
             if drawn.is_some_and(|node| !is_exhausted(self, ctx.pool, node)) {
                 (self.balance.session_node, self.balance.statement_node) = (drawn, drawn);
+                self.writes.reads.used_mut().into_iter().for_each(|reads| reads.leave_home());
                 self.balance.forget_read_node();
                 return true;
             }

@@ -86,7 +86,8 @@ impl Session {
     pub(in crate::session) fn plan_lsn_wait(&mut self, ctx: &mut Ctx<'_>, node: NodeId, lsn: u64) -> bool {
         let is_idle = self.pipeline.is_all_answered()
             && self.servers.backend(ctx, node).is_some_and(|backend| backend.outstanding.is_empty());
-        let may_wait = is_idle && self.servers.can_wait_for_lsn(ctx, node);
+        // The position for a move is not all that the read needs.
+        let may_wait = is_idle && !self.writes.has_turn && self.servers.can_wait_for_lsn(ctx, node);
         self.writes.lsn_wait.needed = may_wait.then_some(lsn);
         may_wait
     }

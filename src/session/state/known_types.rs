@@ -113,7 +113,7 @@ impl Session {
             self.prepared.descriptions.changed.take_if(|it| *it == (prepared.id, node)).is_some();
         let settings = (!self.may_literals_change()).then(|| self.state.literal_settings());
         let Some(backend) = self.servers.backend(ctx, node) else { return Ok(()) };
-        let mut out = Vec::new();
+        let (mut out, mut is_sent) = (Vec::new(), false);
         if is_changed {
             put_rejection(backend, name, &mut out);
         } else if backend.is_checking_types() {
@@ -121,6 +121,7 @@ impl Session {
         } else if backend.statements.get(name) != Some(&prepared.id) && !will_skip_batch(backend) {
             put_prepare(backend, name, prepared, prepared.id, settings.as_ref(), &mut out);
             self.activity.count_server_parse(name);
+            is_sent = true;
             // After an error in the batch, the server would not answer before the Sync.
             if prepared.types.is_some() && !is_failed {
                 put_type_check(backend, name, prepared.id, &mut out);
@@ -131,6 +132,9 @@ impl Session {
         if !out.is_empty() {
             let conn = backend.conn;
             ctx.wire.send(conn, &out);
+        }
+        if is_sent {
+            self.log_sent_message(ctx, node, "Parse: ", &prepared.text);
         }
         if must_wait { Err(Some(Step::Stall)) } else { Ok(()) }
     }

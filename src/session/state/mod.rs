@@ -7,6 +7,7 @@ pub(super) mod executed_statements;
 pub(super) mod guc;
 pub(super) mod known_types;
 pub(super) mod literal_settings;
+pub(super) mod monotonic_reads;
 pub(super) mod pinned;
 pub(super) mod prepared;
 pub(super) mod prepared_statements;

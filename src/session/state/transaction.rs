@@ -193,6 +193,7 @@ impl Session {
                 unfinished.before_begin.add(writes.kind, writes.tables);
             }
         }
+        self.end_reads(ctx);
         self.activity.on_request_done(ctx, completed_request);
         self.note_initial_parameters(status, completed_request, errored);
         let unexplained = self.take_unexplained_settings();

@@ -7,6 +7,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use super::monotonic_reads::{Move, RUNNING, ReadHistory};
 use crate::route::adaptive::StatementClass;
 use crate::route::{
     OnWrite, Question, ReadAfterWrite, Reason, RouteConfig, WriteKind, changes_definitions, tables_written,
@@ -42,6 +43,9 @@ pub(in crate::session) struct WriteTracker {
     pub(in crate::session) positions_queried: bool,
     /// The primary was asked for it. Other sessions may commit faster than it answers, so it is asked only once.
     has_asked_primary: bool,
+    /// The waiting statement has the turn to query positions for a move.
+    pub(in crate::session) has_turn: bool,
+    pub(in crate::session) reads: OnDemand<ReadHistory>,
     pub(in crate::session) last_commit: LastCommit,
     pub(in crate::session) unfinished: OnDemand<UnfinishedWrites>,
     pub(in crate::session) lsn_wait: LsnWait,
@@ -173,7 +177,7 @@ impl WriteTracker {
     /// Allows the next statement to query WAL positions.
     #[inline]
     pub(in crate::session) fn allow_position_queries(&mut self) {
-        (self.positions_queried, self.has_asked_primary) = (false, false);
+        (self.positions_queried, self.has_asked_primary, self.has_turn) = (false, false, false);
     }
 
     /// Handles the result of a position query; `commits`: number of commits before the query.
@@ -314,44 +318,81 @@ impl Session {
         required_commit: u64,
         class: StatementClass,
     ) -> Result<Option<NodeId>, Question> {
-        let node = self.pipeline.batch_node.or_else(|| self.read_node(ctx, class)).or(write_node);
-        if ctx.routes.read_after_write == ReadAfterWrite::Off || self.has_snapshot_on(node) {
+        let mut node = self.pipeline.batch_node.or_else(|| self.read_node(ctx, class)).or(write_node);
+        let is_monotonic = ctx.routes.monotonic_reads;
+        if ctx.routes.read_after_write == ReadAfterWrite::Off && !is_monotonic || self.has_snapshot_on(node) {
             return Ok(node);
         }
+        self.end_reads(ctx);
+        if is_monotonic
+            && self.pipeline.batch_node.is_none()
+            && self.transaction_read_node(&ctx.routes).is_none()
+        {
+            node = node.map(|drawn| self.move_or_stay(ctx, drawn)).transpose()?;
+        }
         let Some(standby) = node.filter(|_| node != write_node) else { return Ok(node) };
+        let seen =
+            if is_monotonic { self.writes.reads.required_commit(&ctx.shared.segment, standby) } else { 0 };
+        let is_current = self.has_commit(ctx, standby, seen, Some(Move::Return))?
+            && match (ctx.routes.read_after_write, self.writes.last_commit) {
+                (ReadAfterWrite::Off, _) | (ReadAfterWrite::Session, LastCommit::None) => true,
+                (ReadAfterWrite::Session, LastCommit::UpTo(primary, lsn))
+                    if ctx.shared.view.primary == Some(primary) =>
+                {
+                    self.has_position(ctx, standby, Some(lsn))?
+                }
+                (ReadAfterWrite::Session, _) => self.has_position(ctx, standby, None)?,
+                (ReadAfterWrite::Global, _) => self.has_commit(ctx, standby, required_commit, None)?,
+            };
+        Ok(if is_current { node } else { self.read_on(write_node) })
+    }
+
+    /// True if the standby is known to have a commit. A query for a move must wait for its turn.
+    pub(super) fn has_commit(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        standby: NodeId,
+        commit: u64,
+        purpose: Option<Move>,
+    ) -> Result<bool, Question> {
+        let segment = &ctx.shared.segment;
+        if commit <= segment.replayed(standby).1 || commit == RUNNING {
+            return Ok(commit != RUNNING);
+        }
+        let (known, lsn) = segment.known_position();
+        let result = self.has_position(ctx, standby, (commit <= known).then_some(lsn));
+        let (Err(question), Some(purpose)) = (&result, purpose) else { return result };
+        // A read that has another node must not wait for a connection to this one.
+        let asked = ctx.shared.view.primary.filter(|_| *question == Question::InsertLsn).unwrap_or(standby);
+        let pool = self.servers.shared_pooling.shared_pool.as_ref();
+        let is_available = self.servers.is_node_responsive(ctx.shared, asked)
+            && !pool.is_some_and(|(_, pool)| ctx.pool.is_exhausted(pool, asked));
+        self.writes.has_turn = self.writes.has_turn
+            || is_available && ctx.shared.observed.move_turns.take(purpose, ctx.shared.now);
+        if self.writes.has_turn { result } else { Ok(false) }
+    }
+
+    /// True if the standby is known to have replayed a position; `None`: the current one of the primary.
+    fn has_position(&self, ctx: &Ctx<'_>, standby: NodeId, needed: Option<u64>) -> Result<bool, Question> {
         let shared = &*ctx.shared;
-        let segment = &shared.segment;
-        let (replayed, commit) = segment.replayed(standby);
-        let needed = match ctx.routes.read_after_write {
-            ReadAfterWrite::Off => return Ok(node),
-            ReadAfterWrite::Session => match self.writes.last_commit {
-                LastCommit::None => return Ok(node),
-                LastCommit::UpTo(primary, lsn) if shared.view.primary == Some(primary) => Some(lsn),
-                LastCommit::UpTo(..) | LastCommit::Unknown => None,
-            },
-            ReadAfterWrite::Global if required_commit <= commit => return Ok(node),
-            ReadAfterWrite::Global => {
-                let (known, lsn) = segment.known_position();
-                (required_commit <= known).then_some(lsn)
-            }
-        };
         let Some(needed) = needed else {
             let may_ask = !self.writes.positions_queried
                 && !self.writes.has_asked_primary
-                && write_node.is_some()
-                && write_node == shared.view.primary;
-            return if may_ask { Err(Question::InsertLsn) } else { Ok(self.read_on(write_node)) };
+                && shared.view.primary.is_some()
+                && self.write_node(ctx) == shared.view.primary;
+            return if may_ask { Err(Question::InsertLsn) } else { Ok(false) };
         };
+        let (replayed, _) = shared.segment.replayed(standby);
         if replayed >= needed {
             // Lets the next read decide by the commit number.
-            segment.note_replayed(standby, replayed);
-            return Ok(node);
+            shared.segment.note_replayed(standby, replayed);
+            return Ok(true);
         }
         // The query would be the first statement of the transaction there, and its snapshot would be too old.
         let may_ask = !self.writes.positions_queried
             && self.transaction.is_none()
             && !shared.observed.lagging_standbys.has(standby, shared.now);
-        if may_ask { Err(Question::ReplayLsn(standby, needed)) } else { Ok(self.read_on(write_node)) }
+        if may_ask { Err(Question::ReplayLsn(standby, needed)) } else { Ok(false) }
     }
 
     /// Returns the write node for a read, because the load balance node lacks earlier writes.

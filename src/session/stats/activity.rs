@@ -138,6 +138,7 @@ impl Session {
             self.note_code(ctx, node, query, write);
         }
         self.note_used_cursors(ctx, node, query);
+        self.begin_read(ctx, Some(node), query, text);
         self.count_statement(ctx, node, query);
         self.failover.replay_buffer.note_statement(query);
         let executed = executed.filter(|known| changes_session(&known.query));

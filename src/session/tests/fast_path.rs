@@ -293,5 +293,5 @@ fn session_that_only_reads_has_no_rare_components() {
     assert!(session.result_cache.used().is_none() && session.failover.primary_search.used().is_none());
     assert!(session.writes.unfinished.used().is_none() && session.state.reported.used().is_none());
     assert!(session.activity.protocol_log.used().is_none());
-    assert!(size_of_val(&session) <= 1256, "{}", size_of_val(&session));
+    assert!(size_of_val(&session) <= 1264, "{}", size_of_val(&session));
 }

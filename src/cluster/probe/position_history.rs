@@ -1,0 +1,49 @@
+//! Estimates replication delays from earlier WAL positions of the primary.
+//!
+//! PostgreSQL's own figure needs the application name of the standby, and hardly changes while replay is paused.
+
+use std::collections::VecDeque;
+
+use super::{CheckedNode, Lsn, Rules};
+use crate::config::MIN_ESTIMATED_DELAY;
+use crate::sys::clock;
+use crate::types::NodeId;
+
+const MICROS: u64 = 1_000_000;
+
+/// Positions of one primary, each with the time when it was first seen (Unix seconds).
+#[derive(Debug, Default)]
+pub(super) struct PositionHistory {
+    primary: Option<NodeId>,
+    positions: VecDeque<(Lsn, u64)>,
+}
+
+impl PositionHistory {
+    /// Adds the position of a round, if `delay_threshold_by_time` can use it.
+    pub(super) fn update(&mut self, nodes: &[CheckedNode], primary: Option<NodeId>, rules: &Rules, now: u64) {
+        let limit = rules.delay_threshold_micros;
+        let is_used = limit >= clock::micros(MIN_ESTIMATED_DELAY) && rules.external_delays.is_none();
+        if !is_used || primary.is_some() && primary != self.primary {
+            *self = PositionHistory { primary, ..PositionHistory::default() };
+        }
+        let position =
+            nodes.iter().find(|node| Some(node.id()) == primary).and_then(|node| node.answer()?.lsn);
+        let is_new = |lsn: &Lsn| is_used && self.positions.back().is_none_or(|(last, _)| last < lsn);
+        self.positions.extend(position.filter(is_new).map(|lsn| (lsn, now)));
+        // One position beyond the limit is enough to exceed it.
+        while self.positions.get(1).is_some_and(|(_, seen)| now.saturating_sub(*seen) > limit / MICROS + 1) {
+            self.positions.pop_front();
+        }
+    }
+
+    /// Returns the delay in microseconds: the `reported` one, or the time for which the node has lacked a position.
+    pub(super) fn delay(&self, node: &CheckedNode, reported: Option<u64>, now: u64) -> Option<u64> {
+        let Some(replayed) = node.answer().and_then(|answer| answer.lsn) else { return reported };
+        let reached = self.positions.partition_point(|(lsn, _)| *lsn <= replayed);
+        // The times are whole seconds.
+        let lacking =
+            self.positions.get(reached).map_or(0, |(_, seen)| now.saturating_sub(seen + 1) * MICROS);
+        // A node that has none of the positions may be behind by any time.
+        (reached > 0 || reported.is_some()).then(|| lacking.max(reported.unwrap_or(0)))
+    }
+}
