@@ -63,7 +63,7 @@ pub(super) fn test(launch: &Launch) -> u8 {
 
 /// Checks the configuration and all servers, and prints each problem with its solution.
 pub(super) fn connect(launch: &Launch) -> u8 {
-    let diagnosis = doctor::diagnose(launch, doctor::LiveReports::default());
+    let diagnosis = doctor::diagnose(launch, doctor::LiveReports::default(), false);
     eprint!("{}", diagnosis.describe());
     if diagnosis.problems.is_empty() { exit::OK } else { exit::USAGE }
 }

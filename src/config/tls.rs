@@ -78,7 +78,7 @@ impl Config {
     }
 
     /// True if `ssl` is on without a certificate: only server connections can use TLS.
-    pub(super) fn lacks_certificate(&self) -> bool {
+    pub fn lacks_certificate(&self) -> bool {
         self.ssl && (self.ssl_cert.is_empty() || self.ssl_key.is_empty())
     }
 

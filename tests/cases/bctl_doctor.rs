@@ -23,8 +23,12 @@ fn examine(conf: Conf, passwords: &str) -> (i32, Vec<(String, String)>) {
 }
 
 fn run(conf: &Path) -> (i32, Vec<(String, String)>) {
+    run_with(conf, &[])
+}
+
+fn run_with(conf: &Path, options: &[&str]) -> (i32, Vec<(String, String)>) {
     let mut command = Command::new(own_tool("bctl"));
-    let output = command.args(["-j", "doctor", "--file"]).arg(conf).output().unwrap();
+    let output = command.args(["-j", "doctor", "--file"]).arg(conf).args(options).output().unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
     let found: Value = serde_json::from_str(&text).unwrap_or_else(|_| panic!("{text}"));
     let word = |one: &Value, key: &str| one[key].as_str().unwrap().to_owned();
@@ -114,6 +118,64 @@ fn broken_configurations_are_found_with_their_solution() {
         "start PostgreSQL on",
     );
     expect(examine(good().set("num_init_children", "'x'"), ""), "num_init_children", "correct the line in");
+}
+
+#[test]
+fn each_item_of_the_hardening_list_is_verified() {
+    let authority = Authority::new();
+    let pair = authority.sign("own", "host", "DNS:localhost");
+    fs::set_permissions(&pair.key, fs::Permissions::from_mode(0o600)).unwrap();
+    let examine = |settings: &[(&str, &str)], first_rule: &str| {
+        let conf = Conf::drop_in(crate::harness::shared())
+            .set("listen_addresses", "'*'")
+            .set("enable_pool_hba", "on")
+            .set("ssl", "on")
+            .set("ssl_cert", &format!("'{}'", pair.cert.display()))
+            .set("ssl_key", &format!("'{}'", pair.key.display()))
+            .set("backend_require_auth", "'!password'")
+            .set("rest_api_enabled", "on")
+            .set("rest_api_trust_local", "off");
+        let conf = settings.iter().fold(conf, |conf, (name, value)| conf.set(name, value));
+        let balancer = Balancer::prepare(Program::under_test(), conf);
+        let rules =
+            "host all all 127.0.0.1/32 md5\nhost all postgres all reject\nhostnossl all all all reject";
+        process::write(
+            &balancer.dir.path().join("pool_hba.conf"),
+            format!("{first_rule}\n{rules}\nhost all all all md5\n"),
+        );
+        process::write(&balancer.dir.path().join("pgpool_node_id"), "0");
+        run_with(&balancer.conf_path(), &["--security"])
+    };
+    assert_eq!(examine(&[], ""), (0, Vec::new()));
+    expect(examine(&[], "local all all trust"), ":1 admits clients without a password", "scram-sha-256");
+    expect(examine(&[], "host all bob 10.0.0.0/8 md5"), ":1 admits other hosts without TLS", "hostssl");
+    expect(examine(&[], "hostssl db all samenet md5"), "own user \"postgres\"", "reject");
+    let weak = [
+        ("enable_pool_hba", "off"),
+        ("ssl", "off"),
+        ("rest_api_trust_local", "on"),
+        ("rest_api_ssl", "off"),
+        ("rest_api_jwt_enabled", "off"),
+        ("pcp_listen_addresses", "'*'"),
+        ("wd_authkey", "''"),
+        ("backend_require_auth", "''"),
+        ("backend_sslmode1", "prefer"),
+    ];
+    // The short form of the loopback address counts as the name of another host.
+    let exposed = [
+        ("backend_hostname1", "'127.1'"),
+        ("rest_api_listen_addresses", "'*'"),
+        ("use_watchdog", "on"),
+        ("hostname0", "'localhost'"),
+        ("wd_port0", "9000"),
+    ];
+    let (_, problems) = examine(&[&weak[..], &exposed].concat(), "");
+    for (name, _) in weak {
+        assert!(
+            problems.iter().any(|(_, fix)| fix.starts_with(&format!("set {name} "))),
+            "{name}: {problems:#?}"
+        );
+    }
 }
 
 #[test]

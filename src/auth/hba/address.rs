@@ -55,6 +55,19 @@ impl Address {
         }
     }
 
+    /// True if only clients on this host match.
+    pub(super) fn is_local(&self) -> bool {
+        match self {
+            Self::SameHost => true,
+            Self::All | Self::SameNet => false,
+            Self::Name(name) => name == "localhost",
+            Self::V4 { network, mask } => {
+                Ipv4Addr::from_bits(*network).is_loopback() && mask.leading_ones() >= 8
+            }
+            Self::V6 { network, mask } => Ipv6Addr::from_bits(*network).is_loopback() && *mask == u128::MAX,
+        }
+    }
+
     fn v4(address: Ipv4Addr, mask: u32) -> Self {
         Self::V4 { network: address.to_bits() & mask, mask }
     }

@@ -128,6 +128,32 @@ pub fn parse(
 }
 
 impl Hba {
+    /// Returns the rules in the order of the file.
+    pub fn rules(&self) -> &[Rule] {
+        &self.rules
+    }
+
+    /// Returns the first rule that may admit this user, or any user, from another host.
+    pub fn find_remote_access(&self, user: Option<&str>, uses_tls: bool) -> Option<&Rule> {
+        for rule in &self.rules {
+            let rule::Connection::Host { tls, address } = &rule.connection else { continue };
+            let covers_user = rule.users.iter().any(|listed| match listed {
+                rule::User::All => true,
+                rule::User::Name(name) => user == Some(name),
+            });
+            let covers_rest =
+                *address == address::Address::All && rule.databases.contains(&rule::Database::All);
+            match rule.method {
+                _ if *tls == Some(!uses_tls) || address.is_local() => {}
+                Method::Reject if covers_user && covers_rest => return None,
+                Method::Reject => {}
+                _ if covers_user || user.is_none() => return Some(rule),
+                _ => {}
+            }
+        }
+        None
+    }
+
     /// Returns the first rule that matches the client.
     pub fn find_rule(&self, client: &Client<'_>) -> HbaMatch<'_> {
         for rule in &self.rules {

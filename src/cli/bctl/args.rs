@@ -178,6 +178,9 @@ pub(super) enum Command {
         /// Configuration file [default: that of pgbalancer on this host]
         #[arg(short, long, value_name = "FILE")]
         file: Option<PathBuf>,
+        /// Also check the hardening list: TLS, rules for clients, access to management
+        #[arg(long)]
+        security: bool,
     },
     /// Log in and store the token for later commands
     Login,

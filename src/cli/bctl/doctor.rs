@@ -23,8 +23,9 @@ fn live_reports(settings: &Settings) -> Option<LiveReports> {
 }
 
 /// Prints all problems with their solutions. False if there are any.
-pub(super) fn run(settings: &Settings, out: Output, file: Option<PathBuf>) -> bool {
-    let diagnosis = doctor::diagnose(&tool_launch(file), live_reports(settings).unwrap_or_default());
+pub(super) fn run(settings: &Settings, out: Output, file: Option<PathBuf>, checks_hardening: bool) -> bool {
+    let diagnosis =
+        doctor::diagnose(&tool_launch(file), live_reports(settings).unwrap_or_default(), checks_hardening);
     let problems = &diagnosis.problems;
     match out.format {
         Format::Json => {

@@ -1,11 +1,12 @@
 //! Address of the REST API: host and port, or a Unix socket.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::Ipv6Addr;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::PathBuf;
 
 use crate::net::join_port;
+use crate::sys::host::is_own_address;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Server {
@@ -37,10 +38,9 @@ impl Server {
     /// Returns the socket that this server has named, if the user of this process is an operator there.
     pub(super) fn owned_socket(&self, named: &str) -> Option<PathBuf> {
         let Server::Tcp(host, port) = self else { return None };
-        let is_local = host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
         // Behind a forwarded port, the path may be that of another instance on this host.
         let path = Some(PathBuf::from(named))
-            .filter(|path| is_local && path.ends_with(format!(".s.PGREST.{port}")))?;
+            .filter(|path| is_own_address(host) && path.ends_with(format!(".s.PGREST.{port}")))?;
         let (socket, user) = (path.symlink_metadata().ok()?, nix::unistd::geteuid());
         (socket.file_type().is_socket() && (user.is_root() || user.as_raw() == socket.uid())).then_some(path)
     }

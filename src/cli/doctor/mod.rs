@@ -4,6 +4,7 @@
 //! [`server`] logs in and collects facts; the other modules judge them without I/O on the network.
 
 mod files;
+mod hardening;
 mod instance;
 mod logins;
 mod replication;
@@ -75,7 +76,7 @@ impl Diagnosis {
 }
 
 /// Runs all checks. The servers are checked in parallel, each with a time limit.
-pub(super) fn diagnose(launch: &Launch, live: LiveReports) -> Diagnosis {
+pub(super) fn diagnose(launch: &Launch, live: LiveReports, checks_hardening: bool) -> Diagnosis {
     let path = launch.config_path.display();
     let loaded = match config::load(&launch.config_path) {
         Ok(loaded) if launch.config_path.exists() => loaded,
@@ -100,6 +101,9 @@ pub(super) fn diagnose(launch: &Launch, live: LiveReports) -> Diagnosis {
     problems.extend(server::problems(launch, config, &facts));
     problems.extend(logins::problems(launch, config, &facts));
     problems.extend(replication::problems(launch, config, &facts, &instance));
+    if checks_hardening {
+        problems.extend(hardening::problems(launch, config));
+    }
     Diagnosis {
         problems: merge(problems),
         servers: facts.iter().filter(|facts| facts.failure.is_none()).count(),
