@@ -1,4 +1,5 @@
 """CPU time and memory of processes, from /proc."""
+import contextlib
 import os
 import pathlib
 
@@ -6,9 +7,13 @@ TICK = os.sysconf("SC_CLK_TCK")
 
 
 def own_cpu(pid):
-    """CPU seconds of one process, from schedstat: the ticks of stat are too coarse for a hundred mostly idle
-    children."""
-    return int(pathlib.Path(f"/proc/{pid}/schedstat").read_text().split()[0]) / 1e9
+    """CPU seconds of all threads of a process, from schedstat: the ticks of stat are too coarse for a hundred
+    mostly idle children."""
+    total = 0
+    for thread in pathlib.Path(f"/proc/{pid}/task").iterdir():
+        with contextlib.suppress(OSError):  # The thread has ended.
+            total += int((thread / "schedstat").read_text().split()[0])
+    return total / 1e9
 
 
 def processes():

@@ -20,6 +20,7 @@ import balance
 import builds
 import failover
 import instructions
+import peers
 import pooling
 import report
 import workers
@@ -31,7 +32,7 @@ from targets import ABOUT, ABOUT_POOLING, ROUTING, Targets
 
 BULK_TARGETS = ["direct", "relay", "pgbouncer", "pgpool", "drop-in", "sample-epoll", "sample-uring"]
 IDLE = [(name, count) for name in (*pooling.POOLERS, "sample-epoll-4", "sample-uring-4") for count in (1000, 10000)]
-PARTS = ["queries", *pooling.PLANS, "bulk", "memory", "instructions", "builds", "routing", "failover", "api", "balance", "workers"]
+PARTS = ["peers", "queries", *pooling.PLANS, "bulk", "memory", "instructions", "builds", "routing", "failover", "api", "balance", "workers"]
 
 
 def arguments():
@@ -40,7 +41,7 @@ def arguments():
     parser.add_argument("--earlier", default="", help="another pgbalancer binary to compare with")
     parser.add_argument("--bin", required=True, help="directory of PostgreSQL's programs")
     parser.add_argument("--cluster", required=True, help="scripts/cluster")
-    parser.add_argument("--parts", default=",".join(PARTS), help="comma-separated; default: all")
+    parser.add_argument("--parts", default=",".join(PARTS), help="comma-separated; default: %(default)s")
     parser.add_argument("--only", help="comma-separated targets: " + ",".join(ABOUT | ABOUT_POOLING))
     parser.add_argument("--modes", default=",".join(MODES), help="comma-separated; default: all")
     parser.add_argument("--clients", type=lambda text: list(map(int, text.split(","))),
@@ -50,7 +51,6 @@ def arguments():
     parser.add_argument("--megabytes", type=int, default=1000, help="size of a bulk transfer")
     parser.add_argument("--quick", action="store_true", help="8 and 32 clients, -S only, 3 seconds, 200 MB")
     parser.add_argument("--results", type=pathlib.Path, help="JSON file to which the results are added")
-    parser.add_argument("--write", type=pathlib.Path, help="write the tables of --results to this page, without measuring")
     found = parser.parse_args()
     if found.quick:
         found.clients, found.modes, found.seconds, found.megabytes = [8, 32], "simple,extended,prepared", 3, 200
@@ -182,6 +182,14 @@ def failovers(options, _servers, _targets, _names, results):
     print(report.failover_tables(results["failover"]), flush=True)
 
 
+def other_poolers(options, servers, targets, _names, results):
+    names = [name for name in peers.PROGRAMS if not options.only or name in options.only.split(",")]
+    poolers = peers.Poolers(servers, targets.program)
+    reads = report.medians(side_by_side(options, servers, poolers, names, "simple", peers.READERS))
+    results["peers"] = {name: {"reads": reads.get(name), **peers.failures(options, name)} for name in names}
+    print(peers.table(results["peers"]), flush=True)
+
+
 def apis(options, servers, targets, _names, results):
     results["api"] = api.measure(options, servers, targets)
     print(report.api_tables(results["api"]), flush=True)
@@ -207,9 +215,6 @@ def main():
     # The servers support TLS; measurements that use it enable it explicitly.
     os.environ["PGSSLMODE"] = "disable"
     results = json.loads(options.results.read_text()) if options.results and options.results.exists() else {}
-    if options.write:
-        report.write(options.write, results)
-        return
     allow_many()
     names = options.only.split(",") if options.only else list(ABOUT | ABOUT_POOLING)
     with Servers(options.bin, options.cluster) as servers:
@@ -217,12 +222,14 @@ def main():
         targets.build_floor()
         parts = {"queries": queries, "bulk": bulks, "memory": memories, "routing": routing, "failover": failovers,
                  "instructions": instruction_counts, "builds": two_builds, "api": apis, "balance": balances,
-                 "workers": more_workers}
+                 "workers": more_workers, "peers": other_poolers}
         parts |= {part: functools.partial(pooling_part, part) for part in pooling.PLANS}
         for part in options.parts.split(","):
             parts[part](options, servers, targets, names, results)
             if options.results:
                 options.results.write_text(json.dumps(results, indent=1))
+    if not options.only:
+        print(report.reached(results))
 
 
 if __name__ == "__main__":

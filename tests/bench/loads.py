@@ -134,8 +134,9 @@ class Crowd:
         self.runs = start(servers, ports, mode, clients, 100_000, database)
         wait_for(self.runs, WARM_UP, 60 + clients)
         self.pids, known = (), None
-        while known != self.pids:
-            # Some targets open their server connections one after the other.
+        until = time.monotonic() + 15
+        while known != self.pids and time.monotonic() < until:
+            # Some targets open their server connections one after the other. Others keep replacing some.
             wait_for(self.runs, len(self.runs[0].marks) + 1, 60)
             table, known = processes(), self.pids
             self.pids = members(roots, table), members(servers.pids(), table) - others | background

@@ -32,7 +32,8 @@ def answers(port):
 
 
 class Servers:
-    def __init__(self, bin, script):
+    def __init__(self, bin, script, scale=10):
+        self.scale = scale
         self.bin = bin
         self.script = script
         self.directory = pathlib.Path(tempfile.mkdtemp(prefix="pgbalancer-bench."))
@@ -65,7 +66,7 @@ class Servers:
             subprocess.run(self.as_server(restart), check=True, cwd=self.directory)
         # Not the database postgres: pgpool-II and pgbalancer do not pool connections to it.
         self.sql(self.ports[0], "CREATE DATABASE bench")
-        subprocess.run([f"{self.bin}/pgbench", *self.at(self.ports[0]), "-i", "-q", "-s", "10", "bench"],
+        subprocess.run([f"{self.bin}/pgbench", *self.at(self.ports[0]), "-i", "-q", "-s", str(self.scale), "bench"],
                        check=True, capture_output=True)
         self.sql(self.ports[0], f"CREATE USER bencher PASSWORD '{SECRET}'")
         self.sql(self.ports[0], "GRANT ALL ON ALL TABLES IN SCHEMA public TO bencher", "bench")
