@@ -49,6 +49,9 @@ pub mod pgclient;
 pub mod catalog;
 
 #[forbid(unsafe_code)]
+pub mod parser;
+
+#[forbid(unsafe_code)]
 pub mod discovery;
 
 #[forbid(unsafe_code)]

@@ -4,14 +4,14 @@ use std::time::Instant;
 
 use super::Context;
 use super::adaptive::NodeScore;
-use crate::catalog::relcache::RelCache;
+use crate::catalog::relcache::{LongAnswer, RelCache};
 use crate::cluster::probe::parse_last_record_end;
 use crate::route::{
     self, ClusterView, Question, ReadAfterWrite, RouteConfig, SessionView, SharedWrites, Target,
     choose_balance_node, node_for_read,
 };
 use crate::shm::Segment;
-use crate::sql;
+use crate::sql::ParsedQuery;
 use crate::sys::clock;
 use crate::types::NodeId;
 
@@ -78,6 +78,17 @@ impl ServerAnswers {
         (self.relations.question_sql(question), StateBefore(state))
     }
 
+    /// Adds an answer that a parser process has read.
+    pub fn add_long(
+        &mut self,
+        database: &str,
+        question: &Question,
+        answer: Option<LongAnswer>,
+        before: StateBefore,
+    ) {
+        self.relations.put_long(database, question, answer, before.0, Instant::now());
+    }
+
     /// Adds the answer to a question. An empty answer stands for a failed query; it selects the primary.
     pub fn add(
         &mut self,
@@ -105,13 +116,14 @@ impl ServerAnswers {
 pub fn route(
     context: &Context<'_>,
     request: &RouteRequest,
+    query: &ParsedQuery,
     draw: f64,
     answers: &mut ServerAnswers,
 ) -> Result<RouteReport, Vec<Question>> {
     let config = RouteConfig::from(context.config);
     let cluster = ClusterView::snapshot(context.segment, context.config);
     let preference = route::preference(&config, &request.user, &request.database, &request.application);
-    let (query, text) = (sql::parse_query(&request.sql), request.sql.as_bytes());
+    let text = request.sql.as_bytes();
     let class = query.fingerprint(text).into();
     let (mut scores, model) =
         (Vec::new(), route::adaptive_model(context.segment).filter(|_| config.must_measure_statements()));
@@ -140,7 +152,7 @@ pub fn route(
         ..SessionView::idle()
     };
     let catalog = answers.relations.catalog(&request.database, Instant::now());
-    let explained = route::explain(&query, text, &session, &cluster, &config, &catalog)?;
+    let explained = route::explain(query, text, &session, &cluster, &config, &catalog)?;
     let node = match &explained.route.target {
         Target::LoadBalanceNode => {
             let node = balance.map(|node| node_for_read(&cluster, &config, node).0);
@@ -202,7 +214,8 @@ mod tests {
         let request = RouteRequest { sql: sql.to_owned(), user: user.to_owned(), ..RouteRequest::default() };
         let mut answers = ServerAnswers::new(&context);
         for _ in 0..5 {
-            let questions = match route(&context, &request, draw, &mut answers) {
+            let questions = match route(&context, &request, &crate::sql::parse_query(sql), draw, &mut answers)
+            {
                 Ok(report) => return report,
                 Err(questions) => questions,
             };

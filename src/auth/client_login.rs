@@ -95,6 +95,11 @@ enum State {
 }
 
 impl ClientLogin {
+    /// Returns the maximum length of the client's next message. A cleartext password may be a token.
+    pub fn max_message_length(&self) -> usize {
+        if matches!(self.state, State::Clear) { 16 << 10 } else { 2 << 10 }
+    }
+
     /// Starts the exchange and appends the authentication request to `out`.
     /// `end_point` is the hash of pgbalancer's own certificate, for SCRAM channel binding.
     pub fn start(

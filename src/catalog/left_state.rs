@@ -21,7 +21,7 @@ pub struct LeftState {
 }
 
 /// State that a function or a relation may leave, each change once.
-#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeftStates {
     /// By a call or a read.
     read: Vec<LeftState>,

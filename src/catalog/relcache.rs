@@ -16,13 +16,17 @@ use std::time::{Duration, Instant};
 
 use foldhash::fast::RandomState;
 use lru::LruCache;
+use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::found_state::FoundState;
 use super::left_state::{LeftState, LeftStates, SEPARATOR, decode_hex, reached_code_sql};
 use crate::config::Config;
 use crate::shm::{CatalogKey, Segment};
-use crate::sql::{Access, Columns, Name, ParseOutcome, ParsedQuery, StateChange, parse_query, quote_literal};
+use crate::sql::{
+    Access, Columns, Name, ParseOutcome, ParsedQuery, StateChange, Statement, can_parse, parse_query,
+    quote_literal,
+};
 use crate::types::NodeId;
 
 /// A question that only a server can answer. Only `Function` and `Relation` are cached here.
@@ -271,13 +275,42 @@ impl RelCache {
         epoch: u64,
         now: Instant,
     ) -> Rc<LeftStates> {
-        let (properties, left) = split_answer(question, value)
+        self.put_parts(database, question, split_answer(question, value), None, epoch, now)
+    }
+
+    /// Like `put`, for an answer that a parser process has read. `None`: that has failed.
+    pub fn put_long(
+        &mut self,
+        database: &str,
+        question: &Question,
+        answer: Option<LongAnswer>,
+        epoch: u64,
+        now: Instant,
+    ) -> Rc<LeftStates> {
+        let Some(LongAnswer { properties, views: (outcome, statements), left }) = answer else {
+            return self.put(database, question, b"", epoch, now);
+        };
+        let views = (outcome != ParseOutcome::Empty).then(|| Rc::new(ParsedQuery::new(outcome, statements)));
+        self.put_parts(database, question, Some((&properties, left)), views, epoch, now)
+    }
+
+    /// `views`: definitions that the properties lack.
+    fn put_parts(
+        &mut self,
+        database: &str,
+        question: &Question,
+        parts: Option<(&str, LeftStates)>,
+        views: Option<Rc<ParsedQuery>>,
+        epoch: u64,
+        now: Instant,
+    ) -> Rc<LeftStates> {
+        let (properties, left) = parts
             .unwrap_or_else(|| ("", LeftStates::always(StateChange::Unreadable, "failed catalog query")));
         let (catalog, left) = (self.catalog(database, now), Rc::new(left));
         if catalog.database.as_ref().is_some_and(|known| known.borrow().epoch == epoch) {
-            catalog.store(question, properties.as_bytes(), Rc::clone(&left), now);
+            catalog.store(question, properties.as_bytes(), views.clone(), Rc::clone(&left), now);
             // A query that failed here may succeed in another worker.
-            if !properties.is_empty() {
+            if !properties.is_empty() && views.is_none() {
                 catalog.store_shared(question, properties, &left, epoch);
             }
         }
@@ -287,6 +320,34 @@ impl RelCache {
     /// Invalidates the answers of a database in all workers; called after DDL.
     pub fn invalidate(&self, database: &str) {
         self.segment.invalidate_catalog(database);
+    }
+}
+
+/// Length up to which the code in an answer is scanned without a parser process.
+const MAX_SHORT_ANSWER: usize = 64 << 10;
+
+/// Answer about a function or a relation that a parser process has read.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct LongAnswer {
+    /// Without the definitions of views.
+    properties: String,
+    views: (ParseOutcome, Vec<Statement>),
+    left: LeftStates,
+}
+
+impl LongAnswer {
+    /// True if the answer of a server needs a parser process.
+    pub fn is_long(text: &str) -> bool {
+        text.len() > MAX_SHORT_ANSWER
+            || text.rsplit_once(SEPARATOR).is_some_and(|(properties, _)| !can_parse(properties.as_bytes()))
+    }
+
+    /// Reads the answer of a server; `None` if it is malformed.
+    pub fn parse(text: &str) -> Option<LongAnswer> {
+        let (all, code) = text.rsplit_once(SEPARATOR)?;
+        let (properties, views) = all.split_at_checked(all.find('|').map_or(all.len(), |bar| bar + 1))?;
+        let (views, left) = (parse_query(views), LeftStates::of_reached_code(code)?);
+        Some(LongAnswer { properties: properties.to_owned(), views: (views.parse, views.statements), left })
     }
 }
 
@@ -350,7 +411,14 @@ pub struct CachedCatalog<'a> {
 }
 
 impl CachedCatalog<'_> {
-    fn store(&self, question: &Question, properties: &[u8], left: Rc<LeftStates>, at: Instant) {
+    fn store(
+        &self,
+        question: &Question,
+        properties: &[u8],
+        views: Option<Rc<ParsedQuery>>,
+        left: Rc<LeftStates>,
+        at: Instant,
+    ) {
         let Some(database) = &self.database else { return };
         let mut database = database.borrow_mut();
         database.oldest = Some(database.oldest.map_or(at, |oldest| oldest.min(at)));
@@ -365,12 +433,9 @@ impl CachedCatalog<'_> {
                 bounded(&mut database.functions, name.clone(), Entry { known, left }, self.size);
             }
             Question::Relation(name) => {
-                bounded(
-                    &mut database.relations,
-                    name.clone(),
-                    Entry { known: relation(properties), left },
-                    self.size,
-                );
+                let mut known = relation(properties);
+                known.views = views.or(known.views);
+                bounded(&mut database.relations, name.clone(), Entry { known, left }, self.size);
             }
             _ => {}
         }
@@ -416,6 +481,7 @@ impl CachedCatalog<'_> {
         self.store(
             question,
             properties.as_bytes(),
+            None,
             Rc::new(left),
             self.now.checked_sub(age).unwrap_or(self.now),
         );
@@ -913,6 +979,7 @@ mod tests {
 
     #[test]
     fn names_are_quoted_safely_in_questions() {
+        crate::sql::allow_long_texts();
         for nasty in ["x'; DROP TABLE t; --", r"\'; DROP TABLE t; --", "\u{e9}'\\"] {
             for schema in [None, Some(nasty)] {
                 for question in [

@@ -33,10 +33,14 @@ pub fn main() -> ExitCode {
     let name = words.next().unwrap_or_default();
     match Path::new(&name).file_name().and_then(OsStr::to_str).unwrap_or_default() {
         "bctl" => return bctl::main(),
+        crate::parser::TITLE => {
+            return crate::parser::serve().map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+        }
         "pg_md5" | "pg_enc" => return encode::main(),
         tool if tool == wd_cli::NAME || tool.starts_with("pcp_") => return pcp::main(),
         _ => {}
     }
+    crate::sys::limits::ensure_usual_stack();
     identity::set_program_name(&name.to_string_lossy());
     let words: Vec<_> = words.collect();
     title::prepare(&format!("{}: ", identity::program()));

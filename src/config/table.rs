@@ -182,6 +182,12 @@ parameters! {
             "Age at which a server connection is replaced, after its transaction; 0: never (pgbalancer only).";
         client_idle_limit: Option<Duration> = seconds(0, 0, INT_MAX), Superuser,
             "Idle time after which a client is disconnected; 0 disables this.";
+        session_memory_limit: i64 = kilobytes(65_536, 4096, INT_MAX), Reload,
+            "Memory for prepared statements and other state above which a session ends (pgbalancer only).";
+        parser_timeout: Duration = millis(5000, 1, INT_MAX), Reload,
+            "Maximum time to parse a text above 4 kB; then it counts as a write (pgbalancer only).";
+        parser_memory_limit: i64 = kilobytes(262_144, 1024, INT_MAX), Reload,
+            "Maximum memory to parse a text above 4 kB; then it counts as a write (pgbalancer only).";
         max_user_client_connections: i64 = int(0, 0, INT_MAX), Reload,
             "Maximum number of client connections per user; 0 means no limit (pgbalancer only).";
         max_user_client_connections_list: String = checked("", lists::check_limits), Reload,
@@ -224,6 +230,8 @@ parameters! {
             "File with user names and passwords for authentication; '' disables it.";
         authentication_timeout: Option<Duration> = seconds(60, 0, INT_MAX), Init,
             "Maximum time to complete client authentication; 0 means no limit.";
+        max_unfinished_logins: i64 = int(100, 0, INT_MAX), Reload,
+            "Logins per address and worker that may wait for the client; 0 means no limit (pgbalancer only).";
         auth_failure_delay: Duration = millis(0, 0, 60_000), Reload,
             "Delay before a failed login is reported, one by one per address; 0 disables (pgbalancer only).";
         auth_query: String = text(""), Reload,

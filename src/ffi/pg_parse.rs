@@ -1,8 +1,10 @@
 //! Wrapper for `pg_raw_parse` (PostgreSQL's own grammar, libpg_query). No other file uses that crate.
 //!
-//! It hides two dangers. The library's tree walker recurses without a limit (an expression of 50,000 terms
-//! would crash the process), so only one level at a time is visited. And a panic in an accessor or in the
-//! walker becomes an error instead of ending the session. Called by `sql` only.
+//! It hides three dangers. The library limits neither its time nor its stack, so only parser processes may give it long
+//! texts. Its tree walker recurses without a limit, so only one level at a time is visited. And a panic in an accessor or
+//! in the walker becomes an error instead of ending the session. Called by `sql` only.
+
+use std::cell::Cell;
 
 pub use pg_raw_parse::list::NodeList;
 use pg_raw_parse::walk::{Recurse, walk_manual};
@@ -62,6 +64,24 @@ pub mod kinds {
     pub const PERSISTENCE_TEMP: u8 = b't';
 }
 
+/// Maximum length of a text outside of parser processes.
+const MAX_SHORT_TEXT: usize = 4096;
+
+thread_local! {
+    static ALLOWS_LONG_TEXTS: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Lets this thread parse texts of any length. Only for a process that may crash or hang without harm.
+pub fn allow_long_texts() {
+    ALLOWS_LONG_TEXTS.set(true);
+}
+
+/// True if the text is short enough to be parsed in this thread.
+#[inline]
+pub fn can_parse(text: &[u8]) -> bool {
+    text.len() <= MAX_SHORT_TEXT || ALLOWS_LONG_TEXTS.get()
+}
+
 /// Why a text could not be parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
@@ -69,10 +89,15 @@ pub enum Refusal {
     Syntax,
     /// The library failed on a text that the grammar accepted.
     Broken,
+    /// The text needs a parser process.
+    TooLong,
 }
 
 /// Parses `text` and passes the statements to `read`; the tree is freed afterwards.
 pub fn with_statements<T>(text: &str, read: impl FnOnce(&[Node<'_>]) -> T) -> Result<T, Refusal> {
+    if !can_parse(text.as_bytes()) {
+        return Err(Refusal::TooLong);
+    }
     // Unwind safety: everything that the closure touches is dropped when it panics, except the variables that
     // `read` borrows. Their only owner, the caller, discards them together with the result.
     std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {

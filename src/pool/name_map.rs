@@ -8,11 +8,13 @@ use std::collections::HashMap;
 pub struct NameMap<V> {
     unnamed: Option<V>,
     named: HashMap<Box<[u8]>, V, foldhash::fast::RandomState>,
+    /// Total length of the names.
+    name_bytes: usize,
 }
 
 impl<V> Default for NameMap<V> {
     fn default() -> Self {
-        NameMap { unnamed: None, named: HashMap::default() }
+        NameMap { unnamed: None, named: HashMap::default(), name_bytes: 0 }
     }
 }
 
@@ -37,18 +39,22 @@ impl<V> NameMap<V> {
         } else if let Some(place) = self.named.get_mut(name) {
             *place = value;
         } else {
+            self.name_bytes += name.len();
             self.named.insert(name.into(), value);
         }
     }
 
     pub fn remove(&mut self, name: &[u8]) -> Option<V> {
-        if name.is_empty() { self.unnamed.take() } else { self.named.remove(name) }
+        if name.is_empty() {
+            self.unnamed.take()
+        } else {
+            self.named.remove(name).inspect(|_| self.name_bytes -= name.len())
+        }
     }
 
     /// Removes all entries for which `keep` returns false.
     pub fn retain(&mut self, keep: impl Fn(&V) -> bool) {
-        self.unnamed.take_if(|value| !keep(value));
-        self.named.retain(|_, value| keep(value));
+        self.take_unless(|_, value| keep(value));
     }
 
     /// Removes all entries for which `keep` returns false, and returns their names except the empty one.
@@ -57,12 +63,22 @@ impl<V> NameMap<V> {
         if self.named.is_empty() {
             return Vec::new();
         }
-        self.named.extract_if(|name, value| !keep(name, value)).map(|(name, _)| name).collect()
+        self.named
+            .extract_if(|name, value| !keep(name, value))
+            .map(|(name, _)| name)
+            .inspect(|name| self.name_bytes -= name.len())
+            .collect()
     }
 
     pub fn clear(&mut self) {
         self.unnamed = None;
         self.named.clear();
+        self.name_bytes = 0;
+    }
+
+    /// Estimates the memory of the map in bytes, without that to which its values point.
+    pub fn memory(&self) -> usize {
+        self.name_bytes + self.named.len() * 2 * size_of::<(Box<[u8]>, V)>()
     }
 
     /// Returns all names except the empty one.

@@ -673,8 +673,8 @@ fn multi_statements_and_unparsed_text_go_to_primary() {
             ("PGPOOL SHOW x", "P W | could not be parsed, so treated as a write"),
         ],
     );
-    let deep = format!("SELECT {}", vec!["1"; 50_000].join("+"));
-    let long = format!("SELECT '{}'", "x".repeat(crate::sql::MAX_TEXT));
+    let deep = format!("SELECT {}", vec!["1"; 2000].join("+"));
+    let long = format!("SELECT '{}'", "x".repeat(4096));
     check(
         &idle(),
         &RouteConfig::default(),

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::Session;
 use super::limits::schedule::LimitSchedule;
@@ -22,17 +22,17 @@ use crate::cluster::failover::Cause;
 use crate::cluster::view::ClusterView;
 use crate::config::Config;
 use crate::net::{Address, ConnId, Transport};
+use crate::parser::{Job, Requester};
 use crate::pgclient::auth_query::AuthQueryCache;
 use crate::pgclient::superuser::SuperuserCheck;
 use crate::pool::{IdleFilter, InternalQuery, Pool, ServerConn, YieldRequest};
 use crate::route::RouteConfig;
 use crate::route::adaptive::Candidate;
 use crate::shm::{Segment, SnapshotLock};
-use crate::sql::{self, ParsedQuery};
+use crate::sql;
 use crate::tls::Acceptor;
 use crate::trace::Tracer;
 use crate::types::NodeId;
-use crate::wire::encoding::ClientEncoding;
 
 /// Number of texts in the parse cache of a worker.
 const PARSE_CACHE_SIZE: usize = 4096;
@@ -109,6 +109,8 @@ pub struct WorkerState {
     /// Time of the current event.
     pub now: Instant,
     pub clock: WorkerClock,
+    /// Real time for which a session may handle messages in one step. `None` in virtual time.
+    pub time_slice: Option<Duration>,
     pub random: Random,
     /// When the time limits of the sessions are checked.
     pub limit_schedule: LimitSchedule,
@@ -193,6 +195,7 @@ impl WorkerState {
             now,
             // In shared memory, 0 means never.
             clock: WorkerClock { unix_now: 0, origin: now, origin_micros: 1 },
+            time_slice: None,
             random: Random::new(seed),
             limit_schedule: LimitSchedule::default(),
             tasks: Vec::new(),
@@ -209,24 +212,6 @@ impl WorkerState {
     /// True if no failover can replace the node (`DISALLOW_TO_FAILOVER`), so that waiting is useless.
     pub(super) fn is_exempt_from_failover(&self, node: NodeId) -> bool {
         self.common.config.backends().iter().any(|backend| backend.id == node && !backend.allow_to_failover)
-    }
-
-    /// Returns the parse result of a text in the encoding of the client.
-    #[inline]
-    pub(super) fn parse(&mut self, text: &[u8], encoding: ClientEncoding) -> Rc<ParsedQuery> {
-        if encoding.is_utf8() {
-            self.parsed_queries.get(text)
-        } else {
-            self.convert_and_parse(text, encoding)
-        }
-    }
-
-    #[inline(never)]
-    fn convert_and_parse(&mut self, text: &[u8], encoding: ClientEncoding) -> Rc<ParsedQuery> {
-        match encoding.of_text(text).decode(text) {
-            Some(converted) => self.parsed_queries.get(converted.as_bytes()),
-            None => self.parsed_queries.get(text),
-        }
     }
 }
 
@@ -265,6 +250,10 @@ pub enum WorkerTask {
     YieldConnections(YieldRequest),
     /// Fetch a result from memcached for the session with this number in this slot.
     Fetch { client: u32, session: u64, name: EntryName },
+    /// Run a job in a parser process, and then resume the session with this number in this slot.
+    Parse { client: u32, session: u64, requester: Requester, job: Arc<Job> },
+    /// Resume the session with this number in this slot after the events of the others.
+    Resume { client: u32, session: u64 },
     /// Store a result in memcached.
     StoreCachedResult { name: EntryName, value: Vec<u8> },
     /// Cancel the statements of the session in this slot, and tell it when that is done.

@@ -39,6 +39,7 @@ use client::identity::ClientIdentity;
 use client::input::{Input, Streaming};
 use client::login::Login;
 use failover::state::Failover;
+use limits::memory::MemoryAccount;
 use limits::time_limits::TimeLimits;
 use listen::subscription::Listening;
 use on_demand::OnDemand;
@@ -110,6 +111,7 @@ pub struct Session {
     limits: TimeLimits,
     writes: WriteTracker,
     prepared: OnDemand<PreparedStatements>,
+    memory: MemoryAccount,
     state: ServerState,
     listening: OnDemand<Listening>,
     console: OnDemand<ConsoleState>,
@@ -138,6 +140,7 @@ impl Session {
             limits: TimeLimits::default(),
             writes: WriteTracker::default(),
             prepared: OnDemand::default(),
+            memory: MemoryAccount::default(),
             state: ServerState::default(),
             listening: OnDemand::default(),
             console: OnDemand::default(),

@@ -92,6 +92,10 @@ impl SessionTable {
         Some(session.identity.number)
     }
 
+    pub(super) fn sessions(&self) -> impl Iterator<Item = &Session> {
+        self.slots.iter().flatten().map(Box::as_ref)
+    }
+
     /// Returns the slots of all matching sessions.
     pub fn find_slots(&self, predicate: impl Fn(&Session) -> bool) -> Vec<u32> {
         let matching = self.slots.iter().flatten().filter(|session| predicate(session));
@@ -237,6 +241,7 @@ impl SessionTable {
         }
         self.shared.snapshot_lock.tick();
         self.tick_listeners(wire);
+        self.limit_unfinished_logins(wire);
         self.shared.segment.copy_totals(self.shared.worker, self.shared.micros());
         for slot in 0..self.slots.len() as u32 {
             let Some(Some(session)) = self.slots.get_mut(slot as usize) else { continue };

@@ -64,7 +64,7 @@ impl StateChange {
 }
 
 /// How a statement uses a function or a relation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Access {
     Call,
     Read,
@@ -72,7 +72,7 @@ pub enum Access {
 }
 
 /// What a statement runs besides the functions and relations of its parse tree.
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Code {
     /// Changes by the code itself, each once.
     pub changes: Vec<StateChange>,

@@ -1,6 +1,8 @@
 //! Adds the columns to a COPY FROM STDIN that the client leaves to defaults with a different value on each
 //! server. The values are then appended to the rows of the client.
 
+use serde::{Deserialize, Serialize};
+
 use super::classify::constant;
 use super::insert_defaults::{Columns, quote_ident};
 use super::newer_syntax::with_statements;
@@ -10,7 +12,7 @@ use super::volatile_calls::find_volatile_calls;
 use crate::ffi::pg_parse::{Node, nodes};
 
 /// Format of the rows that a COPY reads.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RowFormat {
     pub is_csv: bool,
     pub delimiter: u8,
@@ -18,7 +20,7 @@ pub struct RowFormat {
 }
 
 /// Value of an added column.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AddedValue {
     /// The value of this expression, the same for all rows.
     Expression(String),
@@ -27,7 +29,7 @@ pub enum AddedValue {
 }
 
 /// Columns added to a COPY.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyAdditions {
     /// The statement with these columns.
     pub text: String,

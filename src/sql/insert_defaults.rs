@@ -3,6 +3,8 @@
 //! They are then calls like any other, which [`super::volatile_calls`] replaces. Pure: the caller asks a
 //! server for the columns of the table.
 
+use serde::{Deserialize, Serialize};
+
 use super::collect::relation_name;
 use super::newer_syntax::with_statements;
 use super::statement::Name;
@@ -11,10 +13,10 @@ use super::volatile_calls::{NotReplicable, find_volatile_calls};
 use crate::ffi::pg_parse::{Node, nodes};
 
 /// Columns of a table, in order.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Columns(Vec<Column>);
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Column {
     name: String,
     /// Default expression, if its value differs by server.
@@ -31,7 +33,10 @@ impl Columns {
             let (name, default) = text.split_once(SEPARATORS[1])?;
             let is_volatile = |default: &&str| {
                 let insert = format!("INSERT INTO t VALUES ({default})");
-                find_volatile_calls(&insert).is_ok_and(|calls| !calls.is_empty() || calls.uses_random())
+                // A default that is too long to be checked here is written out, and checked with the statement.
+                find_volatile_calls(&insert).map_or(!super::can_parse(insert.as_bytes()), |calls| {
+                    !calls.is_empty() || calls.uses_random()
+                })
             };
             let default = Some(default).filter(is_volatile).map(str::to_owned);
             Some(Column { name: name.to_owned(), default })

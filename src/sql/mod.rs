@@ -40,27 +40,20 @@ pub use statement::{
     Statement, is_false,
 };
 pub use time_dependent::has_time_keyword;
-pub use unparsed::{split_statements, statement_text};
-pub use volatile_calls::{NotReplicable, SEPARATOR, VolatileCalls, find_volatile_calls};
+pub use unparsed::{split_statements, statement_ranges};
+pub use volatile_calls::{NotReplicable, SEPARATOR, VolatileCalls, random_oid, replace_volatile_calls};
 
 use crate::ffi::pg_parse::Refusal;
-
-/// Maximum size of a text that is parsed; a longer one is classified by its first words.
-pub const MAX_TEXT: usize = 1 << 20;
+pub use crate::ffi::pg_parse::{allow_long_texts, can_parse};
 
 /// Parses `text`, which may hold several statements, by PostgreSQL's grammar.
+///
+/// Outside of a parser process, a long text is only classified by its first words ([`can_parse`]).
 pub fn parse_query(text: &str) -> ParsedQuery {
-    match text.len() > MAX_TEXT {
-        true => ParsedQuery::too_long(text.as_bytes()),
-        false => parse_long_query(text),
-    }
-}
-
-/// Like [`parse_query`], for a text of any length.
-pub fn parse_long_query(text: &str) -> ParsedQuery {
     match parse_statements(text) {
         Ok(statements) if statements.is_empty() => ParsedQuery::new(ParseOutcome::Empty, statements),
         Ok(statements) => ParsedQuery::new(ParseOutcome::Ok, statements),
+        Err(ParseOutcome::TooLong) => ParsedQuery::too_long(text.as_bytes()),
         Err(outcome) => parse_each(text, outcome),
     }
 }
@@ -71,16 +64,18 @@ fn parse_statements(text: &str) -> Result<Vec<Statement>, ParseOutcome> {
     });
     match parsed {
         Ok(statements) => statements.map_err(|collect::TooDeep| ParseOutcome::TooDeep),
+        Err(Refusal::TooLong) => Err(ParseOutcome::TooLong),
         Err(Refusal::Syntax | Refusal::Broken) => Err(ParseOutcome::Failed),
     }
 }
 
-/// Parses a text that is not UTF-8, which the session cannot convert.
-fn parse_invalid_text(text: &[u8]) -> ParsedQuery {
-    if text.len() > MAX_TEXT {
-        return ParsedQuery::too_long(text);
+/// Like [`parse_query`], also for a text that the session cannot convert to UTF-8.
+pub fn parse_bytes(text: &[u8]) -> ParsedQuery {
+    match std::str::from_utf8(text) {
+        Ok(text) => parse_query(text),
+        Err(_) if !can_parse(text) => ParsedQuery::too_long(text),
+        Err(_) => parse_each(&String::from_utf8_lossy(text), ParseOutcome::NotUtf8),
     }
-    parse_each(&String::from_utf8_lossy(text), ParseOutcome::NotUtf8)
 }
 
 /// Parses each statement by itself, because the whole text was refused with `outcome`.

@@ -10,7 +10,7 @@ use foldhash::fast::{FixedState, RandomState};
 use lru::LruCache;
 
 use super::normalize::{is_key_of, normalize_numbers};
-use super::{ParseOutcome, ParsedQuery, parse_invalid_text, parse_query};
+use super::{ParseOutcome, ParsedQuery, parse_bytes};
 
 /// Approximate limit for the memory of all texts and results.
 const MAX_BYTES: usize = 16 << 20;
@@ -47,22 +47,31 @@ impl ParseCache {
         }
     }
 
-    /// Returns the parse result of `text`, as the client sent it.
+    /// Returns the parse result of a text that this process [can parse](super::can_parse).
     pub fn get(&mut self, text: &[u8]) -> Rc<ParsedQuery> {
+        self.find(text).unwrap_or_else(|| self.add(text, parse_bytes(text)))
+    }
+
+    /// Returns the cached result of a text.
+    #[inline]
+    pub fn find(&mut self, text: &[u8]) -> Option<Rc<ParsedQuery>> {
         let head = text.get(..HEAD).unwrap_or(text);
         let place = FixedState::default().hash_one(head) as usize % RECENT;
         if let Some((key, Some(known))) = self.recent.get(place)
             && is_key_of(key, text)
         {
-            return Rc::clone(known);
+            return Some(Rc::clone(known));
         }
-        self.find_or_parse(text, place)
+        self.find_by_key(text, place)
     }
 
     /// `place`: where a frequent text is kept among the recent ones.
     #[inline(never)]
-    fn find_or_parse(&mut self, text: &[u8], place: usize) -> Rc<ParsedQuery> {
-        let is_normalized = text.len() <= MAX_CACHED_TEXT && normalize_numbers(text, &mut self.key);
+    fn find_by_key(&mut self, text: &[u8], place: usize) -> Option<Rc<ParsedQuery>> {
+        if text.len() > MAX_CACHED_TEXT {
+            return None;
+        }
+        let is_normalized = normalize_numbers(text, &mut self.key);
         let key = if is_normalized { self.key.as_slice() } else { text };
         if let Some(known) = self.entries.get(key) {
             let known = Rc::clone(known);
@@ -71,40 +80,45 @@ impl ParseCache {
                 recent_key.extend_from_slice(key);
                 *recent = Some(Rc::clone(&known));
             }
-            return known;
+            return Some(known);
         }
         // The properties of some texts depend on their numbers.
-        if is_normalized && let Some(known) = self.entries.get(text) {
-            return Rc::clone(known);
+        if is_normalized { self.entries.get(text).cloned() } else { None }
+    }
+
+    /// Caches the result of a text that `find` has not found.
+    #[inline(never)]
+    pub fn add(&mut self, text: &[u8], query: ParsedQuery) -> Rc<ParsedQuery> {
+        let found = Rc::new(query);
+        // A parser process that has failed may succeed the next time.
+        if text.len() > MAX_CACHED_TEXT || found.parse == ParseOutcome::TooLong {
+            return found;
         }
-        let found = Rc::new(match std::str::from_utf8(text) {
-            Ok(text) => parse_query(text),
-            Err(_) => parse_invalid_text(text),
-        });
+        let is_normalized = normalize_numbers(text, &mut self.key);
         // A syntax error can be caused by a number, so only successful results are shared between numbers.
         if is_normalized && found.parse == ParseOutcome::Ok && found.is_independent_of_numbers() {
             let key = std::mem::take(&mut self.key);
             self.insert(&key, Rc::clone(&found));
             self.key = key;
-        } else if text.len() <= MAX_CACHED_TEXT {
+        } else {
             self.insert(text, Rc::clone(&found));
         }
         found
     }
 
     fn insert(&mut self, text: &[u8], found: Rc<ParsedQuery>) {
-        self.bytes += cost(text);
+        self.bytes += cost(text, &found);
         self.entries.push(text.into(), found);
         while self.entries.len() > self.capacity || self.bytes > MAX_BYTES {
-            let Some((old, _)) = self.entries.pop_lru() else { break };
-            self.bytes -= cost(&old);
+            let Some((old, query)) = self.entries.pop_lru() else { break };
+            self.bytes -= cost(&old, &query);
         }
     }
 }
 
 /// Estimates the memory of an entry; the result holds copies of names in the text.
-fn cost(text: &[u8]) -> usize {
-    text.len() * 4 + 512
+fn cost(text: &[u8], query: &ParsedQuery) -> usize {
+    text.len() * 4 + query.memory()
 }
 
 #[cfg(test)]
@@ -161,8 +175,9 @@ mod tests {
             cache.get(format!("SELECT a{n}").as_bytes());
         }
         assert_eq!(cache.entries.len(), 3);
-        assert_eq!(cache.bytes, cache.entries.iter().map(|(text, _)| cost(text)).sum::<usize>());
+        assert_eq!(cache.bytes, cache.entries.iter().map(|(text, query)| cost(text, query)).sum::<usize>());
 
+        crate::sql::allow_long_texts();
         let mut cache = ParseCache::new(1_000_000);
         for n in 0..200 {
             cache.get(format!("SELECT {n} -- {}", "x".repeat(MAX_CACHED_TEXT - 100)).as_bytes());

@@ -6,6 +6,8 @@ use std::cell::Cell;
 use std::fmt;
 use std::num::NonZeroU64;
 
+use serde::{Deserialize, Serialize};
+
 use super::batch_limit::BatchLimit;
 use super::code::Code;
 use super::effect::StatementEffect;
@@ -96,6 +98,14 @@ impl ParsedQuery {
         self.statements.iter().all(|statement| statement.signaled.pids.is_empty())
     }
 
+    /// Estimates its memory in bytes.
+    pub fn memory(&self) -> usize {
+        let of_statement = |one: &Statement| {
+            size_of::<Statement>() + (one.relations.len() + one.functions.len()) * Name::MEMORY
+        };
+        size_of::<ParsedQuery>() + self.statements.iter().map(of_statement).sum::<usize>()
+    }
+
     /// True if every statement was parsed, so that the effects of the text are known.
     pub fn is_parsed(&self) -> bool {
         matches!(self.parse, ParseOutcome::Ok | ParseOutcome::Empty)
@@ -137,7 +147,7 @@ impl ParsedQuery {
 }
 
 /// Result of the parser. Everything but `Ok` and `Empty` must be treated as a write.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ParseOutcome {
     /// Parsed.
     Ok,
@@ -147,14 +157,14 @@ pub enum ParseOutcome {
     Failed,
     /// Nested too deep, or names too many relations, functions or CTEs.
     TooDeep,
-    /// Longer than [`super::MAX_TEXT`].
+    /// Too long to be parsed, or its parser process has failed.
     TooLong,
     /// Not valid UTF-8: the client uses another encoding.
     NotUtf8,
 }
 
 /// One statement.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Statement {
     /// Its kind; a statement inside another one (PREPARE, EXPLAIN, DECLARE) has its own properties there.
     pub kind: Kind,
@@ -203,7 +213,7 @@ pub struct Statement {
 }
 
 /// Server processes that a statement cancels or terminates.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SignaledProcesses {
     /// Process IDs in the text.
     pub pids: Vec<i32>,
@@ -219,7 +229,7 @@ impl SignaledProcesses {
 }
 
 /// Queries whose results a statement may change.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AffectedResults {
     /// Any.
     #[default]
@@ -233,7 +243,7 @@ pub enum AffectedResults {
 }
 
 /// A call of `set_config`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SetConfig {
     /// All arguments are constants.
     Known {
@@ -254,7 +264,7 @@ pub enum SetConfig {
 }
 
 /// Calls that take or release session-level advisory locks, which outlive a transaction.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Advisory {
     /// Number of calls that take a lock (`pg_advisory_lock` etc.), successful or not.
     pub acquired: u32,
@@ -320,7 +330,7 @@ impl Statement {
 }
 
 /// Name of a relation or function as written, folded to lower case by the grammar unless quoted.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Name {
     /// The schema, if one was written.
     pub schema: Option<Box<str>>,
@@ -329,6 +339,9 @@ pub struct Name {
 }
 
 impl Name {
+    /// Estimated memory of a name in bytes.
+    pub const MEMORY: usize = 64;
+
     /// Creates a name with or without a schema.
     pub fn new(schema: Option<&str>, name: &str) -> Name {
         Name { schema: schema.map(Box::from), name: Box::from(name) }
@@ -356,7 +369,7 @@ impl fmt::Display for Name {
 }
 
 /// Kind of a statement, with the details that a session needs.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "each variant is the SQL command of that name")]
 pub enum Kind {
     /// SELECT, TABLE, VALUES, WITH … SELECT.
@@ -479,7 +492,7 @@ impl Kind {
 }
 
 /// Transaction modes given to BEGIN, START TRANSACTION or SET TRANSACTION.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BeginOptions {
     /// READ ONLY or READ WRITE, if written.
     pub read_only: Option<bool>,
@@ -490,7 +503,7 @@ pub struct BeginOptions {
 }
 
 /// Transaction isolation levels.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the names are those of SQL")]
 pub enum Isolation {
     ReadUncommitted,

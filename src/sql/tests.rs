@@ -352,7 +352,7 @@ fn parse_outcomes_other_than_one_statement() {
     }
     assert_eq!(parse_query("SELECT 1;; SELECT 2; -- end").statements.len(), 2);
     assert_eq!(parse_query("SELECT 1;").statements.len(), 1);
-    assert_eq!(parse_query(&format!("SELECT '{}'", "x".repeat(MAX_TEXT))).parse, ParseOutcome::TooLong);
+    assert_eq!(parse_query(&format!("SELECT '{}'", "x".repeat(4096))).parse, ParseOutcome::TooLong);
 }
 
 #[test]
@@ -366,7 +366,20 @@ fn false_values_match_postgresql() {
 }
 
 #[test]
+fn short_texts_need_an_eighth_of_the_stack() {
+    let parse_nested = || {
+        for (open, close) in [("(", ")"), ("1+", ""), ("f(", ")"), ("(SELECT ", ")")] {
+            let depth = 4088 / (open.len() + close.len());
+            let text = format!("SELECT {}1{}", open.repeat(depth), close.repeat(depth));
+            assert!(matches!(parse_query(&text).parse, ParseOutcome::Ok | ParseOutcome::TooDeep), "{open}");
+        }
+    };
+    std::thread::Builder::new().stack_size(1 << 20).spawn(parse_nested).unwrap().join().unwrap();
+}
+
+#[test]
 fn too_deep_or_wide_texts_are_refused() {
+    allow_long_texts();
     let sum = |terms: usize| format!("SELECT {}", vec!["1"; terms].join("+"));
     assert_eq!(parse_query(&sum(500)).parse, ParseOutcome::Ok);
     for terms in [2_000, 10_000, 50_000, 400_000] {
@@ -569,6 +582,7 @@ fn statements_beside_unparsed_text_are_known() {
     assert_eq!(parse_query("CHECKPOINT (MODE FAST); SELECT 1").parse, ParseOutcome::Ok);
     assert_eq!(parse_query("SELECT 1; new syntax").parse, ParseOutcome::Failed);
     assert_eq!(kinds("SELECT 1; new syntax"), [Kind::Select, Kind::Unknown]);
+    allow_long_texts();
     let deep = format!("SET ROLE r; SELECT {}", vec!["1"; 10_000].join("+"));
     assert_eq!((parse_query(&deep).parse, kinds(&deep).len()), (ParseOutcome::TooDeep, 2));
 }

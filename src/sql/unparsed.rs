@@ -2,6 +2,8 @@
 //!
 //! The words only separate statements with limited effects from those that may change anything in the session.
 
+use std::ops::Range;
+
 use super::code::Code;
 use super::statement::{Kind, Statement};
 use super::tokens::{Mark, all_marks, scan};
@@ -44,12 +46,13 @@ pub fn split_statements(text: &str) -> Option<Vec<&str>> {
     Some(parts)
 }
 
-/// Returns the text of one statement among `count`; `None` if the text cannot be split.
-pub fn statement_text(text: &str, at: usize, count: usize) -> Option<&str> {
-    if count == 1 {
-        return Some(text);
-    }
-    split_statements(text).filter(|parts| parts.len() == count)?.get(at).map(|part| part.trim())
+/// Returns the positions of the statements; `None` if the text cannot be split into `count` of them.
+pub fn statement_ranges(text: &str, count: usize) -> Option<Vec<Range<usize>>> {
+    let range = |part: &str| {
+        let start = part.as_ptr().addr() - text.as_ptr().addr();
+        start..start + part.len()
+    };
+    Some(split_statements(text).filter(|parts| parts.len() == count)?.into_iter().map(range).collect())
 }
 
 /// Classifies a command that the grammar does not know; `None` if it is not known here either.
@@ -108,8 +111,8 @@ mod tests {
             assert_eq!(split_statements(text).unwrap(), expected, "{text}");
         }
         assert_eq!(split_statements("a; 'b"), None);
-        assert_eq!(statement_text("a;; b ;c", 1, 3), Some("b"));
-        assert_eq!(statement_text("a; b", 1, 3), None);
+        assert_eq!(statement_ranges("a;; b ;c", 3), Some(vec![0..1, 3..6, 7..8]));
+        assert_eq!(statement_ranges("a; b", 3), None);
     }
 
     #[test]

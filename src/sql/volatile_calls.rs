@@ -1,17 +1,20 @@
 //! Finds calls with a different result on each server (time, random values) and replaces them.
 //!
-//! Provides the query that asks one server for all values, and the text with these values. Pure; uses the
+//! Provides the query that asks one server for all values, and the text with these values. Uses the
 //! positions in the parse tree. Called by `session::replicated`, which must write the same data on all
 //! servers.
 
 use std::fmt;
 use std::ops::Range;
 
+use serde::{Deserialize, Serialize};
+
 use super::classify::constant;
 use super::collect::qualified_name;
 use super::newer_syntax::with_statements;
 use super::tokens::scan;
 use crate::ffi::pg_parse::{Node, children, kinds, nodes};
+use crate::sys::random;
 
 /// Separates the values in the answer; PostgreSQL's texts for these types do not contain it.
 pub const SEPARATOR: char = '\u{1}';
@@ -45,7 +48,7 @@ const SEEDED_UUID: &str = "(pg_catalog.overlay(pg_catalog.overlay(pg_catalog.md5
     pg_catalog.random())), '4', 13, 1), 'a', 17, 1)::pg_catalog.uuid)";
 
 /// Volatile calls of a text.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolatileCalls {
     /// Calls that one server can evaluate for all.
     calls: Vec<Call>,
@@ -58,7 +61,7 @@ pub struct VolatileCalls {
 }
 
 /// Text with the same result on all servers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Replacement {
     /// Another UUID for each row, which depends only on setseed().
     Uuid,
@@ -68,14 +71,14 @@ enum Replacement {
     LargeObjectOid,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Call {
     at: Range<usize>,
-    kind: &'static str,
+    kind: Box<str>,
 }
 
 /// Error: the call has a different result on each server. Holds the name of the function.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NotReplicable(pub String);
 
 impl fmt::Display for NotReplicable {
@@ -89,7 +92,7 @@ impl fmt::Display for NotReplicable {
 ///
 /// # Errors
 /// The text may contain calls, and cannot be parsed.
-pub fn find_volatile_calls(text: &str) -> Result<VolatileCalls, NotReplicable> {
+pub(super) fn find_volatile_calls(text: &str) -> Result<VolatileCalls, NotReplicable> {
     if !may_call(text) {
         return Ok(VolatileCalls::default());
     }
@@ -103,6 +106,24 @@ pub fn find_volatile_calls(text: &str) -> Result<VolatileCalls, NotReplicable> {
         Ok(found)
     })
     .unwrap_or_else(|_| Err(NotReplicable("a call in a text that cannot be parsed as a whole".to_owned())))
+}
+
+/// Returns the text with equal random values on all servers, if it has any, and the calls that one server must evaluate.
+///
+/// # Errors
+/// The text may contain calls, and cannot be parsed.
+pub fn replace_volatile_calls(text: &str) -> Result<(Option<String>, VolatileCalls), NotReplicable> {
+    let calls = find_volatile_calls(text)?;
+    let Some(replaced) = calls.with_replacements(text, &mut random_oid) else { return Ok((None, calls)) };
+    let calls = find_volatile_calls(&replaced)?;
+    Ok((Some(replaced), calls))
+}
+
+/// Returns an OID for a new large object. Servers assign lower ones themselves.
+pub fn random_oid() -> u32 {
+    let mut bytes = [0; 4];
+    random::fill(&mut bytes);
+    u32::from_ne_bytes(bytes) | 1 << 31
 }
 
 /// Cheap check before parsing: most texts contain none of the names.
@@ -165,7 +186,7 @@ impl VolatileCalls {
     pub fn values_query(&self, text: &str) -> String {
         let each = self.calls.iter().map(|call| {
             let call_text = text.get(call.at.clone()).unwrap_or_default();
-            match call.kind {
+            match &*call.kind {
                 // Independent of DateStyle and TimeZone.
                 "timestamptz" => format!(
                     "pg_catalog.to_char({call_text} AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS.US\"+00\"')"
@@ -204,7 +225,7 @@ impl VolatileCalls {
         let mut from = 0;
         for (at, call) in self.calls.iter().enumerate() {
             out.push_str(text.get(from..call.at.start).unwrap_or_default());
-            out.push_str(&by(at, call.kind));
+            out.push_str(&by(at, &call.kind));
             from = call.at.end;
         }
         out.push_str(text.get(from..).unwrap_or_default());
@@ -342,7 +363,7 @@ impl VolatileCalls {
         kind: &'static str,
         is_function: bool,
     ) -> Result<(), NotReplicable> {
-        self.calls.push(Call { at: position(text, location, is_function)?, kind });
+        self.calls.push(Call { at: position(text, location, is_function)?, kind: kind.into() });
         Ok(())
     }
 }

@@ -13,6 +13,25 @@ pub fn raise_open_files() -> io::Result<u64> {
     Ok(hard)
 }
 
+/// Lets the stack of the main thread grow to the usual 8 MiB, if the soft limit is lower: the SQL grammar recurses.
+pub fn ensure_usual_stack() {
+    if let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_STACK) {
+        // Cannot fail up to the hard limit.
+        let _ = setrlimit(Resource::RLIMIT_STACK, soft.max(8 << 20).min(hard), hard);
+    }
+}
+
+/// Lets allocations of this process fail beyond a total of `bytes`.
+pub fn limit_memory(bytes: u64) -> io::Result<()> {
+    let (_, hard) = getrlimit(Resource::RLIMIT_DATA)?;
+    Ok(setrlimit(Resource::RLIMIT_DATA, bytes.min(hard), hard)?)
+}
+
+/// Asks the kernel to kill this process first if memory runs out. Does nothing without a writable /proc.
+pub fn prefer_for_oom_kill() {
+    let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
+}
+
 /// Makes malloc keep up to `bytes` of freed memory for reuse. Does nothing except with glibc.
 ///
 /// Large buffers of bulk data are then not requested from the kernel, and cleared by it, each time.

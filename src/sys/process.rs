@@ -17,6 +17,9 @@ use nix::unistd::{
 /// Process id, as in the kernel and the segment.
 pub type ProcessId = i32;
 
+/// Path of the running program, also after an upgrade has replaced its file.
+pub const OWN_PROGRAM: &str = "/proc/self/exe";
+
 /// Exit code of a child that panicked, the same as Rust's.
 pub const PANICKED: i32 = 101;
 

@@ -41,6 +41,7 @@ fn names(statement: &Statement) -> usize {
 
 fn check(text: &str) -> ParsedQuery {
     let began = Instant::now();
+    pgbalancer::sql::allow_long_texts();
     let found = parse_query(text);
     assert!(began.elapsed() < Duration::from_secs(2), "{:?} for {text}", began.elapsed());
     for statement in &found.statements {

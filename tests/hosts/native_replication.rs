@@ -207,6 +207,17 @@ fn volatile_values_are_those_of_the_main_node() {
     client.query("CREATE SEQUENCE s").succeeded();
     let insert = "INSERT INTO t (a, b, c, u) VALUES (now(), CURRENT_DATE, random()::text, gen_random_uuid())";
     client.query(insert).succeeded();
+    // These need a parser process; the last one only after its calls are replaced.
+    client
+        .query("CREATE TABLE d (c text, u uuid DEFAULT gen_random_uuid(), a timestamptz DEFAULT now())")
+        .succeeded();
+    let long = format!("INSERT INTO d (c) VALUES ('{}')", "x".repeat(5000));
+    client.extended(&long, &[]).succeeded();
+    client.query(&format!("{long}; {long}; PREPARE long AS {long}; EXECUTE long")).succeeded();
+    client
+        .query(&format!("INSERT INTO d (c) SELECT concat(''{})", ", gen_random_uuid()".repeat(40)))
+        .succeeded();
+    assert_equal_on_nodes(&cluster, &[0, 1, 2], "SELECT md5(string_agg(d::text, '' ORDER BY u)) FROM d");
     // A failed statement advances sequences on the main node only.
     assert_eq!(client.query("INSERT INTO t (a, u) VALUES (now(), 'none')").error_code(), "22P02");
     assert_eq!(client.query("INSERT INTO t (n, c) VALUES (DEFAULT, 1/(SELECT 0))").error_code(), "22012");

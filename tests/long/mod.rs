@@ -2,4 +2,5 @@
 
 mod applications;
 mod fault_sequences;
+mod noisy_client;
 mod rest_schema;

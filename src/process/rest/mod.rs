@@ -38,6 +38,7 @@ use crate::api::rest::{History, Host, ListCache, MetricsHistory, Policy, documen
 use crate::auth::pcp_conf::{self, PcpConf};
 use crate::auth::token::Tokens;
 use crate::config::{Config, MIN_JWT_SECRET_LENGTH};
+use crate::parser::ParserPool;
 use crate::shm::RecoveryOwner;
 use crate::supervisor::{ChildContext, FromSupervisor, TokenSeed};
 use crate::sys::async_fd::watch;
@@ -109,6 +110,7 @@ struct Server {
     attempts: RefCell<LoginThrottle>,
     checkers: Semaphore,
     server_queries: Semaphore,
+    parsers: ParserPool,
     activity: Mutex<RecentActivity>,
     long_bodies: Semaphore,
     commands: RefCell<PendingCommands<Requester>>,
@@ -146,6 +148,7 @@ impl Server {
             attempts: RefCell::new(LoginThrottle::default()),
             checkers: Semaphore::new(MAX_PASSWORD_CHECKS),
             server_queries: Semaphore::new(MAX_SERVER_QUERIES),
+            parsers: ParserPool::default(),
             activity: Mutex::default(),
             long_bodies: Semaphore::new(MAX_LONG_BODIES),
             commands: RefCell::new(PendingCommands::new(config)),

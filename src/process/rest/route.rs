@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use hyper::Response;
+use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
@@ -14,9 +15,12 @@ use crate::admin::{self, ServerAnswers};
 use crate::api::json;
 use crate::api::rest::{ApiError, parse_route_request};
 use crate::auth::pool_passwd::Secret;
+use crate::catalog::relcache::LongAnswer;
 use crate::cluster::view::ClusterView;
+use crate::parser::{Answer, Job, Requester, Task};
 use crate::pgclient::client::{Client, ClientError, Target};
 use crate::route::Question;
+use crate::sql::can_parse;
 use crate::supervisor::ChildContext;
 use crate::sys::random;
 use crate::types::NodeId;
@@ -34,8 +38,11 @@ impl Server {
         let (draw, deadline) = (random_fraction(), Instant::now() + ROUTE_TIMEOUT);
         let mut answers = ServerAnswers::new(&admin_context(&self.context.borrow()));
         let mut connection = None;
+        let text = request.sql.as_bytes();
+        let query = self.run_parser_task(Task::Parse, text).await?.to_query(text);
         loop {
-            let report = admin::route(&admin_context(&self.context.borrow()), &request, draw, &mut answers);
+            let report =
+                admin::route(&admin_context(&self.context.borrow()), &request, &query, draw, &mut answers);
             let questions = match report {
                 Ok(report) => return Ok(reply::uncached(200, JSON, json::text(&report))),
                 Err(questions) => questions,
@@ -49,9 +56,26 @@ impl Server {
                 let logins = self.logins(&request.user, &request.database, &question);
                 let (next, answer) = self.query_server(connection.take(), logins, sql).await?;
                 connection = Some(next);
-                answers.add(&segment, &request.database, &question, &answer, before);
+                if LongAnswer::is_long(&answer) {
+                    let answer = self.run_parser_task(Task::Catalog, answer.as_bytes()).await?;
+                    answers.add_long(&request.database, &question, answer.to_catalog_answer(), before);
+                } else {
+                    answers.add(&segment, &request.database, &question, &answer, before);
+                }
             }
         }
+    }
+
+    /// Runs a task; for a long text in a parser process.
+    async fn run_parser_task(&self, task: Task, text: &[u8]) -> Result<Answer, ApiError> {
+        if can_parse(text) {
+            return Ok(task.run(text));
+        }
+        let job = Job::new(task, text);
+        let (sender, done) = oneshot::channel::<()>();
+        self.parsers.submit(&job, Requester::default(), &self.context.borrow().config, move || drop(sender));
+        let answer = timeout(ROUTE_TIMEOUT, done).await.ok().and_then(|_| job.answer().cloned());
+        answer.ok_or_else(|| ApiError::new(503, "the statement was not parsed in time"))
     }
 
     /// Returns the ways to log in to the database, the best one first.

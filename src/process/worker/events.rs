@@ -90,6 +90,7 @@ impl Worker {
                 self.process_auth_query_results();
                 self.deliver_external_auth_results();
                 self.on_memcached_resolved();
+                self.resume_sessions();
             }
             TICKER => self.timer.ticker.consume_ticks(),
             _ => {}
@@ -198,6 +199,9 @@ impl Worker {
                     None => session.log_connection(&self.sessions.shared.common.config, None),
                 }
                 self.sessions.add(session);
+                if !self.sessions.has_free_slot() {
+                    self.sessions.limit_unfinished_logins(&mut self.net);
+                }
                 self.start_accept_backoff();
             }
             Err(e) => {

@@ -9,6 +9,7 @@ mod delayed_auth_errors;
 mod events;
 mod lifecycle;
 mod memcached;
+mod resumption;
 mod setup;
 
 use std::time::{Duration, Instant};
@@ -17,6 +18,7 @@ use crate::auth::external::{ExternalLookups, LookupResult};
 use crate::cluster::failover;
 use crate::config::ProcessManagementMode;
 use crate::net::{Event, Net, ReverseResolver};
+use crate::parser::ParserPool;
 use crate::process::commands::PendingCommands;
 use crate::session::{Ctx, Session, SessionTable, WorkerTask};
 use crate::shm::WorkerRow;
@@ -30,6 +32,7 @@ use command::CommandRequester;
 use delayed_auth_errors::{DelayedError, DelayedErrors};
 use lifecycle::Accepting;
 use memcached::Memcached;
+use resumption::Resumptions;
 
 // Numbers of the watched descriptors other than sockets.
 const SIGNALS: usize = 0;
@@ -62,6 +65,8 @@ struct Worker {
     auth_queries: AuthQueries,
     /// External authentication for pool_hba.conf.
     external_auth: ExternalLookups,
+    parsers: ParserPool,
+    resumptions: Resumptions,
     /// Storage of the query cache.
     memcached: Option<Memcached>,
     /// Delayed authentication errors.
@@ -353,6 +358,15 @@ impl Worker {
             WorkerTask::StoreCachedResult { name, value } => {
                 self.with_memcached(|memcached, now| memcached.set(&name, &value, now));
             }
+            WorkerTask::Parse { client, session, requester, job } => {
+                self.parsers.submit(
+                    &job,
+                    requester,
+                    &self.context.config,
+                    self.resumptions.callback(client, session),
+                );
+            }
+            WorkerTask::Resume { client, session } => self.resumptions.callback(client, session)(),
             WorkerTask::Wake(worker) => {
                 // Fails if the worker has exited, which does not matter.
                 let pid = self.sessions.shared.segment.worker(worker).pid;

@@ -8,6 +8,7 @@ use super::auth_query::AuthQueries;
 use super::cancel::CancelRequests;
 use super::lifecycle::Accepting;
 use super::memcached::Memcached;
+use super::resumption::Resumptions;
 use super::{RESOLVER, SIGNALS, SUPERVISOR, TICK, TICKER, Timer, Worker};
 use crate::auth::external::ExternalLookups;
 use crate::auth::hba::{self, Hba};
@@ -17,6 +18,7 @@ use crate::catalog::relcache::RelCache;
 use crate::config::IoMethod;
 use crate::log::{Level, Line};
 use crate::net::{Method, Net, Resolver, ReverseResolver};
+use crate::parser::ParserPool;
 use crate::pool::{self, Connectors, PasswordFetcher, Pool};
 use crate::process::check_login;
 use crate::process::commands::PendingCommands;
@@ -30,6 +32,9 @@ use crate::sys::ticker::Ticker;
 use crate::tls::{Acceptor, Connector, TlsError};
 use crate::trace::Tracer;
 use crate::types::NodeId;
+
+/// Time after which a session with more messages lets the others run.
+const TIME_SLICE: Duration = Duration::from_millis(5);
 
 impl Worker {
     #[inline(never)]
@@ -73,6 +78,8 @@ impl Worker {
             names,
             auth_queries,
             external_auth: ExternalLookups::new(waker.clone()),
+            parsers: ParserPool::default(),
+            resumptions: Resumptions::new(waker.clone()),
             memcached: Memcached::new(&context.config, waker),
             started_at: now,
             delayed_errors: super::DelayedErrors::default(),
@@ -136,6 +143,7 @@ fn worker_state(context: &ChildContext) -> WorkerState {
     let (config, now) = (Rc::new(context.config.clone()), Instant::now());
     let mut shared = WorkerState::new(context.index, context.segment, config, now, seed());
     shared.clock.unix_now = sys::clock::unix_seconds();
+    shared.time_slice = Some(TIME_SLICE);
     shared.clock.origin_micros = sys::clock::monotonic_micros();
     shared.cache = QueryCache::new(&context.config, context.segment).map(Rc::new);
     shared.tracer = tracer(context);

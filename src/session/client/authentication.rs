@@ -20,9 +20,6 @@ use crate::sys::random;
 use crate::wire::backend;
 use crate::wire::frame::Header;
 
-/// Maximum length of an authentication message.
-const MAX_AUTH_MESSAGE: usize = 64 * 1024;
-
 const TOO_MANY_WAITING: &str = "too many clients are waiting for authentication, try again later";
 
 const TOO_MANY_FAILED_LOGINS: &str = "too many failed logins from this address, try again later";
@@ -203,7 +200,13 @@ impl Session {
         header: Header,
         rest: &[u8],
     ) -> Step {
-        if header.kind != b'p' || header.length > MAX_AUTH_MESSAGE {
+        if header.kind == b'p'
+            && matches!(&self.phase, SessionPhase::Authenticating { login, .. } if header.length > login.max_message_length())
+        {
+            self.fatal(ctx, "08P01", "password response is too long");
+            return Step::Incomplete;
+        }
+        if header.kind != b'p' {
             let text = format!("expected password response, got message type {}", header.kind);
             self.fatal(ctx, "08P01", &text);
             return Step::Incomplete;

@@ -2,6 +2,9 @@
 
 use std::time::Instant;
 
+use thin_vec::ThinVec;
+
+use crate::session::query::parsing::ParserJob;
 use crate::types::NodeId;
 
 /// Buffered input of the client.
@@ -10,6 +13,8 @@ pub(in crate::session) struct Input {
     pub(in crate::session) bytes: Vec<u8>,
     /// The message at the head waits for something else.
     pub(in crate::session) is_blocked: bool,
+    /// Jobs of parser processes for that message.
+    pub(in crate::session) parser_jobs: ThinVec<ParserJob>,
     /// The client will send nothing more, but may still read responses.
     pub(in crate::session) has_ended: bool,
     pub(in crate::session) streaming: Streaming,
@@ -31,6 +36,7 @@ impl Input {
         Input {
             bytes: Vec::new(),
             is_blocked: false,
+            parser_jobs: ThinVec::new(),
             has_ended: false,
             streaming,
             is_within_copy_data: false,

@@ -11,6 +11,7 @@ use crate::admin::{AdminError, Command, DatabaseChange};
 use crate::config::Config;
 use crate::console::{self, Operation, PgbouncerCommand};
 use crate::pool::NameMap;
+use crate::session::limits::memory;
 use crate::session::query::supervisor_command::CommandProgress;
 use crate::session::{Ctx, Session, SessionPhase, Step};
 use crate::shm::SessionStatus;
@@ -124,6 +125,12 @@ impl Session {
         let Some(whole) = rest.get(..header.length) else { return Step::Incomplete };
         let body = whole.get(5..).unwrap_or_default();
         let SessionPhase::PgbouncerConsole(console) = &mut self.phase else { return Step::Incomplete };
+        // Each statement and portal counts as a message of the maximum length.
+        let kept = (console.statements.names().count() + console.portals.names().count()) * MAX_SHORT_MESSAGE;
+        if kept > memory::limit(ctx) {
+            self.end_for_memory(ctx);
+            return Step::Incomplete;
+        }
         let handled = match header.kind {
             b'X' => {
                 self.on_terminate_message(ctx);

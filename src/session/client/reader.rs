@@ -1,10 +1,12 @@
 //! Splits the client's bytes into messages and dispatches them. A message that must wait stays in `input`.
 
+use std::time::Instant;
+
 use crate::console;
 use crate::net::HIGH_WATER;
 use crate::pool::{OutstandingRequest, ServerConn};
 use crate::session::query::fast_path::FastPath;
-use crate::session::{Ctx, Input, Session, SessionPhase, Step, Streaming};
+use crate::session::{Ctx, Input, Session, SessionPhase, Step, Streaming, WorkerTask};
 use crate::shm::SessionCount;
 use crate::types::NodeId;
 use crate::wire::frame::{self, Header};
@@ -99,10 +101,10 @@ impl Session {
 
     /// Handles as many messages as possible; returns the number of consumed bytes.
     fn consume(&mut self, ctx: &mut Ctx<'_>, bytes: &[u8]) -> usize {
-        let mut at = 0;
+        let (mut at, mut started) = (0, None);
         while at < bytes.len() && !self.is_closed() {
             let rest = bytes.get(at..).unwrap_or_default();
-            if self.is_backlogged(ctx) {
+            if self.is_backlogged(ctx) || at > 0 && self.yield_after_time_slice(ctx, &mut started) {
                 self.input.is_blocked = true;
                 break;
             }
@@ -129,9 +131,24 @@ impl Session {
         at
     }
 
+    /// Lets the other sessions run first if this one has used its time slice; returns whether it has.
+    #[inline(never)]
+    fn yield_after_time_slice(&self, ctx: &mut Ctx<'_>, started: &mut Option<Instant>) -> bool {
+        let Some(slice) = ctx.shared.time_slice else { return false };
+        let now = Instant::now();
+        let is_over = now.duration_since(*started.get_or_insert(now)) >= slice;
+        if is_over {
+            ctx.shared.tasks.push(WorkerTask::Resume { client: self.slot, session: self.identity.number });
+        }
+        is_over
+    }
+
     /// Records that this many bytes at the head of the input were consumed.
     #[inline]
     pub(in crate::session) fn consume_bytes(&mut self, bytes: usize) {
+        if !self.input.parser_jobs.is_empty() && !self.replication.is_script_waiting() {
+            self.input.parser_jobs.clear();
+        }
         if self.failover.replay_buffer.is_replaying() {
             self.failover.replay_buffer.note_consumed(bytes);
             if !self.failover.replay_buffer.is_replaying() {
@@ -182,6 +199,14 @@ impl Session {
         };
         match self.phase {
             SessionPhase::Authenticating { .. } => self.password_message(ctx, header, rest),
+            // Replicated sessions buffer whole messages, up to a limit of their own.
+            SessionPhase::Active
+                if self.exceeds_memory_limit(ctx, rest.len().min(header.length))
+                    && (!self.is_replicated() || self.exceeds_memory_limit(ctx, 0)) =>
+            {
+                self.end_for_memory(ctx);
+                Step::Incomplete
+            }
             SessionPhase::Active => match self.replicated() {
                 Some(mut session) => session.on_message(ctx, header, rest),
                 None => self.log_and_dispatch(ctx, header, rest),
@@ -298,7 +323,7 @@ impl Session {
                 step => self.or_error_reply(ctx, step, header),
             };
         }
-        let query = ctx.shared.parse(text, self.state.gucs.encoding);
+        let Some(query) = self.parse(ctx, text, self.state.gucs.encoding) else { return Step::Stall };
         if previous_path == FastPath::Open
             && let Some(step) = self.try_fast_query(ctx, &query, text, whole)
         {

@@ -149,8 +149,8 @@ impl Session {
             // Console commands need no server.
             _ => return self.simple_query(ctx, header, rest, FastPath::Closed),
         };
+        let Some(query) = self.parse(ctx, text, self.state.gucs.encoding) else { return Step::Stall };
         self.log_statement(ctx, text);
-        let query = ctx.shared.parse(text, self.state.gucs.encoding);
         let mut out = Vec::new();
         match AllowedStatement::of(&query) {
             Some(portal) => {
@@ -232,7 +232,15 @@ impl Session {
         let Some(whole) = rest.get(..header.length) else { return Step::Incomplete };
         let body = whole.get(5..).unwrap_or_default();
         let done = match header.kind {
-            b'P' => frontend::parse(body).map(|parse| self.aborted_parse(ctx, &parse, whole)),
+            b'P' => match frontend::parse(body) {
+                Ok(parse) => {
+                    let Some(query) = self.parse(ctx, parse.text, self.state.gucs.encoding) else {
+                        return Step::Stall;
+                    };
+                    Ok(self.aborted_parse(ctx, &parse, &query, whole))
+                }
+                Err(e) => Err(e),
+            },
             b'D' => frontend::describe(body).map(|target| self.aborted_describe(ctx, target)),
             b'E' => frontend::execute(body).map(|execute| self.aborted_execute(ctx, execute.portal)),
             b'C' => frontend::close(body).map(|target| self.close_locally(ctx, target)).map(Ok),
@@ -253,14 +261,14 @@ impl Session {
         &mut self,
         ctx: &mut Ctx<'_>,
         parse: &frontend::Parse<'_>,
+        query: &Rc<ParsedQuery>,
         whole: &[u8],
     ) -> Result<(), ErrorReply> {
-        let query = ctx.shared.parse(parse.text, self.state.gucs.encoding);
-        if AllowedStatement::of(&query).is_none() {
+        if AllowedStatement::of(query).is_none() {
             return Err(self.aborted_transaction_error());
         }
         self.prepared.check_name_is_free(parse.name)?;
-        self.add_statement(parse.name, &query, parse.text.into(), PrepareSource::Message(whole.into()));
+        self.add_statement(parse.name, query, parse.text.into(), PrepareSource::Message(whole.into()));
         self.send_to_client(ctx, backend::put_parse_complete);
         Ok(())
     }

@@ -4,5 +4,7 @@ pub(super) mod blocked_statements;
 pub(super) mod cancelled_commit;
 mod database_in_use;
 pub(super) mod deadline;
+pub(super) mod memory;
 pub(super) mod schedule;
 pub(super) mod time_limits;
+mod unfinished_logins;

@@ -30,6 +30,12 @@ const MAX_PART: usize = 16 * 1024;
 /// Longest channel name in PostgreSQL. Longer ones are cut, by other rules in other encodings.
 const MAX_NAME: usize = 63;
 
+/// Maximum number of shared channels of a session; with more it keeps its connection. Each LISTEN searches them.
+const MAX_SHARED_CHANNELS: usize = 1000;
+
+/// Maximum number of statements of a query that are searched for channels to share. That is repeated for each channel.
+const MAX_SEARCHED_STATEMENTS: usize = 100;
+
 /// Message of a client that may have missed notifications.
 const LOSS: &str = "notifications may have been lost";
 
@@ -116,7 +122,7 @@ impl Session {
             _ => None,
         };
         let mut is_active = true;
-        for channel in query.statements.iter().filter_map(channel_of) {
+        for channel in query.statements.iter().take(MAX_SEARCHED_STATEMENTS).filter_map(channel_of) {
             if self.may_share_channel(ctx, &channel) {
                 is_active &= self.subscribe_channel(ctx, &channel);
                 self.listening.is_waiting = !is_active;
@@ -159,7 +165,9 @@ impl Session {
 
     /// True if a shared connection may listen on the channel for this session.
     fn may_share_channel(&self, ctx: &Ctx<'_>, channel: &str) -> bool {
+        let shared = self.state.shared_channels();
         ctx.config.shares_connections()
+            && (shared.len() < MAX_SHARED_CHANNELS || shared.iter().any(|known| **known == *channel))
             && self.identity.key.is_poolable(true)
             && !self.is_replicated()
             && self.login.sent_password.is_none()

@@ -1,11 +1,13 @@
 //! Queries pg_catalog over the session's own connection, usually to the primary. Only this session waits.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
 use crate::catalog::left_state::SEPARATOR;
-use crate::catalog::relcache::{self, RelCache};
+use crate::catalog::relcache::{self, LongAnswer, RelCache};
 use crate::config::RelcacheQueryTarget;
 use crate::log;
+use crate::parser::{Job, Task};
 use crate::pool::InternalQuery;
 use crate::route::Question;
 use crate::session::server::attach::Attach;
@@ -51,9 +53,11 @@ fn without_properties(answer: &[u8]) -> Cow<'_, str> {
 pub(in crate::session) struct CatalogLookup {
     /// Catalog cache since the transaction has changed the catalog, which other sessions do not see yet.
     pub(in crate::session) of_transaction: Option<Box<RelCache>>,
-    /// Running query, and the catalog epoch or number of commits when it was sent.
-    pub(in crate::session) query: Option<Box<(Question, u64)>>,
+    /// Running query, the catalog epoch or number of commits when it was sent, and the job that reads a long answer.
+    pub(in crate::session) query: Option<Box<CatalogQuery>>,
 }
+
+type CatalogQuery = (Question, u64, Option<Arc<Job>>);
 
 impl Session {
     /// Sends a catalog query and lets the input wait; returns `None` if no node can answer it.
@@ -129,7 +133,7 @@ impl Session {
         } else {
             ctx.run_described_query(slot, &sql, &description, InternalQuery::CatalogQuery);
         }
-        self.balance.catalog.query = Some(Box::new((question, state)));
+        self.balance.catalog.query = Some(Box::new((question, state, None)));
     }
 
     /// True if the node runs a transaction of the session.
@@ -175,6 +179,23 @@ impl Session {
         })
     }
 
+    /// Ends the catalog query if a parser process has read its answer.
+    pub(super) fn take_long_catalog_answer(&mut self, ctx: &mut Ctx<'_>) {
+        let CatalogLookup { query, of_transaction } = &mut self.balance.catalog;
+        let Some((question, epoch, Some(job))) = query.as_deref().cloned() else { return };
+        let Some(answer) = job.answer() else { return };
+        *query = None;
+        let relations = of_transaction.as_deref_mut().unwrap_or(&mut ctx.shared.relations);
+        let left = relations.put_long(
+            &self.identity.key.database,
+            &question,
+            answer.to_catalog_answer(),
+            epoch,
+            ctx.shared.now,
+        );
+        self.on_left_states(ctx, &question, &left);
+    }
+
     /// Handles the result of a catalog query. If the query failed, the safe answer is cached: otherwise it would be
     /// repeated forever.
     pub(in crate::session) fn on_catalog_result(
@@ -183,7 +204,9 @@ impl Session {
         answer: Option<Vec<u8>>,
         error: Option<String>,
     ) {
-        let Some((question, state)) = self.balance.catalog.query.take().map(|query| *query) else { return };
+        let Some((question, state, _)) = self.balance.catalog.query.take().map(|query| *query) else {
+            return;
+        };
         if let Some(error) = error {
             let text = format!("could not query the catalog, sending the statement to the primary: {error}");
             let during = "while searching system catalog, When relcache is missed";
@@ -212,6 +235,10 @@ impl Session {
                 if let Some(replication) = self.replication.used_mut() {
                     replication.cache_columns(name, state, &text);
                 }
+            }
+            Question::Function(_) | Question::Relation(_) if LongAnswer::is_long(&text) => {
+                let job = self.start_parser_job(ctx, Task::Catalog, text.as_bytes());
+                self.balance.catalog.query = Some(Box::new((question, state, Some(job))));
             }
             Question::Function(_) | Question::Relation(_) => {
                 let shared = &mut *ctx.shared;

@@ -14,6 +14,7 @@ use crate::pgclient::superuser::SuperuserCheck;
 use crate::route::adaptive::StatementClass;
 use crate::route::{self, NodeView, Target};
 use crate::session::client::close::ErrorReply;
+use crate::session::client::reader::MAX_SHORT_MESSAGE;
 use crate::session::state::prepared::ConsolePortal;
 use crate::session::{Ctx, Portal, PrepareSource, Prepared, Session, Step};
 use crate::shm::SessionStatus;
@@ -103,7 +104,7 @@ impl Session {
 
     /// Explains where a statement would go if the client sent it now.
     fn explain_route(&mut self, ctx: &mut Ctx<'_>, text: &[u8]) -> Result<ConsoleResult, Option<Step>> {
-        let query = ctx.shared.parse(text, self.state.gucs.encoding);
+        let query = self.parse(ctx, text, self.state.gucs.encoding).ok_or(Step::Stall)?;
         let explained = self.with_routing_input(ctx, |view, cluster, routes, catalog| {
             route::explain(&query, text, view, cluster, routes, catalog)
         });
@@ -195,7 +196,9 @@ impl Session {
         frontend::put_parse(&mut empty, parse.name, b"", backend::NO_PARAMETERS);
         let (query, source) = (ctx.shared.parsed_queries.get(b""), PrepareSource::Message(empty.into()));
         let empty = self.new_prepared(parse.name, query, Rc::default(), source);
-        let prepared = Prepared { text: parse.text.into(), console: Some(Rc::new(command)), ..empty };
+        let _charge = self.memory.charge(size_of::<Prepared>() + 3 * length);
+        let prepared =
+            Prepared { _charge, text: parse.text.into(), console: Some(Rc::new(command)), ..empty };
         self.prepared.statements.insert(parse.name, Rc::new(prepared));
         Some(self.answer_message(ctx, length, backend::put_parse_complete))
     }
@@ -206,10 +209,15 @@ impl Session {
         ctx: &mut Ctx<'_>,
         portal: &[u8],
         prepared: &Rc<Prepared>,
-        whole: Option<&[u8]>,
+        length: usize,
+        rest: &[u8],
     ) -> Option<Step> {
         let command = prepared.console.clone()?;
-        let Some(whole) = whole else { return Some(Step::Incomplete) };
+        if length > MAX_SHORT_MESSAGE {
+            self.fatal(ctx, "08P01", "Bind message for a console command is too long");
+            return Some(Step::Incomplete);
+        }
+        let Some(whole) = rest.get(..length) else { return Some(Step::Incomplete) };
         if self.must_drain_first(ctx, None) {
             return Some(Step::Stall);
         }
@@ -224,7 +232,9 @@ impl Session {
                 ErrorReply::Local("42P03", format!("cursor \"{name}\" already exists"))
             }
             Ok(Bind { formats, .. }) => {
-                let console = Some(Box::new(ConsolePortal { command, formats, remaining_rows: None }));
+                let charges = vec![self.memory.charge(size_of::<ConsolePortal>() + length)];
+                let console =
+                    Some(Box::new(ConsolePortal { command, formats, remaining_rows: None, charges }));
                 let prepared = Some(Rc::clone(prepared));
                 self.prepared.portals.insert(portal, Portal { prepared, console, ..Portal::default() });
                 return Some(self.answer_message(ctx, whole.len(), backend::put_bind_complete));
@@ -316,7 +326,10 @@ impl Session {
                 }
                 ConsoleResult::CommandComplete(tag) => backend::put_command_complete(&mut out, tag),
                 ConsoleResult::Table { rows, .. } => {
-                    self.prepared.console_portal(portal)?.remaining_rows = Some(rows.into());
+                    let bytes = rows.iter().flatten().map(|value| size_of::<String>() + value.len()).sum();
+                    let portal = self.prepared.console_portal(portal)?;
+                    portal.charges.push(self.memory.charge(bytes));
+                    portal.remaining_rows = Some(rows.into());
                 }
             }
         }

@@ -77,7 +77,9 @@ impl Session {
                 Err(step) => return self.or_batch_error(ctx, step, header, rest),
             }
         }
-        let query = ctx.shared.parse(parse.text, self.encoding_of_next_text());
+        let Some(query) = self.parse(ctx, parse.text, self.encoding_of_next_text()) else {
+            return Step::Stall;
+        };
         self.allow_batch_to_wait(ctx, rest);
         if let Some(step) = self.begin_transaction_in_batch(ctx, &query, rest) {
             return step;
@@ -203,7 +205,7 @@ impl Session {
         let (portal, statement) = (head.portal, head.statement);
         let prepared = self.prepared.statements.get(statement).cloned();
         if let Some(prepared) = &prepared
-            && let Some(step) = self.console_bind(ctx, portal, prepared, rest.get(..header.length))
+            && let Some(step) = self.console_bind(ctx, portal, prepared, header.length, rest)
         {
             return step;
         }
@@ -591,27 +593,32 @@ impl Session {
 /// Progress of a batch without its Sync.
 #[derive(Debug, Default)]
 pub(in crate::session) struct BatchCount {
-    /// Messages that get exactly one of the responses that `note_answer` counts, and these responses.
-    sent: usize,
-    answered: usize,
+    /// Messages that get exactly one of the responses that `note_answer` counts, less these responses.
+    unanswered: i32,
     /// A Flush was sent after the last message.
     flushed: bool,
 }
 
 impl BatchCount {
     fn note_sent(&mut self) {
-        self.sent += 1;
+        self.unanswered = self.unanswered.saturating_add(1);
         self.flushed = false;
+    }
+
+    /// Returns the number of messages without a response.
+    pub(in crate::session) fn unanswered(&self) -> usize {
+        usize::try_from(self.unanswered).unwrap_or(0)
     }
 
     /// True if each message has its response.
     pub(in crate::session) fn is_answered(&self) -> bool {
-        self.answered >= self.sent
+        self.unanswered <= 0
     }
 
     /// Counts a response of the node that has the batch.
     pub(in crate::session) fn note_answer(&mut self, kind: u8) {
-        self.answered += usize::from(matches!(kind, b'1' | b'2' | b'3' | b'T' | b'n' | b'C' | b's' | b'I'));
+        let is_answer = matches!(kind, b'1' | b'2' | b'3' | b'T' | b'n' | b'C' | b's' | b'I');
+        self.unanswered = self.unanswered.saturating_sub(is_answer.into());
     }
 }
 

@@ -9,6 +9,7 @@ pub(super) mod extended;
 pub(super) mod fast_path;
 pub(super) mod load_balance;
 pub(super) mod memcached_fetch;
+pub(super) mod parsing;
 pub(super) mod pipeline;
 pub(super) mod result_cache;
 pub(super) mod routing;

@@ -1,11 +1,15 @@
 //! Requests that the client has sent and that are not answered yet.
 
+use std::cell::OnceCell;
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::rc::Rc;
 
 use thin_vec::ThinVec;
 
 use super::extended::BatchCount;
+use crate::session::limits::memory::Charge;
+use crate::session::state::literal_settings::may_change_literals;
 use crate::sql::{self, ParsedQuery, Statement};
 use crate::types::NodeId;
 
@@ -98,6 +102,11 @@ pub(in crate::session) struct PendingEffect {
     pub(in crate::session) preceding_statements: usize,
     /// Process that the statement signals, if its ID is a parameter.
     pub(in crate::session) signaled_pid: Option<i32>,
+    /// Positions of the statements in the text, once they were needed.
+    pub(in crate::session) ranges: OnceCell<Option<Vec<Range<usize>>>>,
+    /// Result of `may_change_literals`, once it was needed.
+    pub(in crate::session) changes_literals: OnceCell<bool>,
+    pub(in crate::session) _charge: Charge,
 }
 
 impl PendingEffect {
@@ -109,13 +118,26 @@ impl PendingEffect {
         self.query.statements.iter().take(count.saturating_sub(self.preceding_statements))
     }
 
+    /// True if one of its statements may change how literals are read.
+    pub(in crate::session) fn may_change_literals(&self) -> bool {
+        *self.changes_literals.get_or_init(|| may_change_literals(&self.query))
+    }
+
+    /// Returns the part of the text with one of its statements; `None` if the text cannot be split.
+    pub(in crate::session) fn bytes_of(&self, statement: &Statement) -> Option<&[u8]> {
+        let (at, count) = (self.query.statements.element_offset(statement)?, self.query.statements.len());
+        if count == 1 {
+            return Some(&self.text);
+        }
+        let ranges =
+            self.ranges.get_or_init(|| sql::statement_ranges(std::str::from_utf8(&self.text).ok()?, count));
+        self.text.get(ranges.as_ref()?.get(at)?.clone()).map(<[u8]>::trim_ascii)
+    }
+
     /// Returns the text of one of its statements. `None` if the text has characters whose meaning depends on
     /// `client_encoding`, or is that of an EXECUTE.
     pub(in crate::session) fn text_of(&self, statement: &Statement) -> Option<&str> {
-        let text = std::str::from_utf8(&self.text).ok()?;
-        let at = self.query.statements.iter().position(|one| std::ptr::eq(one, statement))?;
-        let text =
-            sql::statement_text(text, at, self.query.statements.len()).filter(|text| text.is_ascii())?;
+        let text = std::str::from_utf8(self.bytes_of(statement)?).ok().filter(|text| text.is_ascii())?;
         let command = text.trim_start().split(|letter: char| !letter.is_ascii_alphabetic()).next()?;
         let is_own =
             ["SET", "RESET", "DISCARD", "PREPARE"].iter().any(|own| command.eq_ignore_ascii_case(own));

@@ -137,7 +137,7 @@ impl Session {
             // Only the server knows whether the name is in use.
             (Some(parse), Some(_)) if !parse.name.is_empty() => None,
             (Some(parse), _) => {
-                let query = ctx.shared.parse(parse.text, self.encoding_of_next_text());
+                let query = self.parse(ctx, parse.text, self.encoding_of_next_text()).ok_or(Step::Stall)?;
                 let statement = (parse.text, parse.types_raw);
                 let answered = self.bound_from_cache(ctx, &cache, &query, statement, &batch)?;
                 if answered.is_some() {
@@ -197,7 +197,7 @@ impl Session {
         let Ok(Some(header)) = crate::wire::frame::header(bytes) else { return Ok(()) };
         let body = bytes.get(5..header.length).filter(|_| header.kind == b'P').unwrap_or_default();
         let Ok(parse) = frontend::parse(body) else { return Ok(()) };
-        let query = ctx.shared.parse(parse.text, self.encoding_of_next_text());
+        let query = self.parse(ctx, parse.text, self.encoding_of_next_text()).ok_or(Step::Stall)?;
         self.query_written_tables(ctx, &query)
     }
 

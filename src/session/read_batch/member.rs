@@ -65,7 +65,7 @@ impl Session {
         let class;
         if header.kind == b'Q' {
             let text = frontend::query(input.get(frame::HEADER_LENGTH..header.length)?).ok()?;
-            query = ctx.shared.parse(text, self.state.gucs.encoding);
+            query = self.parse(ctx, text, self.state.gucs.encoding)?;
             if self.prepared.used().is_some_and(|prepared| prepared.statements.contains(b"")) {
                 return None;
             }

@@ -4,12 +4,11 @@
 use std::rc::Rc;
 
 use super::plan::{PlanError, ReplicationPlan, TargetNodes};
-use super::statement::random_oid;
 use super::{Batch, ReplicatedSession, ReplicatedStatement, Replication, RequestEnd};
 use crate::console;
 use crate::session::client::close::ErrorReply;
 use crate::session::{Ctx, Servers, Step};
-use crate::sql::{Kind, ParseOutcome, ParsedQuery, Statement};
+use crate::sql::{Kind, ParseOutcome, ParsedQuery, Statement, random_oid};
 use crate::types::NodeId;
 use crate::wire::backend::TxStatus;
 use crate::wire::frame::Header;
@@ -137,7 +136,8 @@ impl ReplicatedSession<'_> {
             Err(Some(step)) => return step,
             Err(None) => return self.reject_replicated_message(ctx, RequestEnd::Query, done),
         }
-        if let Some(script) = self.split_script(ctx, text) {
+        let Ok(query) = self.parse(ctx, text) else { return Step::Stall };
+        if let Some(script) = self.split_script(ctx, &query, text) {
             self.session.replication.script = Some(script);
             self.continue_script(ctx);
             return done;
@@ -154,7 +154,7 @@ impl ReplicatedSession<'_> {
         if ctx.shared.cache.is_none() || self.session.replication.status != TxStatus::Idle {
             return Ok(false);
         }
-        let query = ctx.shared.parse(text, self.session.state.gucs.encoding);
+        let query = self.parse(ctx, text)?;
         self.session.query_from_cache(ctx, &query, text)
     }
 
@@ -212,7 +212,7 @@ impl ReplicatedSession<'_> {
 
     /// Adds a message of the extended protocol to the batch.
     fn add_to_batch(&mut self, ctx: &mut Ctx<'_>, kind: u8, body: &[u8], frame: &[u8]) -> Step {
-        let needs_snapshot = self.needs_snapshot(ctx, kind, body);
+        let Ok(needs_snapshot) = self.needs_snapshot(ctx, kind, body) else { return Step::Stall };
         let has_executed = !self.session.replication.batch.executed.is_empty();
         let execute = frontend::execute(body).ok().filter(|_| kind == b'E');
         let next =

@@ -7,7 +7,7 @@ use super::{Batch, ReplicatedSession, ReplicatedStatement, Replication, RequestE
 use crate::session::client::close::ErrorReply;
 use crate::session::client::reader::MAX_STATEMENT_LENGTH;
 use crate::session::{Ctx, Step};
-use crate::sql::{self, Kind, ParseOutcome, Statement};
+use crate::sql::{self, Kind, ParseOutcome, ParsedQuery, Statement};
 use crate::wire::backend::TxStatus;
 use crate::wire::frontend;
 
@@ -54,13 +54,17 @@ impl Replication {
 
 impl ReplicatedSession<'_> {
     /// Splits a simple query into its statements; `None` if it can be sent as a whole.
-    pub(super) fn split_script(&mut self, ctx: &mut Ctx<'_>, text: &[u8]) -> Option<Box<Script>> {
+    pub(super) fn split_script(
+        &self,
+        ctx: &Ctx<'_>,
+        query: &ParsedQuery,
+        text: &[u8],
+    ) -> Option<Box<Script>> {
         let is_single = self.session.replication.has_single_replica(ctx)
             && !self.session.replication.snapshot_isolation.is_enabled;
         if is_single || text.len() > MAX_STATEMENT_LENGTH {
             return None;
         }
-        let query = ctx.shared.parse(text, self.session.state.gucs.encoding);
         let is_read = |one: &Statement| {
             matches!(one.kind, Kind::Select | Kind::Show(_) | Kind::CopyTo { to_client: true })
         };
@@ -70,13 +74,12 @@ impl ReplicatedSession<'_> {
         }
         let encoding = self.session.state.gucs.encoding.of_text(text);
         let whole = encoding.decode(text)?;
-        let texts = sql::split_statements(&whole).filter(|texts| texts.len() == count)?;
-        let part = |text: &str| {
-            let start = text.as_ptr().addr() - whole.as_ptr().addr();
-            let offset = whole.get(..start)?.chars().count();
-            Some(ScriptPart { text: encoding.encode(text)?.into_owned(), offset })
-        };
-        let parts = texts.into_iter().map(part).collect::<Option<Vec<_>>>()?;
+        let (mut parts, mut counted, mut offset) = (Vec::new(), 0, 0);
+        for range in sql::statement_ranges(&whole, count)? {
+            offset += whole.get(counted..range.start)?.chars().count();
+            counted = range.start;
+            parts.push(ScriptPart { text: encoding.encode(whole.get(range)?)?.into_owned(), offset });
+        }
         Some(Box::new(Script { parts, next: 0 }))
     }
 
@@ -93,6 +96,7 @@ impl ReplicatedSession<'_> {
                     if let Some(script) = &mut self.session.replication.script {
                         script.next += 1;
                     }
+                    self.session.input.parser_jobs.clear();
                     return;
                 }
                 Err(Some(_)) => {
@@ -110,6 +114,7 @@ impl ReplicatedSession<'_> {
     /// Answers the script with an error instead of executing its next statement.
     pub(in crate::session) fn reject_script(&mut self, ctx: &mut Ctx<'_>, error_reply: ErrorReply) {
         self.session.replication.script = None;
+        self.session.input.parser_jobs.clear();
         self.reject_replicated(ctx, RequestEnd::Query, error_reply);
     }
 
@@ -122,7 +127,7 @@ impl ReplicatedSession<'_> {
     ) -> Result<(), Option<Step>> {
         let mut messages = Vec::new();
         frontend::put_query(&mut messages, text);
-        if self.needs_snapshot(ctx, b'Q', messages.get(5..).unwrap_or_default()) {
+        if self.needs_snapshot(ctx, b'Q', messages.get(5..).unwrap_or_default())? {
             return Err(self.take_transaction_snapshot(ctx, true));
         }
         let statement = self.rewrite_for_replication(ctx, text)?;

@@ -84,22 +84,22 @@ impl Replication {
 impl ReplicatedSession<'_> {
     /// True if the message needs a snapshot that the client's transaction does not have yet. Applies to Parse
     /// and Bind, too, because the catalog may have to be queried for them.
-    pub(super) fn needs_snapshot(&self, ctx: &mut Ctx<'_>, kind: u8, body: &[u8]) -> bool {
+    pub(super) fn needs_snapshot(&mut self, ctx: &mut Ctx<'_>, kind: u8, body: &[u8]) -> Result<bool, Step> {
         let replicas = &self.session.replication;
         if !replicas.snapshot_isolation.is_enabled
             || replicas.snapshot_isolation.snapshot_epoch.is_some()
             || replicas.status != TxStatus::InTransaction
         {
-            return false;
+            return Ok(false);
         }
-        let mut text_needs_snapshot =
-            |text: &[u8]| takes_snapshot(&ctx.shared.parse(text, self.session.state.gucs.encoding));
         let prepared = self.session.prepared.used();
         let statement_needs_snapshot =
             |text: Option<&ReplicatedStatement>| text.is_none_or(|text| takes_snapshot(&text.query));
-        match kind {
-            b'Q' => frontend::query(body).is_ok_and(&mut text_needs_snapshot),
-            b'P' => frontend::parse(body).is_ok_and(|parse| text_needs_snapshot(parse.text)),
+        Ok(match kind {
+            b'Q' => takes_snapshot(&*self.parse(ctx, frontend::query(body).unwrap_or_default())?),
+            b'P' => takes_snapshot(
+                &*self.parse(ctx, frontend::parse(body).map(|parse| parse.text).unwrap_or_default())?,
+            ),
             b'B' => match frontend::bind_head(body) {
                 Ok(Some(head)) => {
                     statement_needs_snapshot(prepared.and_then(|it| it.replicated_statement(head.statement)))
@@ -110,7 +110,7 @@ impl ReplicatedSession<'_> {
                 statement_needs_snapshot(prepared.and_then(|it| it.replicated_portal(execute.portal)))
             }),
             _ => false,
-        }
+        })
     }
 
     /// Takes the snapshot of the client's transaction; the client's next message waits for that.

@@ -2,18 +2,18 @@
 //! it only reads. If the catalog must be queried for that, the statement is processed again afterwards.
 
 use std::borrow::Cow;
+use std::collections::HashSet;
 use std::rc::Rc;
 
 use super::{ReplicatedSession, ReplicatedStatement, Replication, TableCache};
+use crate::parser::{Answer, Task};
 use crate::route::{self, Question};
 use crate::session::client::close::ErrorReply;
-use crate::session::client::reader::MAX_STATEMENT_LENGTH;
 use crate::session::{Ctx, Step};
 use crate::sql::{
     self, Columns, CopyAdditions, Kind, Name, NotReplicable, ParseOutcome, ParsedQuery, Statement,
     VolatileCalls,
 };
-use crate::sys::random;
 use crate::wire::backend::TxStatus;
 
 /// Maximum length of a text that is parsed. The limit of other sessions is lower: they only need to know that a
@@ -40,6 +40,25 @@ impl Replication {
 }
 
 impl ReplicatedSession<'_> {
+    /// Returns the parse result of a text of the client. `Err`: try again after this step.
+    pub(super) fn parse(&mut self, ctx: &mut Ctx<'_>, text: &[u8]) -> Result<Rc<ParsedQuery>, Step> {
+        if text.len() > MAX_PARSED_TEXT {
+            return Ok(Rc::new(ParsedQuery::too_long(text)));
+        }
+        self.session.parse(ctx, text, self.session.state.gucs.encoding).ok_or(Step::Stall)
+    }
+
+    /// Returns the answer to a task, or rejects the statement if the parser process has failed.
+    fn run_task(&mut self, ctx: &mut Ctx<'_>, task: Task, text: &str) -> Result<Answer, Option<Step>> {
+        let answer = self.session.run_parser_task(ctx, task, text.as_bytes()).ok_or(Step::Stall)?;
+        if matches!(answer, Answer::Failed) {
+            let text = "could not parse the statement for replication";
+            self.session.failover.set_routing_error(ErrorReply::Local("54001", text.to_owned()));
+            return Err(None);
+        }
+        Ok(answer)
+    }
+
     /// Parses a statement and writes out column defaults that would differ by node. `Err(Some)`: try again
     /// after this step; `Err(None)`: not replicable.
     pub(super) fn rewrite_for_replication(
@@ -48,15 +67,8 @@ impl ReplicatedSession<'_> {
         text: &[u8],
     ) -> Result<ReplicatedStatement, Option<Step>> {
         let plain = |query| ReplicatedStatement::plain(query, text);
-        if text.len() > MAX_PARSED_TEXT {
-            return Ok(plain(Rc::new(ParsedQuery::too_long(text))));
-        }
+        let query = self.parse(ctx, text)?;
         let encoding = self.session.state.gucs.encoding.of_text(text);
-        let long_text = (text.len() > MAX_STATEMENT_LENGTH).then(|| encoding.decode(text)).flatten();
-        let query = match long_text {
-            Some(text) => Rc::new(sql::parse_long_query(&text)),
-            None => ctx.shared.parse(text, self.session.state.gucs.encoding),
-        };
         let sql_text = encoding.decode(text).filter(|_| query.parse == ParseOutcome::Ok);
         let is_exempt = self.session.replication.status == TxStatus::Failed
             || self.session.replication.has_single_replica(ctx);
@@ -113,29 +125,33 @@ impl ReplicatedSession<'_> {
             if columns.is_deterministic() {
                 continue;
             }
-            let star_width = match sql::star_source(text) {
+            let Answer::StarSource(source) = self.run_task(ctx, Task::StarSource, text)? else {
+                return Err(None);
+            };
+            let star_width = match source {
                 Some(source) => self.table_columns(ctx, &source)?.count(),
                 None => None,
             };
-            match columns.expand_defaults(text, star_width) {
+            let Answer::ExpandDefaults(expanded) =
+                self.run_task(ctx, Task::ExpandDefaults((*columns).clone(), star_width), text)?
+            else {
+                return Err(None);
+            };
+            match expanded {
                 Ok(Some(text)) => new_text = text,
                 Ok(None) => {}
                 Err(unlike) => self.accept_or_reject(ctx, warning, &unlike)?,
             }
         }
-        let volatile_calls = match sql::find_volatile_calls(&new_text) {
-            Ok(calls) => calls,
+        let Answer::ReplaceCalls(replaced) = self.run_task(ctx, Task::ReplaceCalls, &new_text)? else {
+            return Err(None);
+        };
+        match replaced {
+            Ok((replaced, calls)) => Ok((replaced.unwrap_or(new_text), calls)),
             Err(unlike) => {
                 self.accept_or_reject(ctx, warning, &unlike)?;
-                VolatileCalls::default()
+                Ok((new_text, VolatileCalls::default()))
             }
-        };
-        match volatile_calls.with_replacements(&new_text, &mut random_oid) {
-            Some(replaced) => {
-                let volatile_calls = sql::find_volatile_calls(&replaced).unwrap_or_default();
-                Ok((replaced, volatile_calls))
-            }
-            None => Ok((new_text, volatile_calls)),
         }
     }
 
@@ -148,8 +164,10 @@ impl ReplicatedSession<'_> {
         inner: &Statement,
         warning: &mut Option<Rc<str>>,
     ) -> Result<(String, Option<ReplicatedStatement>), Option<Step>> {
-        let parts = sql::inner_of_prepare(text)
-            .and_then(|(start, declared)| Some((text.split_at_checked(start)?, declared)));
+        let Answer::InnerOfPrepare(found) = self.run_task(ctx, Task::InnerOfPrepare, text)? else {
+            return Err(None);
+        };
+        let parts = found.and_then(|(start, declared)| Some((text.split_at_checked(start)?, declared)));
         let Some(((head, inner_text), declared)) = parts else { return Ok((text.to_owned(), None)) };
         let tables = if inner.kind == Kind::Insert { inner.written.clone() } else { Vec::new() };
         let (inner_text, calls) = self.rewrite_values(ctx, inner_text, &tables, warning)?;
@@ -179,10 +197,12 @@ impl ReplicatedSession<'_> {
         query: &ParsedQuery,
         text: &str,
     ) -> Result<Option<CopyAdditions>, Option<Step>> {
-        match insert_targets(query).first() {
-            Some(table) => Ok(self.table_columns(ctx, table)?.copy_additions(text)),
-            None => Ok(None),
-        }
+        let Some(table) = insert_targets(query).into_iter().next() else { return Ok(None) };
+        let columns = Rc::unwrap_or_clone(self.table_columns(ctx, &table)?);
+        let Answer::CopyAdditions(additions) = self.run_task(ctx, Task::CopyAdditions(columns), text)? else {
+            return Err(None);
+        };
+        Ok(additions)
     }
 
     /// Rejects a statement that cannot be replicated exactly, or lets it run with a warning.
@@ -236,13 +256,6 @@ impl ReplicatedSession<'_> {
     }
 }
 
-/// Returns an OID for a new large object. Servers assign lower ones themselves.
-pub(super) fn random_oid() -> u32 {
-    let mut bytes = [0; 4];
-    random::fill(&mut bytes);
-    u32::from_ne_bytes(bytes) | 1 << 31
-}
-
 impl ReplicatedStatement {
     /// Returns the text in UTF-8.
     pub(super) fn sql_text(&self) -> Cow<'_, str> {
@@ -259,5 +272,6 @@ impl ReplicatedStatement {
 fn insert_targets(query: &ParsedQuery) -> Vec<Name> {
     let fills = |kind: &Kind| matches!(kind, Kind::Insert | Kind::CopyFrom);
     let statements = query.statements.iter().filter(|statement| fills(&statement.kind));
-    statements.flat_map(|statement| statement.written.clone()).collect()
+    let mut seen = HashSet::new();
+    statements.flat_map(|statement| &statement.written).filter(|name| seen.insert(*name)).cloned().collect()
 }

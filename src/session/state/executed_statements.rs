@@ -1,9 +1,13 @@
 //! Finds the statements that EXECUTE runs: they decide about routing and the effects on the session.
 
+use std::collections::HashMap;
 use std::rc::Rc;
 
 use crate::session::Session;
-use crate::sql::{Kind, ParsedQuery, Statement};
+use crate::sql::{Kind, ParseOutcome, ParsedQuery, Statement};
+
+/// Maximum number of names in the statements that one text executes. With more, its effects count as unknown.
+const MAX_COPIED_NAMES: usize = 50_000;
 
 /// A prepared statement, with its text or that of its PREPARE.
 pub(in crate::session) struct Executed {
@@ -38,12 +42,27 @@ impl Session {
             return None;
         }
         let mut statements: Vec<Statement> = Vec::with_capacity(query.statements.len());
-        let mut chained = None;
+        let (mut chained, mut names) = (None, 0);
+        let mut prepared_here: HashMap<_, &Statement> = HashMap::new();
         for statement in &query.statements {
             let executed = match &statement.run_statement().kind {
-                Kind::Execute(name) => self.prepared_before(&statements, name),
+                Kind::Execute(name) => prepared_here
+                    .get(name)
+                    .copied()
+                    .cloned()
+                    .or_else(|| self.find_prepared(name)?.query.single().cloned()),
+                Kind::Prepare { name, inner } => {
+                    prepared_here.insert(name, &**inner);
+                    None
+                }
                 _ => None,
             };
+            names += executed
+                .as_ref()
+                .map_or(0, |it| it.relations.len() + it.functions.len() + it.set_config.len());
+            if names > MAX_COPIED_NAMES {
+                return Some(Rc::new(ParsedQuery::unknown(ParseOutcome::TooLong)));
+            }
             match executed {
                 // A transaction that EXECUTE ends or begins changes only after the text. Its status tells so, except
                 // for AND CHAIN.
@@ -56,12 +75,6 @@ impl Session {
         }
         statements.extend(chained);
         Some(Rc::new(ParsedQuery::new(query.parse, statements)))
-    }
-
-    /// Returns the statement of this name after the statements before it in the same text.
-    fn prepared_before(&self, before: &[Statement], name: &str) -> Option<Statement> {
-        let here = prepared_in(before, name).cloned();
-        here.or_else(|| self.find_prepared(name)?.query.single().cloned())
     }
 }
 

@@ -10,6 +10,9 @@ use thin_vec::ThinVec;
 use crate::sql::{BeginOptions, Isolation, Kind, Statement};
 use crate::wire::encoding::ClientEncoding;
 
+/// Number of entries above which further custom settings are not tracked. Each change searches all entries.
+const MAX_ENTRIES: usize = 200;
+
 /// A setting to repeat on other nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Entry {
@@ -82,6 +85,21 @@ impl GucTracker {
             _ => return,
         };
         self.add_value(name, None, local, &sql);
+    }
+
+    /// True if the setting can be tracked. Only custom settings exist in any number.
+    pub(super) fn has_room_for(&self, name: &str) -> bool {
+        self.entries.len() < MAX_ENTRIES
+            || !name.contains('.')
+            || self.entries.iter().any(|entry| *entry.name == *name)
+    }
+
+    /// Estimates the memory of the entries in bytes. Those up to the last one of `copy` share their texts with it.
+    pub(super) fn memory(&self, copy: &[Entry]) -> usize {
+        let shared = copy.last().map_or(0, |entry| entry.number);
+        let own = self.entries.iter().rev().take_while(|entry| entry.number > shared);
+        size_of_val(self.entries.as_slice())
+            + own.map(|entry| entry.name.len() + entry.sql.len()).sum::<usize>()
     }
 
     /// Records a successful call of `set_config`.

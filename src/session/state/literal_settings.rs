@@ -80,7 +80,7 @@ impl Session {
 }
 
 /// True if a statement of the text may change one of the settings.
-pub(super) fn may_change_literals(query: &ParsedQuery) -> bool {
+pub(in crate::session) fn may_change_literals(query: &ParsedQuery) -> bool {
     query.statements.iter().any(|statement| may_change_setting(statement, true))
 }
 

@@ -8,6 +8,7 @@ pub(super) mod guc;
 pub(super) mod known_types;
 pub(super) mod literal_settings;
 pub(super) mod monotonic_reads;
+mod name_set;
 pub(super) mod pinned;
 pub(super) mod prepared;
 pub(super) mod prepared_statements;

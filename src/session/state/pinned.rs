@@ -3,6 +3,7 @@
 //! LISTEN channels, cursors WITH HOLD and advisory locks are tracked by the text of successful statements. All other state
 //! is a [`Pin`]. In case of doubt the state is assumed to exist: ending a session is safer than losing a lock unnoticed.
 
+use super::name_set::NameSet;
 use crate::shm::PinCause;
 use crate::sql::{Advisory, Kind, StateChange, Statement};
 use crate::types::NodeId;
@@ -86,8 +87,8 @@ pub(in crate::session) struct PinnedState {
 /// State that a rollback restores.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(super) struct PinnedObjects {
-    channels: Vec<Box<str>>,
-    cursors: Vec<Box<str>>,
+    channels: NameSet,
+    cursors: NameSet,
 }
 
 impl PinnedState {
@@ -112,12 +113,12 @@ impl PinnedState {
         self.note_locks(&statement.advisory);
         let objects = &mut self.objects;
         match &statement.kind {
-            Kind::Listen(channel) => add(&mut objects.channels, channel),
-            Kind::Declare { name, .. } => add(&mut objects.cursors, name),
-            Kind::Unlisten(Some(channel)) => objects.channels.retain(|known| known != channel),
-            Kind::CloseCursor(Some(name)) => objects.cursors.retain(|known| known != name),
-            Kind::Unlisten(None) => objects.channels.clear(),
-            Kind::CloseCursor(None) => objects.cursors.clear(),
+            Kind::Listen(channel) => objects.channels.insert(channel),
+            Kind::Declare { name, .. } => objects.cursors.insert(name),
+            Kind::Unlisten(Some(channel)) => objects.channels.remove(channel),
+            Kind::CloseCursor(Some(name)) => objects.cursors.remove(name),
+            Kind::Unlisten(None) => objects.channels = NameSet::default(),
+            Kind::CloseCursor(None) => objects.cursors = NameSet::default(),
             Kind::DiscardAll => {
                 *objects = PinnedObjects::default();
                 self.clear_locks();
@@ -230,14 +231,20 @@ impl PinnedState {
 impl PinnedObjects {
     /// True if the session listens on the channel.
     pub(super) fn has_channel(&self, channel: &str) -> bool {
-        self.channels.iter().any(|known| **known == *channel)
+        self.channels.contains(channel)
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.channels.names().len() + self.cursors.names().len()
     }
 
     /// Returns the kind of the objects, if there are any besides these channels.
     pub(super) fn kind(&self, shared_channels: &[Box<str>]) -> Option<PinCause> {
-        if !self.channels.iter().all(|channel| shared_channels.contains(channel)) {
+        if shared_channels.iter().filter(|channel| self.has_channel(channel)).count()
+            < self.channels.names().len()
+        {
             Some(PinCause::Listen)
-        } else if !self.cursors.is_empty() {
+        } else if !self.cursors.names().is_empty() {
             Some(PinCause::Cursor)
         } else {
             None

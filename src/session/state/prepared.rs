@@ -10,6 +10,7 @@ use crate::console::ConsoleCommand;
 use crate::pool::NameMap;
 use crate::route::WriteKind;
 use crate::session::client::close::ErrorReply;
+use crate::session::limits::memory::Charge;
 use crate::sql::{CopyAdditions, ParsedQuery, VolatileCalls};
 use crate::types::NodeId;
 use crate::wire::backend::NO_PARAMETERS;
@@ -104,6 +105,7 @@ pub(in crate::session) struct Prepared {
     pub(in crate::session) console: Option<Rc<ConsoleCommand>>,
     /// The statement as the nodes have got it, in a replicated session.
     pub(in crate::session) replicated: Option<Rc<ReplicatedStatement>>,
+    pub(in crate::session) _charge: Charge,
 }
 
 impl Prepared {
@@ -214,4 +216,5 @@ pub(in crate::session) struct ConsolePortal {
     pub(in crate::session) formats: Vec<i16>,
     /// Rows left for the next Execute; `None` before the first one.
     pub(in crate::session) remaining_rows: Option<VecDeque<Vec<String>>>,
+    pub(in crate::session) charges: Vec<Charge>,
 }

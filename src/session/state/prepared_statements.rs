@@ -7,8 +7,9 @@
 use std::rc::Rc;
 
 use super::known_types::{KnownTypes, hash, put_type_check};
-use super::literal_settings::{LiteralSettings, may_change_literals, may_have_literals, with_own_settings};
+use super::literal_settings::{LiteralSettings, may_have_literals, with_own_settings};
 use crate::pool::{InternalQuery, OutstandingRequest, ServerConn};
+use crate::session::client::reader::MAX_STATEMENT_LENGTH;
 use crate::session::query::extended::REJECTED_ID;
 use crate::session::{
     Ctx, FailedPrepare, PendingEffect, PrepareSource, Prepared, PreparedStatements, Servers, Session,
@@ -370,8 +371,14 @@ impl Session {
         };
         // No session uses the unnamed statement of another one.
         let id = if name.is_empty() { meaning } else { unique }.max(1);
+        let message = if let PrepareSource::Message(message) = &source { message.len() } else { 0 };
+        // Only replicated sessions keep longer texts. They must be able to run one as the unnamed statement.
+        let texts =
+            (text.len() + message).min(if name.is_empty() { 2 * MAX_STATEMENT_LENGTH } else { usize::MAX });
+        let _charge = self.memory.charge(size_of::<Prepared>() + 3 * name.len() + texts + query.memory());
         let name = name.into();
         Prepared {
+            _charge,
             id,
             plain_id: id,
             meaning,
@@ -404,10 +411,13 @@ impl Session {
                 };
                 // Its literals may have been read with settings that are not known any more.
                 let own_text = own_text
-                    .filter(|text| alone || !may_have_literals(text) || !may_change_literals(&effect.query));
+                    .filter(|text| alone || !may_have_literals(text) || !effect.may_change_literals());
                 let (source, text) = match own_text {
                     Some(text) => (PrepareSource::Sql, text),
-                    None => (PrepareSource::OnlyOnNode(node), Rc::clone(&effect.text)),
+                    None => (
+                        PrepareSource::OnlyOnNode(node),
+                        effect.bytes_of(statement).unwrap_or_default().into(),
+                    ),
                 };
                 // An EXECUTE has the effects of the inner statement.
                 let query = ParsedQuery::new(effect.query.parse, vec![(**inner).clone()]);

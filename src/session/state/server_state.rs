@@ -17,7 +17,7 @@ use crate::pool::ServerParameters;
 use crate::session::AttachedServer;
 use crate::session::on_demand::OnDemand;
 use crate::shm::PinCause;
-use crate::sql::Isolation;
+use crate::sql::{Isolation, Name};
 
 /// Settings, temporary tables and other state that the session has on its servers.
 #[derive(Default)]
@@ -52,6 +52,8 @@ struct Savepoint {
     settings: ThinVec<Entry>,
     temp_tables: Option<TempTables>,
     pinned: Option<PinnedObjects>,
+    /// Bytes of this savepoint and the earlier ones.
+    memory: usize,
 }
 
 impl ServerState {
@@ -64,12 +66,23 @@ impl ServerState {
 
     /// Records SAVEPOINT.
     pub(in crate::session) fn savepoint(&mut self, name: &str) {
+        let memory = self.memory() + size_of::<Savepoint>();
         self.savepoints.push(Savepoint {
+            memory,
             name: name.into(),
             settings: self.gucs.entries.clone(),
             temp_tables: self.temp_tables.used().cloned(),
             pinned: self.pinned.used().map(|pinned| pinned.objects.clone()),
         });
+    }
+
+    /// Estimates the memory of the state and its savepoints in bytes.
+    pub(in crate::session) fn memory(&self) -> usize {
+        let (saved, settings) =
+            self.savepoints.last().map_or((0, &[][..]), |last| (last.memory, &last.settings));
+        let names = self.temp_tables.used().map_or(0, TempTables::count)
+            + self.pinned.used().map_or(0, |pinned| pinned.objects.count());
+        saved + self.gucs.memory(settings) + names * Name::MEMORY
     }
 
     /// Records RELEASE: removes the savepoint and later ones, and keeps the state.

@@ -3,16 +3,22 @@
 //! Functions, DO and CALL may create others unseen: the list is then uncertain, and with `check_temp_table =
 //! catalog` the session queries the catalog before its next read.
 
+use std::rc::Rc;
+
+use super::name_set::NameSet;
 use crate::sql::{Kind, Name, Statement};
+
+/// Maximum product of the number of names and the length of a text. Beyond it, the text is assumed to contain one.
+const MAX_SEARCHED_BYTES: usize = 16 << 20;
 
 /// Temporary relations of a session.
 #[derive(Clone, Debug, Default)]
 pub(in crate::session) struct TempTables {
-    names: Vec<Name>,
+    names: NameSet,
     /// There may be others.
     is_uncertain: bool,
     /// Relations with ON COMMIT DROP.
-    dropped_at_commit: Vec<Name>,
+    dropped_at_commit: NameSet,
 }
 
 impl TempTables {
@@ -23,19 +29,22 @@ impl TempTables {
     }
 
     fn is_listed(&self, name: &Name) -> bool {
-        self.names.iter().any(|temp| temp.name == name.name)
+        self.names.contains(&name.name)
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.names.names().len()
     }
 
     /// Returns whether the text contains the name of one, even in a literal or as a type; `None`: unknown.
     pub(in crate::session) fn is_mentioned(&self, text: &[u8]) -> Option<bool> {
         let mentioned = || {
             let text = text.to_ascii_lowercase();
-            let within = |name: &Name| {
-                memchr::memmem::find(&text, name.name.to_ascii_lowercase().as_bytes()).is_some()
-            };
-            self.names.iter().any(within)
+            let within =
+                |name: &Rc<str>| memchr::memmem::find(&text, name.to_ascii_lowercase().as_bytes()).is_some();
+            self.names.names().iter().any(within)
         };
-        if self.is_any() && mentioned() {
+        if self.is_any() && (self.count() * text.len() > MAX_SEARCHED_BYTES || mentioned()) {
             Some(true)
         } else if self.is_uncertain {
             None
@@ -46,29 +55,26 @@ impl TempTables {
 
     /// True if there is certainly at least one.
     pub(in crate::session) fn is_any(&self) -> bool {
-        !self.names.is_empty()
+        !self.names.names().is_empty()
     }
 
     /// True if at least one remains after a commit.
     pub(super) fn is_any_after_commit(&self) -> bool {
-        self.names.iter().any(|name| !self.dropped_at_commit.contains(name))
+        self.names.names().iter().any(|name| !self.dropped_at_commit.contains(name))
     }
 
     /// True if there is certainly none.
     pub(in crate::session) fn is_certainly_empty(&self) -> bool {
-        self.names.is_empty() && !self.is_uncertain
+        self.names.names().is_empty() && !self.is_uncertain
     }
 
     /// Records a successful statement.
     pub(in crate::session) fn note(&mut self, statement: &Statement) {
         for name in &statement.creates_temp {
-            // A table that is created repeatedly is stored once.
-            if !self.names.contains(name) {
-                self.names.push(name.clone());
+            self.names.insert(&name.name);
+            if statement.drops_at_commit {
+                self.dropped_at_commit.insert(&name.name);
             }
-        }
-        if statement.drops_at_commit {
-            self.dropped_at_commit.extend(statement.creates_temp.iter().cloned());
         }
         // An index on a temporary table is temporary, too, and its name may not be part of the statement.
         let makes_another = statement.creates_temp.is_empty() && statement.drops.is_empty();
@@ -76,8 +82,7 @@ impl TempTables {
             && statement.kind == Kind::Ddl
             && statement.written.iter().any(|name| self.is_listed(name));
         let is_temporary = |drop: &&Name| drop.schema.is_none() || drop.in_temp_schema();
-        let drops = statement.drops.iter().filter(is_temporary);
-        self.names.retain(|temp| !drops.clone().any(|drop| drop.name == temp.name));
+        statement.drops.iter().filter(is_temporary).for_each(|drop| self.names.remove(&drop.name));
     }
 
     /// Marks the list as uncertain: a statement may have created or dropped relations.
@@ -88,12 +93,14 @@ impl TempTables {
     /// Records the end of the transaction, after a rollback was applied.
     pub(in crate::session) fn end(&mut self) {
         let gone = std::mem::take(&mut self.dropped_at_commit);
-        self.names.retain(|name| !gone.contains(name));
+        gone.names().iter().rev().for_each(|name| self.names.remove(name));
     }
 
     /// Replaces the list with the result of a catalog query.
-    pub(in crate::session) fn set(&mut self, names: Vec<Name>) {
-        (self.names, self.is_uncertain) = (names, false);
+    pub(in crate::session) fn set(&mut self, mut names: Vec<Name>) {
+        (self.names, self.is_uncertain) = (NameSet::default(), false);
+        names.sort_unstable();
+        names.iter().for_each(|name| self.names.insert(&name.name));
     }
 }
 

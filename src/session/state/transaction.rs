@@ -304,6 +304,7 @@ impl Session {
                 self.apply(ctx, node, &effect, statement);
                 has_ended |= was_open && (self.transaction.is_none() || ends_transaction);
             }
+            self.count_state_memory(ctx);
         }
         has_ended
     }
@@ -324,7 +325,11 @@ impl Session {
                 let alone = effect.query.statements.len() == 1 && effect.preceding_statements == 0;
                 self.begin(ctx.shared.now, Some(node), alone.then_some(*options));
             }
-            Kind::Savepoint(name) => self.state.savepoint(name),
+            // Each savepoint copies the state. Above the limit, the session ends before its next statement.
+            Kind::Savepoint(name) if !self.is_state_too_large(ctx) => {
+                self.state.savepoint(name);
+                self.count_state_memory(ctx);
+            }
             Kind::Release(name) => self.state.release(name),
             Kind::RollbackTo(name) => {
                 self.pipeline.take_commit_tag();
@@ -493,7 +498,11 @@ impl Session {
                     if &**name == "default_transaction_isolation" {
                         self.set_default_isolation(Isolation::parse(value));
                     }
-                    self.change_settings(node, |settings| settings.note_config(name, value, *local));
+                    if self.state.gucs.has_room_for(name) {
+                        self.change_settings(node, |settings| settings.note_config(name, value, *local));
+                    } else {
+                        self.note_untracked_setting(node, name, *local);
+                    }
                 }
                 (SetConfig::Unknown { local: true, .. }, Some(tx)) => {
                     (tx.writes.kind, tx.has_unknown_setting) = (WriteKind::AnyTable, true);
@@ -518,7 +527,24 @@ impl Session {
     }
 
     fn note_setting(&mut self, node: NodeId, statement: &crate::sql::Statement, sql: Option<&str>) {
-        self.change_settings(node, |settings| settings.note(statement, sql));
+        match &statement.kind {
+            Kind::Set { name, local, .. } if !self.state.gucs.has_room_for(name) => {
+                self.note_untracked_setting(node, name, *local)
+            }
+            Kind::Reset { name } if !self.state.gucs.has_room_for(name) => {
+                self.note_untracked_setting(node, name, false)
+            }
+            _ => self.change_settings(node, |settings| settings.note(statement, sql)),
+        }
+    }
+
+    /// Keeps the session, or its transaction, on the only connection that has a setting.
+    fn note_untracked_setting(&mut self, node: NodeId, name: &str, local: bool) {
+        if !local {
+            self.add_pin(Pin::after(&StateChange::Setting(name.into()), node, ""));
+        } else if let Some(tx) = &mut self.transaction {
+            (tx.writes.kind, tx.has_unknown_setting) = (WriteKind::AnyTable, true);
+        }
     }
 
     pub(super) fn change_settings(&mut self, node: NodeId, change: impl FnOnce(&mut GucTracker)) {

@@ -1,5 +1,6 @@
 //! Reports the activity of a session: statement log, counters, row in shared memory, process title.
 
+use std::cell::OnceCell;
 use std::rc::Rc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -155,6 +156,9 @@ impl Session {
                 request_number: flight,
                 preceding_statements: first,
                 signaled_pid: None,
+                ranges: OnceCell::new(),
+                changes_literals: OnceCell::new(),
+                _charge: self.memory.charge(size_of::<PendingEffect>() + effect_text.len()),
             });
         }
         self.pipeline.sent_statements += query.statements.len().max(1);

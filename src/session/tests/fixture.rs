@@ -96,6 +96,8 @@ impl SessionFixture {
 
     /// Creates a session without any input from its client yet.
     pub(super) fn without_login(conf: &str) -> SessionFixture {
+        // There are no parser processes here.
+        crate::sql::allow_long_texts();
         let text = format!(
             "backend_hostname0 = '127.0.0.1'\nbackend_port0 = 5001\nbackend_weight0 = 0\n\
              backend_hostname1 = '127.0.0.1'\nbackend_port1 = 5002\nbackend_weight1 = 1\n{conf}"

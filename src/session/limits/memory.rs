@@ -1,0 +1,95 @@
+//! Limits the memory that a session keeps in its worker (`session_memory_limit`). The sizes are estimates.
+//!
+//! A session above the limit ends. An ordinary error would free nothing, and could not undo the earlier statements of a
+//! batch.
+
+use std::cell::Cell;
+use std::rc::Rc;
+
+use crate::pool::OutstandingRequest;
+use crate::session::{Ctx, Session};
+
+/// Bytes that a session uses. Most sessions keep nothing, and have no counters.
+#[derive(Default)]
+pub(in crate::session) struct MemoryAccount(Option<Rc<Counters>>);
+
+#[derive(Default)]
+struct Counters {
+    charges: Cell<usize>,
+    /// Settings, savepoints and names of objects.
+    state: Cell<usize>,
+}
+
+/// Bytes that count until this value is dropped.
+pub(in crate::session) struct Charge {
+    counters: Rc<Counters>,
+    bytes: usize,
+}
+
+impl MemoryAccount {
+    pub(in crate::session) fn charge(&mut self, bytes: usize) -> Charge {
+        Charge::new(self.0.get_or_insert_default(), bytes)
+    }
+
+    /// Records the size of the tracked state.
+    pub(in crate::session) fn set_state(&mut self, bytes: usize) {
+        self.0.get_or_insert_default().state.set(bytes);
+    }
+}
+
+impl Charge {
+    fn new(counters: &Rc<Counters>, bytes: usize) -> Charge {
+        counters.charges.update(|sum| sum + bytes);
+        Charge { counters: Rc::clone(counters), bytes }
+    }
+}
+
+impl Clone for Charge {
+    fn clone(&self) -> Charge {
+        Charge::new(&self.counters, self.bytes)
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.counters.charges.update(|sum| sum - self.bytes);
+    }
+}
+
+/// Returns `session_memory_limit` in bytes.
+pub(in crate::session) fn limit(ctx: &Ctx<'_>) -> usize {
+    usize::try_from(ctx.config.session_memory_limit << 10).unwrap_or(usize::MAX)
+}
+
+impl Session {
+    /// True if the session uses more than its limit, together with this many bytes of input.
+    #[inline]
+    pub(in crate::session) fn exceeds_memory_limit(&self, ctx: &Ctx<'_>, input: usize) -> bool {
+        let counted = self.memory.0.as_ref().map_or(0, |it| it.charges.get() + it.state.get());
+        let extended = self.prepared.used().map_or(0, |prepared| {
+            let unanswered = self.pipeline.batch_node.map_or(0, |_| self.pipeline.batch_count.unanswered());
+            prepared.portals.memory() + unanswered * size_of::<OutstandingRequest>()
+        });
+        counted + extended + input > limit(ctx)
+    }
+
+    /// Counts the tracked state after a change. Above the limit the count stays, so that the next message ends the session.
+    pub(in crate::session) fn count_state_memory(&mut self, ctx: &Ctx<'_>) {
+        if !self.is_state_too_large(ctx) {
+            self.memory.set_state(self.state.memory());
+        }
+    }
+
+    /// True if the tracked state alone has exceeded the limit.
+    pub(in crate::session) fn is_state_too_large(&self, ctx: &Ctx<'_>) -> bool {
+        self.memory.0.as_ref().is_some_and(|it| it.state.get() > limit(ctx))
+    }
+
+    #[cold]
+    pub(in crate::session) fn end_for_memory(&mut self, ctx: &mut Ctx<'_>) {
+        let limit = ctx.config.session_memory_limit;
+        let text = format!("terminating connection because it exceeds session_memory_limit ({limit}kB)");
+        let hint = "Close prepared statements and portals, and release savepoints, when they are not needed any more.";
+        self.fatal_with(ctx, "53400", &text, None, Some(hint));
+    }
+}

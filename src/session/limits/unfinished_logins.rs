@@ -1,0 +1,47 @@
+//! Limits the logins of one address that wait for their client (`max_unfinished_logins`).
+//!
+//! The oldest ones end, not the new ones: correct clients may share the address with a faulty one.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use crate::net::Transport;
+use crate::session::{Session, SessionPhase, SessionTable};
+use crate::shm::throttled_address;
+
+/// Time that any number of logins may take while the worker has free slots. Applications open many connections at once.
+const GRACE_TIME: Duration = Duration::from_secs(5);
+
+/// Maximum number of sessions that are ended in one step.
+const MAX_ENDED: usize = 500;
+
+impl SessionTable {
+    /// Ends the logins beyond the limit. Called once a second, and when the last slot was taken.
+    pub fn limit_unfinished_logins(&mut self, wire: &mut dyn Transport) {
+        let limit = usize::try_from(self.shared.common.config.max_unfinished_logins).unwrap_or(0);
+        if limit == 0 || self.count() <= limit {
+            return;
+        }
+        let describe = |session: &Session| {
+            matches!(session.phase, SessionPhase::AwaitingStartup | SessionPhase::Authenticating { .. }).then(
+                || {
+                    (
+                        session.identity.peer.ip().map(throttled_address),
+                        Reverse(session.identity.started),
+                        session.slot,
+                    )
+                },
+            )
+        };
+        let mut logins: Vec<_> = self.sessions().filter_map(describe).collect();
+        logins.sort_unstable();
+        let (now, is_full) = (self.shared.now, !self.has_free_slot());
+        let surplus =
+            logins.chunk_by(|a, b| a.0 == b.0).flat_map(|of_address| of_address.iter().skip(limit).rev());
+        let ended = surplus.filter(|(_, Reverse(started), _)| is_full || *started + GRACE_TIME <= now);
+        for (.., slot) in ended.take(MAX_ENDED) {
+            let text = "too many unfinished logins from this address (max_unfinished_logins)";
+            self.run_step(wire, *slot, |session, ctx| session.fatal(ctx, "53300", text));
+        }
+    }
+}

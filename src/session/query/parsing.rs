@@ -1,0 +1,98 @@
+//! Parses the texts of a session. A message with a long text waits for a parser process, and is then handled again.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use crate::parser::{Answer, Job, Task};
+use crate::session::{Ctx, Session, WorkerTask};
+use crate::shm::throttled_address;
+use crate::sql::{self, ParsedQuery};
+use crate::wire::encoding::ClientEncoding;
+
+/// A job for the message at the head of the input.
+pub(in crate::session) struct ParserJob {
+    job: Arc<Job>,
+    /// Its answer, if that is a parse result.
+    query: Option<Rc<ParsedQuery>>,
+}
+
+impl Session {
+    /// Returns the parse result of a text in this encoding. `None`: the message must wait.
+    #[inline]
+    pub(in crate::session) fn parse(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        text: &[u8],
+        encoding: ClientEncoding,
+    ) -> Option<Rc<ParsedQuery>> {
+        if encoding.is_utf8() && sql::can_parse(text) {
+            return Some(ctx.shared.parsed_queries.get(text));
+        }
+        self.convert_and_parse(ctx, text, encoding)
+    }
+
+    #[inline(never)]
+    fn convert_and_parse(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        text: &[u8],
+        encoding: ClientEncoding,
+    ) -> Option<Rc<ParsedQuery>> {
+        let converted = encoding.of_text(text).decode(text);
+        let text = converted.as_deref().map_or(text, str::as_bytes);
+        if sql::can_parse(text) {
+            return Some(ctx.shared.parsed_queries.get(text));
+        }
+        if let Some(known) = ctx.shared.parsed_queries.find(text) {
+            return Some(known);
+        }
+        let task = if self.is_replicated() { Task::ParseAll } else { Task::Parse };
+        let ParserJob { job, query } = self.find_or_start_job(ctx, task, text)?;
+        let answer = job.answer()?;
+        Some(Rc::clone(
+            query.get_or_insert_with(|| ctx.shared.parsed_queries.add(text, answer.to_query(text))),
+        ))
+    }
+
+    /// Returns the answer to a task. `None`: the message must wait.
+    pub(in crate::session) fn run_parser_task(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        task: Task,
+        text: &[u8],
+    ) -> Option<Answer> {
+        // Replacements can make a short text too long, so a parser process repeats them after an error.
+        let answer = sql::can_parse(text)
+            .then(|| task.run(text))
+            .filter(|it| !matches!(it, Answer::ReplaceCalls(Err(_))));
+        answer.or_else(|| self.find_or_start_job(ctx, task, text)?.job.answer().cloned())
+    }
+
+    /// Returns the job if an earlier attempt has started it.
+    fn find_or_start_job(&mut self, ctx: &mut Ctx<'_>, task: Task, text: &[u8]) -> Option<&mut ParserJob> {
+        let at = self.input.parser_jobs.iter().position(|known| known.job.is_for(&task, text));
+        if at.is_none() {
+            let job = self.start_parser_job(ctx, task, text);
+            self.input.parser_jobs.push(ParserJob { job, query: None });
+        }
+        self.input.parser_jobs.get_mut(at?)
+    }
+
+    /// Starts a job; `resume` is called when it is done.
+    pub(super) fn start_parser_job(&self, ctx: &mut Ctx<'_>, task: Task, text: &[u8]) -> Arc<Job> {
+        let job = Job::new(task, text);
+        let requester = (self.identity.key.user.clone(), self.identity.peer.ip().map(throttled_address));
+        let (client, session) = (self.slot, self.identity.number);
+        ctx.shared.tasks.push(WorkerTask::Parse { client, session, requester, job: Arc::clone(&job) });
+        job
+    }
+
+    /// Continues after a job of a parser process, or after the other sessions had their turn.
+    pub fn resume(&mut self, ctx: &mut Ctx<'_>) {
+        self.take_long_catalog_answer(ctx);
+        if self.input.is_blocked {
+            self.process_input(ctx);
+        }
+        self.update_shared_pooling(ctx);
+    }
+}
