@@ -128,6 +128,19 @@ fn demoted_superuser_loses_its_commands_at_once() {
     }
 }
 
+#[test]
+fn removed_administrator_loses_its_console() {
+    let mut balancer = Balancer::start_with(
+        Conf::of(shared()).set("pgbouncer_admin_users", "'alice, bob'").set("enable_pool_hba", "on"),
+        &[("pool_hba.conf", "local all all trust\nhost all all all trust\n")],
+    );
+    let mut console = Client::connect(&balancer.target("pgbouncer").with_user("alice"));
+    assert!(console.query("SHOW VERSION").error().is_none());
+    balancer.rewrite(|conf| conf.set("pgbouncer_admin_users", "'bob'"));
+    balancer.reload();
+    wait::until_true("the end of the session", || console.try_query("SHOW VERSION").is_err());
+}
+
 mod hosts {
     use std::io::Write;
     use std::process::Stdio;

@@ -25,8 +25,6 @@ const ERROR_CODE: &str = "08P01";
 
 /// State of a session in the console.
 pub(in crate::session) struct PgbouncerConsole {
-    /// The user may run all commands, not only `SHOW`.
-    is_admin: bool,
     statements: NameMap<Rc<PgbouncerCommand>>,
     portals: NameMap<ConsolePortal>,
     /// Messages are skipped until Sync, after an error.
@@ -57,6 +55,10 @@ fn is_console(config: &Config, database: &str) -> bool {
         && !(config.pgbouncer_admin_users.is_empty() && config.pgbouncer_stats_users.is_empty())
 }
 
+fn is_console_user(config: &Config, user: &str) -> bool {
+    config.pgbouncer_admin_users.iter().chain(&config.pgbouncer_stats_users).any(|listed| listed == user)
+}
+
 impl Session {
     /// True if the client wants to connect to the console.
     pub(super) fn is_for_console(&self, ctx: &Ctx<'_>) -> bool {
@@ -64,8 +66,9 @@ impl Session {
     }
 
     /// True if the session is in the console and may run all commands.
-    pub(in crate::session) fn is_console_admin(&self) -> bool {
-        matches!(&self.phase, SessionPhase::PgbouncerConsole(console) if console.is_admin)
+    pub(in crate::session) fn is_console_admin(&self, ctx: &Ctx<'_>) -> bool {
+        matches!(&self.phase, SessionPhase::PgbouncerConsole(_))
+            && ctx.config.pgbouncer_admin_users.contains(&self.identity.key.user)
     }
 
     /// True if a command is retried every second.
@@ -75,9 +78,7 @@ impl Session {
 
     /// Starts a session in the console after the authentication.
     pub(super) fn start_console(&mut self, ctx: &mut Ctx<'_>) {
-        let (config, user) = (&ctx.config, &self.identity.key.user);
-        let is_admin = config.pgbouncer_admin_users.contains(user);
-        if !is_admin && !config.pgbouncer_stats_users.contains(user) {
+        if !is_console_user(&ctx.config, &self.identity.key.user) {
             return self.fatal(ctx, ERROR_CODE, "not allowed");
         }
         if let Err(text) = self.admit(ctx) {
@@ -103,7 +104,6 @@ impl Session {
         backend::put_ready(&mut out, TxStatus::Idle);
         ctx.wire.send(self.client, &out);
         self.phase = SessionPhase::PgbouncerConsole(Box::new(PgbouncerConsole {
-            is_admin,
             statements: NameMap::default(),
             portals: NameMap::default(),
             skip_to_sync: false,
@@ -118,6 +118,11 @@ impl Session {
 
     /// Handles a message in the console.
     pub(super) fn console_message(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
+        // A reload may have removed the user.
+        if !is_console_user(&ctx.config, &self.identity.key.user) {
+            self.fatal(ctx, ERROR_CODE, "not allowed");
+            return Step::Incomplete;
+        }
         if header.length > MAX_SHORT_MESSAGE {
             self.fatal(ctx, ERROR_CODE, "message for the console is too long");
             return Step::Incomplete;
@@ -245,7 +250,7 @@ impl Session {
             PgbouncerCommand::Help => Answer::Done("SHOW", console::put_help),
             PgbouncerCommand::SetSetting => Answer::Done("SET", console::put_set_ignored),
             PgbouncerCommand::Invalid(message) => Answer::Error(message.clone()),
-            PgbouncerCommand::Operation(_) if !self.is_console_admin() => {
+            PgbouncerCommand::Operation(_) if !self.is_console_admin(ctx) => {
                 Answer::Error("admin access needed".to_owned())
             }
             PgbouncerCommand::Operation(operation) => self.run_operation(ctx, operation)?,

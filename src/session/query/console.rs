@@ -172,7 +172,7 @@ impl Session {
             session: Some(admin::RequestingSession {
                 balance_node: self.balance.session_node,
                 slot: (shared.worker, self.slot as usize),
-                is_superuser: self.is_superuser(ctx) || self.is_console_admin(),
+                is_superuser: self.is_superuser(ctx) || self.is_console_admin(ctx),
             }),
             now: shared.clock.unix_now,
         }

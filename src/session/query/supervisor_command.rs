@@ -95,7 +95,7 @@ impl Session {
             }
             _ => false,
         };
-        if self.is_superuser(ctx) || is_own || self.is_console_admin() {
+        if self.is_superuser(ctx) || is_own || self.is_console_admin(ctx) {
             Ok(())
         } else {
             Err(AdminError::NotPermitted)
