@@ -30,12 +30,19 @@ impl Conf {
             return Conf::drop_in(cluster);
         }
         Conf::drop_in(cluster)
+            .set("profile", "recommended")
             .set("num_init_children", "2")
             .set("sessions_per_child", "100")
-            .set("pool_mode", "transaction")
             .set("default_pool_size", "5")
-            .set("statement_level_load_balance", "on")
-            .set("read_after_write", "global")
+            // These need files, ports and credentials, which only their own tests provide.
+            .set("enable_pool_hba", "off")
+            .set("rest_api_enabled", "off")
+            .set("rest_api_trust_local", "on")
+            // A test decides when nodes leave and return, also on a busy machine.
+            .set("delay_threshold_by_time", "0")
+            .set("health_check_timeout", "20")
+            .set("connect_timeout", "10000")
+            .set("auto_failback", "off")
     }
 
     /// Creates a configuration with the defaults of pgpool-II: one session per worker, with connections of its own.
@@ -63,7 +70,9 @@ impl Conf {
 
     /// Lets the weights alone decide where reads run: a session keeps its node, also if that lacks recent writes.
     pub(crate) fn with_fixed_read_node(self) -> Conf {
-        self.set("read_after_write", "off").set("statement_level_load_balance", "off")
+        self.set("read_after_write", "off")
+            .set("monotonic_reads", "off")
+            .set("statement_level_load_balance", "off")
     }
 
     /// Enables the log line for each statement. This closes the fast path (`session/query/fast_path.rs`).
