@@ -111,10 +111,6 @@ spec:
                   key: password
             - name: PGPOOL_PARAMS_SR_CHECK_USER
               valueFrom: *username
-            - name: PGPOOL_PARAMS_HEALTH_CHECK_USER
-              valueFrom: *username
-            - name: PGPOOL_PARAMS_AUTH_USER
-              valueFrom: *username
             - name: PGPOOL_PARAMS_BACKEND_HOSTNAME0
               value: "postgres-0.postgres"
             - name: PGPOOL_PARAMS_BACKEND_PORT0
@@ -127,32 +123,18 @@ spec:
               value: "5432"
             - name: PGPOOL_PARAMS_BACKEND_WEIGHT1
               value: "1"
-            - name: PGPOOL_PARAMS_AUTH_QUERY
-              value: "SELECT pgbalancer.password_of($1)"
             - name: PGPOOL_PARAMS_FAILOVER_ON_BACKEND_ERROR
               value: "off"
-            - name: PGPOOL_PARAMS_HEALTH_CHECK_PERIOD
-              value: "5"
             - name: PGPOOL_PARAMS_NUM_INIT_CHILDREN
               value: "2"
-            - name: PGPOOL_PARAMS_POOL_MODE
-              value: "reads"
             - name: PGPOOL_PARAMS_PORT
               value: "5432"
-            - name: PGPOOL_PARAMS_READ_AFTER_WRITE
-              value: "session"
+            - name: PGPOOL_PARAMS_PROFILE
+              value: "recommended"
             - name: PGPOOL_PARAMS_REST_API_ALLOWED_HOSTS
               value: "pgbalancer-management,pgbalancer-management.default.svc"
-            - name: PGPOOL_PARAMS_REST_API_ENABLED
-              value: "on"
             - name: PGPOOL_PARAMS_REST_API_LISTEN_ADDRESSES
               value: "*"
-            - name: PGPOOL_PARAMS_SESSIONS_PER_CHILD
-              value: "2000"
-            - name: PGPOOL_PARAMS_SR_CHECK_PERIOD
-              value: "5"
-            - name: PGPOOL_PARAMS_STATEMENT_LEVEL_LOAD_BALANCE
-              value: "on"
           ports:
             - name: postgresql
               containerPort: 5432

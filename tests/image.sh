@@ -30,6 +30,7 @@ check_chart() {
     render >"$WORK/default.yaml"
     [ -z "${UPDATE_MANIFEST:-}" ] || cp "$WORK/default.yaml" "$ROOT/packaging/kubernetes.yaml"
     check 'packaging/kubernetes.yaml is up to date' diff "$ROOT/packaging/kubernetes.yaml" "$WORK/default.yaml"
+    check 'large numbers keep their digits' grep '"10000000"' <(render -f - <<<'parameters: {delay_threshold: 10000000}')
     render --set tlsSecret=tls,adminSecret=admin,service.type=LoadBalancer,nodeSelector.disk=fast >"$WORK/more.yaml"
     check 'the Service for clients has no management port' \
         no grep 'targetPort: http' <(sed -n '/type: LoadBalancer/,/^---/p' "$WORK/more.yaml")

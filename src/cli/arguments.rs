@@ -63,7 +63,7 @@ pub(super) enum ArgumentError {
     Mode(String),
     #[error("{0}")]
     Address(String),
-    #[error("--primary, --standby, --username and --force need the command \"init\"")]
+    #[error("--primary, --standby, --promote, --patroni, --username and --force need the command \"init\"")]
     OnlyForInit,
 }
 
@@ -105,6 +105,8 @@ pub(super) fn parse(words: Vec<OsString>) -> Result<Arguments, ArgumentError> {
             Arg::Long("standby") => arguments.init.standbys.push(address(&mut parser)?),
             Arg::Short('U') | Arg::Long("username") => arguments.init.user = Some(parser.value()?.string()?),
             Arg::Long("print-sql") => arguments.init.prints_sql = true,
+            Arg::Long("promote") => arguments.init.promoter = Some(parser.value()?.parse()?),
+            Arg::Long("patroni") => arguments.init.patroni = Some(parser.value()?.string()?),
             Arg::Long("force") => arguments.init.replaces_files = true,
             Arg::Short('h') | Arg::Long("help") => {
                 return Ok(Arguments { action: Action::Help, ..arguments });
@@ -203,6 +205,7 @@ mod tests {
             "--debug=yes",
             "--primary db1",
             "stop --force",
+            "init --promote=me",
             "init --primary db1:x",
         ] {
             assert!(read(line).is_err(), "{line}");

@@ -89,6 +89,9 @@ Common options:
 Options of init, which finds the standbys and writes a configuration:
       --primary=HOST[:PORT]  the primary
       --standby=HOST[:PORT]  a standby that is not found; may be repeated
+      --promote=PROGRAM   what promotes a standby: pgbalancer, patroni, other or nobody (default: asks;
+                          without a terminal patroni if it is found, or else nobody)
+      --patroni=HOST:PORT  REST API of Patroni (default: port 8008 of the primary)
   -U, --username=NAME     role for the checks, with pg_monitor (default: $PGUSER, or pgbalancer);
                           its password comes from PGPASSWORD, ~/.pgpass or a prompt
       --print-sql         only print the statements that prepare this role

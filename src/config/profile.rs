@@ -12,14 +12,14 @@ use crate::sys::host;
 pub enum Recommended {
     /// A value as in a file, without quotes.
     Fixed(&'static str),
-    /// A description, and a function for a value that depends on the host or on other parameters.
+    /// A description, and a function for a value that depends on the host or on earlier parameters.
     Derived(&'static str, fn(&Config) -> String),
 }
 
 /// More workers would divide a pool into too small parts.
 const MAX_WORKERS: usize = 8;
 
-/// Configuration directory of the service, which may not write there.
+/// Configuration directory of the service.
 const SERVICE_CONFIG_DIR: &str = "/etc/pgbalancer";
 
 pub(super) const WORKERS: Recommended =
@@ -27,6 +27,19 @@ pub(super) const WORKERS: Recommended =
 
 pub(super) const CHECK_USER: Recommended =
     Recommended::Derived("sr_check_user", |config| config.sr_check_user.clone());
+
+pub(super) const CHECK_PERIOD: Recommended =
+    Recommended::Derived("1s, if there is a user for checks", |config| {
+        let has_user = !config.sr_check_user.is_empty() || !config.health_check_user.get(0).is_empty();
+        u8::from(has_user).to_string()
+    });
+
+/// `auth_query` with the function that `pgbalancer init --print-sql` creates.
+pub const RECOMMENDED_QUERY: &str = "SELECT pgbalancer.password_of($1)";
+
+pub(super) const AUTH_QUERY: Recommended = Recommended::Derived(RECOMMENDED_QUERY, |config| {
+    if config.auth_user.is_empty() { "" } else { RECOMMENDED_QUERY }.to_owned()
+});
 
 pub(super) const PID_FILE: Recommended =
     Recommended::Derived("pgbalancer.pid; for /etc/pgbalancer: /run/pgpool/pgpool.pid", |config| {
@@ -85,8 +98,9 @@ mod tests {
 
     #[test]
     fn settings_override_the_profile_in_any_order() {
-        let config =
-            read("pool_mode = session\nhealth_check_period1 = 0\nprofile = recommended\nauto_failback = off");
+        let config = read(
+            "sr_check_user = a\npool_mode = session\nhealth_check_period1 = 0\nprofile = recommended\nauto_failback = off",
+        );
         assert_eq!((config.pool_mode, config.auto_failback), (PoolMode::Session, false));
         assert!(config.health_check_period.get(0).is_some() && config.health_check_period.get(1).is_none());
     }

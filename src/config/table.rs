@@ -13,7 +13,7 @@ use super::enums::*;
 use super::field::{ConfigField, PerNode};
 use super::lists;
 use super::param::*;
-use super::profile::{CHECK_USER, PID_FILE, WORK_DIR, WORKERS};
+use super::profile::{AUTH_QUERY, CHECK_PERIOD, CHECK_USER, PID_FILE, WORK_DIR, WORKERS};
 use super::require_auth;
 use super::timeouts;
 
@@ -234,7 +234,9 @@ parameters! {
             "Logins per address and worker that may wait for the client; 0 means no limit (pgbalancer only).";
         auth_failure_delay: Duration = millis(0, 0, 60_000), Reload,
             "Delay before a failed login is reported, one by one per address; 0 disables (pgbalancer only).";
-        auth_query: String = text(""), Reload,
+        auth_user: String = text("").recommended_as(CHECK_USER), Reload,
+            "User that runs auth_query; its password must be in pool_passwd (pgbalancer only).";
+        auth_query: String = text("").recommended_as(AUTH_QUERY), Reload,
             "Query for name and password of user $1 if not in pool_passwd; needs pool_hba (pgbalancer only).";
         backend_password_command: PerNode<String> = text("").all_or_each(), Reload,
             "Command that prints expiring passwords for logins to the backend (pgbalancer only).";
@@ -242,8 +244,6 @@ parameters! {
             "Users whose passwords backend_password_command prints (pgbalancer only).";
         backend_password_lifetime: Duration = seconds(600, 10, INT_MAX), Reload,
             "Time for which a password of backend_password_command is valid (pgbalancer only).";
-        auth_user: String = text("").recommended_as(CHECK_USER), Reload,
-            "User that runs auth_query; its password must be in pool_passwd (pgbalancer only).";
         auth_dbname: String = text("postgres"), Reload,
             "Database in which auth_query runs (pgbalancer only).";
         auth_query_cache_expiry: Duration = seconds(60, 0, INT_MAX).recommended("1"), Reload,
@@ -438,7 +438,7 @@ parameters! {
     }
     HealthCheck {
         health_check_period: PerNode<Option<Duration>> =
-            seconds(0, 0, INT_MAX).all_or_each().recommended("1"), Reload,
+            seconds(0, 0, INT_MAX).all_or_each().recommended_as(CHECK_PERIOD), Reload,
             "Interval between health checks; 0 disables them.";
         health_check_timeout: PerNode<Option<Duration>> =
             seconds(20, 0, INT_MAX).all_or_each().recommended("3"), Reload,
@@ -572,8 +572,6 @@ parameters! {
             "Counts repeated failover requests of a member as separate votes.";
         enable_consensus_with_half_votes: bool = switch(false), Init,
             "Half of the votes is a majority if the number of members is even.";
-        consensus_mode: bool = switch(false), Init,
-            "Has no effect; accepted for compatibility (pgbalancer only).";
         wd_monitoring_interfaces_list: Vec<String> = list("", ','), Init,
             "Network interfaces to monitor; 'any' means all except loopback.";
         wd_lifecheck_method: WdLifecheckMethod = words("heartbeat", WdLifecheckMethod::WORDS), Init,
@@ -728,10 +726,6 @@ parameters! {
             "File with the private key of mqtt_tls_cert_file (pgbalancer only).";
         mqtt_keepalive: Duration = seconds(60, 5, 65535), Reload,
             "Idle time after which the connection to the broker is checked (pgbalancer only).";
-        mqtt_connect_timeout: Duration = seconds(10, 1, 600), Reload,
-            "Timeout for connecting to the broker (pgbalancer only).";
-        mqtt_reconnect_delay_max: Duration = seconds(30, 1, 3600), Reload,
-            "Maximum delay between attempts to connect (pgbalancer only).";
         mqtt_queue_size: i64 = int(10_000, 100, 1_000_000), Reload,
             "Maximum number of queued messages; the oldest are dropped first (pgbalancer only).";
         mqtt_publish_node_status: bool = switch(true), Reload,

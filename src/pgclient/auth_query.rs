@@ -9,12 +9,10 @@ use thiserror::Error;
 
 use super::client::{Client, ClientError, Row, Target};
 use crate::auth::pool_passwd::Secret;
+pub use crate::config::RECOMMENDED_QUERY;
 use crate::sql::quote_literal;
 
-/// The recommended `auth_query`; [`setup_sql`] creates its function.
-pub const RECOMMENDED_QUERY: &str = "SELECT pgbalancer.password_of($1)";
-
-/// Body of that function, and the query for a user that may read `pg_authid` anyway.
+/// Body of the function in [`RECOMMENDED_QUERY`], and the query for a user that may read `pg_authid` anyway.
 pub const DIRECT_QUERY: &str = "SELECT rolpassword FROM pg_catalog.pg_authid \
     WHERE rolname = $1::pg_catalog.text AND rolcanlogin AND coalesce(rolvaliduntil > pg_catalog.now(), true)";
 

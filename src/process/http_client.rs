@@ -30,7 +30,7 @@ impl From<HttpError> for String {
 }
 
 /// HTTP client for JSON.
-pub(super) struct HttpClient(Agent);
+pub(crate) struct HttpClient(Agent);
 
 impl HttpClient {
     /// Creates a client. `limit`: time for a request and its response; `ca_file`: accepted certificates, or those of the
@@ -38,7 +38,7 @@ impl HttpClient {
     ///
     /// # Errors
     /// The file cannot be used.
-    pub(super) fn new(
+    pub(crate) fn new(
         limit: Duration,
         ca_file: Option<&Path>,
         identity: Option<ClientCert>,
@@ -63,7 +63,7 @@ impl HttpClient {
     ///
     /// # Errors
     /// There is no usable answer in time.
-    pub(super) fn get<T: DeserializeOwned>(&self, url: &str) -> Result<T, String> {
+    pub(crate) fn get<T: DeserializeOwned>(&self, url: &str) -> Result<T, String> {
         Ok(read(url, self.0.get(url).call())?)
     }
 

@@ -33,7 +33,7 @@ ABOUT = {
 
 # Further targets, which the part "queries" does not use.
 ABOUT_POOLING = {
-    "sample-file": "pgbalancer with the settings of the sample file: two workers, reads on three servers",
+    "sample-file": "pgbalancer with the recommended profile, as in the sample file: reads on three servers",
     "sample-file-1n": "the same with one server",
     "sample-file-unbatched": "as sample-file, with read_batch_size = 1",
     "earlier": "as sample-file, with the program of --earlier",
@@ -106,7 +106,7 @@ class Targets:
             workers = 2 if name.endswith("-2") else 4 if name.endswith("-4") else 1
             lines = [f"num_init_children = {workers}", "sessions_per_child = 2500", "pool_mode = reads", f"io_method = {method}"]
             if name.startswith(("sample-file", "earlier")):
-                lines = ["num_init_children = 2", "sessions_per_child = 5000", "pool_mode = reads", "read_after_write = session"]
+                lines = ["profile = recommended", f"rest_api_port = {free_port()}"]
             if name.endswith("-unbatched"):
                 lines.append("read_batch_size = 1")
             if name.endswith("-pool"):

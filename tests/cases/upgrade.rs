@@ -450,8 +450,7 @@ mod interop {
         let all = broker.subscribe(&["-t", "pgbalancer/#"]);
         let conf =
             conf().set("mqtt_enabled", "on").set("mqtt_port", &broker.port.to_string()).set("mqtt_qos", "1");
-        let fixture =
-            UpgradeFixture::start(conf.set("mqtt_reconnect_delay_max", "1").set("rest_api_enabled", "on"));
+        let fixture = UpgradeFixture::start(conf.set("rest_api_enabled", "on"));
         all.wait_on_topic("pgbalancer/status", |got| got.payload == "online");
         let mut session = Client::connect(&fixture.target());
         fixture.upgrade();

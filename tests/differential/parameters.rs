@@ -214,7 +214,6 @@ const NEW: &[(&str, &[&str])] = &[
             "pgpool_quirks",
             "log_format",
             "load_balance_algorithm",
-            "consensus_mode",
             "wd_leader_election",
             "wd_etcd_addresses",
             "wd_auth_method",

@@ -36,6 +36,7 @@ impl Conf {
             .set("default_pool_size", "5")
             // These need files, ports and credentials, which only their own tests provide.
             .set("enable_pool_hba", "off")
+            .set("auth_query", "''")
             .set("rest_api_enabled", "off")
             .set("rest_api_trust_local", "on")
             // A test decides when nodes leave and return, also on a busy machine.

@@ -10,8 +10,9 @@ use nix::unistd::Pid;
 
 use crate::harness::balancer::Program;
 use crate::harness::certs::Authority;
+use crate::harness::patroni::PatroniCluster;
 use crate::harness::tools::{self, CommandOutput};
-use crate::harness::{Cluster, ConnectTarget, ports, process, shared, wait};
+use crate::harness::{Client, Cluster, ConnectTarget, ports, process, shared, wait};
 
 /// The servers ask this role for a password.
 const USER: &str = "scram_user";
@@ -50,6 +51,32 @@ impl Site {
         tools::run(&mut command)
     }
 
+    fn log(&self) -> String {
+        std::fs::read_to_string(self.dir.path().join("log")).unwrap_or_default()
+    }
+
+    /// Moves the files to another directory, and starts the program there. Only ports and sockets are changed.
+    fn start(self) -> Running {
+        let (port, pcp_port, rest_port) = (ports::free(), ports::free(), ports::free());
+        let (text, dir) = (self.read("pgbalancer.conf"), self.dir.path().display());
+        let text = format!(
+            "{text}port = {port}\npcp_port = {pcp_port}\nrest_api_port = {rest_port}\n\
+             unix_socket_directories = '{dir}'\npcp_socket_dir = '{dir}'\n"
+        );
+        process::write(&self.path("pgbalancer.conf"), text);
+        let moved = self.dir.path().join("etc");
+        std::fs::rename(self.path(""), &moved).unwrap();
+        let log = std::fs::File::create(self.dir.path().join("log")).unwrap();
+        let mut command = process::as_server_user(&self.program);
+        command.arg("-f").arg(moved.join("pgbalancer.conf")).arg("-n").stdin(Stdio::null()).stderr(log);
+        let [host, user, database] = ["127.0.0.1", "postgres", "postgres"].map(str::to_owned);
+        let target = ConnectTarget { host, port, user, database };
+        let running = Running { child: command.spawn().unwrap(), target, rest_port, site: self };
+        wait::until_true("the start", || running.site.log().contains("successfully started"));
+        wait::until_true("the status file", || moved.join("pgpool_status").exists());
+        running
+    }
+
     /// Checks that the command fails with this message, and writes nothing.
     fn assert_refused(&self, password: &str, arguments: &[&str], why: &str) {
         let ran = self.init(password, arguments);
@@ -63,19 +90,47 @@ fn address(cluster: &Cluster, node: usize) -> String {
 }
 
 fn grant(cluster: &Cluster) {
-    let print = ["init", "--print-sql", "-U", "scram_user"];
+    let print = ["init", "--print-sql", "--promote=pgbalancer", "-U", "scram_user"];
     let sql =
         tools::run(std::process::Command::new(env!("CARGO_BIN_EXE_pgbalancer")).args(print)).succeeded().out;
     cluster.prepare("postgres", &format!("{sql} GRANT CREATE ON SCHEMA public TO md5_user"));
 }
 
 /// The program in the foreground, killed on drop.
-struct Running(Child);
+pub(crate) struct Running {
+    child: Child,
+    pub(crate) target: ConnectTarget,
+    rest_port: u16,
+    site: Site,
+}
+
+/// Password of `postgres` for `Running::after_init`.
+pub(crate) const CLIENT_PASSWORD: &str = "postgres_secret";
+
+impl Running {
+    /// Runs `init` for a private cluster, and starts the program with its files.
+    pub(crate) fn after_init(cluster: &Cluster) -> Running {
+        let (site, arguments) = (Site::new(), ["--primary", &address(cluster, 0), "--promote=pgbalancer"]);
+        cluster.on_primary("postgres", &format!("ALTER ROLE postgres PASSWORD '{CLIENT_PASSWORD}'"));
+        grant(cluster);
+        site.init(PASSWORD, &arguments).succeeded();
+        site.start()
+    }
+
+    /// Returns the output of statements that run in a new session; `None` after an error.
+    fn try_sql(&self, sql: &str) -> Option<String> {
+        let ran = tools::run(tools::psql(&self.target).args(["-c", sql]).env("PGPASSWORD", CLIENT_PASSWORD));
+        ran.ok.then(|| ran.out.trim().to_owned())
+    }
+}
 
 impl Drop for Running {
     fn drop(&mut self) {
-        let _ = kill(Pid::from_raw(self.0.id() as i32), Signal::SIGINT);
-        let _ = self.0.wait();
+        let _ = kill(Pid::from_raw(self.child.id() as i32), Signal::SIGINT);
+        let _ = self.child.wait();
+        if std::thread::panicking() {
+            eprintln!("{}", self.site.log());
+        }
     }
 }
 
@@ -95,27 +150,13 @@ fn init_writes_a_configuration_that_works() {
         let mode = std::fs::metadata(site.path(name)).unwrap().permissions().mode() & 0o777;
         assert_eq!(mode, 0o600, "{name}");
     }
-    // Other tests look for free ports, too.
-    let mut text = site.read("pgbalancer.conf");
-    let (port, rest_port) = (ports::free(), ports::free());
-    for (name, port) in [("port", port), ("pcp_port", ports::free()), ("rest_api_port", rest_port)] {
-        text.push_str(&format!("{name} = {port}\n"));
-    }
-    text.push_str(&format!(
-        "unix_socket_directories = '{0}'\npcp_socket_dir = '{0}'\n",
-        site.dir.path().display()
-    ));
-    process::write(&site.path("pgbalancer.conf"), text);
-    let log = std::fs::File::create(site.dir.path().join("log")).unwrap();
-    let mut command = process::as_server_user(&site.program);
-    command.arg("-f").arg(site.path("pgbalancer.conf")).arg("-n").stdin(Stdio::null()).stderr(log);
-    let _running = Running(command.spawn().unwrap());
-    let target = ConnectTarget {
-        host: "127.0.0.1".to_owned(),
-        port,
-        user: USER.to_owned(),
-        database: "postgres".to_owned(),
-    };
+    assert!(
+        ran.err.contains("Dashboard: http://localhost:") && ran.err.contains("is asynchronous"),
+        "{}",
+        ran.err
+    );
+    let running = site.start();
+    let target = running.target.with_user(USER);
     let psql = |sql: &str| {
         let ran = tools::run(
             tools::psql(&target.with_user("md5_user")).args(["-c", sql]).env("PGPASSWORD", "md5_user_secret"),
@@ -136,7 +177,7 @@ fn init_writes_a_configuration_that_works() {
     let nodes = psql("SHOW POOL_NODES").unwrap();
     let count = |role: &str| nodes.lines().filter(|line| line.contains(role)).count();
     assert_eq!((count("|primary|"), count("|standby|")), (1, 2), "{nodes}");
-    assert_only_owners_are_operators(&site, rest_port);
+    assert_only_owners_are_operators(&running.site, running.rest_port);
 }
 
 fn assert_only_owners_are_operators(site: &Site, port: u16) {
@@ -226,4 +267,122 @@ fn init_reports_standbys_that_cannot_be_reached() {
         text.contains("backend_application_name1 = 'node1'") && !text.contains("backend_port2"),
         "{text}"
     );
+}
+
+#[test]
+fn files_of_init_pool_balance_and_fail_over() {
+    let cluster = Cluster::private();
+    cluster.on_primary("postgres", "CREATE TABLE t (n int); CREATE TABLE direct AS SELECT 0 AS n");
+    let running = Running::after_init(&cluster);
+    let sql = |text: &str| running.try_sql(text).unwrap_or_else(|| panic!("{text} has failed"));
+    let wait_for_read_on = |node: usize| {
+        wait::until_equal(node, || {
+            cluster.node_of_port(&sql("/* tag */ SELECT inet_server_port() FROM direct"))
+        });
+    };
+
+    // More clients than a default server has connections.
+    let script = running.site.dir.path().join("write.sql");
+    process::write(&script, "INSERT INTO t VALUES (1)");
+    let mut pgbench = tools::pgbench(&running.target);
+    tools::run(pgbench.args(["-n", "-c104", "-t1", "-f"]).arg(script).env("PGPASSWORD", CLIENT_PASSWORD))
+        .succeeded();
+    let used = "SELECT count(*) < 50 FROM pg_stat_activity WHERE backend_type = 'client backend'";
+    assert_eq!(cluster.on_primary("postgres", used), "t");
+
+    // A paused standby hides no write, and then gets no reads at all.
+    wait_for_read_on(1);
+    cluster.on_node(1, "postgres", "SELECT pg_wal_replay_pause()");
+    sql("INSERT INTO t VALUES (1)");
+    (0..15).for_each(|_| assert_eq!(sql("SELECT count(*) FROM t"), "105"));
+    cluster.on_primary("postgres", "UPDATE direct SET n = 1");
+    wait::until_true("only current reads", || (0..30).all(|_| sql("SELECT n FROM direct") == "1"));
+    cluster.on_node(1, "postgres", "SELECT pg_wal_replay_resume()");
+
+    cluster.nodes[2].stop();
+    wait::until_true("the detach", || running.site.log().contains("Starting degeneration"));
+    cluster.nodes[2].start();
+    wait_for_read_on(2);
+    wait_for_read_on(1);
+
+    cluster.nodes[0].kill();
+    sql("INSERT INTO t VALUES (1)");
+    assert_eq!(sql("SELECT count(*) FROM t"), "106");
+}
+
+#[test]
+fn init_asks_for_the_promoter_and_checks_it() {
+    let (cluster, site) = (Cluster::private_with_standbys(None, 1), Site::new());
+    let primary = address(&cluster, 0);
+    grant(&cluster);
+    cluster.on_primary("postgres", "REVOKE pg_signal_backend FROM scram_user");
+    site.assert_refused(
+        PASSWORD,
+        &["--primary", &primary, "--promote=pgbalancer"],
+        "GRANT pg_signal_backend",
+    );
+    cluster.on_primary("postgres", "ALTER SYSTEM SET synchronous_standby_names = 'node1'");
+    cluster.on_primary("postgres", "SELECT pg_reload_conf()");
+    wait::until_equal("node1".to_owned(), || {
+        cluster.on_primary("postgres", "SHOW synchronous_standby_names")
+    });
+    let terminal = nix::pty::openpty(None, None).unwrap();
+    nix::unistd::write(&terminal.master, b"me\npgbalancer\n").unwrap();
+    let mut command = process::as_server_user(&site.program);
+    command.arg("-f").arg(site.path("pgbalancer.conf")).args([
+        "init",
+        "-U",
+        "postgres",
+        "--primary",
+        &primary,
+    ]);
+    let output = command.env("HOME", site.dir.path()).stdin(terminal.slave).output().unwrap();
+    let shown = String::from_utf8_lossy(&output.stderr);
+    for part in
+        ["Answer [nobody]", "invalid value", "is synchronous: node1", "would replicate asynchronously"]
+    {
+        assert!(shown.contains(part), "{part}: {shown}");
+    }
+    assert!(site.read("pgbalancer.conf").contains("failover_by_sql = on\nrecovery_user = 'postgres'"));
+}
+
+#[test]
+fn only_server_of_pgbouncer_is_used_after_its_restart() {
+    let (cluster, site) = (Cluster::without_standbys(), Site::new());
+    let (ini, port) = (site.dir.path().join("pgbouncer.ini"), cluster.primary().port);
+    let text = format!(
+        "[databases]\n* = host=127.0.0.1 port={port}\n[pgbouncer]\nlisten_addr = 127.0.0.1\nauth_type = trust"
+    );
+    process::write(&ini, text);
+    let mut command = process::as_server_user(&site.program);
+    tools::run(command.arg("-f").arg(site.path("pgbalancer.conf")).arg("--migrate").arg(ini)).succeeded();
+    let running = site.start();
+    Client::connect(&running.target).query("CREATE TABLE t ()").succeeded();
+    cluster.primary().stop();
+    assert_eq!(running.try_sql("SELECT count(*) FROM t"), None);
+    cluster.primary().start();
+    assert_eq!(running.try_sql("SELECT count(*) FROM t").as_deref(), Some("0"));
+}
+
+mod interop {
+    use super::*;
+
+    #[test]
+    fn init_finds_patroni() {
+        let (patroni, site) = (PatroniCluster::start(2), Site::new());
+        let leader = patroni.leader();
+        let member = &patroni.members[leader];
+        let [primary, api] = [member.port, member.api_port].map(|port| format!("127.0.0.1:{port}"));
+        let password = format!("ALTER ROLE postgres PASSWORD '{CLIENT_PASSWORD}'");
+        Client::connect(&patroni.target(leader)).query(&password).succeeded();
+        site.assert_refused(
+            "",
+            &["-U", "postgres", "--primary", &primary, "--promote=pgbalancer"],
+            "--promote=patroni",
+        );
+        site.init("", &["-U", "postgres", "--primary", &primary, "--patroni", &api]).succeeded();
+        assert!(!site.read("pgbalancer.conf").contains("backend_hostname"));
+        let running = site.start();
+        wait::until("a write", wait::LIMIT, || running.try_sql("CREATE TABLE t ()"));
+    }
 }

@@ -6,7 +6,7 @@ pub(crate) mod failover;
 pub(crate) mod failover_under_load;
 mod following;
 mod fresh_definitions;
-mod init;
+pub(crate) mod init;
 mod monotonic_reads;
 mod moved_servers;
 pub(crate) mod native_replication;

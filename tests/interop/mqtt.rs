@@ -26,7 +26,6 @@ fn conf_of(cluster: &Cluster, broker: &Mosquitto) -> Conf {
         .set("mqtt_broker", "'localhost'")
         .set("mqtt_port", &broker.port.to_string())
         .set("mqtt_qos", "1")
-        .set("mqtt_reconnect_delay_max", "1")
 }
 
 fn conf(broker: &Mosquitto) -> Conf {

@@ -8,6 +8,14 @@ use std::process::{Command, Stdio};
 
 use crate::harness::balancer::{Conf, Program};
 use crate::harness::{Balancer, Cluster, ports, rest, tools, wait};
+use crate::hosts::init::{CLIENT_PASSWORD, Running};
+
+fn lagging_cluster() -> Cluster {
+    let cluster = Cluster::private();
+    cluster.on_node(1, "postgres", "ALTER SYSTEM SET recovery_min_apply_delay = '200ms'");
+    cluster.on_node(1, "postgres", "SELECT pg_reload_conf()");
+    cluster
+}
 
 struct Fixture {
     balancer: Balancer,
@@ -17,10 +25,8 @@ struct Fixture {
 
 impl Fixture {
     fn start() -> Fixture {
-        let cluster = Cluster::private();
+        let cluster = lagging_cluster();
         let database = cluster.database("application");
-        cluster.on_node(1, "postgres", "ALTER SYSTEM SET recovery_min_apply_delay = '200ms'");
-        cluster.on_node(1, "postgres", "SELECT pg_reload_conf()");
         let conf = Conf::of(&cluster).set("rest_api_enabled", "on").set("query_wait_timeout", "20");
         Fixture { balancer: Balancer::start(conf), database, _cluster: cluster }
     }
@@ -83,6 +89,26 @@ fn pg_boss_runs_each_job_once() {
 fn gitea_migrates_and_serves_requests() {
     let program = tools::installed("applications/gitea/bin/gitea");
     check("gitea_site.py", &[program.to_str().unwrap(), &ports::free().to_string()]);
+}
+
+#[test]
+fn applications_work_with_the_files_of_init() {
+    let cluster = lagging_cluster();
+    let running = Running::after_init(&cluster);
+    let (gitea, port) = (tools::installed("applications/gitea/bin/gitea"), ports::free().to_string());
+    for (script, arguments) in [
+        ("gitea_site.py", &[gitea.to_str().unwrap(), &port][..]),
+        ("django_site.py", &[]),
+        ("asyncpg_pool.py", &[]),
+        ("procrastinate_jobs.py", &[]),
+        ("job_queues.js", &["graphile-worker"]),
+        ("job_queues.js", &["pg-boss"]),
+    ] {
+        let mut command =
+            tools::application(&running.target.with_database(&cluster.database("application")), script);
+        let ran = tools::run(command.args(arguments).env("PGPASSWORD", CLIENT_PASSWORD));
+        assert!(ran.ok && ran.err.is_empty() && ran.out.starts_with("idle"), "{script}: {}", ran.err);
+    }
 }
 
 /// Its sessions are never idle. Pinned ones would let the others wait until the end, or fail.

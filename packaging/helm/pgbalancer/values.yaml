@@ -21,11 +21,9 @@ imagePullSecrets: []
 
 # Any parameters of pgbalancer.conf.
 parameters:
-  pool_mode: reads
-  statement_level_load_balance: "on"
-  read_after_write: session
+  profile: recommended
+  # A pod without a CPU limit sees all processors of its host.
   num_init_children: 2
-  sessions_per_child: 2000
   # An operator or Patroni promotes standbys, not pgbalancer. It only follows them.
   failover_on_backend_error: "off"
 

@@ -14,9 +14,13 @@ const VOLUME: &str = "/config";
 pub(super) fn files(variables: &mut Variables) -> Files {
     let mut files = Files::default();
     files.set("listen_addresses", "*");
-    files.set("sr_check_period", "0");
-    files.set("health_check_period", "0");
-    files.set("failover_on_backend_error", "off");
+    // The original image checks nothing.
+    if !variables.plain("PGPOOL_PARAMS_PROFILE").is_some_and(|name| name.eq_ignore_ascii_case("recommended"))
+    {
+        files.set("sr_check_period", "0");
+        files.set("health_check_period", "0");
+        files.set("failover_on_backend_error", "off");
+    }
     let volume = variables.get("PGPOOL_CONF_VOLUME").unwrap_or_else(|| VOLUME.to_owned());
     let own = |name: &str| {
         let path = format!("{volume}/{name}");

@@ -10,16 +10,18 @@ use std::path::{Path, PathBuf};
 use nix::unistd::{Uid, User};
 use zeroize::Zeroizing;
 
+use super::address::DEFAULT_PORT;
 use super::login::Login;
+use super::promotion::{Promoter, Promotion};
 use super::server_trust::CA_FILE;
 use super::servers::Server;
 use crate::auth::md5;
-use crate::config::BackendSslmode;
+use crate::config::{BackendSslmode, RECOMMENDED_QUERY};
 use crate::supervisor::Launch;
 use crate::sys::{file, random};
 
 /// User of the service, which must read the files (`packaging/pgbalancer.service`).
-const SERVICE_USER: &str = "postgres";
+pub(in crate::cli) const SERVICE_USER: &str = "postgres";
 
 /// User of the PCP tools.
 const OPERATOR: &str = "admin";
@@ -28,10 +30,14 @@ const OPERATOR: &str = "admin";
 const FILE_MODE: u32 = 0o600;
 const DIRECTORY_MODE: u32 = 0o700;
 
+/// Parameters for ports, with their defaults.
+const PORTS: [(&str, u16); 3] = [("port", 9999), ("pcp_port", 9898), ("rest_api_port", 8080)];
+
 /// Files to write.
 pub(super) struct Plan {
     config: PathBuf,
     port: u16,
+    rest_port: u16,
     /// The configuration file is the last one, so that it never names missing files.
     files: Vec<(PathBuf, Zeroizing<String>)>,
 }
@@ -71,11 +77,10 @@ impl Plan {
         replaces_files: bool,
         servers: &[Server],
         login: &Login,
+        promotion: &Promotion,
     ) -> Result<Plan, String> {
         check_paths(launch, replaces_files)?;
-        let directory = launch.config_path.parent().and_then(Path::to_str).filter(|path| is_plain(path));
-        let directory = directory.ok_or("the path of the configuration file contains special characters")?;
-        let [port, pcp_port, rest_port] = free_ports([9999, 9898, 8080]);
+        let [port, pcp_port, rest_port] = free_ports(PORTS.map(|(_, port)| port));
         let mut key = [0; 16];
         random::fill(&mut key);
         let password = md5::hex_digest(&key, &[]);
@@ -84,13 +89,13 @@ impl Plan {
             Zeroizing::new(pool_hba(servers, &login.user)),
             Zeroizing::new(format!("{OPERATOR}:{}\n", *md5::hex_digest(password.as_bytes(), &[]))),
             Zeroizing::new(format!("*:{pcp_port}:{OPERATOR}:{}\n", *password)),
-            Zeroizing::new(config_text([port, pcp_port, rest_port], servers, login, directory)),
+            Zeroizing::new(config_text([port, pcp_port, rest_port], servers, login, promotion)),
         ];
         let files = ca_file(launch, replaces_files, servers, login)?
             .into_iter()
             .chain(paths(launch).into_iter().zip(texts))
             .collect();
-        Ok(Plan { config: launch.config_path.clone(), port, files })
+        Ok(Plan { config: launch.config_path.clone(), port, rest_port, files })
     }
 
     /// Writes the files.
@@ -100,10 +105,11 @@ impl Plan {
     }
 
     pub(super) fn print_next_step(&self) {
-        let (config, port) = (self.config.display(), self.port);
+        let (config, port, rest_port) = (self.config.display(), self.port, self.rest_port);
         eprintln!(
             "\nStart pgbalancer in the foreground:\n\n    pgbalancer -f {config} -n\n\nThen connect:\n\n    \
-             psql -h localhost -p {port} -U USER -d DATABASE\n\nbctl works as root and as the user that runs \
+             psql -h localhost -p {port} -U USER -d DATABASE\n\nDashboard: http://localhost:{rest_port}/\n\n\
+             bctl works as root and as the user that runs \
              pgbalancer.\nOthers, and the dashboard, log in as {OPERATOR} with the password in {}.",
             self.config.with_file_name("pcppass").display()
         );
@@ -213,27 +219,35 @@ fn pool_passwd(login: &Login) -> Result<Zeroizing<String>, String> {
 }
 
 /// Quotes cannot be written in values.
-fn is_plain(value: &str) -> bool {
+pub(super) fn is_plain(value: &str) -> bool {
     !value.contains(['\'', '\\', '\n'])
 }
 
-fn config_text(
-    [port, pcp_port, rest_port]: [u16; 3],
-    servers: &[Server],
-    login: &Login,
-    directory: &str,
-) -> String {
-    let user = &login.user;
-    let mut text = format!(
+/// Returns the configuration file. It names no directory of this host, so that it can be moved.
+fn config_text(ports: [u16; 3], servers: &[Server], login: &Login, promotion: &Promotion) -> String {
+    let mut text =
         "# Written by `pgbalancer init`. All parameters: pgbalancer.conf.sample, doc/ref/configuration.md
-
+profile = recommended
 listen_addresses = '*'
-port = {port}
-
-# Servers, in any order: pgbalancer finds the primary. A server with weight 0 gets no reads.
 "
+        .to_owned();
+    for ((name, _), port) in PORTS.into_iter().zip(ports).filter(|((_, default), port)| default != port) {
+        let _ = writeln!(text, "{name} = {port}");
+    }
+    text.push_str(&server_lines(servers, promotion.promoter));
+    let _ = write!(
+        text,
+        "\n{}\n# Checks the servers, and looks up the passwords of clients\nsr_check_user = '{}'\n",
+        promotion.lines, login.user
     );
-    let auth_query = servers.first().map_or("", |primary| primary.auth_query);
+    if let Some(primary) = servers.first().filter(|primary| primary.auth_query != RECOMMENDED_QUERY) {
+        let _ = writeln!(text, "auth_query = '{}'", primary.auth_query);
+    }
+    text + &login.trust.config_lines(servers.iter().any(Server::is_verified))
+}
+
+fn server_lines(servers: &[Server], promoter: Promoter) -> String {
+    let mut text = String::new();
     let is_unique = |name: &&String| {
         servers.iter().filter(|server| server.application_name.as_ref() == Some(*name)).count() == 1
     };
@@ -241,52 +255,24 @@ port = {port}
         let mut set = |name: &str, value: &str| {
             let _ = writeln!(text, "backend_{name}{id} = {value}");
         };
-        set("hostname", &format!("'{}'", server.address.host));
-        set("port", &server.address.port.to_string());
-        set("weight", "1");
-        if let Some(name) = server.application_name.as_ref().filter(is_unique).filter(|name| is_plain(name)) {
-            set("application_name", &format!("'{name}'"));
-        }
-        if let Some(path) = server.data_directory.as_ref().filter(|path| is_plain(path)) {
-            set("data_directory", &format!("'{path}'"));
+        if promoter != Promoter::Patroni {
+            set("hostname", &format!("'{}'", server.address.host));
+            if server.address.port != DEFAULT_PORT {
+                set("port", &server.address.port.to_string());
+            }
+            if let Some(name) =
+                server.application_name.as_ref().filter(is_unique).filter(|name| is_plain(name))
+            {
+                set("application_name", &format!("'{name}'"));
+            }
         }
         if server.sslmode != BackendSslmode::Auto {
             set("sslmode", &format!("'{}'", server.sslmode.word()));
         }
     }
-    text.push_str(&login.trust.config_lines(servers.iter().any(Server::is_verified)));
-    let _ = write!(
-        text,
-        "
-# Checks of the servers
-sr_check_user = '{user}'
-health_check_user = '{user}'
-health_check_period = 5
-
-# Clients log in with their PostgreSQL passwords
-enable_pool_hba = on
-auth_user = '{user}'
-auth_query = '{auth_query}'
-
-# Chooses a server for each read; a session always sees its own writes
-statement_level_load_balance = on
-read_after_write = session
-
-# Up to 10,000 clients, which share server connections between transactions that only read
-num_init_children = 2
-sessions_per_child = 5000
-pool_mode = reads
-
-# For bctl, and for the PCP tools: PCPPASSFILE=pcppass pcp_node_info -U {OPERATOR}
-rest_api_enabled = on
-rest_api_trust_local = off
-rest_api_port = {rest_port}
-pcp_port = {pcp_port}
-
-# Files of the running program, in the directory of this file
-pid_file_name = 'pgbalancer.pid'
-work_dir = '{directory}'
-"
-    );
-    text
+    if text.is_empty() {
+        text
+    } else {
+        format!("\n# Servers, in any order: pgbalancer finds the primary\n{text}")
+    }
 }

@@ -3,6 +3,7 @@
 mod address;
 mod files;
 mod login;
+mod promotion;
 mod server_trust;
 mod servers;
 
@@ -12,8 +13,9 @@ use crate::sys::host::is_own_address;
 use crate::types::exit;
 pub(super) use address::Address;
 use files::Plan;
-pub(super) use files::write_files;
+pub(super) use files::{SERVICE_USER, write_files};
 use login::Login;
+use promotion::Promoter;
 
 /// Options of the command.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -24,6 +26,10 @@ pub(super) struct Options {
     pub(super) standbys: Vec<Address>,
     /// `-U`.
     pub(super) user: Option<String>,
+    /// `--promote`.
+    pub(super) promoter: Option<Promoter>,
+    /// `--patroni`: address of its REST API.
+    pub(super) patroni: Option<String>,
     /// `--force`: replaces existing files.
     pub(super) replaces_files: bool,
     /// `--print-sql`.
@@ -33,7 +39,11 @@ pub(super) struct Options {
 /// Runs the command. All problems are printed with their remedy; then nothing is written.
 pub(super) fn run(options: &Options, launch: &Launch) -> u8 {
     if options.prints_sql {
-        print!("{}", setup_sql(options.user.as_deref().unwrap_or(login::DEFAULT_USER)));
+        let user = options.user.as_deref().unwrap_or(login::DEFAULT_USER);
+        print!("{}", setup_sql(user));
+        if options.promoter == Some(Promoter::Pgbalancer) {
+            print!("{}", promotion::grants(user));
+        }
         return exit::OK;
     }
     let written = prepare(options, launch);
@@ -61,13 +71,14 @@ fn prepare(options: &Options, launch: &Launch) -> Result<Plan, String> {
     };
     files::check_paths(launch, options.replaces_files)?;
     let mut login = Login::new(options.user.clone())?;
-    let found = servers::find(primary, &options.standbys, &mut login)?;
+    let mut found = servers::find(primary, &options.standbys, &mut login)?;
     found.iter().enumerate().for_each(|(id, server)| {
         let role = if id == 0 { "primary" } else { "standby" };
         eprintln!("node {id}: {role} {}", server.address);
     });
+    let promotion = promotion::decide(options, &mut found, &login.user)?;
     print_warnings(&found, &login.user);
-    Plan::new(launch, options.replaces_files, &found, &login)
+    Plan::new(launch, options.replaces_files, &found, &login, &promotion)
 }
 
 /// Warns of the risks that the written files leave.

@@ -28,7 +28,6 @@ pub(super) struct Server {
     pub(super) is_superuser: bool,
     /// Name of the standby in `pg_stat_replication`, if it is known.
     pub(super) application_name: Option<String>,
-    pub(super) data_directory: Option<String>,
     /// A query that the role may run; only that of the primary is checked.
     pub(super) auth_query: &'static str,
     /// The same for all servers of a cluster.
@@ -108,6 +107,11 @@ fn report_missing(connected: &[Connected], found: &[Server], sender: usize) {
     }
 }
 
+fn first_value(client: &mut Client, sql: &str) -> Option<String> {
+    let rows = client.rows(sql, QUERY_TIMEOUT).ok()?;
+    rows.into_iter().next()?.into_iter().next()?.filter(|value| !value.is_empty())
+}
+
 impl Server {
     fn open(address: &Address, login: &mut Login) -> Result<Server, ClientError> {
         let (mut client, sslmode) = login.connect(address)?;
@@ -115,10 +119,7 @@ impl Server {
         let state = client.rows(state, QUERY_TIMEOUT)?;
         let value = |column| state.first().and_then(|row: &Row| row.get(column).cloned().flatten());
         // The role may see neither of these.
-        let mut optional = |sql: &str| {
-            let rows = client.rows(sql, QUERY_TIMEOUT).ok()?;
-            rows.into_iter().next()?.into_iter().next()?.filter(|value| !value.is_empty())
-        };
+        let mut optional = |sql: &str| first_value(&mut client, sql);
         let name = "SELECT coalesce(substring(conninfo FROM 'application_name=([^ '']+)'), \
                     nullif(current_setting('cluster_name'), ''), 'walreceiver') FROM pg_stat_wal_receiver \
                     WHERE conninfo IS NOT NULL";
@@ -128,13 +129,17 @@ impl Server {
             is_superuser: optional("SHOW is_superuser").as_deref() == Some("on"),
             application_name: optional(name),
             auth_query: RECOMMENDED_QUERY,
-            data_directory: optional("SELECT current_setting('data_directory')"),
             own_port: optional("SELECT current_setting('port')"),
             sender_port: optional("SELECT sender_port FROM pg_stat_wal_receiver"),
             in_recovery: value(0).as_deref() == Some("t"),
             system_id: value(1).unwrap_or_default(),
             client,
         })
+    }
+
+    /// Returns the first value of a result; `None` if it is empty, or if the query fails.
+    pub(super) fn value(&mut self, sql: &str) -> Option<String> {
+        first_value(&mut self.client, sql)
     }
 
     /// True if the certificate of the server is checked.

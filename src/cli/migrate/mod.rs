@@ -69,9 +69,12 @@ pub(super) fn run(path: &Path, target: Option<&Launch>) -> u8 {
     }
 }
 
-/// Adds a head line, and notes the values that pgbalancer does not accept.
+/// Adds a head line and the profile, and notes the values that pgbalancer does not accept.
 fn check(mut converted: Converted, path: &Path) -> Result<Converted, String> {
-    converted.config.insert_str(0, &format!("# Converted from {} by pgbalancer --migrate\n", path.display()));
+    converted.config.insert_str(
+        0,
+        &format!("# Converted from {} by pgbalancer --migrate\nprofile = recommended\n", path.display()),
+    );
     let read = |_: &Path| Err(io::ErrorKind::NotFound.into());
     match config::parse_text(&converted.config, Path::new("pgbalancer.conf"), &read) {
         Ok(loaded) => {
@@ -231,7 +234,7 @@ mod tests {
             "listen_addresses = '*'",
             "connect_timeout = 2s",
             "load_balance_mode = on",
-            "rest_api_trust_local = off",
+            "profile = recommended",
             "pgbouncer_admin_users = 'admin'",
         ];
         assert_lines(&converted.config, &expected);

@@ -195,8 +195,13 @@ fn servers(ini: &Ini, out: &mut Converted) {
     for (id, host) in hosts.split(',').map(str::trim).enumerate() {
         out.set_text(&format!("backend_hostname{id}"), host);
         out.set(&format!("backend_port{id}"), &port);
-        out.set(&format!("backend_weight{id}"), 1);
         out.set(&format!("backend_sslmode{id}"), sslmode);
+    }
+    if !hosts.contains(',') {
+        out.section(
+            "The only server is used again as soon as it answers. Remove this line when you add standbys.",
+        );
+        out.set_text("backend_flag0", "DISALLOW_TO_FAILOVER");
     }
     let mut limits = Limits::default();
     for database in &databases {
@@ -344,7 +349,6 @@ fn clients(ini: &Ini, out: &mut Converted) {
 /// Writes the authentication, and the logins of the checks.
 fn logins(ini: &Ini, path: &Path, read: ReadFile<'_>, out: &mut Converted) {
     out.section("Authentication: pool_hba.conf and pool_passwd");
-    out.set("enable_pool_hba", "on");
     if let Some(file) = ini.get("auth_file").filter(|file| !file.is_empty()) {
         match read(&beside(path, file)) {
             Ok(text) => parse_users(&text).iter().for_each(|(user, password)| out.add_user(user, password)),
@@ -368,13 +372,14 @@ fn logins(ini: &Ini, path: &Path, read: ReadFile<'_>, out: &mut Converted) {
                 );
             }
             out.set_text("sr_check_user", user);
-            out.set_text("health_check_user", user);
-            out.set("health_check_period", 5);
         }
-        None => out.note(
-            "sr_check_user, health_check_user",
-            "set both to a user with pg_monitor, so that pgbalancer notices failures before clients do",
-        ),
+        None => {
+            out.set_text("auth_query", "");
+            out.note(
+                "sr_check_user",
+                "set it to a user with pg_monitor, so that pgbalancer notices failures before clients do",
+            );
+        }
     }
     let method = match ini.get("auth_type").unwrap_or("md5") {
         "hba" => return convert_hba(ini, path, read, out),
@@ -421,9 +426,8 @@ fn pooling(ini: &Ini, out: &mut Converted) {
     if mode == "statement" {
         out.note("pool_mode = statement", "converted to transaction: transactions are allowed");
     }
-    if mode != "session" {
-        out.set("default_pool_size", ini.get("default_pool_size").unwrap_or("20"));
-    }
+    let size = if mode == "session" { "0" } else { ini.get("default_pool_size").unwrap_or("20") };
+    out.set("default_pool_size", size);
     // Without a limit pgbouncer lets statements wait forever.
     let wait = ini.get("query_wait_timeout").and_then(whole_seconds).unwrap_or(120);
     // The same limit applies while there is no primary, where 0 would mean no time at all.

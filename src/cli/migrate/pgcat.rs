@@ -205,13 +205,10 @@ fn clients(general: &Table, out: &mut Converted) {
     out.set_text("listen_addresses", if host == "0.0.0.0" { "*" } else { host });
     out.set("port", general.get("port").and_then(Value::as_integer).unwrap_or(6432));
     out.set("num_init_children", general.get("worker_threads").and_then(Value::as_integer).unwrap_or(4));
-    out.set("sessions_per_child", 5000);
     if general.contains_key("tls_certificate") {
         out.set("ssl", "on");
     }
     if is_on(general, "enable_prometheus_exporter") {
-        out.set("rest_api_enabled", "on");
-        out.set("rest_api_trust_local", "off");
         out.set_text("rest_api_listen_addresses", "*");
         out.set(
             "rest_api_port",
@@ -222,7 +219,6 @@ fn clients(general: &Table, out: &mut Converted) {
 
 fn logins(general: &Table, pools: &[(&str, &Table)], out: &mut Converted) {
     out.section("Authentication: pool_hba.conf and pool_passwd");
-    out.set("enable_pool_hba", "on");
     let _ = writeln!(out.hba, "local all all md5\nhost all all all md5");
     let login = |of: &Table, user: &str, password: &str| {
         Some((text(of, user)?.to_owned(), text(of, password).unwrap_or_default().to_owned()))
@@ -241,6 +237,8 @@ fn logins(general: &Table, pools: &[(&str, &Table)], out: &mut Converted) {
         out.set_text("auth_user", &user);
         out.set_text("auth_query", text(of, "auth_query").unwrap_or_default());
         checker = Some(user);
+    } else {
+        out.set_text("auth_query", "");
     }
     for (pool, users) in pools.iter().filter_map(|(name, pool)| Some((name, table(pool, "users")?))) {
         for user in users.values().filter_map(Value::as_table) {
@@ -265,8 +263,6 @@ fn logins(general: &Table, pools: &[(&str, &Table)], out: &mut Converted) {
     }
     if let Some(user) = checker {
         out.set_text("sr_check_user", &user);
-        out.set_text("health_check_user", &user);
-        out.set("health_check_period", 5);
         out.note(format_args!("sr_check_user = {user}"), "grant pg_monitor to this user");
     }
 }
@@ -280,10 +276,7 @@ fn pooling(pools: &[(&str, &Table)], out: &mut Converted) {
     };
     let is_balanced = pools.iter().any(|(_, pool)| splits(pool));
     out.set("load_balance_mode", if is_balanced { "on" } else { "off" });
-    if is_balanced {
-        out.set("statement_level_load_balance", "on");
-        out.set("read_after_write", "session");
-    } else if first("default_role").is_some_and(|role| role == "replica") {
+    if !is_balanced && first("default_role").is_some_and(|role| role == "replica") {
         out.note(
             "default_role = replica",
             "all statements go to the primary: set load_balance_mode = on for reads",

@@ -20,6 +20,9 @@ use crate::config::{Broker, Config, MqttVersion};
 /// How long the broker keeps the session after a lost connection with `mqtt_qos = 2`, in seconds.
 const SESSION_EXPIRY: u32 = 3600;
 
+/// Time limit for connecting to the broker.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Settings of the connection.
 #[derive(Clone, PartialEq)]
 pub struct BrokerSettings {
@@ -57,7 +60,7 @@ impl BrokerSettings {
                 file(&config.mqtt_tls_key_file),
             ],
             keep_alive: config.mqtt_keepalive,
-            limit: config.mqtt_connect_timeout,
+            limit: CONNECT_TIMEOUT,
             qos: i32::try_from(config.mqtt_qos).unwrap_or(0),
         }
     }

@@ -20,6 +20,9 @@ use crate::log;
 use crate::shm::{MqttRow, Ring, Segment};
 use crate::sys::clock;
 
+/// Maximum delay between attempts to connect.
+const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(5);
+
 /// Polling interval for the rings.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -267,7 +270,7 @@ impl Publisher {
     }
 
     fn failed(&mut self, now: Instant, lasted: Duration, reason: &str) {
-        let delay = self.backoff.next_delay(lasted, self.config.mqtt_reconnect_delay_max);
+        let delay = self.backoff.next_delay(lasted, MAX_RECONNECT_DELAY);
         self.state = State::Disconnected(now + delay);
         self.row = MqttRow { is_connected: false, connected_at: 0, error: reason.into(), ..self.row };
         if self.outage.should_log_failure(reason, lasted) {

@@ -14,3 +14,8 @@ labels:
   app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
   app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- end }}
+
+{{/* A quoted value. Numbers from a file are floats, which "quote" alone would write as 1e+07. */}}
+{{- define "pgbalancer.value" -}}
+{{ kindIs "float64" . | ternary (toJson .) . | quote }}
+{{- end }}

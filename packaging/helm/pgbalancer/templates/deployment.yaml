@@ -56,30 +56,24 @@ spec:
                   key: {{ $key }}
             {{- end }}
             {{- end }}
-            {{- range $parameter := list "SR_CHECK_USER" "HEALTH_CHECK_USER" "AUTH_USER" }}
-            - name: PGPOOL_PARAMS_{{ $parameter }}
+            - name: PGPOOL_PARAMS_SR_CHECK_USER
               valueFrom: *username
-            {{- end }}
             {{- range $number, $server := required "servers must not be empty" .Values.servers }}
             - name: PGPOOL_PARAMS_BACKEND_HOSTNAME{{ $number }}
               value: {{ $server.host | quote }}
             - name: PGPOOL_PARAMS_BACKEND_PORT{{ $number }}
               value: {{ $server.port | default 5432 | quote }}
             - name: PGPOOL_PARAMS_BACKEND_WEIGHT{{ $number }}
-              value: {{ hasKey $server "weight" | ternary $server.weight 1 | quote }}
+              value: {{ hasKey $server "weight" | ternary $server.weight 1 | include "pgbalancer.value" }}
             {{- end }}
             {{- $management := printf "%s-management" (trunc 52 .Release.Name) }}
             {{- $defaults := dict
               "port" 5432
-              "sr_check_period" 5
-              "health_check_period" 5
-              "auth_query" "SELECT pgbalancer.password_of($1)"
-              "rest_api_enabled" "on"
               "rest_api_allowed_hosts" (printf "%s,%s.%s.svc" $management $management .Release.Namespace)
               "rest_api_listen_addresses" "*" }}
             {{- range $name, $value := merge (deepCopy .Values.parameters) $defaults }}
             - name: PGPOOL_PARAMS_{{ upper $name }}
-              value: {{ $value | quote }}
+              value: {{ include "pgbalancer.value" $value }}
             {{- end }}
           ports:
             - name: postgresql

@@ -1,0 +1,179 @@
+//! Decides which program promotes a standby, and checks that it can.
+
+use std::io::{self, IsTerminal};
+use std::str::FromStr;
+use std::time::Duration;
+
+use super::Options;
+use super::servers::Server;
+use crate::discovery::patroni::Cluster;
+use crate::net::join_port;
+use crate::process::http_client::HttpClient;
+use crate::sql::quote_ident;
+
+const PATRONI_PORT: u16 = 8008;
+const PATRONI_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Longer than Patroni's default `ttl` and `loop_wait` together.
+const MANAGER_WAIT: &str = "failover_wait_timeout = 60\n";
+
+const QUESTION: &str = "
+Which program promotes a standby if the primary fails?
+  pgbalancer  this one, by SQL
+  patroni     Patroni, which also names the servers
+  other       repmgr, pg_auto_failover, a Kubernetes operator or a cloud service
+  nobody      an administrator decides";
+
+/// Value of `--promote`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::cli) enum Promoter {
+    Pgbalancer,
+    Patroni,
+    Other,
+    Nobody,
+}
+
+impl FromStr for Promoter {
+    type Err = String;
+
+    fn from_str(word: &str) -> Result<Promoter, String> {
+        match word.to_ascii_lowercase().as_str() {
+            "pgbalancer" => Ok(Promoter::Pgbalancer),
+            "patroni" => Ok(Promoter::Patroni),
+            "other" => Ok(Promoter::Other),
+            "nobody" => Ok(Promoter::Nobody),
+            _ => Err(format!("invalid value \"{word}\": must be pgbalancer, patroni, other or nobody")),
+        }
+    }
+}
+
+/// The decision, and its lines for the configuration file.
+pub(super) struct Promotion {
+    pub(super) promoter: Promoter,
+    pub(super) lines: String,
+}
+
+/// Takes the promoter from the options, from the user, or from the servers. The first server is the primary.
+pub(super) fn decide(options: &Options, servers: &mut [Server], user: &str) -> Result<Promotion, String> {
+    let [primary, standbys @ ..] = servers else { return Err("no server was found".to_owned()) };
+    let has_patroni = options.patroni.is_some()
+        || primary.value("SELECT 1 FROM pg_stat_activity WHERE application_name LIKE 'Patroni%'").is_some();
+    if has_patroni {
+        eprintln!("Patroni manages these servers");
+    }
+    if !standbys.is_empty() {
+        report_replication(primary, standbys);
+    }
+    let default = if has_patroni { "patroni" } else { "nobody" };
+    let promoter = match options.promoter {
+        Some(promoter) => promoter,
+        None if io::stdin().is_terminal() && !standbys.is_empty() => ask(default)?,
+        None => default.parse()?,
+    };
+    let lines = match promoter {
+        Promoter::Pgbalancer if has_patroni => {
+            return Err("two programs must not promote: use --promote=patroni".to_owned());
+        }
+        Promoter::Pgbalancer => own_lines(primary, user)?,
+        Promoter::Patroni => patroni_lines(options, primary)?,
+        Promoter::Other => {
+            format!("# Another program promotes a standby; pgbalancer follows it\n{MANAGER_WAIT}")
+        }
+        Promoter::Nobody => {
+            eprintln!("no standby will be promoted automatically; --promote changes that");
+            "# No standby is promoted automatically: see doc/failover.md\n".to_owned()
+        }
+    };
+    Ok(Promotion { promoter, lines })
+}
+
+/// Repeats the question until the answer is valid.
+fn ask(default: &str) -> Result<Promoter, String> {
+    eprintln!("{QUESTION}");
+    loop {
+        eprint!("Answer [{default}]: ");
+        let line = io::stdin().lines().next().and_then(Result::ok).ok_or("no answer: use --promote")?;
+        match if line.trim().is_empty() { default } else { line.trim() }.parse() {
+            Ok(promoter) => return Ok(promoter),
+            Err(text) => eprintln!("{text}"),
+        }
+    }
+}
+
+/// Prints what a failover can lose.
+fn report_replication(primary: &mut Server, standbys: &mut [Server]) {
+    let sql = "SELECT current_setting('synchronous_standby_names') \
+               WHERE current_setting('synchronous_commit') NOT IN ('off', 'local')";
+    let Some(names) = primary.value(sql) else {
+        return eprintln!("replication is asynchronous: a failover can lose the last commits");
+    };
+    eprintln!("replication is synchronous: {}", names.replace(char::is_control, " "));
+    for standby in standbys {
+        if standby.value(sql).is_none() {
+            eprintln!(
+                "WARNING: {} would replicate asynchronously as the primary\nHINT: Set synchronous_standby_names there, \
+                 unless a manager does.",
+                standby.address
+            );
+        }
+    }
+}
+
+/// Returns the statements that let a role promote standbys, from PostgreSQL 15 on.
+pub(super) fn grants(user: &str) -> String {
+    let user = quote_ident(user);
+    format!(
+        "GRANT EXECUTE ON FUNCTION pg_promote, pg_reload_conf TO {user};
+GRANT ALTER SYSTEM ON PARAMETER primary_conninfo, default_transaction_read_only TO {user};
+GRANT pg_signal_backend TO {user};
+ALTER ROLE {user} REPLICATION; -- for replication slots
+"
+    )
+}
+
+fn own_lines(primary: &mut Server, user: &str) -> Result<String, String> {
+    let lines = "# pgbalancer promotes a standby if the primary fails\nfailover_by_sql = on\n";
+    if primary.is_superuser {
+        return Ok(format!("{lines}recovery_user = '{user}'\n"));
+    }
+    let may_promote = "SELECT 1 FROM pg_roles WHERE rolname = current_user \
+        AND has_function_privilege('pg_promote'::regproc, 'EXECUTE') \
+        AND has_function_privilege('pg_reload_conf'::regproc, 'EXECUTE') \
+        AND has_parameter_privilege('primary_conninfo', 'ALTER SYSTEM') \
+        AND has_parameter_privilege('default_transaction_read_only', 'ALTER SYSTEM') \
+        AND pg_has_role('pg_signal_backend', 'USAGE') \
+        AND (rolreplication OR NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_type = 'physical'))";
+    primary.value(may_promote).map(|_| lines.to_owned()).ok_or_else(|| {
+        format!(
+            "\"{user}\" may not promote. Run as superuser on {}, in the database postgres:\n{}Before PostgreSQL 15, name \
+             a superuser with -U.",
+            primary.address,
+            grants(user)
+        )
+    })
+}
+
+fn patroni_lines(options: &Options, primary: &mut Server) -> Result<String, String> {
+    let address = options.patroni.clone().unwrap_or_else(|| join_port(&primary.address.host, PATRONI_PORT));
+    let url = if address.contains("://") { address } else { format!("http://{address}") };
+    let failed = |reason: String| {
+        format!(
+            "could not ask Patroni: {reason}\nName its REST API with --patroni=HOST:PORT, or use --promote=other."
+        )
+    };
+    let client = HttpClient::new(PATRONI_TIMEOUT, None, None)?;
+    let cluster: Cluster = client.get(&format!("{}/cluster", url.trim_end_matches('/'))).map_err(failed)?;
+    let ports = [Some(primary.address.port.to_string()), primary.value("SHOW port")];
+    let has_primary =
+        cluster.topology().members.iter().any(|member| ports.contains(&Some(member.port.to_string())));
+    let addresses = cluster.api_urls().join(", ");
+    if !has_primary || addresses.is_empty() || !super::files::is_plain(&addresses) {
+        return Err(failed(format!("{url} does not describe the cluster of {}", primary.address)));
+    }
+    Ok(format!(
+        "# Patroni names the servers, and promotes a standby
+backend_discovery = patroni
+backend_discovery_addresses = '{addresses}'
+{MANAGER_WAIT}"
+    ))
+}
