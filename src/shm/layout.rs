@@ -626,6 +626,7 @@ mod tests {
         }
         CountedFailure::iter().for_each(|kind| mark(layout.failures(kind)..layout.failures(kind) + 1));
         mark(SPANS..SPANS + 2);
+        mark(LAST_WRITE..LAST_WRITE + 1);
         mark(layout.config_files().unwrap());
         for index in 0..EPOCHS {
             let epoch = layout.epoch(index).unwrap();

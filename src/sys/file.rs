@@ -3,8 +3,13 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
+
+/// Returns a text that differs for different files, also on different hosts.
+pub fn identity(path: &Path) -> Option<String> {
+    path.metadata().ok().map(|file| format!("{}:{}.{}", file.ino(), file.ctime(), file.ctime_nsec()))
+}
 
 /// Replaces the file atomically: readers find either the old or the new content.
 ///

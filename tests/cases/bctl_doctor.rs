@@ -61,6 +61,28 @@ fn old_or_failing_auth_query_is_found() {
 }
 
 #[test]
+fn running_program_names_its_file_and_state() {
+    let conf =
+        Conf::of(crate::harness::shared()).set("rest_api_enabled", "on").set("rest_api_trust_local", "off");
+    let mut balancer = Balancer::start(conf);
+    balancer.rewrite(|conf| conf.set("default_pool_size", "6"));
+    let port = balancer.rest_port().to_string();
+    let finds_change = |arguments: &[&str]| {
+        let output =
+            Command::new(own_tool("bctl")).args(["-p", &port, "doctor"]).args(arguments).output().unwrap();
+        String::from_utf8_lossy(&output.stdout).contains("default_pool_size in the file is not in force")
+    };
+    assert!(finds_change(&[]));
+    let copy = balancer.dir.path().join("copy.conf");
+    fs::copy(balancer.conf_path(), &copy).unwrap();
+    assert!(!finds_change(&["--file", copy.to_str().unwrap()]), "the file of another installation");
+    if nix::unistd::geteuid().is_root() {
+        std::os::unix::fs::chown(balancer.conf_path(), Some(65534), None).unwrap();
+        assert!(!finds_change(&[]), "the file of another user");
+    }
+}
+
+#[test]
 fn broken_configurations_are_found_with_their_solution() {
     let cluster = crate::harness::shared();
     let good = || Conf::drop_in(cluster).with_data_directories(cluster);

@@ -14,10 +14,14 @@ impl From<Result<Vec<PendingChange>, InvalidConfig>> for PendingChanges {
             PendingParameter { name, value, new_value, needs_restart }
         };
         match found {
-            Ok(changes) => {
-                PendingChanges { parameters: changes.into_iter().map(parameter).collect(), error: None }
+            Ok(changes) => PendingChanges {
+                parameters: changes.into_iter().map(parameter).collect(),
+                error: None,
+                files: None,
+            },
+            Err(invalid) => {
+                PendingChanges { parameters: Vec::new(), error: invalid.lines().last(), files: None }
             }
-            Err(invalid) => PendingChanges { parameters: Vec::new(), error: invalid.lines().last() },
         }
     }
 }
@@ -35,12 +39,30 @@ answer! {
         pub needs_restart: bool,
     }
 
+    /// Paths of the files that the program uses.
+    pub struct FilesInUse {
+        /// Configuration file.
+        pub config: String,
+        /// Tells this file from those with the same path on other hosts; null if it is missing.
+        pub config_id: Option<String>,
+        /// pool_hba.conf.
+        pub hba: String,
+        /// pcp.conf.
+        pub pcp: String,
+        /// Key of encrypted passwords.
+        pub key: String,
+        /// Directory of the state files.
+        pub work_dir: String,
+    }
+
     /// Differences between the configuration file and the configuration in force.
     pub struct PendingChanges {
         /// List of changed parameters.
         pub parameters: Vec<PendingParameter>,
         /// Reason why the file cannot be used; null if it is valid.
         pub error: Option<String>,
+        /// Files in use; null unless the client is an operator.
+        pub files: Option<FilesInUse>,
     }
 
     /// MQTT client. The counters cover the time since the start of pgbalancer.

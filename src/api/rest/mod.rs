@@ -33,7 +33,7 @@ pub use action::{
 pub use activity::ServerActivity;
 pub use alert_metrics::MetricsHistory;
 pub use authorization::{Identity, Peer, Policy, SOCKET_HEADER};
-pub use body::PendingChanges;
+pub use body::{FilesInUse, PendingChanges};
 pub use dashboard::{Asset, CONTENT_SECURITY_POLICY};
 pub use endpoints::{AccessLevel, Content, Endpoint, Handler};
 pub use error::ApiError;

@@ -175,7 +175,7 @@ pub(super) enum Command {
     },
     /// Check a configuration on this host and log in to all its servers; needs no running pgbalancer
     Doctor {
-        /// Configuration file [default: that of pgbalancer on this host]
+        /// Configuration file [default: that of the running pgbalancer]
         #[arg(short, long, value_name = "FILE")]
         file: Option<PathBuf>,
         /// Also check the hardening list: TLS, rules for clients, access to management

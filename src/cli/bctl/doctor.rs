@@ -1,31 +1,106 @@
-//! Checks the configuration on this host and its servers. Needs no running pgbalancer.
+//! Checks the configuration of the running pgbalancer, or a file on this host, and its servers.
 
-use std::path::PathBuf;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 
+use nix::unistd::{Uid, User};
+use serde::Deserialize;
 use serde_json::json;
 
 use super::api::Api;
+use super::failure::Failure;
 use super::format::escape_control;
 use super::output::{Output, print};
 use super::settings::{Format, Settings};
 use super::table;
 use crate::cli::doctor::{self, LiveReports, Problem};
+use crate::cli::init::SERVICE_USER;
 use crate::cli::tool_launch;
+use crate::supervisor::Launch;
+use crate::sys::file::identity;
 
-/// Returns `None` unless a pgbalancer answers.
-fn live_reports(settings: &Settings) -> Option<LiveReports> {
-    let mut api = Api::new(settings).ok()?;
-    let mut get = |path, key| api.get(path).ok()?.value.get(key).cloned();
-    Some(LiveReports {
-        nodes: serde_json::from_value(get("/nodes", "nodes")?).ok()?,
-        refusal: serde_json::from_value(get("/status", "failover_refusal")?).ok()?,
-    })
+/// Files of a running pgbalancer.
+#[derive(Deserialize)]
+struct FilesInUse {
+    config: PathBuf,
+    config_id: Option<String>,
+    hba: PathBuf,
+    pcp: PathBuf,
+    key: PathBuf,
+    work_dir: PathBuf,
+}
+
+impl FilesInUse {
+    /// True if `path` is the configuration file of that pgbalancer.
+    fn has_config(&self, path: &Path) -> bool {
+        self.config_id.is_some() && identity(path) == self.config_id
+    }
+}
+
+/// Asks the running pgbalancer. Only operators get its files.
+fn ask(settings: &Settings) -> Result<(Option<FilesInUse>, LiveReports), Failure> {
+    let mut api = Api::new(settings)?;
+    let changes = api.get("/pending-changes")?.value;
+    let reports = json!({
+        "nodes": api.get("/nodes")?.value.get("nodes"),
+        "refusal": api.get("/status")?.value.get("failover_refusal"),
+        "pending": changes.get("parameters"),
+    });
+    serde_json::from_value(json!([changes.get("files"), reports]))
+        .map_err(|error| Failure::Local(format!("unexpected response: {error}")))
+}
+
+/// True if no other user controls the file. Any user can answer on a free port, and the check runs commands of the file.
+fn is_trusted(path: &Path) -> bool {
+    let service = User::from_name(SERVICE_USER).ok().flatten().map_or(0, |user| user.uid.as_raw());
+    let owners = [0, Uid::effective().as_raw(), service];
+    let is_owned = |part: &Path| part.symlink_metadata().is_ok_and(|it| owners.contains(&it.uid()));
+    path.canonicalize().is_ok_and(|real| path.ancestors().chain(real.ancestors()).all(is_owned))
+}
+
+/// Returns the files to check, and the reports of the pgbalancer that uses them.
+fn find_subject(settings: &Settings, file: Option<PathBuf>) -> Result<(Launch, LiveReports), Failure> {
+    let server = &settings.server;
+    let refuse = |text: &str| {
+        Err(Failure::Local(format!("pgbalancer at {server} {text}, or name a file with --file")))
+    };
+    let (path, files, reports) = match (ask(settings), file) {
+        (Ok((Some(files), reports)), Some(path)) if files.has_config(&path) => (path, files, reports),
+        (Ok((None, reports)), Some(path)) => return Ok((tool_launch(Some(path)), reports)),
+        (_, Some(path)) => return Ok((tool_launch(Some(path)), LiveReports::default())),
+        (Ok((Some(files), _)), None) if !files.has_config(&files.config) || !is_trusted(&files.config) => {
+            let path = escape_control(&files.config.to_string_lossy());
+            return refuse(&format!("uses {path}: run this command on its host and as its user"));
+        }
+        (Ok((Some(files), reports)), None) => (files.config.clone(), files, reports),
+        (Ok((None, _)), None) => {
+            return refuse("names its file only to operators: run this command as its user");
+        }
+        (Err(Failure::Connection(_)), None) => {
+            let launch = tool_launch(None);
+            eprintln!("no pgbalancer answers at {server}: checking {}", launch.config_path.display());
+            return Ok((launch, LiveReports::default()));
+        }
+        (Err(failure), None) => return Err(failure),
+    };
+    let launch = Launch {
+        hba_path: files.hba,
+        pcp_path: files.pcp,
+        key_path: Some(files.key),
+        ..tool_launch(Some(path))
+    };
+    Ok((launch, LiveReports { work_dir: Some(files.work_dir), ..reports }))
 }
 
 /// Prints all problems with their solutions. False if there are any.
-pub(super) fn run(settings: &Settings, out: Output, file: Option<PathBuf>, checks_hardening: bool) -> bool {
-    let diagnosis =
-        doctor::diagnose(&tool_launch(file), live_reports(settings).unwrap_or_default(), checks_hardening);
+pub(super) fn run(
+    settings: &Settings,
+    out: Output,
+    file: Option<PathBuf>,
+    checks_hardening: bool,
+) -> Result<bool, Failure> {
+    let (launch, reports) = find_subject(settings, file)?;
+    let diagnosis = doctor::diagnose(&launch, reports, checks_hardening);
     let problems = &diagnosis.problems;
     match out.format {
         Format::Json => {
@@ -50,5 +125,5 @@ pub(super) fn run(settings: &Settings, out: Output, file: Option<PathBuf>, check
         _ if out.quiet && problems.is_empty() => {}
         _ => diagnosis.describe().lines().for_each(|line| print(&format!("{}\n", escape_control(line)))),
     }
-    problems.is_empty()
+    Ok(problems.is_empty())
 }

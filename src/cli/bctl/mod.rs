@@ -148,7 +148,7 @@ fn run_command(command: Command, settings: &Settings, out: Output, joined: bool)
         Command::Route { sql, user, database, application } => {
             report::route(&mut api()?, out, &sql, &user, &database, &application)?;
         }
-        Command::Doctor { file, security } => return Ok(doctor::run(settings, out, file, security)),
+        Command::Doctor { file, security } => return doctor::run(settings, out, file, security),
         Command::Top { once } => top::run(&mut api()?, out, once)?,
         Command::Login => action::login(&mut Api::without_token(settings)?, out)?,
         Command::Logout => action::logout(settings, out)?,

@@ -1,6 +1,7 @@
 //! The knowledge of pgbalancer itself: its files in `work_dir`, and the reports of a running instance.
 
 use std::io::ErrorKind;
+use std::path::PathBuf;
 
 use serde::Deserialize;
 
@@ -13,10 +14,20 @@ use crate::supervisor::Launch;
 use crate::types::NodeId;
 
 /// Parts of the REST API's responses, with facts that one query of the servers cannot show.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Deserialize)]
 pub(in crate::cli) struct LiveReports {
     pub(in crate::cli) nodes: Vec<LiveNode>,
     pub(in crate::cli) refusal: Option<LiveRefusal>,
+    pub(in crate::cli) pending: Vec<LiveChange>,
+    /// Set if the instance is known to use the checked file.
+    pub(in crate::cli) work_dir: Option<PathBuf>,
+}
+
+/// A value in the file that is not in force.
+#[derive(Debug, Deserialize)]
+pub(in crate::cli) struct LiveChange {
+    name: String,
+    needs_restart: bool,
 }
 
 #[derive(Debug, Deserialize)]
@@ -47,7 +58,12 @@ impl Instance {
         let (mut instance, mut problems) = (Instance::default(), Vec::new());
         let unreadable =
             |text| Problem::new(text, "run this check as the user of pgbalancer, or repair the file");
-        let directory = launch.working_path(&config.work_dir);
+        let uses_file = live.work_dir.is_some();
+        problems.extend(live.pending.iter().filter(|_| uses_file).map(|change| {
+            let fix = if change.needs_restart { "restart pgbalancer" } else { "bctl reload" };
+            Problem::new(format!("the value of {} in the file is not in force", change.name), fix)
+        }));
+        let directory = live.work_dir.unwrap_or_else(|| launch.working_path(&config.work_dir));
         match Record::load(&directory.join(Record::FILE_NAME)) {
             // The record is not kept up to date while another program names the primary.
             Ok(_) if config.has_external_manager() => {}
@@ -63,7 +79,7 @@ impl Instance {
         // The instance that has answered may serve another cluster.
         let backends = config.backends();
         let configured = backends.iter().map(|backend| (backend.id, &backend.hostname, backend.port));
-        if configured.eq(live.nodes.iter().map(|node| (node.id, &node.host, node.port))) {
+        if uses_file || configured.eq(live.nodes.iter().map(|node| (node.id, &node.host, node.port))) {
             instance.refusal = live.refusal;
             problems.extend(live.nodes.iter().filter_map(disk_problem));
         }

@@ -1,5 +1,6 @@
 //! Handling of a request, from its head to the response.
 
+use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -18,14 +19,14 @@ use super::servers::Activity;
 use crate::admin::{Actor, Command, Context};
 use crate::api::json;
 use crate::api::rest::{
-    AccessLevel, ApiError, Asset, Content, EventQuery, Handler, Identity, IdentityResult, MatchedEndpoint,
-    Peer, PendingChanges, ReloadResult, ReportContext, RequestHead, RoutingError, ServerActivity,
-    accepted_result, success_result,
+    AccessLevel, ApiError, Asset, Content, EventQuery, FilesInUse, Handler, Identity, IdentityResult,
+    MatchedEndpoint, Peer, PendingChanges, ReloadResult, ReportContext, RequestHead, RoutingError,
+    ServerActivity, accepted_result, success_result,
 };
 use crate::auth::token::Role;
 use crate::config;
 use crate::supervisor::ChildContext;
-use crate::sys::clock;
+use crate::sys::{clock, file};
 
 /// Maximum length of a request body.
 const MAX_BODY_LENGTH: usize = 1024 * 1024;
@@ -42,6 +43,18 @@ const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 /// Context for `admin`.
 pub(super) fn admin_context(context: &ChildContext) -> Context<'_> {
     Context { segment: &context.segment, config: &context.config, session: None, now: clock::unix_seconds() }
+}
+
+fn files_in_use(context: &ChildContext) -> FilesInUse {
+    let (files, text) = (&context.files, |path: &Path| path.display().to_string());
+    FilesInUse {
+        config: text(&context.config_path),
+        config_id: file::identity(&context.config_path),
+        hba: text(&files.hba),
+        pcp: text(&files.pcp),
+        key: text(&files.key),
+        work_dir: files.primary_record.parent().map(text).unwrap_or_default(),
+    }
 }
 
 impl Server {
@@ -98,6 +111,7 @@ impl Server {
                 let context = self.context.borrow();
                 let found = config::pending_changes(&context.config, &context.config_path, is_operator);
                 let mut changes = PendingChanges::from(found);
+                changes.files = is_operator.then(|| files_in_use(&context));
                 if !is_operator {
                     // Errors quote the file.
                     changes.error =
