@@ -359,7 +359,9 @@ fn set_config_applies_to_all_nodes_or_keeps_reads_on_primary() {
 
 #[test]
 fn pgpool_quirks_restore_the_routing_of_pgpool() {
-    let fixture = Fixture::new("quirks", |conf| reads_on_node_1(conf).set("pgpool_quirks", "on"));
+    let fixture = Fixture::new("quirks", |conf| {
+        reads_on_node_1(conf).set("pgpool_quirks", "on").set("allow_sql_comments", "off")
+    });
     fixture.cluster.prepare(&fixture.database, "CREATE VIEW v AS SELECT random() AS n");
     fixture.cluster.catch_up();
     fixture.expect(&[

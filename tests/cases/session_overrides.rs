@@ -70,8 +70,9 @@ fn pgpool_set_survives_a_reload() {
 #[test]
 fn routing_and_idle_limit_can_be_set_per_session() {
     let cluster = shared();
-    let (balancer, mut one, mut two) =
-        start_with_two_sessions(Conf::of(cluster).with_fixed_read_node().weights([0, 1, 0]));
+    let (balancer, mut one, mut two) = start_with_two_sessions(
+        Conf::of(cluster).with_fixed_read_node().weights([0, 1, 0]).set("allow_sql_comments", "off"),
+    );
     let comment = "/* a comment */ SELECT inet_server_port()";
     let [primary, standby] = [0, 1].map(|node| cluster.nodes[node].port.to_string());
     assert_eq!(one.query_value(comment), primary);

@@ -11,10 +11,6 @@ const WRITE: &str = "UPDATE written SET n = n + 1";
 const READERS: usize = 24;
 const READS: usize = 200;
 
-fn monotonic(cluster: &Cluster) -> Conf {
-    Conf::of(cluster).set("monotonic_reads", "on")
-}
-
 /// Returns the node and the value in a result of `READ`.
 fn parse(cluster: &Cluster, row: &str) -> (usize, u64) {
     let (port, n) = row.split_once(' ').unwrap();
@@ -76,7 +72,7 @@ fn reads_never_go_back_and_stay_on_standbys() {
     for mode in ["global", "session"] {
         cluster.catch_up();
         let (backward, share) =
-            read_during_writes(&cluster, monotonic(&cluster).set("read_after_write", mode));
+            read_during_writes(&cluster, Conf::of(&cluster).set("read_after_write", mode));
         assert!(backward == 0 && share >= 20, "{mode}: {backward} went back, {share}% on standbys");
     }
     cluster.catch_up();
@@ -86,7 +82,7 @@ fn reads_never_go_back_and_stay_on_standbys() {
 #[test]
 fn standby_is_used_only_with_all_that_was_read() {
     let cluster = delayed(["0", "0"]);
-    let conf = monotonic(&cluster).weights([0, 1, 0]).set("delay_threshold_by_time", "0");
+    let conf = Conf::of(&cluster).weights([0, 1, 0]).set("delay_threshold_by_time", "0");
     let balancer = Balancer::start(conf.set("failover_on_backend_error", "off"));
     let mut client = Client::connect(&balancer.target("postgres"));
     let on_primary =
@@ -111,7 +107,7 @@ fn standby_is_used_only_with_all_that_was_read() {
 #[test]
 fn reads_continue_and_never_go_back_in_a_failover() {
     let cluster = delayed(["0", "0"]);
-    let conf = monotonic(&cluster).weights([0, 1, 1]).set("health_check_period", "1");
+    let conf = Conf::of(&cluster).weights([0, 1, 1]).set("health_check_period", "1");
     let balancer = Balancer::start(conf.set("health_check_user", "'postgres'"));
     let mut client = Client::connect(&balancer.target("postgres"));
     wait::until_equal((Some(2), 0), || read(&cluster, &mut client, 0));

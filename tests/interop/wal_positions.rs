@@ -47,7 +47,7 @@ fn standby_serves_reads_after_a_commit_at_a_page_end() {
     let cluster = Cluster::private_with_standbys(None, 1);
     cluster.prepare("postgres", "CREATE TABLE t (n int); INSERT INTO t VALUES (1)");
     for mode in ["session", "global"] {
-        let conf = Conf::of(&cluster).set("backend_weight0", "0").set("read_after_write", mode);
+        let conf = standby_conf(&cluster).set("read_after_write", mode);
         let balancer = Balancer::start(conf);
         let mut client = Client::connect(&balancer.target("postgres"));
         wait_for_standby(&cluster, &mut client, "the first read on the standby");
@@ -69,9 +69,7 @@ fn standby_of_version_19_serves_reads_right_after_commits() {
     let cluster = Cluster::private_with_standbys(Some(19), 1);
     cluster.prepare("postgres", "CREATE TABLE t (n int); INSERT INTO t VALUES (0)");
     for (mode, pool_mode) in [("session", "session"), ("global", "session"), ("session", "transaction")] {
-        let conf = (Conf::of(&cluster).set("backend_weight0", "0"))
-            .set("read_after_write", mode)
-            .set("pool_mode", pool_mode);
+        let conf = standby_conf(&cluster).set("read_after_write", mode).set("pool_mode", pool_mode);
         let balancer = Balancer::start(conf);
         let mut client = Client::connect(&balancer.target("postgres"));
         wait_for_standby(&cluster, &mut client, "the first read on the standby");
@@ -105,7 +103,7 @@ fn delayed_standby_of_version_19_returns_no_stale_rows() {
     wait::until_true("the delay", || {
         cluster.on_node(1, "postgres", "SHOW recovery_min_apply_delay") == "300ms"
     });
-    let conf = Conf::of(&cluster).set("backend_weight0", "0").set("read_after_write", "session");
+    let conf = standby_conf(&cluster).set("read_after_write", "session");
     let balancer = Balancer::start(conf);
     let mut client = Client::connect(&balancer.target("postgres"));
     for turn in 0..40 {
@@ -122,7 +120,7 @@ fn read_that_waits_on_a_standby_sees_new_definitions() {
     let cluster = Cluster::private_with_standbys(Some(19), 1);
     cluster.on_node(1, "postgres", "ALTER SYSTEM SET recovery_min_apply_delay = '5ms'");
     cluster.on_node(1, "postgres", "SELECT pg_reload_conf()");
-    let conf = Conf::of(&cluster).set("backend_weight0", "0").set("read_after_write", "session");
+    let conf = standby_conf(&cluster).set("read_after_write", "session");
     let balancer = Balancer::start(conf.set("read_only_function_list", "f,current_setting"));
     let mut client = Client::connect(&balancer.target("postgres"));
     let (mut turn, mut by_standby) = (0, [0, 0]);
@@ -138,4 +136,9 @@ fn read_that_waits_on_a_standby_sees_new_definitions() {
         by_standby[turn % 2] += cluster.node_of_port(port);
         by_standby.iter().all(|reads| *reads >= 10)
     });
+}
+
+/// Only `read_after_write` keeps reads from the standby.
+fn standby_conf(cluster: &Cluster) -> Conf {
+    Conf::of(cluster).set("backend_weight0", "0").set("monotonic_reads", "off")
 }
