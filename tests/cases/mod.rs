@@ -27,6 +27,7 @@ mod console_commands;
 mod container;
 mod copy;
 mod cursors;
+mod documents;
 mod dropped_databases;
 mod encodings;
 mod executed_statements;
