@@ -67,7 +67,8 @@ fn silent_standby_pauses_reads_only_briefly() {
 fn silent_primary_pauses_reads_and_logins_only_briefly() {
     let site = Site::start(2);
     let conf = conf(&site).set("read_after_write", "session").set("delay_threshold", "10000000");
-    let balancer = site.start_balancer(conf);
+    // After a read on the primary, only its position could prove that a standby is not older.
+    let balancer = site.start_balancer(conf.set("monotonic_reads", "off"));
     let workload = start_workload(&site, &balancer);
     site.servers[0].silence();
     let start = Instant::now();
