@@ -112,7 +112,8 @@ fn fault_sequences_lose_no_synchronous_commit() {
 
 #[test]
 fn silent_primary_pauses_writes_for_seconds() {
-    let trial = Trial::start(ANY_ONE, |conf| conf.set("read_after_write", "session"));
+    let trial =
+        Trial::start(ANY_ONE, |conf| conf.set("read_after_write", "session").set("monotonic_reads", "off"));
     let workload = trial.start_workload();
     trial.site.cluster.nodes.iter().for_each(|node| node.freeze());
     wait::hold(Duration::from_secs(1));
