@@ -85,7 +85,7 @@ pub(in crate::session) struct PinnedState {
 }
 
 /// State that a rollback restores.
-#[derive(Debug, Default, Clone, PartialEq, Eq)]
+#[derive(Debug, Default, Clone)]
 pub(super) struct PinnedObjects {
     channels: NameSet,
     cursors: NameSet,
@@ -235,16 +235,15 @@ impl PinnedObjects {
     }
 
     pub(super) fn count(&self) -> usize {
-        self.channels.names().len() + self.cursors.names().len()
+        self.channels.count() + self.cursors.count()
     }
 
     /// Returns the kind of the objects, if there are any besides these channels.
     pub(super) fn kind(&self, shared_channels: &[Box<str>]) -> Option<PinCause> {
-        if shared_channels.iter().filter(|channel| self.has_channel(channel)).count()
-            < self.channels.names().len()
+        if shared_channels.iter().filter(|channel| self.has_channel(channel)).count() < self.channels.count()
         {
             Some(PinCause::Listen)
-        } else if !self.cursors.names().is_empty() {
+        } else if self.cursors.count() > 0 {
             Some(PinCause::Cursor)
         } else {
             None

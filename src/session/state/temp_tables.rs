@@ -33,7 +33,7 @@ impl TempTables {
     }
 
     pub(super) fn count(&self) -> usize {
-        self.names.names().len()
+        self.names.count()
     }
 
     /// Returns whether the text contains the name of one, even in a literal or as a type; `None`: unknown.
@@ -42,7 +42,7 @@ impl TempTables {
             let text = text.to_ascii_lowercase();
             let within =
                 |name: &Rc<str>| memchr::memmem::find(&text, name.to_ascii_lowercase().as_bytes()).is_some();
-            self.names.names().iter().any(within)
+            self.names.names().any(within)
         };
         if self.is_any() && (self.count() * text.len() > MAX_SEARCHED_BYTES || mentioned()) {
             Some(true)
@@ -55,17 +55,17 @@ impl TempTables {
 
     /// True if there is certainly at least one.
     pub(in crate::session) fn is_any(&self) -> bool {
-        !self.names.names().is_empty()
+        self.count() > 0
     }
 
     /// True if at least one remains after a commit.
     pub(super) fn is_any_after_commit(&self) -> bool {
-        self.names.names().iter().any(|name| !self.dropped_at_commit.contains(name))
+        self.names.names().any(|name| !self.dropped_at_commit.contains(name))
     }
 
     /// True if there is certainly none.
     pub(in crate::session) fn is_certainly_empty(&self) -> bool {
-        self.names.names().is_empty() && !self.is_uncertain
+        !self.is_any() && !self.is_uncertain
     }
 
     /// Records a successful statement.
@@ -93,14 +93,13 @@ impl TempTables {
     /// Records the end of the transaction, after a rollback was applied.
     pub(in crate::session) fn end(&mut self) {
         let gone = std::mem::take(&mut self.dropped_at_commit);
-        gone.names().iter().rev().for_each(|name| self.names.remove(name));
+        gone.names().for_each(|name| self.names.remove(name));
     }
 
     /// Replaces the list with the result of a catalog query.
-    pub(in crate::session) fn set(&mut self, mut names: Vec<Name>) {
+    pub(in crate::session) fn set(&mut self, names: Vec<Name>) {
         (self.names, self.is_uncertain) = (NameSet::default(), false);
-        names.sort_unstable();
-        names.iter().for_each(|name| self.names.insert(&name.name));
+        names.into_iter().for_each(|name| self.names.insert(&name.name));
     }
 }
 
