@@ -120,7 +120,12 @@ fn utility_statement(node: Node<'_>) -> Statement {
         Node::DoStmt(s) => {
             let body = s.args().iter().find(|option| option.defname() == Some("as"));
             let body = body.and_then(|option| constant(option.arg()));
-            Statement::with_code(Kind::Do, Code::scan(&body.unwrap_or_default()))
+            let mut code = Code::scan(&body.unwrap_or_default());
+            let language = s.args().iter().find(|option| option.defname() == Some("language"));
+            if language.and_then(|option| constant(option.arg())).is_some_and(|name| &*name != "plpgsql") {
+                code.add(StateChange::Unknown);
+            }
+            Statement::with_code(Kind::Do, code)
         }
         Node::LoadStmt(_) => Statement::with_code(Kind::Other, Code::with_change(StateChange::Process)),
         node => Statement::new(simple_kind(node)),

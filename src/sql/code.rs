@@ -64,7 +64,7 @@ impl StateChange {
 }
 
 /// How a statement uses a function or a relation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Access {
     Call,
     Read,
@@ -109,7 +109,7 @@ impl Code {
         }
     }
 
-    fn add(&mut self, change: StateChange) {
+    pub(super) fn add(&mut self, change: StateChange) {
         let is_too_many = self.changes.len() >= MAX_ITEMS && matches!(change, StateChange::Setting(_));
         let change = if is_too_many { StateChange::AnySetting } else { change };
         if !self.changes.contains(&change) {

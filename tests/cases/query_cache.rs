@@ -512,3 +512,29 @@ mod interop {
         with_each_cache(check_extended_protocol);
     }
 }
+
+#[test]
+fn hidden_custom_settings_share_no_results() {
+    let fixture = Fixture::new("hidden_settings", |conf| cached(conf).set("pool_mode", "session"));
+    fixture.cluster.prepare(
+        &fixture.database,
+        "CREATE FUNCTION run(sql text) RETURNS void LANGUAGE plpgsql AS 'BEGIN EXECUTE sql; END';
+         CREATE PROCEDURE enter(id text) LANGUAGE sql AS $$ SELECT set_config('app.tenant', id, false) $$",
+    );
+    let read = "/*FORCE QUERY CACHE*/ SELECT concat(current_setting('app.tenant', true))";
+    let mut without_tenant = reader(&fixture);
+    for (way, keeps_cache) in [
+        // The catalog is not asked before a query with DDL.
+        ("CREATE TABLE other (); CALL enter('7')", true),
+        ("SELECT run('SET app.tenant = 7')", false),
+        ("DO $$ BEGIN EXECUTE reverse('7 = tnanet.ppa TES'); END $$", false),
+        ("EXECUTE p(set_config('app.tenant', '7', false))", true),
+    ] {
+        let mut client = fixture.client();
+        client.query("PREPARE p(text) AS SELECT $1").succeeded();
+        client.query(way).succeeded();
+        assert_eq!(without_tenant.query_value(read), "", "{way}");
+        assert_eq!(client.query_value(read), "7", "{way}");
+        assert_eq!(is_cached(&mut client, read), keeps_cache, "{way}");
+    }
+}

@@ -14,12 +14,12 @@ use crate::cache::{
     RecordingState, check_cacheable, find_invalidated,
 };
 use crate::log;
-use crate::route::Question;
 use crate::route::adaptive::StatementClass;
+use crate::route::{Catalog, Question};
 use crate::session::on_demand::OnDemand;
 use crate::session::state::write_tracking::UnannouncedWrites;
 use crate::session::{Ctx, PrepareSource, Prepared, Session, Step, WorkerTask};
-use crate::shm::WrittenTable;
+use crate::shm::{PinCause, WrittenTable};
 use crate::sql::{ParsedQuery, has_time_keyword};
 use crate::types::NodeId;
 use crate::wire::backend::{self, TxStatus};
@@ -230,6 +230,12 @@ impl Session {
             Some(false) => {}
             None => return Err(self.query_catalog(ctx, Question::Temporary)),
         }
+        if let Some(question) = self.with_custom_settings(ctx, CustomSettings::resolve) {
+            return Err(self.query_catalog(ctx, question));
+        }
+        if !self.result_cache.custom_settings.is_complete() {
+            return Ok(None);
+        }
         let newest = self.state.gucs.newest();
         let Some((_, settings)) = self.result_cache.settings.clone().filter(|(number, _)| *number == newest)
         else {
@@ -270,6 +276,7 @@ impl Session {
         is_quiet
             && !self.pipeline.query_failed
             && self.result_cache.custom_settings.is_complete()
+            && !self.state.pinned.has(PinCause::UnknownState)
             && !self.failover.replay_buffer.is_replaying()
             && !self.must_wait_to_begin(ctx)
             && cache.is_available()
@@ -378,6 +385,26 @@ impl Session {
         self.result_cache.settings = Some((self.state.gucs.newest(), settings.into()));
     }
 
+    fn with_custom_settings<T>(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        callback: impl FnOnce(&mut CustomSettings, &dyn Catalog) -> T,
+    ) -> T {
+        let relations =
+            self.balance.catalog.of_transaction.as_deref_mut().unwrap_or(&mut ctx.shared.relations);
+        let catalog = relations.catalog(&self.identity.key.database, ctx.shared.now);
+        callback(&mut self.result_cache.custom_settings, &catalog)
+    }
+
+    /// Records the custom settings that a query may change.
+    pub(in crate::session) fn note_custom_settings(&mut self, ctx: &mut Ctx<'_>, query: &ParsedQuery) {
+        if ctx.shared.cache.is_some()
+            && self.with_custom_settings(ctx, |custom, catalog| custom.note(query, catalog))
+        {
+            self.result_cache.settings = None;
+        }
+    }
+
     /// Records which tables a statement invalidates, and whether its result may be cached.
     pub(in crate::session) fn note_cached_statement(
         &mut self,
@@ -386,13 +413,11 @@ impl Session {
         query: &ParsedQuery,
     ) {
         let Some(cache) = ctx.shared.cache.clone() else { return };
-        let mut custom = std::mem::take(&mut self.result_cache.custom_settings);
-        let (invalidation, sets) = self.with_routing_input(ctx, |_, _, _, catalog| {
-            (find_invalidated(query, catalog).0, custom.note(query, catalog))
-        });
-        self.result_cache.custom_settings = custom;
+        self.note_custom_settings(ctx, query);
+        let invalidation =
+            self.with_routing_input(ctx, |_, _, _, catalog| find_invalidated(query, catalog).0);
         let only_reads = matches!(&invalidation, Invalidation::Tables(tables) if tables.is_empty());
-        if sets || invalidation == Invalidation::All {
+        if invalidation == Invalidation::All {
             self.result_cache.settings = None;
         }
         match invalidation {

@@ -137,6 +137,7 @@ impl Session {
         if !Rc::ptr_eq(executed_query, query) {
             // The arguments of EXECUTE.
             self.note_code(ctx, node, query, write);
+            self.note_custom_settings(ctx, query);
         }
         self.note_used_cursors(ctx, node, query);
         self.begin_read(ctx, Some(node), query, text);
