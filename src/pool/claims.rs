@@ -132,6 +132,7 @@ impl Pool {
 
     /// Removes the session from those that wait.
     pub fn stop_waiting_outside(&mut self, session: u32) {
+        self.logins.stop_waiting(session);
         self.claims.outsiders.retain(|outsider| outsider.session != session);
     }
 

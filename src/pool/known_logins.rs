@@ -19,6 +19,9 @@ use crate::types::NodeId;
 /// Maximum number of keys that are remembered. Clients choose the startup options, which are part of the key.
 const MAX_KNOWN: NonZeroUsize = NonZeroUsize::new(1000).unwrap();
 
+/// Startup options that may set a role.
+const ROLE_OPTIONS: [&str; 3] = ["options", "role", "session_authorization"];
+
 /// Whether a new client needs a login to a server.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum LoginNeed {
@@ -76,6 +79,11 @@ impl KnownLogins {
         }
     }
 
+    /// Removes a waiting session. Its slot may soon wait for something else.
+    pub(super) fn stop_waiting(&mut self, session: u32) {
+        self.waiters.retain(|waiter| *waiter != session);
+    }
+
     /// True if sessions wait for a login whose end causes no event in this worker.
     pub(super) fn is_waiting(&self) -> bool {
         !self.awaited.is_empty()
@@ -101,7 +109,10 @@ impl Pool {
         let Some((segment, _)) = self.shared_rows else { return LoginId::default() };
         // Clients with the new password must not keep the old one valid.
         let secret = self.secret_for(&key.user, request).map(Secret::identity);
-        segment.login_id((node, &key.user, &key.database, key.is_replication(), secret))
+        // A login without these options does not show that the user may still assume their role.
+        let may_set_role = |name: &str| ROLE_OPTIONS.iter().any(|option| name.eq_ignore_ascii_case(option));
+        let options: Vec<_> = key.options.iter().filter(|(name, _)| may_set_role(name)).collect();
+        segment.login_id((node, &key.user, &key.database, key.is_replication(), secret, options))
     }
 
     /// Lets the session wait for the one that has claimed this login. [`Outcome::MayRetry`] follows.

@@ -531,3 +531,14 @@ fn shared_pool_prefers_last_released_and_queues_short_work() {
     assert_eq!(borrow(&mut fixture, 5, true), SharedCheckout::None);
     assert!(!matches!(fixture.checkout(3), Checkout::Ready(_)));
 }
+
+#[test]
+fn session_that_has_left_is_not_woken_by_a_login() {
+    let mut pool = PoolFixture::new("127.0.0.1").pool;
+    for session in [1, 2] {
+        pool.wait_for_claimed_login(Default::default(), session);
+    }
+    pool.stop_waiting_outside(1);
+    pool.wake_login_waiters();
+    assert!(matches!(Vec::from_iter(pool.take_outcomes())[..], [Outcome::MayRetry { session: 2 }]));
+}

@@ -272,3 +272,16 @@ mod hosts {
         assert!(err.contains("no server is available for auth_query"), "{err}");
     }
 }
+
+#[test]
+fn revoked_role_cannot_be_kept_by_a_startup_option() {
+    let name = create_role(shared(), "startup_role", "IN ROLE pg_monitor");
+    let balancer = Balancer::start(conf(shared(), "transaction").set("num_init_children", "1"));
+    let target = target(&balancer, &name);
+    let connect = || Client::try_connect(&target, &[("options", "-c role=pg_monitor")]);
+    let _connected = connect().unwrap();
+    shared().on_primary("postgres", &format!("REVOKE pg_monitor FROM {name}"));
+    wait::hold(EXPIRED);
+    visit(&target).unwrap();
+    assert_eq!(connect().err().map(|error| error.code).as_deref(), Some("42501"));
+}
