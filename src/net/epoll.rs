@@ -138,6 +138,10 @@ impl Epoll {
         Ok(())
     }
 
+    pub(super) fn has_waiting_client(&self) -> bool {
+        self.listeners.iter().any(Listener::has_waiting_client)
+    }
+
     /// Accepts a waiting client; `None` if there is none or another process was faster.
     ///
     /// # Errors

@@ -139,6 +139,11 @@ impl Net {
         either!(&mut self.sockets, net => net.stop_listening());
     }
 
+    /// True if a client waits to be accepted.
+    pub fn has_waiting_client(&self) -> bool {
+        either!(&self.sockets, net => net.has_waiting_client())
+    }
+
     /// Accepts a waiting client; `None` if there is none or another process was faster.
     ///
     /// # Errors

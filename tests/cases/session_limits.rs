@@ -98,6 +98,24 @@ fn unfinished_logins_cannot_take_all_slots() {
 }
 
 #[test]
+fn stalled_logins_cannot_take_all_small_workers() {
+    for reserved in [0, 1] {
+        let fixture = Fixture::new(&format!("stalled_logins_{reserved}"), |conf| {
+            conf.set("num_init_children", "3")
+                .set("sessions_per_child", "1")
+                .set("reserved_connections", &reserved.to_string())
+                .set("authentication_timeout", "0")
+        });
+        let silent: Vec<Client> = (reserved..3).map(|_| Client::open(&fixture.target())).collect();
+        if reserved > 0 {
+            // New clients are refused instead of queued.
+            wait::until_true("a free slot", || silent.iter().any(|client| client.has_unread_data()));
+        }
+        wait::until_true("a login", || Client::try_connect(&fixture.target(), &[]).is_ok());
+    }
+}
+
+#[test]
 fn long_password_message_is_not_buffered() {
     let conf = Conf::of(shared()).set("enable_pool_hba", "on");
     let balancer = Balancer::start_with(

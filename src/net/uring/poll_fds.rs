@@ -59,6 +59,10 @@ impl Uring {
         self.listeners.clear();
     }
 
+    pub(in crate::net) fn has_waiting_client(&self) -> bool {
+        self.listeners.iter().any(|polled| polled.listener.has_waiting_client())
+    }
+
     pub(in crate::net) fn accept(&mut self, listener: usize) -> io::Result<Option<(Socket, Peer)>> {
         let Some(polled) = self.listeners.get(listener) else { return Ok(None) };
         polled.listener.accept()

@@ -188,7 +188,7 @@ impl Worker {
                 self.row.client_connections += 1;
                 self.write_row();
                 let mut session = Session::new(slot, client, peer, self.sessions.shared.now, deadline);
-                session.set_over_limit(self.is_using_reserved_connection());
+                session.set_over_limit(self.needs_reserved_connections(0));
                 match peer.ip().filter(|_| self.sessions.shared.common.config.log_hostname) {
                     Some(ip) => match self.names.resolve(ip, self.sessions.shared.now) {
                         HostName::Known(name) => {
@@ -202,6 +202,7 @@ impl Worker {
                 if !self.sessions.has_free_slot() {
                     self.sessions.limit_unfinished_logins(&mut self.net);
                 }
+                self.end_stalled_login();
                 self.start_accept_backoff();
             }
             Err(e) => {

@@ -156,13 +156,32 @@ impl Worker {
     }
 
     fn has_less_loaded_worker(&self) -> bool {
-        let segment = &self.sessions.shared.segment;
-        let others = (0..segment.sizes().workers).filter(|other| *other != self.sessions.shared.worker);
-        others.map(|other| segment.worker(other)).any(|other| is_better(&other, self.row.sessions))
+        self.other_workers().any(|other| is_better(&other, self.row.sessions))
     }
 
-    /// True if the client just accepted occupies one of the `reserved_connections`.
-    pub(super) fn is_using_reserved_connection(&self) -> bool {
+    fn other_workers(&self) -> impl Iterator<Item = WorkerRow> {
+        let segment = &self.sessions.shared.segment;
+        let others = (0..segment.sizes().workers).filter(|other| *other != self.sessions.shared.worker);
+        others.map(|other| segment.worker(other))
+    }
+
+    /// Ends a stalled login if new clients get no slot. Called once a second, and after each new client.
+    pub(super) fn end_stalled_login(&mut self) {
+        let refuses_clients = self.needs_reserved_connections(1);
+        if self.sessions.shared.common.config.max_unfinished_logins > 0
+            && (refuses_clients || !self.sessions.has_free_slot())
+            && let Some(slot) = self.sessions.stalled_login()
+            && (refuses_clients
+                || self.net.has_waiting_client() && !self.other_workers().any(|it| it.listens))
+        {
+            let text =
+                "too many clients: the slot of this unfinished login is needed (max_unfinished_logins)";
+            self.with_session(slot, |session, ctx| session.terminate(ctx, "53300", text));
+        }
+    }
+
+    /// True if the accepted clients and this many further ones occupy one of the `reserved_connections`.
+    pub(super) fn needs_reserved_connections(&self, further: u64) -> bool {
         let config = &self.sessions.shared.common.config;
         if config.reserved_connections <= 0 {
             return false;
@@ -170,7 +189,8 @@ impl Worker {
         let most = config.num_init_children.saturating_mul(config.sessions_per_child);
         let allowed = u64::try_from(most.saturating_sub(config.reserved_connections)).unwrap_or(0);
         let segment = &self.sessions.shared.segment;
-        (0..segment.sizes().workers).map(|worker| segment.worker(worker).sessions).sum::<u64>() > allowed
+        (0..segment.sizes().workers).map(|worker| segment.worker(worker).sessions).sum::<u64>() + further
+            > allowed
     }
 }
 

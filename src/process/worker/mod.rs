@@ -274,6 +274,7 @@ impl Worker {
             self.accepting.paused_until = None;
         }
         self.sessions.tick(&mut self.net, now);
+        self.end_stalled_login();
         self.maintain_connections(now);
         self.net.tick(now);
         self.tick_cancels();

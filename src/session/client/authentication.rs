@@ -189,6 +189,7 @@ impl Session {
             &mut out,
         );
         ctx.wire.send(self.client, &out);
+        self.login.asked_at = Some(ctx.shared.now);
         self.phase = SessionPhase::Authenticating { login: Box::new(login), checker };
         self.on_login_outcome(ctx, outcome);
     }

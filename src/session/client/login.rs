@@ -12,6 +12,8 @@ use crate::pool::{ClientPassword, LoginNeed};
 pub(in crate::session) struct Login {
     /// End of `authentication_timeout`.
     pub(in crate::session) deadline: Option<Instant>,
+    /// When the client was asked to authenticate itself.
+    pub(in crate::session) asked_at: Option<Instant>,
     pub(in crate::session) tls: Tls,
     /// Host name that also resolves to the client's address, once looked up for pool_hba.conf.
     pub(in crate::session) verified_host: Option<Option<String>>,

@@ -1,9 +1,10 @@
 //! Limits the logins of one address that wait for their client (`max_unfinished_logins`).
 //!
-//! The oldest ones end, not the new ones: correct clients may share the address with a faulty one.
+//! The oldest ones end, not the new ones: correct clients may share the address with a faulty one. Logins below the limit
+//! can still take all slots, with small workers or many addresses. Then a stalled one yields its slot to a new client.
 
 use std::cmp::Reverse;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::net::Transport;
 use crate::session::{Session, SessionPhase, SessionTable};
@@ -15,7 +16,28 @@ const GRACE_TIME: Duration = Duration::from_secs(5);
 /// Maximum number of sessions that are ended in one step.
 const MAX_ENDED: usize = 500;
 
+/// Time after which a login counts as stalled.
+const STALL_TIME: Duration = Duration::from_secs(2);
+
+impl Session {
+    /// Returns since when the login waits for the client. Waits for servers do not count.
+    fn awaits_client_since(&self) -> Option<Instant> {
+        match self.phase {
+            SessionPhase::AwaitingStartup => Some(self.identity.started),
+            SessionPhase::Authenticating { .. } => self.login.asked_at,
+            _ => None,
+        }
+    }
+}
+
 impl SessionTable {
+    /// Returns the slot of the oldest stalled login.
+    pub fn stalled_login(&self) -> Option<u32> {
+        let (since, slot) =
+            self.sessions().filter_map(|it| Some((it.awaits_client_since()?, it.slot))).min()?;
+        (since + STALL_TIME <= self.shared.now).then_some(slot)
+    }
+
     /// Ends the logins beyond the limit. Called once a second, and when the last slot was taken.
     pub fn limit_unfinished_logins(&mut self, wire: &mut dyn Transport) {
         let limit = usize::try_from(self.shared.common.config.max_unfinished_logins).unwrap_or(0);
@@ -23,15 +45,8 @@ impl SessionTable {
             return;
         }
         let describe = |session: &Session| {
-            matches!(session.phase, SessionPhase::AwaitingStartup | SessionPhase::Authenticating { .. }).then(
-                || {
-                    (
-                        session.identity.peer.ip().map(throttled_address),
-                        Reverse(session.identity.started),
-                        session.slot,
-                    )
-                },
-            )
+            let since = session.awaits_client_since()?;
+            Some((session.identity.peer.ip().map(throttled_address), Reverse(since), session.slot))
         };
         let mut logins: Vec<_> = self.sessions().filter_map(describe).collect();
         logins.sort_unstable();
