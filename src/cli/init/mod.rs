@@ -7,6 +7,8 @@ mod promotion;
 mod server_trust;
 mod servers;
 
+use std::io::{self, Write};
+
 use crate::pgclient::auth_query::setup_sql;
 use crate::supervisor::Launch;
 use crate::sys::host::is_own_address;
@@ -40,9 +42,13 @@ pub(super) struct Options {
 pub(super) fn run(options: &Options, launch: &Launch) -> u8 {
     if options.prints_sql {
         let user = options.user.as_deref().unwrap_or(login::DEFAULT_USER);
-        print!("{}", setup_sql(user));
+        let mut sql = setup_sql(user);
         if options.promoter == Some(Promoter::Pgbalancer) {
-            print!("{}", promotion::grants(user));
+            sql.push_str(&promotion::grants(user));
+        }
+        if let Err(error) = io::stdout().write_all(sql.as_bytes()) {
+            eprintln!("could not print the statements: {error}");
+            return exit::FATAL;
         }
         return exit::OK;
     }

@@ -86,7 +86,7 @@ impl Server {
         let backends = context.config.backends();
         let of_node = |node: NodeId| backends.iter().find(move |backend| backend.id == node);
         let login = |node: NodeId, (user, secret): &(String, Option<Secret>)| {
-            let target = Target::of(of_node(node)?, &user, database);
+            let target = Target::of(of_node(node)?, user, database);
             Some(Login { node, target, secret: secret.clone() })
         };
         nodes.into_iter().flat_map(|node| users.iter().filter_map(move |user| login(node, user))).collect()

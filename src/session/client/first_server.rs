@@ -63,11 +63,9 @@ impl Session {
             Some(login) if is_recent && needs_no_connection && !self.must_verify_database(ctx) => {
                 return self.continue_startup(ctx, login);
             }
-            Some(_) if must_log_in => {
-                if !ctx.shared.segment.claim_login(id, ctx.shared.micros()) {
-                    self.servers.shared_pooling.is_waiting = true;
-                    return ctx.pool.wait_for_claimed_login(id, self.slot);
-                }
+            Some(_) if must_log_in && !ctx.shared.segment.claim_login(id, ctx.shared.micros()) => {
+                self.servers.shared_pooling.is_waiting = true;
+                return ctx.pool.wait_for_claimed_login(id, self.slot);
             }
             // The other login may wait for a suspect node.
             _ if needs_no_connection
