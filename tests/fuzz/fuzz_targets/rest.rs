@@ -19,7 +19,11 @@ fuzz_target!(|fields: (String, String, Option<String>, Option<String>, Option<St
     let policy = Policy { requires_token: true, ..Policy::default() };
     let peer = Peer::Ip([192, 0, 2, 1].into());
     let _ = policy.check_host(&head, peer);
-    assert!(policy.authorize(AccessLevel::Viewer, &head, peer, &Tokens::new(b"secret"), 0).is_err());
+    assert!(
+        policy
+            .authorize(AccessLevel::Viewer, &head, peer, &|token| Tokens::new(b"secret").check(token, 0))
+            .is_err()
+    );
     if let Ok(found) = MatchedEndpoint::find(&head) {
         let _ = (found.path_number(), EventQuery::parse(&found, &head));
     }
