@@ -10,7 +10,7 @@ use thiserror::Error;
 use super::client::{Client, ClientError, Row, Target};
 use crate::auth::pool_passwd::Secret;
 pub use crate::config::RECOMMENDED_QUERY;
-use crate::sql::quote_literal;
+use crate::sql::{quote_ident, quote_literal};
 
 /// Body of the function in [`RECOMMENDED_QUERY`], and the query for a user that may read `pg_authid` anyway.
 pub const DIRECT_QUERY: &str = "SELECT rolpassword FROM pg_catalog.pg_authid \
@@ -29,7 +29,7 @@ const CONNECTION_LIFETIME: Duration = Duration::from_secs(60);
 ///
 /// The function has a new schema, because the owner of an existing one could replace it.
 pub fn setup_sql(user: &str) -> String {
-    let user = format!("\"{}\"", user.replace('"', "\"\""));
+    let user = quote_ident(user);
     format!(
         "BEGIN;
 GRANT pg_monitor TO {user};

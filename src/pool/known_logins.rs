@@ -84,7 +84,7 @@ impl KnownLogins {
         self.waiters.retain(|waiter| *waiter != session);
     }
 
-    /// True if sessions wait for a login whose end causes no event in this worker.
+    /// True if sessions wait for a claimed login. It may run in another worker, so it must be polled.
     pub(super) fn is_waiting(&self) -> bool {
         !self.awaited.is_empty()
     }

@@ -30,6 +30,7 @@ use crate::route::RouteConfig;
 use crate::route::adaptive::Candidate;
 use crate::shm::{Segment, SnapshotLock};
 use crate::sql;
+use crate::sys::clock;
 use crate::tls::Acceptor;
 use crate::trace::Tracer;
 use crate::types::NodeId;
@@ -205,8 +206,8 @@ impl WorkerState {
     }
 
     /// Returns the result that `micros` had this long ago.
-    pub(super) fn micros_before(&self, age: std::time::Duration) -> u64 {
-        self.micros().saturating_sub(u64::try_from(age.as_micros()).unwrap_or(u64::MAX))
+    pub(super) fn micros_before(&self, age: Duration) -> u64 {
+        self.micros().saturating_sub(clock::micros(age))
     }
 
     /// True if no failover can replace the node (`DISALLOW_TO_FAILOVER`), so that waiting is useless.

@@ -58,7 +58,7 @@ impl Segment {
         }
     }
 
-    /// Returns true if the caller is the one who repeats the login, and false if another session does that now.
+    /// Claims the next login to the server. Returns false if another session has the claim.
     pub fn claim_login(&self, id: LoginId, now: u64) -> bool {
         let claim = |until: u64| (until <= now).then_some(now + CLAIM_MICROS);
         self.word(self.layout.login_word(id.0, CLAIM))

@@ -1,4 +1,4 @@
-//! Access that is withdrawn on the server ends in pgbalancer, too, and a full or lost server locks nobody out.
+//! Withdrawn access also ends in pgbalancer. Valid users can log in while a server is full or down.
 
 use std::time::{Duration, Instant};
 

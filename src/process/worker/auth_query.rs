@@ -106,7 +106,7 @@ fn serve(mut query: UserQuery, queue: &Receiver<Weak<UserLookup>>, linger: Durat
 }
 
 impl Worker {
-    /// Lets the sessions continue whose answer has arrived, from their own lookup or from another one.
+    /// Retries the waiting sessions. One lookup can answer several of them.
     pub(super) fn process_auth_query_results(&mut self) {
         for slot in self.sessions.find_slots(Session::is_looking_up_user) {
             self.with_session(slot, |session, ctx| session.retry_waiting(ctx));

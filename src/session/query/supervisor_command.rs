@@ -95,11 +95,7 @@ impl Session {
             }
             _ => false,
         };
-        if self.is_superuser(ctx) || is_own || self.is_console_admin(ctx) {
-            Ok(())
-        } else {
-            Err(AdminError::NotPermitted)
-        }
+        if context.is_privileged() || is_own { Ok(()) } else { Err(AdminError::NotPermitted) }
     }
 
     /// Handles the supervisor's answer to a command.

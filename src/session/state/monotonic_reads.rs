@@ -7,6 +7,7 @@
 //! A session that pauses between its reads profits from the positions that others have queried. A busy one stays on its
 //! node at no cost, and queries positions for a move only when it has the turn in its worker.
 
+use std::cell::LazyCell;
 use std::time::{Duration, Instant};
 
 use crate::route::{self, Question};
@@ -132,11 +133,10 @@ impl Session {
 
 /// True if the result may have data from tables. The row count of a write does not count.
 fn shows_data(query: &ParsedQuery, text: &[u8]) -> bool {
+    let has_returning = LazyCell::new(|| text.windows(9).any(|word| word.eq_ignore_ascii_case(b"returning")));
     let may_show = |statement: &Statement| match &statement.kind {
         Kind::Select => !statement.relations.is_empty() || !statement.functions.is_empty(),
-        Kind::Insert | Kind::Update | Kind::Delete | Kind::Merge => {
-            text.windows(9).any(|word| word.eq_ignore_ascii_case(b"returning"))
-        }
+        Kind::Insert | Kind::Update | Kind::Delete | Kind::Merge => *has_returning,
         Kind::Begin(_) | Kind::Savepoint(_) | Kind::Release(_) | Kind::RollbackTo(_) => false,
         Kind::Set { .. }
         | Kind::SetTransaction { .. }
