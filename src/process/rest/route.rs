@@ -125,6 +125,9 @@ fn query(
     logins: &[Login],
     sql: &str,
 ) -> Result<((NodeId, Client), String), ApiError> {
+    // Views are printed as for an ordinary session. The names in the query are resolved before, with the fixed path.
+    let sql =
+        &format!("SELECT ({sql}) FROM pg_catalog.set_config('search_path', 'pg_catalog, public', true)");
     let mut reason =
         "neither sr_check_user nor health_check_user is set, and the request names no user".to_owned();
     let is_suitable = |(node, _): &(NodeId, Client)| logins.iter().any(|login| login.node == *node);
