@@ -212,6 +212,8 @@ mod hosts {
     fn killed_or_hung_server_is_detached_after_retries() {
         let cluster = Cluster::private();
         let conf = conf(&cluster)
+            // Otherwise the new sessions of this test would detach the node before the last retry.
+            .set("failover_on_backend_error", "off")
             .set("health_check_max_retries", "2")
             .set("health_check_max_retries2", "1")
             .set("health_check_timeout2", "1")

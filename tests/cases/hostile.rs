@@ -12,16 +12,19 @@ const RULES: &str = "host all postgres 127.0.0.1/32 trust\nhost all all 127.0.0.
 
 /// One worker with SCRAM authentication and TLS.
 fn start(authority: &Authority, sessions: &str, timeout: &str) -> Balancer {
+    Balancer::start_with(conf(authority, sessions, timeout), &[("pool_hba.conf", RULES)])
+}
+
+fn conf(authority: &Authority, sessions: &str, timeout: &str) -> Conf {
     let pair = authority.sign("server", "localhost", "DNS:localhost");
-    let conf = Conf::of(shared())
+    Conf::of(shared())
         .set("num_init_children", "1")
         .set("sessions_per_child", sessions)
         .set("authentication_timeout", timeout)
         .set("enable_pool_hba", "on")
         .set("ssl", "on")
         .set("ssl_cert", &format!("'{}'", pair.cert.display()))
-        .set("ssl_key", &format!("'{}'", pair.key.display()));
-    Balancer::start_with(conf, &[("pool_hba.conf", RULES)])
+        .set("ssl_key", &format!("'{}'", pair.key.display()))
 }
 
 fn open(balancer: &Balancer) -> TcpStream {
@@ -161,7 +164,9 @@ mod hosts {
     fn ten_thousand_silent_connections_use_little_memory() {
         const MANY: usize = 10_000;
         let authority = Authority::new();
-        let balancer = start(&authority, "10100", "15");
+        // All of them come from one address, and must stay until the timeout.
+        let conf = conf(&authority, "10100", "15").set("max_unfinished_logins", "0");
+        let balancer = Balancer::start_with(conf, &[("pool_hba.conf", RULES)]);
         let worker = balancer.worker_of(&Client::connect(&balancer.target("postgres")));
         let before = process::memory_kib(worker);
         let mut silent = Vec::new();

@@ -68,7 +68,11 @@ fn session_keeps_its_load_balance_node() {
 fn statement_level_load_balance_uses_every_node() {
     let fixture = Fixture::new("statement", |conf| {
         // Other tests write all the time, so `global` could keep all reads on the primary.
-        conf.weights([1, 1, 1]).set("statement_level_load_balance", "on").set("read_after_write", "off")
+        conf.weights([1, 1, 1])
+            .set("statement_level_load_balance", "on")
+            .set("read_after_write", "off")
+            // With monotonic reads, a busy session seldom changes its node.
+            .set("monotonic_reads", "off")
     });
     let since = fixture.log_positions();
     let mut client = fixture.client();

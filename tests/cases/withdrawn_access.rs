@@ -171,29 +171,38 @@ mod hosts {
         tools::run(tools::psql(&target).args(["-c", "SELECT 1"]).env("PGPASSWORD", password))
     }
 
-    #[test]
-    fn expiry_hba_rule_and_login_trigger_end_access() {
-        let cluster = with_lookups(Cluster::private_with_standbys(Some(19), 0));
-        let balancers = MODES.map(|mode| start(conf(&cluster, mode).set("num_init_children", "1")));
-        let hba = cluster.on_primary("postgres", "SHOW hba_file");
-        let trigger = "CREATE FUNCTION refuse() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN RAISE ''closed''; END';
+    /// Login triggers need a newer server.
+    mod interop {
+        use super::*;
+
+        #[test]
+        fn expiry_hba_rule_and_login_trigger_end_access() {
+            let cluster = with_lookups(Cluster::private_with_standbys(Some(19), 0));
+            let balancers = MODES.map(|mode| start(conf(&cluster, mode).set("num_init_children", "1")));
+            let hba = cluster.on_primary("postgres", "SHOW hba_file");
+            let trigger = "CREATE FUNCTION refuse() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN RAISE ''closed''; END';
                        CREATE EVENT TRIGGER refuse ON login EXECUTE FUNCTION refuse()";
-        for (topic, sql, says) in [
-            ("trigger", trigger, "closed"),
-            ("hba", "SELECT pg_reload_conf()", "pg_hba.conf rejects"),
-            ("expiry", "ALTER ROLE scram_user VALID UNTIL '2000-01-01'", "password authentication failed"),
-        ] {
-            let database = cluster.database(topic);
-            balancers.iter().for_each(|balancer| drop(log_in(balancer, &database, PASSWORD).succeeded()));
-            if topic == "hba" {
-                let rules = std::fs::read_to_string(&hba).unwrap();
-                std::fs::write(&hba, format!("host {database} scram_user all reject\n{rules}")).unwrap();
-            }
-            cluster.on_primary(&database, sql);
-            wait::hold(EXPIRED);
-            for (balancer, mode) in balancers.iter().zip(MODES) {
-                let ran = log_in(balancer, &database, PASSWORD);
-                assert!(!ran.ok && ran.err.contains(says), "{topic}, {mode}: {}", ran.err);
+            for (topic, sql, says) in [
+                ("trigger", trigger, "closed"),
+                ("hba", "SELECT pg_reload_conf()", "pg_hba.conf rejects"),
+                (
+                    "expiry",
+                    "ALTER ROLE scram_user VALID UNTIL '2000-01-01'",
+                    "password authentication failed",
+                ),
+            ] {
+                let database = cluster.database(topic);
+                balancers.iter().for_each(|balancer| drop(log_in(balancer, &database, PASSWORD).succeeded()));
+                if topic == "hba" {
+                    let rules = std::fs::read_to_string(&hba).unwrap();
+                    std::fs::write(&hba, format!("host {database} scram_user all reject\n{rules}")).unwrap();
+                }
+                cluster.on_primary(&database, sql);
+                wait::hold(EXPIRED);
+                for (balancer, mode) in balancers.iter().zip(MODES) {
+                    let ran = log_in(balancer, &database, PASSWORD);
+                    assert!(!ran.ok && ran.err.contains(says), "{topic}, {mode}: {}", ran.err);
+                }
             }
         }
     }

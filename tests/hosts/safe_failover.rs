@@ -138,7 +138,7 @@ fn standby_follows_after_a_silent_failure() {
     trial.site.servers[0].silence();
     trial.finish(workload).assert_sound();
     let first = trial.wait_primary();
-    let count = || trial.ask(trial.wait_primary(), "SELECT count(*) FROM ledger").unwrap();
+    let count = || trial.ask(trial.wait_primary(), "SELECT count(*) FROM public.ledger").unwrap();
     let rows = count();
     trial.site.cluster.nodes[first].kill();
     wait::until_true("the second failover", || trial.is_promoted(3 - first));
