@@ -2,7 +2,7 @@
 //!
 //! A state machine without sockets and clock: it gets the bytes of the client and the servers, and calls
 //! `Transport` and `Pool`. A message that cannot be handled yet (a server connection is being opened, the
-//! catalog is being queried) stays in `input` until `process_input` retries it.
+//! catalog is being queried) stays in `input` until `wake` lets the loop retry it (`halt`).
 //!
 //! `client` reads messages, `query` routes them, `server` attaches connections and returns the responses,
 //! `state` tracks what the session has on the servers, `failover` handles lost connections, `listen` shares
@@ -11,6 +11,7 @@
 mod client;
 mod context;
 mod failover;
+mod halt;
 mod limits;
 mod listen;
 mod on_demand;
@@ -29,6 +30,7 @@ use std::time::Instant;
 pub use client::user_lookup::UserLookup;
 pub use context::{ActiveConfig, CancelTarget, Ctx, WorkerState, WorkerTask};
 pub use failover::loss_details::LostConnection;
+use halt::{ClusterChange, Halt, Step, WaitFor};
 pub use listen::Listeners;
 pub use session_table::SessionTable;
 
@@ -81,16 +83,6 @@ enum SessionPhase {
     PgbouncerConsole(Box<client::pgbouncer_console::PgbouncerConsole>),
     /// The session has ended; further input is dropped.
     Closed,
-}
-
-/// Result of handling a client message.
-enum Step {
-    /// Handled; this many bytes are consumed.
-    Done(usize),
-    /// More bytes are needed.
-    Incomplete,
-    /// It must wait for something else; the next `process_input` retries it.
-    Stall,
 }
 
 /// State of one client connection. Components that every query reads come first, to keep them in few cache
@@ -194,7 +186,7 @@ impl Session {
         if !matches!(self.phase, SessionPhase::Active) {
             return Vec::new();
         }
-        if self.input.is_blocked && self.is_waiting_to_begin() {
+        if self.input.is_blocked() && self.is_waiting_to_begin() {
             // Only internal queries run now (catalog, settings), which must not be cancelled.
             let text = "canceling statement due to user request".to_owned();
             self.reject_waiting_message(ctx, ErrorReply::Local("57014", text));

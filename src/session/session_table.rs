@@ -260,7 +260,7 @@ impl SessionTable {
             } else if is_queued {
                 self.run_step(wire, slot, |session, ctx| session.check_connection_wait(ctx));
             } else if is_waiting {
-                self.run_step(wire, slot, |session, ctx| session.retry_waiting(ctx));
+                self.run_step(wire, slot, |session, _| session.wake());
             } else if self.pool.settings.transaction_pooling && session.may_have_spare_connection() {
                 self.run_step(wire, slot, |session, ctx| session.return_scarce_connections(ctx));
             }
@@ -345,7 +345,7 @@ impl SessionTable {
             }
             Owner::Backend(slot) => {
                 if let Some(session) = self.backend(id, slot).and_then(|backend| backend.session) {
-                    self.run_step(wire, session, |session, ctx| session.process_input(ctx));
+                    self.run_step(wire, session, |session, _| session.wake());
                 }
             }
             Owner::Cancel(_) | Owner::Memcached => {}
@@ -401,7 +401,7 @@ impl SessionTable {
                 break;
             }
             if let Some(session) = admitted {
-                self.run_step(wire, session, |session, ctx| session.retry_waiting(ctx));
+                self.run_step(wire, session, |session, _| session.wake());
             }
             for outcome in outcomes {
                 let Some(outcome) = self.take_listener_outcome(wire, outcome) else { continue };
@@ -423,7 +423,7 @@ impl SessionTable {
                         });
                     }
                     Outcome::MayRetry { session } => {
-                        self.run_step(wire, session, |session, ctx| session.on_may_retry(ctx));
+                        self.run_step(wire, session, |session, _| session.on_may_retry());
                     }
                     Outcome::Failed { session, node, failure } => {
                         self.run_step(wire, session, |session, ctx| {
@@ -477,12 +477,7 @@ impl SessionTable {
         log::exchange_client(&mut session.activity.log_identity);
         session.exchange_log_levels();
         let mut ctx = Ctx::new(session, wire, &mut self.pool, &mut self.shared);
-        let done = catch_unwind(AssertUnwindSafe(|| {
-            step(session, &mut ctx);
-            if session.may_have_spare_connection() && ctx.pool.settings.transaction_pooling {
-                session.return_spare_connections(&mut ctx);
-            }
-        }));
+        let done = catch_unwind(AssertUnwindSafe(|| session.step(&mut ctx, step)));
         log::exchange_client(&mut session.activity.log_identity);
         if log::has_client_notices() || session.has_pending_notices() {
             let notices = log::take_client_notices();

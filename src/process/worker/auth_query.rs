@@ -109,10 +109,10 @@ impl Worker {
     /// Retries the waiting sessions. One lookup can answer several of them.
     pub(super) fn process_auth_query_results(&mut self) {
         for slot in self.sessions.find_slots(Session::is_looking_up_user) {
-            self.with_session(slot, |session, ctx| session.retry_waiting(ctx));
+            self.with_session(slot, |session, _| session.wake());
         }
         for slot in self.sessions.find_slots(Session::has_superuser_answer) {
-            self.with_session(slot, |session, ctx| session.on_superuser_answer(ctx));
+            self.with_session(slot, |session, _| session.wake());
         }
     }
 }

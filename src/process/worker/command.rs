@@ -41,7 +41,7 @@ impl Worker {
 
     fn command_done(&mut self, requester: CommandRequester, result: Result<(), AdminError>) {
         let CommandRequester { client, session, number } = requester;
-        self.with_same_session(client, session, |session, ctx| session.on_command_done(ctx, number, result));
+        self.with_same_session(client, session, |session, _| session.on_command_done(number, result));
     }
 
     /// Cancels the running statements of a session.

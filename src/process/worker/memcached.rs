@@ -101,9 +101,9 @@ impl Worker {
                 memcached.is_resolving = false;
                 self.net.close(std::mem::replace(&mut memcached.conn, ConnId::NONE));
             }
-            Action::Answer((slot, number), name, value) => self.with_session(slot, |session, ctx| {
+            Action::Answer((slot, number), name, value) => self.with_session(slot, |session, _| {
                 if session.has_number(number) {
-                    session.on_fetched(ctx, &name, value);
+                    session.on_fetched(&name, value);
                 }
             }),
             Action::Stored => results.into_iter().for_each(|results| results.count(ResultCounter::Stored)),

@@ -14,7 +14,7 @@ use crate::auth::password::Password;
 use crate::auth::pool_passwd::Secret;
 use crate::auth::server_login::RequestedAuth;
 use crate::pool::{ClientPassword, Failure, FailureKind, KnownLogin};
-use crate::session::{Ctx, Session, SessionPhase, Step, WorkerTask};
+use crate::session::{Ctx, Halt, Session, SessionPhase, Step, WorkerTask};
 use crate::shm::CountedFailure;
 use crate::sys::random;
 use crate::wire::backend;
@@ -192,6 +192,10 @@ impl Session {
         self.login.asked_at = Some(ctx.shared.now);
         self.phase = SessionPhase::Authenticating { login: Box::new(login), checker };
         self.on_login_outcome(ctx, outcome);
+        if matches!(self.phase, SessionPhase::Authenticating { .. }) {
+            // The client may have sent data meanwhile.
+            self.wake();
+        }
     }
 
     #[inline(never)]
@@ -204,20 +208,20 @@ impl Session {
         if header.kind == b'p'
             && matches!(&self.phase, SessionPhase::Authenticating { login, .. } if header.length > login.max_message_length())
         {
-            self.fatal(ctx, "08P01", "password response is too long");
-            return Step::Incomplete;
+            return Err(Halt::violation("password response is too long"));
         }
         if header.kind != b'p' {
             let text = format!("expected password response, got message type {}", header.kind);
-            self.fatal(ctx, "08P01", &text);
-            return Step::Incomplete;
+            return Err(Halt::violation(text));
         }
-        let Some(body) = rest.get(5..header.length) else { return Step::Incomplete };
+        let body = rest.get(5..header.length).ok_or(Halt::Incomplete)?;
         if self.is_throttled(ctx) {
             self.reject_throttled(ctx);
-            return Step::Incomplete;
+            return Err(Halt::Incomplete);
         }
-        let SessionPhase::Authenticating { login, .. } = &mut self.phase else { return Step::Incomplete };
+        let SessionPhase::Authenticating { login, .. } = &mut self.phase else {
+            return Err(Halt::Incomplete);
+        };
         let mut out = Vec::new();
         let outcome = login.on_password_message(body, &mut out, &mut ctx.pool.salted_keys);
         let keys = login.take_keys().map(|keys| Rc::new(Secret::Proved(keys)));
@@ -226,7 +230,7 @@ impl Session {
         }
         ctx.wire.send(self.client, &out);
         self.on_login_outcome(ctx, outcome);
-        Step::Done(header.length)
+        Ok(header.length)
     }
 
     fn on_login_outcome(&mut self, ctx: &mut Ctx<'_>, outcome: Outcome) {

@@ -2,10 +2,10 @@
 
 use crate::log;
 use crate::session::query::routing::NO_NODE_AVAILABLE;
-use crate::session::{ClientIdentity, Ctx, Failover, Replication, Session, SessionPhase, WorkerTask};
+use crate::session::{ClientIdentity, Ctx, Replication, Session, SessionPhase, WorkerTask};
 use crate::shm::SessionStatus;
 use crate::wire::backend::{self, Notice, TxStatus};
-use crate::wire::{frame, frontend};
+use crate::wire::frame::{self, Header};
 
 /// Error for a statement that is not executed.
 pub(in crate::session) enum ErrorReply {
@@ -62,13 +62,6 @@ impl ClientIdentity {
     }
 }
 
-impl Failover {
-    /// Returns the error for the statement that could not be routed.
-    pub(in crate::session) fn take_error(&mut self) -> ErrorReply {
-        self.routing_error.take().map_or_else(ErrorReply::no_node_available, |error| *error)
-    }
-}
-
 impl Session {
     /// Handles a Terminate message.
     pub(in crate::session) fn on_terminate_message(&mut self, ctx: &mut Ctx<'_>) {
@@ -89,38 +82,10 @@ impl Session {
             return false;
         }
         self.pipeline.outstanding > 0
-            || self.is_ready_held()
             || self
                 .pipeline
                 .batch_node
                 .is_some_and(|node| !self.pipeline.query_failed && !self.is_batch_answered(ctx, node))
-    }
-
-    /// Handles a client that has ended its input, but may still read: completes the received messages, as if
-    /// a Terminate followed them.
-    pub fn on_client_input_ended(&mut self, ctx: &mut Ctx<'_>) {
-        if std::mem::replace(&mut self.input.has_ended, true) {
-            // TLS and the socket report their ends separately.
-            return;
-        }
-        let can_complete = matches!(self.phase, SessionPhase::Active)
-            && self.input.streaming.remaining == 0
-            && !self.replication.is_copying();
-        if !can_complete {
-            self.on_client_closed(ctx);
-            return ctx.wire.close(self.client);
-        }
-        self.input.bytes.truncate(frame::complete_length(&self.input.bytes));
-        frontend::put_terminate(&mut self.input.bytes);
-        self.process_input(ctx);
-        if !self.is_closed()
-            && !self.servers.is_mid_message(ctx)
-            && let Some((name, value)) = self.state.parameters.iter().next()
-        {
-            // If the client has closed the connection completely, this makes its host report that. Otherwise
-            // it has no effect.
-            self.send_to_client(ctx, |out| backend::put_parameter_status(out, name, value));
-        }
     }
 
     /// Closes the connection that brought a cancel request, now that it is done; the client waits for that. A session
@@ -261,30 +226,33 @@ impl Session {
             && let Some(mut session) = self.replicated()
         {
             session.reject_script(ctx, refusal);
-            return self.process_input(ctx);
+            return self.wake();
         }
-        if !self.input.is_blocked || self.input.bytes.is_empty() {
+        if !self.input.is_blocked() || self.input.bytes.is_empty() {
             return;
         }
         if let Some(console) = self.console.used_mut() {
             console.pending_command = None;
         }
         self.servers.shared_pooling.end_wait();
-        let simple = matches!(self.input.bytes.first(), Some(b'Q' | b'F'));
-        if let Ok(Some(header)) = crate::wire::frame::header(&self.input.bytes) {
-            let received = header.length.min(self.input.bytes.len());
-            self.input.bytes.drain(..received);
+        if let Ok(Some(header)) = frame::header(&self.input.bytes) {
+            let mut input = std::mem::take(&mut self.input.bytes);
+            let received = self.input.skip_or_stream(header, &input, None);
+            input.drain(..received);
+            self.input.bytes = input;
             self.activity.on_client_message_done();
             self.consume_bytes(received);
-            self.input.streaming =
-                crate::session::Streaming { remaining: header.length - received, to: None };
+            self.reject_message(ctx, header, refusal);
+            self.wake();
         }
-        if simple {
-            self.reject_query(ctx, refusal);
-        } else {
-            self.reject_until_sync(ctx, refusal);
+    }
+
+    /// Answers a message with an error, by the rules of its query protocol.
+    pub(super) fn reject_message(&mut self, ctx: &mut Ctx<'_>, header: Header, refusal: ErrorReply) {
+        match header.kind {
+            b'Q' | b'F' => self.reject_query(ctx, refusal),
+            _ => self.reject_until_sync(ctx, refusal),
         }
-        self.process_input(ctx);
     }
 
     /// Sends messages of pgbalancer to the client.

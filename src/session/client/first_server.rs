@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::cluster::view::NodeView;
 use crate::pool::{Failure, FailureKind, IdleFilter, Limit, LoginNeed};
 use crate::session::server::attach::Attach;
-use crate::session::{Ctx, Session, WorkerTask};
+use crate::session::{ClusterChange, Ctx, Session, WaitFor, WorkerTask};
 use crate::shm::{CountedFailure, LoginId, QueryHold};
 use crate::types::NodeId;
 
@@ -39,12 +39,9 @@ impl Session {
 
     /// Continues the startup with a known login, a pooled connection or a new one. Called again after each wait.
     pub(in crate::session) fn attach_first_server(&mut self, ctx: &mut Ctx<'_>) {
-        self.stop_waiting_for_connection(ctx.pool);
-        if let Some(waiting) = &mut self.failover.wait {
-            waiting.is_active = false;
-        }
         if ctx.shared.view.is_database_paused(&self.identity.key.database) {
-            return self.failover.wait_without_limit(ctx.shared.now);
+            self.input.wait = Some(WaitFor::Resume);
+            return;
         }
         if self.identity.key.is_replication() {
             return self.attach_walsender(ctx);
@@ -90,7 +87,7 @@ impl Session {
     fn connect_first_server(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
         match self.attach_node(ctx, node) {
             // A pooled connection may only be waiting for its new application_name: that is enough.
-            Attach::Ready(_) | Attach::Wait => {
+            Attach::Ready(_) | Attach::Wait(_) => {
                 let link = self.servers.attached_server(node).filter(|link| !link.opening);
                 if let Some(slot) = link.map(|link| link.pool_slot) {
                     self.on_first_server_ready(ctx, slot);
@@ -105,7 +102,7 @@ impl Session {
 
     fn try_next_server(&mut self, ctx: &mut Ctx<'_>, failed: NodeId) {
         self.avoid_node(ctx, failed);
-        self.attach_first_server(ctx);
+        self.wake();
     }
 
     /// Makes room on a server at its connection limit, or rejects the client if pgbalancer does not fill the limit.
@@ -114,7 +111,7 @@ impl Session {
             (Rc::clone(&self.identity.key), ctx.shared.now, ctx.config.shares_connections());
         if ctx.pool.make_room(ctx.wire, limit, node, &key) {
             self.login.filled_limit_at = Some(now);
-            return self.attach_first_server(ctx);
+            return self.wake();
         }
         // A shared pool may have closed its only connection a moment ago.
         if ctx.pool.may_get_room(limit, node, &key) || shares && self.login.filled_limit_at.is_none() {
@@ -144,9 +141,18 @@ impl Session {
         }
     }
 
+    /// Lets a new client wait for the cluster, unless it has waited for this long.
+    pub(super) fn can_wait_at_login(&mut self, ctx: &Ctx<'_>, limit: Duration) -> bool {
+        let can_wait = self.failover.can_wait_for(ctx, limit);
+        if can_wait {
+            self.input.wait = Some(WaitFor::Cluster(ClusterChange::Primary));
+        }
+        can_wait
+    }
+
     /// Lets a client wait until idle connections are closed, unless it has waited for too long.
     pub(super) fn can_wait_for_room(&mut self, ctx: &Ctx<'_>) -> bool {
-        self.failover.can_wait_for(ctx, ctx.config.failover_wait_timeout.max(MIN_WAIT_FOR_ROOM))
+        self.can_wait_at_login(ctx, ctx.config.failover_wait_timeout.max(MIN_WAIT_FOR_ROOM))
     }
 
     /// Lets a client without a usable node wait, if one is expected.
@@ -155,7 +161,7 @@ impl Session {
         let may_change = |node: &NodeView| node.usable && !ctx.shared.is_exempt_from_failover(node.id);
         let may_come = view.hold == QueryHold::Writes || view.nodes.iter().any(may_change);
         self.servers.avoided_nodes.clear();
-        may_come && self.failover.can_keep_waiting(ctx)
+        may_come && self.can_wait_at_login(ctx, ctx.config.failover_wait_timeout)
     }
 
     /// Waits for a node that can take the session, or rejects the client.

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::session::{Ctx, Session, SessionPhase, WorkerState};
+use crate::session::{Ctx, Session, SessionPhase, WaitFor, WorkerState};
 
 impl Session {
     /// Returns how long the client has been idle, also in a transaction; `None` if it waits for a response.
@@ -10,8 +10,7 @@ impl Session {
     pub fn idle_for(&mut self, now: Instant) -> Option<Duration> {
         let waits = matches!(self.phase, SessionPhase::Active)
             && self.pipeline.is_all_answered()
-            && !self.is_waiting_for_cluster()
-            && self.console.pending_command.is_none();
+            && matches!(self.input.wait, None | Some(WaitFor::Output));
         if !waits {
             self.input.last_active = now;
             return None;

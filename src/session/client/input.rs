@@ -4,6 +4,7 @@ use std::time::Instant;
 
 use thin_vec::ThinVec;
 
+use crate::session::WaitFor;
 use crate::session::query::parsing::ParserJob;
 use crate::types::NodeId;
 
@@ -11,8 +12,10 @@ use crate::types::NodeId;
 pub(in crate::session) struct Input {
     /// Received bytes that are not consumed yet.
     pub(in crate::session) bytes: Vec<u8>,
-    /// The message at the head waits for something else.
-    pub(in crate::session) is_blocked: bool,
+    /// What the message at the head, the login or a replicated request waits for.
+    pub(in crate::session) wait: Option<WaitFor>,
+    /// That is retried at the end of this step.
+    pub(super) is_woken: bool,
     /// Jobs of parser processes for that message.
     pub(in crate::session) parser_jobs: ThinVec<ParserJob>,
     /// The client will send nothing more, but may still read responses.
@@ -25,6 +28,12 @@ pub(in crate::session) struct Input {
 }
 
 impl Input {
+    /// True if further input must wait behind the message at the head.
+    #[inline]
+    pub(in crate::session) fn is_blocked(&self) -> bool {
+        self.wait.is_some() || self.is_woken
+    }
+
     /// True if the node has received only a part of a message. Nothing else may be sent to it.
     pub(in crate::session) fn is_mid_message(&self, node: NodeId) -> bool {
         self.streaming.remaining > 0 && self.streaming.to == Some(node)
@@ -35,7 +44,8 @@ impl Input {
         let streaming = Streaming::default();
         Input {
             bytes: Vec::new(),
-            is_blocked: false,
+            wait: None,
+            is_woken: false,
             parser_jobs: ThinVec::new(),
             has_ended: false,
             streaming,

@@ -13,7 +13,7 @@ use crate::console::{self, Operation, PgbouncerCommand};
 use crate::pool::NameMap;
 use crate::session::limits::memory;
 use crate::session::query::supervisor_command::CommandProgress;
-use crate::session::{Ctx, Session, SessionPhase, Step};
+use crate::session::{Ctx, Halt, Session, SessionPhase, Step, WaitFor};
 use crate::shm::SessionStatus;
 use crate::sys::random;
 use crate::wire::backend::{self, Notice, TxStatus};
@@ -29,8 +29,8 @@ pub(in crate::session) struct PgbouncerConsole {
     portals: NameMap<ConsolePortal>,
     /// Messages are skipped until Sync, after an error.
     skip_to_sync: bool,
-    /// A command is retried every second.
-    is_waiting: bool,
+    /// PAUSE has taken effect, but the database still has server connections.
+    is_draining: bool,
 }
 
 struct ConsolePortal {
@@ -71,11 +71,6 @@ impl Session {
             && ctx.config.pgbouncer_admin_users.contains(&self.identity.key.user)
     }
 
-    /// True if a command is retried every second.
-    pub(in crate::session) fn is_console_waiting(&self) -> bool {
-        matches!(&self.phase, SessionPhase::PgbouncerConsole(console) if console.is_waiting)
-    }
-
     /// Starts a session in the console after the authentication.
     pub(super) fn start_console(&mut self, ctx: &mut Ctx<'_>) {
         if !is_console_user(&ctx.config, &self.identity.key.user) {
@@ -107,73 +102,58 @@ impl Session {
             statements: NameMap::default(),
             portals: NameMap::default(),
             skip_to_sync: false,
-            is_waiting: false,
+            is_draining: false,
         }));
         self.begin_timing(ctx);
         self.login.deadline = None;
         self.write_row(ctx, SessionStatus::Idle);
         self.set_status(ctx, SessionStatus::Idle);
-        self.process_input(ctx);
+        self.wake();
     }
 
     /// Handles a message in the console.
     pub(super) fn console_message(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
         // A reload may have removed the user.
         if !is_console_user(&ctx.config, &self.identity.key.user) {
-            self.fatal(ctx, ERROR_CODE, "not allowed");
-            return Step::Incomplete;
+            return Err(Halt::close(ERROR_CODE, "not allowed"));
         }
         if header.length > MAX_SHORT_MESSAGE {
-            self.fatal(ctx, ERROR_CODE, "message for the console is too long");
-            return Step::Incomplete;
+            return Err(Halt::close(ERROR_CODE, "message for the console is too long"));
         }
-        let Some(whole) = rest.get(..header.length) else { return Step::Incomplete };
+        let whole = rest.get(..header.length).ok_or(Halt::Incomplete)?;
         let body = whole.get(5..).unwrap_or_default();
-        let SessionPhase::PgbouncerConsole(console) = &mut self.phase else { return Step::Incomplete };
+        let SessionPhase::PgbouncerConsole(console) = &mut self.phase else { return Err(Halt::Incomplete) };
         // Each statement and portal counts as a message of the maximum length.
         let kept = (console.statements.names().count() + console.portals.names().count()) * MAX_SHORT_MESSAGE;
         if kept > memory::limit(ctx) {
-            self.end_for_memory(ctx);
-            return Step::Incomplete;
+            return Err(memory::exceeded(ctx));
         }
-        let handled = match header.kind {
+        match header.kind {
             b'X' => {
                 self.on_terminate_message(ctx);
-                return Step::Done(rest.len());
+                return Ok(rest.len());
             }
             b'S' => {
                 console.skip_to_sync = false;
                 console.portals = NameMap::default();
                 self.send_ready_for_query(ctx, TxStatus::Idle);
-                Ok(None)
             }
-            b'H' => Ok(None),
-            _ if console.skip_to_sync => Ok(None),
-            b'Q' => frontend::query(body).map(|text| self.run_console_query(ctx, text)),
-            b'E' => frontend::execute(body)
-                .map(|execute| self.execute_console_portal(ctx, execute.portal, execute.max_rows)),
+            b'H' => {}
+            _ if console.skip_to_sync => {}
+            b'Q' => self.run_console_query(ctx, frontend::query(body)?)?,
+            b'E' => self.execute_console_portal(ctx, frontend::execute(body)?)?,
             kind => {
                 let mut out = Vec::new();
-                let handled = console.prepare(kind, body, &mut out);
+                console.prepare(kind, body, &mut out)?;
                 ctx.wire.send(self.client, &out);
-                handled.map(|()| None)
-            }
-        };
-        match handled {
-            Ok(step) => step.unwrap_or(Step::Done(header.length)),
-            Err(error) => {
-                self.fatal(ctx, ERROR_CODE, &error.to_string());
-                Step::Incomplete
             }
         }
+        Ok(header.length)
     }
 
-    /// Answers a simple query; returns the step to take if that is not possible yet.
-    fn run_console_query(&mut self, ctx: &mut Ctx<'_>, text: &[u8]) -> Option<Step> {
-        let answer = match self.run_pgbouncer_command(ctx, &console::parse_pgbouncer_command(text)) {
-            Ok(answer) => answer,
-            Err(step) => return Some(step),
-        };
+    /// Answers a simple query.
+    fn run_console_query(&mut self, ctx: &mut Ctx<'_>, text: &[u8]) -> Result<(), Halt> {
+        let answer = self.run_pgbouncer_command(ctx, &console::parse_pgbouncer_command(text))?;
         self.log_statement(ctx, text);
         let mut out = Vec::new();
         match answer {
@@ -190,30 +170,32 @@ impl Session {
         }
         backend::put_ready(&mut out, TxStatus::Idle);
         ctx.wire.send(self.client, &out);
-        None
+        Ok(())
     }
 
-    /// Handles an Execute message; returns the step to take if that is not possible yet.
-    fn execute_console_portal(&mut self, ctx: &mut Ctx<'_>, name: &[u8], max_rows: i32) -> Option<Step> {
-        let SessionPhase::PgbouncerConsole(console) = &mut self.phase else { return None };
+    /// Handles an Execute message.
+    fn execute_console_portal(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        execute: frontend::Execute<'_>,
+    ) -> Result<(), Halt> {
+        let (name, max_rows) = (execute.portal, execute.max_rows);
+        let SessionPhase::PgbouncerConsole(console) = &mut self.phase else { return Ok(()) };
         let mut out = Vec::new();
         let Some(portal) = console.portals.get_mut(name) else {
             console.reject(&format!("portal \"{}\" does not exist", String::from_utf8_lossy(name)), &mut out);
             ctx.wire.send(self.client, &out);
-            return None;
+            return Ok(());
         };
         let (command, rows) = (Rc::clone(&portal.command), portal.remaining_rows.take());
         let answer = match (command.columns(), rows) {
             (Some(columns), Some(rows)) => Answer::Rows(columns, rows),
-            _ => match self.run_pgbouncer_command(ctx, &command) {
-                Ok(answer) => answer,
-                Err(step) => return Some(step),
-            },
+            _ => self.run_pgbouncer_command(ctx, &command)?,
         };
-        let SessionPhase::PgbouncerConsole(console) = &mut self.phase else { return None };
+        let SessionPhase::PgbouncerConsole(console) = &mut self.phase else { return Ok(()) };
         match answer {
             Answer::Rows(columns, mut rows) => {
-                let portal = console.portals.get_mut(name)?;
+                let Some(portal) = console.portals.get_mut(name) else { return Ok(()) };
                 let limit = usize::try_from(max_rows).ok().filter(|most| *most > 0).unwrap_or(rows.len());
                 for row in rows.drain(..limit.min(rows.len())) {
                     console::put_typed_row(columns, &portal.formats, &row, &mut out);
@@ -231,15 +213,15 @@ impl Session {
             Answer::Error(message) => console.reject(&message, &mut out),
         }
         ctx.wire.send(self.client, &out);
-        None
+        Ok(())
     }
 
-    /// Runs a command; the error is the step to take until the supervisor has answered.
+    /// Runs a command.
     fn run_pgbouncer_command(
         &mut self,
         ctx: &mut Ctx<'_>,
         command: &PgbouncerCommand,
-    ) -> Result<Answer, Step> {
+    ) -> Result<Answer, Halt> {
         Ok(match command {
             PgbouncerCommand::Show(report) => {
                 Answer::Rows(report.columns, (report.rows)(&self.admin_context(ctx)).into())
@@ -257,10 +239,12 @@ impl Session {
         })
     }
 
-    fn run_operation(&mut self, ctx: &mut Ctx<'_>, operation: &Operation) -> Result<Answer, Step> {
+    fn run_operation(&mut self, ctx: &mut Ctx<'_>, operation: &Operation) -> Result<Answer, Halt> {
         let is_executed = match self.take_command_progress() {
-            CommandProgress::Waiting => return Err(Step::Stall),
-            CommandProgress::NotSent => self.is_console_waiting(),
+            CommandProgress::Waiting => return Err(WaitFor::Supervisor.into()),
+            CommandProgress::NotSent => {
+                matches!(&self.phase, SessionPhase::PgbouncerConsole(console) if console.is_draining)
+            }
             CommandProgress::Finished(Ok(())) => true,
             // As in pgbouncer, PAUSE waits for running transactions without a time limit.
             CommandProgress::Finished(Err(AdminError::Draining)) => false,
@@ -268,7 +252,7 @@ impl Session {
         };
         if is_executed {
             return match self.must_wait_for_servers(ctx, operation) {
-                true => Err(Step::Stall),
+                true => Err(WaitFor::Database.into()),
                 false
                     if matches!(operation, Operation::Reload)
                         && ctx.shared.segment.config_files().pending_restart > 0 =>
@@ -282,7 +266,7 @@ impl Session {
             self.send_supervisor_command(ctx, &command).map_err(|error| error.to_string())
         });
         match sent {
-            Ok(()) => Err(Step::Stall),
+            Ok(()) => Err(WaitFor::Supervisor.into()),
             Err(message) => Ok(Answer::Error(message)),
         }
     }
@@ -293,7 +277,7 @@ impl Session {
         let has_servers = ctx.shared.view.is_database_paused(database)
             && pgbouncer::has_servers(&self.admin_context(ctx), database);
         if let SessionPhase::PgbouncerConsole(console) = &mut self.phase {
-            console.is_waiting = has_servers;
+            console.is_draining = has_servers;
         }
         has_servers
     }

@@ -1,14 +1,17 @@
-//! Splits the client's bytes into messages and dispatches them. A message that must wait stays in `input`.
+//! The loop of a session: splits the client's bytes into messages, dispatches them, and turns a `Halt` into a wait, an
+//! error or the end. A message that must wait stays in `input`, and nothing else retries it.
 
 use std::time::Instant;
 
 use crate::console;
 use crate::net::HIGH_WATER;
 use crate::pool::{OutstandingRequest, ServerConn};
+use crate::session::limits::memory;
 use crate::session::query::fast_path::FastPath;
-use crate::session::{Ctx, Input, Session, SessionPhase, Step, Streaming, WorkerTask};
+use crate::session::{Ctx, Halt, Input, Session, SessionPhase, Step, Streaming, WaitFor, WorkerTask};
 use crate::shm::SessionCount;
 use crate::types::NodeId;
+use crate::wire::backend;
 use crate::wire::frame::{self, Header};
 use crate::wire::frontend;
 
@@ -25,20 +28,53 @@ pub(in crate::session) const MAX_SHORT_MESSAGE: usize = 64 * 1024;
 const MAX_INPUT: usize = 64 * 1024;
 
 impl Input {
-    /// Consumes the received part of a message; the rest will be streamed to `to`, or dropped.
+    /// Returns the length of the received part of a message; the rest will be streamed to `to`, or dropped.
     pub(in crate::session) fn skip_or_stream(
         &mut self,
         header: Header,
         rest: &[u8],
         to: Option<NodeId>,
-    ) -> Step {
+    ) -> usize {
         let received = header.length.min(rest.len());
         self.streaming = Streaming { remaining: header.length - received, to };
-        Step::Done(received)
+        received
     }
 }
 
 impl Session {
+    /// Handles an event, and then all that can continue after it.
+    #[inline(always)]
+    pub(in crate::session) fn step(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        event: impl FnOnce(&mut Session, &mut Ctx<'_>),
+    ) {
+        event(self, ctx);
+        loop {
+            if !self.input.is_woken
+                && self.may_have_spare_connection()
+                && ctx.pool.settings.transaction_pooling
+            {
+                self.return_spare_connections(ctx);
+            }
+            if !self.input.is_woken {
+                break;
+            }
+            self.retry(ctx);
+        }
+    }
+
+    /// Lets the session retry what it waits for, at the end of this step.
+    #[inline]
+    pub fn wake(&mut self) {
+        self.input.is_woken = true;
+    }
+
+    /// Wakes the session if it waits. Otherwise returns the connections that it no longer needs.
+    pub(in crate::session) fn wake_or_release(&mut self, ctx: &mut Ctx<'_>) {
+        if self.input.is_blocked() { self.wake() } else { self.update_shared_pooling(ctx) }
+    }
+
     /// Handles bytes received from the client.
     pub fn on_client_data(&mut self, ctx: &mut Ctx<'_>, bytes: &[u8]) {
         self.activity.count(SessionCount::Received, bytes.len() as u64);
@@ -52,13 +88,16 @@ impl Session {
             self.input.bytes.extend_from_slice(bytes.get(used..).unwrap_or_default());
         } else {
             self.input.bytes.extend_from_slice(bytes);
-            if !self.input.is_blocked {
+            if !self.input.is_blocked() {
                 self.consume_input(ctx);
             }
         }
         // COPY data that the server does not read yet must not pile up in memory.
-        self.input.is_blocked |= self.pipeline.copy_in.is_some() && self.is_backlogged(ctx);
-        if self.input.is_blocked && (self.pipeline.copy_in.is_some() || self.input.bytes.len() > MAX_INPUT) {
+        if self.pipeline.copy_in.is_some() && self.is_backlogged(ctx) {
+            self.input.wait.get_or_insert(WaitFor::Output);
+        }
+        if self.input.is_blocked() && (self.pipeline.copy_in.is_some() || self.input.bytes.len() > MAX_INPUT)
+        {
             ctx.wire.pause(self.client);
         }
         if self.balance.fast_path == FastPath::Closed && self.listening.used().is_some() {
@@ -67,21 +106,70 @@ impl Session {
         }
     }
 
-    /// Retries the buffered input, after an event that its next message may have waited for.
-    pub fn process_input(&mut self, ctx: &mut Ctx<'_>) {
-        self.input.is_blocked = false;
+    /// Handles a client that has ended its input, but may still read: completes the received messages, as if
+    /// a Terminate followed them.
+    pub fn on_client_input_ended(&mut self, ctx: &mut Ctx<'_>) {
+        if std::mem::replace(&mut self.input.has_ended, true) {
+            // TLS and the socket report their ends separately.
+            return;
+        }
+        let can_complete = matches!(self.phase, SessionPhase::Active)
+            && self.input.streaming.remaining == 0
+            && !self.replication.is_copying();
+        if !can_complete {
+            self.on_client_closed(ctx);
+            return ctx.wire.close(self.client);
+        }
+        self.input.bytes.truncate(frame::complete_length(&self.input.bytes));
+        frontend::put_terminate(&mut self.input.bytes);
+        self.retry(ctx);
+        if !self.is_closed()
+            && !self.servers.is_mid_message(ctx)
+            && let Some((name, value)) = self.state.parameters.iter().next()
+        {
+            // If the client has closed the connection completely, this makes its host report that. Otherwise
+            // it has no effect.
+            self.send_to_client(ctx, |out| backend::put_parameter_status(out, name, value));
+        }
+    }
+
+    /// Retries what the session has waited for.
+    #[inline(never)]
+    fn retry(&mut self, ctx: &mut Ctx<'_>) {
+        (self.input.wait, self.input.is_woken) = (None, false);
         self.stop_waiting_for_connection(ctx.pool);
-        if let Some(waiting) = &mut self.failover.wait {
-            waiting.is_active = false;
+        match self.phase {
+            SessionPhase::Closed => return,
+            SessionPhase::AwaitingServer { .. } => return self.attach_first_server(ctx),
+            SessionPhase::AwaitingAuthQuery { method, .. } => return self.find_user_secret(ctx, method),
+            _ => {}
         }
         if let Some(mut session) = self.replicated() {
             session.resume(ctx);
         }
         self.consume_input(ctx);
-        if !self.input.is_blocked {
+        self.drop_unawaited_answers();
+        if self.input.wait.is_none() {
             self.servers.shared_pooling.end_wait();
             self.servers.shared_pooling.has_left_write_node = false;
             ctx.wire.resume(self.client);
+        }
+        if self.pipeline.outstanding == 0 && !self.input.is_woken {
+            self.update_shared_pooling(ctx);
+        }
+    }
+
+    /// Drops the answers for a message that has ended without them: they would be too old for a later one.
+    fn drop_unawaited_answers(&mut self) {
+        if let Some(cache) =
+            self.result_cache.used_mut().filter(|_| self.input.wait != Some(WaitFor::Memcached))
+        {
+            cache.fetch = None;
+        }
+        if let Some(console) =
+            self.console.used_mut().filter(|_| self.input.wait != Some(WaitFor::SuperuserCheck))
+        {
+            console.superuser_check = None;
         }
     }
 
@@ -104,31 +192,55 @@ impl Session {
         let (mut at, mut started) = (0, None);
         while at < bytes.len() && !self.is_closed() {
             let rest = bytes.get(at..).unwrap_or_default();
-            if self.is_backlogged(ctx) || at > 0 && self.yield_after_time_slice(ctx, &mut started) {
-                self.input.is_blocked = true;
-                break;
-            }
-            if self.input.streaming.remaining > 0 {
+            let step = if self.is_backlogged(ctx) {
+                Err(WaitFor::Output.into())
+            } else if at > 0 && self.yield_after_time_slice(ctx, &mut started) {
+                Err(WaitFor::Turn.into())
+            } else if self.input.streaming.remaining > 0 {
                 at += self.stream(ctx, rest);
                 continue;
-            }
-            match self.handle_message(ctx, rest) {
-                Step::Done(used) => {
+            } else {
+                self.handle_message(ctx, rest)
+            };
+            match step {
+                Ok(used) => {
                     at += used;
                     if self.failover.wait.is_some() {
                         self.hide_wait(ctx);
                     }
                     self.consume_bytes(used);
                 }
-                Step::Incomplete => break,
-                Step::Stall => {
-                    self.input.is_blocked = true;
-                    self.show_wait(ctx, rest);
+                Err(halt) => {
+                    self.on_halt(ctx, halt, rest);
                     break;
                 }
             }
         }
         at
+    }
+
+    /// Lets a message wait, or ends the session.
+    #[inline(never)]
+    pub(in crate::session) fn on_halt(&mut self, ctx: &mut Ctx<'_>, halt: Halt, message: &[u8]) {
+        match halt {
+            Halt::Incomplete => {}
+            Halt::Wait(reason) => {
+                debug_assert!(
+                    reason != WaitFor::Responses || !self.pipeline.is_all_answered(),
+                    "no response will come"
+                );
+                // The login or a replicated request may wait already, ahead of the message.
+                self.input.wait.get_or_insert(reason);
+                self.show_wait(ctx, message);
+            }
+            // The kinds of sessions that can continue after an error have answered it.
+            Halt::Reject(error) => {
+                let mut out = Vec::new();
+                error.put(&mut out);
+                self.send_and_close(ctx, &out);
+            }
+            Halt::Close(error) => self.fatal_with(ctx, error.code, &error.message, None, error.hint),
+        }
     }
 
     /// Lets the other sessions run first if this one has used its time slice; returns whether it has.
@@ -189,14 +301,7 @@ impl Session {
         if matches!(self.phase, SessionPhase::AwaitingStartup) {
             return self.first_packet(ctx, rest);
         }
-        let header = match frame::header(rest) {
-            Ok(Some(header)) => header,
-            Ok(None) => return Step::Incomplete,
-            Err(e) => {
-                self.fatal(ctx, "08P01", &e.to_string());
-                return Step::Incomplete;
-            }
-        };
+        let header = frame::header(rest)?.ok_or(Halt::Incomplete)?;
         match self.phase {
             SessionPhase::Authenticating { .. } => self.password_message(ctx, header, rest),
             // Replicated sessions buffer whole messages, up to a limit of their own.
@@ -204,33 +309,42 @@ impl Session {
                 if self.exceeds_memory_limit(ctx, rest.len().min(header.length))
                     && (!self.is_replicated() || self.exceeds_memory_limit(ctx, 0)) =>
             {
-                self.end_for_memory(ctx);
-                Step::Incomplete
+                Err(memory::exceeded(ctx))
             }
             SessionPhase::Active => match self.replicated() {
                 Some(mut session) => session.on_message(ctx, header, rest),
-                None => self.log_and_dispatch(ctx, header, rest),
+                None => self.routed_message(ctx, header, rest),
             },
             SessionPhase::Walsender => self.walsender_message(ctx, header, rest),
             SessionPhase::PgbouncerConsole(_) => self.console_message(ctx, header, rest),
             SessionPhase::AwaitingStartup
             | SessionPhase::AwaitingAuthQuery { .. }
             | SessionPhase::AwaitingServer { .. }
-            | SessionPhase::AwaitingExternalCheck { .. } => Step::Stall,
-            SessionPhase::Cancelling | SessionPhase::Closed => Step::Done(rest.len()),
+            | SessionPhase::AwaitingExternalCheck { .. } => Err(WaitFor::Login.into()),
+            SessionPhase::Cancelling | SessionPhase::Closed => Ok(rest.len()),
         }
     }
 
-    fn log_and_dispatch(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
-        if !ctx.config.log_client_messages {
-            return self.dispatch_message(ctx, header, rest);
+    /// Handles a message of a routed session, or answers it with an error.
+    fn routed_message(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
+        let is_logged = ctx.config.log_client_messages;
+        if is_logged {
+            self.activity.log_client_message(header, rest);
         }
-        self.activity.log_client_message(header, rest);
-        let step = self.dispatch_message(ctx, header, rest);
-        if matches!(step, Step::Done(_)) {
+        let used = match self.dispatch_message(ctx, header, rest) {
+            Err(Halt::Reject(error)) => {
+                if !matches!(header.kind, b'Q' | b'F') {
+                    self.drain(ctx, None)?;
+                }
+                self.reject_message(ctx, header, *error);
+                self.input.skip_or_stream(header, rest, None)
+            }
+            step => step?,
+        };
+        if is_logged {
             self.activity.on_client_message_done();
         }
-        step
+        Ok(used)
     }
 
     #[inline(always)]
@@ -238,8 +352,7 @@ impl Session {
         if header.length > MAX_SHORT_MESSAGE
             && matches!(header.kind, b'D' | b'E' | b'C' | b'S' | b'H' | b'X' | b'c' | b'f')
         {
-            self.fatal(ctx, "08P01", &format!("message of type {:?} is too long", header.kind as char));
-            return Step::Incomplete;
+            return Err(Halt::violation(format!("message of type {:?} is too long", header.kind as char)));
         }
         let previous_path = std::mem::take(&mut self.balance.fast_path);
         if previous_path == FastPath::Open
@@ -253,24 +366,26 @@ impl Session {
                 && !self.pipeline.skip_to_sync
                 && self.check_left_state(ctx) =>
             {
-                Step::Stall
+                Err(WaitFor::InternalQuery.into())
             }
-            b'X' if self.must_answer_before_end(ctx) => Step::Stall,
+            _ if self.is_ready_held() => Err(WaitFor::Listener.into()),
+            b'X' if self.must_answer_before_end(ctx) => Err(WaitFor::Responses.into()),
             b'X' => {
                 self.on_terminate_message(ctx);
-                Step::Done(rest.len())
+                Ok(rest.len())
             }
             // The next message must not become part of the batch that the internal Sync ends, nor be cancelled.
-            _ if self.pipeline.own_sync_sent || self.pipeline.awaits_cancel || self.is_ready_held() => {
-                Step::Stall
+            _ if self.pipeline.own_sync_sent => Err(WaitFor::Responses.into()),
+            _ if self.pipeline.awaits_cancel => Err(WaitFor::Cancel.into()),
+            b'Q' | b'F' | b'P' | b'B' | b'D' | b'E' | b'C' if self.must_notify_first() => {
+                Err(WaitFor::Responses.into())
             }
-            b'Q' | b'F' | b'P' | b'B' | b'D' | b'E' | b'C' if self.must_notify_first() => Step::Stall,
             b'Q' | b'F' | b'P' | b'B' | b'D' | b'E' | b'C' | b'H' if self.pipeline.skip_to_sync => {
-                self.input.skip_or_stream(header, rest, None)
+                Ok(self.input.skip_or_stream(header, rest, None))
             }
             b'Q' | b'F' | b'P' | b'B' | b'D' | b'E' | b'C' if self.pipeline.copy_in.is_some() => {
                 self.fail_copy(ctx);
-                self.input.skip_or_stream(header, rest, None)
+                Ok(self.input.skip_or_stream(header, rest, None))
             }
             b'Q' | b'F' | b'P' | b'B' | b'D' | b'E' | b'C' | b'H' if self.is_aborted() => {
                 self.aborted_message(ctx, header, rest)
@@ -280,14 +395,11 @@ impl Session {
             b'P' => self.parse_message(ctx, header, rest),
             b'B' => self.bind_message(ctx, header, rest),
             b'D' | b'E' | b'C' | b'H' | b'S' => match rest.get(..header.length) {
-                None => Step::Incomplete,
+                None => Err(Halt::Incomplete),
                 Some(whole) => self.short_message(ctx, header, whole),
             },
             b'd' | b'c' | b'f' => self.copy_message(ctx, header, rest),
-            kind => {
-                self.fatal(ctx, "08P01", &format!("invalid frontend message type {kind}"));
-                Step::Incomplete
-            }
+            kind => Err(Halt::violation(format!("invalid frontend message type {kind}"))),
         }
     }
 
@@ -301,29 +413,19 @@ impl Session {
         previous_path: FastPath,
     ) -> Step {
         if self.pipeline.outstanding > 0 {
-            return Step::Stall;
+            return Err(WaitFor::Responses.into());
         }
         if header.length > MAX_STATEMENT_LENGTH {
             return self.long_query(ctx, header, rest);
         }
-        let Some(whole) = rest.get(..header.length) else { return Step::Incomplete };
-        let text = match frontend::query(whole.get(5..).unwrap_or_default()) {
-            Ok(text) => text,
-            Err(e) => {
-                self.fatal(ctx, "08P01", &e.to_string());
-                return Step::Incomplete;
-            }
-        };
+        let whole = rest.get(..header.length).ok_or(Halt::Incomplete)?;
+        let text = frontend::query(whole.get(5..).unwrap_or_default())?;
         if let Some(command) = console::parse_console_command(text) {
-            if self.must_drain_first(ctx, None) {
-                return Step::Stall;
-            }
-            return match self.answer_console_query(ctx, &command, text) {
-                Some(Step::Done(_)) => Step::Done(header.length),
-                step => self.or_error_reply(ctx, step, header),
-            };
+            self.drain(ctx, None)?;
+            self.answer_console_query(ctx, &command, text)?;
+            return Ok(header.length);
         }
-        let Some(query) = self.parse(ctx, text, self.state.gucs.encoding) else { return Step::Stall };
+        let query = self.parse(ctx, text, self.state.gucs.encoding)?;
         if previous_path == FastPath::Open
             && let Some(step) = self.try_fast_query(ctx, &query, text, whole)
         {
@@ -349,11 +451,11 @@ impl Session {
     fn copy_message(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
         if rest.len() < header.length {
             if header.kind != b'd' {
-                return Step::Incomplete;
+                return Err(Halt::Incomplete);
             }
             self.send_copy_part(ctx, rest.get(frame::HEADER_LENGTH..).unwrap_or_default());
             self.input.is_within_copy_data = true;
-            return self.input.skip_or_stream(header, rest, None);
+            return Ok(self.input.skip_or_stream(header, rest, None));
         }
         let node = self.pipeline.copy_in.or_else(|| self.busy_node(ctx));
         if header.kind != b'd'
@@ -363,7 +465,7 @@ impl Session {
         {
             backend.outstanding.push_back(OutstandingRequest::CopyEnd);
         }
-        let Some(node) = node else { return self.input.skip_or_stream(header, rest, None) };
+        let Some(node) = node else { return Ok(self.input.skip_or_stream(header, rest, None)) };
         let header = match header.kind {
             // All complete CopyData messages go in one piece, unless each of them is logged.
             b'd' if !ctx.config.log_client_messages => {
@@ -406,7 +508,7 @@ impl Session {
     ) -> Step {
         let received = rest.get(..header.length.min(rest.len())).unwrap_or_default();
         self.send_to_node(ctx, node, received);
-        self.input.skip_or_stream(header, rest, Some(node))
+        Ok(self.input.skip_or_stream(header, rest, Some(node)))
     }
 
     /// Starts to buffer a request to `node`, if it may be replayed.
@@ -445,16 +547,12 @@ impl Session {
     #[inline(never)]
     fn short_message(&mut self, ctx: &mut Ctx<'_>, header: Header, whole: &[u8]) -> Step {
         let body = whole.get(5..).unwrap_or_default();
-        let step = match header.kind {
-            b'D' => frontend::describe(body).map(|target| self.describe_message(ctx, target, whole)),
-            b'E' => frontend::execute(body).map(|execute| self.execute_message(ctx, execute, whole)),
-            b'C' => frontend::close(body).map(|target| self.close_message(ctx, target, whole)),
-            b'S' => Ok(self.sync_message(ctx, whole)),
-            _ => Ok(self.flush_message(ctx, whole)),
-        };
-        step.unwrap_or_else(|e| {
-            self.fatal(ctx, "08P01", &e.to_string());
-            Step::Incomplete
-        })
+        match header.kind {
+            b'D' => self.describe_message(ctx, frontend::describe(body)?, whole),
+            b'E' => self.execute_message(ctx, frontend::execute(body)?, whole),
+            b'C' => self.close_message(ctx, frontend::close(body)?, whole),
+            b'S' => self.sync_message(ctx, whole),
+            _ => self.flush_message(ctx, whole),
+        }
     }
 }

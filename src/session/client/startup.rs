@@ -9,7 +9,7 @@ use crate::net::Owner;
 use crate::pool::{Key, KnownLogin, LoginNeed, PHYSICAL_REPLICATION, REPLICATION_OPTION};
 use crate::route::adaptive::StatementClass;
 use crate::session::on_demand::OnDemand;
-use crate::session::{Ctx, Session, SessionPhase, Step, WorkerTask};
+use crate::session::{Ctx, Halt, Session, SessionPhase, Step, WorkerTask};
 use crate::shm::{QueryHold, SessionStatus};
 use crate::tls::{self, Acceptor, TlsInfo};
 use crate::wire::backend::{self, TxStatus};
@@ -68,17 +68,10 @@ impl Session {
         {
             self.login.tls = Tls::DirectHandshake;
             self.start_tls(ctx, &acceptor, rest);
-            return Step::Done(rest.len());
+            return Ok(rest.len());
         }
-        let length = match frame::startup_length(rest) {
-            Ok(Some(length)) => length,
-            Ok(None) => return Step::Incomplete,
-            Err(e) => {
-                self.fatal(ctx, "08P01", &e.to_string());
-                return Step::Incomplete;
-            }
-        };
-        let Some(packet) = rest.get(..length) else { return Step::Incomplete };
+        let length = frame::startup_length(rest)?.ok_or(Halt::Incomplete)?;
+        let packet = rest.get(..length).ok_or(Halt::Incomplete)?;
         match startup::parse(packet) {
             Ok(FirstPacket::Ssl) => self.on_ssl_request(ctx, rest.len() > length),
             Ok(FirstPacket::GssEnc) => ctx.wire.send(self.client, b"N"),
@@ -90,12 +83,9 @@ impl Session {
                 ctx.shared.tasks.push(WorkerTask::Cancel { client: self.slot, pid, key });
             }
             Ok(FirstPacket::Startup(startup)) => self.begin_session(ctx, startup),
-            Err(e) => {
-                let code = e.sqlstate();
-                self.fatal(ctx, code, &e.to_string());
-            }
+            Err(e) => return Err(Halt::close(e.sqlstate(), e)),
         }
-        Step::Done(length)
+        Ok(length)
     }
 
     /// Returns the TLS context. Unix sockets have none, as in PostgreSQL.
@@ -256,7 +246,6 @@ impl Session {
         self.balance.session_node = self.choose_load_balance_node(ctx.shared, StatementClass::UNKNOWN);
         self.write_row(ctx, SessionStatus::Idle);
         self.update_status(ctx);
-        self.process_input(ctx);
-        self.update_shared_pooling(ctx);
+        self.wake();
     }
 }

@@ -11,7 +11,7 @@ use crate::auth::client_login::AuthMethod;
 use crate::auth::pool_passwd::Secret;
 use crate::pgclient::auth_query::{LookupError, LookupFailure};
 use crate::pool::{IdleFilter, Limit};
-use crate::session::{Ctx, Session, SessionPhase, WorkerTask};
+use crate::session::{ClusterChange, Ctx, Session, SessionPhase, WaitFor, WorkerTask};
 use crate::types::NodeId;
 
 /// One run of `auth_query`, which a session shares with the thread that answers it.
@@ -75,7 +75,7 @@ impl Session {
             });
             self.phase = SessionPhase::AwaitingAuthQuery { method, lookup: Some(lookup) };
             // The node may become suspect.
-            self.failover.wait_without_limit(ctx.shared.now);
+            self.input.wait = Some(WaitFor::Cluster(ClusterChange::Node(node)));
         } else if !self.can_repeat_lookup(ctx, cause) {
             let text = format!("could not look up user \"{}\": {cause}", key.user);
             self.fatal_with(

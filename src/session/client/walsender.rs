@@ -9,7 +9,7 @@ use crate::config::RedirectTo;
 use crate::pool::{FatalError, OutstandingRequest, ServerConn};
 use crate::route::RouteConfig;
 use crate::session::server::attach::Attach;
-use crate::session::{Ctx, LostConnection, Session, SessionPhase, Step, WorkerState};
+use crate::session::{Ctx, LostConnection, Session, SessionPhase, Step, WaitFor, WorkerState};
 use crate::shm::{SessionCount, SessionStatus};
 use crate::sys::clock;
 use crate::types::NodeId;
@@ -103,7 +103,7 @@ impl Session {
     /// Attaches the server connection, or waits for a node.
     pub(super) fn attach_walsender(&mut self, ctx: &mut Ctx<'_>) {
         let Some(node) = self.choose_walsender_node(ctx.shared, &ctx.routes) else {
-            if self.failover.can_keep_waiting(ctx) {
+            if self.can_wait_at_login(ctx, ctx.config.failover_wait_timeout) {
                 return self.servers.avoided_nodes.clear();
             }
             return self.fatal(ctx, "57P03", "no backend node is available for the replication connection");
@@ -118,11 +118,11 @@ impl Session {
         }
         match attached {
             Attach::Ready(slot) => self.on_first_server_ready(ctx, slot),
-            Attach::Wait => {}
+            Attach::Wait(_) => {}
             Attach::Failed => {
                 self.avoid_node(ctx, node);
                 // The next check of the cluster tries again.
-                if !self.failover.can_keep_waiting(ctx) {
+                if !self.can_wait_at_login(ctx, ctx.config.failover_wait_timeout) {
                     let text = format!("could not connect to backend {node} for the replication connection");
                     self.fatal(ctx, "57P03", &text);
                 }
@@ -158,16 +158,16 @@ impl Session {
         self.set_status(ctx, SessionStatus::Idle);
         // The node may have lost its role during the login.
         self.check_walsender_node(ctx);
-        self.process_input(ctx);
+        self.wake();
     }
 
     /// Forwards a message of the client to its server.
     pub(super) fn walsender_message(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
-        let Some(node) = self.servers.links.first().map(|link| link.node) else { return Step::Stall };
+        let node = self.servers.links.first().ok_or(WaitFor::Connection)?.node;
         match header.kind {
             b'X' => {
                 self.on_terminate_message(ctx);
-                return Step::Done(rest.len());
+                return Ok(rest.len());
             }
             b'Q' | b'F' | b'S' => {
                 if let Some(server) = self.servers.backend(ctx, node) {

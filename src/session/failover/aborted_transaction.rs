@@ -11,8 +11,9 @@ use crate::console;
 use crate::pool::InternalQuery;
 use crate::session::client::close::ErrorReply;
 use crate::session::client::reader::MAX_STATEMENT_LENGTH;
+use crate::session::query::extended::bind_names;
 use crate::session::query::fast_path::FastPath;
-use crate::session::{Ctx, Portal, PrepareSource, Prepared, Servers, Session, Step};
+use crate::session::{Ctx, Halt, Portal, PrepareSource, Prepared, Servers, Session, Step};
 use crate::sql::{Kind, ParseOutcome, ParsedQuery};
 use crate::types::NodeId;
 use crate::wire::backend::{self, TxStatus};
@@ -117,18 +118,14 @@ impl Session {
         header: Header,
         rest: &[u8],
     ) -> Step {
-        if self.must_drain_first(ctx, None) {
-            return Step::Stall;
-        }
+        self.drain(ctx, None)?;
         self.roll_back_aborted(ctx);
         match header.kind {
-            b'Q' => self.aborted_query(ctx, header, rest),
-            b'F' => {
-                let refusal = self.aborted_transaction_error();
-                self.reject_query(ctx, refusal);
-                self.input.skip_or_stream(header, rest, None)
-            }
             b'B' => self.aborted_bind(ctx, header, rest),
+            kind if kind == b'F' || header.length > MAX_STATEMENT_LENGTH => {
+                Err(self.aborted_transaction_error().into())
+            }
+            b'Q' => self.aborted_query(ctx, header, rest),
             _ => self.aborted_short(ctx, header, rest),
         }
     }
@@ -138,39 +135,27 @@ impl Session {
     }
 
     fn aborted_query(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
-        if header.length > MAX_STATEMENT_LENGTH {
-            let refusal = self.aborted_transaction_error();
-            self.reject_query(ctx, refusal);
-            return self.input.skip_or_stream(header, rest, None);
-        }
-        let Some(whole) = rest.get(..header.length) else { return Step::Incomplete };
+        let whole = rest.get(..header.length).ok_or(Halt::Incomplete)?;
         let text = match frontend::query(whole.get(5..).unwrap_or_default()) {
             Ok(text) if console::parse_console_command(text).is_none() => text,
             // Console commands need no server.
             _ => return self.simple_query(ctx, header, rest, FastPath::Closed),
         };
-        let Some(query) = self.parse(ctx, text, self.state.gucs.encoding) else { return Step::Stall };
+        let query = self.parse(ctx, text, self.state.gucs.encoding)?;
         self.log_statement(ctx, text);
+        let Some(statement) = AllowedStatement::of(&query) else {
+            let refusal = self.aborted_transaction_error();
+            if starts_with_transaction_end(&query) {
+                // The rest of the string is rejected, too.
+                self.end_aborted(ctx);
+            }
+            return Err(refusal.into());
+        };
         let mut out = Vec::new();
-        match AllowedStatement::of(&query) {
-            Some(portal) => {
-                if let Err(refusal) = self.run_in_aborted(ctx, portal, &mut out) {
-                    self.reject_query(ctx, refusal);
-                    return Step::Done(header.length);
-                }
-                backend::put_ready(&mut out, self.status());
-                ctx.wire.send(self.client, &out);
-            }
-            None => {
-                let refusal = self.aborted_transaction_error();
-                if starts_with_transaction_end(&query) {
-                    // The rest of the string is rejected, too.
-                    self.end_aborted(ctx);
-                }
-                self.reject_query(ctx, refusal);
-            }
-        }
-        Step::Done(header.length)
+        self.run_in_aborted(ctx, statement, &mut out)?;
+        backend::put_ready(&mut out, self.status());
+        ctx.wire.send(self.client, &out);
+        Ok(header.length)
     }
 
     /// Runs a statement that is allowed in a failed transaction.
@@ -197,78 +182,42 @@ impl Session {
     }
 
     fn aborted_bind(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
-        let body = rest.get(5..header.length.min(rest.len())).unwrap_or_default();
-        let head = match frontend::bind_head(body) {
-            Ok(Some(head)) => head,
-            Ok(None) if rest.len() < header.length => return Step::Incomplete,
-            _ => {
-                self.fatal(ctx, "08P01", "Bind message ends within its names");
-                return Step::Incomplete;
-            }
-        };
-        match self.existing_statement(head.statement) {
-            Ok(prepared) if AllowedStatement::of_prepared(&prepared).is_some() => {
-                self.prepared
-                    .portals
-                    .insert(head.portal, Portal { prepared: Some(prepared), ..Portal::default() });
-                self.send_to_client(ctx, backend::put_bind_complete);
-            }
-            Ok(_) => {
-                let refusal = self.aborted_transaction_error();
-                self.reject_until_sync(ctx, refusal);
-            }
-            Err(missing) => self.reject_until_sync(ctx, missing),
+        let head = bind_names(header, rest)?;
+        let prepared = self.existing_statement(head.statement)?;
+        if AllowedStatement::of_prepared(&prepared).is_none() {
+            return Err(self.aborted_transaction_error().into());
         }
-        self.input.skip_or_stream(header, rest, None)
+        self.prepared.portals.insert(head.portal, Portal { prepared: Some(prepared), ..Portal::default() });
+        self.send_to_client(ctx, backend::put_bind_complete);
+        Ok(self.input.skip_or_stream(header, rest, None))
     }
 
     /// Handles Parse, Describe, Execute, Close and Flush.
     fn aborted_short(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
-        if header.length > MAX_STATEMENT_LENGTH {
-            let refusal = self.aborted_transaction_error();
-            self.reject_until_sync(ctx, refusal);
-            return self.input.skip_or_stream(header, rest, None);
-        }
-        let Some(whole) = rest.get(..header.length) else { return Step::Incomplete };
+        let whole = rest.get(..header.length).ok_or(Halt::Incomplete)?;
         let body = whole.get(5..).unwrap_or_default();
-        let done = match header.kind {
-            b'P' => match frontend::parse(body) {
-                Ok(parse) => {
-                    let Some(query) = self.parse(ctx, parse.text, self.state.gucs.encoding) else {
-                        return Step::Stall;
-                    };
-                    Ok(self.aborted_parse(ctx, &parse, &query, whole))
-                }
-                Err(e) => Err(e),
-            },
-            b'D' => frontend::describe(body).map(|target| self.aborted_describe(ctx, target)),
-            b'E' => frontend::execute(body).map(|execute| self.aborted_execute(ctx, execute.portal)),
-            b'C' => frontend::close(body).map(|target| self.close_locally(ctx, target)).map(Ok),
-            _ => Ok(Ok(())),
-        };
-        match done {
-            Ok(Ok(())) => {}
-            Ok(Err(refusal)) => self.reject_until_sync(ctx, refusal),
-            Err(e) => {
-                self.fatal(ctx, "08P01", &e.to_string());
-                return Step::Incomplete;
-            }
+        match header.kind {
+            b'P' => self.aborted_parse(ctx, &frontend::parse(body)?, whole)?,
+            b'D' => self.aborted_describe(ctx, frontend::describe(body)?)?,
+            b'E' => self.aborted_execute(ctx, frontend::execute(body)?.portal)?,
+            b'C' => self.close_locally(ctx, frontend::close(body)?),
+            _ => {}
         }
-        Step::Done(header.length)
+        Ok(header.length)
     }
 
     fn aborted_parse(
         &mut self,
         ctx: &mut Ctx<'_>,
         parse: &frontend::Parse<'_>,
-        query: &Rc<ParsedQuery>,
         whole: &[u8],
-    ) -> Result<(), ErrorReply> {
-        if AllowedStatement::of(query).is_none() {
-            return Err(self.aborted_transaction_error());
+    ) -> Result<(), Halt> {
+        let query = self.parse(ctx, parse.text, self.state.gucs.encoding)?;
+        if AllowedStatement::of(&query).is_none() {
+            return Err(self.aborted_transaction_error().into());
         }
         self.prepared.check_name_is_free(parse.name)?;
-        self.add_statement(parse.name, query, parse.text.into(), PrepareSource::Message(whole.into()));
+        self.add_statement(parse.name, &query, parse.text.into(), PrepareSource::Message(whole.into()));
         self.send_to_client(ctx, backend::put_parse_complete);
         Ok(())
     }

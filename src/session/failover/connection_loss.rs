@@ -32,7 +32,7 @@ impl Session {
     /// Handles a server connection that was closed.
     pub fn on_backend_closed(&mut self, ctx: &mut Ctx<'_>, node: NodeId, lost: LostConnection) {
         if self.handle_connection_loss(ctx, node, lost) {
-            self.process_input(ctx);
+            self.wake();
         }
     }
 
@@ -56,7 +56,7 @@ impl Session {
             let message = format!("could not apply the session state to backend {node}: {reason}");
             self.reject_waiting_message(ctx, ErrorReply::Local("08006", message));
         } else {
-            self.process_input(ctx);
+            self.wake();
         }
     }
 
@@ -80,7 +80,7 @@ impl Session {
         let Some(mut lost) = self.servers.close_server(ctx, node, reason) else { return };
         lost.is_server_running = is_server_running;
         if self.handle_connection_loss(ctx, node, lost) {
-            self.process_input(ctx);
+            self.wake();
         }
     }
 
@@ -111,7 +111,7 @@ impl Session {
             return false;
         }
         if !matches!(self.phase, SessionPhase::Active) {
-            self.retry_waiting(ctx);
+            self.wake();
             return false;
         }
         if ctx.config.failover_session_policy == FailoverSessionPolicy::Disconnect && !lost.is_server_running

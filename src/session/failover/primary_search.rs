@@ -4,10 +4,9 @@
 //! role of the node. If it is a standby, the session queries the other nodes, and reports the primary to the
 //! supervisor. `pg_is_in_recovery()` needs no privileges.
 
-use super::wait::WaitReason;
 use crate::config::ClusteringMode;
 use crate::route::{Question, WriteKind};
-use crate::session::{Ctx, Failover, Session, Step, WorkerState, WorkerTask};
+use crate::session::{ClusterChange, Ctx, Failover, Halt, Session, WorkerState, WorkerTask};
 use crate::shm::PgRole;
 use crate::sql::{Kind, ParsedQuery};
 use crate::types::NodeId;
@@ -60,15 +59,14 @@ impl Failover {
 }
 
 impl Session {
-    /// Checks the role of the presumed primary before a write, or before a transaction that may write. The error
-    /// is the step to take first.
+    /// Checks the role of the presumed primary before a write, or before a transaction that may write.
     pub(in crate::session) fn verify_primary(
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
         write: WriteKind,
         query: &ParsedQuery,
-    ) -> Result<(), Option<Step>> {
+    ) -> Result<(), Halt> {
         let begins = || query.statements.iter().any(|statement| matches!(statement.kind, Kind::Begin(_)));
         if ctx.shared.observed.verified_primary == Some(node)
             || (write < WriteKind::NamedTables && !begins())
@@ -84,7 +82,7 @@ impl Session {
                 None => return Err(self.query_catalog(ctx, Question::InRecovery(node))),
                 Some(Some(true)) if self.failover.primary_search.has_primary(generation) => {
                     // The supervisor has been told.
-                    return Err(self.wait_for(ctx, WaitReason::Primary));
+                    return Err(self.wait_for(ctx, ClusterChange::Primary));
                 }
                 Some(Some(true)) => {
                     if let Some(other) = self.next_node_to_query(ctx) {

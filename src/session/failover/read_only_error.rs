@@ -8,9 +8,9 @@
 
 use std::rc::Rc;
 
-use super::wait::WaitReason;
 use crate::route::Question;
-use crate::session::{Ctx, Failover, PrepareSource, Prepared, Session, Step, WorkerTask};
+use crate::session::client::close::ErrorReply;
+use crate::session::{ClusterChange, Ctx, Failover, Halt, PrepareSource, Prepared, Session, WorkerTask};
 use crate::sql::ParsedQuery;
 use crate::types::NodeId;
 use crate::wire::backend::{ErrorFields, TxStatus};
@@ -165,7 +165,7 @@ impl Session {
         self.forget_requeued_objects(ctx, &messages);
         messages.append(&mut self.input.bytes);
         self.input.bytes = messages;
-        self.input.is_blocked = true;
+        self.wake();
     }
 
     /// Removes the statements and portals that these messages will create again. A name that refers to
@@ -199,10 +199,7 @@ impl Session {
 
     /// Decides about a statement that the presumed primary has rejected; `Ok`: it may continue.
     /// Otherwise queries the role of the node, waits for the new primary, or gives up.
-    pub(in crate::session) fn resolve_read_only_error(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-    ) -> Result<(), Option<Step>> {
+    pub(in crate::session) fn resolve_read_only_error(&mut self, ctx: &mut Ctx<'_>) -> Result<(), Halt> {
         let Some(ReadOnlyError::CheckingRole { node, in_recovery, .. }) =
             self.failover.read_only_error.as_deref()
         else {
@@ -213,23 +210,18 @@ impl Session {
             self.failover.read_only_error = None;
             return Ok(());
         }
-        let step = match in_recovery {
+        let halt = match in_recovery {
             None => self.query_catalog(ctx, Question::InRecovery(node)),
-            Some(true) => {
-                let step = self.wait_for(ctx, WaitReason::Primary);
-                if step.is_some() {
-                    self.continue_primary_search(ctx);
-                }
-                step
-            }
-            Some(false) => None,
+            Some(true) => self.wait_for(ctx, ClusterChange::Primary),
+            Some(false) => ErrorReply::no_node_available().into(),
         };
-        if step.is_none()
-            && let Some(ReadOnlyError::CheckingRole { error, .. }) =
-                self.failover.read_only_error.take().map(|error| *error)
-        {
-            self.failover.set_routing_error(crate::session::client::close::ErrorReply::FromServer(error));
+        let is_waiting = matches!(halt, Halt::Wait(_));
+        if is_waiting && in_recovery == Some(true) {
+            self.continue_primary_search(ctx);
         }
-        Err(step)
+        Err(match self.failover.read_only_error.take_if(|_| !is_waiting).map(|error| *error) {
+            Some(ReadOnlyError::CheckingRole { error, .. }) => ErrorReply::FromServer(error).into(),
+            _ => halt,
+        })
     }
 }

@@ -7,9 +7,8 @@
 use std::rc::Rc;
 
 use crate::route;
-use crate::session::client::close::ErrorReply;
 use crate::session::server::attach::Attach;
-use crate::session::{Ctx, Failover, Session, Step};
+use crate::session::{Ctx, Failover, Halt, Session};
 use crate::sql::{Kind, ParsedQuery, StatementEffect};
 use crate::types::NodeId;
 
@@ -30,10 +29,9 @@ impl Failover {
         suspect.and_then(|suspect| suspect.take_if(|suspect| *suspect == node)).is_some()
     }
 
-    fn reject_replay(&mut self, code: &'static str, why: &str) -> Option<Step> {
+    fn reject_replay(&self, code: &'static str, why: &str) -> Halt {
         let message = self.replay.as_ref().map_or("", |replay| &replay.message);
-        self.set_routing_error(ErrorReply::Local(code, format!("{message}; {why}")));
-        None
+        Halt::reject(code, format!("{message}; {why}"))
     }
 }
 
@@ -60,13 +58,13 @@ impl Session {
         self.requeue_messages(ctx, messages);
     }
 
-    /// Checks that a replayed statement may run again. The error is the step to take first, if any.
+    /// Checks that a replayed statement may run again.
     pub(in crate::session) fn check_replay(
         &mut self,
         ctx: &mut Ctx<'_>,
         query: &ParsedQuery,
         text: &[u8],
-    ) -> Result<(), Option<Step>> {
+    ) -> Result<(), Halt> {
         self.resolve_read_only_error(ctx)?;
         self.check_terminated_node(ctx)?;
         if !self.failover.replay_buffer.must_confirm_read {
@@ -85,14 +83,12 @@ impl Session {
         match reads {
             Ok(true) => Ok(()),
             Ok(false) => Err(self.failover.reject_replay("08007", "whether it took effect is not known")),
-            Err(questions) => {
-                Err(questions.into_iter().next().and_then(|question| self.query_catalog(ctx, question)))
-            }
+            Err(questions) => Err(self.query_first(ctx, questions)),
         }
     }
 
     /// Rejects the replay of a statement terminated by an administrator, if its node is reachable.
-    fn check_terminated_node(&mut self, ctx: &mut Ctx<'_>) -> Result<(), Option<Step>> {
+    fn check_terminated_node(&mut self, ctx: &mut Ctx<'_>) -> Result<(), Halt> {
         let Some(node) = self.failover.replay.as_ref().and_then(|replay| replay.terminated_node) else {
             return Ok(());
         };
@@ -101,7 +97,7 @@ impl Session {
             return Ok(());
         }
         match self.attach_node(ctx, node) {
-            Attach::Wait => Err(Some(Step::Stall)),
+            Attach::Wait(reason) => Err(reason.into()),
             Attach::Failed => {
                 self.failover.clear_terminated_node(node);
                 Ok(())

@@ -85,7 +85,7 @@ impl Session {
             || self.writes.in_session && pooling.shared_pool.is_none() && !link.opening;
         let may_use_standby = match (requests, self.balance.catalog.query.as_deref()) {
             (0, Some((question, ..))) => matches!(question, Question::Function(_) | Question::Relation(_)),
-            (0, None) => self.input.is_blocked && self.pipeline.is_all_answered(),
+            (0, None) => self.input.is_blocked() && self.pipeline.is_all_answered(),
             _ => {
                 let last_query = self.failover.replay_buffer.last_query.as_ref();
                 self.balance.rule == Reason::BalanceNode.rule_number()

@@ -6,41 +6,24 @@
 use std::time::{Duration, Instant};
 
 use crate::pool::Pool;
-use crate::session::client::close::ErrorReply;
 use crate::session::query::fast_path::FastPath;
 use crate::session::state::write_tracking::LastCommit;
-use crate::session::{AttachedServer, Ctx, Failover, Session, SessionPhase, Step, WorkerState};
+use crate::session::{AttachedServer, ClusterChange, Ctx, Failover, Halt, Session, WaitFor, WorkerState};
 use crate::shm::QueryHold;
 use crate::types::NodeId;
-
-/// Reason for waiting.
-#[derive(Clone, Copy)]
-pub(in crate::session) enum WaitReason {
-    /// There is no node that accepts writes.
-    Primary,
-    /// A switchover is in progress.
-    Switchover,
-    /// The node is unreachable; it may recover or be replaced.
-    Node(NodeId),
-    /// The node has reached its connection limit.
-    ConnectionLimit(NodeId),
-}
 
 /// State of a waiting statement or a waiting new client.
 pub(in crate::session) struct FailoverWait {
     since: Instant,
     /// Start of the wait because of a pause.
     paused_since: Option<Instant>,
-    /// It waits for the cluster now, and for nothing else.
-    pub(in crate::session) is_active: bool,
-    /// It waits because a node has reached its connection limit.
-    awaits_connection: bool,
+
     /// Nodes that were reported to the supervisor as unreachable.
     reported: Vec<NodeId>,
 }
 
 impl Failover {
-    /// Returns whether the session may wait for the cluster until this time limit, and if so, marks it as waiting.
+    /// Returns whether the session may wait for the cluster until this time limit.
     pub(in crate::session) fn can_wait_for(&mut self, ctx: &Ctx<'_>, limit: Duration) -> bool {
         // A pause does not count: its servers may be restarting.
         let waiting = self.wait.as_ref().filter(|_| !ctx.shared.view.paused);
@@ -48,47 +31,36 @@ impl Failover {
         if since + limit <= ctx.shared.now {
             return false;
         }
-        let waiting = self.get_or_start_wait(since);
-        (waiting.since, waiting.is_active) = (since, true);
+        self.get_or_start_wait(since).since = since;
         true
     }
 
     fn get_or_start_wait(&mut self, since: Instant) -> &mut FailoverWait {
-        self.wait.get_or_insert_with(|| {
-            Box::new(FailoverWait {
-                since,
-                paused_since: None,
-                is_active: false,
-                awaits_connection: false,
-                reported: Vec::new(),
-            })
-        })
+        self.wait
+            .get_or_insert_with(|| Box::new(FailoverWait { since, paused_since: None, reported: Vec::new() }))
     }
 
-    fn wait_timeout_message(&self, ctx: &Ctx<'_>, awaited: WaitReason) -> String {
+    fn wait_timeout_message(&self, ctx: &Ctx<'_>, awaited: ClusterChange) -> String {
         let what = match awaited {
-            WaitReason::Primary => "no primary".to_owned(),
-            WaitReason::Switchover => "a switchover is in progress".to_owned(),
-            WaitReason::Node(node) => format!("backend {node} cannot be reached"),
-            WaitReason::ConnectionLimit(node) => format!("backend {node} has reached its connection limit"),
+            ClusterChange::Primary => "no primary".to_owned(),
+            ClusterChange::Switchover => "a switchover is in progress".to_owned(),
+            ClusterChange::Node(node) => format!("backend {node} cannot be reached"),
+            ClusterChange::ConnectionLimit(node) => {
+                format!("backend {node} has reached its connection limit")
+            }
         };
         match &self.wait {
             Some(waiting) => {
                 let seconds = ctx.shared.now.duration_since(waiting.since).as_secs();
                 let change = match awaited {
-                    WaitReason::Primary => "a new one",
-                    WaitReason::ConnectionLimit(_) => "a free connection",
-                    WaitReason::Switchover | WaitReason::Node(_) => "a change",
+                    ClusterChange::Primary => "a new one",
+                    ClusterChange::ConnectionLimit(_) => "a free connection",
+                    ClusterChange::Switchover | ClusterChange::Node(_) => "a change",
                 };
                 format!("{what}: waited {seconds} s for {change}")
             }
             None => what,
         }
-    }
-
-    /// Lets a new client wait until `authentication_timeout`.
-    pub(in crate::session) fn wait_without_limit(&mut self, now: Instant) {
-        self.get_or_start_wait(now).is_active = true;
     }
 
     /// As above, with `failover_wait_timeout`.
@@ -110,16 +82,9 @@ impl Failover {
 impl Session {
     /// True if the session waits for the cluster, not for its client or a response.
     pub fn is_waiting_for_cluster(&self) -> bool {
-        self.failover.wait.as_ref().is_some_and(|waiting| waiting.is_active)
+        self.input.wait.is_some_and(WaitFor::is_polled)
             || self.replication.has_pending_step()
             || self.servers.shared_pooling.is_waiting
-            || self.is_console_waiting()
-    }
-
-    /// True if the session waits until a server accepts another connection.
-    pub(in crate::session) fn is_waiting_for_connection(&self) -> bool {
-        self.servers.shared_pooling.is_waiting
-            || self.failover.wait.as_ref().is_some_and(|wait| wait.is_active && wait.awaits_connection)
     }
 
     /// True if a change of the cluster state affects the session.
@@ -150,7 +115,7 @@ impl Session {
         }
         self.drop_unused_nodes(ctx);
         if self.is_waiting_for_cluster() {
-            self.retry_waiting(ctx);
+            self.wake();
         }
     }
 
@@ -255,63 +220,40 @@ impl Session {
             && !shared.view.is_removed(link.node)
     }
 
-    /// Retries what waits for the cluster.
-    pub fn retry_waiting(&mut self, ctx: &mut Ctx<'_>) {
-        match self.phase {
-            SessionPhase::Active => self.process_input(ctx),
-            SessionPhase::AwaitingServer { .. } => self.attach_first_server(ctx),
-            SessionPhase::AwaitingAuthQuery { method, .. } => {
-                self.find_user_secret(ctx, method);
-                if matches!(self.phase, SessionPhase::Authenticating { .. }) {
-                    // The client may have sent data meanwhile.
-                    self.process_input(ctx);
-                }
-            }
-            SessionPhase::PgbouncerConsole(_) => self.process_input(ctx),
-            _ => {}
-        }
-    }
-
-    /// Lets the message at the head of the input wait. After the timeout, sets the error and returns `None`.
-    pub(in crate::session) fn wait_for(&mut self, ctx: &Ctx<'_>, awaited: WaitReason) -> Option<Step> {
+    /// Lets the message at the head of the input wait, or rejects it after the timeout.
+    pub(in crate::session) fn wait_for(&mut self, ctx: &Ctx<'_>, awaited: ClusterChange) -> Halt {
         if self.pipeline.outstanding > 0 {
             // Earlier requests are answered first.
-            return Some(Step::Stall);
+            return WaitFor::Responses.into();
         }
         let cannot_change =
-            matches!(awaited, WaitReason::Node(node) if ctx.shared.is_exempt_from_failover(node));
+            matches!(awaited, ClusterChange::Node(node) if ctx.shared.is_exempt_from_failover(node));
         if !cannot_change && self.failover.can_keep_waiting(ctx) {
-            if let Some(waiting) = &mut self.failover.wait {
-                waiting.awaits_connection = matches!(awaited, WaitReason::ConnectionLimit(_));
-            }
-            return Some(Step::Stall);
+            return WaitFor::Cluster(awaited).into();
         }
         let text = self.failover.wait_timeout_message(ctx, awaited);
         crate::log!(Log, "could not run statement: {}", text);
-        self.failover.set_routing_error(match self.failover.replay_buffer.must_confirm_read {
-            true => ErrorReply::Local("08007", format!("{text}; whether it took effect before is not known")),
-            false => ErrorReply::Local("57P03", text),
-        });
-        None
+        match self.failover.replay_buffer.must_confirm_read {
+            true => Halt::reject("08007", format!("{text}; whether it took effect before is not known")),
+            false => Halt::reject("57P03", text),
+        }
     }
 
     /// Lets the message at the head of the input wait, as no node can serve it.
-    pub(in crate::session) fn wait_for_any_node(&mut self, ctx: &mut Ctx<'_>) -> Option<Step> {
-        if self.must_drain_first(ctx, None) {
-            Some(Step::Stall)
-        } else {
-            self.wait_for(ctx, WaitReason::Primary)
-        }
+    pub(in crate::session) fn wait_for_any_node(&mut self, ctx: &mut Ctx<'_>) -> Halt {
+        self.drain(ctx, None).err().unwrap_or_else(|| self.wait_for(ctx, ClusterChange::Primary))
     }
 
     /// Lets the message at the head of the input wait, as the node that must serve it is unreachable.
-    pub(in crate::session) fn wait_for_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Option<Step> {
+    pub(in crate::session) fn wait_for_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Halt {
         if !ctx.pool.is_at_limit(node, &self.identity.key) {
-            return self.wait_for(ctx, WaitReason::Node(node));
+            return self.wait_for(ctx, ClusterChange::Node(node));
         }
-        let step = self.wait_for(ctx, WaitReason::ConnectionLimit(node))?;
-        self.queue_for_connection(ctx, node);
-        Some(step)
+        let halt = self.wait_for(ctx, ClusterChange::ConnectionLimit(node));
+        if matches!(halt, Halt::Wait(_)) {
+            self.queue_for_connection(ctx, node);
+        }
+        halt
     }
 
     /// True if new statements must wait because of a pause or a switchover.
@@ -324,24 +266,23 @@ impl Session {
     }
 
     /// Lets the message at the head of the input wait for the end of a pause or switchover.
-    pub(in crate::session) fn wait_to_begin(&mut self, ctx: &Ctx<'_>) -> Option<Step> {
+    pub(in crate::session) fn wait_to_begin(&mut self, ctx: &Ctx<'_>) -> Halt {
         if !ctx.shared.view.is_paused(&self.identity.key.database) {
-            return self.wait_for(ctx, WaitReason::Switchover);
+            return self.wait_for(ctx, ClusterChange::Switchover);
         }
         if self.pipeline.outstanding > 0 {
-            return Some(Step::Stall);
+            return WaitFor::Responses.into();
         }
         let now = ctx.shared.now;
         let waiting = self.failover.get_or_start_wait(now);
         let since = *waiting.paused_since.get_or_insert(now);
         // A pause does not count towards failover_wait_timeout.
-        (waiting.since, waiting.is_active) = (now, true);
+        waiting.since = now;
         let Some(limit) = ctx.config.pause_timeout.filter(|limit| since + *limit <= now) else {
-            return Some(Step::Stall);
+            return WaitFor::Resume.into();
         };
         let text = format!("pgbalancer is paused: waited {} s for RESUME (pause_timeout)", limit.as_secs());
         crate::log!(Log, "could not run statement: {}", text);
-        self.failover.set_routing_error(ErrorReply::Local("57P03", text));
-        None
+        Halt::reject("57P03", text)
     }
 }

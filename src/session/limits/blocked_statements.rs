@@ -2,9 +2,8 @@
 //!
 //! Nothing is checked while no statement is blocked. While one is, all statements take the general path.
 
-use crate::session::client::close::ErrorReply;
 use crate::session::query::fast_path::FastPath;
-use crate::session::{Ctx, Session};
+use crate::session::{Ctx, Halt, Session};
 use crate::shm::{BlockedStatement, CountedFailure};
 use crate::sql::ParsedQuery;
 
@@ -28,13 +27,13 @@ impl Session {
         !ctx.shared.view.blocked_statements.is_empty() && find_block(ctx, query, text).is_some()
     }
 
-    /// Sets the error for a blocked statement, and counts it.
+    /// Returns the error for a blocked statement, and counts it.
     pub(in crate::session) fn reject_blocked_statement(
-        &mut self,
+        &self,
         ctx: &Ctx<'_>,
         query: &ParsedQuery,
         text: &[u8],
-    ) {
+    ) -> Halt {
         let reason = find_block(ctx, query, text).map(|blocked| blocked.reason.to_string());
         let text = match reason.filter(|reason| !reason.is_empty()) {
             Some(reason) => format!("this statement is blocked by an operator: {reason}"),
@@ -42,7 +41,7 @@ impl Session {
         };
         ctx.shared.segment.count_failure(CountedFailure::BlockedStatement);
         crate::log!(Log, "{text}");
-        self.failover.set_routing_error(ErrorReply::Local(BLOCKED_STATEMENT, text));
+        Halt::reject(BLOCKED_STATEMENT, text)
     }
 }
 

@@ -4,19 +4,18 @@
 
 use crate::pool::{DATABASE_IN_USE_TIMEOUT, PHYSICAL_REPLICATION};
 use crate::session::client::close::ErrorReply;
-use crate::session::{Ctx, Session, Step, WorkerTask};
+use crate::session::{Ctx, Halt, Session, WaitFor, WorkerTask};
 use crate::shm::{Admission, FixedStr};
 use crate::sql::ParsedQuery;
 use crate::wire::backend::{self, Notice};
 
 impl Session {
-    /// Lets a statement that needs a database to itself wait for the other sessions, as long as PostgreSQL does. The
-    /// error is the step to take, or `None` if the statement is rejected.
+    /// Lets a statement that needs a database to itself wait for the other sessions, as long as PostgreSQL does.
     pub(in crate::session) fn wait_for_exclusive_database(
         &mut self,
         ctx: &mut Ctx<'_>,
         query: &ParsedQuery,
-    ) -> Result<(), Option<Step>> {
+    ) -> Result<(), Halt> {
         let statements = query.statements.iter().filter(|statement| !statement.is_forced);
         for database in statements.filter_map(|statement| statement.exclusive_database.as_deref()) {
             let name: FixedStr<64> = database.into();
@@ -28,13 +27,11 @@ impl Session {
             if others == 0 || self.failed_on().is_some() {
                 continue;
             }
-            if self.must_drain_first(ctx, self.pipeline.batch_node)
-                || self.failover.can_wait_for(ctx, DATABASE_IN_USE_TIMEOUT)
-            {
-                return Err(Some(Step::Stall));
-            }
-            self.failover.set_routing_error(in_use_error(database, others));
-            return Err(None);
+            self.drain(ctx, self.pipeline.batch_node)?;
+            return Err(match self.failover.can_wait_for(ctx, DATABASE_IN_USE_TIMEOUT) {
+                true => WaitFor::Database.into(),
+                false => in_use_error(database, others).into(),
+            });
         }
         Ok(())
     }

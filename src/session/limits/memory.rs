@@ -7,7 +7,8 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use crate::pool::OutstandingRequest;
-use crate::session::{Ctx, Session};
+use crate::session::halt::Fatal;
+use crate::session::{Ctx, Halt, Session};
 
 /// Bytes that a session uses. Most sessions keep nothing, and have no counters.
 #[derive(Default)]
@@ -61,6 +62,16 @@ pub(in crate::session) fn limit(ctx: &Ctx<'_>) -> usize {
     usize::try_from(ctx.config.session_memory_limit << 10).unwrap_or(usize::MAX)
 }
 
+/// Returns the end of a session above the limit.
+#[cold]
+pub(in crate::session) fn exceeded(ctx: &Ctx<'_>) -> Halt {
+    let limit = ctx.config.session_memory_limit;
+    let message = format!("terminating connection because it exceeds session_memory_limit ({limit}kB)");
+    let hint =
+        "Close prepared statements and portals, and release savepoints, when they are not needed any more.";
+    Halt::Close(Box::new(Fatal { code: "53400", message, hint: Some(hint) }))
+}
+
 impl Session {
     /// True if the session uses more than its limit, together with this many bytes of input.
     #[inline]
@@ -83,13 +94,5 @@ impl Session {
     /// True if the tracked state alone has exceeded the limit.
     pub(in crate::session) fn is_state_too_large(&self, ctx: &Ctx<'_>) -> bool {
         self.memory.0.as_ref().is_some_and(|it| it.state.get() > limit(ctx))
-    }
-
-    #[cold]
-    pub(in crate::session) fn end_for_memory(&mut self, ctx: &mut Ctx<'_>) {
-        let limit = ctx.config.session_memory_limit;
-        let text = format!("terminating connection because it exceeds session_memory_limit ({limit}kB)");
-        let hint = "Close prepared statements and portals, and release savepoints, when they are not needed any more.";
-        self.fatal_with(ctx, "53400", &text, None, Some(hint));
     }
 }

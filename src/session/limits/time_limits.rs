@@ -197,7 +197,9 @@ impl Session {
         }
         let is_running = self.pipeline.outstanding > 0
             || self.replication.is_running()
-            || self.input.is_blocked && !self.is_waiting_for_cluster() && self.is_running_internal_query(ctx);
+            || self.input.is_blocked()
+                && !self.is_waiting_for_cluster()
+                && self.is_running_internal_query(ctx);
         let running = self.activity.timing.running_since();
         let statement = running.or(is_running.then_some(progress.request_start)).filter(|_| !is_skipping);
         let transaction = match &self.transaction {
@@ -213,7 +215,7 @@ impl Session {
         let is_idle = statement.is_none() && awaits_client && self.input.bytes.is_empty();
         let last_end = self.activity.timing.last_end();
         let idle = last_end.map_or(self.input.last_active, |end| end.max(self.input.last_active));
-        let batch = (self.pipeline.batch_node.is_some() && !self.input.is_blocked).then_some(idle);
+        let batch = (self.pipeline.batch_node.is_some() && !self.input.is_blocked()).then_some(idle);
         Occupation { statement, batch, transaction, idle: is_idle.then_some(idle) }
     }
 
@@ -279,7 +281,7 @@ impl Session {
             if self.pipeline.is_all_answered() {
                 self.restart_request_time(ctx.shared);
             }
-            self.process_input(ctx);
+            self.wake();
         }
     }
 
@@ -319,8 +321,8 @@ impl Session {
         self.roll_back_aborted(ctx);
         self.state.end(false);
         self.update_shared_pooling(ctx);
-        if self.input.is_blocked {
-            self.process_input(ctx);
+        if self.input.is_blocked() {
+            self.wake();
         }
     }
 

@@ -91,7 +91,7 @@ impl SessionTable {
     /// Retries the LISTEN statements of these sessions that wait for a shared connection.
     fn retry_waiting_listens(&mut self, wire: &mut dyn Transport, sessions: Vec<u32>) {
         for slot in sessions {
-            self.run_step(wire, slot, |session, ctx| session.retry_waiting_listen(ctx));
+            self.run_step(wire, slot, |session, _| session.retry_waiting_listen());
         }
     }
 

@@ -13,8 +13,7 @@ use crate::config::NotificationLossPolicy;
 use crate::net::HIGH_WATER;
 use crate::pool::{Checkout, CheckoutRequest, InternalQuery, ServerConn};
 use crate::route::WriteKind;
-use crate::session::client::close::ErrorReply;
-use crate::session::{AttachedServer, Ctx, ServerState, Session, SessionPhase, Step};
+use crate::session::{AttachedServer, Ctx, Halt, ServerState, Session, SessionPhase, WaitFor};
 use crate::shm::SessionCount;
 use crate::sql::{Kind, ParsedQuery, Statement};
 use crate::types::NodeId;
@@ -89,15 +88,14 @@ impl Listening {
 }
 
 impl Session {
-    /// Prepares a statement that changes or shows the channels of the session. The error is the step to take first, or
-    /// `None` if the statement cannot be executed.
+    /// Prepares a statement that changes or shows the channels of the session.
     pub(in crate::session) fn prepare_channels(
         &mut self,
         ctx: &mut Ctx<'_>,
         query: &ParsedQuery,
-    ) -> Result<(), Option<Step>> {
+    ) -> Result<(), Halt> {
         if !self.subscribe_channels(ctx, query) {
-            return Err(Some(Step::Stall));
+            return Err(WaitFor::Listener.into());
         }
         if !self.state.has_shared_channels() {
             return Ok(());
@@ -108,8 +106,7 @@ impl Session {
         if self.listening.must_list_channels && link.is_some_and(|link| !link.lists_channels) {
             let text = "pg_listening_channels() must be called outside of a transaction or in its first statement, since \
                         another connection listens for the session (pool_mode)";
-            self.failover.set_routing_error(ErrorReply::Local("0A000", text.to_owned()));
-            return Err(None);
+            return Err(Halt::reject("0A000", text));
         }
         Ok(())
     }
@@ -204,9 +201,9 @@ impl Session {
     }
 
     /// Retries a LISTEN that waits for the shared connection.
-    pub(super) fn retry_waiting_listen(&mut self, ctx: &mut Ctx<'_>) {
-        if self.listening.used().is_some_and(|listening| listening.is_waiting) {
-            self.process_input(ctx);
+    pub(super) fn retry_waiting_listen(&mut self) {
+        if self.input.wait == Some(WaitFor::Listener) {
+            self.wake();
         }
     }
 
@@ -353,8 +350,7 @@ impl Session {
         if listening.is_ready_held {
             self.release_ready(ctx);
         }
-        self.process_input(ctx);
-        self.update_shared_pooling(ctx);
+        self.wake();
     }
 
     /// True if a statement must wait, since another session may have sent notifications on the same server

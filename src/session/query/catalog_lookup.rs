@@ -10,10 +10,11 @@ use crate::log;
 use crate::parser::{Job, Task};
 use crate::pool::InternalQuery;
 use crate::route::Question;
+use crate::session::client::close::ErrorReply;
 use crate::session::server::attach::Attach;
 use crate::session::server::lsn_wait::SEPARATE_WAIT_OPTIONS;
 use crate::session::state::pinned::Pin;
-use crate::session::{Ctx, Session, Step};
+use crate::session::{Ctx, Halt, Session, WaitFor};
 use crate::shm::PinCause;
 use crate::types::NodeId;
 use crate::wire::backend::TxStatus;
@@ -60,20 +61,27 @@ pub(in crate::session) struct CatalogLookup {
 type CatalogQuery = (Question, u64, Option<Arc<Job>>);
 
 impl Session {
-    /// Sends a catalog query and lets the input wait; returns `None` if no node can answer it.
-    pub(in crate::session) fn query_catalog(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        question: Question,
-    ) -> Option<Step> {
-        if self.balance.catalog.query.is_some() || self.pipeline.outstanding > 0 {
-            return Some(Step::Stall);
+    /// Sends the first of the catalog queries that the router needs.
+    pub(in crate::session) fn query_first(&mut self, ctx: &mut Ctx<'_>, questions: Vec<Question>) -> Halt {
+        match questions.into_iter().next() {
+            Some(question) => self.query_catalog(ctx, question),
+            None => ErrorReply::no_node_available().into(),
+        }
+    }
+
+    /// Sends a catalog query and lets the message wait; rejects it if no node can answer.
+    pub(in crate::session) fn query_catalog(&mut self, ctx: &mut Ctx<'_>, question: Question) -> Halt {
+        if self.balance.catalog.query.is_some() {
+            return WaitFor::InternalQuery.into();
+        }
+        if self.pipeline.outstanding > 0 {
+            return WaitFor::Responses.into();
         }
         let Some(node) = self.catalog_node(ctx, &question) else { return self.wait_for_any_node(ctx) };
         if let Some(batch) = self.pipeline.batch_node {
             // A simple query is not possible within a batch.
             self.end_batch(ctx, batch);
-            return Some(Step::Stall);
+            return WaitFor::Responses.into();
         }
         let attached = match depends_on_session_state(&question) {
             true => self.attach_node(ctx, node),
@@ -81,7 +89,7 @@ impl Session {
         };
         let slot = match attached {
             Attach::Ready(slot) => slot,
-            Attach::Wait => return Some(Step::Stall),
+            Attach::Wait(reason) => return reason.into(),
             Attach::Failed if Some(node) == ctx.shared.view.writer() => return self.wait_for_node(ctx, node),
             Attach::Failed => {
                 self.avoid_node(ctx, node);
@@ -94,7 +102,7 @@ impl Session {
         };
         let in_transaction = self.is_transaction_open_on(ctx, node);
         self.send_catalog_query(ctx, node, slot, question, in_transaction);
-        Some(Step::Stall)
+        WaitFor::InternalQuery.into()
     }
 
     /// Sends a catalog query on the session's connection in this pool slot.

@@ -16,7 +16,7 @@ use crate::route::{self, NodeView, Target};
 use crate::session::client::close::ErrorReply;
 use crate::session::client::reader::MAX_SHORT_MESSAGE;
 use crate::session::state::prepared::ConsolePortal;
-use crate::session::{Ctx, Portal, PrepareSource, Prepared, Session, Step};
+use crate::session::{Ctx, Halt, Portal, PrepareSource, Prepared, Session, Step};
 use crate::shm::SessionStatus;
 use crate::types::NodeId;
 use crate::wire::backend;
@@ -32,22 +32,18 @@ pub(in crate::session) struct ConsoleState {
     /// Number of the last such command.
     pub(in crate::session) last_command: u64,
     /// The message at the head of the input waits for this answer.
-    pub(super) superuser_check: Option<Arc<SuperuserCheck>>,
+    pub(in crate::session) superuser_check: Option<Arc<SuperuserCheck>>,
 }
 
 impl Session {
     /// Answers a console command sent as a simple query.
-    /// Returns `None` if a catalog query is needed and no node can run it.
     pub(in crate::session) fn answer_console_query(
         &mut self,
         ctx: &mut Ctx<'_>,
         command: &ConsoleCommand,
         text: &[u8],
-    ) -> Option<Step> {
-        let answer = match self.run_console_command(ctx, command) {
-            Ok(answer) => answer,
-            Err(step) => return step,
-        };
+    ) -> Result<(), Halt> {
+        let answer = self.run_console_command(ctx, command)?;
         self.log_statement(ctx, text);
         if matches!(answer, ConsoleResult::Error { .. }) {
             self.fail_transaction(ctx);
@@ -57,21 +53,18 @@ impl Session {
         // pgpool-II always reports the status idle here; a client in a transaction needs the real one.
         backend::put_ready(&mut out, self.status());
         ctx.wire.send(self.client, &out);
-        Some(Step::Done(0))
+        Ok(())
     }
 
-    /// Returns the result; the error is the step to take before it is available.
     fn run_console_command(
         &mut self,
         ctx: &mut Ctx<'_>,
         command: &ConsoleCommand,
-    ) -> Result<ConsoleResult, Option<Step>> {
-        if let Err(message) = self.confirm_superuser(ctx, command)? {
-            return Ok(ConsoleResult::Error { message, detail: None });
-        }
+    ) -> Result<ConsoleResult, Halt> {
+        self.confirm_superuser(ctx, command)?;
         Ok(match command {
             ConsoleCommand::Report(request) => self.report(ctx, request.clone()).into(),
-            ConsoleCommand::Command(command) => self.run_supervisor_command(ctx, command)?.into(),
+            ConsoleCommand::Command(command) => self.run_supervisor_command(ctx, command)?,
             ConsoleCommand::Invalid(message) => {
                 ConsoleResult::Error { message: message.clone(), detail: None }
             }
@@ -103,18 +96,12 @@ impl Session {
     }
 
     /// Explains where a statement would go if the client sent it now.
-    fn explain_route(&mut self, ctx: &mut Ctx<'_>, text: &[u8]) -> Result<ConsoleResult, Option<Step>> {
-        let query = self.parse(ctx, text, self.state.gucs.encoding).ok_or(Step::Stall)?;
+    fn explain_route(&mut self, ctx: &mut Ctx<'_>, text: &[u8]) -> Result<ConsoleResult, Halt> {
+        let query = self.parse(ctx, text, self.state.gucs.encoding)?;
         let explained = self.with_routing_input(ctx, |view, cluster, routes, catalog| {
             route::explain(&query, text, view, cluster, routes, catalog)
         });
-        let explanation = match explained {
-            Ok(explanation) => explanation,
-            Err(questions) => {
-                let question = questions.into_iter().next().ok_or(None)?;
-                return Err(self.query_catalog(ctx, question));
-            }
-        };
+        let explanation = explained.map_err(|questions| self.query_first(ctx, questions))?;
         if let Some(question) = self.question_before(ctx, &query).filter(|_| self.failed_on().is_none()) {
             return Err(self.query_catalog(ctx, question));
         }
@@ -183,15 +170,11 @@ impl Session {
         &mut self,
         ctx: &mut Ctx<'_>,
         parse: &Parse<'_>,
+        command: ConsoleCommand,
         length: usize,
-    ) -> Option<Step> {
-        let command = console::parse_console_command(parse.text)?;
-        if self.must_drain_first(ctx, None) {
-            return Some(Step::Stall);
-        }
-        if let Err(in_use) = self.prepared.check_name_is_free(parse.name) {
-            return Some(self.reject_console_message(ctx, in_use, length));
-        }
+    ) -> Step {
+        self.drain(ctx, None)?;
+        self.prepared.check_name_is_free(parse.name)?;
         let mut empty = Vec::new();
         frontend::put_parse(&mut empty, parse.name, b"", backend::NO_PARAMETERS);
         let (query, source) = (ctx.shared.parsed_queries.get(b""), PrepareSource::Message(empty.into()));
@@ -200,7 +183,7 @@ impl Session {
         let prepared =
             Prepared { _charge, text: parse.text.into(), console: Some(Rc::new(command)), ..empty };
         self.prepared.statements.insert(parse.name, Rc::new(prepared));
-        Some(self.answer_message(ctx, length, backend::put_parse_complete))
+        self.answer_message(ctx, length, backend::put_parse_complete)
     }
 
     /// Handles a Bind message for a console command.
@@ -209,18 +192,15 @@ impl Session {
         ctx: &mut Ctx<'_>,
         portal: &[u8],
         prepared: &Rc<Prepared>,
+        command: Rc<ConsoleCommand>,
         length: usize,
         rest: &[u8],
-    ) -> Option<Step> {
-        let command = prepared.console.clone()?;
+    ) -> Step {
         if length > MAX_SHORT_MESSAGE {
-            self.fatal(ctx, "08P01", "Bind message for a console command is too long");
-            return Some(Step::Incomplete);
+            return Err(Halt::violation("Bind message for a console command is too long"));
         }
-        let Some(whole) = rest.get(..length) else { return Some(Step::Incomplete) };
-        if self.must_drain_first(ctx, None) {
-            return Some(Step::Stall);
-        }
+        let whole = rest.get(..length).ok_or(Halt::Incomplete)?;
+        self.drain(ctx, None)?;
         let refusal = match frontend::bind(whole.get(5..).unwrap_or_default()) {
             Err(error) => ErrorReply::Local("08P01", error.to_string()),
             Ok(Bind { parameter_count: 1.., .. }) => ErrorReply::Local(
@@ -237,39 +217,39 @@ impl Session {
                     Some(Box::new(ConsolePortal { command, formats, remaining_rows: None, charges }));
                 let prepared = Some(Rc::clone(prepared));
                 self.prepared.portals.insert(portal, Portal { prepared, console, ..Portal::default() });
-                return Some(self.answer_message(ctx, whole.len(), backend::put_bind_complete));
+                return self.answer_message(ctx, whole.len(), backend::put_bind_complete);
             }
         };
-        Some(self.reject_console_message(ctx, refusal, whole.len()))
+        Err(refusal.into())
+    }
+
+    /// Returns the console command of a statement or portal, with the formats of its result.
+    pub(super) fn console_target(
+        &mut self,
+        target: frontend::Target<'_>,
+    ) -> Option<(Rc<ConsoleCommand>, Vec<i16>)> {
+        if target.kind == b'S' {
+            return Some((self.prepared.statements.get(target.name)?.console.clone()?, Vec::new()));
+        }
+        self.prepared
+            .console_portal(target.name)
+            .map(|portal| (Rc::clone(&portal.command), portal.formats.clone()))
     }
 
     /// Handles a Describe message for a console command or portal.
-    pub(in crate::session) fn console_describe(
+    pub(super) fn console_describe(
         &mut self,
         ctx: &mut Ctx<'_>,
         target: frontend::Target<'_>,
+        command: &ConsoleCommand,
+        formats: &[i16],
         length: usize,
-    ) -> Option<Step> {
-        let (command, formats) = match target.kind {
-            b'S' => (self.prepared.statements.get(target.name)?.console.clone()?, Vec::new()),
-            _ => {
-                let portal = self.prepared.console_portal(target.name)?;
-                (Rc::clone(&portal.command), portal.formats.clone())
-            }
-        };
-        if self.must_drain_first(ctx, None) {
-            return Some(Step::Stall);
-        }
-        let columns = match &*command {
+    ) -> Step {
+        self.drain(ctx, None)?;
+        let columns = match command {
             ConsoleCommand::Report(request) => match self.report(ctx, request.clone()) {
                 Ok(admin::Reply::Table { columns, .. }) => Some(columns),
-                Err(error) => {
-                    return Some(self.reject_console_message(
-                        ctx,
-                        ErrorReply::Local("XX000", error.to_string()),
-                        length,
-                    ));
-                }
+                Err(error) => return Err(Halt::reject("XX000", error.to_string())),
             },
             ConsoleCommand::ExplainRoute(_) => Some(console::explain_columns()),
             ConsoleCommand::Help => Some(console::help_columns()),
@@ -279,15 +259,15 @@ impl Session {
             | ConsoleCommand::Command(_)
             | ConsoleCommand::DeleteCachedQuery(_) => None,
         };
-        Some(self.answer_message(ctx, length, |out| {
+        self.answer_message(ctx, length, |out| {
             if target.kind == b'S' {
                 backend::put_parameter_description(out, backend::NO_PARAMETERS);
             }
             match columns {
-                Some(columns) => console::put_columns(&columns, &formats, out),
+                Some(columns) => console::put_columns(&columns, formats, out),
                 None => backend::put_no_data(out),
             }
-        }))
+        })
     }
 
     /// Handles an Execute message for a console portal.
@@ -297,43 +277,28 @@ impl Session {
         portal: &[u8],
         max_rows: i32,
         length: usize,
-    ) -> Option<Step> {
-        let known = self.prepared.console_portal(portal)?;
-        let (command, has_run) = (Rc::clone(&known.command), known.remaining_rows.is_some());
-        let statement = self.prepared.portals.get(portal)?.prepared.clone()?;
-        if self.must_drain_first(ctx, None) {
-            return Some(Step::Stall);
-        }
+    ) -> Step {
+        self.drain(ctx, None)?;
         let mut out = Vec::new();
-        if !has_run {
-            let answer = match self.run_console_command(ctx, &command) {
-                Ok(answer) => answer,
-                Err(Some(step)) => return Some(step),
-                Err(None) => {
-                    let refusal = self.failover.take_error();
-                    self.reject_until_sync(ctx, refusal);
-                    return Some(Step::Done(length));
-                }
-            };
-            self.log_statement(ctx, &statement.text);
+        let unused = self.prepared.console_portal(portal).filter(|known| known.remaining_rows.is_none());
+        if let Some(command) = unused.map(|known| Rc::clone(&known.command)) {
+            let answer = self.run_console_command(ctx, &command)?;
+            if let Some(statement) = self.prepared.portals.get(portal).and_then(|it| it.prepared.clone()) {
+                self.log_statement(ctx, &statement.text);
+            }
             match answer {
-                ConsoleResult::Error { message, .. } => {
-                    return Some(self.reject_console_message(
-                        ctx,
-                        ErrorReply::Local("XX000", message),
-                        length,
-                    ));
-                }
+                ConsoleResult::Error { message, .. } => return Err(Halt::reject("XX000", message)),
                 ConsoleResult::CommandComplete(tag) => backend::put_command_complete(&mut out, tag),
                 ConsoleResult::Table { rows, .. } => {
                     let bytes = rows.iter().flatten().map(|value| size_of::<String>() + value.len()).sum();
-                    let portal = self.prepared.console_portal(portal)?;
-                    portal.charges.push(self.memory.charge(bytes));
-                    portal.remaining_rows = Some(rows.into());
+                    if let Some(portal) = self.prepared.console_portal(portal) {
+                        portal.charges.push(self.memory.charge(bytes));
+                        portal.remaining_rows = Some(rows.into());
+                    }
                 }
             }
         }
-        if let Some(rows) = &mut self.prepared.console_portal(portal)?.remaining_rows {
+        if let Some(rows) = self.prepared.console_portal(portal).and_then(|it| it.remaining_rows.as_mut()) {
             let now =
                 usize::try_from(max_rows).ok().filter(|most| *most > 0).unwrap_or(rows.len()).min(rows.len());
             rows.drain(..now).for_each(|row| console::put_row(&row, &mut out));
@@ -344,38 +309,12 @@ impl Session {
             }
         }
         ctx.wire.send(self.client, &out);
-        Some(Step::Done(length))
-    }
-
-    /// Handles a Close message for a console command or portal.
-    pub(in crate::session) fn console_close(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        target: frontend::Target<'_>,
-        length: usize,
-    ) -> Option<Step> {
-        let is_console = match target.kind {
-            b'S' => self.prepared.statements.get(target.name)?.console.is_some(),
-            _ => self.prepared.console_portal(target.name).is_some(),
-        };
-        if !is_console {
-            return None;
-        }
-        if self.must_drain_first(ctx, None) {
-            return Some(Step::Stall);
-        }
-        self.close_locally(ctx, target);
-        Some(Step::Done(length))
+        Ok(length)
     }
 
     /// Answers a message of this length.
     fn answer_message(&self, ctx: &mut Ctx<'_>, length: usize, put: impl FnOnce(&mut Vec<u8>)) -> Step {
         self.send_to_client(ctx, put);
-        Step::Done(length)
-    }
-
-    fn reject_console_message(&mut self, ctx: &mut Ctx<'_>, refusal: ErrorReply, length: usize) -> Step {
-        self.reject_until_sync(ctx, refusal);
-        Step::Done(length)
+        Ok(length)
     }
 }

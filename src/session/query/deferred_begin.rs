@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use crate::cache::Batch;
 use crate::session::client::reader::MAX_SHORT_MESSAGE;
-use crate::session::{Activity, Ctx, PrepareSource, Session, Step};
+use crate::session::{Activity, Ctx, Halt, PrepareSource, Session, Step};
 use crate::sql::{BeginOptions, Isolation, Kind, ParsedQuery};
 use crate::wire::{backend, frame, frontend};
 
@@ -59,7 +59,7 @@ impl Session {
             return None;
         }
         let Some(batch) = Batch::read_without_sync(rest) else {
-            return may_continue(rest).then_some(Step::Incomplete);
+            return may_continue(rest).then_some(Err(Halt::Incomplete));
         };
         let parse = batch.parsed().ok()?;
         let is_taken = parse.is_some_and(|parse| {
@@ -70,8 +70,8 @@ impl Session {
         if is_taken || has_parameters || !batch.portal.is_empty() {
             return None;
         }
-        if self.must_drain_first(ctx, None) {
-            return Some(Step::Stall);
+        if let Err(halt) = self.drain(ctx, None) {
+            return Some(Err(halt));
         }
         if !self.defer_begin(ctx, query, options) {
             return None;
@@ -93,7 +93,7 @@ impl Session {
             }
             backend::put_command_complete(out, begin_tag(&text));
         });
-        Some(Step::Done(batch.length))
+        Some(Ok(batch.length))
     }
 }
 

@@ -8,9 +8,11 @@ use std::rc::Rc;
 
 use crate::pool::OutstandingRequest;
 use crate::route::WriteKind;
-use crate::session::client::close::ErrorReply;
 use crate::session::client::reader::{MAX_SHORT_MESSAGE, MAX_STATEMENT_LENGTH, TOO_LONG_STATEMENT};
-use crate::session::{Ctx, JustParsed, Pipeline, Portal, PrepareSource, Prepared, Servers, Session, Step};
+use crate::session::server::attach::Attach;
+use crate::session::{
+    Ctx, Halt, JustParsed, Pipeline, Portal, PrepareSource, Prepared, Servers, Session, Step, WaitFor,
+};
 use crate::shm::SessionCount;
 use crate::sql::ParsedQuery;
 use crate::types::NodeId;
@@ -54,40 +56,27 @@ impl Session {
         if header.length > MAX_STATEMENT_LENGTH {
             return self.long_parse(ctx, header, rest);
         }
-        let Some(whole) = rest.get(..header.length) else { return Step::Incomplete };
-        let parse = match frontend::parse(whole.get(5..).unwrap_or_default()) {
-            Ok(parse) => parse,
-            Err(e) => {
-                self.fatal(ctx, "08P01", &e.to_string());
-                return Step::Incomplete;
-            }
-        };
+        let whole = rest.get(..header.length).ok_or(Halt::Incomplete)?;
+        let parse = frontend::parse(whole.get(5..).unwrap_or_default())?;
         let is_taken = !parse.name.is_empty() && self.prepared.statements.contains(parse.name);
         if self.pipeline.outstanding > 0 && (is_taken || self.is_closing(parse.name)) {
             // Whether the name is in use is known only after the outstanding requests.
-            return Step::Stall;
+            return Err(WaitFor::Responses.into());
         }
-        if let Some(step) = self.console_parse(ctx, &parse, header.length) {
-            return step;
+        if let Some(command) = crate::console::parse_console_command(parse.text) {
+            return self.console_parse(ctx, &parse, command, header.length);
         }
-        if ctx.shared.cache.is_some() {
-            match self.batch_from_cache(ctx, rest) {
-                Ok(Some(length)) => return Step::Done(length),
-                Ok(None) => {}
-                Err(step) => return self.or_batch_error(ctx, step, header, rest),
-            }
+        if ctx.shared.cache.is_some()
+            && let Some(length) = self.batch_from_cache(ctx, rest)?
+        {
+            return Ok(length);
         }
-        let Some(query) = self.parse(ctx, parse.text, self.encoding_of_next_text()) else {
-            return Step::Stall;
-        };
+        let query = self.parse(ctx, parse.text, self.encoding_of_next_text())?;
         self.allow_batch_to_wait(ctx, rest);
         if let Some(step) = self.begin_transaction_in_batch(ctx, &query, rest) {
             return step;
         }
-        let (node, write) = match self.route_in_batch(ctx, &query, parse.text) {
-            Ok(found) => found,
-            Err(step) => return self.or_batch_error(ctx, step, header, rest),
-        };
+        let (node, write) = self.route_in_batch(ctx, &query, parse.text)?;
         // A duplicate name must be rejected by the server, which therefore needs the existing statement.
         let existing = self.prepared.statements.get(parse.name).filter(|_| !parse.name.is_empty()).cloned();
         let id = match existing {
@@ -116,7 +105,7 @@ impl Session {
         self.send_to_node(ctx, node, whole);
         self.query_parameter_types(ctx, node, parse.name, id);
         self.prepared.just_parsed = Some((self.pipeline.new_just_parsed(id, node), write));
-        Step::Done(header.length)
+        Ok(header.length)
     }
 
     /// Returns the encoding of a text in a batch, which may have changed `client_encoding` before.
@@ -166,16 +155,13 @@ impl Session {
         let Some(end) = memchr::memchr(0, body.get(..body.len().min(MAX_SHORT_MESSAGE)).unwrap_or_default())
         else {
             if body.len() >= MAX_SHORT_MESSAGE {
-                self.fatal(ctx, "08P01", "the statement name of a Parse message is too long");
+                return Err(Halt::violation("the statement name of a Parse message is too long"));
             }
-            return Step::Incomplete;
+            return Err(Halt::Incomplete);
         };
         let name = body.get(..end).unwrap_or_default();
         let query = Rc::new(ParsedQuery::too_long(body.get(end + 1..).unwrap_or_default()));
-        let node = match self.route_in_batch(ctx, &query, b"") {
-            Ok((node, _)) => node,
-            Err(step) => return self.or_batch_error(ctx, step, header, rest),
-        };
+        let (node, _) = self.route_in_batch(ctx, &query, b"")?;
         let id = self.add_statement(name, &query, Rc::default(), PrepareSource::OnlyOnNode(node));
         self.send_parse(ctx, node, name, TOO_LONG_STATEMENT.as_bytes(), id);
         self.pipeline.batch_count.note_sent();
@@ -190,34 +176,21 @@ impl Session {
         rest: &[u8],
     ) -> Step {
         let body = rest.get(5..header.length.min(rest.len())).unwrap_or_default();
-        let head = match frontend::bind_head(body) {
-            Ok(Some(head)) => head,
-            Ok(None) if rest.len() < header.length => return Step::Incomplete,
-            Ok(None) => {
-                self.fatal(ctx, "08P01", "Bind message ends within its names");
-                return Step::Incomplete;
-            }
-            Err(e) => {
-                self.fatal(ctx, "08P01", &e.to_string());
-                return Step::Incomplete;
-            }
-        };
+        let head = bind_names(header, rest)?;
         let (portal, statement) = (head.portal, head.statement);
         let prepared = self.prepared.statements.get(statement).cloned();
         if let Some(prepared) = &prepared
-            && let Some(step) = self.console_bind(ctx, portal, prepared, header.length, rest)
+            && let Some(command) = prepared.console.clone()
         {
-            return step;
+            return self.console_bind(ctx, portal, prepared, command, header.length, rest);
         }
-        if ctx.shared.cache.is_some() {
-            match self.batch_from_cache(ctx, rest) {
-                Ok(Some(length)) => return Step::Done(length),
-                Ok(None) => {}
-                Err(step) => return self.or_batch_error(ctx, step, header, rest),
-            }
+        if ctx.shared.cache.is_some()
+            && let Some(length) = self.batch_from_cache(ctx, rest)?
+        {
+            return Ok(length);
         }
         if self.is_closing(statement) {
-            return Step::Stall;
+            return Err(WaitFor::Responses.into());
         }
         self.allow_batch_to_wait(ctx, rest);
         if let Some(prepared) = &prepared
@@ -229,28 +202,23 @@ impl Session {
         let signaled_parameter =
             prepared.as_ref().and_then(|prepared| prepared.query.single()?.signaled.parameter);
         let found = match signaled_parameter {
-            Some(_) if rest.len() < header.length => return Step::Incomplete,
+            Some(_) if rest.len() < header.length => return Err(Halt::Incomplete),
             Some(parameter) => self.node_for_signal(ctx, prepared.as_deref(), body, parameter),
             None => self
                 .node_for_updatable_portal(ctx, portal, prepared.as_deref(), behind)
                 .unwrap_or_else(|| self.node_for_statement(ctx, prepared.as_deref())),
         };
-        let (node, write) = match found {
-            Ok(found) => found,
-            Err(step) => return self.or_batch_error(ctx, step, header, rest),
-        };
+        let (node, write) = found?;
         if self.is_prepare_outstanding(ctx, node, statement) {
-            return Step::Stall;
+            return Err(WaitFor::InternalQuery.into());
         }
         if !statement.is_empty() {
             self.activity.count(SessionCount::Binds, 1);
         }
         if let Some(prepared) = &prepared {
             let count = || frontend::bind(body).ok().map(|bind| bind.parameter_count);
-            if !self.servers.reject_parameter_count(ctx, node, prepared, count)
-                && let Err(step) = self.ensure_prepared(ctx, node, statement, prepared)
-            {
-                return self.or_batch_error(ctx, step, header, rest);
+            if !self.servers.reject_parameter_count(ctx, node, prepared, count) {
+                self.ensure_prepared(ctx, node, statement, prepared)?;
             }
             self.log_sent_message(ctx, node, "Bind: ", &prepared.text);
         } else if statement.is_empty() {
@@ -270,8 +238,8 @@ impl Session {
         target: Target<'_>,
         whole: &[u8],
     ) -> Step {
-        if let Some(step) = self.console_describe(ctx, target, whole.len()) {
-            return step;
+        if let Some((command, formats)) = self.console_target(target) {
+            return self.console_describe(ctx, target, &command, &formats, whole.len());
         }
         let is_statement = target.kind == b'S';
         let prepared = match is_statement {
@@ -282,38 +250,31 @@ impl Session {
                 portal.and_then(|portal| portal.prepared.clone()).filter(|prepared| !prepared.name.is_empty())
             }
         };
-        let route = if is_statement {
+        let node = if is_statement {
             if self.is_closing(target.name) {
-                return Step::Stall;
+                return Err(WaitFor::Responses.into());
             }
-            let route = self.node_for_statement(ctx, prepared.as_deref());
-            if let (Ok((node, _)), Some(prepared)) = (&route, &prepared) {
-                if self.is_prepare_outstanding(ctx, *node, target.name) {
-                    return Step::Stall;
+            let (node, _) = self.node_for_statement(ctx, prepared.as_deref())?;
+            if let Some(prepared) = &prepared {
+                if self.is_prepare_outstanding(ctx, node, target.name) {
+                    return Err(WaitFor::InternalQuery.into());
                 }
-                let has_failed = self.still_failed_on() == Some(*node);
-                if !(has_failed && self.servers.prepare_for_description(ctx, *node, prepared))
-                    && let Err(step) = self.ensure_prepared(ctx, *node, target.name, prepared)
-                {
-                    return self.or_batch_error(ctx, step, header_of(whole), whole);
+                let has_failed = self.still_failed_on() == Some(node);
+                if !(has_failed && self.servers.prepare_for_description(ctx, node, prepared)) {
+                    self.ensure_prepared(ctx, node, target.name, prepared)?;
                 }
-            } else if let (Ok((node, _)), b"") = (&route, target.name) {
-                self.servers.close_unnamed_statement(ctx, *node);
+            } else if target.name.is_empty() {
+                self.servers.close_unnamed_statement(ctx, node);
             }
-            route
+            node
         } else {
-            self.node_for_portal(ctx, target.name)
+            self.node_for_portal(ctx, target.name)?
         };
-        match route {
-            Ok((node, _)) => {
-                self.log_sent_message(ctx, node, "", b"D message");
-                self.expect_description(ctx, node, prepared.as_deref());
-                self.pipeline.batch_count.note_sent();
-                self.send_to_node(ctx, node, whole);
-                Step::Done(whole.len())
-            }
-            Err(step) => self.or_batch_error(ctx, step, header_of(whole), whole),
-        }
+        self.log_sent_message(ctx, node, "", b"D message");
+        self.expect_description(ctx, node, prepared.as_deref());
+        self.pipeline.batch_count.note_sent();
+        self.send_to_node(ctx, node, whole);
+        Ok(whole.len())
     }
 
     pub(in crate::session) fn execute_message(
@@ -323,13 +284,10 @@ impl Session {
         whole: &[u8],
     ) -> Step {
         let portal = execute.portal;
-        if let Some(step) = self.console_execute(ctx, portal, execute.max_rows, whole.len()) {
-            return step;
+        if self.prepared.console_portal(portal).is_some() {
+            return self.console_execute(ctx, portal, execute.max_rows, whole.len());
         }
-        let node = match self.node_for_portal(ctx, portal) {
-            Ok((node, _)) => node,
-            Err(step) => return self.or_batch_error(ctx, step, header_of(whole), whole),
-        };
+        let node = self.node_for_portal(ctx, portal)?;
         let known = self.prepared.portals.get(portal).cloned();
         if let Some(Portal { prepared: Some(prepared), write, signaled_pid, .. }) = &known {
             self.begin_statement(ctx, node, &prepared.query, &prepared.text, "Execute: ", *write);
@@ -340,7 +298,7 @@ impl Session {
         self.time_execute(ctx, node, known.and_then(|portal| portal.prepared));
         self.pipeline.batch_count.note_sent();
         self.send_to_node(ctx, node, whole);
-        Step::Done(whole.len())
+        Ok(whole.len())
     }
 
     pub(in crate::session) fn close_message(
@@ -349,26 +307,24 @@ impl Session {
         target: Target<'_>,
         whole: &[u8],
     ) -> Step {
-        if let Some(step) = self.console_close(ctx, target, whole.len()) {
-            return step;
+        if self.console_target(target).is_some() {
+            self.drain(ctx, None)?;
+            self.close_locally(ctx, target);
+            return Ok(whole.len());
         }
         if target.kind == b'S' && self.pipeline.outstanding > 0 {
             // Which statement has the name is known only after the outstanding requests.
-            return Step::Stall;
+            return Err(WaitFor::Responses.into());
         }
-        let route = if target.kind == b'S' {
+        let node = if target.kind == b'S' {
             let node = self
                 .pipeline
                 .batch_node
                 .or_else(|| self.failed_on())
                 .or_else(|| self.servers.node_with_statement(ctx, target.name));
-            self.set_batch_node(ctx, node).map(|node| (node, WriteKind::No))
+            self.set_batch_node(ctx, node)?
         } else {
-            self.node_for_portal(ctx, target.name)
-        };
-        let node = match route {
-            Ok((node, _)) => node,
-            Err(step) => return self.or_batch_error(ctx, step, header_of(whole), whole),
+            self.node_for_portal(ctx, target.name)?
         };
         let mut statement = None;
         if target.kind == b'S' {
@@ -390,21 +346,21 @@ impl Session {
         self.log_sent_message(ctx, node, "", b"C message");
         self.pipeline.batch_count.note_sent();
         self.send_to_node(ctx, node, whole);
-        Step::Done(whole.len())
+        Ok(whole.len())
     }
 
     pub(in crate::session) fn flush_message(&mut self, ctx: &mut Ctx<'_>, whole: &[u8]) -> Step {
         if let Some(node) = self.pipeline.batch_node {
             self.send_to_node(ctx, node, whole);
         }
-        Step::Done(whole.len())
+        Ok(whole.len())
     }
 
     pub(in crate::session) fn sync_message(&mut self, ctx: &mut Ctx<'_>, whole: &[u8]) -> Step {
         if let Some(node) = self.pipeline.copy_in {
             // The server ignores Sync during COPY FROM STDIN.
             self.send_to_node(ctx, node, whole);
-            return Step::Done(whole.len());
+            return Ok(whole.len());
         }
         match self.pipeline.batch_node.take() {
             Some(node) => {
@@ -413,7 +369,7 @@ impl Session {
                 self.push_request(ctx, node, OutstandingRequest::Sync { is_internal: false });
                 self.send_to_node(ctx, node, whole);
             }
-            None if self.pipeline.outstanding > 0 => return Step::Stall,
+            None if self.pipeline.outstanding > 0 => return Err(WaitFor::Responses.into()),
             None => {
                 self.pipeline.skip_to_sync = false;
                 self.pipeline.query_failed = false;
@@ -428,7 +384,7 @@ impl Session {
                 self.send_ready_for_query(ctx, status);
             }
         }
-        Step::Done(whole.len())
+        Ok(whole.len())
     }
 
     /// Returns the node for a prepared statement; an unknown one goes to a server, which reports the error.
@@ -436,7 +392,7 @@ impl Session {
         &mut self,
         ctx: &mut Ctx<'_>,
         prepared: Option<&Prepared>,
-    ) -> Result<(NodeId, WriteKind), Option<Step>> {
+    ) -> Result<(NodeId, WriteKind), Halt> {
         match prepared {
             Some(Prepared { source: PrepareSource::OnlyOnNode(node), .. }) => {
                 self.set_batch_node(ctx, Some(*node)).map(|node| (node, WriteKind::AnyTable))
@@ -446,7 +402,7 @@ impl Session {
                     if just == self.pipeline.new_just_parsed(prepared.id, node) =>
                 {
                     if self.pipeline.must_wait_for_effects() {
-                        Err(Some(Step::Stall))
+                        Err(WaitFor::Responses.into())
                     } else {
                         Ok((node, write))
                     }
@@ -467,7 +423,7 @@ impl Session {
         prepared: Option<&Prepared>,
         body: &[u8],
         parameter: u16,
-    ) -> Result<(NodeId, WriteKind), Option<Step>> {
+    ) -> Result<(NodeId, WriteKind), Halt> {
         let pid = frontend::bound_integer(body, parameter).ok().flatten();
         let node = pid.and_then(|pid| ctx.shared.segment.node_of_process(pid));
         // On the write node, normal routing also tells what the statement writes.
@@ -476,23 +432,18 @@ impl Session {
             // The statements before it belong to the same transaction, which cannot continue on another node.
             Some(node) if self.pipeline.sent_statements > 0 && self.pipeline.batch_node != Some(node) => {
                 let text = "a process of another node cannot be signaled after other statements of a batch";
-                self.failover.set_routing_error(ErrorReply::Local("0A000", text.to_owned()));
-                Err(None)
+                Err(Halt::reject("0A000", text))
             }
             Some(node) => self.set_batch_node(ctx, Some(node)).map(|node| (node, WriteKind::No)),
             None => self.node_for_statement(ctx, prepared),
         }
     }
 
-    fn node_for_portal(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        portal: &[u8],
-    ) -> Result<(NodeId, WriteKind), Option<Step>> {
+    fn node_for_portal(&mut self, ctx: &mut Ctx<'_>, portal: &[u8]) -> Result<NodeId, Halt> {
         let bound = self.prepared.portals.get(portal).and_then(|portal| portal.node);
         let here = bound.filter(|_| bound == self.pipeline.batch_node);
         let node = here.or_else(|| self.failed_on()).or(bound).or(self.pipeline.batch_node);
-        self.set_batch_node(ctx, node).map(|node| (node, WriteKind::No))
+        self.set_batch_node(ctx, node)
     }
 
     fn route_in_batch(
@@ -500,20 +451,16 @@ impl Session {
         ctx: &mut Ctx<'_>,
         query: &ParsedQuery,
         text: &[u8],
-    ) -> Result<(NodeId, WriteKind), Option<Step>> {
+    ) -> Result<(NodeId, WriteKind), Halt> {
         if self.pipeline.must_wait_for_effects() {
-            return Err(Some(Step::Stall));
+            return Err(WaitFor::Responses.into());
         }
         let (node, write) = self.route_and_attach(ctx, query, text, true)?;
         self.set_batch_node(ctx, Some(node)).map(|node| (node, write))
     }
 
     /// Attaches `node` and moves the batch to it. `None`: the current node of the batch, or the primary.
-    pub(super) fn set_batch_node(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        node: Option<NodeId>,
-    ) -> Result<NodeId, Option<Step>> {
+    pub(super) fn set_batch_node(&mut self, ctx: &mut Ctx<'_>, node: Option<NodeId>) -> Result<NodeId, Halt> {
         let write_node = self.transaction.as_ref().and_then(|tx| tx.failed_on.or(tx.write_node));
         let Some(node) = node.or(write_node).or(ctx.shared.view.writer()) else {
             return Err(self.wait_for_any_node(ctx));
@@ -521,22 +468,20 @@ impl Session {
         if self.pipeline.batch_node == Some(node) {
             return Ok(node);
         }
-        if self.must_drain_first(ctx, Some(node)) {
-            return Err(Some(Step::Stall));
-        }
+        self.drain(ctx, Some(node))?;
         if self.must_wait_to_begin(ctx) {
             return Err(self.wait_to_begin(ctx));
         }
         match self.attach_node(ctx, node) {
-            crate::session::server::attach::Attach::Ready(_) => {
+            Attach::Ready(_) => {
                 self.send_batch_wait(ctx, node);
                 self.pipeline.batch_node = Some(node);
                 self.pipeline.batch_count = BatchCount::default();
                 self.buffer_request(ctx, node);
                 Ok(node)
             }
-            crate::session::server::attach::Attach::Wait => Err(Some(Step::Stall)),
-            crate::session::server::attach::Attach::Failed => Err(self.wait_for_node(ctx, node)),
+            Attach::Wait(reason) => Err(reason.into()),
+            Attach::Failed => Err(self.wait_for_node(ctx, node)),
         }
     }
 
@@ -570,23 +515,10 @@ impl Session {
     pub(in crate::session) fn on_batch_ended(&mut self, ctx: &mut Ctx<'_>, node: NodeId, status: TxStatus) {
         self.pipeline.own_sync_sent = false;
         self.pipeline.batch_node = None;
-        self.input.is_blocked = true;
+        self.wake();
         self.pipeline.skip_to_sync |= self.pipeline.query_failed;
         self.pipeline.outstanding = self.pipeline.outstanding.saturating_sub(1);
         self.on_ready_for_query(ctx, node, status);
-    }
-
-    /// Returns `step`, or sends the error after the responses to earlier requests if there is none.
-    fn or_batch_error(&mut self, ctx: &mut Ctx<'_>, step: Option<Step>, header: Header, rest: &[u8]) -> Step {
-        if let Some(step) = step {
-            return step;
-        }
-        if self.must_drain_first(ctx, None) {
-            return Step::Stall;
-        }
-        let refusal = self.failover.take_error();
-        self.reject_until_sync(ctx, refusal);
-        self.input.skip_or_stream(header, rest, None)
     }
 }
 
@@ -622,7 +554,11 @@ impl BatchCount {
     }
 }
 
-/// Returns the header of a complete message.
-fn header_of(whole: &[u8]) -> Header {
-    Header { kind: whole.first().copied().unwrap_or_default(), length: whole.len() }
+/// Returns the names at the start of a Bind message, of which `rest` may have only a part.
+pub(in crate::session) fn bind_names(header: Header, rest: &[u8]) -> Result<frontend::BindHead<'_>, Halt> {
+    let body = rest.get(5..header.length.min(rest.len())).unwrap_or_default();
+    frontend::bind_head(body)?.ok_or_else(|| match rest.len() < header.length {
+        true => Halt::Incomplete,
+        false => Halt::violation("Bind message ends within its names"),
+    })
 }

@@ -18,7 +18,7 @@ use crate::log;
 use crate::pool::OutstandingRequest;
 use crate::route::{OnWrite, WriteKind};
 use crate::session::state::write_tracking::LastCommit;
-use crate::session::{Ctx, Portal, PrepareSource, Prepared, Session, Step};
+use crate::session::{Ctx, Portal, PrepareSource, Prepared, Session, Step, WaitFor};
 use crate::shm::{SessionCount, SessionStatus};
 use crate::sql::{BeginOptions, Kind, ParsedQuery};
 use crate::types::NodeId;
@@ -219,13 +219,13 @@ impl Session {
         let Some(route) = self.fast_route(ctx, query, text) else {
             return self
                 .fast_path_wait(ctx, query, Some(text))
-                .or_else(|| self.begin_transaction(ctx, query, text).then_some(Step::Done(whole.len())));
+                .or_else(|| self.begin_transaction(ctx, query, text).then_some(Ok(whole.len())));
         };
         self.start_fast(ctx, route, query, text);
         self.time_simple(ctx, route.node, query, ctx.shared.class(query, text));
         self.push_request(ctx, route.node, OutstandingRequest::Query);
         self.send_to_node(ctx, route.node, whole);
-        Some(Step::Done(whole.len()))
+        Some(Ok(whole.len()))
     }
 
     /// Stalls the input if the statement waits for a shared connection; the fast path stays open.
@@ -238,7 +238,7 @@ impl Session {
         self.servers.shared_pooling.is_waiting.then(|| {
             self.balance.fast_path = FastPath::Open;
             self.offer_read(ctx, query, text);
-            Step::Stall
+            Err(WaitFor::Connection.into())
         })
     }
 
@@ -280,7 +280,7 @@ impl Session {
         self.time_execute(ctx, node, Some(prepared));
         self.push_request(ctx, node, OutstandingRequest::Sync { is_internal: false });
         self.send_to_node(ctx, node, rest.get(..batch.length)?);
-        Some(Step::Done(batch.length))
+        Some(Ok(batch.length))
     }
 
     /// Returns the batch at the head of the input with its statement, if it asks for one result and tells the session

@@ -1,7 +1,7 @@
 //! Fetches a cached result from memcached; the statement waits for it, for a short time at most.
 
 use crate::cache::{EntryName, Key, QueryCache};
-use crate::session::{Ctx, Session, Step, WorkerTask};
+use crate::session::{Ctx, Halt, Session, WaitFor, WorkerTask};
 
 /// A request to memcached.
 pub(in crate::session) struct Fetch {
@@ -11,13 +11,13 @@ pub(in crate::session) struct Fetch {
 }
 
 impl Session {
-    /// Returns the cached result, if it is still valid. `Err`: the statement must wait for memcached.
+    /// Returns the cached result, if it is still valid.
     pub(in crate::session) fn find_result(
         &mut self,
         ctx: &mut Ctx<'_>,
         cache: &QueryCache,
         key: &Key,
-    ) -> Result<Option<Vec<u8>>, Option<Step>> {
+    ) -> Result<Option<Vec<u8>>, Halt> {
         let now = ctx.shared.micros();
         let Some(name) = cache.name(key) else { return Ok(cache.find(key, now)) };
         match self.result_cache.fetch.take().filter(|fetch| fetch.name == name) {
@@ -32,17 +32,15 @@ impl Session {
             }
         }
         self.result_cache.fetch = Some(Fetch { name, response: None });
-        Err(Some(Step::Stall))
+        Err(WaitFor::Memcached.into())
     }
 
     /// Handles the response of memcached.
-    pub fn on_fetched(&mut self, ctx: &mut Ctx<'_>, name: &EntryName, value: Option<Vec<u8>>) {
+    pub fn on_fetched(&mut self, name: &EntryName, value: Option<Vec<u8>>) {
         let Some(fetch) = self.result_cache.fetch.as_mut().filter(|fetch| fetch.name == *name) else {
             return;
         };
         fetch.response = Some(value);
-        self.process_input(ctx);
-        // Drop the result if the statement did not use it: idle sessions keep none.
-        self.result_cache.fetch.take_if(|fetch| fetch.response.is_some());
+        self.wake();
     }
 }

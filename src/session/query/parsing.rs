@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use crate::parser::{Answer, Job, Task};
-use crate::session::{Ctx, Session, WorkerTask};
+use crate::session::{Ctx, Session, WaitFor, WorkerTask};
 use crate::shm::throttled_address;
 use crate::sql::{self, ParsedQuery};
 use crate::wire::encoding::ClientEncoding;
@@ -17,16 +17,16 @@ pub(in crate::session) struct ParserJob {
 }
 
 impl Session {
-    /// Returns the parse result of a text in this encoding. `None`: the message must wait.
+    /// Returns the parse result of a text in this encoding.
     #[inline]
     pub(in crate::session) fn parse(
         &mut self,
         ctx: &mut Ctx<'_>,
         text: &[u8],
         encoding: ClientEncoding,
-    ) -> Option<Rc<ParsedQuery>> {
+    ) -> Result<Rc<ParsedQuery>, WaitFor> {
         if encoding.is_utf8() && sql::can_parse(text) {
-            return Some(ctx.shared.parsed_queries.get(text));
+            return Ok(ctx.shared.parsed_queries.get(text));
         }
         self.convert_and_parse(ctx, text, encoding)
     }
@@ -37,45 +37,51 @@ impl Session {
         ctx: &mut Ctx<'_>,
         text: &[u8],
         encoding: ClientEncoding,
-    ) -> Option<Rc<ParsedQuery>> {
+    ) -> Result<Rc<ParsedQuery>, WaitFor> {
         let converted = encoding.of_text(text).decode(text);
         let text = converted.as_deref().map_or(text, str::as_bytes);
         if sql::can_parse(text) {
-            return Some(ctx.shared.parsed_queries.get(text));
+            return Ok(ctx.shared.parsed_queries.get(text));
         }
         if let Some(known) = ctx.shared.parsed_queries.find(text) {
-            return Some(known);
+            return Ok(known);
         }
         let task = if self.is_replicated() { Task::ParseAll } else { Task::Parse };
         let ParserJob { job, query } = self.find_or_start_job(ctx, task, text)?;
-        let answer = job.answer()?;
-        Some(Rc::clone(
-            query.get_or_insert_with(|| ctx.shared.parsed_queries.add(text, answer.to_query(text))),
-        ))
+        let answer = job.answer().ok_or(WaitFor::Parser)?;
+        Ok(Rc::clone(query.get_or_insert_with(|| ctx.shared.parsed_queries.add(text, answer.to_query(text)))))
     }
 
-    /// Returns the answer to a task. `None`: the message must wait.
+    /// Returns the answer to a task.
     pub(in crate::session) fn run_parser_task(
         &mut self,
         ctx: &mut Ctx<'_>,
         task: Task,
         text: &[u8],
-    ) -> Option<Answer> {
+    ) -> Result<Answer, WaitFor> {
         // Replacements can make a short text too long, so a parser process repeats them after an error.
         let answer = sql::can_parse(text)
             .then(|| task.run(text))
             .filter(|it| !matches!(it, Answer::ReplaceCalls(Err(_))));
-        answer.or_else(|| self.find_or_start_job(ctx, task, text)?.job.answer().cloned())
+        answer.map_or_else(
+            || self.find_or_start_job(ctx, task, text)?.job.answer().cloned().ok_or(WaitFor::Parser),
+            Ok,
+        )
     }
 
     /// Returns the job if an earlier attempt has started it.
-    fn find_or_start_job(&mut self, ctx: &mut Ctx<'_>, task: Task, text: &[u8]) -> Option<&mut ParserJob> {
+    fn find_or_start_job(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        task: Task,
+        text: &[u8],
+    ) -> Result<&mut ParserJob, WaitFor> {
         let at = self.input.parser_jobs.iter().position(|known| known.job.is_for(&task, text));
         if at.is_none() {
             let job = self.start_parser_job(ctx, task, text);
             self.input.parser_jobs.push(ParserJob { job, query: None });
         }
-        self.input.parser_jobs.get_mut(at?)
+        at.and_then(|at| self.input.parser_jobs.get_mut(at)).ok_or(WaitFor::Parser)
     }
 
     /// Starts a job; `resume` is called when it is done.
@@ -90,9 +96,6 @@ impl Session {
     /// Continues after a job of a parser process, or after the other sessions had their turn.
     pub fn resume(&mut self, ctx: &mut Ctx<'_>) {
         self.take_long_catalog_answer(ctx);
-        if self.input.is_blocked {
-            self.process_input(ctx);
-        }
-        self.update_shared_pooling(ctx);
+        self.wake_or_release(ctx);
     }
 }

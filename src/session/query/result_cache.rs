@@ -18,7 +18,7 @@ use crate::route::adaptive::StatementClass;
 use crate::route::{Catalog, Question};
 use crate::session::on_demand::OnDemand;
 use crate::session::state::write_tracking::UnannouncedWrites;
-use crate::session::{Ctx, PrepareSource, Prepared, Session, Step, WorkerTask};
+use crate::session::{Ctx, Halt, PrepareSource, Prepared, Session, WorkerTask};
 use crate::shm::{PinCause, WrittenTable};
 use crate::sql::{ParsedQuery, has_time_keyword};
 use crate::types::NodeId;
@@ -106,13 +106,13 @@ impl ResultCacheState {
 }
 
 impl Session {
-    /// Answers a simple query from the cache, if possible. Errors are those of `route_and_attach`.
+    /// Answers a simple query from the cache, if possible.
     pub(in crate::session) fn query_from_cache(
         &mut self,
         ctx: &mut Ctx<'_>,
         query: &ParsedQuery,
         text: &[u8],
-    ) -> Result<bool, Option<Step>> {
+    ) -> Result<bool, Halt> {
         let Some(cache) = ctx.shared.cache.clone() else { return Ok(false) };
         let key = |user: &str, database: &str, settings: &[u8]| Key::of_query(user, database, settings, text);
         Ok(self.answer_from_cache(ctx, &cache, query, text, &key)?.is_some())
@@ -123,7 +123,7 @@ impl Session {
         &mut self,
         ctx: &mut Ctx<'_>,
         bytes: &[u8],
-    ) -> Result<Option<usize>, Option<Step>> {
+    ) -> Result<Option<usize>, Halt> {
         let Some(cache) = ctx.shared.cache.clone().filter(|_| self.pipeline.batch_node.is_none()) else {
             return Ok(None);
         };
@@ -137,7 +137,7 @@ impl Session {
             // Only the server knows whether the name is in use.
             (Some(parse), Some(_)) if !parse.name.is_empty() => None,
             (Some(parse), _) => {
-                let query = self.parse(ctx, parse.text, self.encoding_of_next_text()).ok_or(Step::Stall)?;
+                let query = self.parse(ctx, parse.text, self.encoding_of_next_text())?;
                 let statement = (parse.text, parse.types_raw);
                 let answered = self.bound_from_cache(ctx, &cache, &query, statement, &batch)?;
                 if answered.is_some() {
@@ -182,7 +182,7 @@ impl Session {
         query: &ParsedQuery,
         statement: (&[u8], &[u8]),
         batch: &Batch<'_>,
-    ) -> Result<Option<Vec<u8>>, Option<Step>> {
+    ) -> Result<Option<Vec<u8>>, Halt> {
         if has_time_keyword(batch.bind_parameters()) {
             return Ok(None);
         }
@@ -193,11 +193,11 @@ impl Session {
     }
 
     /// Queries the catalog for the tables that a statement writes when it is prepared: Execute needs them.
-    fn query_tables_of_parse(&mut self, ctx: &mut Ctx<'_>, bytes: &[u8]) -> Result<(), Option<Step>> {
+    fn query_tables_of_parse(&mut self, ctx: &mut Ctx<'_>, bytes: &[u8]) -> Result<(), Halt> {
         let Ok(Some(header)) = crate::wire::frame::header(bytes) else { return Ok(()) };
         let body = bytes.get(5..header.length).filter(|_| header.kind == b'P').unwrap_or_default();
         let Ok(parse) = frontend::parse(body) else { return Ok(()) };
-        let query = self.parse(ctx, parse.text, self.encoding_of_next_text()).ok_or(Step::Stall)?;
+        let query = self.parse(ctx, parse.text, self.encoding_of_next_text())?;
         self.query_written_tables(ctx, &query)
     }
 
@@ -209,7 +209,7 @@ impl Session {
         query: &ParsedQuery,
         text: &[u8],
         key: &dyn Fn(&str, &str, &[u8]) -> Key,
-    ) -> Result<Option<Vec<u8>>, Option<Step>> {
+    ) -> Result<Option<Vec<u8>>, Halt> {
         self.result_cache.pending_entry = None;
         self.query_written_tables(ctx, query)?;
         if !self.can_use_cache(ctx, cache) {
@@ -283,7 +283,7 @@ impl Session {
     }
 
     /// Queries the catalog for tables that a statement writes without naming them, if that is possible now.
-    fn query_written_tables(&mut self, ctx: &mut Ctx<'_>, query: &ParsedQuery) -> Result<(), Option<Step>> {
+    fn query_written_tables(&mut self, ctx: &mut Ctx<'_>, query: &ParsedQuery) -> Result<(), Halt> {
         if self.pipeline.outstanding > 0
             || self.pipeline.batch_node.is_some()
             || self.failed_on().is_some()

@@ -10,7 +10,7 @@ use crate::route::{Question, WriteKind};
 use crate::session::client::reader::TOO_LONG_STATEMENT;
 use crate::session::failover::aborted_transaction::starts_with_transaction_end;
 use crate::session::server::attach::Attach;
-use crate::session::{Ctx, Session, Step};
+use crate::session::{Ctx, Halt, Session, Step, WaitFor};
 use crate::sql::{Kind, ParseOutcome, ParsedQuery, Statement};
 use crate::types::NodeId;
 use crate::wire::frame::Header;
@@ -27,12 +27,8 @@ impl Session {
         text: &[u8],
         previous_path: FastPath,
     ) -> Step {
-        if ctx.shared.cache.is_some() {
-            match self.query_from_cache(ctx, query, text) {
-                Ok(true) => return Step::Done(header.length),
-                Ok(false) => {}
-                Err(step) => return self.or_error_reply(ctx, step, header),
-            }
+        if ctx.shared.cache.is_some() && self.query_from_cache(ctx, query, text)? {
+            return Ok(header.length);
         }
         if self.listening.used().is_some()
             && self.pipeline.is_all_answered()
@@ -40,18 +36,15 @@ impl Session {
             && self.begin_transaction(ctx, query, text)
         {
             // The fast path is closed for sessions with LISTEN.
-            return Step::Done(header.length);
+            return Ok(header.length);
         }
         self.writes.allow_query_to_wait(header.length);
-        let (node, write) = match self.route_and_attach(ctx, query, text, false) {
-            Ok(found) => found,
-            Err(step) => return self.or_error_reply(ctx, step, header),
-        };
+        let (node, write) = self.route_and_attach(ctx, query, text, false)?;
         if self.pipeline.batch_node == Some(node) && !self.is_batch_answered(ctx, node) {
             return if self.pipeline.query_failed {
-                self.input.skip_or_stream(header, rest, None)
+                Ok(self.input.skip_or_stream(header, rest, None))
             } else {
-                Step::Stall
+                Err(WaitFor::Responses.into())
             };
         }
         if self.pipeline.batch_node == Some(node)
@@ -78,14 +71,14 @@ impl Session {
             None => self.send_to_node(ctx, node, whole),
         }
         self.expect_fast_response(ctx, previous_path, write);
-        Step::Done(header.length)
+        Ok(header.length)
     }
 
-    /// True if something must finish before a statement goes to `node`, or to none.
+    /// Waits for what must finish before a statement goes to `node`, or to none.
     /// That is a batch on another node, which is ended here, or responses of other nodes, which would
     /// otherwise get out of order. Nothing is pipelined after a simple query, since it may be a COPY.
-    pub(in crate::session) fn must_drain_first(&mut self, ctx: &mut Ctx<'_>, node: Option<NodeId>) -> bool {
-        match self.pipeline.batch_node {
+    pub(in crate::session) fn drain(&mut self, ctx: &mut Ctx<'_>, node: Option<NodeId>) -> Result<(), Halt> {
+        let must_wait = match self.pipeline.batch_node {
             Some(batch) if Some(batch) == node => false,
             Some(batch) => {
                 self.end_batch(ctx, batch);
@@ -97,10 +90,11 @@ impl Session {
                         || self.is_waiting_for_lsn(ctx)
                         || node.is_none_or(|node| !self.servers.is_only_busy_node(ctx, node)))
             }
-        }
+        };
+        if must_wait { Err(WaitFor::Responses.into()) } else { Ok(()) }
     }
 
-    /// Chooses and attaches a node. The error is the step to take first, or `None` if no node can be used.
+    /// Chooses and attaches a node.
     /// `may_describe`: the client may ask for the columns of the result before it executes the text.
     pub(in crate::session) fn route_and_attach(
         &mut self,
@@ -108,19 +102,14 @@ impl Session {
         query: &ParsedQuery,
         text: &[u8],
         may_describe: bool,
-    ) -> Result<(NodeId, WriteKind), Option<Step>> {
+    ) -> Result<(NodeId, WriteKind), Halt> {
         if self.failover.replay_buffer.is_replaying() {
             self.check_replay(ctx, query, text)?;
         }
-        if self.has_lost_last_value(ctx, query) {
-            return Err(None);
-        }
+        self.check_last_value(ctx, query)?;
         if self.is_blocked_statement(ctx, query, text) {
-            if self.must_drain_first(ctx, None) {
-                return Err(Some(Step::Stall));
-            }
-            self.reject_blocked_statement(ctx, query, text);
-            return Err(None);
+            self.drain(ctx, None)?;
+            return Err(self.reject_blocked_statement(ctx, query, text));
         }
         if self.must_wait_to_begin(ctx) {
             return Err(self.wait_to_begin(ctx));
@@ -148,17 +137,14 @@ impl Session {
                 Placement::NoNode => return Err(self.wait_for_any_node(ctx)),
             };
             let leaves_snapshot = self.would_leave_snapshot(ctx, query, node);
-            if self.must_drain_first(ctx, Some(node).filter(|_| !leaves_snapshot)) {
-                return Err(Some(Step::Stall));
-            }
+            self.drain(ctx, Some(node).filter(|_| !leaves_snapshot))?;
             if leaves_snapshot {
-                self.reject_second_snapshot();
-                return Err(None);
+                return Err(self.reject_second_snapshot());
             }
             self.verify_primary(ctx, node, write, query)?;
             match self.attach_node(ctx, node) {
                 Attach::Ready(_) if self.prepare_on_node(ctx, node, query, may_describe) => {
-                    return Err(Some(Step::Stall));
+                    return Err(WaitFor::InternalQuery.into());
                 }
                 Attach::Ready(_) => {
                     if self.failed_on().is_some_and(|failed| failed != node)
@@ -168,12 +154,12 @@ impl Session {
                         self.servers.fail_on(ctx, node);
                     }
                     if self.must_sync_notifications(ctx, node, query, write) {
-                        return Err(Some(Step::Stall));
+                        return Err(WaitFor::Listener.into());
                     }
                     self.report_earlier_reads(ctx, node, query);
                     return Ok((node, write));
                 }
-                Attach::Wait => return Err(Some(Step::Stall)),
+                Attach::Wait(reason) => return Err(reason.into()),
                 Attach::Failed if Some(node) == ctx.shared.view.writer() => {
                     return Err(self.wait_for_node(ctx, node));
                 }
@@ -196,19 +182,6 @@ impl Session {
         self.balance.forget_read_node();
     }
 
-    pub(in crate::session) fn or_error_reply(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        step: Option<Step>,
-        header: Header,
-    ) -> Step {
-        step.unwrap_or_else(|| {
-            let refusal = self.failover.take_error();
-            self.reject_query(ctx, refusal);
-            Step::Done(header.length)
-        })
-    }
-
     /// Handles a query that is too long to be parsed.
     #[inline(never)]
     pub(in crate::session) fn long_query(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
@@ -224,7 +197,7 @@ impl Session {
         rest: &[u8],
     ) -> Step {
         if self.pipeline.outstanding > 0 {
-            return Step::Stall;
+            return Err(WaitFor::Responses.into());
         }
         let query = ParsedQuery::new(ParseOutcome::TooLong, vec![Statement::new(Kind::Call)]);
         self.send_unparsed(ctx, header, rest, query, b"(function call)")
@@ -239,19 +212,9 @@ impl Session {
         query: ParsedQuery,
         name: &[u8],
     ) -> Step {
-        if self.must_drain_first(ctx, None) {
-            return Step::Stall;
-        }
+        self.drain(ctx, None)?;
         let query = Rc::new(query);
-        let (node, _) = match self.route_and_attach(ctx, &query, b"", false) {
-            Ok(found) => found,
-            Err(Some(step)) => return step,
-            Err(None) => {
-                let refusal = self.failover.take_error();
-                self.reject_query(ctx, refusal);
-                return self.input.skip_or_stream(header, rest, None);
-            }
-        };
+        let (node, _) = self.route_and_attach(ctx, &query, b"", false)?;
         self.failover.replay_buffer.begin_request(node, false, false);
         self.begin_statement(ctx, node, &query, name, "", WriteKind::AnyTable);
         self.time_simple(ctx, node, &query, StatementClass::UNKNOWN);

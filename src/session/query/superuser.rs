@@ -9,7 +9,7 @@ use crate::admin::Request;
 use crate::console::ConsoleCommand;
 use crate::pgclient::client::Target;
 use crate::pgclient::superuser::SuperuserCheck;
-use crate::session::{Ctx, Session, Step, WorkerTask};
+use crate::session::{Ctx, Halt, Session, WaitFor, WorkerTask};
 use crate::shm::LoginId;
 
 impl Session {
@@ -22,12 +22,12 @@ impl Session {
         ctx.shared.segment.superuser_id(ctx.shared.view.writer(), &self.identity.key.user)
     }
 
-    /// Brings `is_superuser` up to date if the command depends on it. The outer error is the step to take until then.
+    /// Brings `is_superuser` up to date if the command depends on it.
     pub(super) fn confirm_superuser(
         &mut self,
         ctx: &mut Ctx<'_>,
         command: &ConsoleCommand,
-    ) -> Result<Result<(), String>, Option<Step>> {
+    ) -> Result<(), Halt> {
         let must_ask = match command {
             _ if !self.state.parameters.is_superuser() => false,
             ConsoleCommand::Command(_) => self.console.pending_command.is_none(),
@@ -44,25 +44,25 @@ impl Session {
             _ => false,
         };
         if !must_ask {
-            return Ok(Ok(()));
+            return Ok(());
         }
         let check = self.console.superuser_check.take().unwrap_or_else(|| self.start_superuser_check(ctx));
         let Some(answer) = check.answer.get() else {
             self.console.superuser_check = Some(check);
-            return Err(Some(Step::Stall));
+            return Err(WaitFor::SuperuserCheck.into());
         };
         match answer {
             Ok(true) => ctx.shared.segment.record_accepted_login(self.superuser_id(ctx), ctx.shared.micros()),
             _ => ctx.shared.segment.forget_accepted_login(self.superuser_id(ctx)),
         }
-        let Err(why) = answer else { return Ok(Ok(())) };
+        let Err(why) = answer else { return Ok(()) };
         let text = format!("no server has confirmed that the user is a superuser: {why}");
         if matches!(command, ConsoleCommand::Command(_)) {
-            return Ok(Err(text));
+            return Err(Halt::reject("42501", text));
         }
         // The client gets this warning, and the result for ordinary users.
         crate::log!(Warning, "{text}");
-        Ok(Ok(()))
+        Ok(())
     }
 
     fn start_superuser_check(&self, ctx: &mut Ctx<'_>) -> Arc<SuperuserCheck> {
@@ -82,13 +82,5 @@ impl Session {
     /// True if the session must be told that a server has answered.
     pub fn has_superuser_answer(&self) -> bool {
         self.console.superuser_check.as_ref().is_some_and(|check| check.answer.get().is_some())
-    }
-
-    /// Continues with the command that has waited for the answer.
-    pub fn on_superuser_answer(&mut self, ctx: &mut Ctx<'_>) {
-        let answered = self.console.superuser_check.clone();
-        self.process_input(ctx);
-        // If the command was cancelled, a later one must ask again.
-        self.console.superuser_check.take_if(|check| answered.is_some_and(|it| Arc::ptr_eq(&it, check)));
     }
 }

@@ -3,7 +3,8 @@
 //! The message with the command stays at the head of the input until the supervisor has answered.
 
 use crate::admin::{self, Actor, AdminError, Command};
-use crate::session::{Ctx, Session, Step, WorkerTask};
+use crate::console::ConsoleResult;
+use crate::session::{Ctx, Session, WaitFor, WorkerTask};
 use crate::shm::FixedStr;
 
 /// A command that was sent to the supervisor.
@@ -23,19 +24,19 @@ pub(in crate::session) enum CommandProgress {
 }
 
 impl Session {
-    /// Has the supervisor execute a command; the error is the step to take until it has answered.
+    /// Has the supervisor execute a command.
     pub(in crate::session) fn run_supervisor_command(
         &mut self,
         ctx: &mut Ctx<'_>,
         command: &Command,
-    ) -> Result<Result<&'static str, AdminError>, Option<Step>> {
+    ) -> Result<ConsoleResult, WaitFor> {
         match self.take_command_progress() {
-            CommandProgress::Finished(result) => Ok(result.map(|()| command.tag())),
+            CommandProgress::Finished(result) => Ok(result.map(|()| command.tag()).into()),
             CommandProgress::NotSent => match self.send_supervisor_command(ctx, command) {
-                Ok(()) => Err(Some(Step::Stall)),
-                Err(error) => Ok(Err(error)),
+                Ok(()) => Err(WaitFor::Supervisor),
+                Err(error) => Ok(Err::<&str, _>(error).into()),
             },
-            CommandProgress::Waiting => Err(Some(Step::Stall)),
+            CommandProgress::Waiting => Err(WaitFor::Supervisor),
         }
     }
 
@@ -99,12 +100,12 @@ impl Session {
     }
 
     /// Handles the supervisor's answer to a command.
-    pub fn on_command_done(&mut self, ctx: &mut Ctx<'_>, number: u64, result: Result<(), AdminError>) {
+    pub fn on_command_done(&mut self, number: u64, result: Result<(), AdminError>) {
         if let Some(pending) =
             self.console.pending_command.as_mut().filter(|commanded| commanded.number == number)
         {
             pending.result = Some(result);
-            self.process_input(ctx);
+            self.wake();
         }
     }
 }

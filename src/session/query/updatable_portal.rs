@@ -1,7 +1,7 @@
 //! Portals whose rows the client may change with `UPDATE … WHERE CURRENT OF`: they must be on the primary.
 
 use crate::route::WriteKind;
-use crate::session::{Ctx, Prepared, Session, Step};
+use crate::session::{Ctx, Halt, Prepared, Session};
 use crate::sql::Kind;
 use crate::types::NodeId;
 use crate::wire::{frame, frontend};
@@ -17,7 +17,7 @@ impl Session {
         portal: &[u8],
         prepared: Option<&Prepared>,
         behind: &[u8],
-    ) -> Option<Result<(NodeId, WriteKind), Option<Step>>> {
+    ) -> Option<Result<(NodeId, WriteKind), Halt>> {
         if portal.is_empty() || !self.is_in_writable_transaction(&ctx.routes) || self.failed_on().is_some() {
             return None;
         }

@@ -114,7 +114,7 @@ impl SessionTable {
             self.shared.read_batches.running.push(batch);
         }
         for slot in others {
-            self.run_step(wire, slot, |session, ctx| session.on_may_retry(ctx));
+            self.run_step(wire, slot, |session, _| session.on_may_retry());
         }
     }
 
@@ -217,8 +217,8 @@ impl SessionTable {
                 discard_measurement(&self.shared, measurement);
             }
             let is_alone = at == 0 || obstacle != Obstacle::Failure;
-            self.run_step(wire, member.session, |session, ctx| {
-                session.repeat_batched_read(ctx, member.number, is_alone);
+            self.run_step(wire, member.session, |session, _| {
+                session.repeat_batched_read(member.number, is_alone);
             });
         }
         if obstacle == Obstacle::SlowRead

@@ -65,7 +65,7 @@ impl Session {
         let class;
         if header.kind == b'Q' {
             let text = frontend::query(input.get(frame::HEADER_LENGTH..header.length)?).ok()?;
-            query = self.parse(ctx, text, self.state.gucs.encoding)?;
+            query = self.parse(ctx, text, self.state.gucs.encoding).ok()?;
             if self.prepared.used().is_some_and(|prepared| prepared.statements.contains(b"")) {
                 return None;
             }
@@ -150,23 +150,23 @@ impl Session {
         if self.input.bytes.len() == member.length {
             // Idle sessions keep no input buffer.
             self.input.bytes = Vec::new();
-            self.input.is_blocked = false;
+            self.input.wait = None;
             ctx.wire.resume(self.client);
         } else {
             self.input.bytes.drain(..member.length);
-            self.process_input(ctx);
+            self.wake();
         }
     }
 
     /// Sends the read again, as the batch has not answered it. `is_alone`: not in another batch.
-    pub(super) fn repeat_batched_read(&mut self, ctx: &mut Ctx<'_>, number: u64, is_alone: bool) {
+    pub(super) fn repeat_batched_read(&mut self, number: u64, is_alone: bool) {
         if self.servers.shared_pooling.membership == Membership::Member(number) {
             self.servers.shared_pooling.membership = match is_alone {
                 true => Membership::Excluded(self.pipeline.request_number),
                 false => Membership::None,
             };
             self.servers.shared_pooling.is_waiting = false;
-            self.process_input(ctx);
+            self.wake();
         }
     }
 }

@@ -7,7 +7,7 @@ use super::plan::{PlanError, ReplicationPlan, TargetNodes};
 use super::{Batch, ReplicatedSession, ReplicatedStatement, Replication, RequestEnd};
 use crate::console;
 use crate::session::client::close::ErrorReply;
-use crate::session::{Ctx, Servers, Step};
+use crate::session::{Ctx, Halt, Servers, Step, WaitFor};
 use crate::sql::{Kind, ParseOutcome, ParsedQuery, Statement, random_oid};
 use crate::types::NodeId;
 use crate::wire::backend::TxStatus;
@@ -66,27 +66,32 @@ impl ReplicatedSession<'_> {
     pub(in crate::session) fn on_message(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
         if header.length > MAX_MESSAGE {
             let limit = MAX_MESSAGE >> 20;
-            self.session.fatal(
-                ctx,
+            return Err(Halt::close(
                 "54000",
-                &format!("a message is longer than {limit} MiB, the most that is replicated"),
-            );
-            return Step::Incomplete;
+                format!("a message is longer than {limit} MiB, the most that is replicated"),
+            ));
         }
-        let Some(frame) = rest.get(..header.length) else { return Step::Incomplete };
-        let done = Step::Done(header.length);
-        if !self.session.replication.unclear_losses.is_empty() || self.session.pipeline.awaits_cancel {
-            return Step::Stall;
+        let frame = rest.get(..header.length).ok_or(Halt::Incomplete)?;
+        let done = Ok(header.length);
+        if !self.session.replication.unclear_losses.is_empty() {
+            return Err(WaitFor::Connection.into());
+        }
+        if self.session.pipeline.awaits_cancel {
+            return Err(WaitFor::Cancel.into());
         }
         if self.session.replication.request.is_some() {
-            return if self.copy_data_to_replicas(ctx, header.kind, frame) { done } else { Step::Stall };
+            return if self.copy_data_to_replicas(ctx, header.kind, frame) {
+                done
+            } else {
+                Err(WaitFor::Replicas.into())
+            };
         }
         if self.session.replication.script.is_some() {
-            return Step::Stall;
+            return Err(WaitFor::Replicas.into());
         }
         if header.kind == b'X' {
             self.session.on_terminate_message(ctx);
-            return Step::Done(rest.len());
+            return Ok(rest.len());
         }
         let body = frame.get(5..).unwrap_or_default();
         match header.kind {
@@ -95,62 +100,44 @@ impl ReplicatedSession<'_> {
             b'S' => self.execute_replicated_batch(ctx, frame, RequestEnd::Sync),
             _ if self.session.replication.is_skipping => done,
             b'H' => self.execute_replicated_batch(ctx, frame, RequestEnd::Flush),
-            b'Q' => self.replicate_query(ctx, body, frame),
+            b'Q' => {
+                let result = self.replicate_query(ctx, body);
+                self.answer_rejection(ctx, RequestEnd::Query, frame, result)
+            }
             b'F' => self.replicate_function_call(ctx, body, frame),
             b'P' | b'B' | b'D' | b'E' | b'C' => self.add_to_batch(ctx, header.kind, body, frame),
-            kind => {
-                self.session.fatal(ctx, "08P01", &format!("invalid frontend message type {kind}"));
-                Step::Incomplete
-            }
+            kind => Err(Halt::violation(format!("invalid frontend message type {kind}"))),
         }
     }
 
-    fn replicate_query(&mut self, ctx: &mut Ctx<'_>, body: &[u8], frame: &[u8]) -> Step {
-        let done = Step::Done(frame.len());
+    fn replicate_query(&mut self, ctx: &mut Ctx<'_>, body: &[u8]) -> Result<(), Halt> {
         if !self.session.replication.batch.messages.is_empty()
             || self.session.replication.in_internal_transaction
         {
             // End the batch as if a Sync came first; the server would run batch and query as one transaction.
             let mut sync = Vec::new();
             frontend::put_sync(&mut sync);
-            self.execute_replicated_batch(ctx, &sync, RequestEnd::ImplicitSync);
-            return Step::Stall;
+            self.execute_replicated_batch(ctx, &sync, RequestEnd::ImplicitSync)?;
+            return Err(WaitFor::Replicas.into());
         }
-        let text = match frontend::query(body) {
-            Ok(text) => text,
-            Err(e) => {
-                self.session.fatal(ctx, "08P01", &e.to_string());
-                return Step::Incomplete;
-            }
-        };
+        let text = frontend::query(body)?;
         if let Some(command) = console::parse_console_command(text) {
-            return match self.session.answer_console_query(ctx, &command, text) {
-                Some(Step::Done(_)) => done,
-                Some(step) => step,
-                None => self.reject_replicated_message(ctx, RequestEnd::Query, done),
-            };
+            return self.session.answer_console_query(ctx, &command, text);
         }
-        match self.replicated_query_from_cache(ctx, text) {
-            Ok(false) => {}
-            Ok(true) => return done,
-            Err(Some(step)) => return step,
-            Err(None) => return self.reject_replicated_message(ctx, RequestEnd::Query, done),
+        if self.replicated_query_from_cache(ctx, text)? {
+            return Ok(());
         }
-        let Ok(query) = self.parse(ctx, text) else { return Step::Stall };
+        let query = self.parse(ctx, text)?;
         if let Some(script) = self.split_script(ctx, &query, text) {
             self.session.replication.script = Some(script);
             self.continue_script(ctx);
-            return done;
+            return Ok(());
         }
-        match self.replicate_statement(ctx, text, RequestEnd::Query) {
-            Ok(()) => done,
-            Err(Some(step)) => step,
-            Err(None) => self.reject_replicated_message(ctx, RequestEnd::Query, done),
-        }
+        self.replicate_statement(ctx, text, RequestEnd::Query)
     }
 
     /// Answers a simple query from the query cache, if possible.
-    fn replicated_query_from_cache(&mut self, ctx: &mut Ctx<'_>, text: &[u8]) -> Result<bool, Option<Step>> {
+    fn replicated_query_from_cache(&mut self, ctx: &mut Ctx<'_>, text: &[u8]) -> Result<bool, Halt> {
         if ctx.shared.cache.is_none() || self.session.replication.status != TxStatus::Idle {
             return Ok(false);
         }
@@ -160,7 +147,6 @@ impl ReplicatedSession<'_> {
 
     /// Executes a FunctionCall message. libpq calls the functions of large objects in this way.
     fn replicate_function_call(&mut self, ctx: &mut Ctx<'_>, body: &[u8], frame: &[u8]) -> Step {
-        let done = Step::Done(frame.len());
         let messages = if self.session.replication.has_single_replica(ctx) {
             frame.to_vec()
         } else {
@@ -168,11 +154,8 @@ impl ReplicatedSession<'_> {
             frontend::function_call_with_oid(body, random_oid).unwrap_or_else(|| frame.to_vec())
         };
         let batch = Batch { messages, changes_session_state: true, ..Batch::default() };
-        match self.dispatch_replicated_request(ctx, &batch, RequestEnd::Query) {
-            Ok(()) => done,
-            Err(Some(step)) => step,
-            Err(None) => self.reject_replicated_message(ctx, RequestEnd::Query, done),
-        }
+        let result = self.dispatch_replicated_request(ctx, &batch, RequestEnd::Query);
+        self.answer_rejection(ctx, RequestEnd::Query, frame, result)
     }
 
     /// Drops the collected messages, which no node will get.
@@ -181,11 +164,19 @@ impl ReplicatedSession<'_> {
         self.end_statement_changes();
     }
 
-    /// Rejects the client's next message.
-    fn reject_replicated_message(&mut self, ctx: &mut Ctx<'_>, end: RequestEnd, done: Step) -> Step {
-        let error_reply = self.session.failover.take_error();
-        self.reject_replicated(ctx, end, error_reply);
-        done
+    /// Answers a rejected message with its error.
+    fn answer_rejection(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        end: RequestEnd,
+        frame: &[u8],
+        result: Result<(), Halt>,
+    ) -> Step {
+        match result {
+            Err(Halt::Reject(error)) => self.reject_replicated(ctx, end, *error),
+            other => other?,
+        }
+        Ok(frame.len())
     }
 
     /// Answers messages that end in this way with an error.
@@ -212,7 +203,7 @@ impl ReplicatedSession<'_> {
 
     /// Adds a message of the extended protocol to the batch.
     fn add_to_batch(&mut self, ctx: &mut Ctx<'_>, kind: u8, body: &[u8], frame: &[u8]) -> Step {
-        let Ok(needs_snapshot) = self.needs_snapshot(ctx, kind, body) else { return Step::Stall };
+        let needs_snapshot = self.needs_snapshot(ctx, kind, body)?;
         let has_executed = !self.session.replication.batch.executed.is_empty();
         let execute = frontend::execute(body).ok().filter(|_| kind == b'E');
         let next =
@@ -223,24 +214,18 @@ impl ReplicatedSession<'_> {
         {
             let mut flush = Vec::new();
             frontend::put_flush(&mut flush);
-            self.execute_replicated_batch(ctx, &flush, RequestEnd::Flush);
-            return Step::Stall;
+            self.execute_replicated_batch(ctx, &flush, RequestEnd::Flush)?;
+            return Err(WaitFor::Replicas.into());
         }
         if needs_snapshot {
-            let refused = Step::Done(frame.len());
-            return self
-                .take_transaction_snapshot(ctx, false)
-                .unwrap_or_else(|| self.reject_replicated_message(ctx, RequestEnd::Flush, refused));
+            let halt = self.take_transaction_snapshot(ctx, false);
+            return self.answer_rejection(ctx, RequestEnd::Flush, frame, Err(halt));
         }
         if self.session.replication.batch.messages.len() + frame.len() > MAX_BATCH {
-            self.session.fatal(ctx, "54000", "a batch is too long to be replicated");
-            return Step::Incomplete;
+            return Err(Halt::close("54000", "a batch is too long to be replicated"));
         }
-        let result = match kind {
-            b'P' => match frontend::parse(body) {
-                Ok(parse) => return self.add_parse_to_batch(ctx, &parse, frame),
-                Err(e) => Err(e),
-            },
+        match kind {
+            b'P' => return self.add_parse_to_batch(ctx, &frontend::parse(body)?, frame),
             b'B' => frontend::bind_head(body).map(|head| {
                 let Some(head) = head else { return };
                 if let Some(statement) = self.note_bind(head.portal, head.statement)
@@ -277,38 +262,29 @@ impl ReplicatedSession<'_> {
                 }
             }),
             _ => Ok(()),
-        };
-        if let Err(e) = result {
-            self.session.fatal(ctx, "08P01", &e.to_string());
-            return Step::Incomplete;
-        }
+        }?;
         self.session.replication.batch.messages.extend_from_slice(frame);
-        Step::Done(frame.len())
+        Ok(frame.len())
     }
 
     /// Adds a Parse message. Calls with node-dependent results are replaced by additional parameters.
     fn add_parse_to_batch(&mut self, ctx: &mut Ctx<'_>, parse: &Parse<'_>, frame: &[u8]) -> Step {
-        let done = Step::Done(frame.len());
+        let done = Ok(frame.len());
+        self.session.replication.batch.changes_session_state |= !parse.name.is_empty();
         let statement = match self.rewrite_for_replication(ctx, parse.text) {
-            Err(Some(step)) => return step,
-            // Query the catalog now: a query after the Parse would destroy the unnamed statement on the
-            // server.
-            Ok(text) if self.session.replication.looks_like_a_read(&text) => {
-                match self.only_reads(ctx, &text) {
-                    Err(Some(step)) => return step,
-                    Ok(_) | Err(None) => Some(text),
-                }
+            Err(Halt::Reject(error)) => {
+                self.session.replication.batch.error_reply.get_or_insert(*error);
+                return done;
             }
-            text => text.ok(),
+            other => other?,
         };
-        let error_reply =
-            self.session.failover.routing_error.take_if(|_| statement.is_none()).map(|error| *error);
+        // Query the catalog now: a query after the Parse would destroy the unnamed statement on the server.
+        if self.session.replication.looks_like_a_read(&statement)
+            && let Err(halt @ Halt::Wait(_)) = self.only_reads(ctx, &statement)
+        {
+            return Err(halt);
+        }
         let batch = &mut self.session.replication.batch;
-        batch.changes_session_state |= !parse.name.is_empty();
-        let Some(statement) = statement else {
-            batch.error_reply = batch.error_reply.take().or(error_reply);
-            return done;
-        };
         let start = batch.messages.len();
         if statement.volatile_calls.is_empty() && !statement.is_rewritten {
             batch.messages.extend_from_slice(frame);
@@ -325,15 +301,15 @@ impl ReplicatedSession<'_> {
 
     /// Executes the batch, because the client waits for the responses.
     fn execute_replicated_batch(&mut self, ctx: &mut Ctx<'_>, frame: &[u8], end: RequestEnd) -> Step {
-        let done = Step::Done(frame.len());
+        let done = Ok(frame.len());
         if std::mem::take(&mut self.session.replication.is_skipping) {
             self.discard_batch();
             self.session.send_ready_for_query(ctx, self.session.status());
             return done;
         }
         if let Some(error_reply) = self.session.replication.batch.error_reply.take() {
-            self.session.failover.set_routing_error(error_reply);
-            return self.reject_replicated_message(ctx, end, done);
+            self.reject_replicated(ctx, end, error_reply);
+            return done;
         }
         if self.session.replication.batch.messages.is_empty()
             && !self.session.replication.in_internal_transaction
@@ -348,15 +324,12 @@ impl ReplicatedSession<'_> {
         frontend::put_sync(&mut batch.messages);
         // The unnamed statement must exist on the node that executes the next batch.
         batch.changes_session_state |= batch.executed.is_empty();
-        match self.dispatch_replicated_request(ctx, &batch, end) {
-            Ok(()) => done,
-            Err(Some(step)) => {
-                batch.messages.truncate(length);
-                self.session.replication.batch = batch;
-                step
-            }
-            Err(None) => self.reject_replicated_message(ctx, end, done),
+        let result = self.dispatch_replicated_request(ctx, &batch, end);
+        if matches!(result, Err(Halt::Wait(_))) {
+            batch.messages.truncate(length);
+            self.session.replication.batch = batch;
         }
+        self.answer_rejection(ctx, end, frame, result)
     }
 
     /// Forwards COPY data to all nodes that have requested it. Returns false if the message must wait.

@@ -3,10 +3,8 @@
 use super::classify::{Classification, check_begin_with_snapshot, classify, may_write_unknown_values};
 use super::plan::{ReplicationPlan, TargetNodes};
 use super::{Batch, ReplicatedRequest, ReplicatedSession, ReplicatedStatement, Replication, RequestEnd};
-use crate::session::client::close::ErrorReply;
-use crate::session::failover::wait::WaitReason;
 use crate::session::server::attach::Attach;
-use crate::session::{Ctx, Step};
+use crate::session::{ClusterChange, Ctx, Halt};
 use crate::sql::ParsedQuery;
 use crate::types::NodeId;
 use crate::wire::backend::TxStatus;
@@ -30,14 +28,13 @@ impl Replication {
 }
 
 impl ReplicatedSession<'_> {
-    /// Starts a request. `Err(Some)`: try again after this step; `Err(None)`: rejected, `take_error` returns
-    /// the reason.
+    /// Starts a request.
     pub(super) fn dispatch_replicated_request(
         &mut self,
         ctx: &mut Ctx<'_>,
         batch: &Batch,
         end: RequestEnd,
-    ) -> Result<(), Option<Step>> {
+    ) -> Result<(), Halt> {
         let Batch { executed, changes_session_state, .. } = batch;
         self.session.replication.adopt_internal_transaction(executed);
         let status = self.session.replication.status;
@@ -52,15 +49,13 @@ impl ReplicatedSession<'_> {
         if let Some(blocked) =
             executed.iter().find(|it| self.session.is_blocked_statement(ctx, &it.query, &it.text))
         {
-            self.session.reject_blocked_statement(ctx, &blocked.query, &blocked.text);
-            return Err(None);
+            return Err(self.session.reject_blocked_statement(ctx, &blocked.query, &blocked.text));
         }
         let queries: Vec<&ParsedQuery> = executed.iter().map(|statement| &*statement.query).collect();
         let begin_error = check_begin_with_snapshot(&queries)
             .filter(|_| is_new && self.session.replication.snapshot_isolation.is_enabled);
         if let Some(text) = begin_error {
-            self.session.failover.set_routing_error(ErrorReply::Local("0A000", text.to_owned()));
-            return Err(None);
+            return Err(Halt::reject("0A000", text));
         }
         let effective_status =
             if self.session.replication.in_internal_transaction { TxStatus::InTransaction } else { status };
@@ -73,8 +68,7 @@ impl ReplicatedSession<'_> {
                     (TargetNodes::All, false, None)
                 }
                 Classification::Reject(text) => {
-                    self.session.failover.set_routing_error(ErrorReply::Local("0A000", text.to_owned()));
-                    return Err(None);
+                    return Err(Halt::reject("0A000", text));
                 }
                 Classification::Execute { targets, in_internal_transaction } => {
                     (targets, in_internal_transaction, None)
@@ -148,7 +142,7 @@ impl ReplicatedSession<'_> {
         ctx: &mut Ctx<'_>,
         executed: &[ReplicatedStatement],
         is_new: bool,
-    ) -> Result<Option<NodeId>, Option<Step>> {
+    ) -> Result<Option<NodeId>, Halt> {
         if ctx.config.replicate_select {
             return Ok(None);
         }
@@ -189,12 +183,12 @@ impl ReplicatedSession<'_> {
         &mut self,
         ctx: &mut Ctx<'_>,
         read_node: Option<NodeId>,
-    ) -> Result<(), Option<Step>> {
+    ) -> Result<(), Halt> {
         if self.session.replication.nodes.is_empty() && read_node.is_none() {
             let usable = ctx.shared.view.nodes.iter().filter(|node| node.usable).map(|node| node.id);
             let nodes: Vec<NodeId> = usable.collect();
             if nodes.is_empty() {
-                return Err(self.session.wait_for(ctx, WaitReason::Primary));
+                return Err(self.session.wait_for(ctx, ClusterChange::Primary));
             }
             self.attach_replicas(ctx, &nodes)?;
             self.session.replication.nodes = nodes;
@@ -204,12 +198,12 @@ impl ReplicatedSession<'_> {
         self.attach_replicas(ctx, &nodes)
     }
 
-    fn attach_replicas(&mut self, ctx: &mut Ctx<'_>, nodes: &[NodeId]) -> Result<(), Option<Step>> {
-        let mut waits = false;
+    fn attach_replicas(&mut self, ctx: &mut Ctx<'_>, nodes: &[NodeId]) -> Result<(), Halt> {
+        let mut result = Ok(());
         for node in nodes {
             match self.session.attach_node(ctx, *node) {
                 Attach::Ready(_) => {}
-                Attach::Wait => waits = true,
+                Attach::Wait(reason) => result = Err(reason.into()),
                 Attach::Failed => {
                     // A read selects another node when it is processed again.
                     self.session.avoid_node(ctx, *node);
@@ -217,6 +211,6 @@ impl ReplicatedSession<'_> {
                 }
             }
         }
-        if waits { Err(Some(Step::Stall)) } else { Ok(()) }
+        result
     }
 }

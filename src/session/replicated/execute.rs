@@ -391,7 +391,7 @@ impl ReplicatedSession<'_> {
                 self.session.replication.is_skipping = failed || is_error(&response)
             }
             RequestEnd::Internal { is_simple } => {
-                self.session.input.is_blocked = true;
+                self.session.wake();
                 if failed {
                     self.report_snapshot_error(ctx, is_simple, response);
                 }
@@ -402,7 +402,7 @@ impl ReplicatedSession<'_> {
         self.session.activity.count(SessionCount::Sent, response.len() as u64);
         ctx.wire.send(self.session.client, &response);
         self.session.update_status(ctx);
-        self.session.input.is_blocked = true;
+        self.session.wake();
         self.finish_if_disconnected(ctx);
     }
 

@@ -6,7 +6,7 @@
 use super::{Batch, ReplicatedSession, ReplicatedStatement, Replication, RequestEnd};
 use crate::session::client::close::ErrorReply;
 use crate::session::client::reader::MAX_STATEMENT_LENGTH;
-use crate::session::{Ctx, Step};
+use crate::session::{Ctx, Halt};
 use crate::sql::{self, Kind, ParseOutcome, ParsedQuery, Statement};
 use crate::wire::backend::TxStatus;
 use crate::wire::frontend;
@@ -99,14 +99,8 @@ impl ReplicatedSession<'_> {
                     self.session.input.parser_jobs.clear();
                     return;
                 }
-                Err(Some(_)) => {
-                    self.session.input.is_blocked = true;
-                    return;
-                }
-                Err(None) => {
-                    let error_reply = self.session.failover.take_error();
-                    self.reject_script(ctx, error_reply);
-                }
+                Err(Halt::Reject(error)) => self.reject_script(ctx, *error),
+                Err(halt) => return self.session.on_halt(ctx, halt, &[]),
             }
         }
     }
@@ -118,13 +112,13 @@ impl ReplicatedSession<'_> {
         self.reject_replicated(ctx, RequestEnd::Query, error_reply);
     }
 
-    /// Starts a request for one simple query. Errors are those of `dispatch_replicated_request`.
+    /// Starts a request for one simple query.
     pub(super) fn replicate_statement(
         &mut self,
         ctx: &mut Ctx<'_>,
         text: &[u8],
         end: RequestEnd,
-    ) -> Result<(), Option<Step>> {
+    ) -> Result<(), Halt> {
         let mut messages = Vec::new();
         frontend::put_query(&mut messages, text);
         if self.needs_snapshot(ctx, b'Q', messages.get(5..).unwrap_or_default())? {

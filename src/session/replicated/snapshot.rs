@@ -11,7 +11,7 @@ use super::classify::{may_change, takes_snapshot};
 use super::plan::{PlanError, PlanStep, ReplicationPlan, TargetNodes};
 use super::{AwaitedReply, Batch, ReplicatedSession, ReplicatedStatement, Replication, RequestEnd};
 use crate::session::client::close::ErrorReply;
-use crate::session::{Ctx, Step};
+use crate::session::{Ctx, Halt, WaitFor};
 use crate::shm::LockMode;
 use crate::sql::{Kind, ParsedQuery};
 use crate::types::NodeId;
@@ -84,7 +84,7 @@ impl Replication {
 impl ReplicatedSession<'_> {
     /// True if the message needs a snapshot that the client's transaction does not have yet. Applies to Parse
     /// and Bind, too, because the catalog may have to be queried for them.
-    pub(super) fn needs_snapshot(&mut self, ctx: &mut Ctx<'_>, kind: u8, body: &[u8]) -> Result<bool, Step> {
+    pub(super) fn needs_snapshot(&mut self, ctx: &mut Ctx<'_>, kind: u8, body: &[u8]) -> Result<bool, Halt> {
         let replicas = &self.session.replication;
         if !replicas.snapshot_isolation.is_enabled
             || replicas.snapshot_isolation.snapshot_epoch.is_some()
@@ -114,9 +114,9 @@ impl ReplicatedSession<'_> {
     }
 
     /// Takes the snapshot of the client's transaction; the client's next message waits for that.
-    pub(super) fn take_transaction_snapshot(&mut self, ctx: &mut Ctx<'_>, is_simple: bool) -> Option<Step> {
-        if let Err(step) = self.attach_all_replicas(ctx, None) {
-            return step;
+    pub(super) fn take_transaction_snapshot(&mut self, ctx: &mut Ctx<'_>, is_simple: bool) -> Halt {
+        if let Err(halt) = self.attach_all_replicas(ctx, None) {
+            return halt;
         }
         let mut plan = ReplicationPlan::new(TargetNodes::SnapshotOnly, false);
         (plan.must_take_snapshot, plan.in_client_transaction) = (true, true);
@@ -127,7 +127,7 @@ impl ReplicatedSession<'_> {
             plan,
             None,
         );
-        Some(Step::Stall)
+        WaitFor::Replicas.into()
     }
 
     /// Returns the node for reads of the client's transaction. Snapshot and writes are the same on all nodes,
@@ -208,9 +208,7 @@ impl ReplicatedSession<'_> {
         if waits {
             ctx.shared.snapshot_lock.release(self.session.slot);
             self.abort_pending_step(ctx, PlanError::Cancelled);
-            if self.session.input.is_blocked && !self.session.is_closed() {
-                self.session.process_input(ctx);
-            }
+            self.session.wake();
         }
         waits
     }

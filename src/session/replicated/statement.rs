@@ -8,8 +8,7 @@ use std::rc::Rc;
 use super::{ReplicatedSession, ReplicatedStatement, Replication, TableCache};
 use crate::parser::{Answer, Task};
 use crate::route::{self, Question};
-use crate::session::client::close::ErrorReply;
-use crate::session::{Ctx, Step};
+use crate::session::{Ctx, Halt, WaitFor};
 use crate::sql::{
     self, Columns, CopyAdditions, Kind, Name, NotReplicable, ParseOutcome, ParsedQuery, Statement,
     VolatileCalls,
@@ -39,33 +38,26 @@ impl Replication {
     }
 }
 
+/// Rejects a statement for which the parser process has no answer.
+fn parser_failure() -> Halt {
+    Halt::reject("54001", "could not parse the statement for replication")
+}
+
 impl ReplicatedSession<'_> {
-    /// Returns the parse result of a text of the client. `Err`: try again after this step.
-    pub(super) fn parse(&mut self, ctx: &mut Ctx<'_>, text: &[u8]) -> Result<Rc<ParsedQuery>, Step> {
+    /// Returns the parse result of a text of the client.
+    pub(super) fn parse(&mut self, ctx: &mut Ctx<'_>, text: &[u8]) -> Result<Rc<ParsedQuery>, WaitFor> {
         if text.len() > MAX_PARSED_TEXT {
             return Ok(Rc::new(ParsedQuery::too_long(text)));
         }
-        self.session.parse(ctx, text, self.session.state.gucs.encoding).ok_or(Step::Stall)
+        self.session.parse(ctx, text, self.session.state.gucs.encoding)
     }
 
-    /// Returns the answer to a task, or rejects the statement if the parser process has failed.
-    fn run_task(&mut self, ctx: &mut Ctx<'_>, task: Task, text: &str) -> Result<Answer, Option<Step>> {
-        let answer = self.session.run_parser_task(ctx, task, text.as_bytes()).ok_or(Step::Stall)?;
-        if matches!(answer, Answer::Failed) {
-            let text = "could not parse the statement for replication";
-            self.session.failover.set_routing_error(ErrorReply::Local("54001", text.to_owned()));
-            return Err(None);
-        }
-        Ok(answer)
-    }
-
-    /// Parses a statement and writes out column defaults that would differ by node. `Err(Some)`: try again
-    /// after this step; `Err(None)`: not replicable.
+    /// Parses a statement and writes out column defaults that would differ by node.
     pub(super) fn rewrite_for_replication(
         &mut self,
         ctx: &mut Ctx<'_>,
         text: &[u8],
-    ) -> Result<ReplicatedStatement, Option<Step>> {
+    ) -> Result<ReplicatedStatement, Halt> {
         let plain = |query| ReplicatedStatement::plain(query, text);
         let query = self.parse(ctx, text)?;
         let encoding = self.session.state.gucs.encoding.of_text(text);
@@ -95,8 +87,7 @@ impl ReplicatedSession<'_> {
         };
         if encoding.encode(&new_text).is_none() {
             let text = "a default has characters that client_encoding lacks, so it cannot be replicated";
-            self.session.failover.set_routing_error(ErrorReply::Local("0A000", text.to_owned()));
-            return Err(None);
+            return Err(Halt::reject("0A000", text));
         }
         Ok(ReplicatedStatement {
             query,
@@ -118,24 +109,29 @@ impl ReplicatedSession<'_> {
         text: &str,
         tables: &[Name],
         warning: &mut Option<Rc<str>>,
-    ) -> Result<(String, VolatileCalls), Option<Step>> {
+    ) -> Result<(String, VolatileCalls), Halt> {
         let mut new_text = text.to_owned();
         for table in tables {
             let columns = self.table_columns(ctx, table)?;
             if columns.is_deterministic() {
                 continue;
             }
-            let Answer::StarSource(source) = self.run_task(ctx, Task::StarSource, text)? else {
-                return Err(None);
+            let Answer::StarSource(source) =
+                self.session.run_parser_task(ctx, Task::StarSource, text.as_bytes())?
+            else {
+                return Err(parser_failure());
             };
             let star_width = match source {
                 Some(source) => self.table_columns(ctx, &source)?.count(),
                 None => None,
             };
-            let Answer::ExpandDefaults(expanded) =
-                self.run_task(ctx, Task::ExpandDefaults((*columns).clone(), star_width), text)?
+            let Answer::ExpandDefaults(expanded) = self.session.run_parser_task(
+                ctx,
+                Task::ExpandDefaults((*columns).clone(), star_width),
+                text.as_bytes(),
+            )?
             else {
-                return Err(None);
+                return Err(parser_failure());
             };
             match expanded {
                 Ok(Some(text)) => new_text = text,
@@ -143,8 +139,10 @@ impl ReplicatedSession<'_> {
                 Err(unlike) => self.accept_or_reject(ctx, warning, &unlike)?,
             }
         }
-        let Answer::ReplaceCalls(replaced) = self.run_task(ctx, Task::ReplaceCalls, &new_text)? else {
-            return Err(None);
+        let Answer::ReplaceCalls(replaced) =
+            self.session.run_parser_task(ctx, Task::ReplaceCalls, new_text.as_bytes())?
+        else {
+            return Err(parser_failure());
         };
         match replaced {
             Ok((replaced, calls)) => Ok((replaced.unwrap_or(new_text), calls)),
@@ -163,9 +161,11 @@ impl ReplicatedSession<'_> {
         text: &str,
         inner: &Statement,
         warning: &mut Option<Rc<str>>,
-    ) -> Result<(String, Option<ReplicatedStatement>), Option<Step>> {
-        let Answer::InnerOfPrepare(found) = self.run_task(ctx, Task::InnerOfPrepare, text)? else {
-            return Err(None);
+    ) -> Result<(String, Option<ReplicatedStatement>), Halt> {
+        let Answer::InnerOfPrepare(found) =
+            self.session.run_parser_task(ctx, Task::InnerOfPrepare, text.as_bytes())?
+        else {
+            return Err(parser_failure());
         };
         let parts = found.and_then(|(start, declared)| Some((text.split_at_checked(start)?, declared)));
         let Some(((head, inner_text), declared)) = parts else { return Ok((text.to_owned(), None)) };
@@ -183,7 +183,7 @@ impl ReplicatedSession<'_> {
         text: &str,
         name: &str,
         warning: &mut Option<Rc<str>>,
-    ) -> Result<(String, VolatileCalls), Option<Step>> {
+    ) -> Result<(String, VolatileCalls), Halt> {
         let added = self.statement_to_execute(name).map(|it| it.volatile_calls.texts(&it.sql_text()));
         let with_calls =
             added.filter(|added| !added.is_empty()).and_then(|added| sql::with_arguments(text, &added));
@@ -196,11 +196,13 @@ impl ReplicatedSession<'_> {
         ctx: &mut Ctx<'_>,
         query: &ParsedQuery,
         text: &str,
-    ) -> Result<Option<CopyAdditions>, Option<Step>> {
+    ) -> Result<Option<CopyAdditions>, Halt> {
         let Some(table) = insert_targets(query).into_iter().next() else { return Ok(None) };
         let columns = Rc::unwrap_or_clone(self.table_columns(ctx, &table)?);
-        let Answer::CopyAdditions(additions) = self.run_task(ctx, Task::CopyAdditions(columns), text)? else {
-            return Err(None);
+        let Answer::CopyAdditions(additions) =
+            self.session.run_parser_task(ctx, Task::CopyAdditions(columns), text.as_bytes())?
+        else {
+            return Err(parser_failure());
         };
         Ok(additions)
     }
@@ -211,16 +213,15 @@ impl ReplicatedSession<'_> {
         ctx: &Ctx<'_>,
         warning: &mut Option<Rc<str>>,
         reason: &NotReplicable,
-    ) -> Result<(), Option<Step>> {
+    ) -> Result<(), Halt> {
         if self.session.replication.can_run_unchanged(ctx) {
             *warning = Some(reason.to_string().into());
             return Ok(());
         }
-        self.session.failover.set_routing_error(ErrorReply::Local("0A000", reason.to_string()));
-        Err(None)
+        Err(Halt::reject("0A000", reason.to_string()))
     }
 
-    fn table_columns(&mut self, ctx: &mut Ctx<'_>, table: &Name) -> Result<Rc<Columns>, Option<Step>> {
+    fn table_columns(&mut self, ctx: &mut Ctx<'_>, table: &Name) -> Result<Rc<Columns>, Halt> {
         self.use_snapshot_catalog(ctx);
         self.refresh_table_cache(ctx);
         match self.session.replication.table_cache.as_ref().and_then(|tables| tables.columns.get(table)) {
@@ -244,15 +245,12 @@ impl ReplicatedSession<'_> {
         &mut self,
         ctx: &mut Ctx<'_>,
         statement: &ReplicatedStatement,
-    ) -> Result<bool, Option<Step>> {
+    ) -> Result<bool, Halt> {
         self.use_snapshot_catalog(ctx);
         let reads = self.session.with_routing_input(ctx, |view, cluster, routes, catalog| {
             route::only_reads(&statement.query, &statement.text, view, cluster, routes, catalog)
         });
-        let first = |questions: Vec<Question>| questions.into_iter().next();
-        reads.map_err(|questions| {
-            first(questions).and_then(|question| self.session.query_catalog(ctx, question))
-        })
+        reads.map_err(|questions| self.session.query_first(ctx, questions))
     }
 }
 

@@ -6,6 +6,7 @@
 use super::ReplicatedSession;
 use crate::pool::{Checkout, Failure, FailureKind};
 use crate::session::Ctx;
+use crate::session::WaitFor;
 use crate::session::failover::loss_details::LostConnection;
 use crate::types::NodeId;
 
@@ -64,7 +65,9 @@ impl ReplicatedSession<'_> {
                 },
             }
         }
-        self.session.input.is_blocked |= !self.session.replication.unclear_losses.is_empty();
+        if !self.session.replication.unclear_losses.is_empty() {
+            self.session.input.wait = Some(WaitFor::Connection);
+        }
     }
 
     /// Handles the failure of such a connection. Returns false if it was opened for another purpose.

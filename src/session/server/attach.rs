@@ -10,7 +10,7 @@ use crate::pool::{
 };
 use crate::session::client::close::ErrorReply;
 use crate::session::listen::subscription::put_channels;
-use crate::session::{Ctx, Servers, Session, WorkerTask};
+use crate::session::{Ctx, Halt, Servers, Session, WaitFor, WorkerTask};
 use crate::shm::NodeStatus;
 use crate::types::NodeId;
 
@@ -21,8 +21,8 @@ const AVOID_DURATION: Duration = Duration::from_secs(5);
 pub(in crate::session) enum Attach {
     /// The node can take the client's next message, on the connection in this pool slot.
     Ready(u32),
-    /// Not yet: retry after the next event.
-    Wait,
+    /// Not yet.
+    Wait(WaitFor),
     /// There is no connection; the reason is in the log.
     Failed,
 }
@@ -57,14 +57,14 @@ impl Session {
         }
         let explicit = self.transaction.is_some();
         let Some(link) = self.servers.links.iter_mut().find(|link| link.node == node) else {
-            return Attach::Wait;
+            return Attach::Wait(WaitFor::Connection);
         };
         link.was_primary |= is_write_node;
         let Some(backend) = ctx.pool.get(link.pool_slot).filter(|_| !link.opening) else {
-            return Attach::Wait;
+            return Attach::Wait(WaitFor::Connection);
         };
         if backend.outstanding.iter().any(is_awaited) {
-            return Attach::Wait;
+            return Attach::Wait(WaitFor::InternalQuery);
         }
         if self.transaction.as_ref().is_some_and(|tx| tx.failed_on == Some(node)) {
             // It accepts nothing but the end of the transaction.
@@ -116,7 +116,7 @@ impl Session {
         if !out.is_empty() {
             ctx.wire.send(backend.conn, out);
         }
-        if wait { Attach::Wait } else { Attach::Ready(link.pool_slot) }
+        if wait { Attach::Wait(WaitFor::InternalQuery) } else { Attach::Ready(link.pool_slot) }
     }
 
     /// Attaches `node` for a query that depends on no session state. If the client's transaction is not open
@@ -133,11 +133,11 @@ impl Session {
             return incomplete;
         }
         let Some(link) = self.servers.attached_server(node).filter(|link| !link.opening) else {
-            return Attach::Wait;
+            return Attach::Wait(WaitFor::Connection);
         };
         match ctx.pool.peek(link.pool_slot) {
             Some(backend) if !backend.outstanding.iter().any(is_awaited) => Attach::Ready(link.pool_slot),
-            _ => Attach::Wait,
+            _ => Attach::Wait(WaitFor::InternalQuery),
         }
     }
 
@@ -148,7 +148,7 @@ impl Session {
             return None;
         }
         if self.servers.shared_pooling.is_waiting {
-            return Some(Attach::Wait);
+            return Some(Attach::Wait(WaitFor::Connection));
         }
         match self.checkout_server(ctx, node) {
             Checkout::Ready(slot) => {
@@ -157,7 +157,7 @@ impl Session {
             }
             Checkout::Opening(slot) => {
                 self.add_server(ctx, node, slot, true);
-                Some(Attach::Wait)
+                Some(Attach::Wait(WaitFor::Connection))
             }
             Checkout::Full => Some(self.wait_for_budget(ctx, node)),
             Checkout::Failed(failure) => {
@@ -220,7 +220,7 @@ impl Session {
             link.opening = false;
         }
         if matches!(self.phase, crate::session::SessionPhase::Active) {
-            self.process_input(ctx);
+            self.wake();
         } else {
             self.send_application_name(ctx, slot);
             self.on_first_server_ready(ctx, slot);
@@ -231,7 +231,8 @@ impl Session {
     pub fn on_backend_failed(&mut self, ctx: &mut Ctx<'_>, node: NodeId, failure: &Failure) {
         self.servers.links.retain(|link| link.node != node);
         if failure.kind == FailureKind::Stale {
-            return self.retry_connection(ctx);
+            // A pooled connection could not be reset: the retry gets another one.
+            return self.wake();
         }
         self.report_unreachable(ctx, node, failure);
         if failure.kind == FailureKind::Denied {
@@ -242,13 +243,13 @@ impl Session {
             return;
         }
         if self.replicated().is_some_and(|mut session| session.on_lost_node_checked(ctx, node, failure)) {
-            return self.process_input(ctx);
+            return self.wake();
         }
         let was_suspected = self.failover.clear_terminated_node(node);
         if was_suspected || Some(node) != ctx.shared.view.writer() {
             // Reads can go to other nodes.
             self.avoid_node(ctx, node);
-            self.process_input(ctx);
+            self.wake();
         } else if let Some(error) = failure.server_error.as_ref().filter(|_| failure.is_refusal()) {
             self.send_and_close(ctx, error);
         } else if failure.is_refusal() {
@@ -260,9 +261,12 @@ impl Session {
             self.reject_waiting_message(ctx, ErrorReply::Local("08006", message));
         } else if ctx.config.failover_session_policy == FailoverSessionPolicy::Disconnect {
             self.fatal(ctx, "57P01", &format!("failed to connect to backend {node}: {}", failure.text));
-        } else if self.input.is_blocked && self.wait_for_node(ctx, node).is_none() {
-            let refusal = self.failover.take_error();
-            self.reject_waiting_message(ctx, refusal);
+        } else if self.input.is_blocked() {
+            match self.wait_for_node(ctx, node) {
+                Halt::Wait(reason) => self.input.wait = Some(reason),
+                Halt::Reject(error) => self.reject_waiting_message(ctx, *error),
+                halt => self.on_halt(ctx, halt, &[]),
+            }
         }
     }
 
@@ -275,15 +279,6 @@ impl Session {
         self.servers.avoided_nodes.retain(|(avoided, _)| *avoided != node);
         self.servers.avoided_nodes.push((node, until));
         self.balance.statement_node = None;
-    }
-
-    /// Retries with a new connection, since a pooled one could not be reset.
-    fn retry_connection(&mut self, ctx: &mut Ctx<'_>) {
-        if matches!(self.phase, crate::session::SessionPhase::Active) {
-            self.process_input(ctx);
-        } else {
-            self.attach_first_server(ctx);
-        }
     }
 
     pub(in crate::session) fn report_unreachable(

@@ -9,7 +9,7 @@ use crate::pool::Pool;
 use crate::route::adaptive::StatementClass;
 use crate::session::client::close::ErrorReply;
 use crate::session::read_batch::Membership;
-use crate::session::{Ctx, Session, SessionPhase};
+use crate::session::{Ctx, Session, SessionPhase, WaitFor};
 use crate::shm::CountedFailure;
 use crate::types::NodeId;
 
@@ -68,7 +68,7 @@ impl Session {
         }
         self.servers.shared_pooling.has_left_write_node |= has_write_node;
         self.queue_for_connection(ctx, node);
-        Attach::Wait
+        Attach::Wait(WaitFor::Connection)
     }
 
     /// Time that the session has waited for a connection.
@@ -98,13 +98,13 @@ impl Session {
             return ctx.pool.close_connection(ctx.wire, slot);
         }
         self.add_server(ctx, node, slot, false);
-        self.process_input(ctx);
+        self.wake();
     }
 
     /// Retries the input or the login: the session may open a connection instead of waiting for one.
-    pub fn on_may_retry(&mut self, ctx: &mut Ctx<'_>) {
+    pub fn on_may_retry(&mut self) {
         if std::mem::take(&mut self.servers.shared_pooling.is_waiting) {
-            self.retry_waiting(ctx);
+            self.wake();
         }
     }
 
@@ -190,7 +190,7 @@ impl Session {
             );
         }
         if waited >= MOVE_AFTER && self.leave_exhausted_node(ctx) {
-            self.process_input(ctx);
+            self.wake();
         }
     }
 }

@@ -33,7 +33,7 @@ impl Session {
             backend.is_clean = false;
         }
         if matches!(self.balance.fast_path, FastPath::AwaitingResponse { .. })
-            && !self.input.is_blocked
+            && self.input.wait.is_none()
             && self.forward_fast_response(ctx, node, slot, bytes)
         {
             return;
@@ -59,10 +59,7 @@ impl Session {
             self.drop_unused_nodes(ctx);
         }
         // Client messages may have waited for this response.
-        if self.input.is_blocked && !self.is_closed() {
-            self.process_input(ctx);
-        }
-        self.update_shared_pooling(ctx);
+        self.wake_or_release(ctx);
     }
 
     /// Completes and handles a partly buffered message; returns the remaining bytes.
@@ -215,8 +212,8 @@ impl Session {
                 ctx.wire.resume(backend.conn);
             }
         }
-        if self.input.is_blocked {
-            self.process_input(ctx);
+        if self.input.is_blocked() {
+            self.wake();
         }
         if self.listening.used().is_some() {
             self.deliver_notifications(ctx);

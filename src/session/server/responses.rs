@@ -206,7 +206,7 @@ impl Session {
             }
             _ => self.pipeline.copy_in = Some(node),
         }
-        self.input.is_blocked = true;
+        self.wake();
     }
 
     fn on_ready(&mut self, ctx: &mut Ctx<'_>, node: NodeId, slot: u32, body: &[u8]) -> ResponseAction {
@@ -370,7 +370,7 @@ impl Session {
         let Some(backend) = ctx.pool.get(slot) else { return ResponseAction::Drop };
         let body = backend.results.internal_error.take();
         let error = body.as_deref().map(|body| backend::error(body).unwrap_or_default().to_string());
-        self.input.is_blocked = true;
+        self.wake();
         match purpose {
             InternalQuery::CatalogQuery => {
                 let answer = backend.results.catalog_result.take();

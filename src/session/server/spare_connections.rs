@@ -69,7 +69,7 @@ impl Session {
         if is_member {
             self.release_shared(ctx);
         }
-        if !(is_urgent || is_member && self.pipeline.is_all_answered() && !self.input.is_blocked) {
+        if !(is_urgent || is_member && self.pipeline.is_all_answered() && !self.input.is_blocked()) {
             return;
         }
         while let Some(at) = self.servers.links.iter().position(|link| {

@@ -12,11 +12,10 @@ use super::links::Written;
 use crate::config::PoolMode;
 use crate::pool::{ServerConn, SharedCheckout, SharedPoolHandle, SharedPoolKey};
 use crate::route::{Mode, WriteKind};
-use crate::session::client::close::ErrorReply;
 use crate::session::read_batch::Membership;
 use crate::session::state::code_state::Cleanup;
 use crate::session::state::guc::GucVersion;
-use crate::session::{AttachedServer, Ctx, PrepareSource, Session, SessionPhase};
+use crate::session::{AttachedServer, Ctx, Halt, PrepareSource, Session, SessionPhase};
 use crate::shm::{PinCause, SessionCount};
 use crate::sql::ParsedQuery;
 use crate::types::NodeId;
@@ -134,12 +133,15 @@ impl Session {
         }
     }
 
-    /// True if other sessions may have used the connection that knows the result of lastval() or currval().
-    /// Sets the error for the client.
-    pub(in crate::session) fn has_lost_last_value(&mut self, ctx: &Ctx<'_>, query: &ParsedQuery) -> bool {
+    /// Rejects lastval() and currval() if other sessions may have used the connection that knows their result.
+    pub(in crate::session) fn check_last_value(
+        &self,
+        ctx: &Ctx<'_>,
+        query: &ParsedQuery,
+    ) -> Result<(), Halt> {
         let config = &ctx.config;
         if !query.calls_lastval || config.pool_mode != PoolMode::Transaction || !config.shares_connections() {
-            return false;
+            return Ok(());
         }
         let has_written =
             self.transaction.as_ref().is_some_and(|tx| tx.writes.kind >= WriteKind::NamedTables);
@@ -148,9 +150,9 @@ impl Session {
         if is_lost {
             let text = "lastval() and currval() see only the current transaction, since other sessions use the connection \
                         between transactions (pool_mode = transaction): use RETURNING, or pool_mode = reads";
-            self.failover.set_routing_error(ErrorReply::Local("55000", text.to_owned()));
+            return Err(Halt::reject("55000", text));
         }
-        is_lost
+        Ok(())
     }
 
     /// Returns unneeded connections after a statement on the general path, if they are shared.

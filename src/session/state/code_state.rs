@@ -411,7 +411,7 @@ impl Session {
             ctx.run_internal_query(slot, CLEANING_SQL, InternalQuery::Settings);
             return true;
         }
-        if link.cleanup.must_restore && matches!(self.attach_node(ctx, node), Attach::Wait) {
+        if link.cleanup.must_restore && matches!(self.attach_node(ctx, node), Attach::Wait(_)) {
             return true;
         }
         self.servers.attached_server(node).into_iter().for_each(|link| link.cleanup.must_restore = false);

@@ -16,7 +16,7 @@ use super::prepared_statements::{put_internal_close, put_prepare, will_skip_batc
 use crate::config::ClusteringMode;
 use crate::pool::{InternalQuery, OutstandingRequest, ServerConn};
 use crate::session::query::extended::REJECTED_ID;
-use crate::session::{Ctx, PrepareSource, Prepared, Session, Step};
+use crate::session::{Ctx, Halt, PrepareSource, Prepared, Session, WaitFor};
 use crate::sql::Kind;
 use crate::types::NodeId;
 use crate::wire::backend::{self, ErrorFields, Notice};
@@ -100,14 +100,14 @@ impl Descriptions {
 }
 
 impl Session {
-    /// Prepares a statement on a node that lacks it, within a batch. The error is the step to take first.
+    /// Prepares a statement on a node that lacks it, within a batch.
     pub(in crate::session) fn ensure_prepared(
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
         name: &[u8],
         prepared: &Prepared,
-    ) -> Result<(), Option<Step>> {
+    ) -> Result<(), Halt> {
         let is_failed = self.pipeline.query_failed;
         let is_changed =
             self.prepared.descriptions.changed.take_if(|it| *it == (prepared.id, node)).is_some();
@@ -117,7 +117,7 @@ impl Session {
         if is_changed {
             put_rejection(backend, name, &mut out);
         } else if backend.is_checking_types() {
-            return Err(Some(Step::Stall));
+            return Err(WaitFor::InternalQuery.into());
         } else if backend.statements.get(name) != Some(&prepared.id) && !will_skip_batch(backend) {
             put_prepare(backend, name, prepared, prepared.id, settings.as_ref(), &mut out);
             self.activity.count_server_parse(name);
@@ -136,7 +136,7 @@ impl Session {
         if is_sent {
             self.log_sent_message(ctx, node, "Parse: ", &prepared.text);
         }
-        if must_wait { Err(Some(Step::Stall)) } else { Ok(()) }
+        if must_wait { Err(WaitFor::InternalQuery.into()) } else { Ok(()) }
     }
 
     /// Queries the types of a statement that PREPARE has just created: its EXECUTE must fail if they change.

@@ -8,8 +8,7 @@
 //! A snapshot cannot move: if it is on a standby, a read of tables that needs the write node fails.
 
 use crate::route::{Catalog, LeftState, OnWrite, RouteConfig, Volatility};
-use crate::session::client::close::ErrorReply;
-use crate::session::{AttachedServer, Ctx, Session, Transaction};
+use crate::session::{AttachedServer, Ctx, Halt, Session, Transaction};
 use crate::sql::{Access, Isolation, Kind, Name, ParsedQuery, StateChange, Statement};
 use crate::types::NodeId;
 
@@ -86,12 +85,12 @@ impl Session {
         within.any(|statement| may_read_tables(statement.run_statement(), &catalog))
     }
 
-    /// Sets the error for such a query. Later transactions take their snapshot on the write node, so a retry succeeds.
-    pub(in crate::session) fn reject_second_snapshot(&mut self) {
+    /// Returns the error for such a query. Later transactions take their snapshot on the write node, so a retry succeeds.
+    pub(in crate::session) fn reject_second_snapshot(&mut self) -> Halt {
         self.balance.avoids_standby_snapshots = true;
         let text = "could not serialize access: the snapshot of the transaction is on a standby, and this statement cannot \
                     use it; retry the transaction";
-        self.failover.set_routing_error(ErrorReply::Local("40001", text.to_owned()));
+        Halt::reject("40001", text)
     }
 
     /// True in a transaction that is not READ ONLY; always false with `pgpool_quirks`.

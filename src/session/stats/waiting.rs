@@ -1,7 +1,7 @@
 //! Shows in reports that a session waits, with the statement that no server has received yet.
 
-use crate::session::{Activity, Ctx, Session, SessionPhase};
-use crate::shm::{SessionStatus, WaitRow};
+use crate::session::{Activity, Ctx, Session, SessionPhase, WaitFor};
+use crate::shm::WaitRow;
 use crate::sys::clock;
 use crate::wire::frontend;
 
@@ -22,7 +22,8 @@ impl Session {
     /// Reports the wait of the message at the head of the input, if there is one to report.
     #[inline(never)]
     pub(in crate::session) fn show_wait(&mut self, ctx: &Ctx<'_>, message: &[u8]) {
-        let Some(status) = self.wait_status(ctx) else { return };
+        let is_shown = self.pipeline.outstanding == 0 && matches!(self.phase, SessionPhase::Active);
+        let Some(status) = self.input.wait.and_then(WaitFor::status).filter(|_| is_shown) else { return };
         let (segment, worker, slot) = (&ctx.shared.segment, ctx.shared.worker, self.slot as usize);
         // A waiting message is retried: the wait has begun before.
         if segment.session_status(worker, slot) != status {
@@ -41,21 +42,5 @@ impl Session {
             self.activity.count_wait(ctx.shared.now);
             self.update_status(ctx);
         }
-    }
-
-    fn wait_status(&self, ctx: &Ctx<'_>) -> Option<SessionStatus> {
-        if self.pipeline.outstanding > 0 || !matches!(self.phase, SessionPhase::Active) {
-            return None;
-        }
-        if self.is_waiting_for_connection() || self.servers.links.iter().any(|link| link.opening) {
-            return Some(SessionStatus::AwaitingConnection);
-        }
-        let is_waiting = self.is_waiting_for_cluster();
-        is_waiting.then_some(
-            match ctx.shared.view.is_paused(&self.identity.key.database) && self.must_wait_to_begin(ctx) {
-                true => SessionStatus::Paused,
-                false => SessionStatus::AwaitingPrimary,
-            },
-        )
     }
 }

@@ -198,7 +198,7 @@ impl SessionFixture {
     /// Runs a step of the session and opens the requested connections.
     pub(super) fn step(&mut self, step: impl FnOnce(&mut Session, &mut Ctx<'_>)) {
         let mut ctx = Ctx::new(&self.session, &mut self.wire, &mut self.pool, &mut self.shared);
-        step(&mut self.session, &mut ctx);
+        self.session.step(&mut ctx, step);
         self.open_connections();
     }
 
@@ -239,7 +239,7 @@ impl SessionFixture {
                 Outcome::Opening { pool_slot, .. } => {
                     self.step(|session, ctx| session.on_connection_opening(ctx, pool_slot));
                 }
-                Outcome::MayRetry { .. } => self.step(|session, ctx| session.on_may_retry(ctx)),
+                Outcome::MayRetry { .. } => self.step(|session, _| session.on_may_retry()),
                 Outcome::Failed { node, failure, .. } => {
                     self.step(|session, ctx| session.on_backend_failed(ctx, node, &failure));
                 }
@@ -341,7 +341,7 @@ impl SessionFixture {
         for _ in 0..seconds {
             self.shared.now += Duration::from_secs(1);
             if self.session.is_waiting_for_cluster() {
-                self.step(|session, ctx| session.retry_waiting(ctx));
+                self.step(|session, _| session.wake());
             }
         }
     }

@@ -43,7 +43,7 @@ fn take_requested_name(fixture: &mut SessionFixture) -> EntryName {
 }
 
 fn deliver_value(fixture: &mut SessionFixture, name: &EntryName, value: Option<&[u8]>) {
-    fixture.step(|session, ctx| session.on_fetched(ctx, name, value.map(<[u8]>::to_vec)));
+    fixture.step(|session, _| session.on_fetched(name, value.map(<[u8]>::to_vec)));
 }
 
 /// Runs `READ` on the server; returns the entry that is stored in memcached.

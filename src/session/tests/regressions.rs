@@ -99,7 +99,7 @@ fn long_message_waits_for_a_slow_server() {
     assert!(!fixture.wire.sent.contains_key(&conn));
     assert_eq!(fixture.wire.paused, [fixture.session.client]);
     fixture.wire.queued_bytes.clear();
-    fixture.step(|session, ctx| session.process_input(ctx));
+    fixture.step(|session, _| session.wake());
     assert_eq!(fixture.wire.sent[&conn].len(), 100_000);
     assert!(fixture.wire.paused.is_empty());
 }

@@ -77,7 +77,7 @@ fn slow_receiver_pauses_only_its_sender() {
     fixture.client_sends(&wal(HIGH_WATER * 2));
     assert_eq!(fixture.wire.paused, [CLIENT]);
     fixture.wire.queued_bytes.clear();
-    fixture.step(|session, ctx| session.process_input(ctx));
+    fixture.step(|session, _| session.wake());
     assert_eq!((fixture.sent_to(PRIMARY), fixture.wire.paused.len()), (vec!["d".to_owned()], 0));
 }
 

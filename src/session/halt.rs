@@ -1,0 +1,142 @@
+//! Why a message of the client is not handled now. Handlers return this value; only the loop in `client/reader.rs` acts
+//! on it.
+
+use super::client::close::ErrorReply;
+use crate::shm::SessionStatus;
+use crate::types::NodeId;
+use crate::wire::ParseError;
+use crate::wire::frame::FrameError;
+
+/// Result of handling a client message: the number of consumed bytes.
+pub(super) type Step = Result<usize, Halt>;
+
+/// Why the handling of a message has stopped.
+#[must_use]
+pub(super) enum Halt {
+    /// More bytes are needed.
+    Incomplete,
+    /// The message is handled again from its first byte after the wait, so all steps before must be safe to repeat.
+    Wait(WaitFor),
+    /// The client gets this error instead of a result.
+    Reject(Box<ErrorReply>),
+    /// The session ends with this error.
+    Close(Box<Fatal>),
+}
+
+/// Error that ends a session.
+pub(super) struct Fatal {
+    /// SQLSTATE.
+    pub(super) code: &'static str,
+    pub(super) message: String,
+    pub(super) hint: Option<&'static str>,
+}
+
+/// What a session waits for. The event that ends a wait calls `Session::wake`, unless the wait [is polled](Self::is_polled).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum WaitFor {
+    /// The next step of the login.
+    Login,
+    /// The client or a server must read what was sent to it.
+    Output,
+    /// The other sessions of the worker run first.
+    Turn,
+    /// Responses to earlier messages of the client.
+    Responses,
+    /// The response to a query of pgbalancer: catalog, WAL position, settings or prepared statement.
+    InternalQuery,
+    /// A connection that is being opened, or that another session will return.
+    Connection,
+    /// The end of a cancel request, which could hit the next statement.
+    Cancel,
+    /// An answer on the shared connection for LISTEN.
+    Listener,
+    /// A parser process.
+    Parser,
+    Memcached,
+    /// The result of an operator command.
+    Supervisor,
+    /// A server's answer whether the user is a superuser.
+    SuperuserCheck,
+    /// The running request of a replicated session.
+    Replicas,
+    /// A change of the cluster.
+    Cluster(ClusterChange),
+    /// The end of a pause.
+    Resume,
+    /// The sessions or server connections of a database must end.
+    Database,
+}
+
+/// Change of the cluster for which a statement waits until `failover_wait_timeout`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ClusterChange {
+    /// There is no node that accepts writes.
+    Primary,
+    /// A switchover is in progress.
+    Switchover,
+    /// The node is unreachable; it may recover or be replaced.
+    Node(NodeId),
+    /// The node has reached its connection limit.
+    ConnectionLimit(NodeId),
+}
+
+impl WaitFor {
+    /// True if the session is woken once a second and after each change of the cluster state.
+    pub(super) fn is_polled(self) -> bool {
+        matches!(self, WaitFor::Cluster(_) | WaitFor::Resume | WaitFor::Database)
+    }
+
+    /// Returns the status that reports show; `None` if the wait is part of the normal work for a statement.
+    pub(super) fn status(self) -> Option<SessionStatus> {
+        match self {
+            WaitFor::Connection | WaitFor::Cluster(ClusterChange::ConnectionLimit(_)) => {
+                Some(SessionStatus::AwaitingConnection)
+            }
+            WaitFor::Cluster(_) | WaitFor::Database => Some(SessionStatus::AwaitingPrimary),
+            WaitFor::Resume => Some(SessionStatus::Paused),
+            _ => None,
+        }
+    }
+}
+
+impl Halt {
+    /// Rejects the statement with this SQLSTATE.
+    pub(super) fn reject(code: &'static str, message: impl Into<String>) -> Halt {
+        ErrorReply::Local(code, message.into()).into()
+    }
+
+    /// Ends the session with this SQLSTATE.
+    #[cold]
+    pub(super) fn close(code: &'static str, message: impl ToString) -> Halt {
+        Halt::Close(Box::new(Fatal { code, message: message.to_string(), hint: None }))
+    }
+
+    /// Ends the session because of a protocol violation.
+    pub(super) fn violation(message: impl ToString) -> Halt {
+        Halt::close("08P01", message)
+    }
+}
+
+impl From<WaitFor> for Halt {
+    fn from(reason: WaitFor) -> Halt {
+        Halt::Wait(reason)
+    }
+}
+
+impl From<ErrorReply> for Halt {
+    fn from(error: ErrorReply) -> Halt {
+        Halt::Reject(Box::new(error))
+    }
+}
+
+impl From<ParseError> for Halt {
+    fn from(error: ParseError) -> Halt {
+        Halt::violation(error)
+    }
+}
+
+impl From<FrameError> for Halt {
+    fn from(error: FrameError) -> Halt {
+        Halt::violation(error)
+    }
+}
