@@ -65,7 +65,7 @@ impl<'a> Batch<'a> {
 
     /// Parses the Parse message, if there is one.
     pub fn parsed(&self) -> Result<Option<Parse<'a>>, ParseError> {
-        let body = |whole: &'a [u8]| whole.get(frame::HEADER_LENGTH..).unwrap_or_default();
+        let body = |whole: &'a [u8]| frame::body(whole);
         self.parse.map(|whole| frontend::parse(body(whole))).transpose()
     }
 

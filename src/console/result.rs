@@ -114,13 +114,8 @@ mod tests {
     use super::*;
     use crate::wire::frame;
 
-    fn kinds(mut bytes: &[u8]) -> Vec<u8> {
-        let mut found = Vec::new();
-        while let Ok(Some(header)) = frame::header(bytes) {
-            found.push(header.kind);
-            bytes = bytes.get(header.length..).unwrap_or_default();
-        }
-        found
+    fn kinds(bytes: &[u8]) -> Vec<u8> {
+        frame::messages(bytes).map(|(header, _)| header.kind).collect()
     }
 
     #[test]

@@ -7,7 +7,7 @@ use crate::auth::scram::{SaltedKeys, ScramError};
 use crate::auth::server_login::{self, LoginError, RequestedAuth};
 use crate::config::RequireAuth;
 use crate::sql::Isolation;
-use crate::wire::{backend, frame::Header, frontend};
+use crate::wire::{backend, frame, frame::Header, frontend};
 
 /// State after a frame.
 pub enum Progress {
@@ -100,7 +100,7 @@ impl Login {
         out: &mut Vec<u8>,
         keys: &mut SaltedKeys,
     ) -> Result<Progress, Failure> {
-        let body = frame.get(5..).unwrap_or_default();
+        let body = frame::body(frame);
         let broken =
             |e: &dyn std::fmt::Display| Failure::permanent(format!("invalid message during startup: {e}"));
         match header.kind {

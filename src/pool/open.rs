@@ -13,7 +13,6 @@ use crate::auth::pool_passwd::Secret;
 use crate::net::{Address, Owner, Resolved, Transport};
 use crate::sys::shortage;
 use crate::types::NodeId;
-use crate::wire::frame;
 
 /// Longest message accepted during startup: errors and parameters are short.
 const MAX_MESSAGE: usize = 64 * 1024;
@@ -267,30 +266,22 @@ impl Pool {
         }
     }
 
-    fn on_login_data(&mut self, wire: &mut dyn Transport, slot: u32, bytes: &[u8]) {
+    fn on_login_data(&mut self, wire: &mut dyn Transport, slot: u32, mut bytes: &[u8]) {
         let Some(backend) = self.connections.get_mut(slot as usize).and_then(Option::as_mut) else { return };
         let Phase::Login(login) = &mut backend.phase else { return };
-        backend.stream.partial_message.extend_from_slice(bytes);
-        let mut at = 0;
         let mut out = Vec::new();
         let result = loop {
-            let rest = backend.stream.partial_message.get(at..).unwrap_or_default();
-            let header = match frame::header(rest) {
-                Ok(Some(header)) if header.length > MAX_MESSAGE => {
-                    break Err(Failure::permanent("message too long at start-up".to_string()));
-                }
-                Ok(Some(header)) => header,
+            let (header, message) = match backend.stream.next_whole(&mut bytes, MAX_MESSAGE) {
+                Ok(Some(message)) => message,
                 Ok(None) => break Ok(Progress::More),
                 Err(e) => break Err(Failure::permanent(e.to_string())),
             };
-            let Some(frame) = rest.get(..header.length) else { break Ok(Progress::More) };
-            at += header.length;
-            match login.on_message(header, frame, &mut out, &mut self.salted_keys) {
+            match login.on_message(header, &message, &mut out, &mut self.salted_keys) {
                 Ok(Progress::More) => {}
                 other => break other,
             }
         };
-        backend.stream.partial_message.drain(..at);
+        backend.stream.keep(bytes);
         if !out.is_empty() {
             wire.send(backend.conn, &out);
         }

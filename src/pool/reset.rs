@@ -121,18 +121,13 @@ impl Pool {
     }
 
     /// Returns true after ReadyForQuery.
-    fn read_reset_response(&mut self, slot: u32, bytes: &[u8]) -> Result<bool, String> {
+    fn read_reset_response(&mut self, slot: u32, mut bytes: &[u8]) -> Result<bool, String> {
         let Some(backend) = self.get(slot) else { return Ok(false) };
-        backend.stream.partial_message.extend_from_slice(bytes);
-        let input = std::mem::take(&mut backend.stream.partial_message);
-        let mut at = 0;
         let mut ready = false;
-        while let Some(header) =
-            frame::header(input.get(at..).unwrap_or_default()).map_err(|e| e.to_string())?
+        while let Some((header, message)) =
+            backend.stream.next_whole(&mut bytes, frame::MAX_FRAME).map_err(|e| e.to_string())?
         {
-            let Some(frame) = input.get(at..at + header.length) else { break };
-            let body = frame.get(5..).unwrap_or_default();
-            at += header.length;
+            let body = frame::body(&message);
             match header.kind {
                 b'Z' => {
                     backend.tx = backend::ready(body).map_err(|e| e.to_string())?;
@@ -143,21 +138,14 @@ impl Pool {
                 _ => {}
             }
         }
-        backend.stream.partial_message.extend_from_slice(input.get(at..).unwrap_or_default());
         Ok(ready)
     }
 
     /// Handles data on an idle connection. Only ParameterStatus and notices may come; all else closes it.
     pub(super) fn on_idle_data(&mut self, wire: &mut dyn Transport, slot: u32, bytes: &[u8]) {
-        let mut rest = bytes;
-        while let Ok(Some(header)) = frame::header(rest)
-            && matches!(header.kind, b'S' | b'N')
-            && let Some(next) = rest.get(header.length..)
-        {
-            rest = next;
-        }
+        let harmless = frame::messages(bytes).take_while(|(header, _)| matches!(header.kind, b'S' | b'N'));
         // An incomplete message would be taken for a response to the next client.
-        if !rest.is_empty() {
+        if harmless.map(|(header, _)| header.length).sum::<usize>() < bytes.len() {
             self.close_connection(wire, slot);
         }
     }

@@ -15,7 +15,7 @@ use crate::sql::Isolation;
 use crate::tls::TlsInfo;
 use crate::types::NodeId;
 use crate::wire::backend::{ErrorFields, TxStatus};
-use crate::wire::frontend;
+use crate::wire::{ResponseReader, frontend};
 
 /// First major version with WAIT FOR LSN.
 const MIN_VERSION_WITH_WAIT: u32 = 19;
@@ -128,7 +128,7 @@ pub struct ServerConn {
     pub is_clean: bool,
     /// Checked out from its shared pool, which has removed it from its idle list.
     pub is_from_shared_pool: bool,
-    pub stream: ResponseStream,
+    pub stream: ResponseReader,
     pub outstanding: VecDeque<OutstandingRequest>,
     /// Statements that exist on the server but no longer in the session; closed before the next use.
     pub statements_to_close: Vec<Box<[u8]>>,
@@ -155,17 +155,6 @@ pub struct RowState {
     pub index: usize,
     /// The row is out of date.
     pub is_changed: bool,
-}
-
-/// A message that is received in parts.
-#[derive(Default)]
-pub struct ResponseStream {
-    /// Beginning of an incomplete message.
-    pub partial_message: Vec<u8>,
-    /// Bytes still to come of a message that is streamed to the client or dropped.
-    pub remaining: usize,
-    /// The message being streamed is forwarded to the client, not dropped.
-    pub is_forwarded: bool,
 }
 
 /// Responses that are kept for later.
@@ -284,7 +273,7 @@ impl ServerConn {
             tx: TxStatus::Idle,
             is_clean: true,
             is_from_shared_pool: false,
-            stream: ResponseStream::default(),
+            stream: ResponseReader::default(),
             outstanding: VecDeque::new(),
             statements_to_close: Vec::new(),
             statements: NameMap::default(),
@@ -487,7 +476,7 @@ impl ServerConn {
 
     /// True if all responses have been received completely.
     pub fn has_all_responses(&self) -> bool {
-        self.outstanding.is_empty() && self.stream.partial_message.is_empty() && self.stream.remaining == 0
+        self.outstanding.is_empty() && self.stream.is_between_messages()
     }
 
     /// True if it can be released to a shared pool: no transaction, no outstanding request, no announced
@@ -514,11 +503,6 @@ impl ServerConn {
     /// Drops CopyDone and CopyFail entries that the server has ignored.
     pub fn remove_ignored_copy_ends(&mut self) {
         while self.outstanding.pop_front_if(|request| *request == OutstandingRequest::CopyEnd).is_some() {}
-    }
-
-    /// True if the client has received only a part of a message.
-    pub fn is_mid_message(&self) -> bool {
-        self.stream.remaining > 0 && self.stream.is_forwarded
     }
 
     /// True if a request of the client is outstanding.

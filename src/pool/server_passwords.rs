@@ -10,6 +10,7 @@ use crate::auth::pool_passwd::Secret;
 use crate::auth::server_password::{PasswordRequest, UNVERIFIED};
 use crate::net::{ConnId, Transport, Waker};
 use crate::tls::SslMode;
+use crate::wire::ResponseReader;
 
 /// Stack size of a thread in bytes.
 const STACK: usize = 256 * 1024;
@@ -151,7 +152,7 @@ impl Pool {
         };
         backend.login.is_password_retry = true;
         backend.login.tls_info = None;
-        backend.stream.partial_message.clear();
+        backend.stream = ResponseReader::default();
         backend.phase = Phase::AwaitingPassword;
         backend.attempt.deadline = None;
         wire.close(std::mem::replace(&mut backend.conn, ConnId::NONE));

@@ -270,8 +270,8 @@ fn connection_with_outstanding_data_is_closed() {
     let mut fixture = PoolFixture::new("127.0.0.1");
     for untidy in [
         |b: &mut ServerConn| b.outstanding.push_back(OutstandingRequest::Query),
-        |b: &mut ServerConn| b.stream.partial_message.push(b'D'),
-        |b: &mut ServerConn| b.stream.remaining = 1,
+        |b: &mut ServerConn| b.stream.keep(b"D"),
+        |b: &mut ServerConn| drop(b.stream.next(&mut &b"D\0\0\0\x05"[..], |_| false)),
     ] {
         let slot = fixture.open(0);
         untidy(fixture.pool.get(slot).unwrap());

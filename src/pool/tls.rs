@@ -8,7 +8,7 @@ use super::{Failure, Phase, Pool};
 use crate::net::{Address, Owner, Transport};
 use crate::tls::{self, Connector, INVALID_AUTHORIZATION, TlsInfo};
 use crate::types::NodeId;
-use crate::wire::{backend, frontend};
+use crate::wire::{ResponseReader, backend, frontend};
 
 impl Pool {
     /// Returns the TLS settings for this attempt. `None` for Unix sockets, over which PostgreSQL has no TLS.
@@ -104,7 +104,7 @@ impl Pool {
         wire.close(conn);
         if let Some(backend) = self.get(slot) {
             backend.conn = new_conn;
-            backend.stream.partial_message.clear();
+            backend.stream = ResponseReader::default();
             backend.login.tls_info = None;
             backend.login.is_tls_retry = true;
             backend.phase = Phase::Connecting(Vec::new());

@@ -29,6 +29,8 @@ pub enum FrameError {
     Length { kind: u8, length: u32 },
     #[error("invalid length of startup packet")]
     StartupLength,
+    #[error("the server sent a message that is too long")]
+    TooLong,
 }
 
 /// Reads the header of the frame at the start of `bytes`; `None` if there are less than five bytes.
@@ -57,14 +59,28 @@ pub fn run_length(kind: u8, bytes: &[u8]) -> usize {
 
 /// Returns the total length of the complete frames at the start of `bytes`.
 pub fn complete_length(bytes: &[u8]) -> usize {
-    let mut length = 0;
-    while let Some(rest) = bytes.get(length..)
-        && let Ok(Some(header)) = header(rest)
-        && header.length <= rest.len()
-    {
-        length += header.length;
-    }
-    length
+    messages(bytes).map(|(header, _)| header.length).sum()
+}
+
+/// Returns the complete messages at the start of `bytes`.
+#[inline]
+pub fn messages(mut bytes: &[u8]) -> impl Iterator<Item = (Header, &[u8])> {
+    std::iter::from_fn(move || {
+        let header = header(bytes).ok()??;
+        Some((header, bytes.split_off(..header.length)?))
+    })
+}
+
+/// Returns a message without its type and length.
+#[inline]
+pub fn body(message: &[u8]) -> &[u8] {
+    message.get(HEADER_LENGTH..).unwrap_or_default()
+}
+
+/// Returns the bytes before `rest`, which is the end of `bytes`.
+#[inline]
+pub fn before<'a>(bytes: &'a [u8], rest: &[u8]) -> &'a [u8] {
+    bytes.get(..bytes.len().saturating_sub(rest.len())).unwrap_or_default()
 }
 
 /// Returns the length of a startup packet (it has no type byte); `None` if there are less than four bytes.

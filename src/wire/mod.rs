@@ -9,8 +9,11 @@ pub mod encoding;
 pub mod frame;
 pub mod frontend;
 mod read;
+mod response_reader;
 pub mod startup;
 pub(crate) mod write;
+
+pub use response_reader::{Piece, ResponseReader};
 
 /// Protocol version 3.0, which every client and server speaks.
 pub const PROTOCOL_3_0: u32 = 0x0003_0000;

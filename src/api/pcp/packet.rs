@@ -27,7 +27,7 @@ pub(super) fn parse_packet(input: &[u8]) -> ParsedPacket<'_> {
         Ok(None) => return ParsedPacket::Incomplete,
         Ok(Some(header)) => header,
         Err(FrameError::Length { length, .. }) => return ParsedPacket::InvalidLength(length.cast_signed()),
-        Err(FrameError::StartupLength) => return ParsedPacket::InvalidLength(0),
+        Err(FrameError::StartupLength | FrameError::TooLong) => return ParsedPacket::InvalidLength(0),
     };
     // The length field does not count the type byte.
     if header.length > MAX_PACKET_LENGTH {

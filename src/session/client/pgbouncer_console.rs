@@ -17,7 +17,7 @@ use crate::session::{Ctx, Halt, Session, SessionPhase, Step, WaitFor};
 use crate::shm::SessionStatus;
 use crate::sys::random;
 use crate::wire::backend::{self, Notice, TxStatus};
-use crate::wire::frame::Header;
+use crate::wire::frame::{self, Header};
 use crate::wire::{ParseError, frontend};
 
 /// SQLSTATE of all errors of pgbouncer's console.
@@ -121,7 +121,7 @@ impl Session {
             return Err(Halt::close(ERROR_CODE, "message for the console is too long"));
         }
         let whole = rest.get(..header.length).ok_or(Halt::Incomplete)?;
-        let body = whole.get(5..).unwrap_or_default();
+        let body = frame::body(whole);
         let SessionPhase::PgbouncerConsole(console) = &mut self.phase else { return Err(Halt::Incomplete) };
         // Each statement and portal counts as a message of the maximum length.
         let kept = (console.statements.names().count() + console.portals.names().count()) * MAX_SHORT_MESSAGE;

@@ -419,7 +419,7 @@ impl Session {
             return self.long_query(ctx, header, rest);
         }
         let whole = rest.get(..header.length).ok_or(Halt::Incomplete)?;
-        let text = frontend::query(whole.get(5..).unwrap_or_default())?;
+        let text = frontend::query(frame::body(whole))?;
         if let Some(command) = console::parse_console_command(text) {
             self.drain(ctx, None)?;
             self.answer_console_query(ctx, &command, text)?;
@@ -453,7 +453,7 @@ impl Session {
             if header.kind != b'd' {
                 return Err(Halt::Incomplete);
             }
-            self.send_copy_part(ctx, rest.get(frame::HEADER_LENGTH..).unwrap_or_default());
+            self.send_copy_part(ctx, frame::body(rest));
             self.input.is_within_copy_data = true;
             return Ok(self.input.skip_or_stream(header, rest, None));
         }
@@ -546,7 +546,7 @@ impl Session {
     /// Handles Describe, Execute, Close, Flush and Sync, which are short and therefore complete.
     #[inline(never)]
     fn short_message(&mut self, ctx: &mut Ctx<'_>, header: Header, whole: &[u8]) -> Step {
-        let body = whole.get(5..).unwrap_or_default();
+        let body = frame::body(whole);
         match header.kind {
             b'D' => self.describe_message(ctx, frontend::describe(body)?, whole),
             b'E' => self.execute_message(ctx, frontend::execute(body)?, whole),

@@ -5,6 +5,8 @@
 //! are split only to find the end of the session, statements for reports, and places where an error of
 //! pgbalancer may be inserted.
 
+use std::borrow::Cow;
+
 use crate::config::RedirectTo;
 use crate::pool::{FatalError, OutstandingRequest, ServerConn};
 use crate::route::RouteConfig;
@@ -13,8 +15,9 @@ use crate::session::{Ctx, LostConnection, Session, SessionPhase, Step, WaitFor, 
 use crate::shm::{SessionCount, SessionStatus};
 use crate::sys::clock;
 use crate::types::NodeId;
+use crate::wire::Piece;
 use crate::wire::backend::{self, TxStatus};
-use crate::wire::frame::{self, FrameError, Header};
+use crate::wire::frame::{self, Header};
 
 /// Maximum length of a message that is forwarded only when it is complete. If the server fails before that,
 /// the client still gets an error. Messages with WAL have up to 128 KiB.
@@ -22,31 +25,6 @@ const MAX_HELD_MESSAGE: usize = 256 * 1024;
 
 /// Maximum length of a statement in reports.
 const MAX_SHOWN: usize = 1024;
-
-/// Finds the end of the last message that can be forwarded, and calls `on_message` for each complete one.
-/// `remaining`: bytes to come of a long message that is forwarded in parts.
-fn forwardable_length(
-    bytes: &[u8],
-    remaining: &mut usize,
-    mut on_message: impl FnMut(Header, &[u8]),
-) -> Result<usize, FrameError> {
-    let mut at = (*remaining).min(bytes.len());
-    *remaining -= at;
-    while let Some(rest) = bytes.get(at..)
-        && let Some(header) = frame::header(rest)?
-    {
-        match rest.get(frame::HEADER_LENGTH..header.length) {
-            Some(body) => on_message(header, body),
-            None if header.length > MAX_HELD_MESSAGE => {
-                *remaining = header.length - rest.len();
-                return Ok(bytes.len());
-            }
-            None => break,
-        }
-        at += header.length;
-    }
-    Ok(at)
-}
 
 /// Applies a message of the server: the end of a statement, or the error that ends the connection. Returns true
 /// if SQL may have written something.
@@ -190,34 +168,35 @@ impl Session {
     /// Forwards data of the server to the client.
     pub(in crate::session) fn on_walsender_data(&mut self, ctx: &mut Ctx<'_>, slot: u32, bytes: &[u8]) {
         let Some(server) = ctx.pool.get(slot) else { return };
-        let mut held = std::mem::take(&mut server.stream.partial_message);
-        let bytes = match held.is_empty() {
-            true => bytes,
-            false => {
-                held.extend_from_slice(bytes);
-                &held
+        // The client gets what began in earlier input, and then one range of this input.
+        let (mut held, mut unsent, mut rest) = (Vec::new(), bytes, bytes);
+        let (node, mut has_written) = (server.node, false);
+        let (range, error) = loop {
+            let start = rest;
+            match server.stream.next(&mut rest, |header| header.length <= MAX_HELD_MESSAGE) {
+                Ok(Some(Piece::Message(header, message))) => {
+                    has_written |= message.len() == header.length
+                        && on_walsender_message(server, header, frame::body(&message));
+                    if let Cow::Owned(message) = message {
+                        held.push(message);
+                        unsent = rest;
+                    }
+                }
+                Ok(Some(Piece::Part { .. })) => {}
+                end => break (frame::before(unsent, start), end.err()),
             }
         };
-        let (mut remaining, mut has_written) = (server.stream.remaining, false);
-        let length = forwardable_length(bytes, &mut remaining, |header, body| {
-            has_written |= on_walsender_message(server, header, body);
-        });
-        let length = match length {
-            Ok(length) => length,
-            Err(error) => {
-                let text = format!("backend {} sent an invalid message: {error}", server.node);
-                return self.fatal(ctx, "08P01", &text);
-            }
-        };
-        let (complete, rest) = bytes.split_at(length);
-        server.stream.partial_message.extend_from_slice(rest);
-        (server.stream.remaining, server.stream.is_forwarded) = (remaining, true);
         let outstanding = server.outstanding.len() as u32;
         if has_written {
             self.announce_unknown_write(ctx);
         }
-        self.activity.count(SessionCount::Sent, complete.len() as u64);
-        ctx.wire.send(self.client, complete);
+        for part in held.iter().map(Vec::as_slice).chain([range]) {
+            self.activity.count(SessionCount::Sent, part.len() as u64);
+            ctx.wire.send(self.client, part);
+        }
+        if let Some(error) = error {
+            return self.fatal(ctx, "08P01", &format!("backend {node} sent an invalid message: {error}"));
+        }
         if std::mem::replace(&mut self.pipeline.outstanding, outstanding) > 0 && outstanding == 0 {
             self.set_status(ctx, SessionStatus::Idle);
         }
@@ -263,45 +242,5 @@ impl Session {
         };
         let text = format!("terminating replication connection to backend {node}: {cause}");
         self.fatal(ctx, "57P01", &text);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Returns the forwarded length, the rest of a long message, and the kinds of the complete messages.
-    fn split(bytes: &[u8], mut remaining: usize) -> (usize, usize, String) {
-        let mut kinds = String::new();
-        let length = forwardable_length(bytes, &mut remaining, |header, _| kinds.push(header.kind.into()));
-        (length.unwrap(), remaining, kinds)
-    }
-
-    #[test]
-    fn only_complete_messages_are_forwarded() {
-        let bytes = b"Z\0\0\0\x05Id\0\0\0\x06xyE\0\0\0\x09a";
-        for (length, expected) in
-            [(0, (0, 0, "")), (5, (0, 0, "")), (6, (6, 0, "Z")), (13, (13, 0, "Zd")), (19, (13, 0, "Zd"))]
-        {
-            let (forwarded, remaining, kinds) = split(&bytes[..length], 0);
-            assert_eq!((forwarded, remaining, kinds.as_str()), expected, "{length}");
-        }
-    }
-
-    #[test]
-    fn long_messages_are_forwarded_in_parts() {
-        let long = MAX_HELD_MESSAGE as u32;
-        let mut bytes = vec![b'd'];
-        bytes.extend(long.to_be_bytes());
-        bytes.extend([7; 10]);
-        let rest = MAX_HELD_MESSAGE + 1 - bytes.len();
-        assert_eq!(split(&bytes, 0), (bytes.len(), rest, String::new()));
-        assert_eq!(split(&[7; 10], 30), (10, 20, String::new()));
-        assert_eq!(split(b"xxZ\0\0\0\x05I", 2), (8, 0, "Z".to_owned()));
-    }
-
-    #[test]
-    fn invalid_lengths_are_refused() {
-        assert!(forwardable_length(b"d\0\0\0\x01", &mut 0, |_, _| ()).is_err());
     }
 }

@@ -17,7 +17,7 @@ use crate::session::{Ctx, Halt, Portal, PrepareSource, Prepared, Servers, Sessio
 use crate::sql::{Kind, ParseOutcome, ParsedQuery};
 use crate::types::NodeId;
 use crate::wire::backend::{self, TxStatus};
-use crate::wire::frame::Header;
+use crate::wire::frame::{self, Header};
 use crate::wire::frontend;
 
 /// Raises an error on any server; the savepoints of the transaction are kept.
@@ -136,7 +136,7 @@ impl Session {
 
     fn aborted_query(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
         let whole = rest.get(..header.length).ok_or(Halt::Incomplete)?;
-        let text = match frontend::query(whole.get(5..).unwrap_or_default()) {
+        let text = match frontend::query(frame::body(whole)) {
             Ok(text) if console::parse_console_command(text).is_none() => text,
             // Console commands need no server.
             _ => return self.simple_query(ctx, header, rest, FastPath::Closed),
@@ -195,7 +195,7 @@ impl Session {
     /// Handles Parse, Describe, Execute, Close and Flush.
     fn aborted_short(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
         let whole = rest.get(..header.length).ok_or(Halt::Incomplete)?;
-        let body = whole.get(5..).unwrap_or_default();
+        let body = frame::body(whole);
         match header.kind {
             b'P' => self.aborted_parse(ctx, &frontend::parse(body)?, whole)?,
             b'D' => self.aborted_describe(ctx, frontend::describe(body)?)?,

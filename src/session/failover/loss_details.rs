@@ -28,7 +28,7 @@ impl LostConnection {
         LostConnection {
             reason: reason.to_owned(),
             fatal_error: backend.results.fatal_error.take(),
-            is_mid_message: backend.is_mid_message(),
+            is_mid_message: backend.stream.is_mid_message(),
             is_server_running: false,
             outstanding: std::mem::take(&mut backend.outstanding),
         }

@@ -171,10 +171,8 @@ impl Session {
     /// Removes the statements and portals that these messages will create again. A name that refers to
     /// another statement keeps it, since the rejected Parse did not replace it.
     fn forget_requeued_objects(&mut self, ctx: &mut Ctx<'_>, messages: &[u8]) {
-        let mut rest = messages;
-        while let Ok(Some(header)) = frame::header(rest) {
-            let whole = rest.get(..header.length).unwrap_or_default();
-            let body = whole.get(5..).unwrap_or_default();
+        for (header, whole) in frame::messages(messages) {
+            let body = frame::body(whole);
             let is_from_message =
                 |known: &Rc<Prepared>| matches!(&known.source, PrepareSource::Message(of) if **of == *whole);
             match header.kind {
@@ -193,7 +191,6 @@ impl Session {
                 }
                 _ => {}
             }
-            rest = rest.get(header.length..).unwrap_or_default();
         }
     }
 

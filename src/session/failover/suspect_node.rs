@@ -70,7 +70,7 @@ impl Session {
             && self.state.pin_on(link).is_none()
             && !self.has_snapshot_on(node)
             && !self.is_replicated()
-            && !backend.is_mid_message()
+            && !backend.stream.is_mid_message()
     }
 
     /// True if the session waits for the primary although a standby would do, and has no state there.

@@ -5,8 +5,7 @@ use std::rc::Rc;
 
 use crate::pool::Key;
 use crate::types::NodeId;
-use crate::wire::backend;
-use crate::wire::{frame, frontend};
+use crate::wire::{ResponseReader, backend, frame, frontend};
 
 /// Maximum length of a message. PostgreSQL limits payloads to 8000 bytes.
 const MAX_MESSAGE: usize = 64 * 1024;
@@ -79,8 +78,7 @@ pub(super) struct Listener {
     pub(super) connection: Connection,
     channels: HashMap<Box<str>, Channel>,
     requests: VecDeque<Request>,
-    /// Beginning of an incomplete message.
-    partial_message: Vec<u8>,
+    reader: ResponseReader,
     /// Bytes to send.
     pub(super) out: Vec<u8>,
     /// Notifications may have been lost since the last `Recovered`.
@@ -95,7 +93,7 @@ impl Listener {
             connection: Connection::Closed,
             channels: HashMap::new(),
             requests: VecDeque::new(),
-            partial_message: Vec::new(),
+            reader: ResponseReader::default(),
             out: Vec::new(),
             was_lost: false,
         }
@@ -199,7 +197,7 @@ impl Listener {
         self.was_lost |= self.channels.values().any(|channel| channel.is_active);
         self.connection = Connection::Closed;
         self.channels.values_mut().for_each(|channel| channel.is_active = false);
-        self.partial_message.clear();
+        self.reader = ResponseReader::default();
         self.out.clear();
         let syncing = |request| match request {
             Request::Sync(session) => Some(session),
@@ -214,31 +212,20 @@ impl Listener {
     }
 
     /// Handles received bytes.
-    pub(super) fn on_data(&mut self, bytes: &[u8]) -> Vec<Event> {
+    pub(super) fn on_data(&mut self, mut bytes: &[u8]) -> Vec<Event> {
         let mut events = Vec::new();
-        self.partial_message.extend_from_slice(bytes);
-        let input = std::mem::take(&mut self.partial_message);
-        let mut at = 0;
         loop {
-            let rest = input.get(at..).unwrap_or_default();
-            let header = match frame::header(rest) {
-                Ok(Some(header)) if header.length > MAX_MESSAGE => {
-                    events.push(Event::Failed("the server sent a message that is too long".to_owned()));
-                    return events;
+            match self.reader.next_whole(&mut bytes, MAX_MESSAGE) {
+                Ok(Some((header, message))) => {
+                    self.on_message(header.kind, frame::body(&message), &mut events)
                 }
-                Ok(Some(header)) => header,
-                Ok(None) => break,
+                Ok(None) => return events,
                 Err(error) => {
                     events.push(Event::Failed(error.to_string()));
                     return events;
                 }
-            };
-            let Some(message) = rest.get(..header.length) else { break };
-            at += header.length;
-            self.on_message(header.kind, message.get(5..).unwrap_or_default(), &mut events);
+            }
         }
-        self.partial_message.extend_from_slice(input.get(at..).unwrap_or_default());
-        events
     }
 
     fn on_message(&mut self, kind: u8, body: &[u8], events: &mut Vec<Event>) {

@@ -19,8 +19,8 @@ use crate::session::state::prepared::ConsolePortal;
 use crate::session::{Ctx, Halt, Portal, PrepareSource, Prepared, Session, Step};
 use crate::shm::SessionStatus;
 use crate::types::NodeId;
-use crate::wire::backend;
 use crate::wire::frontend::{self, Bind, Parse};
+use crate::wire::{backend, frame};
 
 /// State of the console in a session.
 #[derive(Default)]
@@ -201,7 +201,7 @@ impl Session {
         }
         let whole = rest.get(..length).ok_or(Halt::Incomplete)?;
         self.drain(ctx, None)?;
-        let refusal = match frontend::bind(whole.get(5..).unwrap_or_default()) {
+        let refusal = match frontend::bind(frame::body(whole)) {
             Err(error) => ErrorReply::Local("08P01", error.to_string()),
             Ok(Bind { parameter_count: 1.., .. }) => ErrorReply::Local(
                 "08P01",

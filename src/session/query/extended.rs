@@ -18,7 +18,7 @@ use crate::sql::ParsedQuery;
 use crate::types::NodeId;
 use crate::wire::backend::TxStatus;
 use crate::wire::encoding::ClientEncoding;
-use crate::wire::frame::Header;
+use crate::wire::frame::{self, Header};
 use crate::wire::frontend::{self, Execute, Target};
 
 /// Replaces the number of a statement that the server will reject, or that only reserves a name.
@@ -57,7 +57,7 @@ impl Session {
             return self.long_parse(ctx, header, rest);
         }
         let whole = rest.get(..header.length).ok_or(Halt::Incomplete)?;
-        let parse = frontend::parse(whole.get(5..).unwrap_or_default())?;
+        let parse = frontend::parse(frame::body(whole))?;
         let is_taken = !parse.name.is_empty() && self.prepared.statements.contains(parse.name);
         if self.pipeline.outstanding > 0 && (is_taken || self.is_closing(parse.name)) {
             // Whether the name is in use is known only after the outstanding requests.
@@ -151,7 +151,7 @@ impl Session {
 
     /// Handles a Parse message that is too long to keep: only the primary gets the statement.
     fn long_parse(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
-        let body = rest.get(5..).unwrap_or_default();
+        let body = frame::body(rest);
         let Some(end) = memchr::memchr(0, body.get(..body.len().min(MAX_SHORT_MESSAGE)).unwrap_or_default())
         else {
             if body.len() >= MAX_SHORT_MESSAGE {

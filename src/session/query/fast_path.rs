@@ -395,9 +395,7 @@ impl Session {
         let Some(bytes) = bytes.strip_prefix(if has_begun { BEGIN_RESPONSE } else { b"" }) else {
             return false;
         };
-        let is_next = backend.stream.remaining == 0
-            && backend.stream.partial_message.is_empty()
-            && backend.results.shutdown_notice.is_none();
+        let is_next = backend.stream.is_between_messages() && backend.results.shutdown_notice.is_none();
         let is_from_client = |request: &OutstandingRequest| {
             request.is_client_request()
                 || matches!(request, OutstandingRequest::Parse { is_internal: false, .. })

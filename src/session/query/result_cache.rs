@@ -23,7 +23,7 @@ use crate::shm::{PinCause, WrittenTable};
 use crate::sql::{ParsedQuery, has_time_keyword};
 use crate::types::NodeId;
 use crate::wire::backend::{self, TxStatus};
-use crate::wire::frontend;
+use crate::wire::{frame, frontend};
 
 /// Query cache state of a session.
 #[derive(Default)]
@@ -151,7 +151,7 @@ impl Session {
                 else {
                     return Ok(None);
                 };
-                let parse = frontend::parse(message.get(5..).unwrap_or_default());
+                let parse = frontend::parse(frame::body(message));
                 let mut key_types = parse.map_or(&[][..], |parse| parse.types_raw).to_vec();
                 if let Some(types) = types
                     && !batch.describes

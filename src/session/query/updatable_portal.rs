@@ -34,17 +34,8 @@ impl Session {
 
 /// True if the next Execute asks for a single row.
 fn reads_one_row(messages: &[u8]) -> bool {
-    let mut rest = messages;
-    while let Ok(Some(header)) = frame::header(rest) {
-        let Some(message) = rest.get(..header.length) else { return false };
-        match header.kind {
-            b'D' => rest = rest.get(header.length..).unwrap_or_default(),
-            b'E' => {
-                let body = message.get(frame::HEADER_LENGTH..).unwrap_or_default();
-                return frontend::execute(body).is_ok_and(|execute| execute.max_rows == 1);
-            }
-            _ => return false,
-        }
-    }
-    false
+    frame::messages(messages).find(|(header, _)| header.kind != b'D').is_some_and(|(header, message)| {
+        header.kind == b'E'
+            && frontend::execute(frame::body(message)).is_ok_and(|execute| execute.max_rows == 1)
+    })
 }

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use super::response::{End, split};
+use super::response::End;
 use super::{Member, ReadBatch, ReadBatches};
 use crate::net::Transport;
 use crate::route::adaptive::Outcome;
@@ -123,29 +123,22 @@ impl SessionTable {
         &mut self,
         wire: &mut dyn Transport,
         pool_slot: u32,
-        bytes: &[u8],
+        mut bytes: &[u8],
     ) {
         let Some(mut batch) = self.shared.read_batches.take(pool_slot) else { return };
-        let mut received = std::mem::take(&mut batch.received);
-        let mut rest = bytes;
-        if !received.is_empty() {
-            received.extend_from_slice(bytes);
-            rest = &received;
-        }
         loop {
-            let (answers, end) = split(&mut rest, &mut batch.examined);
+            let (answers, end) = batch.response.split(&mut bytes);
             let pace = batch.note_answers(answers.len(), self.shared.now);
             for answer in answers {
                 match batch.members.pop_front() {
-                    Some(member) => self.deliver(wire, batch.node, member, answer, pace),
+                    Some(member) => self.deliver(wire, batch.node, member, &answer, pace),
                     None if batch.is_abandoned => {}
                     None => return self.pool.close_connection(wire, pool_slot),
                 }
             }
             match end {
                 End::Incomplete => {
-                    batch.received = rest.to_vec();
-                    if batch.received.len() > MAX_ANSWER {
+                    if batch.response.kept_length() > MAX_ANSWER {
                         self.abandon(wire, &mut batch, Obstacle::SlowRead);
                     }
                     return self.shared.read_batches.running.push(batch);

@@ -40,10 +40,7 @@ pub(in crate::session) struct ReadBatch {
     out: Vec<u8>,
     /// Place of the last Parse message in `out`.
     last_parse: std::ops::Range<usize>,
-    /// Response from the beginning of the next answer, if that is incomplete.
-    received: Vec<u8>,
-    /// Length of the messages in it that were examined.
-    examined: usize,
+    response: response::Response,
     sent: Instant,
     /// When the last answer was complete, or the batch was sent.
     last_end: Instant,
@@ -96,8 +93,7 @@ impl ReadBatch {
             size: 0,
             out: Vec::new(),
             last_parse: 0..0,
-            received: Vec::new(),
-            examined: 0,
+            response: response::Response::default(),
             sent: now,
             last_end: now,
             is_abandoned: false,

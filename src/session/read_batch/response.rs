@@ -1,6 +1,8 @@
 //! Splits the response to a batch into the answers of its members.
 
-use crate::wire::frame;
+use std::borrow::Cow;
+
+use crate::wire::{Piece, ResponseReader, frame};
 
 /// What follows the complete answers.
 #[derive(Debug, PartialEq, Eq)]
@@ -17,36 +19,56 @@ pub(super) enum End {
     Unexpected,
 }
 
-/// Splits the complete answers off a response that begins with one, and an error or notice behind them. `examined`: length
-/// of the messages that an earlier call has examined. Messages between answers that concern the connection are dropped.
-pub(super) fn split<'a>(response: &mut &'a [u8], examined: &mut usize) -> (Vec<&'a [u8]>, End) {
-    let mut answers = Vec::new();
-    let end = loop {
-        let rest = response.get(*examined..).unwrap_or_default();
-        let header = match frame::header(rest) {
-            Ok(Some(header)) if header.length <= rest.len() => header,
-            Ok(_) => break End::Incomplete,
-            Err(_) => break End::Unexpected,
-        };
-        match header.kind {
-            b'1' | b'2' | b'n' | b'T' | b'D' => *examined += header.length,
-            b'C' | b'E' | b'N' => {
-                let length = std::mem::take(examined) + header.length;
-                let (answer, behind) = response.split_at_checked(length).unwrap_or_default();
-                *response = behind;
-                match header.kind {
-                    b'E' => break End::Error,
-                    b'N' => break End::Notice,
-                    _ => answers.push(answer),
+/// The position in the response to a batch.
+#[derive(Default)]
+pub(super) struct Response {
+    reader: ResponseReader,
+    /// The part of the next answer that came with earlier input.
+    earlier: Vec<u8>,
+}
+
+impl Response {
+    /// Returns the length of the incomplete answer.
+    pub(super) fn kept_length(&self) -> usize {
+        self.earlier.len()
+    }
+
+    /// Takes the complete answers from `input`, and an error or notice behind them. Messages between answers that
+    /// concern the connection are dropped.
+    pub(super) fn split<'a>(&mut self, input: &mut &'a [u8]) -> (Vec<Cow<'a, [u8]>>, End) {
+        let (mut answers, mut start) = (Vec::new(), *input);
+        let end = loop {
+            let header = match self.reader.next(input, |header| header.kind != b'D') {
+                Ok(Some(Piece::Message(header, _)))
+                    if !matches!(header.kind, b'1' | b'2' | b'n' | b'T' | b'D') =>
+                {
+                    header
                 }
+                Ok(Some(_)) => continue,
+                Ok(None) => {
+                    self.earlier.extend_from_slice(start);
+                    break End::Incomplete;
+                }
+                Err(_) => break End::Unexpected,
+            };
+            let mut answer = Cow::Borrowed(frame::before(start, input));
+            if !self.earlier.is_empty() {
+                self.earlier.extend_from_slice(&answer);
+                answer = Cow::Owned(std::mem::take(&mut self.earlier));
             }
-            b'Z' if *examined == 0 => break End::Ready,
-            // A new configuration of the server, as on an idle connection.
-            b'S' if *examined == 0 => *response = response.get(header.length..).unwrap_or_default(),
-            _ => break End::Unexpected,
-        }
-    };
-    (answers, end)
+            start = input;
+            match header.kind {
+                b'C' => answers.push(answer),
+                b'E' => break End::Error,
+                b'N' => break End::Notice,
+                b'Z' if answer.len() == header.length => break End::Ready,
+                // A new configuration of the server, as on an idle connection.
+                b'S' if answer.len() == header.length => {}
+                _ => break End::Unexpected,
+            }
+        };
+        (answers, end)
+    }
 }
 
 #[cfg(test)]
@@ -60,19 +82,11 @@ mod tests {
         let ready = b"Z\0\0\0\x05I";
         let all = [&row[..], row, setting, ready].concat();
         for cut in 0..all.len() {
-            let (mut parts, mut examined) = (Vec::new(), 0);
-            let mut received = Vec::new();
-            let mut end = End::Incomplete;
-            for bytes in [&all[..cut], &all[cut..]] {
-                received.extend_from_slice(bytes);
-                let mut rest = &received[..];
-                let answers;
-                (answers, end) = split(&mut rest, &mut examined);
-                parts.extend(answers.into_iter().map(<[u8]>::to_vec));
-                received = rest.to_vec();
-            }
-            assert_eq!((end, &received[..]), (End::Ready, &ready[..]), "{cut}");
-            assert_eq!(parts, [row, row], "{cut}");
+            let mut response = Response::default();
+            let (first, pause) = response.split(&mut &all[..cut]);
+            let (second, end) = response.split(&mut &all[cut..]);
+            assert_eq!((pause, end), (End::Incomplete, End::Ready), "{cut}");
+            assert_eq!([first, second].concat(), [&row[..], row], "{cut}");
         }
     }
 
@@ -81,14 +95,14 @@ mod tests {
         for (response, expected, left) in [
             (&b"2\0\0\0\x04E\0\0\0\x05\0"[..], End::Error, 0),
             (b"2\0\0\0\x04N\0\0\0\x05\0n\0\0\0\x04", End::Notice, 5),
-            (b"2\0\0\0\x04E\0\0", End::Incomplete, 8),
-            (b"G\0\0\0\x04", End::Unexpected, 5),
-            (b"2\0\0\0\x04Z\0\0\0\x05I", End::Unexpected, 11),
-            (b"2\0\0\0\x04S\0\0\0\x08a\0b\0", End::Unexpected, 14),
+            (b"2\0\0\0\x04E\0\0", End::Incomplete, 0),
+            (b"G\0\0\0\x04", End::Unexpected, 0),
+            (b"2\0\0\0\x04Z\0\0\0\x05I", End::Unexpected, 0),
+            (b"2\0\0\0\x04S\0\0\0\x08a\0b\0", End::Unexpected, 0),
             (b"D\xff\xff\xff\xff", End::Unexpected, 5),
         ] {
             let mut rest = response;
-            assert_eq!(split(&mut rest, &mut 0), (Vec::new(), expected), "{response:?}");
+            assert_eq!(Response::default().split(&mut rest), (Vec::new(), expected), "{response:?}");
             assert_eq!(rest.len(), left, "{response:?}");
         }
     }

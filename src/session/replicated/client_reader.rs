@@ -11,7 +11,7 @@ use crate::session::{Ctx, Halt, Servers, Step, WaitFor};
 use crate::sql::{Kind, ParseOutcome, ParsedQuery, Statement, random_oid};
 use crate::types::NodeId;
 use crate::wire::backend::TxStatus;
-use crate::wire::frame::Header;
+use crate::wire::frame::{self, Header};
 use crate::wire::frontend::{self, Parse};
 
 /// Maximum message length: messages are buffered until all nodes have them.
@@ -93,7 +93,7 @@ impl ReplicatedSession<'_> {
             self.session.on_terminate_message(ctx);
             return Ok(rest.len());
         }
-        let body = frame.get(5..).unwrap_or_default();
+        let body = frame::body(frame);
         match header.kind {
             // Late messages of a COPY that has ended.
             b'd' | b'c' | b'f' => done,

@@ -9,7 +9,7 @@ use crate::session::client::reader::MAX_STATEMENT_LENGTH;
 use crate::session::{Ctx, Halt};
 use crate::sql::{self, Kind, ParseOutcome, ParsedQuery, Statement};
 use crate::wire::backend::TxStatus;
-use crate::wire::frontend;
+use crate::wire::{frame, frontend};
 
 /// Statements of a simple query.
 pub(super) struct Script {
@@ -121,7 +121,7 @@ impl ReplicatedSession<'_> {
     ) -> Result<(), Halt> {
         let mut messages = Vec::new();
         frontend::put_query(&mut messages, text);
-        if self.needs_snapshot(ctx, b'Q', messages.get(5..).unwrap_or_default())? {
+        if self.needs_snapshot(ctx, b'Q', frame::body(&messages))? {
             return Err(self.take_transaction_snapshot(ctx, true));
         }
         let statement = self.rewrite_for_replication(ctx, text)?;

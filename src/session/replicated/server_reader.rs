@@ -13,7 +13,7 @@ use crate::shm::SessionCount;
 use crate::types::NodeId;
 use crate::wire::backend::{self, TxStatus};
 use crate::wire::frame::{self, Header};
-use crate::wire::frontend;
+use crate::wire::{Piece, frontend};
 
 /// Longer messages are streamed instead of buffered.
 const MAX_BUFFERED_MESSAGE: usize = 1 << 20;
@@ -62,67 +62,36 @@ impl ReplicatedSession<'_> {
         ctx: &mut Ctx<'_>,
         node: NodeId,
         slot: u32,
-        bytes: &[u8],
+        mut bytes: &[u8],
     ) {
-        let Some(backend) = ctx.pool.get(slot) else { return };
-        let mut input = std::mem::take(&mut backend.stream.partial_message);
-        input.extend_from_slice(bytes);
-        let mut at = 0;
         let mut out = Vec::new();
-        while at < input.len() {
-            let Some(backend) =
-                ctx.pool.get(slot).filter(|_| self.session.servers.attached_server(node).is_some())
-            else {
-                break;
-            };
-            let rest = input.get(at..).unwrap_or_default();
-            if backend.stream.remaining > 0 {
-                let part = backend.stream.remaining.min(rest.len());
-                backend.stream.remaining -= part;
-                if backend.stream.is_forwarded {
-                    out.extend_from_slice(rest.get(..part).unwrap_or_default());
+        while self.session.servers.attached_server(node).is_some()
+            && let Some(backend) = ctx.pool.get(slot)
+        {
+            match backend.stream.next(&mut bytes, |header| header.length <= MAX_BUFFERED_MESSAGE) {
+                Ok(Some(Piece::Message(header, message))) if message.len() == header.length => {
+                    self.on_replica_message(ctx, node, slot, header, &message, &mut out);
                 }
-                at += part;
-                continue;
-            }
-            let header = match frame::header(rest) {
-                Ok(Some(header)) => header,
+                Ok(Some(Piece::Message(_, start)))
+                    if self.session.replication.is_response_forwarded(node) =>
+                {
+                    self.session.replication.forward_deferred_response(&mut out);
+                    out.extend_from_slice(&start);
+                }
+                Ok(Some(Piece::Part { bytes, is_forwarded: true })) => out.extend_from_slice(bytes),
+                Ok(Some(_)) => backend.stream.drop_message(),
                 Ok(None) => break,
                 Err(e) => {
                     crate::log!(Error, "backend {} sent an invalid message: {}", node, e);
                     ctx.wire.send(self.session.client, &out);
                     return self.session.drop_failed_node(ctx, node, "it sent an invalid message");
                 }
-            };
-            let frame = rest.get(..header.length);
-            if frame.is_none() && header.length <= MAX_BUFFERED_MESSAGE {
-                break;
             }
-            let received = header.length.min(rest.len());
-            if let Some(frame) = frame {
-                self.on_replica_message(ctx, node, slot, header, frame, &mut out);
-            } else {
-                let to_client = self.session.replication.is_response_forwarded(node);
-                if let Some(backend) = ctx.pool.get(slot) {
-                    (backend.stream.remaining, backend.stream.is_forwarded) =
-                        (header.length - received, to_client);
-                }
-                if to_client {
-                    self.session.replication.forward_deferred_response(&mut out);
-                    out.extend_from_slice(rest);
-                }
-            }
-            at += received;
         }
         if !out.is_empty() && !self.session.is_closed() {
             self.session.result_cache.record(ctx, &out);
             self.session.activity.count(SessionCount::Sent, out.len() as u64);
             ctx.wire.send(self.session.client, &out);
-        }
-        if let Some(backend) =
-            ctx.pool.get(slot).filter(|_| self.session.servers.attached_server(node).is_some())
-        {
-            backend.stream.partial_message = input.split_off(at.min(input.len()));
         }
         self.advance_replication(ctx);
     }
@@ -149,7 +118,7 @@ impl ReplicatedSession<'_> {
         if self.on_replica_state_message(ctx, node, slot, header, frame, out) {
             return;
         }
-        let body = frame.get(5..).unwrap_or_default();
+        let body = frame::body(frame);
         let is_forwarded = self.session.replication.is_response_forwarded(node);
         match header.kind {
             b'1' | b'3' | b'C' | b'I' | b's' if is_forwarded => {
@@ -204,7 +173,7 @@ impl ReplicatedSession<'_> {
         out: &mut Vec<u8>,
     ) -> bool {
         let Some(owner) = ctx.pool.get(slot) else { return true };
-        let body = frame.get(5..).unwrap_or_default();
+        let body = frame::body(frame);
         let is_main = self.session.replication.nodes.first().is_none_or(|main| *main == node);
         match header.kind {
             b'S' => {

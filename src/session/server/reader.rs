@@ -3,9 +3,13 @@
 //! Short messages and those that must be parsed are handled when they are complete; others are streamed.
 //! `responses` decides what to do with each message.
 
+use crate::wire::Piece;
+use std::borrow::Cow;
+use std::collections::VecDeque;
+
 use super::responses::ResponseAction;
 use crate::net::HIGH_WATER;
-use crate::pool::{InternalQuery, OutstandingRequest, ServerConn};
+use crate::pool::{InternalQuery, OutstandingRequest};
 use crate::session::limits::cancelled_commit::CancelledCommit;
 use crate::session::query::fast_path::FastPath;
 use crate::session::{AttachedServer, Ctx, Session, SessionPhase};
@@ -38,11 +42,7 @@ impl Session {
         {
             return;
         }
-        let is_within = || {
-            ctx.pool
-                .peek(slot)
-                .is_some_and(|b| b.stream.remaining > 0 || !b.stream.partial_message.is_empty())
-        };
+        let is_within = || ctx.pool.peek(slot).is_some_and(|b| !b.stream.is_between_messages());
         if was_replaced && (is_within() || has_completed_statement(bytes)) {
             // A statement has completed on a former primary: the new one does not have its writes.
             return self.drop_former_primary(ctx, node);
@@ -51,8 +51,8 @@ impl Session {
             session.on_replica_data(ctx, node, slot, bytes);
         } else if self.is_walsender() {
             self.on_walsender_data(ctx, slot, bytes);
-        } else if let Some(rest) = self.complete_partial_message(ctx, node, slot, bytes) {
-            self.process_server_messages(ctx, node, slot, rest);
+        } else {
+            self.process_server_messages(ctx, node, slot, bytes);
         }
         self.pause_server_if_backlogged(ctx, node, slot);
         if self.servers.links.iter().any(|link| link.is_detached || link.is_former_primary) {
@@ -62,80 +62,42 @@ impl Session {
         self.wake_or_release(ctx);
     }
 
-    /// Completes and handles a partly buffered message; returns the remaining bytes.
-    /// These need not be copied to the buffer. `None`: the connection was dropped.
-    fn complete_partial_message<'a>(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        node: NodeId,
-        slot: u32,
-        mut bytes: &'a [u8],
-    ) -> Option<&'a [u8]> {
-        let conn = ctx.pool.peek(slot)?.conn;
-        loop {
-            let backend = ctx.pool.get(slot).filter(|backend| backend.conn == conn)?;
-            if backend.stream.partial_message.is_empty() {
-                return Some(bytes);
-            }
-            let mut partial = std::mem::take(&mut backend.stream.partial_message);
-            let wanted = match frame::header(&partial) {
-                Ok(Some(header)) if must_be_complete(backend, header) => header.length,
-                Ok(None) => frame::HEADER_LENGTH,
-                Ok(Some(_)) | Err(_) => partial.len(),
-            };
-            let part = wanted.saturating_sub(partial.len()).min(bytes.len());
-            let (now, later) = bytes.split_at(part);
-            partial.extend_from_slice(now);
-            bytes = later;
-            if partial.len() < wanted {
-                backend.stream.partial_message = partial;
-                return Some(bytes);
-            }
-            // If the message need not be complete, it is streamed from here on.
-            self.process_server_messages(ctx, node, slot, &partial);
-        }
-    }
-
     #[inline(never)]
     fn process_server_messages(&mut self, ctx: &mut Ctx<'_>, node: NodeId, slot: u32, bytes: &[u8]) {
-        let mut at = 0;
-        // Start of the bytes that still have to be forwarded.
-        let mut from = 0;
-        while at < bytes.len() {
+        // The bytes from `unsent` up to `rest` still have to be forwarded.
+        let (mut unsent, mut rest) = (bytes, bytes);
+        while !rest.is_empty() {
             let Some(backend) = ctx.pool.get(slot) else { return };
-            if backend.stream.remaining > 0 {
-                let part = backend.stream.remaining.min(bytes.len() - at);
-                backend.stream.remaining -= part;
-                if !backend.stream.is_forwarded {
-                    from = at + part;
-                }
-                at += part;
-                continue;
-            }
             if let Some(notice) = backend.results.shutdown_notice.take() {
                 // The server continues, so the notice came from the statement and not from a shutdown.
                 self.forward_to_client(ctx, Some(&notice));
                 continue;
             }
-            let rest = bytes.get(at..).unwrap_or_default();
-            let header = match frame::header(rest) {
-                Ok(Some(header)) => header,
-                Ok(None) => break,
+            let start = rest;
+            let piece =
+                backend.stream.next(&mut rest, |header| must_be_complete(&backend.outstanding, header));
+            let (header, message) = match piece {
+                Ok(Some(Piece::Message(header, message))) => (header, message),
+                Ok(Some(Piece::Part { is_forwarded, .. })) => {
+                    if !is_forwarded {
+                        unsent = rest;
+                    }
+                    continue;
+                }
+                Ok(None) => return self.forward_to_client(ctx, Some(frame::before(unsent, start))),
                 Err(e) => {
                     crate::log!(Error, "backend {} sent an invalid message: {}", node, e);
-                    self.forward_to_client(ctx, bytes.get(from..at));
+                    self.forward_to_client(ctx, Some(frame::before(unsent, start)));
                     return self.drop_failed_node(ctx, node, "it sent an invalid message");
                 }
             };
-            let whole = rest.get(..header.length);
-            if whole.is_none() && must_be_complete(backend, header) {
-                break;
-            }
+            let whole = message.get(..header.length);
+            let is_in_input = matches!(message, Cow::Borrowed(_));
             let mut commit = CancelledCommit::Unaffected;
             if self.pipeline.is_cancelled() {
-                commit = self.check_cancelled_commit(ctx, slot, rest);
-                self.forward_to_client(ctx, bytes.get(from..at));
-                from = at;
+                commit = self.check_cancelled_commit(ctx, slot, if is_in_input { start } else { &message });
+                self.forward_to_client(ctx, Some(frame::before(unsent, start)));
+                unsent = start;
                 if commit == CancelledCommit::Report {
                     self.report_cancelled_commit(ctx, node);
                 } else if commit == CancelledCommit::Disconnect {
@@ -146,16 +108,15 @@ impl Session {
             if commit == CancelledCommit::Withhold {
                 action = ResponseAction::Drop;
             }
-            let received = header.length.min(rest.len());
-            if received < header.length
-                && let Some(backend) = ctx.pool.get(slot)
-            {
-                backend.stream.remaining = header.length - received;
-                backend.stream.is_forwarded = matches!(action, ResponseAction::Forward);
-            }
             if !matches!(action, ResponseAction::Forward) {
-                self.forward_to_client(ctx, bytes.get(from..at));
-                from = at + received;
+                if let Some(backend) = ctx.pool.get(slot) {
+                    backend.stream.drop_message();
+                }
+                self.forward_to_client(ctx, Some(frame::before(unsent, start)));
+                unsent = rest;
+            } else if !is_in_input {
+                self.forward_to_client(ctx, Some(&message));
+                unsent = rest;
             }
             match action {
                 ResponseAction::Forward | ResponseAction::Drop => {}
@@ -174,12 +135,8 @@ impl Session {
                     return self.drop_unsynced_node(ctx, node, &error);
                 }
             }
-            at += received;
         }
-        self.forward_to_client(ctx, bytes.get(from..at));
-        if let Some(backend) = ctx.pool.get(slot) {
-            backend.stream.partial_message.extend_from_slice(bytes.get(at..).unwrap_or_default());
-        }
+        self.forward_to_client(ctx, Some(unsent));
     }
 
     pub(in crate::session) fn forward_to_client(&mut self, ctx: &mut Ctx<'_>, bytes: Option<&[u8]>) {
@@ -234,20 +191,17 @@ fn has_completed_statement(bytes: &[u8]) -> bool {
 }
 
 /// True if the message must be complete before it is handled.
-fn must_be_complete(backend: &ServerConn, header: Header) -> bool {
+fn must_be_complete(outstanding: &VecDeque<OutstandingRequest>, header: Header) -> bool {
     header.length <= MAX_BUFFERED_MESSAGE
-        || (header.length <= MAX_PARSED_MESSAGE && is_parsed(backend, header.kind))
+        || (header.length <= MAX_PARSED_MESSAGE && is_parsed(outstanding, header.kind))
 }
 
-fn is_parsed(backend: &ServerConn, kind: u8) -> bool {
+fn is_parsed(outstanding: &VecDeque<OutstandingRequest>, kind: u8) -> bool {
     match kind {
         b'Z' | b'E' | b'N' | b'S' | b'C' => true,
-        b't' | b'T' => matches!(backend.outstanding.front(), Some(OutstandingRequest::Describe { .. })),
+        b't' | b'T' => matches!(outstanding.front(), Some(OutstandingRequest::Describe { .. })),
         b'D' => {
-            matches!(
-                backend.outstanding.front(),
-                Some(OutstandingRequest::Internal(InternalQuery::CatalogQuery))
-            )
+            matches!(outstanding.front(), Some(OutstandingRequest::Internal(InternalQuery::CatalogQuery)))
         }
         _ => false,
     }

@@ -12,7 +12,7 @@ use crate::session::state::known_types::CHANGED_TYPES;
 use crate::session::{Ctx, Session};
 use crate::types::NodeId;
 use crate::wire::backend::{self, TxStatus};
-use crate::wire::frame::Header;
+use crate::wire::frame::{self, Header};
 use crate::wire::frontend;
 
 /// What to do with a server message.
@@ -52,7 +52,7 @@ impl Session {
             self.activity.log_server_message(log_messages, node, header.kind);
         }
         let Some(backend) = ctx.pool.get(slot) else { return ResponseAction::Drop };
-        let body = whole.and_then(|frame| frame.get(5..)).unwrap_or_default();
+        let body = whole.map(frame::body).unwrap_or_default();
         let internal_query = backend.internal_query();
         match header.kind {
             b'Z' => return self.on_ready(ctx, node, slot, body),
@@ -158,7 +158,7 @@ impl Session {
     ) -> bool {
         let Some(backend) = ctx.pool.get(slot) else { return true };
         let is_simple = matches!(backend.outstanding.front(), Some(OutstandingRequest::Query));
-        let body = whole.and_then(|frame| frame.get(5..)).unwrap_or_default();
+        let body = whole.map(frame::body).unwrap_or_default();
         let fields = backend::error(body).unwrap_or_default();
         self.activity.log_error(node, backend.pid, &fields, is_simple);
         // Sent at an immediate shutdown or a crash; a running statement may have raised it, too.

@@ -292,16 +292,11 @@ impl Session {
         else {
             return;
         };
-        let mut rest = response;
-        while let Ok(Some(header)) = frame::header(rest) {
-            let body = rest.get(frame::HEADER_LENGTH..header.length).unwrap_or_default();
-            if matches!(header.kind, b'T' | b'n') {
-                if let Some(result) = hash_columns(header.kind, body, has_equal_oids(ctx)) {
-                    self.learn_types(ctx, None, &prepared, KnownTypes { parameters: None, result });
-                }
-                return;
-            }
-            rest = rest.get(header.length..).unwrap_or_default();
+        let columns = frame::messages(response).find(|(header, _)| matches!(header.kind, b'T' | b'n'));
+        if let Some((header, message)) = columns
+            && let Some(result) = hash_columns(header.kind, frame::body(message), has_equal_oids(ctx))
+        {
+            self.learn_types(ctx, None, &prepared, KnownTypes { parameters: None, result });
         }
     }
 

@@ -10,7 +10,7 @@ use super::protocol_log::ProtocolLogState;
 use super::statement_timing::Timing;
 use crate::config::Config;
 use crate::log;
-use crate::pool::{Checkout, IdleFilter, Phase, ServerConn};
+use crate::pool::{Checkout, IdleFilter, Phase};
 use crate::route::{CounterClass, WriteKind, statement_class};
 use crate::session::on_demand::OnDemand;
 use crate::session::state::pinned::PinnedState;
@@ -107,7 +107,9 @@ impl Activity {
 impl Servers {
     /// True if the client has received only a part of a server message: no other may be sent now.
     pub(in crate::session) fn is_mid_message(&self, ctx: &Ctx<'_>) -> bool {
-        self.links.iter().any(|link| ctx.pool.peek(link.pool_slot).is_some_and(ServerConn::is_mid_message))
+        self.links
+            .iter()
+            .any(|link| ctx.pool.peek(link.pool_slot).is_some_and(|it| it.stream.is_mid_message()))
     }
 }
 

@@ -6,7 +6,7 @@ use crate::log::{Level, Line};
 use crate::session::Activity;
 use crate::session::client::reader::{MAX_STATEMENT_LENGTH, TOO_LONG_STATEMENT};
 use crate::types::NodeId;
-use crate::wire::frame::Header;
+use crate::wire::frame::{self, Header};
 use crate::wire::frontend::{self, Target};
 
 /// Ensures that each message is logged once.
@@ -28,7 +28,7 @@ impl Activity {
             return;
         }
         let received = rest.get(..header.length.min(rest.len())).unwrap_or_default();
-        let body = received.get(5..).unwrap_or_default();
+        let body = frame::body(received);
         let is_whole = received.len() == header.length;
         let found = match header.kind {
             // Streamed, and therefore never complete in the buffer.

@@ -3,12 +3,12 @@
 use crate::session::{Activity, Ctx, Session, SessionPhase, WaitFor};
 use crate::shm::WaitRow;
 use crate::sys::clock;
-use crate::wire::frontend;
+use crate::wire::{frame, frontend};
 
 impl Activity {
     /// Returns the text of a Query or Parse message, or else the last statement.
     fn waiting_statement<'a>(&'a self, message: &'a [u8]) -> &'a [u8] {
-        let body = message.get(5..).unwrap_or_default();
+        let body = frame::body(message);
         let text = match message.first() {
             Some(b'Q') => body.split(|byte| *byte == 0).next(),
             Some(b'P') => frontend::parse(body).ok().map(|parse| parse.text),

@@ -88,12 +88,7 @@ fn reported_results(bytes: &[u8]) -> Vec<Vec<String>> {
 }
 
 fn frames(bytes: &[u8]) -> Vec<(u8, &[u8])> {
-    let (mut all, mut rest) = (Vec::new(), bytes);
-    while let Ok(Some(header)) = frame::header(rest) {
-        all.push((header.kind, &rest[5..header.length]));
-        rest = &rest[header.length..];
-    }
-    all
+    frame::messages(bytes).map(|(header, message)| (header.kind, frame::body(message))).collect()
 }
 
 /// Returns the INSERTs that were reported to the client as committed, and those reported as not done.

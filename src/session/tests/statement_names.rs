@@ -77,13 +77,11 @@ fn append_messages(out: &mut Vec<u8>, (what, text): (u8, usize)) {
 }
 
 /// Returns the responses; errors without their contents.
-fn list_responses(mut bytes: &[u8]) -> Vec<String> {
+fn list_responses(bytes: &[u8]) -> Vec<String> {
     let mut all = Vec::new();
-    while let Ok(Some(header)) = frame::header(bytes) {
-        let (message, rest) = bytes.split_at(header.length);
+    for (header, message) in frame::messages(bytes) {
         let end = if header.kind == b'E' { 1 } else { header.length };
         all.push(String::from_utf8_lossy(&message[..end]).escape_debug().to_string());
-        bytes = rest;
     }
     all
 }
