@@ -1,4 +1,4 @@
-//! Types and constants that all modules share: exit codes and node ids.
+//! Types and constants that all modules share: exit codes, node ids and slots.
 
 /// Exit codes of the program, the same as pgpool-II's, because scripts and unit files test them.
 pub mod exit {
@@ -15,3 +15,27 @@ pub type NodeId = usize;
 
 /// Largest number of nodes in a configuration; pgpool-II's MAX_NUM_BACKENDS.
 pub const MAX_NODES: usize = 128;
+
+/// Place of a session in the table of its process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SessionSlot(pub u32);
+
+impl SessionSlot {
+    /// Returns the slot as an index.
+    #[inline]
+    pub fn index(self) -> usize {
+        self.0 as usize
+    }
+}
+
+/// Place of a server connection in the pool of its worker.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PoolSlot(pub u32);
+
+impl PoolSlot {
+    /// Returns the slot as an index.
+    #[inline]
+    pub fn index(self) -> usize {
+        self.0 as usize
+    }
+}

@@ -30,6 +30,7 @@ use std::path::PathBuf;
 use openssl::ssl::Ssl;
 
 use crate::tls::TlsInfo;
+use crate::types::{PoolSlot, SessionSlot};
 
 /// Length of an output queue from which on its sender must wait for `Drained`.
 ///
@@ -61,9 +62,9 @@ impl ConnId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Owner {
     /// Client connection of the session in this slot.
-    Client(u32),
+    Client(SessionSlot),
     /// Server connection in this slot of the pool.
-    Backend(u32),
+    Backend(PoolSlot),
     /// Connection for a cancel request, in this slot.
     Cancel(u32),
     /// The process's connection to memcached.

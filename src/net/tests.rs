@@ -43,7 +43,7 @@ impl Pair {
     fn new(method: Method) -> Pair {
         let mut net = net(method);
         let (socket, peer) = stream();
-        let id = net.add(socket, Owner::Client(0)).unwrap();
+        let id = net.add(socket, Owner::Client(SessionSlot(0))).unwrap();
         Pair { net, id, peer }
     }
 
@@ -145,7 +145,7 @@ fn tls_connection_drains_pauses_and_closes(method: Method) {
     const BULK: usize = 2 << 20;
     let (server, client) = contexts();
     let mut pair = Pair::new(method);
-    pair.net.secure(pair.id, Owner::Client(0), accepting(&server), &[]);
+    pair.net.secure(pair.id, Owner::Client(SessionSlot(0)), accepting(&server), &[]);
     // Sent before the end of the handshake, it must arrive after it.
     pair.net.send(pair.id, b"early");
     let peer = pair.peer.try_clone().unwrap();
@@ -191,11 +191,11 @@ fn tls_connection_drains_pauses_and_closes(method: Method) {
 fn invalid_handshake_closes_connection(method: Method) {
     let (server, _) = contexts();
     let mut pair = Pair::new(method);
-    pair.net.secure(pair.id, Owner::Client(0), accepting(&server), b"GET / HTTP/1.1\r\n\r\n");
+    pair.net.secure(pair.id, Owner::Client(SessionSlot(0)), accepting(&server), b"GET / HTTP/1.1\r\n\r\n");
     assert_eq!(pair.turn(), [Seen::Closed]);
     // The same byte by byte; an incomplete handshake is not an error yet.
     let mut pair = Pair::new(method);
-    pair.net.secure(pair.id, Owner::Client(0), accepting(&server), &[]);
+    pair.net.secure(pair.id, Owner::Client(SessionSlot(0)), accepting(&server), &[]);
     for byte in b"\x16\x03\x01" {
         pair.peer.write_all(&[*byte]).unwrap();
         assert_eq!(pair.turn(), []);
@@ -396,7 +396,7 @@ fn close_during_send_frees_the_connection(method: Method) {
         }
     }
     let (socket, _peer) = stream();
-    let id = pair.net.add(socket, Owner::Client(1)).unwrap();
+    let id = pair.net.add(socket, Owner::Client(SessionSlot(1))).unwrap();
     assert_ne!(id, pair.id);
 }
 
@@ -406,12 +406,12 @@ fn refused_connection_is_reported(method: Method) {
         listener.local_addr().unwrap()
     };
     let mut net = net(method);
-    let id = net.connect(&Address::Tcp(port), Owner::Backend(4)).unwrap();
+    let id = net.connect(&Address::Tcp(port), Owner::Backend(PoolSlot(4))).unwrap();
     let until = Instant::now() + Duration::from_secs(20);
     loop {
         net.wait(Some(Duration::from_millis(20))).unwrap();
         match net.next_event() {
-            Some(Event::Closed(of, Owner::Backend(4), reason)) => {
+            Some(Event::Closed(of, Owner::Backend(PoolSlot(4)), reason)) => {
                 assert_eq!(of, id);
                 assert!(reason.contains("refused"), "{reason}");
                 return;
@@ -429,7 +429,7 @@ fn two_thousand_connections_are_all_served(method: Method) {
     let mut peers = Vec::new();
     for number in 0..2000 {
         let (socket, peer) = stream();
-        net.add(socket, Owner::Client(number)).unwrap();
+        net.add(socket, Owner::Client(SessionSlot(number))).unwrap();
         peers.push(peer);
     }
     for _ in 0..3 {

@@ -351,6 +351,7 @@ impl TlsStream {
 mod tests {
     use super::super::tests::{accepting, contexts};
     use super::*;
+    use crate::types::SessionSlot;
 
     const ID: ConnId = ConnId { index: 0, generation: 0 };
 
@@ -362,10 +363,10 @@ mod tests {
     fn ends() -> (TlsStreams, TlsStreams) {
         let (server, client) = contexts();
         let (mut ours, mut theirs) = (TlsStreams::default(), TlsStreams::default());
-        ours.add(ID, Owner::Client(0), accepting(&server)).unwrap();
+        ours.add(ID, Owner::Client(SessionSlot(0)), accepting(&server)).unwrap();
         let mut hello = client.configure().unwrap().into_ssl("localhost").unwrap();
         hello.set_connect_state();
-        theirs.add(ID, Owner::Client(0), hello).unwrap();
+        theirs.add(ID, Owner::Client(SessionSlot(0)), hello).unwrap();
         let (mut sent, mut answer) = (Vec::new(), Vec::new());
         theirs.receive(ID, None, &mut sent);
         while !sent.is_empty() {
@@ -393,7 +394,7 @@ mod tests {
     #[test]
     fn data_forwarded_to_its_end_is_encrypted_without_copy() {
         let (mut ours, mut theirs) = ends();
-        let given = Event::Received(ID, Owner::Client(1), chunk(&[7; 3000]));
+        let given = Event::Received(ID, Owner::Client(SessionSlot(1)), chunk(&[7; 3000]));
         ours.on_event(&given);
         let Event::Received(_, _, given) = given else { unreachable!() };
         let mut queue = Vec::new();

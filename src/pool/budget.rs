@@ -12,10 +12,7 @@ use super::{Checkout, CheckoutRequest, Key, LoginNeed, Phase, Pool, ServerConn};
 use crate::config::{Config, limit_in_list};
 use crate::net::Transport;
 use crate::shm::{PoolRow, Segment};
-use crate::types::NodeId;
-
-/// Slot of a session that does not exist.
-const NO_SESSION: u32 = u32::MAX;
+use crate::types::{NodeId, PoolSlot};
 
 /// Seconds without a checkout after which a connection is not expected back soon. Its row may be 2 s behind.
 const STUCK_SECONDS: u64 = 3;
@@ -163,7 +160,7 @@ impl Pool {
     pub(super) fn find_place_for_login(
         &mut self,
         wire: &mut dyn Transport,
-        slot: u32,
+        slot: PoolSlot,
         limit: Limit,
         request: CheckoutRequest<'_>,
     ) -> bool {
@@ -193,7 +190,7 @@ impl Pool {
         let is_unused = |connection: &ServerConn| {
             matches!(connection.phase, Phase::Idle) && connection.usage.idle_since + life <= now
         };
-        let unused: Vec<u32> =
+        let unused: Vec<PoolSlot> =
             self.slots().filter(|(_, connection)| is_unused(connection)).map(|(slot, _)| slot).collect();
         for slot in unused {
             let Some((node, key)) = self.peek(slot).map(|it| (it.node, Rc::clone(&it.key))) else { continue };
@@ -225,7 +222,7 @@ impl Pool {
         now: Instant,
     ) {
         let Some((segment, _)) = self.shared_rows else { return };
-        let request = CheckoutRequest { session: NO_SESSION, waited: Duration::ZERO, ..login };
+        let request = CheckoutRequest { waited: Duration::ZERO, ..login };
         let server = self.settings.budget.without_reserve(segment.node(node).probe.connections);
         for _ in 0..self.settings.budget.min_size {
             let (budget, usage) = (&self.settings.budget, Usage::count(&segment, node, key).plus(1));
@@ -237,7 +234,7 @@ impl Pool {
                 return;
             }
             let Checkout::Opening(slot) = self.open(wire, key, node, request, now) else { return };
-            self.get(slot).into_iter().for_each(|connection| connection.session = None);
+            self.get(slot).into_iter().for_each(|connection| connection.holder = None);
             if usage.pool == 1 {
                 // The first one shows whether the login works.
                 return;
@@ -250,7 +247,7 @@ impl Pool {
         let Some((segment, worker)) = self.shared_rows.filter(|_| self.settings.transaction_pooling) else {
             return;
         };
-        let mut pools: BTreeMap<_, Vec<u32>> = BTreeMap::new();
+        let mut pools: BTreeMap<_, Vec<PoolSlot>> = BTreeMap::new();
         for (slot, connection) in self.slots().filter(|(_, connection)| !connection.usage.is_exempt) {
             let is_in_use = !matches!(connection.phase, Phase::Idle);
             pools.entry((is_in_use, connection.node, Rc::clone(&connection.key))).or_default().push(slot);

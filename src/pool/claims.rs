@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use super::server_limits::{BUDGET_INTERVAL, IdleFilter, Limit};
-use super::{CheckoutRequest, Key, LoginNeed, Outcome, Phase, Pool, ServerConn, SharedPool};
+use super::{CheckoutRequest, Holder, Key, LoginNeed, Outcome, Phase, Pool, ServerConn, SharedPool};
 use crate::net::Transport;
-use crate::types::NodeId;
+use crate::types::{NodeId, PoolSlot, SessionSlot};
 
 /// Waiting time after which a session claims a connection of others.
 const PATIENCE: Duration = Duration::from_millis(10);
@@ -38,7 +38,7 @@ const MAX_REQUESTS: usize = 16;
 /// A session that needs a connection and belongs to no shared pool.
 #[derive(Debug)]
 struct Outsider {
-    session: u32,
+    session: SessionSlot,
     node: NodeId,
     key: Rc<Key>,
     since: Instant,
@@ -70,7 +70,7 @@ enum Claimant {
     /// The first session that waits in this shared pool.
     Pool(Rc<SharedPool>),
     /// A session outside of shared pools.
-    Session(u32),
+    Session(SessionSlot),
 }
 
 /// Request to the other workers to close a matching connection.
@@ -109,6 +109,7 @@ impl Pool {
     /// Lets a session outside of shared pools wait for a connection; [`Outcome::MayRetry`] follows.
     pub fn wait_outside(
         &mut self,
+        session: SessionSlot,
         request: CheckoutRequest<'_>,
         node: NodeId,
         key: &Rc<Key>,
@@ -120,18 +121,12 @@ impl Pool {
             needs_login: request.login_need != LoginNeed::None
                 || request.client_password.is_some_and(|sent| sent.is_unverified),
         };
-        self.claims.outsiders.push(Outsider {
-            session: request.session,
-            node,
-            key: Rc::clone(key),
-            since,
-            credentials,
-        });
+        self.claims.outsiders.push(Outsider { session, node, key: Rc::clone(key), since, credentials });
         self.shared.waiting_count += 1;
     }
 
     /// Removes the session from those that wait.
-    pub fn stop_waiting_outside(&mut self, session: u32) {
+    pub fn stop_waiting_outside(&mut self, session: SessionSlot) {
         self.logins.stop_waiting(session);
         self.claims.outsiders.retain(|outsider| outsider.session != session);
     }
@@ -157,7 +152,7 @@ impl Pool {
     }
 
     /// Removes the sessions outside of shared pools that may try again, and returns them with the start of their wait.
-    pub(super) fn wake_outsiders(&mut self, now: Instant) -> Vec<(Instant, u32)> {
+    pub(super) fn wake_outsiders(&mut self, now: Instant) -> Vec<(Instant, SessionSlot)> {
         let outsiders = std::mem::take(&mut self.claims.outsiders);
         let (waiting, woken): (Vec<Outsider>, Vec<Outsider>) =
             outsiders.into_iter().partition(|outsider| self.chances(outsider.node, &outsider.key, now) == 0);
@@ -202,7 +197,7 @@ impl Pool {
     }
 
     /// Gives a released connection to others, if it is their turn. Returns false if it stays.
-    pub(super) fn hand_over(&mut self, wire: &mut dyn Transport, slot: u32, now: Instant) -> bool {
+    pub(super) fn hand_over(&mut self, wire: &mut dyn Transport, slot: PoolSlot, now: Instant) -> bool {
         let Some(connection) = self.peek(slot) else { return false };
         let is_due = |(request, until): &(YieldRequest, Instant)| {
             now < *until && self.must_yield(request, connection, now)
@@ -220,7 +215,7 @@ impl Pool {
         let claim = self.claims.claims.remove(at);
         let Some(session) = self.next_session(&claim) else { return false };
         if can_reuse {
-            self.recycle(wire, slot, session, now);
+            self.recycle(wire, slot, Holder::Session(session), now);
             self.outcomes.push(Outcome::Opening { session, pool_slot: slot });
         } else {
             self.close_connection(wire, slot);
@@ -239,7 +234,7 @@ impl Pool {
     }
 
     /// Removes the session that a claim is for from its queue.
-    fn next_session(&mut self, claim: &Claim) -> Option<u32> {
+    fn next_session(&mut self, claim: &Claim) -> Option<SessionSlot> {
         match &claim.claimant {
             Claimant::Pool(pool) => pool.pop_waiting(claim.node),
             Claimant::Session(session) => {
@@ -369,7 +364,7 @@ impl Pool {
     }
 
     /// Closes a connection, and leaves its place free until the other worker has tried again.
-    fn close_for_worker(&mut self, wire: &mut dyn Transport, slot: u32, limit: Limit, now: Instant) {
+    fn close_for_worker(&mut self, wire: &mut dyn Transport, slot: PoolSlot, limit: Limit, now: Instant) {
         let Some((node, key)) = self.peek(slot).map(|it| (it.node, Rc::clone(&it.key))) else { return };
         self.close_connection(wire, slot);
         self.full_servers.record_budget(node, &key, limit, now + BUDGET_INTERVAL);

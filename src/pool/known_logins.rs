@@ -9,12 +9,14 @@ use std::rc::Rc;
 
 use lru::LruCache;
 
-use super::{CheckoutRequest, Failure, FailureKind, Key, Outcome, Pool, ServerConn, ServerParameters};
+use super::{
+    CheckoutRequest, Failure, FailureKind, Holder, Key, Outcome, Pool, ServerConn, ServerParameters,
+};
 use crate::auth::pool_passwd::Secret;
 use crate::auth::server_login::RequestedAuth;
 use crate::shm::{LoginId, Segment};
 use crate::sql::Isolation;
-use crate::types::NodeId;
+use crate::types::{NodeId, SessionSlot};
 
 /// Maximum number of keys that are remembered. Clients choose the startup options, which are part of the key.
 const MAX_KNOWN: NonZeroUsize = NonZeroUsize::new(1000).unwrap();
@@ -51,7 +53,7 @@ pub struct KnownLogin {
 pub(super) struct KnownLogins {
     known: LruCache<Rc<Key>, KnownLogin>,
     /// Sessions that wait for the result of another session's login.
-    waiters: Vec<u32>,
+    waiters: Vec<SessionSlot>,
     /// Logins of any worker that they wait for.
     awaited: Vec<LoginId>,
     /// Accepted logins that the other workers do not know yet.
@@ -80,7 +82,7 @@ impl KnownLogins {
     }
 
     /// Removes a waiting session. Its slot may soon wait for something else.
-    pub(super) fn stop_waiting(&mut self, session: u32) {
+    pub(super) fn stop_waiting(&mut self, session: SessionSlot) {
         self.waiters.retain(|waiter| *waiter != session);
     }
 
@@ -116,7 +118,7 @@ impl Pool {
     }
 
     /// Lets the session wait for the one that has claimed this login. [`Outcome::MayRetry`] follows.
-    pub fn wait_for_claimed_login(&mut self, id: LoginId, session: u32) {
+    pub fn wait_for_claimed_login(&mut self, id: LoginId, session: SessionSlot) {
         self.logins.waiters.push(session);
         if !self.logins.awaited.contains(&id) {
             self.logins.awaited.push(id);
@@ -168,10 +170,10 @@ impl Pool {
 
     /// Lets the session wait if another one is logging in with the same key: its result will do for both.
     /// [`Outcome::MayRetry`] follows.
-    pub fn wait_for_login(&mut self, key: &Key, session: u32) -> bool {
+    pub fn wait_for_login(&mut self, key: &Key, session: SessionSlot) -> bool {
         let is_login = |connection: &ServerConn| {
             connection.is_opening()
-                && connection.session.is_some_and(|other| other != session)
+                && connection.holder.is_some_and(|other| other != Holder::Session(session))
                 && *connection.key == *key
         };
         let must_wait = self.slots().any(|(_, connection)| is_login(connection));

@@ -5,6 +5,7 @@
 
 mod budget;
 mod claims;
+mod holder;
 mod known_logins;
 mod known_values;
 mod login;
@@ -29,6 +30,7 @@ use std::time::{Duration, Instant};
 
 pub use budget::Budget;
 pub use claims::YieldRequest;
+pub use holder::{Holder, ListenerId};
 pub use known_logins::{KnownLogin, LoginNeed};
 pub use known_values::Known;
 pub use name_map::NameMap;
@@ -36,7 +38,7 @@ pub use node_queue::WaitingRead;
 pub use parameters::ServerParameters;
 pub use roles::UserRoles;
 pub use server_conn::{FatalError, InternalQuery, OutstandingRequest, Phase, ServerConn};
-pub use shared::{SharedCheckout, SharedPool, SharedPoolHandle, SharedPoolKey, is_read_batch};
+pub use shared::{SharedCheckout, SharedPool, SharedPoolHandle, SharedPoolKey};
 
 use claims::Claims;
 use known_logins::KnownLogins;
@@ -53,7 +55,7 @@ use crate::net::{Resolver, Transport};
 use crate::shm::Segment;
 use crate::sys::host;
 use crate::tls::Connector;
-use crate::types::NodeId;
+use crate::types::{NodeId, PoolSlot, SessionSlot};
 use crate::wire::backend::{ErrorFields, is_temporary_error};
 use crate::wire::startup::Replication;
 
@@ -239,8 +241,8 @@ pub struct ClientPassword {
 /// Session that requests a connection.
 #[derive(Clone, Copy)]
 pub struct CheckoutRequest<'a> {
-    /// Slot of the session.
-    pub session: u32,
+    /// Who gets the connection.
+    pub holder: Holder,
     pub application_name: Option<&'a str>,
     pub client_password: Option<&'a ClientPassword>,
     /// SCRAM keys recovered from the client's proof; they log in to servers that store the same verifier.
@@ -256,9 +258,9 @@ pub struct CheckoutRequest<'a> {
 #[derive(Debug)]
 pub enum Checkout {
     /// The connection in this slot is ready.
-    Ready(u32),
+    Ready(PoolSlot),
     /// The connection is being opened; [`Outcome::Ready`] or [`Outcome::Failed`] will follow.
-    Opening(u32),
+    Opening(PoolSlot),
     /// A limit of pgbalancer is reached, and no connection is idle: the session must queue for one.
     Full,
     Failed(Failure),
@@ -267,18 +269,18 @@ pub enum Checkout {
 /// Event that a waiting session is told about.
 #[derive(Debug)]
 pub enum Outcome {
-    /// The connection was opened for the session.
-    Ready { session: u32, pool_slot: u32 },
+    /// The connection was opened for the holder.
+    Ready { holder: Holder, pool_slot: PoolSlot },
     /// The connection could not be opened.
-    Failed { session: u32, node: NodeId, failure: Failure },
+    Failed { holder: Holder, node: NodeId, failure: Failure },
     /// The session gets a released connection of its shared pool.
-    CheckedOut { session: u32, pool_slot: u32 },
+    CheckedOut { session: SessionSlot, pool_slot: PoolSlot },
     /// These sessions get a released connection of their shared pool for one read each, in this order.
-    CheckedOutForReads { sessions: Vec<u32>, pool_slot: u32 },
+    CheckedOutForReads { sessions: Vec<SessionSlot>, pool_slot: PoolSlot },
     /// A connection of other sessions is being reset for this one; `Ready` or `Failed` will follow.
-    Opening { session: u32, pool_slot: u32 },
+    Opening { session: SessionSlot, pool_slot: PoolSlot },
     /// The session may check out a connection itself now.
-    MayRetry { session: u32 },
+    MayRetry { session: SessionSlot },
 }
 
 /// Pool settings from pgpool.conf.
@@ -345,7 +347,7 @@ const NO_CONNECT_TIMEOUT: Duration = Duration::from_secs(86_400);
 struct ChangedRow {
     node: NodeId,
     row_index: usize,
-    slot: u32,
+    slot: PoolSlot,
 }
 
 /// TLS settings by node.
@@ -363,7 +365,7 @@ pub struct Pool {
     /// Gets the passwords of `backend_password_command`.
     pub password_fetcher: Option<PasswordFetcher>,
     connections: Vec<Option<ServerConn>>,
-    free: Vec<u32>,
+    free: Vec<PoolSlot>,
     resolver: Resolver,
     /// Salted SCRAM keys, for client logins and server logins.
     pub salted_keys: SaltedKeys,
@@ -420,13 +422,13 @@ impl Pool {
     }
 
     /// Returns the connection in a slot, for changes.
-    pub fn get(&mut self, slot: u32) -> Option<&mut ServerConn> {
-        self.connections.get_mut(slot as usize)?.as_mut()
+    pub fn get(&mut self, slot: PoolSlot) -> Option<&mut ServerConn> {
+        self.connections.get_mut(slot.index())?.as_mut()
     }
 
     /// Returns the connection in a slot.
-    pub fn peek(&self, slot: u32) -> Option<&ServerConn> {
-        self.connections.get(slot as usize)?.as_ref()
+    pub fn peek(&self, slot: PoolSlot) -> Option<&ServerConn> {
+        self.connections.get(slot.index())?.as_ref()
     }
 
     /// Checks out a connection to `node`, and opens one if none is idle. A connection that was opened with
@@ -443,7 +445,7 @@ impl Pool {
             let unix_now = self.unix_now;
             self.mark_row_changed(slot);
             let Some(backend) = self.get(slot) else { return Checkout::Opening(slot) };
-            backend.session = Some(request.session);
+            backend.holder = Some(request.holder);
             backend.shared_pool = None;
             backend.mark_checked_out(unix_now);
             if matches!(backend.phase, Phase::Idle) {
@@ -464,7 +466,7 @@ impl Pool {
     }
 
     /// Closes a connection at once.
-    pub fn close_connection(&mut self, wire: &mut dyn Transport, slot: u32) {
+    pub fn close_connection(&mut self, wire: &mut dyn Transport, slot: PoolSlot) {
         if let Some(backend) = self.take(slot) {
             if matches!(backend.phase, Phase::Idle | Phase::CheckedOut | Phase::Resetting(_)) {
                 let mut out = Vec::new();
@@ -475,14 +477,14 @@ impl Pool {
         }
     }
 
-    /// Handles a closed socket. Returns the session that had the connection checked out.
+    /// Handles a closed socket. Returns who had the connection checked out.
     pub fn on_closed(
         &mut self,
         wire: &mut dyn Transport,
-        slot: u32,
+        slot: PoolSlot,
         reason: &str,
         now: Instant,
-    ) -> Option<(u32, NodeId)> {
+    ) -> Option<(Holder, NodeId)> {
         let backend = self.get(slot)?;
         if matches!(backend.phase, Phase::TlsHandshake) {
             self.on_handshake_failed(wire, slot, reason);
@@ -499,7 +501,7 @@ impl Pool {
         let backend = self.take(slot)?;
         // The server may start again elsewhere.
         self.refresh_address(backend.node, now);
-        backend.session.map(|session| (session, backend.node))
+        backend.holder.map(|holder| (holder, backend.node))
     }
 
     /// True if there are no outcomes and no changed rows to fetch, and no logins of other workers to watch.
@@ -519,7 +521,7 @@ impl Pool {
         self.full_servers.tick(now);
         self.resolver.tick(now);
         self.drop_idle(wire, |backend| backend.attempt.is_outdated);
-        for slot in 0..self.connections.len() as u32 {
+        for slot in (0..self.connections.len() as u32).map(PoolSlot) {
             if self.get(slot).is_some_and(|backend| std::mem::take(&mut backend.row.is_changed)) {
                 self.mark_row_changed(slot);
             }
@@ -546,7 +548,7 @@ impl Pool {
 
     /// Closes the idle connections for which `unwanted` returns true.
     pub fn drop_idle(&mut self, wire: &mut dyn Transport, unwanted: impl Fn(&ServerConn) -> bool) {
-        for slot in 0..self.connections.len() as u32 {
+        for slot in (0..self.connections.len() as u32).map(PoolSlot) {
             if self.peek(slot).is_some_and(|b| matches!(b.phase, Phase::Idle) && unwanted(b)) {
                 self.close_connection(wire, slot);
             }
@@ -557,7 +559,7 @@ impl Pool {
     ///
     /// Idle ones are dead, even if they look alive. A server process that is busy can still answer, and ends after that.
     pub fn on_server_down(&mut self, wire: &mut dyn Transport, node: NodeId) {
-        for slot in 0..self.connections.len() as u32 {
+        for slot in (0..self.connections.len() as u32).map(PoolSlot) {
             match self.get(slot).filter(|backend| backend.node == node) {
                 Some(backend) if backend.is_reusable() => self.close_connection(wire, slot),
                 Some(backend) => backend.attempt.may_be_dead = true,
@@ -605,14 +607,19 @@ impl Pool {
     ) -> Checkout {
         match self.find_recyclable_slot(key, node, request) {
             Some(slot) => {
-                self.recycle(wire, slot, request.session, now);
+                self.recycle(wire, slot, request.holder, now);
                 Checkout::Opening(slot)
             }
             None => Checkout::Full,
         }
     }
 
-    fn find_recyclable_slot(&self, key: &Key, node: NodeId, request: CheckoutRequest<'_>) -> Option<u32> {
+    fn find_recyclable_slot(
+        &self,
+        key: &Key,
+        node: NodeId,
+        request: CheckoutRequest<'_>,
+    ) -> Option<PoolSlot> {
         self.find_reusable_slot(key, node, request, true).filter(|_| self.can_recycle())
     }
 
@@ -625,7 +632,7 @@ impl Pool {
         node: NodeId,
         request: CheckoutRequest<'_>,
         with_settings: bool,
-    ) -> Option<u32> {
+    ) -> Option<PoolSlot> {
         if request.login_need != LoginNeed::None {
             return None;
         }
@@ -690,7 +697,7 @@ impl Pool {
         // Includes connections still being opened for a client that has disconnected. The minimum idle time does
         // not apply, because the freed slot is used at once.
         self.close_oldest(wire, |b| {
-            b.session.is_none() && filter.matches_connection(b.node, &b.key, Duration::MAX)
+            b.holder.is_none() && filter.matches_connection(b.node, &b.key, Duration::MAX)
         });
     }
 
@@ -719,30 +726,30 @@ impl Pool {
     }
 
     /// Returns all connections with their slots.
-    pub fn slots(&self) -> impl Iterator<Item = (u32, &ServerConn)> {
-        self.connections.iter().enumerate().filter_map(|(slot, b)| Some((slot as u32, b.as_ref()?)))
+    pub fn slots(&self) -> impl Iterator<Item = (PoolSlot, &ServerConn)> {
+        self.connections.iter().enumerate().filter_map(|(slot, b)| Some((PoolSlot(slot as u32), b.as_ref()?)))
     }
 
-    fn insert(&mut self, backend: ServerConn) -> u32 {
+    fn insert(&mut self, backend: ServerConn) -> PoolSlot {
         let slot = self.free.pop().unwrap_or_else(|| {
             self.connections.push(None);
-            (self.connections.len() - 1) as u32
+            PoolSlot((self.connections.len() - 1) as u32)
         });
-        if let Some(place) = self.connections.get_mut(slot as usize) {
+        if let Some(place) = self.connections.get_mut(slot.index()) {
             *place = Some(backend);
         }
         self.mark_row_changed(slot);
         slot
     }
 
-    fn take(&mut self, slot: u32) -> Option<ServerConn> {
+    fn take(&mut self, slot: PoolSlot) -> Option<ServerConn> {
         self.mark_row_changed(slot);
-        let backend = self.connections.get_mut(slot as usize)?.take()?;
+        let backend = self.connections.get_mut(slot.index())?.take()?;
         self.free.push(slot);
         Some(backend)
     }
 
-    fn mark_row_changed(&mut self, slot: u32) {
+    fn mark_row_changed(&mut self, slot: PoolSlot) {
         if let Some(backend) = self.peek(slot) {
             let row = ChangedRow { node: backend.node, row_index: backend.row.index, slot };
             self.changed_rows.push(row);

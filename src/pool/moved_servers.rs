@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::{Failure, FailureKind, NodeAddress, Phase, Pool, ServerConn, Settings};
 use crate::net::{Address, ConnId, Resolved, Transport};
-use crate::types::NodeId;
+use crate::types::{NodeId, PoolSlot};
 
 /// Time limit for looking up a name again after a failed attempt.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -29,7 +29,7 @@ impl Pool {
     pub(super) fn look_up_again(
         &mut self,
         wire: &mut dyn Transport,
-        slot: u32,
+        slot: PoolSlot,
         failure: Failure,
         now: Instant,
     ) -> Option<Failure> {
@@ -100,7 +100,7 @@ impl Pool {
     /// Replaces the connections to a database, or all: idle ones are closed, and those in use are marked.
     pub fn replace_connections(&mut self, wire: &mut dyn Transport, database: Option<&str>) {
         let is_wanted = |backend: &ServerConn| database.is_none_or(|name| backend.key.database == name);
-        let slots: Vec<u32> = self.slots().filter(|(_, b)| is_wanted(b)).map(|(slot, _)| slot).collect();
+        let slots: Vec<PoolSlot> = self.slots().filter(|(_, b)| is_wanted(b)).map(|(slot, _)| slot).collect();
         for slot in slots {
             match self.get(slot) {
                 Some(backend) if matches!(backend.phase, Phase::Idle) => self.close_connection(wire, slot),
@@ -121,7 +121,7 @@ impl Pool {
             backend.node == node.node
                 && backend.login.address.as_ref().is_some_and(|address| !current.contains(address))
         };
-        let old: Vec<u32> = self.slots().filter(|(_, b)| is_old(b)).map(|(slot, _)| slot).collect();
+        let old: Vec<PoolSlot> = self.slots().filter(|(_, b)| is_old(b)).map(|(slot, _)| slot).collect();
         for slot in old {
             let Some(backend) = self.get(slot) else { continue };
             match backend.phase {

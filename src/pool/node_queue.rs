@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use crate::sql::ParsedQuery;
-use crate::types::NodeId;
+use crate::types::{NodeId, PoolSlot, SessionSlot};
 
 /// Time after which a checkout no longer counts as a short statement.
 pub(super) const SHORT_STATEMENT: Duration = Duration::from_millis(10);
@@ -21,7 +21,7 @@ const IDLE_TIME: Duration = Duration::from_micros(100);
 pub(super) struct NodeQueue {
     pub(super) node: NodeId,
     /// Idle slots, the last released one at the end.
-    pub(super) idle: Vec<u32>,
+    pub(super) idle: Vec<PoolSlot>,
     /// Connections checked out recently.
     busy: Vec<BusySlot>,
     /// Sessions waiting for a connection, in the order of the time since which they wait.
@@ -32,7 +32,7 @@ pub(super) struct NodeQueue {
 
 #[derive(Debug)]
 struct BusySlot {
-    slot: u32,
+    slot: PoolSlot,
     since: Instant,
     runs_reads: bool,
 }
@@ -46,7 +46,7 @@ impl BusySlot {
 /// A session that waits for a connection.
 #[derive(Debug)]
 pub(super) struct Waiter {
-    pub(super) session: u32,
+    pub(super) session: SessionSlot,
     pub(super) since: Instant,
     /// The statement that waits, if it may be sent together with others.
     pub(super) read: Option<WaitingRead>,
@@ -79,9 +79,9 @@ pub(super) struct Limits {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Successor {
     /// The one that has waited for the longest time.
-    pub(super) session: u32,
+    pub(super) session: SessionSlot,
     /// Sessions whose reads are sent together with its own.
-    pub(super) others: Vec<u32>,
+    pub(super) others: Vec<SessionSlot>,
     pub(super) runs_reads: bool,
 }
 
@@ -112,7 +112,7 @@ impl NodeQueue {
     }
 
     /// Adds a session behind those that have waited longer.
-    pub(super) fn add_waiter(&mut self, session: u32, since: Instant) {
+    pub(super) fn add_waiter(&mut self, session: SessionSlot, since: Instant) {
         let at = match self.waiting.back() {
             Some(last) if last.since > since => self.waiting.partition_point(|other| other.since <= since),
             _ => self.waiting.len(),
@@ -120,18 +120,18 @@ impl NodeQueue {
         self.waiting.insert(at, Waiter { session, since, read: None });
     }
 
-    pub(super) fn add_busy(&mut self, slot: u32, since: Instant, runs_reads: bool) {
+    pub(super) fn add_busy(&mut self, slot: PoolSlot, since: Instant, runs_reads: bool) {
         self.busy.push(BusySlot { slot, since, runs_reads });
     }
 
-    pub(super) fn remove_busy(&mut self, slot: u32) {
+    pub(super) fn remove_busy(&mut self, slot: PoolSlot) {
         if let Some(at) = self.busy.iter().position(|busy| busy.slot == slot) {
             self.busy.swap_remove(at);
         }
     }
 
     /// Adds a released connection that no session waits for. `is_listed`: it may still be among the idle ones.
-    pub(super) fn add_idle(&mut self, slot: u32, is_listed: bool) {
+    pub(super) fn add_idle(&mut self, slot: PoolSlot, is_listed: bool) {
         if is_listed {
             self.idle.retain(|idle| *idle != slot);
         }
@@ -227,7 +227,7 @@ mod tests {
     fn queue(reads: &[Option<(&Rc<ParsedQuery>, bool)>], now: Instant) -> NodeQueue {
         let mut queue = NodeQueue::new(0);
         for (session, read) in (0..).zip(reads) {
-            queue.add_waiter(session, now);
+            queue.add_waiter(SessionSlot(session), now);
             queue.waiting[session as usize].read = read.map(|(query, is_simple)| WaitingRead {
                 query: Rc::clone(query),
                 is_simple,
@@ -238,7 +238,11 @@ mod tests {
     }
 
     fn successor(session: u32, others: &[u32], runs_reads: bool) -> Option<Successor> {
-        Some(Successor { session, others: others.to_vec(), runs_reads })
+        Some(Successor {
+            session: SessionSlot(session),
+            others: others.iter().copied().map(SessionSlot).collect(),
+            runs_reads,
+        })
     }
 
     #[test]
@@ -271,7 +275,7 @@ mod tests {
     fn short_reads_wait_while_others_use_the_processors() {
         let (now, read) = (Instant::now(), query(1, 64));
         let mut queue = queue(&[Some((&read, true)), None, Some((&read, true))], now);
-        queue.add_busy(7, now, true);
+        queue.add_busy(PoolSlot(7), now, true);
         assert_eq!(queue.free_places(LIMITS, true, now), 0);
         assert_eq!(queue.free_places(LIMITS, false, now), 3);
         assert_eq!(queue.pop_successor(LIMITS, now), successor(1, &[], false));

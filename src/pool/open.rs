@@ -12,7 +12,7 @@ use super::{
 use crate::auth::pool_passwd::Secret;
 use crate::net::{Address, Owner, Resolved, Transport};
 use crate::sys::shortage;
-use crate::types::NodeId;
+use crate::types::{NodeId, PoolSlot};
 
 /// Longest message accepted during startup: errors and parameters are short.
 const MAX_MESSAGE: usize = 64 * 1024;
@@ -31,7 +31,7 @@ impl Pool {
         };
         let name = request.application_name.map(str::to_string);
         let row_index = self.free_row_index(node);
-        let mut backend = ServerConn::new(node, row_index, Rc::clone(key), name, request.session, now);
+        let mut backend = ServerConn::new(node, row_index, Rc::clone(key), name, request.holder, now);
         backend.attempt.deadline = Some(now + address.connect_timeout);
         backend.login.client_password = self.client_password(&key.user, request).cloned();
         backend.login.has_unverified_password =
@@ -89,7 +89,7 @@ impl Pool {
         proved.or(self.client_password(user, request)).or(self.passwords.get(user))
     }
 
-    fn fail_checkout(&mut self, slot: u32, failure: Failure) -> Checkout {
+    fn fail_checkout(&mut self, slot: PoolSlot, failure: Failure) -> Checkout {
         if let Some(backend) = self.take(slot) {
             self.on_login_failed(&backend, &failure);
         }
@@ -101,14 +101,14 @@ impl Pool {
         self.on_passwords(wire, now);
         let hosts = self.resolver.collect(now);
         let moved = hosts.iter().flat_map(|host| self.replace_old_addresses(wire, host, now)).collect();
-        for slot in 0..self.connections.len() as u32 {
+        for slot in (0..self.connections.len() as u32).map(PoolSlot) {
             self.retry_resolving(wire, slot, now);
         }
         moved
     }
 
     /// Connects if the connection has waited for a name lookup and its result is available.
-    pub(super) fn retry_resolving(&mut self, wire: &mut dyn Transport, slot: u32, now: Instant) {
+    pub(super) fn retry_resolving(&mut self, wire: &mut dyn Transport, slot: PoolSlot, now: Instant) {
         let waiting = self.peek(slot).filter(|backend| matches!(backend.phase, Phase::Resolving));
         let Some(site) = waiting.and_then(|backend| self.node_address(backend.node)).cloned() else { return };
         let failure = match self.resolver.resolve(&site.host, site.port, now) {
@@ -133,7 +133,7 @@ impl Pool {
     }
 
     /// Returns the addresses to try. If the first attempt has failed at all of them, returns its failure.
-    fn untried_addresses(&self, slot: u32, addresses: Vec<Address>) -> Result<Vec<Address>, Failure> {
+    fn untried_addresses(&self, slot: PoolSlot, addresses: Vec<Address>) -> Result<Vec<Address>, Failure> {
         let Some(attempt) = self.peek(slot).and_then(|backend| backend.attempt.failed_attempt.as_ref())
         else {
             return Ok(addresses);
@@ -145,7 +145,7 @@ impl Pool {
     }
 
     /// Handles a host that has not responded in time.
-    pub(super) fn on_connect_timeout(&mut self, wire: &mut dyn Transport, slot: u32, now: Instant) {
+    pub(super) fn on_connect_timeout(&mut self, wire: &mut dyn Transport, slot: PoolSlot, now: Instant) {
         let failure = match self.peek(slot).and_then(|backend| backend.attempt.failed_attempt.as_ref()) {
             Some(attempt) => attempt.failure.clone(),
             None => Failure::unreachable("timed out".to_string()),
@@ -160,7 +160,7 @@ impl Pool {
     pub(super) fn try_addresses(
         &mut self,
         wire: &mut dyn Transport,
-        slot: u32,
+        slot: PoolSlot,
         mut rest: Vec<Address>,
         mut last: Option<io::Error>,
     ) -> Result<(), Failure> {
@@ -189,7 +189,7 @@ impl Pool {
     pub(super) fn on_connect_failed(
         &mut self,
         wire: &mut dyn Transport,
-        slot: u32,
+        slot: PoolSlot,
         reason: &str,
         now: Instant,
     ) {
@@ -209,7 +209,7 @@ impl Pool {
     }
 
     /// Requests TLS or logs in, after the socket has connected.
-    pub fn on_connected(&mut self, wire: &mut dyn Transport, slot: u32) {
+    pub fn on_connected(&mut self, wire: &mut dyn Transport, slot: PoolSlot) {
         match self.tls_connector(slot) {
             Some(_) => self.request_tls(wire, slot),
             None => self.log_in(wire, slot),
@@ -217,7 +217,7 @@ impl Pool {
     }
 
     /// Sends the startup packet.
-    pub(super) fn log_in(&mut self, wire: &mut dyn Transport, slot: u32) {
+    pub(super) fn log_in(&mut self, wire: &mut dyn Transport, slot: PoolSlot) {
         if let Some(failure) = self.password_problem(slot) {
             return self.fail_connection(wire, slot, failure);
         }
@@ -226,7 +226,7 @@ impl Pool {
         let Some(require_auth) = node.map(|node| node.require_auth) else {
             return self.fail_connection(wire, slot, Failure::stale("the node was removed".to_owned()));
         };
-        let Some(backend) = self.connections.get_mut(slot as usize).and_then(Option::as_mut) else { return };
+        let Some(backend) = self.connections.get_mut(slot.index()).and_then(Option::as_mut) else { return };
         let mut out = Vec::new();
         let secret = backend.login.scram_keys.clone();
         let login = Login::start(
@@ -251,7 +251,7 @@ impl Pool {
     }
 
     /// Handles data on a connection that is not checked out.
-    pub fn on_received(&mut self, wire: &mut dyn Transport, slot: u32, bytes: &[u8]) {
+    pub fn on_received(&mut self, wire: &mut dyn Transport, slot: PoolSlot, bytes: &[u8]) {
         let Some(backend) = self.get(slot) else { return };
         match backend.phase {
             Phase::RequestingTls => self.on_tls_answer(wire, slot, bytes),
@@ -266,8 +266,8 @@ impl Pool {
         }
     }
 
-    fn on_login_data(&mut self, wire: &mut dyn Transport, slot: u32, mut bytes: &[u8]) {
-        let Some(backend) = self.connections.get_mut(slot as usize).and_then(Option::as_mut) else { return };
+    fn on_login_data(&mut self, wire: &mut dyn Transport, slot: PoolSlot, mut bytes: &[u8]) {
+        let Some(backend) = self.connections.get_mut(slot.index()).and_then(Option::as_mut) else { return };
         let Phase::Login(login) = &mut backend.phase else { return };
         let mut out = Vec::new();
         let result = loop {
@@ -295,8 +295,8 @@ impl Pool {
     }
 
     /// Completes the login and gives the connection to its session.
-    fn on_login_complete(&mut self, wire: &mut dyn Transport, slot: u32) {
-        let Some(backend) = self.connections.get_mut(slot as usize).and_then(Option::as_mut) else { return };
+    fn on_login_complete(&mut self, wire: &mut dyn Transport, slot: PoolSlot) {
+        let Some(backend) = self.connections.get_mut(slot.index()).and_then(Option::as_mut) else { return };
         let Phase::Login(login) = std::mem::replace(&mut backend.phase, Phase::CheckedOut) else { return };
         backend.login.auth_kind = login.requested_auth();
         backend.pid = login.pid;
@@ -311,8 +311,8 @@ impl Pool {
         (backend.login.scram_keys, backend.login.command_password) = (None, None);
         backend.usage.opened_at = self.unix_now;
         backend.mark_checked_out(self.unix_now);
-        match backend.session {
-            Some(session) => self.outcomes.push(Outcome::Ready { session, pool_slot: slot }),
+        match backend.holder {
+            Some(holder) => self.outcomes.push(Outcome::Ready { holder, pool_slot: slot }),
             None => backend.phase = Phase::Idle,
         }
         self.logins.record(backend, self.shared_rows.map(|(segment, _)| segment));
@@ -330,7 +330,7 @@ impl Pool {
     }
 
     /// Closes a connection that is not in use yet, and reports the failure to the waiting session.
-    pub(super) fn fail_connection(&mut self, wire: &mut dyn Transport, slot: u32, mut failure: Failure) {
+    pub(super) fn fail_connection(&mut self, wire: &mut dyn Transport, slot: PoolSlot, mut failure: Failure) {
         let Some(backend) = self.take(slot) else { return };
         self.on_login_failed(&backend, &failure);
         if let FailureKind::TooManyConnections(Some(limit)) = failure.kind {
@@ -343,8 +343,8 @@ impl Pool {
             }
         }
         wire.close(backend.conn);
-        if let Some(session) = backend.session {
-            self.outcomes.push(Outcome::Failed { session, node: backend.node, failure });
+        if let Some(holder) = backend.holder {
+            self.outcomes.push(Outcome::Failed { holder, node: backend.node, failure });
         }
     }
 }

@@ -2,8 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use super::{Failure, InternalQuery, Outcome, OutstandingRequest, Phase, Pool};
+use super::{Failure, Holder, InternalQuery, Outcome, OutstandingRequest, Phase, Pool};
 use crate::net::Transport;
+use crate::types::PoolSlot;
 use crate::wire::backend::TxStatus;
 use crate::wire::{backend, frame, frontend};
 
@@ -12,14 +13,20 @@ const RESET_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Pool {
     /// Takes a connection back. `polite`: the client has sent Terminate, so its state may be reset.
-    pub fn release(&mut self, wire: &mut dyn Transport, slot: u32, client_terminated: bool, now: Instant) {
+    pub fn release(
+        &mut self,
+        wire: &mut dyn Transport,
+        slot: PoolSlot,
+        client_terminated: bool,
+        now: Instant,
+    ) {
         let caches = self.settings.connection_cache;
         let is_shared = self.settings.transaction_pooling;
         let queries = self.settings.reset_queries.len();
         let unix_now = self.unix_now;
         let Some(backend) = self.get(slot) else { return };
         let keep = caches && !backend.key.is_replication() && backend.key.is_poolable(is_shared);
-        backend.session = None;
+        backend.holder = None;
         backend.usage.released_at = unix_now;
         backend.usage.idle_since = now;
         match backend.phase {
@@ -51,10 +58,10 @@ impl Pool {
     }
 
     /// Resets a released connection for a session with other settings.
-    pub(super) fn recycle(&mut self, wire: &mut dyn Transport, slot: u32, session: u32, now: Instant) {
+    pub(super) fn recycle(&mut self, wire: &mut dyn Transport, slot: PoolSlot, holder: Holder, now: Instant) {
         let unix_now = self.unix_now;
         let Some(backend) = self.get(slot) else { return };
-        backend.session = Some(session);
+        backend.holder = Some(holder);
         backend.mark_checked_out(unix_now);
         backend.attempt.deadline = Some(now + RESET_TIMEOUT);
         backend.phase = Phase::Resetting(0);
@@ -62,9 +69,9 @@ impl Pool {
     }
 
     /// Sends the next reset query, or makes the connection idle after the last.
-    fn send_next_reset_query(&mut self, wire: &mut dyn Transport, slot: u32) {
+    fn send_next_reset_query(&mut self, wire: &mut dyn Transport, slot: PoolSlot) {
         let resets_all = self.can_recycle();
-        let Some(backend) = self.connections.get_mut(slot as usize).and_then(Option::as_mut) else { return };
+        let Some(backend) = self.connections.get_mut(slot.index()).and_then(Option::as_mut) else { return };
         let Phase::Resetting(done) = &mut backend.phase else { return };
         while let Some(query) = self.settings.reset_queries.get(*done) {
             *done += 1;
@@ -99,9 +106,9 @@ impl Pool {
         backend.statements.clear();
         backend.shared_pool = None;
         backend.statements_to_close.clear();
-        backend.phase = match backend.session {
-            Some(session) => {
-                self.outcomes.push(Outcome::Ready { session, pool_slot: slot });
+        backend.phase = match backend.holder {
+            Some(holder) => {
+                self.outcomes.push(Outcome::Ready { holder, pool_slot: slot });
                 Phase::CheckedOut
             }
             None => Phase::Idle,
@@ -109,7 +116,7 @@ impl Pool {
         self.mark_row_changed(slot);
     }
 
-    pub(super) fn on_reset_data(&mut self, wire: &mut dyn Transport, slot: u32, bytes: &[u8]) {
+    pub(super) fn on_reset_data(&mut self, wire: &mut dyn Transport, slot: PoolSlot, bytes: &[u8]) {
         match self.read_reset_response(slot, bytes) {
             Ok(false) => {}
             Ok(true) => self.send_next_reset_query(wire, slot),
@@ -121,7 +128,7 @@ impl Pool {
     }
 
     /// Returns true after ReadyForQuery.
-    fn read_reset_response(&mut self, slot: u32, mut bytes: &[u8]) -> Result<bool, String> {
+    fn read_reset_response(&mut self, slot: PoolSlot, mut bytes: &[u8]) -> Result<bool, String> {
         let Some(backend) = self.get(slot) else { return Ok(false) };
         let mut ready = false;
         while let Some((header, message)) =
@@ -142,7 +149,7 @@ impl Pool {
     }
 
     /// Handles data on an idle connection. Only ParameterStatus and notices may come; all else closes it.
-    pub(super) fn on_idle_data(&mut self, wire: &mut dyn Transport, slot: u32, bytes: &[u8]) {
+    pub(super) fn on_idle_data(&mut self, wire: &mut dyn Transport, slot: PoolSlot, bytes: &[u8]) {
         let harmless = frame::messages(bytes).take_while(|(header, _)| matches!(header.kind, b'S' | b'N'));
         // An incomplete message would be taken for a response to the next client.
         if harmless.map(|(header, _)| header.length).sum::<usize>() < bytes.len() {

@@ -6,14 +6,14 @@ use std::time::Instant;
 
 use super::login::Login;
 use super::moved_servers::FailedAttempt;
-use super::{Key, LoginNeed, NameMap, ServerParameters, SharedPool, is_read_batch};
+use super::{Holder, Key, LoginNeed, NameMap, ServerParameters, SharedPool};
 use crate::auth::pool_passwd::Secret;
 use crate::auth::server_login::RequestedAuth;
 use crate::net::{Address, ConnId};
 use crate::shm::{LoginId, PoolRow};
 use crate::sql::Isolation;
 use crate::tls::TlsInfo;
-use crate::types::NodeId;
+use crate::types::{NodeId, SessionSlot};
 use crate::wire::backend::{ErrorFields, TxStatus};
 use crate::wire::{ResponseReader, frontend};
 
@@ -117,8 +117,8 @@ pub enum Phase {
 /// A server connection. Fields needed for each response come first, as in a session.
 #[repr(C)]
 pub struct ServerConn {
-    /// Session that has checked it out or waits for it.
-    pub session: Option<u32>,
+    /// Who has checked it out or waits for it.
+    pub holder: Option<Holder>,
     pub phase: Phase,
     pub conn: ConnId,
     pub node: NodeId,
@@ -259,14 +259,14 @@ impl ServerConn {
         row_index: usize,
         key: Rc<Key>,
         application_name: Option<String>,
-        session: u32,
+        holder: Holder,
         now: Instant,
     ) -> Self {
         ServerConn {
             node,
             row: RowState { index: row_index, is_changed: false },
             key,
-            session: Some(session),
+            holder: Some(holder),
             phase: Phase::Resolving,
             conn: ConnId::NONE,
             pid: 0,
@@ -436,10 +436,7 @@ impl ServerConn {
     pub(super) fn pool_row(&self) -> PoolRow {
         let leased = matches!(self.phase, Phase::CheckedOut);
         PoolRow {
-            session_plus_1: self
-                .session
-                .filter(|slot| leased && !is_read_batch(*slot))
-                .map_or(0, |slot| slot + 1),
+            session_plus_1: self.session().filter(|_| leased).map_or(0, |slot| slot.0 + 1),
             user: self.key.user.as_str().into(),
             database: self.key.database.as_str().into(),
             backend_connected_at: self.usage.opened_at,
@@ -463,7 +460,7 @@ impl ServerConn {
         match self.phase {
             _ if self.attempt.is_outdated => false,
             Phase::Idle => true,
-            Phase::Resetting(_) => self.session.is_none(),
+            Phase::Resetting(_) => self.holder.is_none(),
             Phase::AwaitingPassword
             | Phase::Resolving
             | Phase::Connecting(_)
@@ -472,6 +469,11 @@ impl ServerConn {
             | Phase::Login(_)
             | Phase::CheckedOut => false,
         }
+    }
+
+    /// Returns the session that has checked it out or waits for it.
+    pub fn session(&self) -> Option<SessionSlot> {
+        self.holder?.session()
     }
 
     /// True if all responses have been received completely.

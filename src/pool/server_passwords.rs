@@ -10,6 +10,7 @@ use crate::auth::pool_passwd::Secret;
 use crate::auth::server_password::{PasswordRequest, UNVERIFIED};
 use crate::net::{ConnId, Transport, Waker};
 use crate::tls::SslMode;
+use crate::types::PoolSlot;
 use crate::wire::ResponseReader;
 
 /// Stack size of a thread in bytes.
@@ -56,7 +57,7 @@ impl PasswordFetcher {
 impl Pool {
     /// Returns the request for the password of a new connection, unless another one must be used: the server
     /// must check a password of the client that was not checked yet.
-    fn password_request(&self, slot: u32) -> Option<PasswordRequest> {
+    fn password_request(&self, slot: PoolSlot) -> Option<PasswordRequest> {
         let backend = self.peek(slot).filter(|backend| !backend.login.has_unverified_password)?;
         let site = self.node_address(backend.node)?;
         PasswordRequest::new(site.password_command.as_ref()?, &site.host, site.port, &backend.key.user)
@@ -66,7 +67,7 @@ impl Pool {
     ///
     /// # Errors
     /// The password cannot be fetched.
-    pub(super) fn prepare_password(&mut self, slot: u32) -> Result<bool, Failure> {
+    pub(super) fn prepare_password(&mut self, slot: PoolSlot) -> Result<bool, Failure> {
         let Some(request) = self.password_request(slot) else { return Ok(true) };
         let cached = request.find_cached();
         let is_due = cached.as_ref().is_none_or(|cached| cached.is_due);
@@ -98,7 +99,7 @@ impl Pool {
             fetcher.running.remove(request);
         }
         for (request, answer) in answers {
-            for slot in 0..self.connections.len() as u32 {
+            for slot in (0..self.connections.len() as u32).map(PoolSlot) {
                 let is_waiting =
                     self.peek(slot).is_some_and(|backend| matches!(backend.phase, Phase::AwaitingPassword));
                 if is_waiting && self.password_request(slot).as_ref() == Some(&request) {
@@ -111,7 +112,7 @@ impl Pool {
     fn on_password(
         &mut self,
         wire: &mut dyn Transport,
-        slot: u32,
+        slot: PoolSlot,
         answer: &Result<Secret, String>,
         now: Instant,
     ) {
@@ -130,7 +131,7 @@ impl Pool {
     }
 
     /// Returns why the password must not be sent on this connection, if it must not.
-    pub(super) fn password_problem(&self, slot: u32) -> Option<Failure> {
+    pub(super) fn password_problem(&self, slot: PoolSlot) -> Option<Failure> {
         let backend = self.peek(slot).filter(|backend| backend.login.command_password.is_some())?;
         let mode = self.connectors.get(&backend.node).map_or(SslMode::Disable, |connector| connector.mode);
         let is_verified = backend.login.tls_info.is_some() && mode >= SslMode::VerifyCa;
@@ -141,7 +142,7 @@ impl Pool {
     pub(super) fn retry_with_new_password(
         &mut self,
         wire: &mut dyn Transport,
-        slot: u32,
+        slot: PoolSlot,
         failure: &Failure,
     ) -> bool {
         let Some(request) = self.password_request(slot) else { return false };

@@ -11,12 +11,9 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use super::node_queue::{Limits, NodeQueue, SHORT_STATEMENT, Successor, WaitingRead};
-use super::{Key, Outcome, Phase, Pool, ServerConn, Settings};
+use super::{Holder, Key, Outcome, Phase, Pool, ServerConn, Settings};
 use crate::net::Transport;
-use crate::types::NodeId;
-
-/// First number that stands for a batch of reads where the pool expects the slot of a session.
-const FIRST_BATCH_ID: u32 = 1 << 30;
+use crate::types::{NodeId, PoolSlot, SessionSlot};
 
 /// Time after which a login no longer keeps other sessions from opening a connection.
 const HUNG_LOGIN: Duration = Duration::from_secs(1);
@@ -26,17 +23,6 @@ const SESSIONS_PER_NODE: usize = 4;
 
 /// Time after which a session no longer waits for connections that are being opened, if others are idle.
 const SLOW_LOGIN: Duration = Duration::from_millis(100);
-
-/// Returns the number that stands for a batch of reads on the connection in this slot.
-fn batch_id(pool_slot: u32) -> u32 {
-    FIRST_BATCH_ID + pool_slot
-}
-
-/// True if the pool uses this number for a batch of reads and not for a session.
-#[inline]
-pub fn is_read_batch(session: u32) -> bool {
-    (FIRST_BATCH_ID..2 * FIRST_BATCH_ID).contains(&session)
-}
 
 /// Session properties that a server can see, except prepared statements and the startup `application_name`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -83,7 +69,7 @@ impl SharedPoolHandle {
     }
 
     /// Allows the statement of a queued session to be sent together with others.
-    pub fn offer_read(&self, session: u32, read: WaitingRead) {
+    pub fn offer_read(&self, session: SessionSlot, read: WaitingRead) {
         let mut queues = self.0.queues.borrow_mut();
         let mut waiters = queues.iter_mut().flat_map(|queue| queue.waiting.iter_mut().rev());
         if let Some(waiter) = waiters.find(|waiter| waiter.session == session) {
@@ -92,7 +78,7 @@ impl SharedPoolHandle {
     }
 
     /// Removes the session from the queues.
-    pub fn stop_waiting(&self, session: u32) {
+    pub fn stop_waiting(&self, session: SessionSlot) {
         self.0
             .queues
             .borrow_mut()
@@ -128,7 +114,7 @@ impl SharedPool {
     }
 
     /// Removes the first session that waits for the node.
-    pub(super) fn pop_waiting(&self, node: NodeId) -> Option<u32> {
+    pub(super) fn pop_waiting(&self, node: NodeId) -> Option<SessionSlot> {
         self.with_queue(node, |queue| queue.waiting.pop_front()).map(|waiter| waiter.session)
     }
 
@@ -150,7 +136,7 @@ impl SharedPool {
 #[derive(Debug, PartialEq, Eq)]
 pub enum SharedCheckout {
     /// The session has the connection in this slot until it releases it.
-    Ready(u32),
+    Ready(PoolSlot),
     /// The session was queued: [`Outcome::CheckedOut`] or [`Outcome::MayRetry`] will follow.
     Wait,
     /// No connection is idle.
@@ -174,7 +160,7 @@ impl Pool {
         &mut self,
         member: &SharedPoolHandle,
         node: NodeId,
-        session: u32,
+        session: SessionSlot,
         is_short_read: bool,
         waits_since: Option<Instant>,
         now: Instant,
@@ -222,7 +208,7 @@ impl Pool {
                 }
                 return SharedCheckout::None;
             };
-            self.assign_to_session(slot, session);
+            self.assign(slot, Holder::Session(session));
             queue.add_busy(slot, now, is_short_read);
             SharedCheckout::Ready(slot)
         })
@@ -236,14 +222,14 @@ impl Pool {
     }
 
     /// Queues the session for the next connection to `node` that is released to its shared pool.
-    pub fn enqueue(&mut self, member: &SharedPoolHandle, node: NodeId, session: u32, since: Instant) {
+    pub fn enqueue(&mut self, member: &SharedPoolHandle, node: NodeId, session: SessionSlot, since: Instant) {
         member.0.with_queue(node, |queue| queue.add_waiter(session, since));
         self.shared.waiting_count += 1;
     }
 
     /// True if an entry in the idle list of a node is valid. A closed connection stays there, and one to another node may
     /// get its slot.
-    fn is_idle_in(&self, shared_pool: &Rc<SharedPool>, node: NodeId, slot: u32) -> bool {
+    fn is_idle_in(&self, shared_pool: &Rc<SharedPool>, node: NodeId, slot: PoolSlot) -> bool {
         self.peek(slot).is_some_and(|backend| {
             matches!(backend.phase, Phase::Idle)
                 && backend.node == node
@@ -253,8 +239,8 @@ impl Pool {
 
     /// Removes the connection released last from the idle ones. One for which a cancel request is being sent stays: the
     /// request would cancel the next session's statement.
-    fn take_idle(&self, shared_pool: &Rc<SharedPool>, queue: &mut NodeQueue) -> Option<u32> {
-        let is_free = |slot: &u32| {
+    fn take_idle(&self, shared_pool: &Rc<SharedPool>, queue: &mut NodeQueue) -> Option<PoolSlot> {
+        let is_free = |slot: &PoolSlot| {
             self.is_idle_in(shared_pool, queue.node, *slot)
                 && self.peek(*slot).is_some_and(|connection| connection.pending_cancels == 0)
         };
@@ -262,10 +248,10 @@ impl Pool {
         Some(queue.idle.remove(at))
     }
 
-    fn assign_to_session(&mut self, slot: u32, session: u32) {
+    fn assign(&mut self, slot: PoolSlot, holder: Holder) {
         let unix_now = self.unix_now;
         let Some(backend) = self.get(slot) else { return };
-        backend.session = Some(session);
+        backend.holder = Some(holder);
         backend.phase = Phase::CheckedOut;
         backend.is_from_shared_pool = true;
         backend.mark_checked_out(unix_now);
@@ -277,14 +263,14 @@ impl Pool {
         &mut self,
         wire: &mut dyn Transport,
         member: &SharedPoolHandle,
-        slot: u32,
+        slot: PoolSlot,
         now: Instant,
     ) {
         self.release_to(wire, &member.0, slot, now);
     }
 
     /// Takes back a connection that was assigned to a queued session, which stops waiting before it learns of that.
-    pub fn revoke_connection(&mut self, session: u32) {
+    pub fn revoke_connection(&mut self, session: SessionSlot) {
         let mut revoked = None;
         self.outcomes.retain(|outcome| match *outcome {
             Outcome::CheckedOut { session: to, pool_slot } | Outcome::Opening { session: to, pool_slot }
@@ -297,7 +283,7 @@ impl Pool {
             _ => true,
         });
         let Some((slot, connection)) = revoked.and_then(|slot| Some((slot, self.get(slot)?))) else { return };
-        if connection.session.take_if(|to| *to == session).is_some()
+        if connection.holder.take_if(|to| *to == Holder::Session(session)).is_some()
             && matches!(connection.phase, Phase::CheckedOut)
         {
             connection.phase = Phase::Idle;
@@ -318,9 +304,9 @@ impl Pool {
     }
 
     /// Gives a connection that was meant for several sessions to one of them.
-    pub fn pass_to_session(&mut self, slot: u32, session: u32) {
+    pub fn pass_to_session(&mut self, slot: PoolSlot, session: SessionSlot) {
         if let Some(backend) = self.get(slot) {
-            backend.session = Some(session);
+            backend.holder = Some(Holder::Session(session));
         }
     }
 
@@ -328,7 +314,7 @@ impl Pool {
     pub fn release_batch(
         &mut self,
         wire: &mut dyn Transport,
-        slot: u32,
+        slot: PoolSlot,
         read_time: Option<Duration>,
         now: Instant,
     ) {
@@ -346,16 +332,16 @@ impl Pool {
         &mut self,
         wire: &mut dyn Transport,
         shared_pool: &Rc<SharedPool>,
-        slot: u32,
+        slot: PoolSlot,
         now: Instant,
     ) {
         let unix_now = self.unix_now;
-        let Some(backend) = self.connections.get_mut(slot as usize).and_then(Option::as_mut) else { return };
+        let Some(backend) = self.connections.get_mut(slot.index()).and_then(Option::as_mut) else { return };
         if backend.attempt.may_be_dead || backend.attempt.is_outdated {
             shared_pool.with_queue(backend.node, |queue| queue.remove_busy(slot));
             return self.close_connection(wire, slot);
         }
-        backend.session = None;
+        backend.holder = None;
         backend.phase = Phase::Idle;
         backend.usage.idle_since = now;
         backend.usage.released_at = unix_now;
@@ -398,14 +384,14 @@ impl Pool {
         }
     }
 
-    fn pass_on(&mut self, slot: u32, to: Successor) {
+    fn pass_on(&mut self, slot: PoolSlot, to: Successor) {
         let Successor { session, mut others, .. } = to;
         if others.is_empty() {
-            self.assign_to_session(slot, session);
+            self.assign(slot, Holder::Session(session));
             self.outcomes.push(Outcome::CheckedOut { session, pool_slot: slot });
         } else {
             others.insert(0, session);
-            self.assign_to_session(slot, batch_id(slot));
+            self.assign(slot, Holder::ReadBatch);
             self.outcomes.push(Outcome::CheckedOutForReads { sessions: others, pool_slot: slot });
         }
     }

@@ -109,7 +109,7 @@ impl PoolFixture {
     fn checkout_on(&mut self, node: NodeId, session: u32) -> Checkout {
         let key = Rc::clone(&self.key);
         let borrower = CheckoutRequest {
-            session,
+            holder: Holder::Session(SessionSlot(session)),
             application_name: None,
             client_password: None,
             scram_keys: self.scram_keys.as_ref(),
@@ -121,14 +121,14 @@ impl PoolFixture {
     }
 
     /// Starts opening a connection.
-    fn start_opening(&mut self, session: u32) -> u32 {
+    fn start_opening(&mut self, session: u32) -> PoolSlot {
         match self.checkout(session) {
             Checkout::Opening(slot) => slot,
             other => panic!("{other:?}"),
         }
     }
 
-    fn log_in(&mut self, slot: u32) {
+    fn log_in(&mut self, slot: PoolSlot) {
         self.pool.on_connected(&mut self.wire, slot);
         let mut answer = Vec::new();
         backend::put_auth_ok(&mut answer);
@@ -141,30 +141,30 @@ impl PoolFixture {
         self.pool.get(slot).unwrap().is_clean = false;
     }
 
-    fn open(&mut self, session: u32) -> u32 {
+    fn open(&mut self, session: u32) -> PoolSlot {
         let slot = self.start_opening(session);
         self.log_in(slot);
         assert!(matches!(self.pool.take_outcomes().as_slice(), [Outcome::Ready { .. }]));
         slot
     }
 
-    fn server_sends(&mut self, slot: u32, bytes: &[u8]) {
+    fn server_sends(&mut self, slot: PoolSlot, bytes: &[u8]) {
         self.pool.on_received(&mut self.wire, slot, bytes);
     }
 
-    fn release(&mut self, slot: u32, polite: bool) {
+    fn release(&mut self, slot: PoolSlot, polite: bool) {
         self.now += Duration::from_millis(1);
         self.pool.release(&mut self.wire, slot, polite, self.now);
     }
 
     /// Opens a connection, uses, releases and resets it.
-    fn open_idle(&mut self, session: u32) -> u32 {
+    fn open_idle(&mut self, session: u32) -> PoolSlot {
         let slot = self.open(session);
         self.make_idle(slot);
         slot
     }
 
-    fn make_idle(&mut self, slot: u32) {
+    fn make_idle(&mut self, slot: PoolSlot) {
         self.release(slot, true);
         let mut answer = Vec::new();
         backend::put_command_complete(&mut answer, "DISCARD ALL");
@@ -350,7 +350,7 @@ fn connection_with_client_password_needs_the_same_password() {
         let secret = Secret::parse(password).unwrap();
         let sent = ClientPassword { secret, overrides_pool_passwd: true, is_unverified: true };
         let borrower = CheckoutRequest {
-            session,
+            holder: Holder::Session(SessionSlot(session)),
             application_name: None,
             client_password: Some(&sent),
             scram_keys: None,
@@ -463,18 +463,22 @@ fn short_reads_on_local_servers_share_the_processors() {
         }
         found
     };
-    assert_eq!(read(&mut fixture, 0, 1), SharedCheckout::Ready(slots[0]));
+    assert_eq!(read(&mut fixture, 0, SessionSlot(1)), SharedCheckout::Ready(slots[0]));
     for (node, session) in [(1, 2), (0, 3), (1, 4)] {
-        assert_eq!(read(&mut fixture, node, session), SharedCheckout::Wait);
+        assert_eq!(read(&mut fixture, node, SessionSlot(session)), SharedCheckout::Wait);
     }
     fixture.pool.release_shared(&mut fixture.wire, member, slots[0], fixture.now);
     let started = fixture.pool.take_outcomes();
     let [Outcome::CheckedOutForReads { sessions, pool_slot }] = &started[..] else { panic!("{started:?}") };
-    assert_eq!((&sessions[..], *pool_slot), (&[2, 4][..], slots[1]), "those that waited longest");
+    assert_eq!(
+        (&sessions[..], *pool_slot),
+        (&[2, 4].map(SessionSlot)[..], slots[1]),
+        "those that waited longest"
+    );
     fixture.pool.release_batch(&mut fixture.wire, slots[1], None, fixture.now);
     let started = fixture.pool.take_outcomes();
     assert!(
-        matches!(started[..], [Outcome::CheckedOut { session: 3, pool_slot }] if pool_slot == slots[0]),
+        matches!(started[..], [Outcome::CheckedOut { session: SessionSlot(3), pool_slot }] if pool_slot == slots[0]),
         "{started:?}"
     );
 }
@@ -491,7 +495,8 @@ fn shared_pool_does_not_take_a_connection_to_another_node_for_a_lost_one() {
     assert_eq!(slot, lost);
     fixture.log_in(slot);
     fixture.pool.release_shared(&mut fixture.wire, &member, slot, fixture.now);
-    let found = [0, 1].map(|node| fixture.pool.checkout_shared(&member, node, 1, false, None, fixture.now));
+    let found = [0, 1]
+        .map(|node| fixture.pool.checkout_shared(&member, node, SessionSlot(1), false, None, fixture.now));
     assert_eq!(found, [SharedCheckout::None, SharedCheckout::Ready(slot)]);
 }
 
@@ -507,28 +512,28 @@ fn shared_pool_prefers_last_released_and_queues_short_work() {
         let since = may_wait.then_some(fixture.now);
         fixture.pool.checkout_shared(&member, 0, session, false, since, fixture.now)
     };
-    assert_eq!(borrow(&mut fixture, 5, true), SharedCheckout::Ready(second));
-    assert_eq!(borrow(&mut fixture, 6, true), SharedCheckout::Ready(first));
+    assert_eq!(borrow(&mut fixture, SessionSlot(5), true), SharedCheckout::Ready(second));
+    assert_eq!(borrow(&mut fixture, SessionSlot(6), true), SharedCheckout::Ready(first));
     for session in [7, 8, 9] {
-        assert_eq!(borrow(&mut fixture, session, true), SharedCheckout::Wait);
+        assert_eq!(borrow(&mut fixture, SessionSlot(session), true), SharedCheckout::Wait);
     }
-    assert_eq!(borrow(&mut fixture, 10, false), SharedCheckout::None);
-    member.stop_waiting(8);
+    assert_eq!(borrow(&mut fixture, SessionSlot(10), false), SharedCheckout::None);
+    member.stop_waiting(SessionSlot(8));
     fixture.pool.release_shared(&mut fixture.wire, &member, first, fixture.now);
     let lent = fixture.pool.take_outcomes();
     assert!(
-        matches!(lent[..], [Outcome::CheckedOut { session: 7, pool_slot }] if pool_slot == first),
+        matches!(lent[..], [Outcome::CheckedOut { session: SessionSlot(7), pool_slot }] if pool_slot == first),
         "{lent:?}"
     );
     assert!(!fixture.pool.serve_queue(fixture.now));
     fixture.now += Duration::from_millis(11);
     assert!(fixture.pool.serve_queue(fixture.now));
-    assert!(matches!(fixture.pool.take_outcomes()[..], [Outcome::MayRetry { session: 9 }]));
+    assert!(matches!(fixture.pool.take_outcomes()[..], [Outcome::MayRetry { session: SessionSlot(9) }]));
 
     // Connections with other settings are not checked out.
     let dressed = fixture.pool.join(pool_key(&["SET a.x = 1"]));
     fixture.pool.release_shared(&mut fixture.wire, &dressed, second, fixture.now);
-    assert_eq!(borrow(&mut fixture, 5, true), SharedCheckout::None);
+    assert_eq!(borrow(&mut fixture, SessionSlot(5), true), SharedCheckout::None);
     assert!(!matches!(fixture.checkout(3), Checkout::Ready(_)));
 }
 
@@ -536,9 +541,12 @@ fn shared_pool_prefers_last_released_and_queues_short_work() {
 fn session_that_has_left_is_not_woken_by_a_login() {
     let mut pool = PoolFixture::new("127.0.0.1").pool;
     for session in [1, 2] {
-        pool.wait_for_claimed_login(Default::default(), session);
+        pool.wait_for_claimed_login(Default::default(), SessionSlot(session));
     }
-    pool.stop_waiting_outside(1);
+    pool.stop_waiting_outside(SessionSlot(1));
     pool.wake_login_waiters();
-    assert!(matches!(Vec::from_iter(pool.take_outcomes())[..], [Outcome::MayRetry { session: 2 }]));
+    assert!(matches!(
+        Vec::from_iter(pool.take_outcomes())[..],
+        [Outcome::MayRetry { session: SessionSlot(2) }]
+    ));
 }

@@ -7,12 +7,12 @@ use openssl::ssl::Ssl;
 use super::{Failure, Phase, Pool};
 use crate::net::{Address, Owner, Transport};
 use crate::tls::{self, Connector, INVALID_AUTHORIZATION, TlsInfo};
-use crate::types::NodeId;
+use crate::types::{NodeId, PoolSlot};
 use crate::wire::{ResponseReader, backend, frontend};
 
 impl Pool {
     /// Returns the TLS settings for this attempt. `None` for Unix sockets, over which PostgreSQL has no TLS.
-    pub(super) fn tls_connector(&mut self, slot: u32) -> Option<Rc<Connector>> {
+    pub(super) fn tls_connector(&mut self, slot: PoolSlot) -> Option<Rc<Connector>> {
         let backend = self.peek(slot)?;
         if !matches!(backend.login.address, Some(Address::Tcp(_))) {
             return None;
@@ -21,7 +21,7 @@ impl Pool {
         connector.mode.should_use_tls(backend.login.is_tls_retry).then(|| Rc::clone(connector))
     }
 
-    pub(super) fn request_tls(&mut self, wire: &mut dyn Transport, slot: u32) {
+    pub(super) fn request_tls(&mut self, wire: &mut dyn Transport, slot: PoolSlot) {
         let Some(backend) = self.get(slot) else { return };
         backend.phase = Phase::RequestingTls;
         let mut out = Vec::new();
@@ -30,7 +30,7 @@ impl Pool {
     }
 
     /// Handles the server's answer to SSLRequest.
-    pub(super) fn on_tls_answer(&mut self, wire: &mut dyn Transport, slot: u32, bytes: &[u8]) {
+    pub(super) fn on_tls_answer(&mut self, wire: &mut dyn Transport, slot: PoolSlot, bytes: &[u8]) {
         let Some(connector) = self.tls_connector(slot) else { return };
         let failure = match connector.mode.parse_ssl_answer(bytes) {
             Ok(true) => match self.peek(slot).and_then(|backend| self.new_client_ssl(backend.node)) {
@@ -52,7 +52,7 @@ impl Pool {
             .ok()
     }
 
-    fn start_tls_handshake(&mut self, wire: &mut dyn Transport, slot: u32, ssl: Ssl) {
+    fn start_tls_handshake(&mut self, wire: &mut dyn Transport, slot: PoolSlot, ssl: Ssl) {
         if let Some(backend) = self.get(slot) {
             backend.phase = Phase::TlsHandshake;
             wire.secure(backend.conn, Owner::Backend(slot), ssl, &[]);
@@ -60,7 +60,7 @@ impl Pool {
     }
 
     /// Logs in after the TLS handshake.
-    pub fn on_secured(&mut self, wire: &mut dyn Transport, slot: u32, secured: TlsInfo) {
+    pub fn on_secured(&mut self, wire: &mut dyn Transport, slot: PoolSlot, secured: TlsInfo) {
         if let Some(backend) = self.get(slot).filter(|backend| matches!(backend.phase, Phase::TlsHandshake)) {
             backend.login.tls_info = Some(Box::new(secured));
             self.log_in(wire, slot);
@@ -71,7 +71,7 @@ impl Pool {
     pub(super) fn retry_with_other_tls_mode(
         &mut self,
         wire: &mut dyn Transport,
-        slot: u32,
+        slot: PoolSlot,
         failure: &Failure,
     ) -> bool {
         let code = failure.server_error.as_deref().and_then(|answer| answer.get(5..));
@@ -83,7 +83,7 @@ impl Pool {
     }
 
     /// Reconnects without TLS if the mode allows that, or else fails the connection.
-    pub(super) fn on_handshake_failed(&mut self, wire: &mut dyn Transport, slot: u32, reason: &str) {
+    pub(super) fn on_handshake_failed(&mut self, wire: &mut dyn Transport, slot: PoolSlot, reason: &str) {
         if !self.reconnect_once(wire, slot, |connector| connector.is_handshake_optional) {
             self.fail_connection(wire, slot, Failure::permanent(reason.to_owned()));
         }
@@ -93,7 +93,7 @@ impl Pool {
     fn reconnect_once(
         &mut self,
         wire: &mut dyn Transport,
-        slot: u32,
+        slot: PoolSlot,
         is_allowed: impl Fn(&Connector) -> bool,
     ) -> bool {
         let Some(found) = self.peek(slot).filter(|found| !found.login.is_tls_retry) else { return false };

@@ -33,7 +33,7 @@ use crate::sql;
 use crate::sys::clock;
 use crate::tls::Acceptor;
 use crate::trace::Tracer;
-use crate::types::NodeId;
+use crate::types::{NodeId, PoolSlot, SessionSlot};
 
 /// Number of texts in the parse cache of a worker.
 const PARSE_CACHE_SIZE: usize = 4096;
@@ -62,14 +62,14 @@ impl<'a> Ctx<'a> {
     }
 
     /// Runs an internal query on the connection in this slot; the client sees nothing of it.
-    pub(super) fn run_internal_query(&mut self, slot: u32, text: &str, purpose: InternalQuery) {
+    pub(super) fn run_internal_query(&mut self, slot: PoolSlot, text: &str, purpose: InternalQuery) {
         self.run_described_query(slot, text, text, purpose);
     }
 
     /// Runs an internal query that appears in the log with this description.
     pub(super) fn run_described_query(
         &mut self,
-        slot: u32,
+        slot: PoolSlot,
         text: &str,
         description: &str,
         purpose: InternalQuery,
@@ -220,19 +220,19 @@ impl WorkerState {
 #[derive(Debug)]
 pub enum WorkerTask {
     /// Forward a cancel request; the connection of the client in this slot stays open until it is done.
-    Cancel { client: u32, pid: i32, key: Vec<u8> },
+    Cancel { client: SessionSlot, pid: i32, key: Vec<u8> },
     /// Cancel what the session with this process ID runs on nodes other than that of the process.
     CancelOnOtherNodes(i32),
     /// Report an unreachable node to the supervisor.
     Unreachable { node: NodeId, reason: String, cause: Cause },
     /// Have the supervisor execute a command of the session with this number in this slot.
-    Command { client: u32, session: u64, number: u64, actor: Actor, command: Command },
+    Command { client: SessionSlot, session: u64, number: u64, actor: Actor, command: Command },
     /// Run `auth_query` for a new client.
     RunAuthQuery(Arc<super::UserLookup>),
     /// Ask the servers whether the user of a session is a superuser.
     CheckSuperuser(Arc<SuperuserCheck>),
     /// Ask another thread (DNS, PAM, LDAP) on behalf of the session with this number in this slot.
-    RunExternalCheck { client: u32, session: u64, request: LookupRequest },
+    RunExternalCheck { client: SessionSlot, session: u64, request: LookupRequest },
     /// Send an authentication error after `auth_failure_delay`; the session has ended already.
     SendErrorLater { client: ConnId, from: Option<IpAddr>, bytes: Vec<u8> },
     /// Have the node roles checked: the presumed primary has rejected a write as read-only.
@@ -250,15 +250,15 @@ pub enum WorkerTask {
     /// Ask the workers with the most connections to close one.
     YieldConnections(YieldRequest),
     /// Fetch a result from memcached for the session with this number in this slot.
-    Fetch { client: u32, session: u64, name: EntryName },
+    Fetch { client: SessionSlot, session: u64, name: EntryName },
     /// Run a job in a parser process, and then resume the session with this number in this slot.
-    Parse { client: u32, session: u64, requester: Requester, job: Arc<Job> },
+    Parse { client: SessionSlot, session: u64, requester: Requester, job: Arc<Job> },
     /// Resume the session with this number in this slot after the events of the others.
-    Resume { client: u32, session: u64 },
+    Resume { client: SessionSlot, session: u64 },
     /// Store a result in memcached.
     StoreCachedResult { name: EntryName, value: Vec<u8> },
     /// Cancel the statements of the session in this slot, and tell it when that is done.
-    CancelStatements { client: u32, targets: Vec<CancelTarget> },
+    CancelStatements { client: Option<SessionSlot>, targets: Vec<CancelTarget> },
     /// Wake this worker: its sessions may pass the snapshot lock.
     Wake(usize),
 }
@@ -267,7 +267,7 @@ pub enum WorkerTask {
 #[derive(Debug)]
 pub struct CancelTarget {
     /// Pool slot of the connection that runs the statement.
-    pub pool_slot: u32,
+    pub pool_slot: PoolSlot,
     pub address: Address,
     /// Node that provides the TLS settings, if that connection uses TLS.
     pub tls: Option<NodeId>,
@@ -278,7 +278,7 @@ pub struct CancelTarget {
 
 impl CancelTarget {
     /// Returns the target for what the connection in this slot runs.
-    pub(super) fn of(pool_slot: u32, connection: &ServerConn) -> Option<CancelTarget> {
+    pub(super) fn of(pool_slot: PoolSlot, connection: &ServerConn) -> Option<CancelTarget> {
         Some(CancelTarget {
             pool_slot,
             address: connection.login.address.clone()?,

@@ -36,6 +36,7 @@ pub use session_table::SessionTable;
 
 use crate::auth::client_login::AuthMethod;
 use crate::net::{ConnId, Peer};
+use crate::types::SessionSlot;
 use client::close::ErrorReply;
 use client::identity::ClientIdentity;
 use client::input::{Input, Streaming};
@@ -91,7 +92,7 @@ enum SessionPhase {
 pub struct Session {
     pub client: ConnId,
     /// Slot in the worker.
-    pub slot: u32,
+    pub slot: SessionSlot,
     pipeline: Pipeline,
     balance: LoadBalance,
     transaction: Option<Box<Transaction>>,
@@ -115,7 +116,13 @@ pub struct Session {
 
 impl Session {
     /// Creates the session of a new client connection.
-    pub fn new(slot: u32, client: ConnId, peer: Peer, now: Instant, deadline: Option<Instant>) -> Self {
+    pub fn new(
+        slot: SessionSlot,
+        client: ConnId,
+        peer: Peer,
+        now: Instant,
+        deadline: Option<Instant>,
+    ) -> Self {
         let mut login = OnDemand::<Login>::default();
         login.deadline = deadline;
         Session {

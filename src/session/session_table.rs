@@ -7,24 +7,25 @@ use std::collections::HashSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
-use super::{Ctx, Listeners, LostConnection, Session, WorkerState, WorkerTask};
+use super::{Ctx, LostConnection, Session, WorkerState, WorkerTask};
 use crate::cluster::view::{ClusterView, NodeView};
 use crate::log;
 use crate::net::{ConnId, Owner, Transport};
-use crate::pool::{Outcome, Phase, Pool, ServerConn, is_read_batch};
+use crate::pool::{Holder, Outcome, Phase, Pool, ServerConn};
 use crate::shm::{QueryHold, SessionRow};
 use crate::tls::TlsInfo;
+use crate::types::{PoolSlot, SessionSlot};
 use crate::wire::backend::{self, Notice};
 
 /// All sessions of a worker.
 pub struct SessionTable {
     slots: Vec<Option<Box<Session>>>,
     /// Free slots.
-    free_slots: Vec<u32>,
+    free_slots: Vec<SessionSlot>,
     pub pool: Pool,
     pub shared: WorkerState,
     /// Slots of sessions that have ended since the last call of `ended`.
-    ended_slots: Vec<u32>,
+    ended_slots: Vec<SessionSlot>,
 }
 
 impl SessionTable {
@@ -32,7 +33,7 @@ impl SessionTable {
     pub fn new(capacity: usize, pool: Pool, shared: WorkerState) -> SessionTable {
         SessionTable {
             slots: (0..capacity).map(|_| None).collect(),
-            free_slots: (0..capacity as u32).rev().collect(),
+            free_slots: (0..capacity as u32).rev().map(SessionSlot).collect(),
             pool,
             shared,
             ended_slots: Vec::new(),
@@ -55,40 +56,40 @@ impl SessionTable {
     }
 
     /// Reserves a slot for a session that will be added, or released again.
-    pub fn reserve_slot(&mut self) -> Option<u32> {
+    pub fn reserve_slot(&mut self) -> Option<SessionSlot> {
         self.free_slots.pop()
     }
 
     /// Releases a reserved slot.
-    pub fn release_slot(&mut self, slot: u32) {
+    pub fn release_slot(&mut self, slot: SessionSlot) {
         self.free_slots.push(slot);
     }
 
     /// Adds a session in the slot reserved for it.
     pub fn add(&mut self, mut session: Session) {
         session.identity.number = self.shared.segment.next_session_number();
-        let slot = session.slot as usize;
+        let slot = session.slot.index();
         if let Some(place) = self.slots.get_mut(slot) {
             *place = Some(Box::new(session));
         }
     }
 
     /// Returns the slots of sessions that have ended since the last call.
-    pub fn take_ended(&mut self) -> Vec<u32> {
+    pub fn take_ended(&mut self) -> Vec<SessionSlot> {
         std::mem::take(&mut self.ended_slots)
     }
 
     /// True if the session with this number is in this slot and has not ended.
-    pub fn has_session(&self, slot: u32, number: u64) -> bool {
+    pub fn has_session(&self, slot: SessionSlot, number: u64) -> bool {
         self.slots
-            .get(slot as usize)
+            .get(slot.index())
             .and_then(Option::as_ref)
             .is_some_and(|session| session.has_number(number))
     }
 
     /// Returns the number of the session in this slot.
-    pub fn number(&self, slot: u32) -> Option<u64> {
-        let session = self.slots.get(slot as usize)?.as_ref()?;
+    pub fn number(&self, slot: SessionSlot) -> Option<u64> {
+        let session = self.slots.get(slot.index())?.as_ref()?;
         Some(session.identity.number)
     }
 
@@ -97,7 +98,7 @@ impl SessionTable {
     }
 
     /// Returns the slots of all matching sessions.
-    pub fn find_slots(&self, predicate: impl Fn(&Session) -> bool) -> Vec<u32> {
+    pub fn find_slots(&self, predicate: impl Fn(&Session) -> bool) -> Vec<SessionSlot> {
         let matching = self.slots.iter().flatten().filter(|session| predicate(session));
         matching.map(|session| session.slot).collect()
     }
@@ -243,8 +244,8 @@ impl SessionTable {
         self.tick_listeners(wire);
         self.limit_unfinished_logins(wire);
         self.shared.segment.copy_totals(self.shared.worker, self.shared.micros());
-        for slot in 0..self.slots.len() as u32 {
-            let Some(Some(session)) = self.slots.get_mut(slot as usize) else { continue };
+        for slot in (0..self.slots.len() as u32).map(SessionSlot) {
+            let Some(Some(session)) = self.slots.get_mut(slot.index()) else { continue };
             let late = session.login.deadline.is_some_and(|deadline| deadline <= now);
             let is_waiting = session.is_waiting_for_cluster();
             let is_queued = session.is_queued_for_connection();
@@ -268,7 +269,7 @@ impl SessionTable {
     }
 
     /// Handles an established outgoing connection.
-    pub fn on_connected(&mut self, wire: &mut dyn Transport, id: ConnId, slot: u32) {
+    pub fn on_connected(&mut self, wire: &mut dyn Transport, id: ConnId, slot: PoolSlot) {
         if self.backend(id, slot).is_some() {
             self.pool.on_connected(wire, slot);
         }
@@ -300,20 +301,11 @@ impl SessionTable {
         let (session, backend) = match owner {
             Owner::Client(slot) if self.is_client_slot(id, slot) => (slot, None),
             Owner::Backend(slot) => match self.backend(id, slot) {
-                Some(ServerConn { phase: Phase::CheckedOut, session: Some(id), .. })
-                    if Listeners::is_listener(*id) =>
-                {
-                    let id = *id;
-                    return self.on_listener_data(wire, id, bytes);
-                }
-                Some(ServerConn { phase: Phase::CheckedOut, session: Some(id), .. })
-                    if is_read_batch(*id) =>
-                {
-                    return self.on_read_batch_data(wire, slot, bytes);
-                }
-                Some(ServerConn { phase: Phase::CheckedOut, session: Some(session), .. }) => {
-                    (*session, Some(slot))
-                }
+                Some(ServerConn { phase: Phase::CheckedOut, holder: Some(holder), .. }) => match *holder {
+                    Holder::Session(session) => (session, Some(slot)),
+                    Holder::Listener(id) => return self.on_listener_data(wire, id, bytes),
+                    Holder::ReadBatch => return self.on_read_batch_data(wire, slot, bytes),
+                },
                 Some(ServerConn { phase: Phase::Idle | Phase::Resetting(_), node, .. }) => {
                     let node = *node;
                     self.pool.on_received(wire, slot, bytes);
@@ -344,7 +336,7 @@ impl SessionTable {
                 self.run_client_step(wire, id, slot, |session, ctx| session.on_client_drained(ctx));
             }
             Owner::Backend(slot) => {
-                if let Some(session) = self.backend(id, slot).and_then(|backend| backend.session) {
+                if let Some(session) = self.backend(id, slot).and_then(|backend| backend.session()) {
                     self.run_step(wire, session, |session, _| session.wake());
                 }
             }
@@ -370,13 +362,15 @@ impl SessionTable {
                 let (lost, node) = (LostConnection::of(backend, reason), backend.node);
                 // A standby that has crashed replays its WAL again, perhaps before the next check notices the crash.
                 self.shared.segment.forget_replayed(node);
-                let session = self.pool.on_closed(wire, slot, reason, self.shared.now);
-                if let Some((id, _)) = session.filter(|(id, _)| Listeners::is_listener(*id)) {
-                    self.on_listener_closed(wire, id, reason);
-                } else if session.is_some_and(|(id, _)| is_read_batch(id)) {
-                    self.on_read_batch_lost(wire, slot);
-                } else if let Some((session, node)) = session {
-                    self.run_step(wire, session, |session, ctx| session.on_backend_closed(ctx, node, lost));
+                match self.pool.on_closed(wire, slot, reason, self.shared.now) {
+                    Some((Holder::Session(session), node)) => {
+                        self.run_step(wire, session, |session, ctx| {
+                            session.on_backend_closed(ctx, node, lost)
+                        });
+                    }
+                    Some((Holder::Listener(id), _)) => self.on_listener_closed(wire, id, reason),
+                    Some((Holder::ReadBatch, _)) => self.on_read_batch_lost(wire, slot),
+                    None => {}
                 }
             }
             Owner::Cancel(_) | Owner::Memcached => {}
@@ -404,9 +398,17 @@ impl SessionTable {
                 self.run_step(wire, session, |session, _| session.wake());
             }
             for outcome in outcomes {
-                let Some(outcome) = self.take_listener_outcome(wire, outcome) else { continue };
                 match outcome {
-                    Outcome::Ready { session, pool_slot: backend } => {
+                    Outcome::Ready { holder: Holder::Listener(id), pool_slot } => {
+                        self.on_listener_ready(wire, id, pool_slot)
+                    }
+                    Outcome::Failed { holder: Holder::Listener(id), failure, .. } => {
+                        self.on_listener_failed(wire, id, &failure)
+                    }
+                    // A batch gets only connections that are open.
+                    Outcome::Ready { holder: Holder::ReadBatch, .. }
+                    | Outcome::Failed { holder: Holder::ReadBatch, .. } => {}
+                    Outcome::Ready { holder: Holder::Session(session), pool_slot: backend } => {
                         self.run_step(wire, session, |session, ctx| session.on_backend_ready(ctx, backend));
                     }
                     Outcome::CheckedOut { session, pool_slot: backend } => {
@@ -425,7 +427,7 @@ impl SessionTable {
                     Outcome::MayRetry { session } => {
                         self.run_step(wire, session, |session, _| session.on_may_retry());
                     }
-                    Outcome::Failed { session, node, failure } => {
+                    Outcome::Failed { holder: Holder::Session(session), node, failure } => {
                         self.run_step(wire, session, |session, ctx| {
                             session.on_backend_failed(ctx, node, &failure);
                         });
@@ -443,7 +445,7 @@ impl SessionTable {
     }
 
     /// Returns the connection in a pool slot, if it is still the one that the event belongs to.
-    pub fn backend(&mut self, id: ConnId, slot: u32) -> Option<&mut ServerConn> {
+    pub fn backend(&mut self, id: ConnId, slot: PoolSlot) -> Option<&mut ServerConn> {
         self.pool.get(slot).filter(|backend| backend.conn == id)
     }
 
@@ -452,7 +454,7 @@ impl SessionTable {
         &mut self,
         wire: &mut dyn Transport,
         id: ConnId,
-        slot: u32,
+        slot: SessionSlot,
         step: impl FnOnce(&mut Session, &mut Ctx<'_>),
     ) {
         if self.is_client_slot(id, slot) {
@@ -461,18 +463,18 @@ impl SessionTable {
     }
 
     /// True if the slot still belongs to this client.
-    fn is_client_slot(&self, id: ConnId, slot: u32) -> bool {
-        matches!(self.slots.get(slot as usize), Some(Some(session)) if session.client == id)
+    fn is_client_slot(&self, id: ConnId, slot: SessionSlot) -> bool {
+        matches!(self.slots.get(slot.index()), Some(Some(session)) if session.client == id)
     }
 
     /// Runs a step of a session, with its own configuration and log identity.
     pub fn run_step(
         &mut self,
         wire: &mut dyn Transport,
-        slot: u32,
+        slot: SessionSlot,
         step: impl FnOnce(&mut Session, &mut Ctx<'_>),
     ) {
-        let Some(place) = self.slots.get_mut(slot as usize) else { return };
+        let Some(place) = self.slots.get_mut(slot.index()) else { return };
         let Some(session) = place.as_deref_mut() else { return };
         log::exchange_client(&mut session.activity.log_identity);
         session.exchange_log_levels();
@@ -499,24 +501,24 @@ impl SessionTable {
 
     /// Ends all sessions with this error.
     pub fn shut_all(&mut self, wire: &mut dyn Transport, code: &str, message: &str) {
-        for slot in 0..self.slots.len() as u32 {
+        for slot in (0..self.slots.len() as u32).map(SessionSlot) {
             self.run_step(wire, slot, |session, ctx| session.terminate(ctx, code, message));
         }
     }
 
     /// Returns the slot and the client connection of the session that a connection belongs to.
-    pub fn owner(&self, owner: Owner) -> Option<(u32, ConnId)> {
+    pub fn owner(&self, owner: Owner) -> Option<(SessionSlot, ConnId)> {
         let slot = match owner {
             Owner::Client(slot) => slot,
-            Owner::Backend(slot) => self.pool.peek(slot)?.session?,
+            Owner::Backend(slot) => self.pool.peek(slot)?.session()?,
             Owner::Cancel(_) | Owner::Memcached => return None,
         };
-        let session = self.slots.get(slot as usize)?.as_ref()?;
+        let session = self.slots.get(slot.index())?.as_ref()?;
         Some((slot, session.client))
     }
 
     /// Closes a session that has panicked, with all its connections. Other sessions continue.
-    pub fn close_after_panic(&mut self, wire: &mut dyn Transport, slot: u32, client: ConnId) {
+    pub fn close_after_panic(&mut self, wire: &mut dyn Transport, slot: SessionSlot, client: ConnId) {
         let mut out = Vec::new();
         let notice = Notice {
             severity: "FATAL",
@@ -528,19 +530,20 @@ impl SessionTable {
         backend::put_error(&mut out, &notice);
         wire.send(client, &out);
         wire.close_when_sent(client);
-        let is_of_session = |(_, backend): &(u32, &ServerConn)| backend.session == Some(slot);
-        let lost: Vec<u32> = self.pool.slots().filter(is_of_session).map(|(backend, _)| backend).collect();
+        let is_of_session = |(_, backend): &(PoolSlot, &ServerConn)| backend.session() == Some(slot);
+        let lost: Vec<PoolSlot> =
+            self.pool.slots().filter(is_of_session).map(|(backend, _)| backend).collect();
         for backend in lost {
             self.pool.close_connection(wire, backend);
         }
-        if let Some(mut session) = self.slots.get_mut(slot as usize).and_then(Option::take) {
+        if let Some(mut session) = self.slots.get_mut(slot.index()).and_then(Option::take) {
             session.stop_waiting_for_connection(&mut self.pool);
             session.activity.forget_running(&self.shared, None);
         }
         self.shared.snapshot_lock.release(slot);
         self.shared.listeners.remove_session(&mut self.pool, wire, slot);
         // The old cancel key must not affect the next session in this slot.
-        self.shared.segment.set_session(self.shared.worker, slot as usize, &SessionRow::default());
+        self.shared.segment.set_session(self.shared.worker, slot.index(), &SessionRow::default());
         if !self.free_slots.contains(&slot) {
             self.free_slots.push(slot);
             self.ended_slots.push(slot);
@@ -549,7 +552,7 @@ impl SessionTable {
 
     /// Closes all server connections.
     pub fn close_all_servers(&mut self, wire: &mut dyn Transport) {
-        let slots: Vec<u32> = self.pool.slots().map(|(slot, _)| slot).collect();
+        let slots: Vec<PoolSlot> = self.pool.slots().map(|(slot, _)| slot).collect();
         for slot in slots {
             self.pool.close_connection(wire, slot);
         }

@@ -14,6 +14,7 @@ use std::sync::atomic::Ordering::SeqCst;
 
 use super::layout;
 use super::segment::Segment;
+use crate::types::SessionSlot;
 
 /// Kind of operation for which the lock is taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,7 +37,7 @@ pub struct SnapshotLock {
 }
 
 struct Waiter {
-    session: u32,
+    session: SessionSlot,
     turn: u64,
     holds_lock: bool,
     /// Ticks waited, and the number of ticks after which the session gives up its turn for a new one.
@@ -51,7 +52,7 @@ impl SnapshotLock {
     }
 
     /// Takes the lock for a session. If it returns false, the session waits until `admitted` returns it.
-    pub fn acquire(&mut self, session: u32, mode: LockMode) -> bool {
+    pub fn acquire(&mut self, session: SessionSlot, mode: LockMode) -> bool {
         match self.waiters.iter().find(|visitor| visitor.session == session) {
             Some(visitor) if kind(visitor.turn) == mode as usize => return visitor.holds_lock,
             Some(_) => self.release(session),
@@ -62,7 +63,7 @@ impl SnapshotLock {
     }
 
     /// Returns the mode in which the session holds the lock.
-    pub fn mode(&self, session: u32) -> Option<LockMode> {
+    pub fn mode(&self, session: SessionSlot) -> Option<LockMode> {
         let visitor = self.waiters.iter().find(|visitor| visitor.session == session && visitor.holds_lock)?;
         Some(if kind(visitor.turn) == LockMode::Commit as usize {
             LockMode::Commit
@@ -72,12 +73,12 @@ impl SnapshotLock {
     }
 
     /// True if the session waits for the lock.
-    pub fn is_waiting(&self, session: u32) -> bool {
+    pub fn is_waiting(&self, session: SessionSlot) -> bool {
         self.waiters.iter().any(|visitor| visitor.session == session && !visitor.holds_lock)
     }
 
     /// Releases the lock, or stops waiting for it.
-    pub fn release(&mut self, session: u32) {
+    pub fn release(&mut self, session: SessionSlot) {
         let Some(at) = self.waiters.iter().position(|visitor| visitor.session == session) else { return };
         self.waiters.swap_remove(at);
         if self.publish() {
@@ -91,7 +92,7 @@ impl SnapshotLock {
     }
 
     /// Returns a waiting session that now holds the lock.
-    pub fn next_granted(&mut self) -> Option<u32> {
+    pub fn next_granted(&mut self) -> Option<SessionSlot> {
         if self.waiters.iter().all(|visitor| visitor.holds_lock) {
             return None;
         }
@@ -134,7 +135,7 @@ impl SnapshotLock {
 
     /// Takes a turn. The turn is published first and is valid only if it was still the newest afterwards; so
     /// each session with a later turn has seen it.
-    fn take_turn(&mut self, session: u32, mode: LockMode) {
+    fn take_turn(&mut self, session: SessionSlot, mode: LockMode) {
         let Some(newest) = self.segment.word(Some(layout::NEWEST_TURN)) else { return };
         self.waiters.push(Waiter { session, turn: 0, holds_lock: false, waited: 0, tick_limit: 1 });
         let mut was_late = false;
@@ -160,7 +161,7 @@ impl SnapshotLock {
         }
     }
 
-    fn try_grant(&mut self, session: u32) -> bool {
+    fn try_grant(&mut self, session: SessionSlot) -> bool {
         let first = self.first();
         let Some(visitor) = self.waiters.iter_mut().find(|visitor| visitor.session == session) else {
             return false;
@@ -277,37 +278,46 @@ mod tests {
     fn snapshots_wait_for_commits_and_commits_for_snapshots() {
         for (first, second) in [(Snapshot, Commit), (Commit, Snapshot)] {
             let mut gates = gates(3);
-            assert!(gates[0].acquire(1, first) && gates[1].acquire(1, first) && gates[1].acquire(2, first));
             assert!(
-                !gates[2].acquire(7, second) && !gates[2].acquire(7, second) && !gates[0].acquire(2, second)
+                gates[0].acquire(SessionSlot(1), first)
+                    && gates[1].acquire(SessionSlot(1), first)
+                    && gates[1].acquire(SessionSlot(2), first)
             );
-            assert_eq!((gates[1].mode(2), gates[2].mode(7)), (Some(first), None));
-            assert_eq!((gates[1].is_waiting(2), gates[2].is_waiting(7)), (false, true));
-            gates[1].release(1);
-            gates[0].release(1);
+            assert!(
+                !gates[2].acquire(SessionSlot(7), second)
+                    && !gates[2].acquire(SessionSlot(7), second)
+                    && !gates[0].acquire(SessionSlot(2), second)
+            );
+            assert_eq!((gates[1].mode(SessionSlot(2)), gates[2].mode(SessionSlot(7))), (Some(first), None));
+            assert_eq!(
+                (gates[1].is_waiting(SessionSlot(2)), gates[2].is_waiting(SessionSlot(7))),
+                (false, true)
+            );
+            gates[1].release(SessionSlot(1));
+            gates[0].release(SessionSlot(1));
             assert_eq!((gates[0].next_granted(), gates[2].next_granted()), (None, None));
             assert_eq!((gates[0].take_workers_to_wake(), gates[1].take_workers_to_wake()), (vec![], vec![]));
-            gates[1].release(2);
+            gates[1].release(SessionSlot(2));
             assert_eq!(gates[1].take_workers_to_wake(), [0, 2]);
             assert_eq!(
                 (gates[0].next_granted(), gates[2].next_granted(), gates[2].next_granted()),
-                (Some(2), Some(7), None)
+                (Some(SessionSlot(2)), Some(SessionSlot(7)), None)
             );
-            assert!(gates[2].acquire(7, second));
+            assert!(gates[2].acquire(SessionSlot(7), second));
         }
     }
 
     #[test]
     fn new_sessions_do_not_overtake_waiting_ones() {
         let mut gates = gates(2);
-        assert!(gates[0].acquire(0, Snapshot));
-        assert!(!gates[1].acquire(0, Commit));
-        assert!(!gates[0].acquire(1, Snapshot), "the commit would starve");
-        gates[0].release(0);
-        assert_eq!((gates[0].next_granted(), gates[1].next_granted()), (None, Some(0)));
-        assert!(!gates[1].acquire(1, Commit), "the snapshot would starve");
-        gates[1].release(0);
-        assert_eq!((gates[1].next_granted(), gates[0].next_granted()), (None, Some(1)));
+        assert!(gates[0].acquire(SessionSlot(0), Snapshot));
+        assert!(!gates[1].acquire(SessionSlot(0), Commit));
+        assert!(!gates[0].acquire(SessionSlot(1), Snapshot), "the commit would starve");
+        gates[0].release(SessionSlot(0));
+        assert_eq!((gates[0].next_granted(), gates[1].next_granted()), (None, Some(SessionSlot(0))));
+        assert!(!gates[1].acquire(SessionSlot(1), Commit), "the snapshot would starve");
+        gates[1].release(SessionSlot(0));
+        assert_eq!((gates[1].next_granted(), gates[0].next_granted()), (None, Some(SessionSlot(1))));
     }
 
     #[test]
@@ -315,16 +325,18 @@ mod tests {
         let mut gates = gates(2);
         let segment = gates[0].segment;
         assert!(
-            gates[0].acquire(0, Commit) && !gates[1].acquire(0, Snapshot) && !gates[0].acquire(1, Commit)
+            gates[0].acquire(SessionSlot(0), Commit)
+                && !gates[1].acquire(SessionSlot(0), Snapshot)
+                && !gates[0].acquire(SessionSlot(1), Commit)
         );
         assert!(segment.is_committing(0) && !segment.is_committing(1));
         let generation = segment.generation();
         segment.clear_worker(0);
         assert!(segment.generation() > generation, "waiting workers must notice");
-        assert_eq!(gates[1].next_granted(), Some(0));
+        assert_eq!(gates[1].next_granted(), Some(SessionSlot(0)));
         // A worker that died while waiting has committed nothing.
         gates[0] = SnapshotLock::new(segment, 0);
-        assert!(!gates[0].acquire(0, Commit) && !segment.is_committing(0));
+        assert!(!gates[0].acquire(SessionSlot(0), Commit) && !segment.is_committing(0));
     }
 
     /// The first commit waits in its server for a lock that is released by the third session's commit.
@@ -332,21 +344,26 @@ mod tests {
     fn snapshots_waiting_long_let_commits_pass() {
         let mut gates = gates(3);
         assert!(
-            gates[0].acquire(0, Commit) && !gates[1].acquire(0, Snapshot) && !gates[2].acquire(0, Commit)
+            gates[0].acquire(SessionSlot(0), Commit)
+                && !gates[1].acquire(SessionSlot(0), Snapshot)
+                && !gates[2].acquire(SessionSlot(0), Commit)
         );
         gates[1].tick();
         assert_eq!((gates[1].take_workers_to_wake(), gates[2].next_granted()), (vec![], None));
         gates[1].tick();
-        assert_eq!((gates[1].take_workers_to_wake(), gates[2].next_granted()), (vec![2], Some(0)));
-        gates[2].release(0);
+        assert_eq!(
+            (gates[1].take_workers_to_wake(), gates[2].next_granted()),
+            (vec![2], Some(SessionSlot(0)))
+        );
+        gates[2].release(SessionSlot(0));
         assert_eq!(gates[1].next_granted(), None);
         // The next snapshot to wait has a longer limit.
-        assert!(!gates[2].acquire(0, Commit));
+        assert!(!gates[2].acquire(SessionSlot(0), Commit));
         gates[1].tick();
         gates[1].tick();
         assert_eq!((gates[1].take_workers_to_wake(), gates[2].next_granted()), (vec![], None));
-        gates[0].release(0);
-        assert_eq!(gates[1].next_granted(), Some(0));
+        gates[0].release(SessionSlot(0));
+        assert_eq!(gates[1].next_granted(), Some(SessionSlot(0)));
     }
 
     /// Threads stand for processes. The kinds never overlap, and each gets through despite constant load from
@@ -360,7 +377,7 @@ mod tests {
         let work = |mut gate: SnapshotLock, passage: LockMode| {
             let (own, other) = (passage as usize, 1 - passage as usize);
             while Instant::now() < end {
-                if !gate.acquire(0, passage) {
+                if !gate.acquire(SessionSlot(0), passage) {
                     while gate.next_granted().is_none() {
                         std::thread::yield_now();
                     }
@@ -371,7 +388,7 @@ mod tests {
                 }
                 at_work[own].fetch_sub(1, Ordering::SeqCst);
                 passed[own].fetch_add(1, Ordering::SeqCst);
-                gate.release(0);
+                gate.release(SessionSlot(0));
             }
         };
         std::thread::scope(|scope| {

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use pgbalancer::catalog::relcache::RelCache;
 use pgbalancer::config::{self, Config};
 use pgbalancer::net::{ConnId, Owner, Peer, Resolver, Waker};
-use pgbalancer::pool::{Phase, Pool, ServerConn, Settings, YieldRequest, is_read_batch};
-use pgbalancer::session::{Listeners, Session, SessionTable, WorkerState, WorkerTask};
+use pgbalancer::pool::{Holder, Phase, Pool, ServerConn, Settings, YieldRequest};
+use pgbalancer::session::{Session, SessionTable, WorkerState, WorkerTask};
 use pgbalancer::shm::Segment;
-use pgbalancer::types::NodeId;
+use pgbalancer::types::{NodeId, SessionSlot};
 
 use super::event::Event;
 use super::network::{Arrival, Network, Sockets};
@@ -67,20 +67,23 @@ impl Worker {
 
     /// Number of server connections attached to sessions that no longer exist.
     pub(super) fn orphans(&self) -> usize {
-        let is_gone =
-            |slot: u32| !Listeners::is_listener(slot) && self.sessions.owner(Owner::Client(slot)).is_none();
+        let is_gone = |holder| match holder {
+            Holder::Session(slot) => self.sessions.owner(Owner::Client(slot)).is_none(),
+            Holder::Listener(_) => false,
+            Holder::ReadBatch => true,
+        };
         let is_leased = |backend: &ServerConn| matches!(backend.phase, Phase::CheckedOut);
         let slots = self.sessions.pool.slots();
-        slots.filter(|(_, backend)| is_leased(backend) && backend.session.is_none_or(is_gone)).count()
+        slots.filter(|(_, backend)| is_leased(backend) && backend.holder.is_none_or(is_gone)).count()
     }
 
     /// Reserves a session slot, if one is free.
-    pub(super) fn reserve_slot(&mut self) -> Option<u32> {
+    pub(super) fn reserve_slot(&mut self) -> Option<SessionSlot> {
         self.sessions.reserve_slot()
     }
 
     /// Starts the session of a new client.
-    pub(super) fn add_client(&mut self, slot: u32, client: ConnId, now: Instant) {
+    pub(super) fn add_client(&mut self, slot: SessionSlot, client: ConnId, now: Instant) {
         let deadline = now + Duration::from_secs(60);
         self.sessions.add(Session::new(slot, client, Peer::Local, now, Some(deadline)));
     }
@@ -159,7 +162,7 @@ impl Worker {
             .sessions
             .pool
             .slots()
-            .filter(move |(_, it)| is_unused(it) && !it.session.is_some_and(is_read_batch));
+            .filter(move |(_, it)| is_unused(it) && it.holder != Some(Holder::ReadBatch));
         unused.map(|(slot, it)| (it, self.sessions.owner(Owner::Backend(slot)).map(|(_, client)| client)))
     }
 

@@ -21,6 +21,7 @@ use crate::shm::RecoveryOwner;
 use crate::supervisor::{ChildContext, FromSupervisor};
 use crate::sys::process;
 use crate::sys::signals::{Signal, Signals};
+use crate::types::SessionSlot;
 use client::{Client, client_to_disconnect};
 use serve::Requester;
 
@@ -152,7 +153,7 @@ impl Server {
                 }
             }
             Event::Watched(RECOVERY) => self.process_recovery_events(now),
-            Event::Received(id, Owner::Client(slot), chunk) => {
+            Event::Received(id, Owner::Client(SessionSlot(slot)), chunk) => {
                 if let Some(client) = self.client(slot, id) {
                     client.protocol.push(chunk.bytes());
                     self.serve(slot, id, now);
@@ -160,11 +161,11 @@ impl Server {
                 self.net.recycle(chunk);
             }
             Event::Received(_, _, chunk) => self.net.recycle(chunk),
-            Event::Drained(id, Owner::Client(slot)) => {
+            Event::Drained(id, Owner::Client(SessionSlot(slot))) => {
                 self.net.resume(id);
                 self.serve(slot, id, now);
             }
-            Event::Closed(id, Owner::Client(slot), reason) => {
+            Event::Closed(id, Owner::Client(SessionSlot(slot)), reason) => {
                 if self.client(slot, id).is_some() {
                     self.remove_client(slot, &reason);
                 }
@@ -195,7 +196,7 @@ impl Server {
 
     fn add_client(&mut self, socket: Socket, peer: Peer, now: Instant) {
         let Some(slot) = self.free_slot() else { return };
-        match self.net.add(socket, Owner::Client(slot)) {
+        match self.net.add(socket, Owner::Client(SessionSlot(slot))) {
             Ok(conn) => {
                 let client = Client::new(conn, peer, now);
                 if self.context.config.log_pcp_processes {

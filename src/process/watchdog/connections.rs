@@ -16,6 +16,7 @@ use crate::config::Config;
 use crate::log::{Level, Line};
 use crate::net::{ConnId, HIGH_WATER, Listener, Net, Owner, Resolved, Resolver, Transport};
 use crate::sys::socket::listen_tcp;
+use crate::types::SessionSlot;
 use crate::watchdog::Member;
 use crate::watchdog::packet::{Packet, kind};
 
@@ -152,7 +153,7 @@ impl MemberConnections {
             dial.next_address = dial.next_address.wrapping_add(1);
             let slot = self.free_slot();
             let Some(address) = address else { continue };
-            match net.connect(address, Owner::Client(slot as u32)) {
+            match net.connect(address, Owner::Client(SessionSlot(slot as u32))) {
                 Ok(conn) => self.put(slot, conn, Some(id), None, now),
                 Err(error) => crate::log!(Debug1, "watchdog: could not connect to member {id}: {error}"),
             }
@@ -249,7 +250,12 @@ impl MemberConnections {
                     link.send_start_tls(net);
                 }
                 link.stage = Stage::Handshake;
-                net.secure(link.conn, Owner::Client(slot), ssl, &std::mem::take(&mut link.input));
+                net.secure(
+                    link.conn,
+                    Owner::Client(SessionSlot(slot)),
+                    ssl,
+                    &std::mem::take(&mut link.input),
+                );
                 return Ok(None);
             }
             Stage::Negotiating if !link.is_dialled && !self.authentication.needs_tls => {

@@ -25,6 +25,7 @@ use crate::shm::{EventKind, EventNote, MemberRow, WatchdogRow};
 use crate::supervisor::{ChildCommand, ChildContext, FromSupervisor, Request};
 use crate::sys::signals::{Signal, Signals};
 use crate::sys::{clock, host, poll, process};
+use crate::types::SessionSlot;
 use crate::watchdog::packet::{Packet, kind};
 use crate::watchdog::{Input, Member, MemberConfig, Output, Watchdog, members};
 use authentication::Authentication;
@@ -188,18 +189,18 @@ impl WatchdogProcess {
     fn handle(&mut self, event: Event, now: Instant) -> bool {
         match event {
             Event::Incoming(listener) => self.accept(listener, now),
-            Event::Connected(conn, Owner::Client(slot)) => {
+            Event::Connected(conn, Owner::Client(SessionSlot(slot))) => {
                 if let Some(member) = self.links.connected(&mut self.net, slot, conn) {
                     self.input(Input::Connected(member));
                 }
             }
-            Event::Secured(conn, Owner::Client(slot), _) => {
+            Event::Secured(conn, Owner::Client(SessionSlot(slot)), _) => {
                 if let Some(member) = self.links.secured(slot, conn) {
                     self.input(Input::Connected(member));
                     self.announce_heartbeat_key(conn);
                 }
             }
-            Event::Received(conn, Owner::Client(slot), chunk) => {
+            Event::Received(conn, Owner::Client(SessionSlot(slot)), chunk) => {
                 if let Some(link) = self.links.get(slot, conn) {
                     link.input.extend_from_slice(chunk.bytes());
                 }
@@ -209,7 +210,7 @@ impl WatchdogProcess {
                 }
             }
             Event::Received(_, _, chunk) => self.net.recycle(chunk),
-            Event::Closed(conn, Owner::Client(slot), reason) => {
+            Event::Closed(conn, Owner::Client(SessionSlot(slot)), reason) => {
                 match self.links.closed(slot, conn, &reason, now) {
                     CloseEffect::Nothing => {}
                     CloseEffect::Gone(member) => self.input(Input::Disconnected(member)),
@@ -268,7 +269,7 @@ impl WatchdogProcess {
                 Err(error) => return crate::log!(Warning, "watchdog: could not accept connection: {error}"),
             };
             let slot = self.links.free_slot();
-            match self.net.add(socket, Owner::Client(slot as u32)) {
+            match self.net.add(socket, Owner::Client(SessionSlot(slot as u32))) {
                 Ok(conn) => self.links.add_incoming(&mut self.net, conn, slot, peer.ip(), now),
                 Err(error) => crate::log!(Warning, "watchdog: could not watch a connection: {error}"),
             }

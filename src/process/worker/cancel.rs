@@ -12,7 +12,7 @@ use crate::log::{Level, Line};
 use crate::net::{ConnId, Owner, Transport};
 use crate::session::CancelTarget;
 use crate::supervisor::{Request, Ticket};
-use crate::types::NodeId;
+use crate::types::{NodeId, PoolSlot, SessionSlot};
 use crate::wire::frontend;
 
 /// Connection to a server for one cancel request.
@@ -21,10 +21,10 @@ pub(super) struct CancelConn {
     packet: Vec<u8>,
     tls: Option<NodeId>,
     /// Server connection to cancel; not reused for other sessions until this request has ended.
-    backend: u32,
+    backend: PoolSlot,
     backend_conn: ConnId,
     /// Slot of the session that uses it.
-    session: Option<u32>,
+    session: Option<SessionSlot>,
     ticket: Ticket,
     /// Time at which a server that does not answer is given up.
     deadline: Instant,
@@ -35,7 +35,7 @@ pub(super) struct CancelConn {
 pub(super) struct CancelRequests {
     pub(super) connections: Vec<Option<CancelConn>>,
     /// Clients that sent a cancel request and wait for its end.
-    pub(super) clients: Vec<(Ticket, u32)>,
+    pub(super) clients: Vec<(Ticket, SessionSlot)>,
 }
 
 /// Time limit for a cancel request; the client can send another.
@@ -43,7 +43,7 @@ const CANCEL_TIME: Duration = Duration::from_secs(30);
 
 impl Worker {
     /// Routes a client's cancel request to the worker that has the session.
-    pub(super) fn route_cancel(&mut self, client: u32, pid: i32, key: Vec<u8>) {
+    pub(super) fn route_cancel(&mut self, client: SessionSlot, pid: i32, key: Vec<u8>) {
         let ticket = self.own_ticket();
         self.cancels.clients.push((ticket, client));
         match self.sessions.shared.segment.find_by_cancel_key(pid, &key) {
@@ -71,9 +71,9 @@ impl Worker {
     }
 
     /// Cancels statements that have exceeded a time limit. Their session waits for the end of the requests.
-    pub(super) fn cancel_for_session(&mut self, client: u32, targets: Vec<CancelTarget>) {
+    pub(super) fn cancel_for_session(&mut self, client: Option<SessionSlot>, targets: Vec<CancelTarget>) {
         let ticket = self.own_ticket();
-        self.cancels.clients.push((ticket, client));
+        self.cancels.clients.extend(client.map(|client| (ticket, client)));
         targets.into_iter().for_each(|target| self.send_cancel(target, ticket));
         self.finish_cancel(ticket);
     }
@@ -94,7 +94,7 @@ impl Worker {
                     .emit();
                 let (packet, backend_conn) = (cancel_packet(pid, &key), owner.conn);
                 let deadline = self.sessions.shared.now + CANCEL_TIME;
-                let session = owner.session;
+                let session = owner.session();
                 if let Some(place) = self.cancels.connections.get_mut(slot) {
                     *place = Some(CancelConn {
                         conn,
@@ -183,7 +183,7 @@ impl Worker {
     }
 
     /// Lets a cancelled session send its next statement, unless it is being cancelled again.
-    fn continue_session(&mut self, session: Option<u32>) {
+    fn continue_session(&mut self, session: Option<SessionSlot>) {
         let is_cancelled = self.cancels.connections.iter().flatten().any(|cancel| cancel.session == session);
         if let Some(session) = session.filter(|_| !is_cancelled) {
             self.with_session(session, |session, ctx| session.on_statement_cancelled(ctx));

@@ -4,13 +4,15 @@ use std::time::Instant;
 
 use super::Worker;
 use crate::admin::{Actor, AdminError, Command};
+use crate::pool::Holder;
 use crate::session::{CancelTarget, Ctx, Session};
 use crate::supervisor::{Answer, Ticket};
+use crate::types::SessionSlot;
 
 /// Session that sent a command.
 pub(super) struct CommandRequester {
     /// Slot of the session.
-    pub(super) client: u32,
+    pub(super) client: SessionSlot,
     /// Number of the session.
     pub(super) session: u64,
     /// Number of the command.
@@ -45,12 +47,12 @@ impl Worker {
     }
 
     /// Cancels the running statements of a session.
-    pub(super) fn cancel_session(&mut self, place: u32, number: u64) {
+    pub(super) fn cancel_session(&mut self, place: SessionSlot, number: u64) {
         self.cancel_statements(place, number, Session::cancel_for_operator);
     }
 
     /// Ends a session and cancels its statements, as servers would notice the lost client only much later.
-    pub(super) fn terminate_session(&mut self, place: u32, number: u64) {
+    pub(super) fn terminate_session(&mut self, place: SessionSlot, number: u64) {
         self.cancel_statements(place, number, |session, ctx| session.cancel_targets(ctx));
         self.with_same_session(place, number, |session, ctx| {
             session.terminate(ctx, "57P01", "terminating connection due to administrator command");
@@ -71,12 +73,12 @@ impl Worker {
     pub(super) fn cancel_on_other_nodes(&mut self, pid: i32) {
         let pool = &self.sessions.pool;
         // Without the process, the server has not checked the caller's privileges.
-        let Some(user) = pool.slots().find(|(_, backend)| backend.pid == pid).map(|(_, b)| b.session) else {
+        let Some(user) = pool.slots().find(|(_, backend)| backend.pid == pid).map(|(_, b)| b.holder) else {
             return;
         };
         let slots = self.sessions.find_slots(|session| session.has_process_id(pid));
         // With pool_mode, another session may use the process now, and was meant.
-        for slot in slots.into_iter().filter(|slot| user.is_none_or(|user| user == *slot)) {
+        for slot in slots.into_iter().filter(|slot| user.is_none_or(|user| user == Holder::Session(*slot))) {
             let mut targets = Vec::new();
             self.with_session(slot, |session, ctx| targets = session.cancel_targets(ctx));
             let ticket = self.own_ticket();
@@ -88,7 +90,7 @@ impl Worker {
     /// Sends cancel requests to the servers that `find` returns.
     fn cancel_statements(
         &mut self,
-        place: u32,
+        place: SessionSlot,
         number: u64,
         find: impl FnOnce(&mut Session, &mut Ctx<'_>) -> Vec<CancelTarget>,
     ) {
@@ -99,7 +101,12 @@ impl Worker {
     }
 
     /// Calls `step` with the session, unless its slot has been reused.
-    fn with_same_session(&mut self, place: u32, number: u64, step: impl FnOnce(&mut Session, &mut Ctx<'_>)) {
+    fn with_same_session(
+        &mut self,
+        place: SessionSlot,
+        number: u64,
+        step: impl FnOnce(&mut Session, &mut Ctx<'_>),
+    ) {
         self.with_session(place, |session, ctx| {
             if session.has_number(number) {
                 step(session, ctx);

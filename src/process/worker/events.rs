@@ -7,6 +7,7 @@ use super::{RESOLVER, SIGNALS, SUPERVISOR, TICKER, Worker};
 use crate::net::{Event, HostName, Owner, Peer, Socket};
 use crate::session::Session;
 use crate::supervisor::{ChildCommand, FromSupervisor, Request};
+use crate::types::SessionSlot;
 use crate::wire::frontend;
 
 /// Pause in accepting clients after EMFILE or ENOMEM.
@@ -124,10 +125,10 @@ impl Worker {
                 // No action: waking up is enough, as each turn checks the cluster state.
                 Some(FromSupervisor::Command(ChildCommand::ClusterChanged)) => {}
                 Some(FromSupervisor::Command(ChildCommand::CancelSession { place, number })) => {
-                    self.cancel_session(place, number);
+                    self.cancel_session(SessionSlot(place), number);
                 }
                 Some(FromSupervisor::Command(ChildCommand::TerminateSession { place, number })) => {
-                    self.terminate_session(place, number);
+                    self.terminate_session(SessionSlot(place), number);
                 }
                 Some(FromSupervisor::Command(ChildCommand::ReplaceServers(database))) => {
                     self.sessions.replace_servers(&mut self.net, database.as_deref());
@@ -215,9 +216,9 @@ impl Worker {
     /// Passes answers of external authentication (PAM, LDAP) to their sessions.
     fn deliver_external_auth_results(&mut self) {
         let sessions = &self.sessions;
-        let is_there = |(slot, number)| sessions.has_session(slot, number);
+        let is_there = |(slot, number)| sessions.has_session(SessionSlot(slot), number);
         for ((slot, number), answer) in self.external_auth.collect(is_there) {
-            self.with_session(slot, |session, ctx| {
+            self.with_session(SessionSlot(slot), |session, ctx| {
                 if session.has_number(number) {
                     session.on_external_result(ctx, answer);
                 }

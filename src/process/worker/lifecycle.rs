@@ -92,7 +92,7 @@ impl Worker {
     /// When the next idle connection expires. With clients, the tick of every second checks that.
     fn expiry(&self) -> Option<Instant> {
         let life = self.sessions.shared.common.config.connection_life_time.filter(|_| self.is_unused())?;
-        let kept = self.sessions.pool.slots().filter(|(_, backend)| backend.session.is_none());
+        let kept = self.sessions.pool.slots().filter(|(_, backend)| backend.holder.is_none());
         let oldest = kept.map(|(_, backend)| backend.usage.idle_since).min()?;
         Some((oldest + life).max(self.timer.next_tick))
     }

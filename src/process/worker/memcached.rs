@@ -10,9 +10,10 @@ use crate::log::{Level, Line};
 use crate::net::{Address, ConnId, Owner, Resolved, Resolver, Transport, Waker};
 use crate::shm::ResultCounter;
 use crate::sys::clock;
+use crate::types::SessionSlot;
 
 /// Slot and number of the session that waits for a result.
-type Requester = (u32, u64);
+type Requester = (SessionSlot, u64);
 
 /// Memcached client with its connection.
 pub(super) struct Memcached {

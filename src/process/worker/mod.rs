@@ -26,6 +26,7 @@ use crate::supervisor::{ChildContext, Request};
 use crate::sys;
 use crate::sys::signals::{Signal, Signals};
 use crate::sys::ticker::Ticker;
+use crate::types::SessionSlot;
 use auth_query::AuthQueries;
 use cancel::CancelRequests;
 use command::CommandRequester;
@@ -282,12 +283,12 @@ impl Worker {
     }
 
     /// Calls `step` with a session.
-    fn with_session(&mut self, slot: u32, step: impl FnOnce(&mut Session, &mut Ctx<'_>)) {
+    fn with_session(&mut self, slot: SessionSlot, step: impl FnOnce(&mut Session, &mut Ctx<'_>)) {
         self.sessions.run_step(&mut self.net, slot, step);
     }
 
     /// Cleans up after a session has ended.
-    fn on_session_ended(&mut self, slot: u32) {
+    fn on_session_ended(&mut self, slot: SessionSlot) {
         self.cancels.clients.retain(|(_, client)| *client != slot);
         self.last_disconnect = Instant::now();
         self.row.left_at = self.sessions.shared.clock.unix_now;
@@ -347,7 +348,7 @@ impl Worker {
                 self.refuse_later(DelayedError { client, bytes }, from)
             }
             WorkerTask::RunExternalCheck { client, session, request: question } => {
-                if let Err(text) = self.external_auth.submit((client, session), question) {
+                if let Err(text) = self.external_auth.submit((client.0, session), question) {
                     self.with_session(client, |session, ctx| {
                         session.on_external_result(ctx, LookupResult::Failed(text))
                     });

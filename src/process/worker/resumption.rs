@@ -6,12 +6,13 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use super::Worker;
 use crate::net::Waker;
 use crate::session::Session;
+use crate::types::SessionSlot;
 
 /// Slots and numbers of the sessions that can continue.
 pub(super) struct Resumptions {
     waker: Waker,
-    sender: Sender<(u32, u64)>,
-    receiver: Receiver<(u32, u64)>,
+    sender: Sender<(SessionSlot, u64)>,
+    receiver: Receiver<(SessionSlot, u64)>,
 }
 
 impl Resumptions {
@@ -21,7 +22,7 @@ impl Resumptions {
     }
 
     /// Returns a function with which any thread can resume the session.
-    pub(super) fn callback(&self, slot: u32, number: u64) -> impl FnOnce() + Send + use<> {
+    pub(super) fn callback(&self, slot: SessionSlot, number: u64) -> impl FnOnce() + Send + use<> {
         let (sender, waker) = (self.sender.clone(), self.waker.clone());
         move || {
             // Fails only at the end of the process.

@@ -195,7 +195,7 @@ impl Session {
 
     fn clear_row(&self, ctx: &mut Ctx<'_>) {
         let empty = crate::shm::SessionRow::default();
-        let (segment, worker, slot) = (ctx.shared.segment, ctx.shared.worker, self.slot as usize);
+        let (segment, worker, slot) = (ctx.shared.segment, ctx.shared.worker, self.slot.index());
         segment.set_session(worker, slot, &empty);
         // Another user may get the slot.
         segment.set_session_statement(worker, slot, b"");

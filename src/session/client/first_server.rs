@@ -11,7 +11,7 @@ use crate::pool::{Failure, FailureKind, IdleFilter, Limit, LoginNeed};
 use crate::session::server::attach::Attach;
 use crate::session::{ClusterChange, Ctx, Session, WaitFor, WorkerTask};
 use crate::shm::{CountedFailure, LoginId, QueryHold};
-use crate::types::NodeId;
+use crate::types::{NodeId, PoolSlot};
 
 /// Time in which a server notices that a connection was closed.
 const EXIT_TIME: Duration = Duration::from_millis(500);
@@ -195,7 +195,7 @@ impl Session {
     }
 
     /// Continues the startup on the session's first server connection.
-    pub(in crate::session) fn on_first_server_ready(&mut self, ctx: &mut Ctx<'_>, slot: u32) {
+    pub(in crate::session) fn on_first_server_ready(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot) {
         let Some(connection) = ctx.pool.peek(slot) else { return };
         let login = connection.known_login();
         if connection.login.need == LoginNeed::Only && connection.attempt.is_outdated {

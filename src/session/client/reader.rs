@@ -10,7 +10,7 @@ use crate::session::limits::memory;
 use crate::session::query::fast_path::FastPath;
 use crate::session::{Ctx, Halt, Input, Session, SessionPhase, Step, Streaming, WaitFor, WorkerTask};
 use crate::shm::SessionCount;
-use crate::types::NodeId;
+use crate::types::{NodeId, PoolSlot};
 use crate::wire::backend;
 use crate::wire::frame::{self, Header};
 use crate::wire::frontend;
@@ -493,7 +493,7 @@ impl Session {
 
     /// Returns the node that has not answered the client's last messages yet.
     fn busy_node(&self, ctx: &Ctx<'_>) -> Option<NodeId> {
-        let busy = |backend: u32| ctx.pool.peek(backend).is_some_and(ServerConn::has_client_request);
+        let busy = |backend: PoolSlot| ctx.pool.peek(backend).is_some_and(ServerConn::has_client_request);
         let node = || self.servers.links.iter().find(|link| busy(link.pool_slot)).map(|link| link.node);
         self.pipeline.batch_node.or_else(node).filter(|_| !self.pipeline.skip_to_sync)
     }

@@ -14,7 +14,7 @@ use crate::session::server::attach::Attach;
 use crate::session::{Ctx, LostConnection, Session, SessionPhase, Step, WaitFor, WorkerState};
 use crate::shm::{SessionCount, SessionStatus};
 use crate::sys::clock;
-use crate::types::NodeId;
+use crate::types::{NodeId, PoolSlot};
 use crate::wire::Piece;
 use crate::wire::backend::{self, TxStatus};
 use crate::wire::frame::{self, Header};
@@ -166,7 +166,7 @@ impl Session {
     }
 
     /// Forwards data of the server to the client.
-    pub(in crate::session) fn on_walsender_data(&mut self, ctx: &mut Ctx<'_>, slot: u32, bytes: &[u8]) {
+    pub(in crate::session) fn on_walsender_data(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot, bytes: &[u8]) {
         let Some(server) = ctx.pool.get(slot) else { return };
         // The client gets what began in earlier input, and then one range of this input.
         let (mut held, mut unsent, mut rest) = (Vec::new(), bytes, bytes);

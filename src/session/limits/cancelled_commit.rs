@@ -9,7 +9,7 @@
 use crate::pool::OutstandingRequest;
 use crate::session::query::fast_path::FastPath;
 use crate::session::{CancelTarget, Ctx, Session};
-use crate::types::NodeId;
+use crate::types::{NodeId, PoolSlot};
 use crate::wire::backend::{self, Notice};
 use crate::wire::frame;
 
@@ -63,7 +63,7 @@ impl Session {
     pub(in crate::session) fn check_cancelled_commit(
         &mut self,
         ctx: &Ctx<'_>,
-        slot: u32,
+        slot: PoolSlot,
         bytes: &[u8],
     ) -> CancelledCommit {
         let is_primary = self.servers.links.iter().any(|link| link.pool_slot == slot && link.was_primary);

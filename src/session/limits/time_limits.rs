@@ -18,7 +18,7 @@ use crate::session::client::close::ErrorReply;
 use crate::session::failover::aborted_transaction::Aborted;
 use crate::session::query::fast_path::FastPath;
 use crate::session::{Ctx, Session, SessionPhase, WorkerState, WorkerTask};
-use crate::types::NodeId;
+use crate::types::{NodeId, PoolSlot};
 use crate::wire::backend::{self, ErrorFields, Notice, TxStatus};
 use crate::wire::{frame, frontend};
 
@@ -257,7 +257,7 @@ impl Session {
         let targets = self.cancel_targets(ctx);
         self.note_own_cancel(ctx);
         self.wait_for_cancel();
-        ctx.shared.tasks.push(WorkerTask::CancelStatements { client: self.slot, targets });
+        ctx.shared.tasks.push(WorkerTask::CancelStatements { client: Some(self.slot), targets });
     }
 
     /// Ends a COPY FROM STDIN: a server that waits for data ignores cancel requests.
@@ -289,7 +289,7 @@ impl Session {
     fn drop_hung_servers(&mut self, ctx: &mut Ctx<'_>) {
         self.pipeline.awaits_cancel = false;
         self.failover.replay_buffer.exclude_current_request();
-        let is_busy = |slot: u32| ctx.pool.peek(slot).is_some_and(ServerConn::has_client_request);
+        let is_busy = |slot: PoolSlot| ctx.pool.peek(slot).is_some_and(ServerConn::has_client_request);
         let busy = self
             .servers
             .links

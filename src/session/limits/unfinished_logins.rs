@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use crate::net::Transport;
 use crate::session::{Session, SessionPhase, SessionTable};
 use crate::shm::throttled_address;
+use crate::types::SessionSlot;
 
 /// Time that any number of logins may take while the worker has free slots. Applications open many connections at once.
 const GRACE_TIME: Duration = Duration::from_secs(5);
@@ -32,7 +33,7 @@ impl Session {
 
 impl SessionTable {
     /// Returns the slot of the oldest stalled login.
-    pub fn stalled_login(&self) -> Option<u32> {
+    pub fn stalled_login(&self) -> Option<SessionSlot> {
         let (since, slot) =
             self.sessions().filter_map(|it| Some((it.awaits_client_since()?, it.slot))).min()?;
         (since + STALL_TIME <= self.shared.now).then_some(slot)

@@ -1,15 +1,15 @@
 //! Passes events of the shared listening connections to the sessions, and replaces lost connections.
 
 use super::listener::{Connection, Event, Listener};
-use super::listeners::{Entry, Listeners};
+use super::listeners::Entry;
 use crate::net::Transport;
-use crate::pool::Outcome;
+use crate::pool::{Failure, ListenerId};
 use crate::session::SessionTable;
-use crate::types::NodeId;
+use crate::types::{NodeId, PoolSlot, SessionSlot};
 
 impl Entry {
     /// Handles a connection that is open now.
-    pub(super) fn on_open(&mut self, pool_slot: u32, node: NodeId, pid: i32) {
+    pub(super) fn on_open(&mut self, pool_slot: PoolSlot, node: NodeId, pid: i32) {
         self.failures = 0;
         self.listener.on_open(pool_slot, node, pid);
     }
@@ -30,38 +30,41 @@ impl Entry {
 }
 
 impl SessionTable {
-    /// Handles the outcome of a checkout for a listening connection; returns those of sessions.
-    pub(in crate::session) fn take_listener_outcome(
+    /// Handles a listening connection that has been opened.
+    pub(in crate::session) fn on_listener_ready(
         &mut self,
         wire: &mut dyn Transport,
-        outcome: Outcome,
-    ) -> Option<Outcome> {
-        match &outcome {
-            Outcome::Ready { session: id, pool_slot } if Listeners::is_listener(*id) => {
-                let connection =
-                    self.pool.peek(*pool_slot).map(|connection| (connection.node, connection.pid));
-                match (self.shared.listeners.get(*id), connection) {
-                    (Some(entry), Some((node, pid))) => entry.on_open(*pool_slot, node, pid),
-                    // All its sessions have ended meanwhile.
-                    _ => self.pool.close_connection(wire, *pool_slot),
-                }
-                self.shared.listeners.send(&self.pool, wire);
-                None
-            }
-            Outcome::Failed { session: id, failure, .. } if Listeners::is_listener(*id) => {
-                if let Some(entry) = self.shared.listeners.get(*id) {
-                    entry.on_open_failed(&failure.text);
-                    let sessions = entry.listener.sessions();
-                    self.retry_waiting_listens(wire, sessions);
-                }
-                None
-            }
-            _ => Some(outcome),
+        id: ListenerId,
+        pool_slot: PoolSlot,
+    ) {
+        match (self.shared.listeners.get(id), self.pool.peek(pool_slot)) {
+            (Some(entry), Some(connection)) => entry.on_open(pool_slot, connection.node, connection.pid),
+            // All its sessions have ended meanwhile.
+            _ => self.pool.close_connection(wire, pool_slot),
         }
+        self.shared.listeners.send(&self.pool, wire);
+    }
+
+    /// Handles a listening connection that could not be opened.
+    pub(in crate::session) fn on_listener_failed(
+        &mut self,
+        wire: &mut dyn Transport,
+        id: ListenerId,
+        failure: &Failure,
+    ) {
+        let Some(entry) = self.shared.listeners.get(id) else { return };
+        entry.on_open_failed(&failure.text);
+        let sessions = entry.listener.sessions();
+        self.retry_waiting_listens(wire, sessions);
     }
 
     /// Handles bytes from a listening connection.
-    pub(in crate::session) fn on_listener_data(&mut self, wire: &mut dyn Transport, id: u32, bytes: &[u8]) {
+    pub(in crate::session) fn on_listener_data(
+        &mut self,
+        wire: &mut dyn Transport,
+        id: ListenerId,
+        bytes: &[u8],
+    ) {
         let Some(Entry { listener, .. }) = self.shared.listeners.get(id) else { return };
         let Connection::Open { pid, .. } = listener.connection else { return };
         for event in listener.on_data(bytes) {
@@ -89,14 +92,14 @@ impl SessionTable {
     }
 
     /// Retries the LISTEN statements of these sessions that wait for a shared connection.
-    fn retry_waiting_listens(&mut self, wire: &mut dyn Transport, sessions: Vec<u32>) {
+    fn retry_waiting_listens(&mut self, wire: &mut dyn Transport, sessions: Vec<SessionSlot>) {
         for slot in sessions {
             self.run_step(wire, slot, |session, _| session.retry_waiting_listen());
         }
     }
 
     /// Closes a listening connection and opens another one.
-    fn replace_listener(&mut self, wire: &mut dyn Transport, id: u32, reason: &str) {
+    fn replace_listener(&mut self, wire: &mut dyn Transport, id: ListenerId, reason: &str) {
         let Some(entry) = self.shared.listeners.get(id) else { return };
         if let Connection::Open { pool_slot, .. } = entry.listener.connection {
             self.pool.close_connection(wire, pool_slot);
@@ -105,7 +108,12 @@ impl SessionTable {
     }
 
     /// Handles the loss of a listening connection.
-    pub(in crate::session) fn on_listener_closed(&mut self, wire: &mut dyn Transport, id: u32, reason: &str) {
+    pub(in crate::session) fn on_listener_closed(
+        &mut self,
+        wire: &mut dyn Transport,
+        id: ListenerId,
+        reason: &str,
+    ) {
         let Some(entry) = self.shared.listeners.get(id) else { return };
         crate::log!(
             Log,

@@ -4,7 +4,7 @@ use std::collections::{HashMap, VecDeque};
 use std::rc::Rc;
 
 use crate::pool::Key;
-use crate::types::NodeId;
+use crate::types::{NodeId, PoolSlot, SessionSlot};
 use crate::wire::{ResponseReader, backend, frame, frontend};
 
 /// Maximum length of a message. PostgreSQL limits payloads to 8000 bytes.
@@ -34,7 +34,7 @@ enum Request {
     /// Nothing waits for the response.
     Ignored,
     /// An empty query for the session in this slot.
-    Sync(u32),
+    Sync(SessionSlot),
 }
 
 /// What a session learns from received messages.
@@ -42,14 +42,14 @@ enum Request {
 pub(super) enum Event {
     Notification {
         notification: Rc<Notification>,
-        sessions: Vec<u32>,
+        sessions: Vec<SessionSlot>,
     },
     /// The server has confirmed the LISTEN for these sessions.
-    Listening(Vec<u32>),
+    Listening(Vec<SessionSlot>),
     /// All notifications committed before the request of this session were received.
-    Synced(u32),
+    Synced(SessionSlot),
     /// After the loss of a connection, the new one listens on all channels again.
-    Recovered(Vec<u32>),
+    Recovered(Vec<SessionSlot>),
     /// The connection must be replaced.
     Failed(String),
 }
@@ -57,7 +57,7 @@ pub(super) enum Event {
 /// Sessions that listen on a channel.
 #[derive(Debug, Default)]
 struct Channel {
-    sessions: Vec<u32>,
+    sessions: Vec<SessionSlot>,
     /// The server has confirmed the LISTEN on the current connection.
     is_active: bool,
 }
@@ -67,7 +67,7 @@ struct Channel {
 pub(super) enum Connection {
     Closed,
     Opening,
-    Open { pool_slot: u32, node: NodeId, pid: i32 },
+    Open { pool_slot: PoolSlot, node: NodeId, pid: i32 },
 }
 
 /// The shared connection of one user to one database.
@@ -105,7 +105,7 @@ impl Listener {
     }
 
     /// Adds a session to a channel; returns whether the server listens on it already.
-    pub(super) fn subscribe(&mut self, name: &str, session: u32) -> bool {
+    pub(super) fn subscribe(&mut self, name: &str, session: SessionSlot) -> bool {
         if let Some(channel) = self.channels.get_mut(name) {
             if !channel.sessions.contains(&session) {
                 channel.sessions.push(session);
@@ -120,7 +120,7 @@ impl Listener {
     }
 
     /// Removes a session from a channel.
-    pub(super) fn unsubscribe(&mut self, name: &str, session: u32) {
+    pub(super) fn unsubscribe(&mut self, name: &str, session: SessionSlot) {
         let Some(channel) = self.channels.get_mut(name) else { return };
         channel.sessions.retain(|known| *known != session);
         if channel.sessions.is_empty() {
@@ -133,7 +133,7 @@ impl Listener {
     }
 
     /// Removes a session from all channels.
-    pub(super) fn remove_session(&mut self, session: u32) {
+    pub(super) fn remove_session(&mut self, session: SessionSlot) {
         let is_member = |channel: &Channel| channel.sessions.contains(&session);
         let names: Vec<Box<str>> = self
             .channels
@@ -161,14 +161,14 @@ impl Listener {
     }
 
     /// Returns a session that listens; `number` selects one of them.
-    pub(super) fn member(&self, number: usize) -> Option<u32> {
+    pub(super) fn member(&self, number: usize) -> Option<SessionSlot> {
         let sessions = self.sessions();
         sessions.get(number % sessions.len().max(1)).copied()
     }
 
     /// Returns the sessions that listen.
-    pub(super) fn sessions(&self) -> Vec<u32> {
-        let mut sessions: Vec<u32> =
+    pub(super) fn sessions(&self) -> Vec<SessionSlot> {
+        let mut sessions: Vec<SessionSlot> =
             self.channels.values().flat_map(|channel| channel.sessions.iter().copied()).collect();
         sessions.sort_unstable();
         sessions.dedup();
@@ -176,7 +176,7 @@ impl Listener {
     }
 
     /// Sends an empty query for a session: `Event::Synced` follows. Returns false without a connection.
-    pub(super) fn request_sync(&mut self, session: u32) -> bool {
+    pub(super) fn request_sync(&mut self, session: SessionSlot) -> bool {
         let is_open = matches!(self.connection, Connection::Open { .. });
         if is_open {
             frontend::put_query(&mut self.out, b"");
@@ -186,14 +186,14 @@ impl Listener {
     }
 
     /// Handles a new connection: listens on all channels.
-    pub(super) fn on_open(&mut self, pool_slot: u32, node: NodeId, pid: i32) {
+    pub(super) fn on_open(&mut self, pool_slot: PoolSlot, node: NodeId, pid: i32) {
         self.connection = Connection::Open { pool_slot, node, pid };
         let names: Vec<Box<str>> = self.channels.keys().cloned().collect();
         names.iter().for_each(|name| self.put_listen(name));
     }
 
     /// Handles the loss of the connection; returns the sessions whose requests will not be answered.
-    pub(super) fn on_closed(&mut self) -> Vec<u32> {
+    pub(super) fn on_closed(&mut self) -> Vec<SessionSlot> {
         self.was_lost |= self.channels.values().any(|channel| channel.is_active);
         self.connection = Connection::Closed;
         self.channels.values_mut().for_each(|channel| channel.is_active = false);
@@ -283,7 +283,7 @@ mod tests {
     /// A listener with an open connection.
     fn listener() -> Listener {
         let mut listener = Listener::new("ann", "db");
-        listener.on_open(7, 0, 100);
+        listener.on_open(PoolSlot(7), 0, 100);
         listener
     }
 
@@ -313,20 +313,22 @@ mod tests {
     #[test]
     fn channel_is_listened_on_once_for_all_sessions() {
         let mut listener = listener();
-        assert!(!listener.subscribe("a\"b", 1));
-        assert!(!listener.subscribe("a\"b", 2));
+        assert!(!listener.subscribe("a\"b", SessionSlot(1)));
+        assert!(!listener.subscribe("a\"b", SessionSlot(2)));
         assert_eq!(sent(&mut listener), ["LISTEN \"a\"\"b\""]);
-        assert_eq!(answer(&mut listener, 1), [Event::Listening(vec![1, 2])]);
-        assert!(listener.subscribe("a\"b", 3));
-        assert!(listener.request_sync(1));
+        assert_eq!(answer(&mut listener, 1), [Event::Listening(vec![SessionSlot(1), SessionSlot(2)])]);
+        assert!(listener.subscribe("a\"b", SessionSlot(3)));
+        assert!(listener.request_sync(SessionSlot(1)));
         listener.out.clear();
-        listener.remove_session(1);
-        listener.remove_session(2);
+        listener.remove_session(SessionSlot(1));
+        listener.remove_session(SessionSlot(2));
         assert_eq!(sent(&mut listener), [""; 0]);
         assert_eq!(answer(&mut listener, 1), [], "the session has ended");
         let events = listener.on_data(&notify("a\"b"));
-        assert!(matches!(&events[..], [Event::Notification { sessions, .. }] if *sessions == [3]));
-        listener.unsubscribe("a\"b", 3);
+        assert!(
+            matches!(&events[..], [Event::Notification { sessions, .. }] if *sessions == [3].map(SessionSlot))
+        );
+        listener.unsubscribe("a\"b", SessionSlot(3));
         assert_eq!(sent(&mut listener), ["UNLISTEN \"a\"\"b\""]);
         assert!(listener.is_unused() && listener.on_data(&notify("a\"b")).is_empty());
     }
@@ -334,34 +336,37 @@ mod tests {
     #[test]
     fn unanswered_unlisten_does_not_confirm_next_listen() {
         let mut listener = listener();
-        listener.subscribe("a", 1);
-        listener.unsubscribe("a", 1);
-        assert!(!listener.subscribe("a", 2));
+        listener.subscribe("a", SessionSlot(1));
+        listener.unsubscribe("a", SessionSlot(1));
+        assert!(!listener.subscribe("a", SessionSlot(2)));
         assert_eq!(answer(&mut listener, 2), []);
-        assert!(!listener.subscribe("a", 3));
-        assert_eq!(answer(&mut listener, 1), [Event::Listening(vec![2, 3])]);
+        assert!(!listener.subscribe("a", SessionSlot(3)));
+        assert_eq!(answer(&mut listener, 1), [Event::Listening(vec![SessionSlot(2), SessionSlot(3)])]);
     }
 
     #[test]
     fn loss_is_reported_when_all_channels_are_back() {
         let mut listener = listener();
-        listener.subscribe("a", 1);
-        listener.subscribe("b", 2);
+        listener.subscribe("a", SessionSlot(1));
+        listener.subscribe("b", SessionSlot(2));
         answer(&mut listener, 2);
-        assert!(listener.request_sync(1));
-        assert_eq!(listener.on_closed(), [1], "its request is not answered");
-        assert!(!listener.request_sync(1));
-        listener.on_open(8, 1, 101);
+        assert!(listener.request_sync(SessionSlot(1)));
+        assert_eq!(listener.on_closed(), [SessionSlot(1)], "its request is not answered");
+        assert!(!listener.request_sync(SessionSlot(1)));
+        listener.on_open(PoolSlot(8), 1, 101);
         assert_eq!(answer(&mut listener, 1).len(), 1);
-        assert_eq!(answer(&mut listener, 1).last(), Some(&Event::Recovered(vec![1, 2])));
-        listener.subscribe("c", 1);
-        assert_eq!(answer(&mut listener, 1), [Event::Listening(vec![1])], "reported once");
+        assert_eq!(
+            answer(&mut listener, 1).last(),
+            Some(&Event::Recovered(vec![SessionSlot(1), SessionSlot(2)]))
+        );
+        listener.subscribe("c", SessionSlot(1));
+        assert_eq!(answer(&mut listener, 1), [Event::Listening(vec![SessionSlot(1)])], "reported once");
     }
 
     #[test]
     fn messages_may_arrive_in_parts() {
         let mut listener = listener();
-        listener.subscribe("a", 1);
+        listener.subscribe("a", SessionSlot(1));
         let bytes = notify("a");
         let events: Vec<Event> = bytes.iter().flat_map(|byte| listener.on_data(&[*byte])).collect();
         assert_eq!(events.len(), 1);

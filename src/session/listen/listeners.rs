@@ -9,10 +9,8 @@ use super::listener::{Connection, Listener};
 use crate::cluster::view::ClusterView;
 use crate::net::Transport;
 use crate::pgclient::settings::own_settings;
-use crate::pool::{Key, Pool};
-
-/// First number that stands for a listening connection where the pool expects the slot of a session.
-const FIRST_ID: u32 = 1 << 31;
+use crate::pool::{Key, ListenerId, Pool};
+use crate::types::SessionSlot;
 
 /// Minimum time between two attempts to open a connection.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -24,7 +22,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub(super) struct Entry {
     /// Stands for the connection in the pool.
-    pub(super) id: u32,
+    pub(super) id: ListenerId,
     pub(super) listener: Listener,
     /// No attempt to open the connection before this moment.
     retry_at: Instant,
@@ -55,12 +53,6 @@ pub(super) enum Subscription {
 }
 
 impl Listeners {
-    /// True if the pool uses this number for a listening connection and not for a session.
-    #[inline]
-    pub fn is_listener(session: u32) -> bool {
-        session >= FIRST_ID
-    }
-
     /// True if there is no listening connection.
     #[inline]
     pub(in crate::session) fn is_empty(&self) -> bool {
@@ -68,7 +60,13 @@ impl Listeners {
     }
 
     /// Subscribes a session to a channel.
-    pub(super) fn subscribe(&mut self, key: &Key, channel: &str, session: u32, now: Instant) -> Subscription {
+    pub(super) fn subscribe(
+        &mut self,
+        key: &Key,
+        channel: &str,
+        session: SessionSlot,
+        now: Instant,
+    ) -> Subscription {
         let at = self.entries.iter().position(|entry| entry.listener.serves(key));
         let at = at.unwrap_or_else(|| self.add(key, now));
         let Some(entry) = self.entries.get_mut(at) else { return Subscription::Unavailable };
@@ -82,9 +80,9 @@ impl Listeners {
     }
 
     fn add(&mut self, key: &Key, now: Instant) -> usize {
-        self.last_id = self.last_id.wrapping_add(1) % FIRST_ID;
+        self.last_id = self.last_id.wrapping_add(1);
         self.entries.push(Entry {
-            id: FIRST_ID + self.last_id,
+            id: ListenerId(self.last_id),
             listener: Listener::new(&key.user, &key.database),
             retry_at: now,
             lost_at: None,
@@ -100,12 +98,12 @@ impl Listeners {
     }
 
     /// Returns the connection with this number.
-    pub(super) fn get(&mut self, id: u32) -> Option<&mut Entry> {
+    pub(super) fn get(&mut self, id: ListenerId) -> Option<&mut Entry> {
         self.entries.iter_mut().find(|entry| entry.id == id)
     }
 
     /// Starts to open the connection for a login, if it is closed and not needed to wait; returns its number.
-    pub(super) fn begin_to_open(&mut self, key: &Key, now: Instant) -> Option<u32> {
+    pub(super) fn begin_to_open(&mut self, key: &Key, now: Instant) -> Option<ListenerId> {
         let entry = self.entries.iter_mut().find(|entry| entry.listener.serves(key))?;
         if entry.listener.connection != Connection::Closed || entry.retry_at > now {
             return None;
@@ -122,7 +120,7 @@ impl Listeners {
 
     /// Returns a session for each closed connection that may be opened now. Another attempt uses another session,
     /// since the login of the last one may have failed.
-    pub(super) fn sessions_to_open(&self, view: &ClusterView, now: Instant) -> Vec<u32> {
+    pub(super) fn sessions_to_open(&self, view: &ClusterView, now: Instant) -> Vec<SessionSlot> {
         let is_due = |entry: &&Entry| {
             entry.listener.connection == Connection::Closed
                 && entry.retry_at <= now
@@ -132,7 +130,7 @@ impl Listeners {
     }
 
     /// Returns the numbers of the connections for which `predicate` is true.
-    pub(super) fn find(&self, predicate: impl Fn(&Listener) -> bool) -> Vec<u32> {
+    pub(super) fn find(&self, predicate: impl Fn(&Listener) -> bool) -> Vec<ListenerId> {
         self.entries.iter().filter(|entry| predicate(&entry.listener)).map(|entry| entry.id).collect()
     }
 
@@ -145,13 +143,13 @@ impl Listeners {
     }
 
     /// Returns the sessions whose connection was lost before this moment and not replaced.
-    pub(super) fn sessions_without_connection(&self, since: Instant) -> Vec<u32> {
+    pub(super) fn sessions_without_connection(&self, since: Instant) -> Vec<SessionSlot> {
         let is_late = |entry: &&Entry| entry.lost_at.is_some_and(|at| at <= since);
         self.entries.iter().filter(is_late).flat_map(|entry| entry.listener.sessions()).collect()
     }
 
     /// Returns the numbers of the connections whose server has not answered for too long.
-    pub(super) fn find_hung(&mut self, now: Instant) -> Vec<u32> {
+    pub(super) fn find_hung(&mut self, now: Instant) -> Vec<ListenerId> {
         let mut hung = Vec::new();
         for entry in &mut self.entries {
             if !entry.listener.is_busy() {
@@ -168,7 +166,7 @@ impl Listeners {
         &mut self,
         pool: &mut Pool,
         wire: &mut dyn Transport,
-        session: u32,
+        session: SessionSlot,
     ) {
         self.entries.iter_mut().for_each(|entry| entry.listener.remove_session(session));
         self.close_unused(pool, wire);

@@ -11,7 +11,7 @@ use super::listener::{Notification, quote_identifier};
 use super::listeners::{Subscription, listener_key};
 use crate::config::NotificationLossPolicy;
 use crate::net::HIGH_WATER;
-use crate::pool::{Checkout, CheckoutRequest, InternalQuery, ServerConn};
+use crate::pool::{Checkout, CheckoutRequest, Holder, InternalQuery, ServerConn};
 use crate::route::WriteKind;
 use crate::session::{AttachedServer, Ctx, Halt, ServerState, Session, SessionPhase, WaitFor};
 use crate::shm::SessionCount;
@@ -176,7 +176,7 @@ impl Session {
     pub(super) fn open_listener(&mut self, ctx: &mut Ctx<'_>) {
         let Some(id) = ctx.shared.listeners.begin_to_open(&self.identity.key, ctx.shared.now) else { return };
         let request = CheckoutRequest {
-            session: id,
+            holder: Holder::Listener(id),
             application_name: Some("pgbalancer listener"),
             waited: Duration::ZERO,
             is_exempt: true,

@@ -16,7 +16,7 @@ use crate::session::server::lsn_wait::SEPARATE_WAIT_OPTIONS;
 use crate::session::state::pinned::Pin;
 use crate::session::{Ctx, Halt, Session, WaitFor};
 use crate::shm::PinCause;
-use crate::types::NodeId;
+use crate::types::{NodeId, PoolSlot};
 use crate::wire::backend::TxStatus;
 
 /// Savepoint around a catalog query. Names of savepoints are nested, so the client may use it, too.
@@ -110,7 +110,7 @@ impl Session {
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
-        slot: u32,
+        slot: PoolSlot,
         question: Question,
         in_transaction: bool,
     ) {

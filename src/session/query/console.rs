@@ -143,7 +143,7 @@ impl Session {
 
     fn report(&self, ctx: &Ctx<'_>, request: admin::Request) -> Result<admin::Reply, admin::AdminError> {
         // The report includes this session and its current status.
-        let (segment, worker, slot) = (ctx.shared.segment, ctx.shared.worker, self.slot as usize);
+        let (segment, worker, slot) = (ctx.shared.segment, ctx.shared.worker, self.slot.index());
         let before = segment.session_status(worker, slot);
         segment.set_session_status(worker, slot, SessionStatus::ExecuteCommand);
         let reply = admin::handle(request, &self.admin_context(ctx));
@@ -158,7 +158,7 @@ impl Session {
             config: &ctx.config,
             session: Some(admin::RequestingSession {
                 balance_node: self.balance.session_node,
-                slot: (shared.worker, self.slot as usize),
+                slot: (shared.worker, self.slot.index()),
                 is_superuser: self.is_superuser(ctx) || self.is_console_admin(ctx),
             }),
             now: shared.clock.unix_now,

@@ -21,7 +21,7 @@ use crate::session::state::write_tracking::LastCommit;
 use crate::session::{Ctx, Portal, PrepareSource, Prepared, Session, Step, WaitFor};
 use crate::shm::{SessionCount, SessionStatus};
 use crate::sql::{BeginOptions, Kind, ParsedQuery};
-use crate::types::NodeId;
+use crate::types::{NodeId, PoolSlot};
 use crate::wire::backend::{self, TxStatus};
 use crate::wire::frame;
 
@@ -386,7 +386,7 @@ impl Session {
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
-        slot: u32,
+        slot: PoolSlot,
         bytes: &[u8],
     ) -> bool {
         let tx = self.status();

@@ -10,7 +10,7 @@ use crate::route::adaptive::Outcome;
 use crate::session::query::balance_feedback::{discard_measurement, end_measurement};
 use crate::session::{CancelTarget, SessionTable, WorkerTask};
 use crate::sys::clock;
-use crate::types::NodeId;
+use crate::types::{NodeId, PoolSlot, SessionSlot};
 
 /// Length of an answer from which on similar reads are not batched for a while.
 const LONG_ANSWER: usize = 16 * 1024;
@@ -37,7 +37,7 @@ impl ReadBatches {
         self.last_number
     }
 
-    fn take(&mut self, pool_slot: u32) -> Option<ReadBatch> {
+    fn take(&mut self, pool_slot: PoolSlot) -> Option<ReadBatch> {
         let at = self.running.iter().position(|batch| batch.pool_slot == pool_slot)?;
         Some(self.running.swap_remove(at))
     }
@@ -78,8 +78,8 @@ impl SessionTable {
     pub(in crate::session) fn start_read_batch(
         &mut self,
         wire: &mut dyn Transport,
-        pool_slot: u32,
-        sessions: Vec<u32>,
+        pool_slot: PoolSlot,
+        sessions: Vec<SessionSlot>,
     ) {
         let Some(node) = self.pool.peek(pool_slot).map(|connection| connection.node) else { return };
         let mut batch = ReadBatch::new(pool_slot, node, self.shared.now);
@@ -122,7 +122,7 @@ impl SessionTable {
     pub(in crate::session) fn on_read_batch_data(
         &mut self,
         wire: &mut dyn Transport,
-        pool_slot: u32,
+        pool_slot: PoolSlot,
         mut bytes: &[u8],
     ) {
         let Some(mut batch) = self.shared.read_batches.take(pool_slot) else { return };
@@ -216,15 +216,14 @@ impl SessionTable {
         }
         if obstacle == Obstacle::SlowRead
             && let Some(connection) = self.pool.peek(batch.pool_slot)
-            && let (Some(client), Some(target)) =
-                (connection.session, CancelTarget::of(batch.pool_slot, connection))
+            && let Some(target) = CancelTarget::of(batch.pool_slot, connection)
         {
-            self.shared.tasks.push(WorkerTask::CancelStatements { client, targets: vec![target] });
+            self.shared.tasks.push(WorkerTask::CancelStatements { client: None, targets: vec![target] });
         }
     }
 
     /// Handles the loss of the connection of a batch.
-    pub(in crate::session) fn on_read_batch_lost(&mut self, wire: &mut dyn Transport, pool_slot: u32) {
+    pub(in crate::session) fn on_read_batch_lost(&mut self, wire: &mut dyn Transport, pool_slot: PoolSlot) {
         if let Some(mut batch) = self.shared.read_batches.take(pool_slot) {
             self.abandon(wire, &mut batch, Obstacle::Failure);
         }

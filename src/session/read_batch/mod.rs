@@ -18,7 +18,7 @@ use std::time::Instant;
 
 use crate::route::adaptive::RunningStatement;
 use crate::sql::ParsedQuery;
-use crate::types::NodeId;
+use crate::types::{NodeId, PoolSlot, SessionSlot};
 use crate::wire::frontend;
 
 /// The running batches of a worker.
@@ -31,7 +31,7 @@ pub struct ReadBatches {
 
 /// Reads that were sent to a server together.
 pub(in crate::session) struct ReadBatch {
-    pool_slot: u32,
+    pool_slot: PoolSlot,
     node: NodeId,
     /// Reads without an answer, in the order of sending.
     members: VecDeque<Member>,
@@ -51,7 +51,7 @@ pub(in crate::session) struct ReadBatch {
 /// A read in a batch.
 struct Member {
     /// Slot of the session.
-    session: u32,
+    session: SessionSlot,
     /// Tells whether the session still waits for this answer.
     number: u64,
     query: Rc<ParsedQuery>,
@@ -85,7 +85,7 @@ pub(in crate::session) enum Membership {
 }
 
 impl ReadBatch {
-    fn new(pool_slot: u32, node: NodeId, now: Instant) -> ReadBatch {
+    fn new(pool_slot: PoolSlot, node: NodeId, now: Instant) -> ReadBatch {
         ReadBatch {
             pool_slot,
             node,

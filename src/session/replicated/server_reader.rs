@@ -10,7 +10,7 @@ use crate::pool::{FatalError, OutstandingRequest};
 use crate::session::server::responses::ResponseAction;
 use crate::session::{Ctx, WorkerTask};
 use crate::shm::SessionCount;
-use crate::types::NodeId;
+use crate::types::{NodeId, PoolSlot};
 use crate::wire::backend::{self, TxStatus};
 use crate::wire::frame::{self, Header};
 use crate::wire::{Piece, frontend};
@@ -61,7 +61,7 @@ impl ReplicatedSession<'_> {
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
-        slot: u32,
+        slot: PoolSlot,
         mut bytes: &[u8],
     ) {
         let mut out = Vec::new();
@@ -100,7 +100,7 @@ impl ReplicatedSession<'_> {
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
-        slot: u32,
+        slot: PoolSlot,
         header: Header,
         frame: &[u8],
         out: &mut Vec<u8>,
@@ -167,7 +167,7 @@ impl ReplicatedSession<'_> {
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
-        slot: u32,
+        slot: PoolSlot,
         header: Header,
         frame: &[u8],
         out: &mut Vec<u8>,

@@ -6,13 +6,13 @@ use crate::cluster::failover::Cause;
 use crate::config::FailoverSessionPolicy;
 use crate::log;
 use crate::pool::{
-    Checkout, CheckoutRequest, Failure, FailureKind, IdleFilter, InternalQuery, OutstandingRequest,
+    Checkout, CheckoutRequest, Failure, FailureKind, Holder, IdleFilter, InternalQuery, OutstandingRequest,
 };
 use crate::session::client::close::ErrorReply;
 use crate::session::listen::subscription::put_channels;
 use crate::session::{Ctx, Halt, Servers, Session, WaitFor, WorkerTask};
 use crate::shm::NodeStatus;
-use crate::types::NodeId;
+use crate::types::{NodeId, PoolSlot};
 
 /// Time for which a session does not read from a node that has failed, unless there is no other.
 const AVOID_DURATION: Duration = Duration::from_secs(5);
@@ -20,7 +20,7 @@ const AVOID_DURATION: Duration = Duration::from_secs(5);
 /// Result of attaching a node.
 pub(in crate::session) enum Attach {
     /// The node can take the client's next message, on the connection in this pool slot.
-    Ready(u32),
+    Ready(PoolSlot),
     /// Not yet.
     Wait(WaitFor),
     /// There is no connection; the reason is in the log.
@@ -181,7 +181,7 @@ impl Session {
     /// Returns what the pool needs to open a connection for this session.
     pub(in crate::session) fn checkout_request(&self, now: Instant) -> CheckoutRequest<'_> {
         CheckoutRequest {
-            session: self.slot,
+            holder: Holder::Session(self.slot),
             application_name: self.identity.application_name(),
             client_password: self.login.sent_password.as_ref(),
             scram_keys: self.login.proved_secret.as_ref(),
@@ -209,7 +209,7 @@ impl Session {
     }
 
     /// Handles a server connection that is now open.
-    pub fn on_backend_ready(&mut self, ctx: &mut Ctx<'_>, slot: u32) {
+    pub fn on_backend_ready(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot) {
         // In modes without replication checks, nothing else marks the node as up.
         if let Some(node) = ctx.pool.get(slot).map(|backend| backend.node)
             && ctx.shared.segment.node(node).status == NodeStatus::Waiting

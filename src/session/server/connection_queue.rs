@@ -11,7 +11,7 @@ use crate::session::client::close::ErrorReply;
 use crate::session::read_batch::Membership;
 use crate::session::{Ctx, Session, SessionPhase, WaitFor};
 use crate::shm::CountedFailure;
-use crate::types::NodeId;
+use crate::types::{NodeId, PoolSlot};
 
 /// SQLSTATE of a statement that has waited too long for a server connection. Class 53: insufficient resources; the
 /// standard leaves subclasses from I to Z to implementations.
@@ -48,7 +48,13 @@ impl Session {
         let since = self.servers.shared_pooling.start_waiting(ctx.shared.now);
         match &self.servers.shared_pooling.shared_pool {
             Some((_, shared_pool)) => ctx.pool.enqueue(shared_pool, node, self.slot, since),
-            None => ctx.pool.wait_outside(self.checkout_request(since), node, &self.identity.key, since),
+            None => ctx.pool.wait_outside(
+                self.slot,
+                self.checkout_request(since),
+                node,
+                &self.identity.key,
+                since,
+            ),
         }
     }
 
@@ -78,7 +84,7 @@ impl Session {
     }
 
     /// Handles a connection that is being reset for the session.
-    pub fn on_connection_opening(&mut self, ctx: &mut Ctx<'_>, slot: u32) {
+    pub fn on_connection_opening(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot) {
         let Some(node) = ctx.pool.peek(slot).map(|backend| backend.node) else { return };
         if std::mem::take(&mut self.servers.shared_pooling.is_waiting)
             && self.servers.attached_server(node).is_none()
@@ -90,7 +96,7 @@ impl Session {
     }
 
     /// Handles a connection that the session has queued for.
-    pub(in crate::session) fn on_shared_connection(&mut self, ctx: &mut Ctx<'_>, slot: u32) {
+    pub(in crate::session) fn on_shared_connection(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot) {
         let Some(node) = ctx.pool.peek(slot).map(|backend| backend.node) else { return };
         if !std::mem::take(&mut self.servers.shared_pooling.is_waiting)
             || self.servers.attached_server(node).is_some()

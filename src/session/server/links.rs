@@ -9,7 +9,7 @@ use crate::pool::{InternalQuery, ServerConn};
 use crate::session::state::code_state::Cleanup;
 use crate::session::state::guc::GucVersion;
 use crate::session::{Ctx, ServerState};
-use crate::types::NodeId;
+use crate::types::{NodeId, PoolSlot};
 
 /// Server connections that the session uses, and nodes that it avoids.
 #[derive(Default)]
@@ -26,7 +26,7 @@ pub(in crate::session) struct Servers {
 pub(in crate::session) struct AttachedServer {
     pub(in crate::session) node: NodeId,
     /// Slot in the pool.
-    pub(in crate::session) pool_slot: u32,
+    pub(in crate::session) pool_slot: PoolSlot,
     /// The connection is still being opened.
     pub(in crate::session) opening: bool,
     /// Settings that the server has, now and at its BEGIN.

@@ -14,7 +14,7 @@ use crate::session::limits::cancelled_commit::CancelledCommit;
 use crate::session::query::fast_path::FastPath;
 use crate::session::{AttachedServer, Ctx, Session, SessionPhase};
 use crate::shm::SessionCount;
-use crate::types::NodeId;
+use crate::types::{NodeId, PoolSlot};
 use crate::wire::backend::{self, TxStatus};
 use crate::wire::frame::{self, Header};
 
@@ -27,7 +27,7 @@ const MAX_BUFFERED_MESSAGE: usize = 16 * 1024;
 
 impl Session {
     /// Handles bytes from one of the session's servers.
-    pub fn on_server_data(&mut self, ctx: &mut Ctx<'_>, slot: u32, bytes: &[u8]) {
+    pub fn on_server_data(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot, bytes: &[u8]) {
         let Some(&AttachedServer { node, is_former_primary: was_replaced, .. }) =
             self.servers.links.iter().find(|link| link.pool_slot == slot)
         else {
@@ -63,7 +63,7 @@ impl Session {
     }
 
     #[inline(never)]
-    fn process_server_messages(&mut self, ctx: &mut Ctx<'_>, node: NodeId, slot: u32, bytes: &[u8]) {
+    fn process_server_messages(&mut self, ctx: &mut Ctx<'_>, node: NodeId, slot: PoolSlot, bytes: &[u8]) {
         // The bytes from `unsent` up to `rest` still have to be forwarded.
         let (mut unsent, mut rest) = (bytes, bytes);
         while !rest.is_empty() {
@@ -150,7 +150,7 @@ impl Session {
     }
 
     /// Pauses reading from the server if its client reads too slowly.
-    fn pause_server_if_backlogged(&mut self, ctx: &mut Ctx<'_>, node: NodeId, slot: u32) {
+    fn pause_server_if_backlogged(&mut self, ctx: &mut Ctx<'_>, node: NodeId, slot: PoolSlot) {
         if ctx.wire.queued(self.client) > HIGH_WATER
             && let Some(backend) = ctx.pool.peek(slot)
             && let Some(link) = self.servers.links.iter_mut().find(|link| link.node == node)

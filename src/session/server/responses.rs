@@ -10,7 +10,7 @@ use crate::pool::{FatalError, InternalQuery, OutstandingRequest, ServerConn};
 use crate::session::server::lsn_wait::is_failed_wait;
 use crate::session::state::known_types::CHANGED_TYPES;
 use crate::session::{Ctx, Session};
-use crate::types::NodeId;
+use crate::types::{NodeId, PoolSlot};
 use crate::wire::backend::{self, TxStatus};
 use crate::wire::frame::{self, Header};
 use crate::wire::frontend;
@@ -43,7 +43,7 @@ impl Session {
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
-        slot: u32,
+        slot: PoolSlot,
         header: Header,
         whole: Option<&[u8]>,
     ) -> ResponseAction {
@@ -134,7 +134,7 @@ impl Session {
         self.announce_writes(ctx, self.transaction.is_none() || tag == b"COMMIT\0");
     }
 
-    fn on_notification(&mut self, ctx: &Ctx<'_>, slot: u32, body: &[u8]) -> ResponseAction {
+    fn on_notification(&mut self, ctx: &Ctx<'_>, slot: PoolSlot, body: &[u8]) -> ResponseAction {
         let Some(backend) = ctx.pool.peek(slot) else { return ResponseAction::Drop };
         if self.is_on_shared_channel(body) {
             return ResponseAction::Drop;
@@ -153,7 +153,7 @@ impl Session {
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
-        slot: u32,
+        slot: PoolSlot,
         whole: Option<&[u8]>,
     ) -> bool {
         let Some(backend) = ctx.pool.get(slot) else { return true };
@@ -179,7 +179,7 @@ impl Session {
     /// Handles the start of a COPY FROM STDIN.
     /// The server ignores Syncs until the end of the data. Those sent ahead get no response, unless the
     /// client has sent the end of its data ahead of them.
-    fn begin_copy_in(&mut self, ctx: &mut Ctx<'_>, node: NodeId, slot: u32) {
+    fn begin_copy_in(&mut self, ctx: &mut Ctx<'_>, node: NodeId, slot: PoolSlot) {
         let Some(backend) = ctx.pool.get(slot) else { return };
         if matches!(backend.outstanding.front(), Some(OutstandingRequest::Query)) {
             match backend.outstanding.get(1) == Some(&OutstandingRequest::CopyEnd) {
@@ -209,7 +209,7 @@ impl Session {
         self.wake();
     }
 
-    fn on_ready(&mut self, ctx: &mut Ctx<'_>, node: NodeId, slot: u32, body: &[u8]) -> ResponseAction {
+    fn on_ready(&mut self, ctx: &mut Ctx<'_>, node: NodeId, slot: PoolSlot, body: &[u8]) -> ResponseAction {
         let Some(backend) = ctx.pool.get(slot) else { return ResponseAction::Drop };
         let status = backend::ready(body).unwrap_or(backend.tx);
         backend.tx = status;
@@ -258,7 +258,7 @@ impl Session {
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
-        slot: u32,
+        slot: PoolSlot,
         body: &[u8],
         internal_query: Option<InternalQuery>,
     ) -> ResponseAction {
@@ -364,7 +364,7 @@ impl Session {
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
-        slot: u32,
+        slot: PoolSlot,
         purpose: InternalQuery,
     ) -> ResponseAction {
         let Some(backend) = ctx.pool.get(slot) else { return ResponseAction::Drop };

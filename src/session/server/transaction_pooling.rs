@@ -18,7 +18,7 @@ use crate::session::state::guc::GucVersion;
 use crate::session::{AttachedServer, Ctx, Halt, PrepareSource, Session, SessionPhase};
 use crate::shm::{PinCause, SessionCount};
 use crate::sql::ParsedQuery;
-use crate::types::NodeId;
+use crate::types::{NodeId, PoolSlot};
 
 /// Transaction pooling state of a session.
 #[derive(Debug, Default)]
@@ -49,7 +49,7 @@ impl Session {
         node: NodeId,
         may_wait: bool,
         query: Option<&ParsedQuery>,
-    ) -> Option<u32> {
+    ) -> Option<PoolSlot> {
         let now = ctx.shared.now;
         let since = may_wait.then(|| self.servers.shared_pooling.waiting_since.unwrap_or(now));
         let is_short_read = self.transaction.is_none() && query.is_some_and(ParsedQuery::is_short_read);
@@ -69,7 +69,7 @@ impl Session {
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
-        pool_slot: u32,
+        pool_slot: PoolSlot,
         opening: bool,
     ) {
         let applied = if opening { None } else { self.reuse_server_state(ctx, pool_slot) };
@@ -98,7 +98,7 @@ impl Session {
 
     /// Returns which settings a reused connection has, if it comes from the session's shared pool. Its statements that
     /// this session does not know will be closed.
-    fn reuse_server_state(&mut self, ctx: &mut Ctx<'_>, slot: u32) -> Option<GucVersion> {
+    fn reuse_server_state(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot) -> Option<GucVersion> {
         let backend = ctx.pool.get(slot)?;
         let statements = &self.prepared.statements;
         let is_known = |name: &[u8], id: &u64| statements.get(name).is_some_and(|known| known.id == *id);

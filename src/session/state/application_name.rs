@@ -8,6 +8,7 @@ use std::fmt::Write;
 use crate::pool::{InternalQuery, ServerConn};
 use crate::session::{Ctx, ServerState, Session};
 use crate::sql::{Kind, SetConfig, Statement};
+use crate::types::PoolSlot;
 use crate::wire::backend::{self, TxStatus};
 
 const NAME: &str = "application_name";
@@ -45,7 +46,7 @@ impl ServerState {
 
 impl Session {
     /// Sets the name on the connection of a login.
-    pub(in crate::session) fn send_application_name(&self, ctx: &mut Ctx<'_>, slot: u32) {
+    pub(in crate::session) fn send_application_name(&self, ctx: &mut Ctx<'_>, slot: PoolSlot) {
         let mut out = Vec::new();
         if let Some(server) = ctx.pool.get(slot)
             && self.state.put_application_name(

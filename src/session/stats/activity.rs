@@ -291,7 +291,7 @@ impl Session {
 
     #[inline(always)]
     pub(in crate::session) fn set_status(&mut self, ctx: &mut Ctx<'_>, status: SessionStatus) {
-        let (segment, worker, slot) = (ctx.shared.segment, ctx.shared.worker, self.slot as usize);
+        let (segment, worker, slot) = (ctx.shared.segment, ctx.shared.worker, self.slot.index());
         segment.set_session_status(worker, slot, status);
         if self.activity.title_length > 0 {
             let state = match status {
@@ -363,7 +363,7 @@ impl Session {
         if self.activity.last_statement != text {
             self.activity.last_statement.clear();
             self.activity.last_statement.extend_from_slice(text);
-            ctx.shared.segment.set_session_statement(ctx.shared.worker, self.slot as usize, text);
+            ctx.shared.segment.set_session_statement(ctx.shared.worker, self.slot.index(), text);
         }
     }
 
@@ -421,7 +421,7 @@ impl Session {
         };
         row.set_key(self.identity.cancel_key.0, &self.identity.cancel_key.1);
         row.set_balance_node(self.balance.session_node);
-        ctx.shared.segment.set_session(ctx.shared.worker, self.slot as usize, &row);
+        ctx.shared.segment.set_session(ctx.shared.worker, self.slot.index(), &row);
     }
 }
 

@@ -38,7 +38,7 @@ impl Session {
             return;
         }
         let pin_detail = FixedStr::from(detail.as_str());
-        let (segment, worker, slot) = (ctx.shared.segment, ctx.shared.worker, self.slot as usize);
+        let (segment, worker, slot) = (ctx.shared.segment, ctx.shared.worker, self.slot.index());
         let row = segment.session(worker, slot);
         if (row.pin_cause, row.pin_detail) != (pin_cause, pin_detail) {
             segment.set_session(worker, slot, &SessionRow { pin_cause, pin_detail, ..row });

@@ -24,7 +24,7 @@ impl Session {
     pub(in crate::session) fn show_wait(&mut self, ctx: &Ctx<'_>, message: &[u8]) {
         let is_shown = self.pipeline.outstanding == 0 && matches!(self.phase, SessionPhase::Active);
         let Some(status) = self.input.wait.and_then(WaitFor::status).filter(|_| is_shown) else { return };
-        let (segment, worker, slot) = (&ctx.shared.segment, ctx.shared.worker, self.slot as usize);
+        let (segment, worker, slot) = (&ctx.shared.segment, ctx.shared.worker, self.slot.index());
         // A waiting message is retried: the wait has begun before.
         if segment.session_status(worker, slot) != status {
             let text = self.activity.waiting_statement(message);
@@ -37,7 +37,7 @@ impl Session {
 
     /// Ends the report of a wait if the message was answered without a server.
     pub(in crate::session) fn hide_wait(&mut self, ctx: &mut Ctx<'_>) {
-        let status = ctx.shared.segment.session_status(ctx.shared.worker, self.slot as usize);
+        let status = ctx.shared.segment.session_status(ctx.shared.worker, self.slot.index());
         if status.is_waiting() && matches!(self.phase, SessionPhase::Active) {
             self.activity.count_wait(ctx.shared.now);
             self.update_status(ctx);

@@ -15,7 +15,7 @@ use crate::session::query::fast_path::BEGIN_RESPONSE;
 use crate::session::{Ctx, LostConnection, Session, WorkerState, WorkerTask};
 use crate::shm::{PgRole, Probe, QueryHold, Segment, Sizes};
 use crate::sql::{Access, Name};
-use crate::types::NodeId;
+use crate::types::{NodeId, PoolSlot, SessionSlot};
 use crate::wire::backend::{self, TxStatus};
 use crate::wire::{frame, frontend};
 
@@ -166,7 +166,7 @@ impl SessionFixture {
             Resolver::new(Waker::new().unwrap()),
             Box::new(|| "nonce".into()),
         );
-        let session = Session::new(0, CLIENT, Peer::Local, now, None);
+        let session = Session::new(SessionSlot(0), CLIENT, Peer::Local, now, None);
         let mut fixture = SessionFixture {
             wire: FakeTransport::default(),
             pool,
@@ -217,7 +217,7 @@ impl SessionFixture {
             let mut answer = Vec::new();
             backend::put_auth_ok(&mut answer);
             backend::put_parameter_status(&mut answer, b"server_version", b"15.0");
-            backend::put_key_data(&mut answer, 100 + slot as i32, b"key!");
+            backend::put_key_data(&mut answer, 100 + slot.0 as i32, b"key!");
             backend::put_ready(&mut answer, TxStatus::Idle);
             // The end of the query for the default isolation level.
             backend::put_ready(&mut answer, TxStatus::Idle);
@@ -247,17 +247,19 @@ impl SessionFixture {
         }
     }
 
-    fn slot(&self, node: NodeId) -> Option<u32> {
+    fn slot(&self, node: NodeId) -> Option<PoolSlot> {
         self.pool
             .slots()
             .find(|(_, b)| {
-                b.node == node && b.session == Some(self.session.slot) && matches!(b.phase, Phase::CheckedOut)
+                b.node == node
+                    && b.session() == Some(self.session.slot)
+                    && matches!(b.phase, Phase::CheckedOut)
             })
             .map(|(slot, _)| slot)
     }
 
     pub(super) fn conn(&mut self, node: NodeId) -> ConnId {
-        let slot = self.slot(node).unwrap_or(u32::MAX);
+        let slot = self.slot(node).unwrap_or(PoolSlot(u32::MAX));
         self.pool.get(slot).map_or(ConnId::new(u32::MAX - 1, 0), |b| b.conn)
     }
 
@@ -278,7 +280,7 @@ impl SessionFixture {
 
     /// Replaces the session by a new, logged-in one and returns the old one.
     pub(super) fn another_session(&mut self) -> Session {
-        let second = Session::new(1, CLIENT, Peer::Local, self.shared.now, None);
+        let second = Session::new(SessionSlot(1), CLIENT, Peer::Local, self.shared.now, None);
         let first = std::mem::replace(&mut self.session, second);
         self.log_in();
         first

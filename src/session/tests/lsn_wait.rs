@@ -2,6 +2,7 @@
 
 use super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, query};
 use super::{NO_MESSAGES, extended_response, parse_bind_execute};
+use crate::types::PoolSlot;
 use crate::wire::backend::{TxStatus, put_command_complete, put_data_row, put_ready};
 use crate::wire::write;
 
@@ -43,7 +44,7 @@ fn after_a_write() -> SessionFixture {
     fixture.run_query("SELECT 0", STANDBY, "SELECT 1", TxStatus::Idle);
     fixture.step(|_, ctx| {
         for slot in 0..4 {
-            let backend = ctx.pool.get(slot).filter(|backend| backend.node == STANDBY);
+            let backend = ctx.pool.get(PoolSlot(slot)).filter(|backend| backend.node == STANDBY);
             if let Some(backend) = backend {
                 backend.login.parameters.set(b"server_version", b"19.0 (Debian)");
             }
