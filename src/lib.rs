@@ -28,6 +28,9 @@ pub mod ffi;
 pub mod tls;
 
 #[forbid(unsafe_code)]
+pub mod http_client;
+
+#[forbid(unsafe_code)]
 pub mod wire;
 
 #[forbid(unsafe_code)]

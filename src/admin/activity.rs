@@ -5,7 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use super::processes::{pools_in_use, session, session_sources, workers};
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use super::processes::{pools_in_use, sessions_of, workers};
 use super::sessions::report_of;
 use super::{Context, SessionReport};
 use crate::shm::SessionStatus;
@@ -74,11 +77,12 @@ impl ServerProcess {
     }
 }
 
-/// A server connection of a session.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// Server connection of a session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct SessionServer {
+    /// Node number.
     pub node: NodeId,
-    /// Process ID on the server.
+    /// Process ID on the server, as in pg_stat_activity.
     pub pid: i32,
 }
 
@@ -109,8 +113,7 @@ pub fn session_activity(context: &Context<'_>, processes: &[ServerProcess]) -> V
             let server = SessionServer { node, pid: row.backend_pid };
             servers.entry(row.session_plus_1 - 1).or_default().push(server);
         }
-        for source in session_sources(context.segment, index, worker.pid) {
-            let Some((slot, row)) = session(context.segment, &source) else { continue };
+        for (slot, row) in sessions_of(context.segment, index) {
             let mut servers = servers.remove(&slot).unwrap_or_default();
             let process = |server: &SessionServer| known.get(&(server.node, server.pid)).copied();
             servers.sort_by_key(|server| process(server).map_or(3, rank));

@@ -1,5 +1,8 @@
 //! Report on adaptive load balancing: the measurements of each node.
 
+use schemars::JsonSchema;
+use serde::Serialize;
+
 use super::Context;
 use crate::config::LoadBalanceAlgorithm;
 use crate::route;
@@ -55,19 +58,20 @@ pub(super) fn values(node: &NodeReport) -> Vec<String> {
     ]
 }
 
-/// Score of a node for a certain statement.
-#[derive(Debug, Clone, PartialEq)]
+/// Score of a node for one kind of statement.
+#[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
 pub struct NodeScore {
+    /// Node number.
     pub node_id: NodeId,
-    /// Expected microseconds, increased by errors and load: lower is better.
+    /// Expected latency in microseconds, with penalties for errors and load; the lowest score wins.
     pub score: f64,
     /// Expected latency in milliseconds.
     pub expected_ms: f64,
-    /// Number of running statements.
+    /// Statements running on the node.
     pub in_flight: u64,
-    /// 1 without errors, towards 0 with errors only.
+    /// Health: 1 without errors, near 0 if nearly all statements fail.
     pub health: f64,
-    /// Part of such statements that the node would get.
+    /// Share of such statements that the node would get.
     pub share: f64,
 }
 

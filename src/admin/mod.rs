@@ -42,8 +42,8 @@ pub use operator_command::{
 };
 pub use overview::{Overview, clients_of_old_program, overview, readiness};
 pub use processes::{
-    ConnectionCounts, PoolReport, PoolTotals, RowSource, connection_counts, connections_by_process,
-    find_process, pool, pool_sources, pool_totals, pools, process_workers, worker_pids,
+    ConnectionCounts, PoolReport, PoolTotals, connection_counts, connections_by_process, find_process,
+    pool_totals, pools, process_workers, worker_pids,
 };
 pub use replication::{LagCause, REPLICATION_SQL, ReplicationReport, ServerReplication, replication};
 pub use route::{RouteReport, RouteRequest, ServerAnswers, StateBefore, route};

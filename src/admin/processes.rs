@@ -11,8 +11,7 @@ pub(super) fn processes(context: &Context<'_>) -> Vec<Vec<String>> {
     let segment = context.segment;
     let mut rows = Vec::new();
     for (index, worker) in workers(segment) {
-        let sources = session_sources(segment, index, worker.pid);
-        let sessions: Vec<_> = sources.filter_map(|source| session(segment, &source)).collect();
+        let sessions: Vec<_> = sessions_of(segment, index).collect();
         if sessions.is_empty() {
             rows.push(process(context, &worker, &SessionRow::default(), &PoolRow::default()));
         }
@@ -75,78 +74,33 @@ pub struct PoolReport {
     pub session_slot: Option<(usize, usize)>,
 }
 
-/// Origin and version of a row in a report: rows with an equal source have equal content.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RowSource {
-    /// Worker, slot in the worker, and node of a connection.
-    place: (usize, usize, NodeId),
-    pub(super) pid: ProcessId,
-    status: SessionStatus,
-    version: u64,
-}
-
-impl RowSource {
-    /// Returns the sort key of reports.
-    pub fn place(&self) -> impl Ord + use<> {
-        self.place
-    }
-}
-
 /// Returns a row for each slot, used or not.
 ///
 /// If workers can have several sessions, there are many slots, and only those in use are shown.
 pub fn pools<'a>(context: &'a Context<'_>) -> impl Iterator<Item = PoolReport> + 'a {
-    pool_sources(context).into_iter().filter_map(|source| pool(context, &source))
+    workers(context.segment).flat_map(|(index, worker)| pools_of(context, index, worker))
 }
 
-/// Returns the sources of the rows of [`pools`].
-pub fn pool_sources(context: &Context<'_>) -> Vec<RowSource> {
-    let segment = context.segment;
-    let nodes: Vec<NodeId> = context.config.backends().iter().map(|backend| backend.id).collect();
-    let mut sources = Vec::new();
-    for (index, worker) in workers(segment) {
-        // Read the whole memory in short loops, so that the processor can load many rows in parallel.
-        let heads = |node: &NodeId| (*node, segment.pool_heads(index, *node).collect::<Vec<_>>());
-        let heads: Vec<_> = nodes.iter().map(heads).collect();
-        let process_status = shows_free_slots(segment, index).then(|| segment.session_status(index, 0));
-        let used = heads.iter().map(|(_, heads)| heads.len()).max().unwrap_or(0);
-        let slots = segment.sizes_of(index).pools_per_worker;
-        for pool_id in 0..if process_status.is_some() { slots } else { used } {
-            for (node, heads) in &heads {
-                let (version, head) = heads.get(pool_id).copied().unwrap_or_default();
-                // pgpool-II shows the state of the process in all its rows; so do workers with a single
-                // session.
-                let status = match (process_status, slot(head.session_plus_1)) {
-                    (Some(status), _) => status,
-                    (None, Some(slot)) => segment.session_status(index, slot),
-                    (None, None) => SessionStatus::default(),
-                };
-                if process_status.is_some() || head.backend_pid != 0 {
-                    sources.push(RowSource {
-                        place: (index, pool_id, *node),
-                        pid: worker.pid,
-                        status,
-                        version,
-                    });
-                }
+fn pools_of(context: &Context<'_>, index: usize, worker: WorkerRow) -> Vec<PoolReport> {
+    let (segment, backends) = (context.segment, context.config.backends());
+    let sizes = segment.sizes_of(index);
+    let has_one_session = sizes.sessions_per_worker == 1;
+    let used = backends.iter().map(|backend| segment.pools_used(index, backend.id)).max().unwrap_or(0);
+    let mut reports = Vec::new();
+    for pool_id in 0..if has_one_session { sizes.pools_per_worker } else { used } {
+        for node in backends.iter().map(|backend| backend.id) {
+            let row = segment.pool(index, pool_id, node);
+            let session = slot(row.session_plus_1);
+            if has_one_session || row.backend_pid != 0 {
+                // pgpool-II shows the state of the process in all its rows.
+                let shown = if has_one_session { Some(0) } else { session };
+                let status = shown.map(|slot| segment.session_status(index, slot)).unwrap_or_default();
+                let session_slot = session.map(|slot| (index, slot));
+                reports.push(PoolReport { worker, pool_id, node, row, status, session_slot });
             }
         }
     }
-    sources
-}
-
-/// Returns the row of a connection, if it is still open.
-pub fn pool(context: &Context<'_>, source: &RowSource) -> Option<PoolReport> {
-    let (segment, (index, pool_id, node)) = (context.segment, source.place);
-    let row = segment.pool(index, pool_id, node);
-    let session_slot = slot(row.session_plus_1).map(|slot| (index, slot));
-    let report =
-        PoolReport { worker: segment.worker(index), pool_id, node, row, status: source.status, session_slot };
-    (row.backend_pid != 0 || shows_free_slots(segment, index)).then_some(report)
-}
-
-fn shows_free_slots(segment: &Segment, worker: usize) -> bool {
-    segment.sizes_of(worker).sessions_per_worker == 1
+    reports
 }
 
 fn slot(plus_1: u32) -> Option<usize> {
@@ -226,7 +180,7 @@ pub fn connection_counts(context: &Context<'_>, node: NodeId) -> ConnectionCount
 
 fn count_connections(segment: &Segment, worker: usize, node: NodeId) -> ConnectionCounts {
     let mut counts = ConnectionCounts::default();
-    for (_, row) in segment.pool_heads(worker, node) {
+    for row in segment.pool_heads(worker, node) {
         counts.open += u64::from(row.backend_pid != 0);
         counts.in_use += u64::from(row.backend_pid != 0 && row.session_plus_1 != 0);
     }
@@ -289,27 +243,13 @@ pub(super) fn workers(segment: &Segment) -> impl Iterator<Item = (usize, WorkerR
     (0..segment.all_workers()).map(|index| (index, segment.worker(index))).filter(|(_, row)| row.pid != 0)
 }
 
-/// Returns the sources of the rows for the clients of a worker.
-pub(super) fn session_sources(
-    segment: &Segment,
-    index: usize,
-    pid: ProcessId,
-) -> impl Iterator<Item = RowSource> + '_ {
+/// Returns the slot and the row of each client of a worker.
+pub(super) fn sessions_of(segment: &Segment, worker: usize) -> impl Iterator<Item = (u32, SessionRow)> + '_ {
     // Most slots are empty: check the status (one word) before reading the row (many words).
-    (0..segment.sessions_used(index)).filter_map(move |slot| {
-        let version = segment.session_version(index, slot);
-        let status = segment.session_status(index, slot);
-        let source = RowSource { place: (index, slot, 0), pid, status, version };
-        (status != SessionStatus::WaitForConnection).then_some(source)
-    })
-}
-
-/// Returns the slot and the row of a client, if it is still connected.
-pub(super) fn session(segment: &Segment, source: &RowSource) -> Option<(u32, SessionRow)> {
-    let (index, slot, _) = source.place;
-    let row = segment.session(index, slot);
-    let is_there = row.status != SessionStatus::WaitForConnection;
-    is_there.then_some((slot as u32, SessionRow { status: source.status, ..row }))
+    (0..segment.sessions_used(worker))
+        .filter(move |slot| segment.session_status(worker, *slot) != SessionStatus::WaitForConnection)
+        .map(move |slot| (slot as u32, segment.session(worker, slot)))
+        .filter(|(_, row)| row.status != SessionStatus::WaitForConnection)
 }
 
 /// Returns the connections of a worker that sessions use, with their nodes.

@@ -2,6 +2,9 @@
 
 use std::time::Instant;
 
+use schemars::JsonSchema;
+use serde::Serialize;
+
 use super::Context;
 use super::adaptive::NodeScore;
 use crate::catalog::relcache::{LongAnswer, RelCache};
@@ -30,22 +33,22 @@ pub struct RouteRequest {
     pub is_default_database: bool,
 }
 
-/// Route of the statement.
-#[derive(Debug, Clone, PartialEq)]
+/// Routing decision for a statement.
+#[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
 pub struct RouteReport {
-    /// The node; for a read the load balance node drawn for this session. `None` if no node can serve it.
+    /// Chosen node; for a load-balanced read, the node that this session would use.
     pub node: Option<NodeId>,
-    /// Target of the statement, by role.
+    /// Role of the chosen node.
     pub target: String,
-    /// Name of the rule.
+    /// Name of the routing rule.
     pub rule: String,
-    /// Explanation of the rule.
+    /// Description of the routing rule.
     pub reason: String,
     /// Nodes that could serve a read.
     pub candidates: Vec<NodeId>,
-    /// Scores of these nodes for the statement; empty without adaptive load balancing.
+    /// Adaptive scores of these nodes; empty without adaptive load balancing.
     pub scores: Vec<NodeScore>,
-    /// Assumptions, such as the database if none was given.
+    /// Assumptions, such as the database if the request has none.
     pub assumed: Vec<String>,
 }
 

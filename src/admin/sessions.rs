@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::processes::{session, session_sources, workers};
+use super::processes::{sessions_of, workers};
 use super::{AdminError, Context, time_text};
 use crate::net::join_port;
 use crate::shm::{FixedStr, PinCause, Segment, SessionRow, SessionStatus, WorkerRow};
@@ -79,9 +79,7 @@ pub fn pinned_sessions(segment: &Segment) -> impl Iterator<Item = SessionReport>
 
 fn sessions_in(segment: &Segment) -> impl Iterator<Item = SessionReport> {
     let of_worker = move |(index, worker): (usize, WorkerRow)| {
-        let sources = session_sources(segment, index, worker.pid);
-        let report = move |(slot, row)| report_of(worker.pid, slot, &row);
-        sources.filter_map(move |source| session(segment, &source).map(report))
+        sessions_of(segment, index).map(move |(slot, row)| report_of(worker.pid, slot, &row))
     };
     workers(segment).flat_map(of_worker)
 }

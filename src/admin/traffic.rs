@@ -2,44 +2,56 @@
 
 use std::collections::BTreeMap;
 
+use schemars::JsonSchema;
+use serde::Serialize;
+
 use super::Context;
 use crate::shm::{LATENCY_BOUNDS, Traffic};
 use crate::types::NodeId;
 
-/// Statistics on statements since the start.
-#[derive(Debug, Clone, PartialEq)]
+/// Statements by node, user and database.
+#[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
 pub struct TrafficReport {
-    /// Ordered by node, user and database; without entries that have no statements and errors.
+    /// Rows with at least one statement.
     pub traffic: Vec<TrafficRow>,
+    /// Duration of the statements.
     pub latency: Latency,
 }
 
-/// Statements of a user in a database on a node.
-#[derive(Debug, Clone, PartialEq)]
+/// Statements of one user in one database on one node.
+#[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
 pub struct TrafficRow {
+    /// Node number.
     pub node: NodeId,
+    /// User name.
     pub user: String,
+    /// Database name.
     pub database: String,
+    /// Statements since the start.
     pub statements: u64,
+    /// Failed statements.
     pub errors: u64,
+    /// Total duration in seconds.
     pub duration_seconds: f64,
 }
 
-/// Histogram of statement durations.
-#[derive(Debug, Clone, PartialEq)]
+/// Latency histogram.
+#[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
 pub struct Latency {
-    /// Upper bounds of the buckets; the last bucket has none.
+    /// Upper bounds of the buckets in milliseconds; the last bucket has none.
     pub buckets_ms: Vec<f64>,
-    /// Number of statements in each bucket, on all nodes.
+    /// Number of statements in each bucket, for all nodes together.
     pub counts: Vec<u64>,
-    /// The same for each node.
+    /// Histogram of each node.
     pub nodes: Vec<NodeLatency>,
 }
 
-/// Histogram of a node.
-#[derive(Debug, Clone, PartialEq)]
+/// Latency histogram of a node.
+#[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
 pub struct NodeLatency {
+    /// Node number.
     pub node: NodeId,
+    /// Number of statements in each bucket.
     pub counts: Vec<u64>,
 }
 

@@ -3,35 +3,55 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-use lexopt::{Arg, Parser, ValueExt};
+use clap::error::ErrorKind;
+use clap::{ArgAction, Parser};
 
-use super::init::{Address, Options};
+use super::init::Options;
 use crate::supervisor::StopMode;
 
-/// Parsed command line.
-#[derive(Debug, Default, PartialEq, Eq)]
+/// Parsed command line. `usage` describes the options, in the format of pgpool-II.
+#[derive(Debug, Default, Parser)]
+#[command(no_binary_name = true, args_override_self = true, version, disable_version_flag = true)]
 pub(super) struct Arguments {
+    #[arg(skip)]
     pub(super) action: Action,
-    /// `-f`.
+    #[arg(short = 'f', long = "config-file")]
     pub(super) config_path: Option<PathBuf>,
-    /// `-a`.
+    #[arg(short = 'a', long = "hba-file")]
     pub(super) hba_path: Option<PathBuf>,
-    /// `-F`.
+    #[arg(short = 'F', long = "pcp-file")]
     pub(super) pcp_path: Option<PathBuf>,
-    /// `-k`.
+    #[arg(short, long = "key-file")]
     pub(super) key_path: Option<PathBuf>,
-    /// `-n`.
+    #[arg(short = 'n', long = "dont-detach")]
     pub(super) foreground: bool,
-    /// `-d`.
+    #[arg(short, long)]
     pub(super) debug: bool,
-    /// `-D`.
+    #[arg(short = 'D', long)]
     pub(super) discard_status: bool,
-    /// `--migrate`: file to convert.
+    #[arg(long = "migrate", value_name = "FILE", group = "task")]
     pub(super) migrated: Option<PathBuf>,
-    /// `--container`: directory for the configuration.
+    #[arg(long, value_name = "DIR")]
     pub(super) container: Option<PathBuf>,
-    /// Options of `init`.
+    #[command(flatten)]
     pub(super) init: Options,
+    command: Option<String>,
+    #[arg(short, long, value_parser = |word: &str| StopMode::parse(word).ok_or("must be smart, fast or immediate"))]
+    mode: Option<StopMode>,
+    #[arg(short, long, group = "task")]
+    test_config: bool,
+    #[arg(long)]
+    connect: bool,
+    #[arg(long, group = "task")]
+    upgrade: bool,
+    #[arg(short, long, action = ArgAction::Version)]
+    version: (),
+    /// Without effect: the query cache has no table maps on disk, and never finds results of an earlier run.
+    #[arg(short = 'C', long)]
+    clear_oidmaps: bool,
+    /// Without effect: assertions are always on.
+    #[arg(short = 'x', long)]
+    debug_assertions: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -50,93 +70,36 @@ pub(super) enum Action {
     Version,
 }
 
-/// Error in the command line.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum ArgumentError {
-    #[error("{0}")]
-    Option(#[from] lexopt::Error),
-    #[error("unknown command \"{0}\"")]
-    Command(String),
-    #[error("--connect extends -t: use -t --connect")]
-    Connect,
-    #[error("invalid shutdown mode \"{0}\": must be smart, fast or immediate")]
-    Mode(String),
-    #[error("{0}")]
-    Address(String),
-    #[error("--primary, --standby, --promote, --patroni, --username and --force need the command \"init\"")]
-    OnlyForInit,
-}
-
 /// Parses the arguments after the program name.
-pub(super) fn parse(words: Vec<OsString>) -> Result<Arguments, ArgumentError> {
-    let mut arguments = Arguments::default();
-    let mut connects = false;
-    let mut mode = StopMode::Smart;
-    let mut command: Option<String> = None;
-    let mut parser = Parser::from_args(words);
-    while let Some(argument) = parser.next()? {
-        match argument {
-            Arg::Short('a') | Arg::Long("hba-file") => arguments.hba_path = Some(parser.value()?.into()),
-            Arg::Short('f') | Arg::Long("config-file") => {
-                arguments.config_path = Some(parser.value()?.into())
-            }
-            Arg::Short('F') | Arg::Long("pcp-file") => arguments.pcp_path = Some(parser.value()?.into()),
-            Arg::Short('k') | Arg::Long("key-file") => arguments.key_path = Some(parser.value()?.into()),
-            Arg::Short('n') | Arg::Long("dont-detach") => arguments.foreground = true,
-            Arg::Short('d') | Arg::Long("debug") => arguments.debug = true,
-            Arg::Short('D') | Arg::Long("discard-status") => arguments.discard_status = true,
-            // Accepted without effect: the query cache needs no table maps on disk and never finds results of
-            // an earlier run in memcached, and assertions are always on.
-            Arg::Short('C') | Arg::Long("clear-oidmaps") => {}
-            Arg::Short('x') | Arg::Long("debug-assertions") => {}
-            Arg::Short('m') | Arg::Long("mode") => {
-                let word = parser.value()?.string()?;
-                mode = StopMode::parse(&word).ok_or(ArgumentError::Mode(word))?;
-            }
-            Arg::Short('t') | Arg::Long("test-config") => arguments.action = Action::Test,
-            Arg::Long("container") => arguments.container = Some(parser.value()?.into()),
-            Arg::Long("connect") => connects = true,
-            Arg::Long("upgrade") => arguments.action = Action::Upgrade,
-            Arg::Long("migrate") => {
-                arguments.action = Action::Migrate;
-                arguments.migrated = Some(parser.value()?.into());
-            }
-            Arg::Long("primary") => arguments.init.primary = Some(address(&mut parser)?),
-            Arg::Long("standby") => arguments.init.standbys.push(address(&mut parser)?),
-            Arg::Short('U') | Arg::Long("username") => arguments.init.user = Some(parser.value()?.string()?),
-            Arg::Long("print-sql") => arguments.init.prints_sql = true,
-            Arg::Long("promote") => arguments.init.promoter = Some(parser.value()?.parse()?),
-            Arg::Long("patroni") => arguments.init.patroni = Some(parser.value()?.string()?),
-            Arg::Long("force") => arguments.init.replaces_files = true,
-            Arg::Short('h') | Arg::Long("help") => {
-                return Ok(Arguments { action: Action::Help, ..arguments });
-            }
-            Arg::Short('v') | Arg::Long("version") => {
-                return Ok(Arguments { action: Action::Version, ..arguments });
-            }
-            Arg::Value(word) if command.is_none() => command = Some(word.string()?),
-            other => return Err(other.unexpected().into()),
-        }
+pub(super) fn parse(words: Vec<OsString>) -> Result<Arguments, String> {
+    let only = |action| Ok(Arguments { action, ..Arguments::default() });
+    match Arguments::try_parse_from(words) {
+        Ok(arguments) => Ok(Arguments { action: choose_action(&arguments)?, ..arguments }),
+        Err(error) if error.kind() == ErrorKind::DisplayHelp => only(Action::Help),
+        Err(error) if error.kind() == ErrorKind::DisplayVersion => only(Action::Version),
+        // The other lines are clap's own usage text.
+        Err(error) => Err(error.to_string().trim_start_matches("error: ").lines().take(1).collect()),
     }
-    if connects {
-        arguments.action = match arguments.action {
-            Action::Test => Action::Connect,
-            _ => return Err(ArgumentError::Connect),
-        };
-    }
-    match command.as_deref() {
-        Some("init") => arguments.action = Action::Init,
-        _ if arguments.init != Options::default() => return Err(ArgumentError::OnlyForInit),
-        None => {}
-        Some("stop") => arguments.action = Action::Stop(mode),
-        Some("reload") => arguments.action = Action::Reload,
-        Some(word) => return Err(ArgumentError::Command(word.to_owned())),
-    }
-    Ok(arguments)
 }
 
-fn address(parser: &mut Parser) -> Result<Address, ArgumentError> {
-    parser.value()?.string()?.parse().map_err(ArgumentError::Address)
+fn choose_action(arguments: &Arguments) -> Result<Action, String> {
+    const ONLY_FOR_INIT: &str =
+        "--primary, --standby, --promote, --patroni, --username and --force need the command \"init\"";
+    match arguments.command.as_deref() {
+        _ if arguments.connect && !arguments.test_config => {
+            Err("--connect extends -t: use -t --connect".to_owned())
+        }
+        Some("init") => Ok(Action::Init),
+        _ if arguments.init != Options::default() => Err(ONLY_FOR_INIT.to_owned()),
+        Some("stop") => Ok(Action::Stop(arguments.mode.unwrap_or(StopMode::Smart))),
+        Some("reload") => Ok(Action::Reload),
+        Some(word) => Err(format!("unknown command \"{word}\"")),
+        None if arguments.connect => Ok(Action::Connect),
+        None if arguments.test_config => Ok(Action::Test),
+        None if arguments.upgrade => Ok(Action::Upgrade),
+        None if arguments.migrated.is_some() => Ok(Action::Migrate),
+        None => Ok(Action::Start),
+    }
 }
 
 #[cfg(test)]
@@ -144,7 +107,7 @@ mod tests {
     use super::*;
 
     fn read(line: &str) -> Result<Arguments, String> {
-        parse(line.split_whitespace().map(OsString::from).collect()).map_err(|error| error.to_string())
+        parse(line.split_whitespace().map(OsString::from).collect())
     }
 
     #[test]
@@ -179,6 +142,7 @@ mod tests {
     fn files_and_flags_are_parsed() {
         for line in [
             "-f a.conf -a hba -F p -k key -n -d -D",
+            "-f other -n -f a.conf -a hba -F p -k key -n -d -D",
             "-fa.conf -ahba -nDd -Fp -kkey",
             "--config-file=a.conf --hba-file hba --pcp-file=p -dn --key-file=key --discard-status",
         ] {
@@ -196,6 +160,7 @@ mod tests {
         for line in [
             "start",
             "--connect",
+            "-t --upgrade",
             "-Q",
             "--bogus",
             "-f",

@@ -90,7 +90,9 @@ fn run_action(mut arguments: Arguments, name: &OsStr) -> u8 {
 
 /// Returns the paths of all configuration files, for tools that start no server.
 fn tool_launch(config_path: Option<PathBuf>) -> Launch {
-    launch(&Arguments { config_path, ..Arguments::default() }, OsStr::new(""))
+    let mut arguments = Arguments::default();
+    arguments.config_path = config_path;
+    launch(&arguments, OsStr::new(""))
 }
 
 fn launch(arguments: &Arguments, name: &OsStr) -> Launch {

@@ -2,6 +2,9 @@
 
 use std::path::Path;
 
+use schemars::JsonSchema;
+use serde::Serialize;
+
 use super::load::{self, Loaded};
 use super::param::{Change, Param};
 use super::table::PARAMETERS;
@@ -60,16 +63,16 @@ fn changes(running: &Config, new: &Config) -> Vec<(&'static Param, Option<usize>
     differing(running, new).into_iter().map(with_effect).collect()
 }
 
-/// A value in the configuration file that is not in force.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// Parameter with a value in the configuration file that is not in force.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct PendingChange {
-    /// Name, with the node number if there is one.
+    /// Parameter name.
     pub name: String,
-    /// Value in force.
+    /// Current value; secrets are shown as `*****`.
     pub value: String,
     /// Value in the file.
     pub new_value: String,
-    /// True if a reload is not enough.
+    /// True if a restart is needed; otherwise a reload is enough.
     pub needs_restart: bool,
 }
 

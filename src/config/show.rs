@@ -2,6 +2,9 @@
 
 use std::borrow::Cow;
 
+use schemars::JsonSchema;
+use serde::Serialize;
+
 use super::Config;
 use super::param::{Change, Group, Nodes, Param};
 use super::table::{self, PARAMETERS, of_group};
@@ -141,15 +144,16 @@ pub(super) fn shown(config: &Config, param: &Param, id: Option<usize>) -> String
     }
 }
 
-/// A parameter with its value, description and default.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// Configuration parameter.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct ParamDescription {
-    /// Name, with the node number if there is one.
+    /// Parameter name.
     pub name: String,
-    /// Value as shown by `PGPOOL SHOW`.
+    /// Current value; secrets are shown as `*****`.
     pub value: String,
-    /// Description in one line.
+    /// Short description.
     pub description: &'static str,
+    /// Default value.
     pub default: String,
 }
 

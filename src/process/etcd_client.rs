@@ -7,8 +7,8 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::http_client::{HttpClient, HttpError, client_certificate};
 use crate::config::Config;
+use crate::http_client::{HttpClient, HttpError, client_certificate};
 
 /// The last login of this process, and its token. A login costs etcd a slow hash of the password.
 static TOKEN: Mutex<Option<(Value, Option<String>)>> = Mutex::new(None);

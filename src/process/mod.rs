@@ -7,7 +7,6 @@ mod delay_source;
 mod discovery;
 mod etcd_client;
 pub mod health_check;
-pub(crate) mod http_client;
 pub mod logger;
 #[cfg(feature = "mqtt")]
 pub mod mqtt;

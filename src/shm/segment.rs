@@ -238,12 +238,6 @@ impl Segment {
             .map(|part| self.cell(part))
     }
 
-    /// Number that changes with each write of the session's row, but not with changes of status alone.
-    pub fn session_version(&self, worker: usize, slot: usize) -> u64 {
-        let (segment, worker) = self.place_of(worker);
-        segment.version(segment.layout.session(worker, slot))
-    }
-
     /// Returns the status of a session.
     pub fn session_status(&self, worker: usize, slot: usize) -> SessionStatus {
         if slot >= self.sessions_used(worker) {
@@ -326,15 +320,12 @@ impl Segment {
         }
     }
 
-    /// Returns the version and the first fields of each connection row of a worker and node. The version
-    /// changes with each write of the row.
-    pub fn pool_heads(&self, worker: usize, node: NodeId) -> impl Iterator<Item = (u64, PoolHead)> + use<> {
+    /// Returns the first fields of each connection row of a worker and node.
+    pub fn pool_heads(&self, worker: usize, node: NodeId) -> impl Iterator<Item = PoolHead> + use<> {
         let used = self.pools_used(worker, node);
         let (segment, worker) = self.place_of(worker);
         let rows = segment.cell(segment.layout.pools(worker, node, used));
-        // Version first: a full row read later is then at least as new as the version.
-        let head = |row| (seqlock::version(row), seqlock::read(row).unwrap_or_default());
-        rows.chunks_exact(seqlock::size::<PoolRow>()).map(head)
+        rows.chunks_exact(seqlock::size::<PoolRow>()).map(|row| seqlock::read(row).unwrap_or_default())
     }
 
     /// Number of connection rows that a worker has ever written for a node; the rows after them are empty.
@@ -371,7 +362,7 @@ impl Segment {
     /// have one, the lowest node number wins.
     pub fn node_of_process(&self, pid: i32) -> Option<NodeId> {
         let is_its =
-            |worker, node| self.pool_heads(worker, node).any(|(_, connection)| connection.backend_pid == pid);
+            |worker, node| self.pool_heads(worker, node).any(|connection| connection.backend_pid == pid);
         (0..self.sizes.nodes).find(|node| (0..self.sizes.workers).any(|worker| is_its(worker, *node)))
     }
 
@@ -466,10 +457,6 @@ impl Segment {
         seqlock::read(self.cell(place)).unwrap_or_default()
     }
 
-    fn version(&self, place: Option<Range<usize>>) -> u64 {
-        seqlock::version(self.cell(place))
-    }
-
     pub(super) fn write<T: ShmEncode>(&self, place: Option<Range<usize>>, value: &T) {
         seqlock::write(self.cell(place), value);
     }
@@ -477,7 +464,7 @@ impl Segment {
     /// Resets a row, unless it was never written: rows below the highest used one may still be untouched
     /// memory.
     fn clear<T: ShmEncode + Default>(&self, place: Option<Range<usize>>) {
-        if self.version(place.clone()) != 0 {
+        if seqlock::version(self.cell(place.clone())) != 0 {
             self.write(place, &T::default());
         }
     }
@@ -649,9 +636,7 @@ mod tests {
         segment.set_pool(1, 1, 0, &row);
         let heads = || segment.pool_heads(1, 0).collect::<Vec<_>>();
         let head = PoolHead { session_plus_1: 3, backend_pid: -4 };
-        assert_eq!(heads(), [(0, PoolHead::default()), (2, head)]);
-        segment.set_pool(1, 1, 0, &row);
-        assert_eq!(heads()[1], (4, head));
+        assert_eq!(heads(), [PoolHead::default(), head]);
         assert_eq!(segment.pool(1, 1, 0), row);
     }
 

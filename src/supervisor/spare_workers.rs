@@ -141,7 +141,7 @@ impl Supervisor {
 
     fn kept_connections(&self, worker: usize) -> usize {
         let all = (0..self.segment.sizes().nodes).flat_map(|node| self.segment.pool_heads(worker, node));
-        all.filter(|(_, connection)| connection.backend_pid != 0).count()
+        all.filter(|connection| connection.backend_pid != 0).count()
     }
 }
 

@@ -4,12 +4,13 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use ureq::Agent;
-use ureq::tls::{RootCerts, TlsConfig, TlsProvider};
+use ureq::tls::RootCerts;
+use ureq::{Agent, Proxy};
 
 use super::Span;
 use super::otlp::{self, Address};
 use crate::config::Config;
+use crate::http_client;
 use crate::shm::Segment;
 
 /// Maximum number of spans in a request.
@@ -44,14 +45,10 @@ struct SendError {
 
 impl Exporter {
     pub(super) fn new(config: &Config, segment: Segment) -> Exporter {
-        let tls = TlsConfig::builder()
-            .provider(TlsProvider::NativeTls)
-            .root_certs(RootCerts::PlatformVerifier)
-            .build();
-        let agent = Agent::config_builder()
-            .tls_config(tls)
+        let agent = http_client::configure(RootCerts::PlatformVerifier, None)
             .timeout_global(Some(REQUEST_TIMEOUT))
-            .http_status_as_error(false)
+            // A collector may be outside of the local network.
+            .proxy(Proxy::try_from_env())
             .build()
             .new_agent();
         let header = |text: &String| {

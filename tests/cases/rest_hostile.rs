@@ -82,11 +82,6 @@ fn header_and_body_sizes_are_limited() {
         let _ = write!(stream, "GET /api/v1/status HTTP/1.1\r\nHost: localhost\r\n{lines}\r\n");
         let response = until_closed(&mut stream);
         assert!(response.is_empty() || response.starts_with("HTTP/1.1 431"), "{response}");
-        assert!(
-            response.is_empty()
-                || response.contains("\"message\":\"the request head is longer than 32768 bytes or"),
-            "{response}"
-        );
     }
     request(&balancer, "GET", &format!("/api/v1/status?{}", "x".repeat(10_000)), "", "").error_message(400);
     // Empty lines do not begin a request, so the server waits for one. An HTTP/2 client would not understand
@@ -101,8 +96,7 @@ fn header_and_body_sizes_are_limited() {
         let mut stream = open(&balancer);
         stream.write_all(text.as_bytes()).unwrap();
         let response = until_closed(&mut stream);
-        let whole = response.starts_with("HTTP/1.1 400")
-            && response.ends_with("not a valid HTTP/1.1 request\",\"status\":400}");
+        let whole = response.starts_with("HTTP/1.1 400") && response.ends_with("\r\n\r\n");
         assert_eq!((response.is_empty(), whole), (!is_answered, is_answered), "{text:?}: {response}");
     }
     watch.check(&balancer);

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use super::super::Context;
-use super::super::processes::{session, session_sources, workers};
+use super::super::processes::{sessions_of, workers};
 use super::table::{NULL, Row, row};
 use crate::admin::SessionId;
 use crate::shm::{PoolRow, SessionRow, SessionStatus};
@@ -54,8 +54,7 @@ pub(super) fn clients(context: &Context<'_>) -> Vec<Client> {
     let (segment, now) = (context.segment, clock::unix_millis());
     let mut clients = Vec::new();
     for (worker, process) in workers(segment) {
-        for source in session_sources(segment, worker, process.pid) {
-            let Some((place, row)) = session(segment, &source) else { continue };
+        for (place, row) in sessions_of(segment, worker) {
             let since = row.status.is_waiting().then(|| segment.session_wait(worker, place as usize));
             clients.push(Client {
                 id: SessionId { pid: process.pid, place, number: row.number },

@@ -8,7 +8,7 @@ use super::payload::{
 use super::time::iso;
 use super::topic::{self, Topic};
 use crate::admin::status_text;
-use crate::api::json::{self, Json};
+use crate::api::json;
 use crate::shm::{EventKind, EventRow, Ring};
 
 /// MQTT message.
@@ -287,7 +287,12 @@ fn status_message(cluster: &ClusterInfo, word: &str) -> Message {
 }
 
 /// `place` replaces the placeholder in the topic's address.
-fn message(cluster: &ClusterInfo, topic: &Topic, placeholder: &str, payload: &impl Json) -> Message {
+fn message(
+    cluster: &ClusterInfo,
+    topic: &Topic,
+    placeholder: &str,
+    payload: &impl serde::Serialize,
+) -> Message {
     let words = topic.address.split('/').map(|word| if word.starts_with('{') { placeholder } else { word });
     Message {
         topic: std::iter::once(cluster.prefix.as_str()).chain(words).collect::<Vec<_>>().join("/"),

@@ -1,211 +1,222 @@
-//! MQTT payloads, each declared once for the encoder and for the schema in the AsyncAPI document.
+//! MQTT payloads. Their doc comments appear in the AsyncAPI document.
 //!
 //! `timestamp` keeps the format of earlier versions: unix seconds on some topics, ISO 8601 on others.
 
-use crate::api::rest::schema::answer;
+use schemars::JsonSchema;
+use serde::Serialize;
 
-answer! {
-    /// Current state of a node.
-    pub(super) struct NodeState {
-        /// Node number.
-        pub node_id: usize,
-        /// up or down.
-        pub status: &'static str,
-        /// Time of this state (unix seconds).
-        pub timestamp: u64,
-        /// waiting (no connection was made yet), up, down, quarantine or unused.
-        pub state: &'static str,
-        /// primary, standby, main or replica.
-        pub role: &'static str,
-        /// Host name or address.
-        pub host: String,
-        /// Port.
-        pub port: u16,
-        /// Reason of the status.
-        pub reason: String,
-    }
+/// Current state of a node.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct NodeState {
+    /// Node number.
+    pub node_id: usize,
+    /// up or down.
+    pub status: &'static str,
+    /// Time of this state (unix seconds).
+    pub timestamp: u64,
+    /// waiting (no connection was made yet), up, down, quarantine or unused.
+    pub state: &'static str,
+    /// primary, standby, main or replica.
+    pub role: &'static str,
+    /// Host name or address.
+    pub host: String,
+    /// Port.
+    pub port: u16,
+    /// Reason of the status.
+    pub reason: String,
+}
 
-    /// Change of a node's status, or a snapshot sent when pgbalancer connects to the broker.
-    pub(super) struct NodeStatusChange {
-        /// node_status_change, or snapshot when pgbalancer has connected to the broker.
-        pub event: &'static str,
-        /// Event number; 0 for a snapshot.
-        pub id: u64,
-        /// Time (ISO 8601).
-        pub timestamp: String,
-        /// The changed node; null for a snapshot.
-        pub node_id: Option<usize>,
-        /// Previous status: waiting, up, down or quarantine.
-        pub old_status: String,
-        /// New status.
-        pub new_status: String,
-        /// Reason.
-        pub reason: String,
-        /// Share of successful health checks, 0 to 1; null before the first check.
-        pub health_score: Option<f64>,
-        /// Current state of all nodes.
-        pub nodes: Vec<NodeState>,
-    }
+/// Change of a node's status, or a snapshot sent when pgbalancer connects to the broker.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct NodeStatusChange {
+    /// node_status_change, or snapshot when pgbalancer has connected to the broker.
+    pub event: &'static str,
+    /// Event number; 0 for a snapshot.
+    pub id: u64,
+    /// Time (ISO 8601).
+    pub timestamp: String,
+    /// The changed node; null for a snapshot.
+    pub node_id: Option<usize>,
+    /// Previous status: waiting, up, down or quarantine.
+    pub old_status: String,
+    /// New status.
+    pub new_status: String,
+    /// Reason.
+    pub reason: String,
+    /// Share of successful health checks, 0 to 1; null before the first check.
+    pub health_score: Option<f64>,
+    /// Current state of all nodes.
+    pub nodes: Vec<NodeState>,
+}
 
-    /// Change of a node's role.
-    pub(super) struct NodeRole {
-        /// Node number.
-        pub node_id: usize,
-        /// primary, standby, main or replica.
-        pub role: String,
-        /// Previous role; empty if unknown.
-        pub old_role: String,
-        /// Reason.
-        pub reason: String,
-        /// Time (unix seconds).
-        pub timestamp: u64,
-    }
+/// Change of a node's role.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct NodeRole {
+    /// Node number.
+    pub node_id: usize,
+    /// primary, standby, main or replica.
+    pub role: String,
+    /// Previous role; empty if unknown.
+    pub old_role: String,
+    /// Reason.
+    pub reason: String,
+    /// Time (unix seconds).
+    pub timestamp: u64,
+}
 
-    /// Action on a node.
-    pub(super) struct NodeEvent {
-        /// Node number.
-        pub node_id: usize,
-        /// attach, detach (requested by an operator), down (the node failed), promote, recovery or failback.
-        pub event: &'static str,
-        /// Reason, or the progress of a recovery.
-        pub reason: String,
-        /// Time (unix seconds).
-        pub timestamp: u64,
-    }
+/// Action on a node.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct NodeEvent {
+    /// Node number.
+    pub node_id: usize,
+    /// attach, detach (requested by an operator), down (the node failed), promote, recovery or failback.
+    pub event: &'static str,
+    /// Reason, or the progress of a recovery.
+    pub reason: String,
+    /// Time (unix seconds).
+    pub timestamp: u64,
+}
 
-    /// Result of a health check.
-    pub(super) struct NodeHealth {
-        /// Node number.
-        pub node_id: usize,
-        /// True if the check succeeded.
-        pub healthy: bool,
-        /// Time (unix seconds).
-        pub timestamp: u64,
-        /// Duration of the check in milliseconds.
-        pub response_time_ms: f64,
-        /// Error of a failed check.
-        pub reason: String,
-    }
+/// Result of a health check.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct NodeHealth {
+    /// Node number.
+    pub node_id: usize,
+    /// True if the check succeeded.
+    pub healthy: bool,
+    /// Time (unix seconds).
+    pub timestamp: u64,
+    /// Duration of the check in milliseconds.
+    pub response_time_ms: f64,
+    /// Error of a failed check.
+    pub reason: String,
+}
 
-    /// Result of a health check, with statistics of the node.
-    pub(super) struct HealthCheck {
-        /// health_check.
-        pub event: &'static str,
-        /// Number among the readings.
-        pub id: u64,
-        /// Time (ISO 8601).
-        pub timestamp: String,
-        /// Node number.
-        pub node_id: usize,
-        /// healthy or unhealthy.
-        pub status: String,
-        /// Duration of the check in milliseconds.
-        pub response_time_ms: f64,
-        /// Share of successful health checks, 0 to 1.
-        pub health_score: Option<f64>,
-        /// Open connections to the node.
-        pub connections: u64,
-        /// Connections used by sessions, as a share of all possible sessions, 0 to 1.
-        pub load: f64,
-        /// Retries after the first attempt.
-        pub retries: u64,
-        /// Error of a failed check.
-        pub reason: String,
-    }
+/// Result of a health check, with statistics of the node.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct HealthCheck {
+    /// health_check.
+    pub event: &'static str,
+    /// Number among the readings.
+    pub id: u64,
+    /// Time (ISO 8601).
+    pub timestamp: String,
+    /// Node number.
+    pub node_id: usize,
+    /// healthy or unhealthy.
+    pub status: String,
+    /// Duration of the check in milliseconds.
+    pub response_time_ms: f64,
+    /// Share of successful health checks, 0 to 1.
+    pub health_score: Option<f64>,
+    /// Open connections to the node.
+    pub connections: u64,
+    /// Connections used by sessions, as a share of all possible sessions, 0 to 1.
+    pub load: f64,
+    /// Retries after the first attempt.
+    pub retries: u64,
+    /// Error of a failed check.
+    pub reason: String,
+}
 
-    /// Replacement of a failed primary.
-    pub(super) struct Failover {
-        /// failover.
-        pub event: &'static str,
-        /// Event number.
-        pub id: u64,
-        /// Time (ISO 8601).
-        pub timestamp: String,
-        /// Previous primary.
-        pub old_primary: Option<usize>,
-        /// New primary.
-        pub new_primary: Option<usize>,
-        /// Reason of the failover.
-        pub reason: String,
-        /// Same as old_primary.
-        pub failed_node_id: Option<usize>,
-        /// Same as new_primary.
-        pub new_primary_id: Option<usize>,
-        /// Same as reason.
-        pub promotion_reason: String,
-        /// healthy, degraded (some nodes are not in use) or down (no primary).
-        pub cluster_status: &'static str,
-    }
+/// Replacement of a failed primary.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Failover {
+    /// failover.
+    pub event: &'static str,
+    /// Event number.
+    pub id: u64,
+    /// Time (ISO 8601).
+    pub timestamp: String,
+    /// Previous primary.
+    pub old_primary: Option<usize>,
+    /// New primary.
+    pub new_primary: Option<usize>,
+    /// Reason of the failover.
+    pub reason: String,
+    /// Same as old_primary.
+    pub failed_node_id: Option<usize>,
+    /// Same as new_primary.
+    pub new_primary_id: Option<usize>,
+    /// Same as reason.
+    pub promotion_reason: String,
+    /// healthy, degraded (some nodes are not in use) or down (no primary).
+    pub cluster_status: &'static str,
+}
 
-    /// Replacement of a failed primary, short form.
-    pub(super) struct FailoverEvent {
-        /// failover.
-        pub event: &'static str,
-        /// Event number.
-        pub id: u64,
-        /// Previous primary.
-        pub old_primary: Option<usize>,
-        /// New primary.
-        pub new_primary: Option<usize>,
-        /// Reason of the failover.
-        pub reason: String,
-        /// Time (unix seconds).
-        pub timestamp: u64,
-    }
+/// Replacement of a failed primary, short form.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct FailoverEvent {
+    /// failover.
+    pub event: &'static str,
+    /// Event number.
+    pub id: u64,
+    /// Previous primary.
+    pub old_primary: Option<usize>,
+    /// New primary.
+    pub new_primary: Option<usize>,
+    /// Reason of the failover.
+    pub reason: String,
+    /// Time (unix seconds).
+    pub timestamp: u64,
+}
 
-    /// Any other event.
-    pub(super) struct ClusterEvent {
-        /// Type of the event: the last part of the topic, or ai.
-        pub event: &'static str,
-        /// Number among the events, or among the readings.
-        pub id: u64,
-        /// The node concerned.
-        pub node_id: Option<usize>,
-        /// Previous value.
-        pub old: String,
-        /// New value.
-        pub new: String,
-        /// Reason.
-        pub reason: String,
-        /// The process concerned.
-        pub pid: Option<u64>,
-        /// Time (unix seconds).
-        pub timestamp: u64,
-    }
+/// Any other event.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct ClusterEvent {
+    /// Type of the event: the last part of the topic, or ai.
+    pub event: &'static str,
+    /// Number among the events, or among the readings.
+    pub id: u64,
+    /// The node concerned.
+    pub node_id: Option<usize>,
+    /// Previous value.
+    pub old: String,
+    /// New value.
+    pub new: String,
+    /// Reason.
+    pub reason: String,
+    /// The process concerned.
+    pub pid: Option<u64>,
+    /// Time (unix seconds).
+    pub timestamp: u64,
+}
 
-    /// Client connections.
-    pub(super) struct Connections {
-        /// All clients.
-        pub total: u64,
-        /// Clients in a transaction, running a statement, or logging in.
-        pub active: u64,
-        /// Idle clients.
-        pub idle: u64,
-        /// Time (unix seconds).
-        pub timestamp: u64,
-    }
+/// Client connections.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Connections {
+    /// All clients.
+    pub total: u64,
+    /// Clients in a transaction, running a statement, or logging in.
+    pub active: u64,
+    /// Idle clients.
+    pub idle: u64,
+    /// Time (unix seconds).
+    pub timestamp: u64,
+}
 
-    /// Statements since the last message.
-    pub(super) struct Queries {
-        /// Statements per second.
-        pub qps: u64,
-        /// Average duration in milliseconds.
-        pub avg_response_time_ms: f64,
-        /// Number of statements.
-        pub statements: u64,
-        /// Time (unix seconds).
-        pub timestamp: u64,
-    }
+/// Statements since the last message.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Queries {
+    /// Statements per second.
+    pub qps: u64,
+    /// Average duration in milliseconds.
+    pub avg_response_time_ms: f64,
+    /// Number of statements.
+    pub statements: u64,
+    /// Time (unix seconds).
+    pub timestamp: u64,
+}
 
-    /// Events lost because they came faster than they could be published.
-    pub(super) struct Missed {
-        /// missed.
-        pub event: &'static str,
-        /// Number of lost events.
-        pub missed: u64,
-        /// Kind of the lost events: events or readings.
-        pub of: &'static str,
-        /// Time (unix seconds).
-        pub timestamp: u64,
-    }
+/// Events lost because they came faster than they could be published.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Missed {
+    /// missed.
+    pub event: &'static str,
+    /// Number of lost events.
+    pub missed: u64,
+    /// Kind of the lost events: events or readings.
+    pub of: &'static str,
+    /// Time (unix seconds).
+    pub timestamp: u64,
 }

@@ -6,7 +6,7 @@ use super::payload::{
     ClusterEvent, Connections, Failover, FailoverEvent, HealthCheck, Missed, NodeEvent, NodeHealth, NodeRole,
     NodeState, NodeStatusChange, Queries,
 };
-use crate::api::rest::schema::Schema;
+use crate::api::json::schema;
 use crate::shm::EventKind;
 
 /// Topic and its documentation.
@@ -33,91 +33,91 @@ pub const NODES_STATUS: Topic = Topic {
     address: "nodes/status",
     about: "Change of a node's status, with the current state of all nodes.",
     retained: true,
-    schema: NodeStatusChange::schema,
+    schema: schema::<NodeStatusChange>,
 };
 /// Status of one node.
 pub const NODE_STATUS: Topic = Topic {
     address: "nodes/{id}/status",
     about: "Status of the node.",
     retained: true,
-    schema: NodeState::schema,
+    schema: schema::<NodeState>,
 };
 /// Role of one node.
 pub const NODE_ROLE: Topic = Topic {
     address: "nodes/{id}/role",
     about: "Role of the node.",
     retained: true,
-    schema: NodeRole::schema,
+    schema: schema::<NodeRole>,
 };
 /// Actions on a node.
 pub const NODE_EVENTS: Topic = Topic {
     address: "nodes/{id}/events",
     about: "Actions on the node: attach, detach, promote, recovery.",
     retained: false,
-    schema: NodeEvent::schema,
+    schema: schema::<NodeEvent>,
 };
 /// Health checks of one node.
 pub const NODE_HEALTH: Topic = Topic {
     address: "nodes/{id}/health",
     about: "Result of each health check of the node.",
     retained: false,
-    schema: NodeHealth::schema,
+    schema: schema::<NodeHealth>,
 };
 /// Health checks of all nodes.
 pub const HEALTH: Topic = Topic {
     address: "health",
     about: "Result of each health check.",
     retained: false,
-    schema: HealthCheck::schema,
+    schema: schema::<HealthCheck>,
 };
 /// Failovers.
 pub const CLUSTER_FAILOVER: Topic = Topic {
     address: "cluster/failover",
     about: "Replacement of a failed primary.",
     retained: false,
-    schema: Failover::schema,
+    schema: schema::<Failover>,
 };
 /// Failovers in the format of earlier versions.
 pub const EVENTS_FAILOVER: Topic = Topic {
     address: "events/failover",
     about: "Replacement of a failed primary, in the format of earlier versions.",
     retained: false,
-    schema: FailoverEvent::schema,
+    schema: schema::<FailoverEvent>,
 };
 /// All other events.
 pub const EVENTS: Topic = Topic {
     address: "events/{event}",
     about: "All other events; the last part of the topic is the type of the event.",
     retained: false,
-    schema: ClusterEvent::schema,
+    schema: schema::<ClusterEvent>,
 };
 /// Number of events that were lost.
 pub const MISSED: Topic = Topic {
     address: "events/missed",
     about: "Number of events lost because they came faster than they could be published.",
     retained: false,
-    schema: Missed::schema,
+    schema: schema::<Missed>,
 };
 /// Number of clients.
 pub const CONNECTIONS: Topic = Topic {
     address: "stats/connections",
     about: "Number of clients, every mqtt_publish_interval.",
     retained: false,
-    schema: Connections::schema,
+    schema: schema::<Connections>,
 };
 /// Number of statements.
 pub const QUERIES: Topic = Topic {
     address: "stats/queries",
     about: "Number of statements, every mqtt_publish_interval.",
     retained: false,
-    schema: Queries::schema,
+    schema: schema::<Queries>,
 };
 /// Changes of adaptive load balancing.
 pub const AI: Topic = Topic {
     address: "ai/decisions",
     about: "Changes in the data of adaptive load balancing.",
     retained: false,
-    schema: ClusterEvent::schema,
+    schema: schema::<ClusterEvent>,
 };
 
 /// All topics. A topic with a placeholder comes after the fixed topics that it would match, too.

@@ -1,13 +1,12 @@
 //! REST actions: parses request bodies into commands of `admin`, and reports their results.
 
-use serde::Deserialize;
+use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
 
 use super::ReportContext;
 use super::error::ApiError;
 use super::request::MatchedEndpoint;
-use super::schema::{Schema, answer, request};
 use crate::admin::{
     self, AdminError, Command, MAX_WEIGHT, ReloadReport, RouteRequest, StatementFingerprint, StopMode, Weight,
 };
@@ -15,157 +14,134 @@ use crate::config::Config;
 use crate::shm::MAX_BLOCK_REASON;
 use crate::types::NodeId;
 
-answer! {
-    /// Result of an action.
-    pub struct ActionResult {
-        /// Description of the result.
-        pub message: String,
-        /// success: the action is complete; accepted: it continues in the background.
-        pub status: &'static str,
-    }
-
-    /// Result of a reload.
-    pub struct ReloadResult {
-        /// Description of the result.
-        pub message: String,
-        /// Always success.
-        pub status: &'static str,
-        /// Changed parameters whose new value is in force.
-        pub changed: Vec<String>,
-        /// Changed parameters that keep their old value until a restart.
-        pub needs_restart: Vec<String>,
-    }
-
-    /// Token of a successful login.
-    pub struct LoginResult {
-        /// Value for the header `Authorization: Bearer …`.
-        pub token: String,
-        /// Lifetime in seconds.
-        pub expires_in: u64,
-        /// Always `Bearer`.
-        pub token_type: &'static str,
-        /// Role of the token: operator or viewer.
-        pub role: &'static str,
-    }
-
-    /// User and rights of a request.
-    pub struct IdentityResult {
-        /// User name of the token; empty without a token.
-        pub user: String,
-        /// Role: operator or viewer.
-        pub role: &'static str,
-        /// True if the client may change things.
-        pub may_change: bool,
-    }
+/// Result of an action.
+#[derive(Serialize, JsonSchema)]
+pub struct ActionResult {
+    /// Description of the result.
+    pub message: String,
+    /// success: the action is complete; accepted: it continues in the background.
+    pub status: &'static str,
 }
 
-request! {
-    /// Credentials of a user.
-    pub struct LoginBody {
-        /// User name.
-        pub username: String,
-        /// Password.
-        pub password: String,
-    }
-
-    /// Statement, and the session that it is routed for.
-    pub(super) struct RouteBody {
-        /// The statement, at most 64 KiB.
-        pub sql: String,
-        /// Database user.
-        pub user: Option<String>,
-        /// Database name; by default `sr_check_database`.
-        pub database: Option<String>,
-        /// application_name of the session.
-        pub application: Option<String>,
-    }
-
-    /// Options of detach.
-    pub(super) struct DetachBody {
-        /// Wait until sessions have finished their transactions on the node.
-        pub gracefully: Option<bool>,
-    }
-
-    /// Options of promote.
-    pub(super) struct PromoteBody {
-        /// true (default): promote the node in place of the current primary.
-        /// false: only record a node as the primary that has been promoted already.
-        pub switchover: Option<bool>,
-        /// Wait for running transactions.
-        pub gracefully: Option<bool>,
-        /// Only while there is no primary: promote the node although it may lack acknowledged commits.
-        pub accept_loss: Option<bool>,
-    }
-
-    /// Load balancing weight.
-    pub(super) struct WeightBody {
-        /// New `backend_weight`, relative to the other nodes.
-        pub weight: WeightValue,
-    }
-
-    /// Statement to block.
-    pub(super) struct BlockBody {
-        /// Its fingerprint, or the statement itself.
-        pub statement: StatementText,
-        /// Reason, which clients get with the error.
-        pub reason: Option<BlockReason>,
-    }
-
-    /// Blocked statement.
-    pub(super) struct UnblockBody {
-        /// Its fingerprint, or the statement itself.
-        pub statement: StatementText,
-    }
-
-    /// Options of stop.
-    pub(super) struct StopBody {
-        /// smart (default, waits for clients to disconnect), fast or immediate.
-        pub mode: Option<StopModeName>,
-    }
+/// Result of a reload.
+#[derive(Serialize, JsonSchema)]
+pub struct ReloadResult {
+    /// Description of the result.
+    pub message: String,
+    /// Always success.
+    pub status: &'static str,
+    /// Changed parameters whose new value is in force.
+    pub changed: Vec<String>,
+    /// Changed parameters that keep their old value until a restart.
+    pub needs_restart: Vec<String>,
 }
 
-/// Text that [`StatementFingerprint::read`] accepts.
-#[derive(Deserialize)]
-#[serde(transparent)]
-pub(super) struct StatementText(String);
-
-impl Schema for StatementText {
-    fn schema() -> Value {
-        json!({"type": "string", "pattern": "\\S"})
-    }
+/// Token of a successful login.
+#[derive(Serialize, JsonSchema)]
+pub struct LoginResult {
+    /// Value for the header `Authorization: Bearer …`.
+    pub token: String,
+    /// Lifetime in seconds.
+    pub expires_in: u64,
+    /// Always `Bearer`.
+    pub token_type: &'static str,
+    /// Role of the token: operator or viewer.
+    pub role: &'static str,
 }
 
-/// Reason for blocking a statement.
-#[derive(Deserialize)]
-#[serde(transparent)]
-pub(super) struct BlockReason(String);
-
-impl Schema for BlockReason {
-    fn schema() -> Value {
-        json!({"type": "string", "maxLength": MAX_BLOCK_REASON})
-    }
+/// User and rights of a request.
+#[derive(Serialize, JsonSchema)]
+pub struct IdentityResult {
+    /// User name of the token; empty without a token.
+    pub user: String,
+    /// Role: operator or viewer.
+    pub role: &'static str,
+    /// True if the client may change things.
+    pub may_change: bool,
 }
 
-/// Weight in the range of [`Weight::new`].
-#[derive(Deserialize)]
-#[serde(transparent)]
-pub(super) struct WeightValue(f64);
-
-impl Schema for WeightValue {
-    fn schema() -> Value {
-        json!({"type": "number", "minimum": 0, "maximum": MAX_WEIGHT})
-    }
+/// Credentials of a user.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct LoginBody {
+    /// User name.
+    pub username: String,
+    /// Password.
+    pub password: String,
 }
 
-/// Name of a [`StopMode`].
-#[derive(Deserialize)]
-#[serde(transparent)]
-pub(super) struct StopModeName(String);
+/// Statement, and the session that it is routed for.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RouteBody {
+    /// The statement, at most 64 KiB.
+    pub sql: String,
+    /// Database user.
+    pub user: Option<String>,
+    /// Database name; by default `sr_check_database`.
+    pub database: Option<String>,
+    /// application_name of the session.
+    pub application: Option<String>,
+}
 
-impl Schema for StopModeName {
-    fn schema() -> Value {
-        json!({"type": "string", "enum": ["smart", "fast", "immediate"]})
-    }
+/// Options of detach.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct DetachBody {
+    /// Wait until sessions have finished their transactions on the node.
+    pub gracefully: Option<bool>,
+}
+
+/// Options of promote.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct PromoteBody {
+    /// true (default): promote the node in place of the current primary.
+    /// false: only record a node as the primary that has been promoted already.
+    pub switchover: Option<bool>,
+    /// Wait for running transactions.
+    pub gracefully: Option<bool>,
+    /// Only while there is no primary: promote the node although it may lack acknowledged commits.
+    pub accept_loss: Option<bool>,
+}
+
+/// Load balancing weight.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct WeightBody {
+    /// New `backend_weight`, relative to the other nodes.
+    #[schemars(range(min = 0, max = MAX_WEIGHT))]
+    pub weight: f64,
+}
+
+/// Statement to block.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct BlockBody {
+    /// Its fingerprint, or the statement itself.
+    #[schemars(pattern(r"\S"))]
+    pub statement: String,
+    /// Reason, which clients get with the error.
+    #[schemars(length(max = MAX_BLOCK_REASON))]
+    pub reason: Option<String>,
+}
+
+/// Blocked statement.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct UnblockBody {
+    /// Its fingerprint, or the statement itself.
+    #[schemars(pattern(r"\S"))]
+    pub statement: String,
+}
+
+/// Options of stop.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct StopBody {
+    /// smart (default, waits for clients to disconnect), fast or immediate.
+    #[schemars(extend("enum" = ["smart", "fast", "immediate", null]))]
+    pub mode: Option<String>,
 }
 
 /// Parses the body of a request. An empty body is read as `{}`.
@@ -217,7 +193,7 @@ pub(super) fn recover(view: &ReportContext<'_>, matched: &MatchedEndpoint, _: &[
 
 pub(super) fn set_weight(view: &ReportContext<'_>, matched: &MatchedEndpoint, body: &[u8]) -> CommandResult {
     let body: WeightBody = parse_body(body)?;
-    Ok(Command::SetWeight { node: node_id(view, matched)?, weight: Weight::new(body.weight.0)? })
+    Ok(Command::SetWeight { node: node_id(view, matched)?, weight: Weight::new(body.weight)? })
 }
 
 pub(super) fn cancel(_: &ReportContext<'_>, matched: &MatchedEndpoint, _: &[u8]) -> CommandResult {
@@ -230,13 +206,13 @@ pub(super) fn terminate(_: &ReportContext<'_>, matched: &MatchedEndpoint, _: &[u
 
 pub(super) fn block(_: &ReportContext<'_>, _: &MatchedEndpoint, body: &[u8]) -> CommandResult {
     let BlockBody { statement, reason } = parse_body(body)?;
-    let fingerprint = StatementFingerprint::read(&statement.0)?;
-    Ok(Command::BlockStatement { fingerprint, reason: reason.map_or_else(String::new, |reason| reason.0) })
+    let fingerprint = StatementFingerprint::read(&statement)?;
+    Ok(Command::BlockStatement { fingerprint, reason: reason.unwrap_or_default() })
 }
 
 pub(super) fn unblock(_: &ReportContext<'_>, _: &MatchedEndpoint, body: &[u8]) -> CommandResult {
     let UnblockBody { statement } = parse_body(body)?;
-    Ok(Command::UnblockStatement { fingerprint: StatementFingerprint::read(&statement.0)? })
+    Ok(Command::UnblockStatement { fingerprint: StatementFingerprint::read(&statement)? })
 }
 
 pub(super) fn pause(_: &ReportContext<'_>, _: &MatchedEndpoint, _: &[u8]) -> CommandResult {
@@ -257,7 +233,7 @@ pub(super) fn rotate_log(_: &ReportContext<'_>, _: &MatchedEndpoint, _: &[u8]) -
 
 pub(super) fn stop(_: &ReportContext<'_>, _: &MatchedEndpoint, body: &[u8]) -> CommandResult {
     let body: StopBody = parse_body(body)?;
-    let Some(StopModeName(word)) = body.mode else { return Ok(Command::Stop(StopMode::Smart)) };
+    let Some(word) = body.mode else { return Ok(Command::Stop(StopMode::Smart)) };
     let modes = [StopMode::Smart, StopMode::Fast, StopMode::Immediate];
     let mode = modes.into_iter().find(|mode| mode.name() == word);
     let wrong =

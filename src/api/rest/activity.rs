@@ -1,14 +1,15 @@
 //! Sessions and locks with data of the servers. Statements may contain secrets, so only operators see them.
 
+use schemars::JsonSchema;
+use serde::Serialize;
+
 use super::ReportContext;
 use super::error::ApiError;
 use super::request::MatchedEndpoint;
-use super::schema::answer;
 use crate::admin::{
-    self, LockReport, MAX_REPORTED_STATEMENT, ServerProcess, ServerReplication, SessionActivity, SessionId,
-    StatementFingerprint,
+    self, LockReport, MAX_REPORTED_STATEMENT, ServerProcess, ServerReplication, SessionActivity,
+    SessionServer, StatementFingerprint,
 };
-use crate::shm::FixedStr;
 
 /// Data of the servers, and whether the client may see statements.
 pub struct ServerActivity {
@@ -17,120 +18,116 @@ pub struct ServerActivity {
     pub shows_statements: bool,
 }
 
-answer! {
-    /// Server connection of a session.
-    pub(super) struct SessionServer {
-        /// Node number.
-        pub node: usize,
-        /// Process ID on the server, as in pg_stat_activity.
-        pub pid: i32,
-    }
+/// Client session.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Session {
+    /// Session ID: process, slot and number. It is never reused.
+    pub id: String,
+    /// Process ID of the worker.
+    pub pid: i32,
+    /// User name.
+    pub user: String,
+    /// Database name.
+    pub database: String,
+    /// Its application_name.
+    pub application: String,
+    /// Client address and port, or [local].
+    pub client: String,
+    /// idle, active, idle in transaction or authentication.
+    pub state: &'static str,
+    /// Time of the connection (unix seconds).
+    pub connected_at: u64,
+    /// Node for reads, if it was chosen for the whole session.
+    pub node: Option<usize>,
+    /// Process ID of the server connection that runs the statement.
+    pub backend_pid: Option<i32>,
+    /// Node of this server connection.
+    pub backend_node: Option<usize>,
+    /// All server connections of the session.
+    pub servers: Vec<SessionServer>,
+    /// Running statement, or the last one of an open transaction; null without the role operator.
+    pub statement: Option<String>,
+    /// Fingerprint of this statement, by which it can be blocked; null if it has 1000 characters or more.
+    pub fingerprint: Option<String>,
+    /// Seconds in the current state.
+    pub duration: Option<f64>,
+    /// What the session waits for. lock: a lock on the server; connection: a server connection; primary: a new
+    /// primary, or the end of a switchover; pause: the end of a pause; client: the next statement.
+    pub wait: Option<&'static str>,
+    /// Process IDs on `backend_node` that hold the lock.
+    pub blocked_by: Vec<i32>,
+    /// Why the session keeps a server connection between its transactions; null if it does not.
+    pub pinned_by: Option<String>,
+}
 
-    /// Client session.
-    pub(super) struct Session {
-        /// Session ID: process, slot and number. It is never reused.
-        pub id: SessionId,
-        /// Process ID of the worker.
-        pub pid: i32,
-        /// User name.
-        pub user: FixedStr<64>,
-        /// Database name.
-        pub database: FixedStr<64>,
-        /// Its application_name.
-        pub application: FixedStr<64>,
-        /// Client address and port, or [local].
-        pub client: String,
-        /// idle, active, idle in transaction or authentication.
-        pub state: &'static str,
-        /// Time of the connection (unix seconds).
-        pub connected_at: u64,
-        /// Node for reads, if it was chosen for the whole session.
-        pub node: Option<usize>,
-        /// Process ID of the server connection that runs the statement.
-        pub backend_pid: Option<i32>,
-        /// Node of this server connection.
-        pub backend_node: Option<usize>,
-        /// All server connections of the session.
-        pub servers: Vec<SessionServer>,
-        /// Running statement, or the last one of an open transaction; null without the role operator.
-        pub statement: Option<String>,
-        /// Fingerprint of this statement, by which it can be blocked; null if it has 1000 characters or more.
-        pub fingerprint: Option<String>,
-        /// Seconds in the current state.
-        pub duration: Option<f64>,
-        /// What the session waits for. lock: a lock on the server; connection: a server connection; primary: a new
-        /// primary, or the end of a switchover; pause: the end of a pause; client: the next statement.
-        pub wait: Option<&'static str>,
-        /// Process IDs on `backend_node` that hold the lock.
-        pub blocked_by: Vec<i32>,
-        /// Why the session keeps a server connection between its transactions; null if it does not.
-        pub pinned_by: Option<String>,
-    }
+/// All client sessions.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Sessions {
+    /// List of sessions.
+    pub sessions: Vec<Session>,
+}
 
-    /// All client sessions.
-    pub(super) struct Sessions {
-        /// List of sessions.
-        pub sessions: Vec<Session>,
-    }
+/// Server process that waits for a lock or blocks others.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Lock {
+    /// Node number.
+    pub node: usize,
+    /// Process ID on the server; 0: a prepared transaction.
+    pub backend_pid: i32,
+    /// Number of processes in front of it in its chain; 0 for the one that blocks all others.
+    pub depth: usize,
+    /// Process IDs that block it.
+    pub blocked_by: Vec<i32>,
+    /// Lock that it waits for.
+    pub lock: Option<String>,
+    /// Session ID, if the process serves a client of pgbalancer.
+    pub session: Option<String>,
+    /// Client address: of the client of pgbalancer, or else as the server knows it.
+    pub client: Option<String>,
+    /// User name.
+    pub user: String,
+    /// Database name.
+    pub database: String,
+    /// Its application_name.
+    pub application: String,
+    /// State in pg_stat_activity; null if the user of the replication check may not see it.
+    pub state: Option<String>,
+    /// Seconds in this state.
+    pub duration: Option<f64>,
+    /// Running or last statement; null without the role operator.
+    pub statement: Option<String>,
+}
 
-    /// Server process that waits for a lock or blocks others.
-    pub(super) struct Lock {
-        /// Node number.
-        pub node: usize,
-        /// Process ID on the server; 0: a prepared transaction.
-        pub backend_pid: i32,
-        /// Number of processes in front of it in its chain; 0 for the one that blocks all others.
-        pub depth: usize,
-        /// Process IDs that block it.
-        pub blocked_by: Vec<i32>,
-        /// Lock that it waits for.
-        pub lock: Option<String>,
-        /// Session ID, if the process serves a client of pgbalancer.
-        pub session: Option<SessionId>,
-        /// Client address: of the client of pgbalancer, or else as the server knows it.
-        pub client: Option<String>,
-        /// User name.
-        pub user: String,
-        /// Database name.
-        pub database: String,
-        /// Its application_name.
-        pub application: String,
-        /// State in pg_stat_activity; null if the user of the replication check may not see it.
-        pub state: Option<String>,
-        /// Seconds in this state.
-        pub duration: Option<f64>,
-        /// Running or last statement; null without the role operator.
-        pub statement: Option<String>,
-    }
+/// Replication of a standby.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct StandbyReplication {
+    /// Node number.
+    pub node: usize,
+    /// Node that sends the WAL; null if unknown.
+    pub upstream: Option<usize>,
+    /// WAL in bytes that the standby has not received.
+    pub unreceived_bytes: Option<u64>,
+    /// WAL in bytes that it has received but not replayed.
+    pub unreplayed_bytes: Option<u64>,
+    /// Cause of the delay: paused, disconnected, conflict (with a statement on the standby), delayed
+    /// (`recovery_min_apply_delay`), transfer or replay; null if there is nothing to explain.
+    pub cause: Option<&'static str>,
+    /// The cause in words; may be empty.
+    pub explanation: String,
+}
 
-    /// Replication of a standby.
-    pub(super) struct StandbyReplication {
-        /// Node number.
-        pub node: usize,
-        /// Node that sends the WAL; null if unknown.
-        pub upstream: Option<usize>,
-        /// WAL in bytes that the standby has not received.
-        pub unreceived_bytes: Option<u64>,
-        /// WAL in bytes that it has received but not replayed.
-        pub unreplayed_bytes: Option<u64>,
-        /// Cause of the delay: paused, disconnected, conflict (with a statement on the standby), delayed
-        /// (`recovery_min_apply_delay`), transfer or replay; null if there is nothing to explain.
-        pub cause: Option<&'static str>,
-        /// The cause in words; may be empty.
-        pub explanation: String,
-    }
+/// Replication of all standbys that answer.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Replication {
+    /// List of standbys.
+    pub standbys: Vec<StandbyReplication>,
+}
 
-    /// Replication of all standbys that answer.
-    pub(super) struct Replication {
-        /// List of standbys.
-        pub standbys: Vec<StandbyReplication>,
-    }
-
-    /// Blocking chains of all nodes.
-    pub(super) struct Locks {
-        /// Processes; each is followed by those that it blocks.
-        pub locks: Vec<Lock>,
-    }
+/// Blocking chains of all nodes.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Locks {
+    /// Processes; each is followed by those that it blocks.
+    pub locks: Vec<Lock>,
 }
 
 pub(super) fn sessions(
@@ -153,18 +150,18 @@ fn session(found: SessionActivity, shows_statements: bool) -> Session {
     let fingerprint = complete.map(|text| StatementFingerprint::of(text).to_string());
     Session {
         pinned_by: session.pinned_by(),
-        id: session.id,
+        id: session.id.to_string(),
         pid: session.pid,
-        user: session.user,
-        database: session.database,
-        application: session.application,
+        user: session.user.to_string(),
+        database: session.database.to_string(),
+        application: session.application.to_string(),
         client: session.client,
         state: session.state,
         connected_at: session.connected_at,
         node: session.node,
         backend_pid: servers.first().map(|server| server.pid),
         backend_node: servers.first().map(|server| server.node),
-        servers: servers.iter().map(|server| SessionServer { node: server.node, pid: server.pid }).collect(),
+        servers,
         statement: statement.filter(|_| shows_statements),
         fingerprint,
         duration,
@@ -210,7 +207,7 @@ fn lock(found: LockReport, shows_statements: bool) -> Lock {
         client: session.as_ref().map(|session| session.client.clone()).or(process.client),
         // The server knows only the application_name of the connection.
         application: session.as_ref().map_or(process.application, |session| session.application.to_string()),
-        session: session.map(|session| session.id),
+        session: session.map(|session| session.id.to_string()),
         user: process.user,
         database: process.database,
         state: process.state,

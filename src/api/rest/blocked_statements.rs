@@ -1,27 +1,29 @@
 //! Report on blocked statements.
 
+use schemars::JsonSchema;
+use serde::Serialize;
+
 use super::ReportContext;
 use super::error::ApiError;
 use super::request::MatchedEndpoint;
-use super::schema::answer;
 use crate::admin::{self, BlockReport};
 
-answer! {
-    /// Blocked statement.
-    pub(super) struct BlockedStatement {
-        /// Fingerprint of the statement, equal for all literals.
-        pub fingerprint: String,
-        /// Reason, which clients get with the error.
-        pub reason: String,
-        /// Time of the command (unix seconds).
-        pub blocked_at: u64,
-    }
+/// Blocked statement.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct BlockedStatement {
+    /// Fingerprint of the statement, equal for all literals.
+    pub fingerprint: String,
+    /// Reason, which clients get with the error.
+    pub reason: String,
+    /// Time of the command (unix seconds).
+    pub blocked_at: u64,
+}
 
-    /// Statements that operators have blocked.
-    pub(super) struct BlockedStatements {
-        /// List of statements.
-        pub statements: Vec<BlockedStatement>,
-    }
+/// Statements that operators have blocked.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct BlockedStatements {
+    /// List of statements.
+    pub statements: Vec<BlockedStatement>,
 }
 
 pub(super) fn blocked_statements(

@@ -10,11 +10,11 @@ use super::activity::{self, ServerActivity};
 use super::error::ApiError;
 use super::event::EventList;
 use super::request::{MatchedEndpoint, Method};
-use super::schema::Schema;
 use super::{ReportContext, history, metrics, report};
 use super::{blocked_statements, body};
 use crate::admin::{Command, RouteReport, TrafficReport};
-use crate::api::json;
+use crate::api::json::{self, request_schema, schema};
+use crate::config::ParamDescription;
 
 /// Access level required by an endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -129,7 +129,7 @@ impl Endpoint {
             method: Method::Post,
             access: AccessLevel::Operator,
             error_statuses: &[409, 503],
-            ..Endpoint::get(path, about, Content::Json(ActionResult::schema), Handler::Command(handler))
+            ..Endpoint::get(path, about, Content::Json(schema::<ActionResult>), Handler::Command(handler))
         }
     }
 
@@ -162,7 +162,7 @@ macro_rules! report {
         Endpoint::get(
             $path,
             $about,
-            Content::Json(<$body>::schema),
+            Content::Json(schema::<$body>),
             Handler::Report(|view, found| Ok(json::text(&$make(view, found)?).into_bytes())),
         )
     };
@@ -174,7 +174,7 @@ macro_rules! server_report {
         Endpoint::get(
             $path,
             $about,
-            Content::Json(<$body>::schema),
+            Content::Json(schema::<$body>),
             Handler::ServerReport(|view, found, servers| {
                 Ok(json::text(&$make(view, found, servers)?).into_bytes())
             }),
@@ -205,10 +205,6 @@ fn number_schema() -> Value {
 
 fn name_schema() -> Value {
     json!({"type": "string", "minLength": 1})
-}
-
-fn event_number_schema() -> Value {
-    json!({"type": "integer", "minimum": 0})
 }
 
 fn process_id_schema() -> Value {
@@ -288,7 +284,7 @@ pub static ENDPOINTS: &[Endpoint] = &[
         query: &[QueryParameter {
             name: "since",
             about: "Return measurements after this number.",
-            schema: history::sample_number_schema,
+            schema: schema::<u64>,
         }],
         ..report!(
             "/api/v1/history",
@@ -298,12 +294,12 @@ pub static ENDPOINTS: &[Endpoint] = &[
         )
     },
     report!("/api/v1/config", "All parameters.", report::parameters, body::Parameters),
-    report!("/api/v1/config/{name}", "One parameter.", report::parameter, body::Parameter)
+    report!("/api/v1/config/{name}", "One parameter.", report::parameter, ParamDescription)
         .with_placeholder("name", name_schema, NOT_FOUND_ERROR),
     Endpoint::get(
         "/api/v1/pending-changes",
         "Parameters with a value in the configuration file that is not in force.",
-        Content::Json(body::PendingChanges::schema),
+        Content::Json(schema::<body::PendingChanges>),
         Handler::PendingChanges,
     ),
     report!("/api/v1/version", "Versions.", report::version, body::Versions),
@@ -319,7 +315,7 @@ pub static ENDPOINTS: &[Endpoint] = &[
             QueryParameter {
                 name: "since",
                 about: "Return events after this number; by default only new events are streamed.",
-                schema: event_number_schema,
+                schema: schema::<u64>,
             },
             QueryParameter {
                 name: "follow",
@@ -350,7 +346,7 @@ pub static ENDPOINTS: &[Endpoint] = &[
     Endpoint::get(
         "/api/v1/auth/identity",
         "User and rights of the client.",
-        Content::Json(IdentityResult::schema),
+        Content::Json(schema::<IdentityResult>),
         Handler::Identity,
     ),
     Endpoint {
@@ -372,12 +368,12 @@ pub static ENDPOINTS: &[Endpoint] = &[
             "/api/v1/auth/login",
             "Returns a token for a user name and password. If the API is open, a request from this \
              host needs no body.",
-            Content::Json(LoginResult::schema),
+            Content::Json(schema::<LoginResult>),
             Handler::Login,
         )
     }
     .with_aliases(&["/api/login"])
-    .with_body(LoginBody::schema)
+    .with_body(request_schema::<LoginBody>)
     .without_token(),
     Endpoint {
         method: Method::Post,
@@ -385,19 +381,19 @@ pub static ENDPOINTS: &[Endpoint] = &[
         ..Endpoint::get(
             "/api/v1/route",
             "Routing decision for a statement of a new session, as `PGPOOL EXPLAIN ROUTE` shows it. May query the catalog.",
-            Content::Json(RouteReport::schema),
+            Content::Json(schema::<RouteReport>),
             Handler::Route,
         )
     }
-    .with_body(RouteBody::schema),
+    .with_body(request_schema::<RouteBody>),
     Endpoint::post("/api/v1/nodes/{id}/attach", "Attaches a node.", action::attach)
         .with_placeholder("id", number_schema, COMMAND_ERRORS),
     Endpoint::post("/api/v1/nodes/{id}/detach", "Detaches a node.", action::detach)
         .with_placeholder("id", number_schema, COMMAND_ERRORS)
-        .with_body(DetachBody::schema),
+        .with_body(request_schema::<DetachBody>),
     Endpoint::post("/api/v1/nodes/{id}/promote", "Promotes a node to primary.", action::promote)
         .with_placeholder("id", number_schema, COMMAND_ERRORS)
-        .with_body(PromoteBody::schema),
+        .with_body(request_schema::<PromoteBody>),
     Endpoint {
         status: 202,
         ..Endpoint::post(
@@ -413,7 +409,7 @@ pub static ENDPOINTS: &[Endpoint] = &[
         action::set_weight,
     )
     .with_placeholder("id", number_schema, COMMAND_ERRORS)
-    .with_body(WeightBody::schema),
+    .with_body(request_schema::<WeightBody>),
     Endpoint::post("/api/v1/sessions/{id}/cancel", "Cancels the running statement of a session.", action::cancel)
         .with_placeholder("id", name_schema, COMMAND_ERRORS),
     Endpoint::post("/api/v1/sessions/{id}/terminate", "Terminates a session.", action::terminate)
@@ -423,9 +419,9 @@ pub static ENDPOINTS: &[Endpoint] = &[
         "Rejects all statements that differ from this one only in literals and white space, until the next start.",
         action::block,
     )
-    .with_body(BlockBody::schema),
+    .with_body(request_schema::<BlockBody>),
     Endpoint::post("/api/v1/statements/unblock", "Allows a blocked statement again.", action::unblock)
-        .with_body(UnblockBody::schema),
+        .with_body(request_schema::<UnblockBody>),
     Endpoint::post(
         "/api/v1/control/pause",
         "Holds new transactions. Returns when all running ones have ended, or after 10 s (accepted).",
@@ -433,7 +429,7 @@ pub static ENDPOINTS: &[Endpoint] = &[
     ),
     Endpoint::post("/api/v1/control/resume", "Releases held transactions.", action::resume),
     Endpoint {
-        content: Content::Json(ReloadResult::schema),
+        content: Content::Json(schema::<ReloadResult>),
         ..Endpoint::post(
             "/api/v1/control/reload",
             "Reloads the configuration, and returns the changed parameters.",
@@ -441,7 +437,7 @@ pub static ENDPOINTS: &[Endpoint] = &[
         )
     },
     Endpoint::post("/api/v1/control/logrotate", "Rotates the log file.", action::rotate_log),
-    Endpoint::post("/api/v1/control/stop", "Stops pgbalancer.", action::stop).with_body(StopBody::schema),
+    Endpoint::post("/api/v1/control/stop", "Stops pgbalancer.", action::stop).with_body(request_schema::<StopBody>),
     Endpoint::post("/api/v1/cache/invalidate", "Clears the query cache.", action::invalidate_cache),
     Endpoint::post("/api/v1/ai-stats/reset", "Resets the data of adaptive load balancing.", action::reset_adaptive)
         .with_aliases(&["/api/ai-stats/reset"]),
@@ -454,7 +450,7 @@ impl Content {
     pub fn schema(&self) -> Option<Value> {
         match self {
             Content::Json(schema) => Some(schema()),
-            Content::Events => Some(EventList::schema()),
+            Content::Events => Some(schema::<EventList>()),
             Content::Text(_) => None,
         }
     }

@@ -1,6 +1,8 @@
 //! REST error responses.
 
-use super::schema::answer;
+use schemars::JsonSchema;
+use serde::Serialize;
+
 use crate::admin::AdminError;
 
 /// Error response with a status of 400 or more.
@@ -15,16 +17,15 @@ pub struct ApiError {
     pub retry_after: Option<u64>,
 }
 
-answer! {
-    /// Error response.
-    pub struct ErrorBody {
-        /// Short title of the status.
-        pub error: &'static str,
-        /// Cause and remedy.
-        pub message: String,
-        /// HTTP status.
-        pub status: u16,
-    }
+/// Error response.
+#[derive(Serialize, JsonSchema)]
+pub struct ErrorBody {
+    /// Short title of the status.
+    pub error: &'static str,
+    /// Cause and remedy.
+    pub message: String,
+    /// HTTP status.
+    pub status: u16,
 }
 
 impl ApiError {
@@ -53,9 +54,7 @@ pub(super) const TITLES: &[(u16, &str)] = &[
     (408, "Request timeout"),
     (409, "Conflict"),
     (413, "Body too large"),
-    (414, "Path too long"),
     (429, "Too many requests"),
-    (431, "Head too large"),
     (503, "Unavailable"),
 ];
 

@@ -2,41 +2,43 @@
 
 use std::fmt::Write;
 
+use schemars::JsonSchema;
+use serde::Serialize;
+
 use super::error::ApiError;
 use super::request::{MatchedEndpoint, RequestHead, parse_number};
-use super::schema::answer;
 use crate::api::json;
 use crate::shm::{EventRow, RecordedEvents, Ring};
 
-answer! {
-    /// Event.
-    pub struct Event {
-        /// Event number, counted from 1 since the start. Readings are numbered separately.
-        pub id: u64,
-        /// Time (unix seconds with three decimals).
-        pub at: f64,
-        /// Event type: node_status, primary, role, failover_start, failover_refused, failover, failover_end,
-        /// failback, promotion, replication, recovery, reload, pause, resume, process_crash, start or stop. Readings:
-        /// health_check, statistics, process_start or ai. A stream may also contain missed, which reports lost
-        /// events.
-        pub kind: &'static str,
-        /// The node concerned.
-        pub node: Option<usize>,
-        /// Previous value.
-        pub old: String,
-        /// New value.
-        pub new: String,
-        /// Reason.
-        pub reason: String,
-    }
+/// Event.
+#[derive(Serialize, JsonSchema)]
+pub struct Event {
+    /// Event number, counted from 1 since the start. Readings are numbered separately.
+    pub id: u64,
+    /// Time (unix seconds with three decimals).
+    pub at: f64,
+    /// Event type: node_status, primary, role, failover_start, failover_refused, failover, failover_end,
+    /// failback, promotion, replication, recovery, reload, pause, resume, process_crash, start or stop. Readings:
+    /// health_check, statistics, process_start or ai. A stream may also contain missed, which reports lost
+    /// events.
+    pub kind: &'static str,
+    /// The node concerned.
+    pub node: Option<usize>,
+    /// Previous value.
+    pub old: String,
+    /// New value.
+    pub new: String,
+    /// Reason.
+    pub reason: String,
+}
 
-    /// Recorded events.
-    pub struct EventList {
-        /// Events, oldest first.
-        pub events: Vec<Event>,
-        /// Number of events after `since` that are no longer recorded.
-        pub missed: u64,
-    }
+/// Recorded events.
+#[derive(Serialize, JsonSchema)]
+pub struct EventList {
+    /// Events, oldest first.
+    pub events: Vec<Event>,
+    /// Number of events after `since` that are no longer recorded.
+    pub missed: u64,
 }
 
 impl From<&EventRow> for Event {

@@ -4,12 +4,12 @@
 use std::cell::RefCell;
 use std::collections::VecDeque;
 
-use serde_json::{Value, json};
+use schemars::JsonSchema;
+use serde::Serialize;
 
 use super::ReportContext;
 use super::error::ApiError;
 use super::request::MatchedEndpoint;
-use super::schema::answer;
 use crate::admin::{self, Context};
 use crate::types::NodeId;
 
@@ -19,47 +19,42 @@ const SAMPLE_SECONDS: u64 = 5;
 /// Number of samples: one hour.
 const MAX_SAMPLES: usize = 720;
 
-answer! {
-    /// Measurements of a node, one for each time in `at`; null if the node was not configured.
-    pub(super) struct NodeHistory {
-        /// Node number.
-        pub node: usize,
-        /// `state` of the node.
-        pub state: Vec<Option<&'static str>>,
-        /// Statements per second.
-        pub statements: Vec<Option<f64>>,
-        /// SELECT statements per second.
-        pub reads: Vec<Option<f64>>,
-        /// Errors per second.
-        pub errors: Vec<Option<f64>>,
-        /// Average duration of the completed statements in milliseconds; null if there were none.
-        pub latency_ms: Vec<Option<f64>>,
-        /// Replication delay in seconds; null if unknown.
-        pub lag_seconds: Vec<Option<f64>>,
-        /// Replication delay in bytes; null if unknown.
-        pub lag_bytes: Vec<Option<u64>>,
-    }
-
-    /// Measurements of the last hour.
-    pub(super) struct HistoryReport {
-        /// Seconds between two measurements.
-        pub interval: u64,
-        /// Number of the last measurement, for `since`.
-        pub last: u64,
-        /// Times of the measurements (unix seconds).
-        pub at: Vec<u64>,
-        /// Connected clients.
-        pub clients: Vec<u64>,
-        /// Node number of the primary; null if there was none.
-        pub primary: Vec<Option<usize>>,
-        /// Measurements of each node.
-        pub nodes: Vec<NodeHistory>,
-    }
+/// Measurements of a node, one for each time in `at`; null if the node was not configured.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct NodeHistory {
+    /// Node number.
+    pub node: usize,
+    /// `state` of the node.
+    pub state: Vec<Option<&'static str>>,
+    /// Statements per second.
+    pub statements: Vec<Option<f64>>,
+    /// SELECT statements per second.
+    pub reads: Vec<Option<f64>>,
+    /// Errors per second.
+    pub errors: Vec<Option<f64>>,
+    /// Average duration of the completed statements in milliseconds; null if there were none.
+    pub latency_ms: Vec<Option<f64>>,
+    /// Replication delay in seconds; null if unknown.
+    pub lag_seconds: Vec<Option<f64>>,
+    /// Replication delay in bytes; null if unknown.
+    pub lag_bytes: Vec<Option<u64>>,
 }
 
-/// Schema of the parameter `since`.
-pub(super) fn sample_number_schema() -> Value {
-    json!({"type": "integer", "minimum": 0})
+/// Measurements of the last hour.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct HistoryReport {
+    /// Seconds between two measurements.
+    pub interval: u64,
+    /// Number of the last measurement, for `since`.
+    pub last: u64,
+    /// Times of the measurements (unix seconds).
+    pub at: Vec<u64>,
+    /// Connected clients.
+    pub clients: Vec<u64>,
+    /// Node number of the primary; null if there was none.
+    pub primary: Vec<Option<usize>>,
+    /// Measurements of each node.
+    pub nodes: Vec<NodeHistory>,
 }
 
 /// Counters of a node since the start.
@@ -225,7 +220,7 @@ mod tests {
     use super::*;
     use crate::admin::tests::{NOW, config, context, segment};
     use crate::api::rest::request::RequestHead;
-    use crate::api::rest::{Host, ListCache, MetricsHistory};
+    use crate::api::rest::{Host, MetricsHistory};
 
     #[test]
     fn samples_have_rates_and_are_returned_once() {
@@ -243,7 +238,6 @@ mod tests {
                 admin: context(&segment, &config),
                 queries_per_second: 0.0,
                 host: Host::default(),
-                lists: &ListCache::default(),
                 history: &history,
                 metrics_history: &MetricsHistory::default(),
             };

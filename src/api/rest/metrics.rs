@@ -356,7 +356,7 @@ mod tests {
     use std::collections::BTreeSet;
     use std::fmt::Write;
 
-    use super::super::{History, Host, ListCache, MetricsHistory, RequestHead};
+    use super::super::{History, Host, MetricsHistory, RequestHead};
     use super::*;
     use crate::admin::tests::{config, context, segment};
     use crate::shm::{
@@ -404,7 +404,6 @@ mod tests {
             admin: context(&segment, &config),
             queries_per_second: 0.0,
             host,
-            lists: &ListCache::default(),
             history: &History::default(),
             metrics_history: &MetricsHistory::default(),
         };

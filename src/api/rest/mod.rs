@@ -21,10 +21,8 @@ mod pgbouncer_exporter;
 mod pgpool_exporter;
 mod prometheus_text;
 mod reference_page;
-mod rendered_rows;
 mod report;
 mod request;
-pub(super) mod schema;
 
 pub use action::{
     IdentityResult, LoginBody, LoginResult, ReloadResult, accepted_result, parse_body, parse_route_request,
@@ -41,7 +39,6 @@ pub use event::{EventList, EventQuery, stream_text};
 pub use history::History;
 pub use openapi::document;
 pub use reference_page::page;
-pub use rendered_rows::ListCache;
 pub use request::{MatchedEndpoint, Method, RequestHead, RoutingError};
 
 use crate::admin::Context;
@@ -54,8 +51,6 @@ pub struct ReportContext<'a> {
     /// Average of the last ten seconds.
     pub queries_per_second: f64,
     pub host: Host,
-    /// Cached JSON lists.
-    pub lists: &'a ListCache,
     /// Measurements of the last hour.
     pub history: &'a History,
     /// Data of earlier metrics pages.

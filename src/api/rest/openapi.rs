@@ -5,7 +5,7 @@ use serde_json::{Map, Value, json};
 use super::endpoints::{AccessLevel, Content, ENDPOINTS, Endpoint, Handler};
 use super::error::{ErrorBody, TITLES};
 use super::request::Method;
-use super::schema::Schema;
+use crate::api::json::schema;
 use crate::identity;
 
 /// Error statuses of every endpoint.
@@ -37,7 +37,7 @@ pub fn document() -> Value {
         "servers": [{"url": "/"}],
         "paths": paths,
         "components": {
-            "schemas": {"Error": ErrorBody::schema()},
+            "schemas": {"Error": schema::<ErrorBody>()},
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer", "bearerFormat": "JWT"}},
         },
     })

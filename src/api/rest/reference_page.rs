@@ -37,7 +37,7 @@ Access:
 Errors are `{\"error\": \"<title>\", \"message\": \"<cause and remedy>\", \"status\": <status>}`. Times are unix seconds.
 A trailing slash in a path is ignored; HEAD is GET without the body; the body of a POST is optional. Each action is logged
 with user and address. Limits: 32 KiB and 100 fields per request head, 1 MiB per body, 512 connections (then the
-longest-idle ones are closed), 64 event streams.
+longest-idle ones are closed), 64 event streams. If a head is too long (431) or not HTTP (400), the error has no body.
 ";
 
 /// Returns the page in Markdown.

@@ -3,8 +3,8 @@
 use super::ReportContext;
 use super::body::{
     Adaptive, CacheStats, Checks, FailoverRefusal, Health, HealthNumbers, Member, Mqtt, MqttTopic, Node,
-    NodeHealth, Nodes, Parameter, Parameters, Pool, PoolStats, Pools, Process, ProcessWithPools, Processes,
-    Recovery, Status, Versions, WatchdogInfo, WatchdogStatus,
+    NodeHealth, Nodes, Parameters, Pool, PoolStats, Pools, Process, ProcessWithPools, Processes, Recovery,
+    Status, Versions, WatchdogInfo, WatchdogStatus,
 };
 use super::error::ApiError;
 use super::request::MatchedEndpoint;
@@ -14,7 +14,7 @@ use crate::admin::{
 };
 use crate::api::mqtt::topic::TOPICS;
 use crate::cluster::probe::succession::Refusal;
-use crate::config;
+use crate::config::{self, ParamDescription};
 use crate::identity;
 use crate::shm::{MemberRow, RecoveryRow, RefusalRow, WorkerRow};
 
@@ -187,10 +187,9 @@ fn process_of(row: &WorkerRow) -> Process {
 
 pub(super) fn process(view: &ReportContext<'_>, matched: &MatchedEndpoint) -> Result<ProcessWithPools> {
     let worker = admin::find_process(&view.admin, matched.path_number()?)?;
-    let Process { pid, sessions, idle, started_at, connections } = process_of(&worker);
     let all = admin::pools(&view.admin);
-    let pools = all.filter(|report| report.worker.pid == pid).map(pool_of).collect();
-    Ok(ProcessWithPools { pid, sessions, idle, started_at, connections, pools })
+    let pools = all.filter(|report| report.worker.pid == worker.pid).map(pool_of).collect();
+    Ok(ProcessWithPools { process: process_of(&worker), pools })
 }
 
 pub(super) fn traffic(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<TrafficReport> {
@@ -198,9 +197,7 @@ pub(super) fn traffic(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<T
 }
 
 pub(super) fn pools(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<Pools> {
-    let (context, list) = (&view.admin, &view.lists.pools);
-    let read = |source: &_| admin::pool(context, source).map(pool_of);
-    Ok(Pools { pools: list.render(admin::pool_sources(context), read) })
+    Ok(Pools { pools: admin::pools(&view.admin).map(pool_of).collect() })
 }
 
 fn pool_of(report: PoolReport) -> Pool {
@@ -209,8 +206,8 @@ fn pool_of(report: PoolReport) -> Pool {
         pid: report.worker.pid,
         pool_id: report.pool_id,
         backend_id: report.node,
-        database: row.database,
-        username: row.user,
+        database: row.database.to_string(),
+        username: row.user.to_string(),
         created_at: timestamp(row.backend_connected_at),
         client_connected_at: timestamp(row.client_connected_at),
         client_disconnected_at: timestamp(row.client_disconnected_at),
@@ -238,24 +235,13 @@ pub(super) fn pool_stats(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Resul
 }
 
 pub(super) fn parameters(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<Parameters> {
-    let all = || {
-        config::describe_all(&view.admin.config.as_seen_by(view.is_operator)).into_iter().map(parameter_of)
-    };
-    let list = if view.is_operator { &view.lists.parameters } else { &view.lists.viewer_parameters };
-    Ok(Parameters { parameters: list.render_once(all) })
+    Ok(Parameters { parameters: config::describe_all(&view.admin.config.as_seen_by(view.is_operator)) })
 }
 
-pub(super) fn parameter(view: &ReportContext<'_>, matched: &MatchedEndpoint) -> Result<Parameter> {
+pub(super) fn parameter(view: &ReportContext<'_>, matched: &MatchedEndpoint) -> Result<ParamDescription> {
     let name = matched.path_value();
     let unknown = || AdminError::UnknownParameter(name.escape_debug().to_string()).into();
-    config::describe_one(&view.admin.config.as_seen_by(view.is_operator), name)
-        .map(parameter_of)
-        .ok_or_else(unknown)
-}
-
-fn parameter_of(param: config::ParamDescription) -> Parameter {
-    let config::ParamDescription { name, value, description, default } = param;
-    Parameter { name, value, description, default }
+    config::describe_one(&view.admin.config.as_seen_by(view.is_operator), name).ok_or_else(unknown)
 }
 
 pub(super) fn version(_: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<Versions> {

@@ -4,9 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use serde_json::Value;
-use ureq::config::Config;
 use ureq::http::{Request, Response};
-use ureq::tls::{TlsConfig, TlsProvider};
 use ureq::{Agent, AsSendBody, Body, Timeout};
 
 use super::failure::Failure;
@@ -15,7 +13,7 @@ use super::server::Server;
 use super::settings::Tls;
 use super::{format, unix};
 use crate::api::rest::SOCKET_HEADER;
-use crate::process::http_client::root_certificates;
+use crate::http_client::{self, root_certificates};
 
 /// Maximum size of a response in bytes.
 const MAX_RESPONSE_SIZE: u64 = 64 << 20;
@@ -56,14 +54,10 @@ pub(super) struct Client {
 impl Client {
     /// Fails if the file with CA certificates cannot be used.
     pub(super) fn new(server: &Server, tls: Option<&Tls>, verbose: bool) -> Result<Client, Failure> {
-        let config = Config::builder()
-            .tls_config(tls_config(tls)?)
+        let ca_file = tls.and_then(|tls| tls.cacert.as_deref());
+        let trusted = root_certificates(ca_file).map_err(|why| Failure::Usage(format!("cacert {why}")))?;
+        let config = http_client::configure(trusted, None)
             .timeout_connect(Some(CONNECT_TIMEOUT))
-            .http_status_as_error(false)
-            // A token is for this server only.
-            .max_redirects(0)
-            .max_redirects_will_error(false)
-            .proxy(None)
             .user_agent(concat!("bctl/", env!("CARGO_PKG_VERSION")))
             .build();
         let agent = match server {
@@ -280,13 +274,6 @@ pub(super) fn percent_encode(text: &str) -> String {
     }
     // Both would change the path.
     if matches!(out.as_str(), "." | "..") { out.replace('.', "%2E") } else { out }
-}
-
-/// Returns the trusted CA certificates.
-fn tls_config(tls: Option<&Tls>) -> Result<TlsConfig, Failure> {
-    let file = tls.and_then(|tls| tls.cacert.as_deref());
-    let known = root_certificates(file).map_err(|why| Failure::Usage(format!("cacert {why}")))?;
-    Ok(TlsConfig::builder().provider(TlsProvider::NativeTls).root_certs(known).build())
 }
 
 #[cfg(test)]

@@ -13,28 +13,30 @@ use crate::pgclient::auth_query::setup_sql;
 use crate::supervisor::Launch;
 use crate::sys::host::is_own_address;
 use crate::types::exit;
-pub(super) use address::Address;
+use address::Address;
 use files::Plan;
 pub(super) use files::{SERVICE_USER, write_files};
 use login::Login;
 use promotion::Promoter;
 
 /// Options of the command.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
 pub(super) struct Options {
-    /// `--primary`.
+    #[arg(long)]
     pub(super) primary: Option<Address>,
-    /// `--standby`, for standbys that are not found.
+    /// Standbys that are not found.
+    #[arg(long = "standby")]
     pub(super) standbys: Vec<Address>,
-    /// `-U`.
+    #[arg(short = 'U', long = "username")]
     pub(super) user: Option<String>,
-    /// `--promote`.
+    #[arg(long = "promote")]
     pub(super) promoter: Option<Promoter>,
-    /// `--patroni`: address of its REST API.
+    /// Address of its REST API.
+    #[arg(long)]
     pub(super) patroni: Option<String>,
-    /// `--force`: replaces existing files.
+    #[arg(long = "force")]
     pub(super) replaces_files: bool,
-    /// `--print-sql`.
+    #[arg(long = "print-sql")]
     pub(super) prints_sql: bool,
 }
 

@@ -7,8 +7,8 @@ use std::time::Duration;
 use super::Options;
 use super::servers::Server;
 use crate::discovery::patroni::Cluster;
+use crate::http_client::HttpClient;
 use crate::net::join_port;
-use crate::process::http_client::HttpClient;
 use crate::sql::quote_ident;
 
 const PATRONI_PORT: u16 = 8008;

@@ -7,12 +7,12 @@ use serde_json::json;
 
 use super::super::check_login;
 use super::super::etcd_client::EtcdClient;
-use super::super::http_client::HttpClient;
 use crate::auth::pool_passwd::{PoolPasswd, Secret};
 use crate::config::{BackendDiscovery, Config};
 use crate::discovery::address::{Url, split_port};
 use crate::discovery::etcd::{ClusterKeys, LeaseAnswer, RangeAnswer, key_prefix, range_request};
 use crate::discovery::{Leader, LockTiming, Member, Topology, aurora, patroni};
+use crate::http_client::HttpClient;
 use crate::pgclient::client::{Client, Target};
 use crate::sys::dns;
 

@@ -18,7 +18,6 @@ use tokio_openssl::SslStream;
 
 use super::Server;
 use super::connection_limit::{ActiveRequest, HttpConnection};
-use super::error_body::ErrorBodyStream;
 use super::reply;
 use super::write_timeout::WriteTimeout;
 use crate::api::rest::{Peer, SOCKET_HEADER};
@@ -30,8 +29,8 @@ use crate::tls::Acceptor;
 const HEADER_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Maximum length of a request head, and maximum number of its fields.
-pub(super) const MAX_HEAD_LENGTH: usize = 32 * 1024;
-pub(super) const MAX_HEADERS: usize = 100;
+const MAX_HEAD_LENGTH: usize = 32 * 1024;
+const MAX_HEADERS: usize = 100;
 
 /// Pause in accepting clients after EMFILE or ENOMEM.
 const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
@@ -169,7 +168,7 @@ async fn serve<S: AsyncRead + AsyncWrite + Unpin + 'static>(
         .header_read_timeout(HEADER_TIMEOUT)
         .max_buf_size(MAX_HEAD_LENGTH)
         .max_headers(MAX_HEADERS)
-        .serve_connection(TokioIo::new(ErrorBodyStream::new(WriteTimeout::new(socket))), service);
+        .serve_connection(TokioIo::new(WriteTimeout::new(socket)), service);
     let mut connection = pin!(connection);
     let mut stopping = server.stopping.subscribe();
     let mut ends = false;

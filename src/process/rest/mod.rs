@@ -7,7 +7,6 @@
 mod commands;
 mod connection;
 mod connection_limit;
-mod error_body;
 mod events;
 mod login;
 mod reply;
@@ -34,7 +33,7 @@ use super::online_recovery::OnlineRecovery;
 use super::reloading_file::ReloadingFile;
 use super::statistics::statements;
 use crate::api::LoginThrottle;
-use crate::api::rest::{History, Host, ListCache, MetricsHistory, Policy, document};
+use crate::api::rest::{History, Host, MetricsHistory, Policy, document};
 use crate::auth::pcp_conf::{self, PcpConf};
 use crate::auth::token::Tokens;
 use crate::config::{Config, MIN_JWT_SECRET_LENGTH};
@@ -118,7 +117,6 @@ struct Server {
     statement_rate: RefCell<StatementRate>,
     /// Last known load of the host.
     host: Cell<Host>,
-    lists: ListCache,
     history: History,
     metrics_history: MetricsHistory,
     connections: ConnectionLimit,
@@ -155,7 +153,6 @@ impl Server {
             recovering: RefCell::new(OnlineRecovery::new(RecoveryOwner::Rest)?),
             statement_rate: RefCell::new(StatementRate::default()),
             host: Cell::default(),
-            lists: ListCache::default(),
             history: History::default(),
             metrics_history: MetricsHistory::default(),
             connections: ConnectionLimit::default(),
@@ -242,7 +239,6 @@ impl Server {
             Err(e) => crate::log!(Debug1, "the REST API keeps its previous certificate: {e}"),
         }
         let config = &context.config;
-        self.lists.discard_parameters();
         self.commands.borrow_mut().reload(config);
         *self.policy.borrow_mut() = Rc::new(policy(config));
         *self.tokens.borrow_mut() = tokens(config, &context.token_seed);

@@ -112,7 +112,7 @@ pub(super) fn events(receiver: Receiver<Bytes>) -> Response<ResponseBody> {
 
 /// Error response.
 pub(super) fn error_response(refusal: &ApiError) -> Response<ResponseBody> {
-    let mut response = uncached(refusal.status, JSON, error_body(refusal));
+    let mut response = uncached(refusal.status, JSON, json::text(&refusal.body()));
     if let Some(allow) = refusal.allow {
         set_header(&mut response, ALLOW, allow);
     }
@@ -125,16 +125,6 @@ pub(super) fn error_response(refusal: &ApiError) -> Response<ResponseBody> {
     response
 }
 
-/// Body of an error response.
-pub(super) fn error_body(refusal: &ApiError) -> Vec<u8> {
-    json::text(&refusal.body()).into_bytes()
-}
-
-/// Header fields of every response.
-pub(super) fn fields(kind: &'static str, cache: &'static str) -> [(HeaderName, &'static str); 3] {
-    [(CONTENT_TYPE, kind), (CACHE_CONTROL, cache), (X_CONTENT_TYPE_OPTIONS, "nosniff")]
-}
-
 fn build_response(
     status: u16,
     kind: &'static str,
@@ -143,7 +133,7 @@ fn build_response(
 ) -> Response<ResponseBody> {
     let mut response = Response::new(reply);
     *response.status_mut() = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-    for (name, value) in fields(kind, cache) {
+    for (name, value) in [(CONTENT_TYPE, kind), (CACHE_CONTROL, cache), (X_CONTENT_TYPE_OPTIONS, "nosniff")] {
         response.headers_mut().insert(name, HeaderValue::from_static(value));
     }
     response

@@ -172,7 +172,6 @@ impl Server {
             is_operator,
             queries_per_second: self.statement_rate.borrow().rate(),
             host: self.host.get(),
-            lists: &self.lists,
             history: &self.history,
             metrics_history: &self.metrics_history,
         }

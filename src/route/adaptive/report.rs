@@ -1,5 +1,8 @@
 //! Figures of the model for `SHOW POOL_AI`, `EXPLAIN ROUTE`, the REST API and metrics.
 
+use schemars::JsonSchema;
+use serde::Serialize;
+
 use super::StatementClass;
 use super::decaying_mean::Mean;
 use super::estimate::{ClassView, Estimate};
@@ -43,38 +46,38 @@ pub struct Report {
     pub nodes: Vec<NodeReport>,
 }
 
-/// Figures of a node; counts are since the start.
-#[derive(Clone, Copy, Debug, PartialEq)]
+/// Adaptive load balancing data of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, JsonSchema)]
 pub struct NodeReport {
-    /// The node.
+    /// Node number.
     pub id: NodeId,
-    /// Recent mean latency in milliseconds.
+    /// Recent average duration of statements in milliseconds.
     pub avg_response_time: f64,
-    /// Running statements relative to the capacity, 0 to 1.
+    /// Running statements as a share of the node's capacity, 0 to 1.
     pub current_load: f64,
-    /// Statements that were sent to the node.
+    /// Statements sent to the node.
     pub total_queries: u64,
-    /// Statements that the node has completed.
+    /// Successful statements, including those with errors in the statement itself.
     pub successful_queries: u64,
     /// Statements that failed because of the node.
     pub failed_queries: u64,
-    /// Part of the recent statements that failed, 0 to 1.
+    /// Recent share of statements that failed because of the node, 0 to 1.
     pub error_rate: f64,
-    /// Recent mean number of running statements relative to the capacity, 0 to 1.
+    /// Expected load according to recent statements, 0 to 1.
     pub predicted_load: f64,
-    /// 1 without errors, towards 0 with errors only.
+    /// Health: 1 without errors, near 0 if nearly all statements fail.
     pub health_score: f64,
-    /// Number of running statements.
+    /// Statements running on the node.
     pub in_flight: u64,
-    /// Number of statements that the node runs at once before they get slower.
+    /// Capacity: number of concurrent statements before they slow each other down.
     pub room: f64,
-    /// Available part of the capacity during warm-up, 0 to 1.
+    /// Share of its weight that the node gets during warm-up, 0 to 1.
     pub warm: f64,
-    /// Latency relative to the other nodes: 2 takes twice as long.
+    /// Duration of statements relative to the other nodes; 2 means twice as long.
     pub slowness: f64,
-    /// Statements that the model sent to the node, including exploration.
+    /// Statements sent to the node by choice of the algorithm.
     pub chosen_queries: u64,
-    /// Statements that the model sent only to measure the node.
+    /// Statements sent to the node only to measure it (exploration).
     pub exploration_queries: u64,
 }
 

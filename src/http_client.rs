@@ -1,12 +1,14 @@
-//! HTTP client for JSON, with limits for time and size. Blocks: only for threads.
+//! Settings of all HTTP clients, and a client for JSON. Requests block: only for threads and tools.
 
 use std::path::Path;
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use ureq::config::ConfigBuilder;
 use ureq::http::Response;
 use ureq::tls::{Certificate, ClientCert, PemItem, PrivateKey, RootCerts, TlsConfig, TlsProvider, parse_pem};
+use ureq::typestate::AgentScope;
 use ureq::{Agent, Body};
 
 /// Maximum size of a response in bytes.
@@ -15,8 +17,20 @@ const MAX_RESPONSE_SIZE: u64 = 4 << 20;
 /// Number of characters of an error response that are reported.
 const MAX_ERROR_LENGTH: usize = 200;
 
+/// Returns the settings of every HTTP client. The caller adds its time limits, and checks the status of responses.
+pub(crate) fn configure(trusted: RootCerts, identity: Option<ClientCert>) -> ConfigBuilder<AgentScope> {
+    let tls = TlsConfig::builder().provider(TlsProvider::NativeTls).root_certs(trusted).client_cert(identity);
+    Agent::config_builder()
+        .tls_config(tls.build())
+        .http_status_as_error(false)
+        // Credentials are for the named server only.
+        .max_redirects(0)
+        .proxy(None)
+        .user_agent(concat!("pgbalancer/", env!("CARGO_PKG_VERSION")))
+}
+
 /// Why a request has failed.
-pub(super) enum HttpError {
+pub(crate) enum HttpError {
     /// The server has answered with an error status.
     Refused(String),
     /// There is no usable answer in time.
@@ -29,7 +43,7 @@ impl From<HttpError> for String {
     }
 }
 
-/// HTTP client for JSON.
+/// HTTP client for JSON, with limits for time and size.
 pub(crate) struct HttpClient(Agent);
 
 impl HttpClient {
@@ -43,20 +57,8 @@ impl HttpClient {
         ca_file: Option<&Path>,
         identity: Option<ClientCert>,
     ) -> Result<HttpClient, String> {
-        let tls = TlsConfig::builder()
-            .provider(TlsProvider::NativeTls)
-            .root_certs(root_certificates(ca_file)?)
-            .client_cert(identity)
-            .build();
-        let config = Agent::config_builder()
-            .tls_config(tls)
-            .timeout_global(Some(limit))
-            .max_redirects(0)
-            .http_status_as_error(false)
-            .proxy(None)
-            .user_agent(concat!("pgbalancer/", env!("CARGO_PKG_VERSION")))
-            .build();
-        Ok(HttpClient(Agent::new_with_config(config)))
+        let config = configure(root_certificates(ca_file)?, identity).timeout_global(Some(limit));
+        Ok(HttpClient(config.build().new_agent()))
     }
 
     /// Sends a GET request.
@@ -71,7 +73,7 @@ impl HttpClient {
     ///
     /// # Errors
     /// There is no usable answer in time.
-    pub(super) fn post<T: DeserializeOwned>(
+    pub(crate) fn post<T: DeserializeOwned>(
         &self,
         url: &str,
         token: Option<&str>,
@@ -115,7 +117,7 @@ pub(crate) fn root_certificates(file: Option<&Path>) -> Result<RootCerts, String
 ///
 /// # Errors
 /// A file cannot be used.
-pub(super) fn client_certificate(cert: &Path, key: &Path) -> Result<ClientCert, String> {
+pub(crate) fn client_certificate(cert: &Path, key: &Path) -> Result<ClientCert, String> {
     let private = PrivateKey::from_pem(&crate::tls::read_private_key(key)?);
     let private = private.map_err(|error| format!("{}: {error}", key.display()))?;
     Ok(ClientCert::new_with_certs(&read_certificates(cert)?, private))
