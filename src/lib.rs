@@ -4,6 +4,7 @@
 //! `tests/cases/layers.rs`). Decisions are made in pure functions; code with side effects is kept thin.
 //! Only `sys`, `shm` and `ffi` may contain unsafe code.
 #![deny(unsafe_code)]
+#![warn(clippy::missing_errors_doc)]
 #![cfg_attr(not(test), warn(clippy::too_many_lines))]
 
 #[forbid(unsafe_code)]

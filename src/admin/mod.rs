@@ -188,6 +188,9 @@ pub struct RequestingSession {
 }
 
 /// Executes a request.
+///
+/// # Errors
+/// The request names an unknown parameter.
 pub fn handle(request: Request, context: &Context<'_>) -> Result<Reply, AdminError> {
     Ok(match request {
         Request::ShowNodes => table(columns::NODES, rows(nodes(context), NodeReport::values)),

@@ -115,7 +115,8 @@ impl ServerAnswers {
 
 /// Routes the statement for a new session; `draw` in 0..1 chooses the load balance node.
 ///
-/// The error holds questions for a server. Add the answers, and call the function again.
+/// # Errors
+/// A server must answer these questions first. Add the answers, and call the function again.
 pub fn route(
     context: &Context<'_>,
     request: &RouteRequest,

@@ -192,8 +192,7 @@ impl ClientLogin {
                 return Ok(Outcome::Continue);
             }
             State::ScramFinal(proof) => {
-                let last = frontend::sasl_response(body)?;
-                let (answer, proved_keys) = proof.client_final(last, keys)?;
+                let (answer, proved_keys) = proof.client_final(body, keys)?;
                 self.keys = proved_keys;
                 backend::put_auth_sasl_final(out, &answer);
             }

@@ -24,6 +24,9 @@ pub struct PcpConf {
 }
 
 /// Reads the file. Also returns warnings in the form `FILE:LINE: text`, which never contain a password.
+///
+/// # Errors
+/// The file cannot be read.
 pub fn load(path: &Path) -> io::Result<(PcpConf, Vec<String>)> {
     let content = Zeroizing::new(fs::read(path)?);
     Ok(PcpConf::parse(&content, &path.display().to_string()))

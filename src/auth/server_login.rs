@@ -131,6 +131,9 @@ impl ServerLogin {
     }
 
     /// Handles the server's next Authentication message and appends the response to `out`.
+    ///
+    /// # Errors
+    /// The method is not supported or not allowed, no secret fits it, SCRAM fails, or the message is out of order.
     pub fn on_authentication(
         &mut self,
         message: Authentication<'_>,

@@ -64,6 +64,9 @@ impl<'a> Batch<'a> {
     }
 
     /// Parses the Parse message, if there is one.
+    ///
+    /// # Errors
+    /// The message is malformed.
     pub fn parsed(&self) -> Result<Option<Parse<'a>>, ParseError> {
         let body = |whole: &'a [u8]| frame::body(whole);
         self.parse.map(|whole| frontend::parse(body(whole))).transpose()

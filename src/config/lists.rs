@@ -35,11 +35,17 @@ pub struct Relationship {
 }
 
 /// Parses a redirect preference list.
+///
+/// # Errors
+/// An item is invalid.
 pub fn parse_redirects(text: &str) -> Result<Vec<Redirect>, String> {
     items(text).map(parse_redirect).collect()
 }
 
 /// Parses `dml_adaptive_object_relationship_list`.
+///
+/// # Errors
+/// An item is invalid.
 pub fn parse_relationships(text: &str) -> Result<Vec<Relationship>, String> {
     items(text).map(parse_relationship).collect()
 }

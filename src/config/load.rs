@@ -38,6 +38,9 @@ pub struct Loaded {
 type Read<'a> = &'a dyn Fn(&Path) -> io::Result<String>;
 
 /// Loads the configuration file. If it does not exist, all parameters have their defaults, with a warning.
+///
+/// # Errors
+/// The file exists but cannot be read, or the configuration is invalid.
 pub fn load(path: &Path) -> Result<Loaded, InvalidConfig> {
     match read_file(path) {
         Ok(text) => {
@@ -86,6 +89,9 @@ fn parse(text: &str, path: &Path, read: Read<'_>) -> Result<Loaded, InvalidConfi
 
 /// Parses the configuration `text` of `file`. Other files are read only through `read`: included ones, and
 /// `pgpool_node_id` next to `file`.
+///
+/// # Errors
+/// The configuration is invalid, or an included file cannot be read.
 pub fn parse_text(text: &str, file: &Path, read: Read<'_>) -> Result<Loaded, InvalidConfig> {
     let mut lines = SettingsReader {
         read,

@@ -20,6 +20,9 @@ pub struct Migrated {
 }
 
 /// Reads a file and returns its migrated text.
+///
+/// # Errors
+/// The file cannot be read, or the configuration is invalid.
 pub fn migrate(path: &Path) -> Result<Migrated, InvalidConfig> {
     let bytes = std::fs::read(path).map_err(|error| load::unreadable(path, &error))?;
     rewrite(&bytes, path, &load::read_file)

@@ -22,6 +22,9 @@ pub struct PatternError {
 
 impl PatternList {
     /// Compiles the items of a list; empty items are skipped.
+    ///
+    /// # Errors
+    /// An item is not a valid regular expression, or all together are too large.
     pub fn new<S: AsRef<str>>(items: &[S]) -> Result<PatternList, PatternError> {
         let items: Vec<&str> = items.iter().map(|i| i.as_ref().trim()).filter(|i| !i.is_empty()).collect();
         if items.is_empty() {

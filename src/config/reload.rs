@@ -27,6 +27,9 @@ pub struct Reloaded {
 }
 
 /// Reads the configuration again. A missing file is an error here: defaults would interrupt the service.
+///
+/// # Errors
+/// The file cannot be read, or the configuration is invalid.
 pub fn reload(running: &Config, path: &Path) -> Result<Reloaded, InvalidConfig> {
     if let Err(error) = load::read_file(path) {
         return Err(load::unreadable(path, &error).into());
@@ -77,6 +80,9 @@ pub struct PendingChange {
 }
 
 /// Reads the configuration file, and returns its values that are not in force.
+///
+/// # Errors
+/// The file cannot be read, or the configuration is invalid.
 pub fn pending_changes(
     running: &Config,
     path: &Path,

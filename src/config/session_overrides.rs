@@ -36,6 +36,9 @@ pub enum SetError {
 
 impl SessionOverrides {
     /// Sets a parameter, or resets it to the configured value if `value` is `None`.
+    ///
+    /// # Errors
+    /// The parameter is unknown, this session may not change it, or the value is invalid.
     pub fn change(&mut self, name: &str, value: Option<&str>, is_superuser: bool) -> Result<(), SetError> {
         let (param, _) = show::find(name).ok_or_else(|| SetError::Unknown(name.to_owned()))?;
         match param.change {

@@ -79,6 +79,9 @@ fn factor(unit: Unit, suffix: &str) -> Option<i128> {
 }
 
 /// Parses a number, with or without a suffix, and converts it to `unit`.
+///
+/// # Errors
+/// The text is not a whole number, has an unknown unit, or is too large.
 pub fn parse(text: &str, unit: Unit) -> Result<i64, String> {
     let (number, suffix) =
         split_number(text.trim()).ok_or_else(|| format!("\"{text}\" is not a whole number"))?;

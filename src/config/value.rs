@@ -111,7 +111,10 @@ impl Kind {
         }
     }
 
-    /// Parses a value. The error text gives the fault and the valid values.
+    /// Parses a value.
+    ///
+    /// # Errors
+    /// The value is invalid. The error text gives the fault and the valid values.
     pub fn parse(&self, text: &str) -> Result<Value, String> {
         match self {
             Kind::Bool(_) => parse_bool(text).map(Value::Bool),

@@ -94,6 +94,9 @@ pub enum Refusal {
 }
 
 /// Parses `text` and passes the statements to `read`; the tree is freed afterwards.
+///
+/// # Errors
+/// The text is too long or has a syntax error, or the parser or `read` panics.
 pub fn with_statements<T>(text: &str, read: impl FnOnce(&[Node<'_>]) -> T) -> Result<T, Refusal> {
     if !can_parse(text.as_bytes()) {
         return Err(Refusal::TooLong);

@@ -224,7 +224,10 @@ impl ToSupervisor {
         ToSupervisor { fd }
     }
 
-    /// Sends a request; `WouldBlock` if the supervisor does not keep up.
+    /// Sends a request.
+    ///
+    /// # Errors
+    /// The supervisor is gone, or does not keep up (`WouldBlock`).
     pub fn send(&self, request: &Request) -> io::Result<()> {
         send_packet(&self.fd, &serde_json::to_vec(request)?)
     }
@@ -277,6 +280,9 @@ pub(crate) fn socket_pair() -> (ToSupervisor, OwnedFd) {
 }
 
 /// Sends a reply or a command to a child.
+///
+/// # Errors
+/// The child is gone, or does not keep up (`WouldBlock`).
 pub(crate) fn send_to_child(fd: &OwnedFd, message: &FromSupervisor) -> io::Result<()> {
     send_packet(fd, &serde_json::to_vec(message)?)
 }

@@ -145,5 +145,8 @@ pub trait Transport {
     /// Bytes queued meanwhile are sent after the handshake.
     fn secure(&mut self, id: ConnId, owner: Owner, ssl: Ssl, received: &[u8]);
     /// Starts to connect; `Connected` or `Closed` follows.
+    ///
+    /// # Errors
+    /// The attempt fails at once, for example because no descriptor is available.
     fn connect(&mut self, address: &Address, owner: Owner) -> std::io::Result<ConnId>;
 }

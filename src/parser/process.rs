@@ -84,7 +84,10 @@ pub(super) fn describe(error: &io::Error) -> String {
     }
 }
 
-/// Runs a parser process, until an error such as the end of its input.
+/// Runs a parser process, until an error.
+///
+/// # Errors
+/// The input has ended or is invalid, the answer cannot be sent, or the limits cannot be set.
 pub fn serve() -> io::Result<()> {
     sys::process::kill_with_parent(parent_id().cast_signed())?;
     sys::limits::prefer_for_oom_kill();

@@ -165,6 +165,9 @@ impl Client {
     /// If the TLS mode permits both, retries with or without TLS when the server refuses the first way.
     ///
     /// A password command has its own time limit.
+    ///
+    /// # Errors
+    /// The password command, the connection, TLS or the login fails, or the time is over.
     pub fn connect(
         target: &Target,
         secret: Option<&Secret>,
@@ -278,14 +281,20 @@ impl Client {
     }
 
     /// Runs a single statement within `limit` and returns its rows.
+    ///
+    /// # Errors
+    /// The statement or the connection fails, or the time is over.
     pub fn rows(&mut self, query: &str, limit: Duration) -> Result<Vec<Row>, ClientError> {
         let deadline = Instant::now() + limit;
         self.send_query(query, deadline)?;
         self.read_result(|client| client.message(deadline))
     }
 
-    /// As `rows`, but without a time limit; calls `still_waiting` whenever `beat` has passed.
+    /// As `rows`, but without a time limit; calls `still_waiting` whenever `interval` has passed.
     /// Only TCP keepalive ends it, if the server's host is unreachable.
+    ///
+    /// # Errors
+    /// The statement or the connection fails.
     pub fn rows_without_limit(
         &mut self,
         query: &str,

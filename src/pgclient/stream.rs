@@ -32,6 +32,9 @@ pub(crate) enum Stream {
 impl Stream {
     /// Negotiates TLS if `wanted` and the server support it.
     /// `again`: second attempt, after the server refused the first.
+    ///
+    /// # Errors
+    /// The server does not offer required TLS, the handshake or the connection fails, or the time is over.
     pub(crate) fn negotiate_tls(
         mut self,
         host: &str,
@@ -106,6 +109,9 @@ impl Stream {
     }
 
     /// Connects before `deadline`, trying each address of the host for at most `each`.
+    ///
+    /// # Errors
+    /// The host is unknown, no address accepts the connection in time, or this process lacks resources.
     pub(crate) fn open(
         host: &str,
         port: u16,
@@ -136,11 +142,17 @@ impl Stream {
 
     /// Enables TCP keepalive, which ends the connection if the other host is dead.
     /// Not needed for Unix sockets.
+    ///
+    /// # Errors
+    /// The socket refuses the option.
     pub(crate) fn enable_keepalive(&self) -> io::Result<()> {
         self.tcp().map_or(Ok(()), |stream| set_keepalive_times(stream, KEEPALIVE))
     }
 
     /// Sets the time limit of the following reads and writes.
+    ///
+    /// # Errors
+    /// `limit` is zero.
     pub(crate) fn set_timeout(&self, limit: Duration) -> io::Result<()> {
         match self {
             Stream::Tcp(_) | Stream::Tls(_) => self.tcp().map_or(Ok(()), |stream| {
@@ -209,7 +221,10 @@ fn resolve(host: &str, port: u16, deadline: Instant) -> Result<Vec<SocketAddr>, 
     }
 }
 
-/// Returns the time until `deadline`, or `TimedOut` if it has passed.
+/// Returns the time until `deadline`.
+///
+/// # Errors
+/// `TimedOut` if it has passed.
 pub(crate) fn remaining(deadline: Instant) -> Result<Duration, ClientError> {
     let left = deadline.saturating_duration_since(Instant::now());
     if left.is_zero() { Err(ClientError::TimedOut) } else { Ok(left) }

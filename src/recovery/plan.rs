@@ -116,7 +116,10 @@ impl Plan {
     }
 }
 
-/// Returns the steps that recover a node, or the reason why it cannot be recovered.
+/// Returns the steps that recover a node.
+///
+/// # Errors
+/// The node is unknown, in use or the primary; no node can be the source; or the configuration allows no recovery.
 pub fn plan(config: &Config, seen: &NodeStatuses, node: NodeId) -> Result<Plan, RecoveryError> {
     let backends = config.backends();
     let find = |id: NodeId| backends.iter().find(|backend| backend.id == id);

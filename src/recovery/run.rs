@@ -25,6 +25,9 @@ const RETRY_DELAYS: [Duration; 5] = [
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Recovers the node of the plan; returns when it is attached.
+///
+/// # Errors
+/// The source cannot be used, a step fails, or the clients cannot be unblocked.
 pub fn run<S: Servers>(
     plan: &Plan,
     servers: &mut S,

@@ -9,8 +9,14 @@ use crate::types::NodeId;
 /// Authenticated connection to a server.
 pub trait Server {
     /// Runs a query within `limit`.
+    ///
+    /// # Errors
+    /// The statement or the connection fails, or the time is over.
     fn rows(&mut self, query: &str, limit: Duration) -> Result<Vec<Row>, ClientError>;
     /// Runs a query without a time limit; calls `still_waiting` after every `beat`.
+    ///
+    /// # Errors
+    /// The statement or the connection fails.
     fn rows_without_limit(
         &mut self,
         query: &str,
@@ -23,6 +29,9 @@ pub trait Server {
 pub trait Servers {
     type Server: Server;
     /// Connects and logs in within `limit`.
+    ///
+    /// # Errors
+    /// The connection or the login fails, or the time is over.
     fn connect(&mut self, target: &Target, limit: Duration) -> Result<Self::Server, ClientError>;
     fn now(&self) -> Instant;
     fn pause(&mut self, time: Duration);
@@ -31,10 +40,16 @@ pub trait Servers {
 /// Owner of the node statuses and of the clients. Calls return before their request is completed.
 pub trait Supervisor {
     /// Blocks new clients and asks connected ones to leave (`client_idle_limit_in_recovery`), or ends both.
+    ///
+    /// # Errors
+    /// Another process is recovering a node.
     fn hold_clients(&mut self, hold: bool) -> Result<(), String>;
     /// Number of connected clients.
     fn clients(&mut self) -> usize;
     /// Requests that the node be attached.
+    ///
+    /// # Errors
+    /// The supervisor refuses the request, or does not reply.
     fn attach(&mut self, node: NodeId) -> Result<(), String>;
     /// Publishes the current step.
     fn publish_step(&mut self, what: &str);

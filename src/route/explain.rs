@@ -24,7 +24,8 @@ pub struct Explanation {
 
 /// Explains where the statements of `text` go; `facts` is the parsed text.
 ///
-/// The error holds questions that only the catalog can answer.
+/// # Errors
+/// The catalog must answer these questions first.
 pub fn explain(
     query: &ParsedQuery,
     text: &[u8],

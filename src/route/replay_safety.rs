@@ -6,7 +6,10 @@ use crate::sql::{Kind, ParseOutcome, ParsedQuery, Statement};
 
 /// True if the statements only read, so that a second run does no harm, whatever happened to the first.
 ///
-/// They must call nothing that writes according to the catalog; the error holds the questions to ask it.
+/// They must call nothing that writes according to the catalog.
+///
+/// # Errors
+/// The catalog must answer these questions first.
 pub fn only_reads(
     query: &ParsedQuery,
     text: &[u8],

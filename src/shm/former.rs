@@ -13,6 +13,9 @@ use super::segment::{Segment, map};
 
 impl Segment {
     /// As `create`, in memory that another program can open through the returned descriptor.
+    ///
+    /// # Errors
+    /// The sizes are too large, or no memory or descriptor is available.
     pub fn create_shared(sizes: Sizes) -> io::Result<(Segment, OwnedFd)> {
         let layout = Layout::new(sizes).ok_or(io::ErrorKind::OutOfMemory)?;
         let file = File::from(memfd_create(c"pgbalancer", MFdFlags::MFD_CLOEXEC)?);

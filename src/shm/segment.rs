@@ -35,6 +35,9 @@ pub struct Segment {
 
 impl Segment {
     /// Maps an empty segment. Must be called before the first fork.
+    ///
+    /// # Errors
+    /// The sizes are too large for the memory.
     pub fn create(sizes: Sizes) -> io::Result<Segment> {
         let layout = Layout::new(sizes).ok_or(io::ErrorKind::OutOfMemory)?;
         Ok(Segment::begin_at(map(layout.total, None, true)?, layout, sizes))

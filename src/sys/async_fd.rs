@@ -11,6 +11,9 @@ use tokio::io::unix::AsyncFd;
 /// The owner of `fd` reads from it, until nothing is left.
 ///
 /// Must be called within a runtime.
+///
+/// # Errors
+/// No descriptor is available, or `fd` cannot be polled.
 pub fn watch(fd: &impl AsFd) -> io::Result<AsyncFd<OwnedFd>> {
     let own = fd.as_fd().try_clone_to_owned()?;
     // SAFETY: an `OwnedFd` is open until it is dropped, which the `AsyncFd` does after it has ended the

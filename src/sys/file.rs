@@ -14,11 +14,17 @@ pub fn identity(path: &Path) -> Option<String> {
 /// Replaces the file atomically: readers find either the old or the new content.
 ///
 /// The new file gets this mode and the user of this process, whatever was there before. No link is followed.
+///
+/// # Errors
+/// The new file cannot be written or renamed; the old one stays.
 pub fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     put(path, content, mode, |_| Ok(()))
 }
 
 /// Like `replace`, but returns only when the content is on the disk.
+///
+/// # Errors
+/// As for `replace`; or the directory cannot be synchronized after the file was replaced.
 pub fn replace_durably(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     // Before the rename: otherwise a power failure could leave an empty file.
@@ -29,6 +35,9 @@ pub fn replace_durably(path: &Path, content: &[u8], mode: u32) -> io::Result<()>
 }
 
 /// Creates an empty file that only its owner can read.
+///
+/// # Errors
+/// The file exists, or cannot be created.
 pub fn create_private_file(path: &Path) -> io::Result<()> {
     OpenOptions::new().write(true).create_new(true).mode(0o600).open(path).map(drop)
 }

@@ -5,6 +5,9 @@ use std::io;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 /// Raises the limit of open files to the hard limit and returns it: a worker has thousands of sockets.
+///
+/// # Errors
+/// The kernel refuses the limit.
 pub fn raise_open_files() -> io::Result<u64> {
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
     if soft < hard {
@@ -22,6 +25,9 @@ pub fn ensure_usual_stack() {
 }
 
 /// Lets allocations of this process fail beyond a total of `bytes`.
+///
+/// # Errors
+/// The kernel refuses the limit.
 pub fn limit_memory(bytes: u64) -> io::Result<()> {
     let (_, hard) = getrlimit(Resource::RLIMIT_DATA)?;
     Ok(setrlimit(Resource::RLIMIT_DATA, bytes.min(hard), hard)?)

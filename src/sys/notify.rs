@@ -66,27 +66,42 @@ impl Notifier {
     }
 
     /// Sends a watchdog ping.
+    ///
+    /// # Errors
+    /// The message cannot be sent to systemd.
     pub fn ping_watchdog(&self) -> io::Result<()> {
         self.send("WATCHDOG=1", None)
     }
 
     /// Reports that the start or a reload is complete.
+    ///
+    /// # Errors
+    /// The message cannot be sent to systemd.
     pub fn ready(&self) -> io::Result<()> {
         self.send("READY=1\nSTATUS=serving clients", Some(SEND_TIMEOUT))
     }
 
     /// Reports the start of a reload; `ready` reports its end.
+    ///
+    /// # Errors
+    /// The message cannot be sent to systemd.
     pub fn reloading(&self) -> io::Result<()> {
         // By this time systemd matches the message with its reload request.
         self.send(&format!("RELOADING=1\nMONOTONIC_USEC={}", clock::monotonic_micros()), Some(SEND_TIMEOUT))
     }
 
     /// Reports the start of a shutdown.
+    ///
+    /// # Errors
+    /// The message cannot be sent to systemd.
     pub fn stopping(&self) -> io::Result<()> {
         self.send("STOPPING=1\nSTATUS=stopping", Some(SEND_TIMEOUT))
     }
 
     /// Reports that another process is the main process now, and is ready.
+    ///
+    /// # Errors
+    /// The message cannot be sent to systemd.
     pub fn set_main_pid(&self, pid: ProcessId) -> io::Result<()> {
         self.send(&format!("MAINPID={pid}\nREADY=1\nSTATUS=serving clients"), Some(SEND_TIMEOUT))
     }

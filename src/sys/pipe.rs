@@ -18,6 +18,9 @@ pub const MAX_ATOMIC_WRITE: usize = libc::PIPE_BUF;
 const ROOM: i32 = 1 << 20;
 
 /// Creates a pipe and returns its read end and write end. Both are non-blocking and closed on exec.
+///
+/// # Errors
+/// No descriptor is available.
 pub fn pipe() -> io::Result<(OwnedFd, OwnedFd)> {
     let (read, write) = pipe2(OFlag::O_CLOEXEC | OFlag::O_NONBLOCK)?;
     enlarge(&write);
@@ -53,11 +56,17 @@ pub fn nonblocking_stderr() -> Option<OwnedFd> {
 }
 
 /// Duplicates the descriptor of standard error, to keep it before a redirection.
+///
+/// # Errors
+/// No descriptor is available.
 pub fn keep_stderr() -> io::Result<OwnedFd> {
     io::stderr().as_fd().try_clone_to_owned()
 }
 
 /// Redirects standard output and standard error of this process and its children to `fd`.
+///
+/// # Errors
+/// The kernel refuses to duplicate `fd`.
 pub fn redirect_output(fd: impl AsFd) -> io::Result<()> {
     dup2_stdout(&fd)?;
     dup2_stderr(&fd)?;
@@ -65,6 +74,9 @@ pub fn redirect_output(fd: impl AsFd) -> io::Result<()> {
 }
 
 /// Creates a counter that this process shares with all its later children. Never freed.
+///
+/// # Errors
+/// No memory is available.
 pub fn shared_counter() -> io::Result<&'static AtomicU64> {
     let length = NonZeroUsize::MIN.saturating_add(size_of::<AtomicU64>() - 1);
     // SAFETY: a new mapping at an address that the kernel chooses does not affect existing memory.

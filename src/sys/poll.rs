@@ -11,6 +11,9 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 /// Waits until a descriptor is readable or closed, or a signal arrives, at most for `limit`.
 ///
 /// Returns which descriptors are readable.
+///
+/// # Errors
+/// poll(2) fails for another reason than a signal.
 pub fn readable<const N: usize>(fds: [BorrowedFd<'_>; N], limit: Option<Duration>) -> io::Result<[bool; N]> {
     // Rounded up, because waking up a fraction of a millisecond early would cause a busy loop.
     let rounded = |limit: Duration| limit.saturating_add(Duration::from_millis(1));

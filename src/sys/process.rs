@@ -45,6 +45,9 @@ pub struct Reaped {
 ///
 /// The caller must have no other threads, because they could hold a lock that the child needs. In this
 /// program no process that forks has threads.
+///
+/// # Errors
+/// The limit of processes is reached, or no memory is available.
 pub fn fork(child: impl FnOnce() -> i32) -> io::Result<ProcessId> {
     // SAFETY: the child gets a copy of this thread only; other threads would leave their locks held for ever.
     // The rule above excludes them, and glibc itself makes malloc usable in the child.
@@ -98,6 +101,9 @@ impl Reaped {
 }
 
 /// Sends a signal to a process.
+///
+/// # Errors
+/// `pid` is not positive, or the process does not exist or belongs to another user.
 pub fn send_signal(pid: ProcessId, signal: Signal) -> io::Result<()> {
     // kill(2) takes zero and negative numbers as process groups, which are never meant here.
     if pid <= 0 {
@@ -143,6 +149,9 @@ pub fn own_id() -> ProcessId {
 ///
 /// Uses SIGKILL and not a signal that can be blocked: a child stuck in a library call must not outlive the
 /// supervisor and keep the listening sockets open.
+///
+/// # Errors
+/// The kernel refuses prctl(2).
 pub fn kill_with_parent(parent: ProcessId) -> io::Result<bool> {
     #[cfg(target_os = "linux")]
     nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?;
@@ -153,6 +162,9 @@ pub fn kill_with_parent(parent: ProcessId) -> io::Result<bool> {
 ///
 /// Linux may divide CPU time between sessions (autogroup, sched(7)). In a common session, all workers
 /// together would get as much as a single PostgreSQL backend.
+///
+/// # Errors
+/// This process leads a process group.
 pub fn start_session() -> io::Result<()> {
     setsid()?;
     Ok(())
@@ -161,6 +173,9 @@ pub fn start_session() -> io::Result<()> {
 /// Protects this process and its children from debuggers of the same user and from core dumps.
 ///
 /// This does not apply to programs that they execute.
+///
+/// # Errors
+/// The kernel refuses prctl(2).
 pub fn set_undumpable() -> io::Result<()> {
     #[cfg(target_os = "linux")]
     nix::sys::prctl::set_dumpable(false)?;
@@ -171,6 +186,9 @@ pub fn set_undumpable() -> io::Result<()> {
 ///
 /// The child continues in a new session in `/`, with its standard streams on /dev/null. The parent runs
 /// `parent` with the child's id and exits with its result.
+///
+/// # Errors
+/// The fork fails, or the child cannot open `/` or /dev/null.
 pub fn daemonise(parent: impl FnOnce(ProcessId) -> i32) -> io::Result<()> {
     // SAFETY: as for `fork`: no threads yet.
     if let ForkResult::Parent { child } = unsafe { nix::unistd::fork() }? {

@@ -38,6 +38,9 @@ pub fn run(line: &str) -> io::Result<Shell> {
 
 /// Forks a task that blocks. It runs in a session, and so in a process group, of its own, and gets the write end
 /// of its output. It dies with this process.
+///
+/// # Errors
+/// The pipe or the process cannot be created.
 pub fn fork(task: impl FnOnce(File) -> i32) -> io::Result<Shell> {
     let (output, theirs) = pipe2(OFlag::O_CLOEXEC)?;
     fcntl(&output, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
@@ -64,6 +67,9 @@ pub(super) fn command(line: &str) -> Command {
 }
 
 /// Sends a signal to the process group of a shell. It is no error if no process is left.
+///
+/// # Errors
+/// `pid` is below 2, or the processes belong to another user.
 pub fn signal(pid: ProcessId, signal: Signal) -> io::Result<()> {
     // For kill(2), 0 and 1 do not mean the group of a shell.
     if pid <= 1 {

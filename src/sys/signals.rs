@@ -51,11 +51,17 @@ impl Signal {
 }
 
 /// Blocks the handled signals, so that [`Signals`] can read them in this process and its children.
+///
+/// # Errors
+/// The kernel refuses sigprocmask(2).
 pub fn block() -> io::Result<()> {
     Ok(sigprocmask(SigmaskHow::SIG_BLOCK, Some(&set()), None)?)
 }
 
 /// Restores the normal effect of the handled signals in a child that does not read them.
+///
+/// # Errors
+/// The kernel refuses sigprocmask(2).
 pub fn unblock() -> io::Result<()> {
     Ok(sigprocmask(SigmaskHow::SIG_UNBLOCK, Some(&set()), None)?)
 }
@@ -68,6 +74,9 @@ fn set() -> SigSet {
 ///
 /// The handlers of Rust's runtime ignore such a signal if another process sends it. The parent's report about
 /// a dead child must not depend on them.
+///
+/// # Errors
+/// The kernel refuses sigaction(2).
 pub fn reset_fault_handlers() -> io::Result<()> {
     let plain = SigAction::new(SigHandler::SigDfl, SaFlags::empty(), SigSet::empty());
     for fault in [Number::SIGSEGV, Number::SIGBUS] {
@@ -84,6 +93,9 @@ pub struct Signals {
 
 impl Signals {
     /// Blocks the signals, if they are not blocked yet, and opens a non-blocking descriptor.
+    ///
+    /// # Errors
+    /// No descriptor is available.
     pub fn new() -> io::Result<Signals> {
         block()?;
         let fd = SignalFd::with_flags(&set(), SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;

@@ -29,12 +29,18 @@ pub enum ListenerKind {
 }
 
 /// Listens on a TCP address. The kernel limits the backlog to `net.core.somaxconn`.
+///
+/// # Errors
+/// The address is in use, not permitted, or not one of this host.
 pub fn listen_tcp(address: SocketAddr, backlog: i32) -> io::Result<OwnedFd> {
     listen_tcp_beside(address, backlog, &[])
 }
 
 /// Listens on a TCP address that overlaps with those of `others`, for example `0.0.0.0` with `127.0.0.1`. New
 /// connections go to the socket with the more specific address.
+///
+/// # Errors
+/// As for `listen_tcp`; or `others` cannot share their port.
 pub fn listen_tcp_beside(address: SocketAddr, backlog: i32, others: &[&OwnedFd]) -> io::Result<OwnedFd> {
     others.iter().try_for_each(|other| share_port(other, true))?;
     let opened = open_tcp(address, backlog, !others.is_empty());
@@ -62,9 +68,12 @@ fn open_tcp(address: SocketAddr, backlog: i32, shares_port: bool) -> io::Result<
     Ok(fd)
 }
 
-/// Listens on a Unix socket. Replaces the file of a dead process; fails if a process answers there.
+/// Listens on a Unix socket. Replaces the file of a dead process.
 ///
 /// With `group`, the file belongs to this group instead of that of the process.
+///
+/// # Errors
+/// A process answers there, the path is too long, or the file cannot be created with this mode and group.
 pub fn listen_unix(path: &Path, backlog: i32, mode: u32, group: Option<Gid>) -> io::Result<OwnedFd> {
     let address = UnixAddr::new(path)?;
     remove_stale(path)?;
@@ -98,6 +107,9 @@ fn start(fd: &OwnedFd, address: &dyn SockaddrLike, backlog: i32) -> io::Result<(
 }
 
 /// Makes a socket listen, or changes the backlog of a listening one.
+///
+/// # Errors
+/// The socket cannot listen, for example because another one listens on its port.
 pub fn set_backlog(fd: &OwnedFd, backlog: i32) -> io::Result<()> {
     let depth = Backlog::new(backlog.clamp(1, i32::from(u16::MAX))).unwrap_or(Backlog::MAXCONN);
     Ok(listen(fd, depth)?)
@@ -116,7 +128,10 @@ fn remove_stale(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Connects to a Unix socket. Fails at once if the accept queue is full.
+/// Connects to a Unix socket without waiting.
+///
+/// # Errors
+/// The path cannot be used, no process listens there, or its accept queue is full.
 pub fn connect_unix(path: &Path) -> io::Result<OwnedFd> {
     let address = UnixAddr::new(path)?;
     let fd = socket(AddressFamily::Unix, SockType::Stream, FLAGS, None)?;
@@ -125,22 +140,34 @@ pub fn connect_unix(path: &Path) -> io::Result<OwnedFd> {
 }
 
 /// Creates a connected pair that keeps message boundaries and reports when the other end is closed.
+///
+/// # Errors
+/// No descriptor is available.
 pub fn seqpacket_pair() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok(socketpair(AddressFamily::Unix, SockType::SeqPacket, None, FLAGS)?)
 }
 
-/// Sends one datagram; `WouldBlock` if the other end does not keep up. Never raises SIGPIPE.
+/// Sends one datagram. Never raises SIGPIPE.
+///
+/// # Errors
+/// The datagram is too long, or the other end is closed or does not keep up (`WouldBlock`).
 pub fn send_packet(fd: impl AsFd, packet: &[u8]) -> io::Result<()> {
     send(fd.as_fd().as_raw_fd(), packet, MsgFlags::MSG_NOSIGNAL)?;
     Ok(())
 }
 
 /// Receives one datagram; zero bytes mean that the other end is closed.
+///
+/// # Errors
+/// No datagram is waiting (`WouldBlock`), or the connection was reset.
 pub fn receive_packet(fd: impl AsFd, buffer: &mut [u8]) -> io::Result<usize> {
     Ok(recv(fd.as_fd().as_raw_fd(), buffer, MsgFlags::empty())?)
 }
 
 /// Enables TCP keepalive, which detects a peer that has vanished.
+///
+/// # Errors
+/// The socket refuses the option.
 pub fn set_keepalive(fd: impl AsFd) -> io::Result<()> {
     Ok(setsockopt(&fd.as_fd(), sockopt::KeepAlive, &true)?)
 }
@@ -157,6 +184,9 @@ pub struct KeepaliveTimes {
 }
 
 /// Enables TCP keepalive with shorter times than the usual two hours.
+///
+/// # Errors
+/// The socket refuses the option.
 pub fn set_keepalive_times(fd: impl AsFd, times: KeepaliveTimes) -> io::Result<()> {
     set_keepalive(&fd)?;
     #[cfg(target_os = "linux")]
@@ -186,22 +216,34 @@ pub fn configure_server_keepalive(times: KeepaliveTimes) {
 }
 
 /// Enables TCP keepalive for a connection to a server.
+///
+/// # Errors
+/// The socket refuses the option.
 pub fn enable_server_keepalive(fd: impl AsFd) -> io::Result<()> {
     set_keepalive_times(fd, SERVER_KEEPALIVE.get().copied().unwrap_or_default())
 }
 
 /// Sends small messages at once instead of waiting for an acknowledgement (`TCP_NODELAY`).
+///
+/// # Errors
+/// The socket refuses the option.
 pub fn set_nodelay(fd: impl AsFd) -> io::Result<()> {
     Ok(setsockopt(&fd.as_fd(), sockopt::TcpNoDelay, &true)?)
 }
 
 /// Sends everything through this network interface. Only root may do this.
+///
+/// # Errors
+/// The interface does not exist, or the process lacks the privilege.
 #[cfg(target_os = "linux")]
 pub fn bind_to_device(fd: impl AsFd, name: &str) -> io::Result<()> {
     Ok(setsockopt(&fd.as_fd(), sockopt::BindToDevice, &name.into())?)
 }
 
 /// Not supported on this system.
+///
+/// # Errors
+/// Always `Unsupported`.
 #[cfg(not(target_os = "linux"))]
 pub fn bind_to_device(_: impl AsFd, _: &str) -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())

@@ -45,7 +45,10 @@ impl Syslog {
         Syslog { path: path.to_owned(), ident, facility: LOCAL0 + local.min(7), socket }
     }
 
-    /// Sends one line. `WouldBlock`: the daemon does not keep up.
+    /// Sends one line.
+    ///
+    /// # Errors
+    /// The daemon is not running, or does not keep up (`WouldBlock`).
     pub fn write(&mut self, priority: Priority, line: &str) -> io::Result<()> {
         let code = self.facility << 3 | priority as u8;
         let time = clock::local_format("%b %e %H:%M:%S", clock::unix_seconds());

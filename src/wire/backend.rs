@@ -116,6 +116,9 @@ pub struct Column<'a> {
 }
 
 /// Returns the status of a ReadyForQuery message.
+///
+/// # Errors
+/// The message is malformed.
 pub fn ready(body: &[u8]) -> Result<TxStatus, ParseError> {
     let mut reader = Reader::new("ReadyForQuery", body);
     let status = match reader.u8()? {
@@ -129,6 +132,9 @@ pub fn ready(body: &[u8]) -> Result<TxStatus, ParseError> {
 }
 
 /// Returns the tag of a CommandComplete message.
+///
+/// # Errors
+/// The message is malformed.
 pub fn command_tag(body: &[u8]) -> Result<&[u8], ParseError> {
     let mut reader = Reader::new("CommandComplete", body);
     let tag = reader.string()?;
@@ -137,6 +143,9 @@ pub fn command_tag(body: &[u8]) -> Result<&[u8], ParseError> {
 }
 
 /// Returns name and value of a ParameterStatus message.
+///
+/// # Errors
+/// The message is malformed.
 pub fn parameter_status(body: &[u8]) -> Result<(&[u8], &[u8]), ParseError> {
     let mut reader = Reader::new("ParameterStatus", body);
     let pair = (reader.string()?, reader.string()?);
@@ -145,6 +154,9 @@ pub fn parameter_status(body: &[u8]) -> Result<(&[u8], &[u8]), ParseError> {
 }
 
 /// Returns sender, channel and payload of a NotificationResponse.
+///
+/// # Errors
+/// The message is malformed.
 pub fn notification(body: &[u8]) -> Result<(i32, &[u8], &[u8]), ParseError> {
     let mut reader = Reader::new("NotificationResponse", body);
     let notification = (reader.i32()?, reader.string()?, reader.string()?);
@@ -154,6 +166,9 @@ pub fn notification(body: &[u8]) -> Result<(i32, &[u8], &[u8]), ParseError> {
 
 /// Returns process id and cancel key of a BackendKeyData message. The key has 4 bytes in 3.0, up to 256 in
 /// 3.2.
+///
+/// # Errors
+/// The message is malformed.
 pub fn key_data(body: &[u8]) -> Result<(i32, &[u8]), ParseError> {
     let mut reader = Reader::new("BackendKeyData", body);
     let pid = reader.i32()?;
@@ -165,6 +180,9 @@ pub fn key_data(body: &[u8]) -> Result<(i32, &[u8]), ParseError> {
 }
 
 /// Parses any Authentication message.
+///
+/// # Errors
+/// The message is malformed.
 pub fn authentication(body: &[u8]) -> Result<Authentication<'_>, ParseError> {
     let mut reader = Reader::new("Authentication", body);
     let found = match reader.i32()? {
@@ -197,6 +215,9 @@ pub fn is_temporary_error(code: &[u8]) -> bool {
 }
 
 /// Parses an ErrorResponse or NoticeResponse message.
+///
+/// # Errors
+/// The message is malformed.
 pub fn error(body: &[u8]) -> Result<ErrorFields<'_>, ParseError> {
     let mut reader = Reader::new("ErrorResponse", body);
     let mut found = ErrorFields::default();
@@ -244,6 +265,9 @@ pub fn shift_position(frame: &[u8], characters: usize) -> Vec<u8> {
 pub type ColumnType<'a> = (&'a [u8], u32, i32);
 
 /// Returns the type of each column of a RowDescription message.
+///
+/// # Errors
+/// The message is malformed.
 pub fn column_types(body: &[u8]) -> Result<Vec<ColumnType<'_>>, ParseError> {
     let mut reader = Reader::new("RowDescription", body);
     let count = reader.u16()?;
@@ -265,6 +289,9 @@ pub fn column_types(body: &[u8]) -> Result<Vec<ColumnType<'_>>, ParseError> {
 }
 
 /// Returns the values of a DataRow message.
+///
+/// # Errors
+/// The message is malformed.
 pub fn data_row(body: &[u8]) -> Result<Vec<Option<&[u8]>>, ParseError> {
     let mut reader = Reader::new("DataRow", body);
     let count = reader.u16()?;
@@ -274,6 +301,9 @@ pub fn data_row(body: &[u8]) -> Result<Vec<Option<&[u8]>>, ParseError> {
 }
 
 /// Parses a NegotiateProtocolVersion message.
+///
+/// # Errors
+/// The message is malformed.
 pub fn negotiate(body: &[u8]) -> Result<Negotiate<'_>, ParseError> {
     let mut reader = Reader::new("NegotiateProtocolVersion", body);
     // Depending on the server's version, the full protocol version or only the minor; the lower half is right

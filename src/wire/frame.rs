@@ -34,6 +34,9 @@ pub enum FrameError {
 }
 
 /// Reads the header of the frame at the start of `bytes`; `None` if there are less than five bytes.
+///
+/// # Errors
+/// The length is below 4, or the frame is longer than `MAX_FRAME`.
 #[inline]
 pub fn header(bytes: &[u8]) -> Result<Option<Header>, FrameError> {
     let Some(&[kind, a, b, c, d]) = bytes.first_chunk::<HEADER_LENGTH>() else { return Ok(None) };
@@ -84,6 +87,9 @@ pub fn before<'a>(bytes: &'a [u8], rest: &[u8]) -> &'a [u8] {
 }
 
 /// Returns the length of a startup packet (it has no type byte); `None` if there are less than four bytes.
+///
+/// # Errors
+/// The length is out of range.
 pub fn startup_length(bytes: &[u8]) -> Result<Option<usize>, FrameError> {
     let Some(word) = bytes.first_chunk::<4>() else { return Ok(None) };
     let length = u32::from_be_bytes(*word) as usize;

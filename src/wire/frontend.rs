@@ -57,6 +57,9 @@ pub struct SaslInitial<'a> {
 }
 
 /// Returns the text of a Query message, without its NUL.
+///
+/// # Errors
+/// The message is malformed.
 pub fn query(body: &[u8]) -> Result<&[u8], ParseError> {
     match body.split_last() {
         Some((0, text)) if memchr::memchr(0, text).is_none() => Ok(text),
@@ -65,6 +68,9 @@ pub fn query(body: &[u8]) -> Result<&[u8], ParseError> {
 }
 
 /// Parses a Parse message.
+///
+/// # Errors
+/// The message is malformed.
 pub fn parse(body: &[u8]) -> Result<Parse<'_>, ParseError> {
     let mut reader = Reader::new("Parse", body);
     let (name, text) = (reader.string()?, reader.string()?);
@@ -77,6 +83,9 @@ pub fn parse(body: &[u8]) -> Result<Parse<'_>, ParseError> {
 }
 
 /// Returns the names of a Bind message from its body or a prefix of it; `None` if they are incomplete.
+///
+/// # Errors
+/// The names are longer than `MAX_BIND_HEAD`.
 pub fn bind_head(body: &[u8]) -> Result<Option<BindHead<'_>>, ParseError> {
     let mut reader = Reader::new("Bind", body.get(..MAX_BIND_HEAD).unwrap_or(body));
     match (reader.string(), reader.string()) {
@@ -87,6 +96,9 @@ pub fn bind_head(body: &[u8]) -> Result<Option<BindHead<'_>>, ParseError> {
 }
 
 /// Parses a Bind message except for its names.
+///
+/// # Errors
+/// The message is malformed.
 pub fn bind(body: &[u8]) -> Result<Bind, ParseError> {
     let mut reader = Reader::new("Bind", body);
     reader.string()?;
@@ -105,6 +117,9 @@ pub fn bind(body: &[u8]) -> Result<Bind, ParseError> {
 }
 
 /// Returns an integer parameter of a Bind message; `number` is counted from 1. `None` if there is no such one.
+///
+/// # Errors
+/// The message is malformed.
 pub fn bound_integer(body: &[u8], number: u16) -> Result<Option<i32>, ParseError> {
     let mut reader = Reader::new("Bind", body);
     reader.string()?;
@@ -130,16 +145,25 @@ pub fn bound_integer(body: &[u8], number: u16) -> Result<Option<i32>, ParseError
 }
 
 /// Parses a Describe message.
+///
+/// # Errors
+/// The message is malformed.
 pub fn describe(body: &[u8]) -> Result<Target<'_>, ParseError> {
     target("Describe", body)
 }
 
 /// Parses a Close message.
+///
+/// # Errors
+/// The message is malformed.
 pub fn close(body: &[u8]) -> Result<Target<'_>, ParseError> {
     target("Close", body)
 }
 
 /// Parses an Execute message.
+///
+/// # Errors
+/// The message is malformed.
 pub fn execute(body: &[u8]) -> Result<Execute<'_>, ParseError> {
     let mut reader = Reader::new("Execute", body);
     let found = Execute { portal: reader.string()?, max_rows: reader.i32()? };
@@ -148,21 +172,22 @@ pub fn execute(body: &[u8]) -> Result<Execute<'_>, ParseError> {
 }
 
 /// Returns the text of a PasswordMessage: a password or an MD5 response.
+///
+/// # Errors
+/// The message is malformed.
 pub fn password(body: &[u8]) -> Result<&[u8], ParseError> {
     single_string("PasswordMessage", body)
 }
 
 /// Parses a SASLInitialResponse message.
+///
+/// # Errors
+/// The message is malformed.
 pub fn sasl_initial(body: &[u8]) -> Result<SaslInitial<'_>, ParseError> {
     let mut reader = Reader::new("SASLInitialResponse", body);
     let found = SaslInitial { mechanism: reader.string()?, response: reader.value()? };
     reader.end()?;
     Ok(found)
-}
-
-/// Returns the data of a SASLResponse message, which is its whole body.
-pub fn sasl_response(body: &[u8]) -> Result<&[u8], ParseError> {
-    Ok(body)
 }
 
 fn single_string<'a>(message: &'static str, body: &'a [u8]) -> Result<&'a [u8], ParseError> {
@@ -417,7 +442,7 @@ mod tests {
         #[test]
         fn any_bytes_never_panic(body: Vec<u8>) {
             let _ = (query(&body), parse(&body), bind_head(&body), describe(&body), close(&body));
-            let _ = (execute(&body), password(&body), sasl_initial(&body), sasl_response(&body), header(&body));
+            let _ = (execute(&body), password(&body), sasl_initial(&body), header(&body));
         }
 
         #[test]
@@ -441,7 +466,7 @@ mod tests {
             let want = SaslInitial { mechanism: b"SCRAM-SHA-256", response: Some(&data) };
             prop_assert_eq!(sasl_initial(split(&frame).1), Ok(want));
             let frame = build(|out| put_sasl_response(out, &data));
-            prop_assert_eq!(sasl_response(split(&frame).1), Ok(&data[..]));
+            prop_assert_eq!(split(&frame).1, &data[..]);
         }
     }
 

@@ -99,6 +99,9 @@ impl StartupError {
 }
 
 /// Parses a whole first packet, including the length word.
+///
+/// # Errors
+/// The packet is malformed, names no user, or has an unsupported protocol version.
 pub fn parse(packet: &[u8]) -> Result<FirstPacket, StartupError> {
     let mut reader = Reader::new("startup", packet);
     if reader.u32()? as usize != packet.len() {

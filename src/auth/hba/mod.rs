@@ -108,6 +108,9 @@ pub fn load(path: &Path) -> Result<Hba, String> {
 ///
 /// `include` returns the text of pool_ident.conf and of the files that `@NAME` includes (NAME as written,
 /// relative to the directory of `file`).
+///
+/// # Errors
+/// Lines are invalid, or name a file that cannot be read.
 pub fn parse(
     text: &str,
     file: &str,

@@ -60,6 +60,9 @@ impl ClientExchange {
     }
 
     /// Handles server-first; returns the state that waits for the server's signature, and client-final.
+    ///
+    /// # Errors
+    /// The message is invalid, or the secret has no keys for its salt and iteration count.
     pub fn server_first(
         self,
         message: &[u8],
@@ -95,6 +98,9 @@ pub struct ClientProof {
 
 impl ClientProof {
     /// Handles server-final and verifies the server's signature.
+    ///
+    /// # Errors
+    /// The server reports an error, the message is malformed, or the signature is wrong.
     pub fn server_final(self, message: &[u8]) -> Result<(), ScramError> {
         let message = text::utf8(message)?;
         if let Some(reason) = message.strip_prefix("e=") {

@@ -109,6 +109,9 @@ impl ServerExchange {
 
     /// Handles client-first; returns the state that waits for the proof, and server-first.
     /// `is_plus`: the client has chosen `MECHANISM_PLUS`.
+    ///
+    /// # Errors
+    /// The message is malformed, has an authorization identity, or its channel binding does not fit the connection.
     pub fn client_first(self, is_plus: bool, message: &[u8]) -> Result<(ServerProof, Vec<u8>), ScramError> {
         let message = text::utf8(message)?;
         let (binding, rest) = message.split_once(',').ok_or(ScramError::Malformed("no GS2 header"))?;
@@ -159,6 +162,9 @@ pub struct ServerProof {
 impl ServerProof {
     /// Handles client-final; returns server-final if the password is right.
     /// Also returns the keys that the client revealed, if only a verifier of the user is known.
+    ///
+    /// # Errors
+    /// The message is malformed, or its channel binding, nonce or proof is wrong.
     pub fn client_final(
         self,
         message: &[u8],

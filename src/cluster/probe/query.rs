@@ -56,6 +56,9 @@ const MIN_VERSION: u32 = 10;
 const MIN_SENDER_VERSION: u32 = 11;
 
 /// Runs all queries within `limit`, except that for [`Answer::history`].
+///
+/// # Errors
+/// The connection fails, the time is over, or the server does not tell its role.
 pub fn query_node(client: &mut Client, limit: Duration) -> Result<Answer, ClientError> {
     let (asked_at, deadline) = (clock::monotonic_micros(), Instant::now() + limit);
     let mut rows = |query| client.rows(query, deadline.saturating_duration_since(Instant::now()));
@@ -105,6 +108,9 @@ pub fn query_node(client: &mut Client, limit: Duration) -> Result<Answer, Client
 }
 
 /// As [`query_node`], with [`Answer::history`], which gets a `limit` of its own.
+///
+/// # Errors
+/// The connection fails, the time is over, or the server does not tell its role.
 pub fn query_node_with_history(client: &mut Client, limit: Duration) -> Result<Answer, ClientError> {
     let mut answer = query_node(client, limit)?;
     if let Some(branch) = answer.branch() {
@@ -114,6 +120,9 @@ pub fn query_node_with_history(client: &mut Client, limit: Duration) -> Result<A
 }
 
 /// Returns the ancestors of a timeline; `None` if the login may not read the file, which needs a superuser.
+///
+/// # Errors
+/// The connection fails, or the time is over.
 pub fn query_history(
     client: &mut Client,
     timeline: u32,

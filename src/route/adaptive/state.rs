@@ -104,6 +104,9 @@ impl<'a> Model<'a> {
     /// Replaces the measurements by those that [`Model::export`] has written.
     ///
     /// The whole text is validated before any of it is used.
+    ///
+    /// # Errors
+    /// The text is too long, malformed, or for another number of nodes.
     pub fn import(&self, settings: &AdaptiveSettings, text: &str, now: u64) -> Result<(), StateError> {
         if text.len() > MAX_STATE {
             return Err(StateError::TooLong);

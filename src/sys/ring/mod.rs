@@ -86,6 +86,9 @@ impl Ring {
     /// Creates a ring for about `sockets` sockets, if the kernel supports everything used here.
     ///
     /// Its memory counts as locked (`RLIMIT_MEMLOCK`): 12 KiB for a few sockets, 130 KiB for many.
+    ///
+    /// # Errors
+    /// io_uring is forbidden or too old, or the limit of locked memory is reached.
     pub fn new(sockets: usize) -> io::Result<Ring> {
         let requests = u32::try_from(sockets).unwrap_or(MAX_REQUESTS).clamp(MIN_REQUESTS, MAX_REQUESTS);
         // Deferred completion (Linux 6.1) is the newest feature used here, so creating the ring is the probe.
@@ -104,12 +107,18 @@ impl Ring {
     }
 
     /// Receives from a socket repeatedly, until a completion without `more`.
+    ///
+    /// # Errors
+    /// The queue is full and cannot be submitted.
     pub fn receive(&mut self, fd: RawFd, number: u32) -> io::Result<()> {
         let entry = opcode::RecvMulti::new(Fd(fd), buffers::GROUP).build();
         self.start(entry, Kind::Receive, number)
     }
 
     /// Sends all of `data` from offset `from`. Only one send for each number at a time.
+    ///
+    /// # Errors
+    /// A send with this number is in progress, or the queue is full and cannot be submitted.
     pub fn send(&mut self, fd: RawFd, number: u32, data: Vec<u8>, from: usize) -> io::Result<()> {
         let at = number as usize;
         if self.sends.len() <= at {
@@ -131,6 +140,9 @@ impl Ring {
     }
 
     /// Polls once for `POLLIN` or `POLLOUT`. With `exclusive`, only one of all waiting processes is woken.
+    ///
+    /// # Errors
+    /// The queue is full and cannot be submitted.
     pub fn poll_ready(&mut self, fd: RawFd, number: u32, writable: bool, exclusive: bool) -> io::Result<()> {
         let events = if writable { libc::POLLOUT } else { libc::POLLIN } as u32;
         let exclusive = if exclusive { libc::EPOLLEXCLUSIVE as u32 } else { 0 };
@@ -139,12 +151,18 @@ impl Ring {
     }
 
     /// Cancels a request. Its completion still follows; `Missed` comes if it could not be cancelled.
+    ///
+    /// # Errors
+    /// The queue is full and cannot be submitted.
     pub fn cancel(&mut self, kind: Kind, number: u32) -> io::Result<()> {
         let entry = opcode::AsyncCancel::new(token(kind, number)).build();
         self.push(entry.flags(squeue::Flags::SKIP_SUCCESS).user_data(CANCEL | token(kind, number)))
     }
 
     /// Submits the requests and waits for a completion, at most for `timeout`.
+    ///
+    /// # Errors
+    /// The kernel refuses the call. A timeout, a signal and a busy ring are no errors.
     pub fn enter(&mut self, timeout: Option<Duration>) -> io::Result<()> {
         self.buffers.replace_lost();
         let result = match timeout {
