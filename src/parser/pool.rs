@@ -16,6 +16,9 @@ const MAX_PROCESSES: usize = 4;
 /// Maximum number of processes that work for one requester.
 const MAX_PER_REQUESTER: usize = 2;
 
+/// Maximum number of processes that work for one user, at all addresses.
+const MAX_PER_USER: usize = MAX_PROCESSES - 1;
+
 /// Time after which an unused process ends.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -76,20 +79,27 @@ struct Queue {
 }
 
 impl Queue {
-    /// Takes the oldest request of the requesters with the fewest running ones.
+    /// Takes the oldest request of the users, and then of the addresses, with the fewest running ones.
     fn start_next(&mut self) -> Option<Request> {
-        let running = |request: &Request| self.running.iter().filter(|it| **it == request.requester).count();
+        let running = |Request { requester: (user, address), .. }: &Request| {
+            let of_user = || self.running.iter().filter(|it| it.0 == *user);
+            (of_user().count(), of_user().filter(|it| it.1 == *address).count())
+        };
         let (_, at) = self
             .waiting
             .iter()
             .map(running)
             .zip(0..)
-            .min()
-            .filter(|(count, _)| *count < MAX_PER_REQUESTER)?;
+            .filter(|((of_user, of_requester), _)| {
+                *of_user < MAX_PER_USER && *of_requester < MAX_PER_REQUESTER
+            })
+            .min()?;
         let request = self.waiting.remove(at);
         self.running.push(request.requester.clone());
-        // Its other requests go to the end, so that requesters take turns.
-        self.waiting.sort_by_key(|other| other.requester == request.requester);
+        // Its other requests go to the end, so that users and their addresses take turns.
+        self.waiting.sort_by_key(|other| {
+            (other.requester.0 == request.requester.0, other.requester == request.requester)
+        });
         Some(request)
     }
 
@@ -190,5 +200,10 @@ mod tests {
         queue.end(&request('a').requester);
         queue.waiting.push(request('c'));
         assert_eq!(start_all(&mut queue), "ca");
+
+        let at =
+            |host| Request { requester: ("a".to_owned(), Some([10, 0, 0, host].into())), ..request('a') };
+        let mut queue = Queue { waiting: (1..9).map(at).collect(), ..Queue::default() };
+        assert_eq!(start_all(&mut queue), "aaa", "one user at many addresses");
     }
 }
