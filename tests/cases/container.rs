@@ -12,7 +12,7 @@ const DEPLOYMENTS: &[&str] = &[
     // Compose file of repmgr and pgpool.
     "PGPOOL_BACKEND_NODES=0:127.0.0.1:{primary_port},1:127.0.0.1:{standby_port} PGPOOL_SR_CHECK_USER=postgres PGPOOL_SR_CHECK_PASSWORD=secret
      PGPOOL_ENABLE_LDAP=no PGPOOL_POSTGRES_USERNAME=postgres PGPOOL_POSTGRES_PASSWORD=secret
-     PGPOOL_ADMIN_USERNAME=admin PGPOOL_ADMIN_PASSWORD=adminpassword",
+     PGPOOL_ADMIN_USERNAME=admin PGPOOL_ADMIN_PASSWORD=adminpassword PGPOOL_PARAMS_PROFILE=recommended",
     // Values of the chart postgresql-ha: switches in lower case, lists with a comma at the end.
     "PGPOOL_BACKEND_NODES=0:127.0.0.1:{primary_port},1:127.0.0.1:{standby_port}, PGPOOL_SR_CHECK_USER=postgres PGPOOL_SR_CHECK_PASSWORD=secret
      PGPOOL_SR_CHECK_DATABASE=postgres PGPOOL_ENABLE_LDAP=no PGPOOL_POSTGRES_USERNAME=postgres
@@ -76,7 +76,7 @@ impl Container {
         let path = |name: &str| dir.path().join(name);
         process::write(&path("password"), "secret\n");
         process::write(&path("hba"), "host all all 127.0.0.1/32 scram-sha-256\nlocal all all trust\n");
-        process::write(&path("more.conf"), format!("pcp_port = {}\n", ports::free()));
+        process::write(&path("more.conf"), format!("pcp_port = {}\nrest_api_enabled = off\n", ports::free()));
         let mut text = variables.replace("{dir}", dir.path().to_str().unwrap());
         for (node, name) in [(0, "{primary_port}"), (1, "{standby_port}")] {
             text = text.replace(name, &shared().target(node, "postgres").port.to_string());
@@ -88,10 +88,10 @@ impl Container {
         command.env("PATH", std::env::var_os("PATH").unwrap());
         // Free ports for the test.
         command.env(
-            if text.contains("PARAMS") { "PGPOOL_PARAMS_PORT" } else { "PGPOOL_PORT_NUMBER" },
+            if text.contains("PARAMS_BACKEND") { "PGPOOL_PARAMS_PORT" } else { "PGPOOL_PORT_NUMBER" },
             port.to_string(),
         );
-        if text.contains("PARAMS") {
+        if text.contains("PARAMS_BACKEND") {
             command.env("PGPOOL_PARAMS_PCP_PORT", ports::free().to_string());
         } else {
             command.env("PGPOOL_USER_CONF_FILE", path("more.conf"));

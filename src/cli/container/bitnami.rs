@@ -6,6 +6,8 @@ use std::fmt::Write;
 use super::files::Files;
 use super::variables::Variables;
 
+pub(super) const NODES: &str = "PGPOOL_BACKEND_NODES";
+
 /// Variable, parameter, and default; an empty default keeps that of the parameter.
 const SETTINGS: &[(&str, &str, &str)] = &[
     ("PGPOOL_PORT_NUMBER", "port", "5432"),
@@ -78,6 +80,7 @@ pub(super) fn files(variables: &mut Variables) -> Files {
     set_rules(variables, &mut files, with_certificates);
     files.include = variables.file("PGPOOL_USER_CONF_FILE");
     files.own_rules = variables.file("PGPOOL_USER_HBA_FILE");
+    super::set_profile(variables, &mut files);
     files
 }
 
@@ -87,7 +90,6 @@ fn on_or_off(value: bool) -> &'static str {
 
 /// Reads `number:host[:port[:weight[:directory[:flag]]]]` for each node.
 fn set_nodes(variables: &mut Variables, files: &mut Files) {
-    const NODES: &str = "PGPOOL_BACKEND_NODES";
     variables.required(NODES);
     let nodes = variables.list(NODES);
     let names = variables.list("PGPOOL_BACKEND_APPLICATION_NAMES");

@@ -52,6 +52,17 @@ impl Files {
         self.settings.push((name.to_owned(), value.into()));
     }
 
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.settings.iter().any(|(known, _)| known == name)
+    }
+
+    /// Sets a parameter unless it has a value.
+    pub(super) fn set_default(&mut self, name: &str, value: &str) {
+        if !self.has(name) {
+            self.set(name, value);
+        }
+    }
+
     pub(super) fn user(&mut self, name: String, password: String) {
         self.users.push((name, Zeroizing::new(password)));
     }

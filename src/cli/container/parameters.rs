@@ -14,13 +14,6 @@ const VOLUME: &str = "/config";
 pub(super) fn files(variables: &mut Variables) -> Files {
     let mut files = Files::default();
     files.set("listen_addresses", "*");
-    // The original image checks nothing.
-    if !variables.plain("PGPOOL_PARAMS_PROFILE").is_some_and(|name| name.eq_ignore_ascii_case("recommended"))
-    {
-        files.set("sr_check_period", "0");
-        files.set("health_check_period", "0");
-        files.set("failover_on_backend_error", "off");
-    }
     let volume = variables.get("PGPOOL_CONF_VOLUME").unwrap_or_else(|| VOLUME.to_owned());
     let own = |name: &str| {
         let path = format!("{volume}/{name}");
@@ -35,6 +28,14 @@ pub(super) fn files(variables: &mut Variables) -> Files {
         if let Some(value) = variables.plain(&variable) {
             files.set(&variable.trim_start_matches(PREFIX).to_ascii_lowercase(), value);
         }
+    }
+    let is_recommended = super::set_profile(variables, &mut files);
+    let may_check = files.base.is_some() || files.has("sr_check_user") || files.has("health_check_user");
+    // The original image checks nothing. Without checks, a detached server would never return.
+    if !is_recommended || !may_check {
+        files.set_default("sr_check_period", "0");
+        files.set_default("health_check_period", "0");
+        files.set_default("failover_on_backend_error", "off");
     }
     if let (Some(certificate), Some(key)) = (own("tls/tls.crt"), own("tls/tls.key")) {
         files.set("ssl", "on");
