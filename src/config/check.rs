@@ -1,6 +1,8 @@
 //! Checks that the parameter table cannot express, and checks of parameters against each other.
 
-use super::enums::{ClusteringMode, MqttVersion, ProcessManagementMode, WdAuthMethod, WdLeaderElection};
+use super::enums::{
+    BackendDiscovery, ClusteringMode, MqttVersion, ProcessManagementMode, WdAuthMethod, WdLeaderElection,
+};
 use super::load::ConfigBuilder;
 use super::{Config, ConfigError, FilePosition, Note, password_command};
 
@@ -24,6 +26,7 @@ pub(super) fn check_all(builder: &mut ConfigBuilder, own: Result<Option<usize>, 
         check_discovery(config).map(|text| error_at(builder.place("backend_discovery"), text.to_owned())),
     );
     errors.extend(check_etcd(builder));
+    errors.extend(check_etcd_tls(builder));
     if config.use_watchdog {
         errors.extend(check_watchdog(builder, own));
     }
@@ -34,6 +37,12 @@ pub(super) fn check_all(builder: &mut ConfigBuilder, own: Result<Option<usize>, 
         text: "ssl is on without ssl_cert and ssl_key: only connections to servers are secured, not those of clients"
             .to_owned(),
     }));
+    notes.extend((!builder.config.etcd_user.is_empty() && has_plain_etcd_address(&builder.config)).then(
+        || Note {
+            place: builder.place("etcd_user").cloned(),
+            text: "etcd_password is sent in clear to addresses without https://".to_owned(),
+        },
+    ));
     builder.errors.extend(errors);
     builder.notes.extend(notes);
 }
@@ -64,6 +73,22 @@ fn check_etcd(builder: &ConfigBuilder) -> Option<ConfigError> {
         builder.place(one).or(builder.place(other)),
         format!("{one} and {other} must be set together"),
     ))
+}
+
+/// An address without a scheme means http, which would ignore the certificates.
+fn check_etcd_tls(builder: &ConfigBuilder) -> Option<ConfigError> {
+    let config = &builder.config;
+    let files = [("etcd_ca_file", &config.etcd_ca_file), ("etcd_cert_file", &config.etcd_cert_file)];
+    let (name, _) = files.into_iter().find(|(_, file)| !file.is_empty())?;
+    has_plain_etcd_address(config)
+        .then(|| error_at(builder.place(name), format!("{name} needs https:// in each address of etcd")))
+}
+
+fn has_plain_etcd_address(config: &Config) -> bool {
+    let has_plain = |addresses: &[String]| addresses.iter().any(|url| !url.trim().starts_with("https://"));
+    has_plain(&config.wd_etcd_addresses)
+        || config.backend_discovery == BackendDiscovery::Etcd
+            && has_plain(&config.backend_discovery_addresses)
 }
 
 fn check_discovery(config: &Config) -> Option<&'static str> {

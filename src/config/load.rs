@@ -426,6 +426,16 @@ mod tests {
     }
 
     #[test]
+    fn etcd_credentials_without_https_are_reported() {
+        for name in ["wd_etcd_addresses", "backend_discovery = etcd\nbackend_discovery_addresses"] {
+            let addresses = format!("{name} = 'https://a/lock, b'");
+            assert!(errors(&format!("{addresses}\netcd_ca_file = ca"), &[])[0].contains("needs https://"));
+            let with_password = loaded(&format!("{addresses}\netcd_user = a\netcd_password = b"));
+            assert!(notes(&with_password)[0].contains("in clear"));
+        }
+    }
+
+    #[test]
     fn invalid_mqtt_parameters_are_rejected() {
         for (lines, says) in [
             ("mqtt_broker = 'http://b'", "is not mqtt"),

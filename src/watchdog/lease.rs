@@ -34,7 +34,7 @@ pub enum LeaseAnswer {
     /// Another member has the lock, with this value.
     Lost(String),
     Renewed,
-    /// The lease does not exist any more.
+    /// The lease or its lock does not exist any more.
     Expired,
 }
 

@@ -104,4 +104,7 @@ fn etcd_gets_the_client_certificate_and_the_password() {
     let lease = || etcd.post("kv/range", &token, &lock)["kvs"][0]["lease"].as_str().map(str::to_owned);
     etcd.post("lease/revoke", &token, &json!({ "ID": wait::until("the lock", wait::LIMIT, lease) }));
     wait::until("the lock with the new password", wait::LIMIT, lease);
+
+    etcd.post("kv/deleterange", &token, &lock);
+    wait::until("the leader to notice the deletion of its lock", wait::LIMIT, lease);
 }

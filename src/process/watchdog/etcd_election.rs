@@ -61,9 +61,13 @@ impl Lock {
 
     /// Sends a request to one address after the other until one answers.
     fn post(&self, path: &str, body: &Value) -> Result<Value, String> {
+        self.first_answer(|base| self.client.post(base, path, body))
+    }
+
+    fn first_answer<T>(&self, ask: impl Fn(&str) -> Result<T, String>) -> Result<T, String> {
         let mut error = String::new();
         for url in &self.urls {
-            match self.client.post(&url.base, path, body) {
+            match ask(&url.base) {
                 Ok(answer) => return Ok(answer),
                 Err(text) => error = text,
             }
@@ -74,13 +78,18 @@ impl Lock {
     fn ask(&self, request: &LeaseRequest) -> Result<LeaseAnswer, String> {
         match request {
             LeaseRequest::Campaign => self.campaign(),
-            LeaseRequest::Renew(lease) => {
-                let answer = self.post("lease/keepalive", &json!({ "ID": lease }))?;
-                // An expired lease has no TTL.
-                let is_renewed = answer["result"]["TTL"].as_str().is_some_and(|ttl| ttl != "0");
-                Ok(if is_renewed { LeaseAnswer::Renewed } else { LeaseAnswer::Expired })
-            }
+            LeaseRequest::Renew(lease) => self.first_answer(|base| self.renew(base, lease)),
         }
+    }
+
+    fn renew(&self, base: &str, lease: &str) -> Result<LeaseAnswer, String> {
+        let answer: Value = self.client.post(base, "lease/keepalive", &json!({ "ID": lease }))?;
+        // An expired lease has no TTL.
+        let is_renewed = answer["result"]["TTL"].as_str().is_some_and(|ttl| ttl != "0");
+        // A lease survives the deletion of its key, and then another member can take the lock.
+        let lock: Value = self.client.post(base, "kv/range", &json!({ "key": self.key }))?;
+        let has_lock = is_renewed && lock["kvs"][0]["lease"] == lease;
+        Ok(if has_lock { LeaseAnswer::Renewed } else { LeaseAnswer::Expired })
     }
 
     fn campaign(&self) -> Result<LeaseAnswer, String> {

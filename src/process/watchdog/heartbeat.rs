@@ -228,7 +228,7 @@ impl Sender {
             if current_socket.is_none() || left == 0 {
                 left = HEARTBEATS_PER_LOOKUP;
                 // If the name does not resolve, the previous socket stays in use.
-                match self.connect() {
+                match self.open() {
                     Ok(socket) => current_socket = Some(socket),
                     Err(error) => self.log_error_once(&error, &mut warned),
                 }
@@ -238,21 +238,22 @@ impl Sender {
                 pgpool_port: self.pgpool_port,
                 sent: self.signer.time(),
             };
-            match current_socket.as_ref().map(|socket| socket.send(&heartbeat.packet(&key))) {
-                // Refers to the previous heartbeat: the member does not run, which is no error here.
-                Some(Err(error)) if error.kind() != io::ErrorKind::ConnectionRefused => {
+            match current_socket.as_ref().map(|(socket, to)| socket.send_to(&heartbeat.packet(&key), to)) {
+                Some(Err(error)) => {
                     self.log_error_once(&error, &mut warned);
                     current_socket = None;
                 }
                 Some(Ok(_)) => warned = false,
-                _ => {}
+                None => {}
             }
             left -= 1;
             thread::sleep(self.pause);
         }
     }
 
-    fn connect(&self) -> io::Result<UdpSocket> {
+    /// Returns a socket and the destination. A connected socket would drop one heartbeat after each ICMP error, and other
+    /// hosts can forge those.
+    fn open(&self) -> io::Result<(UdpSocket, SocketAddr)> {
         let mut addresses = (self.to.0.as_str(), self.to.1).to_socket_addrs()?;
         let to = addresses.next().ok_or(io::ErrorKind::NotFound)?;
         let any: SocketAddr = match to {
@@ -263,8 +264,7 @@ impl Sender {
         if !self.device.is_empty() {
             socket::bind_to_device(&socket, &self.device)?;
         }
-        socket.connect(to)?;
-        Ok(socket)
+        Ok((socket, to))
     }
 
     /// Logs an error once per outage.
@@ -273,4 +273,20 @@ impl Sender {
             log!(Warning, "could not send a heartbeat to {}:{}: {error}", self.to.0, self.to.1);
         }
     }
+}
+
+#[test]
+fn heartbeat_is_sent_after_an_icmp_error() {
+    let closed_port = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let sender = Sender {
+        to: ("127.0.0.1".to_owned(), closed_port),
+        device: String::new(),
+        from: String::new(),
+        pgpool_port: 1,
+        member: 1,
+        signer: Signer::new(&Config::default()),
+        pause: Duration::ZERO,
+    };
+    let (socket, to) = sender.open().unwrap();
+    assert!((0..3).all(|_| socket.send_to(b"x", to).is_ok()));
 }
