@@ -22,6 +22,8 @@ mod statistics;
 pub mod watchdog;
 pub mod worker;
 
+use std::time::Duration;
+
 use crate::log::{Level, Line};
 use crate::route;
 use crate::shm::RecoveryOwner;
@@ -29,6 +31,9 @@ use crate::supervisor::{ListenerPurpose, Role};
 
 /// Exit code of a child that cannot work: it is restarted, and nothing else is stopped.
 const FAILED: i32 = 4;
+
+/// Time for which a shutdown waits for the request of an accepted PCP or REST client, so that an upgrade loses none.
+const LAST_REQUEST_TIME: Duration = Duration::from_secs(3);
 
 /// Child processes in starting order. A smart shutdown waits for those that serve clients.
 pub const CHILD_PROCESSES: &[Role] = &[

@@ -20,7 +20,7 @@ use super::script::Scripts;
 use super::shutdown::Stopping;
 use super::spare_workers::SpareChildren;
 use super::start::Launch;
-use super::upgrade::{Predecessor, ServiceOwner, SharedMemory, Successor};
+use super::upgrade::{Predecessor, ServiceOwner, SharedMemory, Successor, UPGRADE_IN_PROGRESS};
 use super::watchdog_requests::FIRST_FORWARDED_TICKET;
 use crate::cluster::failover::{self, Input, Ticket};
 use crate::config::Config;
@@ -398,6 +398,13 @@ impl Supervisor {
             match receive::<Request>(socket) {
                 Received::Message(Request::NoteEvent(note)) => self.segment.note_reported_event(&note),
                 Received::Message(Request::NoteRecord(record)) => self.failover.record = *record,
+                // An operator means the service, which the new program has taken over.
+                Received::Message(
+                    Request::Reload | Request::RotateLog | Request::Stop(_) | Request::ClusterCommand(_),
+                ) if self.service_owner == ServiceOwner::New && slot.role.listener_purpose.is_some() => {
+                    let refusal = Answer::Refused(UPGRADE_IN_PROGRESS.to_owned());
+                    self.send_replies(place, |queue| queue.add(Outcome::Answered(refusal)));
+                }
                 Received::Message(request) => {
                     let pid = child.pid;
                     let outcome = self.handle(request, pid);
@@ -455,7 +462,7 @@ impl Supervisor {
             | Request::UnblockStatement(_)
             | Request::SetWeight { .. } => match self.service_owner {
                 ServiceOwner::Current => self.apply_to_all_programs(request),
-                _ => Answer::Refused("an upgrade is in progress: reconnect and try again".to_owned()),
+                _ => Answer::Refused(UPGRADE_IN_PROGRESS.to_owned()),
             },
             Request::ResetAdaptive => self.reset_adaptive_state(),
             Request::SetWatchdogMembership(on) => {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::event_loop::Supervisor;
 use super::reply_queue::{DeferredRequests, Outcome};
-use super::upgrade::ServiceOwner;
+use super::upgrade::{ServiceOwner, UPGRADE_IN_PROGRESS};
 use crate::cluster::failover::{self, Cause, Ticket};
 use crate::ipc::message::Answer;
 use crate::log::{Level, Line};
@@ -50,7 +50,7 @@ impl Supervisor {
     pub(super) fn pause(&mut self) -> Outcome {
         let refused = |why: &str| Outcome::Answered(Answer::Refused(why.to_owned()));
         if self.service_owner != ServiceOwner::Current {
-            return refused("an upgrade is in progress: reconnect and try again");
+            return refused(UPGRADE_IN_PROGRESS);
         }
         if self.predecessor.is_some() {
             return refused(

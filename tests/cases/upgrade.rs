@@ -1,5 +1,6 @@
 //! `--upgrade` and USR2: a new program takes over the sockets while old sessions finish.
 
+use std::io::Write;
 use std::net::TcpStream;
 use std::os::unix::net::UnixDatagram;
 use std::path::PathBuf;
@@ -315,6 +316,33 @@ fn pcp_tools_reach_only_the_new_program() {
     session.terminate();
     pcp::tool(&fixture.balancer, "pcp_stop_pgpool -m f").succeeded();
     wait::until_true("the end of the new program", || !process::is_alive(new));
+}
+
+#[test]
+fn old_program_answers_accepted_rest_and_pcp_clients() {
+    let conf = conf().set("rest_api_enabled", "on");
+    let fixture = UpgradeFixture { balancer: Balancer::start_with(conf, &[pcp::CONF]) };
+    let balancer = &fixture.balancer;
+    let _session = Client::connect(&fixture.target());
+    let ask = |stream: &mut TcpStream, line: &str| {
+        stream.write_all(format!("{line} HTTP/1.1\r\nHost: localhost\r\n\r\n").as_bytes()).unwrap();
+    };
+    let answer = |stream: &mut TcpStream| String::from_utf8(rest::read_to_end(stream)).unwrap();
+    let [mut report, mut command, mut silent, mut used] = [(); 4].map(|()| rest::open(balancer));
+    // Connections are accepted in their order.
+    ask(&mut used, "GET /healthz");
+    used.peek(&mut [0]).unwrap();
+    let mut tool = pcp::PcpClient::log_in(balancer.pcp_port());
+    fixture.upgrade();
+    // This connection ends when the shutdown begins.
+    answer(&mut used);
+    ask(&mut report, "GET /api/v1/status");
+    ask(&mut command, "POST /api/v1/control/stop");
+    tool.assert_served();
+    assert!(answer(&mut report).starts_with("HTTP/1.1 200"));
+    assert!(answer(&mut command).contains("an upgrade is in progress"));
+    assert_eq!(answer(&mut silent), "");
+    tool.assert_closed();
 }
 
 #[test]

@@ -9,10 +9,10 @@ mod serve;
 use std::io;
 use std::time::{Duration, Instant};
 
-use super::FAILED;
 use super::commands::PendingCommands;
 use super::online_recovery::OnlineRecovery;
 use super::reloading_file::ReloadingFile;
+use super::{FAILED, LAST_REQUEST_TIME};
 use crate::api::LoginThrottle;
 use crate::api::pcp::PcpError;
 use crate::auth::pcp_conf::{self, PcpConf};
@@ -70,6 +70,8 @@ struct Server {
     displaced: u64,
     /// Set during shutdown; the inner value is the time limit, if any.
     stopping: Option<Option<Instant>>,
+    /// Time from which a shutdown closes idle connections.
+    close_idle_at: Option<Instant>,
 }
 
 impl Server {
@@ -98,6 +100,7 @@ impl Server {
             accept_paused_until: None,
             displaced: 0,
             stopping: None,
+            close_idle_at: None,
         })
     }
 
@@ -116,6 +119,9 @@ impl Server {
                     self.net.finish();
                     return Ok(());
                 }
+            }
+            if self.close_idle_at.is_some_and(|at| at <= now) {
+                self.close_idle();
             }
         }
         self.net.finish();
@@ -228,8 +234,8 @@ impl Server {
 
     fn on_signal(&mut self, signal: Signal, now: Instant) {
         match signal {
-            Signal::Terminate => self.stop(None),
-            Signal::Interrupt | Signal::Quit => self.stop(Some(now + SHUTDOWN_TIMEOUT)),
+            Signal::Terminate => self.stop(now + LAST_REQUEST_TIME, None),
+            Signal::Interrupt | Signal::Quit => self.stop(now, Some(now + SHUTDOWN_TIMEOUT)),
             Signal::Hangup => {
                 self.context.reload();
                 self.commands.reload(&self.context.config);
@@ -239,10 +245,15 @@ impl Server {
         }
     }
 
-    /// Stops accepting clients and closes idle ones. Clients with a running command still get its result.
-    fn stop(&mut self, by: Option<Instant>) {
+    /// Stops accepting clients.
+    fn stop(&mut self, close_idle_at: Instant, by: Option<Instant>) {
+        self.close_idle_at = Some(close_idle_at);
         self.net.stop_listening();
         self.stopping = Some(by.or(self.stopping.flatten()));
+    }
+
+    /// Closes idle connections. Clients with a running command still get its result.
+    fn close_idle(&mut self) {
         for slot in 0..self.clients.len() {
             let idle = self.clients.get_mut(slot).and_then(|place| place.take_if(|client| !client.is_busy));
             if let Some(client) = idle {

@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use hyper::header::HeaderValue;
+use hyper::header::{CONNECTION, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -21,6 +21,7 @@ use super::connection_limit::{ActiveRequest, HttpConnection};
 use super::reply;
 use super::write_timeout::WriteTimeout;
 use crate::api::rest::{Peer, SOCKET_HEADER};
+use crate::process::LAST_REQUEST_TIME;
 use crate::supervisor::{Listener, ListenerKind};
 use crate::sys::socket::set_nodelay;
 use crate::tls::Acceptor;
@@ -159,6 +160,9 @@ async fn serve<S: AsyncRead + AsyncWrite + Unpin + 'static>(
             {
                 response.headers_mut().insert(SOCKET_HEADER, path.clone());
             }
+            if *server.stopping.borrow() {
+                response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            }
             response.body_mut().set_active_request(busy);
             Ok::<_, Infallible>(response)
         }
@@ -171,13 +175,19 @@ async fn serve<S: AsyncRead + AsyncWrite + Unpin + 'static>(
         .serve_connection(TokioIo::new(WriteTimeout::new(socket)), service);
     let mut connection = pin!(connection);
     let mut stopping = server.stopping.subscribe();
+    let mut shutdown = pin!(async {
+        drop(stopping.wait_for(|stopping| *stopping).await);
+        if http_connection.is_unused() {
+            sleep(LAST_REQUEST_TIME).await;
+        }
+    });
     let mut ends = false;
     loop {
         tokio::select! {
             // Errors are caused by the client and not logged.
             _ = connection.as_mut() => return,
             () = http_connection.close_requested.notified() => return,
-            _ = stopping.wait_for(|stopping| *stopping), if !ends => {
+            () = &mut shutdown, if !ends => {
                 ends = true;
                 connection.as_mut().graceful_shutdown();
             }

@@ -44,6 +44,11 @@ impl HttpConnection {
         self.requests.get() > 0
     }
 
+    /// True before the first request.
+    pub(super) fn is_unused(&self) -> bool {
+        !self.has_asked.get() && !self.is_busy()
+    }
+
     /// Order in which idle connections are closed: first those without any request, so that silent clients
     /// cannot block the port; then the longest idle.
     fn rank(&self) -> (bool, Instant) {
@@ -82,12 +87,12 @@ impl ConnectionLimit {
         self.connections.borrow_mut().retain(|there| !Rc::ptr_eq(there, connection));
     }
 
-    /// Closes all idle connections.
+    /// Closes all connections that are idle after a request.
     pub(super) fn close_idle(&self) {
         self.connections
             .borrow()
             .iter()
-            .filter(|seat| !seat.is_busy())
+            .filter(|seat| !seat.is_busy() && !seat.is_unused())
             .for_each(|seat| seat.close_requested.notify_one());
     }
 

@@ -36,6 +36,9 @@ const VARIABLE: &str = "PGBALANCER_TAKEOVER";
 /// Time limit for the new program to start serving clients.
 pub const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Reason why a program that does not own the service refuses a command.
+pub(super) const UPGRADE_IN_PROGRESS: &str = "an upgrade is in progress: reconnect and try again";
+
 /// Worker number in tickets that stand for a ticket of the other supervisor.
 const OTHER_SUPERVISOR: usize = usize::MAX;
 
