@@ -145,14 +145,15 @@ server_tls_sslmode = disable
         cert, key = self.servers.certificate
         return f"client_tls_sslmode = allow\nclient_tls_cert_file = {cert}\nclient_tls_key_file = {key}"
 
-    def pool_tls(self, name, nodes):
+    def pool_tls(self):
         """Returns the TLS parameters. In pgpool-II, ssl applies to clients and servers alike."""
         cert, key = self.servers.certificate
-        ours = [] if name.startswith("pgpool") else [f"backend_sslmode{id} = disable" for id in range(len(nodes))]
-        return ["ssl = on", f"ssl_cert = '{cert}'", f"ssl_key = '{key}'", *ours]
+        return ["ssl = on", f"ssl_cert = '{cert}'", f"ssl_key = '{key}'"]
 
     def pool_conf(self, name, port, nodes, lines):
-        lines = [*lines, *(self.pool_tls(name, nodes) if self.tls else [])]
+        lines = [*lines, *(self.pool_tls() if self.tls else [])]
+        if not name.startswith("pgpool"):
+            lines += [f"backend_sslmode{id} = disable" for id in range(len(nodes))]
         weight = (lambda id: int(id == 0)) if name.endswith("routed") else (lambda _id: 1)
         balance = "off" if name.endswith("unrouted") else "on"
         backends = [line for id, node in enumerate(nodes) for line in
