@@ -20,7 +20,7 @@ pub enum Recommended {
 const MAX_WORKERS: usize = 8;
 
 /// Configuration directory of the service.
-const SERVICE_CONFIG_DIR: &str = "/etc/pgbalancer";
+pub const SERVICE_CONFIG_DIR: &str = "/etc/pgbalancer";
 
 pub(super) const WORKERS: Recommended =
     Recommended::Derived("one per processor, at most 8", |_| host::processors().min(MAX_WORKERS).to_string());

@@ -95,6 +95,7 @@ mod hosts {
         let is_primary =
             |node: &usize| site.cluster.on_node(*node, "shop", "SELECT pg_is_in_recovery()") == "f";
         assert_eq!((1..3).filter(is_primary).count(), 1, "{output}");
+        assert!(output.contains("as a service"), "{output}");
     }
 
     #[test]

@@ -16,7 +16,7 @@ use super::promotion::{Promoter, Promotion};
 use super::server_trust::CA_FILE;
 use super::servers::Server;
 use crate::auth::md5;
-use crate::config::{BackendSslmode, RECOMMENDED_QUERY};
+use crate::config::{BackendSslmode, RECOMMENDED_QUERY, SERVICE_CONFIG_DIR};
 use crate::supervisor::Launch;
 use crate::sys::{file, random};
 
@@ -106,8 +106,12 @@ impl Plan {
 
     pub(super) fn print_next_step(&self) {
         let (config, port, rest_port) = (self.config.display(), self.port, self.rest_port);
+        let service = match self.config.parent() == Some(Path::new(SERVICE_CONFIG_DIR)) {
+            true => "as a service:\n\n    systemctl start pgbalancer\n\nOr ",
+            false => "",
+        };
         eprintln!(
-            "\nStart pgbalancer in the foreground:\n\n    pgbalancer -f {config} -n\n\nThen connect:\n\n    \
+            "\nStart pgbalancer {service}in the foreground:\n\n    pgbalancer -f {config} -n\n\nThen connect:\n\n    \
              psql -h localhost -p {port} -U USER -d DATABASE\n\nDashboard: http://localhost:{rest_port}/\n\n\
              bctl works as root and as the user that runs \
              pgbalancer.\nOthers, and the dashboard, log in as {OPERATOR} with the password in {}.",
