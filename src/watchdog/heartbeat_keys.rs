@@ -51,9 +51,14 @@ impl HeartbeatKeys {
         self.announced.remove(&member);
     }
 
+    /// True if the member has announced its key. Then [`Self::admit`] rejects repetitions.
+    pub fn has_key_of(&self, member: usize) -> bool {
+        self.announced.contains_key(&member)
+    }
+
     /// Returns the key for heartbeats to a member; `None` if it cannot check any yet.
     pub fn signing_key(&self, member: usize) -> Option<&str> {
-        if self.announced.contains_key(&member) { Some(&self.own) } else { self.pgpool_key.as_deref() }
+        if self.has_key_of(member) { Some(&self.own) } else { self.pgpool_key.as_deref() }
     }
 
     /// Checks a packet of a member. Returns false if it is a repetition, or if the key is not known yet.

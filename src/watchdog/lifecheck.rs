@@ -66,6 +66,13 @@ impl HeartbeatCheck {
         Some(id)
     }
 
+    /// Lets the next heartbeat of a member count whatever its time. A restarted member may have an earlier clock.
+    pub fn forget_time(&mut self, member: usize) {
+        if let Some(other) = self.members.iter_mut().find(|other| other.member.id == member) {
+            other.sent = Duration::ZERO;
+        }
+    }
+
     /// Finds members that have fallen silent; called every second. A member that never sent a heartbeat may
     /// not have been started yet, and is not dead.
     pub fn check(&mut self, now: Instant, events: &mut Vec<LivenessEvent>) {

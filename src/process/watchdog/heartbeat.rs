@@ -63,14 +63,24 @@ impl Signer {
         self.epoch + self.started_at.elapsed()
     }
 
-    /// Returns the heartbeat in a packet, if it counts.
-    fn read(&self, members: &[Member], packet: &[u8]) -> Result<Option<Heartbeat>, String> {
+    /// Returns the heartbeat in a packet, if it counts. If its key proves that it is new, `check` must not compare its time.
+    fn read(
+        &self,
+        members: &[Member],
+        packet: &[u8],
+        check: &mut HeartbeatCheck,
+    ) -> Result<Option<Heartbeat>, String> {
         // The sender decides which key applies.
         let heartbeat = Heartbeat::read(packet, "").map_err(|error| error.to_string())?;
         let member = members.iter().find(|member| heartbeat.is_from(member));
         let member =
             member.ok_or_else(|| format!("\"{}\" is not a member", heartbeat.from.escape_debug()))?;
-        Ok(self.keys().admit(member.id, packet).map_err(|error| error.to_string())?.then_some(heartbeat))
+        let mut keys = self.keys();
+        let counts = keys.admit(member.id, packet).map_err(|error| error.to_string())?;
+        if counts && keys.has_key_of(member.id) {
+            check.forget_time(member.id);
+        }
+        Ok(counts.then_some(heartbeat))
     }
 }
 
@@ -163,7 +173,7 @@ fn receive_heartbeats(
         match received {
             Ok((length, from)) => {
                 let packet = buffer.get(..length).unwrap_or_default();
-                match signer.read(members, packet) {
+                match signer.read(members, packet, &mut check) {
                     Ok(Some(heartbeat)) => drop(check.on_heartbeat(&heartbeat, now, &mut events)),
                     // Logged only once, as any host can send packets.
                     Err(why) if !warned => {
@@ -289,4 +299,19 @@ fn heartbeat_is_sent_after_an_icmp_error() {
     };
     let (socket, to) = sender.open().unwrap();
     assert!((0..3).all(|_| socket.send_to(b"x", to).is_ok()));
+}
+
+#[test]
+fn member_that_restarts_with_an_earlier_clock_stays_alive() {
+    let (signer, start, seconds) = (Signer::new(&Config::default()), Instant::now(), Duration::from_secs);
+    let members = [Member { id: 1, host: "b".to_owned(), wd_port: 1, pgpool_port: 2 }];
+    let (mut check, mut events) = (HeartbeatCheck::new(members.to_vec(), 0, seconds(1), start), Vec::new());
+    for (now, key, clock) in [(start, "first", 900), (start + seconds(2), "second", 5)] {
+        signer.keys().on_announcement(1, &HeartbeatKeys::new(key.to_owned()).announcement(seconds(clock)));
+        let packet = Heartbeat { from: "b".to_owned(), pgpool_port: 2, sent: seconds(clock + 1) }.packet(key);
+        let heartbeat = signer.read(&members, &packet, &mut check).unwrap().unwrap();
+        check.on_heartbeat(&heartbeat, now, &mut events);
+        check.check(now, &mut events);
+    }
+    assert_eq!(events, [LivenessEvent::Alive(1), LivenessEvent::Started]);
 }
