@@ -287,6 +287,11 @@ fn standby_that_rejects_a_user_stays_attached() {
     assert!(!balancer.log_contains("=== Starting degeneration"));
 }
 
+/// Statements wait 2 s for a primary. With `monotonic_reads`, so would the reads of a session that has last read on the old one.
+fn impatient_conf(cluster: &Cluster) -> Conf {
+    conf(cluster).set("failover_wait_timeout", "2").set("monotonic_reads", "off")
+}
+
 /// Kills the primary, and returns a client with a write that failed after `failover_wait_timeout` (2 s).
 fn client_without_primary(balancer: &Balancer, cluster: &Cluster) -> Client {
     cluster.nodes[0].kill();
@@ -302,10 +307,9 @@ fn client_without_primary(balancer: &Balancer, cluster: &Cluster) -> Client {
 fn failed_failover_command_is_logged_and_waiting_ends() {
     let cluster = cluster_with_table();
     let (_dir, script) = script("#!/bin/sh\necho no idea how; exit 3\n");
-    let conf = conf(&cluster)
+    let conf = impatient_conf(&cluster)
         .set("failover_command", &command(&script))
-        .set("search_primary_node_timeout", "5")
-        .set("failover_wait_timeout", "2");
+        .set("search_primary_node_timeout", "5");
     let balancer = Balancer::start(conf);
     make_synchronous(&cluster);
     let workload = start_workload(&balancer, &cluster);
@@ -343,10 +347,9 @@ fn hung_failover_command_is_waited_for_within_limits() {
         go.display()
     );
     let (_dir, script) = script(&text);
-    let conf = conf(&cluster)
+    let conf = impatient_conf(&cluster)
         .set("failover_command", &command(&script))
-        .set("search_primary_node_timeout", "3")
-        .set("failover_wait_timeout", "2");
+        .set("search_primary_node_timeout", "3");
     let balancer = Balancer::start(conf);
     make_synchronous(&cluster);
     let workload = start_workload(&balancer, &cluster);
