@@ -90,7 +90,7 @@ impl WaitingRead {
         self.query.is_short_read()
             && self.is_simple == first.is_simple
             && self.application_name == first.application_name
-            && self.query.batch_group.get() == first.query.batch_group.get()
+            && self.query.plans.batch_group() == first.query.plans.batch_group()
     }
 }
 
@@ -218,7 +218,12 @@ mod tests {
     /// Returns a query of a group that may run in batches of this size.
     fn query(group: u64, batch_limit: i16) -> Rc<ParsedQuery> {
         let query = parse_query("SELECT 1");
-        query.batch_group.set(std::num::NonZeroU64::new(group));
+        let route = crate::sql::CachedRoute::AnyNode { reads_time: false };
+        query.plans.store(crate::sql::CachedPlan {
+            catalog: 1,
+            route,
+            batch_group: std::num::NonZeroU64::new(group),
+        });
         query.batch_limit.allow(batch_limit);
         Rc::new(query)
     }

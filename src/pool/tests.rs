@@ -450,7 +450,12 @@ fn short_reads_on_local_servers_share_the_processors() {
         fixture.pool.release_shared(&mut fixture.wire, member, slot, fixture.now);
     }
     let query = Rc::new(parse_query("SELECT 1"));
-    query.batch_group.set(std::num::NonZeroU64::new(1));
+    let route = crate::sql::CachedRoute::AnyNode { reads_time: false };
+    query.plans.store(crate::sql::CachedPlan {
+        catalog: 1,
+        route,
+        batch_group: std::num::NonZeroU64::new(1),
+    });
     query.batch_limit.allow(64);
     let read = |fixture: &mut PoolFixture, node, session| {
         fixture.now += Duration::from_micros(1);

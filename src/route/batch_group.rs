@@ -19,7 +19,7 @@ pub fn batch_group(
     config: &RouteConfig,
     catalog: &dyn Catalog,
 ) -> Option<NonZeroU64> {
-    if !config.batches_reads || query.reads_transaction_time.get() {
+    if !config.batches_reads || query.reads_transaction_time {
         return None;
     }
     let statement = query.single()?;

@@ -41,7 +41,7 @@ pub fn decide(
     }
     let is_read =
         |kind: &Kind| matches!(kind, Kind::Select | Kind::CopyTo { .. } | Kind::Show(_) | Kind::Execute(_));
-    if query.refused_at.get().is_some()
+    if query.plans.is_refused()
         && let Some(statement) = query.single().filter(|statement| is_read(&statement.kind))
         && (statement.relations.is_empty() || !input.follows_snapshot())
     {

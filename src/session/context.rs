@@ -5,13 +5,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::Session;
-use super::limits::schedule::LimitSchedule;
-use super::listen::Listeners;
-use super::read_batch::ReadBatches;
-use super::state::write_tracking::LaggingStandbys;
-use super::stats::activity::log_internal;
-use super::stats::pins::PinnedSessions;
 use crate::admin::{Actor, Command};
 use crate::auth::external::LookupRequest;
 use crate::auth::hba::Hba;
@@ -28,6 +21,12 @@ use crate::pgclient::superuser::SuperuserCheck;
 use crate::pool::{IdleFilter, InternalQuery, Pool, ServerConn, YieldRequest};
 use crate::route::RouteConfig;
 use crate::route::adaptive::Candidate;
+use crate::session::Session;
+use crate::session::limits::LimitSchedule;
+use crate::session::listen::Listeners;
+use crate::session::read_batch::ReadBatches;
+use crate::session::state::{LaggingStandbys, MoveTurns};
+use crate::session::stats::{PinnedSessions, log_internal};
 use crate::shm::{Segment, SnapshotLock};
 use crate::sql;
 use crate::sys::clock;
@@ -140,7 +139,7 @@ pub struct ObservedNodes {
     /// Primary of which the role is known; only a change needs another check before a write.
     pub(super) verified_primary: Option<NodeId>,
     pub(super) lagging_standbys: LaggingStandbys,
-    pub(super) move_turns: super::state::monotonic_reads::MoveTurns,
+    pub(super) move_turns: MoveTurns,
 }
 
 /// Relates the clock of the events to others.

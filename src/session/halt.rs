@@ -1,18 +1,18 @@
 //! Why a message of the client is not handled now. Handlers return this value; only the loop in `client/reader.rs` acts
 //! on it.
 
-use super::client::close::ErrorReply;
+use crate::session::client::ErrorReply;
 use crate::shm::SessionStatus;
 use crate::types::NodeId;
 use crate::wire::ParseError;
 use crate::wire::frame::FrameError;
 
 /// Result of handling a client message: the number of consumed bytes.
-pub(super) type Step = Result<usize, Halt>;
+pub(crate) type Step = Result<usize, Halt>;
 
 /// Why the handling of a message has stopped.
 #[must_use]
-pub(super) enum Halt {
+pub(crate) enum Halt {
     /// More bytes are needed.
     Incomplete,
     /// The message is handled again from its first byte after the wait, so all steps before must be safe to repeat.
@@ -24,7 +24,7 @@ pub(super) enum Halt {
 }
 
 /// Error that ends a session.
-pub(super) struct Fatal {
+pub(crate) struct Fatal {
     /// SQLSTATE.
     pub(super) code: &'static str,
     pub(super) message: String,
@@ -33,7 +33,7 @@ pub(super) struct Fatal {
 
 /// What a session waits for. The event that ends a wait calls `Session::wake`, unless the wait [is polled](Self::is_polled).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum WaitFor {
+pub(crate) enum WaitFor {
     /// The next step of the login.
     Login,
     /// The client or a server must read what was sent to it.
@@ -69,7 +69,7 @@ pub(super) enum WaitFor {
 
 /// Change of the cluster for which a statement waits until `failover_wait_timeout`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ClusterChange {
+pub(crate) enum ClusterChange {
     /// There is no node that accepts writes.
     Primary,
     /// A switchover is in progress.

@@ -18,6 +18,7 @@ mod on_demand;
 mod query;
 mod read_batch;
 mod replicated;
+mod requests;
 mod server;
 mod session_table;
 mod state;
@@ -27,39 +28,29 @@ mod tests;
 
 use std::time::Instant;
 
-pub use client::user_lookup::UserLookup;
-pub use context::{ActiveConfig, CancelTarget, Ctx, WorkerState, WorkerTask};
-pub use failover::loss_details::LostConnection;
-use halt::{ClusterChange, Halt, Step, WaitFor};
-pub use listen::Listeners;
-pub use session_table::SessionTable;
-
 use crate::auth::client_login::AuthMethod;
 use crate::net::{ConnId, Peer};
 use crate::types::SessionSlot;
-use client::close::ErrorReply;
-use client::identity::ClientIdentity;
-use client::input::{Input, Streaming};
-use client::login::Login;
-use failover::state::Failover;
-use limits::memory::MemoryAccount;
-use limits::time_limits::TimeLimits;
-use listen::subscription::Listening;
+use client::{ClientIdentity, ErrorReply, ExternalCheck, Input, Login, PasswordChecker, PgbouncerConsole};
+use failover::Failover;
+use limits::{MemoryAccount, TimeLimits};
+use listen::Listening;
 use on_demand::OnDemand;
-use query::console::ConsoleState;
-use query::load_balance::LoadBalance;
-use query::pipeline::{PendingEffect, Pipeline};
-use query::result_cache::ResultCacheState;
+use query::{ConsoleState, LoadBalance, ResultCacheState};
 use replicated::Replication;
-use server::links::{AttachedServer, Servers};
-use state::prepared::{FailedPrepare, JustParsed, Portal, PrepareSource, Prepared, PreparedStatements};
-use state::server_state::ServerState;
-use state::transaction::Transaction;
-use state::write_tracking::WriteTracker;
-use stats::activity::Activity;
+use requests::Requests;
+use server::Servers;
+use state::{PreparedStatements, ServerState, Transaction, WriteTracker};
+use stats::Activity;
+
+pub use client::UserLookup;
+pub use context::{ActiveConfig, CancelTarget, Ctx, WorkerState, WorkerTask};
+pub use failover::LostConnection;
+pub use listen::Listeners;
+pub use session_table::SessionTable;
 
 /// Progress of a session, from the startup packet to its end.
-enum SessionPhase {
+pub(crate) enum SessionPhase {
     /// No startup packet received yet.
     AwaitingStartup,
     /// Waits for its first server connection. `is_authenticated`: the client is authenticated; if not, the
@@ -68,12 +59,9 @@ enum SessionPhase {
     /// `auth_query` is running; then the client is authenticated with this method.
     AwaitingAuthQuery { method: AuthMethod, lookup: Option<std::sync::Arc<UserLookup>> },
     /// Exchanges authentication messages with the client.
-    Authenticating {
-        login: Box<crate::auth::client_login::ClientLogin>,
-        checker: client::authentication::PasswordChecker,
-    },
+    Authenticating { login: Box<crate::auth::client_login::ClientLogin>, checker: PasswordChecker },
     /// Waits for another thread: host name lookup, PAM or LDAP.
-    AwaitingExternalCheck { check: Box<client::authentication::ExternalCheck> },
+    AwaitingExternalCheck { check: Box<ExternalCheck> },
     /// The client has sent a cancel request; its connection stays open until the request is done.
     Cancelling,
     /// Authenticated; the client may send statements.
@@ -81,7 +69,7 @@ enum SessionPhase {
     /// A replication connection: all messages are passed through.
     Walsender,
     /// In the console database `pgbouncer`, without server connections.
-    PgbouncerConsole(Box<client::pgbouncer_console::PgbouncerConsole>),
+    PgbouncerConsole(Box<PgbouncerConsole>),
     /// The session has ended; further input is dropped.
     Closed,
 }
@@ -93,7 +81,7 @@ pub struct Session {
     pub client: ConnId,
     /// Slot in the worker.
     pub slot: SessionSlot,
-    pipeline: Pipeline,
+    requests: Requests,
     balance: LoadBalance,
     transaction: Option<Box<Transaction>>,
     input: Input,
@@ -128,7 +116,7 @@ impl Session {
         Session {
             client,
             slot,
-            pipeline: Pipeline::default(),
+            requests: Requests::default(),
             balance: LoadBalance::default(),
             transaction: None,
             input: Input::new(now),
@@ -160,7 +148,7 @@ impl Session {
     /// Replication connections count as idle, since their statements may run forever.
     pub fn is_idle(&self) -> bool {
         self.is_walsender()
-            || self.pipeline.is_all_answered()
+            || self.requests.is_all_answered()
                 && (!self.has_open_transaction() || self.is_aborted())
                 && self.replication.is_idle()
     }
@@ -210,7 +198,7 @@ impl Session {
         let pool = &*ctx.pool;
         let busy = self.servers.links.iter().filter_map(|link| {
             // A batch without its Sync counts as running.
-            let open = self.pipeline.batch_node == Some(link.node);
+            let open = self.requests.batch_node() == Some(link.node);
             let backend = pool.peek(link.pool_slot).filter(|backend| open || backend.has_client_request())?;
             CancelTarget::of(link.pool_slot, backend)
         });
@@ -219,12 +207,12 @@ impl Session {
 
     /// True if the client has sent a request and none of its statements runs yet.
     fn is_waiting_to_begin(&self) -> bool {
-        self.pipeline.is_all_answered() && !self.input.bytes.is_empty()
+        self.requests.is_all_answered() && !self.input.bytes.is_empty()
     }
 
     /// True if no input is buffered and no response is outstanding.
     #[cfg(test)]
     fn is_waiting_for_nothing(&self) -> bool {
-        self.input.bytes.is_empty() && self.pipeline.is_all_answered()
+        self.input.bytes.is_empty() && self.requests.is_all_answered()
     }
 }

@@ -1,12 +1,25 @@
 //! Memory for components that many sessions never need.
 
+use std::collections::VecDeque;
 use std::ops::{Deref, DerefMut};
 
+use crate::route::Target;
+use crate::session::client::Login;
+use crate::session::failover::PrimarySearch;
+use crate::session::listen::Listening;
+use crate::session::query::{ConsoleState, ResultCacheState};
+use crate::session::replicated::Replication;
+use crate::session::requests::Running;
+use crate::session::state::{
+    PinnedState, PreparedStatements, ReadHistory, ReportedSettings, StateCheck, TempTables, UnfinishedWrites,
+};
+use crate::session::stats::ProtocolLogState;
+
 /// A component that gets memory when it is changed for the first time. Until then it has its default value.
-pub(in crate::session) struct OnDemand<T>(Option<Box<T>>);
+pub(crate) struct OnDemand<T>(Option<Box<T>>);
 
 /// A component with a default value that all sessions of a thread share.
-pub(in crate::session) trait SharedDefault: Default + 'static {
+pub(crate) trait SharedDefault: Default + 'static {
     /// Returns the default value.
     fn shared_default() -> &'static Self;
 }
@@ -26,38 +39,38 @@ macro_rules! share_defaults {
 }
 
 share_defaults!(
-    super::client::login::Login,
-    super::listen::subscription::Listening,
-    super::failover::primary_search::PrimarySearch,
-    super::query::console::ConsoleState,
-    super::query::result_cache::ResultCacheState,
-    super::replicated::Replication,
-    super::state::code_state::StateCheck,
-    super::state::monotonic_reads::ReadHistory,
-    super::state::pinned::PinnedState,
-    super::state::prepared::PreparedStatements,
-    super::state::reported_settings::ReportedSettings,
-    super::state::temp_tables::TempTables,
-    super::state::write_tracking::UnfinishedWrites,
-    super::stats::protocol_log::ProtocolLogState,
-    std::collections::VecDeque<super::stats::statement_timing::Running>,
+    Login,
+    Listening,
+    PrimarySearch,
+    ConsoleState,
+    ResultCacheState,
+    Replication,
+    StateCheck,
+    ReadHistory,
+    PinnedState,
+    PreparedStatements,
+    ReportedSettings,
+    TempTables,
+    UnfinishedWrites,
+    ProtocolLogState,
+    VecDeque<Running>,
 );
 
 impl<T> OnDemand<T> {
     /// Returns the component if it was changed since its creation.
     #[inline]
-    pub(in crate::session) fn used(&self) -> Option<&T> {
+    pub(crate) fn used(&self) -> Option<&T> {
         self.0.as_deref()
     }
 
     /// As above, to change it.
     #[inline]
-    pub(in crate::session) fn used_mut(&mut self) -> Option<&mut T> {
+    pub(crate) fn used_mut(&mut self) -> Option<&mut T> {
         self.0.as_deref_mut()
     }
 
     /// Replaces the component; `None`: by its default value.
-    pub(in crate::session) fn replace_with(&mut self, component: Option<T>) {
+    pub(crate) fn replace_with(&mut self, component: Option<T>) {
         match (&mut self.0, component) {
             (Some(current), Some(new)) => **current = new,
             (current, new) => *current = new.map(Box::new),
@@ -96,7 +109,6 @@ where
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::session::state::temp_tables::TempTables;
 
     #[test]
     fn component_gets_memory_when_it_is_changed() {

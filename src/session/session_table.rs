@@ -7,11 +7,13 @@ use std::collections::HashSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
-use super::{Ctx, LostConnection, Session, WorkerState, WorkerTask};
 use crate::cluster::view::{ClusterView, NodeView};
 use crate::log;
 use crate::net::{ConnId, Owner, Transport};
 use crate::pool::{Holder, Outcome, Phase, Pool, ServerConn};
+use crate::session::Session;
+use crate::session::context::{Ctx, WorkerState, WorkerTask};
+use crate::session::failover::LostConnection;
 use crate::shm::{QueryHold, SessionRow};
 use crate::tls::TlsInfo;
 use crate::types::{PoolSlot, SessionSlot};
@@ -130,9 +132,7 @@ impl SessionTable {
         let view = ClusterView::snapshot(&self.shared.segment, &self.shared.common.config);
         let before = std::mem::replace(&mut self.shared.view, view);
         let view = &self.shared.view;
-        if !view.blocked_statements.is_empty() {
-            self.slots.iter_mut().flatten().for_each(|session| session.leave_fast_path());
-        }
+
         self.pool.drop_idle(wire, |backend| !view.is_usable(backend.node));
         for slot in self.find_slots(|session| session.is_affected_by_cluster(&self.shared)) {
             self.run_step(wire, slot, |session, ctx| session.on_cluster_changed(ctx));
@@ -492,7 +492,7 @@ impl SessionTable {
             let client = session.client;
             self.close_after_panic(wire, slot, client);
         } else if session.is_closed() {
-            session.activity.forget_running(&self.shared, None);
+            session.requests.abandon(&self.shared, None, None);
             *place = None;
             self.free_slots.push(slot);
             self.ended_slots.push(slot);
@@ -538,7 +538,7 @@ impl SessionTable {
         }
         if let Some(mut session) = self.slots.get_mut(slot.index()).and_then(Option::take) {
             session.stop_waiting_for_connection(&mut self.pool);
-            session.activity.forget_running(&self.shared, None);
+            session.requests.abandon(&self.shared, None, None);
         }
         self.shared.snapshot_lock.release(slot);
         self.shared.listeners.remove_session(&mut self.pool, wire, slot);

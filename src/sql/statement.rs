@@ -4,7 +4,6 @@
 
 use std::cell::Cell;
 use std::fmt;
-use std::num::NonZeroU64;
 
 use serde::{Deserialize, Serialize};
 
@@ -13,6 +12,7 @@ use super::code::Code;
 use super::effect::StatementEffect;
 use super::fingerprint::{Fingerprint, fingerprint};
 use super::insert_defaults::quote_ident;
+use super::plan_cache::PlanCache;
 use super::unparsed::unparsed_statement;
 
 /// Bytes of a text too long to be parsed that are searched for words.
@@ -28,30 +28,16 @@ pub struct ParsedQuery {
     pub statements: Vec<Statement>,
     /// Effect of the statements together.
     pub effect: StatementEffect,
-    /// Catalog state in which a standby refused the text.
-    pub refused_at: Cell<Option<u64>>,
-    /// Catalog state in which any node may serve the text; see `RelCache::state`.
-    pub balanced_at: Cell<Option<u64>>,
-    /// Catalog state in which the text went to the primary, and whether it writes.
-    ///
-    /// Set only if the session must remember nothing else about the statement.
-    pub primary_at: Cell<Option<(u64, bool)>>,
-    /// Catalog state in which the text leaves no state on its server connection.
-    pub stateless_at: Cell<Option<u64>>,
-    /// Number of the routing rule that sent the text to the primary, for statistics.
-    pub primary_rule: Cell<u8>,
+    pub plans: PlanCache,
     /// Calls lastval() or currval(), which depend on the server connection used before.
     pub calls_lastval: bool,
-    /// Reads the start time of the transaction, which differs between nodes. Set later if a view or a function
-    /// may do so.
-    pub reads_transaction_time: Cell<bool>,
+    /// Reads the start time of the transaction, which differs between nodes.
+    pub reads_transaction_time: bool,
     /// A client has changed rows of a portal of this query with WHERE CURRENT OF.
     pub is_updatable_portal: Cell<bool>,
     /// The log has the text as one that could not be parsed.
     pub is_logged: Cell<bool>,
-    /// Group of reads that may be sent to a server together, valid for the catalog state of `balanced_at` or
-    /// `primary_at`.
-    pub batch_group: Cell<Option<NonZeroU64>>,
+
     /// Size of the batches in which it may run.
     pub batch_limit: BatchLimit,
     fingerprint: Cell<Option<Fingerprint>>,
@@ -65,18 +51,12 @@ impl ParsedQuery {
             parse,
             effect: StatementEffect::of(parse, &statements),
             calls_lastval: statements.iter().any(|statement| statement.functions.iter().any(of_session)),
-            reads_transaction_time: Cell::new(
-                statements.iter().any(|statement| statement.reads_transaction_time),
-            ),
+            reads_transaction_time: statements.iter().any(|statement| statement.reads_transaction_time),
             statements,
-            refused_at: Cell::new(None),
-            balanced_at: Cell::new(None),
-            primary_at: Cell::new(None),
-            stateless_at: Cell::new(None),
-            primary_rule: Cell::new(0),
+            plans: PlanCache::default(),
             is_updatable_portal: Cell::new(false),
             is_logged: Cell::new(false),
-            batch_group: Cell::new(None),
+
             batch_limit: BatchLimit::default(),
             fingerprint: Cell::new(None),
         }
@@ -118,23 +98,15 @@ impl ParsedQuery {
         known
     }
 
-    /// Records with which reads it may run in this catalog state. Routes cached for another database would not fit to
-    /// the group.
-    pub fn set_batch_group(&self, state: u64, group: Option<NonZeroU64>) {
-        self.balanced_at.set(self.balanced_at.get().filter(|at| *at == state));
-        self.primary_at.set(self.primary_at.get().filter(|(at, _)| *at == state));
-        self.batch_group.set(group);
-    }
-
     /// True for a read that may be sent together with others, and whose executions were short.
     pub fn is_short_read(&self) -> bool {
-        self.batch_limit.get() > 1 && self.batch_group.get().is_some()
+        self.batch_limit.get() > 1 && self.plans.batch_group().is_some()
     }
 
     /// True for a read that may be sent together with others once its executions are known to be short.
     #[inline]
     pub fn awaits_batches(&self) -> bool {
-        self.batch_group.get().is_some() && self.batch_limit.get() <= 1
+        self.plans.batch_group().is_some() && self.batch_limit.get() <= 1
     }
 
     /// Returns the statement if the text holds exactly one.
@@ -545,11 +517,17 @@ mod tests {
     #[test]
     fn batch_group_belongs_to_the_catalog_state_of_the_routes() {
         let query = ParsedQuery::new(ParseOutcome::Ok, Vec::new());
-        query.balanced_at.set(Some(1));
-        query.set_batch_group(1, NonZeroU64::new(7));
-        assert_eq!((query.balanced_at.get(), query.batch_group.get()), (Some(1), NonZeroU64::new(7)));
-        query.primary_at.set(Some((2, false)));
-        query.set_batch_group(2, None);
-        assert_eq!((query.balanced_at.get(), query.primary_at.get()), (None, Some((2, false))));
+        use crate::sql::{CachedPlan, CachedRoute};
+        let (read, bound) =
+            (CachedRoute::AnyNode { reads_time: false }, CachedRoute::Primary { writes: false, rule: 1 });
+        let group = std::num::NonZeroU64::new(7);
+        query.plans.store(CachedPlan { catalog: 1, route: read, batch_group: group });
+        query.plans.store(CachedPlan { catalog: 1, route: bound, batch_group: None });
+        assert_eq!((query.plans.route(1), query.plans.batch_group()), (Some(read), group));
+        query.plans.store(CachedPlan { catalog: 2, route: bound, batch_group: None });
+        assert_eq!(
+            (query.plans.route(1), query.plans.route(2), query.plans.batch_group()),
+            (None, Some(bound), None)
+        );
     }
 }

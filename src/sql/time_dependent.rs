@@ -70,7 +70,7 @@ mod tests {
             ("SELECT a FROM t WHERE b = 'now or never'", false),
         ];
         for (text, expected) in cases {
-            assert_eq!(parse_query(text).reads_transaction_time.get(), expected, "{text}");
+            assert_eq!(parse_query(text).reads_transaction_time, expected, "{text}");
         }
     }
 

@@ -495,6 +495,8 @@ pub fn put_parameters_without(out: &mut Vec<u8>, body: &[u8], last: usize) {
 
 /// Body of a ParameterDescription without parameters.
 pub const NO_PARAMETERS: &[u8] = &[0, 0];
+/// Response to a BEGIN without a Sync: ParseComplete, BindComplete and CommandComplete.
+pub const BEGIN_RESPONSE: &[u8] = b"1\0\0\0\x042\0\0\0\x04C\0\0\0\x0aBEGIN\0";
 
 /// Appends a ParameterDescription message with this body.
 pub fn put_parameter_description(out: &mut Vec<u8>, body: &[u8]) {

@@ -14,19 +14,20 @@ use crate::auth::password::Password;
 use crate::auth::pool_passwd::Secret;
 use crate::auth::server_login::RequestedAuth;
 use crate::pool::{ClientPassword, Failure, FailureKind, KnownLogin};
-use crate::session::{Ctx, Halt, Session, SessionPhase, Step, WorkerTask};
+use crate::session::context::{Ctx, WorkerTask};
+use crate::session::halt::{Halt, Step};
+use crate::session::{Session, SessionPhase};
 use crate::shm::CountedFailure;
 use crate::sys::random;
 use crate::wire::backend;
 use crate::wire::frame::Header;
 
 const TOO_MANY_WAITING: &str = "too many clients are waiting for authentication, try again later";
-
 const TOO_MANY_FAILED_LOGINS: &str = "too many failed logins from this address, try again later";
 
 /// Checks the client's response.
 #[derive(Debug, Clone)]
-pub(in crate::session) enum PasswordChecker {
+pub(crate) enum PasswordChecker {
     /// pool_passwd or `auth_query`; for cleartext passwords of unknown users, the server.
     Internal,
     Pam(Arc<hba::Pam>),
@@ -34,7 +35,7 @@ pub(in crate::session) enum PasswordChecker {
 }
 
 /// A question to another thread.
-pub(in crate::session) enum ExternalCheck {
+pub(crate) enum ExternalCheck {
     /// The client's host name.
     HostName,
     /// The client's password. `kept`: the password to use for the servers if it is correct.
@@ -43,7 +44,7 @@ pub(in crate::session) enum ExternalCheck {
 
 impl Session {
     /// Applies pool_hba.conf; without it, the authentication method of the server applies.
-    pub(in crate::session) fn apply_hba(&mut self, ctx: &mut Ctx<'_>) {
+    pub(crate) fn apply_hba(&mut self, ctx: &mut Ctx<'_>) {
         let Some(rules) = &ctx.shared.auth.hba else {
             if self.is_for_console(ctx) {
                 let is_md5 =
@@ -199,12 +200,7 @@ impl Session {
     }
 
     #[inline(never)]
-    pub(in crate::session) fn password_message(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        header: Header,
-        rest: &[u8],
-    ) -> Step {
+    pub(crate) fn password_message(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
         if header.kind == b'p'
             && matches!(&self.phase, SessionPhase::Authenticating { login, .. } if header.length > login.max_message_length())
         {
@@ -312,7 +308,7 @@ impl Session {
     }
 
     /// Authenticates the client by the method that a server has requested.
-    pub(in crate::session) fn on_server_auth_request(&mut self, ctx: &mut Ctx<'_>, login: &KnownLogin) {
+    pub(crate) fn on_server_auth_request(&mut self, ctx: &mut Ctx<'_>, login: &KnownLogin) {
         let requested_auth = login.auth_kind;
         if requested_auth != RequestedAuth::Trust && self.can_start_without_server(ctx) {
             // The client may take long to answer.
@@ -355,11 +351,7 @@ impl Session {
 
     /// True if the client may be asked for a cleartext password: the server asks for one, too, or
     /// `allow_clear_text_frontend_auth` is on.
-    pub(in crate::session) fn can_request_password(
-        &self,
-        ctx: &Ctx<'_>,
-        requested_auth: RequestedAuth,
-    ) -> bool {
+    pub(crate) fn can_request_password(&self, ctx: &Ctx<'_>, requested_auth: RequestedAuth) -> bool {
         let shared = &ctx.shared;
         let waits = matches!(self.phase, SessionPhase::AwaitingServer { is_authenticated: false })
             && self.login.sent_password.is_none()
@@ -375,7 +367,7 @@ impl Session {
             }
     }
 
-    pub(in crate::session) fn request_password(&mut self, ctx: &mut Ctx<'_>) {
+    pub(crate) fn request_password(&mut self, ctx: &mut Ctx<'_>) {
         // Existing connections may have been opened with another password.
         self.release_login_servers(ctx);
         self.start_authentication(ctx, AuthMethod::Clear, PasswordChecker::Internal);
@@ -387,7 +379,7 @@ impl Session {
         }
     }
 
-    pub(in crate::session) fn reject_password(&mut self, ctx: &mut Ctx<'_>, why: &str) {
+    pub(crate) fn reject_password(&mut self, ctx: &mut Ctx<'_>, why: &str) {
         ctx.shared.segment.record_password_mismatch(&self.identity.key.user, ctx.shared.micros());
         let text = format!("password authentication failed for user \"{}\"", self.identity.key.user);
         self.reject_authentication(ctx, "28P01", &text, why);
@@ -395,7 +387,7 @@ impl Session {
 
     /// True if the server has rejected a password that only the server can check. Its error message is not
     /// for unauthenticated clients.
-    pub(in crate::session) fn is_rejected_by_server(&self, failure: &Failure) -> bool {
+    pub(crate) fn is_rejected_by_server(&self, failure: &Failure) -> bool {
         let is_unproven = self.login.sent_password.as_ref().is_some_and(|sent| sent.is_unverified);
         is_unproven
             && matches!(self.phase, SessionPhase::AwaitingServer { is_authenticated: false })

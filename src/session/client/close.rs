@@ -1,14 +1,17 @@
 //! Ends a session, and sends errors that pgbalancer raises itself.
 
+use super::identity::ClientIdentity;
 use crate::log;
-use crate::session::query::routing::NO_NODE_AVAILABLE;
-use crate::session::{ClientIdentity, Ctx, Replication, Session, SessionPhase, WorkerTask};
+use crate::session::context::{Ctx, WorkerTask};
+use crate::session::query::NO_NODE_AVAILABLE;
+use crate::session::replicated::Replication;
+use crate::session::{Session, SessionPhase};
 use crate::shm::SessionStatus;
 use crate::wire::backend::{self, Notice, TxStatus};
 use crate::wire::frame::{self, Header};
 
 /// Error for a statement that is not executed.
-pub(in crate::session) enum ErrorReply {
+pub(crate) enum ErrorReply {
     /// SQLSTATE and text.
     Local(&'static str, String),
     /// Complete ErrorResponse, usually of a server.
@@ -17,18 +20,18 @@ pub(in crate::session) enum ErrorReply {
 
 impl ErrorReply {
     /// Error if no node can run the statement.
-    pub(in crate::session) fn no_node_available() -> ErrorReply {
+    pub(crate) fn no_node_available() -> ErrorReply {
         ErrorReply::Local("57P03", NO_NODE_AVAILABLE.to_owned())
     }
 
     /// Error of pgbalancer that may have a DETAIL.
-    pub(in crate::session) fn with_detail(code: &str, message: &str, detail: Option<&str>) -> ErrorReply {
+    pub(crate) fn with_detail(code: &str, message: &str, detail: Option<&str>) -> ErrorReply {
         let mut frame = Vec::new();
         backend::put_error(&mut frame, &Notice { severity: "ERROR", code, message, detail, hint: None });
         ErrorReply::FromServer(frame)
     }
 
-    pub(in crate::session) fn put(&self, out: &mut Vec<u8>) {
+    pub(crate) fn put(&self, out: &mut Vec<u8>) {
         match self {
             ErrorReply::Local(code, message) => {
                 let notice = Notice { severity: "ERROR", code, message, detail: None, hint: None };
@@ -64,7 +67,7 @@ impl ClientIdentity {
 
 impl Session {
     /// Handles a Terminate message.
-    pub(in crate::session) fn on_terminate_message(&mut self, ctx: &mut Ctx<'_>) {
+    pub(crate) fn on_terminate_message(&mut self, ctx: &mut Ctx<'_>) {
         // As in pgpool-II, the server connections of a client that sends no Terminate are not reused.
         self.end_session(ctx, !self.input.has_ended);
         if ctx.wire.queued(self.client) > 0 {
@@ -77,15 +80,15 @@ impl Session {
 
     /// True if the client must get responses before a Terminate ends the session. PostgreSQL reads that
     /// message only after it has completed the earlier ones.
-    pub(in crate::session) fn must_answer_before_end(&mut self, ctx: &mut Ctx<'_>) -> bool {
-        if self.pipeline.copy_in.is_some() {
+    pub(crate) fn must_answer_before_end(&mut self, ctx: &mut Ctx<'_>) -> bool {
+        if self.requests.copy_in().is_some() {
             return false;
         }
-        self.pipeline.outstanding > 0
+        self.requests.outstanding() > 0
             || self
-                .pipeline
-                .batch_node
-                .is_some_and(|node| !self.pipeline.query_failed && !self.is_batch_answered(ctx, node))
+                .requests
+                .batch_node()
+                .is_some_and(|node| !self.requests.query_failed() && !self.is_batch_answered(ctx, node))
     }
 
     /// Closes the connection that brought a cancel request, now that it is done; the client waits for that. A session
@@ -112,11 +115,11 @@ impl Session {
     }
 
     /// Sends a FATAL error and ends the session.
-    pub(in crate::session) fn fatal(&mut self, ctx: &mut Ctx<'_>, code: &str, message: &str) {
+    pub(crate) fn fatal(&mut self, ctx: &mut Ctx<'_>, code: &str, message: &str) {
         self.fatal_with(ctx, code, message, None, None);
     }
 
-    pub(in crate::session) fn fatal_with(
+    pub(crate) fn fatal_with(
         &mut self,
         ctx: &mut Ctx<'_>,
         code: &str,
@@ -131,7 +134,7 @@ impl Session {
     }
 
     /// Like `fatal`, but the worker sends the error after `auth_failure_delay`; the session ends at once.
-    pub(in crate::session) fn fatal_later(&mut self, ctx: &mut Ctx<'_>, code: &str, message: &str) {
+    pub(crate) fn fatal_later(&mut self, ctx: &mut Ctx<'_>, code: &str, message: &str) {
         if ctx.config.auth_failure_delay.is_zero() {
             return self.fatal(ctx, code, message);
         }
@@ -145,7 +148,7 @@ impl Session {
     }
 
     /// Sends these bytes and ends the session. Nothing is sent within an incomplete server message.
-    pub(in crate::session) fn send_and_close(&mut self, ctx: &mut Ctx<'_>, bytes: &[u8]) {
+    pub(crate) fn send_and_close(&mut self, ctx: &mut Ctx<'_>, bytes: &[u8]) {
         if !self.servers.is_mid_message(ctx) {
             ctx.wire.send(self.client, bytes);
         }
@@ -154,7 +157,7 @@ impl Session {
     }
 
     /// Ends the session and releases its server connections; `polite`: they may be reused.
-    pub(in crate::session) fn end_session(&mut self, ctx: &mut Ctx<'_>, can_reuse_servers: bool) {
+    pub(crate) fn end_session(&mut self, ctx: &mut Ctx<'_>, can_reuse_servers: bool) {
         if matches!(self.phase, SessionPhase::Closed) {
             return;
         }
@@ -165,7 +168,7 @@ impl Session {
             self.log_connection(&ctx.config, None);
         }
         self.phase = SessionPhase::Closed;
-        if !self.pipeline.is_all_answered() {
+        if !self.requests.is_all_answered() {
             self.mark_writes_uncertain(ctx);
         }
         if let Some(mut session) = self.replicated() {
@@ -179,7 +182,7 @@ impl Session {
             // A batch without its Sync still has outstanding responses.
             let clean = can_reuse_servers
                 && !link.opening
-                && self.pipeline.batch_node != Some(link.node)
+                && self.requests.batch_node() != Some(link.node)
                 && self.can_reset(ctx, &link);
             ctx.pool.release(ctx.wire, link.pool_slot, clean, ctx.shared.now);
         }
@@ -202,8 +205,8 @@ impl Session {
     }
 
     /// Answers a simple query with an error and ReadyForQuery.
-    pub(in crate::session) fn reject_query(&mut self, ctx: &mut Ctx<'_>, refusal: ErrorReply) {
-        self.failover.replay_buffer.note_end();
+    pub(crate) fn reject_query(&mut self, ctx: &mut Ctx<'_>, refusal: ErrorReply) {
+        self.requests.end_response();
         self.fail_transaction(ctx);
         let status = self.status();
         self.send_to_client(ctx, |out| {
@@ -213,15 +216,15 @@ impl Session {
     }
 
     /// Answers an extended query with an error; further messages are skipped until Sync.
-    pub(in crate::session) fn reject_until_sync(&mut self, ctx: &mut Ctx<'_>, refusal: ErrorReply) {
-        self.failover.replay_buffer.note_end();
+    pub(crate) fn reject_until_sync(&mut self, ctx: &mut Ctx<'_>, refusal: ErrorReply) {
+        self.requests.end_response();
         self.fail_transaction(ctx);
         self.send_to_client(ctx, |out| refusal.put(out));
-        self.pipeline.skip_to_sync = true;
+        self.requests.begin_skipping();
     }
 
     /// Answers the waiting message at the head of the input with an error.
-    pub(in crate::session) fn reject_waiting_message(&mut self, ctx: &mut Ctx<'_>, refusal: ErrorReply) {
+    pub(crate) fn reject_waiting_message(&mut self, ctx: &mut Ctx<'_>, refusal: ErrorReply) {
         if self.replication.is_script_waiting()
             && let Some(mut session) = self.replicated()
         {
@@ -256,13 +259,13 @@ impl Session {
     }
 
     /// Sends messages of pgbalancer to the client.
-    pub(in crate::session) fn send_to_client(&self, ctx: &mut Ctx<'_>, put: impl FnOnce(&mut Vec<u8>)) {
+    pub(crate) fn send_to_client(&self, ctx: &mut Ctx<'_>, put: impl FnOnce(&mut Vec<u8>)) {
         let mut out = Vec::new();
         put(&mut out);
         ctx.wire.send(self.client, &out);
     }
 
-    pub(in crate::session) fn send_ready_for_query(&mut self, ctx: &mut Ctx<'_>, status: TxStatus) {
+    pub(crate) fn send_ready_for_query(&mut self, ctx: &mut Ctx<'_>, status: TxStatus) {
         self.send_to_client(ctx, |out| backend::put_ready(out, status));
     }
 }

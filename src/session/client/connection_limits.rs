@@ -4,8 +4,10 @@
 //! marks its row as asking, counts, marks it as admitted, and counts again. Of two simultaneous sessions at
 //! least one sees the other, so the limit is never exceeded.
 
+use super::identity::ClientIdentity;
 use crate::config::limit_in_list;
-use crate::session::{ClientIdentity, Ctx, Session};
+use crate::session::Session;
+use crate::session::context::Ctx;
 use crate::shm::{Admission, FixedStr, SessionRow, SessionStatus};
 
 impl ClientIdentity {
@@ -67,7 +69,7 @@ impl ClientIdentity {
 
 impl Session {
     /// Admits the session unless a limit is reached; the error is the message for the client.
-    pub(in crate::session) fn admit(&mut self, ctx: &mut Ctx<'_>) -> Result<(), String> {
+    pub(crate) fn admit(&mut self, ctx: &mut Ctx<'_>) -> Result<(), String> {
         let limits = self.identity.limits(ctx);
         for admission in [Admission::Asks, Admission::In] {
             self.identity.admission = admission;

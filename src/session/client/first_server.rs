@@ -8,20 +8,21 @@ use std::time::Duration;
 
 use crate::cluster::view::NodeView;
 use crate::pool::{Failure, FailureKind, IdleFilter, Limit, LoginNeed};
-use crate::session::server::attach::Attach;
-use crate::session::{ClusterChange, Ctx, Session, WaitFor, WorkerTask};
+use crate::session::Session;
+use crate::session::context::{Ctx, WorkerTask};
+use crate::session::halt::{ClusterChange, WaitFor};
+use crate::session::server::Attach;
 use crate::shm::{CountedFailure, LoginId, QueryHold};
 use crate::types::{NodeId, PoolSlot};
 
 /// Time in which a server notices that a connection was closed.
 const EXIT_TIME: Duration = Duration::from_millis(500);
-
 /// Time for which a client waits for room on a server, even with a shorter `failover_wait_timeout`.
 const MIN_WAIT_FOR_ROOM: Duration = Duration::from_secs(3);
 
 impl Ctx<'_> {
     /// True if a server has accepted this login within `login_cache_ttl`.
-    pub(in crate::session) fn is_recent_login(&self, id: LoginId) -> bool {
+    pub(crate) fn is_recent_login(&self, id: LoginId) -> bool {
         let oldest = self.shared.micros_before(self.config.login_cache_ttl);
         self.shared.segment.login_accepted_at(id).is_some_and(|at| at > oldest)
     }
@@ -38,7 +39,7 @@ impl Session {
     }
 
     /// Continues the startup with a known login, a pooled connection or a new one. Called again after each wait.
-    pub(in crate::session) fn attach_first_server(&mut self, ctx: &mut Ctx<'_>) {
+    pub(crate) fn attach_first_server(&mut self, ctx: &mut Ctx<'_>) {
         if ctx.shared.view.is_database_paused(&self.identity.key.database) {
             self.input.wait = Some(WaitFor::Resume);
             return;
@@ -195,7 +196,7 @@ impl Session {
     }
 
     /// Continues the startup on the session's first server connection.
-    pub(in crate::session) fn on_first_server_ready(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot) {
+    pub(crate) fn on_first_server_ready(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot) {
         let Some(connection) = ctx.pool.peek(slot) else { return };
         let login = connection.known_login();
         if connection.login.need == LoginNeed::Only && connection.attempt.is_outdated {
@@ -204,12 +205,7 @@ impl Session {
         self.continue_startup(ctx, &login);
     }
 
-    pub(in crate::session) fn on_first_server_failed(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        node: NodeId,
-        failure: &Failure,
-    ) {
+    pub(crate) fn on_first_server_failed(&mut self, ctx: &mut Ctx<'_>, node: NodeId, failure: &Failure) {
         self.login.need = LoginNeed::None;
         if let Some(limit) = failure.exceeded_limit().filter(|_| !self.identity.key.is_replication()) {
             self.on_first_server_full(ctx, node, limit, failure.server_error.as_deref());

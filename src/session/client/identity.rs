@@ -15,27 +15,27 @@ use crate::sys::random;
 use crate::wire::backend;
 
 /// The client of a session.
-pub(in crate::session) struct ClientIdentity {
+pub(crate) struct ClientIdentity {
     /// User, database and options: connections with an equal key can be reused.
-    pub(in crate::session) key: Rc<Key>,
+    pub(crate) key: Rc<Key>,
     /// Unique among the sessions of all workers.
-    pub(in crate::session) number: u64,
-    pub(in crate::session) peer: Peer,
+    pub(crate) number: u64,
+    pub(crate) peer: Peer,
     /// Host name of the client, if it was looked up.
-    pub(in crate::session) host_name: Option<Box<str>>,
+    pub(crate) host_name: Option<Box<str>>,
     /// A reverse DNS lookup is running, and the connection is not logged yet.
-    pub(in crate::session) awaits_host_name: bool,
-    pub(in crate::session) started: Instant,
+    pub(crate) awaits_host_name: bool,
+    pub(crate) started: Instant,
     /// `application_name` of the startup message.
-    pub(in crate::session) application_name: Option<Rc<str>>,
+    pub(crate) application_name: Option<Rc<str>>,
     /// Minor version of the protocol that the client has requested.
-    pub(in crate::session) protocol_minor: u32,
+    pub(crate) protocol_minor: u32,
     /// Process ID and secret key for the client's cancel requests.
-    pub(in crate::session) cancel_key: (i32, SmallVec<[u8; 16]>),
+    pub(crate) cancel_key: (i32, SmallVec<[u8; 16]>),
     /// Whether the session counts towards the limits of its user and database.
-    pub(in crate::session) admission: Admission,
+    pub(crate) admission: Admission,
     /// Only reserved connections were left: the client gets "too many clients".
-    pub(in crate::session) is_over_limit: bool,
+    pub(crate) is_over_limit: bool,
 }
 
 impl Session {
@@ -57,7 +57,7 @@ impl Session {
 
 impl ClientIdentity {
     /// Creates the identity of a client that has sent nothing yet.
-    pub(in crate::session) fn new(peer: Peer, now: Instant) -> ClientIdentity {
+    pub(crate) fn new(peer: Peer, now: Instant) -> ClientIdentity {
         ClientIdentity {
             key: Rc::new(Key { user: String::new(), database: String::new(), options: Vec::new() }),
             number: 0,
@@ -82,7 +82,7 @@ impl ClientIdentity {
     }
 
     /// Returns the host name or address of the client.
-    pub(in crate::session) fn host(&self) -> Cow<'_, str> {
+    pub(crate) fn host(&self) -> Cow<'_, str> {
         self.host_name.as_deref().map_or_else(|| self.peer.host().into(), Cow::Borrowed)
     }
 }

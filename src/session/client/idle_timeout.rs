@@ -2,14 +2,16 @@
 
 use std::time::{Duration, Instant};
 
-use crate::session::{Ctx, Session, SessionPhase, WaitFor, WorkerState};
+use crate::session::context::{Ctx, WorkerState};
+use crate::session::halt::WaitFor;
+use crate::session::{Session, SessionPhase};
 
 impl Session {
     /// Returns how long the client has been idle, also in a transaction; `None` if it waits for a response.
     /// Called once a second.
     pub fn idle_for(&mut self, now: Instant) -> Option<Duration> {
         let waits = matches!(self.phase, SessionPhase::Active)
-            && self.pipeline.is_all_answered()
+            && self.requests.is_all_answered()
             && matches!(self.input.wait, None | Some(WaitFor::Output));
         if !waits {
             self.input.last_active = now;

@@ -11,9 +11,11 @@ use crate::admin::{AdminError, Command, DatabaseChange};
 use crate::config::Config;
 use crate::console::{self, Operation, PgbouncerCommand};
 use crate::pool::NameMap;
-use crate::session::limits::memory;
-use crate::session::query::supervisor_command::CommandProgress;
-use crate::session::{Ctx, Halt, Session, SessionPhase, Step, WaitFor};
+use crate::session::context::Ctx;
+use crate::session::halt::{Halt, Step, WaitFor};
+use crate::session::limits::{memory_exceeded, memory_limit};
+use crate::session::query::CommandProgress;
+use crate::session::{Session, SessionPhase};
 use crate::shm::SessionStatus;
 use crate::sys::random;
 use crate::wire::backend::{self, Notice, TxStatus};
@@ -24,7 +26,7 @@ use crate::wire::{ParseError, frontend};
 const ERROR_CODE: &str = "08P01";
 
 /// State of a session in the console.
-pub(in crate::session) struct PgbouncerConsole {
+pub(crate) struct PgbouncerConsole {
     statements: NameMap<Rc<PgbouncerCommand>>,
     portals: NameMap<ConsolePortal>,
     /// Messages are skipped until Sync, after an error.
@@ -66,7 +68,7 @@ impl Session {
     }
 
     /// True if the session is in the console and may run all commands.
-    pub(in crate::session) fn is_console_admin(&self, ctx: &Ctx<'_>) -> bool {
+    pub(crate) fn is_console_admin(&self, ctx: &Ctx<'_>) -> bool {
         matches!(&self.phase, SessionPhase::PgbouncerConsole(_))
             && ctx.config.pgbouncer_admin_users.contains(&self.identity.key.user)
     }
@@ -125,8 +127,8 @@ impl Session {
         let SessionPhase::PgbouncerConsole(console) = &mut self.phase else { return Err(Halt::Incomplete) };
         // Each statement and portal counts as a message of the maximum length.
         let kept = (console.statements.names().count() + console.portals.names().count()) * MAX_SHORT_MESSAGE;
-        if kept > memory::limit(ctx) {
-            return Err(memory::exceeded(ctx));
+        if kept > memory_limit(ctx) {
+            return Err(memory_exceeded(ctx));
         }
         match header.kind {
             b'X' => {

@@ -3,38 +3,30 @@
 
 use std::time::Instant;
 
-use crate::console;
+use super::input::{Input, Streaming};
 use crate::net::HIGH_WATER;
 use crate::pool::{OutstandingRequest, ServerConn};
-use crate::session::limits::memory;
-use crate::session::query::fast_path::FastPath;
-use crate::session::{Ctx, Halt, Input, Session, SessionPhase, Step, Streaming, WaitFor, WorkerTask};
+use crate::session::context::{Ctx, WorkerTask};
+use crate::session::halt::{Halt, Step, WaitFor};
+use crate::session::limits::memory_exceeded;
+use crate::session::{Session, SessionPhase};
 use crate::shm::SessionCount;
 use crate::types::{NodeId, PoolSlot};
-use crate::wire::backend;
 use crate::wire::frame::{self, Header};
-use crate::wire::frontend;
+use crate::wire::{backend, frontend};
 
 /// Longest statement that is parsed and kept; longer ones are streamed to the primary.
-pub(in crate::session) const MAX_STATEMENT_LENGTH: usize = 1 << 20;
-
+pub(crate) const MAX_STATEMENT_LENGTH: usize = 1 << 20;
 /// Replaces longer statements in the log.
-pub(in crate::session) const TOO_LONG_STATEMENT: &str = "(statement longer than 1 MiB)";
-
+pub(crate) const TOO_LONG_STATEMENT: &str = "(statement longer than 1 MiB)";
 /// Maximum length of messages that contain names only.
-pub(in crate::session) const MAX_SHORT_MESSAGE: usize = 64 * 1024;
-
+pub(crate) const MAX_SHORT_MESSAGE: usize = 64 * 1024;
 /// Size of the buffered input above which reading from the client is paused.
 const MAX_INPUT: usize = 64 * 1024;
 
 impl Input {
     /// Returns the length of the received part of a message; the rest will be streamed to `to`, or dropped.
-    pub(in crate::session) fn skip_or_stream(
-        &mut self,
-        header: Header,
-        rest: &[u8],
-        to: Option<NodeId>,
-    ) -> usize {
+    pub(crate) fn skip_or_stream(&mut self, header: Header, rest: &[u8], to: Option<NodeId>) -> usize {
         let received = header.length.min(rest.len());
         self.streaming = Streaming { remaining: header.length - received, to };
         received
@@ -44,11 +36,7 @@ impl Input {
 impl Session {
     /// Handles an event, and then all that can continue after it.
     #[inline(always)]
-    pub(in crate::session) fn step(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        event: impl FnOnce(&mut Session, &mut Ctx<'_>),
-    ) {
+    pub(crate) fn step(&mut self, ctx: &mut Ctx<'_>, event: impl FnOnce(&mut Session, &mut Ctx<'_>)) {
         event(self, ctx);
         loop {
             if !self.input.is_woken
@@ -71,7 +59,7 @@ impl Session {
     }
 
     /// Wakes the session if it waits. Otherwise returns the connections that it no longer needs.
-    pub(in crate::session) fn wake_or_release(&mut self, ctx: &mut Ctx<'_>) {
+    pub(crate) fn wake_or_release(&mut self, ctx: &mut Ctx<'_>) {
         if self.input.is_blocked() { self.wake() } else { self.update_shared_pooling(ctx) }
     }
 
@@ -93,14 +81,15 @@ impl Session {
             }
         }
         // COPY data that the server does not read yet must not pile up in memory.
-        if self.pipeline.copy_in.is_some() && self.is_backlogged(ctx) {
+        if self.requests.copy_in().is_some() && self.is_backlogged(ctx) {
             self.input.wait.get_or_insert(WaitFor::Output);
         }
-        if self.input.is_blocked() && (self.pipeline.copy_in.is_some() || self.input.bytes.len() > MAX_INPUT)
+        if self.input.is_blocked()
+            && (self.requests.copy_in().is_some() || self.input.bytes.len() > MAX_INPUT)
         {
             ctx.wire.pause(self.client);
         }
-        if self.balance.fast_path == FastPath::Closed && self.listening.used().is_some() {
+        if self.listening.used().is_some() {
             // The client may have ended a transaction that no server knows of.
             self.deliver_notifications(ctx);
         }
@@ -154,7 +143,7 @@ impl Session {
             self.servers.shared_pooling.has_left_write_node = false;
             ctx.wire.resume(self.client);
         }
-        if self.pipeline.outstanding == 0 && !self.input.is_woken {
+        if self.requests.outstanding() == 0 && !self.input.is_woken {
             self.update_shared_pooling(ctx);
         }
     }
@@ -221,12 +210,12 @@ impl Session {
 
     /// Lets a message wait, or ends the session.
     #[inline(never)]
-    pub(in crate::session) fn on_halt(&mut self, ctx: &mut Ctx<'_>, halt: Halt, message: &[u8]) {
+    pub(crate) fn on_halt(&mut self, ctx: &mut Ctx<'_>, halt: Halt, message: &[u8]) {
         match halt {
             Halt::Incomplete => {}
             Halt::Wait(reason) => {
                 debug_assert!(
-                    reason != WaitFor::Responses || !self.pipeline.is_all_answered(),
+                    reason != WaitFor::Responses || !self.requests.is_all_answered(),
                     "no response will come"
                 );
                 // The login or a replicated request may wait already, ahead of the message.
@@ -257,13 +246,13 @@ impl Session {
 
     /// Records that this many bytes at the head of the input were consumed.
     #[inline]
-    pub(in crate::session) fn consume_bytes(&mut self, bytes: usize) {
+    pub(crate) fn consume_bytes(&mut self, bytes: usize) {
         if !self.input.parser_jobs.is_empty() && !self.replication.is_script_waiting() {
             self.input.parser_jobs.clear();
         }
-        if self.failover.replay_buffer.is_replaying() {
-            self.failover.replay_buffer.note_consumed(bytes);
-            if !self.failover.replay_buffer.is_replaying() {
+        if self.requests.is_replaying() {
+            self.requests.note_consumed(bytes);
+            if !self.requests.is_replaying() {
                 (self.failover.replay, self.failover.read_only_error) = (None, None);
             }
         }
@@ -278,7 +267,7 @@ impl Session {
         let is_long = |conn| ctx.wire.queued(conn) > HIGH_WATER;
         let is_server_backlogged = |slot| ctx.pool.peek(slot).is_some_and(|backend| is_long(backend.conn));
         // Servers that have answered everything have also read everything.
-        let may_have_backlog = self.is_replicated() || !self.pipeline.is_all_answered();
+        let may_have_backlog = self.is_walsender() || !self.requests.is_all_answered();
         is_long(self.client)
             || (may_have_backlog
                 && self.servers.links.iter().any(|link| is_server_backlogged(link.pool_slot)))
@@ -309,7 +298,7 @@ impl Session {
                 if self.exceeds_memory_limit(ctx, rest.len().min(header.length))
                     && (!self.is_replicated() || self.exceeds_memory_limit(ctx, 0)) =>
             {
-                Err(memory::exceeded(ctx))
+                Err(memory_exceeded(ctx))
             }
             SessionPhase::Active => match self.replicated() {
                 Some(mut session) => session.on_message(ctx, header, rest),
@@ -354,16 +343,10 @@ impl Session {
         {
             return Err(Halt::violation(format!("message of type {:?} is too long", header.kind as char)));
         }
-        let previous_path = std::mem::take(&mut self.balance.fast_path);
-        if previous_path == FastPath::Open
-            && matches!(header.kind, b'P' | b'B')
-            && let Some(step) = self.try_fast_batch(ctx, rest)
-        {
-            return step;
-        }
+
         match header.kind {
             _ if self.state.check.used().is_some()
-                && !self.pipeline.skip_to_sync
+                && !self.requests.skip_to_sync()
                 && self.check_left_state(ctx) =>
             {
                 Err(WaitFor::InternalQuery.into())
@@ -375,23 +358,24 @@ impl Session {
                 Ok(rest.len())
             }
             // The next message must not become part of the batch that the internal Sync ends, nor be cancelled.
-            _ if self.pipeline.own_sync_sent => Err(WaitFor::Responses.into()),
-            _ if self.pipeline.awaits_cancel => Err(WaitFor::Cancel.into()),
+            _ if self.requests.own_sync_sent() => Err(WaitFor::Responses.into()),
+            _ if self.requests.awaits_cancel() => Err(WaitFor::Cancel.into()),
             b'Q' | b'F' | b'P' | b'B' | b'D' | b'E' | b'C' if self.must_notify_first() => {
                 Err(WaitFor::Responses.into())
             }
-            b'Q' | b'F' | b'P' | b'B' | b'D' | b'E' | b'C' | b'H' if self.pipeline.skip_to_sync => {
+            b'Q' | b'F' | b'P' | b'B' | b'D' | b'E' | b'C' | b'H' if self.requests.skip_to_sync() => {
                 Ok(self.input.skip_or_stream(header, rest, None))
             }
-            b'Q' | b'F' | b'P' | b'B' | b'D' | b'E' | b'C' if self.pipeline.copy_in.is_some() => {
+            b'Q' | b'F' | b'P' | b'B' | b'D' | b'E' | b'C' if self.requests.copy_in().is_some() => {
                 self.fail_copy(ctx);
                 Ok(self.input.skip_or_stream(header, rest, None))
             }
             b'Q' | b'F' | b'P' | b'B' | b'D' | b'E' | b'C' | b'H' if self.is_aborted() => {
                 self.aborted_message(ctx, header, rest)
             }
-            b'Q' => self.simple_query(ctx, header, rest, previous_path),
+            b'Q' => self.simple_query(ctx, header, rest),
             b'F' => self.function_call(ctx, header, rest),
+            b'P' | b'B' if let Some(length) = self.whole_batch(ctx, rest)? => Ok(length),
             b'P' => self.parse_message(ctx, header, rest),
             b'B' => self.bind_message(ctx, header, rest),
             b'D' | b'E' | b'C' | b'H' | b'S' => match rest.get(..header.length) {
@@ -403,41 +387,10 @@ impl Session {
         }
     }
 
-    /// Handles a simple query; `previous_path`: state of the fast path before it.
-    #[inline(always)]
-    pub(in crate::session) fn simple_query(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        header: Header,
-        rest: &[u8],
-        previous_path: FastPath,
-    ) -> Step {
-        if self.pipeline.outstanding > 0 {
-            return Err(WaitFor::Responses.into());
-        }
-        if header.length > MAX_STATEMENT_LENGTH {
-            return self.long_query(ctx, header, rest);
-        }
-        let whole = rest.get(..header.length).ok_or(Halt::Incomplete)?;
-        let text = frontend::query(frame::body(whole))?;
-        if let Some(command) = console::parse_console_command(text) {
-            self.drain(ctx, None)?;
-            self.answer_console_query(ctx, &command, text)?;
-            return Ok(header.length);
-        }
-        let query = self.parse(ctx, text, self.state.gucs.encoding)?;
-        if previous_path == FastPath::Open
-            && let Some(step) = self.try_fast_query(ctx, &query, text, whole)
-        {
-            return step;
-        }
-        self.send_simple_query(ctx, header, rest, &query, text, previous_path)
-    }
-
     /// Ends a COPY with an error after a message that is not allowed in it; the server drops that message,
     /// too.
     fn fail_copy(&mut self, ctx: &mut Ctx<'_>) {
-        let Some(node) = self.pipeline.copy_in.take() else { return };
+        let Some(node) = self.requests.end_copy() else { return };
         let mut out = Vec::new();
         frontend::put_copy_fail(&mut out, "unexpected message type during COPY from stdin");
         self.send_to_node(ctx, node, &out);
@@ -457,9 +410,9 @@ impl Session {
             self.input.is_within_copy_data = true;
             return Ok(self.input.skip_or_stream(header, rest, None));
         }
-        let node = self.pipeline.copy_in.or_else(|| self.busy_node(ctx));
+        let node = self.requests.copy_in().or_else(|| self.busy_node(ctx));
         if header.kind != b'd'
-            && self.pipeline.copy_in.take().is_none()
+            && self.requests.end_copy().is_none()
             && let Some(node) = node
             && let Some(backend) = self.servers.backend(ctx, node)
         {
@@ -483,9 +436,9 @@ impl Session {
     /// Sends a part of a CopyData message as a complete one; their boundaries have no meaning. The server may end the COPY
     /// at any time, and must then be ready for internal queries and other sessions.
     fn send_copy_part(&mut self, ctx: &mut Ctx<'_>, part: &[u8]) {
-        let node = self.pipeline.copy_in.or_else(|| self.busy_node(ctx));
+        let node = self.requests.copy_in().or_else(|| self.busy_node(ctx));
         let (Some(node), Ok(length)) = (node, u32::try_from(part.len() + 4)) else { return };
-        self.failover.replay_buffer.exclude_last_request();
+        self.requests.exclude_last_request();
         let [a, b, c, d] = length.to_be_bytes();
         self.send_to_node(ctx, node, &[b'd', a, b, c, d]);
         self.send_to_node(ctx, node, part);
@@ -495,11 +448,11 @@ impl Session {
     fn busy_node(&self, ctx: &Ctx<'_>) -> Option<NodeId> {
         let busy = |backend: PoolSlot| ctx.pool.peek(backend).is_some_and(ServerConn::has_client_request);
         let node = || self.servers.links.iter().find(|link| busy(link.pool_slot)).map(|link| link.node);
-        self.pipeline.batch_node.or_else(node).filter(|_| !self.pipeline.skip_to_sync)
+        self.requests.batch_node().or_else(node).filter(|_| !self.requests.skip_to_sync())
     }
 
     /// Sends the received part of a message to a node; the rest will be streamed.
-    pub(in crate::session) fn send_frame(
+    pub(crate) fn send_frame(
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
@@ -511,33 +464,9 @@ impl Session {
         Ok(self.input.skip_or_stream(header, rest, Some(node)))
     }
 
-    /// Starts to buffer a request to `node`, if it may be replayed.
-    pub(in crate::session) fn buffer_request(&mut self, ctx: &Ctx<'_>, node: NodeId) {
-        let is_standby = self.write_node(ctx) != Some(node);
-        self.failover.replay_buffer.begin_request(node, is_standby || self.transaction.is_none(), is_standby);
-    }
-
-    /// Adds an outstanding request, which ends with ReadyForQuery; later messages belong to the next one.
-    #[inline(always)]
-    pub(in crate::session) fn push_request(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        node: NodeId,
-        request: OutstandingRequest,
-    ) {
-        self.pipeline.last_was_simple = matches!(request, OutstandingRequest::Query);
-        if let Some(backend) = self.servers.backend(ctx, node) {
-            backend.outstanding.push_back(request);
-        }
-        self.pipeline.outstanding += 1;
-        self.pipeline.request_number += 1;
-        self.pipeline.sent_statements = 0;
-        self.writes.allow_position_queries();
-    }
-
-    pub(in crate::session) fn send_to_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId, bytes: &[u8]) {
+    pub(crate) fn send_to_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId, bytes: &[u8]) {
         let Some(link) = self.servers.links.iter().find(|link| link.node == node) else { return };
-        self.failover.replay_buffer.note_sent(node, bytes);
+        self.requests.note_sent(bytes);
         if let Some(backend) = ctx.pool.peek(link.pool_slot) {
             ctx.wire.send(backend.conn, bytes);
         }

@@ -8,8 +8,11 @@ use std::rc::Rc;
 use crate::net::Owner;
 use crate::pool::{Key, KnownLogin, LoginNeed, PHYSICAL_REPLICATION, REPLICATION_OPTION};
 use crate::route::adaptive::StatementClass;
+use crate::session::context::{Ctx, WorkerTask};
+use crate::session::halt::{Halt, Step};
 use crate::session::on_demand::OnDemand;
-use crate::session::{Ctx, Halt, Session, SessionPhase, Step, WorkerTask};
+use crate::session::stats::log_cancel_request;
+use crate::session::{Session, SessionPhase};
 use crate::shm::{QueryHold, SessionStatus};
 use crate::tls::{self, Acceptor, TlsInfo};
 use crate::wire::backend::{self, TxStatus};
@@ -19,13 +22,12 @@ use crate::wire::startup::{self, FirstPacket, Replication, Startup};
 
 /// Newest supported minor version of protocol 3.
 const NEWEST_MINOR: u32 = 2;
-
 /// First byte of a TLS handshake (RFC 8446, 5.1). Direct TLS starts with it, without an SSLRequest.
 const TLS_HANDSHAKE: u8 = 0x16;
 
 /// TLS state of a client connection.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(in crate::session) enum Tls {
+pub(crate) enum Tls {
     #[default]
     NotRequested,
     /// Requested, but not available.
@@ -38,12 +40,12 @@ pub(in crate::session) enum Tls {
 }
 
 impl Tls {
-    pub(in crate::session) fn is_on(&self) -> bool {
+    pub(crate) fn is_on(&self) -> bool {
         matches!(self, Tls::Established(_))
     }
 
     /// Returns the data for SCRAM channel binding (tls-server-end-point).
-    pub(in crate::session) fn end_point(&self) -> Option<Vec<u8>> {
+    pub(crate) fn end_point(&self) -> Option<Vec<u8>> {
         match self {
             Tls::Established(secured) => secured.end_point.clone(),
             _ => None,
@@ -51,7 +53,7 @@ impl Tls {
     }
 
     /// Returns the common name of the client's verified certificate.
-    pub(in crate::session) fn peer_name(&self) -> Option<&String> {
+    pub(crate) fn peer_name(&self) -> Option<&String> {
         match self {
             Tls::Established(secured) => secured.peer_name.as_ref(),
             _ => None,
@@ -61,7 +63,7 @@ impl Tls {
 
 impl Session {
     #[inline(never)]
-    pub(in crate::session) fn first_packet(&mut self, ctx: &mut Ctx<'_>, rest: &[u8]) -> Step {
+    pub(crate) fn first_packet(&mut self, ctx: &mut Ctx<'_>, rest: &[u8]) -> Step {
         if rest.first() == Some(&TLS_HANDSHAKE)
             && self.login.tls == Tls::NotRequested
             && let Some(acceptor) = self.acceptor(ctx)
@@ -77,7 +79,7 @@ impl Session {
             Ok(FirstPacket::GssEnc) => ctx.wire.send(self.client, b"N"),
             Ok(FirstPacket::Cancel { pid, key }) => {
                 if ctx.config.log_client_messages {
-                    crate::session::stats::protocol_log::log_cancel_request(pid);
+                    log_cancel_request(pid);
                 }
                 self.phase = SessionPhase::Cancelling;
                 ctx.shared.tasks.push(WorkerTask::Cancel { client: self.slot, pid, key });
@@ -182,7 +184,7 @@ impl Session {
     }
 
     /// Starts the session, or first authenticates the client by the method of the server.
-    pub(in crate::session) fn continue_startup(&mut self, ctx: &mut Ctx<'_>, login: &KnownLogin) {
+    pub(crate) fn continue_startup(&mut self, ctx: &mut Ctx<'_>, login: &KnownLogin) {
         self.login.need = LoginNeed::None;
         self.servers.shared_pooling.end_wait();
         match self.phase {

@@ -11,7 +11,9 @@ use crate::auth::client_login::AuthMethod;
 use crate::auth::pool_passwd::Secret;
 use crate::pgclient::auth_query::{LookupError, LookupFailure};
 use crate::pool::{IdleFilter, Limit};
-use crate::session::{ClusterChange, Ctx, Session, SessionPhase, WaitFor, WorkerTask};
+use crate::session::context::{Ctx, WorkerTask};
+use crate::session::halt::{ClusterChange, WaitFor};
+use crate::session::{Session, SessionPhase};
 use crate::types::NodeId;
 
 /// One run of `auth_query`, which a session shares with the thread that answers it.
@@ -38,7 +40,7 @@ impl Session {
     }
 
     /// Authenticates the client as soon as the secret of its user is known. Called again after each wait.
-    pub(in crate::session) fn find_user_secret(&mut self, ctx: &mut Ctx<'_>, method: AuthMethod) {
+    pub(crate) fn find_user_secret(&mut self, ctx: &mut Ctx<'_>, method: AuthMethod) {
         let key = Rc::clone(&self.identity.key);
         if ctx.config.auth_query.is_empty() || ctx.shared.auth.passwords.get(&key.user).is_some() {
             return self.start_authentication(ctx, method, PasswordChecker::Internal);

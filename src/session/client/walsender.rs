@@ -10,8 +10,11 @@ use std::borrow::Cow;
 use crate::config::RedirectTo;
 use crate::pool::{FatalError, OutstandingRequest, ServerConn};
 use crate::route::RouteConfig;
-use crate::session::server::attach::Attach;
-use crate::session::{Ctx, LostConnection, Session, SessionPhase, Step, WaitFor, WorkerState};
+use crate::session::context::{Ctx, WorkerState};
+use crate::session::failover::LostConnection;
+use crate::session::halt::{Step, WaitFor};
+use crate::session::server::Attach;
+use crate::session::{Session, SessionPhase};
 use crate::shm::{SessionCount, SessionStatus};
 use crate::sys::clock;
 use crate::types::{NodeId, PoolSlot};
@@ -22,7 +25,6 @@ use crate::wire::frame::{self, Header};
 /// Maximum length of a message that is forwarded only when it is complete. If the server fails before that,
 /// the client still gets an error. Messages with WAL have up to 128 KiB.
 const MAX_HELD_MESSAGE: usize = 256 * 1024;
-
 /// Maximum length of a statement in reports.
 const MAX_SHOWN: usize = 1024;
 
@@ -74,7 +76,7 @@ fn choose_node(
 
 impl Session {
     /// True if the session is a started replication connection.
-    pub(in crate::session) fn is_walsender(&self) -> bool {
+    pub(crate) fn is_walsender(&self) -> bool {
         matches!(self.phase, SessionPhase::Walsender)
     }
 
@@ -151,7 +153,7 @@ impl Session {
                 if let Some(server) = self.servers.backend(ctx, node) {
                     server.outstanding.push_back(OutstandingRequest::Query);
                 }
-                self.pipeline.outstanding += 1;
+
                 if header.kind == b'Q' {
                     let text = rest.get(frame::HEADER_LENGTH..header.length.min(rest.len()));
                     let text = text.and_then(|text| text.split(|byte| *byte == 0).next()).unwrap_or_default();
@@ -166,7 +168,7 @@ impl Session {
     }
 
     /// Forwards data of the server to the client.
-    pub(in crate::session) fn on_walsender_data(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot, bytes: &[u8]) {
+    pub(crate) fn on_walsender_data(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot, bytes: &[u8]) {
         let Some(server) = ctx.pool.get(slot) else { return };
         // The client gets what began in earlier input, and then one range of this input.
         let (mut held, mut unsent, mut rest) = (Vec::new(), bytes, bytes);
@@ -186,7 +188,7 @@ impl Session {
                 end => break (frame::before(unsent, start), end.err()),
             }
         };
-        let outstanding = server.outstanding.len() as u32;
+        let is_idle = server.outstanding.is_empty();
         if has_written {
             self.announce_unknown_write(ctx);
         }
@@ -197,7 +199,7 @@ impl Session {
         if let Some(error) = error {
             return self.fatal(ctx, "08P01", &format!("backend {node} sent an invalid message: {error}"));
         }
-        if std::mem::replace(&mut self.pipeline.outstanding, outstanding) > 0 && outstanding == 0 {
+        if is_idle {
             self.set_status(ctx, SessionStatus::Idle);
         }
     }
@@ -211,12 +213,7 @@ impl Session {
     }
 
     /// Ends the session, since the server has closed the connection.
-    pub(in crate::session) fn on_walsender_lost(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        node: NodeId,
-        lost: &LostConnection,
-    ) {
+    pub(crate) fn on_walsender_lost(&mut self, ctx: &mut Ctx<'_>, node: NodeId, lost: &LostConnection) {
         self.servers.links.clear();
         if lost.is_mid_message || !lost.code().is_empty() {
             // The client has got the server's own error, or can get none within a message.
@@ -229,7 +226,7 @@ impl Session {
     }
 
     /// Ends the session if its node is not in use any more, or is no longer the primary.
-    pub(in crate::session) fn check_walsender_node(&mut self, ctx: &mut Ctx<'_>) {
+    pub(crate) fn check_walsender_node(&mut self, ctx: &mut Ctx<'_>) {
         let Some(link) = self.servers.links.first() else { return };
         let (node, shared) = (link.node, &*ctx.shared);
         let reason = shared.segment.node(node).reason;

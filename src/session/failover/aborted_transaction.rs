@@ -9,11 +9,13 @@ use std::rc::Rc;
 
 use crate::console;
 use crate::pool::InternalQuery;
-use crate::session::client::close::ErrorReply;
-use crate::session::client::reader::MAX_STATEMENT_LENGTH;
-use crate::session::query::extended::bind_names;
-use crate::session::query::fast_path::FastPath;
-use crate::session::{Ctx, Halt, Portal, PrepareSource, Prepared, Servers, Session, Step};
+use crate::session::Session;
+use crate::session::client::{ErrorReply, MAX_STATEMENT_LENGTH};
+use crate::session::context::Ctx;
+use crate::session::halt::{Halt, Step};
+use crate::session::query::bind_names;
+use crate::session::server::Servers;
+use crate::session::state::{Portal, PrepareSource, Prepared};
 use crate::sql::{Kind, ParseOutcome, ParsedQuery};
 use crate::types::NodeId;
 use crate::wire::backend::{self, TxStatus};
@@ -24,7 +26,7 @@ use crate::wire::frontend;
 const FAIL_TRANSACTION_SQL: &str = "ROLLBACK TO refused_by_pgbalancer";
 
 /// State of a transaction without server.
-pub(in crate::session) struct Aborted {
+pub(crate) struct Aborted {
     /// SQLSTATE and error message for the client.
     code: &'static str,
     message: String,
@@ -43,11 +45,11 @@ enum AllowedStatement {
 }
 
 impl Aborted {
-    pub(in crate::session) fn new(code: &'static str, message: String, is_client_informed: bool) -> Aborted {
+    pub(crate) fn new(code: &'static str, message: String, is_client_informed: bool) -> Aborted {
         Aborted { code, message, is_client_informed, rolled_back: false }
     }
 
-    pub(in crate::session) fn is_rolled_back(&self) -> bool {
+    pub(crate) fn is_rolled_back(&self) -> bool {
         self.rolled_back
     }
 
@@ -81,18 +83,12 @@ impl AllowedStatement {
 
 impl Servers {
     /// Fails the transaction on a node where it is open.
-    pub(in crate::session) fn fail_on(&self, ctx: &mut Ctx<'_>, node: NodeId) {
+    pub(crate) fn fail_on(&self, ctx: &mut Ctx<'_>, node: NodeId) {
         self.run_on(ctx, node, FAIL_TRANSACTION_SQL, InternalQuery::FailTransaction);
     }
 
     /// Runs an internal query on an attached node.
-    pub(in crate::session) fn run_on(
-        &self,
-        ctx: &mut Ctx<'_>,
-        node: NodeId,
-        sql: &str,
-        purpose: InternalQuery,
-    ) {
+    pub(crate) fn run_on(&self, ctx: &mut Ctx<'_>, node: NodeId, sql: &str, purpose: InternalQuery) {
         if let Some(link) = self.links.iter().find(|link| link.node == node) {
             ctx.run_internal_query(link.pool_slot, sql, purpose);
         }
@@ -102,7 +98,7 @@ impl Servers {
 impl Session {
     /// True if the server of the client's transaction is lost.
     #[inline]
-    pub(in crate::session) fn is_aborted(&self) -> bool {
+    pub(crate) fn is_aborted(&self) -> bool {
         self.transaction.as_ref().is_some_and(|tx| tx.aborted.is_some())
     }
 
@@ -112,12 +108,7 @@ impl Session {
 
     /// Handles a client message in a transaction without server.
     #[inline(never)]
-    pub(in crate::session) fn aborted_message(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        header: Header,
-        rest: &[u8],
-    ) -> Step {
+    pub(crate) fn aborted_message(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
         self.drain(ctx, None)?;
         self.roll_back_aborted(ctx);
         match header.kind {
@@ -139,7 +130,7 @@ impl Session {
         let text = match frontend::query(frame::body(whole)) {
             Ok(text) if console::parse_console_command(text).is_none() => text,
             // Console commands need no server.
-            _ => return self.simple_query(ctx, header, rest, FastPath::Closed),
+            _ => return self.simple_query(ctx, header, rest),
         };
         let query = self.parse(ctx, text, self.state.gucs.encoding)?;
         self.log_statement(ctx, text);
@@ -275,7 +266,7 @@ impl Session {
 
     /// Fails the client's transaction after an error that pgbalancer itself has raised.
     /// As after an error of the server, only ROLLBACK TO and the end of the transaction are accepted then.
-    pub(in crate::session) fn fail_transaction(&mut self, ctx: &mut Ctx<'_>) {
+    pub(crate) fn fail_transaction(&mut self, ctx: &mut Ctx<'_>) {
         let is_alive = self.status() == TxStatus::InTransaction;
         let Some(tx) = self.transaction.as_mut().filter(|_| is_alive) else { return };
         tx.failed_on = tx.write_node;
@@ -289,7 +280,7 @@ impl Session {
     }
 
     /// Rolls back the transaction on its other nodes at once, to release its locks.
-    pub(in crate::session) fn roll_back_aborted(&mut self, ctx: &mut Ctx<'_>) {
+    pub(crate) fn roll_back_aborted(&mut self, ctx: &mut Ctx<'_>) {
         if self.aborted().is_none_or(|aborted| std::mem::replace(&mut aborted.rolled_back, true)) {
             return;
         }
@@ -298,7 +289,7 @@ impl Session {
     }
 
     /// Handles the end of the transaction by the client.
-    pub(in crate::session) fn end_aborted(&mut self, ctx: &mut Ctx<'_>) {
+    pub(crate) fn end_aborted(&mut self, ctx: &mut Ctx<'_>) {
         self.roll_back_aborted(ctx);
         let write_node = self.transaction.as_ref().and_then(|tx| tx.write_node);
         self.end_transaction(ctx, write_node, false, false);
@@ -310,6 +301,6 @@ impl Session {
 }
 
 /// True for several statements in one string, if the first is COMMIT or ROLLBACK (also with AND CHAIN).
-pub(in crate::session) fn starts_with_transaction_end(query: &ParsedQuery) -> bool {
+pub(crate) fn starts_with_transaction_end(query: &ParsedQuery) -> bool {
     matches!(query.statements.as_slice(), [first, _, ..] if first.kind.ends_transaction())
 }

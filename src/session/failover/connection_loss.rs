@@ -12,9 +12,11 @@ use super::lost_state::lost_state;
 use crate::cluster::failover::Cause;
 use crate::config::FailoverSessionPolicy;
 use crate::pool::{InternalQuery, OutstandingRequest, ServerConn};
-use crate::session::client::close::ErrorReply;
-use crate::session::query::fast_path::FastPath;
-use crate::session::{Ctx, PrepareSource, Servers, Session, SessionPhase, Streaming, WorkerTask};
+use crate::session::client::{ErrorReply, Streaming};
+use crate::session::context::{Ctx, WorkerTask};
+use crate::session::server::Servers;
+use crate::session::state::{LastCommit, PrepareSource};
+use crate::session::{Session, SessionPhase};
 use crate::sql::StatementEffect;
 use crate::types::NodeId;
 
@@ -37,11 +39,11 @@ impl Session {
     }
 
     /// Drops a node to which the session state could not be applied; the session continues without it.
-    pub(in crate::session) fn drop_unsynced_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId, reason: &str) {
+    pub(crate) fn drop_unsynced_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId, reason: &str) {
         let Some(mut lost) = self.servers.close_server(ctx, node, reason) else { return };
         lost.is_server_running = true;
         self.avoid_node(ctx, node);
-        let waits = lost.client_request_count() == 0 && self.pipeline.batch_node != Some(node);
+        let waits = lost.client_request_count() == 0 && self.requests.batch_node() != Some(node);
         if let Some(link) = self.servers.links.iter_mut().find(|link| link.node == node)
             && self.transaction.as_ref().is_some_and(|tx| !tx.depends_on(node))
         {
@@ -61,17 +63,17 @@ impl Session {
     }
 
     /// Drops a node that is not in use any more; what was running there is lost.
-    pub(in crate::session) fn drop_failed_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId, reason: &str) {
+    pub(crate) fn drop_failed_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId, reason: &str) {
         self.drop_node(ctx, node, reason, false);
     }
 
     /// Drops a former primary that is still running; what the session has there is lost.
-    pub(in crate::session) fn drop_former_primary(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
+    pub(crate) fn drop_former_primary(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
         self.drop_running_server(ctx, node, "another node is the primary now");
     }
 
     /// Drops the connection to a server that is running.
-    pub(in crate::session) fn drop_running_server(&mut self, ctx: &mut Ctx<'_>, node: NodeId, reason: &str) {
+    pub(crate) fn drop_running_server(&mut self, ctx: &mut Ctx<'_>, node: NodeId, reason: &str) {
         self.drop_node(ctx, node, reason, true);
     }
 
@@ -93,7 +95,6 @@ impl Session {
         let Some(at) = self.servers.links.iter().position(|link| link.node == node) else { return false };
         let is_left_behind = lost.was_idle_in_transaction() && self.has_transaction_moved_from(node);
         let link = self.servers.links.remove(at);
-        self.balance.fast_path = FastPath::Closed;
         self.result_cache.stop_recording();
         self.mark_writes_uncertain(ctx);
         self.servers.shutting_down_node.take_if(|doomed| *doomed == node);
@@ -123,7 +124,7 @@ impl Session {
             session.on_replica_lost(ctx, node, &lost);
             return !self.is_closed();
         }
-        if let Some(what) = lost_state(&self.state, &self.pipeline, &link) {
+        if let Some(what) = lost_state(&self.state, &self.requests, &link) {
             self.fatal(ctx, lost.session_end_code(), &format!("{message}; the session has lost {what}"));
             return false;
         }
@@ -135,7 +136,7 @@ impl Session {
         let queries = lost.client_request_count();
         self.forget_lost_objects(node, std::mem::take(&mut lost.outstanding));
         let is_transaction_lost = self.transaction.as_ref().is_some_and(|tx| tx.depends_on(node));
-        let is_busy = queries > 0 || self.pipeline.batch_node == Some(node);
+        let is_busy = queries > 0 || self.requests.batch_node() == Some(node);
         // An aborted transaction cannot be lost again.
         let is_open = is_busy || !(self.is_aborted() || is_left_behind);
         if is_open && (is_transaction_lost || (link.in_transaction && self.failed_on().is_none())) {
@@ -172,9 +173,7 @@ impl Session {
         self.prepared
             .statements
             .retain(|prepared| !matches!(prepared.source, PrepareSource::OnlyOnNode(only) if only == node));
-        if self.pipeline.copy_in == Some(node) {
-            self.pipeline.copy_in = None;
-        }
+
         self.prepared.preparing = None;
         self.prepared.just_parsed = None;
         self.prepared.descriptions.forget_node(node);
@@ -191,19 +190,19 @@ impl Session {
     ) {
         if lost.timeout_code().is_some() {
             // It would exceed the limit on the next node, too.
-            self.failover.replay_buffer.exclude_current_request();
+            self.requests.exclude_current_request();
         }
-        let is_open = self.pipeline.batch_node == Some(node);
-        let count = queries + usize::from(is_open);
-        let effects = self.failover.replay_buffer.effects(count);
-        let commits = match effects.last() {
-            Some(effect) => *effect == StatementEffect::Commits,
-            None => self.transaction_end_effect(count) == Some(StatementEffect::Commits),
-        };
-        let first = self.first_request_to_replay(count);
-        let messages = self.failover.replay_buffer.take(first);
-        let failed = first.unwrap_or(count);
-        let errored = self.remove_outstanding_requests(ctx, node, queries);
+        let is_open = self.requests.batch_node() == Some(node);
+        let (effects, errored) = (self.requests.data_effects(), self.requests.query_failed());
+        debug_assert_eq!(
+            effects.len(),
+            queries + usize::from(is_open),
+            "the connection and the queue disagree"
+        );
+        let commits = effects.last() == Some(&StatementEffect::Commits);
+        let first = self.requests.first_replayable();
+        let messages = self.requests.abandon(ctx.shared, Some(node), first);
+        let failed = first.unwrap_or(effects.len());
         let refusal = |is_unknown: bool| match is_unknown {
             true => ErrorReply::Local(
                 "08007",
@@ -231,28 +230,6 @@ impl Session {
         }
     }
 
-    /// Removes the outstanding requests of the node; returns whether an error was already forwarded.
-    fn remove_outstanding_requests(&mut self, ctx: &Ctx<'_>, node: NodeId, queries: usize) -> bool {
-        let own_sync_sent =
-            self.pipeline.batch_node == Some(node) && std::mem::take(&mut self.pipeline.own_sync_sent);
-        self.pipeline.outstanding =
-            self.pipeline.outstanding.saturating_sub(queries as u32 + u32::from(own_sync_sent));
-        if self.pipeline.batch_node == Some(node) {
-            self.pipeline.batch_node = None;
-        }
-        self.forget_sent_statements(ctx, Some(node));
-        std::mem::take(&mut self.pipeline.query_failed)
-    }
-
-    /// Drops the effects of unanswered statements. `lost`: their node, if its connection is lost.
-    pub(in crate::session) fn forget_sent_statements(&mut self, ctx: &Ctx<'_>, lost: Option<NodeId>) {
-        self.pipeline.effects.clear();
-        self.writes.unfinished.used_mut().into_iter().for_each(|writes| writes.pending.clear());
-        self.activity.forget_running(ctx.shared, lost);
-        self.pipeline.commit_tags.clear();
-        self.pipeline.completed_statements = 0;
-    }
-
     /// Sends the error, unless the client has received one already, and ReadyForQuery.
     fn end_failed_query(&mut self, ctx: &mut Ctx<'_>, refusal: ErrorReply, has_error: bool) {
         if has_error {
@@ -264,7 +241,7 @@ impl Session {
 
     fn fail_batch(&mut self, ctx: &mut Ctx<'_>, refusal: ErrorReply, has_error: bool) {
         if has_error {
-            self.pipeline.skip_to_sync = true;
+            self.requests.begin_skipping();
         } else {
             self.reject_until_sync(ctx, refusal);
         }
@@ -279,17 +256,16 @@ impl Session {
         message: &str,
         lost: &LostConnection,
     ) {
-        let is_open = self.pipeline.batch_node == Some(node);
+        let is_open = self.requests.batch_node() == Some(node);
         let is_busy = queries > 0 || is_open;
-        let count = queries + usize::from(is_open);
-        let end_effect = self.transaction_end_effect(count).filter(|_| is_busy);
+
+        let end_effect = self.transaction_end_effect().filter(|_| is_busy);
         let commits = end_effect == Some(StatementEffect::Commits) && !lost.was_idle_in_transaction();
         let code = lost.timeout_code().unwrap_or("08006");
         let was_client_informed = self.failed_on().is_some();
-        let mut errored = false;
+        let errored = is_busy && self.requests.query_failed();
         if is_busy {
-            self.failover.replay_buffer.take(None);
-            errored = self.remove_outstanding_requests(ctx, node, queries);
+            self.requests.abandon(ctx.shared, Some(node), None);
         }
         let message = if commits {
             format!("{message}; whether the transaction was committed is not known")
@@ -312,22 +288,21 @@ impl Session {
             }
             self.fail_batch(ctx, ErrorReply::Local(code, message), errored && queries == 0);
         }
-        if self.pipeline.is_all_answered() {
+        if self.requests.is_all_answered() {
             self.roll_back_aborted(ctx);
         }
     }
 
     /// Returns the effect of the running statement that ends the transaction, if there is one.
-    fn transaction_end_effect(&self, count: usize) -> Option<StatementEffect> {
-        let mut effects = self.failover.replay_buffer.effects(count);
-        if effects.is_empty() {
-            // The requests are not known one by one: use the recorded effects on the session state.
-            effects = self.pipeline.effects.iter().map(|effect| effect.query.effect).collect();
-        } else if self.pipeline.query_failed && self.pipeline.commit_tags.is_empty() {
-            // The server has skipped everything after the error.
-            effects.remove(0);
-        }
-        effects.into_iter().max().filter(|effect| *effect >= StatementEffect::RollsBack)
+    fn transaction_end_effect(&self) -> Option<StatementEffect> {
+        // The server has skipped everything after an error.
+        let skipped = usize::from(self.requests.query_failed() && self.requests.commit_tags().is_empty());
+        self.requests
+            .data_effects()
+            .into_iter()
+            .skip(skipped)
+            .max()
+            .filter(|effect| *effect >= StatementEffect::RollsBack)
     }
 
     /// Ends a transaction after the loss; `commits`: it may have been committed.
@@ -335,17 +310,17 @@ impl Session {
         if commits {
             // Other sessions must see writes that may have been committed.
             self.announce_writes(ctx, true);
-            self.writes.last_commit = crate::session::state::write_tracking::LastCommit::Unknown;
+            self.writes.last_commit = LastCommit::Unknown;
         }
         self.end_aborted(ctx);
     }
 
     /// True if a statement, batch or transaction of the session is open on the node.
-    pub(in crate::session) fn is_busy_on(&self, ctx: &Ctx<'_>, node: NodeId) -> bool {
+    pub(crate) fn is_busy_on(&self, ctx: &Ctx<'_>, node: NodeId) -> bool {
         let Some(link) = self.servers.links.iter().find(|link| link.node == node) else { return false };
         link.in_transaction
             || self.transaction.as_ref().is_some_and(|tx| tx.depends_on(node))
-            || self.pipeline.batch_node == Some(node)
+            || self.requests.batch_node() == Some(node)
             || ctx.pool.peek(link.pool_slot).is_some_and(ServerConn::has_client_request)
     }
 }

@@ -15,11 +15,11 @@ pub struct LostConnection {
     /// The server's FATAL error before it closed.
     fatal_error: Option<FatalError>,
     /// The client has received only the first part of a message.
-    pub(in crate::session) is_mid_message: bool,
+    pub(crate) is_mid_message: bool,
     /// pgbalancer has closed the connection although the server is running.
-    pub(in crate::session) is_server_running: bool,
+    pub(crate) is_server_running: bool,
     /// Unanswered requests.
-    pub(in crate::session) outstanding: VecDeque<OutstandingRequest>,
+    pub(crate) outstanding: VecDeque<OutstandingRequest>,
 }
 
 impl LostConnection {
@@ -35,40 +35,40 @@ impl LostConnection {
     }
 
     /// Returns how many ReadyForQuery messages the client still expects from it.
-    pub(in crate::session) fn client_request_count(&self) -> usize {
+    pub(crate) fn client_request_count(&self) -> usize {
         self.outstanding.iter().filter(|request| request.is_client_request()).count()
     }
 
-    pub(in crate::session) fn code(&self) -> &str {
+    pub(crate) fn code(&self) -> &str {
         self.fatal_error.as_ref().map_or("", |error| &error.code)
     }
 
-    pub(in crate::session) fn text(&self) -> &str {
+    pub(crate) fn text(&self) -> &str {
         self.fatal_error.as_ref().map_or(&self.reason, |error| &error.text)
     }
 
     /// Returns the SQLSTATE if the server has ended a transaction that exceeded one of its time limits.
-    pub(in crate::session) fn timeout_code(&self) -> Option<&'static str> {
+    pub(crate) fn timeout_code(&self) -> Option<&'static str> {
         [IDLE_IN_TRANSACTION, "25P04"].into_iter().find(|code| *code == self.code())
     }
 
     /// True after `idle_in_transaction_session_timeout`: the server has run none of the unanswered requests.
-    pub(in crate::session) fn was_idle_in_transaction(&self) -> bool {
+    pub(crate) fn was_idle_in_transaction(&self) -> bool {
         self.code() == IDLE_IN_TRANSACTION
     }
 
     /// Returns the SQLSTATE for a session that ends with the connection.
-    pub(in crate::session) fn session_end_code(&self) -> &'static str {
+    pub(crate) fn session_end_code(&self) -> &'static str {
         self.timeout_code().unwrap_or(if self.code() == "57P05" { "57P05" } else { "57P01" })
     }
 
     /// True if an administrator has terminated the connection or shuts the server down.
-    pub(in crate::session) fn is_terminated_by_admin(&self) -> bool {
+    pub(crate) fn is_terminated_by_admin(&self) -> bool {
         self.code() == "57P01"
     }
 
     /// True if the server is presumably gone, and not only this connection.
-    pub(in crate::session) fn is_server_down(&self) -> bool {
+    pub(crate) fn is_server_down(&self) -> bool {
         // Other codes concern only this session, e.g. an idle timeout or a recovery conflict.
         !self.is_server_running && matches!(self.code(), "" | "57P01" | "57P02")
     }

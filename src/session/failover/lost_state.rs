@@ -3,27 +3,26 @@
 //! The effects of a request are recorded at its ReadyForQuery. But the client may rely on a statement as soon as it
 //! has the CommandComplete, for example in a pipeline. So the statements of an unfinished request count, too.
 
-use crate::session::state::pinned::PinnedState;
-use crate::session::{AttachedServer, Pipeline, ServerState};
+use crate::session::requests::Requests;
+use crate::session::server::AttachedServer;
+use crate::session::state::{PinnedState, ServerState};
 use crate::shm::PinCause;
 use crate::sql::{Kind, SetConfig, Statement};
 
 /// Returns the state that the client expects to have, and that no other server can get.
 pub(super) fn lost_state(
     state: &ServerState,
-    pipeline: &Pipeline,
+    requests: &Requests,
     link: &AttachedServer,
 ) -> Option<&'static str> {
     let pin = state.pin_on(link);
     if pin.is_some() || !link.was_primary {
         return pin.map(describe);
     }
-    let completed = || {
-        let (request, count) = (pipeline.oldest_unanswered(), pipeline.completed_statements);
-        pipeline.statements_with_effects(request, count).map(Statement::run_statement)
-    };
+    let completed =
+        || requests.statements_with_effects(requests.completed_statements()).map(Statement::run_statement);
     let has_committed = || {
-        pipeline.commit_tags.contains(&true)
+        requests.commit_tags().contains(&true)
             || completed()
                 .any(|statement| matches!(statement.kind, Kind::PrepareTransaction | Kind::DiscardAll))
     };

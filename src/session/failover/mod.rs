@@ -1,13 +1,18 @@
 //! What keeps a session alive when its server fails: waiting for the cluster, replay, and read-only errors.
 
-pub(super) mod aborted_transaction;
-pub(super) mod connection_loss;
-pub(super) mod loss_details;
+mod aborted_transaction;
+mod connection_loss;
+mod loss_details;
 mod lost_state;
-pub(super) mod primary_search;
-pub(super) mod read_only_error;
-pub(super) mod replay;
-pub(super) mod replay_buffer;
-pub(super) mod state;
+mod primary_search;
+mod read_only_error;
+mod replay;
+mod state;
 mod suspect_node;
-pub(super) mod wait;
+mod wait;
+
+pub(super) use aborted_transaction::{Aborted, starts_with_transaction_end};
+pub use loss_details::LostConnection;
+pub(super) use primary_search::PrimarySearch;
+pub(super) use read_only_error::ReadOnlyError;
+pub(super) use state::Failover;

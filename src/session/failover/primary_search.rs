@@ -4,16 +4,19 @@
 //! role of the node. If it is a standby, the session queries the other nodes, and reports the primary to the
 //! supervisor. `pg_is_in_recovery()` needs no privileges.
 
+use super::state::Failover;
 use crate::config::ClusteringMode;
 use crate::route::{Question, WriteKind};
-use crate::session::{ClusterChange, Ctx, Failover, Halt, Session, WorkerState, WorkerTask};
+use crate::session::Session;
+use crate::session::context::{Ctx, WorkerState, WorkerTask};
+use crate::session::halt::{ClusterChange, Halt};
 use crate::shm::PgRole;
 use crate::sql::{Kind, ParsedQuery};
 use crate::types::NodeId;
 
 /// Roles that the nodes have reported to the session.
 #[derive(Debug, Default)]
-pub(in crate::session) struct PrimarySearch {
+pub(crate) struct PrimarySearch {
     /// Generation of the cluster state for which they are valid.
     generation: u64,
     /// `None`: the node could not be queried.
@@ -42,7 +45,7 @@ impl PrimarySearch {
 
 impl Failover {
     /// Stores the role that a node has reported, and reports a newly found primary.
-    pub(in crate::session) fn note_node_role(&mut self, ctx: &mut Ctx<'_>, node: NodeId, answer: &[u8]) {
+    pub(crate) fn note_node_role(&mut self, ctx: &mut Ctx<'_>, node: NodeId, answer: &[u8]) {
         let in_recovery = match answer {
             b"t" => Some(true),
             b"f" => Some(false),
@@ -60,7 +63,7 @@ impl Failover {
 
 impl Session {
     /// Checks the role of the presumed primary before a write, or before a transaction that may write.
-    pub(in crate::session) fn verify_primary(
+    pub(crate) fn verify_primary(
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
@@ -71,7 +74,7 @@ impl Session {
         if ctx.shared.observed.verified_primary == Some(node)
             || (write < WriteKind::NamedTables && !begins())
             || ctx.shared.view.writer() != Some(node)
-            || self.pipeline.batch_node.is_some()
+            || self.requests.batch_node().is_some()
             || self.transaction.as_ref().is_some_and(|tx| tx.depends_on(node))
         {
             return Ok(());

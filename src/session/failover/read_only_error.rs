@@ -8,16 +8,20 @@
 
 use std::rc::Rc;
 
+use super::state::Failover;
 use crate::route::Question;
-use crate::session::client::close::ErrorReply;
-use crate::session::{ClusterChange, Ctx, Failover, Halt, PrepareSource, Prepared, Session, WorkerTask};
+use crate::session::Session;
+use crate::session::client::ErrorReply;
+use crate::session::context::{Ctx, WorkerTask};
+use crate::session::halt::{ClusterChange, Halt};
+use crate::session::state::{PrepareSource, Prepared};
 use crate::sql::ParsedQuery;
 use crate::types::NodeId;
 use crate::wire::backend::{ErrorFields, TxStatus};
 use crate::wire::{frame, frontend};
 
 /// A read-only error that the client has not received.
-pub(in crate::session) enum ReadOnlyError {
+pub(crate) enum ReadOnlyError {
     /// From a standby: the messages are replayed after its ReadyForQuery.
     FromStandby(NodeId),
     /// Any error after which the same messages are sent again, without a wait for a WAL position.
@@ -30,7 +34,7 @@ pub(in crate::session) enum ReadOnlyError {
 
 impl Failover {
     /// Stores the role that a node has reported.
-    pub(in crate::session) fn on_node_role(&mut self, ctx: &mut Ctx<'_>, of: NodeId, answer: &[u8]) {
+    pub(crate) fn on_node_role(&mut self, ctx: &mut Ctx<'_>, of: NodeId, answer: &[u8]) {
         if let Some(ReadOnlyError::CheckingRole { node, in_recovery, .. }) =
             self.read_only_error.as_deref_mut()
             && *node == of
@@ -43,7 +47,7 @@ impl Failover {
 
 impl Session {
     /// Handles an error of a node; returns whether to hide it, because the request will be retried.
-    pub(in crate::session) fn retry_read_only_error(
+    pub(crate) fn retry_read_only_error(
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
@@ -55,10 +59,7 @@ impl Session {
             // The client knows the old types: it must prepare the statement again.
             return false;
         }
-        // Without its Sync the batch may continue, and later messages may depend on the responses so far.
-        let can_retry = self.failover.replay_buffer.has_single_replayable_request(node)
-            && self.pipeline.outstanding == 1
-            && self.pipeline.batch_node.is_none();
+        let can_retry = self.requests.can_retry_request();
         let write_node = self.write_node(ctx);
         // Without a write node, this one was the primary when it got the statement, or the statement needs the next one.
         if ctx.shared.view.primary == Some(node) || write_node.is_none() {
@@ -68,17 +69,15 @@ impl Session {
             // The retry would go to the same node.
             return false;
         }
-        if let Some(query) = &self.failover.replay_buffer.last_query {
-            query.refused_at.set(Some(ctx.shared.relations.epoch(&self.identity.key.database)));
+        if let Some(query) = self.requests.last_query() {
+            query.plans.note_refusal(ctx.shared.relations.epoch(&self.identity.key.database));
         }
         // The primary does not have the snapshot of a READ ONLY transaction, so a table might have other rows there.
-        let reads_table =
-            |query: &Rc<ParsedQuery>| query.statements.iter().any(|one| !one.relations.is_empty());
-        let needs_snapshot = self.has_snapshot_elsewhere(ctx)
-            && self.failover.replay_buffer.last_query.as_ref().is_some_and(reads_table);
-        let can_retry = can_retry && !needs_snapshot && self.failover.replay_buffer.rejected_by != Some(node);
+        let reads_table = |query: &ParsedQuery| query.statements.iter().any(|one| !one.relations.is_empty());
+        let needs_snapshot =
+            self.has_snapshot_elsewhere(ctx) && self.requests.last_query().is_some_and(reads_table);
+        let can_retry = can_retry && !needs_snapshot && self.requests.note_rejection(node);
         if can_retry {
-            self.failover.replay_buffer.rejected_by = Some(node);
             self.failover.read_only_error = Some(Box::new(ReadOnlyError::FromStandby(node)));
         }
         can_retry
@@ -98,8 +97,8 @@ impl Session {
         ctx.shared.observed.verified_primary = None;
         let can_retry = can_retry
             && self.transaction.is_none()
-            && self.pipeline.effects.is_empty()
-            && !self.failover.replay_buffer.is_current_replay();
+            && !self.requests.has_effects()
+            && !self.requests.is_current_replay();
         if can_retry {
             let mut error = vec![b'E'];
             error.extend_from_slice(&(body.len() as u32 + 4).to_be_bytes());
@@ -110,7 +109,7 @@ impl Session {
     }
 
     /// Drops a hidden error of a lost node.
-    pub(in crate::session) fn forget_read_only_error(&mut self, node: NodeId) {
+    pub(crate) fn forget_read_only_error(&mut self, node: NodeId) {
         let is_from_node = |refused: &mut Box<ReadOnlyError>| match &**refused {
             ReadOnlyError::FromStandby(of)
             | ReadOnlyError::Repeat(of)
@@ -118,12 +117,12 @@ impl Session {
             ReadOnlyError::CheckingRole { .. } => false,
         };
         if self.failover.read_only_error.take_if(is_from_node).is_some() {
-            self.pipeline.query_failed = false;
+            self.requests.forget_error();
         }
     }
 
     /// Replays the client's messages after a hidden error; returns whether there was one.
-    pub(in crate::session) fn replay_after_read_only_error(
+    pub(crate) fn replay_after_read_only_error(
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
@@ -143,9 +142,7 @@ impl Session {
                 return false;
             }
         }
-        self.pipeline.outstanding = self.pipeline.outstanding.saturating_sub(1);
-        self.pipeline.query_failed = false;
-        self.forget_sent_statements(ctx, None);
+
         self.note_standby_rollback(ctx);
         if status != TxStatus::Idle
             && let Some(link) = self.servers.attached_server(node)
@@ -153,15 +150,15 @@ impl Session {
             // Only this node's part of the transaction has failed, not that of the write node.
             link.roll_back(ctx);
         }
-        let messages = self.failover.replay_buffer.take(Some(0));
+        let messages = self.requests.abandon(ctx.shared, None, Some(0));
         // The rejected request has changed nothing.
-        self.failover.replay_buffer.must_confirm_read = false;
+        self.requests.confirm_read();
         self.requeue_messages(ctx, messages);
         true
     }
 
     /// Puts messages before the buffered input.
-    pub(in crate::session) fn requeue_messages(&mut self, ctx: &mut Ctx<'_>, mut messages: Vec<u8>) {
+    pub(crate) fn requeue_messages(&mut self, ctx: &mut Ctx<'_>, mut messages: Vec<u8>) {
         self.forget_requeued_objects(ctx, &messages);
         messages.append(&mut self.input.bytes);
         self.input.bytes = messages;
@@ -196,7 +193,7 @@ impl Session {
 
     /// Decides about a statement that the presumed primary has rejected; `Ok`: it may continue.
     /// Otherwise queries the role of the node, waits for the new primary, or gives up.
-    pub(in crate::session) fn resolve_read_only_error(&mut self, ctx: &mut Ctx<'_>) -> Result<(), Halt> {
+    pub(crate) fn resolve_read_only_error(&mut self, ctx: &mut Ctx<'_>) -> Result<(), Halt> {
         let Some(ReadOnlyError::CheckingRole { node, in_recovery, .. }) =
             self.failover.read_only_error.as_deref()
         else {

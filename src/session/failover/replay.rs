@@ -6,14 +6,17 @@
 
 use std::rc::Rc;
 
+use super::state::Failover;
 use crate::route;
-use crate::session::server::attach::Attach;
-use crate::session::{Ctx, Failover, Halt, Session};
-use crate::sql::{Kind, ParsedQuery, StatementEffect};
+use crate::session::Session;
+use crate::session::context::Ctx;
+use crate::session::halt::Halt;
+use crate::session::server::Attach;
+use crate::sql::{Kind, ParsedQuery};
 use crate::types::NodeId;
 
 /// Reason for a replay.
-pub(in crate::session) struct Replay {
+pub(crate) struct Replay {
     /// Error for the client, if the replay turns out to be impossible.
     message: String,
     /// Node on which an administrator has terminated the connection. If it still accepts connections, only
@@ -24,7 +27,7 @@ pub(in crate::session) struct Replay {
 impl Failover {
     /// Records that the node is unreachable, so the administrator did not mean the statement.
     /// Returns whether that was assumed.
-    pub(in crate::session) fn clear_terminated_node(&mut self, node: NodeId) -> bool {
+    pub(crate) fn clear_terminated_node(&mut self, node: NodeId) -> bool {
         let suspect = self.replay.as_mut().map(|repeat| &mut repeat.terminated_node);
         suspect.and_then(|suspect| suspect.take_if(|suspect| *suspect == node)).is_some()
     }
@@ -36,15 +39,8 @@ impl Failover {
 }
 
 impl Session {
-    /// Returns the first outstanding request to replay; all later ones are replayed, too.
-    pub(in crate::session) fn first_request_to_replay(&self, count: usize) -> Option<usize> {
-        let first = self.failover.replay_buffer.first_replayable(count, StatementEffect::Reads)?;
-        // A forwarded error completes the request.
-        Some(if self.pipeline.query_failed { first.max(1) } else { first }).filter(|first| *first < count)
-    }
-
     /// Replays these messages. `terminated_by_admin`: an administrator has terminated the connection.
-    pub(in crate::session) fn replay_messages(
+    pub(crate) fn replay_messages(
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
@@ -59,7 +55,7 @@ impl Session {
     }
 
     /// Checks that a replayed statement may run again.
-    pub(in crate::session) fn check_replay(
+    pub(crate) fn check_replay(
         &mut self,
         ctx: &mut Ctx<'_>,
         query: &ParsedQuery,
@@ -67,7 +63,7 @@ impl Session {
     ) -> Result<(), Halt> {
         self.resolve_read_only_error(ctx)?;
         self.check_terminated_node(ctx)?;
-        if !self.failover.replay_buffer.must_confirm_read {
+        if !self.requests.must_confirm_read() {
             return Ok(());
         }
         let prepared = match query.single().map(|statement| &statement.kind) {

@@ -5,29 +5,30 @@
 
 use crate::pool::ServerConn;
 use crate::route::{Question, Reason};
-use crate::session::query::routing::can_load_balance;
-use crate::session::{AttachedServer, Ctx, Session, SessionPhase};
+use crate::session::context::Ctx;
+use crate::session::server::AttachedServer;
+use crate::session::{Session, SessionPhase};
 use crate::types::NodeId;
 
 impl Session {
     /// True if the session has a connection to the node.
-    pub(in crate::session) fn is_attached_to(&self, node: NodeId) -> bool {
+    pub(crate) fn is_attached_to(&self, node: NodeId) -> bool {
         self.servers.links.iter().any(|link| link.node == node)
     }
 
     /// Continues without a node that has become suspect, if that is harmless.
-    pub(in crate::session) fn leave_suspect_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
+    pub(crate) fn leave_suspect_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
         let Some(link) = self.servers.links.iter().find(|link| link.node == node) else { return };
         let Some(backend) = ctx.pool.peek(link.pool_slot) else { return };
-        let requests = backend.outstanding.iter().filter(|request| request.is_client_request()).count()
-            + usize::from(self.pipeline.batch_node == Some(node));
+        let count = backend.outstanding.iter().filter(|request| request.is_client_request()).count()
+            + usize::from(self.requests.batch_node() == Some(node));
         let catalog = ctx.shared.relations.state(&self.identity.key.database);
         let may_leave = match self.phase {
             SessionPhase::AwaitingServer { .. } => link.opening,
             SessionPhase::Active => {
-                (requests == 0 || self.can_replay_all(requests))
+                (count == 0 || self.can_replay_all())
                     && self.can_continue_without(link, backend)
-                    && (!link.was_primary || self.can_leave_primary(link, requests, catalog))
+                    && (!link.was_primary || self.can_leave_primary(link, count, catalog))
             }
             _ => false,
         };
@@ -38,19 +39,18 @@ impl Session {
             // The transaction has only read there. The write node serves its further reads.
             link.in_transaction = false;
         }
-        self.failover.replay_buffer.spare_next_replay(requests > 0);
+        self.requests.spare_next_replay(count > 0);
         self.drop_running_server(ctx, node, "its host acknowledges no packets");
     }
 
-    /// True if this number of outstanding requests can run again on another node.
-    fn can_replay_all(&self, requests: usize) -> bool {
-        let (pipeline, buffer) = (&self.pipeline, &self.failover.replay_buffer);
-        self.first_request_to_replay(requests) == Some(0)
-            && !buffer.is_replaying()
-            && !buffer.starts_with_portal()
-            && pipeline.effects.is_empty()
-            && !pipeline.has_unanswered_write()
-            && !pipeline.awaits_cancel
+    /// True if all requests can run again on another node.
+    fn can_replay_all(&self) -> bool {
+        self.requests.first_replayable() == Some(0)
+            && !self.requests.is_replaying()
+            && !self.requests.starts_with_portal()
+            && !self.requests.has_effects()
+            && !self.requests.has_unanswered_write()
+            && !self.requests.awaits_cancel()
     }
 
     /// True if the session has no transaction, snapshot or portal that needs the connection.
@@ -75,7 +75,7 @@ impl Session {
 
     /// True if the session waits for the primary although a standby would do, and has no state there.
     /// `catalog`: state of the relation cache.
-    fn can_leave_primary(&self, link: &AttachedServer, requests: usize, catalog: Option<u64>) -> bool {
+    fn can_leave_primary(&self, link: &AttachedServer, count: usize, catalog: Option<u64>) -> bool {
         let pooling = &self.servers.shared_pooling;
         // A connection of its own has more state after a write, such as the result of lastval().
         let has_state = link.is_pinned(&self.state)
@@ -83,13 +83,15 @@ impl Session {
             || !self.is_default_state()
             || pooling.has_uncopyable_statement
             || self.writes.in_session && pooling.shared_pool.is_none() && !link.opening;
-        let may_use_standby = match (requests, self.balance.catalog.query.as_deref()) {
+        let may_use_standby = match (count, self.balance.catalog.query.as_deref()) {
             (0, Some((question, ..))) => matches!(question, Question::Function(_) | Question::Relation(_)),
-            (0, None) => self.input.is_blocked() && self.pipeline.is_all_answered(),
+            (0, None) => self.input.is_blocked() && self.requests.is_all_answered(),
             _ => {
-                let last_query = self.failover.replay_buffer.last_query.as_ref();
+                let last_query = self.requests.last_query();
                 self.balance.rule == Reason::BalanceNode.rule_number()
-                    || last_query.is_some_and(|query| can_load_balance(query, catalog))
+                    || last_query
+                        .zip(catalog)
+                        .is_some_and(|(query, catalog)| query.plans.is_balanced(catalog))
             }
         };
         may_use_standby && !has_state

@@ -5,15 +5,18 @@
 
 use std::time::{Duration, Instant};
 
+use super::state::Failover;
 use crate::pool::Pool;
-use crate::session::query::fast_path::FastPath;
-use crate::session::state::write_tracking::LastCommit;
-use crate::session::{AttachedServer, ClusterChange, Ctx, Failover, Halt, Session, WaitFor, WorkerState};
+use crate::session::Session;
+use crate::session::context::{Ctx, WorkerState};
+use crate::session::halt::{ClusterChange, Halt, WaitFor};
+use crate::session::server::AttachedServer;
+use crate::session::state::LastCommit;
 use crate::shm::QueryHold;
 use crate::types::NodeId;
 
 /// State of a waiting statement or a waiting new client.
-pub(in crate::session) struct FailoverWait {
+pub(crate) struct FailoverWait {
     since: Instant,
     /// Start of the wait because of a pause.
     paused_since: Option<Instant>,
@@ -24,7 +27,7 @@ pub(in crate::session) struct FailoverWait {
 
 impl Failover {
     /// Returns whether the session may wait for the cluster until this time limit.
-    pub(in crate::session) fn can_wait_for(&mut self, ctx: &Ctx<'_>, limit: Duration) -> bool {
+    pub(crate) fn can_wait_for(&mut self, ctx: &Ctx<'_>, limit: Duration) -> bool {
         // A pause does not count: its servers may be restarting.
         let waiting = self.wait.as_ref().filter(|_| !ctx.shared.view.paused);
         let since = waiting.map_or(ctx.shared.now, |waiting| waiting.since);
@@ -64,12 +67,12 @@ impl Failover {
     }
 
     /// As above, with `failover_wait_timeout`.
-    pub(in crate::session) fn can_keep_waiting(&mut self, ctx: &Ctx<'_>) -> bool {
+    pub(crate) fn can_keep_waiting(&mut self, ctx: &Ctx<'_>) -> bool {
         self.can_wait_for(ctx, ctx.config.failover_wait_timeout)
     }
 
     /// Returns whether to report an unreachable node to the supervisor: once for each waiting statement.
-    pub(in crate::session) fn should_report(&mut self, now: Instant, node: NodeId) -> bool {
+    pub(crate) fn should_report(&mut self, now: Instant, node: NodeId) -> bool {
         let reported = &mut self.get_or_start_wait(now).reported;
         let is_news = !reported.contains(&node);
         if is_news {
@@ -103,7 +106,6 @@ impl Session {
         if self.is_walsender() {
             return self.check_walsender_node(ctx);
         }
-        self.balance.fast_path = FastPath::Closed;
         if matches!(self.writes.last_commit, LastCommit::UpTo(primary, _) if ctx.shared.view.primary != Some(primary))
         {
             // WAL positions of different primaries cannot be compared.
@@ -121,7 +123,7 @@ impl Session {
 
     /// Drops connections to nodes that are not in use any more.
     /// If an operator has detached the node, running reads may finish; if a reload has removed it, transactions.
-    pub(in crate::session) fn drop_unused_nodes(&mut self, ctx: &mut Ctx<'_>) {
+    pub(crate) fn drop_unused_nodes(&mut self, ctx: &mut Ctx<'_>) {
         let former_primary = self
             .servers
             .links
@@ -173,13 +175,12 @@ impl Session {
             // A backup or a stream cannot continue on another connection.
             return;
         }
-        self.balance.fast_path = FastPath::Closed;
         self.drop_unused_nodes(ctx);
     }
 
     /// Drops connections to old addresses that nothing uses now. State that only such a server has keeps the
     /// connection open.
-    pub(in crate::session) fn drop_outdated_servers(&mut self, ctx: &mut Ctx<'_>) {
+    pub(crate) fn drop_outdated_servers(&mut self, ctx: &mut Ctx<'_>) {
         if self.is_replicated() || !self.has_outdated_server(ctx.pool) {
             return;
         }
@@ -210,19 +211,15 @@ impl Session {
 
     /// True if the node was the primary of this session and another one is now.
     /// New writes there would be lost, and the new primary lacks the session state that the node has.
-    pub(in crate::session) fn has_lost_primary_role(
-        &self,
-        link: &AttachedServer,
-        shared: &WorkerState,
-    ) -> bool {
+    pub(crate) fn has_lost_primary_role(&self, link: &AttachedServer, shared: &WorkerState) -> bool {
         link.was_primary
             && shared.view.primary.is_some_and(|primary| primary != link.node)
             && !shared.view.is_removed(link.node)
     }
 
     /// Lets the message at the head of the input wait, or rejects it after the timeout.
-    pub(in crate::session) fn wait_for(&mut self, ctx: &Ctx<'_>, awaited: ClusterChange) -> Halt {
-        if self.pipeline.outstanding > 0 {
+    pub(crate) fn wait_for(&mut self, ctx: &Ctx<'_>, awaited: ClusterChange) -> Halt {
+        if self.requests.outstanding() > 0 {
             // Earlier requests are answered first.
             return WaitFor::Responses.into();
         }
@@ -233,19 +230,19 @@ impl Session {
         }
         let text = self.failover.wait_timeout_message(ctx, awaited);
         crate::log!(Log, "could not run statement: {}", text);
-        match self.failover.replay_buffer.must_confirm_read {
+        match self.requests.must_confirm_read() {
             true => Halt::reject("08007", format!("{text}; whether it took effect before is not known")),
             false => Halt::reject("57P03", text),
         }
     }
 
     /// Lets the message at the head of the input wait, as no node can serve it.
-    pub(in crate::session) fn wait_for_any_node(&mut self, ctx: &mut Ctx<'_>) -> Halt {
+    pub(crate) fn wait_for_any_node(&mut self, ctx: &mut Ctx<'_>) -> Halt {
         self.drain(ctx, None).err().unwrap_or_else(|| self.wait_for(ctx, ClusterChange::Primary))
     }
 
     /// Lets the message at the head of the input wait, as the node that must serve it is unreachable.
-    pub(in crate::session) fn wait_for_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Halt {
+    pub(crate) fn wait_for_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Halt {
         if !ctx.pool.is_at_limit(node, &self.identity.key) {
             return self.wait_for(ctx, ClusterChange::Node(node));
         }
@@ -258,19 +255,19 @@ impl Session {
 
     /// True if new statements must wait because of a pause or a switchover.
     /// Open transactions and batches continue.
-    pub(in crate::session) fn must_wait_to_begin(&self, ctx: &Ctx<'_>) -> bool {
+    pub(crate) fn must_wait_to_begin(&self, ctx: &Ctx<'_>) -> bool {
         let view = &ctx.shared.view;
         (view.is_paused(&self.identity.key.database) || view.hold == QueryHold::Transactions)
             && !self.has_open_transaction()
-            && self.pipeline.batch_node.is_none()
+            && self.requests.batch_node().is_none()
     }
 
     /// Lets the message at the head of the input wait for the end of a pause or switchover.
-    pub(in crate::session) fn wait_to_begin(&mut self, ctx: &Ctx<'_>) -> Halt {
+    pub(crate) fn wait_to_begin(&mut self, ctx: &Ctx<'_>) -> Halt {
         if !ctx.shared.view.is_paused(&self.identity.key.database) {
             return self.wait_for(ctx, ClusterChange::Switchover);
         }
-        if self.pipeline.outstanding > 0 {
+        if self.requests.outstanding() > 0 {
             return WaitFor::Responses.into();
         }
         let now = ctx.shared.now;

@@ -1,39 +1,25 @@
 //! Rejects statements that an operator has blocked by their fingerprint.
 //!
-//! Nothing is checked while no statement is blocked. While one is, all statements take the general path.
+//! Nothing is checked while no statement is blocked.
 
-use crate::session::query::fast_path::FastPath;
-use crate::session::{Ctx, Halt, Session};
+use crate::session::Session;
+use crate::session::context::Ctx;
+use crate::session::halt::Halt;
 use crate::shm::{BlockedStatement, CountedFailure};
 use crate::sql::ParsedQuery;
 
 /// SQLSTATE of a blocked statement: of the class "operator intervention", and not used by PostgreSQL.
-pub(in crate::session) const BLOCKED_STATEMENT: &str = "57B01";
+pub(crate) const BLOCKED_STATEMENT: &str = "57B01";
 
 impl Session {
-    /// Lets the next statement take the general path, since statements are blocked now.
-    pub(in crate::session) fn leave_fast_path(&mut self) {
-        self.balance.fast_path = FastPath::Closed;
-    }
-
     /// True if the statement is blocked.
     #[inline]
-    pub(in crate::session) fn is_blocked_statement(
-        &self,
-        ctx: &Ctx<'_>,
-        query: &ParsedQuery,
-        text: &[u8],
-    ) -> bool {
+    pub(crate) fn is_blocked_statement(&self, ctx: &Ctx<'_>, query: &ParsedQuery, text: &[u8]) -> bool {
         !ctx.shared.view.blocked_statements.is_empty() && find_block(ctx, query, text).is_some()
     }
 
     /// Returns the error for a blocked statement, and counts it.
-    pub(in crate::session) fn reject_blocked_statement(
-        &self,
-        ctx: &Ctx<'_>,
-        query: &ParsedQuery,
-        text: &[u8],
-    ) -> Halt {
+    pub(crate) fn reject_blocked_statement(&self, ctx: &Ctx<'_>, query: &ParsedQuery, text: &[u8]) -> Halt {
         let reason = find_block(ctx, query, text).map(|blocked| blocked.reason.to_string());
         let text = match reason.filter(|reason| !reason.is_empty()) {
             Some(reason) => format!("this statement is blocked by an operator: {reason}"),

@@ -7,8 +7,8 @@
 //! The server has committed, so the session records a success. Only the client gets an error.
 
 use crate::pool::OutstandingRequest;
-use crate::session::query::fast_path::FastPath;
-use crate::session::{CancelTarget, Ctx, Session};
+use crate::session::Session;
+use crate::session::context::{CancelTarget, Ctx};
 use crate::types::{NodeId, PoolSlot};
 use crate::wire::backend::{self, Notice};
 use crate::wire::frame;
@@ -16,16 +16,14 @@ use crate::wire::frame;
 /// Command tags of statements that wait for synchronous standbys.
 const COMMIT_TAGS: [&[u8]; 4] =
     [b"COMMIT\0", b"PREPARE TRANSACTION\0", b"COMMIT PREPARED\0", b"ROLLBACK PREPARED\0"];
-
 /// ReadyForQuery outside a transaction.
 const READY_IDLE: &[u8] = b"Z\0\0\0\x05I";
-
 /// SQLSTATE of the warning about a cancelled wait.
 const WARNING: &[u8] = b"01000";
 
 /// Handling of a server message for a cancelled request.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(in crate::session) enum CancelledCommit {
+pub(crate) enum CancelledCommit {
     /// It confirms no commit.
     Unaffected,
     /// The last CommandComplete: the client does not get it.
@@ -41,26 +39,14 @@ impl Session {
     pub fn cancel_for_operator(&mut self, ctx: &mut Ctx<'_>) -> Vec<CancelTarget> {
         let targets = self.cancel(ctx);
         if !targets.is_empty() {
-            self.note_own_cancel(ctx);
+            self.requests.note_own_cancel(&ctx.routes);
         }
         targets
     }
 
-    /// Records that pgbalancer cancels the outstanding requests, and not the client.
-    pub(super) fn note_own_cancel(&mut self, ctx: &Ctx<'_>) {
-        let pipeline = &mut self.pipeline;
-        pipeline.cancelled_before = pipeline.request_number + u64::from(pipeline.batch_node.is_some());
-        let routes = &ctx.routes;
-        if !routes.load_balance || routes.quirks || !routes.functions.is_empty() {
-            // The catalog was not asked whether the functions of a read write.
-            pipeline.written_before = pipeline.cancelled_before;
-        }
-        self.balance.fast_path = FastPath::Closed;
-    }
-
     /// Judges the server message at the start of `bytes`, before it is handled.
     #[cold]
-    pub(in crate::session) fn check_cancelled_commit(
+    pub(crate) fn check_cancelled_commit(
         &mut self,
         ctx: &Ctx<'_>,
         slot: PoolSlot,
@@ -74,11 +60,10 @@ impl Session {
         let is_commit = kind == b'C' && COMMIT_TAGS.contains(&body);
         // The warning also reveals a write that routing has taken for a read.
         if is_commit || kind == b'N' && backend::error(body).is_ok_and(|fields| fields.code == WARNING) {
-            let pipeline = &mut self.pipeline;
-            pipeline.written_before = pipeline.written_before.max(pipeline.oldest_unanswered() + 1);
+            self.requests.note_revealed_write();
         }
         match kind {
-            _ if self.pipeline.query_failed || !self.pipeline.has_unanswered_write() => {
+            _ if self.requests.query_failed() || !self.requests.has_unanswered_write() => {
                 CancelledCommit::Unaffected
             }
             b'C' if is_ready_next(rest) => CancelledCommit::Withhold,
@@ -89,7 +74,7 @@ impl Session {
     }
 
     /// Sends the error for a commit that standbys may lack.
-    pub(in crate::session) fn report_cancelled_commit(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
+    pub(crate) fn report_cancelled_commit(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
         let message =
             "the request was cancelled during its commit; whether the commit is durable is not known";
         let detail = "The primary has committed, but synchronous standbys may lack the commit.";
@@ -102,7 +87,9 @@ impl Session {
             .backend(ctx, node)
             .and_then(|backend| backend.outstanding.iter().find(|request| request.ends_with_ready()));
         // After a Sync of pgbalancer, the client's batch is still open.
-        self.pipeline.skip_to_sync |= end == Some(&OutstandingRequest::Sync { is_internal: true });
+        if end == Some(&OutstandingRequest::Sync { is_internal: true }) {
+            self.requests.begin_skipping();
+        }
     }
 }
 

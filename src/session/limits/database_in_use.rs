@@ -3,15 +3,17 @@
 //! The server cannot do that, because idle sessions have no server connection.
 
 use crate::pool::{DATABASE_IN_USE_TIMEOUT, PHYSICAL_REPLICATION};
-use crate::session::client::close::ErrorReply;
-use crate::session::{Ctx, Halt, Session, WaitFor, WorkerTask};
+use crate::session::Session;
+use crate::session::client::ErrorReply;
+use crate::session::context::{Ctx, WorkerTask};
+use crate::session::halt::{Halt, WaitFor};
 use crate::shm::{Admission, FixedStr};
 use crate::sql::ParsedQuery;
 use crate::wire::backend::{self, Notice};
 
 impl Session {
     /// Lets a statement that needs a database to itself wait for the other sessions, as long as PostgreSQL does.
-    pub(in crate::session) fn wait_for_exclusive_database(
+    pub(crate) fn wait_for_exclusive_database(
         &mut self,
         ctx: &mut Ctx<'_>,
         query: &ParsedQuery,
@@ -27,7 +29,7 @@ impl Session {
             if others == 0 || self.failed_on().is_some() {
                 continue;
             }
-            self.drain(ctx, self.pipeline.batch_node)?;
+            self.drain(ctx, self.requests.batch_node())?;
             return Err(match self.failover.can_wait_for(ctx, DATABASE_IN_USE_TIMEOUT) {
                 true => WaitFor::Database.into(),
                 false => in_use_error(database, others).into(),
@@ -37,9 +39,9 @@ impl Session {
     }
 
     /// Ends the sessions in a database that this one has just dropped by force.
-    pub(in crate::session) fn on_database_dropped(&self, ctx: &mut Ctx<'_>) {
+    pub(crate) fn on_database_dropped(&self, ctx: &mut Ctx<'_>) {
         // In a pipeline, only the first one is certain to have succeeded.
-        let mut statements = self.pipeline.effects.iter().flat_map(|effect| &effect.query.statements);
+        let mut statements = self.requests.effects().flat_map(|effect| &effect.query.statements);
         let dropped = statements.next().filter(|statement| statement.is_forced);
         let database = dropped.and_then(|statement| statement.exclusive_database.as_deref());
         // IF EXISTS succeeds for this name without any privilege.

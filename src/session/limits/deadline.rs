@@ -7,7 +7,7 @@ use crate::shm::CountedFailure;
 
 /// A time limit that ends a statement or a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::session) enum TimeLimit {
+pub(crate) enum TimeLimit {
     /// `query_timeout`.
     Query,
     /// `transaction_timeout`.
@@ -18,7 +18,7 @@ pub(in crate::session) enum TimeLimit {
 
 impl TimeLimit {
     /// Returns the SQLSTATE and the text for a statement that exceeds the limit, as PostgreSQL has them.
-    pub(in crate::session) fn error(self) -> (&'static str, &'static str) {
+    pub(crate) fn error(self) -> (&'static str, &'static str) {
         match self {
             TimeLimit::Query => ("57014", "canceling statement due to statement timeout"),
             TimeLimit::Transaction => ("25P04", "terminating transaction due to transaction timeout"),
@@ -29,7 +29,7 @@ impl TimeLimit {
     }
 
     /// Returns the name of the parameter.
-    pub(in crate::session) fn parameter(self) -> &'static str {
+    pub(crate) fn parameter(self) -> &'static str {
         match self {
             TimeLimit::Query => "query_timeout",
             TimeLimit::Transaction => "transaction_timeout",
@@ -38,7 +38,7 @@ impl TimeLimit {
     }
 
     /// Returns the counter for metrics.
-    pub(in crate::session) fn counter(self) -> CountedFailure {
+    pub(crate) fn counter(self) -> CountedFailure {
         match self {
             TimeLimit::Query => CountedFailure::QueryTimeout,
             TimeLimit::Transaction => CountedFailure::TransactionTimeout,
@@ -49,20 +49,20 @@ impl TimeLimit {
 
 /// What a session does, and since when.
 #[derive(Clone, Copy, Debug, Default)]
-pub(in crate::session) struct Occupation {
+pub(crate) struct Occupation {
     /// A statement is running.
-    pub(in crate::session) statement: Option<Instant>,
+    pub(crate) statement: Option<Instant>,
     /// A batch lacks its Sync, and none of its statements is being executed.
-    pub(in crate::session) batch: Option<Instant>,
+    pub(crate) batch: Option<Instant>,
     /// A transaction is open, also that of a single statement.
-    pub(in crate::session) transaction: Option<Instant>,
+    pub(crate) transaction: Option<Instant>,
     /// The client sends nothing in an open transaction.
-    pub(in crate::session) idle: Option<Instant>,
+    pub(crate) idle: Option<Instant>,
 }
 
 impl Occupation {
     /// Returns the limit that ends first, and its end.
-    pub(in crate::session) fn first_deadline(self, timeouts: &Timeouts) -> Option<(Instant, TimeLimit)> {
+    pub(crate) fn first_deadline(self, timeouts: &Timeouts) -> Option<(Instant, TimeLimit)> {
         let ends = [
             (self.statement.or(self.batch), timeouts.query, TimeLimit::Query),
             (self.transaction, timeouts.transaction, TimeLimit::Transaction),

@@ -7,12 +7,13 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use crate::pool::OutstandingRequest;
-use crate::session::halt::Fatal;
-use crate::session::{Ctx, Halt, Session};
+use crate::session::Session;
+use crate::session::context::Ctx;
+use crate::session::halt::{Fatal, Halt};
 
 /// Bytes that a session uses. Most sessions keep nothing, and have no counters.
 #[derive(Default)]
-pub(in crate::session) struct MemoryAccount(Option<Rc<Counters>>);
+pub(crate) struct MemoryAccount(Option<Rc<Counters>>);
 
 #[derive(Default)]
 struct Counters {
@@ -22,18 +23,18 @@ struct Counters {
 }
 
 /// Bytes that count until this value is dropped.
-pub(in crate::session) struct Charge {
+pub(crate) struct Charge {
     counters: Rc<Counters>,
     bytes: usize,
 }
 
 impl MemoryAccount {
-    pub(in crate::session) fn charge(&mut self, bytes: usize) -> Charge {
+    pub(crate) fn charge(&mut self, bytes: usize) -> Charge {
         Charge::new(self.0.get_or_insert_default(), bytes)
     }
 
     /// Records the size of the tracked state.
-    pub(in crate::session) fn set_state(&mut self, bytes: usize) {
+    pub(crate) fn set_state(&mut self, bytes: usize) {
         self.0.get_or_insert_default().state.set(bytes);
     }
 }
@@ -58,13 +59,13 @@ impl Drop for Charge {
 }
 
 /// Returns `session_memory_limit` in bytes.
-pub(in crate::session) fn limit(ctx: &Ctx<'_>) -> usize {
+pub(crate) fn memory_limit(ctx: &Ctx<'_>) -> usize {
     usize::try_from(ctx.config.session_memory_limit << 10).unwrap_or(usize::MAX)
 }
 
 /// Returns the end of a session above the limit.
 #[cold]
-pub(in crate::session) fn exceeded(ctx: &Ctx<'_>) -> Halt {
+pub(crate) fn memory_exceeded(ctx: &Ctx<'_>) -> Halt {
     let limit = ctx.config.session_memory_limit;
     let message = format!("terminating connection because it exceeds session_memory_limit ({limit}kB)");
     let hint =
@@ -75,24 +76,24 @@ pub(in crate::session) fn exceeded(ctx: &Ctx<'_>) -> Halt {
 impl Session {
     /// True if the session uses more than its limit, together with this many bytes of input.
     #[inline]
-    pub(in crate::session) fn exceeds_memory_limit(&self, ctx: &Ctx<'_>, input: usize) -> bool {
+    pub(crate) fn exceeds_memory_limit(&self, ctx: &Ctx<'_>, input: usize) -> bool {
         let counted = self.memory.0.as_ref().map_or(0, |it| it.charges.get() + it.state.get());
         let extended = self.prepared.used().map_or(0, |prepared| {
-            let unanswered = self.pipeline.batch_node.map_or(0, |_| self.pipeline.batch_count.unanswered());
+            let unanswered = self.requests.unanswered_messages();
             prepared.portals.memory() + unanswered * size_of::<OutstandingRequest>()
         });
-        counted + extended + input > limit(ctx)
+        counted + extended + input > memory_limit(ctx)
     }
 
     /// Counts the tracked state after a change. Above the limit the count stays, so that the next message ends the session.
-    pub(in crate::session) fn count_state_memory(&mut self, ctx: &Ctx<'_>) {
+    pub(crate) fn count_state_memory(&mut self, ctx: &Ctx<'_>) {
         if !self.is_state_too_large(ctx) {
             self.memory.set_state(self.state.memory());
         }
     }
 
     /// True if the tracked state alone has exceeded the limit.
-    pub(in crate::session) fn is_state_too_large(&self, ctx: &Ctx<'_>) -> bool {
-        self.memory.0.as_ref().is_some_and(|it| it.state.get() > limit(ctx))
+    pub(crate) fn is_state_too_large(&self, ctx: &Ctx<'_>) -> bool {
+        self.memory.0.as_ref().is_some_and(|it| it.state.get() > memory_limit(ctx))
     }
 }

@@ -1,10 +1,15 @@
 //! Limits that protect the servers: time limits of statements and transactions, and blocked statements.
 
-pub(super) mod blocked_statements;
-pub(super) mod cancelled_commit;
+mod blocked_statements;
+mod cancelled_commit;
 mod database_in_use;
-pub(super) mod deadline;
-pub(super) mod memory;
-pub(super) mod schedule;
-pub(super) mod time_limits;
+mod deadline;
+mod memory;
+mod schedule;
+mod time_limits;
 mod unfinished_logins;
+
+pub(super) use cancelled_commit::CancelledCommit;
+pub(super) use memory::{Charge, MemoryAccount, memory_exceeded, memory_limit};
+pub(super) use schedule::LimitSchedule;
+pub(super) use time_limits::TimeLimits;

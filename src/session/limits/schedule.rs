@@ -4,11 +4,10 @@
 use std::time::{Duration, Instant};
 
 use crate::net::Transport;
-use crate::session::SessionTable;
+use crate::session::session_table::SessionTable;
 
 /// Interval of the worker's ticks shortly before a limit may end.
 const SHORT_TICK: Duration = Duration::from_millis(25);
-
 /// Time before a limit may end in which the short interval applies: that of the normal ticks.
 const SHORT_TICKS_BEFORE: Duration = Duration::from_secs(1);
 
@@ -21,7 +20,7 @@ pub struct LimitSchedule {
 impl LimitSchedule {
     /// Lets the limits be checked at this time at the latest.
     #[inline]
-    pub(in crate::session) fn check_at(&mut self, time: Instant) {
+    pub(crate) fn check_at(&mut self, time: Instant) {
         if self.next_check.is_none_or(|next| time < next) {
             self.next_check = Some(time);
         }

@@ -14,10 +14,10 @@ use std::time::{Duration, Instant};
 use super::deadline::{Occupation, TimeLimit};
 use crate::config::Timeouts;
 use crate::pool::{OutstandingRequest, ServerConn, UserRoles};
-use crate::session::client::close::ErrorReply;
-use crate::session::failover::aborted_transaction::Aborted;
-use crate::session::query::fast_path::FastPath;
-use crate::session::{Ctx, Session, SessionPhase, WorkerState, WorkerTask};
+use crate::session::client::ErrorReply;
+use crate::session::context::{Ctx, WorkerState, WorkerTask};
+use crate::session::failover::Aborted;
+use crate::session::{Session, SessionPhase};
 use crate::types::{NodeId, PoolSlot};
 use crate::wire::backend::{self, ErrorFields, Notice, TxStatus};
 use crate::wire::{frame, frontend};
@@ -25,22 +25,18 @@ use crate::wire::{frame, frontend};
 /// Time after which a statement that still runs gets another cancel request: a server ignores those that arrive
 /// before the statement.
 const CANCEL_INTERVAL: Duration = Duration::from_secs(1);
-
 /// Time after which the connection of a statement that cannot be cancelled is closed. Its server may hang.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
-
 /// Time until the result of a cancel request is checked.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(25);
-
 /// SQLSTATE for the text that fails an incomplete batch.
 const SYNTAX_ERROR: &[u8] = b"42601";
-
 /// SQLSTATE of a statement that a cancel request has ended.
 const QUERY_CANCELED: &[u8] = b"57014";
 
 /// Time limits of a session, and the statement that has exceeded one.
 #[derive(Default)]
-pub(in crate::session) struct TimeLimits {
+pub(crate) struct TimeLimits {
     timeouts: Timeouts,
     /// Only if a statement or transaction is limited.
     progress: Option<Box<Progress>>,
@@ -114,7 +110,7 @@ impl TimeLimits {
 
 impl Session {
     /// Determines the time limits: at the login, and when configuration or roles have changed.
-    pub(in crate::session) fn load_timeouts(&mut self, shared: &mut WorkerState, roles: &UserRoles) {
+    pub(crate) fn load_timeouts(&mut self, shared: &mut WorkerState, roles: &UserRoles) {
         let key = &self.identity.key;
         let timeouts = shared.common.config.timeouts(&key.user, roles.of(&key.user), &key.database);
         self.limits.set(timeouts, shared.now);
@@ -130,24 +126,24 @@ impl Session {
     }
 
     /// True if the session is limited, and not idle outside a transaction.
-    pub(in crate::session) fn may_exceed_limit(&self) -> bool {
+    pub(crate) fn may_exceed_limit(&self) -> bool {
         self.limits.progress.is_some()
             && (self.transaction.is_some()
-                || !self.pipeline.is_all_answered()
+                || !self.requests.is_all_answered()
                 || !self.input.bytes.is_empty()
                 || !self.replication.is_idle())
     }
 
     /// Records that the client has sent something, if the session is limited.
     #[inline]
-    pub(in crate::session) fn note_request_time(&mut self, shared: &mut WorkerState) {
+    pub(crate) fn note_request_time(&mut self, shared: &mut WorkerState) {
         if self.limits.progress.is_some() {
             self.start_time_limits(shared);
         }
     }
 
     fn start_time_limits(&mut self, shared: &mut WorkerState) {
-        if self.pipeline.is_all_answered() && self.input.bytes.is_empty() {
+        if self.requests.is_all_answered() && self.input.bytes.is_empty() {
             self.restart_request_time(shared);
         }
         self.limits.schedule_check(shared);
@@ -164,7 +160,7 @@ impl Session {
     }
 
     /// Enforces the time limits, and schedules the next check if the session is not idle.
-    pub(in crate::session) fn check_time_limits(&mut self, ctx: &mut Ctx<'_>) {
+    pub(crate) fn check_time_limits(&mut self, ctx: &mut Ctx<'_>) {
         let now = ctx.shared.now;
         let occupation = self.occupation(ctx);
         if occupation.statement.is_none() && !self.input.bytes.is_empty() {
@@ -191,31 +187,31 @@ impl Session {
     fn occupation(&self, ctx: &Ctx<'_>) -> Occupation {
         let Some(progress) = &self.limits.progress else { return Occupation::default() };
         // After an error, the server skips the statements of the batch.
-        let is_skipping = self.pipeline.batch_node.is_some() && self.pipeline.query_failed;
+        let is_skipping = self.requests.batch_node().is_some() && self.requests.query_failed();
         if !matches!(self.phase, SessionPhase::Active) || self.is_aborted() {
             return Occupation::default();
         }
-        let is_running = self.pipeline.outstanding > 0
+        let is_running = self.requests.outstanding() > 0
             || self.replication.is_running()
             || self.input.is_blocked()
                 && !self.is_waiting_for_cluster()
                 && self.is_running_internal_query(ctx);
-        let running = self.activity.timing.running_since();
+        let running = self.requests.running_since();
         let statement = running.or(is_running.then_some(progress.request_start)).filter(|_| !is_skipping);
         let transaction = match &self.transaction {
             Some(tx) => Some(tx.started),
             None if self.replication.status() != TxStatus::Idle => Some(progress.transaction_start),
-            None if self.pipeline.batch_node.is_some() => Some(progress.transaction_start),
+            None if self.requests.batch_node().is_some() => Some(progress.transaction_start),
             None => statement,
         };
-        let awaits_client = match self.pipeline.batch_node {
-            Some(_) => is_skipping || self.pipeline.batch_count.is_answered(),
+        let awaits_client = match self.requests.batch_node() {
+            Some(_) => is_skipping || self.requests.unanswered_messages() == 0,
             None => self.status() != TxStatus::Idle,
         };
         let is_idle = statement.is_none() && awaits_client && self.input.bytes.is_empty();
-        let last_end = self.activity.timing.last_end();
+        let last_end = self.requests.last_end();
         let idle = last_end.map_or(self.input.last_active, |end| end.max(self.input.last_active));
-        let batch = (self.pipeline.batch_node.is_some() && !self.input.is_blocked()).then_some(idle);
+        let batch = (self.requests.batch_node().is_some() && !self.input.is_blocked()).then_some(idle);
         Occupation { statement, batch, transaction, idle: is_idle.then_some(idle) }
     }
 
@@ -232,13 +228,14 @@ impl Session {
                 return self.drop_hung_servers(ctx);
             }
             Some(cancelled)
-                if self.pipeline.awaits_cancel || now < cancelled.last_request + CANCEL_INTERVAL =>
+                if self.requests.awaits_cancel() || now < cancelled.last_request + CANCEL_INTERVAL =>
             {
                 return;
             }
             Some(cancelled) => {
                 cancelled.last_request = now;
-                if let Some(node) = self.pipeline.batch_node.filter(|_| self.input.streaming.remaining == 0) {
+                if let Some(node) = self.requests.batch_node().filter(|_| self.input.streaming.remaining == 0)
+                {
                     // The statement may have ended: without a Flush, the server holds its response back.
                     self.is_batch_answered(ctx, node);
                 }
@@ -248,21 +245,22 @@ impl Session {
                 self.limits.set_cancelled(limit, QUERY_CANCELED, started, now);
             }
         }
-        if self.pipeline.is_all_answered() && !self.is_replicated() {
+        if self.requests.is_all_answered() && !self.is_replicated() {
             // Only internal queries run, which must not be cancelled.
             let (code, text) = limit.error();
             return self.reject_waiting_message(ctx, ErrorReply::Local(code, text.to_owned()));
         }
         self.fail_copy_in(ctx, limit);
         let targets = self.cancel_targets(ctx);
-        self.note_own_cancel(ctx);
+        self.requests.note_own_cancel(&ctx.routes);
         self.wait_for_cancel();
         ctx.shared.tasks.push(WorkerTask::CancelStatements { client: Some(self.slot), targets });
     }
 
     /// Ends a COPY FROM STDIN: a server that waits for data ignores cancel requests.
     fn fail_copy_in(&mut self, ctx: &mut Ctx<'_>, limit: TimeLimit) {
-        if let Some(node) = self.pipeline.copy_in.take_if(|node| !self.input.is_mid_message(*node)) {
+        if let Some(node) = self.requests.copy_in().filter(|node| !self.input.is_mid_message(*node)) {
+            self.requests.end_copy();
             let mut out = Vec::new();
             frontend::put_copy_fail(&mut out, limit.error().1);
             self.send_to_node(ctx, node, &out);
@@ -271,14 +269,13 @@ impl Session {
 
     /// Holds the client's next messages until a cancel request is done: it could cancel the next statement.
     pub fn wait_for_cancel(&mut self) {
-        self.balance.fast_path = FastPath::Closed;
-        self.pipeline.awaits_cancel = true;
+        self.requests.begin_cancel();
     }
 
     /// Continues with the client's next messages after a cancel request is done.
     pub fn on_statement_cancelled(&mut self, ctx: &mut Ctx<'_>) {
-        if std::mem::take(&mut self.pipeline.awaits_cancel) {
-            if self.pipeline.is_all_answered() {
+        if self.requests.end_cancel() {
+            if self.requests.is_all_answered() {
                 self.restart_request_time(ctx.shared);
             }
             self.wake();
@@ -287,14 +284,14 @@ impl Session {
 
     /// Closes the connections of a statement that could not be cancelled. It is not run again elsewhere.
     fn drop_hung_servers(&mut self, ctx: &mut Ctx<'_>) {
-        self.pipeline.awaits_cancel = false;
-        self.failover.replay_buffer.exclude_current_request();
+        self.requests.end_cancel();
+        self.requests.exclude_current_request();
         let is_busy = |slot: PoolSlot| ctx.pool.peek(slot).is_some_and(ServerConn::has_client_request);
         let busy = self
             .servers
             .links
             .iter()
-            .filter(|link| is_busy(link.pool_slot) || self.pipeline.batch_node == Some(link.node));
+            .filter(|link| is_busy(link.pool_slot) || self.requests.batch_node() == Some(link.node));
         let nodes: Vec<_> = busy.map(|link| link.node).collect();
         for node in nodes {
             self.drop_running_server(ctx, node, "it has ignored the cancel request after a timeout");
@@ -304,7 +301,7 @@ impl Session {
     /// Rolls back a transaction in which no statement runs.
     fn end_overdue_transaction(&mut self, ctx: &mut Ctx<'_>, limit: TimeLimit) {
         let (code, text) = limit.error();
-        if let Some(node) = self.pipeline.batch_node {
+        if let Some(node) = self.requests.batch_node() {
             return self.fail_open_batch(ctx, limit, node);
         }
         let was_failed = self.status() == TxStatus::Failed;
@@ -317,7 +314,6 @@ impl Session {
         let Some(tx) = &mut self.transaction else { return };
         // A client that has received an error expects 25P02.
         tx.aborted = Some(Box::new(Aborted::new(code, text.to_owned(), was_failed)));
-        self.balance.fast_path = FastPath::Closed;
         self.roll_back_aborted(ctx);
         self.state.end(false);
         self.update_shared_pooling(ctx);
@@ -334,9 +330,9 @@ impl Session {
             let (code, text) = limit.error();
             return self.fatal(ctx, code, text);
         }
-        if self.pipeline.query_failed {
+        if self.requests.query_failed() {
             // With outstanding requests, the error may be that of an earlier one.
-            if self.pipeline.outstanding == 0 {
+            if self.requests.outstanding() == 0 {
                 self.end_batch(ctx, node);
             }
             return;
@@ -358,7 +354,7 @@ impl Session {
     }
 
     /// Returns the error of the exceeded limit, if this error of a server comes from the cancel request.
-    pub(in crate::session) fn time_limit_error(&mut self, error: &ErrorFields<'_>) -> Option<Rc<[u8]>> {
+    pub(crate) fn time_limit_error(&mut self, error: &ErrorFields<'_>) -> Option<Rc<[u8]>> {
         let progress = self.limits.progress.as_mut()?;
         let cancelled = progress
             .cancelled

@@ -7,16 +7,15 @@ use std::cmp::Reverse;
 use std::time::{Duration, Instant};
 
 use crate::net::Transport;
-use crate::session::{Session, SessionPhase, SessionTable};
+use crate::session::session_table::SessionTable;
+use crate::session::{Session, SessionPhase};
 use crate::shm::throttled_address;
 use crate::types::SessionSlot;
 
 /// Time that any number of logins may take while the worker has free slots. Applications open many connections at once.
 const GRACE_TIME: Duration = Duration::from_secs(5);
-
 /// Maximum number of sessions that are ended in one step.
 const MAX_ENDED: usize = 500;
-
 /// Time after which a login counts as stalled.
 const STALL_TIME: Duration = Duration::from_secs(2);
 

@@ -4,7 +4,7 @@ use super::listener::{Connection, Event, Listener};
 use super::listeners::Entry;
 use crate::net::Transport;
 use crate::pool::{Failure, ListenerId};
-use crate::session::SessionTable;
+use crate::session::session_table::SessionTable;
 use crate::types::{NodeId, PoolSlot, SessionSlot};
 
 impl Entry {
@@ -31,7 +31,7 @@ impl Entry {
 
 impl SessionTable {
     /// Handles a listening connection that has been opened.
-    pub(in crate::session) fn on_listener_ready(
+    pub(crate) fn on_listener_ready(
         &mut self,
         wire: &mut dyn Transport,
         id: ListenerId,
@@ -46,12 +46,7 @@ impl SessionTable {
     }
 
     /// Handles a listening connection that could not be opened.
-    pub(in crate::session) fn on_listener_failed(
-        &mut self,
-        wire: &mut dyn Transport,
-        id: ListenerId,
-        failure: &Failure,
-    ) {
+    pub(crate) fn on_listener_failed(&mut self, wire: &mut dyn Transport, id: ListenerId, failure: &Failure) {
         let Some(entry) = self.shared.listeners.get(id) else { return };
         entry.on_open_failed(&failure.text);
         let sessions = entry.listener.sessions();
@@ -59,12 +54,7 @@ impl SessionTable {
     }
 
     /// Handles bytes from a listening connection.
-    pub(in crate::session) fn on_listener_data(
-        &mut self,
-        wire: &mut dyn Transport,
-        id: ListenerId,
-        bytes: &[u8],
-    ) {
+    pub(crate) fn on_listener_data(&mut self, wire: &mut dyn Transport, id: ListenerId, bytes: &[u8]) {
         let Some(Entry { listener, .. }) = self.shared.listeners.get(id) else { return };
         let Connection::Open { pid, .. } = listener.connection else { return };
         for event in listener.on_data(bytes) {
@@ -108,12 +98,7 @@ impl SessionTable {
     }
 
     /// Handles the loss of a listening connection.
-    pub(in crate::session) fn on_listener_closed(
-        &mut self,
-        wire: &mut dyn Transport,
-        id: ListenerId,
-        reason: &str,
-    ) {
+    pub(crate) fn on_listener_closed(&mut self, wire: &mut dyn Transport, id: ListenerId, reason: &str) {
         let Some(entry) = self.shared.listeners.get(id) else { return };
         crate::log!(
             Log,
@@ -140,7 +125,7 @@ impl SessionTable {
     }
 
     /// Handles a change of the cluster: moves the listening connections to a new primary.
-    pub(in crate::session) fn move_listeners(&mut self, wire: &mut dyn Transport) {
+    pub(crate) fn move_listeners(&mut self, wire: &mut dyn Transport) {
         if !self.shared.listeners.is_empty() {
             self.shared.listeners.retry_now(self.shared.now);
             self.replace_unusable_listeners(wire);
@@ -149,7 +134,7 @@ impl SessionTable {
     }
 
     /// Replaces unusable listening connections and closes unused ones. Called once a second.
-    pub(in crate::session) fn tick_listeners(&mut self, wire: &mut dyn Transport) {
+    pub(crate) fn tick_listeners(&mut self, wire: &mut dyn Transport) {
         if self.shared.listeners.is_empty() {
             return;
         }

@@ -14,7 +14,6 @@ use crate::types::SessionSlot;
 
 /// Minimum time between two attempts to open a connection.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-
 /// Time after which an unanswered query means that the server hangs.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -55,7 +54,7 @@ pub(super) enum Subscription {
 impl Listeners {
     /// True if there is no listening connection.
     #[inline]
-    pub(in crate::session) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
@@ -162,12 +161,7 @@ impl Listeners {
     }
 
     /// Removes a session that has ended, and closes the connection if it was the last one.
-    pub(in crate::session) fn remove_session(
-        &mut self,
-        pool: &mut Pool,
-        wire: &mut dyn Transport,
-        session: SessionSlot,
-    ) {
+    pub(crate) fn remove_session(&mut self, pool: &mut Pool, wire: &mut dyn Transport, session: SessionSlot) {
         self.entries.iter_mut().for_each(|entry| entry.listener.remove_session(session));
         self.close_unused(pool, wire);
         self.send(pool, wire);

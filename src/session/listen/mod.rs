@@ -15,6 +15,7 @@
 mod dispatch;
 mod listener;
 mod listeners;
-pub(super) mod subscription;
+mod subscription;
 
 pub use listeners::Listeners;
+pub(super) use subscription::{Listening, put_channels};

@@ -4,8 +4,7 @@
 
 use std::collections::VecDeque;
 use std::rc::Rc;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::listener::{Notification, quote_identifier};
 use super::listeners::{Subscription, listener_key};
@@ -13,7 +12,11 @@ use crate::config::NotificationLossPolicy;
 use crate::net::HIGH_WATER;
 use crate::pool::{Checkout, CheckoutRequest, Holder, InternalQuery, ServerConn};
 use crate::route::WriteKind;
-use crate::session::{AttachedServer, Ctx, Halt, ServerState, Session, SessionPhase, WaitFor};
+use crate::session::context::Ctx;
+use crate::session::halt::{Halt, WaitFor};
+use crate::session::server::AttachedServer;
+use crate::session::state::ServerState;
+use crate::session::{Session, SessionPhase};
 use crate::shm::SessionCount;
 use crate::sql::{Kind, ParsedQuery, Statement};
 use crate::types::NodeId;
@@ -22,25 +25,20 @@ use crate::wire::backend::{self, Notice, TxStatus};
 /// Size of the notifications that wait for a client, above which they are dropped and the client is told so. Clients
 /// that wait for the same notifications share the memory.
 const MAX_QUEUED: usize = 16 << 20;
-
 /// Size of the notifications from which on they are sent without waiting for more.
 const MAX_PART: usize = 16 * 1024;
-
 /// Longest channel name in PostgreSQL. Longer ones are cut, by other rules in other encodings.
 const MAX_NAME: usize = 63;
-
 /// Maximum number of shared channels of a session; with more it keeps its connection. Each LISTEN searches them.
 const MAX_SHARED_CHANNELS: usize = 1000;
-
 /// Maximum number of statements of a query that are searched for channels to share. That is repeated for each channel.
 const MAX_SEARCHED_STATEMENTS: usize = 100;
-
 /// Message of a client that may have missed notifications.
 const LOSS: &str = "notifications may have been lost";
 
 /// State of a session that listens through a shared connection.
 #[derive(Default)]
-pub(in crate::session) struct Listening {
+pub(crate) struct Listening {
     /// Notifications for the client, in the order of their commits.
     queue: VecDeque<Queued>,
     queued_bytes: usize,
@@ -89,11 +87,7 @@ impl Listening {
 
 impl Session {
     /// Prepares a statement that changes or shows the channels of the session.
-    pub(in crate::session) fn prepare_channels(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        query: &ParsedQuery,
-    ) -> Result<(), Halt> {
+    pub(crate) fn prepare_channels(&mut self, ctx: &mut Ctx<'_>, query: &ParsedQuery) -> Result<(), Halt> {
         if !self.subscribe_channels(ctx, query) {
             return Err(WaitFor::Listener.into());
         }
@@ -151,7 +145,7 @@ impl Session {
     }
 
     /// True if the channel of a NotificationResponse is one on which a shared connection listens.
-    pub(in crate::session) fn is_on_shared_channel(&self, body: &[u8]) -> bool {
+    pub(crate) fn is_on_shared_channel(&self, body: &[u8]) -> bool {
         let encoding = self.state.gucs.encoding;
         let is_channel = |channel: &[u8]| {
             self.state.shared_channels().iter().any(|shared| *encoding.name(shared) == *channel)
@@ -235,10 +229,10 @@ impl Session {
     }
 
     /// Sends the queued notifications, if the client may get any now.
-    pub(in crate::session) fn deliver_notifications(&mut self, ctx: &mut Ctx<'_>) {
+    pub(crate) fn deliver_notifications(&mut self, ctx: &mut Ctx<'_>) {
         let is_between_transactions = matches!(self.phase, SessionPhase::Active)
-            && self.pipeline.is_all_answered()
-            && !self.pipeline.skip_to_sync
+            && self.requests.is_all_answered()
+            && !self.requests.skip_to_sync()
             && self.transaction.is_none()
             && !self.listening.is_ready_held;
         if is_between_transactions {
@@ -280,34 +274,34 @@ impl Session {
     }
 
     /// True if the session must send ReadyForQuery itself, since notifications may precede it.
-    pub(in crate::session) fn must_hold_ready(&self, status: TxStatus) -> bool {
-        self.listening.used().is_some() && status == TxStatus::Idle && self.pipeline.is_all_answered()
+    pub(crate) fn must_hold_ready(&self, status: TxStatus) -> bool {
+        self.listening.used().is_some() && status == TxStatus::Idle && self.requests.is_all_answered()
     }
 
     /// True if the client will get ReadyForQuery after notifications.
     #[inline]
-    pub(in crate::session) fn is_ready_held(&self) -> bool {
+    pub(crate) fn is_ready_held(&self) -> bool {
         self.listening.used().is_some_and(|listening| listening.is_ready_held)
     }
 
     /// True if the next request must wait: the client first gets the notifications of the last one, which a transaction
     /// could delay.
     #[inline]
-    pub(in crate::session) fn must_notify_first(&self) -> bool {
+    pub(crate) fn must_notify_first(&self) -> bool {
         self.listening.used().is_some_and(|listening| listening.may_notify)
-            && self.pipeline.outstanding > 0
-            && self.pipeline.batch_node.is_none()
+            && self.requests.outstanding() > 0
+            && self.requests.batch_node().is_none()
     }
 
     /// True if the session waits for notifications, on its own server connection if it has one.
-    pub(in crate::session) fn is_awaiting_notifications(&self) -> bool {
+    pub(crate) fn is_awaiting_notifications(&self) -> bool {
         self.listening
             .used()
             .is_some_and(|listening| listening.is_ready_held || listening.sync_started.is_some())
     }
 
     /// Ends a request outside of a transaction: sends ReadyForQuery after the notifications of its transaction.
-    pub(in crate::session) fn end_listening_request(&mut self, ctx: &mut Ctx<'_>) {
+    pub(crate) fn end_listening_request(&mut self, ctx: &mut Ctx<'_>) {
         self.update_subscriptions(ctx);
         self.unlisten_on_servers(ctx);
         // The cleaning of a connection must not listen there again.
@@ -329,7 +323,6 @@ impl Session {
         self.forward_to_client(ctx, Some(&ready));
         if !self.state.has_shared_channels() && !self.listening.is_waiting {
             self.listening.replace_with(None);
-            self.refresh_fast_path(ctx);
         }
     }
 
@@ -355,7 +348,7 @@ impl Session {
 
     /// True if a statement must wait, since another session may have sent notifications on the same server
     /// connection that have not arrived yet: they would pass for those of this session.
-    pub(in crate::session) fn must_sync_notifications(
+    pub(crate) fn must_sync_notifications(
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
@@ -406,7 +399,7 @@ impl Session {
     }
 
     /// Records a successful LISTEN on the session's own connection to `node`.
-    pub(in crate::session) fn note_listen(&mut self, node: NodeId, kind: &Kind) {
+    pub(crate) fn note_listen(&mut self, node: NodeId, kind: &Kind) {
         if let Kind::Listen(channel) = kind
             && self.state.shared_channels().contains(channel)
             && let Some(link) = self.servers.attached_server(node)
@@ -433,7 +426,7 @@ impl Session {
     }
 
     /// Ends all subscriptions of a session that ends.
-    pub(in crate::session) fn leave_channels(&mut self, ctx: &mut Ctx<'_>) {
+    pub(crate) fn leave_channels(&mut self, ctx: &mut Ctx<'_>) {
         if self.listening.used().is_some() {
             ctx.shared.listeners.remove_session(ctx.pool, ctx.wire, self.slot);
         }
@@ -447,7 +440,7 @@ fn calls_listening_channels(statement: &Statement) -> bool {
 
 /// Lets the session's own connection listen on all its channels, for a statement that calls `pg_listening_channels()`;
 /// returns whether that is necessary. The transaction must not be open there.
-pub(in crate::session) fn put_channels(
+pub(crate) fn put_channels(
     state: &ServerState,
     listening: Option<&Listening>,
     link: &mut AttachedServer,

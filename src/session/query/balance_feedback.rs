@@ -3,7 +3,9 @@
 use crate::cluster::view::NodeView;
 use crate::route;
 use crate::route::adaptive::{Outcome, RunningStatement, StatementClass};
-use crate::session::{Activity, Ctx, Session, WorkerState};
+use crate::session::Session;
+use crate::session::context::{Ctx, WorkerState};
+use crate::session::stats::Activity;
 use crate::sql::ParsedQuery;
 use crate::types::NodeId;
 
@@ -15,7 +17,7 @@ impl WorkerState {
     }
 
     /// Returns the class of similar statements, if load balancing needs it.
-    pub(in crate::session) fn class(&self, query: &ParsedQuery, text: &[u8]) -> StatementClass {
+    pub(crate) fn class(&self, query: &ParsedQuery, text: &[u8]) -> StatementClass {
         if self.common.routes.must_measure_statements() {
             query.fingerprint(text).into()
         } else {
@@ -26,7 +28,7 @@ impl WorkerState {
 
 impl Activity {
     /// Records that a node is unreachable.
-    pub(in crate::session) fn record_unreachable(&mut self, ctx: &Ctx<'_>, node: NodeId) {
+    pub(crate) fn record_unreachable(&mut self, ctx: &Ctx<'_>, node: NodeId) {
         if let Some(ticket) = self.begin_measurement(ctx.shared, node, StatementClass::UNKNOWN) {
             end_measurement(ctx.shared, ticket, 0, Outcome::Lost);
         }
@@ -35,7 +37,7 @@ impl Activity {
 
 impl Session {
     /// Chooses a load balance node for a statement of this class.
-    pub(in crate::session) fn choose_load_balance_node(
+    pub(crate) fn choose_load_balance_node(
         &mut self,
         shared: &mut WorkerState,
         class: StatementClass,
@@ -56,25 +58,20 @@ impl Session {
         };
         let preference = self.balance.redirect_preference.as_deref().copied();
         let node = route::choose_balance_node(view, routes, preference, number, draw);
-        self.activity.timing.choice = choice;
+        self.activity.note_choice(choice);
         node
     }
 }
 
 /// Records duration and outcome of a statement.
-pub(in crate::session) fn end_measurement(
-    shared: &WorkerState,
-    ticket: RunningStatement,
-    micros: u64,
-    outcome: Outcome,
-) {
+pub(crate) fn end_measurement(shared: &WorkerState, ticket: RunningStatement, micros: u64, outcome: Outcome) {
     if let Some(model) = route::adaptive_model(&shared.segment) {
         model.end(&shared.common.routes.adaptive, shared.worker, ticket, micros, outcome, shared.micros());
     }
 }
 
 /// Removes a running statement without learning from it.
-pub(in crate::session) fn discard_measurement(shared: &WorkerState, ticket: RunningStatement) {
+pub(crate) fn discard_measurement(shared: &WorkerState, ticket: RunningStatement) {
     if let Some(model) = route::adaptive_model(&shared.segment) {
         model.abandon(shared.worker, ticket);
     }

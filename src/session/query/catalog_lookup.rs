@@ -10,18 +10,18 @@ use crate::log;
 use crate::parser::{Job, Task};
 use crate::pool::InternalQuery;
 use crate::route::Question;
-use crate::session::client::close::ErrorReply;
-use crate::session::server::attach::Attach;
-use crate::session::server::lsn_wait::SEPARATE_WAIT_OPTIONS;
-use crate::session::state::pinned::Pin;
-use crate::session::{Ctx, Halt, Session, WaitFor};
+use crate::session::Session;
+use crate::session::client::ErrorReply;
+use crate::session::context::Ctx;
+use crate::session::halt::{Halt, WaitFor};
+use crate::session::server::{Attach, SEPARATE_WAIT_OPTIONS};
+use crate::session::state::Pin;
 use crate::shm::PinCause;
 use crate::types::{NodeId, PoolSlot};
 use crate::wire::backend::TxStatus;
 
 /// Savepoint around a catalog query. Names of savepoints are nested, so the client may use it, too.
 const SAVEPOINT: &str = "pgbalancer_catalog";
-
 /// Precedes queries of catalog tables. With planner settings such as `enable_seqscan = off` their estimated cost is so
 /// high that the server would compile each of them for a second.
 const WITHOUT_JIT: &str = "SET LOCAL jit = off; ";
@@ -51,18 +51,18 @@ fn without_properties(answer: &[u8]) -> Cow<'_, str> {
 
 /// Catalog data of a session.
 #[derive(Default)]
-pub(in crate::session) struct CatalogLookup {
+pub(crate) struct CatalogLookup {
     /// Catalog cache since the transaction has changed the catalog, which other sessions do not see yet.
-    pub(in crate::session) of_transaction: Option<Box<RelCache>>,
+    pub(crate) of_transaction: Option<Box<RelCache>>,
     /// Running query, the catalog epoch or number of commits when it was sent, and the job that reads a long answer.
-    pub(in crate::session) query: Option<Box<CatalogQuery>>,
+    pub(crate) query: Option<Box<CatalogQuery>>,
 }
 
 type CatalogQuery = (Question, u64, Option<Arc<Job>>);
 
 impl Session {
     /// Sends the first of the catalog queries that the router needs.
-    pub(in crate::session) fn query_first(&mut self, ctx: &mut Ctx<'_>, questions: Vec<Question>) -> Halt {
+    pub(crate) fn query_first(&mut self, ctx: &mut Ctx<'_>, questions: Vec<Question>) -> Halt {
         match questions.into_iter().next() {
             Some(question) => self.query_catalog(ctx, question),
             None => ErrorReply::no_node_available().into(),
@@ -70,15 +70,15 @@ impl Session {
     }
 
     /// Sends a catalog query and lets the message wait; rejects it if no node can answer.
-    pub(in crate::session) fn query_catalog(&mut self, ctx: &mut Ctx<'_>, question: Question) -> Halt {
+    pub(crate) fn query_catalog(&mut self, ctx: &mut Ctx<'_>, question: Question) -> Halt {
         if self.balance.catalog.query.is_some() {
             return WaitFor::InternalQuery.into();
         }
-        if self.pipeline.outstanding > 0 {
+        if self.requests.outstanding() > 0 {
             return WaitFor::Responses.into();
         }
         let Some(node) = self.catalog_node(ctx, &question) else { return self.wait_for_any_node(ctx) };
-        if let Some(batch) = self.pipeline.batch_node {
+        if let Some(batch) = self.requests.batch_node() {
             // A simple query is not possible within a batch.
             self.end_batch(ctx, batch);
             return WaitFor::Responses.into();
@@ -106,7 +106,7 @@ impl Session {
     }
 
     /// Sends a catalog query on the session's connection in this pool slot.
-    pub(in crate::session) fn send_catalog_query(
+    pub(crate) fn send_catalog_query(
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
@@ -206,7 +206,7 @@ impl Session {
 
     /// Handles the result of a catalog query. If the query failed, the safe answer is cached: otherwise it would be
     /// repeated forever.
-    pub(in crate::session) fn on_catalog_result(
+    pub(crate) fn on_catalog_result(
         &mut self,
         ctx: &mut Ctx<'_>,
         answer: Option<Vec<u8>>,

@@ -13,10 +13,11 @@ use crate::console::{self, ConsoleCommand, ConsoleResult};
 use crate::pgclient::superuser::SuperuserCheck;
 use crate::route::adaptive::StatementClass;
 use crate::route::{self, NodeView, Target};
-use crate::session::client::close::ErrorReply;
-use crate::session::client::reader::MAX_SHORT_MESSAGE;
-use crate::session::state::prepared::ConsolePortal;
-use crate::session::{Ctx, Halt, Portal, PrepareSource, Prepared, Session, Step};
+use crate::session::Session;
+use crate::session::client::{ErrorReply, MAX_SHORT_MESSAGE};
+use crate::session::context::Ctx;
+use crate::session::halt::{Halt, Step};
+use crate::session::state::{ConsolePortal, Portal, PrepareSource, Prepared};
 use crate::shm::SessionStatus;
 use crate::types::NodeId;
 use crate::wire::frontend::{self, Bind, Parse};
@@ -24,20 +25,20 @@ use crate::wire::{backend, frame};
 
 /// State of the console in a session.
 #[derive(Default)]
-pub(in crate::session) struct ConsoleState {
+pub(crate) struct ConsoleState {
     /// Parameters that the session has set, if any.
-    pub(in crate::session) config: Option<Box<SessionConfig>>,
+    pub(crate) config: Option<Box<SessionConfig>>,
     /// The message at the head of the input waits for the result of a PGPOOL command.
-    pub(in crate::session) pending_command: Option<PendingCommand>,
+    pub(crate) pending_command: Option<PendingCommand>,
     /// Number of the last such command.
-    pub(in crate::session) last_command: u64,
+    pub(crate) last_command: u64,
     /// The message at the head of the input waits for this answer.
-    pub(in crate::session) superuser_check: Option<Arc<SuperuserCheck>>,
+    pub(crate) superuser_check: Option<Arc<SuperuserCheck>>,
 }
 
 impl Session {
     /// Answers a console command sent as a simple query.
-    pub(in crate::session) fn answer_console_query(
+    pub(crate) fn answer_console_query(
         &mut self,
         ctx: &mut Ctx<'_>,
         command: &ConsoleCommand,
@@ -120,8 +121,7 @@ impl Session {
             Target::Standby => self.standby_node(ctx, class),
             Target::Primary | Target::AllSessionNodes => write_node,
         };
-        self.balance.statement_node = None;
-        self.writes.allow_position_queries();
+        self.forget_placement();
         let number = |node: NodeId| node.to_string();
         let candidates = explanation.candidates.iter().copied().map(number).collect::<Vec<_>>().join(", ");
         let row = vec![
@@ -151,7 +151,7 @@ impl Session {
         reply
     }
 
-    pub(in crate::session) fn admin_context<'a>(&self, ctx: &'a Ctx<'_>) -> admin::Context<'a> {
+    pub(crate) fn admin_context<'a>(&self, ctx: &'a Ctx<'_>) -> admin::Context<'a> {
         let shared = &*ctx.shared;
         admin::Context {
             segment: &shared.segment,
@@ -166,7 +166,7 @@ impl Session {
     }
 
     /// Handles a Parse message with a console command.
-    pub(in crate::session) fn console_parse(
+    pub(crate) fn console_parse(
         &mut self,
         ctx: &mut Ctx<'_>,
         parse: &Parse<'_>,
@@ -187,7 +187,7 @@ impl Session {
     }
 
     /// Handles a Bind message for a console command.
-    pub(in crate::session) fn console_bind(
+    pub(crate) fn console_bind(
         &mut self,
         ctx: &mut Ctx<'_>,
         portal: &[u8],
@@ -271,7 +271,7 @@ impl Session {
     }
 
     /// Handles an Execute message for a console portal.
-    pub(in crate::session) fn console_execute(
+    pub(crate) fn console_execute(
         &mut self,
         ctx: &mut Ctx<'_>,
         portal: &[u8],

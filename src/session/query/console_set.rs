@@ -3,13 +3,14 @@
 
 use std::rc::Rc;
 
-use super::fast_path::FastPath;
+use super::console::ConsoleState;
 use crate::config::{Config, SessionOverrides, SetError, log_levels};
 use crate::log::{self, Levels};
-use crate::session::{ActiveConfig, ConsoleState, Ctx, Session, WorkerState};
+use crate::session::Session;
+use crate::session::context::{ActiveConfig, Ctx, WorkerState};
 
 /// The parameters that a session has set, and the resulting configuration.
-pub(in crate::session) struct SessionConfig {
+pub(crate) struct SessionConfig {
     overrides: SessionOverrides,
     active: ActiveConfig,
     /// Log levels for this client; during its steps, those of the others.
@@ -27,7 +28,7 @@ impl SessionConfig {
 impl ConsoleState {
     /// Returns the configuration of the session.
     #[inline]
-    pub(in crate::session) fn config<'a>(&'a self, shared: &'a WorkerState) -> &'a ActiveConfig {
+    pub(crate) fn config<'a>(&'a self, shared: &'a WorkerState) -> &'a ActiveConfig {
         self.config.as_ref().map_or(&shared.common, |session_config| &session_config.active)
     }
 }
@@ -43,7 +44,6 @@ impl Session {
 
     /// Applies a reload of the common configuration, between two steps.
     pub fn on_reload(&mut self, shared: &WorkerState) {
-        self.balance.fast_path = FastPath::Closed;
         self.load_redirect_preference(&shared.common.routes);
         if let Some(session_config) = self.console.used_mut().and_then(|console| console.config.take()) {
             self.console.config = Some(Box::new(SessionConfig::with_overrides(
@@ -54,7 +54,7 @@ impl Session {
     }
 
     /// Sets a parameter, or resets it without a value; called within a step. The command tag is SET for both.
-    pub(in crate::session) fn set_session_parameter(
+    pub(crate) fn set_session_parameter(
         &mut self,
         ctx: &mut Ctx<'_>,
         name: &str,
@@ -69,7 +69,7 @@ impl Session {
     }
 
     /// Resets all parameters; called within a step.
-    pub(in crate::session) fn reset_session_parameters(&mut self, ctx: &mut Ctx<'_>) {
+    pub(crate) fn reset_session_parameters(&mut self, ctx: &mut Ctx<'_>) {
         self.replace_session_config(ctx, None);
     }
 

@@ -6,10 +6,15 @@
 use std::rc::Rc;
 
 use crate::cache::Batch;
-use crate::session::client::reader::MAX_SHORT_MESSAGE;
-use crate::session::{Activity, Ctx, Halt, PrepareSource, Session, Step};
+use crate::session::Session;
+use crate::session::client::MAX_SHORT_MESSAGE;
+use crate::session::context::Ctx;
+use crate::session::halt::{Halt, Step};
+use crate::session::state::PrepareSource;
+use crate::session::stats::{Activity, logs_messages};
 use crate::sql::{BeginOptions, Isolation, Kind, ParsedQuery};
-use crate::wire::{backend, frame, frontend};
+use crate::wire::backend::{self, TxStatus};
+use crate::wire::{frame, frontend};
 
 impl Activity {
     /// Logs the messages after the first, which is logged already (`log_client_messages`).
@@ -26,8 +31,34 @@ impl Activity {
 }
 
 impl Session {
+    /// Answers a plain BEGIN in a simple query, if that is possible now. Read-only transactions on a standby then never reach the
+    /// primary.
+    #[inline(never)]
+    pub(crate) fn begin_transaction(&mut self, ctx: &mut Ctx<'_>, query: &ParsedQuery, text: &[u8]) -> bool {
+        // Otherwise its first statement is likely to need the primary anyway, for a catalog query or a WAL position.
+        let saves_work = self.requests.request_number() > 0
+            && ctx.shared.cache.is_none()
+            && !logs_messages(&ctx.config)
+            && self.plan_state(ctx).is_some()
+            && !self.prepared.statements.contains(b"");
+        let can_defer = (saves_work || self.listening.used().is_some())
+            && self.requests.is_all_answered()
+            && !self.requests.is_replaying()
+            && !ctx.routes.quirks
+            && !self.is_blocked_statement(ctx, query, text);
+        if !can_defer || !self.defer_begin(ctx, query, BeginOptions::default()) {
+            return false;
+        }
+        self.log_statement(ctx, text);
+        self.send_to_client(ctx, |out| {
+            backend::put_command_complete(out, begin_tag(text));
+            backend::put_ready(out, TxStatus::InTransaction);
+        });
+        true
+    }
+
     /// Opens a transaction that no server knows of yet; returns whether that is possible now.
-    pub(in crate::session) fn defer_begin(
+    pub(crate) fn defer_begin(
         &mut self,
         ctx: &mut Ctx<'_>,
         query: &ParsedQuery,
@@ -35,27 +66,24 @@ impl Session {
     ) -> bool {
         let may_begin = self.transaction.is_none() && !self.must_wait_to_begin(ctx);
         let Some(write_node) = self.write_node(ctx).filter(|_| may_begin) else { return false };
+        self.join_shared_pool(ctx);
         self.count_statement(ctx, write_node, query);
         self.begin(ctx.shared.now, None, Some(options));
-        self.activity.note_begin(ctx.shared.now);
-        self.refresh_fast_path(ctx);
+        self.requests.note_begin(ctx.shared.now);
         self.update_status(ctx);
         true
     }
 
     /// Answers a BEGIN at the head of the input: `[Parse] Bind [Describe] Execute`, first in its batch.
     /// Returns `None` if the messages must be handled one by one.
-    pub(in crate::session) fn begin_transaction_in_batch(
+    pub(crate) fn begin_transaction_in_batch(
         &mut self,
         ctx: &mut Ctx<'_>,
         query: &Rc<ParsedQuery>,
         rest: &[u8],
     ) -> Option<Step> {
         let Kind::Begin(options) = query.single()?.kind else { return None };
-        if !can_defer(options)
-            || self.pipeline.batch_node.is_some()
-            || self.failover.replay_buffer.is_replaying()
-        {
+        if !can_defer(options) || self.requests.batch_node().is_some() || self.requests.is_replaying() {
             return None;
         }
         let Some(batch) = Batch::read_without_sync(rest) else {
@@ -127,4 +155,12 @@ fn may_continue(messages: &[u8]) -> bool {
     }
     // Otherwise the header is invalid.
     rest.len() < frame::HEADER_LENGTH
+}
+
+/// True for a single BEGIN without options.
+#[inline]
+pub(super) fn is_plain_begin(query: &ParsedQuery) -> bool {
+    query.single().is_some_and(
+        |statement| matches!(statement.kind, Kind::Begin(options) if options == BeginOptions::default()),
+    )
 }

@@ -6,13 +6,18 @@
 
 use std::rc::Rc;
 
+use super::plan::{Messages, Plan};
+use crate::cache::Batch;
 use crate::pool::OutstandingRequest;
 use crate::route::WriteKind;
-use crate::session::client::reader::{MAX_SHORT_MESSAGE, MAX_STATEMENT_LENGTH, TOO_LONG_STATEMENT};
-use crate::session::server::attach::Attach;
-use crate::session::{
-    Ctx, Halt, JustParsed, Pipeline, Portal, PrepareSource, Prepared, Servers, Session, Step, WaitFor,
-};
+use crate::session::Session;
+use crate::session::client::{MAX_SHORT_MESSAGE, MAX_STATEMENT_LENGTH, TOO_LONG_STATEMENT};
+use crate::session::context::Ctx;
+use crate::session::halt::{Halt, Step, WaitFor};
+use crate::session::requests::StatementKind;
+use crate::session::server::{Attach, Servers};
+use crate::session::state::{JustParsed, Portal, PrepareSource, Prepared, put_close};
+use crate::session::stats::logs_messages;
 use crate::shm::SessionCount;
 use crate::sql::ParsedQuery;
 use crate::types::NodeId;
@@ -22,22 +27,11 @@ use crate::wire::frame::{self, Header};
 use crate::wire::frontend::{self, Execute, Target};
 
 /// Replaces the number of a statement that the server will reject, or that only reserves a name.
-pub(in crate::session) const REJECTED_ID: u64 = 0;
-
-impl Pipeline {
-    fn new_just_parsed(&self, id: u64, node: NodeId) -> JustParsed {
-        JustParsed { id, node, request_number: self.request_number, sent_statements: self.sent_statements }
-    }
-
-    /// True if outstanding requests may change where the next statement goes.
-    fn must_wait_for_effects(&self) -> bool {
-        self.outstanding > 0 && (!self.effects.is_empty() || self.query_failed)
-    }
-}
+pub(crate) const REJECTED_ID: u64 = 0;
 
 impl Servers {
     /// True if no other node has outstanding requests, so that responses stay in order.
-    pub(in crate::session) fn is_only_busy_node(&self, ctx: &Ctx<'_>, node: NodeId) -> bool {
+    pub(crate) fn is_only_busy_node(&self, ctx: &Ctx<'_>, node: NodeId) -> bool {
         self.links
             .iter()
             .filter(|link| link.node != node)
@@ -46,20 +40,93 @@ impl Servers {
 }
 
 impl Session {
+    /// Sends the batch at the head of the input in one piece, if it runs one plain statement that its node has. Returns its length.
+    ///
+    /// The batch may parse the unnamed statement again with the same text, as clients without named statements do.
+    pub(crate) fn whole_batch(&mut self, ctx: &mut Ctx<'_>, rest: &[u8]) -> Result<Option<usize>, Halt> {
+        let may_skip_messages = self.requests.is_all_answered()
+            && ctx.routes.is_decided_by_catalog()
+            && ctx.shared.cache.is_none()
+            && !logs_messages(&ctx.config);
+        let Some((batch, prepared)) = may_skip_messages.then(|| self.known_batch(rest)).flatten() else {
+            return Ok(None);
+        };
+        let Some(route) = self.cached_route(ctx, &prepared.query) else { return Ok(None) };
+        self.writes.allow_query_to_wait(batch.length);
+        let plan = self.plan_with(ctx, &prepared.query, &prepared.text, Messages::WholeBatch, Some(route))?;
+        let Plan { node, write, .. } = plan;
+        if self.writes.has_planned_wait() || !self.use_on_node(ctx, node, &batch, &prepared) {
+            return Ok(None);
+        }
+        if self.transaction.is_some() {
+            // A later batch of the transaction may execute the portal again.
+            self.prepared
+                .bind(batch.portal, Portal::new(Some(node), Some(Rc::clone(&prepared)), write, None));
+        }
+        self.begin_request(ctx, Some(node));
+        self.begin_statement(ctx, plan, &prepared.query, &prepared.text);
+        self.time(
+            ctx,
+            node,
+            StatementKind::Execute(Some(Rc::clone(&prepared))),
+            &prepared.text,
+            self.balance.rule,
+        );
+        self.send_to_node(ctx, node, rest.get(..batch.length).unwrap_or_default());
+        self.close_request(ctx, Some(node), OutstandingRequest::Sync { is_internal: false });
+        Ok(Some(batch.length))
+    }
+
+    /// Records that the node gets a batch with this statement. Returns false if it lacks the statement.
+    #[inline(always)]
+    fn use_on_node(&self, ctx: &mut Ctx<'_>, node: NodeId, batch: &Batch<'_>, prepared: &Prepared) -> bool {
+        let Some(backend) = self.servers.backend(ctx, node) else { return false };
+        if batch.parse.is_some() {
+            backend.statements.insert(b"", prepared.id);
+            backend.outstanding.push_back(OutstandingRequest::Parse {
+                name: Box::default(),
+                id: prepared.id,
+                is_internal: false,
+            });
+        } else if backend.statements.get(batch.statement) != Some(&prepared.id) {
+            return false;
+        }
+        if !batch.statement.is_empty() {
+            self.activity.count(SessionCount::Binds, 1);
+        }
+        true
+    }
+
+    /// Returns the batch at the head of the input with its statement, if it asks for one result and tells the session
+    /// nothing new about the statement.
+    #[inline]
+    pub(crate) fn known_batch<'a>(&self, rest: &'a [u8]) -> Option<(Batch<'a>, Rc<Prepared>)> {
+        let batch = Batch::read(rest)?;
+        let prepared =
+            self.prepared.statements.get(batch.statement).filter(|known| known.can_be_copied(true))?;
+        let is_known = |parse: &[u8]| {
+            batch.statement.is_empty()
+                && matches!(&prepared.source, PrepareSource::Message(known) if **known == *parse)
+        };
+        if batch.parse.is_some_and(|parse| !is_known(parse)) {
+            return None;
+        }
+        let changes_known_types = match batch.parse {
+            Some(_) => prepared.types.is_some(),
+            None => batch.describes && !batch.statement.is_empty() && prepared.types.is_none(),
+        };
+        (!changes_known_types).then(|| (batch, Rc::clone(prepared)))
+    }
+
     #[inline(never)]
-    pub(in crate::session) fn parse_message(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        header: Header,
-        rest: &[u8],
-    ) -> Step {
+    pub(crate) fn parse_message(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
         if header.length > MAX_STATEMENT_LENGTH {
             return self.long_parse(ctx, header, rest);
         }
         let whole = rest.get(..header.length).ok_or(Halt::Incomplete)?;
         let parse = frontend::parse(frame::body(whole))?;
         let is_taken = !parse.name.is_empty() && self.prepared.statements.contains(parse.name);
-        if self.pipeline.outstanding > 0 && (is_taken || self.is_closing(parse.name)) {
+        if self.requests.outstanding() > 0 && (is_taken || self.is_closing(parse.name)) {
             // Whether the name is in use is known only after the outstanding requests.
             return Err(WaitFor::Responses.into());
         }
@@ -101,21 +168,19 @@ impl Session {
             self.activity.count(SessionCount::ClientParses, 1);
         }
         self.send_parse(ctx, node, parse.name, parse.text, id);
-        self.pipeline.batch_count.note_sent();
+        self.requests.note_batch_message();
         self.send_to_node(ctx, node, whole);
         self.query_parameter_types(ctx, node, parse.name, id);
-        self.prepared.just_parsed = Some((self.pipeline.new_just_parsed(id, node), write));
+        self.prepared.just_parsed = Some((JustParsed::new(&self.requests, id, node), write));
         Ok(header.length)
     }
 
     /// Returns the encoding of a text in a batch, which may have changed `client_encoding` before.
     pub(super) fn encoding_of_next_text(&self) -> ClientEncoding {
-        self.state
-            .gucs
-            .encoding_after(self.pipeline.effects.iter().flat_map(|effect| &effect.query.statements))
+        self.state.gucs.encoding_after(self.requests.effects().flat_map(|effect| &effect.query.statements))
     }
 
-    pub(in crate::session) fn add_statement(
+    pub(crate) fn add_statement(
         &mut self,
         name: &[u8],
         query: &Rc<ParsedQuery>,
@@ -135,7 +200,7 @@ impl Session {
         self.activity.count_server_parse(name);
         let mut out = Vec::new();
         if id != REJECTED_ID {
-            crate::session::state::prepared_statements::put_close(backend, name, &mut out);
+            put_close(backend, name, &mut out);
             backend.statements.insert(name, id);
         }
         backend.outstanding.push_back(OutstandingRequest::Parse {
@@ -164,17 +229,12 @@ impl Session {
         let (node, _) = self.route_in_batch(ctx, &query, b"")?;
         let id = self.add_statement(name, &query, Rc::default(), PrepareSource::OnlyOnNode(node));
         self.send_parse(ctx, node, name, TOO_LONG_STATEMENT.as_bytes(), id);
-        self.pipeline.batch_count.note_sent();
+        self.requests.note_batch_message();
         self.send_frame(ctx, node, header, rest)
     }
 
     #[inline(never)]
-    pub(in crate::session) fn bind_message(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        header: Header,
-        rest: &[u8],
-    ) -> Step {
+    pub(crate) fn bind_message(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
         let body = rest.get(5..header.length.min(rest.len())).unwrap_or_default();
         let head = bind_names(header, rest)?;
         let (portal, statement) = (head.portal, head.statement);
@@ -226,18 +286,12 @@ impl Session {
         }
         let signaled_pid =
             signaled_parameter.and_then(|parameter| frontend::bound_integer(body, parameter).ok().flatten());
-        let bound = Portal { node: Some(node), prepared, write, signaled_pid, console: None };
-        self.prepared.portals.insert(portal, bound);
-        self.pipeline.batch_count.note_sent();
+        self.prepared.bind(portal, Portal::new(Some(node), prepared, write, signaled_pid));
+        self.requests.note_batch_message();
         self.send_frame(ctx, node, header, rest)
     }
 
-    pub(in crate::session) fn describe_message(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        target: Target<'_>,
-        whole: &[u8],
-    ) -> Step {
+    pub(crate) fn describe_message(&mut self, ctx: &mut Ctx<'_>, target: Target<'_>, whole: &[u8]) -> Step {
         if let Some((command, formats)) = self.console_target(target) {
             return self.console_describe(ctx, target, &command, &formats, whole.len());
         }
@@ -272,17 +326,12 @@ impl Session {
         };
         self.log_sent_message(ctx, node, "", b"D message");
         self.expect_description(ctx, node, prepared.as_deref());
-        self.pipeline.batch_count.note_sent();
+        self.requests.note_batch_message();
         self.send_to_node(ctx, node, whole);
         Ok(whole.len())
     }
 
-    pub(in crate::session) fn execute_message(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        execute: Execute<'_>,
-        whole: &[u8],
-    ) -> Step {
+    pub(crate) fn execute_message(&mut self, ctx: &mut Ctx<'_>, execute: Execute<'_>, whole: &[u8]) -> Step {
         let portal = execute.portal;
         if self.prepared.console_portal(portal).is_some() {
             return self.console_execute(ctx, portal, execute.max_rows, whole.len());
@@ -290,36 +339,39 @@ impl Session {
         let node = self.node_for_portal(ctx, portal)?;
         let known = self.prepared.portals.get(portal).cloned();
         if let Some(Portal { prepared: Some(prepared), write, signaled_pid, .. }) = &known {
-            self.begin_statement(ctx, node, &prepared.query, &prepared.text, "Execute: ", *write);
-            if let Some(effect) = self.pipeline.effects.back_mut().filter(|_| signaled_pid.is_some()) {
-                effect.signaled_pid = *signaled_pid;
+            self.begin_statement(
+                ctx,
+                Plan { node, write: *write, is_plain: false },
+                &prepared.query,
+                &prepared.text,
+            );
+            self.log_sent_message(ctx, node, "Execute: ", &prepared.text);
+            if let Some(pid) = signaled_pid {
+                self.requests.note_signaled_process(*pid);
             }
         }
-        self.time_execute(ctx, node, known.and_then(|portal| portal.prepared));
-        self.pipeline.batch_count.note_sent();
+        let prepared = known.and_then(|portal| portal.prepared);
+        let text = prepared.as_ref().map_or(&[][..], |prepared| &prepared.text);
+        self.time(ctx, node, StatementKind::Execute(prepared.clone()), text, self.balance.rule);
+        self.requests.note_batch_message();
         self.send_to_node(ctx, node, whole);
         Ok(whole.len())
     }
 
-    pub(in crate::session) fn close_message(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        target: Target<'_>,
-        whole: &[u8],
-    ) -> Step {
+    pub(crate) fn close_message(&mut self, ctx: &mut Ctx<'_>, target: Target<'_>, whole: &[u8]) -> Step {
         if self.console_target(target).is_some() {
             self.drain(ctx, None)?;
             self.close_locally(ctx, target);
             return Ok(whole.len());
         }
-        if target.kind == b'S' && self.pipeline.outstanding > 0 {
+        if target.kind == b'S' && self.requests.outstanding() > 0 {
             // Which statement has the name is known only after the outstanding requests.
             return Err(WaitFor::Responses.into());
         }
         let node = if target.kind == b'S' {
             let node = self
-                .pipeline
-                .batch_node
+                .requests
+                .batch_node()
                 .or_else(|| self.failed_on())
                 .or_else(|| self.servers.node_with_statement(ctx, target.name));
             self.set_batch_node(ctx, node)?
@@ -344,43 +396,36 @@ impl Session {
             });
         }
         self.log_sent_message(ctx, node, "", b"C message");
-        self.pipeline.batch_count.note_sent();
+        self.requests.note_batch_message();
         self.send_to_node(ctx, node, whole);
         Ok(whole.len())
     }
 
-    pub(in crate::session) fn flush_message(&mut self, ctx: &mut Ctx<'_>, whole: &[u8]) -> Step {
-        if let Some(node) = self.pipeline.batch_node {
+    pub(crate) fn flush_message(&mut self, ctx: &mut Ctx<'_>, whole: &[u8]) -> Step {
+        if let Some(node) = self.requests.batch_node() {
             self.send_to_node(ctx, node, whole);
         }
         Ok(whole.len())
     }
 
-    pub(in crate::session) fn sync_message(&mut self, ctx: &mut Ctx<'_>, whole: &[u8]) -> Step {
-        if let Some(node) = self.pipeline.copy_in {
+    pub(crate) fn sync_message(&mut self, ctx: &mut Ctx<'_>, whole: &[u8]) -> Step {
+        if let Some(node) = self.requests.copy_in() {
             // The server ignores Sync during COPY FROM STDIN.
             self.send_to_node(ctx, node, whole);
             return Ok(whole.len());
         }
-        match self.pipeline.batch_node.take() {
+        match self.requests.batch_node() {
             Some(node) => {
-                self.pipeline.skip_to_sync = false;
-                self.balance.statement_node = None;
-                self.push_request(ctx, node, OutstandingRequest::Sync { is_internal: false });
+                self.close_request(ctx, Some(node), OutstandingRequest::Sync { is_internal: false });
                 self.send_to_node(ctx, node, whole);
             }
-            None if self.pipeline.outstanding > 0 => return Err(WaitFor::Responses.into()),
+            None if self.requests.outstanding() > 0 => return Err(WaitFor::Responses.into()),
             None => {
-                self.pipeline.skip_to_sync = false;
-                self.pipeline.query_failed = false;
-                self.pipeline.effects.clear();
-                (self.pipeline.sent_statements, self.pipeline.completed_statements) = (0, 0);
-                self.pipeline.commit_tags.clear();
+                self.requests.end_skipping();
                 let status = self.status();
                 if status == TxStatus::Idle {
                     self.close_portals();
                 }
-                self.refresh_fast_path(ctx);
                 self.send_ready_for_query(ctx, status);
             }
         }
@@ -397,11 +442,11 @@ impl Session {
             Some(Prepared { source: PrepareSource::OnlyOnNode(node), .. }) => {
                 self.set_batch_node(ctx, Some(*node)).map(|node| (node, WriteKind::AnyTable))
             }
-            Some(prepared) => match (self.prepared.just_parsed, self.pipeline.batch_node) {
+            Some(prepared) => match (self.prepared.just_parsed, self.requests.batch_node()) {
                 (Some((just, write)), Some(node))
-                    if just == self.pipeline.new_just_parsed(prepared.id, node) =>
+                    if just == JustParsed::new(&self.requests, prepared.id, node) =>
                 {
-                    if self.pipeline.must_wait_for_effects() {
+                    if self.requests.must_wait_for_effects() {
                         Err(WaitFor::Responses.into())
                     } else {
                         Ok((node, write))
@@ -410,7 +455,7 @@ impl Session {
                 _ => self.route_in_batch(ctx, &prepared.query, &prepared.text),
             },
             None => {
-                let node = self.pipeline.batch_node;
+                let node = self.requests.batch_node();
                 self.set_batch_node(ctx, node).map(|node| (node, WriteKind::No))
             }
         }
@@ -427,10 +472,10 @@ impl Session {
         let pid = frontend::bound_integer(body, parameter).ok().flatten();
         let node = pid.and_then(|pid| ctx.shared.segment.node_of_process(pid));
         // On the write node, normal routing also tells what the statement writes.
-        let is_routed = |node| self.pipeline.batch_node == Some(node) && self.write_node(ctx) == Some(node);
+        let is_routed = |node| self.requests.batch_node() == Some(node) && self.write_node(ctx) == Some(node);
         match node.filter(|node| self.failed_on().is_none() && !is_routed(*node)) {
             // The statements before it belong to the same transaction, which cannot continue on another node.
-            Some(node) if self.pipeline.sent_statements > 0 && self.pipeline.batch_node != Some(node) => {
+            Some(node) if self.requests.sent_statements() > 0 && self.requests.batch_node() != Some(node) => {
                 let text = "a process of another node cannot be signaled after other statements of a batch";
                 Err(Halt::reject("0A000", text))
             }
@@ -441,21 +486,21 @@ impl Session {
 
     fn node_for_portal(&mut self, ctx: &mut Ctx<'_>, portal: &[u8]) -> Result<NodeId, Halt> {
         let bound = self.prepared.portals.get(portal).and_then(|portal| portal.node);
-        let here = bound.filter(|_| bound == self.pipeline.batch_node);
-        let node = here.or_else(|| self.failed_on()).or(bound).or(self.pipeline.batch_node);
+        let here = bound.filter(|_| bound == self.requests.batch_node());
+        let node = here.or_else(|| self.failed_on()).or(bound).or(self.requests.batch_node());
         self.set_batch_node(ctx, node)
     }
 
     fn route_in_batch(
         &mut self,
         ctx: &mut Ctx<'_>,
-        query: &ParsedQuery,
+        query: &Rc<ParsedQuery>,
         text: &[u8],
     ) -> Result<(NodeId, WriteKind), Halt> {
-        if self.pipeline.must_wait_for_effects() {
+        if self.requests.must_wait_for_effects() {
             return Err(WaitFor::Responses.into());
         }
-        let (node, write) = self.route_and_attach(ctx, query, text, true)?;
+        let Plan { node, write, .. } = self.plan(ctx, query, text, Messages::PartOfBatch)?;
         self.set_batch_node(ctx, Some(node)).map(|node| (node, write))
     }
 
@@ -465,7 +510,7 @@ impl Session {
         let Some(node) = node.or(write_node).or(ctx.shared.view.writer()) else {
             return Err(self.wait_for_any_node(ctx));
         };
-        if self.pipeline.batch_node == Some(node) {
+        if self.requests.batch_node() == Some(node) {
             return Ok(node);
         }
         self.drain(ctx, Some(node))?;
@@ -475,9 +520,8 @@ impl Session {
         match self.attach_node(ctx, node) {
             Attach::Ready(_) => {
                 self.send_batch_wait(ctx, node);
-                self.pipeline.batch_node = Some(node);
-                self.pipeline.batch_count = BatchCount::default();
-                self.buffer_request(ctx, node);
+                self.begin_request(ctx, Some(node));
+                self.requests.continue_on(node);
                 Ok(node)
             }
             Attach::Wait(reason) => Err(reason.into()),
@@ -487,11 +531,11 @@ impl Session {
 
     /// True if all messages of the batch are answered without an error; otherwise requests the responses.
     /// A server skips a simple query after an error in the batch, so its response is unknown before.
-    pub(in crate::session) fn is_batch_answered(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> bool {
-        if self.pipeline.batch_count.is_answered() && !self.pipeline.query_failed {
+    pub(crate) fn is_batch_answered(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> bool {
+        if self.requests.unanswered_messages() == 0 && !self.requests.query_failed() {
             return true;
         }
-        if !std::mem::replace(&mut self.pipeline.batch_count.flushed, true) {
+        if self.requests.take_flush() {
             let mut out = Vec::new();
             frontend::put_flush(&mut out);
             self.send_to_node(ctx, node, &out);
@@ -500,62 +544,23 @@ impl Session {
     }
 
     /// Ends the batch on its current node with an internal Sync.
-    pub(in crate::session) fn end_batch(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
-        if std::mem::replace(&mut self.pipeline.own_sync_sent, true) {
+    pub(crate) fn end_batch(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
+        if self.requests.own_sync_sent() {
             return;
         }
-        self.failover.replay_buffer.exclude_last_request();
-        self.push_request(ctx, node, OutstandingRequest::Sync { is_internal: true });
+        let end = OutstandingRequest::Sync { is_internal: true };
+        self.requests.close(&end);
+        if let Some(backend) = self.servers.backend(ctx, node) {
+            backend.outstanding.push_back(end);
+        }
         let mut out = Vec::new();
         frontend::put_sync(&mut out);
         self.send_to_node(ctx, node, &out);
     }
-
-    /// Handles the response to the internal Sync: the batch may continue elsewhere, unless it has failed.
-    pub(in crate::session) fn on_batch_ended(&mut self, ctx: &mut Ctx<'_>, node: NodeId, status: TxStatus) {
-        self.pipeline.own_sync_sent = false;
-        self.pipeline.batch_node = None;
-        self.wake();
-        self.pipeline.skip_to_sync |= self.pipeline.query_failed;
-        self.pipeline.outstanding = self.pipeline.outstanding.saturating_sub(1);
-        self.on_ready_for_query(ctx, node, status);
-    }
-}
-
-/// Progress of a batch without its Sync.
-#[derive(Debug, Default)]
-pub(in crate::session) struct BatchCount {
-    /// Messages that get exactly one of the responses that `note_answer` counts, less these responses.
-    unanswered: i32,
-    /// A Flush was sent after the last message.
-    flushed: bool,
-}
-
-impl BatchCount {
-    fn note_sent(&mut self) {
-        self.unanswered = self.unanswered.saturating_add(1);
-        self.flushed = false;
-    }
-
-    /// Returns the number of messages without a response.
-    pub(in crate::session) fn unanswered(&self) -> usize {
-        usize::try_from(self.unanswered).unwrap_or(0)
-    }
-
-    /// True if each message has its response.
-    pub(in crate::session) fn is_answered(&self) -> bool {
-        self.unanswered <= 0
-    }
-
-    /// Counts a response of the node that has the batch.
-    pub(in crate::session) fn note_answer(&mut self, kind: u8) {
-        let is_answer = matches!(kind, b'1' | b'2' | b'3' | b'T' | b'n' | b'C' | b's' | b'I');
-        self.unanswered = self.unanswered.saturating_sub(is_answer.into());
-    }
 }
 
 /// Returns the names at the start of a Bind message, of which `rest` may have only a part.
-pub(in crate::session) fn bind_names(header: Header, rest: &[u8]) -> Result<frontend::BindHead<'_>, Halt> {
+pub(crate) fn bind_names(header: Header, rest: &[u8]) -> Result<frontend::BindHead<'_>, Halt> {
     let body = rest.get(5..header.length.min(rest.len())).unwrap_or_default();
     frontend::bind_head(body)?.ok_or_else(|| match rest.len() < header.length {
         true => Halt::Incomplete,

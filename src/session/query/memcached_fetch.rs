@@ -1,10 +1,12 @@
 //! Fetches a cached result from memcached; the statement waits for it, for a short time at most.
 
 use crate::cache::{EntryName, Key, QueryCache};
-use crate::session::{Ctx, Halt, Session, WaitFor, WorkerTask};
+use crate::session::Session;
+use crate::session::context::{Ctx, WorkerTask};
+use crate::session::halt::{Halt, WaitFor};
 
 /// A request to memcached.
-pub(in crate::session) struct Fetch {
+pub(crate) struct Fetch {
     name: EntryName,
     /// The response, once received; `Some(None)`: memcached has no such entry.
     response: Option<Option<Vec<u8>>>,
@@ -12,7 +14,7 @@ pub(in crate::session) struct Fetch {
 
 impl Session {
     /// Returns the cached result, if it is still valid.
-    pub(in crate::session) fn find_result(
+    pub(crate) fn find_result(
         &mut self,
         ctx: &mut Ctx<'_>,
         cache: &QueryCache,

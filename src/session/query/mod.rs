@@ -1,19 +1,29 @@
 //! From a client statement to its node: both query protocols, the fast path, routing, the console and the result cache.
 
-pub(super) mod balance_feedback;
-pub(super) mod catalog_lookup;
-pub(super) mod console;
-pub(super) mod console_set;
-pub(super) mod deferred_begin;
-pub(super) mod extended;
-pub(super) mod fast_path;
-pub(super) mod load_balance;
-pub(super) mod memcached_fetch;
-pub(super) mod parsing;
-pub(super) mod pipeline;
-pub(super) mod result_cache;
-pub(super) mod routing;
-pub(super) mod simple;
+mod balance_feedback;
+mod catalog_lookup;
+mod console;
+mod console_set;
+mod deferred_begin;
+mod extended;
+mod load_balance;
+mod memcached_fetch;
+mod parsing;
+mod plan;
+mod request;
+mod result_cache;
+mod routing;
+mod simple;
 mod superuser;
-pub(super) mod supervisor_command;
-pub(super) mod updatable_portal;
+mod supervisor_command;
+mod updatable_portal;
+
+pub(super) use balance_feedback::{discard_measurement, end_measurement};
+pub(super) use console::ConsoleState;
+pub(super) use extended::{REJECTED_ID, bind_names};
+pub(super) use load_balance::LoadBalance;
+pub(super) use parsing::ParserJob;
+pub(super) use plan::Plan;
+pub(super) use result_cache::ResultCacheState;
+pub(super) use routing::{NO_NODE_AVAILABLE, Placement};
+pub(super) use supervisor_command::CommandProgress;

@@ -4,13 +4,15 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use crate::parser::{Answer, Job, Task};
-use crate::session::{Ctx, Session, WaitFor, WorkerTask};
+use crate::session::Session;
+use crate::session::context::{Ctx, WorkerTask};
+use crate::session::halt::WaitFor;
 use crate::shm::throttled_address;
 use crate::sql::{self, ParsedQuery};
 use crate::wire::encoding::ClientEncoding;
 
 /// A job for the message at the head of the input.
-pub(in crate::session) struct ParserJob {
+pub(crate) struct ParserJob {
     job: Arc<Job>,
     /// Its answer, if that is a parse result.
     query: Option<Rc<ParsedQuery>>,
@@ -19,7 +21,7 @@ pub(in crate::session) struct ParserJob {
 impl Session {
     /// Returns the parse result of a text in this encoding.
     #[inline]
-    pub(in crate::session) fn parse(
+    pub(crate) fn parse(
         &mut self,
         ctx: &mut Ctx<'_>,
         text: &[u8],
@@ -53,7 +55,7 @@ impl Session {
     }
 
     /// Returns the answer to a task.
-    pub(in crate::session) fn run_parser_task(
+    pub(crate) fn run_parser_task(
         &mut self,
         ctx: &mut Ctx<'_>,
         task: Task,

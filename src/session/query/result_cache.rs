@@ -16,9 +16,11 @@ use crate::cache::{
 use crate::log;
 use crate::route::adaptive::StatementClass;
 use crate::route::{Catalog, Question};
+use crate::session::Session;
+use crate::session::context::{Ctx, WorkerTask};
+use crate::session::halt::Halt;
 use crate::session::on_demand::OnDemand;
-use crate::session::state::write_tracking::UnannouncedWrites;
-use crate::session::{Ctx, Halt, PrepareSource, Prepared, Session, WorkerTask};
+use crate::session::state::{PrepareSource, Prepared, UnannouncedWrites};
 use crate::shm::{PinCause, WrittenTable};
 use crate::sql::{ParsedQuery, has_time_keyword};
 use crate::types::NodeId;
@@ -27,7 +29,7 @@ use crate::wire::{frame, frontend};
 
 /// Query cache state of a session.
 #[derive(Default)]
-pub(in crate::session) struct ResultCacheState {
+pub(crate) struct ResultCacheState {
     /// Result that is being recorded.
     pending_entry: Option<Box<PendingEntry>>,
     /// Tables written by the session, if their cached results are not invalidated yet.
@@ -36,7 +38,7 @@ pub(in crate::session) struct ResultCacheState {
     settings: Option<(u64, Rc<[u8]>)>,
     pub(super) custom_settings: CustomSettings,
     /// Outstanding request to memcached.
-    pub(in crate::session) fetch: Option<Fetch>,
+    pub(crate) fetch: Option<Fetch>,
 }
 
 /// A result that is being recorded for the cache.
@@ -55,25 +57,25 @@ struct PendingEntry {
 impl OnDemand<ResultCacheState> {
     /// Records bytes that are sent to the client, if its result may be cached.
     #[inline]
-    pub(in crate::session) fn record(&mut self, ctx: &mut Ctx<'_>, bytes: &[u8]) {
+    pub(crate) fn record(&mut self, ctx: &mut Ctx<'_>, bytes: &[u8]) {
         if let Some(state) = self.used_mut().filter(|state| state.pending_entry.is_some()) {
             state.record_answer(ctx, bytes);
         }
     }
 
     /// Stops recording: another node may answer the request, or none.
-    pub(in crate::session) fn stop_recording(&mut self) {
+    pub(crate) fn stop_recording(&mut self) {
         self.used_mut().into_iter().for_each(|state| state.pending_entry = None);
     }
 
     /// True if the session has written tables and their cached results are not invalidated yet.
     #[inline]
-    pub(in crate::session) fn has_tables_to_invalidate(&self) -> bool {
+    pub(crate) fn has_tables_to_invalidate(&self) -> bool {
         self.used().is_some_and(|state| !state.tables_to_invalidate.is_empty())
     }
 
     /// Clears the written tables after the invalidation.
-    pub(in crate::session) fn clear_tables_to_invalidate(&mut self) {
+    pub(crate) fn clear_tables_to_invalidate(&mut self) {
         self.used_mut().into_iter().for_each(|state| state.tables_to_invalidate.clear());
     }
 }
@@ -106,25 +108,25 @@ impl ResultCacheState {
 }
 
 impl Session {
-    /// Answers a simple query from the cache, if possible.
-    pub(in crate::session) fn query_from_cache(
+    /// Returns the cached response to a simple query, if there is one.
+    pub(crate) fn query_from_cache(
         &mut self,
         ctx: &mut Ctx<'_>,
         query: &ParsedQuery,
         text: &[u8],
-    ) -> Result<bool, Halt> {
-        let Some(cache) = ctx.shared.cache.clone() else { return Ok(false) };
+    ) -> Result<Option<Vec<u8>>, Halt> {
+        let Some(cache) = ctx.shared.cache.clone() else { return Ok(None) };
         let key = |user: &str, database: &str, settings: &[u8]| Key::of_query(user, database, settings, text);
-        Ok(self.answer_from_cache(ctx, &cache, query, text, &key)?.is_some())
+        self.answer_from_cache(ctx, &cache, query, text, &key)
     }
 
     /// Answers the batch at the head of the input from the cache, if possible; returns its length.
-    pub(in crate::session) fn batch_from_cache(
+    pub(crate) fn batch_from_cache(
         &mut self,
         ctx: &mut Ctx<'_>,
         bytes: &[u8],
     ) -> Result<Option<usize>, Halt> {
-        let Some(cache) = ctx.shared.cache.clone().filter(|_| self.pipeline.batch_node.is_none()) else {
+        let Some(cache) = ctx.shared.cache.clone().filter(|_| self.requests.batch_node().is_none()) else {
             return Ok(None);
         };
         self.result_cache.pending_entry = None;
@@ -169,9 +171,7 @@ impl Session {
         {
             self.learn_cached_types(ctx, batch.statement, answer);
         }
-        if answered.is_some() && self.transaction.is_none() {
-            self.close_portals();
-        }
+
         Ok(answered.map(|_| batch.length))
     }
 
@@ -189,7 +189,8 @@ impl Session {
         let key = |user: &str, database: &str, settings: &[u8]| {
             Key::of_batch(user, database, settings, statement, batch)
         };
-        self.answer_from_cache(ctx, cache, query, statement.0, &key)
+        let answer = self.answer_from_cache(ctx, cache, query, statement.0, &key)?;
+        Ok(answer.inspect(|answer| self.send_cached(ctx, query, statement.0, answer)))
     }
 
     /// Queries the catalog for the tables that a statement writes when it is prepared: Execute needs them.
@@ -201,7 +202,7 @@ impl Session {
         self.query_written_tables(ctx, &query)
     }
 
-    /// Sends a cached result and returns it, if there is one.
+    /// Returns the cached response, if there is one.
     fn answer_from_cache(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -257,8 +258,7 @@ impl Session {
             self.result_cache.pending_entry = self.new_pending_entry(ctx, cache, key, table_slots);
             return Ok(None);
         };
-        self.begin_read(ctx, None, query, text);
-        self.end_reads(ctx);
+
         self.log_statement(ctx, text);
         if ctx.config.log_per_node_statement {
             let statement = String::from_utf8_lossy(text);
@@ -266,26 +266,25 @@ impl Session {
             line.detail(format!("query result fetched from cache. statement: {statement}")).emit();
         }
         backend::put_ready(&mut answer, TxStatus::Idle);
-        ctx.wire.send(self.client, &answer);
+
         Ok(Some(answer))
     }
 
     fn can_use_cache(&self, ctx: &Ctx<'_>, cache: &QueryCache) -> bool {
-        let is_quiet =
-            self.transaction.is_none() && self.pipeline.is_all_answered() && self.pipeline.effects.is_empty();
+        let is_quiet = self.transaction.is_none() && self.requests.is_all_answered();
         is_quiet
-            && !self.pipeline.query_failed
+            && !self.requests.query_failed()
             && self.result_cache.custom_settings.is_complete()
             && !self.state.pinned.has(PinCause::UnknownState)
-            && !self.failover.replay_buffer.is_replaying()
+            && !self.requests.is_replaying()
             && !self.must_wait_to_begin(ctx)
             && cache.is_available()
     }
 
     /// Queries the catalog for tables that a statement writes without naming them, if that is possible now.
     fn query_written_tables(&mut self, ctx: &mut Ctx<'_>, query: &ParsedQuery) -> Result<(), Halt> {
-        if self.pipeline.outstanding > 0
-            || self.pipeline.batch_node.is_some()
+        if self.requests.outstanding() > 0
+            || self.requests.batch_node().is_some()
             || self.failed_on().is_some()
             || self.must_wait_to_begin(ctx)
         {
@@ -355,7 +354,7 @@ impl Session {
     }
 
     /// Removes the cached results of a statement for this user and database (`PGPOOL SET CACHE DELETE`).
-    pub(in crate::session) fn delete_cached_query(
+    pub(crate) fn delete_cached_query(
         &mut self,
         ctx: &mut Ctx<'_>,
         text: &str,
@@ -374,7 +373,7 @@ impl Session {
     }
 
     /// Stores the settings that results depend on, as returned by the server.
-    pub(in crate::session) fn on_settings(&mut self, answer: &[u8]) {
+    pub(crate) fn on_settings(&mut self, answer: &[u8]) {
         let mut settings = answer.to_vec();
         // The startup message may have custom settings, too. An empty answer means that the query has failed.
         for (name, value) in self.identity.key.options.iter().filter(|_| !answer.is_empty()) {
@@ -397,7 +396,7 @@ impl Session {
     }
 
     /// Records the custom settings that a query may change.
-    pub(in crate::session) fn note_custom_settings(&mut self, ctx: &mut Ctx<'_>, query: &ParsedQuery) {
+    pub(crate) fn note_custom_settings(&mut self, ctx: &mut Ctx<'_>, query: &ParsedQuery) {
         if ctx.shared.cache.is_some()
             && self.with_custom_settings(ctx, |custom, catalog| custom.note(query, catalog))
         {
@@ -406,12 +405,7 @@ impl Session {
     }
 
     /// Records which tables a statement invalidates, and whether its result may be cached.
-    pub(in crate::session) fn note_cached_statement(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        node: NodeId,
-        query: &ParsedQuery,
-    ) {
+    pub(crate) fn note_cached_statement(&mut self, ctx: &mut Ctx<'_>, node: NodeId, query: &ParsedQuery) {
         let Some(cache) = ctx.shared.cache.clone() else { return };
         self.note_custom_settings(ctx, query);
         let invalidation =
@@ -437,12 +431,12 @@ impl Session {
     }
 
     /// Invalidates the results that a commit affects, before the client is told of the commit.
-    pub(in crate::session) fn invalidate_cached_results(&self, ctx: &Ctx<'_>) {
+    pub(crate) fn invalidate_cached_results(&self, ctx: &Ctx<'_>) {
         ctx.shared.segment.note_commit(&self.tables_to_invalidate());
     }
 
     /// Invalidates the results that a replicated request affects. The settings may have changed, too.
-    pub(in crate::session) fn on_replicated_change(&mut self, ctx: &Ctx<'_>) {
+    pub(crate) fn on_replicated_change(&mut self, ctx: &Ctx<'_>) {
         if self.result_cache.has_tables_to_invalidate() {
             self.invalidate_cached_results(ctx);
             self.result_cache.clear_tables_to_invalidate();
@@ -450,13 +444,13 @@ impl Session {
     }
 
     /// Forgets what the cache knows of the session, after a replicated request that may have changed it.
-    pub(in crate::session) fn forget_cache_settings(&mut self) {
+    pub(crate) fn forget_cache_settings(&mut self) {
         self.result_cache.used_mut().into_iter().for_each(|state| state.settings = None);
         self.state.temp_tables.mark_uncertain();
     }
 
     /// Marks the written tables as uncertain: running statements are abandoned and may still take effect.
-    pub(in crate::session) fn mark_writes_uncertain(&self, ctx: &Ctx<'_>) {
+    pub(crate) fn mark_writes_uncertain(&self, ctx: &Ctx<'_>) {
         if self.result_cache.has_tables_to_invalidate() {
             ctx.shared.segment.mark_uncertain(&self.tables_to_invalidate(), ctx.shared.micros());
         }

@@ -5,22 +5,24 @@ use crate::log;
 use crate::pool::InternalQuery;
 use crate::route::adaptive::StatementClass;
 use crate::route::{
-    self, Catalog, Decision, Question, Reason, Route, RouteConfig, SessionHistory, SessionView, SharedWrites,
-    Target, WriteKind,
+    self, Catalog, Decision, OnWrite, Question, Reason, Route, RouteConfig, SessionHistory, SessionView,
+    SharedWrites, Target, WriteKind,
 };
-use crate::session::failover::aborted_transaction::starts_with_transaction_end;
-use crate::session::state::prepared_statements_view::lists_prepared_statements;
-use crate::session::stats::activity::changes_session;
-use crate::session::{Ctx, Portal, PrepareSource, Servers, Session, WorkerState};
+use crate::session::Session;
+use crate::session::context::{Ctx, WorkerState};
+use crate::session::failover::starts_with_transaction_end;
+use crate::session::server::Servers;
+use crate::session::state::{Portal, PrepareSource, lists_prepared_statements};
+use crate::session::stats::changes_session;
 use crate::shm::PinCause;
-use crate::sql::{Kind, Name, ParsedQuery, Statement};
+use crate::sql::{CachedPlan, CachedRoute, Kind, Name, ParsedQuery, Statement};
 use crate::types::NodeId;
 
 /// Error if no node can run the statement.
-pub(in crate::session) const NO_NODE_AVAILABLE: &str = "no backend node can serve this statement now";
+pub(crate) const NO_NODE_AVAILABLE: &str = "no backend node can serve this statement now";
 
 /// Result of routing.
-pub(in crate::session) enum Placement {
+pub(crate) enum Placement {
     /// Send it to this node; `write`: what later reads must see.
     Node { node: NodeId, write: WriteKind },
     /// Query the catalog first.
@@ -31,19 +33,92 @@ pub(in crate::session) enum Placement {
 
 impl Servers {
     /// True if the node may serve reads of this session now.
-    pub(in crate::session) fn is_node_usable(&self, shared: &WorkerState, node: NodeId) -> bool {
+    pub(crate) fn is_node_usable(&self, shared: &WorkerState, node: NodeId) -> bool {
         shared.view.is_usable(node) && !self.is_avoided(shared.now, node)
     }
 
     /// As above, and the node is not suspect.
-    pub(in crate::session) fn is_node_responsive(&self, shared: &WorkerState, node: NodeId) -> bool {
+    pub(crate) fn is_node_responsive(&self, shared: &WorkerState, node: NodeId) -> bool {
         self.is_node_usable(shared, node) && !shared.view.is_suspect(node)
     }
 }
 
 impl Session {
+    /// Returns the state of the catalog by which plans are cached; `None` if the routes of this session depend on more.
+    #[inline(always)]
+    pub(crate) fn plan_state(&self, ctx: &mut Ctx<'_>) -> Option<u64> {
+        let is_shared = ctx.routes.is_decided_by_catalog()
+            && self.is_default_state()
+            && !log::enabled(log::Level::Debug1);
+        if is_shared { ctx.shared.relations.state(&self.identity.key.database) } else { None }
+    }
+
+    /// Returns the route of a plain statement for this session, if it follows from its cached plan.
+    #[inline(always)]
+    pub(crate) fn cached_route(&self, ctx: &mut Ctx<'_>, query: &ParsedQuery) -> Option<CachedRoute> {
+        let cached = query.plans.route(self.plan_state(ctx)?).filter(|_| !self.requests.has_effects())?;
+        let route = match cached {
+            CachedRoute::Primary { writes: true, .. } => cached,
+            _ if let Some(reason) =
+                self.history(&ctx.routes).reason_for_primary(&ctx.shared.view, &ctx.routes) =>
+            {
+                CachedRoute::Primary { writes: false, rule: reason.rule_number() }
+            }
+            CachedRoute::AnyNode { .. } => cached,
+            CachedRoute::Primary { .. } => return None,
+        };
+        let Some(tx) = &self.transaction else { return Some(route) };
+        let needs_rules = match route {
+            // Usually the write node must return this time.
+            CachedRoute::AnyNode { reads_time } => reads_time,
+            // The snapshot may be on a standby, although the function of a read counts as a write, or a lock does.
+            CachedRoute::Primary { writes, .. } => {
+                tx.is_read_only() && (writes || self.has_snapshot_elsewhere(ctx))
+            }
+        };
+        (!needs_rules && tx.failed_on.is_none() && ctx.routes.on_write == OnWrite::Transaction)
+            .then_some(route)
+    }
+
+    /// Chooses the node for a statement with a cached route.
+    #[inline(always)]
+    pub(crate) fn follow_cached_route(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        route: CachedRoute,
+        query: &ParsedQuery,
+        text: &[u8],
+    ) -> Placement {
+        let write_node = self.write_node(ctx);
+        let (node, write) = match route {
+            CachedRoute::Primary { writes, rule } => {
+                self.balance.rule = rule;
+                (write_node, if writes { WriteKind::NamedTables } else { WriteKind::No })
+            }
+            CachedRoute::AnyNode { .. } => {
+                self.balance.rule = 0;
+                match self.up_to_date_node(ctx, write_node, 0, ctx.shared.class(query, text)) {
+                    Ok(node) => (node, WriteKind::No),
+                    Err(question) => return Placement::QueryCatalog(question),
+                }
+            }
+        };
+        let Some(node) = node else { return Placement::NoNode };
+        if self.transaction.is_some() {
+            self.note_read_node(query, node);
+        }
+        Placement::Node { node, write }
+    }
+
+    /// Lets the next statement choose its node and query WAL positions.
+    #[inline]
+    pub(crate) fn forget_placement(&mut self) {
+        self.balance.statement_node = None;
+        self.writes.allow_position_queries();
+    }
+
     /// Chooses the node for a statement.
-    pub(in crate::session) fn route_statement(
+    pub(crate) fn route_statement(
         &mut self,
         ctx: &mut Ctx<'_>,
         query: &ParsedQuery,
@@ -76,8 +151,8 @@ impl Session {
             return Some(Placement::Node { node, write: WriteKind::AnyTable });
         }
         if let Some(batch) =
-            self.pipeline.batch_node.filter(|_| self.pipeline.batch_node == self.write_node(ctx))
-            && !self.pipeline.effects.is_empty()
+            self.requests.batch_node().filter(|_| self.requests.batch_node() == self.write_node(ctx))
+            && self.requests.has_effects()
         {
             // The transaction that may have begun in this batch must know whether the statement writes.
             let write = self.known_write_kind(ctx, query, text);
@@ -101,10 +176,11 @@ impl Session {
             Decision::Route(route) => route,
             // A catalog query would end the batch that runs on the primary.
             Decision::QueryCatalog(_)
-                if self.pipeline.batch_node.is_some() && self.pipeline.batch_node == self.write_node(ctx) =>
+                if self.requests.batch_node().is_some()
+                    && self.requests.batch_node() == self.write_node(ctx) =>
             {
                 return Placement::Node {
-                    node: self.pipeline.batch_node.unwrap_or_default(),
+                    node: self.requests.batch_node().unwrap_or_default(),
                     write: WriteKind::AnyTable,
                 };
             }
@@ -152,7 +228,7 @@ impl Session {
         };
         match node {
             // A batch that runs on the primary stays there.
-            Some(_) if self.pipeline.batch_node.is_some() && self.pipeline.batch_node == write_node => {
+            Some(_) if self.requests.batch_node().is_some() && self.requests.batch_node() == write_node => {
                 self.balance.rule = 0;
                 Placement::Node { node: write_node.unwrap_or_default(), write: route.write }
             }
@@ -170,7 +246,7 @@ impl Session {
             .filter(|node| self.servers.is_node_responsive(ctx.shared, *node))
             .max_by_key(|node| Some(*node) == write_node);
         let node =
-            self.pipeline.batch_node.or(attached).or_else(|| self.read_node(ctx, StatementClass::UNKNOWN));
+            self.requests.batch_node().or(attached).or_else(|| self.read_node(ctx, StatementClass::UNKNOWN));
         node.or(write_node).map_or(Placement::NoNode, |node| Placement::Node { node, write: WriteKind::No })
     }
 
@@ -216,12 +292,7 @@ impl Session {
 
     /// Forgets the portals that CLOSE closes, and notes those of WHERE CURRENT OF. CLOSE ALL must reach the other
     /// nodes, too.
-    pub(in crate::session) fn note_used_cursors(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        node: NodeId,
-        query: &ParsedQuery,
-    ) {
+    pub(crate) fn note_used_cursors(&mut self, ctx: &mut Ctx<'_>, node: NodeId, query: &ParsedQuery) {
         for statement in &query.statements {
             match &statement.kind {
                 Kind::CloseCursor(Some(name)) => {
@@ -259,17 +330,13 @@ impl Session {
     }
 
     /// Returns the node for everything but reads: that of the transaction, or else the primary.
-    pub(in crate::session) fn write_node(&self, ctx: &Ctx<'_>) -> Option<NodeId> {
+    pub(crate) fn write_node(&self, ctx: &Ctx<'_>) -> Option<NodeId> {
         let primary = ctx.shared.view.writer();
         self.transaction.as_ref().and_then(|tx| tx.write_node).or(primary)
     }
 
     /// Returns the node for WAIT FOR LSN. Later reads go there, too, unless they go to the primary.
-    pub(in crate::session) fn standby_node(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        class: StatementClass,
-    ) -> Option<NodeId> {
+    pub(crate) fn standby_node(&mut self, ctx: &mut Ctx<'_>, class: StatementClass) -> Option<NodeId> {
         let read_node = self.read_node(ctx, class);
         let shared = &*ctx.shared;
         let nodes = read_node.into_iter().chain(shared.view.nodes.iter().map(|node| node.id));
@@ -297,14 +364,14 @@ impl Session {
     }
 
     /// Returns the node on which the transaction has failed.
-    pub(in crate::session) fn failed_on(&self) -> Option<NodeId> {
+    pub(crate) fn failed_on(&self) -> Option<NodeId> {
         self.transaction.as_ref().and_then(|tx| tx.failed_on)
     }
 
     /// As above, but `None` if the end of the transaction is outstanding.
     /// Only that can be outstanding, since a failed transaction rejects everything else.
-    pub(in crate::session) fn still_failed_on(&self) -> Option<NodeId> {
-        self.failed_on().filter(|_| self.pipeline.effects.is_empty())
+    pub(crate) fn still_failed_on(&self) -> Option<NodeId> {
+        self.failed_on().filter(|_| !self.requests.has_effects())
     }
 
     /// Returns the node for a statement in a failed transaction, and whether it may run there: the node that
@@ -321,45 +388,14 @@ impl Session {
     }
 
     fn decide(&mut self, ctx: &mut Ctx<'_>, query: &ParsedQuery, text: &[u8]) -> Decision {
-        let mut balanced_route = Route::new(Target::LoadBalanceNode, Reason::Read, WriteKind::No);
         // Read before the decision, since the catalog may change meanwhile.
-        let state = match self.is_default_state() && ctx.routes.is_decided_by_catalog() {
-            true => ctx.shared.relations.state(&self.identity.key.database),
-            false => None,
-        };
-        let decision = if self.transaction.is_none() && can_load_balance(query, state) {
-            Decision::Route(balanced_route)
-        } else {
-            let decision = self.with_routing_input(ctx, |view, cluster, routes, catalog| {
-                route::decide(query, text, view, cluster, routes, catalog)
-            });
-            if let (Some(state), Decision::Route(route)) = (state, &decision)
-                && !changes_session(query)
-                && self.is_stateless(ctx, query)
-            {
-                balanced_route.may_read_time = route.may_read_time;
-                let is_cached = if *route == balanced_route {
-                    query.balanced_at.set(Some(state));
-                    query
-                        .reads_transaction_time
-                        .set(query.reads_transaction_time.get() || route.may_read_time);
-                    true
-                } else if self.is_plain_primary_query(query, route) && !ctx.routes.must_track_tables() {
-                    query.primary_at.set(Some((state, route.write.is_write())));
-                    query.primary_rule.set(route.reason.rule_number());
-                    true
-                } else {
-                    false
-                };
-                if is_cached {
-                    let group = self.with_routing_input(ctx, |view, cluster, routes, catalog| {
-                        route::batch_group(query, text, view, cluster, routes, catalog)
-                    });
-                    query.set_batch_group(state, group);
-                }
-            }
-            decision
-        };
+        let catalog_state = self.plan_state(ctx);
+        let decision = self.with_routing_input(ctx, |view, cluster, routes, catalog| {
+            route::decide(query, text, view, cluster, routes, catalog)
+        });
+        if let (Some(catalog_state), Decision::Route(route)) = (catalog_state, &decision) {
+            self.cache_plan(ctx, query, text, route, catalog_state);
+        }
         if let Decision::Route(route) = &decision
             && log::enabled(log::Level::Debug1)
         {
@@ -367,6 +403,38 @@ impl Session {
             log_obstacle(&route.reason);
         }
         decision
+    }
+
+    /// Stores the plan of a plain statement for all sessions.
+    fn cache_plan(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        query: &ParsedQuery,
+        text: &[u8],
+        route: &Route,
+        catalog_state: u64,
+    ) {
+        if query.plans.is_balanced(catalog_state) || changes_session(query) || !self.is_stateless(ctx, query)
+        {
+            return;
+        }
+        let reads_time = query.reads_transaction_time || route.may_read_time;
+        let balanced = Route {
+            may_read_time: route.may_read_time,
+            ..Route::new(Target::LoadBalanceNode, Reason::Read, WriteKind::No)
+        };
+        let route = if *route == balanced {
+            CachedRoute::AnyNode { reads_time }
+        } else if self.is_plain_primary_query(query, route) && !ctx.routes.must_track_tables() {
+            CachedRoute::Primary { writes: route.write.is_write(), rule: route.reason.rule_number() }
+        } else {
+            return;
+        };
+        let group = self.with_routing_input(ctx, |view, cluster, routes, catalog| {
+            route::batch_group(query, text, view, cluster, routes, catalog)
+        });
+        let batch_group = group.filter(|_| route != CachedRoute::AnyNode { reads_time: true });
+        query.plans.store(CachedPlan { catalog: catalog_state, route, batch_group });
     }
 
     /// True if any other session may send the statement to its write node as well.
@@ -387,7 +455,7 @@ impl Session {
 
     /// True if the routing input has nothing special about the session, except for an open transaction.
     /// Its reads may then go where those of any other session may.
-    pub(in crate::session) fn is_default_state(&self) -> bool {
+    pub(crate) fn is_default_state(&self) -> bool {
         self.console.config.is_none()
             && !self.state.has_unknown_setting()
             && self.state.check.used().is_none()
@@ -415,7 +483,7 @@ impl Session {
     }
 
     /// Calls `callback` with everything that routing depends on.
-    pub(in crate::session) fn with_routing_input<T>(
+    pub(crate) fn with_routing_input<T>(
         &mut self,
         ctx: &mut Ctx<'_>,
         callback: impl FnOnce(&SessionView<'_>, &ClusterView, &RouteConfig, &dyn Catalog) -> T,
@@ -447,15 +515,11 @@ impl Session {
 
     /// Lets a statement that a standby has rejected go to standbys again, if the catalog has changed.
     fn clear_outdated_rejection(&self, ctx: &Ctx<'_>, query: &ParsedQuery) {
-        if let Some(epoch) = query.refused_at.get()
-            && epoch != ctx.shared.relations.epoch(&self.identity.key.database)
-        {
-            query.refused_at.set(None);
-        }
+        query.plans.expire_refusal(|| ctx.shared.relations.epoch(&self.identity.key.database));
     }
 
     /// Looks the session up in the redirect preference lists.
-    pub(in crate::session) fn load_redirect_preference(&mut self, routes: &RouteConfig) {
+    pub(crate) fn load_redirect_preference(&mut self, routes: &RouteConfig) {
         let application = self.identity.application_name().unwrap_or_default();
         self.balance.redirect_preference =
             route::preference(routes, &self.identity.key.user, &self.identity.key.database, application)
@@ -463,11 +527,7 @@ impl Session {
     }
 
     /// Returns the node for a read of this class, considering the current replication delay.
-    pub(in crate::session) fn read_node(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        class: StatementClass,
-    ) -> Option<NodeId> {
+    pub(crate) fn read_node(&mut self, ctx: &mut Ctx<'_>, class: StatementClass) -> Option<NodeId> {
         if let Some(node) = self.transaction_read_node(&ctx.routes) {
             // Without it, the write node must serve the read: another standby may lag behind.
             let is_available =
@@ -518,11 +578,6 @@ fn log_obstacle(reason: &Reason) {
         let line = log::Line::new(log::Level::Debug1, format!("could not load balance because {obstacle}"));
         line.detail(reason.to_string()).emit();
     }
-}
-
-/// True if sessions in default state may send the statement to any node, for this state of the catalog.
-pub(in crate::session) fn can_load_balance(query: &ParsedQuery, state: Option<u64>) -> bool {
-    state.is_some() && query.balanced_at.get() == state && query.refused_at.get().is_none()
 }
 
 fn is_transaction_end(query: &ParsedQuery) -> bool {

@@ -9,12 +9,14 @@ use crate::admin::Request;
 use crate::console::ConsoleCommand;
 use crate::pgclient::client::Target;
 use crate::pgclient::superuser::SuperuserCheck;
-use crate::session::{Ctx, Halt, Session, WaitFor, WorkerTask};
+use crate::session::Session;
+use crate::session::context::{Ctx, WorkerTask};
+use crate::session::halt::{Halt, WaitFor};
 use crate::shm::LoginId;
 
 impl Session {
     /// True if the current role is a superuser, and a server has recently confirmed that.
-    pub(in crate::session) fn is_superuser(&self, ctx: &Ctx<'_>) -> bool {
+    pub(crate) fn is_superuser(&self, ctx: &Ctx<'_>) -> bool {
         self.state.parameters.is_superuser() && ctx.is_recent_login(self.superuser_id(ctx))
     }
 

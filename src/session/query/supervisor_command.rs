@@ -4,11 +4,13 @@
 
 use crate::admin::{self, Actor, AdminError, Command};
 use crate::console::ConsoleResult;
-use crate::session::{Ctx, Session, WaitFor, WorkerTask};
+use crate::session::Session;
+use crate::session::context::{Ctx, WorkerTask};
+use crate::session::halt::WaitFor;
 use crate::shm::FixedStr;
 
 /// A command that was sent to the supervisor.
-pub(in crate::session) struct PendingCommand {
+pub(crate) struct PendingCommand {
     /// Distinguishes it from earlier commands.
     number: u64,
     /// Answer of the supervisor.
@@ -16,7 +18,7 @@ pub(in crate::session) struct PendingCommand {
 }
 
 /// Progress of a command for the supervisor.
-pub(in crate::session) enum CommandProgress {
+pub(crate) enum CommandProgress {
     NotSent,
     /// The supervisor has not answered yet.
     Waiting,
@@ -25,7 +27,7 @@ pub(in crate::session) enum CommandProgress {
 
 impl Session {
     /// Has the supervisor execute a command.
-    pub(in crate::session) fn run_supervisor_command(
+    pub(crate) fn run_supervisor_command(
         &mut self,
         ctx: &mut Ctx<'_>,
         command: &Command,
@@ -41,7 +43,7 @@ impl Session {
     }
 
     /// Returns the progress of the command at the head of the input; its result is returned once.
-    pub(in crate::session) fn take_command_progress(&mut self) -> CommandProgress {
+    pub(crate) fn take_command_progress(&mut self) -> CommandProgress {
         match self.console.pending_command.take() {
             None => CommandProgress::NotSent,
             Some(PendingCommand { result: Some(result), .. }) => CommandProgress::Finished(result),
@@ -53,7 +55,7 @@ impl Session {
     }
 
     /// Sends a command to the supervisor, if the client may run it.
-    pub(in crate::session) fn send_supervisor_command(
+    pub(crate) fn send_supervisor_command(
         &mut self,
         ctx: &mut Ctx<'_>,
         command: &Command,

@@ -1,7 +1,10 @@
 //! Portals whose rows the client may change with `UPDATE … WHERE CURRENT OF`: they must be on the primary.
 
 use crate::route::WriteKind;
-use crate::session::{Ctx, Halt, Prepared, Session};
+use crate::session::Session;
+use crate::session::context::Ctx;
+use crate::session::halt::Halt;
+use crate::session::state::Prepared;
 use crate::sql::Kind;
 use crate::types::NodeId;
 use crate::wire::{frame, frontend};

@@ -7,20 +7,18 @@ use super::response::End;
 use super::{Member, ReadBatch, ReadBatches};
 use crate::net::Transport;
 use crate::route::adaptive::Outcome;
-use crate::session::query::balance_feedback::{discard_measurement, end_measurement};
-use crate::session::{CancelTarget, SessionTable, WorkerTask};
+use crate::session::context::{CancelTarget, WorkerTask};
+use crate::session::query::{discard_measurement, end_measurement};
+use crate::session::session_table::SessionTable;
 use crate::sys::clock;
 use crate::types::{NodeId, PoolSlot, SessionSlot};
 
 /// Length of an answer from which on similar reads are not batched for a while.
 const LONG_ANSWER: usize = 16 * 1024;
-
 /// Time without an answer after which the reads of a batch are sent again, one by one: the server may wait for a lock.
 const OVERDUE: Duration = Duration::from_millis(250);
-
 /// Time after which the connection of an overdue batch is closed. Its server may hang.
 const HUNG: Duration = Duration::from_secs(10);
-
 /// Maximum length of the part of a response that is kept.
 const MAX_ANSWER: usize = 1 << 20;
 
@@ -75,7 +73,7 @@ impl ReadBatch {
 
 impl SessionTable {
     /// Sends the reads of these sessions together.
-    pub(in crate::session) fn start_read_batch(
+    pub(crate) fn start_read_batch(
         &mut self,
         wire: &mut dyn Transport,
         pool_slot: PoolSlot,
@@ -119,7 +117,7 @@ impl SessionTable {
     }
 
     /// Handles a part of the response to a batch.
-    pub(in crate::session) fn on_read_batch_data(
+    pub(crate) fn on_read_batch_data(
         &mut self,
         wire: &mut dyn Transport,
         pool_slot: PoolSlot,
@@ -223,7 +221,7 @@ impl SessionTable {
     }
 
     /// Handles the loss of the connection of a batch.
-    pub(in crate::session) fn on_read_batch_lost(&mut self, wire: &mut dyn Transport, pool_slot: PoolSlot) {
+    pub(crate) fn on_read_batch_lost(&mut self, wire: &mut dyn Transport, pool_slot: PoolSlot) {
         if let Some(mut batch) = self.shared.read_batches.take(pool_slot) {
             self.abandon(wire, &mut batch, Obstacle::Failure);
         }

@@ -4,10 +4,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use super::{Form, Member, Membership, ReadBatch};
-use crate::pool::WaitingRead;
+use crate::pool::{OutstandingRequest, WaitingRead};
 use crate::route::WriteKind;
-use crate::session::query::fast_path::FastPath;
-use crate::session::{Ctx, Session};
+use crate::session::Session;
+use crate::session::context::Ctx;
+use crate::session::query::{Placement, Plan};
+use crate::session::requests::StatementKind;
+use crate::session::stats::logs_messages;
 use crate::shm::SessionCount;
 use crate::sql::ParsedQuery;
 use crate::types::NodeId;
@@ -19,15 +22,17 @@ const PARSE_COMPLETE: &[u8] = b"1\0\0\0\x04";
 
 impl Session {
     /// Allows the read that waits for a connection to be sent together with others. `text`: that of a simple query.
-    pub(in crate::session) fn offer_read(&self, ctx: &Ctx<'_>, query: &Rc<ParsedQuery>, text: Option<&[u8]>) {
+    pub(crate) fn offer_read(&self, ctx: &Ctx<'_>, query: &Rc<ParsedQuery>, text: Option<&[u8]>) {
         let pooling = &self.servers.shared_pooling;
-        let is_allowed = query.batch_group.get().is_some()
+        let is_allowed = query.plans.batch_group().is_some()
             && self.transaction.is_none()
-            && pooling.membership != Membership::Excluded(self.pipeline.request_number)
-            && ctx.shared.tracer.is_none()
+            && pooling.membership != Membership::Excluded(self.requests.request_number())
+            && ctx.shared.tracer.is_none() && ctx.shared.cache.is_none() && self.listening.used().is_none() && !self.requests.is_replaying() && !logs_messages(&ctx.config)
             // Settings decide what a backslash means: it could hide the end of the text.
             && text.is_none_or(|text| memchr::memchr(b'\\', text).is_none());
-        if let Some((_, shared_pool)) = pooling.shared_pool.as_ref().filter(|_| is_allowed) {
+        if let Some((_, shared_pool)) =
+            pooling.shared_pool.as_ref().filter(|(at, _)| is_allowed && *at == self.state.gucs.newest())
+        {
             let read = WaitingRead {
                 query: Rc::clone(query),
                 is_simple: text.is_some(),
@@ -40,7 +45,8 @@ impl Session {
     /// Adds the read that waits for a connection to a batch. Returns false if that is not possible.
     pub(super) fn join_read_batch(&mut self, ctx: &mut Ctx<'_>, batch: &mut ReadBatch) -> bool {
         let can_join = self.servers.shared_pooling.is_waiting
-            && self.balance.fast_path == FastPath::Open
+            && self.requests.is_all_answered()
+            && !self.must_wait_to_begin(ctx)
             && self.transaction.is_none()
             && ctx
                 .pool
@@ -62,7 +68,7 @@ impl Session {
     fn add_read(&mut self, ctx: &mut Ctx<'_>, batch: &mut ReadBatch, input: &[u8]) -> Option<Member> {
         let header = frame::header(input).ok()??;
         let (query, length, form);
-        let class;
+        let (class, statement);
         if header.kind == b'Q' {
             let text = frontend::query(input.get(frame::HEADER_LENGTH..header.length)?).ok()?;
             query = self.parse(ctx, text, self.state.gucs.encoding).ok()?;
@@ -72,7 +78,7 @@ impl Session {
             class = ctx.shared.class(&query, text);
             self.check_target(ctx, batch, &query, text)?;
             batch.add_text(text);
-            (length, form) = (header.length, Form::Simple);
+            (statement, length, form) = (None, header.length, Form::Simple);
         } else {
             let (request, prepared) = self.known_batch(input)?;
             let connection = ctx.pool.peek(batch.pool_slot)?;
@@ -90,11 +96,11 @@ impl Session {
                 Some(_) if is_repeated => Form::ParsedBefore,
                 Some(_) => Form::Parsed,
             };
-            (query, length) = (Rc::clone(&prepared.query), request.length);
+            (query, length, statement) = (Rc::clone(&prepared.query), request.length, Some(prepared));
         }
         let measurement = self.activity.begin_measurement(ctx.shared, batch.node, class);
         let number = ctx.shared.read_batches.next_number();
-        Some(Member { session: self.slot, number, query, length, form, measurement })
+        Some(Member { session: self.slot, number, query, prepared: statement, length, form, measurement })
     }
 
     /// Returns `None` if the read must not go to the node of the batch any more.
@@ -105,9 +111,11 @@ impl Session {
         query: &ParsedQuery,
         text: &[u8],
     ) -> Option<()> {
-        query.batch_group.get()?;
-        let target = self.fast_target(ctx, query, text)?;
-        (target.node == batch.node && target.write == WriteKind::No).then_some(())
+        query.plans.batch_group()?;
+        let route = self.cached_route(ctx, query)?;
+        let placement = self.follow_cached_route(ctx, route, query, text);
+        matches!(placement, Placement::Node { node, write: WriteKind::No } if node == batch.node)
+            .then_some(())
     }
 
     /// Sends the answer to the client, if it still waits for it, and continues with its next messages.
@@ -124,17 +132,23 @@ impl Session {
         }
         self.servers.shared_pooling.membership = Membership::None;
         self.servers.shared_pooling.is_waiting = false;
-        self.pipeline.last_was_simple = member.form == Form::Simple;
-        self.pipeline.request_number += 1;
-        self.writes.allow_position_queries();
-        self.begin_read(ctx, Some(node), &member.query, b"");
-        self.end_reads(ctx);
-        self.count_statement(ctx, node, &member.query);
+        let input = std::mem::take(&mut self.input.bytes);
+        let (text, kind) = match &member.prepared {
+            Some(prepared) => (&*prepared.text, StatementKind::Execute(Some(Rc::clone(prepared)))),
+            None => (
+                input.get(frame::HEADER_LENGTH..member.length - 1).unwrap_or_default(),
+                StatementKind::Simple(Rc::clone(&member.query)),
+            ),
+        };
+        self.begin_request(ctx, None);
+        self.begin_statement(ctx, Plan { node, write: WriteKind::No, is_plain: true }, &member.query, text);
+        self.time_batched(ctx, node, kind, duration);
+        self.close_request(ctx, None, OutstandingRequest::Query);
+        self.finish_request(ctx, Some(node), TxStatus::Idle);
+        self.input.bytes = input;
         if member.form == Form::Named {
             self.activity.count(SessionCount::Binds, 1);
         }
-        self.activity.on_batched_read_done(ctx.shared.now, node, duration);
-        self.hide_wait(ctx);
         let mut out = std::mem::take(&mut ctx.shared.scratch.messages);
         out.clear();
         if member.form == Form::ParsedBefore {
@@ -145,7 +159,7 @@ impl Session {
         self.activity.count(SessionCount::Sent, out.len() as u64);
         ctx.wire.send(self.client, &out);
         ctx.shared.scratch.messages = out;
-        self.count_transaction(ctx, node, true);
+
         self.consume_bytes(member.length);
         if self.input.bytes.len() == member.length {
             // Idle sessions keep no input buffer.
@@ -162,7 +176,7 @@ impl Session {
     pub(super) fn repeat_batched_read(&mut self, number: u64, is_alone: bool) {
         if self.servers.shared_pooling.membership == Membership::Member(number) {
             self.servers.shared_pooling.membership = match is_alone {
-                true => Membership::Excluded(self.pipeline.request_number),
+                true => Membership::Excluded(self.requests.request_number()),
                 false => Membership::None,
             };
             self.servers.shared_pooling.is_waiting = false;

@@ -17,6 +17,7 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use crate::route::adaptive::RunningStatement;
+use crate::session::state::Prepared;
 use crate::sql::ParsedQuery;
 use crate::types::{NodeId, PoolSlot, SessionSlot};
 use crate::wire::frontend;
@@ -30,7 +31,7 @@ pub struct ReadBatches {
 }
 
 /// Reads that were sent to a server together.
-pub(in crate::session) struct ReadBatch {
+pub(crate) struct ReadBatch {
     pool_slot: PoolSlot,
     node: NodeId,
     /// Reads without an answer, in the order of sending.
@@ -55,6 +56,8 @@ struct Member {
     /// Tells whether the session still waits for this answer.
     number: u64,
     query: Rc<ParsedQuery>,
+    /// The statement, unless it is a simple query.
+    prepared: Option<Rc<Prepared>>,
     /// Length of the request in the session's input.
     length: usize,
     form: Form,
@@ -75,7 +78,7 @@ enum Form {
 
 /// Membership of a session in a batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(in crate::session) enum Membership {
+pub(crate) enum Membership {
     #[default]
     None,
     /// The request at the head of its input was sent as the member with this number.

@@ -22,7 +22,6 @@ const BEGIN_NOT_FIRST: &str = "a transaction cannot be begun behind other statem
 const SERIALIZABLE: &str =
     "SERIALIZABLE is not supported while statements are replicated: each node would find other conflicts";
 const TWO_PHASE_COMMIT: &str = "prepared transactions are not supported while statements are replicated";
-
 const BEGIN_NOT_ALONE: &str = "a transaction cannot be begun together with statements that need its snapshot while \
                             backend_clustering_mode is snapshot_isolation: send BEGIN by itself";
 

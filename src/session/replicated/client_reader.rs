@@ -4,10 +4,13 @@
 use std::rc::Rc;
 
 use super::plan::{PlanError, ReplicationPlan, TargetNodes};
-use super::{Batch, ReplicatedSession, ReplicatedStatement, Replication, RequestEnd};
+use super::{Batch, ReplicatedSession, Replication, RequestEnd};
 use crate::console;
-use crate::session::client::close::ErrorReply;
-use crate::session::{Ctx, Halt, Servers, Step, WaitFor};
+use crate::session::client::ErrorReply;
+use crate::session::context::Ctx;
+use crate::session::halt::{Halt, Step, WaitFor};
+use crate::session::server::Servers;
+use crate::session::state::ReplicatedStatement;
 use crate::sql::{Kind, ParseOutcome, ParsedQuery, Statement, random_oid};
 use crate::types::NodeId;
 use crate::wire::backend::TxStatus;
@@ -63,7 +66,7 @@ impl Servers {
 impl ReplicatedSession<'_> {
     /// Handles a message of a client in a replicating clustering mode.
     #[inline(never)]
-    pub(in crate::session) fn on_message(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
+    pub(crate) fn on_message(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
         if header.length > MAX_MESSAGE {
             let limit = MAX_MESSAGE >> 20;
             return Err(Halt::close(
@@ -76,7 +79,7 @@ impl ReplicatedSession<'_> {
         if !self.session.replication.unclear_losses.is_empty() {
             return Err(WaitFor::Connection.into());
         }
-        if self.session.pipeline.awaits_cancel {
+        if self.session.requests.awaits_cancel() {
             return Err(WaitFor::Cancel.into());
         }
         if self.session.replication.request.is_some() {
@@ -142,7 +145,8 @@ impl ReplicatedSession<'_> {
             return Ok(false);
         }
         let query = self.parse(ctx, text)?;
-        self.session.query_from_cache(ctx, &query, text)
+        let answer = self.session.query_from_cache(ctx, &query, text)?;
+        Ok(answer.inspect(|answer| ctx.wire.send(self.session.client, answer)).is_some())
     }
 
     /// Executes a FunctionCall message. libpq calls the functions of large objects in this way.

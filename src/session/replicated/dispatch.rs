@@ -2,9 +2,13 @@
 
 use super::classify::{Classification, check_begin_with_snapshot, classify, may_write_unknown_values};
 use super::plan::{ReplicationPlan, TargetNodes};
-use super::{Batch, ReplicatedRequest, ReplicatedSession, ReplicatedStatement, Replication, RequestEnd};
-use crate::session::server::attach::Attach;
-use crate::session::{ClusterChange, Ctx, Halt};
+use super::{Batch, ReplicatedRequest, ReplicatedSession, Replication, RequestEnd};
+use crate::pool::OutstandingRequest;
+use crate::session::context::Ctx;
+use crate::session::halt::{ClusterChange, Halt};
+use crate::session::requests::Source;
+use crate::session::server::Attach;
+use crate::session::state::ReplicatedStatement;
 use crate::sql::ParsedQuery;
 use crate::types::NodeId;
 use crate::wire::backend::TxStatus;
@@ -112,7 +116,8 @@ impl ReplicatedSession<'_> {
         if end.is_simple() {
             executed.iter().for_each(|statement| self.note_execution(statement));
         }
-        self.session.pipeline.outstanding = 1;
+        self.session.requests.begin(Source::Final);
+        self.session.requests.close(&OutstandingRequest::Query);
         self.session.replication.request = Some(Box::new(ReplicatedRequest {
             messages: messages.as_slice().into(),
             end,

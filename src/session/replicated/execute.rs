@@ -6,13 +6,12 @@ use std::collections::VecDeque;
 
 use super::compare::NodeResponse;
 use super::plan::{MismatchPolicy, PlanError, PlanPhase, PlanStep, ReplicationPlan, TargetNodes};
-use super::{
-    AwaitedReply, NodeProgress, ReplicatedRequest, ReplicatedSession, ReplicatedStatement, Replication,
-    RequestEnd,
-};
+use super::{AwaitedReply, NodeProgress, ReplicatedRequest, ReplicatedSession, Replication, RequestEnd};
 use crate::cluster::failover::Cause;
 use crate::pool::OutstandingRequest;
-use crate::session::{Ctx, WorkerTask};
+use crate::session::context::{Ctx, WorkerTask};
+use crate::session::state::ReplicatedStatement;
+use crate::session::stats::log_internal;
 use crate::shm::{SessionCount, SessionStatus};
 use crate::sql::Kind;
 use crate::types::NodeId;
@@ -38,7 +37,7 @@ impl Replication {
 
     /// Handles a disconnected client. Returns true if a request must be completed first, because the nodes
     /// would diverge.
-    pub(in crate::session) fn must_complete_request(&mut self) -> bool {
+    pub(crate) fn must_complete_request(&mut self) -> bool {
         let has_started = |request: &ReplicatedRequest| {
             request.pending_step.is_none()
                 || !request.plan.must_take_snapshot && !request.plan.is_autocommit_read
@@ -308,7 +307,7 @@ impl ReplicatedSession<'_> {
         }
         let pid = self.session.servers.backend(ctx, node).map_or(0, |backend| backend.pid);
         for text in texts {
-            crate::session::stats::activity::log_internal(&ctx.config, node, pid, text);
+            log_internal(&ctx.config, node, pid, text);
         }
         self.push_awaited_reply(ctx, node, reply);
         self.session.servers.send_to(ctx, node, &out);
@@ -379,7 +378,7 @@ impl ReplicatedSession<'_> {
         if !matches!(targets, TargetNodes::One | TargetNodes::SnapshotOnly) {
             self.session.count_transaction(ctx, response_node, !failed);
         }
-        self.session.pipeline.outstanding = 0;
+        self.session.finish(ctx);
         self.session.failover.wait = None;
         match end {
             RequestEnd::ScriptPart if !failed && !is_error(&response) => {}
@@ -413,7 +412,7 @@ impl ReplicatedSession<'_> {
     }
 
     /// Sends COMMIT to the main node if the session ends while the other nodes are committing.
-    pub(in crate::session) fn commit_on_main_node(&mut self, ctx: &mut Ctx<'_>) {
+    pub(crate) fn commit_on_main_node(&mut self, ctx: &mut Ctx<'_>) {
         let Some(request) = &self.session.replication.request else { return };
         // A waiting step has not been sent to any node.
         let must_commit = if request.pending_step.is_some() {

@@ -26,11 +26,12 @@ mod volatile_values;
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::rc::Rc;
 
-use super::client::close::ErrorReply;
-use super::state::prepared::ReplicatedStatement;
-use super::{Ctx, Session};
 use crate::cluster::view::ClusterView;
 use crate::config::{ClusteringMode, Config};
+use crate::session::Session;
+use crate::session::client::ErrorReply;
+use crate::session::context::Ctx;
+use crate::session::state::ReplicatedStatement;
 use crate::sql::{Columns, Name};
 use crate::types::NodeId;
 use crate::wire::backend::TxStatus;
@@ -52,7 +53,7 @@ pub(super) struct ReplicatedSession<'a> {
 
 /// State that only a replicated session has.
 #[derive(Default)]
-pub(super) struct Replication {
+pub(crate) struct Replication {
     /// Nodes with the complete state of the session, the main node first. Empty as long as there is no state.
     nodes: Vec<NodeId>,
     /// Lost or diverged nodes that may still be attached. Nothing is committed until they are detached.

@@ -6,8 +6,8 @@
 
 use std::rc::Rc;
 
-use super::{ReplicatedSession, ReplicatedStatement};
-use crate::session::{Portal, PrepareSource, Prepared};
+use super::ReplicatedSession;
+use crate::session::state::{Portal, PrepareSource, Prepared, ReplicatedStatement};
 use crate::sql::{Kind, Statement};
 use crate::types::NodeId;
 use crate::wire::backend::NO_PARAMETERS;

@@ -3,10 +3,11 @@
 //! As in PostgreSQL, they run in one transaction unless the text contains BEGIN or COMMIT, and an error skips
 //! the rest.
 
-use super::{Batch, ReplicatedSession, ReplicatedStatement, Replication, RequestEnd};
-use crate::session::client::close::ErrorReply;
-use crate::session::client::reader::MAX_STATEMENT_LENGTH;
-use crate::session::{Ctx, Halt};
+use super::{Batch, ReplicatedSession, Replication, RequestEnd};
+use crate::session::client::{ErrorReply, MAX_STATEMENT_LENGTH};
+use crate::session::context::Ctx;
+use crate::session::halt::Halt;
+use crate::session::state::ReplicatedStatement;
 use crate::sql::{self, Kind, ParseOutcome, ParsedQuery, Statement};
 use crate::wire::backend::TxStatus;
 use crate::wire::{frame, frontend};
@@ -35,7 +36,7 @@ impl Script {
 
 impl Replication {
     /// True if the next statement of a script could not be started yet.
-    pub(in crate::session) fn is_script_waiting(&self) -> bool {
+    pub(crate) fn is_script_waiting(&self) -> bool {
         self.request.is_none() && self.script.is_some()
     }
 
@@ -106,7 +107,7 @@ impl ReplicatedSession<'_> {
     }
 
     /// Answers the script with an error instead of executing its next statement.
-    pub(in crate::session) fn reject_script(&mut self, ctx: &mut Ctx<'_>, error_reply: ErrorReply) {
+    pub(crate) fn reject_script(&mut self, ctx: &mut Ctx<'_>, error_reply: ErrorReply) {
         self.session.replication.script = None;
         self.session.input.parser_jobs.clear();
         self.reject_replicated(ctx, RequestEnd::Query, error_reply);

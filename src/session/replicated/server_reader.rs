@@ -7,8 +7,8 @@ use super::plan::{PlanError, PlanPhase};
 use super::{AwaitedReply, NodeProgress, ReplicatedSession, Replication};
 use crate::cluster::failover::Cause;
 use crate::pool::{FatalError, OutstandingRequest};
-use crate::session::server::responses::ResponseAction;
-use crate::session::{Ctx, WorkerTask};
+use crate::session::context::{Ctx, WorkerTask};
+use crate::session::server::ResponseAction;
 use crate::shm::SessionCount;
 use crate::types::{NodeId, PoolSlot};
 use crate::wire::backend::{self, TxStatus};
@@ -57,7 +57,7 @@ impl Replication {
 
 impl ReplicatedSession<'_> {
     /// Handles data from a node.
-    pub(in crate::session) fn on_replica_data(
+    pub(crate) fn on_replica_data(
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,

@@ -9,9 +9,11 @@ use std::time::Duration;
 
 use super::classify::{may_change, takes_snapshot};
 use super::plan::{PlanError, PlanStep, ReplicationPlan, TargetNodes};
-use super::{AwaitedReply, Batch, ReplicatedSession, ReplicatedStatement, Replication, RequestEnd};
-use crate::session::client::close::ErrorReply;
-use crate::session::{Ctx, Halt, WaitFor};
+use super::{AwaitedReply, Batch, ReplicatedSession, Replication, RequestEnd};
+use crate::session::client::ErrorReply;
+use crate::session::context::Ctx;
+use crate::session::halt::{Halt, WaitFor};
+use crate::session::state::ReplicatedStatement;
 use crate::shm::LockMode;
 use crate::sql::{Kind, ParsedQuery};
 use crate::types::NodeId;
@@ -21,7 +23,6 @@ use crate::wire::frontend;
 /// First statements of an internal transaction and of the client's transaction, on every node.
 const BEGIN_REPEATABLE_READ: [&str; 2] = ["BEGIN ISOLATION LEVEL REPEATABLE READ", "SELECT"];
 const SET_REPEATABLE_READ: [&str; 2] = ["SET TRANSACTION ISOLATION LEVEL REPEATABLE READ", "SELECT"];
-
 /// Minimum timeout for waiting for snapshots and commits of other transactions.
 const MIN_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -202,7 +203,7 @@ impl ReplicatedSession<'_> {
     }
 
     /// Cancels a step that waits for the snapshot lock. Returns false if none does.
-    pub(in crate::session) fn cancel_snapshot_lock_wait(&mut self, ctx: &mut Ctx<'_>) -> bool {
+    pub(crate) fn cancel_snapshot_lock_wait(&mut self, ctx: &mut Ctx<'_>) -> bool {
         let waits = self.session.replication.has_pending_step()
             && ctx.shared.snapshot_lock.is_waiting(self.session.slot);
         if waits {

@@ -5,10 +5,12 @@ use std::borrow::Cow;
 use std::collections::HashSet;
 use std::rc::Rc;
 
-use super::{ReplicatedSession, ReplicatedStatement, Replication, TableCache};
+use super::{ReplicatedSession, Replication, TableCache};
 use crate::parser::{Answer, Task};
 use crate::route::{self, Question};
-use crate::session::{Ctx, Halt, WaitFor};
+use crate::session::context::Ctx;
+use crate::session::halt::{Halt, WaitFor};
+use crate::session::state::ReplicatedStatement;
 use crate::sql::{
     self, Columns, CopyAdditions, Kind, Name, NotReplicable, ParseOutcome, ParsedQuery, Statement,
     VolatileCalls,
@@ -18,13 +20,12 @@ use crate::wire::backend::TxStatus;
 /// Maximum length of a text that is parsed. The limit of other sessions is lower: they only need to know that a
 /// long text writes.
 const MAX_PARSED_TEXT: usize = 32 << 20;
-
 /// Maximum number of tables with cached columns.
 const MAX_TABLES: usize = 1000;
 
 impl Replication {
     /// Stores the columns of a table from the catalog.
-    pub(in crate::session) fn cache_columns(&mut self, table: &Name, epoch: u64, answer: &str) {
+    pub(crate) fn cache_columns(&mut self, table: &Name, epoch: u64, answer: &str) {
         if let Some(tables) = self.table_cache.as_mut().filter(|tables| tables.epoch == epoch) {
             let columns = Columns::parse(answer);
             tables.columns.insert(table.clone(), Rc::new(columns));

@@ -5,9 +5,9 @@
 
 use super::ReplicatedSession;
 use crate::pool::{Checkout, Failure, FailureKind};
-use crate::session::Ctx;
-use crate::session::WaitFor;
-use crate::session::failover::loss_details::LostConnection;
+use crate::session::context::Ctx;
+use crate::session::failover::LostConnection;
+use crate::session::halt::WaitFor;
 use crate::types::NodeId;
 
 /// A lost connection to a node that has the state of the session.
@@ -22,12 +22,7 @@ pub(super) struct ConnectionLoss {
 impl ReplicatedSession<'_> {
     /// Handles a lost connection. If its server still runs, the session ends; otherwise it continues with the
     /// remaining nodes.
-    pub(in crate::session) fn on_replica_lost(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        node: NodeId,
-        lost: &LostConnection,
-    ) {
+    pub(crate) fn on_replica_lost(&mut self, ctx: &mut Ctx<'_>, node: NodeId, lost: &LostConnection) {
         let request = self.session.replication.request.as_ref();
         let can_roll_back = request.is_none_or(|request| request.plan.can_be_abandoned());
         let is_replica = self.session.replication.nodes.contains(&node) && ctx.shared.view.is_usable(node);
@@ -71,7 +66,7 @@ impl ReplicatedSession<'_> {
     }
 
     /// Handles the failure of such a connection. Returns false if it was opened for another purpose.
-    pub(in crate::session) fn on_lost_node_checked(
+    pub(crate) fn on_lost_node_checked(
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,

@@ -4,17 +4,16 @@
 use super::copy_rows::CopyRows;
 use super::plan::{PlanPhase, TargetNodes};
 use super::sequence::{SequenceSource, lock_table_statement, sequence_sources, sequence_state_query};
-use super::{AwaitedReply, ReplicatedSession, ReplicatedStatement, Replication};
-use crate::session::Ctx;
+use super::{AwaitedReply, ReplicatedSession, Replication};
+use crate::session::context::Ctx;
+use crate::session::state::ReplicatedStatement;
 use crate::sql::{Kind, Name, SEPARATOR};
 use crate::sys::random;
 use crate::types::NodeId;
-use crate::wire::frame;
-use crate::wire::frontend;
+use crate::wire::{frame, frontend};
 
 /// Comment that disables the locking and synchronization of sequences for a statement.
 const NO_INSERT_LOCK: &[u8] = b"/*NO INSERT LOCK*/";
-
 /// Maximum number of tables remembered as having no sequence.
 const MAX_WITHOUT_SEQUENCES: usize = 1000;
 

@@ -2,15 +2,20 @@
 
 use std::time::{Duration, Instant};
 
+use super::links::Servers;
 use crate::cluster::failover::Cause;
 use crate::config::FailoverSessionPolicy;
 use crate::log;
 use crate::pool::{
     Checkout, CheckoutRequest, Failure, FailureKind, Holder, IdleFilter, InternalQuery, OutstandingRequest,
 };
-use crate::session::client::close::ErrorReply;
-use crate::session::listen::subscription::put_channels;
-use crate::session::{Ctx, Halt, Servers, Session, WaitFor, WorkerTask};
+use crate::session::Session;
+use crate::session::client::ErrorReply;
+use crate::session::context::{Ctx, WorkerTask};
+use crate::session::halt::{Halt, WaitFor};
+use crate::session::listen::put_channels;
+use crate::session::state::put_closes;
+use crate::session::stats::log_internal;
 use crate::shm::NodeStatus;
 use crate::types::{NodeId, PoolSlot};
 
@@ -18,7 +23,7 @@ use crate::types::{NodeId, PoolSlot};
 const AVOID_DURATION: Duration = Duration::from_secs(5);
 
 /// Result of attaching a node.
-pub(in crate::session) enum Attach {
+pub(crate) enum Attach {
     /// The node can take the client's next message, on the connection in this pool slot.
     Ready(PoolSlot),
     /// Not yet.
@@ -35,14 +40,14 @@ fn is_awaited(request: &OutstandingRequest) -> bool {
 
 impl Servers {
     /// True if the node has recently failed in this session.
-    pub(in crate::session) fn is_avoided(&self, now: Instant, node: NodeId) -> bool {
+    pub(crate) fn is_avoided(&self, now: Instant, node: NodeId) -> bool {
         self.avoided_nodes.iter().any(|(avoided, until)| *avoided == node && now < *until)
     }
 }
 
 impl Session {
     /// Attaches `node` and brings it to the state of the session.
-    pub(in crate::session) fn attach_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Attach {
+    pub(crate) fn attach_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Attach {
         self.attach_with_state(ctx, node, true)
     }
 
@@ -70,14 +75,14 @@ impl Session {
             // It accepts nothing but the end of the transaction.
             return Attach::Ready(link.pool_slot);
         }
-        if self.pipeline.batch_node == Some(node) {
+        if self.requests.batch_node() == Some(node) {
             // It was brought up to date when the batch began, which now prevents internal queries.
             return Attach::Ready(link.pool_slot);
         }
         let out = &mut ctx.shared.scratch.messages;
         out.clear();
         if backend.outstanding.back().is_none_or(OutstandingRequest::ends_with_ready) {
-            crate::session::state::prepared_statements::put_closes(backend, out);
+            put_closes(backend, out);
         }
         let joining_transaction = self.transaction.as_deref_mut().filter(|tx| !tx.is_open_on(link));
         let inside = explicit && joining_transaction.is_none();
@@ -86,13 +91,13 @@ impl Session {
             let (before, after) = self.state.missing_settings(link.guc_version, is_write_node, explicit);
             let texts = before.into_iter().chain(after.into_iter().filter(|_| inside || !explicit));
             for text in texts {
-                crate::session::stats::activity::log_internal(&ctx.config, node, backend.pid, &text);
+                log_internal(&ctx.config, node, backend.pid, &text);
                 backend.put_query(out, text.as_bytes(), InternalQuery::Settings);
                 wait = true;
             }
         }
         // An outstanding request may be changing the name.
-        if needs_name && self.pipeline.is_all_answered() {
+        if needs_name && self.requests.is_all_answered() {
             wait |=
                 self.state.put_application_name(self.identity.application_name(), backend, inside, wait, out);
         }
@@ -101,10 +106,10 @@ impl Session {
         }
         if let Some(tx) = joining_transaction {
             let begin = tx.open_on(link, backend, self.state.gucs.at_begin(), is_write_node, out);
-            crate::session::stats::activity::log_internal(&ctx.config, node, backend.pid, &begin);
+            log_internal(&ctx.config, node, backend.pid, &begin);
             let (_, after) = self.state.missing_settings(link.guc_version, is_write_node, true);
             for text in after {
-                crate::session::stats::activity::log_internal(&ctx.config, node, backend.pid, &text);
+                log_internal(&ctx.config, node, backend.pid, &text);
                 backend.put_query(out, text.as_bytes(), InternalQuery::Settings);
                 wait = true;
             }
@@ -121,7 +126,7 @@ impl Session {
 
     /// Attaches `node` for a query that depends on no session state. If the client's transaction is not open
     /// there, the query does not open it.
-    pub(in crate::session) fn attach_for_catalog(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Attach {
+    pub(crate) fn attach_for_catalog(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Attach {
         let needs_transaction = match &self.transaction {
             Some(tx) => self.servers.links.iter().any(|link| link.node == node && tx.is_open_on(link)),
             None => true,
@@ -143,7 +148,7 @@ impl Session {
 
     /// Takes a connection to `node` from the pool, unless the session has one. Returns a result if that is not
     /// possible at once.
-    pub(in crate::session) fn connect_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Option<Attach> {
+    pub(crate) fn connect_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Option<Attach> {
         if self.servers.attached_server(node).is_some() {
             return None;
         }
@@ -171,7 +176,7 @@ impl Session {
     /// The old transaction there is read-only.
     fn restart_transaction_if_promoted(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
         if self.transaction.as_ref().is_some_and(|tx| tx.write_node.is_none() && tx.failed_on != Some(node))
-            && self.pipeline.batch_node != Some(node)
+            && self.requests.batch_node() != Some(node)
             && let Some(link) = self.servers.attached_server(node).filter(|link| link.in_transaction)
         {
             link.roll_back(ctx);
@@ -179,7 +184,7 @@ impl Session {
     }
 
     /// Returns what the pool needs to open a connection for this session.
-    pub(in crate::session) fn checkout_request(&self, now: Instant) -> CheckoutRequest<'_> {
+    pub(crate) fn checkout_request(&self, now: Instant) -> CheckoutRequest<'_> {
         CheckoutRequest {
             holder: Holder::Session(self.slot),
             application_name: self.identity.application_name(),
@@ -191,7 +196,7 @@ impl Session {
         }
     }
 
-    pub(in crate::session) fn checkout_server(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Checkout {
+    pub(crate) fn checkout_server(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Checkout {
         // Many new clients must not open a connection each if a few are enough for their statements.
         let may_wait = self.servers.links.is_empty() && !self.has_open_transaction();
         if let Some(slot) = self.checkout_shared(ctx, node, may_wait, None) {
@@ -271,7 +276,7 @@ impl Session {
     }
 
     /// Avoids the node for reads of this session for a while.
-    pub(in crate::session) fn avoid_node(&mut self, ctx: &Ctx<'_>, node: NodeId) {
+    pub(crate) fn avoid_node(&mut self, ctx: &Ctx<'_>, node: NodeId) {
         self.avoid_node_until(node, ctx.shared.now + AVOID_DURATION);
     }
 
@@ -281,12 +286,7 @@ impl Session {
         self.balance.statement_node = None;
     }
 
-    pub(in crate::session) fn report_unreachable(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        node: NodeId,
-        failure: &Failure,
-    ) {
+    pub(crate) fn report_unreachable(&mut self, ctx: &mut Ctx<'_>, node: NodeId, failure: &Failure) {
         // A read does not wait for a node only to move.
         self.writes.positions_queried |= self.writes.has_turn;
         if let FailureKind::TooManyConnections(limit) = failure.kind {

@@ -7,41 +7,40 @@ use super::transaction_pooling::SharedPooling;
 use crate::log::{ClientNotice, Level};
 use crate::pool::Pool;
 use crate::route::adaptive::StatementClass;
-use crate::session::client::close::ErrorReply;
+use crate::session::client::ErrorReply;
+use crate::session::context::Ctx;
+use crate::session::halt::WaitFor;
 use crate::session::read_batch::Membership;
-use crate::session::{Ctx, Session, SessionPhase, WaitFor};
+use crate::session::{Session, SessionPhase};
 use crate::shm::CountedFailure;
 use crate::types::{NodeId, PoolSlot};
 
 /// SQLSTATE of a statement that has waited too long for a server connection. Class 53: insufficient resources; the
 /// standard leaves subclasses from I to Z to implementations.
 const WAITED_TOO_LONG: &str = "53Q01";
-
 /// Time after which a read that waits for a connection may use another node.
 const MOVE_AFTER: Duration = Duration::from_millis(500);
-
 /// Time for which reads that must not wait avoid a node without a free connection.
 const AVOID_FULL_NODE: Duration = Duration::from_millis(20);
-
 /// Attempts to choose that node by the rules of load balancing.
 const DRAWS: usize = 16;
 
 impl SharedPooling {
     /// Marks the session as waiting; returns the time since which it waits.
-    pub(in crate::session) fn start_waiting(&mut self, now: Instant) -> Instant {
+    pub(crate) fn start_waiting(&mut self, now: Instant) -> Instant {
         self.is_waiting = true;
         *self.waiting_since.get_or_insert(now)
     }
 
     /// Forgets the waiting time, as the session has a connection.
-    pub(in crate::session) fn end_wait(&mut self) {
+    pub(crate) fn end_wait(&mut self) {
         (self.waiting_since, self.has_told_client) = (None, false);
     }
 }
 
 impl Session {
     /// Queues the session for the next connection to `node` that another session returns.
-    pub(in crate::session) fn queue_for_connection(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
+    pub(crate) fn queue_for_connection(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
         if self.servers.shared_pooling.is_waiting {
             return;
         }
@@ -62,7 +61,7 @@ impl Session {
     ///
     /// With a connection that it must keep, a session waits only for the write node, so that no sessions wait for each other.
     /// Its read is routed again without `node`. It returns here only if no other node can serve it.
-    pub(in crate::session) fn wait_for_budget(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Attach {
+    pub(crate) fn wait_for_budget(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Attach {
         let (write_node, now) = (self.write_node(ctx), ctx.shared.now);
         let has_write_node = self.servers.links.iter().any(|link| Some(link.node) == write_node);
         // Routing may change during each wait. A read must not go back and forth for ever.
@@ -78,7 +77,7 @@ impl Session {
     }
 
     /// Time that the session has waited for a connection.
-    pub(in crate::session) fn connection_wait(&self, now: Instant) -> Duration {
+    pub(crate) fn connection_wait(&self, now: Instant) -> Duration {
         let since = self.servers.shared_pooling.waiting_since;
         since.map_or(Duration::ZERO, |since| now.saturating_duration_since(since))
     }
@@ -96,7 +95,7 @@ impl Session {
     }
 
     /// Handles a connection that the session has queued for.
-    pub(in crate::session) fn on_shared_connection(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot) {
+    pub(crate) fn on_shared_connection(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot) {
         let Some(node) = ctx.pool.peek(slot).map(|backend| backend.node) else { return };
         if !std::mem::take(&mut self.servers.shared_pooling.is_waiting)
             || self.servers.attached_server(node).is_some()
@@ -116,7 +115,7 @@ impl Session {
 
     /// Stops waiting for a shared connection, because the input is handled again.
     #[inline]
-    pub(in crate::session) fn stop_waiting_for_connection(&mut self, pool: &mut Pool) {
+    pub(crate) fn stop_waiting_for_connection(&mut self, pool: &mut Pool) {
         if std::mem::take(&mut self.servers.shared_pooling.is_waiting) {
             if let Membership::Member(_) = self.servers.shared_pooling.membership {
                 // The answer will be dropped.
@@ -162,7 +161,6 @@ impl Session {
             if drawn.is_some_and(|node| !is_exhausted(self, ctx.pool, node)) {
                 (self.balance.session_node, self.balance.statement_node) = (drawn, drawn);
                 self.writes.reads.used_mut().into_iter().for_each(|reads| reads.leave_home());
-                self.balance.forget_read_node();
                 return true;
             }
         }

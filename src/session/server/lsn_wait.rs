@@ -4,12 +4,15 @@
 //! implicit transaction. If the standby does not catch up in time, the server skips the read, and it is
 //! retried on the primary.
 
+use super::links::Servers;
 use crate::cache::Batch;
 use crate::catalog::relcache::wait_for_lsn_sql;
 use crate::pool::OutstandingRequest;
 use crate::route::ReadAfterWrite;
-use crate::session::failover::read_only_error::ReadOnlyError;
-use crate::session::{Ctx, Servers, Session, WriteTracker};
+use crate::session::Session;
+use crate::session::context::Ctx;
+use crate::session::failover::ReadOnlyError;
+use crate::session::state::WriteTracker;
 use crate::types::NodeId;
 use crate::wire::backend::ErrorFields;
 use crate::wire::frontend;
@@ -17,21 +20,18 @@ use crate::wire::frontend;
 /// Limits the time that a read waits for a standby.
 const WAIT_OPTIONS: &str = "TIMEOUT '50ms'";
 /// As above, for a wait in a message of its own, which returns `timeout` instead of an error.
-pub(in crate::session) const SEPARATE_WAIT_OPTIONS: &str = "TIMEOUT '50ms', NO_THROW";
-
+pub(crate) const SEPARATE_WAIT_OPTIONS: &str = "TIMEOUT '50ms', NO_THROW";
 /// Follows the wait. A transaction notices changed functions and types only at its start, and when it locks a table
 /// (`findings/old_function_after_wait_for_lsn.sh`).
 const REFRESH_DEFINITIONS: &str = "LOCK pg_catalog.pg_am IN ACCESS SHARE MODE";
-
 /// Replication delay in microseconds from which on reads go to the primary without waiting.
 const MAX_DELAY: u64 = 10_000;
-
 /// Maximum length of a request that waits. Longer ones might not fit into the replay buffer.
 const MAX_REQUEST: usize = 32 * 1024;
 
 /// Wait for a WAL position ahead of the client's next request.
 #[derive(Debug, Default)]
-pub(in crate::session) struct LsnWait {
+pub(crate) struct LsnWait {
     /// The request is complete and short, so that it can be retried on another node.
     can_retry_request: bool,
     /// Position that the standby must have replayed.
@@ -41,13 +41,18 @@ pub(in crate::session) struct LsnWait {
 }
 
 impl WriteTracker {
-    /// Lets the next simple query wait, if its length permits a retry.
-    pub(in crate::session) fn allow_query_to_wait(&mut self, length: usize) {
+    /// Lets the next request wait, if its length permits a retry.
+    pub(crate) fn allow_query_to_wait(&mut self, length: usize) {
         self.lsn_wait.can_retry_request = length <= MAX_REQUEST;
     }
 
+    /// True if the planned request must wait on its standby.
+    pub(crate) fn has_planned_wait(&self) -> bool {
+        self.lsn_wait.needed.is_some()
+    }
+
     /// Discards an unused wait; returns whether the request that is being routed may wait.
-    pub(in crate::session) fn begin_lsn_wait(&mut self) -> bool {
+    pub(crate) fn begin_lsn_wait(&mut self) -> bool {
         self.lsn_wait.needed = None;
         std::mem::take(&mut self.lsn_wait.can_retry_request)
     }
@@ -55,7 +60,7 @@ impl WriteTracker {
 
 impl Servers {
     /// True if the standby supports WAIT FOR LSN and has not been far behind recently.
-    pub(in crate::session) fn can_wait_for_lsn(&self, ctx: &mut Ctx<'_>, node: NodeId) -> bool {
+    pub(crate) fn can_wait_for_lsn(&self, ctx: &mut Ctx<'_>, node: NodeId) -> bool {
         let shared = &*ctx.shared;
         let mut nodes = shared.view.nodes.iter();
         let delay = nodes.find(|known| known.id == node).and_then(|known| known.lag_micros);
@@ -66,7 +71,7 @@ impl Servers {
     }
 
     /// Records that the standby has replayed the position of the wait.
-    pub(in crate::session) fn on_lsn_replayed(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
+    pub(crate) fn on_lsn_replayed(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
         let Some(backend) = self.backend(ctx, node) else { return };
         if let Some(OutstandingRequest::WaitForLsn(lsn)) = backend.outstanding.pop_front() {
             ctx.shared.segment.note_replayed(node, lsn);
@@ -76,15 +81,15 @@ impl Servers {
 
 impl Session {
     /// Lets the next batch wait, if `rest` has all its messages.
-    pub(in crate::session) fn allow_batch_to_wait(&mut self, ctx: &Ctx<'_>, rest: &[u8]) {
+    pub(crate) fn allow_batch_to_wait(&mut self, ctx: &Ctx<'_>, rest: &[u8]) {
         self.writes.lsn_wait.can_retry_request = ctx.routes.read_after_write != ReadAfterWrite::Off
-            && self.pipeline.is_all_answered()
+            && self.requests.is_all_answered()
             && Batch::read(rest).is_some_and(|batch| batch.length <= MAX_REQUEST);
     }
 
     /// Makes the request wait for `lsn` on the standby; returns false if that is not possible.
-    pub(in crate::session) fn plan_lsn_wait(&mut self, ctx: &mut Ctx<'_>, node: NodeId, lsn: u64) -> bool {
-        let is_idle = self.pipeline.is_all_answered()
+    pub(crate) fn plan_lsn_wait(&mut self, ctx: &mut Ctx<'_>, node: NodeId, lsn: u64) -> bool {
+        let is_idle = self.requests.is_all_answered()
             && self.servers.backend(ctx, node).is_some_and(|backend| backend.outstanding.is_empty());
         // The position for a move is not all that the read needs.
         let may_wait = is_idle && !self.writes.has_turn && self.servers.can_wait_for_lsn(ctx, node);
@@ -93,7 +98,7 @@ impl Session {
     }
 
     /// Returns the position that the simple query must wait for, and expects the response to the wait.
-    pub(in crate::session) fn take_query_wait(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Option<u64> {
+    pub(crate) fn take_query_wait(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Option<u64> {
         let lsn = self.writes.lsn_wait.needed.take()?;
         let outstanding = &mut self.servers.backend(ctx, node)?.outstanding;
         outstanding.extend(wait_statements(lsn).map(|_| OutstandingRequest::WaitForLsn(lsn)));
@@ -101,7 +106,7 @@ impl Session {
     }
 
     /// Sends a simple query that waits first. The replay buffer gets the client's message `whole`.
-    pub(in crate::session) fn send_waiting_query(
+    pub(crate) fn send_waiting_query(
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
@@ -109,8 +114,8 @@ impl Session {
         text: &[u8],
         whole: &[u8],
     ) {
-        self.writes.lsn_wait.request_with_prefix = self.pipeline.request_number;
-        self.failover.replay_buffer.note_sent(node, whole);
+        self.writes.lsn_wait.request_with_prefix = self.requests.request_number() + 1;
+        self.requests.note_sent(whole);
         let mut waiting = wait_statements(lsn).join("; ").into_bytes();
         waiting.extend_from_slice(b"; ");
         waiting.extend_from_slice(text);
@@ -123,7 +128,7 @@ impl Session {
     }
 
     /// Sends the planned wait ahead of the messages of a batch.
-    pub(in crate::session) fn send_batch_wait(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
+    pub(crate) fn send_batch_wait(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
         let Some(lsn) = self.writes.lsn_wait.needed.take() else { return };
         let Some(backend) = self.servers.backend(ctx, node) else { return };
         let (mut out, conn) = (Vec::new(), backend.conn);
@@ -134,30 +139,28 @@ impl Session {
     }
 
     /// True if a request waits, or must be retried after its wait: no other one can follow yet.
-    pub(in crate::session) fn is_waiting_for_lsn(&self, ctx: &Ctx<'_>) -> bool {
+    pub(crate) fn is_waiting_for_lsn(&self, ctx: &Ctx<'_>) -> bool {
         let is_waiting = |slot| ctx.pool.peek(slot).is_some_and(|backend| backend.is_waiting_for_lsn());
         self.failover.read_only_error.is_some()
             || self.servers.links.iter().any(|link| is_waiting(link.pool_slot))
     }
 
     /// Prepares a retry after a failed wait; returns false if it is not possible.
-    pub(in crate::session) fn retry_after_lsn_wait(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> bool {
+    pub(crate) fn retry_after_lsn_wait(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> bool {
         let now = ctx.shared.now;
         ctx.shared.observed.lagging_standbys.add_timed_out(node, now);
         self.repeat_request(node)
     }
 
     /// Repeats a query without the wait if the error has a position, which counts from the start of the text.
-    pub(in crate::session) fn retry_with_position(&mut self, node: NodeId, fields: &ErrorFields<'_>) -> bool {
+    pub(crate) fn retry_with_position(&mut self, node: NodeId, fields: &ErrorFields<'_>) -> bool {
         fields.position.is_some()
-            && self.writes.lsn_wait.request_with_prefix == self.pipeline.request_number
+            && self.writes.lsn_wait.request_with_prefix == self.requests.request_number()
             && self.repeat_request(node)
     }
 
     fn repeat_request(&mut self, node: NodeId) -> bool {
-        let can_retry = self.failover.replay_buffer.has_single_replayable_request(node)
-            && self.pipeline.outstanding == 1
-            && self.pipeline.batch_node.is_none();
+        let can_retry = self.requests.can_retry_request();
         if can_retry {
             self.failover.read_only_error = Some(Box::new(ReadOnlyError::Repeat(node)));
         }
@@ -171,6 +174,6 @@ fn wait_statements(lsn: u64) -> [String; 2] {
 }
 
 /// True if the standby could not wait, or not long enough. Otherwise the client has cancelled the request.
-pub(in crate::session) fn is_failed_wait(fields: &ErrorFields<'_>) -> bool {
+pub(crate) fn is_failed_wait(fields: &ErrorFields<'_>) -> bool {
     !fields.is_fatal() && (fields.routine == Some(b"ExecWaitStmt") || fields.code != b"57014")
 }

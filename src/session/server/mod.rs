@@ -1,11 +1,16 @@
 //! The server connections of a session: attaching, reading responses, and sharing them between sessions.
 
-pub(super) mod attach;
-pub(super) mod connection_queue;
-pub(super) mod links;
-pub(super) mod lsn_wait;
-pub(super) mod process_id;
-pub(super) mod reader;
-pub(super) mod responses;
+mod attach;
+mod connection_queue;
+mod links;
+mod lsn_wait;
+mod process_id;
+mod reader;
+mod responses;
 mod spare_connections;
-pub(super) mod transaction_pooling;
+mod transaction_pooling;
+
+pub(super) use attach::Attach;
+pub(super) use links::{AttachedServer, Servers};
+pub(super) use lsn_wait::{LsnWait, SEPARATE_WAIT_OPTIONS};
+pub(super) use responses::ResponseAction;

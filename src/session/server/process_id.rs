@@ -3,7 +3,9 @@
 //!
 //! Later the session may use other server processes, on standbys or after a transaction (`pool_mode`).
 
-use crate::session::{ClientIdentity, Ctx, Session, SessionPhase};
+use crate::session::client::ClientIdentity;
+use crate::session::context::Ctx;
+use crate::session::{Session, SessionPhase};
 
 impl ClientIdentity {
     /// Returns the sender of a notification as the client must see it, unless that is the real one. `own`:
@@ -27,7 +29,7 @@ const FIRST_VIRTUAL_ID: u64 = 1 << 30;
 
 impl Session {
     /// Returns the process ID for a session that starts now.
-    pub(in crate::session) fn process_id_at_start(&self, ctx: &Ctx<'_>) -> i32 {
+    pub(crate) fn process_id_at_start(&self, ctx: &Ctx<'_>) -> i32 {
         let first_server = self.servers.links.first().and_then(|link| ctx.pool.peek(link.pool_slot));
         first_server.map_or_else(
             || i32::try_from(FIRST_VIRTUAL_ID + self.identity.number % FIRST_VIRTUAL_ID).unwrap_or(i32::MAX),

@@ -3,24 +3,24 @@
 //! Short messages and those that must be parsed are handled when they are complete; others are streamed.
 //! `responses` decides what to do with each message.
 
-use crate::wire::Piece;
 use std::borrow::Cow;
 use std::collections::VecDeque;
 
+use super::links::AttachedServer;
 use super::responses::ResponseAction;
 use crate::net::HIGH_WATER;
 use crate::pool::{InternalQuery, OutstandingRequest};
-use crate::session::limits::cancelled_commit::CancelledCommit;
-use crate::session::query::fast_path::FastPath;
-use crate::session::{AttachedServer, Ctx, Session, SessionPhase};
+use crate::session::context::Ctx;
+use crate::session::limits::CancelledCommit;
+use crate::session::{Session, SessionPhase};
 use crate::shm::SessionCount;
 use crate::types::{NodeId, PoolSlot};
+use crate::wire::Piece;
 use crate::wire::backend::{self, TxStatus};
 use crate::wire::frame::{self, Header};
 
 /// Maximum length of a message that is parsed; longer ones are streamed.
 const MAX_PARSED_MESSAGE: usize = 1 << 20;
-
 /// Maximum length of a message that is forwarded only when it is complete.
 /// If the server fails before that, the session can continue.
 const MAX_BUFFERED_MESSAGE: usize = 16 * 1024;
@@ -36,11 +36,11 @@ impl Session {
         if let Some(backend) = ctx.pool.get(slot) {
             backend.is_clean = false;
         }
-        if matches!(self.balance.fast_path, FastPath::AwaitingResponse { .. })
-            && self.input.wait.is_none()
-            && self.forward_fast_response(ctx, node, slot, bytes)
-        {
-            return;
+        if !was_replaced && !self.is_replicated() && self.forward_plain_response(ctx, node, slot, bytes) {
+            if self.servers.links.iter().any(|link| link.is_detached) {
+                self.drop_unused_nodes(ctx);
+            }
+            return self.wake_or_release(ctx);
         }
         let is_within = || ctx.pool.peek(slot).is_some_and(|b| !b.stream.is_between_messages());
         if was_replaced && (is_within() || has_completed_statement(bytes)) {
@@ -94,7 +94,7 @@ impl Session {
             let whole = message.get(..header.length);
             let is_in_input = matches!(message, Cow::Borrowed(_));
             let mut commit = CancelledCommit::Unaffected;
-            if self.pipeline.is_cancelled() {
+            if self.requests.is_cancelled() {
                 commit = self.check_cancelled_commit(ctx, slot, if is_in_input { start } else { &message });
                 self.forward_to_client(ctx, Some(frame::before(unsent, start)));
                 unsent = start;
@@ -139,7 +139,7 @@ impl Session {
         self.forward_to_client(ctx, Some(unsent));
     }
 
-    pub(in crate::session) fn forward_to_client(&mut self, ctx: &mut Ctx<'_>, bytes: Option<&[u8]>) {
+    pub(crate) fn forward_to_client(&mut self, ctx: &mut Ctx<'_>, bytes: Option<&[u8]>) {
         // Clients get no server messages before their session has started.
         let active = matches!(self.phase, SessionPhase::Active);
         if let Some(bytes) = bytes.filter(|bytes| active && !bytes.is_empty()) {
@@ -157,7 +157,7 @@ impl Session {
         {
             link.paused = true;
             ctx.wire.pause(backend.conn);
-            self.activity.note_slow_client();
+            self.requests.note_slow_client();
         }
     }
 

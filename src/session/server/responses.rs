@@ -5,18 +5,19 @@
 
 use std::rc::Rc;
 
+use super::lsn_wait::is_failed_wait;
 use crate::config::LogBackendMessages;
 use crate::pool::{FatalError, InternalQuery, OutstandingRequest, ServerConn};
-use crate::session::server::lsn_wait::is_failed_wait;
-use crate::session::state::known_types::CHANGED_TYPES;
-use crate::session::{Ctx, Session};
+use crate::session::Session;
+use crate::session::context::Ctx;
+use crate::session::state::CHANGED_TYPES;
 use crate::types::{NodeId, PoolSlot};
 use crate::wire::backend::{self, TxStatus};
 use crate::wire::frame::{self, Header};
 use crate::wire::frontend;
 
 /// What to do with a server message.
-pub(in crate::session) enum ResponseAction {
+pub(crate) enum ResponseAction {
     Forward,
     Drop,
     /// Replace a ReadyForQuery, since the node does not know that the transaction has failed elsewhere.
@@ -36,10 +37,36 @@ pub(in crate::session) enum ResponseAction {
 }
 
 impl Session {
+    /// Forwards `bytes` in one piece if they are a whole response that tells nothing but the result; returns whether they are.
+    #[inline(always)]
+    pub(crate) fn forward_plain_response(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        slot: PoolSlot,
+        bytes: &[u8],
+    ) -> bool {
+        if !self.requests.expects_plain_response()
+            || self.listening.used().is_some()
+            || ctx.config.log_backend_messages != LogBackendMessages::None
+        {
+            return false;
+        }
+        let status = self.status();
+        let Some(response) =
+            ctx.pool.get(slot).and_then(|backend| take_plain_response(backend, bytes, status))
+        else {
+            return false;
+        };
+        self.finish_request(ctx, Some(node), status);
+        self.forward_to_client(ctx, Some(response));
+        true
+    }
+
     /// Handles one message; `whole` is `None` if it is streamed. Inlined, because it runs for each row of a
     /// result, and returning the action through memory would cost as much as all the rest.
     #[inline(always)]
-    pub(in crate::session) fn on_server_message(
+    pub(crate) fn on_server_message(
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
@@ -73,10 +100,7 @@ impl Session {
                 {
                     return ResponseAction::Drop;
                 }
-                if header.kind == b'T'
-                    && internal_query.is_none()
-                    && !self.failover.replay_buffer.note_columns(body)
-                {
+                if header.kind == b'T' && internal_query.is_none() && !self.requests.note_columns(body) {
                     return ResponseAction::DropNode("the columns of the result have changed".to_owned());
                 }
             }
@@ -96,10 +120,7 @@ impl Session {
                 }
             }
             b'C' if internal_query.is_none() => self.on_command_complete(ctx, body),
-            b'I' | b's' if internal_query.is_none() => {
-                self.pipeline.completed_statements += 1;
-                self.activity.on_execute_done(ctx);
-            }
+            b'I' | b's' if internal_query.is_none() => self.complete_statement(ctx, b""),
             b'D' if internal_query == Some(InternalQuery::CatalogQuery) => {
                 let row = backend::data_row(body).unwrap_or_default();
                 backend.results.catalog_result = row.first().copied().flatten().map(<[u8]>::to_vec);
@@ -107,13 +128,10 @@ impl Session {
             b'G' if internal_query.is_none() => self.begin_copy_in(ctx, node, slot),
             _ => {}
         }
-        if internal_query.is_none()
-            && self.pipeline.outstanding == 0
-            && self.pipeline.batch_node == Some(node)
-        {
-            self.pipeline.batch_count.note_answer(header.kind);
+        if internal_query.is_none() {
+            self.requests.note_batch_answer(node, header.kind);
         }
-        if internal_query.is_some() || self.failover.replay_buffer.note_answer(header.kind) {
+        if internal_query.is_some() || self.requests.note_answer(header.kind) {
             ResponseAction::Drop
         } else {
             ResponseAction::Forward
@@ -122,13 +140,9 @@ impl Session {
 
     /// Counts a completed statement, and records what its command tag tells.
     fn on_command_complete(&mut self, ctx: &mut Ctx<'_>, tag: &[u8]) {
-        self.pipeline.completed_statements += 1;
-        self.activity.on_execute_done(ctx);
-        match tag {
-            b"COMMIT\0" => self.pipeline.commit_tags.push(true),
-            b"ROLLBACK\0" => self.pipeline.commit_tags.push(false),
-            b"DROP DATABASE\0" => self.on_database_dropped(ctx),
-            _ => {}
+        self.complete_statement(ctx, tag);
+        if tag == b"DROP DATABASE\0" {
+            self.on_database_dropped(ctx);
         }
         // PREPARE TRANSACTION commits nothing; COMMIT PREPARED counts as a write to any table.
         self.announce_writes(ctx, self.transaction.is_none() || tag == b"COMMIT\0");
@@ -184,16 +198,13 @@ impl Session {
         if matches!(backend.outstanding.front(), Some(OutstandingRequest::Query)) {
             match backend.outstanding.get(1) == Some(&OutstandingRequest::CopyEnd) {
                 true => drop(backend.outstanding.remove(1)),
-                false => self.pipeline.copy_in = Some(node),
+                false => self.requests.begin_copy(node),
             }
             return;
         }
         while let Some(OutstandingRequest::Sync { is_internal: false }) = backend.outstanding.front() {
-            self.failover.replay_buffer.pause_until_answered();
             backend.outstanding.pop_front();
-            self.pipeline.outstanding = self.pipeline.outstanding.saturating_sub(1);
-            self.pipeline.request_number = self.pipeline.request_number.saturating_sub(1);
-            self.pipeline.batch_node = Some(node);
+            self.requests.ignore_sync(node);
         }
         match backend.outstanding.front() {
             Some(OutstandingRequest::CopyEnd) => drop(backend.outstanding.pop_front()),
@@ -204,7 +215,7 @@ impl Session {
                 frontend::put_sync(&mut out);
                 ctx.wire.send(backend.conn, &out);
             }
-            _ => self.pipeline.copy_in = Some(node),
+            _ => self.requests.begin_copy(node),
         }
         self.wake();
     }
@@ -229,19 +240,16 @@ impl Session {
         match ended {
             Some(OutstandingRequest::Internal(purpose)) => self.internal_query_done(ctx, node, slot, purpose),
             Some(OutstandingRequest::Sync { is_internal: true }) => {
-                self.on_batch_ended(ctx, node, status);
+                // The batch may continue elsewhere, unless it has failed.
+                self.finish_request(ctx, Some(node), status);
+                self.writes.allow_position_queries();
+                self.wake();
                 ResponseAction::Drop
             }
             None => ResponseAction::Drop,
             Some(_) if self.replay_after_read_only_error(ctx, node, status) => ResponseAction::Drop,
             Some(_) => {
-                self.pipeline.outstanding = self.pipeline.outstanding.saturating_sub(1);
-                if self.pipeline.copy_in == Some(node) {
-                    self.pipeline.copy_in = None;
-                }
-                self.failover.replay_buffer.note_end();
-                self.on_ready_for_query(ctx, node, status);
-                self.update_status(ctx);
+                self.finish_request(ctx, Some(node), status);
                 let must_report_failure = status == TxStatus::InTransaction && self.failed_on().is_some();
                 if must_report_failure {
                     ResponseAction::ReportFailedTransaction
@@ -314,10 +322,7 @@ impl Session {
             skipped.push(request);
         }
         self.prepared.revert_skipped(Some(backend), skipped);
-        self.pipeline.query_failed = true;
-        if self.pipeline.copy_in == Some(node) {
-            self.pipeline.copy_in = None;
-        }
+        self.requests.note_error(node);
         if will_be_retried {
             return ResponseAction::Drop;
         }
@@ -325,9 +330,7 @@ impl Session {
         if fields.code == b"42601" && fields.position.is_some() {
             self.on_syntax_error(node);
         }
-        self.activity.count_failed(node, fields.code);
-        self.activity.on_execute_done(ctx);
-        self.failover.replay_buffer.exclude_current_request();
+        self.fail_statement(ctx, node, fields.code);
         match own_error {
             Some(body) => ResponseAction::ReplaceError(body),
             None if has_changed_types => ResponseAction::ReportChangedTypes,
@@ -337,7 +340,7 @@ impl Session {
 
     /// Forwards parameters of the primary, and values that differ on a standby.
     /// Parameters that only distinguish a standby are dropped.
-    pub(in crate::session) fn on_parameter(
+    pub(crate) fn on_parameter(
         &mut self,
         ctx: &Ctx<'_>,
         node: NodeId,
@@ -412,4 +415,45 @@ fn is_before_simple_query(backend: &ServerConn) -> bool {
         }
         _ => false,
     }
+}
+
+/// Returns the client's part of a plain response that answers all that the connection has got, and records that.
+#[inline(always)]
+fn take_plain_response<'a>(backend: &mut ServerConn, bytes: &'a [u8], status: TxStatus) -> Option<&'a [u8]> {
+    let has_begun = matches!(backend.outstanding.front()?, OutstandingRequest::Begin);
+    let bytes = if has_begun { bytes.strip_prefix(backend::BEGIN_RESPONSE)? } else { bytes };
+    let is_from_client = |request: &OutstandingRequest| {
+        request.is_client_request()
+            || matches!(
+                request,
+                OutstandingRequest::Parse { is_internal: false, .. }
+                    | OutstandingRequest::Describe { statement: None, is_internal: false }
+            )
+    };
+    let is_plain = backend.stream.is_between_messages()
+        && backend.results.shutdown_notice.is_none()
+        && backend.outstanding.iter().skip(usize::from(has_begun)).all(is_from_client)
+        && is_plain_answer(bytes, status);
+    if !is_plain {
+        return None;
+    }
+    while backend.outstanding.pop_front().is_some() {}
+    backend.tx = status;
+    Some(bytes)
+}
+
+/// True if these are complete result messages followed by ReadyForQuery with this status.
+#[inline(always)]
+fn is_plain_answer(bytes: &[u8], status: TxStatus) -> bool {
+    let Some((mut rest, end)) = bytes.split_last_chunk() else { return false };
+    if status == TxStatus::Failed || *end != [b'Z', 0, 0, 0, 5, status.byte()] {
+        return false;
+    }
+    while let Ok(Some(header)) = frame::header(rest)
+        && matches!(header.kind, b'1' | b'2' | b'n' | b'T' | b'D' | b'C')
+        && let Some(behind) = rest.get(header.length..)
+    {
+        rest = behind;
+    }
+    rest.is_empty()
 }

@@ -3,8 +3,10 @@
 //! A statement may need several nodes in turn, for catalog queries and WAL positions. Sessions that kept these connections
 //! while they wait for the next one would wait for each other.
 
+use super::links::{AttachedServer, Servers};
 use crate::pool::ServerConn;
-use crate::session::{AttachedServer, Ctx, Servers, Session, SessionPhase};
+use crate::session::context::Ctx;
+use crate::session::{Session, SessionPhase};
 
 impl Servers {
     /// True if nothing runs on the connection, and it can serve further statements.
@@ -22,7 +24,7 @@ impl Session {
     pub(super) fn is_in_use(&self, link: &AttachedServer) -> bool {
         link.is_pinned(&self.state)
             || link.in_transaction
-            || self.pipeline.batch_node == Some(link.node)
+            || self.requests.batch_node() == Some(link.node)
             || self.transaction.as_ref().is_some_and(|tx| tx.aborted.is_none() && tx.depends_on(link.node))
     }
 
@@ -35,13 +37,13 @@ impl Session {
 
     /// True if the session has more connections than its running request needs.
     #[inline(always)]
-    pub(in crate::session) fn may_have_spare_connection(&self) -> bool {
-        self.servers.links.len() > usize::from(self.pipeline.outstanding > 0)
+    pub(crate) fn may_have_spare_connection(&self) -> bool {
+        self.servers.links.len() > usize::from(self.requests.outstanding() > 0)
     }
 
     /// Returns spare connections. Called after each event of the session.
     #[inline(never)]
-    pub(in crate::session) fn return_spare_connections(&mut self, ctx: &mut Ctx<'_>) {
+    pub(crate) fn return_spare_connections(&mut self, ctx: &mut Ctx<'_>) {
         if self.state.check.used().is_some() || !self.servers.links.iter().all(|link| self.is_in_use(link)) {
             self.update_shared_pooling(ctx);
             let is_waiting = self.servers.shared_pooling.is_waiting;
@@ -51,7 +53,7 @@ impl Session {
 
     /// Returns the connections to standbys of a session outside of shared pools, if others wait for them. Called once a
     /// second, since they must be reset.
-    pub(in crate::session) fn return_scarce_connections(&mut self, ctx: &mut Ctx<'_>) {
+    pub(crate) fn return_scarce_connections(&mut self, ctx: &mut Ctx<'_>) {
         if self.servers.links.iter().any(|link| !self.must_keep(ctx, link) && ctx.pool.is_awaited(link.node))
         {
             self.return_connections(ctx, true);
@@ -69,7 +71,7 @@ impl Session {
         if is_member {
             self.release_shared(ctx);
         }
-        if !(is_urgent || is_member && self.pipeline.is_all_answered() && !self.input.is_blocked()) {
+        if !(is_urgent || is_member && self.requests.is_all_answered() && !self.input.is_blocked()) {
             return;
         }
         while let Some(at) = self.servers.links.iter().position(|link| {

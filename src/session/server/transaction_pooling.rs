@@ -8,42 +8,43 @@
 use std::rc::Rc;
 use std::time::Instant;
 
-use super::links::Written;
+use super::links::{AttachedServer, Written};
 use crate::config::PoolMode;
 use crate::pool::{ServerConn, SharedCheckout, SharedPoolHandle, SharedPoolKey};
 use crate::route::{Mode, WriteKind};
+use crate::session::context::Ctx;
+use crate::session::halt::Halt;
 use crate::session::read_batch::Membership;
-use crate::session::state::code_state::Cleanup;
-use crate::session::state::guc::GucVersion;
-use crate::session::{AttachedServer, Ctx, Halt, PrepareSource, Session, SessionPhase};
+use crate::session::state::{Cleanup, GucVersion, PrepareSource};
+use crate::session::{Session, SessionPhase};
 use crate::shm::{PinCause, SessionCount};
 use crate::sql::ParsedQuery;
 use crate::types::{NodeId, PoolSlot};
 
 /// Transaction pooling state of a session.
 #[derive(Debug, Default)]
-pub(in crate::session) struct SharedPooling {
+pub(crate) struct SharedPooling {
     /// Pool that it shares with equal sessions, and the number of its newest SET at that time.
-    pub(in crate::session) shared_pool: Option<(u64, SharedPoolHandle)>,
+    pub(crate) shared_pool: Option<(u64, SharedPoolHandle)>,
     /// The session waits for a connection from it.
-    pub(in crate::session) is_waiting: bool,
+    pub(crate) is_waiting: bool,
     /// Since when the message at the head of the input has waited for a connection.
     pub(super) waiting_since: Option<Instant>,
     /// The waiting read is in a batch.
-    pub(in crate::session) membership: Membership,
+    pub(crate) membership: Membership,
     /// The client was told that it waits.
     pub(super) has_told_client: bool,
     /// The message has returned a connection to the write node in order to wait for another node.
-    pub(in crate::session) has_left_write_node: bool,
+    pub(crate) has_left_write_node: bool,
     /// A prepared statement is or was too long to be copied to another connection.
-    pub(in crate::session) has_uncopyable_statement: bool,
+    pub(crate) has_uncopyable_statement: bool,
 }
 
 impl Session {
     /// Takes a connection from the shared pool, if one is free. `may_wait`: otherwise queues for one. `query`: the
     /// statement that needs it, if it is known.
     #[inline(never)]
-    pub(in crate::session) fn checkout_shared(
+    pub(crate) fn checkout_shared(
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
@@ -64,14 +65,28 @@ impl Session {
         }
     }
 
-    /// Adds a server connection to the session, ready or still being opened.
-    pub(in crate::session) fn add_server(
+    /// Takes a connection of the shared pool for a plain statement, unless the session has one. True: it waits for one.
+    #[inline(always)]
+    pub(crate) fn queue_plain_statement(
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
-        pool_slot: PoolSlot,
-        opening: bool,
-    ) {
+        query: &ParsedQuery,
+    ) -> bool {
+        if self.is_attached_to(node) || self.servers.shared_pooling.is_waiting {
+            return false;
+        }
+        // At a limit, `wait_for_budget` decides whether a session with other connections waits.
+        let may_wait = !self.has_open_transaction()
+            && (self.servers.links.is_empty() || !ctx.pool.is_at_limit(node, &self.identity.key));
+        if let Some(slot) = self.checkout_shared(ctx, node, may_wait, Some(query)) {
+            self.add_server(ctx, node, slot, false);
+        }
+        self.servers.shared_pooling.is_waiting
+    }
+
+    /// Adds a server connection to the session, ready or still being opened.
+    pub(crate) fn add_server(&mut self, ctx: &mut Ctx<'_>, node: NodeId, pool_slot: PoolSlot, opening: bool) {
         let applied = if opening { None } else { self.reuse_server_state(ctx, pool_slot) };
         let link = AttachedServer {
             node,
@@ -109,12 +124,12 @@ impl Session {
 
     /// Keeps the connection to `node` after a write, if `pool_mode = reads`.
     #[inline]
-    pub(in crate::session) fn mark_written(&mut self, ctx: &Ctx<'_>, node: NodeId, write: WriteKind) {
+    pub(crate) fn mark_written(&mut self, ctx: &Ctx<'_>, node: NodeId, write: WriteKind) {
         if ctx.config.pool_mode == PoolMode::Reads
             && write > WriteKind::SessionState
             && let Some(link) = self.servers.attached_server(node)
         {
-            let own = Written::Request(self.pipeline.request_number);
+            let own = Written::Request(self.requests.request_number());
             link.written =
                 if link.written == Written::None || link.written == own { own } else { Written::Several };
             if self.state.shown_pin == PinCause::None {
@@ -124,29 +139,25 @@ impl Session {
     }
 
     /// Undoes `mark_written` for the request that `node` rejects with a syntax error, if it has run nothing.
-    pub(in crate::session) fn on_syntax_error(&mut self, node: NodeId) {
-        let request = self.pipeline.oldest_unanswered();
+    pub(crate) fn on_syntax_error(&mut self, node: NodeId) {
+        let request = self.requests.oldest_unanswered();
         let link =
             self.servers.attached_server(node).filter(|link| link.written == Written::Request(request));
-        if let Some(link) = link.filter(|_| self.pipeline.completed_statements == 0) {
+        if let Some(link) = link.filter(|_| self.requests.completed_statements() == 0) {
             link.written = Written::None;
         }
     }
 
     /// Rejects lastval() and currval() if other sessions may have used the connection that knows their result.
-    pub(in crate::session) fn check_last_value(
-        &self,
-        ctx: &Ctx<'_>,
-        query: &ParsedQuery,
-    ) -> Result<(), Halt> {
+    pub(crate) fn check_last_value(&self, ctx: &Ctx<'_>) -> Result<(), Halt> {
         let config = &ctx.config;
-        if !query.calls_lastval || config.pool_mode != PoolMode::Transaction || !config.shares_connections() {
+        if config.pool_mode != PoolMode::Transaction || !config.shares_connections() {
             return Ok(());
         }
         let has_written =
             self.transaction.as_ref().is_some_and(|tx| tx.writes.kind >= WriteKind::NamedTables);
         // Other sessions may have used a pinned connection, too, before its pin.
-        let is_lost = !has_written && self.pipeline.batch_node.is_none() && ctx.routes.mode != Mode::Raw;
+        let is_lost = !has_written && self.requests.batch_node().is_none() && ctx.routes.mode != Mode::Raw;
         if is_lost {
             let text = "lastval() and currval() see only the current transaction, since other sessions use the connection \
                         between transactions (pool_mode = transaction): use RETURNING, or pool_mode = reads";
@@ -155,8 +166,8 @@ impl Session {
         Ok(())
     }
 
-    /// Returns unneeded connections after a statement on the general path, if they are shared.
-    pub(in crate::session) fn update_shared_pooling(&mut self, ctx: &mut Ctx<'_>) {
+    /// Returns unneeded connections after a statement, if they are shared.
+    pub(crate) fn update_shared_pooling(&mut self, ctx: &mut Ctx<'_>) {
         if self.state.check.used().is_some() && !self.is_closed() {
             self.check_left_state(ctx);
         }
@@ -168,9 +179,9 @@ impl Session {
     }
 
     /// Returns the connections without state, unless a request or a transaction needs them.
-    pub(in crate::session) fn release_at_rest(&mut self, ctx: &mut Ctx<'_>) {
+    pub(crate) fn release_at_rest(&mut self, ctx: &mut Ctx<'_>) {
         let is_at_rest = matches!(self.phase, SessionPhase::Active)
-            && self.pipeline.is_all_answered()
+            && self.requests.is_all_answered()
             && !self.is_awaiting_notifications()
             && !self.servers.shared_pooling.is_waiting;
         if is_at_rest {
@@ -186,7 +197,7 @@ impl Session {
     }
 
     /// Returns why the session shares none of its connections.
-    pub(in crate::session) fn reason_not_to_share(&self, ctx: &Ctx<'_>) -> Option<PinCause> {
+    pub(crate) fn reason_not_to_share(&self, ctx: &Ctx<'_>) -> Option<PinCause> {
         let has_uncopyable_statement = || {
             let statements = &self.prepared.statements;
             let mut all = statements.names().filter_map(|name| statements.get(name));
@@ -202,7 +213,7 @@ impl Session {
     }
 
     /// True if the reset at the end of the session removes all that it may have left on the connection.
-    pub(in crate::session) fn can_reset(&self, ctx: &Ctx<'_>, link: &AttachedServer) -> bool {
+    pub(crate) fn can_reset(&self, ctx: &Ctx<'_>, link: &AttachedServer) -> bool {
         let has_state = link.cleanup != Cleanup::default() || self.state.pin_on(link).is_some();
         let is_reset_complete = ctx.pool.can_recycle() || !ctx.config.shares_connections();
         !has_state
@@ -214,15 +225,15 @@ impl Session {
     /// True if any connection with the settings of the session can serve it.
     pub(super) fn may_share(&self, ctx: &Ctx<'_>) -> bool {
         !self.is_replicated()
-            && !self.failover.replay_buffer.is_replaying()
-            && self.pipeline.effects.is_empty()
+            && !self.requests.is_replaying()
+            && !self.requests.has_effects()
             && self.reason_not_to_share(ctx).is_none()
     }
 
     /// Joins the pool of equal sessions, or leaves it, after all outstanding requests. This must happen
     /// before the next statement is sent, since its response may take the fast path, which checks only the
     /// pool.
-    pub(in crate::session) fn join_shared_pool(&mut self, ctx: &mut Ctx<'_>) {
+    pub(crate) fn join_shared_pool(&mut self, ctx: &mut Ctx<'_>) {
         if !ctx.config.shares_connections() {
             return;
         }
@@ -245,7 +256,7 @@ impl Session {
 
     /// Returns the connections on which the session has no state. Its shared pool must be up to date.
     #[inline]
-    pub(in crate::session) fn release_shared(&mut self, ctx: &mut Ctx<'_>) {
+    pub(crate) fn release_shared(&mut self, ctx: &mut Ctx<'_>) {
         if self.servers.shared_pooling.shared_pool.is_some() {
             self.release_unpinned(ctx);
         }

@@ -5,8 +5,10 @@
 
 use std::fmt::Write;
 
+use super::server_state::ServerState;
 use crate::pool::{InternalQuery, ServerConn};
-use crate::session::{Ctx, ServerState, Session};
+use crate::session::Session;
+use crate::session::context::Ctx;
 use crate::sql::{Kind, SetConfig, Statement};
 use crate::types::PoolSlot;
 use crate::wire::backend::{self, TxStatus};
@@ -16,13 +18,13 @@ const NAME: &str = "application_name";
 impl ServerState {
     /// True if the connection needs the startup name of the session.
     #[inline(always)]
-    pub(in crate::session) fn lacks_application_name(&self, name: Option<&str>, server: &ServerConn) -> bool {
+    pub(crate) fn lacks_application_name(&self, name: Option<&str>, server: &ServerConn) -> bool {
         !server.has_application_name(name) && !self.has_setting(NAME, false)
     }
 
     /// Appends the query that sets the startup name; returns whether it is needed. `is_inside`: the transaction is open on
     /// the connection; `follows_settings`: queries before it may reset the name.
-    pub(in crate::session) fn put_application_name(
+    pub(crate) fn put_application_name(
         &self,
         name: Option<&str>,
         server: &mut ServerConn,
@@ -46,7 +48,7 @@ impl ServerState {
 
 impl Session {
     /// Sets the name on the connection of a login.
-    pub(in crate::session) fn send_application_name(&self, ctx: &mut Ctx<'_>, slot: PoolSlot) {
+    pub(crate) fn send_application_name(&self, ctx: &mut Ctx<'_>, slot: PoolSlot) {
         let mut out = Vec::new();
         if let Some(server) = ctx.pool.get(slot)
             && self.state.put_application_name(
@@ -63,21 +65,21 @@ impl Session {
 
     /// Records a ParameterStatus for the connection. Returns true if it reports a reset to the name with which the connection
     /// was opened: the client expects its own.
-    pub(in crate::session) fn note_application_name(&self, server: &mut ServerConn, body: &[u8]) -> bool {
+    pub(crate) fn note_application_name(&self, server: &mut ServerConn, body: &[u8]) -> bool {
         let Ok((b"application_name", value)) = backend::parameter_status(body) else { return false };
         if server.login.parameters.get(NAME) != Some(value) {
             server.application_name = Some(String::from_utf8_lossy(value).into());
             return false;
         }
         server.reset_application_name();
-        let statements = self.pipeline.statements_with_effects(self.pipeline.oldest_unanswered(), usize::MAX);
+        let statements = self.requests.statements_with_effects(usize::MAX);
         let is_reset = statements.filter_map(resets_name).last();
         !server.has_application_name(self.identity.application_name())
             && is_reset.unwrap_or_else(|| !self.state.has_setting(NAME, false))
     }
 
     /// Tells the client that it has its startup name again.
-    pub(in crate::session) fn report_application_name(&mut self, ctx: &mut Ctx<'_>) {
+    pub(crate) fn report_application_name(&mut self, ctx: &mut Ctx<'_>) {
         let name = self.identity.application_name().unwrap_or_default().as_bytes();
         if self.state.report_parameter(NAME.as_bytes(), name) {
             self.send_to_client(ctx, |out| backend::put_parameter_status(out, NAME.as_bytes(), name));

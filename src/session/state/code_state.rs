@@ -13,30 +13,28 @@ use crate::catalog::found_state::FoundState;
 use crate::catalog::left_state::{LeftState, LeftStates};
 use crate::pool::InternalQuery;
 use crate::route::{Catalog, Question, WriteKind};
+use crate::session::Session;
+use crate::session::context::Ctx;
 use crate::session::on_demand::OnDemand;
-use crate::session::server::attach::Attach;
-use crate::session::{Ctx, Session};
+use crate::session::server::Attach;
 use crate::shm::PinCause;
 use crate::sql::{Access, Kind, Name, ParsedQuery, StateChange, Statement};
 use crate::types::NodeId;
 
 /// Catalog queries before one statement. A small cache or frequent DDL may drop the answers again.
 const MAX_LOOKUPS: u8 = 16;
-
 /// Attempts of a query after the transaction. A late cancel request or `statement_timeout` may end one.
 const MAX_ATTEMPTS: u8 = 3;
-
 /// Functions and relations of one transaction that wait for the catalog. Further ones count as unknown code.
 const MAX_UNRESOLVED: usize = 1000;
-
 /// Removes what unknown code may have left, if the server has reported nothing. Unlike DISCARD ALL it keeps the plans.
 const CLEANING_SQL: &str = "RESET SESSION AUTHORIZATION; RESET ROLE; RESET ALL";
 
 /// What must happen to a server connection before another session may use it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(in crate::session) struct Cleanup {
+pub(crate) struct Cleanup {
     /// It has run code that the catalog was not asked about.
-    pub(in crate::session) must_look_up: bool,
+    pub(crate) must_look_up: bool,
     /// The server must tell which state it has.
     must_ask: bool,
     /// It has run unknown code.
@@ -47,14 +45,14 @@ pub(in crate::session) struct Cleanup {
 
 impl Cleanup {
     /// True if the connection may have state that no pin stands for yet.
-    pub(in crate::session) fn is_unchecked(self) -> bool {
+    pub(crate) fn is_unchecked(self) -> bool {
         self.must_look_up || self.must_ask
     }
 }
 
 /// Work after the transaction. It exists only while there is some.
 #[derive(Debug, Default)]
-pub(in crate::session) struct StateCheck {
+pub(crate) struct StateCheck {
     unresolved: Vec<UsedObject>,
     /// Last code that may have left state.
     source: Box<str>,
@@ -89,14 +87,14 @@ impl Session {
     }
 
     /// True if the statements certainly leave no state, or if that does not matter.
-    pub(in crate::session) fn is_stateless(&mut self, ctx: &mut Ctx<'_>, query: &ParsedQuery) -> bool {
+    pub(crate) fn is_stateless(&mut self, ctx: &mut Ctx<'_>, query: &ParsedQuery) -> bool {
         if !ctx.routes.follows_state {
             return true;
         }
         let relations =
             self.balance.catalog.of_transaction.as_deref_mut().unwrap_or(&mut ctx.shared.relations);
         let state = relations.state(&self.identity.key.database);
-        if query.stateless_at.get() == state {
+        if query.plans.is_stateless(state) {
             return true;
         }
         let catalog = relations.catalog(&self.identity.key.database, ctx.shared.now);
@@ -107,18 +105,14 @@ impl Session {
                     .used_objects()
                     .all(|(access, name)| catalog.left_state(access, name) == Some(Vec::new()))
         });
-        query.stateless_at.set(state.filter(|_| is_stateless));
+        query.plans.set_stateless(state.filter(|_| is_stateless));
         is_stateless
     }
 
     /// Returns what to ask the catalog before a statement, so that its connection can be released without a delay.
-    pub(in crate::session) fn question_before(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        query: &ParsedQuery,
-    ) -> Option<Question> {
+    pub(crate) fn question_before(&mut self, ctx: &mut Ctx<'_>, query: &ParsedQuery) -> Option<Question> {
         // In a transaction the query takes the snapshot, which the first of several statements may not expect.
-        let can_ask = self.pipeline.is_all_answered()
+        let can_ask = self.requests.is_all_answered()
             && (self.transaction.is_none() || query.single().is_some())
             && self.balance.catalog.of_transaction.is_none()
             && self.state.lookups < MAX_LOOKUPS;
@@ -132,11 +126,7 @@ impl Session {
     }
 
     /// Describes the state that the code of the statements may leave, for `PGPOOL EXPLAIN ROUTE`.
-    pub(in crate::session) fn describe_left_state(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        query: &ParsedQuery,
-    ) -> String {
+    pub(crate) fn describe_left_state(&mut self, ctx: &mut Ctx<'_>, query: &ParsedQuery) -> String {
         self.state.lookups = 0;
         let mut texts = Vec::new();
         for statement in &query.statements {
@@ -157,14 +147,14 @@ impl Session {
     }
 
     /// Returns the next question about code that the session has run: a read on another node needs the answer.
-    pub(in crate::session) fn question_about_earlier_code(&self) -> Option<Question> {
+    pub(crate) fn question_about_earlier_code(&self) -> Option<Question> {
         let object = self.state.check.used()?.unresolved.last()?;
-        let can_ask = self.pipeline.batch_node.is_none() && self.failed_on().is_none();
+        let can_ask = self.requests.batch_node().is_none() && self.failed_on().is_none();
         can_ask.then(|| Question::about(object.access, &object.name))
     }
 
     /// Records the code of statements that are being sent. An error does not undo all that it leaves.
-    pub(in crate::session) fn note_code(
+    pub(crate) fn note_code(
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
@@ -178,8 +168,8 @@ impl Session {
             }
             return;
         }
-        let request = self.pipeline.request_number;
-        let mut is_catalog_old = self.state.has_pending_ddl && !self.pipeline.effects.is_empty();
+        let request = self.requests.request_number();
+        let mut is_catalog_old = self.state.has_pending_ddl && self.requests.has_effects();
         self.state.has_pending_ddl = is_catalog_old;
         if !is_catalog_old && self.is_stateless(ctx, query) {
             return;
@@ -206,7 +196,6 @@ impl Session {
     fn look_up_later(&mut self, ctx: &Ctx<'_>, object: UsedObject) {
         let Some(link) = self.servers.attached_server(object.node) else { return };
         link.cleanup.must_look_up = true;
-        self.balance.forget_read_node();
         let unresolved = &mut self.state.check.unresolved;
         unresolved.retain(|it| (it.node, it.access, &it.name) != (object.node, object.access, &object.name));
         if unresolved.len() < MAX_UNRESOLVED {
@@ -217,7 +206,7 @@ impl Session {
     }
 
     /// Has the server asked for its state after the transaction.
-    pub(in crate::session) fn ask_server_later(&mut self, node: NodeId, source: &str) {
+    pub(crate) fn ask_server_later(&mut self, node: NodeId, source: &str) {
         if let Some(link) = self.servers.attached_server(node) {
             link.cleanup.must_ask = true;
             let check = &mut *self.state.check;
@@ -266,17 +255,16 @@ impl Session {
         }
     }
 
-    pub(in crate::session) fn add_pin(&mut self, pin: Option<Pin>) {
+    pub(crate) fn add_pin(&mut self, pin: Option<Pin>) {
         if let Some(pin) = pin {
             self.state.pinned.add(pin);
-            self.balance.forget_read_node();
         }
     }
 
     /// Applies what the catalog knows by now about code that the session has run.
-    pub(in crate::session) fn resolve_earlier_code(&mut self, ctx: &mut Ctx<'_>) {
+    pub(crate) fn resolve_earlier_code(&mut self, ctx: &mut Ctx<'_>) {
         // Outstanding DDL has not invalidated the cache yet.
-        let Some(check) = self.state.check.used_mut().filter(|_| self.pipeline.effects.is_empty()) else {
+        let Some(check) = self.state.check.used_mut().filter(|_| !self.requests.has_effects()) else {
             return;
         };
         let mut unresolved = std::mem::take(&mut check.unresolved);
@@ -291,12 +279,7 @@ impl Session {
     }
 
     /// Applies an answer of the catalog, which the cache may have dropped at once.
-    pub(in crate::session) fn on_left_states(
-        &mut self,
-        ctx: &Ctx<'_>,
-        question: &Question,
-        states: &LeftStates,
-    ) {
+    pub(crate) fn on_left_states(&mut self, ctx: &Ctx<'_>, question: &Question, states: &LeftStates) {
         self.state.lookups = self.state.lookups.saturating_add(1);
         let Some(check) = self.state.check.used_mut() else { return };
         if !is_readable(states.after(Access::Read)) && check.may_repeat() {
@@ -315,7 +298,7 @@ impl Session {
     }
 
     /// Replaces the pins on a node by the state that its server has reported.
-    pub(in crate::session) fn on_found_state(&mut self, ctx: &Ctx<'_>, node: NodeId, answer: &[u8]) {
+    pub(crate) fn on_found_state(&mut self, ctx: &Ctx<'_>, node: NodeId, answer: &[u8]) {
         let found = FoundState::parse(answer);
         if found.is_none() && self.state.check.may_repeat() {
             return;
@@ -360,13 +343,13 @@ impl Session {
 
     /// Takes the next step of the check after a transaction. Returns true while the session must wait for it.
     #[inline(never)]
-    pub(in crate::session) fn check_left_state(&mut self, ctx: &mut Ctx<'_>) -> bool {
+    pub(crate) fn check_left_state(&mut self, ctx: &mut Ctx<'_>) -> bool {
         let can_check = self.state.check.used().is_some()
-            && self.pipeline.is_all_answered()
+            && self.requests.is_all_answered()
             && (self.transaction.is_none() || self.is_aborted())
             && self.input.streaming.remaining == 0
-            && !self.pipeline.awaits_cancel
-            && !self.failover.replay_buffer.is_replaying();
+            && !self.requests.awaits_cancel()
+            && !self.requests.is_replaying();
         if !can_check {
             return false;
         }
@@ -419,7 +402,7 @@ impl Session {
     }
 
     /// Forgets the code that a lost connection has run.
-    pub(in crate::session) fn forget_code_on(&mut self, node: NodeId) {
+    pub(crate) fn forget_code_on(&mut self, node: NodeId) {
         self.state
             .check
             .used_mut()

@@ -10,33 +10,33 @@ use crate::sql::{Kind, ParseOutcome, ParsedQuery, Statement};
 const MAX_COPIED_NAMES: usize = 50_000;
 
 /// A prepared statement, with its text or that of its PREPARE.
-pub(in crate::session) struct Executed {
-    pub(in crate::session) query: Rc<ParsedQuery>,
-    pub(in crate::session) text: Rc<[u8]>,
+pub(crate) struct Executed {
+    pub(crate) query: Rc<ParsedQuery>,
+    pub(crate) text: Rc<[u8]>,
 }
 
 impl Session {
     /// Returns the prepared statement that a single EXECUTE runs.
-    pub(in crate::session) fn executed_statement(&self, query: &ParsedQuery) -> Option<Executed> {
+    pub(crate) fn executed_statement(&self, query: &ParsedQuery) -> Option<Executed> {
         let Kind::Execute(name) = &query.single()?.run_statement().kind else { return None };
         self.find_prepared(name)
     }
 
     /// Returns the prepared statement of this name, also if its PREPARE belongs to an outstanding request.
     fn find_prepared(&self, name: &str) -> Option<Executed> {
-        let outstanding = self.pipeline.effects.iter().rev().find_map(|effect| {
+        let outstanding = self.requests.effects().filter_map(|effect| {
             let statement = prepared_in(&effect.query.statements, name)?.clone();
             let query = Rc::new(ParsedQuery::new(effect.query.parse, vec![statement]));
             Some(Executed { query, text: Rc::clone(&effect.text) })
         });
-        outstanding.or_else(|| {
+        outstanding.last().or_else(|| {
             let prepared = self.prepared.statements.get(&self.state.gucs.encoding.name(name))?;
             Some(Executed { query: Rc::clone(&prepared.query), text: Rc::clone(&prepared.text) })
         })
     }
 
     /// Replaces each EXECUTE among several statements by the statement that it runs. `None`: there is none.
-    pub(in crate::session) fn replace_executes(&self, query: &ParsedQuery) -> Option<Rc<ParsedQuery>> {
+    pub(crate) fn replace_executes(&self, query: &ParsedQuery) -> Option<Rc<ParsedQuery>> {
         let is_execute = |statement: &Statement| matches!(statement.run_statement().kind, Kind::Execute(_));
         if query.statements.len() < 2 || !query.statements.iter().any(is_execute) {
             return None;

@@ -35,11 +35,11 @@ pub(super) fn has_value(entries: &[Entry], name: &str) -> bool {
 
 /// Numbers of the newest settings that a node has.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(in crate::session) struct GucVersion {
+pub(crate) struct GucVersion {
     /// Of the settings for all nodes.
-    pub(in crate::session) all: u64,
+    pub(crate) all: u64,
     /// Of the settings for the primary only.
-    pub(in crate::session) primary_only: u64,
+    pub(crate) primary_only: u64,
 }
 
 impl GucVersion {
@@ -51,9 +51,9 @@ impl GucVersion {
 
 /// The settings of a session, oldest first.
 #[derive(Debug, Default)]
-pub(in crate::session) struct GucTracker {
+pub(crate) struct GucTracker {
     /// `client_encoding`, as the server has reported it.
-    pub(in crate::session) encoding: ClientEncoding,
+    pub(crate) encoding: ClientEncoding,
     /// `client_encoding` at BEGIN; `None` outside of a transaction.
     encoding_at_begin: Option<ClientEncoding>,
     pub(super) entries: ThinVec<Entry>,
@@ -64,7 +64,7 @@ pub(in crate::session) struct GucTracker {
 
 impl GucTracker {
     /// Records a successful statement; `sql`: its text in ASCII, which is valid after a change of the encoding.
-    pub(in crate::session) fn note(&mut self, statement: &Statement, sql: Option<&str>) {
+    pub(crate) fn note(&mut self, statement: &Statement, sql: Option<&str>) {
         let sql = sql.map_or_else(|| rebuild(&statement.kind, self.encoding), str::to_string);
         let (name, local) = match &statement.kind {
             Kind::Set { name, local, value } => {
@@ -103,7 +103,7 @@ impl GucTracker {
     }
 
     /// Records a successful call of `set_config`.
-    pub(in crate::session) fn note_config(&mut self, name: &str, value: &str, local: bool) {
+    pub(crate) fn note_config(&mut self, name: &str, value: &str, local: bool) {
         self.add_value(name, Some(value), local, &set_config(name, value, local, self.encoding));
     }
 
@@ -147,7 +147,7 @@ impl GucTracker {
     }
 
     /// Returns the encoding after outstanding statements. It is unknown if only the server can tell it.
-    pub(in crate::session) fn encoding_after<'a>(
+    pub(crate) fn encoding_after<'a>(
         &self,
         statements: impl IntoIterator<Item = &'a Statement>,
     ) -> ClientEncoding {
@@ -172,12 +172,12 @@ impl GucTracker {
     }
 
     /// Returns the number of the newest setting, which a node has if it is up to date.
-    pub(in crate::session) fn newest(&self) -> u64 {
+    pub(crate) fn newest(&self) -> u64 {
         self.last
     }
 
     /// Returns the number of the newest setting at BEGIN.
-    pub(in crate::session) fn at_begin(&self) -> u64 {
+    pub(crate) fn at_begin(&self) -> u64 {
         self.begin
     }
 
@@ -196,23 +196,23 @@ impl GucTracker {
     }
 
     /// Returns all settings as statements.
-    pub(in crate::session) fn all(&self) -> Vec<Rc<str>> {
+    pub(crate) fn all(&self) -> Vec<Rc<str>> {
         self.entries.iter().map(|entry| Rc::clone(&entry.sql)).collect()
     }
 
     /// Returns what a node has that got all settings up to `newest`; whether it was the primary is unknown.
-    pub(in crate::session) fn applied_by(&self, newest: u64) -> GucVersion {
+    pub(crate) fn applied_by(&self, newest: u64) -> GucVersion {
         let primary_only = if self.entries.iter().any(|entry| entry.primary_only) { 0 } else { newest };
         GucVersion { all: newest, primary_only }
     }
 
     /// Returns the number of the newest setting that no rollback has reverted.
-    pub(in crate::session) fn newest_valid(&self) -> u64 {
+    pub(crate) fn newest_valid(&self) -> u64 {
         self.entries.last().map_or(0, |entry| entry.number)
     }
 
     /// True if a node with the settings `applied` may lack newer ones; `is_lead`: it is the primary.
-    pub(in crate::session) fn has_newer_than(&self, applied: GucVersion, is_primary: bool) -> bool {
+    pub(crate) fn has_newer_than(&self, applied: GucVersion, is_primary: bool) -> bool {
         let newest = self.newest_valid();
         newest > applied.all || (is_primary && newest > applied.primary_only)
     }
@@ -247,7 +247,7 @@ impl GucTracker {
     }
 
     /// True between `begin` and `end`.
-    pub(in crate::session) fn is_in_transaction(&self) -> bool {
+    pub(crate) fn is_in_transaction(&self) -> bool {
         self.encoding_at_begin.is_some()
     }
 

@@ -12,11 +12,14 @@ use std::sync::LazyLock;
 
 use foldhash::quality::FixedState;
 
+use super::prepared::{PrepareSource, Prepared};
 use super::prepared_statements::{put_internal_close, put_prepare, will_skip_batch};
 use crate::config::ClusteringMode;
 use crate::pool::{InternalQuery, OutstandingRequest, ServerConn};
-use crate::session::query::extended::REJECTED_ID;
-use crate::session::{Ctx, Halt, PrepareSource, Prepared, Session, WaitFor};
+use crate::session::Session;
+use crate::session::context::Ctx;
+use crate::session::halt::{Halt, WaitFor};
+use crate::session::query::REJECTED_ID;
 use crate::sql::Kind;
 use crate::types::NodeId;
 use crate::wire::backend::{self, ErrorFields, Notice};
@@ -24,12 +27,10 @@ use crate::wire::{frame, frontend};
 
 /// First OID of objects that users create (FirstNormalObjectId).
 const FIRST_USER_OID: u32 = 16384;
-
 /// Hash of the columns of a statement that returns no rows.
 const NO_COLUMNS: u64 = 0;
-
 /// PostgreSQL's error for a prepared statement with changed types.
-pub(in crate::session) const CHANGED_TYPES: ErrorFields<'static> = ErrorFields {
+pub(crate) const CHANGED_TYPES: ErrorFields<'static> = ErrorFields {
     severity: b"ERROR",
     severity_nonlocalized: None,
     code: b"0A000",
@@ -42,7 +43,7 @@ pub(in crate::session) const CHANGED_TYPES: ErrorFields<'static> = ErrorFields {
 
 /// Types that the client has received for a prepared statement.
 #[derive(Clone)]
-pub(in crate::session) struct KnownTypes {
+pub(crate) struct KnownTypes {
     /// Body of the ParameterDescription; `None` if only a portal was described.
     parameters: Option<Box<[u8]>>,
     /// Hash of names and types of the columns.
@@ -51,12 +52,12 @@ pub(in crate::session) struct KnownTypes {
 
 impl KnownTypes {
     /// Returns the hash of names and types of the columns.
-    pub(in crate::session) fn result(&self) -> u64 {
+    pub(crate) fn result(&self) -> u64 {
         self.result
     }
 
     /// False if the statement returns no rows.
-    pub(in crate::session) fn has_columns(&self) -> bool {
+    pub(crate) fn has_columns(&self) -> bool {
         self.result != NO_COLUMNS
     }
 
@@ -67,14 +68,14 @@ impl KnownTypes {
     }
 
     /// Returns the parameter types in the format of a Parse message.
-    pub(in crate::session) fn parameters(&self) -> Option<&[u8]> {
+    pub(crate) fn parameters(&self) -> Option<&[u8]> {
         self.parameters.as_deref()
     }
 }
 
 /// State of the descriptions that a session receives.
 #[derive(Default)]
-pub(in crate::session) struct Descriptions {
+pub(crate) struct Descriptions {
     /// ParameterDescription of the statements that nodes are describing. Several nodes may do so at the same time.
     parameters: Vec<(NodeId, Box<[u8]>)>,
     /// Statement whose result types on this node differ from those that the client knows.
@@ -83,7 +84,7 @@ pub(in crate::session) struct Descriptions {
 
 impl Descriptions {
     /// Forgets what a lost connection has reported.
-    pub(in crate::session) fn forget_node(&mut self, node: NodeId) {
+    pub(crate) fn forget_node(&mut self, node: NodeId) {
         self.changed.take_if(|(_, of)| *of == node);
         self.take_parameters(node);
     }
@@ -101,14 +102,14 @@ impl Descriptions {
 
 impl Session {
     /// Prepares a statement on a node that lacks it, within a batch.
-    pub(in crate::session) fn ensure_prepared(
+    pub(crate) fn ensure_prepared(
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
         name: &[u8],
         prepared: &Prepared,
     ) -> Result<(), Halt> {
-        let is_failed = self.pipeline.query_failed;
+        let is_failed = self.requests.query_failed();
         let is_changed =
             self.prepared.descriptions.changed.take_if(|it| *it == (prepared.id, node)).is_some();
         let settings = (!self.may_literals_change()).then(|| self.state.literal_settings());
@@ -143,7 +144,7 @@ impl Session {
     pub(super) fn query_types(&mut self, ctx: &mut Ctx<'_>, node: NodeId, name: &[u8], id: u64) {
         // Messages that the client has sent ahead may close the statement, and must stay together up to their Sync. A
         // part of a message may have been sent, too.
-        if self.pipeline.batch_node == Some(node) || self.input.is_mid_message(node) {
+        if self.requests.batch_node() == Some(node) || self.input.is_mid_message(node) {
             return;
         }
         let Some(backend) = self.servers.backend(ctx, node).filter(|backend| backend.outstanding.is_empty())
@@ -160,17 +161,11 @@ impl Session {
 
     /// Queries the types of a statement with parameters right after its Parse, if other sessions may use it. Many clients
     /// ask only for the result types, but the same text has other parameter types after a change of its table.
-    pub(in crate::session) fn query_parameter_types(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        node: NodeId,
-        name: &[u8],
-        id: u64,
-    ) {
+    pub(crate) fn query_parameter_types(&mut self, ctx: &mut Ctx<'_>, node: NodeId, name: &[u8], id: u64) {
         let has_parameters = |prepared: &&Rc<Prepared>| prepared.id == id && prepared.text.contains(&b'$');
         let is_needed = !name.is_empty()
             && ctx.config.shares_connections()
-            && !self.pipeline.query_failed
+            && !self.requests.query_failed()
             && self
                 .prepared
                 .statements
@@ -207,7 +202,7 @@ impl Session {
     }
 
     /// Records a Describe of the client. `prepared`: the statement, or that of the portal.
-    pub(in crate::session) fn expect_description(
+    pub(crate) fn expect_description(
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
@@ -227,13 +222,7 @@ impl Session {
     /// Handles ParameterDescription, RowDescription or NoData, the responses to a Describe.
     /// Returns whether the Describe was internal.
     #[inline(never)]
-    pub(in crate::session) fn on_description(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        node: NodeId,
-        kind: u8,
-        body: &[u8],
-    ) -> bool {
+    pub(crate) fn on_description(&mut self, ctx: &mut Ctx<'_>, node: NodeId, kind: u8, body: &[u8]) -> bool {
         let Some(backend) = self.servers.backend(ctx, node) else { return false };
         let Some(OutstandingRequest::Describe { statement, is_internal }) = backend.outstanding.front_mut()
         else {
@@ -278,7 +267,7 @@ impl Session {
     }
 
     /// Sends PostgreSQL's error for a prepared statement with changed types.
-    pub(in crate::session) fn send_changed_types(&mut self, ctx: &mut Ctx<'_>) {
+    pub(crate) fn send_changed_types(&mut self, ctx: &mut Ctx<'_>) {
         let text = |bytes| std::str::from_utf8(bytes).unwrap_or_default();
         let (code, message) = (text(CHANGED_TYPES.code), text(CHANGED_TYPES.message));
         let notice = Notice { severity: "ERROR", code, message, detail: None, hint: None };
@@ -286,7 +275,7 @@ impl Session {
     }
 
     /// Stores the types in a cached response to the Describe of a portal.
-    pub(in crate::session) fn learn_cached_types(&mut self, ctx: &mut Ctx<'_>, name: &[u8], response: &[u8]) {
+    pub(crate) fn learn_cached_types(&mut self, ctx: &mut Ctx<'_>, name: &[u8], response: &[u8]) {
         let Some(prepared) =
             self.prepared.statements.get(name).filter(|prepared| prepared.types.is_none()).cloned()
         else {
@@ -352,7 +341,7 @@ fn has_equal_oids(ctx: &Ctx<'_>) -> bool {
 }
 
 /// Returns a hash that other sessions of the process compute, too.
-pub(in crate::session) fn hash(value: &impl std::hash::Hash) -> u64 {
+pub(crate) fn hash(value: &impl std::hash::Hash) -> u64 {
     static KEYS: LazyLock<RandomState> = LazyLock::new(RandomState::new);
     KEYS.hash_one(value)
 }

@@ -5,9 +5,11 @@
 
 use std::hash::{Hash, Hasher};
 
+use super::prepared::Prepared;
 use super::prepared_statements::put_internal;
+use super::server_state::ServerState;
 use crate::pool::{OutstandingRequest, ServerConn, ServerParameters};
-use crate::session::{Prepared, ServerState, Session};
+use crate::session::Session;
 use crate::sql::{Kind, ParsedQuery, SetConfig, Statement, quote_literal};
 
 /// The settings, which each version of PostgreSQL reports, in lower case.
@@ -16,7 +18,7 @@ const NAMES: [&str; 5] =
 
 /// Reported values, of which only those of the settings count.
 #[derive(Clone, Debug, Default)]
-pub(in crate::session) struct LiteralSettings(ServerParameters);
+pub(crate) struct LiteralSettings(ServerParameters);
 
 impl LiteralSettings {
     fn values(&self) -> impl Iterator<Item = (&'static str, &[u8])> {
@@ -53,7 +55,7 @@ impl Hash for LiteralSettings {
 
 impl ServerState {
     /// Returns the settings with which the server reads the next statement.
-    pub(in crate::session) fn literal_settings(&self) -> LiteralSettings {
+    pub(crate) fn literal_settings(&self) -> LiteralSettings {
         LiteralSettings(self.parameters.clone())
     }
 
@@ -74,13 +76,13 @@ impl Session {
     pub(super) fn may_literals_change(&self) -> bool {
         let in_transaction =
             self.state.gucs.is_in_transaction() && self.state.gucs.newest() > self.state.gucs.at_begin();
-        let mut statements = self.pipeline.effects.iter().flat_map(|effect| &effect.query.statements);
+        let mut statements = self.requests.effects().flat_map(|effect| &effect.query.statements);
         statements.any(|statement| may_change_setting(statement, in_transaction))
     }
 }
 
 /// True if a statement of the text may change one of the settings.
-pub(in crate::session) fn may_change_literals(query: &ParsedQuery) -> bool {
+pub(crate) fn may_change_literals(query: &ParsedQuery) -> bool {
     query.statements.iter().any(|statement| may_change_setting(statement, true))
 }
 

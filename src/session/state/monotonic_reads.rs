@@ -11,7 +11,8 @@ use std::cell::LazyCell;
 use std::time::{Duration, Instant};
 
 use crate::route::{self, Question};
-use crate::session::{Ctx, Session};
+use crate::session::Session;
+use crate::session::context::Ctx;
 use crate::shm::Segment;
 use crate::sql::{Kind, ParseOutcome, ParsedQuery, Statement};
 use crate::types::NodeId;
@@ -21,7 +22,7 @@ pub(super) const RUNNING: u64 = u64::MAX;
 
 /// What a session has read.
 #[derive(Debug, Default)]
-pub(in crate::session) struct ReadHistory {
+pub(crate) struct ReadHistory {
     /// A node with this commit has all that the session has seen.
     commit: u64,
     /// So has this node, while it has this replay epoch.
@@ -42,7 +43,7 @@ impl ReadHistory {
     }
 
     /// Lets the next read take the node that is drawn for it.
-    pub(in crate::session) fn leave_home(&mut self) {
+    pub(crate) fn leave_home(&mut self) {
         self.home = None;
     }
 }
@@ -58,7 +59,7 @@ pub(super) enum Move {
 
 /// Limits the position queries for the moves of all sessions of a worker.
 #[derive(Debug, Default)]
-pub(in crate::session) struct MoveTurns {
+pub(crate) struct MoveTurns {
     next_return: Option<Instant>,
     next_balance: Option<Instant>,
 }
@@ -81,7 +82,7 @@ impl MoveTurns {
 impl Session {
     /// Records a statement that is being sent to `node`; `None`: the query cache answers it.
     #[inline]
-    pub(in crate::session) fn begin_read(
+    pub(crate) fn begin_read(
         &mut self,
         ctx: &Ctx<'_>,
         node: Option<NodeId>,
@@ -99,10 +100,10 @@ impl Session {
 
     /// Records that the reads have ended, unless a request is outstanding. A later call only makes a move harder.
     #[inline]
-    pub(in crate::session) fn end_reads(&mut self, ctx: &Ctx<'_>) {
+    pub(crate) fn end_reads(&mut self, ctx: &Ctx<'_>) {
         if let Some(reads) = self.writes.reads.used_mut()
             && reads.commit == RUNNING
-            && self.pipeline.is_all_answered()
+            && self.requests.is_all_answered()
         {
             reads.commit = ctx.shared.segment.commits() + 1;
         }

@@ -13,7 +13,7 @@ const MAX_PINS: usize = 100;
 
 /// State on one server connection that the statements do not show exactly.
 #[derive(Debug)]
-pub(in crate::session) struct Pin {
+pub(crate) struct Pin {
     cause: PinCause,
     node: NodeId,
     /// Name of the setting, if it is one and the name is known.
@@ -27,7 +27,7 @@ pub(in crate::session) struct Pin {
 }
 
 impl Pin {
-    pub(in crate::session) fn new(cause: PinCause, node: NodeId, source: &str) -> Pin {
+    pub(crate) fn new(cause: PinCause, node: NodeId, source: &str) -> Pin {
         Pin {
             cause,
             node,
@@ -73,7 +73,7 @@ impl Pin {
 }
 
 #[derive(Debug, Default)]
-pub(in crate::session) struct PinnedState {
+pub(crate) struct PinnedState {
     pub(super) objects: PinnedObjects,
     pins: Vec<Pin>,
     /// Number of advisory locks held, as far as they can be counted. They survive a rollback.
@@ -93,7 +93,7 @@ pub(super) struct PinnedObjects {
 
 impl PinnedState {
     /// True if the success of this statement may change the state.
-    pub(in crate::session) fn is_changed_by(statement: &Statement) -> bool {
+    pub(crate) fn is_changed_by(statement: &Statement) -> bool {
         statement.advisory != Advisory::default()
             || matches!(
                 statement.kind,
@@ -106,7 +106,7 @@ impl PinnedState {
     }
 
     /// Records a successful statement.
-    pub(in crate::session) fn note(&mut self, statement: &Statement) {
+    pub(crate) fn note(&mut self, statement: &Statement) {
         if !Self::is_changed_by(statement) {
             return;
         }
@@ -140,7 +140,7 @@ impl PinnedState {
     }
 
     /// Records whether a shared connection listens on the channel.
-    pub(in crate::session) fn set_shared(&mut self, channel: &str, is_shared: bool) {
+    pub(crate) fn set_shared(&mut self, channel: &str, is_shared: bool) {
         match is_shared {
             true => add(&mut self.shared_channels, channel),
             false => self.shared_channels.retain(|known| **known != *channel),
@@ -148,7 +148,7 @@ impl PinnedState {
     }
 
     /// Returns the cause if statements have taken advisory locks.
-    pub(in crate::session) fn locks(&self) -> Option<PinCause> {
+    pub(crate) fn locks(&self) -> Option<PinCause> {
         (self.locks > 0 || self.uncounted).then_some(PinCause::AdvisoryLock)
     }
 
@@ -195,7 +195,7 @@ impl PinnedState {
     }
 
     /// True if any node has a pin with this cause.
-    pub(in crate::session) fn has(&self, cause: PinCause) -> bool {
+    pub(crate) fn has(&self, cause: PinCause) -> bool {
         self.pins.iter().any(|pin| pin.cause == cause)
     }
 
@@ -204,7 +204,7 @@ impl PinnedState {
     }
 
     /// Returns the setting and the code of the first pin with this cause.
-    pub(in crate::session) fn detail(&self, cause: PinCause) -> String {
+    pub(crate) fn detail(&self, cause: PinCause) -> String {
         self.pins.iter().find(|pin| pin.cause == cause).map(Pin::detail).unwrap_or_default()
     }
 

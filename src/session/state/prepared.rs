@@ -9,8 +9,9 @@ use super::literal_settings::LiteralSettings;
 use crate::console::ConsoleCommand;
 use crate::pool::NameMap;
 use crate::route::WriteKind;
-use crate::session::client::close::ErrorReply;
-use crate::session::limits::memory::Charge;
+use crate::session::client::ErrorReply;
+use crate::session::limits::Charge;
+use crate::session::requests::Requests;
 use crate::sql::{CopyAdditions, ParsedQuery, VolatileCalls};
 use crate::types::NodeId;
 use crate::wire::backend::NO_PARAMETERS;
@@ -18,26 +19,31 @@ use crate::wire::encoding::ClientEncoding;
 
 /// The statements and portals that the client can refer to by name.
 #[derive(Default)]
-pub(in crate::session) struct PreparedStatements {
-    pub(in crate::session) statements: NameMap<Rc<Prepared>>,
-    pub(in crate::session) portals: NameMap<Portal>,
+pub(crate) struct PreparedStatements {
+    pub(crate) statements: NameMap<Rc<Prepared>>,
+    pub(crate) portals: NameMap<Portal>,
     /// With its write classification.
-    pub(in crate::session) just_parsed: Option<(JustParsed, WriteKind)>,
+    pub(crate) just_parsed: Option<(JustParsed, WriteKind)>,
     /// Number of the statement that was created last.
-    pub(in crate::session) last_statement: u64,
+    pub(crate) last_statement: u64,
     /// Statements with an unanswered Close.
-    pub(in crate::session) closing: Vec<Rc<Prepared>>,
+    pub(crate) closing: Vec<Rc<Prepared>>,
     /// Statement that a node is preparing now.
-    pub(in crate::session) preparing: Option<Rc<Prepared>>,
-    pub(in crate::session) failed_prepares: Vec<FailedPrepare>,
+    pub(crate) preparing: Option<Rc<Prepared>>,
+    pub(crate) failed_prepares: Vec<FailedPrepare>,
     /// Number of the request for which all statements were prepared on this node (`pg_prepared_statements`).
-    pub(in crate::session) listed_at: Option<(u64, NodeId)>,
-    pub(in crate::session) descriptions: Descriptions,
+    pub(crate) listed_at: Option<(u64, NodeId)>,
+    pub(crate) descriptions: Descriptions,
 }
 
 impl PreparedStatements {
+    /// Adds or replaces a portal.
+    pub(crate) fn bind(&mut self, name: &[u8], portal: Portal) {
+        self.portals.insert(name, portal);
+    }
+
     /// Checks the name in a Parse message that no server gets; returns PostgreSQL's error if it is in use.
-    pub(in crate::session) fn check_name_is_free(&self, name: &[u8]) -> Result<(), ErrorReply> {
+    pub(crate) fn check_name_is_free(&self, name: &[u8]) -> Result<(), ErrorReply> {
         if name.is_empty() || !self.statements.contains(name) {
             return Ok(());
         }
@@ -47,17 +53,17 @@ impl PreparedStatements {
 
     /// Returns the portal of this name, if it belongs to a console command.
     #[inline]
-    pub(in crate::session) fn console_portal(&mut self, name: &[u8]) -> Option<&mut ConsolePortal> {
+    pub(crate) fn console_portal(&mut self, name: &[u8]) -> Option<&mut ConsolePortal> {
         self.portals.get_mut(name)?.console.as_deref_mut()
     }
 
     /// Returns a statement of a replicated session.
-    pub(in crate::session) fn replicated_statement(&self, name: &[u8]) -> Option<&ReplicatedStatement> {
+    pub(crate) fn replicated_statement(&self, name: &[u8]) -> Option<&ReplicatedStatement> {
         self.statements.get(name)?.replicated.as_deref()
     }
 
     /// Returns the statement of a portal of a replicated session.
-    pub(in crate::session) fn replicated_portal(&self, name: &[u8]) -> Option<&ReplicatedStatement> {
+    pub(crate) fn replicated_portal(&self, name: &[u8]) -> Option<&ReplicatedStatement> {
         self.portals.get(name)?.prepared.as_ref()?.replicated.as_deref()
     }
 
@@ -87,25 +93,25 @@ impl PreparedStatements {
 
 /// A prepared statement, from a Parse message or PREPARE.
 #[derive(Clone)]
-pub(in crate::session) struct Prepared {
-    pub(in crate::session) id: u64,
+pub(crate) struct Prepared {
+    pub(crate) id: u64,
     /// Number that it had before the client knew its types.
-    pub(in crate::session) plain_id: u64,
+    pub(crate) plain_id: u64,
     /// Hash of the text and of the settings that determine its meaning.
-    pub(in crate::session) meaning: u64,
-    pub(in crate::session) name: Box<[u8]>,
-    pub(in crate::session) query: Rc<ParsedQuery>,
-    pub(in crate::session) text: Rc<[u8]>,
-    pub(in crate::session) source: PrepareSource,
+    pub(crate) meaning: u64,
+    pub(crate) name: Box<[u8]>,
+    pub(crate) query: Rc<ParsedQuery>,
+    pub(crate) text: Rc<[u8]>,
+    pub(crate) source: PrepareSource,
     /// Types that the client knows, once it has described the statement.
-    pub(in crate::session) types: Option<KnownTypes>,
+    pub(crate) types: Option<KnownTypes>,
     /// Settings with which its literals are read; `None` if it has none.
-    pub(in crate::session) literal_settings: Option<LiteralSettings>,
+    pub(crate) literal_settings: Option<LiteralSettings>,
     /// The console command that it stands for. For SQL commands such as DEALLOCATE, a node gets an empty statement.
-    pub(in crate::session) console: Option<Rc<ConsoleCommand>>,
+    pub(crate) console: Option<Rc<ConsoleCommand>>,
     /// The statement as the nodes have got it, in a replicated session.
-    pub(in crate::session) replicated: Option<Rc<ReplicatedStatement>>,
-    pub(in crate::session) _charge: Charge,
+    pub(crate) replicated: Option<Rc<ReplicatedStatement>>,
+    pub(crate) _charge: Charge,
 }
 
 impl Prepared {
@@ -116,13 +122,13 @@ impl Prepared {
 
     /// True if a node can get the statement for an SQL command. EXECUTE cannot run a console command, so the node must not
     /// know its name then.
-    pub(super) fn can_be_copied(&self, is_executed: bool) -> bool {
+    pub(crate) fn can_be_copied(&self, is_executed: bool) -> bool {
         !matches!(self.source, PrepareSource::OnlyOnNode(_)) && (self.console.is_none() || !is_executed)
     }
 
     /// Returns the body of the ParameterDescription of a statement that returns no rows. `None`: it may return rows, or
     /// its parameters are unknown.
-    pub(in crate::session) fn parameters_without_result(&self) -> Option<&[u8]> {
+    pub(crate) fn parameters_without_result(&self) -> Option<&[u8]> {
         match &self.types {
             Some(types) => types.parameters().filter(|_| !types.has_columns()),
             None => self.query.single()?.kind.has_neither_parameters_nor_rows().then_some(NO_PARAMETERS),
@@ -132,27 +138,27 @@ impl Prepared {
 
 /// A statement of a replicated session, without values that would differ by node.
 #[derive(Clone)]
-pub(in crate::session) struct ReplicatedStatement {
-    pub(in crate::session) query: Rc<ParsedQuery>,
+pub(crate) struct ReplicatedStatement {
+    pub(crate) query: Rc<ParsedQuery>,
     /// The text, in UTF-8 if it was parsed.
-    pub(in crate::session) text: Rc<[u8]>,
+    pub(crate) text: Rc<[u8]>,
     /// Encoding of the client's text.
-    pub(in crate::session) encoding: ClientEncoding,
+    pub(crate) encoding: ClientEncoding,
     /// Calls with node-dependent results. They are additional parameters of a prepared statement.
-    pub(in crate::session) volatile_calls: Rc<VolatileCalls>,
+    pub(crate) volatile_calls: Rc<VolatileCalls>,
     /// The text differs from that of the client.
-    pub(in crate::session) is_rewritten: bool,
+    pub(crate) is_rewritten: bool,
     /// Columns added to a COPY.
-    pub(in crate::session) copy: Option<Rc<CopyAdditions>>,
+    pub(crate) copy: Option<Rc<CopyAdditions>>,
     /// Why the nodes may get different values (`pgpool_quirks`).
-    pub(in crate::session) warning: Option<Rc<str>>,
+    pub(crate) warning: Option<Rc<str>>,
     /// The statement that a PREPARE creates.
-    pub(in crate::session) creates: Option<Rc<ReplicatedStatement>>,
+    pub(crate) creates: Option<Rc<ReplicatedStatement>>,
 }
 
 impl ReplicatedStatement {
     /// Returns a statement that the nodes get as it is.
-    pub(in crate::session) fn plain(query: Rc<ParsedQuery>, text: &[u8]) -> ReplicatedStatement {
+    pub(crate) fn plain(query: Rc<ParsedQuery>, text: &[u8]) -> ReplicatedStatement {
         ReplicatedStatement {
             query,
             text: text.into(),
@@ -167,17 +173,17 @@ impl ReplicatedStatement {
 }
 
 /// A statement that a node could not prepare for the current request.
-pub(in crate::session) struct FailedPrepare {
-    pub(in crate::session) prepared: Rc<Prepared>,
-    pub(in crate::session) node: NodeId,
-    pub(in crate::session) request_number: u64,
+pub(crate) struct FailedPrepare {
+    pub(crate) prepared: Rc<Prepared>,
+    pub(crate) node: NodeId,
+    pub(crate) request_number: u64,
     /// Body of the ErrorResponse.
-    pub(in crate::session) error: Rc<[u8]>,
+    pub(crate) error: Rc<[u8]>,
 }
 
 /// How to prepare the statement on another node.
 #[derive(Clone)]
-pub(in crate::session) enum PrepareSource {
+pub(crate) enum PrepareSource {
     /// Send this Parse message again.
     Message(Rc<[u8]>),
     /// Run the text again, which is a PREPARE statement.
@@ -189,32 +195,55 @@ pub(in crate::session) enum PrepareSource {
 /// The statement parsed last, with its node: usually the next Bind refers to it and can skip routing. Valid
 /// until something is executed or the batch ends, since only then routing could choose another node.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(in crate::session) struct JustParsed {
-    pub(in crate::session) id: u64,
-    pub(in crate::session) node: NodeId,
-    pub(in crate::session) request_number: u64,
-    pub(in crate::session) sent_statements: usize,
+pub(crate) struct JustParsed {
+    pub(crate) id: u64,
+    pub(crate) node: NodeId,
+    pub(crate) request_number: u64,
+    pub(crate) sent_statements: usize,
 }
 
 /// A bound portal.
 #[derive(Clone, Default)]
-pub(in crate::session) struct Portal {
+pub(crate) struct Portal {
     /// `None`: pgbalancer answers for it, as it belongs to the console or to a transaction without server.
-    pub(in crate::session) node: Option<NodeId>,
-    pub(in crate::session) prepared: Option<Rc<Prepared>>,
-    pub(in crate::session) write: WriteKind,
+    pub(crate) node: Option<NodeId>,
+    pub(crate) prepared: Option<Rc<Prepared>>,
+    pub(crate) write: WriteKind,
     /// Process ID in the parameters, if the statement signals a process.
-    pub(in crate::session) signaled_pid: Option<i32>,
-    pub(in crate::session) console: Option<Box<ConsolePortal>>,
+    pub(crate) signaled_pid: Option<i32>,
+    pub(crate) console: Option<Box<ConsolePortal>>,
 }
 
 /// The portal of a console command.
 #[derive(Clone)]
-pub(in crate::session) struct ConsolePortal {
-    pub(in crate::session) command: Rc<ConsoleCommand>,
+pub(crate) struct ConsolePortal {
+    pub(crate) command: Rc<ConsoleCommand>,
     /// Result formats from Bind.
-    pub(in crate::session) formats: Vec<i16>,
+    pub(crate) formats: Vec<i16>,
     /// Rows left for the next Execute; `None` before the first one.
-    pub(in crate::session) remaining_rows: Option<VecDeque<Vec<String>>>,
-    pub(in crate::session) charges: Vec<Charge>,
+    pub(crate) remaining_rows: Option<VecDeque<Vec<String>>>,
+    pub(crate) charges: Vec<Charge>,
+}
+
+impl Portal {
+    /// Creates the portal of a statement that is no console command.
+    pub(crate) fn new(
+        node: Option<NodeId>,
+        prepared: Option<Rc<Prepared>>,
+        write: WriteKind,
+        signaled_pid: Option<i32>,
+    ) -> Portal {
+        Portal { node, prepared, write, signaled_pid, console: None }
+    }
+}
+
+impl JustParsed {
+    pub(crate) fn new(requests: &Requests, id: u64, node: NodeId) -> JustParsed {
+        JustParsed {
+            id,
+            node,
+            request_number: requests.request_number(),
+            sent_statements: requests.sent_statements(),
+        }
+    }
 }

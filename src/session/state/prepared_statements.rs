@@ -8,12 +8,14 @@ use std::rc::Rc;
 
 use super::known_types::{KnownTypes, hash, put_type_check};
 use super::literal_settings::{LiteralSettings, may_have_literals, with_own_settings};
+use super::prepared::{FailedPrepare, PrepareSource, Prepared, PreparedStatements};
 use crate::pool::{InternalQuery, OutstandingRequest, ServerConn};
-use crate::session::client::reader::MAX_STATEMENT_LENGTH;
-use crate::session::query::extended::REJECTED_ID;
-use crate::session::{
-    Ctx, FailedPrepare, PendingEffect, PrepareSource, Prepared, PreparedStatements, Servers, Session,
-};
+use crate::session::Session;
+use crate::session::client::MAX_STATEMENT_LENGTH;
+use crate::session::context::Ctx;
+use crate::session::query::REJECTED_ID;
+use crate::session::requests::{Finished, PendingEffect};
+use crate::session::server::Servers;
 use crate::sql::{Kind, ParsedQuery, Statement, quote_ident};
 use crate::types::NodeId;
 use crate::wire::backend::{self, ErrorFields};
@@ -24,7 +26,7 @@ const INTERNAL_NAME: &[u8] = b"pgbalancer_prepare";
 
 impl Servers {
     /// Schedules a statement to be closed on all nodes that have it.
-    pub(in crate::session) fn close_on_other_nodes(&self, ctx: &mut Ctx<'_>, name: &[u8]) {
+    pub(crate) fn close_on_other_nodes(&self, ctx: &mut Ctx<'_>, name: &[u8]) {
         for link in &self.links {
             let Some(backend) = ctx.pool.get(link.pool_slot) else { continue };
             if backend.statements.remove(name).is_some() {
@@ -35,7 +37,7 @@ impl Servers {
 
     /// Lets a node reject a message that refers to the unnamed statement of a session that has none. A shared connection
     /// may still have that of another session.
-    pub(in crate::session) fn close_unnamed_statement(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
+    pub(crate) fn close_unnamed_statement(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
         let Some(backend) = self.backend(ctx, node) else { return };
         let mut out = Vec::new();
         put_internal_close(backend, Box::default(), &mut out);
@@ -44,14 +46,14 @@ impl Servers {
     }
 
     /// Returns a node that has the statement.
-    pub(in crate::session) fn node_with_statement(&self, ctx: &Ctx<'_>, name: &[u8]) -> Option<NodeId> {
+    pub(crate) fn node_with_statement(&self, ctx: &Ctx<'_>, name: &[u8]) -> Option<NodeId> {
         let has = |slot| ctx.pool.peek(slot).is_some_and(|b: &ServerConn| b.statements.contains(name));
         self.links.iter().find(|link| has(link.pool_slot)).map(|link| link.node)
     }
 
     /// Ensures that a node rejects another statement of the same name. An empty statement is enough for that;
     /// preparing the original one might fail, for example if a table was dropped.
-    pub(in crate::session) fn reserve_name(&mut self, ctx: &mut Ctx<'_>, node: NodeId, prepared: &Prepared) {
+    pub(crate) fn reserve_name(&mut self, ctx: &mut Ctx<'_>, node: NodeId, prepared: &Prepared) {
         if self.backend(ctx, node).is_some_and(|backend| !backend.statements.contains(&prepared.name)) {
             self.prepare_empty(ctx, node, prepared);
         }
@@ -59,7 +61,7 @@ impl Servers {
 
     /// Lets a node that lacks the statement describe it in a failed transaction, as PostgreSQL does if it returns no
     /// rows. The node could not prepare it now, but an empty one has the same description.
-    pub(in crate::session) fn prepare_for_description(
+    pub(crate) fn prepare_for_description(
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
@@ -100,7 +102,7 @@ impl Servers {
 
     /// Lets a node that lacks the statement reject a wrong number of parameters: it reports this error before any
     /// error of the statement itself. Returns whether the number is wrong.
-    pub(in crate::session) fn reject_parameter_count(
+    pub(crate) fn reject_parameter_count(
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
@@ -119,7 +121,7 @@ impl Servers {
 impl PreparedStatements {
     /// Restores the previous meaning of statement names after the server has skipped these messages.
     /// `backend`: the connection, unless it is lost.
-    pub(in crate::session) fn revert_skipped(
+    pub(crate) fn revert_skipped(
         &mut self,
         mut backend: Option<&mut ServerConn>,
         skipped: impl IntoIterator<Item = OutstandingRequest, IntoIter: DoubleEndedIterator>,
@@ -177,23 +179,18 @@ impl PreparedStatements {
 impl Session {
     /// True if an outstanding batch closes a statement of this name. If that batch fails, the name keeps its
     /// statement, whatever was parsed after the Close.
-    pub(in crate::session) fn is_closing(&self, name: &[u8]) -> bool {
-        self.pipeline.outstanding > 0 && self.prepared.closing.iter().any(|closing| *closing.name == *name)
+    pub(crate) fn is_closing(&self, name: &[u8]) -> bool {
+        self.requests.outstanding() > 0 && self.prepared.closing.iter().any(|closing| *closing.name == *name)
     }
 
     /// True if pgbalancer prepares the statement there in an outstanding batch, which may fail before it.
-    pub(in crate::session) fn is_prepare_outstanding(
-        &self,
-        ctx: &mut Ctx<'_>,
-        node: NodeId,
-        name: &[u8],
-    ) -> bool {
+    pub(crate) fn is_prepare_outstanding(&self, ctx: &mut Ctx<'_>, node: NodeId, name: &[u8]) -> bool {
         let is_internal_prepare = |request: &OutstandingRequest| match request {
             OutstandingRequest::Parse { name: of, is_internal: true, .. }
             | OutstandingRequest::Prepare { name: of, .. } => **of == *name,
             _ => false,
         };
-        self.pipeline.outstanding > 0
+        self.requests.outstanding() > 0
             && self
                 .servers
                 .backend(ctx, node)
@@ -201,7 +198,7 @@ impl Session {
     }
 
     /// Prepares the statements that PREPARE and EXECUTE refer to, if the node lacks them. True: retry later.
-    pub(in crate::session) fn prepare_on_node(
+    pub(crate) fn prepare_on_node(
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
@@ -210,7 +207,7 @@ impl Session {
     ) -> bool {
         let mut recovery = None;
         if self.still_failed_on() == Some(node) {
-            recovery = recovery_sql(query).filter(|_| self.pipeline.is_all_answered());
+            recovery = recovery_sql(query).filter(|_| self.requests.is_all_answered());
             if recovery.is_none() {
                 return false;
             }
@@ -256,17 +253,17 @@ impl Session {
                 // The server does not execute the rest of the text.
                 return false;
             }
-            if self.pipeline.batch_node == Some(node) {
+            if self.requests.batch_node() == Some(node) {
                 if self.ensure_prepared(ctx, node, name, &prepared).is_err() {
                     return true;
                 }
                 continue;
             }
-            if let Some(batch) = self.pipeline.batch_node {
+            if let Some(batch) = self.requests.batch_node() {
                 self.end_batch(ctx, batch);
                 return true;
             }
-            if self.pipeline.outstanding > 0 {
+            if self.requests.outstanding() > 0 {
                 return true;
             }
             if let Some(recovery) = &recovery {
@@ -305,38 +302,29 @@ impl Session {
     }
 
     /// Returns the failed attempts to prepare a statement for the current request.
-    pub(in crate::session) fn failed_prepares(&self, id: u64) -> impl Iterator<Item = &FailedPrepare> {
+    pub(crate) fn failed_prepares(&self, id: u64) -> impl Iterator<Item = &FailedPrepare> {
         let is_current = move |failed: &&FailedPrepare| {
-            failed.prepared.id == id && failed.request_number == self.pipeline.request_number
+            failed.prepared.id == id && failed.request_number == self.requests.request_number()
         };
         self.prepared.failed_prepares.iter().filter(is_current)
     }
 
-    pub(in crate::session) fn note_failed_prepare(
-        &mut self,
-        prepared: Rc<Prepared>,
-        node: NodeId,
-        error: Rc<[u8]>,
-    ) {
-        let request_number = self.pipeline.request_number;
+    pub(crate) fn note_failed_prepare(&mut self, prepared: Rc<Prepared>, node: NodeId, error: Rc<[u8]>) {
+        let request_number = self.requests.request_number();
         self.prepared.failed_prepares.retain(|failed| failed.request_number == request_number);
         self.prepared.failed_prepares.push(FailedPrepare { prepared, node, request_number, error });
     }
 
     /// Returns why a node could not prepare the statement that it rejects as unknown, or because the transaction has
     /// failed since. `error`: that of the node.
-    pub(in crate::session) fn error_of_failed_prepare(
-        &self,
-        node: NodeId,
-        error: &ErrorFields<'_>,
-    ) -> Option<Rc<[u8]>> {
+    pub(crate) fn error_of_failed_prepare(&self, node: NodeId, error: &ErrorFields<'_>) -> Option<Rc<[u8]>> {
         let is_named =
             |name: &[u8]| !name.is_empty() && error.message.windows(name.len()).any(|part| part == name);
         let is_about = |name: &[u8]| match error.code {
             b"26000" => is_named(name),
             code => code == b"25P02",
         };
-        let answered = self.pipeline.oldest_unanswered();
+        let answered = self.requests.oldest_unanswered();
         let is_rejected = |failed: &&FailedPrepare| {
             failed.node == node && failed.request_number == answered && is_about(&failed.prepared.name)
         };
@@ -345,7 +333,7 @@ impl Session {
 
     /// Creates a statement. Other sessions recognize it on a shared connection only when its types are known
     /// (`learn_types`): the same text may have been prepared there before a table has changed.
-    pub(in crate::session) fn new_prepared(
+    pub(crate) fn new_prepared(
         &mut self,
         name: &[u8],
         query: Rc<ParsedQuery>,
@@ -353,7 +341,7 @@ impl Session {
         source: PrepareSource,
     ) -> Prepared {
         let literal_settings = self.state.settings_of_literals(&text);
-        let source = match self.pipeline.batch_node {
+        let source = match self.requests.batch_node() {
             Some(node) if literal_settings.is_some() && self.may_literals_change() => {
                 PrepareSource::OnlyOnNode(node)
             }
@@ -394,11 +382,12 @@ impl Session {
     }
 
     /// Records that PREPARE, DEALLOCATE or DISCARD ALL has succeeded on `node`.
-    pub(in crate::session) fn note_prepared(
+    pub(crate) fn note_prepared(
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
         statement: &Statement,
+        request: &Finished,
         effect: &PendingEffect,
     ) {
         match &statement.kind {
@@ -428,7 +417,8 @@ impl Session {
                     backend.statements.insert(name, id);
                 }
                 // After a later statement of the batch, the query could fail, and the client's transaction with it.
-                if alone && self.pipeline.effects.is_empty() {
+                let is_last = request.effects().last().is_some_and(|last| std::ptr::eq(last, effect));
+                if alone && is_last && !self.requests.has_effects() {
                     self.query_types(ctx, node, name, id);
                 }
             }
@@ -446,7 +436,7 @@ impl Session {
     }
 
     /// Removes a statement from the session; `node` does not have it any more.
-    pub(in crate::session) fn forget_statement(&mut self, ctx: &mut Ctx<'_>, node: NodeId, name: &[u8]) {
+    pub(crate) fn forget_statement(&mut self, ctx: &mut Ctx<'_>, node: NodeId, name: &[u8]) {
         if let Some(backend) = self.servers.backend(ctx, node) {
             backend.statements.remove(name);
         }
@@ -457,7 +447,7 @@ impl Session {
     }
 
     /// Answers a Close message without a server.
-    pub(in crate::session) fn close_locally(&mut self, ctx: &mut Ctx<'_>, target: frontend::Target<'_>) {
+    pub(crate) fn close_locally(&mut self, ctx: &mut Ctx<'_>, target: frontend::Target<'_>) {
         if target.kind != b'S' {
             self.prepared.portals.remove(target.name);
         } else if self.prepared.statements.remove(target.name).is_some() {
@@ -467,13 +457,7 @@ impl Session {
     }
 
     /// Handles the response to the client's Close.
-    pub(in crate::session) fn on_statement_closed(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        node: NodeId,
-        name: &[u8],
-        id: u64,
-    ) {
+    pub(crate) fn on_statement_closed(&mut self, ctx: &mut Ctx<'_>, node: NodeId, name: &[u8], id: u64) {
         self.prepared.confirm_close(id);
         // The batch may have used the name again. Other nodes may know the closed statement by any of its former ids.
         let successor = self.prepared.statements.get(name);
@@ -502,7 +486,7 @@ fn recovery_sql(query: &ParsedQuery) -> Option<String> {
 }
 
 /// Closes the statements that the session does not have any more.
-pub(in crate::session) fn put_closes(backend: &mut ServerConn, out: &mut Vec<u8>) {
+pub(crate) fn put_closes(backend: &mut ServerConn, out: &mut Vec<u8>) {
     while let Some(name) = backend.statements_to_close.pop() {
         if !backend.statements.contains(&name) {
             put_internal_close(backend, name, out);
@@ -511,7 +495,7 @@ pub(in crate::session) fn put_closes(backend: &mut ServerConn, out: &mut Vec<u8>
 }
 
 /// Closes an older statement of this name.
-pub(in crate::session) fn put_close(backend: &mut ServerConn, name: &[u8], out: &mut Vec<u8>) {
+pub(crate) fn put_close(backend: &mut ServerConn, name: &[u8], out: &mut Vec<u8>) {
     let stale = backend.statements_to_close.iter().position(|stale| **stale == *name);
     if let Some(at) = stale {
         backend.statements_to_close.swap_remove(at);
@@ -530,7 +514,7 @@ pub(super) fn put_internal_close(backend: &mut ServerConn, name: Box<[u8]>, out:
 }
 
 /// True if the server skips the rest of the batch, since it will reject a Parse.
-pub(in crate::session) fn will_skip_batch(backend: &ServerConn) -> bool {
+pub(crate) fn will_skip_batch(backend: &ServerConn) -> bool {
     let is_rejected = |request: &OutstandingRequest| {
         matches!(request, OutstandingRequest::Parse { id: REJECTED_ID, is_internal: false, .. })
     };
@@ -539,7 +523,7 @@ pub(in crate::session) fn will_skip_batch(backend: &ServerConn) -> bool {
 
 /// Repeats the Parse message or the PREPARE; possible within a batch. `id`: number of the statement there;
 /// `settings`: those of the session, if no outstanding statement may change them.
-pub(in crate::session) fn put_prepare(
+pub(crate) fn put_prepare(
     backend: &mut ServerConn,
     name: &[u8],
     prepared: &Prepared,

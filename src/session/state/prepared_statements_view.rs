@@ -1,15 +1,17 @@
 //! Completes `pg_prepared_statements`: a node has only those statements of the session that were used there.
 
+use super::prepared::PrepareSource;
 use super::prepared_statements::put_prepare;
 use crate::pool::{InternalQuery, OutstandingRequest};
-use crate::session::{Ctx, PrepareSource, Session};
+use crate::session::Session;
+use crate::session::context::Ctx;
 use crate::sql::{Name, ParsedQuery};
 use crate::types::NodeId;
 use crate::wire::frontend;
 
 impl Session {
     /// Prepares all named statements on a node that is about to list them. True: retry later.
-    pub(in crate::session) fn prepare_listed_statements(
+    pub(crate) fn prepare_listed_statements(
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
@@ -17,7 +19,7 @@ impl Session {
     ) -> bool {
         // Statements that cannot be prepared there are not tried again for the same request.
         if !lists_prepared_statements(query)
-            || self.prepared.listed_at == Some((self.pipeline.request_number, node))
+            || self.prepared.listed_at == Some((self.requests.request_number(), node))
         {
             return false;
         }
@@ -28,11 +30,11 @@ impl Session {
         if missing.is_empty() {
             return false;
         }
-        if let Some(batch) = self.pipeline.batch_node {
+        if let Some(batch) = self.requests.batch_node() {
             self.end_batch(ctx, batch);
             return true;
         }
-        if self.pipeline.outstanding > 0 {
+        if self.requests.outstanding() > 0 {
             return true;
         }
         let settings = self.state.literal_settings();
@@ -46,13 +48,13 @@ impl Session {
         }
         let conn = backend.conn;
         ctx.wire.send(conn, &out);
-        self.prepared.listed_at = Some((self.pipeline.request_number, node));
+        self.prepared.listed_at = Some((self.requests.request_number(), node));
         !out.is_empty()
     }
 }
 
 /// True if the statement shows which prepared statements a server has.
-pub(in crate::session) fn lists_prepared_statements(query: &ParsedQuery) -> bool {
+pub(crate) fn lists_prepared_statements(query: &ParsedQuery) -> bool {
     let is_list = |name: &Name| matches!(&*name.name, "pg_prepared_statements" | "pg_prepared_statement");
     let mut names = query.statements.iter().flat_map(|one| one.relations.iter().chain(&one.functions));
     names.any(is_list)

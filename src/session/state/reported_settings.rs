@@ -5,8 +5,11 @@
 
 use std::borrow::Cow;
 
+use super::server_state::ServerState;
 use crate::pool::ServerParameters;
-use crate::session::{Ctx, PendingEffect, ServerState, Session};
+use crate::session::Session;
+use crate::session::context::Ctx;
+use crate::session::requests::{Finished, PendingEffect};
 use crate::sql::{Kind, SetConfig, Statement};
 use crate::types::NodeId;
 use crate::wire::backend::{self, TxStatus};
@@ -25,7 +28,7 @@ const TRACKED: [&str; 7] = [
 
 /// Reports that no tracked statement explains.
 #[derive(Debug, Default)]
-pub(in crate::session) struct ReportedSettings {
+pub(crate) struct ReportedSettings {
     /// Settings reported since the last ReadyForQuery.
     changed: Vec<&'static str>,
     /// Settings that a function has changed in the open transaction: its end may restore them.
@@ -38,7 +41,7 @@ pub(in crate::session) struct ReportedSettings {
 
 impl ServerState {
     /// Records a ParameterStatus of a server; returns whether the value has changed.
-    pub(in crate::session) fn report_parameter(&mut self, name: &[u8], value: &[u8]) -> bool {
+    pub(crate) fn report_parameter(&mut self, name: &[u8], value: &[u8]) -> bool {
         let before = self.parameters.clone();
         let has_changed = self.set_parameter(name, value);
         if has_changed {
@@ -55,7 +58,7 @@ impl ServerState {
     }
 
     /// Records that the write node has reported a new value.
-    pub(in crate::session) fn note_reported_setting(&mut self, name: &[u8]) {
+    pub(crate) fn note_reported_setting(&mut self, name: &[u8]) {
         let known = TRACKED.iter().find(|known| name.eq_ignore_ascii_case(known.as_bytes()));
         if let Some(known) = known.filter(|known| !self.reported.changed.contains(known)) {
             self.reported.changed.push(known);
@@ -63,7 +66,7 @@ impl ServerState {
     }
 
     /// Returns the current value of a setting, if it is tracked and the server reports it.
-    pub(in crate::session) fn reported_value(&self, name: &str) -> Option<String> {
+    pub(crate) fn reported_value(&self, name: &str) -> Option<String> {
         let is_tracked = TRACKED.iter().any(|known| name.eq_ignore_ascii_case(known));
         let value = self.parameters.get(name).filter(|_| is_tracked)?;
         let encoding = self.gucs.encoding.of_text(value);
@@ -76,22 +79,18 @@ impl Session {
     ///
     /// Servers report only the values at the end of a request. If it has ended a transaction and begun another one,
     /// a setting belongs to the new transaction if a statement after that end names it.
-    pub(in crate::session) fn note_initial_parameters(
-        &mut self,
-        status: TxStatus,
-        request: u64,
-        errored: bool,
-    ) {
+    pub(crate) fn note_initial_parameters(&mut self, status: TxStatus, request: &Finished) {
         let Some(reported) = self.state.reported.used_mut() else { return };
         let (at_begin, before) = (reported.at_begin.take(), reported.before_request.take());
         if status == TxStatus::Idle || (at_begin.is_none() && before.is_none()) {
             return;
         }
         let before = before.unwrap_or_else(|| self.state.parameters.clone());
-        let has_committed = self.pipeline.commit_tags.contains(&true);
+        let has_committed = request.has_commit_tag();
         let restored = at_begin.filter(|_| !has_committed).unwrap_or(before);
-        let done = self.pipeline.succeeded_statements(errored);
-        let statements: Vec<&Statement> = self.pipeline.statements_with_effects(request, done).collect();
+        let done = request.succeeded_statements();
+        let statements: Vec<&Statement> =
+            request.effects().iter().flat_map(|effect| effect.statements_among_first(done)).collect();
         let mut transactions = statements.rsplit(|statement| statement.kind.ends_transaction());
         let (Some(open), Some(_ended)) = (transactions.next(), transactions.next()) else {
             reported.at_begin = Some(restored);
@@ -107,7 +106,7 @@ impl Session {
 
     /// Tells the client which parameters have their former values again after a rollback. No server does: the
     /// connection was lost, or pgbalancer itself has rolled back.
-    pub(in crate::session) fn restore_parameters(&mut self, ctx: &mut Ctx<'_>) {
+    pub(crate) fn restore_parameters(&mut self, ctx: &mut Ctx<'_>) {
         let Some(reported) = self.state.reported.used_mut() else { return };
         let Some(parameters) = reported.at_begin.take().or(reported.before_request.take()) else { return };
         for (name, value) in parameters.iter() {
@@ -118,11 +117,11 @@ impl Session {
     }
 
     /// Returns the reported settings that the statements of this request do not explain.
-    pub(in crate::session) fn take_unexplained_settings(&mut self) -> Vec<&'static str> {
+    pub(crate) fn take_unexplained_settings(&mut self, request: &Finished) -> Vec<&'static str> {
         let Some(reported) = self.state.reported.used_mut() else { return Vec::new() };
         let mut changed = std::mem::take(&mut reported.changed);
         if !changed.is_empty() {
-            let (effects, hidden) = (&self.pipeline.effects, &self.state.reported.hidden);
+            let (effects, hidden) = (request.effects(), &self.state.reported.hidden);
             changed
                 .retain(|name| !effects.iter().any(|effect| explains(effect, name, hidden.contains(name))));
         }
@@ -130,7 +129,7 @@ impl Session {
     }
 
     /// Repeats unexplained settings on other nodes, with the reported values.
-    pub(in crate::session) fn track_reported_settings(&mut self, node: NodeId, names: &[&'static str]) {
+    pub(crate) fn track_reported_settings(&mut self, node: NodeId, names: &[&'static str]) {
         for name in names {
             if let Some(value) = self.state.reported_value(name) {
                 self.change_settings(node, |settings| settings.note_config(name, &value, false));

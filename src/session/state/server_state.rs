@@ -14,33 +14,33 @@ use super::reported_settings::ReportedSettings;
 use super::temp_tables::TempTables;
 use crate::catalog::found_state::FoundState;
 use crate::pool::ServerParameters;
-use crate::session::AttachedServer;
 use crate::session::on_demand::OnDemand;
+use crate::session::server::AttachedServer;
 use crate::shm::PinCause;
 use crate::sql::{Isolation, Name};
 
 /// Settings, temporary tables and other state that the session has on its servers.
 #[derive(Default)]
-pub(in crate::session) struct ServerState {
+pub(crate) struct ServerState {
     /// `default_transaction_isolation` is SERIALIZABLE.
-    pub(in crate::session) is_serializable: bool,
+    pub(crate) is_serializable: bool,
     /// `default_transaction_isolation` is REPEATABLE READ or SERIALIZABLE.
-    pub(in crate::session) is_repeatable_read: bool,
+    pub(crate) is_repeatable_read: bool,
     /// Catalog queries since the last statement.
     pub(super) lookups: u8,
     /// The outstanding requests may contain DDL.
     pub(super) has_pending_ddl: bool,
     /// Cause that the row in shared memory has.
-    pub(in crate::session) shown_pin: PinCause,
-    pub(in crate::session) check: OnDemand<StateCheck>,
-    pub(in crate::session) gucs: GucTracker,
-    pub(in crate::session) temp_tables: OnDemand<TempTables>,
-    pub(in crate::session) pinned: OnDemand<PinnedState>,
-    pub(in crate::session) reported: OnDemand<ReportedSettings>,
+    pub(crate) shown_pin: PinCause,
+    pub(crate) check: OnDemand<StateCheck>,
+    pub(crate) gucs: GucTracker,
+    pub(crate) temp_tables: OnDemand<TempTables>,
+    pub(crate) pinned: OnDemand<PinnedState>,
+    pub(crate) reported: OnDemand<ReportedSettings>,
     /// ParameterStatus values that the client has received.
-    pub(in crate::session) parameters: ServerParameters,
+    pub(crate) parameters: ServerParameters,
     /// `default_transaction_isolation` after the login, which RESET restores.
-    pub(in crate::session) initial_isolation: Option<Isolation>,
+    pub(crate) initial_isolation: Option<Isolation>,
     /// State at BEGIN and at each savepoint. Empty outside of a transaction.
     savepoints: ThinVec<Savepoint>,
 }
@@ -58,14 +58,14 @@ struct Savepoint {
 
 impl ServerState {
     /// Records the start of a transaction.
-    pub(in crate::session) fn begin(&mut self) {
+    pub(crate) fn begin(&mut self) {
         self.gucs.begin();
         self.savepoints.clear();
         self.savepoint("");
     }
 
     /// Records SAVEPOINT.
-    pub(in crate::session) fn savepoint(&mut self, name: &str) {
+    pub(crate) fn savepoint(&mut self, name: &str) {
         let memory = self.memory() + size_of::<Savepoint>();
         self.savepoints.push(Savepoint {
             memory,
@@ -77,7 +77,7 @@ impl ServerState {
     }
 
     /// Estimates the memory of the state and its savepoints in bytes.
-    pub(in crate::session) fn memory(&self) -> usize {
+    pub(crate) fn memory(&self) -> usize {
         let (saved, settings) =
             self.savepoints.last().map_or((0, &[][..]), |last| (last.memory, &last.settings));
         let names = self.temp_tables.used().map_or(0, TempTables::count)
@@ -86,14 +86,14 @@ impl ServerState {
     }
 
     /// Records RELEASE: removes the savepoint and later ones, and keeps the state.
-    pub(in crate::session) fn release(&mut self, name: &str) {
+    pub(crate) fn release(&mut self, name: &str) {
         if let Some(at) = self.find_savepoint(name) {
             self.savepoints.truncate(at);
         }
     }
 
     /// Records ROLLBACK TO: restores the state and keeps the savepoint.
-    pub(in crate::session) fn roll_back_to(&mut self, name: &str) {
+    pub(crate) fn roll_back_to(&mut self, name: &str) {
         self.pinned.used_mut().into_iter().for_each(|pinned| pinned.end_resets(false));
         if let Some(at) = self.find_savepoint(name) {
             self.savepoints.truncate(at + 1);
@@ -105,7 +105,7 @@ impl ServerState {
     }
 
     /// Records the end of the transaction.
-    pub(in crate::session) fn end(&mut self, committed: bool) {
+    pub(crate) fn end(&mut self, committed: bool) {
         if !committed {
             self.restore(0);
         }
@@ -139,14 +139,20 @@ impl ServerState {
         super::guc::has_value(savepoint.map_or(&self.gucs.entries, |savepoint| &savepoint.settings), name)
     }
 
+    /// True if even a request without known effects may change the tracked state.
+    #[inline]
+    pub(crate) fn is_unsettled(&self) -> bool {
+        self.reported.used().is_some() || self.temp_tables.used().is_some() || self.pinned.used().is_some()
+    }
+
     /// True if a savepoint is set.
-    pub(in crate::session) fn has_savepoint(&self) -> bool {
+    pub(crate) fn has_savepoint(&self) -> bool {
         self.savepoints.len() > 1
     }
 
     /// Returns the settings that a node lacks, as `GucTracker::missing`. `in_transaction`: whether the transaction must
     /// be open there.
-    pub(in crate::session) fn missing_settings(
+    pub(crate) fn missing_settings(
         &self,
         applied: GucVersion,
         is_primary: bool,
@@ -159,7 +165,7 @@ impl ServerState {
     /// Returns the state that only this connection has, if there is any. Such a connection is never released or
     /// replaced, and its loss ends the session. Objects of the open transaction are not counted.
     #[inline]
-    pub(in crate::session) fn pin_on(&self, link: &AttachedServer) -> Option<PinCause> {
+    pub(crate) fn pin_on(&self, link: &AttachedServer) -> Option<PinCause> {
         if self.pinned.used().is_none() && self.temp_tables.used().is_none() {
             return None;
         }
@@ -194,12 +200,12 @@ impl ServerState {
 
     /// True if a setting, or other state that reads depend on, is known only to the server.
     #[inline]
-    pub(in crate::session) fn has_unknown_setting(&self) -> bool {
+    pub(crate) fn has_unknown_setting(&self) -> bool {
         self.pinned.used().is_some_and(PinnedState::has_hidden_state)
     }
 
     /// True if a commit of the open transaction would leave new settings, temporary tables or pinned objects.
-    pub(in crate::session) fn is_changed_by_transaction(&self) -> bool {
+    pub(crate) fn is_changed_by_transaction(&self) -> bool {
         let has_objects = |pinned: &PinnedState| pinned.objects.kind(&pinned.shared_channels).is_some();
         !self.savepoints.is_empty()
             && (self.gucs.is_changed_by_transaction()
@@ -221,22 +227,22 @@ impl ServerState {
     }
 
     /// True if the session listens on the channel. LISTEN and UNLISTEN of the open transaction do not count yet.
-    pub(in crate::session) fn listens_on(&self, channel: &str) -> bool {
+    pub(crate) fn listens_on(&self, channel: &str) -> bool {
         self.committed_objects().is_some_and(|objects| objects.has_channel(channel))
     }
 
     /// Returns the channels on which a shared connection listens for the session, or will after its transaction.
-    pub(in crate::session) fn shared_channels(&self) -> &[Box<str>] {
+    pub(crate) fn shared_channels(&self) -> &[Box<str>] {
         self.pinned.used().map(|pinned| pinned.shared_channels.as_slice()).unwrap_or_default()
     }
 
     /// True if a shared connection listens for the session.
-    pub(in crate::session) fn has_shared_channels(&self) -> bool {
+    pub(crate) fn has_shared_channels(&self) -> bool {
         !self.shared_channels().is_empty()
     }
 
     /// Removes the shared channels on which the session does not listen after a transaction, and returns them.
-    pub(in crate::session) fn take_unused_shared_channels(&mut self) -> Vec<Box<str>> {
+    pub(crate) fn take_unused_shared_channels(&mut self) -> Vec<Box<str>> {
         let Some(pinned) = self.pinned.used_mut() else { return Vec::new() };
         let objects = &pinned.objects;
         pinned.shared_channels.extract_if(.., |channel| !objects.has_channel(channel)).collect()

@@ -13,7 +13,7 @@ const MAX_SEARCHED_BYTES: usize = 16 << 20;
 
 /// Temporary relations of a session.
 #[derive(Clone, Debug, Default)]
-pub(in crate::session) struct TempTables {
+pub(crate) struct TempTables {
     names: NameSet,
     /// There may be others.
     is_uncertain: bool,
@@ -23,7 +23,7 @@ pub(in crate::session) struct TempTables {
 
 impl TempTables {
     /// Returns whether a temporary relation has this name; `None`: unknown.
-    pub(in crate::session) fn has(&self, name: &Name) -> Option<bool> {
+    pub(crate) fn has(&self, name: &Name) -> Option<bool> {
         let is_one = self.is_listed(name);
         if is_one || !self.is_uncertain { Some(is_one) } else { None }
     }
@@ -37,7 +37,7 @@ impl TempTables {
     }
 
     /// Returns whether the text contains the name of one, even in a literal or as a type; `None`: unknown.
-    pub(in crate::session) fn is_mentioned(&self, text: &[u8]) -> Option<bool> {
+    pub(crate) fn is_mentioned(&self, text: &[u8]) -> Option<bool> {
         let mentioned = || {
             let text = text.to_ascii_lowercase();
             let within =
@@ -54,7 +54,7 @@ impl TempTables {
     }
 
     /// True if there is certainly at least one.
-    pub(in crate::session) fn is_any(&self) -> bool {
+    pub(crate) fn is_any(&self) -> bool {
         self.count() > 0
     }
 
@@ -64,12 +64,12 @@ impl TempTables {
     }
 
     /// True if there is certainly none.
-    pub(in crate::session) fn is_certainly_empty(&self) -> bool {
+    pub(crate) fn is_certainly_empty(&self) -> bool {
         !self.is_any() && !self.is_uncertain
     }
 
     /// Records a successful statement.
-    pub(in crate::session) fn note(&mut self, statement: &Statement) {
+    pub(crate) fn note(&mut self, statement: &Statement) {
         for name in &statement.creates_temp {
             self.names.insert(&name.name);
             if statement.drops_at_commit {
@@ -86,18 +86,18 @@ impl TempTables {
     }
 
     /// Marks the list as uncertain: a statement may have created or dropped relations.
-    pub(in crate::session) fn mark_uncertain(&mut self) {
+    pub(crate) fn mark_uncertain(&mut self) {
         self.is_uncertain = true;
     }
 
     /// Records the end of the transaction, after a rollback was applied.
-    pub(in crate::session) fn end(&mut self) {
+    pub(crate) fn end(&mut self) {
         let gone = std::mem::take(&mut self.dropped_at_commit);
         gone.names().for_each(|name| self.names.remove(name));
     }
 
     /// Replaces the list with the result of a catalog query.
-    pub(in crate::session) fn set(&mut self, names: Vec<Name>) {
+    pub(crate) fn set(&mut self, names: Vec<Name>) {
         (self.names, self.is_uncertain) = (NameSet::default(), false);
         names.into_iter().for_each(|name| self.names.insert(&name.name));
     }

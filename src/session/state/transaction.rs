@@ -2,7 +2,7 @@
 //!
 //! Its write node is the primary. pgbalancer opens it on other nodes when a read is sent there; they have
 //! only read, so it is ended there after the write node. A BEGIN without options is answered by pgbalancer
-//! (`fast_path`); the write node gets it with the first statement sent there, so a transaction that only
+//! (`deferred_begin`); the write node gets it with the first statement sent there, so a transaction that only
 //! reads on a standby is never opened on the primary.
 
 use std::borrow::Cow;
@@ -10,37 +10,41 @@ use std::time::Instant;
 
 use super::guc::{GucTracker, GucVersion};
 use super::pinned::{Pin, PinnedState};
+use super::server_state::ServerState;
 use super::write_tracking::{LastCommit, WriteSet};
 use crate::pool::{InternalQuery, ServerConn};
 use crate::route::WriteKind;
-use crate::session::failover::aborted_transaction::Aborted;
+use crate::session::Session;
+use crate::session::context::{Ctx, WorkerTask};
+use crate::session::failover::Aborted;
 use crate::session::on_demand::OnDemand;
-use crate::session::{AttachedServer, Ctx, PendingEffect, ServerState, Session, WorkerTask};
+use crate::session::requests::{Finished, PendingEffect};
+use crate::session::server::AttachedServer;
 use crate::shm::PinCause;
 use crate::sql::{BeginOptions, Isolation, Kind, Name, ParseOutcome, SetConfig, StateChange, Statement};
 use crate::types::NodeId;
 use crate::wire::backend::TxStatus;
 
 /// An explicit transaction.
-pub(in crate::session) struct Transaction {
+pub(crate) struct Transaction {
     /// The write node. `None`: it has received no statement yet, and does not know of the transaction.
-    pub(in crate::session) write_node: Option<NodeId>,
+    pub(crate) write_node: Option<NodeId>,
     /// Options of BEGIN and SET TRANSACTION. `None`: it began in a way that cannot be repeated on other nodes.
-    pub(in crate::session) options: Option<BeginOptions>,
-    pub(in crate::session) writes: WriteSet,
+    pub(crate) options: Option<BeginOptions>,
+    pub(crate) writes: WriteSet,
     /// It has changed the catalog.
     changed_catalog: bool,
     /// A local setting has a value that only the write node knows.
-    pub(in crate::session) has_unknown_setting: bool,
+    pub(crate) has_unknown_setting: bool,
     /// The standby with its snapshot was rolled back, but the transaction continues.
-    pub(in crate::session) has_lost_snapshot: bool,
+    pub(crate) has_lost_snapshot: bool,
     /// Node on which a statement failed; it gets all statements until ROLLBACK.
-    pub(in crate::session) failed_on: Option<NodeId>,
+    pub(crate) failed_on: Option<NodeId>,
     /// Node that serves the next read, unless only the primary can; see `transaction_reads`.
-    pub(in crate::session) last_read_node: Option<NodeId>,
-    pub(in crate::session) started: Instant,
+    pub(crate) last_read_node: Option<NodeId>,
+    pub(crate) started: Instant,
     /// Set after the loss of its server connection, or after a time limit.
-    pub(in crate::session) aborted: Option<Box<Aborted>>,
+    pub(crate) aborted: Option<Box<Aborted>>,
 }
 
 impl Transaction {
@@ -59,19 +63,31 @@ impl Transaction {
         }
     }
 
+    /// Records the status that a node reports after a request. `has_read`: it may have served the first read.
+    pub(crate) fn note_status(&mut self, node: NodeId, status: TxStatus, has_read: bool) {
+        if has_read {
+            self.last_read_node = Some(node);
+        }
+        match status {
+            TxStatus::Failed => self.failed_on = Some(node),
+            // Another node does not know of the failure: it has parsed ROLLBACK TO, but not executed it.
+            _ => drop(self.failed_on.take_if(|failed| *failed == node)),
+        }
+    }
+
     /// True if it was begun as READ ONLY.
-    pub(in crate::session) fn is_read_only(&self) -> bool {
+    pub(crate) fn is_read_only(&self) -> bool {
         self.options.as_ref().and_then(|options| options.read_only) == Some(true)
     }
 
     /// True if other nodes may join.
-    pub(in crate::session) fn can_join_nodes(&self) -> bool {
+    pub(crate) fn can_join_nodes(&self) -> bool {
         self.options.is_some()
     }
 
     /// True if the isolation level is SERIALIZABLE, which standbys do not support.
     /// `default`: whether `default_transaction_isolation` is.
-    pub(in crate::session) fn is_serializable(&self, default: bool) -> bool {
+    pub(crate) fn is_serializable(&self, default: bool) -> bool {
         match self.options.as_ref().and_then(|options| options.isolation) {
             Some(isolation) => isolation == Isolation::Serializable,
             None => default,
@@ -79,7 +95,7 @@ impl Transaction {
     }
 
     /// Returns the isolation level of BEGIN or SET TRANSACTION.
-    pub(in crate::session) fn isolation(&self) -> Option<Isolation> {
+    pub(crate) fn isolation(&self) -> Option<Isolation> {
         self.options.as_ref().and_then(|options| options.isolation)
     }
 
@@ -112,18 +128,18 @@ impl Transaction {
     }
 
     /// True if the transaction is open on the node, so that the next statement needs no BEGIN there.
-    pub(in crate::session) fn is_open_on(&self, link: &AttachedServer) -> bool {
+    pub(crate) fn is_open_on(&self, link: &AttachedServer) -> bool {
         link.in_transaction || self.write_node == Some(link.node)
     }
 
     /// True if losing the node aborts the transaction.
-    pub(in crate::session) fn depends_on(&self, node: NodeId) -> bool {
+    pub(crate) fn depends_on(&self, node: NodeId) -> bool {
         self.write_node == Some(node) || self.failed_on == Some(node)
     }
 
     /// Opens the transaction on a node, right before a statement; returns the BEGIN. `settings`: number of
     /// the newest SET when the transaction began.
-    pub(in crate::session) fn open_on(
+    pub(crate) fn open_on(
         &mut self,
         link: &mut AttachedServer,
         backend: &mut ServerConn,
@@ -159,7 +175,7 @@ impl ServerState {
 
 impl Session {
     /// Returns the transaction status that the client sees.
-    pub(in crate::session) fn status(&self) -> TxStatus {
+    pub(crate) fn status(&self) -> TxStatus {
         match &self.transaction {
             None => self.replication.status(),
             Some(tx) if tx.failed_on.is_some() || tx.aborted.is_some() => TxStatus::Failed,
@@ -168,78 +184,48 @@ impl Session {
     }
 
     /// True if the client's transaction is open on any node.
-    pub(in crate::session) fn has_open_transaction(&self) -> bool {
+    pub(crate) fn has_open_transaction(&self) -> bool {
         let is_open = |tx: &Transaction| {
             tx.write_node.is_some() || self.servers.links.iter().any(|link| tx.is_open_on(link))
         };
         self.transaction.as_deref().is_some_and(is_open)
     }
 
-    /// Handles a ReadyForQuery for the client: applies the effects of the completed statements.
-    pub(in crate::session) fn on_ready_for_query(
+    /// Applies a finished request to the state of the session. Returns whether an explicit transaction has ended.
+    #[inline(never)]
+    pub(crate) fn apply_request(
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
         status: TxStatus,
-    ) {
-        self.failover.replay_buffer.end_request(self.pipeline.is_all_answered());
-        let errored = std::mem::take(&mut self.pipeline.query_failed);
-        let done = self.pipeline.completed_statements;
-        let completed_request = self.pipeline.oldest_unanswered().saturating_sub(1);
-        if let Some(unfinished) = self.writes.unfinished.used_mut() {
-            let is_complete =
-                |(request_number, _): &mut (u64, WriteSet)| *request_number <= completed_request;
-            while let Some((_, writes)) = unfinished.pending.pop_front_if(is_complete) {
-                unfinished.before_begin.add(writes.kind, writes.tables);
-            }
-        }
-        self.end_reads(ctx);
-        self.activity.on_request_done(ctx, completed_request);
-        self.note_initial_parameters(status, completed_request, errored);
-        let unexplained = self.take_unexplained_settings();
+        request: &Finished,
+    ) -> bool {
+        self.note_initial_parameters(status, request);
+        let unexplained = self.take_unexplained_settings(request);
         let was_open = self.transaction.is_some();
-        let has_ended = self.apply_effects(ctx, node, errored, completed_request);
-        self.pipeline.completed_statements = 0;
+        let has_ended = self.apply_effects(ctx, node, request);
         if !unexplained.is_empty() {
             self.track_reported_settings(node, &unexplained);
         }
-        let committed = !errored && self.pipeline.commit_tags.last() != Some(&false);
-        self.pipeline.commit_tags.clear();
+        let is_open = self.transaction.is_some();
         if status == TxStatus::Idle {
-            if self.transaction.is_none() && !has_ended {
-                self.count_transaction(ctx, node, committed);
-            }
-            self.end_transaction(ctx, Some(node), committed, false);
-            // Without a COMMIT, the commit happens right before ReadyForQuery, not at CommandComplete.
-            self.announce_writes(ctx, true);
-            self.clear_announced_writes();
-            // A pipelined batch may have created portals already.
-            if self.pipeline.is_all_answered() {
-                self.close_portals();
-            }
-            return self.refresh_fast_path(ctx);
+            self.end_transaction(ctx, Some(node), request.is_committed(), false);
+            return has_ended || is_open;
         }
-        if self.transaction.is_none() {
+        if !is_open {
             self.begin(ctx.shared.now, Some(node), None);
         }
         if let Some(tx) = &mut self.transaction {
-            if (!was_open || has_ended) && done > 1 {
-                // The statements after BEGIN may have read.
-                tx.last_read_node = Some(node);
-            }
-            match status {
-                TxStatus::Failed => tx.failed_on = Some(node),
-                // Another node does not know of the failure: it has parsed ROLLBACK TO, but not executed it.
-                _ => drop(tx.failed_on.take_if(|failed| *failed == node)),
-            }
+            // The statements after BEGIN may have read.
+            tx.note_status(node, status, (!was_open || has_ended) && request.completed_statements() > 1);
         }
-        if self.pipeline.is_all_answered() {
+        if self.requests.is_all_answered() {
             self.roll_back_aborted(ctx);
         }
-        self.refresh_fast_path(ctx);
+        has_ended
     }
 
-    pub(in crate::session) fn begin(
+    pub(crate) fn begin(
         &mut self,
         now: Instant,
         write_node: Option<NodeId>,
@@ -269,39 +255,25 @@ impl Session {
         }
     }
 
-    /// Applies the effects of the completed requests; returns whether a transaction has ended. `errored`: only the
-    /// completed statements have succeeded.
-    fn apply_effects(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        node: NodeId,
-        errored: bool,
-        completed_request: u64,
-    ) -> bool {
+    /// Applies the effects of the statements that have succeeded; returns whether a transaction has ended.
+    fn apply_effects(&mut self, ctx: &mut Ctx<'_>, node: NodeId, request: &Finished) -> bool {
         let mut has_ended = false;
-        if self.transaction.is_none() && !self.pipeline.effects.is_empty() {
+        if self.transaction.is_none() && !request.effects().is_empty() {
             // Statements before a COMMIT or an error form an implicit transaction.
             self.mark_begin(Some(node));
         }
-        let statement_count = self.pipeline.completed_statements;
-        let done = self.pipeline.succeeded_statements(errored);
-        while let Some(effect) =
-            self.pipeline.effects.pop_front_if(|effect| effect.request_number <= completed_request)
-        {
-            for (at, statement) in effect.statements_among_first(done).enumerate() {
+        for effect in request.effects() {
+            for (at, statement) in effect.statements_among_first(request.succeeded_statements()).enumerate() {
                 let was_open = self.transaction.is_some();
                 let ends_transaction = statement.kind.ends_transaction();
-                if ends_transaction && effect.preceding_statements + at + 1 < statement_count {
+                if ends_transaction && effect.preceding_statements + at + 1 < request.completed_statements() {
                     self.keep_later_writes();
                 }
                 // Only the number of responses shows whether a long text had several statements.
-                if effect.query.parse == ParseOutcome::TooLong
-                    && self.pipeline.last_was_simple
-                    && statement_count > 1
-                {
-                    self.apply_unknown_text(ctx, node);
+                if effect.query.parse == ParseOutcome::TooLong && request.is_script() {
+                    self.apply_unknown_text(ctx, node, request);
                 }
-                self.apply(ctx, node, &effect, statement);
+                self.apply(ctx, node, request, effect, statement);
                 has_ended |= was_open && (self.transaction.is_none() || ends_transaction);
             }
             self.count_state_memory(ctx);
@@ -317,7 +289,14 @@ impl Session {
     }
 
     /// Applies the effects of a statement that has succeeded on `node`.
-    fn apply(&mut self, ctx: &mut Ctx<'_>, node: NodeId, effect: &PendingEffect, statement: &Statement) {
+    fn apply(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        request: &Finished,
+        effect: &PendingEffect,
+        statement: &Statement,
+    ) {
         let statement = statement.run_statement();
         match &statement.kind {
             Kind::Begin(options) if self.transaction.is_none() => {
@@ -332,7 +311,7 @@ impl Session {
             }
             Kind::Release(name) => self.state.release(name),
             Kind::RollbackTo(name) => {
-                self.pipeline.take_commit_tag();
+                request.next_commit_tag();
                 self.state.roll_back_to(name);
                 if let Some(tx) = &mut self.transaction {
                     tx.failed_on = None;
@@ -345,7 +324,7 @@ impl Session {
             }
             Kind::Commit { chain } | Kind::Rollback { chain } => {
                 let committed =
-                    self.pipeline.take_commit_tag().unwrap_or(matches!(statement.kind, Kind::Commit { .. }));
+                    request.next_commit_tag().unwrap_or(matches!(statement.kind, Kind::Commit { .. }));
                 let keeps_options = *chain && self.chains_options_after_error(ctx, node);
                 let chained = self.transaction.as_ref().filter(|_| *chain);
                 let chained = chained.map(|tx| (tx.write_node, tx.next_options(keeps_options)));
@@ -361,10 +340,10 @@ impl Session {
                 }
             }
             Kind::Prepare { .. } | Kind::Deallocate(_) => {
-                self.note_prepared(ctx, node, statement, effect);
+                self.note_prepared(ctx, node, statement, request, effect);
             }
             Kind::DiscardAll => {
-                self.note_prepared(ctx, node, statement, effect);
+                self.note_prepared(ctx, node, statement, request, effect);
                 self.close_portals();
                 self.state.temp_tables = OnDemand::default();
             }
@@ -378,7 +357,7 @@ impl Session {
             }
             _ => {}
         }
-        self.note_state_changes(ctx, node, effect, statement);
+        self.note_state_changes(ctx, node, request, effect, statement);
     }
 
     /// Records what a successful statement changes on the server: settings, temporary tables, pinned state.
@@ -386,6 +365,7 @@ impl Session {
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
+        request: &Finished,
         effect: &PendingEffect,
         statement: &Statement,
     ) {
@@ -411,7 +391,7 @@ impl Session {
                 | Kind::DiscardAll
         ) {
             if let Some(pinned) = self.state.pinned.used_mut() {
-                pinned.note_reset(&statement.kind, effect.request_number);
+                pinned.note_reset(&statement.kind, request.number());
             }
             let text = self.state.complete_datestyle(&statement.kind).map(Cow::Owned);
             let text = text.or_else(|| effect.text_of(statement).map(Cow::Borrowed));
@@ -420,7 +400,7 @@ impl Session {
     }
 
     /// Closes all portals of the client, as servers do at the end of a transaction.
-    pub(in crate::session) fn close_portals(&mut self) {
+    pub(crate) fn close_portals(&mut self) {
         if let Some(prepared) = self.prepared.used_mut() {
             prepared.portals.clear();
         }
@@ -433,8 +413,8 @@ impl Session {
     }
 
     /// Applies a text with several statements of which none is known.
-    fn apply_unknown_text(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
-        if let Some(committed) = self.pipeline.take_commit_tag() {
+    fn apply_unknown_text(&mut self, ctx: &mut Ctx<'_>, node: NodeId, request: &Finished) {
+        if let Some(committed) = request.next_commit_tag() {
             self.end_transaction(ctx, Some(node), committed, false);
             self.mark_begin(Some(node));
         }
@@ -461,7 +441,7 @@ impl Session {
     }
 
     /// Records the default isolation level of a new session.
-    pub(in crate::session) fn set_initial_isolation(&mut self, level: Option<Isolation>) {
+    pub(crate) fn set_initial_isolation(&mut self, level: Option<Isolation>) {
         self.state.initial_isolation = level;
         self.set_default_isolation(level);
     }
@@ -561,7 +541,7 @@ impl Session {
     }
 
     /// Handles the end of the transaction. `node`: the one that received the client's last statements.
-    pub(in crate::session) fn end_transaction(
+    pub(crate) fn end_transaction(
         &mut self,
         ctx: &mut Ctx<'_>,
         node: Option<NodeId>,
@@ -610,7 +590,7 @@ impl Session {
     /// Ends the transaction on the nodes other than `node`.
     /// Those are nodes that have joined, and the write node if statements went to another one after a failure
     /// there. With `chain` the write node begins the next transaction.
-    pub(in crate::session) fn end_on_other_nodes(
+    pub(crate) fn end_on_other_nodes(
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,

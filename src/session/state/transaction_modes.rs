@@ -3,7 +3,8 @@
 //! PostgreSQL accepts most changes only before the first query. Since the transaction may have read on
 //! another node than the one that gets the statement, that node must know of the query.
 
-use crate::session::{Ctx, Session};
+use crate::session::Session;
+use crate::session::context::Ctx;
 use crate::sql::{BeginOptions, Isolation, Kind, ParsedQuery, is_false};
 use crate::types::NodeId;
 
@@ -12,12 +13,7 @@ const SNAPSHOT_SQL: &[u8] = b"SELECT WHERE false";
 
 impl Session {
     /// Applies SET TRANSACTION, as if its modes had been part of BEGIN.
-    pub(in crate::session) fn note_transaction_modes(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        node: NodeId,
-        kind: &Kind,
-    ) {
+    pub(crate) fn note_transaction_modes(&mut self, ctx: &mut Ctx<'_>, node: NodeId, kind: &Kind) {
         let Some(modes) = changed_modes(kind) else { return };
         if let Some(tx) = &mut self.transaction
             && let Some(all) = &mut tx.options
@@ -33,12 +29,7 @@ impl Session {
     }
 
     /// Lets a node that is about to get SET TRANSACTION know that the transaction has read elsewhere.
-    pub(in crate::session) fn report_earlier_reads(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        node: NodeId,
-        query: &ParsedQuery,
-    ) {
+    pub(crate) fn report_earlier_reads(&mut self, ctx: &mut Ctx<'_>, node: NodeId, query: &ParsedQuery) {
         let is_read_elsewhere = |read: Option<NodeId>| read.is_some_and(|read| read != node);
         let must_report = self
             .transaction

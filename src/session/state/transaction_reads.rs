@@ -7,8 +7,12 @@
 //! write, that snapshot must be on the write node: only there, PostgreSQL finds conflicts with later commits.
 //! A snapshot cannot move: if it is on a standby, a read of tables that needs the write node fails.
 
+use super::transaction::Transaction;
 use crate::route::{Catalog, LeftState, OnWrite, RouteConfig, Volatility};
-use crate::session::{AttachedServer, Ctx, Halt, Session, Transaction};
+use crate::session::Session;
+use crate::session::context::Ctx;
+use crate::session::halt::Halt;
+use crate::session::server::AttachedServer;
 use crate::sql::{Access, Isolation, Kind, Name, ParsedQuery, StateChange, Statement};
 use crate::types::NodeId;
 
@@ -18,7 +22,7 @@ const DUCKDB_BEGIN: &[u8] = b"BEGIN TRANSACTION ISOLATION LEVEL REPEATABLE READ 
 impl Session {
     /// Lets a session that exports snapshots take them on the write node. DuckDB exports one at any time, and ignores an
     /// error instead of retrying, so it must be recognized before its first read.
-    pub(in crate::session) fn note_snapshot_export(&mut self, query: &ParsedQuery, text: &[u8]) {
+    pub(crate) fn note_snapshot_export(&mut self, query: &ParsedQuery, text: &[u8]) {
         self.balance.avoids_standby_snapshots |=
             text == DUCKDB_BEGIN || query.statements.iter().any(exports_snapshot);
     }
@@ -26,7 +30,7 @@ impl Session {
     /// Returns the node that must serve the next read of the transaction.
     ///
     /// With `disable_load_balance_on_write = dml_adaptive`, each table decides, unless a snapshot must be kept.
-    pub(in crate::session) fn transaction_read_node(&self, routes: &RouteConfig) -> Option<NodeId> {
+    pub(crate) fn transaction_read_node(&self, routes: &RouteConfig) -> Option<NodeId> {
         let node = self.transaction.as_ref()?.last_read_node?;
         let may_change =
             routes.quirks || matches!(routes.on_write, OnWrite::DmlAdaptive | OnWrite::DmlAdaptiveGlobal);
@@ -34,7 +38,7 @@ impl Session {
     }
 
     /// Records the node of a statement in a transaction, if it reads.
-    pub(in crate::session) fn note_read_node(&mut self, query: &ParsedQuery, node: NodeId) {
+    pub(crate) fn note_read_node(&mut self, query: &ParsedQuery, node: NodeId) {
         if self.transaction.is_none() {
             return;
         }
@@ -44,14 +48,13 @@ impl Session {
         if let Some(tx) = self.transaction.as_mut().filter(|_| has_read)
             // The first snapshot counts, although a statement that fails on a standby gets another one.
             && (tx.last_read_node.is_none() || !keeps_snapshot)
-            && tx.last_read_node.replace(node) != Some(node)
         {
-            self.balance.forget_read_node();
+            tx.last_read_node = Some(node);
         }
     }
 
     /// True if the write node must serve all reads, because the transaction keeps its snapshot and may need that node.
-    pub(in crate::session) fn needs_snapshot_on_write_node(&self, routes: &RouteConfig) -> bool {
+    pub(crate) fn needs_snapshot_on_write_node(&self, routes: &RouteConfig) -> bool {
         let may_need_write_node = |tx: &Transaction| {
             !tx.is_read_only() || self.balance.avoids_standby_snapshots || self.state.temp_tables.is_any()
         };
@@ -61,18 +64,13 @@ impl Session {
     }
 
     /// Records that the transaction is about to be rolled back on its standbys only.
-    pub(in crate::session) fn note_standby_rollback(&mut self, ctx: &Ctx<'_>) {
+    pub(crate) fn note_standby_rollback(&mut self, ctx: &Ctx<'_>) {
         let has_snapshot = self.has_snapshot_elsewhere(ctx);
         self.transaction.iter_mut().for_each(|tx| tx.has_lost_snapshot |= has_snapshot);
     }
 
     /// True if the query would read tables on `node` with another snapshot than that of the transaction.
-    pub(in crate::session) fn would_leave_snapshot(
-        &self,
-        ctx: &mut Ctx<'_>,
-        query: &ParsedQuery,
-        node: NodeId,
-    ) -> bool {
+    pub(crate) fn would_leave_snapshot(&self, ctx: &mut Ctx<'_>, query: &ParsedQuery, node: NodeId) -> bool {
         let is_lost = self.transaction.as_ref().is_some_and(|tx| tx.has_lost_snapshot);
         let leaves = is_lost || self.has_snapshot_elsewhere(ctx) && !self.has_snapshot_on(Some(node));
         if !leaves || ctx.routes.quirks || self.failed_on().is_some() {
@@ -86,7 +84,7 @@ impl Session {
     }
 
     /// Returns the error for such a query. Later transactions take their snapshot on the write node, so a retry succeeds.
-    pub(in crate::session) fn reject_second_snapshot(&mut self) -> Halt {
+    pub(crate) fn reject_second_snapshot(&mut self) -> Halt {
         self.balance.avoids_standby_snapshots = true;
         let text = "could not serialize access: the snapshot of the transaction is on a standby, and this statement cannot \
                     use it; retry the transaction";
@@ -94,7 +92,7 @@ impl Session {
     }
 
     /// True in a transaction that is not READ ONLY; always false with `pgpool_quirks`.
-    pub(in crate::session) fn is_in_writable_transaction(&self, routes: &RouteConfig) -> bool {
+    pub(crate) fn is_in_writable_transaction(&self, routes: &RouteConfig) -> bool {
         self.transaction.as_ref().is_some_and(|tx| !tx.is_read_only()) && !routes.quirks
     }
 
@@ -106,13 +104,13 @@ impl Session {
     }
 
     /// True if the transaction has its snapshot on another node than the write node.
-    pub(in crate::session) fn has_snapshot_elsewhere(&self, ctx: &Ctx<'_>) -> bool {
+    pub(crate) fn has_snapshot_elsewhere(&self, ctx: &Ctx<'_>) -> bool {
         let read_node = self.transaction.as_ref().and_then(|tx| tx.last_read_node);
         read_node != self.write_node(ctx) && self.has_snapshot_on(read_node)
     }
 
     /// True if the transaction has its snapshot on this node, so that later commits do not matter.
-    pub(in crate::session) fn has_snapshot_on(&self, node: Option<NodeId>) -> bool {
+    pub(crate) fn has_snapshot_on(&self, node: Option<NodeId>) -> bool {
         let Some(tx) = self.transaction.as_ref().filter(|tx| node.is_some() && tx.last_read_node == node)
         else {
             return false;

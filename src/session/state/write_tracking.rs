@@ -4,7 +4,6 @@
 //! is queried from the primary when it is needed, not at each commit. The position of the standby comes from
 //! the replication check or from other sessions, or is queried.
 
-use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use super::monotonic_reads::{Move, RUNNING, ReadHistory};
@@ -12,9 +11,10 @@ use crate::route::adaptive::StatementClass;
 use crate::route::{
     OnWrite, Question, ReadAfterWrite, Reason, RouteConfig, WriteKind, changes_definitions, tables_written,
 };
+use crate::session::Session;
+use crate::session::context::Ctx;
 use crate::session::on_demand::OnDemand;
-use crate::session::server::lsn_wait::LsnWait;
-use crate::session::{Ctx, Session};
+use crate::session::server::LsnWait;
 use crate::shm::WrittenTable;
 use crate::sql::{Name, ParsedQuery};
 use crate::sys::clock;
@@ -22,56 +22,50 @@ use crate::types::NodeId;
 
 /// Minimum time between two position queries of a worker to a lagging standby.
 const POSITION_QUERY_INTERVAL: Duration = Duration::from_millis(2);
-
 /// Time for which a worker no longer waits for a standby that has not caught up in time.
 const WAIT_PAUSE: Duration = Duration::from_millis(200);
-
 /// Maximum number of tables that are tracked by name in a transaction.
 const MAX_TABLES: usize = 1000;
-
 /// Maximum number of tables that are announced to other sessions by name.
 const MAX_ANNOUNCED_TABLES: usize = 100;
 
 /// Writes of a session that its later reads must see.
 #[derive(Default)]
-pub(in crate::session) struct WriteTracker {
+pub(crate) struct WriteTracker {
     /// There was a write in an earlier explicit transaction.
-    pub(in crate::session) in_earlier_transaction: bool,
+    pub(crate) in_earlier_transaction: bool,
     /// There was a write in any statement.
-    pub(in crate::session) in_session: bool,
+    pub(crate) in_session: bool,
     /// No more WAL positions are queried for the waiting statement.
-    pub(in crate::session) positions_queried: bool,
+    pub(crate) positions_queried: bool,
     /// The primary was asked for it. Other sessions may commit faster than it answers, so it is asked only once.
     has_asked_primary: bool,
     /// The waiting statement has the turn to query positions for a move.
-    pub(in crate::session) has_turn: bool,
-    pub(in crate::session) reads: OnDemand<ReadHistory>,
-    pub(in crate::session) last_commit: LastCommit,
-    pub(in crate::session) unfinished: OnDemand<UnfinishedWrites>,
-    pub(in crate::session) lsn_wait: LsnWait,
+    pub(crate) has_turn: bool,
+    pub(crate) reads: OnDemand<ReadHistory>,
+    pub(crate) last_commit: LastCommit,
+    pub(crate) unfinished: OnDemand<UnfinishedWrites>,
+    pub(crate) lsn_wait: LsnWait,
 }
 
 /// Writes of statements that still run, or whose transaction has not ended.
 #[derive(Default)]
-pub(in crate::session) struct UnfinishedWrites {
-    /// Writes sent before it was known whether a transaction is open: those of outstanding requests, by request
-    /// number.
-    pub(in crate::session) pending: VecDeque<(u64, WriteSet)>,
-    /// As above, of completed requests.
-    pub(in crate::session) before_begin: WriteSet,
-    pub(in crate::session) unannounced: UnannouncedWrites,
+pub(crate) struct UnfinishedWrites {
+    /// Writes of the last request that belong to a transaction that begins in it.
+    pub(crate) before_begin: WriteSet,
+    pub(crate) unannounced: UnannouncedWrites,
 }
 
 /// Writes of a transaction.
 #[derive(Debug, Default)]
-pub(in crate::session) struct WriteSet {
-    pub(in crate::session) kind: WriteKind,
+pub(crate) struct WriteSet {
+    pub(crate) kind: WriteKind,
     /// Written tables, if the configuration requires them to be tracked.
-    pub(in crate::session) tables: Vec<Name>,
+    pub(crate) tables: Vec<Name>,
 }
 
 impl WriteSet {
-    pub(in crate::session) fn add(&mut self, write: WriteKind, tables: Vec<Name>) {
+    pub(crate) fn add(&mut self, write: WriteKind, tables: Vec<Name>) {
         self.kind = self.kind.max(write);
         self.tables.extend(tables);
         self.tables.sort_unstable();
@@ -85,7 +79,7 @@ impl WriteSet {
 
 /// Written tables that other sessions must be told of before the client learns of the commit.
 #[derive(Debug, Default)]
-pub(in crate::session) struct UnannouncedWrites {
+pub(crate) struct UnannouncedWrites {
     tables: Vec<Name>,
     /// There may be others.
     any_table: bool,
@@ -96,27 +90,27 @@ pub(in crate::session) struct UnannouncedWrites {
 impl UnannouncedWrites {
     /// True if there is nothing to announce.
     #[inline]
-    pub(in crate::session) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         !self.any_table && !self.definitions && self.tables.is_empty()
     }
 
-    pub(in crate::session) fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.tables.clear();
         (self.any_table, self.definitions) = (false, false);
     }
 
     /// Records that any table may be written.
-    pub(in crate::session) fn add_any(&mut self) {
+    pub(crate) fn add_any(&mut self) {
         self.any_table = true;
     }
 
     /// Returns the tables in the form that shared memory uses.
-    pub(in crate::session) fn written<'a>(&'a self, database: &'a str) -> Vec<WrittenTable<'a>> {
+    pub(crate) fn written<'a>(&'a self, database: &'a str) -> Vec<WrittenTable<'a>> {
         let tables = self.tables.iter().map(|name| Some((database, &*name.name)));
         tables.chain(self.any_table.then_some(None)).collect()
     }
 
-    pub(in crate::session) fn add(&mut self, tables: &[Name]) {
+    pub(crate) fn add(&mut self, tables: &[Name]) {
         for table in tables {
             if !self.any_table && !self.tables.contains(table) {
                 self.tables.push(table.clone());
@@ -131,7 +125,7 @@ impl UnannouncedWrites {
 
 /// WAL position of the session's last commit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(in crate::session) enum LastCommit {
+pub(crate) enum LastCommit {
     /// The session has written nothing.
     #[default]
     None,
@@ -143,7 +137,7 @@ pub(in crate::session) enum LastCommit {
 
 /// Standbys that this worker recently found lagging.
 #[derive(Debug, Default)]
-pub(in crate::session) struct LaggingStandbys {
+pub(crate) struct LaggingStandbys {
     queried: Vec<(NodeId, Instant)>,
     /// Standbys that have not caught up within the limit of a WAIT FOR LSN.
     timed_out: Vec<(NodeId, Instant)>,
@@ -155,12 +149,12 @@ impl LaggingStandbys {
         self.queried.push((node, now));
     }
 
-    pub(in crate::session) fn add_timed_out(&mut self, node: NodeId, now: Instant) {
+    pub(crate) fn add_timed_out(&mut self, node: NodeId, now: Instant) {
         self.timed_out.retain(|(other, _)| *other != node);
         self.timed_out.push((node, now));
     }
 
-    pub(in crate::session) fn has_timed_out(&self, node: NodeId, now: Instant) -> bool {
+    pub(crate) fn has_timed_out(&self, node: NodeId, now: Instant) -> bool {
         self.timed_out
             .iter()
             .any(|(other, at)| *other == node && now.saturating_duration_since(*at) < WAIT_PAUSE)
@@ -176,12 +170,12 @@ impl LaggingStandbys {
 impl WriteTracker {
     /// Allows the next statement to query WAL positions.
     #[inline]
-    pub(in crate::session) fn allow_position_queries(&mut self) {
+    pub(crate) fn allow_position_queries(&mut self) {
         (self.positions_queried, self.has_asked_primary, self.has_turn) = (false, false, false);
     }
 
     /// Handles the result of a position query; `commits`: number of commits before the query.
-    pub(in crate::session) fn on_position(
+    pub(crate) fn on_position(
         &mut self,
         ctx: &mut Ctx<'_>,
         question: &Question,
@@ -219,14 +213,15 @@ impl WriteTracker {
 }
 
 impl Session {
+    /// Counts writes for a transaction that begins in the request that is being finished.
+    pub(crate) fn keep_for_next_transaction(&mut self, writes: &WriteSet) {
+        self.writes.unfinished.before_begin.add(writes.kind, writes.tables.clone());
+    }
+
     /// Records a write without its tables.
-    pub(in crate::session) fn note_plain_write(&mut self, write: WriteKind) {
-        // The node for reads may depend on it.
+    pub(crate) fn note_plain_write(&mut self, write: WriteKind) {
         self.writes.in_session = true;
-        self.balance.forget_read_node();
-        if write >= WriteKind::NamedTables {
-            self.pipeline.written_before = self.pipeline.request_number + 1;
-        }
+
         match &mut self.transaction {
             Some(tx) => tx.writes.kind = tx.writes.kind.max(write),
             None if write >= WriteKind::NamedTables => self.writes.last_commit = LastCommit::Unknown,
@@ -235,7 +230,7 @@ impl Session {
     }
 
     /// Records a write that is being sent.
-    pub(in crate::session) fn note_write(&mut self, ctx: &Ctx<'_>, write: WriteKind, query: &ParsedQuery) {
+    pub(crate) fn note_write(&mut self, ctx: &Ctx<'_>, write: WriteKind, query: &ParsedQuery) {
         if write == WriteKind::SessionState && self.has_snapshot_elsewhere(ctx) {
             // The node of the snapshot gets settings, too; it must serve all reads until data is written.
             self.writes.in_session = true;
@@ -257,23 +252,14 @@ impl Session {
         match &mut self.transaction {
             Some(tx) => tx.writes.add(write, tables),
             // A BEGIN may precede it in the same batch.
-            None => match self.writes.unfinished.pending.back_mut() {
-                Some((request_number, writes)) if *request_number == self.pipeline.request_number => {
-                    writes.add(write, tables)
-                }
-                _ => self
-                    .writes
-                    .unfinished
-                    .pending
-                    .push_back((self.pipeline.request_number, WriteSet { kind: write, tables })),
-            },
+            None => self.requests.add_writes(write, tables),
         }
     }
 
     /// Announces writes before the client is told of a success.
     /// `commits`: the success is that of a transaction, or of a statement outside of one.
     #[inline]
-    pub(in crate::session) fn announce_writes(&mut self, ctx: &Ctx<'_>, commits: bool) {
+    pub(crate) fn announce_writes(&mut self, ctx: &Ctx<'_>, commits: bool) {
         if commits && self.writes.unfinished.used().is_some_and(|writes| !writes.unannounced.is_empty()) {
             self.announce_commit(ctx);
         }
@@ -296,8 +282,8 @@ impl Session {
     }
 
     /// Clears the announced writes after the end of a transaction, unless later requests are outstanding.
-    pub(in crate::session) fn clear_announced_writes(&mut self) {
-        let is_all_answered = self.pipeline.is_all_answered();
+    pub(crate) fn clear_announced_writes(&mut self) {
+        let is_all_answered = self.requests.is_all_answered();
         if is_all_answered {
             self.result_cache.clear_tables_to_invalidate();
         }
@@ -311,21 +297,21 @@ impl Session {
 
     /// Returns the load balance node, or the write node if the former lacks commits that the read must see.
     /// The error is the position query needed to decide.
-    pub(in crate::session) fn up_to_date_node(
+    pub(crate) fn up_to_date_node(
         &mut self,
         ctx: &mut Ctx<'_>,
         write_node: Option<NodeId>,
         required_commit: u64,
         class: StatementClass,
     ) -> Result<Option<NodeId>, Question> {
-        let mut node = self.pipeline.batch_node.or_else(|| self.read_node(ctx, class)).or(write_node);
+        let mut node = self.requests.batch_node().or_else(|| self.read_node(ctx, class)).or(write_node);
         let is_monotonic = ctx.routes.monotonic_reads;
         if ctx.routes.read_after_write == ReadAfterWrite::Off && !is_monotonic || self.has_snapshot_on(node) {
             return Ok(node);
         }
         self.end_reads(ctx);
         if is_monotonic
-            && self.pipeline.batch_node.is_none()
+            && self.requests.batch_node().is_none()
             && self.transaction_read_node(&ctx.routes).is_none()
         {
             node = node.map(|drawn| self.move_or_stay(ctx, drawn)).transpose()?;

@@ -1,72 +1,77 @@
 //! Reports the activity of a session: statement log, counters, row in shared memory, process title.
 
-use std::cell::OnceCell;
 use std::rc::Rc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Instant;
 
 use thin_vec::ThinVec;
 
 use super::protocol_log::ProtocolLogState;
-use super::statement_timing::Timing;
-use crate::config::Config;
+use crate::config::{Config, LogBackendMessages};
 use crate::log;
 use crate::pool::{Checkout, IdleFilter, Phase};
-use crate::route::{CounterClass, WriteKind, statement_class};
+use crate::route::adaptive::Choice;
+use crate::route::{CounterClass, statement_class};
+use crate::session::client::ClientIdentity;
+use crate::session::context::{Ctx, WorkerTask};
 use crate::session::on_demand::OnDemand;
-use crate::session::state::pinned::PinnedState;
-use crate::session::{ClientIdentity, Ctx, PendingEffect, Servers, Session, SessionPhase, WorkerTask};
-use crate::shm::{SessionCount, SessionRow, SessionStatus};
+use crate::session::server::Servers;
+use crate::session::state::PinnedState;
+use crate::session::{Session, SessionPhase};
+use crate::shm::{SessionCount, SessionRow, SessionStatus, TrafficCounts};
 use crate::sql::{Kind, ParseOutcome, ParsedQuery, Statement};
 use crate::sys;
 use crate::types::NodeId;
 use crate::wire::backend::{self, ErrorFields, Notice, TxStatus};
 
 /// Maximum length of a statement that is logged with its error.
-pub(in crate::session) const MAX_LOGGED: usize = 1024;
-
+pub(crate) const MAX_LOGGED: usize = 1024;
 /// As above for slow statements, if these are logged.
 const MAX_SLOW: usize = 64 * 1024;
-
 /// Maximum number of log records that wait for the end of a server message.
 const MAX_PENDING_NOTICES: usize = 100;
-
 /// Maximum length of the command name in the process title; no SQL command is longer.
 const LONGEST_COMMAND: usize = 16;
 
 /// What the session reports of itself.
 #[derive(Default)]
-pub(in crate::session) struct Activity {
+pub(crate) struct Activity {
     /// Start of the statement sent last, logged with its error.
-    pub(in crate::session) last_statement: Vec<u8>,
-    pub(in crate::session) timing: Timing,
+    pub(crate) last_statement: Vec<u8>,
+    /// Counters in shared memory for the session's user and database.
+    pub(super) counts: TrafficCounts,
+    /// Time since which the next statement waits for a server.
+    pub(super) wait_start: Option<Instant>,
+    /// How the node for the next statement was chosen.
+    pub(super) choice: Option<Choice>,
     /// Length of the process title before the status, if the process serves one session only.
-    pub(in crate::session) title_length: usize,
+    pub(crate) title_length: usize,
     /// Client identity for the log prefix; owned by the log while the session runs.
-    pub(in crate::session) log_identity: Option<Rc<log::Client>>,
+    pub(crate) log_identity: Option<Rc<log::Client>>,
     /// Log records for the client, held back while a server message is incomplete.
-    pub(in crate::session) pending_notices: ThinVec<log::ClientNotice>,
-    pub(in crate::session) protocol_log: OnDemand<ProtocolLogState>,
+    pub(crate) pending_notices: ThinVec<log::ClientNotice>,
+    pub(crate) protocol_log: OnDemand<ProtocolLogState>,
 }
 
 /// Logs an internal statement, as pgpool-II does.
-pub(in crate::session) fn log_internal(config: &Config, node: NodeId, pid: i32, text: &str) {
+pub(crate) fn log_internal(config: &Config, node: NodeId, pid: i32, text: &str) {
     if config.log_per_node_statement {
         crate::log!(Log, "DB node id: {} backend pid: {} statement: {}", node, pid, text);
     }
 }
 
 impl ClientIdentity {
-    pub(in crate::session) fn application_name(&self) -> Option<&str> {
+    pub(crate) fn application_name(&self) -> Option<&str> {
         self.application_name.as_deref()
     }
 
     /// Returns the client's host and port.
-    pub(in crate::session) fn client_address(&self) -> String {
+    pub(crate) fn client_address(&self) -> String {
         self.peer.format_with_port(&self.host())
     }
 
     /// As above, in the format of the connection log.
-    pub(in crate::session) fn origin(&self) -> String {
+    pub(crate) fn origin(&self) -> String {
         match self.peer.port() {
             0 => format!("host={}", self.host()),
             port => format!("host={} port={port}", self.host()),
@@ -85,13 +90,7 @@ impl Activity {
         sys::title::set_end(self.title_length, if command.is_empty() { "active" } else { command });
     }
 
-    pub(in crate::session) fn log_error(
-        &self,
-        node: NodeId,
-        pid: i32,
-        fields: &ErrorFields<'_>,
-        simple: bool,
-    ) {
+    pub(crate) fn log_error(&self, node: NodeId, pid: i32, fields: &ErrorFields<'_>, simple: bool) {
         let form = if simple { "pool_send_and_wait" } else { "Parse" };
         let statement = self.last_statement.get(..MAX_LOGGED).unwrap_or(&self.last_statement);
         let (statement, message) =
@@ -106,7 +105,7 @@ impl Activity {
 
 impl Servers {
     /// True if the client has received only a part of a server message: no other may be sent now.
-    pub(in crate::session) fn is_mid_message(&self, ctx: &Ctx<'_>) -> bool {
+    pub(crate) fn is_mid_message(&self, ctx: &Ctx<'_>) -> bool {
         self.links
             .iter()
             .any(|link| ctx.pool.peek(link.pool_slot).is_some_and(|it| it.stream.is_mid_message()))
@@ -114,72 +113,8 @@ impl Servers {
 }
 
 impl Session {
-    /// Logs and counts a statement that is being sent to `node`, and records its effects on the session.
-    pub(in crate::session) fn begin_statement(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        node: NodeId,
-        query: &Rc<ParsedQuery>,
-        text: &[u8],
-        form: &str,
-        write: WriteKind,
-    ) {
-        let executed = self.executed_statement(query);
-        let replaced = self.replace_executes(query);
-        let executed_query =
-            executed.as_ref().map(|known| &known.query).or(replaced.as_ref()).unwrap_or(query);
-        if write.is_write() {
-            self.note_write(ctx, write, executed_query);
-        }
-        if ctx.shared.cache.is_some() {
-            self.note_cached_statement(ctx, node, executed_query);
-        }
-        self.mark_written(ctx, node, write);
-        self.note_code(ctx, node, executed_query, write);
-        if !Rc::ptr_eq(executed_query, query) {
-            // The arguments of EXECUTE.
-            self.note_code(ctx, node, query, write);
-            self.note_custom_settings(ctx, query);
-        }
-        self.note_used_cursors(ctx, node, query);
-        self.begin_read(ctx, Some(node), query, text);
-        self.count_statement(ctx, node, query);
-        self.failover.replay_buffer.note_statement(query);
-        let executed = executed.filter(|known| changes_session(&known.query));
-        // Other nodes may lack the prepared statement: its own text restores the effect there.
-        let (effect_query, effect_text) = executed
-            .as_ref()
-            .map_or((replaced.as_ref().unwrap_or(query), text), |known| (&known.query, &*known.text));
-        if changes_session(effect_query) {
-            let (flight, first) = (self.pipeline.request_number, self.pipeline.sent_statements);
-            self.pipeline.effects.push_back(PendingEffect {
-                query: Rc::clone(effect_query),
-                text: effect_text.into(),
-                has_replaced_executes: replaced.is_some(),
-                request_number: flight,
-                preceding_statements: first,
-                signaled_pid: None,
-                ranges: OnceCell::new(),
-                changes_literals: OnceCell::new(),
-                _charge: self.memory.charge(size_of::<PendingEffect>() + effect_text.len()),
-            });
-        }
-        self.pipeline.sent_statements += query.statements.len().max(1);
-        self.set_last_statement(ctx, text);
-        if form.is_empty() && ctx.config.log_min_duration_statement.is_some() {
-            self.activity.last_statement.clear();
-            self.activity.last_statement.extend_from_slice(text.get(..MAX_SLOW).unwrap_or(text));
-        }
-        self.log_statement(ctx, text);
-        if form.is_empty() {
-            self.log_unparsed(query, text);
-        }
-        self.log_sent_message(ctx, node, form, text);
-        self.set_status(ctx, SessionStatus::ExecuteCommand);
-    }
-
     /// Logs a statement of the client (`log_statement`).
-    pub(in crate::session) fn log_statement(&self, ctx: &Ctx<'_>, text: &[u8]) {
+    pub(crate) fn log_statement(&self, ctx: &Ctx<'_>, text: &[u8]) {
         if ctx.config.log_statement {
             crate::log!(Log, "statement: {}", String::from_utf8_lossy(text));
         }
@@ -187,7 +122,7 @@ impl Session {
 
     /// Logs a statement that could not be parsed, once for each cached text.
     /// The server reports the error to the client, unless the syntax is newer than the grammar.
-    pub(in crate::session) fn log_unparsed(&self, query: &ParsedQuery, text: &[u8]) {
+    pub(crate) fn log_unparsed(&self, query: &ParsedQuery, text: &[u8]) {
         if query.parse == ParseOutcome::Failed && !query.is_logged.replace(true) {
             let (text, client) = (String::from_utf8_lossy(text), self.identity.client_address());
             crate::log!(Log, "Unable to parse the query: \"{text}\" from client {client}");
@@ -195,13 +130,7 @@ impl Session {
     }
 
     /// Logs a message that is being sent to a node. `form`: the kind of message; empty for simple queries.
-    pub(in crate::session) fn log_sent_message(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        node: NodeId,
-        form: &str,
-        text: &[u8],
-    ) {
+    pub(crate) fn log_sent_message(&mut self, ctx: &mut Ctx<'_>, node: NodeId, form: &str, text: &[u8]) {
         if ctx.config.log_per_node_statement {
             let pid = self.servers.backend(ctx, node).map_or(0, |backend| backend.pid);
             let text = String::from_utf8_lossy(text);
@@ -214,7 +143,7 @@ impl Session {
         }
     }
 
-    pub(in crate::session) fn count_statement(&self, ctx: &mut Ctx<'_>, node: NodeId, query: &ParsedQuery) {
+    pub(crate) fn count_statement(&self, ctx: &mut Ctx<'_>, node: NodeId, query: &ParsedQuery) {
         let counters = ctx.shared.segment.counters(ctx.shared.worker, node);
         let class = query.statements.first().map_or(CounterClass::Other, statement_class);
         let counter = match class {
@@ -245,7 +174,7 @@ impl Session {
 
     /// Counts a finished transaction, also that of a single statement.
     #[inline(always)]
-    pub(in crate::session) fn count_transaction(&self, ctx: &Ctx<'_>, node: NodeId, committed: bool) {
+    pub(crate) fn count_transaction(&self, ctx: &Ctx<'_>, node: NodeId, committed: bool) {
         let counters = ctx.shared.segment.counters(ctx.shared.worker, node);
         let counter = if committed { counters.committed } else { counters.aborted };
         counter.fetch_add(1, Relaxed);
@@ -253,7 +182,7 @@ impl Session {
     }
 
     /// Counts a checkout as pool hit or miss; a pooled connection that is still being reset is a hit.
-    pub(in crate::session) fn count_checkout(&self, ctx: &Ctx<'_>, node: NodeId, checkout: &Checkout) {
+    pub(crate) fn count_checkout(&self, ctx: &Ctx<'_>, node: NodeId, checkout: &Checkout) {
         let is_reset =
             |slot| ctx.pool.peek(slot).is_some_and(|backend| matches!(backend.phase, Phase::Resetting(_)));
         let is_there = match checkout {
@@ -266,7 +195,7 @@ impl Session {
         counter.fetch_add(1, Relaxed);
     }
 
-    pub(in crate::session) fn count_error(&self, ctx: &Ctx<'_>, node: NodeId, fields: &ErrorFields<'_>) {
+    pub(crate) fn count_error(&self, ctx: &Ctx<'_>, node: NodeId, fields: &ErrorFields<'_>) {
         let counters = ctx.shared.segment.counters(ctx.shared.worker, node);
         let counter = match fields.severity_nonlocalized.unwrap_or(fields.severity) {
             b"PANIC" => &counters.panic,
@@ -281,7 +210,7 @@ impl Session {
 
     /// Sets the status that SHOW POOL_PROCESSES displays, according to the transaction status.
     #[inline(always)]
-    pub(in crate::session) fn update_status(&mut self, ctx: &mut Ctx<'_>) {
+    pub(crate) fn update_status(&mut self, ctx: &mut Ctx<'_>) {
         let status = match self.status() {
             TxStatus::Idle => SessionStatus::Idle,
             _ => SessionStatus::IdleInTransaction,
@@ -290,7 +219,7 @@ impl Session {
     }
 
     #[inline(always)]
-    pub(in crate::session) fn set_status(&mut self, ctx: &mut Ctx<'_>, status: SessionStatus) {
+    pub(crate) fn set_status(&mut self, ctx: &mut Ctx<'_>, status: SessionStatus) {
         let (segment, worker, slot) = (ctx.shared.segment, ctx.shared.worker, self.slot.index());
         segment.set_session_status(worker, slot, status);
         if self.activity.title_length > 0 {
@@ -329,7 +258,7 @@ impl Session {
         }
         if matches!(self.phase, SessionPhase::Active) {
             self.write_row(ctx, SessionStatus::Idle);
-            match self.pipeline.outstanding {
+            match self.requests.outstanding() {
                 0 => self.update_status(ctx),
                 _ => self.set_status(ctx, SessionStatus::ExecuteCommand),
             }
@@ -337,7 +266,7 @@ impl Session {
     }
 
     /// Sets the client identity for the log prefix and the process title.
-    pub(in crate::session) fn set_log_identity(&mut self, ctx: &mut Ctx<'_>) {
+    pub(crate) fn set_log_identity(&mut self, ctx: &mut Ctx<'_>) {
         let (user, database, host) = (
             self.identity.key.user.clone(),
             self.identity.key.database.clone(),
@@ -354,24 +283,16 @@ impl Session {
     }
 
     /// Keeps the start of a statement, to report it, and to log it with its error.
-    pub(in crate::session) fn set_last_statement(&mut self, ctx: &Ctx<'_>, text: &[u8]) {
-        if ctx.shared.tracer.is_some() {
-            self.begin_span(ctx, text);
-        }
-        let text = text.get(..MAX_LOGGED).unwrap_or(text);
+    pub(crate) fn set_last_statement(&mut self, ctx: &Ctx<'_>, text: &[u8]) {
+        let limit = if ctx.config.log_min_duration_statement.is_some() { MAX_SLOW } else { MAX_LOGGED };
+        let text = text.get(..limit).unwrap_or(text);
         // Clients often repeat a prepared statement.
         if self.activity.last_statement != text {
             self.activity.last_statement.clear();
             self.activity.last_statement.extend_from_slice(text);
-            ctx.shared.segment.set_session_statement(ctx.shared.worker, self.slot.index(), text);
+            let shown = text.get(..MAX_LOGGED).unwrap_or(text);
+            ctx.shared.segment.set_session_statement(ctx.shared.worker, self.slot.index(), shown);
         }
-    }
-
-    #[inline(never)]
-    fn begin_span(&mut self, ctx: &Ctx<'_>, text: &[u8]) {
-        let (tracer, key) = (ctx.shared.tracer.as_ref(), &self.identity.key);
-        self.activity.timing.span =
-            tracer.and_then(|tracer| tracer.begin(text, &key.user, &key.database, self.balance.rule));
     }
 
     /// Sends log records to the client (`client_min_messages`).
@@ -405,7 +326,7 @@ impl Session {
     }
 
     /// Writes the session's row in shared memory.
-    pub(in crate::session) fn write_row(&self, ctx: &mut Ctx<'_>, status: SessionStatus) {
+    pub(crate) fn write_row(&self, ctx: &mut Ctx<'_>, status: SessionStatus) {
         let here = ctx.shared.now.duration_since(self.identity.started).as_secs();
         let mut row = SessionRow {
             status,
@@ -426,7 +347,7 @@ impl Session {
 }
 
 /// True if the success of these statements changes state that routing or other nodes depend on.
-pub(in crate::session) fn changes_session(query: &ParsedQuery) -> bool {
+pub(crate) fn changes_session(query: &ParsedQuery) -> bool {
     // A text that is too long to be parsed may contain several statements.
     query.parse == ParseOutcome::TooLong
         || query.statements.iter().map(Statement::run_statement).any(|statement| {
@@ -466,4 +387,12 @@ fn skip_comments(mut text: &[u8]) -> &[u8] {
         let end = comment.windows(2).position(|end| end == b"*/");
         text = end.and_then(|end| comment.get(end + 2..)).unwrap_or_default();
     }
+}
+
+/// True if the log shows single messages, or the server process of each statement. Then no message may be left out or merged.
+pub(crate) fn logs_messages(config: &Config) -> bool {
+    config.log_client_messages
+        || config.log_per_node_statement
+        || config.notice_per_node_statement
+        || config.log_backend_messages != LogBackendMessages::None
 }

@@ -3,7 +3,8 @@
 use std::time::{Duration, Instant};
 
 use crate::admin::{SessionReport, pinned_sessions};
-use crate::session::{Ctx, Session};
+use crate::session::Session;
+use crate::session::context::Ctx;
 use crate::shm::{FixedStr, PinCause, SessionRow};
 
 /// Sessions that the detail of an error names.
@@ -11,14 +12,14 @@ const MAX_NAMED: usize = 3;
 
 /// The pinned sessions of all workers. Thousands of statements may time out at once, so the list is kept for a second.
 #[derive(Default)]
-pub(in crate::session) struct PinnedSessions {
+pub(crate) struct PinnedSessions {
     read_at: Option<Instant>,
     sessions: Vec<SessionReport>,
 }
 
 impl Session {
     /// Returns why the session keeps a connection between its transactions, and the code that has caused it.
-    pub(in crate::session) fn pin_cause(&self, ctx: &Ctx<'_>) -> Option<(PinCause, String)> {
+    pub(crate) fn pin_cause(&self, ctx: &Ctx<'_>) -> Option<(PinCause, String)> {
         let links = &self.servers.links;
         let of_state = links.iter().find_map(|link| self.state.pin_on(link));
         let cause = of_state.or_else(|| {
@@ -30,7 +31,7 @@ impl Session {
 
     /// Writes the cause to the session's row in shared memory.
     #[inline(never)]
-    pub(in crate::session) fn show_pin(&mut self, ctx: &Ctx<'_>) {
+    pub(crate) fn show_pin(&mut self, ctx: &Ctx<'_>) {
         let (pin_cause, detail) = self.pin_cause(ctx).unwrap_or_default();
         // Only state has a detail, which can change while the cause stays.
         let has_detail = pin_cause != PinCause::None && self.state.pinned.used().is_some();
@@ -46,7 +47,7 @@ impl Session {
     }
 
     /// Describes the pinned sessions with the user and the database of this one; `None` if there is none.
-    pub(in crate::session) fn describe_pinned_sessions(&self, ctx: &mut Ctx<'_>) -> Option<String> {
+    pub(crate) fn describe_pinned_sessions(&self, ctx: &mut Ctx<'_>) -> Option<String> {
         let (known, now, key) = (&mut ctx.shared.pinned_sessions, ctx.shared.now, &self.identity.key);
         if known.read_at.is_none_or(|at| now.saturating_duration_since(at) >= Duration::from_secs(1)) {
             *known = PinnedSessions {

@@ -1,17 +1,17 @@
 //! Logs protocol messages of clients (`log_client_messages`) and servers (`log_backend_messages`). Called
 //! only if the parameter is on. Names and formats are pgpool-II's.
 
+use super::activity::Activity;
 use crate::config::LogBackendMessages;
 use crate::log::{Level, Line};
-use crate::session::Activity;
-use crate::session::client::reader::{MAX_STATEMENT_LENGTH, TOO_LONG_STATEMENT};
+use crate::session::client::{MAX_STATEMENT_LENGTH, TOO_LONG_STATEMENT};
 use crate::types::NodeId;
 use crate::wire::frame::{self, Header};
 use crate::wire::frontend::{self, Target};
 
 /// Ensures that each message is logged once.
 #[derive(Default)]
-pub(in crate::session) struct ProtocolLogState {
+pub(crate) struct ProtocolLogState {
     /// The message at the head of the input is logged; it is handled again if it has to wait.
     is_client_message_logged: bool,
     /// Number of CopyData messages since the start of the COPY, logged at its end.
@@ -23,7 +23,7 @@ pub(in crate::session) struct ProtocolLogState {
 
 impl Activity {
     /// Logs the message at the head of the input, as soon as enough of it is received.
-    pub(in crate::session) fn log_client_message(&mut self, header: Header, rest: &[u8]) {
+    pub(crate) fn log_client_message(&mut self, header: Header, rest: &[u8]) {
         if self.protocol_log.is_client_message_logged {
             return;
         }
@@ -61,17 +61,12 @@ impl Activity {
     }
 
     /// Records that the message was handled: the next one is new.
-    pub(in crate::session) fn on_client_message_done(&mut self) {
+    pub(crate) fn on_client_message_done(&mut self) {
         self.protocol_log.used_mut().into_iter().for_each(|state| state.is_client_message_logged = false);
     }
 
     /// Logs a message of a server.
-    pub(in crate::session) fn log_server_message(
-        &mut self,
-        mode: LogBackendMessages,
-        node: NodeId,
-        kind: u8,
-    ) {
+    pub(crate) fn log_server_message(&mut self, mode: LogBackendMessages, node: NodeId, kind: u8) {
         if mode == LogBackendMessages::Verbose {
             return crate::log!(Log, "{} message from backend {}", backend_name(kind), node);
         }
@@ -85,7 +80,7 @@ impl Activity {
     }
 
     /// Logs how often the last message of a server was repeated.
-    pub(in crate::session) fn log_repeated_messages(&mut self) {
+    pub(crate) fn log_repeated_messages(&mut self) {
         let Some(state) = self.protocol_log.used_mut() else { return };
         let repeated = std::mem::take(&mut state.repeated);
         if let Some((node, kind)) = state.last_server_message.take().filter(|_| repeated > 0) {
@@ -96,7 +91,7 @@ impl Activity {
 }
 
 /// Logs a cancel request, which arrives on a connection without a session.
-pub(in crate::session) fn log_cancel_request(pid: i32) {
+pub(crate) fn log_cancel_request(pid: i32) {
     log_frontend_message("Cancel", Some(format!("process id: {pid}")));
 }
 

@@ -1,6 +1,9 @@
 //! Shows in reports that a session waits, with the statement that no server has received yet.
 
-use crate::session::{Activity, Ctx, Session, SessionPhase, WaitFor};
+use super::activity::Activity;
+use crate::session::context::Ctx;
+use crate::session::halt::WaitFor;
+use crate::session::{Session, SessionPhase};
 use crate::shm::WaitRow;
 use crate::sys::clock;
 use crate::wire::{frame, frontend};
@@ -21,8 +24,8 @@ impl Activity {
 impl Session {
     /// Reports the wait of the message at the head of the input, if there is one to report.
     #[inline(never)]
-    pub(in crate::session) fn show_wait(&mut self, ctx: &Ctx<'_>, message: &[u8]) {
-        let is_shown = self.pipeline.outstanding == 0 && matches!(self.phase, SessionPhase::Active);
+    pub(crate) fn show_wait(&mut self, ctx: &Ctx<'_>, message: &[u8]) {
+        let is_shown = self.requests.outstanding() == 0 && matches!(self.phase, SessionPhase::Active);
         let Some(status) = self.input.wait.and_then(WaitFor::status).filter(|_| is_shown) else { return };
         let (segment, worker, slot) = (&ctx.shared.segment, ctx.shared.worker, self.slot.index());
         // A waiting message is retried: the wait has begun before.
@@ -36,7 +39,7 @@ impl Session {
     }
 
     /// Ends the report of a wait if the message was answered without a server.
-    pub(in crate::session) fn hide_wait(&mut self, ctx: &mut Ctx<'_>) {
+    pub(crate) fn hide_wait(&mut self, ctx: &mut Ctx<'_>) {
         let status = ctx.shared.segment.session_status(ctx.shared.worker, self.slot.index());
         if status.is_waiting() && matches!(self.phase, SessionPhase::Active) {
             self.activity.count_wait(ctx.shared.now);

@@ -55,7 +55,7 @@ fn catalog_query_does_not_open_the_transaction() {
     fixture.node_sends(PRIMARY, &answer);
     assert_eq!(fixture.sent_to(STANDBY), ["+ BEGIN", "Q SELECT n FROM u"]);
     // The primary joins with its first statement.
-    fixture.node_sends(STANDBY, crate::session::query::fast_path::BEGIN_RESPONSE);
+    fixture.node_sends(STANDBY, crate::wire::backend::BEGIN_RESPONSE);
     fixture.node_sends(STANDBY, &complete("SELECT 1", TxStatus::InTransaction));
     fixture.client_sends(&query("LISTEN a"));
     assert_eq!(fixture.sent_to(PRIMARY), ["+ BEGIN", "Q LISTEN a"]);

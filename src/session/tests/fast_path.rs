@@ -2,7 +2,7 @@
 
 use super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, error, query};
 use super::{SYNC, extended_response, parse_bind_execute};
-use crate::session::query::fast_path::{BEGIN_RESPONSE, FastPath};
+use crate::wire::backend::BEGIN_RESPONSE;
 use crate::wire::backend::TxStatus;
 
 /// Returns a session that has run a read.
@@ -12,40 +12,37 @@ fn session_after_read(conf: &str) -> SessionFixture {
     fixture
 }
 
+/// True if the session would send the statement by its cached plan.
+fn is_cached(fixture: &mut SessionFixture, sql: &str) -> bool {
+    let (query, mut route) = (fixture.shared.parsed_queries.get(sql.as_bytes()), None);
+    fixture.step(|session, ctx| route = session.cached_route(ctx, &query));
+    route.is_some()
+}
+
 #[test]
-fn fast_path_is_open_only_without_special_session_state() {
+fn cached_plan_applies_only_without_special_session_state() {
     use TxStatus::{Idle, InTransaction};
     for (before, expected) in [
-        (vec![("SELECT 2", STANDBY, Idle)], FastPath::Open),
-        (vec![("INSERT INTO t VALUES (1)", PRIMARY, Idle)], FastPath::Open),
-        (vec![("BEGIN", PRIMARY, InTransaction)], FastPath::Open),
-        (
-            vec![("BEGIN", PRIMARY, InTransaction), ("CREATE TABLE t (n int)", PRIMARY, InTransaction)],
-            FastPath::Closed,
-        ),
-        (vec![("BEGIN", PRIMARY, InTransaction), ("DO ''", PRIMARY, InTransaction)], FastPath::Closed),
-        (vec![("BEGIN", PRIMARY, InTransaction), ("COMMIT", PRIMARY, Idle)], FastPath::Open),
-        (vec![("CREATE TEMP TABLE t (n int)", PRIMARY, Idle)], FastPath::Closed),
-        (vec![("SET default_transaction_isolation TO serializable", PRIMARY, Idle)], FastPath::Closed),
+        (vec![("SELECT 2", STANDBY, Idle)], true),
+        (vec![("INSERT INTO t VALUES (1)", PRIMARY, Idle)], true),
+        (vec![("BEGIN", PRIMARY, InTransaction)], true),
+        (vec![("BEGIN", PRIMARY, InTransaction), ("CREATE TABLE t (n int)", PRIMARY, InTransaction)], false),
+        (vec![("BEGIN", PRIMARY, InTransaction), ("DO ''", PRIMARY, InTransaction)], false),
+        (vec![("BEGIN", PRIMARY, InTransaction), ("COMMIT", PRIMARY, Idle)], true),
+        (vec![("CREATE TEMP TABLE t (n int)", PRIMARY, Idle)], false),
+        (vec![("SET default_transaction_isolation TO serializable", PRIMARY, Idle)], false),
     ] {
         let mut fixture = self::session_after_read("");
         for (sql, node, status) in &before {
             fixture.run_query(sql, *node, sql.split(' ').next().unwrap(), *status);
         }
-        assert_eq!(fixture.session.balance.fast_path, expected, "{before:?}");
+        assert_eq!(is_cached(&mut fixture, "SELECT 1"), expected, "{before:?}");
     }
-    assert_eq!(
-        SessionFixture::new("").session.balance.fast_path,
-        FastPath::Closed,
-        "no statement has been completed yet"
-    );
+    assert!(!is_cached(&mut SessionFixture::new(""), "SELECT 1"), "the statement is new");
     for conf in ["log_statement = on", "log_min_duration_statement = 5", "log_backend_messages = terse"] {
-        assert_eq!(self::session_after_read(conf).session.balance.fast_path, FastPath::Closed, "{conf}");
+        assert!(is_cached(&mut session_after_read(conf), "SELECT 1"), "{conf}");
     }
 }
-
-/// A statement on the fast path is outstanding.
-const OUTSTANDING: FastPath = FastPath::AwaitingResponse { reopens: true };
 
 #[test]
 fn fast_path_takes_reads_and_known_writes() {
@@ -58,11 +55,10 @@ fn fast_path_takes_reads_and_known_writes() {
     ] {
         let mut fixture = session_after_read("");
         fixture.run_query(sql, node, "X", TxStatus::Idle);
+        assert_eq!(is_cached(&mut fixture, sql), taken, "{sql}");
         fixture.client_sends(&query(sql));
         assert_eq!(fixture.sent_to(node).last(), Some(&format!("Q {sql}")));
-        assert_eq!(fixture.session.balance.fast_path == OUTSTANDING, taken, "{sql}");
         fixture.client_sends(&query("SELECT 3"));
-        assert_eq!(fixture.session.balance.fast_path, FastPath::Closed, "{sql}");
         fixture.node_sends(node, &complete("X", TxStatus::Idle));
         assert_eq!(fixture.client_got(), ["C", "Z I"], "{sql}");
     }
@@ -71,31 +67,30 @@ fn fast_path_takes_reads_and_known_writes() {
 #[test]
 fn fast_path_takes_batches_of_prepared_statements() {
     let mut fixture = session_after_read("");
-    let run = |fixture: &mut SessionFixture, name: &str, sql: &str, expected: FastPath| {
+    let run = |fixture: &mut SessionFixture, name: &str, sql: &str, is_known: bool| {
+        if !sql.is_empty() {
+            assert_eq!(is_cached(fixture, sql), is_known, "{name} {sql}");
+        }
         fixture.client_sends(&parse_bind_execute(name, sql));
-        assert_eq!(fixture.session.balance.fast_path, expected, "{name} {sql}");
         let parses = fixture.sent_to(STANDBY).first().is_some_and(|first| first == "P");
         assert_eq!(parses, !sql.is_empty());
         fixture.node_sends(STANDBY, &extended_response(parses, TxStatus::Idle));
         let got: &[&str] = if parses { &["1", "2", "C", "Z I"] } else { &["2", "C", "Z I"] };
         assert_eq!(fixture.client_got(), got);
-        assert_eq!(
-            (fixture.session.balance.fast_path, fixture.session.pipeline.outstanding),
-            (FastPath::Open, 0)
-        );
+        assert!(fixture.session.is_waiting_for_nothing());
     };
-    run(&mut fixture, "", "SELECT 2", FastPath::Closed);
-    run(&mut fixture, "", "SELECT 2", OUTSTANDING);
-    run(&mut fixture, "", "", OUTSTANDING);
-    run(&mut fixture, "", "SELECT 3", FastPath::Closed);
-    run(&mut fixture, "a", "SELECT 4", FastPath::Closed);
-    run(&mut fixture, "a", "", OUTSTANDING);
+    run(&mut fixture, "", "SELECT 1 AS n2", false);
+    run(&mut fixture, "", "SELECT 1 AS n2", true);
+    run(&mut fixture, "", "", true);
+    run(&mut fixture, "", "SELECT 1 AS n3", false);
+    run(&mut fixture, "a", "SELECT 1 AS n4", false);
+    run(&mut fixture, "a", "", true);
     // A simple query drops the unnamed statement.
     fixture.client_sends(&query("SELECT 5"));
     fixture.node_sends(STANDBY, &complete("SELECT 1", TxStatus::Idle));
     assert!(!fixture.session.prepared.statements.contains(b""));
     fixture.client_got();
-    run(&mut fixture, "a", "", OUTSTANDING);
+    run(&mut fixture, "a", "", true);
 }
 
 #[test]
@@ -118,11 +113,7 @@ fn fragmented_response_completes_the_fast_path() {
         fixture.node_sends(STANDBY, begin);
         fixture.node_sends(STANDBY, end);
         assert_eq!(fixture.client_bytes(), answer, "{at}");
-        assert_eq!(
-            (fixture.session.balance.fast_path, fixture.session.pipeline.outstanding),
-            (FastPath::Open, 0),
-            "{at}"
-        );
+        assert!(fixture.session.is_waiting_for_nothing(), "{at}");
     }
 }
 
@@ -158,13 +149,12 @@ fn transaction_reads_on_the_primary_after_its_first_write() {
             ("UPDATE t SET n = 1", PRIMARY, false),
         ] {
             fixture.client_sends(&query(sql));
-            assert_eq!(fixture.session.balance.fast_path, OUTSTANDING, "{round} {sql}");
             let begin = if joins { BEGIN_RESPONSE } else { b"" };
             let sent = [joins.then(|| "+ BEGIN".to_owned()), Some(format!("Q {sql}"))];
             assert_eq!(fixture.sent_to(node), sent.into_iter().flatten().collect::<Vec<_>>(), "{round}");
             fixture.node_sends(node, &[begin, &complete("X", InTransaction)].concat());
             assert_eq!(fixture.client_got(), ["C", "Z T"], "{round} {sql}");
-            assert_eq!(fixture.session.balance.fast_path, FastPath::Open, "{round} {sql}");
+            assert!(is_cached(&mut fixture, sql), "{round} {sql}");
         }
         fixture.run_query("COMMIT", PRIMARY, "COMMIT", Idle);
         assert_eq!(fixture.sent_to(STANDBY), ["Q COMMIT"]);
@@ -256,7 +246,7 @@ fn error_in_a_transaction_closes_the_fast_path() {
     fixture.client_sends(&query("UPDATE t SET n = 1/0"));
     fixture.node_sends(PRIMARY, &error(TxStatus::Failed));
     assert_eq!(fixture.client_got(), ["E 22012", "Z E"]);
-    assert_eq!(fixture.session.balance.fast_path, FastPath::Closed);
+    assert!(!is_cached(&mut fixture, "SELECT 1"));
     fixture.run_query("ROLLBACK", PRIMARY, "ROLLBACK", TxStatus::Idle);
     fixture.run_query("SELECT 2", STANDBY, "SELECT 1", TxStatus::Idle);
 }

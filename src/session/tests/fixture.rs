@@ -11,11 +11,11 @@ use crate::config;
 use crate::net::{Address, ConnId, Owner, Peer, Resolver, Transport, Waker};
 use crate::pool::{NodeAddress, Outcome, Phase, Pool, Settings};
 use crate::route::adaptive::Model;
-use crate::session::query::fast_path::BEGIN_RESPONSE;
 use crate::session::{Ctx, LostConnection, Session, WorkerState, WorkerTask};
 use crate::shm::{PgRole, Probe, QueryHold, Segment, Sizes};
 use crate::sql::{Access, Name};
 use crate::types::{NodeId, PoolSlot, SessionSlot};
+use crate::wire::backend::BEGIN_RESPONSE;
 use crate::wire::backend::{self, TxStatus};
 use crate::wire::{frame, frontend};
 

@@ -3,7 +3,7 @@
 use super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, error, query};
 use super::{NO_MESSAGES, SYNC, bind, extended_response, parse, parse_bind_execute};
 use crate::net::HIGH_WATER;
-use crate::session::query::fast_path::BEGIN_RESPONSE;
+use crate::wire::backend::BEGIN_RESPONSE;
 use crate::wire::backend::{TxStatus, put_parse_complete, put_ready};
 
 #[test]

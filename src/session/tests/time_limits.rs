@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::NO_MESSAGES;
 use super::fixture::{PRIMARY, SessionFixture, complete, query};
 use crate::session::WorkerTask;
-use crate::session::limits::schedule::LimitSchedule;
+use crate::session::limits::LimitSchedule;
 use crate::wire::backend::{Notice, TxStatus, put_error, put_ready};
 
 pub(super) const WRITE: &str = "INSERT INTO t VALUES (1)";

@@ -2,7 +2,7 @@
 
 use super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, error, query};
 use super::{NO_MESSAGES, SYNC, extended_response, parse_bind_execute};
-use crate::session::query::fast_path::BEGIN_RESPONSE;
+use crate::wire::backend::BEGIN_RESPONSE;
 use crate::wire::backend::TxStatus;
 use crate::wire::frontend;
 

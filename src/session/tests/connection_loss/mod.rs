@@ -15,8 +15,8 @@ mod waiting;
 
 use super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, query};
 use super::{extended_response, parse_bind_execute};
-use crate::session::query::fast_path::BEGIN_RESPONSE;
 use crate::types::NodeId;
+use crate::wire::backend::BEGIN_RESPONSE;
 use crate::wire::backend::{self, Notice, TxStatus};
 use crate::wire::frontend;
 

@@ -1,0 +1,113 @@
+//! Changes of the session state that wait for the success of their statements.
+
+use std::cell::OnceCell;
+use std::ops::Range;
+use std::rc::Rc;
+
+use super::Requests;
+use crate::session::limits::Charge;
+use crate::session::state::may_change_literals;
+use crate::sql::{self, ParsedQuery, Statement};
+
+/// A change of the session state by a running statement, applied if the statement succeeds.
+pub(crate) struct PendingEffect {
+    pub(crate) query: Rc<ParsedQuery>,
+    pub(crate) text: Rc<[u8]>,
+    /// The statements are those that EXECUTE runs; the text is that of the client.
+    pub(crate) has_replaced_executes: bool,
+    /// Number of statements of the request that precede it.
+    pub(crate) preceding_statements: usize,
+    /// Process that the statement signals, if its ID is a parameter.
+    pub(crate) signaled_pid: Option<i32>,
+    /// Positions of the statements in the text, once they were needed.
+    pub(crate) ranges: OnceCell<Option<Vec<Range<usize>>>>,
+    /// Result of `may_change_literals`, once it was needed.
+    pub(crate) changes_literals: OnceCell<bool>,
+    pub(crate) _charge: Charge,
+}
+
+impl PendingEffect {
+    /// Returns those of its statements that are among the first `count` statements of the request.
+    pub(crate) fn statements_among_first(&self, count: usize) -> impl Iterator<Item = &Statement> {
+        self.query.statements.iter().take(count.saturating_sub(self.preceding_statements))
+    }
+
+    /// True if one of its statements may change how literals are read.
+    pub(crate) fn may_change_literals(&self) -> bool {
+        *self.changes_literals.get_or_init(|| may_change_literals(&self.query))
+    }
+
+    /// Returns the part of the text with one of its statements; `None` if the text cannot be split.
+    pub(crate) fn bytes_of(&self, statement: &Statement) -> Option<&[u8]> {
+        let (at, count) = (self.query.statements.element_offset(statement)?, self.query.statements.len());
+        if count == 1 {
+            return Some(&self.text);
+        }
+        let ranges =
+            self.ranges.get_or_init(|| sql::statement_ranges(std::str::from_utf8(&self.text).ok()?, count));
+        self.text.get(ranges.as_ref()?.get(at)?.clone()).map(<[u8]>::trim_ascii)
+    }
+
+    /// Returns the text of one of its statements. `None` if the text has characters whose meaning depends on
+    /// `client_encoding`, or is that of an EXECUTE.
+    pub(crate) fn text_of(&self, statement: &Statement) -> Option<&str> {
+        let text = std::str::from_utf8(self.bytes_of(statement)?).ok().filter(|text| text.is_ascii())?;
+        let command = text.trim_start().split(|letter: char| !letter.is_ascii_alphabetic()).next()?;
+        let is_own =
+            ["SET", "RESET", "DISCARD", "PREPARE"].iter().any(|own| command.eq_ignore_ascii_case(own));
+        (is_own || !self.has_replaced_executes).then_some(text)
+    }
+}
+
+impl Requests {
+    /// Adds the effect of the next statement to the open request. `has_replaced_executes`: see `PendingEffect`.
+    pub(crate) fn add_effect(
+        &mut self,
+        query: &Rc<ParsedQuery>,
+        text: &[u8],
+        has_replaced_executes: bool,
+        _charge: Charge,
+    ) {
+        let Some(request) = self.queue.back_mut() else { return };
+        self.effect_count += 1;
+        request.effects.push(PendingEffect {
+            query: Rc::clone(query),
+            text: text.into(),
+            has_replaced_executes,
+            preceding_statements: request.statement_count,
+            signaled_pid: None,
+            ranges: OnceCell::new(),
+            changes_literals: OnceCell::new(),
+            _charge,
+        });
+    }
+
+    /// Records the process that the last statement signals.
+    pub(crate) fn note_signaled_process(&mut self, pid: i32) {
+        if let Some(effect) = self.queue.back_mut().and_then(|request| request.effects.last_mut()) {
+            effect.signaled_pid = Some(pid);
+        }
+    }
+
+    /// True if a running statement may change the session state.
+    #[inline]
+    pub(crate) fn has_effects(&self) -> bool {
+        self.effect_count > 0
+    }
+
+    /// Returns the effects of the running statements, oldest first.
+    pub(crate) fn effects(&self) -> impl Iterator<Item = &PendingEffect> {
+        self.queue.iter().flat_map(|request| &request.effects).take(self.effect_count as usize)
+    }
+
+    /// Returns the statements with effects among the first `count` statements of the oldest request.
+    pub(crate) fn statements_with_effects(&self, count: usize) -> impl Iterator<Item = &Statement> {
+        let effects = self.queue.front().into_iter().flat_map(|request| &request.effects);
+        effects.flat_map(move |effect| effect.statements_among_first(count))
+    }
+
+    /// True if outstanding requests may change where the next statement goes.
+    pub(crate) fn must_wait_for_effects(&self) -> bool {
+        self.outstanding() > 0 && (self.has_effects() || self.query_failed())
+    }
+}

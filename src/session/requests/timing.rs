@@ -1,0 +1,255 @@
+//! Measures statements from sending to the message that completes them, counts them in shared memory and logs slow ones.
+//!
+//! The time is that of the event loop, which costs no system call.
+
+use std::collections::VecDeque;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use super::Requests;
+use crate::route::adaptive::{Outcome, RunningStatement};
+use crate::session::Session;
+use crate::session::context::{Ctx, WorkerState};
+use crate::session::on_demand::OnDemand;
+use crate::session::query::{discard_measurement, end_measurement};
+use crate::session::state::Prepared;
+use crate::shm::SessionCount;
+use crate::sql::ParsedQuery;
+use crate::sys::clock;
+use crate::trace::Span;
+use crate::types::NodeId;
+
+/// What the measurement of the first running statement depends on.
+#[derive(Default)]
+pub(super) struct Timing {
+    /// End of the last statement: later ones have not started before.
+    last_end: Option<Instant>,
+    /// Outcome of the running statement, if it has raised an error.
+    failed: Option<Outcome>,
+    /// The client reads the result slowly: the duration says nothing about the node.
+    is_client_slow: bool,
+}
+
+/// Running statements. Most clients have only one, which needs no memory of its own.
+#[derive(Default)]
+pub(super) struct RunningStatements {
+    first: Option<Running>,
+    later: OnDemand<VecDeque<Running>>,
+}
+
+impl RunningStatements {
+    #[inline(always)]
+    pub(super) fn push(&mut self, running: Running) {
+        match self.first {
+            None => self.first = Some(running),
+            Some(_) => self.later.push_back(running),
+        }
+    }
+
+    #[inline]
+    pub(super) fn pop_first(&mut self) -> Option<Running> {
+        let first = self.first.take()?;
+        if let Some(later) = self.later.used_mut() {
+            self.first = later.pop_front();
+        }
+        Some(first)
+    }
+
+    /// Removes statements that will not end. `lost`: node that was lost.
+    pub(super) fn discard(mut self, shared: &WorkerState, lost: Option<NodeId>) {
+        while let Some(Running { node, ticket, .. }) = self.pop_first() {
+            match ticket {
+                Some(ticket) if lost == Some(node) => end_measurement(shared, *ticket, 0, Outcome::Lost),
+                Some(ticket) => discard_measurement(shared, *ticket),
+                None => {}
+            }
+        }
+    }
+}
+
+pub(crate) struct Running {
+    node: NodeId,
+    sent: Instant,
+    /// Its read batch learns from the duration.
+    is_batched: bool,
+    kind: StatementKind,
+    /// For adaptive load balancing.
+    ticket: Option<Box<RunningStatement>>,
+    span: Option<Box<Span>>,
+}
+
+/// Which message completes a statement.
+pub(crate) enum StatementKind {
+    /// ReadyForQuery.
+    Simple(Rc<ParsedQuery>),
+    /// The last message of an Execute; with the executed statement, if it is known.
+    Execute(Option<Rc<Prepared>>),
+}
+
+impl StatementKind {
+    fn query(&self) -> Option<&ParsedQuery> {
+        match self {
+            StatementKind::Simple(query) => Some(query),
+            StatementKind::Execute(prepared) => prepared.as_ref().map(|prepared| &*prepared.query),
+        }
+    }
+}
+
+impl Requests {
+    /// Returns since when the first unfinished statement has been running.
+    pub(crate) fn running_since(&self) -> Option<Instant> {
+        let sent = self.queue.iter().find_map(|request| request.running.first.as_ref())?.sent;
+        Some(self.timing.last_end.map_or(sent, |end| end.max(sent)))
+    }
+
+    /// Returns the end of the last statement.
+    pub(crate) fn last_end(&self) -> Option<Instant> {
+        self.timing.last_end
+    }
+
+    /// Records that BEGIN was answered without a server.
+    pub(crate) fn note_begin(&mut self, now: Instant) {
+        self.timing.last_end = Some(now);
+    }
+
+    /// Records that the client reads more slowly than the node sends.
+    pub(crate) fn note_slow_client(&mut self) {
+        self.timing.is_client_slow = true;
+    }
+}
+
+impl Session {
+    /// Starts to measure a statement of the open request. `rule`: number of its routing rule.
+    #[inline(always)]
+    pub(crate) fn time(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        kind: StatementKind,
+        text: &[u8],
+        rule: u8,
+    ) {
+        let (sent, key) = (ctx.shared.now, &self.identity.key);
+        let span =
+            ctx.shared.tracer.as_ref().and_then(|tracer| tracer.begin(text, &key.user, &key.database, rule));
+        let class = kind.query().map(|query| ctx.shared.class(query, text)).unwrap_or_default();
+        let ticket = self.activity.begin_measurement(ctx.shared, node, class).map(Box::new);
+        self.add_running(ctx, Running { node, sent, kind, ticket, span, is_batched: false });
+    }
+
+    /// Adds a read for which the server of a read batch has needed this time.
+    pub(crate) fn time_batched(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        kind: StatementKind,
+        duration: Duration,
+    ) {
+        let sent = ctx.shared.now.checked_sub(duration).unwrap_or(ctx.shared.now);
+        self.add_running(ctx, Running { node, sent, kind, ticket: None, span: None, is_batched: true });
+    }
+
+    #[inline(always)]
+    fn add_running(&mut self, ctx: &mut Ctx<'_>, running: Running) {
+        self.activity.count_wait(ctx.shared.now);
+        if let Some(request) = self.requests.queue.back_mut() {
+            request.running.push(running);
+        }
+    }
+
+    /// Counts the time since the last statement of the open transaction.
+    pub(crate) fn count_idle_in_transaction(&self, ctx: &Ctx<'_>) {
+        if let Some(end) = self.requests.timing.last_end.filter(|_| self.requests.running_since().is_none()) {
+            let idle = clock::micros(ctx.shared.now.saturating_duration_since(end));
+            self.activity.count(SessionCount::IdleInTransactionMicros, idle);
+        }
+    }
+
+    /// Records an error of this node that the client receives. The request is not replayed any more.
+    pub(crate) fn fail_statement(&mut self, ctx: &mut Ctx<'_>, node: NodeId, code: &[u8]) {
+        self.activity.counts().count_failure(node);
+        self.requests.timing.failed = Some(Outcome::of_sqlstate(code));
+        if let Some(span) =
+            self.requests.queue.front_mut().and_then(|request| request.running.first.as_mut()?.span.as_mut())
+        {
+            span.set_error(code);
+        }
+        self.on_execute_done(ctx);
+        self.requests.exclude_current_request();
+    }
+
+    /// Records the end of an Execute, with or without an error. Simple queries end with ReadyForQuery.
+    pub(super) fn on_execute_done(&mut self, ctx: &mut Ctx<'_>) {
+        let Some(request) = self.requests.queue.front_mut() else { return };
+        if matches!(request.running.first, Some(Running { kind: StatementKind::Execute(_), .. }))
+            && let Some(running) = request.running.pop_first()
+        {
+            self.end_statement(ctx, &running);
+        }
+    }
+
+    /// Ends the remaining statements of the oldest request. After an error, the server has skipped each Execute.
+    #[inline(always)]
+    pub(super) fn end_statements(&mut self, ctx: &mut Ctx<'_>) {
+        while let Some(running) =
+            self.requests.queue.front_mut().and_then(|request| request.running.pop_first())
+        {
+            if !self.requests.query_failed() || matches!(running.kind, StatementKind::Simple(_)) {
+                self.end_statement(ctx, &running);
+            } else if let Some(ticket) = running.ticket {
+                discard_measurement(ctx.shared, *ticket);
+            }
+        }
+    }
+
+    fn end_statement(&mut self, ctx: &mut Ctx<'_>, running: &Running) {
+        let shared = &*ctx.shared;
+        let begun = self.requests.timing.last_end.map_or(running.sent, |ended| ended.max(running.sent));
+        let duration = shared.now.saturating_duration_since(begun);
+        self.requests.timing.last_end = Some(shared.now);
+        let micros = clock::micros(duration);
+        self.activity.counts().count_statement(running.node, micros);
+        if let Some(span) = &running.span {
+            shared.tracer.iter().for_each(|tracer| tracer.end(span, running.node, duration));
+        }
+        let failed = self.requests.timing.failed.take();
+        let is_unrepresentative =
+            std::mem::take(&mut self.requests.timing.is_client_slow) && failed.is_none();
+        match running.ticket.as_deref().copied() {
+            Some(ticket) if is_unrepresentative => discard_measurement(shared, ticket),
+            Some(ticket) => end_measurement(shared, ticket, micros, failed.unwrap_or(Outcome::Ok)),
+            None => {}
+        }
+        if let Some(query) =
+            running.kind.query().filter(|query| !running.is_batched && query.awaits_batches())
+        {
+            query.batch_limit.note(1, duration);
+        }
+        if ctx.config.log_min_duration_statement.is_some_and(|limit| duration >= limit) {
+            log_slow(running, &self.activity.last_statement, micros);
+        }
+        self.activity.shorten_last_statement();
+    }
+}
+
+#[cold]
+fn log_slow(running: &Running, last_statement: &[u8], micros: u64) {
+    let duration = format!("duration: {}.{:03} ms", micros / 1000, micros % 1000);
+    let (node, simple) = (running.node, String::from_utf8_lossy(last_statement));
+    match &running.kind {
+        StatementKind::Simple(_) => {
+            crate::log!(Log, "DB node id: {node} {duration}  statement: {simple}")
+        }
+        StatementKind::Execute(None) => {
+            crate::log!(Log, "DB node id: {node} {duration}  execute <unknown>")
+        }
+        StatementKind::Execute(Some(prepared)) => {
+            let name = match &*prepared.name {
+                b"" => "<unnamed>".into(),
+                name => String::from_utf8_lossy(name),
+            };
+            let text = String::from_utf8_lossy(&prepared.text);
+            crate::log!(Log, "DB node id: {node} {duration}  execute {name}: {text}");
+        }
+    }
+}
