@@ -45,7 +45,8 @@ pub enum Question {
     /// True if this node is a standby.
     InRecovery(NodeId),
     /// Session settings that influence query results; part of the key of the query cache.
-    Settings,
+    /// Includes the custom settings with these names.
+    Settings(Vec<Box<str>>),
     /// Columns and defaults of this table, for native replication, which caches them itself.
     Columns(Name),
     /// State of the session's connection to this node.
@@ -556,7 +557,7 @@ fn question_sql(question: &Question, declared: &str) -> String {
         Question::InsertLsn => format!("SELECT {INSERT_POSITION_SQL}"),
         Question::ReplayLsn(..) => "SELECT pg_catalog.pg_last_wal_replay_lsn()".to_owned(),
         Question::InRecovery(_) => "SELECT pg_catalog.pg_is_in_recovery()".to_owned(),
-        Question::Settings => settings_sql([]),
+        Question::Settings(custom) => settings_sql(custom.iter().map(|name| &**name)),
         Question::Columns(name) => {
             Columns::columns_query(&format!("pg_catalog.to_regclass({})", quote_literal(&name.quoted())))
         }
@@ -575,7 +576,7 @@ pub fn describe_question(question: &Question) -> String {
         Question::ReplayLsn(..) => ("pg_last_wal_replay_lsn()", None),
         Question::InRecovery(_) => ("pg_is_in_recovery()", None),
         Question::SessionState { .. } => ("pg_lock_status()", None),
-        Question::Settings => ("pg_settings", None),
+        Question::Settings(_) => ("pg_settings", None),
     };
     let about = name.map(|name| format!(" about {}", name.quoted())).unwrap_or_default();
     format!("/* pgbalancer */ pg_catalog.{source}{about}")
@@ -703,7 +704,7 @@ const TEMPORARY_SQL: &str = "WITH RECURSIVE found AS (SELECT oid FROM pg_catalog
 /// Returns the query for the roles and settings that a result depends on.
 /// The settings control name lookup, parsing of literals, and output formats. Settings unknown to the server
 /// are null. `custom`: further settings, which are returned with their names.
-pub fn settings_sql<'a>(custom: impl IntoIterator<Item = &'a str>) -> String {
+fn settings_sql<'a>(custom: impl IntoIterator<Item = &'a str>) -> String {
     let settings = [
         "search_path",
         "client_encoding",

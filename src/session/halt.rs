@@ -1,11 +1,14 @@
-//! Why a message of the client is not handled now. Handlers return this value; only the loop in `client/reader.rs` acts
-//! on it.
+//! Why a message of the client is not handled now. Handlers return this value; only the loop in `session/mod.rs` retries them.
 
-use crate::session::client::ErrorReply;
+use crate::route::Question;
 use crate::shm::SessionStatus;
 use crate::types::NodeId;
 use crate::wire::ParseError;
+use crate::wire::backend::{self, Notice};
 use crate::wire::frame::FrameError;
+
+/// Error if no node can run the statement.
+pub(crate) const NO_NODE_AVAILABLE: &str = "no backend node can serve this statement now";
 
 /// Result of handling a client message: the number of consumed bytes.
 pub(crate) type Step = Result<usize, Halt>;
@@ -17,21 +20,15 @@ pub(crate) enum Halt {
     Incomplete,
     /// The message is handled again from its first byte after the wait, so all steps before must be safe to repeat.
     Wait(WaitFor),
+    /// A server must answer this question first. The kind of session sends it, and waits.
+    Ask(Box<Question>),
     /// The client gets this error instead of a result.
     Reject(Box<ErrorReply>),
-    /// The session ends with this error.
-    Close(Box<Fatal>),
+    /// The session ends with this SQLSTATE, message and hint.
+    Close(Box<(&'static str, String, Option<&'static str>)>),
 }
 
-/// Error that ends a session.
-pub(crate) struct Fatal {
-    /// SQLSTATE.
-    pub(super) code: &'static str,
-    pub(super) message: String,
-    pub(super) hint: Option<&'static str>,
-}
-
-/// What a session waits for. The event that ends a wait calls `Session::wake`, unless the wait [is polled](Self::is_polled).
+/// What a session waits for. The event that ends a wait calls `Client::wake`, unless the wait [is polled](Self::is_polled).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WaitFor {
     /// The next step of the login.
@@ -60,7 +57,11 @@ pub(crate) enum WaitFor {
     /// The running request of a replicated session.
     Replicas,
     /// A change of the cluster.
-    Cluster(ClusterChange),
+    Cluster,
+    /// Room on a server that has reached its connection limit.
+    ConnectionLimit,
+    /// The result of `auth_query`, or a change of its node.
+    UserLookup,
     /// The end of a pause.
     Resume,
     /// The sessions or server connections of a database must end.
@@ -80,19 +81,32 @@ pub(crate) enum ClusterChange {
     ConnectionLimit(NodeId),
 }
 
+/// Error for a statement that is not executed.
+pub(crate) enum ErrorReply {
+    /// SQLSTATE and text.
+    Local(&'static str, String),
+    /// Complete ErrorResponse, usually of a server.
+    FromServer(Vec<u8>),
+}
+
 impl WaitFor {
     /// True if the session is woken once a second and after each change of the cluster state.
     pub(super) fn is_polled(self) -> bool {
-        matches!(self, WaitFor::Cluster(_) | WaitFor::Resume | WaitFor::Database)
+        matches!(
+            self,
+            WaitFor::Cluster
+                | WaitFor::ConnectionLimit
+                | WaitFor::UserLookup
+                | WaitFor::Resume
+                | WaitFor::Database
+        )
     }
 
     /// Returns the status that reports show; `None` if the wait is part of the normal work for a statement.
     pub(super) fn status(self) -> Option<SessionStatus> {
         match self {
-            WaitFor::Connection | WaitFor::Cluster(ClusterChange::ConnectionLimit(_)) => {
-                Some(SessionStatus::AwaitingConnection)
-            }
-            WaitFor::Cluster(_) | WaitFor::Database => Some(SessionStatus::AwaitingPrimary),
+            WaitFor::Connection | WaitFor::ConnectionLimit => Some(SessionStatus::AwaitingConnection),
+            WaitFor::Cluster | WaitFor::Database => Some(SessionStatus::AwaitingPrimary),
             WaitFor::Resume => Some(SessionStatus::Paused),
             _ => None,
         }
@@ -108,12 +122,41 @@ impl Halt {
     /// Ends the session with this SQLSTATE.
     #[cold]
     pub(super) fn close(code: &'static str, message: impl ToString) -> Halt {
-        Halt::Close(Box::new(Fatal { code, message: message.to_string(), hint: None }))
+        Halt::Close(Box::new((code, message.to_string(), None)))
     }
 
     /// Ends the session because of a protocol violation.
     pub(super) fn violation(message: impl ToString) -> Halt {
         Halt::close("08P01", message)
+    }
+
+    /// Asks the first of the questions that the router has.
+    pub(super) fn ask_first(questions: Vec<Question>) -> Halt {
+        questions.into_iter().next().map_or_else(|| ErrorReply::no_node_available().into(), Halt::from)
+    }
+}
+
+impl ErrorReply {
+    /// Error if no node can run the statement.
+    pub(super) fn no_node_available() -> ErrorReply {
+        ErrorReply::Local("57P03", NO_NODE_AVAILABLE.to_owned())
+    }
+
+    /// Error of pgbalancer that may have a DETAIL.
+    pub(super) fn with_detail(code: &str, message: &str, detail: Option<&str>) -> ErrorReply {
+        let mut frame = Vec::new();
+        backend::put_error(&mut frame, &Notice { severity: "ERROR", code, message, detail, hint: None });
+        ErrorReply::FromServer(frame)
+    }
+
+    pub(super) fn put(&self, out: &mut Vec<u8>) {
+        match self {
+            ErrorReply::Local(code, message) => {
+                let notice = Notice { severity: "ERROR", code, message, detail: None, hint: None };
+                backend::put_error(out, &notice);
+            }
+            ErrorReply::FromServer(frame) => out.extend_from_slice(frame),
+        }
     }
 }
 
@@ -138,5 +181,11 @@ impl From<ParseError> for Halt {
 impl From<FrameError> for Halt {
     fn from(error: FrameError) -> Halt {
         Halt::violation(error)
+    }
+}
+
+impl From<Question> for Halt {
+    fn from(question: Question) -> Halt {
+        Halt::Ask(Box::new(question))
     }
 }

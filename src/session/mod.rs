@@ -1,218 +1,281 @@
 //! One client connection, from startup to disconnect.
 //!
-//! A state machine without sockets and clock: it gets the bytes of the client and the servers, and calls
-//! `Transport` and `Pool`. A message that cannot be handled yet (a server connection is being opened, the
-//! catalog is being queried) stays in `input` until `wake` lets the loop retry it (`halt`).
+//! A state machine without sockets and clock: it gets the bytes of the client and the servers, and calls `Transport` and
+//! `Pool`. This file has the loop. It passes each event to the kind of session, and is the only place that retries a waiting
+//! message or releases what a session has.
 //!
-//! `client` reads messages, `query` routes them, `server` attaches connections and returns the responses,
-//! `state` tracks what the session has on the servers, `failover` handles lost connections, `listen` shares
-//! connections for LISTEN.
+//! The modules are ordered by dependency: a module uses only those above it.
+
+#[macro_use]
+mod on_demand;
+
+mod halt;
+
+mod listeners;
+
+mod worker;
 
 mod client;
-mod context;
-mod failover;
-mod halt;
-mod limits;
-mod listen;
-mod on_demand;
-mod query;
-mod read_batch;
-mod replicated;
+
+mod prepared;
+
 mod requests;
-mod server;
-mod session_table;
+
 mod state;
-mod stats;
+
+mod servers;
+
+mod statements;
+
+mod catalog;
+
+mod code;
+
+mod transaction;
+
+mod router;
+
+mod cache;
+
+mod channels;
+
+mod commands;
+
+mod limits;
+
+mod failover;
+
+mod handler;
+
+mod login;
+
+mod routed;
+
+mod replicated;
+
+mod walsender;
+
+mod console;
+
+mod events;
+
+mod table;
+
 #[cfg(test)]
 mod tests;
 
 use std::time::Instant;
 
-use crate::auth::client_login::AuthMethod;
-use crate::net::{ConnId, Peer};
-use crate::types::SessionSlot;
-use client::{ClientIdentity, ErrorReply, ExternalCheck, Input, Login, PasswordChecker, PgbouncerConsole};
-use failover::Failover;
-use limits::{MemoryAccount, TimeLimits};
-use listen::Listening;
-use on_demand::OnDemand;
-use query::{ConsoleState, LoadBalance, ResultCacheState};
-use replicated::Replication;
-use requests::Requests;
-use server::Servers;
-use state::{PreparedStatements, ServerState, Transaction, WriteTracker};
-use stats::Activity;
+use crate::shm::SessionCount;
+use client::Stage;
+use console::{Console, greet};
+use halt::{Halt, WaitFor};
+use handler::Handler;
+use login::Login;
+use replicated::Replicated;
+use routed::Routed;
+use servers::Servers;
+use state::ServerState;
+use walsender::Walsender;
 
-pub use client::UserLookup;
-pub use context::{ActiveConfig, CancelTarget, Ctx, WorkerState, WorkerTask};
-pub use failover::LostConnection;
-pub use listen::Listeners;
-pub use session_table::SessionTable;
+pub use client::{Client, Ctx};
+pub use handler::SessionEvent;
+pub use servers::LostConnection;
+pub use table::SessionTable;
+pub use worker::{ActiveConfig, CancelTarget, UserLookup, WorkerState, WorkerTask};
 
-/// Progress of a session, from the startup packet to its end.
-pub(crate) enum SessionPhase {
-    /// No startup packet received yet.
-    AwaitingStartup,
-    /// Waits for its first server connection. `is_authenticated`: the client is authenticated; if not, the
-    /// authentication method of the server applies.
-    AwaitingServer { is_authenticated: bool },
-    /// `auth_query` is running; then the client is authenticated with this method.
-    AwaitingAuthQuery { method: AuthMethod, lookup: Option<std::sync::Arc<UserLookup>> },
-    /// Exchanges authentication messages with the client.
-    Authenticating { login: Box<crate::auth::client_login::ClientLogin>, checker: PasswordChecker },
-    /// Waits for another thread: host name lookup, PAM or LDAP.
-    AwaitingExternalCheck { check: Box<ExternalCheck> },
-    /// The client has sent a cancel request; its connection stays open until the request is done.
-    Cancelling,
-    /// Authenticated; the client may send statements.
-    Active,
-    /// A replication connection: all messages are passed through.
-    Walsender,
-    /// In the console database `pgbouncer`, without server connections.
-    PgbouncerConsole(Box<PgbouncerConsole>),
-    /// The session has ended; further input is dropped.
+/// Size of the buffered input above which reading from the client is paused.
+const MAX_INPUT: usize = 64 * 1024;
+
+/// What a client does. The client itself is in the `Ctx` of each step.
+pub struct Session {
+    kind: SessionKind,
+}
+
+#[expect(clippy::large_enum_variant, reason = "almost all sessions are routed ones")]
+pub(crate) enum SessionKind {
+    Login(Box<Login>),
+    Routed(Routed),
+    Replicated(Box<Replicated>),
+    Walsender(Box<Walsender>),
+    Console(Box<Console>),
     Closed,
 }
 
-/// State of one client connection. Components that every query reads come first, to keep them in few cache
-/// lines: with many clients they are no longer cached at the next query.
-#[repr(C)]
-pub struct Session {
-    pub client: ConnId,
-    /// Slot in the worker.
-    pub slot: SessionSlot,
-    requests: Requests,
-    balance: LoadBalance,
-    transaction: Option<Box<Transaction>>,
-    input: Input,
-    servers: Servers,
-    phase: SessionPhase,
-    failover: Failover,
-    activity: Activity,
-    limits: TimeLimits,
-    writes: WriteTracker,
-    prepared: OnDemand<PreparedStatements>,
-    memory: MemoryAccount,
-    state: ServerState,
-    listening: OnDemand<Listening>,
-    console: OnDemand<ConsoleState>,
-    result_cache: OnDemand<ResultCacheState>,
-    identity: ClientIdentity,
-    login: OnDemand<Login>,
-    replication: OnDemand<Replication>,
+impl Session {
+    /// Creates the session of a new client. `deadline`: end of `authentication_timeout`; `is_over_limit`: only reserved
+    /// connections are left, so that it gets "too many clients".
+    pub fn new(deadline: Option<Instant>, is_over_limit: bool) -> Session {
+        Session { kind: SessionKind::Login(Box::new(Login::new(deadline, is_over_limit))) }
+    }
+
+    /// Handles an event, and then all that can continue after it.
+    #[inline(always)]
+    fn step(&mut self, ctx: &mut Ctx<'_>, event: impl FnOnce(&mut Session, &mut Ctx<'_>)) {
+        event(self, ctx);
+        while !ctx.client.is_closed() {
+            if ctx.client.is_woken() {
+                self.retry(ctx);
+                continue;
+            }
+            if let SessionKind::Routed(session) = &mut self.kind
+                && session.has_spare_connection(ctx.pool)
+            {
+                session.return_spare_connections(ctx);
+            }
+            if !ctx.client.is_woken() && !ctx.client.is_closed() {
+                return;
+            }
+        }
+        self.end(ctx);
+    }
+
+    /// Handles bytes received from the client.
+    fn on_client_data(&mut self, ctx: &mut Ctx<'_>, bytes: &[u8]) {
+        ctx.client.note_activity(ctx.shared.now);
+        ctx.client.count(SessionCount::Received, bytes.len() as u64);
+        match &mut self.kind {
+            SessionKind::Routed(session) => session.before_input(ctx),
+            SessionKind::Replicated(session) => session.before_input(ctx),
+            _ => {}
+        }
+        if ctx.client.input().is_empty() {
+            let used = self.consume(ctx, bytes);
+            ctx.client.buffer(bytes.get(used..).unwrap_or_default());
+        } else {
+            ctx.client.buffer(bytes);
+            if !ctx.client.is_blocked() {
+                self.consume_input(ctx);
+            }
+        }
+        if ctx.client.input().len() > MAX_INPUT && ctx.client.is_blocked() {
+            ctx.wire.pause(ctx.client.conn());
+        }
+        if let SessionKind::Routed(session) = &mut self.kind {
+            session.after_input(ctx);
+        }
+    }
+
+    /// Retries what the session has waited for.
+    #[inline(never)]
+    fn retry(&mut self, ctx: &mut Ctx<'_>) {
+        ctx.client.end_wait();
+        self.with_servers(|servers, _| servers.stop_waiting_for_connection(ctx.pool, ctx.client.slot()));
+        match &mut self.kind {
+            SessionKind::Login(login) => {
+                if let Some((stage, servers, state)) = login.resume(ctx) {
+                    self.kind = start(ctx, stage, servers, state);
+                }
+            }
+            SessionKind::Replicated(session) => session.resume(ctx),
+            _ => {}
+        }
+        self.consume_input(ctx);
+        if ctx.client.wait().is_none() && !self.is_queued() {
+            self.with_servers(|servers, _| servers.end_connection_wait());
+            ctx.wire.resume(ctx.client.conn());
+        }
+        match &mut self.kind {
+            SessionKind::Routed(session) => session.after_retry(ctx),
+            SessionKind::Replicated(session) => session.after_retry(ctx),
+            _ => {}
+        }
+    }
+
+    fn consume_input(&mut self, ctx: &mut Ctx<'_>) {
+        let input = ctx.client.take_input();
+        let used = self.consume(ctx, &input);
+        ctx.client.put_back(input, used);
+    }
+
+    /// Handles as many messages as possible; returns the number of consumed bytes.
+    fn consume(&mut self, ctx: &mut Ctx<'_>, bytes: &[u8]) -> usize {
+        let (mut at, mut started) = (0, None);
+        while at < bytes.len() && !ctx.client.is_closed() {
+            let rest = bytes.get(at..).unwrap_or_default();
+            let step = match &mut self.kind {
+                _ if ctx.is_client_backlogged() => Err(WaitFor::Output.into()),
+                _ if at > 0 && ctx.yield_after_time_slice(&mut started) => Err(WaitFor::Turn.into()),
+                SessionKind::Routed(session) => session.on_message(ctx, rest),
+                SessionKind::Login(session) => session.on_message(ctx, rest),
+                SessionKind::Replicated(session) => session.on_message(ctx, rest),
+                SessionKind::Walsender(session) => session.on_message(ctx, rest),
+                SessionKind::Console(session) => session.on_message(ctx, rest),
+                SessionKind::Closed => Ok(rest.len()),
+            };
+            match step {
+                Ok(used) => at += used,
+                Err(halt) => {
+                    self.on_halt(ctx, halt, rest);
+                    break;
+                }
+            }
+        }
+        at
+    }
+
+    /// Lets a message wait, or ends the session.
+    #[inline(never)]
+    fn on_halt(&self, ctx: &mut Ctx<'_>, halt: Halt, message: &[u8]) {
+        let Halt::Wait(reason) = halt else { return ctx.halt(halt) };
+        debug_assert!(reason != WaitFor::Responses || !self.is_all_answered(), "no response will come");
+        // The login or a replicated request may wait already, ahead of the message.
+        ctx.client.begin_wait(ctx.client.wait().unwrap_or(reason));
+        if self.handler().is_some_and(|session| session.requests().outstanding() == 0) {
+            ctx.show_wait(message);
+        }
+    }
+
+    /// Releases what the session has, and closes the client's socket.
+    #[inline(never)]
+    fn end(&mut self, ctx: &mut Ctx<'_>) {
+        let is_mid_message = self.is_mid_message(ctx);
+        self.with_servers(|servers, _| servers.stop_waiting_for_connection(ctx.pool, ctx.client.slot()));
+        self.handler_mut().into_iter().for_each(|session| session.end(ctx));
+        self.kind = SessionKind::Closed;
+        ctx.close(is_mid_message);
+    }
+
+    #[inline]
+    fn handler(&self) -> Option<&dyn Handler> {
+        match &self.kind {
+            SessionKind::Routed(session) => Some(session),
+            SessionKind::Login(session) => Some(&**session),
+            SessionKind::Replicated(session) => Some(&**session),
+            SessionKind::Walsender(session) => Some(&**session),
+            SessionKind::Console(_) | SessionKind::Closed => None,
+        }
+    }
+
+    #[inline]
+    fn handler_mut(&mut self) -> Option<&mut dyn Handler> {
+        match &mut self.kind {
+            SessionKind::Routed(session) => Some(session),
+            SessionKind::Login(session) => Some(&mut **session),
+            SessionKind::Replicated(session) => Some(&mut **session),
+            SessionKind::Walsender(session) => Some(&mut **session),
+            SessionKind::Console(_) | SessionKind::Closed => None,
+        }
+    }
+
+    fn with_servers(&mut self, change: impl FnOnce(&mut Servers, &ServerState)) {
+        if let Some((servers, state)) = self.handler_mut().map(Handler::servers_mut) {
+            change(servers, state);
+        }
+    }
 }
 
-impl Session {
-    /// Creates the session of a new client connection.
-    pub fn new(
-        slot: SessionSlot,
-        client: ConnId,
-        peer: Peer,
-        now: Instant,
-        deadline: Option<Instant>,
-    ) -> Self {
-        let mut login = OnDemand::<Login>::default();
-        login.deadline = deadline;
-        Session {
-            client,
-            slot,
-            requests: Requests::default(),
-            balance: LoadBalance::default(),
-            transaction: None,
-            input: Input::new(now),
-            servers: Servers::default(),
-            phase: SessionPhase::AwaitingStartup,
-            failover: Failover::default(),
-            activity: Activity::default(),
-            limits: TimeLimits::default(),
-            writes: WriteTracker::default(),
-            prepared: OnDemand::default(),
-            memory: MemoryAccount::default(),
-            state: ServerState::default(),
-            listening: OnDemand::default(),
-            console: OnDemand::default(),
-            result_cache: OnDemand::default(),
-            identity: ClientIdentity::new(peer, now),
-            login,
-            replication: OnDemand::default(),
+/// Returns the kind of session that follows a login.
+fn start(ctx: &mut Ctx<'_>, stage: Stage, servers: Servers, state: ServerState) -> SessionKind {
+    match stage {
+        Stage::Sql if ctx.config.backend_clustering_mode.replicates() => {
+            SessionKind::Replicated(Box::new(Replicated::start(ctx, servers, state)))
         }
-    }
-
-    /// True if the session has ended and its slot may be reused.
-    pub fn is_closed(&self) -> bool {
-        matches!(self.phase, SessionPhase::Closed)
-    }
-
-    /// True if the client has no open statement, batch or transaction on any server.
-    ///
-    /// Replication connections count as idle, since their statements may run forever.
-    pub fn is_idle(&self) -> bool {
-        self.is_walsender()
-            || self.requests.is_all_answered()
-                && (!self.has_open_transaction() || self.is_aborted())
-                && self.replication.is_idle()
-    }
-
-    /// True if a cancel request with this process ID and key targets the session.
-    pub fn has_cancel_key(&self, pid: i32, key: &[u8]) -> bool {
-        matches!(self.phase, SessionPhase::Active | SessionPhase::Walsender)
-            && self.identity.cancel_key.0 == pid
-            && !key.is_empty()
-            && *self.identity.cancel_key.1 == *key
-    }
-
-    /// True if the session has this number and has not ended.
-    pub fn has_number(&self, number: u64) -> bool {
-        self.identity.number == number && !matches!(self.phase, SessionPhase::Closed)
-    }
-
-    /// True if the client has logged in to this database.
-    pub fn is_in_database(&self, database: &str) -> bool {
-        matches!(self.phase, SessionPhase::Active | SessionPhase::Walsender)
-            && self.identity.key.database == database
-    }
-
-    /// Cancels the running statements: returns the cancel requests to send to the servers.
-    /// A statement that still waits gets an error instead.
-    pub fn cancel(&mut self, ctx: &mut Ctx<'_>) -> Vec<CancelTarget> {
-        if self.is_walsender() {
-            return self.cancel_targets(ctx);
+        Stage::Sql => SessionKind::Routed(Routed::start(ctx, servers, state)),
+        Stage::ReplicationStream => SessionKind::Walsender(Box::new(Walsender::start(ctx, servers, state))),
+        Stage::Console => {
+            greet(ctx);
+            SessionKind::Console(Box::default())
         }
-        if !matches!(self.phase, SessionPhase::Active) {
-            return Vec::new();
-        }
-        if self.input.is_blocked() && self.is_waiting_to_begin() {
-            // Only internal queries run now (catalog, settings), which must not be cancelled.
-            let text = "canceling statement due to user request".to_owned();
-            self.reject_waiting_message(ctx, ErrorReply::Local("57014", text));
-            return Vec::new();
-        }
-        if self.replicated().is_some_and(|mut session| session.cancel_snapshot_lock_wait(ctx)) {
-            return Vec::new();
-        }
-        self.cancel_targets(ctx)
-    }
-
-    /// Returns the cancel requests for all running statements.
-    pub fn cancel_targets(&self, ctx: &Ctx<'_>) -> Vec<CancelTarget> {
-        let pool = &*ctx.pool;
-        let busy = self.servers.links.iter().filter_map(|link| {
-            // A batch without its Sync counts as running.
-            let open = self.requests.batch_node() == Some(link.node);
-            let backend = pool.peek(link.pool_slot).filter(|backend| open || backend.has_client_request())?;
-            CancelTarget::of(link.pool_slot, backend)
-        });
-        busy.collect()
-    }
-
-    /// True if the client has sent a request and none of its statements runs yet.
-    fn is_waiting_to_begin(&self) -> bool {
-        self.requests.is_all_answered() && !self.input.bytes.is_empty()
-    }
-
-    /// True if no input is buffered and no response is outstanding.
-    #[cfg(test)]
-    fn is_waiting_for_nothing(&self) -> bool {
-        self.input.bytes.is_empty() && self.requests.is_all_answered()
     }
 }

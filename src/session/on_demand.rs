@@ -1,19 +1,6 @@
 //! Memory for components that many sessions never need.
 
-use std::collections::VecDeque;
 use std::ops::{Deref, DerefMut};
-
-use crate::route::Target;
-use crate::session::client::Login;
-use crate::session::failover::PrimarySearch;
-use crate::session::listen::Listening;
-use crate::session::query::{ConsoleState, ResultCacheState};
-use crate::session::replicated::Replication;
-use crate::session::requests::Running;
-use crate::session::state::{
-    PinnedState, PreparedStatements, ReadHistory, ReportedSettings, StateCheck, TempTables, UnfinishedWrites,
-};
-use crate::session::stats::ProtocolLogState;
 
 /// A component that gets memory when it is changed for the first time. Until then it has its default value.
 pub(crate) struct OnDemand<T>(Option<Box<T>>);
@@ -24,53 +11,21 @@ pub(crate) trait SharedDefault: Default + 'static {
     fn shared_default() -> &'static Self;
 }
 
-/// Implements `SharedDefault` for components.
-macro_rules! share_defaults {
-    ($($component:ty),+ $(,)?) => {
-        $(impl SharedDefault for $component {
-            fn shared_default() -> &'static Self {
-                thread_local! {
-                    static DEFAULT: &'static $component = Box::leak(Box::default());
-                }
-                DEFAULT.with(|value| *value)
-            }
-        })+
-    };
-}
-
-share_defaults!(
-    Login,
-    Listening,
-    PrimarySearch,
-    ConsoleState,
-    ResultCacheState,
-    Replication,
-    StateCheck,
-    ReadHistory,
-    PinnedState,
-    PreparedStatements,
-    ReportedSettings,
-    TempTables,
-    UnfinishedWrites,
-    ProtocolLogState,
-    VecDeque<Running>,
-);
-
 impl<T> OnDemand<T> {
     /// Returns the component if it was changed since its creation.
     #[inline]
-    pub(crate) fn used(&self) -> Option<&T> {
+    pub(super) fn used(&self) -> Option<&T> {
         self.0.as_deref()
     }
 
     /// As above, to change it.
     #[inline]
-    pub(crate) fn used_mut(&mut self) -> Option<&mut T> {
+    pub(super) fn used_mut(&mut self) -> Option<&mut T> {
         self.0.as_deref_mut()
     }
 
     /// Replaces the component; `None`: by its default value.
-    pub(crate) fn replace_with(&mut self, component: Option<T>) {
+    pub(super) fn replace_with(&mut self, component: Option<T>) {
         match (&mut self.0, component) {
             (Some(current), Some(new)) => **current = new,
             (current, new) => *current = new.map(Box::new),
@@ -106,16 +61,34 @@ where
     }
 }
 
+/// Implements `SharedDefault` for a component.
+macro_rules! share_default {
+    ($component:ty) => {
+        impl $crate::session::on_demand::SharedDefault for $component {
+            fn shared_default() -> &'static Self {
+                thread_local! {
+                    static DEFAULT: &'static $component = Box::leak(Box::default());
+                }
+                DEFAULT.with(|value| *value)
+            }
+        }
+    };
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    share_default!(Vec<u8>);
+
     #[test]
-    fn component_gets_memory_when_it_is_changed() {
-        let mut tables = OnDemand::<TempTables>::default();
-        assert!(tables.is_certainly_empty() && tables.used().is_none());
-        tables.mark_uncertain();
-        assert!(!tables.is_certainly_empty() && tables.used().is_some());
-        assert!(OnDemand::<TempTables>::default().is_certainly_empty());
+    fn memory_is_taken_by_the_first_change() {
+        let mut bytes = OnDemand::<Vec<u8>>::default();
+        assert!(bytes.is_empty() && bytes.used().is_none());
+        bytes.push(1);
+        assert_eq!(bytes.used(), Some(&vec![1]));
+        assert!(OnDemand::<Vec<u8>>::default().is_empty());
+        bytes.replace_with(None);
+        assert!(bytes.used().is_none());
     }
 }

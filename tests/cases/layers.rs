@@ -27,43 +27,58 @@ fn modules_use_only_those_above_them() {
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
-/// `Session` coordinates its components. So there are no cycles of calls between them.
-#[test]
-fn components_of_a_session_use_neither_it_nor_each_other() {
-    let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    let files: Vec<String> = files_of(&src, "session")
-        .iter()
-        .filter(|file| !file.components().any(|part| part.as_os_str() == "tests"))
-        .map(|file| code_of(&std::fs::read_to_string(file).unwrap()))
+/// Kinds of sessions, which never use each other.
+const KINDS: [&str; 5] = ["login", "routed", "replicated", "walsender", "console"];
+
+/// Returns the modules of `session` in their order, each with its code.
+fn session_modules() -> Vec<(String, String)> {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/session");
+    let read = |file: &Path| code_of(&std::fs::read_to_string(file).unwrap()) + "\n";
+    let root = read(&folder.join("mod.rs"));
+    let names = root
+        .lines()
+        .filter_map(|line| line.strip_prefix("mod ")?.strip_suffix(';'))
+        .filter(|name| *name != "tests");
+    let modules: Vec<_> = names
+        .map(|name| (name.to_owned(), files_of(&folder, name).iter().map(|file| read(file)).collect()))
         .collect();
-    let session = files.iter().flat_map(|text| structs_of(text)).find(|(name, _)| name == "Session").unwrap();
-    let types =
-        session.1.iter().filter_map(|field| field.split([':', '<', '>', ' ']).rfind(|word| !word.is_empty()));
-    let defined = |name: &&str| files.iter().any(|text| text.contains(&format!("struct {name} {{")));
-    let components: Vec<&str> = types.filter(defined).collect();
-    assert!(components.len() > 10, "{components:?}");
-    let mut wrong = Vec::new();
-    for component in &components {
-        let header = format!("impl {component} {{");
-        for block in files.iter().flat_map(|text| blocks(text, &header)) {
-            let words: Vec<&str> = block.split(|c: char| !c.is_alphanumeric() && c != '_').collect();
-            let others = components.iter().chain(&["Session"]).filter(|other| *other != component);
-            wrong.extend(others.filter(|other| words.contains(other)).map(|other| (*component, *other)));
-        }
-    }
-    assert!(wrong.is_empty(), "{wrong:?}");
+    assert!(modules.len() > 20, "{root}");
+    modules
 }
 
-/// Structs with named fields, and their fields.
-fn structs_of(text: &str) -> Vec<(String, Vec<String>)> {
-    let headers = text.lines().filter_map(|line| line.split_once("struct ").filter(|_| line.ends_with('{')));
-    let fields = |header: &str| {
-        let start = format!("struct {header}");
-        let body = blocks(text, &start).next().unwrap_or_default();
-        let lines = body.lines().map(|line| line.trim().trim_end_matches(','));
-        lines.filter(|line| line.contains(": ") && !line.starts_with('#')).map(str::to_owned).collect()
-    };
-    headers.filter_map(|(_, header)| Some((first_name(header)?, fields(header)))).collect()
+#[test]
+fn parts_of_a_session_use_only_those_above_them() {
+    let modules = session_modules();
+    let position = |name: &str| modules.iter().position(|(known, _)| known == name);
+    for (at, (module, code)) in modules.iter().enumerate() {
+        for used in code.split("crate::session::").skip(1).map(|rest| first_name(rest).unwrap_or_default()) {
+            // The items of `session/mod.rs` come after the kinds.
+            assert!(position(&used).or(position("events")) <= Some(at), "{module} uses {used}");
+            assert!(!(KINDS.contains(&&**module) && KINDS.contains(&&*used)), "{module} uses {used}");
+        }
+    }
+}
+
+/// With private fields, the compiler then keeps all other modules from changing a part.
+#[test]
+fn each_part_of_a_session_is_small_and_implemented_in_one_module() {
+    for (module, code) in session_modules() {
+        let is_shared_field = |line: &&str| {
+            line.trim()
+                .strip_prefix("pub(crate) ")
+                .and_then(|rest| rest.split(' ').next())
+                .is_some_and(|word| word.ends_with(':'))
+        };
+        assert_eq!(code.lines().find(is_shared_field), None, "{module}");
+        for header in code.lines().filter(|line| line.starts_with("impl ") && !line.contains(" for ")) {
+            let name = first_name(&header["impl ".len()..]).unwrap();
+            let is_own =
+                ["struct", "enum", "type"].iter().any(|kind| code.contains(&format!("{kind} {name}")));
+            assert!(is_own || (&*module, &*name) == ("events", "Session"), "{module}: {header}");
+            let methods: usize = blocks(&code, header).map(|block| block.matches(" fn ").count()).sum();
+            assert!(methods <= 120, "{name} has {methods} methods");
+        }
+    }
 }
 
 /// Bodies of the items at the top level that begin with this line.

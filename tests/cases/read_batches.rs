@@ -363,17 +363,31 @@ fn statistics_count_each_read_of_a_batch() {
 
 #[test]
 fn reads_run_alone_if_a_parameter_needs_that() {
-    for (name, value) in [
-        ("read_batch_size", "1"),
-        ("read_after_write", "global"),
-        ("log_statement", "on"),
-        ("log_min_duration_statement", "0"),
-    ] {
+    for (name, value) in
+        [("read_batch_size", "1"), ("read_after_write", "global"), ("log_per_node_statement", "on")]
+    {
         let mut crowd = Crowd::with(&format!("unbatched_{name}"), 4, |conf| conf.set(name, value));
         let replies = crowd.run_unbatched(&value_of);
         assert_eq!(replies[3].value().as_deref(), Some("40"), "{name}");
         if name.starts_with("log_") {
             wait::until_equal(5, || crowd.balancer.log().matches("WHERE n = 4").count());
+        }
+    }
+}
+
+#[test]
+fn batched_reads_are_logged_like_others() {
+    for (name, value) in [("log_statement", "on"), ("log_min_duration_statement", "0")] {
+        let mut crowd = Crowd::with(&format!("batched_{name}"), 4, |conf| conf.set(name, value));
+        let rounds = std::cell::Cell::new(0);
+        crowd.warm_up(&|client, number| {
+            rounds.set(rounds.get() + usize::from(number == 0));
+            value_of(client, number)
+        });
+        for n in 1..=4 {
+            wait::until_equal(rounds.get(), || {
+                crowd.balancer.log().matches(&format!("WHERE n = {n}")).count()
+            });
         }
     }
 }

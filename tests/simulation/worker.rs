@@ -8,7 +8,7 @@ use pgbalancer::catalog::relcache::RelCache;
 use pgbalancer::config::{self, Config};
 use pgbalancer::net::{ConnId, Owner, Peer, Resolver, Waker};
 use pgbalancer::pool::{Holder, Phase, Pool, ServerConn, Settings, YieldRequest};
-use pgbalancer::session::{Session, SessionTable, WorkerState, WorkerTask};
+use pgbalancer::session::{Client, Session, SessionTable, WorkerState, WorkerTask};
 use pgbalancer::shm::Segment;
 use pgbalancer::types::{NodeId, SessionSlot};
 
@@ -85,7 +85,9 @@ impl Worker {
     /// Starts the session of a new client.
     pub(super) fn add_client(&mut self, slot: SessionSlot, client: ConnId, now: Instant) {
         let deadline = now + Duration::from_secs(60);
-        self.sessions.add(Session::new(slot, client, Peer::Local, now, Some(deadline)));
+        let number = self.sessions.shared.segment.next_session_number();
+        self.sessions
+            .add(Client::new(slot, client, Peer::Local, number, now), Session::new(Some(deadline), false));
     }
 
     /// Passes an event of a connection to its session.

@@ -13,7 +13,7 @@ use crate::net::Waker;
 use crate::pgclient::auth_query::{LookupError, LookupFailure, UserQuery};
 use crate::pgclient::client::Target;
 use crate::pgclient::superuser::SuperuserCheck;
-use crate::session::{Session, UserLookup, WorkerState};
+use crate::session::{Client, UserLookup, WorkerState};
 use crate::types::NodeId;
 
 /// Stack size of a thread with a server connection, in bytes; TLS needs the most.
@@ -108,11 +108,8 @@ fn serve(mut query: UserQuery, queue: &Receiver<Weak<UserLookup>>, linger: Durat
 impl Worker {
     /// Retries the waiting sessions. One lookup can answer several of them.
     pub(super) fn process_auth_query_results(&mut self) {
-        for slot in self.sessions.find_slots(Session::is_looking_up_user) {
-            self.with_session(slot, |session, _| session.wake());
-        }
-        for slot in self.sessions.find_slots(Session::has_superuser_answer) {
-            self.with_session(slot, |session, _| session.wake());
+        for slot in self.sessions.find_slots(Client::awaits_user_check) {
+            self.with_session(slot, |_, ctx| ctx.client.wake());
         }
     }
 }

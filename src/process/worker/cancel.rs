@@ -10,7 +10,7 @@ use super::Worker;
 use super::events::cancel_packet;
 use crate::log::{Level, Line};
 use crate::net::{ConnId, Owner, Transport};
-use crate::session::CancelTarget;
+use crate::session::{CancelTarget, SessionEvent};
 use crate::supervisor::{Request, Ticket};
 use crate::types::{NodeId, PoolSlot, SessionSlot};
 use crate::wire::frontend;
@@ -59,7 +59,7 @@ impl Worker {
 
     /// Cancels the running statements of a session of this worker.
     pub(super) fn cancel_by_key(&mut self, pid: i32, key: &[u8], ticket: Ticket) {
-        let found = self.sessions.find_slots(|session| session.has_cancel_key(pid, key));
+        let found = self.sessions.find_slots(|client| client.has_cancel_key(pid, key));
         let mut targets = Vec::new();
         if let Some(slot) = found.first().copied() {
             self.with_session(slot, |session, ctx| targets = session.cancel(ctx));
@@ -108,7 +108,9 @@ impl Worker {
                     });
                 }
                 if let Some(session) = session {
-                    self.with_session(session, |session, _| session.wait_for_cancel());
+                    self.with_session(session, |session, ctx| {
+                        session.on_event(ctx, SessionEvent::CancelBegun)
+                    });
                 }
             }
             Err(e) => crate::log!(Warning, "could not forward a cancel request: {}", e),
@@ -186,7 +188,7 @@ impl Worker {
     fn continue_session(&mut self, session: Option<SessionSlot>) {
         let is_cancelled = self.cancels.connections.iter().flatten().any(|cancel| cancel.session == session);
         if let Some(session) = session.filter(|_| !is_cancelled) {
-            self.with_session(session, |session, ctx| session.on_statement_cancelled(ctx));
+            self.with_session(session, |session, ctx| session.on_event(ctx, SessionEvent::CancelDone));
         }
     }
 
@@ -208,6 +210,6 @@ impl Worker {
             return;
         };
         let (_, client) = self.cancels.clients.swap_remove(at);
-        self.with_session(client, |session, ctx| session.on_cancel_done(ctx));
+        self.with_session(client, |session, ctx| session.on_event(ctx, SessionEvent::CancelDone));
     }
 }

@@ -5,7 +5,7 @@ use std::time::Instant;
 use super::Worker;
 use crate::admin::{Actor, AdminError, Command};
 use crate::pool::Holder;
-use crate::session::{CancelTarget, Ctx, Session};
+use crate::session::{CancelTarget, Ctx, Session, SessionEvent};
 use crate::supervisor::{Answer, Ticket};
 use crate::types::SessionSlot;
 
@@ -43,7 +43,9 @@ impl Worker {
 
     fn command_done(&mut self, requester: CommandRequester, result: Result<(), AdminError>) {
         let CommandRequester { client, session, number } = requester;
-        self.with_same_session(client, session, |session, _| session.on_command_done(number, result));
+        self.with_same_session(client, session, |session, ctx| {
+            session.on_event(ctx, SessionEvent::CommandDone(number, result))
+        });
     }
 
     /// Cancels the running statements of a session.
@@ -54,15 +56,15 @@ impl Worker {
     /// Ends a session and cancels its statements, as servers would notice the lost client only much later.
     pub(super) fn terminate_session(&mut self, place: SessionSlot, number: u64) {
         self.cancel_statements(place, number, |session, ctx| session.cancel_targets(ctx));
-        self.with_same_session(place, number, |session, ctx| {
-            session.terminate(ctx, "57P01", "terminating connection due to administrator command");
+        self.with_same_session(place, number, |_, ctx| {
+            ctx.fatal("57P01", "terminating connection due to administrator command");
         });
     }
 
     /// Ends all sessions in a database.
     pub(super) fn end_database_sessions(&mut self, database: &str) {
         let sessions = &self.sessions;
-        let slots = sessions.find_slots(|session| session.is_in_database(database));
+        let slots = sessions.find_slots(|client| client.is_in_database(database));
         let numbered: Vec<_> =
             slots.into_iter().filter_map(|slot| Some((slot, sessions.number(slot)?))).collect();
         numbered.into_iter().for_each(|(slot, number)| self.terminate_session(slot, number));
@@ -76,7 +78,7 @@ impl Worker {
         let Some(user) = pool.slots().find(|(_, backend)| backend.pid == pid).map(|(_, b)| b.holder) else {
             return;
         };
-        let slots = self.sessions.find_slots(|session| session.has_process_id(pid));
+        let slots = self.sessions.find_slots(|client| client.has_process_id(pid));
         // With pool_mode, another session may use the process now, and was meant.
         for slot in slots.into_iter().filter(|slot| user.is_none_or(|user| user == Holder::Session(*slot))) {
             let mut targets = Vec::new();
@@ -108,7 +110,7 @@ impl Worker {
         step: impl FnOnce(&mut Session, &mut Ctx<'_>),
     ) {
         self.with_session(place, |session, ctx| {
-            if session.has_number(number) {
+            if ctx.client.has_number(number) {
                 step(session, ctx);
             }
         });

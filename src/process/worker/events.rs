@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::{RESOLVER, SIGNALS, SUPERVISOR, TICKER, Worker};
 use crate::net::{Event, HostName, Owner, Peer, Socket};
-use crate::session::Session;
+use crate::session::{Client, Session};
 use crate::supervisor::{ChildCommand, FromSupervisor, Request};
 use crate::types::SessionSlot;
 use crate::wire::frontend;
@@ -188,18 +188,20 @@ impl Worker {
                 let deadline = timeout.map(|timeout| self.sessions.shared.now + timeout);
                 self.row.client_connections += 1;
                 self.write_row();
-                let mut session = Session::new(slot, client, peer, self.sessions.shared.now, deadline);
-                session.set_over_limit(self.needs_reserved_connections(0));
+                let shared = &self.sessions.shared;
+                let mut client =
+                    Client::new(slot, client, peer, shared.segment.next_session_number(), shared.now);
+                let session = Session::new(deadline, self.needs_reserved_connections(0));
                 match peer.ip().filter(|_| self.sessions.shared.common.config.log_hostname) {
                     Some(ip) => match self.names.resolve(ip, self.sessions.shared.now) {
                         HostName::Known(name) => {
-                            session.log_connection(&self.sessions.shared.common.config, Some(name))
+                            client.log_connection(&self.sessions.shared.common.config, Some(name))
                         }
-                        HostName::Wait => session.expect_host_name(),
+                        HostName::Wait => client.expect_host_name(),
                     },
-                    None => session.log_connection(&self.sessions.shared.common.config, None),
+                    None => client.log_connection(&self.sessions.shared.common.config, None),
                 }
-                self.sessions.add(session);
+                self.sessions.add(client, session);
                 if !self.sessions.has_free_slot() {
                     self.sessions.limit_unfinished_logins(&mut self.net);
                 }
@@ -219,7 +221,7 @@ impl Worker {
         let is_there = |(slot, number)| sessions.has_session(SessionSlot(slot), number);
         for ((slot, number), answer) in self.external_auth.collect(is_there) {
             self.with_session(SessionSlot(slot), |session, ctx| {
-                if session.has_number(number) {
+                if ctx.client.has_number(number) {
                     session.on_external_result(ctx, answer);
                 }
             });
@@ -229,9 +231,9 @@ impl Worker {
     /// Passes resolved host names to their sessions.
     fn deliver_host_names(&mut self) {
         for (ip, name) in self.names.collect(self.sessions.shared.now) {
-            let slots = self.sessions.find_slots(|session| session.is_expecting_host_name(ip));
+            let slots = self.sessions.find_slots(|client| client.is_expecting_host_name(ip));
             for slot in slots {
-                self.with_session(slot, |session, ctx| session.on_host_name(ctx, &name));
+                self.with_session(slot, |_, ctx| ctx.on_host_name(&name));
             }
         }
     }

@@ -176,7 +176,7 @@ impl Worker {
         {
             let text =
                 "too many clients: the slot of this unfinished login is needed (max_unfinished_logins)";
-            self.with_session(slot, |session, ctx| session.terminate(ctx, "53300", text));
+            self.with_session(slot, |_, ctx| ctx.fatal("53300", text));
         }
     }
 

@@ -8,6 +8,7 @@ use crate::cache::{self, Action, QueryCache};
 use crate::config::Config;
 use crate::log::{Level, Line};
 use crate::net::{Address, ConnId, Owner, Resolved, Resolver, Transport, Waker};
+use crate::session::SessionEvent;
 use crate::shm::ResultCounter;
 use crate::sys::clock;
 use crate::types::SessionSlot;
@@ -102,9 +103,9 @@ impl Worker {
                 memcached.is_resolving = false;
                 self.net.close(std::mem::replace(&mut memcached.conn, ConnId::NONE));
             }
-            Action::Answer((slot, number), name, value) => self.with_session(slot, |session, _| {
-                if session.has_number(number) {
-                    session.on_fetched(&name, value);
+            Action::Answer((slot, number), name, value) => self.with_session(slot, |session, ctx| {
+                if ctx.client.has_number(number) {
+                    session.on_event(ctx, SessionEvent::Fetched(name, value));
                 }
             }),
             Action::Stored => results.into_iter().for_each(|results| results.count(ResultCounter::Stored)),

@@ -5,7 +5,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 
 use super::Worker;
 use crate::net::Waker;
-use crate::session::Session;
+use crate::session::SessionEvent;
 use crate::types::SessionSlot;
 
 /// Slots and numbers of the sessions that can continue.
@@ -37,7 +37,7 @@ impl Worker {
     pub(super) fn resume_sessions(&mut self) {
         for (slot, number) in self.resumptions.receiver.try_iter().collect::<BTreeSet<_>>() {
             if self.sessions.has_session(slot, number) {
-                self.with_session(slot, Session::resume);
+                self.with_session(slot, |session, ctx| session.on_event(ctx, SessionEvent::Resumed));
             }
         }
     }

@@ -4,15 +4,14 @@
 //! marks its row as asking, counts, marks it as admitted, and counts again. Of two simultaneous sessions at
 //! least one sees the other, so the limit is never exceeded.
 
-use super::identity::ClientIdentity;
+use super::Client;
+use super::context::Ctx;
 use crate::config::limit_in_list;
-use crate::session::Session;
-use crate::session::context::Ctx;
 use crate::shm::{Admission, FixedStr, SessionRow, SessionStatus};
 
-impl ClientIdentity {
+impl Client {
     fn limits(&self, ctx: &Ctx<'_>) -> Vec<Limit> {
-        let (config, key) = (&ctx.config, &self.key);
+        let (config, key) = (&ctx.config, &self.identity.key);
         let user = |list: &str, parameters, general| {
             Limit::new("user", &key.user, list, parameters, general, |row| row.user)
         };
@@ -52,8 +51,8 @@ impl ClientIdentity {
         let counts = |row: &SessionRow| {
             let counts_first = match row.admission {
                 Admission::Out => false,
-                Admission::Asks => row.number < self.number,
-                Admission::In => row.number != self.number,
+                Admission::Asks => row.number < self.identity.number,
+                Admission::In => row.number != self.identity.number,
             };
             counts_first && (limit.name_in_row)(row) == limit.name
         };
@@ -67,15 +66,15 @@ impl ClientIdentity {
     }
 }
 
-impl Session {
+impl Ctx<'_> {
     /// Admits the session unless a limit is reached; the error is the message for the client.
-    pub(crate) fn admit(&mut self, ctx: &mut Ctx<'_>) -> Result<(), String> {
-        let limits = self.identity.limits(ctx);
+    pub(crate) fn admit(&mut self) -> Result<(), String> {
+        let limits = self.client.limits(self);
         for admission in [Admission::Asks, Admission::In] {
-            self.identity.admission = admission;
+            self.client.identity.admission = admission;
             if !limits.is_empty() {
-                self.write_row(ctx, SessionStatus::Connecting);
-                limits.iter().try_for_each(|limit| self.identity.check(ctx, limit))?;
+                self.write_row(SessionStatus::Connecting, None);
+                limits.iter().try_for_each(|limit| self.client.check(self, limit))?;
             }
         }
         Ok(())

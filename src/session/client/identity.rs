@@ -7,9 +7,9 @@ use std::time::Instant;
 
 use smallvec::{SmallVec, smallvec};
 
+use super::{Client, Stage};
 use crate::net::Peer;
 use crate::pool::Key;
-use crate::session::Session;
 use crate::shm::Admission;
 use crate::sys::random;
 use crate::wire::backend;
@@ -17,33 +17,26 @@ use crate::wire::backend;
 /// The client of a session.
 pub(crate) struct ClientIdentity {
     /// User, database and options: connections with an equal key can be reused.
-    pub(crate) key: Rc<Key>,
+    pub(super) key: Rc<Key>,
     /// Unique among the sessions of all workers.
-    pub(crate) number: u64,
-    pub(crate) peer: Peer,
+    pub(super) number: u64,
+    pub(super) peer: Peer,
     /// Host name of the client, if it was looked up.
-    pub(crate) host_name: Option<Box<str>>,
+    pub(super) host_name: Option<Box<str>>,
     /// A reverse DNS lookup is running, and the connection is not logged yet.
-    pub(crate) awaits_host_name: bool,
-    pub(crate) started: Instant,
+    pub(super) awaits_host_name: bool,
+    pub(super) started: Instant,
     /// `application_name` of the startup message.
-    pub(crate) application_name: Option<Rc<str>>,
+    pub(super) application_name: Option<Rc<str>>,
     /// Minor version of the protocol that the client has requested.
-    pub(crate) protocol_minor: u32,
+    pub(super) protocol_minor: u32,
     /// Process ID and secret key for the client's cancel requests.
-    pub(crate) cancel_key: (i32, SmallVec<[u8; 16]>),
+    pub(super) cancel_key: (i32, SmallVec<[u8; 16]>),
     /// Whether the session counts towards the limits of its user and database.
-    pub(crate) admission: Admission,
-    /// Only reserved connections were left: the client gets "too many clients".
-    pub(crate) is_over_limit: bool,
+    pub(super) admission: Admission,
 }
 
-impl Session {
-    /// Lets the client be rejected with "too many clients", since only reserved connections were left.
-    pub fn set_over_limit(&mut self, is_over_limit: bool) {
-        self.identity.is_over_limit = is_over_limit;
-    }
-
+impl Client {
     /// Records that the client's host name is being looked up; then the connection is logged.
     pub fn expect_host_name(&mut self) {
         self.identity.awaits_host_name = true;
@@ -53,11 +46,115 @@ impl Session {
     pub fn is_expecting_host_name(&self, ip: IpAddr) -> bool {
         self.identity.awaits_host_name && self.identity.peer.ip() == Some(ip)
     }
+
+    /// Generates the key for cancel requests, and appends BackendKeyData. Protocol 3.2 allows a longer key.
+    pub(crate) fn put_new_cancel_key(&mut self, out: &mut Vec<u8>, pid: i32) {
+        let mut key = smallvec![0; if self.identity.protocol_minor >= 2 { 32 } else { 4 }];
+        random::fill(&mut key);
+        backend::put_key_data(out, pid, &key);
+        self.identity.cancel_key = (pid, key);
+    }
+
+    /// Returns the host name or address of the client.
+    pub(super) fn host(&self) -> Cow<'_, str> {
+        self.identity.host_name.as_deref().map_or_else(|| self.identity.peer.host().into(), Cow::Borrowed)
+    }
+
+    /// True if a cancel request with this process ID and key targets the session.
+    pub fn has_cancel_key(&self, pid: i32, key: &[u8]) -> bool {
+        matches!(self.stage, Some(Stage::Sql | Stage::ReplicationStream))
+            && self.identity.cancel_key.0 == pid
+            && !key.is_empty()
+            && *self.identity.cancel_key.1 == *key
+    }
+
+    /// True if the session has this number .
+    pub fn has_number(&self, number: u64) -> bool {
+        self.identity.number == number
+    }
+
+    /// True if the client has logged in to this database.
+    pub fn is_in_database(&self, database: &str) -> bool {
+        matches!(self.stage, Some(Stage::Sql | Stage::ReplicationStream))
+            && self.identity.key.database == database
+    }
+
+    /// True if the client got this process ID at login.
+    pub fn has_process_id(&self, pid: i32) -> bool {
+        self.is_active() && self.identity.cancel_key.0 == pid
+    }
+
+    /// Returns the sender of a notification as the client must see it, unless that is the real one. `own`:
+    /// server process that has delivered it.
+    ///
+    /// The IDs are swapped, so that the client takes only its own notifications for its own.
+    pub(crate) fn notification_sender(&self, own: i32, body: &[u8]) -> Option<i32> {
+        let sender = i32::from_be_bytes(*body.first_chunk()?);
+        let known = self.identity.cancel_key.0;
+        match sender {
+            _ if own == known => None,
+            _ if sender == own => Some(known),
+            _ if sender == known => Some(own),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn application_name(&self) -> Option<&str> {
+        self.identity.application_name.as_deref()
+    }
+
+    /// Returns the client's host and port.
+    pub(crate) fn client_address(&self) -> String {
+        self.identity.peer.format_with_port(&self.host())
+    }
+
+    /// As above, in the format of the connection log.
+    pub(super) fn origin(&self) -> String {
+        match self.identity.peer.port() {
+            0 => format!("host={}", self.host()),
+            port => format!("host={} port={port}", self.host()),
+        }
+    }
+
+    /// Records who the startup packet says the client is.
+    pub(crate) fn identify(&mut self, key: Rc<Key>, application_name: Option<Rc<str>>, protocol_minor: u32) {
+        (self.identity.key, self.identity.application_name, self.identity.protocol_minor) =
+            (key, application_name, protocol_minor);
+    }
+
+    /// Returns user, database and options.
+    #[inline]
+    pub(crate) fn key(&self) -> &Rc<Key> {
+        &self.identity.key
+    }
+
+    /// Returns the number of the session, which is unique among all workers.
+    pub(crate) fn number(&self) -> u64 {
+        self.identity.number
+    }
+
+    pub(crate) fn peer(&self) -> Peer {
+        self.identity.peer
+    }
+
+    pub(crate) fn started(&self) -> Instant {
+        self.identity.started
+    }
+
+    /// Returns the process ID that the client got at its login.
+    pub(crate) fn process_id(&self) -> i32 {
+        self.identity.cancel_key.0
+    }
+
+    /// Returns `application_name`, to be kept.
+    pub(crate) fn shared_application_name(&self) -> Option<Rc<str>> {
+        self.identity.application_name.clone()
+    }
 }
 
 impl ClientIdentity {
     /// Creates the identity of a client that has sent nothing yet.
-    pub(crate) fn new(peer: Peer, now: Instant) -> ClientIdentity {
+    pub(super) fn new(peer: Peer, now: Instant) -> ClientIdentity {
         ClientIdentity {
             key: Rc::new(Key { user: String::new(), database: String::new(), options: Vec::new() }),
             number: 0,
@@ -69,20 +166,6 @@ impl ClientIdentity {
             protocol_minor: 0,
             cancel_key: (0, SmallVec::new()),
             admission: Admission::Out,
-            is_over_limit: false,
         }
-    }
-
-    /// Generates the key for cancel requests, and appends BackendKeyData. Protocol 3.2 allows a longer key.
-    pub(super) fn put_new_cancel_key(&mut self, out: &mut Vec<u8>, pid: i32) {
-        let mut key = smallvec![0; if self.protocol_minor >= 2 { 32 } else { 4 }];
-        random::fill(&mut key);
-        backend::put_key_data(out, pid, &key);
-        self.cancel_key = (pid, key);
-    }
-
-    /// Returns the host name or address of the client.
-    pub(crate) fn host(&self) -> Cow<'_, str> {
-        self.host_name.as_deref().map_or_else(|| self.peer.host().into(), Cow::Borrowed)
     }
 }

@@ -1,24 +1,107 @@
-//! The client side of a session: startup, authentication, reading messages, limits and the end of the connection.
+//! The client of a session: its socket, input, identity and activity, and what it waits for. All kinds of sessions have one.
 
-mod authentication;
+mod activity;
+mod blocked_statements;
 mod close;
 mod connection_limits;
-mod first_server;
+mod context;
+mod counters;
+mod credentials;
 mod identity;
 mod idle_timeout;
 mod input;
-mod login;
-mod pgbouncer_console;
-mod reader;
-mod startup;
-mod user_lookup;
-mod walsender;
+mod memory;
+mod parameters;
+mod parsing;
+mod protocol_log;
+mod waiting;
 
-pub(super) use authentication::{ExternalCheck, PasswordChecker};
-pub(super) use close::ErrorReply;
-pub(super) use identity::ClientIdentity;
-pub(super) use input::{Input, Streaming};
-pub(super) use login::Login;
-pub(super) use pgbouncer_console::PgbouncerConsole;
-pub(super) use reader::{MAX_SHORT_MESSAGE, MAX_STATEMENT_LENGTH, TOO_LONG_STATEMENT};
-pub use user_lookup::UserLookup;
+use std::time::Instant;
+
+use crate::net::{ConnId, Peer};
+use crate::pool::LoginNeed;
+use crate::session::on_demand::OnDemand;
+use crate::types::SessionSlot;
+use activity::Activity;
+use credentials::Credentials;
+use identity::ClientIdentity;
+use input::Input;
+use memory::MemoryAccount;
+use parameters::SessionConfig;
+use waiting::FailoverWait;
+
+pub(super) use activity::{log_internal, logs_messages};
+pub(super) use close::Ending;
+pub use context::Ctx;
+pub(super) use input::{MAX_SHORT_MESSAGE, MAX_STATEMENT_LENGTH, TOO_LONG_STATEMENT, bind_names};
+pub(super) use memory::{Charge, memory_exceeded, memory_limit};
+pub(super) use protocol_log::log_cancel_request;
+
+/// One client connection. What every query reads comes first, to keep it in few cache lines.
+#[repr(C)]
+pub struct Client {
+    conn: ConnId,
+    /// Slot in the worker.
+    slot: SessionSlot,
+    /// `None` during the login.
+    stage: Option<Stage>,
+    login_need: LoginNeed,
+    /// Set as soon as the session is to end.
+    ending: Option<Box<Ending>>,
+    input: Input,
+    /// Since when the message at the head of the input waits for the cluster.
+    cluster_wait: Option<Box<FailoverWait>>,
+    /// Parameters that the session has set, if any.
+    config: Option<Box<SessionConfig>>,
+    memory: MemoryAccount,
+    activity: Activity,
+    identity: ClientIdentity,
+    credentials: OnDemand<Credentials>,
+}
+
+/// What the client has logged in for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Stage {
+    Sql,
+    ReplicationStream,
+    Console,
+}
+
+impl Client {
+    /// Creates a client that has sent nothing yet. `number` must be unique among the sessions of all workers.
+    pub fn new(slot: SessionSlot, conn: ConnId, peer: Peer, number: u64, now: Instant) -> Client {
+        Client {
+            conn,
+            slot,
+            stage: None,
+            login_need: LoginNeed::None,
+            ending: None,
+            input: Input::new(now),
+            cluster_wait: None,
+            config: None,
+            memory: MemoryAccount::default(),
+            activity: Activity::default(),
+            identity: ClientIdentity { number, ..ClientIdentity::new(peer, now) },
+            credentials: OnDemand::default(),
+        }
+    }
+
+    pub(crate) fn conn(&self) -> ConnId {
+        self.conn
+    }
+
+    pub(crate) fn slot(&self) -> SessionSlot {
+        self.slot
+    }
+
+    /// True if the session has ended, or will at the end of this step.
+    #[inline]
+    pub(crate) fn is_closed(&self) -> bool {
+        self.ending.is_some()
+    }
+
+    /// True if the client may send SQL.
+    pub(crate) fn is_active(&self) -> bool {
+        self.stage == Some(Stage::Sql) && !self.is_closed()
+    }
+}

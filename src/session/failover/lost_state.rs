@@ -4,19 +4,19 @@
 //! has the CommandComplete, for example in a pipeline. So the statements of an unfinished request count, too.
 
 use crate::session::requests::Requests;
-use crate::session::server::AttachedServer;
+use crate::session::servers::AttachedServer;
 use crate::session::state::{PinnedState, ServerState};
 use crate::shm::PinCause;
 use crate::sql::{Kind, SetConfig, Statement};
 
 /// Returns the state that the client expects to have, and that no other server can get.
-pub(super) fn lost_state(
+pub(crate) fn lost_state(
     state: &ServerState,
     requests: &Requests,
     link: &AttachedServer,
 ) -> Option<&'static str> {
-    let pin = state.pin_on(link);
-    if pin.is_some() || !link.was_primary {
+    let pin = link.pin(state);
+    if pin.is_some() || !link.was_primary() {
         return pin.map(describe);
     }
     let completed =

@@ -4,14 +4,17 @@
 //! role of the node. If it is a standby, the session queries the other nodes, and reports the primary to the
 //! supervisor. `pg_is_in_recovery()` needs no privileges.
 
-use super::state::Failover;
+use super::Failover;
 use crate::config::ClusteringMode;
-use crate::route::{Question, WriteKind};
-use crate::session::Session;
-use crate::session::context::{Ctx, WorkerState, WorkerTask};
+use crate::route::Question;
+use crate::session::catalog::query_catalog;
+use crate::session::client::Ctx;
 use crate::session::halt::{ClusterChange, Halt};
+use crate::session::requests::Requests;
+use crate::session::servers::{Servers, wait_for};
+use crate::session::state::ServerState;
+use crate::session::worker::{WorkerState, WorkerTask};
 use crate::shm::PgRole;
-use crate::sql::{Kind, ParsedQuery};
 use crate::types::NodeId;
 
 /// Roles that the nodes have reported to the session.
@@ -22,6 +25,8 @@ pub(crate) struct PrimarySearch {
     /// `None`: the node could not be queried.
     in_recovery: Vec<(NodeId, Option<bool>)>,
 }
+
+share_default!(PrimarySearch);
 
 impl PrimarySearch {
     fn role(&self, generation: u64, node: NodeId) -> Option<Option<bool>> {
@@ -45,7 +50,7 @@ impl PrimarySearch {
 
 impl Failover {
     /// Stores the role that a node has reported, and reports a newly found primary.
-    pub(crate) fn note_node_role(&mut self, ctx: &mut Ctx<'_>, node: NodeId, answer: &[u8]) {
+    pub(super) fn note_node_role(&mut self, ctx: &mut Ctx<'_>, node: NodeId, answer: &[u8]) {
         let in_recovery = match answer {
             b"t" => Some(true),
             b"f" => Some(false),
@@ -59,66 +64,70 @@ impl Failover {
             ctx.shared.tasks.push(WorkerTask::ReportPrimary(node));
         }
     }
-}
 
-impl Session {
     /// Checks the role of the presumed primary before a write, or before a transaction that may write.
     pub(crate) fn verify_primary(
-        &mut self,
+        &self,
         ctx: &mut Ctx<'_>,
+        requests: &Requests,
+        state: &ServerState,
+        servers: &Servers,
         node: NodeId,
-        write: WriteKind,
-        query: &ParsedQuery,
     ) -> Result<(), Halt> {
-        let begins = || query.statements.iter().any(|statement| matches!(statement.kind, Kind::Begin(_)));
-        if ctx.shared.observed.verified_primary == Some(node)
-            || (write < WriteKind::NamedTables && !begins())
+        if ctx.shared.observed.verified_primary() == Some(node)
             || ctx.shared.view.writer() != Some(node)
-            || self.requests.batch_node().is_some()
-            || self.transaction.as_ref().is_some_and(|tx| tx.depends_on(node))
+            || requests.batch_node().is_some()
+            || state.transaction().is_some_and(|tx| tx.depends_on(node))
         {
             return Ok(());
         }
         let generation = ctx.shared.generation;
         if are_roles_unknown(ctx.shared) {
-            match self.failover.primary_search.role(generation, node) {
-                None => return Err(self.query_catalog(ctx, Question::InRecovery(node))),
-                Some(Some(true)) if self.failover.primary_search.has_primary(generation) => {
+            match self.primary_search.role(generation, node) {
+                None => return Err(Halt::from(Question::InRecovery(node))),
+                Some(Some(true)) if self.primary_search.has_primary(generation) => {
                     // The supervisor has been told.
-                    return Err(self.wait_for(ctx, ClusterChange::Primary));
+                    return Err(wait_for(ctx, requests, ClusterChange::Primary));
                 }
                 Some(Some(true)) => {
-                    if let Some(other) = self.next_node_to_query(ctx) {
-                        return Err(self.query_catalog(ctx, Question::InRecovery(other)));
+                    if let Some(other) = self.next_node_to_query(ctx, servers) {
+                        return Err(Halt::from(Question::InRecovery(other)));
                     }
                 }
                 Some(_) => {}
             }
         }
-        ctx.shared.observed.verified_primary = Some(node);
+        ctx.shared.observed.set_verified_primary(Some(node));
         Ok(())
     }
 
     /// Queries the next node while a statement waits for a new primary, if the replication check cannot.
-    pub(super) fn continue_primary_search(&mut self, ctx: &mut Ctx<'_>) {
-        if !are_roles_unknown(ctx.shared) || self.failover.primary_search.has_primary(ctx.shared.generation) {
+    pub(super) fn continue_primary_search(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        requests: &mut Requests,
+        state: &mut ServerState,
+        servers: &mut Servers,
+    ) {
+        if !are_roles_unknown(ctx.shared) || self.primary_search.has_primary(ctx.shared.generation) {
             return;
         }
-        match self.next_node_to_query(ctx) {
+        match self.next_node_to_query(ctx, servers) {
             // The statement waits in any case.
-            Some(node) => drop(self.query_catalog(ctx, Question::InRecovery(node))),
+            Some(node) => {
+                drop(query_catalog(ctx, requests, state, servers, Question::InRecovery(node), None))
+            }
             // A node may be promoted later: start again with the next retry.
-            None => self.failover.primary_search.replace_with(None),
+            None => self.primary_search.replace_with(None),
         }
     }
 
-    fn next_node_to_query(&self, ctx: &Ctx<'_>) -> Option<NodeId> {
+    fn next_node_to_query(&self, ctx: &Ctx<'_>, servers: &Servers) -> Option<NodeId> {
         let shared = &*ctx.shared;
         let mut others =
             shared.view.nodes.iter().map(|node| node.id).filter(|id| Some(*id) != shared.view.writer());
         others.find(|id| {
-            self.servers.is_node_usable(shared, *id)
-                && self.failover.primary_search.role(shared.generation, *id).is_none()
+            servers.is_node_usable(shared, *id) && self.primary_search.role(shared.generation, *id).is_none()
         })
     }
 }

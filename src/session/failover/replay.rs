@@ -6,12 +6,15 @@
 
 use std::rc::Rc;
 
-use super::state::Failover;
+use super::Failover;
+use super::read_only_error::requeue_messages;
 use crate::route;
-use crate::session::Session;
-use crate::session::context::Ctx;
+use crate::session::client::Ctx;
 use crate::session::halt::Halt;
-use crate::session::server::Attach;
+use crate::session::requests::Requests;
+use crate::session::router::with_routing_input;
+use crate::session::servers::{Attach, LostConnection, Servers};
+use crate::session::state::ServerState;
 use crate::sql::{Kind, ParsedQuery};
 use crate::types::NodeId;
 
@@ -36,74 +39,89 @@ impl Failover {
         let message = self.replay.as_ref().map_or("", |replay| &replay.message);
         Halt::reject(code, format!("{message}; {why}"))
     }
-}
 
-impl Session {
-    /// Replays these messages. `terminated_by_admin`: an administrator has terminated the connection.
-    pub(crate) fn replay_messages(
+    /// Replays these messages.
+    pub(super) fn replay_messages(
         &mut self,
         ctx: &mut Ctx<'_>,
-        node: NodeId,
+        state: &mut ServerState,
+        servers: &Servers,
+        lost: &LostConnection,
         messages: Vec<u8>,
-        message: &str,
-        terminated_by_admin: bool,
     ) {
+        let node = lost.node();
         crate::log!(Debug1, "replaying the requests of backend {}", node);
-        let terminated_node = terminated_by_admin.then_some(node);
-        self.failover.replay = Some(Box::new(Replay { message: message.to_owned(), terminated_node }));
-        self.requeue_messages(ctx, messages);
+        let terminated_node = lost.is_terminated_by_admin().then_some(node);
+        self.replay = Some(Box::new(Replay { message: lost.message(), terminated_node }));
+        requeue_messages(ctx, state, servers, messages);
     }
 
     /// Checks that a replayed statement may run again.
     pub(crate) fn check_replay(
         &mut self,
         ctx: &mut Ctx<'_>,
+        requests: &mut Requests,
+        state: &mut ServerState,
+        servers: &mut Servers,
         query: &ParsedQuery,
         text: &[u8],
     ) -> Result<(), Halt> {
-        self.resolve_read_only_error(ctx)?;
-        self.check_terminated_node(ctx)?;
-        if !self.requests.must_confirm_read() {
+        self.resolve_read_only_error(ctx, requests, state, servers)?;
+        self.check_terminated_node(ctx, requests, state, servers)?;
+        if !requests.must_confirm_read() {
             return Ok(());
         }
         let prepared = match query.single().map(|statement| &statement.kind) {
             Some(Kind::Execute(name)) => {
-                self.prepared.statements.get(&self.state.gucs.encoding.name(name)).map(Rc::clone)
+                state.prepared().statements().get(&state.gucs().encoding().name(name)).map(Rc::clone)
             }
             _ => None,
         };
-        let (query, text) = prepared.as_ref().map_or((query, text), |known| (&*known.query, &*known.text));
-        let reads = self.with_routing_input(ctx, |view, cluster, routes, catalog| {
+        let (query, text) =
+            prepared.as_ref().map_or((query, text), |known| (&**known.query(), &**known.text()));
+        let reads = with_routing_input(ctx, state, servers, None, |view, cluster, routes, catalog| {
             route::only_reads(query, text, view, cluster, routes, catalog)
         });
         match reads {
             Ok(true) => Ok(()),
-            Ok(false) => Err(self.failover.reject_replay("08007", "whether it took effect is not known")),
-            Err(questions) => Err(self.query_first(ctx, questions)),
+            Ok(false) => Err(self.reject_replay("08007", "whether it took effect is not known")),
+            Err(questions) => Err(Halt::ask_first(questions)),
         }
     }
 
     /// Rejects the replay of a statement terminated by an administrator, if its node is reachable.
-    fn check_terminated_node(&mut self, ctx: &mut Ctx<'_>) -> Result<(), Halt> {
-        let Some(node) = self.failover.replay.as_ref().and_then(|replay| replay.terminated_node) else {
+    fn check_terminated_node(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        requests: &Requests,
+        state: &mut ServerState,
+        servers: &mut Servers,
+    ) -> Result<(), Halt> {
+        let Some(node) = self.replay.as_ref().and_then(|replay| replay.terminated_node) else {
             return Ok(());
         };
         if !ctx.shared.view.is_usable(node) {
-            self.failover.clear_terminated_node(node);
+            self.clear_terminated_node(node);
             return Ok(());
         }
-        match self.attach_node(ctx, node) {
+        match servers.attach_node(ctx, requests, state, node) {
             Attach::Wait(reason) => Err(reason.into()),
             Attach::Failed => {
-                self.failover.clear_terminated_node(node);
+                self.clear_terminated_node(node);
                 Ok(())
             }
             Attach::Ready(_) => {
-                self.failover.clear_terminated_node(node);
-                Err(self
-                    .failover
-                    .reject_replay("08006", "the statement is not replayed, since the server is running"))
+                self.clear_terminated_node(node);
+                Err(self.reject_replay("08006", "the statement is not replayed, since the server is running"))
             }
+        }
+    }
+
+    /// Records that this many bytes of the replayed messages were consumed.
+    pub(crate) fn note_replayed_bytes(&mut self, requests: &mut Requests, bytes: usize) {
+        requests.note_consumed(bytes);
+        if !requests.is_replaying() {
+            (self.replay, self.read_only_error) = (None, None);
         }
     }
 }

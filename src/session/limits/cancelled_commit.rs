@@ -7,8 +7,10 @@
 //! The server has committed, so the session records a success. Only the client gets an error.
 
 use crate::pool::OutstandingRequest;
-use crate::session::Session;
-use crate::session::context::{CancelTarget, Ctx};
+use crate::session::cache::ResultCache;
+use crate::session::client::Ctx;
+use crate::session::requests::Requests;
+use crate::session::servers::Servers;
 use crate::types::{NodeId, PoolSlot};
 use crate::wire::backend::{self, Notice};
 use crate::wire::frame;
@@ -34,62 +36,54 @@ pub(crate) enum CancelledCommit {
     Disconnect,
 }
 
-impl Session {
-    /// Cancels the running statements for an operator: returns the cancel requests to send to the servers.
-    pub fn cancel_for_operator(&mut self, ctx: &mut Ctx<'_>) -> Vec<CancelTarget> {
-        let targets = self.cancel(ctx);
-        if !targets.is_empty() {
-            self.requests.note_own_cancel(&ctx.routes);
-        }
-        targets
+/// Judges the server message at the start of `bytes`, before it is handled.
+#[cold]
+pub(crate) fn check_cancelled_commit(
+    ctx: &Ctx<'_>,
+    requests: &mut Requests,
+    servers: &Servers,
+    slot: PoolSlot,
+    bytes: &[u8],
+) -> CancelledCommit {
+    let is_primary = servers.links().iter().any(|link| link.pool_slot() == slot && link.was_primary());
+    let is_for_client = ctx.pool.peek(slot).is_some_and(|backend| backend.internal_query().is_none());
+    let Some((kind, body, rest)) = split_message(bytes).filter(|_| is_primary && is_for_client) else {
+        return CancelledCommit::Unaffected;
+    };
+    let is_commit = kind == b'C' && COMMIT_TAGS.contains(&body);
+    // The warning also reveals a write that routing has taken for a read.
+    if is_commit || kind == b'N' && backend::error(body).is_ok_and(|fields| fields.code == WARNING) {
+        requests.note_revealed_write();
     }
-
-    /// Judges the server message at the start of `bytes`, before it is handled.
-    #[cold]
-    pub(crate) fn check_cancelled_commit(
-        &mut self,
-        ctx: &Ctx<'_>,
-        slot: PoolSlot,
-        bytes: &[u8],
-    ) -> CancelledCommit {
-        let is_primary = self.servers.links.iter().any(|link| link.pool_slot == slot && link.was_primary);
-        let is_for_client = ctx.pool.peek(slot).is_some_and(|backend| backend.internal_query().is_none());
-        let Some((kind, body, rest)) = split_message(bytes).filter(|_| is_primary && is_for_client) else {
-            return CancelledCommit::Unaffected;
-        };
-        let is_commit = kind == b'C' && COMMIT_TAGS.contains(&body);
-        // The warning also reveals a write that routing has taken for a read.
-        if is_commit || kind == b'N' && backend::error(body).is_ok_and(|fields| fields.code == WARNING) {
-            self.requests.note_revealed_write();
-        }
-        match kind {
-            _ if self.requests.query_failed() || !self.requests.has_unanswered_write() => {
-                CancelledCommit::Unaffected
-            }
-            b'C' if is_ready_next(rest) => CancelledCommit::Withhold,
-            b'C' if is_commit => CancelledCommit::Disconnect,
-            b'Z' if bytes.starts_with(READY_IDLE) => CancelledCommit::Report,
-            _ => CancelledCommit::Unaffected,
-        }
+    match kind {
+        _ if requests.query_failed() || !requests.has_unanswered_write() => CancelledCommit::Unaffected,
+        b'C' if is_ready_next(rest) => CancelledCommit::Withhold,
+        b'C' if is_commit => CancelledCommit::Disconnect,
+        b'Z' if bytes.starts_with(READY_IDLE) => CancelledCommit::Report,
+        _ => CancelledCommit::Unaffected,
     }
+}
 
-    /// Sends the error for a commit that standbys may lack.
-    pub(crate) fn report_cancelled_commit(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
-        let message =
-            "the request was cancelled during its commit; whether the commit is durable is not known";
-        let detail = "The primary has committed, but synchronous standbys may lack the commit.";
-        crate::log!(Log, "backend {}: {}", node, message);
-        self.result_cache.stop_recording();
-        let notice = Notice { severity: "ERROR", code: "08007", message, detail: Some(detail), hint: None };
-        self.send_to_client(ctx, |out| backend::put_error(out, &notice));
-        let end = self
-            .servers
-            .backend(ctx, node)
-            .and_then(|backend| backend.outstanding.iter().find(|request| request.ends_with_ready()));
-        // After a Sync of pgbalancer, the client's batch is still open.
-        if end == Some(&OutstandingRequest::Sync { is_internal: true }) {
-            self.requests.begin_skipping();
-        }
+/// Sends the error for a commit that standbys may lack.
+pub(crate) fn report_cancelled_commit(
+    ctx: &mut Ctx<'_>,
+    requests: &mut Requests,
+    servers: &mut Servers,
+    cache: &mut ResultCache,
+    node: NodeId,
+) {
+    let message = "the request was cancelled during its commit; whether the commit is durable is not known";
+    let detail = "The primary has committed, but synchronous standbys may lack the commit.";
+    crate::log!(Log, "backend {}: {}", node, message);
+    cache.stop_recording();
+    let notice = Notice { severity: "ERROR", code: "08007", message, detail: Some(detail), hint: None };
+    ctx.send_to_client(|out| backend::put_error(out, &notice));
+    let end = servers
+        .backend(ctx.pool, node)
+        .and_then(|backend| backend.outstanding.iter().find(|request| request.ends_with_ready()));
+    // After a Sync of pgbalancer, the client's batch is still open.
+    if end == Some(&OutstandingRequest::Sync { is_internal: true }) {
+        requests.begin_skipping();
     }
 }
 

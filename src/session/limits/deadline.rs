@@ -18,7 +18,7 @@ pub(crate) enum TimeLimit {
 
 impl TimeLimit {
     /// Returns the SQLSTATE and the text for a statement that exceeds the limit, as PostgreSQL has them.
-    pub(crate) fn error(self) -> (&'static str, &'static str) {
+    pub(super) fn error(self) -> (&'static str, &'static str) {
         match self {
             TimeLimit::Query => ("57014", "canceling statement due to statement timeout"),
             TimeLimit::Transaction => ("25P04", "terminating transaction due to transaction timeout"),
@@ -29,7 +29,7 @@ impl TimeLimit {
     }
 
     /// Returns the name of the parameter.
-    pub(crate) fn parameter(self) -> &'static str {
+    pub(super) fn parameter(self) -> &'static str {
         match self {
             TimeLimit::Query => "query_timeout",
             TimeLimit::Transaction => "transaction_timeout",
@@ -38,7 +38,7 @@ impl TimeLimit {
     }
 
     /// Returns the counter for metrics.
-    pub(crate) fn counter(self) -> CountedFailure {
+    pub(super) fn counter(self) -> CountedFailure {
         match self {
             TimeLimit::Query => CountedFailure::QueryTimeout,
             TimeLimit::Transaction => CountedFailure::TransactionTimeout,
@@ -51,18 +51,18 @@ impl TimeLimit {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Occupation {
     /// A statement is running.
-    pub(crate) statement: Option<Instant>,
+    pub(super) statement: Option<Instant>,
     /// A batch lacks its Sync, and none of its statements is being executed.
-    pub(crate) batch: Option<Instant>,
+    pub(super) batch: Option<Instant>,
     /// A transaction is open, also that of a single statement.
-    pub(crate) transaction: Option<Instant>,
+    pub(super) transaction: Option<Instant>,
     /// The client sends nothing in an open transaction.
-    pub(crate) idle: Option<Instant>,
+    pub(super) idle: Option<Instant>,
 }
 
 impl Occupation {
     /// Returns the limit that ends first, and its end.
-    pub(crate) fn first_deadline(self, timeouts: &Timeouts) -> Option<(Instant, TimeLimit)> {
+    pub(super) fn first_deadline(self, timeouts: &Timeouts) -> Option<(Instant, TimeLimit)> {
         let ends = [
             (self.statement.or(self.batch), timeouts.query, TimeLimit::Query),
             (self.transaction, timeouts.transaction, TimeLimit::Transaction),

@@ -1,15 +1,374 @@
-//! Limits that protect the servers: time limits of statements and transactions, and blocked statements.
+//! Ends statements and transactions that exceed their time limits. The session itself continues.
+//!
+//! * A running statement is cancelled on its servers. The client's next messages wait until the cancel request is done,
+//!   as it could cancel the next statement otherwise. The server's error is replaced by that of the limit.
+//!   A commit that succeeds nevertheless is uncertain (`cancelled_commit`).
+//! * An idle transaction is rolled back at once. The client gets the error with its next statement; then the transaction
+//!   is an aborted one (`transaction/aborted`).
+//! * A batch without its Sync is made to fail, and is then ended on its server, which frees the connection.
+//! * Replicated sessions end, as with PostgreSQL's own limits for transactions.
 
-mod blocked_statements;
 mod cancelled_commit;
-mod database_in_use;
 mod deadline;
-mod memory;
-mod schedule;
-mod time_limits;
-mod unfinished_logins;
 
-pub(super) use cancelled_commit::CancelledCommit;
-pub(super) use memory::{Charge, MemoryAccount, memory_exceeded, memory_limit};
-pub(super) use schedule::LimitSchedule;
-pub(super) use time_limits::TimeLimits;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use crate::config::Timeouts;
+use crate::pool::OutstandingRequest;
+use crate::session::client::Ctx;
+use crate::session::halt::{ErrorReply, WaitFor};
+use crate::session::requests::Requests;
+use crate::session::servers::Servers;
+use crate::session::state::ServerState;
+use crate::session::worker::{WorkerState, WorkerTask};
+use crate::types::NodeId;
+use crate::wire::backend::{self, ErrorFields, Notice, TxStatus};
+use crate::wire::{frame, frontend};
+use deadline::{Occupation, TimeLimit};
+
+pub(super) use cancelled_commit::{CancelledCommit, check_cancelled_commit, report_cancelled_commit};
+
+/// Time after which a statement that still runs gets another cancel request: a server ignores those that arrive
+/// before the statement.
+const CANCEL_INTERVAL: Duration = Duration::from_secs(1);
+/// Time after which the connection of a statement that cannot be cancelled is closed. Its server may hang.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time until the result of a cancel request is checked.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(25);
+/// SQLSTATE for the text that fails an incomplete batch.
+const SYNTAX_ERROR: &[u8] = b"42601";
+/// SQLSTATE of a statement that a cancel request has ended.
+const QUERY_CANCELED: &[u8] = b"57014";
+/// Reason to close the connections of `Overdue::HungServers`.
+pub(crate) const IGNORED_CANCEL: &str = "it has ignored the cancel request after a timeout";
+
+/// Time limits of a session, and the statement that has exceeded one.
+#[derive(Default)]
+pub(crate) struct TimeLimits {
+    timeouts: Timeouts,
+    /// Only if a statement or transaction is limited.
+    progress: Option<Box<Progress>>,
+}
+
+struct Progress {
+    /// The shortest limit.
+    shortest: Duration,
+    /// When the client sent something and nothing was outstanding.
+    request_start: Instant,
+    /// As above, outside a transaction.
+    transaction_start: Instant,
+    /// The statement that is being cancelled.
+    cancelled: Option<CancelledStatement>,
+}
+
+struct CancelledStatement {
+    limit: TimeLimit,
+    /// SQLSTATE with which the server will report the cancellation.
+    expected_code: &'static [u8],
+    /// Its start, which tells it from later ones.
+    started: Instant,
+    first_request: Instant,
+    last_request: Instant,
+}
+
+/// What the session must do about an exceeded limit.
+pub(crate) enum Overdue {
+    /// Reject the waiting message: only internal queries run, which must not be cancelled.
+    WaitingMessage(ErrorReply),
+    /// Close the connections to these nodes, which have ignored the cancel requests.
+    HungServers(Vec<NodeId>),
+    /// End the transaction, in which no statement runs, with this SQLSTATE and text.
+    Transaction(&'static str, &'static str),
+}
+
+impl TimeLimits {
+    fn set(&mut self, timeouts: Timeouts, now: Instant) {
+        self.timeouts = timeouts;
+        let limits = [timeouts.query, timeouts.transaction, timeouts.idle_transaction];
+        let shortest = limits.into_iter().filter_map(|timeout| timeout.get()).min();
+        match (shortest, &mut self.progress) {
+            (None, progress) => *progress = None,
+            (Some(shortest), Some(progress)) => progress.shortest = shortest,
+            (Some(shortest), progress) => {
+                *progress = Some(Box::new(Progress {
+                    shortest,
+                    request_start: now,
+                    transaction_start: now,
+                    cancelled: None,
+                }));
+            }
+        }
+    }
+
+    /// Schedules a check for the time at which a limit that begins now may end.
+    pub(crate) fn schedule_check(&self, shared: &mut WorkerState) {
+        if let Some(progress) = &self.progress {
+            shared.limit_schedule.check_at(shared.now + progress.shortest);
+        }
+    }
+
+    fn set_cancelled(
+        &mut self,
+        limit: TimeLimit,
+        expected_code: &'static [u8],
+        started: Instant,
+        now: Instant,
+    ) {
+        if let Some(progress) = &mut self.progress {
+            let (first_request, last_request) = (now, now);
+            progress.cancelled =
+                Some(CancelledStatement { limit, expected_code, started, first_request, last_request });
+        }
+    }
+
+    fn cancelled_mut(&mut self) -> Option<&mut CancelledStatement> {
+        self.progress.as_mut()?.cancelled.as_mut()
+    }
+
+    /// Determines the time limits: at the login, and when configuration or roles have changed.
+    pub(crate) fn load_timeouts(&mut self, ctx: &mut Ctx<'_>) {
+        let (shared, roles) = (&mut *ctx.shared, &ctx.pool.roles);
+        let key = ctx.client.key();
+        let timeouts = shared.common.config.timeouts(&key.user, roles.of(&key.user), &key.database);
+        self.set(timeouts, shared.now);
+        if self.is_limited() {
+            shared.limit_schedule.check_at(shared.now);
+        }
+    }
+
+    /// Returns how long a statement may wait for a server connection (`query_wait_timeout`); `None`: without limit.
+    #[inline]
+    pub(crate) fn wait_timeout(&self) -> Option<Duration> {
+        self.timeouts.query_wait.get()
+    }
+
+    /// Records that the client has sent something.
+    pub(crate) fn start_time_limits(&mut self, ctx: &mut Ctx<'_>, requests: &Requests, status: TxStatus) {
+        if requests.is_all_answered() && ctx.client.input().is_empty() {
+            self.restart_request_time(ctx.shared, status);
+        }
+        self.schedule_check(ctx.shared);
+    }
+
+    /// Records that the next statement has not begun before now.
+    fn restart_request_time(&mut self, shared: &WorkerState, status: TxStatus) {
+        let is_in_transaction = status != TxStatus::Idle;
+        let Some(progress) = &mut self.progress else { return };
+        (progress.request_start, progress.cancelled) = (shared.now, None);
+        if !is_in_transaction {
+            progress.transaction_start = shared.now;
+        }
+    }
+
+    /// Enforces the time limits, and schedules the next check if the session is not idle.
+    pub(crate) fn enforce(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        requests: &mut Requests,
+        state: &ServerState,
+        servers: &mut Servers,
+        status: TxStatus,
+    ) -> Option<Overdue> {
+        let now = ctx.shared.now;
+        let occupation = self.occupation(ctx, requests, state, servers, status);
+        if occupation.statement.is_none() && !ctx.client.input().is_empty() {
+            // The message waits, for example for a server connection: its time has not begun.
+            self.restart_request_time(ctx.shared, status);
+        }
+        if occupation.statement.is_some() || !ctx.client.input().is_empty() {
+            // Another limit begins as soon as the statement ends or begins, without a message of the client.
+            self.schedule_check(ctx.shared);
+        }
+        let (end, limit) = occupation.first_deadline(&self.timeouts)?;
+        ctx.shared.limit_schedule.check_at(if end > now { end } else { now + RECHECK_INTERVAL });
+        match (occupation.statement, requests.batch_node()) {
+            _ if end > now => None,
+            (Some(started), _) => self.cancel_statement(ctx, requests, servers, limit, started),
+            (None, Some(node)) => self.fail_open_batch(ctx, requests, servers, limit, node),
+            (None, None) => {
+                if status != TxStatus::Failed {
+                    report_time_limit(ctx, limit);
+                }
+                let (code, text) = limit.error();
+                Some(Overdue::Transaction(code, text))
+            }
+        }
+    }
+
+    fn occupation(
+        &self,
+        ctx: &Ctx<'_>,
+        requests: &Requests,
+        state: &ServerState,
+        servers: &Servers,
+        status: TxStatus,
+    ) -> Occupation {
+        let Some(progress) = &self.progress else { return Occupation::default() };
+        // After an error, the server skips the statements of the batch.
+        let is_skipping = requests.batch_node().is_some() && requests.query_failed();
+        if state.is_aborted() {
+            return Occupation::default();
+        }
+        let is_running = requests.outstanding() > 0
+            || ctx.client.is_blocked()
+                && !servers.is_queued()
+                && !ctx.client.wait().is_some_and(WaitFor::is_polled)
+                && is_running_internal_query(ctx, servers);
+        let running = requests.running_since();
+        let statement = running.or(is_running.then_some(progress.request_start)).filter(|_| !is_skipping);
+        let transaction = match state.transaction() {
+            Some(tx) => Some(tx.started()),
+            None if status != TxStatus::Idle => Some(progress.transaction_start),
+            None if requests.batch_node().is_some() => Some(progress.transaction_start),
+            None => statement,
+        };
+        let awaits_client = match requests.batch_node() {
+            Some(_) => is_skipping || requests.unanswered_messages() == 0,
+            None => status != TxStatus::Idle,
+        };
+        let is_idle = statement.is_none() && awaits_client && ctx.client.input().is_empty();
+        let last_end = requests.last_end();
+        let idle = last_end.map_or(ctx.client.last_active(), |end| end.max(ctx.client.last_active()));
+        let batch = (requests.batch_node().is_some() && !ctx.client.is_blocked()).then_some(idle);
+        Occupation { statement, batch, transaction, idle: is_idle.then_some(idle) }
+    }
+
+    fn cancel_statement(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        requests: &mut Requests,
+        servers: &Servers,
+        limit: TimeLimit,
+        started: Instant,
+    ) -> Option<Overdue> {
+        let now = ctx.shared.now;
+        match self.cancelled_mut().filter(|cancelled| cancelled.started == started) {
+            Some(cancelled) if now >= cancelled.first_request + CANCEL_TIMEOUT => {
+                // The statement is not run again elsewhere.
+                requests.end_cancel();
+                requests.exclude_current_request();
+                let busy = servers
+                    .cancel_targets(ctx, requests)
+                    .into_iter()
+                    .filter_map(|target| ctx.pool.peek(target.pool_slot));
+                return Some(Overdue::HungServers(busy.map(|backend| backend.node).collect()));
+            }
+            Some(cancelled) if requests.awaits_cancel() || now < cancelled.last_request + CANCEL_INTERVAL => {
+                return None;
+            }
+            Some(cancelled) => {
+                cancelled.last_request = now;
+                if let Some(node) = requests.batch_node().filter(|_| !ctx.client.is_streaming()) {
+                    // The statement may have ended: without a Flush, the server holds its response back.
+                    servers.is_batch_answered(ctx, requests, node);
+                }
+            }
+            None => {
+                report_time_limit(ctx, limit);
+                self.set_cancelled(limit, QUERY_CANCELED, started, now);
+            }
+        }
+        if requests.is_all_answered() {
+            let (code, text) = limit.error();
+            return Some(Overdue::WaitingMessage(ErrorReply::Local(code, text.to_owned())));
+        }
+        if requests.copy_in().is_some_and(|node| !ctx.client.is_mid_message(node)) {
+            // A server that waits for data ignores cancel requests.
+            servers.fail_copy(ctx, requests, limit.error().1);
+        }
+        let targets = servers.cancel_targets(ctx, requests);
+        requests.note_own_cancel(&ctx.routes);
+        requests.begin_cancel();
+        ctx.shared.tasks.push(WorkerTask::CancelStatements { client: Some(ctx.client.slot()), targets });
+        None
+    }
+
+    /// Continues with the client's next messages after a cancel request is done.
+    pub(crate) fn on_statement_cancelled(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        requests: &mut Requests,
+        status: TxStatus,
+    ) {
+        if requests.end_cancel() {
+            if requests.is_all_answered() {
+                self.restart_request_time(ctx.shared, status);
+            }
+            ctx.client.wake();
+        }
+    }
+
+    /// Fails a transaction while the client has an incomplete batch: a Sync of pgbalancer would commit its first part.
+    fn fail_open_batch(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        requests: &mut Requests,
+        servers: &mut Servers,
+        limit: TimeLimit,
+        node: NodeId,
+    ) -> Option<Overdue> {
+        if ctx.client.is_streaming() {
+            // No other message can be sent within that of the client.
+            report_time_limit(ctx, limit);
+            let (code, text) = limit.error();
+            ctx.fatal(code, text);
+            return None;
+        }
+        if requests.query_failed() {
+            // With outstanding requests, the error may be that of an earlier one.
+            if requests.outstanding() == 0 {
+                servers.end_batch(ctx, requests, node);
+            }
+            return None;
+        }
+        match self.cancelled_mut().map(|cancelled| (cancelled.expected_code, cancelled.started)) {
+            // The server has not reached the failing text: a Parse or Bind waits, for example for a lock.
+            Some((SYNTAX_ERROR, started)) => {
+                return self.cancel_statement(ctx, requests, servers, limit, started);
+            }
+            Some(_) => {}
+            None => report_time_limit(ctx, limit),
+        }
+        self.set_cancelled(limit, SYNTAX_ERROR, ctx.shared.now, ctx.shared.now);
+        let backend = servers.backend(ctx.pool, node)?;
+        let mut out = Vec::new();
+        frontend::put_parse(&mut out, b"", limit.parameter().as_bytes(), &[]);
+        let (name, id) = (Box::default(), 0);
+        backend.outstanding.push_back(OutstandingRequest::Parse { name, id, is_internal: true });
+        backend.statements.remove(b"");
+        servers.send_to_node(ctx, requests, node, &out);
+        None
+    }
+
+    /// Returns the error of the exceeded limit, if this error of a server comes from the cancel request.
+    pub(crate) fn time_limit_error(&mut self, error: &ErrorFields<'_>) -> Option<Rc<[u8]>> {
+        let progress = self.progress.as_mut()?;
+        let cancelled = progress
+            .cancelled
+            .take_if(|cancelled| [cancelled.expected_code, QUERY_CANCELED].contains(&error.code))?;
+        let (code, message) = cancelled.limit.error();
+        let detail = format!("The limit is set by {} of pgbalancer.", cancelled.limit.parameter());
+        let notice = Notice { severity: "ERROR", code, message, detail: Some(&detail), hint: None };
+        let mut out = Vec::new();
+        backend::put_error(&mut out, &notice);
+        out.get(frame::HEADER_LENGTH..).map(Into::into)
+    }
+
+    /// True if statements or transactions have a time limit.
+    #[inline]
+    pub(crate) fn is_limited(&self) -> bool {
+        self.progress.is_some()
+    }
+}
+
+/// True if a server works for a message of the client that was not sent yet.
+fn is_running_internal_query(ctx: &Ctx<'_>, servers: &Servers) -> bool {
+    let is_busy = |slot| ctx.pool.peek(slot).is_some_and(|backend| !backend.outstanding.is_empty());
+    servers.links().iter().any(|link| !link.opening() && is_busy(link.pool_slot()))
+}
+
+fn report_time_limit(ctx: &Ctx<'_>, limit: TimeLimit) {
+    ctx.shared.segment.count_failure(limit.counter());
+    crate::log!(Log, "{} ({})", limit.error().1, limit.parameter());
+}

@@ -4,13 +4,13 @@
 use std::rc::Rc;
 
 use super::plan::{PlanError, ReplicationPlan, TargetNodes};
-use super::{Batch, ReplicatedSession, Replication, RequestEnd};
+use super::statement::ReplicatedStatement;
+use super::{Batch, Replicated, RequestEnd};
 use crate::console;
-use crate::session::client::ErrorReply;
-use crate::session::context::Ctx;
-use crate::session::halt::{Halt, Step, WaitFor};
-use crate::session::server::Servers;
-use crate::session::state::ReplicatedStatement;
+use crate::session::cache::Lookup;
+use crate::session::client::{Ctx, Ending};
+use crate::session::commands::send_console_result;
+use crate::session::halt::{ErrorReply, Halt, Step, WaitFor};
 use crate::sql::{Kind, ParseOutcome, ParsedQuery, Statement, random_oid};
 use crate::types::NodeId;
 use crate::wire::backend::TxStatus;
@@ -22,7 +22,7 @@ const MAX_MESSAGE: usize = 256 << 20;
 /// Maximum length of a batch in bytes.
 const MAX_BATCH: usize = MAX_MESSAGE;
 
-impl Replication {
+impl Replicated {
     /// True if the collected messages must be executed before the next one, which may execute `next`: a
     /// transaction begins with its BEGIN, and its end is sent alone.
     fn must_execute_batch_first(&self, next: Option<&ReplicatedStatement>) -> bool {
@@ -52,21 +52,10 @@ impl Replication {
         }
         Some(out)
     }
-}
 
-impl Servers {
-    pub(super) fn send_to(&self, ctx: &mut Ctx<'_>, node: NodeId, bytes: &[u8]) {
-        let server = self.links.iter().find(|link| link.node == node);
-        if let Some(backend) = server.and_then(|link| ctx.pool.peek(link.pool_slot)) {
-            ctx.wire.send(backend.conn, bytes);
-        }
-    }
-}
-
-impl ReplicatedSession<'_> {
     /// Handles a message of a client in a replicating clustering mode.
     #[inline(never)]
-    pub(crate) fn on_message(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
+    pub(super) fn dispatch_message(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
         if header.length > MAX_MESSAGE {
             let limit = MAX_MESSAGE >> 20;
             return Err(Halt::close(
@@ -76,24 +65,24 @@ impl ReplicatedSession<'_> {
         }
         let frame = rest.get(..header.length).ok_or(Halt::Incomplete)?;
         let done = Ok(header.length);
-        if !self.session.replication.unclear_losses.is_empty() {
+        if !self.unclear_losses.is_empty() {
             return Err(WaitFor::Connection.into());
         }
-        if self.session.requests.awaits_cancel() {
+        if self.requests.awaits_cancel() {
             return Err(WaitFor::Cancel.into());
         }
-        if self.session.replication.request.is_some() {
+        if self.request.is_some() {
             return if self.copy_data_to_replicas(ctx, header.kind, frame) {
                 done
             } else {
                 Err(WaitFor::Replicas.into())
             };
         }
-        if self.session.replication.script.is_some() {
+        if self.script.is_some() {
             return Err(WaitFor::Replicas.into());
         }
         if header.kind == b'X' {
-            self.session.on_terminate_message(ctx);
+            ctx.client.end(Ending::Terminate);
             return Ok(rest.len());
         }
         let body = frame::body(frame);
@@ -101,7 +90,7 @@ impl ReplicatedSession<'_> {
             // Late messages of a COPY that has ended.
             b'd' | b'c' | b'f' => done,
             b'S' => self.execute_replicated_batch(ctx, frame, RequestEnd::Sync),
-            _ if self.session.replication.is_skipping => done,
+            _ if self.is_skipping => done,
             b'H' => self.execute_replicated_batch(ctx, frame, RequestEnd::Flush),
             b'Q' => {
                 let result = self.replicate_query(ctx, body);
@@ -114,9 +103,7 @@ impl ReplicatedSession<'_> {
     }
 
     fn replicate_query(&mut self, ctx: &mut Ctx<'_>, body: &[u8]) -> Result<(), Halt> {
-        if !self.session.replication.batch.messages.is_empty()
-            || self.session.replication.in_internal_transaction
-        {
+        if !self.batch.messages.is_empty() || self.in_internal_transaction {
             // End the batch as if a Sync came first; the server would run batch and query as one transaction.
             let mut sync = Vec::new();
             frontend::put_sync(&mut sync);
@@ -125,14 +112,23 @@ impl ReplicatedSession<'_> {
         }
         let text = frontend::query(body)?;
         if let Some(command) = console::parse_console_command(text) {
-            return self.session.answer_console_query(ctx, &command, text);
+            let result = self.commands.run_console_command(
+                ctx,
+                &self.requests,
+                &mut self.state,
+                &self.servers,
+                &mut self.router,
+                &command,
+            )?;
+            send_console_result(ctx, text, &result, self.status);
+            return Ok(());
         }
         if self.replicated_query_from_cache(ctx, text)? {
             return Ok(());
         }
-        let query = self.parse(ctx, text)?;
+        let query = self.parse_text(ctx, text)?;
         if let Some(script) = self.split_script(ctx, &query, text) {
-            self.session.replication.script = Some(script);
+            self.script = Some(script);
             self.continue_script(ctx);
             return Ok(());
         }
@@ -141,17 +137,28 @@ impl ReplicatedSession<'_> {
 
     /// Answers a simple query from the query cache, if possible.
     fn replicated_query_from_cache(&mut self, ctx: &mut Ctx<'_>, text: &[u8]) -> Result<bool, Halt> {
-        if ctx.shared.cache.is_none() || self.session.replication.status != TxStatus::Idle {
+        if ctx.shared.cache.is_none()
+            || self.status != TxStatus::Idle
+            || self.servers.must_wait_to_begin(ctx, &self.requests, &self.state)
+        {
+            self.cache.stop_recording();
             return Ok(false);
         }
-        let query = self.parse(ctx, text)?;
-        let answer = self.session.query_from_cache(ctx, &query, text)?;
-        Ok(answer.inspect(|answer| ctx.wire.send(self.session.client, answer)).is_some())
+        let query = self.parse_text(ctx, text)?;
+        match self.cache.look_up(ctx, &self.requests, &mut self.state, &query, text, None)? {
+            Lookup::Hit(answer) => {
+                ctx.send(&answer);
+                return Ok(true);
+            }
+            Lookup::Miss(key, table_slots) => self.cache.begin_recording(ctx, key, table_slots),
+            Lookup::NotCacheable => {}
+        }
+        Ok(false)
     }
 
     /// Executes a FunctionCall message. libpq calls the functions of large objects in this way.
     fn replicate_function_call(&mut self, ctx: &mut Ctx<'_>, body: &[u8], frame: &[u8]) -> Step {
-        let messages = if self.session.replication.has_single_replica(ctx) {
+        let messages = if self.has_single_replica(ctx) {
             frame.to_vec()
         } else {
             // All nodes must create the large object with the same OID.
@@ -164,7 +171,7 @@ impl ReplicatedSession<'_> {
 
     /// Drops the collected messages, which no node will get.
     fn discard_batch(&mut self) {
-        self.session.replication.batch = Batch::default();
+        self.batch = Batch::default();
         self.end_statement_changes();
     }
 
@@ -176,7 +183,7 @@ impl ReplicatedSession<'_> {
         frame: &[u8],
         result: Result<(), Halt>,
     ) -> Step {
-        match result {
+        match result.map_err(|halt| self.ask(ctx, halt)) {
             Err(Halt::Reject(error)) => self.reject_replicated(ctx, end, *error),
             other => other?,
         }
@@ -186,7 +193,7 @@ impl ReplicatedSession<'_> {
     /// Answers messages that end in this way with an error.
     pub(super) fn reject_replicated(&mut self, ctx: &mut Ctx<'_>, end: RequestEnd, error_reply: ErrorReply) {
         self.discard_batch();
-        if self.session.replication.in_internal_transaction {
+        if self.in_internal_transaction {
             // Earlier parts of the batch have been executed.
             let mut error = Vec::new();
             error_reply.put(&mut error);
@@ -196,11 +203,12 @@ impl ReplicatedSession<'_> {
         }
         match end {
             RequestEnd::Query | RequestEnd::ScriptPart | RequestEnd::Sync => {
-                self.session.reject_query(ctx, error_reply)
+                ctx.send_to_client(|out| error_reply.put(out));
+                ctx.send_ready_for_query(self.status);
             }
             RequestEnd::Flush | RequestEnd::ImplicitSync | RequestEnd::Internal { .. } => {
-                self.session.send_to_client(ctx, |out| error_reply.put(out));
-                self.session.replication.is_skipping = true;
+                ctx.send_to_client(|out| error_reply.put(out));
+                self.is_skipping = true;
             }
         }
     }
@@ -208,12 +216,11 @@ impl ReplicatedSession<'_> {
     /// Adds a message of the extended protocol to the batch.
     fn add_to_batch(&mut self, ctx: &mut Ctx<'_>, kind: u8, body: &[u8], frame: &[u8]) -> Step {
         let needs_snapshot = self.needs_snapshot(ctx, kind, body)?;
-        let has_executed = !self.session.replication.batch.executed.is_empty();
+        let has_executed = !self.batch.executed.is_empty();
         let execute = frontend::execute(body).ok().filter(|_| kind == b'E');
-        let next =
-            execute.and_then(|execute| self.session.prepared.used()?.replicated_portal(execute.portal));
-        if self.session.replication.must_execute_batch_first(next)
-            || self.session.replication.batch_begins_transaction()
+        let next = execute.and_then(|execute| self.replicated_portal(execute.portal));
+        if self.must_execute_batch_first(next)
+            || self.batch_begins_transaction()
             || needs_snapshot && has_executed
         {
             let mut flush = Vec::new();
@@ -225,7 +232,7 @@ impl ReplicatedSession<'_> {
             let halt = self.take_transaction_snapshot(ctx, false);
             return self.answer_rejection(ctx, RequestEnd::Flush, frame, Err(halt));
         }
-        if self.session.replication.batch.messages.len() + frame.len() > MAX_BATCH {
+        if self.batch.messages.len() + frame.len() > MAX_BATCH {
             return Err(Halt::close("54000", "a batch is too long to be replicated"));
         }
         match kind {
@@ -235,16 +242,16 @@ impl ReplicatedSession<'_> {
                 if let Some(statement) = self.note_bind(head.portal, head.statement)
                     && (!statement.volatile_calls.is_empty() || statement.copy.is_some())
                 {
-                    let batch = &mut self.session.replication.batch;
+                    let batch = &mut self.batch;
                     batch.volatile_binds.push((batch.messages.len(), Rc::unwrap_or_clone(statement)));
                 }
             }),
             b'D' => frontend::describe(body).map(|target| {
                 if target.kind == b'S' {
-                    self.session.replication.statement_changes.need(target.name);
-                    let statement = self.session.prepared.replicated_statement(target.name);
+                    self.statement_changes.need(target.name);
+                    let statement = self.replicated_statement(target.name);
                     let hidden = statement.map_or(0, |text| text.volatile_calls.count());
-                    self.session.replication.batch.hidden_parameters.push_back(hidden);
+                    self.batch.hidden_parameters.push_back(hidden);
                 }
             }),
             b'E' => frontend::execute(body).map(|execute| {
@@ -253,42 +260,41 @@ impl ReplicatedSession<'_> {
                 let unknown = || {
                     ReplicatedStatement::plain(Rc::new(ParsedQuery::new(ParseOutcome::Failed, fetch())), b"")
                 };
-                let statement =
-                    self.session.prepared.replicated_portal(execute.portal).cloned().unwrap_or_else(unknown);
-                self.note_execution(&statement);
-                self.session.replication.batch.executed.push(statement);
+                let statement = self.replicated_portal(execute.portal).cloned().unwrap_or_else(unknown);
+                self.note_execution(ctx, &statement);
+                self.batch.executed.push(statement);
             }),
             b'C' => frontend::close(body).map(|target| {
-                self.session.replication.batch.changes_session_state = true;
+                self.batch.changes_session_state = true;
                 match target.kind {
                     b'S' => self.note_close(target.name),
-                    _ => self.session.replication.statement_changes.close_portal(),
+                    _ => self.statement_changes.close_portal(),
                 }
             }),
             _ => Ok(()),
         }?;
-        self.session.replication.batch.messages.extend_from_slice(frame);
+        self.batch.messages.extend_from_slice(frame);
         Ok(frame.len())
     }
 
     /// Adds a Parse message. Calls with node-dependent results are replaced by additional parameters.
     fn add_parse_to_batch(&mut self, ctx: &mut Ctx<'_>, parse: &Parse<'_>, frame: &[u8]) -> Step {
         let done = Ok(frame.len());
-        self.session.replication.batch.changes_session_state |= !parse.name.is_empty();
+        self.batch.changes_session_state |= !parse.name.is_empty();
         let statement = match self.rewrite_for_replication(ctx, parse.text) {
             Err(Halt::Reject(error)) => {
-                self.session.replication.batch.error_reply.get_or_insert(*error);
+                self.batch.error_reply.get_or_insert(*error);
                 return done;
             }
             other => other?,
         };
         // Query the catalog now: a query after the Parse would destroy the unnamed statement on the server.
-        if self.session.replication.looks_like_a_read(&statement)
+        if self.looks_like_a_read(&statement)
             && let Err(halt @ Halt::Wait(_)) = self.only_reads(ctx, &statement)
         {
             return Err(halt);
         }
-        let batch = &mut self.session.replication.batch;
+        let batch = &mut self.batch;
         let start = batch.messages.len();
         if statement.volatile_calls.is_empty() && !statement.is_rewritten {
             batch.messages.extend_from_slice(frame);
@@ -299,31 +305,29 @@ impl ReplicatedSession<'_> {
             frontend::put_parse(&mut batch.messages, parse.name, &text, parse.types_raw);
         }
         let message = batch.messages.get(start..).unwrap_or_default().into();
-        self.note_parse(parse.name, statement, message);
+        self.note_parse(ctx, parse.name, statement, message);
         done
     }
 
     /// Executes the batch, because the client waits for the responses.
     fn execute_replicated_batch(&mut self, ctx: &mut Ctx<'_>, frame: &[u8], end: RequestEnd) -> Step {
         let done = Ok(frame.len());
-        if std::mem::take(&mut self.session.replication.is_skipping) {
+        if std::mem::take(&mut self.is_skipping) {
             self.discard_batch();
-            self.session.send_ready_for_query(ctx, self.session.status());
+            ctx.send_ready_for_query(self.status);
             return done;
         }
-        if let Some(error_reply) = self.session.replication.batch.error_reply.take() {
+        if let Some(error_reply) = self.batch.error_reply.take() {
             self.reject_replicated(ctx, end, error_reply);
             return done;
         }
-        if self.session.replication.batch.messages.is_empty()
-            && !self.session.replication.in_internal_transaction
-        {
+        if self.batch.messages.is_empty() && !self.in_internal_transaction {
             if end == RequestEnd::Sync {
-                self.session.send_ready_for_query(ctx, self.session.status());
+                ctx.send_ready_for_query(self.status);
             }
             return done;
         }
-        let mut batch = std::mem::take(&mut self.session.replication.batch);
+        let mut batch = std::mem::take(&mut self.batch);
         let length = batch.messages.len();
         frontend::put_sync(&mut batch.messages);
         // The unnamed statement must exist on the node that executes the next batch.
@@ -331,14 +335,14 @@ impl ReplicatedSession<'_> {
         let result = self.dispatch_replicated_request(ctx, &batch, end);
         if matches!(result, Err(Halt::Wait(_))) {
             batch.messages.truncate(length);
-            self.session.replication.batch = batch;
+            self.batch = batch;
         }
         self.answer_rejection(ctx, end, frame, result)
     }
 
     /// Forwards COPY data to all nodes that have requested it. Returns false if the message must wait.
     fn copy_data_to_replicas(&mut self, ctx: &mut Ctx<'_>, kind: u8, frame: &[u8]) -> bool {
-        let Some(request) = self.session.replication.request.as_ref().filter(|unit| unit.is_copying) else {
+        let Some(request) = self.request.as_ref().filter(|unit| unit.is_copying) else {
             return false;
         };
         let is_extended = request.end != RequestEnd::Query;
@@ -347,9 +351,9 @@ impl ReplicatedSession<'_> {
         }
         let nodes: Vec<NodeId> =
             request.working_nodes.iter().filter(|run| run.awaits_copy_data).map(|run| run.node).collect();
-        let extended = self.session.replication.extend_copy_rows(kind, frame);
+        let extended = self.extend_copy_rows(kind, frame);
         for node in nodes {
-            self.session.servers.send_to(ctx, node, extended.as_deref().unwrap_or(frame));
+            self.servers.send_to(ctx, node, extended.as_deref().unwrap_or(frame));
         }
         true
     }

@@ -25,7 +25,7 @@ pub(super) struct Difference {
 }
 
 impl NodeResponse {
-    pub(super) fn sqlstate(&self) -> &[u8] {
+    fn sqlstate(&self) -> &[u8] {
         self.error.as_ref().map_or(b"", |(_, code)| code)
     }
 

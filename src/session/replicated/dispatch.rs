@@ -2,13 +2,13 @@
 
 use super::classify::{Classification, check_begin_with_snapshot, classify, may_write_unknown_values};
 use super::plan::{ReplicationPlan, TargetNodes};
-use super::{Batch, ReplicatedRequest, ReplicatedSession, Replication, RequestEnd};
+use super::statement::ReplicatedStatement;
+use super::{Batch, Replicated, ReplicatedRequest, RequestEnd};
 use crate::pool::OutstandingRequest;
-use crate::session::context::Ctx;
+use crate::session::client::Ctx;
 use crate::session::halt::{ClusterChange, Halt};
 use crate::session::requests::Source;
-use crate::session::server::Attach;
-use crate::session::state::ReplicatedStatement;
+use crate::session::servers::{Attach, wait_for, wait_to_begin};
 use crate::sql::ParsedQuery;
 use crate::types::NodeId;
 use crate::wire::backend::TxStatus;
@@ -16,7 +16,7 @@ use crate::wire::backend::TxStatus;
 /// Comment that sends a read to the main node.
 const NO_LOAD_BALANCE: &[u8] = b"/*NO LOAD BALANCE*/";
 
-impl Replication {
+impl Replicated {
     /// True if the session uses only one node, so that nothing can differ.
     pub(super) fn has_single_replica(&self, ctx: &Ctx<'_>) -> bool {
         match self.nodes.len() {
@@ -29,9 +29,7 @@ impl Replication {
     pub(super) fn can_run_unchanged(&self, ctx: &Ctx<'_>) -> bool {
         !self.snapshot_isolation.is_enabled && (ctx.config.pgpool_quirks || self.has_single_replica(ctx))
     }
-}
 
-impl ReplicatedSession<'_> {
     /// Starts a request.
     pub(super) fn dispatch_replicated_request(
         &mut self,
@@ -40,33 +38,30 @@ impl ReplicatedSession<'_> {
         end: RequestEnd,
     ) -> Result<(), Halt> {
         let Batch { executed, changes_session_state, .. } = batch;
-        self.session.replication.adopt_internal_transaction(executed);
-        let status = self.session.replication.status;
-        let is_new = status == TxStatus::Idle && !self.session.replication.in_internal_transaction;
-        if is_new && self.session.must_wait_to_begin(ctx) {
-            return Err(self.session.wait_to_begin(ctx));
+        self.adopt_internal_transaction(executed);
+        let status = self.status;
+        let is_new = status == TxStatus::Idle && !self.in_internal_transaction;
+        if is_new && self.servers.must_wait_to_begin(ctx, &self.requests, &self.state) {
+            return Err(wait_to_begin(ctx, &self.requests));
         }
-        self.session.replication.remove_detached_nodes(ctx);
-        if let Some(node) = self.session.replication.nodes_to_detach.first().copied() {
-            return Err(self.session.wait_for_node(ctx, node));
+        self.remove_detached_nodes(ctx);
+        if let Some(node) = self.nodes_to_detach.first().copied() {
+            return Err(self.servers.wait_for_node(ctx, &self.requests, node));
         }
-        if let Some(blocked) =
-            executed.iter().find(|it| self.session.is_blocked_statement(ctx, &it.query, &it.text))
-        {
-            return Err(self.session.reject_blocked_statement(ctx, &blocked.query, &blocked.text));
+        if let Some(blocked) = executed.iter().find(|it| ctx.is_blocked_statement(&it.query, &it.text)) {
+            return Err(ctx.reject_blocked_statement(&blocked.query, &blocked.text));
         }
         let queries: Vec<&ParsedQuery> = executed.iter().map(|statement| &*statement.query).collect();
-        let begin_error = check_begin_with_snapshot(&queries)
-            .filter(|_| is_new && self.session.replication.snapshot_isolation.is_enabled);
+        let begin_error =
+            check_begin_with_snapshot(&queries).filter(|_| is_new && self.snapshot_isolation.is_enabled);
         if let Some(text) = begin_error {
             return Err(Halt::reject("0A000", text));
         }
-        let effective_status =
-            if self.session.replication.in_internal_transaction { TxStatus::InTransaction } else { status };
+        let effective_status = if self.in_internal_transaction { TxStatus::InTransaction } else { status };
         let (targets, in_internal_transaction, read_node) =
             match classify(effective_status, &queries, *changes_session_state) {
-                Classification::Reject(text) if self.session.replication.can_run_unchanged(ctx) => {
-                    if !self.session.replication.has_single_replica(ctx) {
+                Classification::Reject(text) if self.can_run_unchanged(ctx) => {
+                    if !self.has_single_replica(ctx) {
                         crate::log!(Warning, "{}", text);
                     }
                     (TargetNodes::All, false, None)
@@ -80,25 +75,23 @@ impl ReplicatedSession<'_> {
                 Classification::ExecuteUnlessRead { targets, in_internal_transaction } => {
                     match self.select_read_replica(ctx, executed, is_new)? {
                         // An open internal transaction must be ended on all nodes.
-                        Some(node) => (
-                            TargetNodes::One,
-                            false,
-                            Some(node).filter(|_| !self.session.replication.in_internal_transaction),
-                        ),
+                        Some(node) => {
+                            (TargetNodes::One, false, Some(node).filter(|_| !self.in_internal_transaction))
+                        }
                         None => (targets, in_internal_transaction, None),
                     }
                 }
             };
         self.attach_all_replicas(ctx, read_node)?;
-        let keeps_internal_transaction = self.session.replication.in_internal_transaction
-            && !matches!(targets, TargetNodes::EndTransaction(_));
+        let keeps_internal_transaction =
+            self.in_internal_transaction && !matches!(targets, TargetNodes::EndTransaction(_));
         let mut plan = ReplicationPlan::new(targets, in_internal_transaction || keeps_internal_transaction);
         plan.must_begin &= !keeps_internal_transaction;
         plan.must_end &= !matches!(end, RequestEnd::Flush | RequestEnd::ScriptPart);
         plan.in_client_transaction = status != TxStatus::Idle;
-        plan.rejects_success = !self.session.replication.can_run_unchanged(ctx)
-            && queries.iter().any(|query| may_write_unknown_values(query));
-        self.session.replication.plan_snapshot(&mut plan, &queries, read_node, end.is_partial());
+        plan.rejects_success =
+            !self.can_run_unchanged(ctx) && queries.iter().any(|query| may_write_unknown_values(query));
+        self.plan_snapshot(&mut plan, &queries, read_node, end.is_partial());
         self.create_replicated_request(ctx, batch, end, plan, read_node);
         Ok(())
     }
@@ -114,18 +107,18 @@ impl ReplicatedSession<'_> {
     ) {
         let Batch { messages, executed, volatile_binds, hidden_parameters, .. } = batch;
         if end.is_simple() {
-            executed.iter().for_each(|statement| self.note_execution(statement));
+            executed.iter().for_each(|statement| self.note_execution(ctx, statement));
         }
-        self.session.requests.begin(Source::Final);
-        self.session.requests.close(&OutstandingRequest::Query);
-        self.session.replication.request = Some(Box::new(ReplicatedRequest {
+        self.requests.begin(Source::Final);
+        self.requests.close(&OutstandingRequest::Query);
+        self.request = Some(Box::new(ReplicatedRequest {
             messages: messages.as_slice().into(),
             end,
             executed: executed.clone(),
             plan,
             read_node,
             working_nodes: Vec::new(),
-            response_node: read_node.or(self.session.replication.nodes.first().copied()).unwrap_or_default(),
+            response_node: read_node.or(self.nodes.first().copied()).unwrap_or_default(),
             deferred_response: Vec::new(),
             has_forwarded: false,
             is_copying: false,
@@ -156,7 +149,7 @@ impl ReplicatedSession<'_> {
                 return Ok(None);
             }
         }
-        let main = self.session.replication.nodes.first().copied().or(ctx.shared.view.main);
+        let main = self.nodes.first().copied().or(ctx.shared.view.main);
         let forces_main_node = executed.iter().any(|statement| statement.text.starts_with(NO_LOAD_BALANCE));
         if forces_main_node || !ctx.config.load_balance_mode {
             return Ok(main);
@@ -176,11 +169,9 @@ impl ReplicatedSession<'_> {
         executed: &[ReplicatedStatement],
     ) -> Option<NodeId> {
         let class = executed.first().map(|statement| ctx.shared.class(&statement.query, &statement.text));
-        let node = self.session.read_node(ctx, class.unwrap_or_default());
-        self.session.balance.statement_node = None;
-        node.filter(|node| {
-            self.session.replication.nodes.is_empty() || self.session.replication.nodes.contains(node)
-        })
+        let node = self.router.read_node(ctx, &self.state, &self.servers, class.unwrap_or_default());
+        self.router.forget_placement();
+        node.filter(|node| self.nodes.is_empty() || self.nodes.contains(node))
     }
 
     /// Attaches all nodes that the request needs. A read needs only its own node.
@@ -189,30 +180,30 @@ impl ReplicatedSession<'_> {
         ctx: &mut Ctx<'_>,
         read_node: Option<NodeId>,
     ) -> Result<(), Halt> {
-        if self.session.replication.nodes.is_empty() && read_node.is_none() {
+        if self.nodes.is_empty() && read_node.is_none() {
             let usable = ctx.shared.view.nodes.iter().filter(|node| node.usable).map(|node| node.id);
             let nodes: Vec<NodeId> = usable.collect();
             if nodes.is_empty() {
-                return Err(self.session.wait_for(ctx, ClusterChange::Primary));
+                return Err(wait_for(ctx, &self.requests, ClusterChange::Primary));
             }
             self.attach_replicas(ctx, &nodes)?;
-            self.session.replication.nodes = nodes;
+            self.nodes = nodes;
             return Ok(());
         }
-        let nodes = read_node.map_or_else(|| self.session.replication.nodes.clone(), |node| vec![node]);
+        let nodes = read_node.map_or_else(|| self.nodes.clone(), |node| vec![node]);
         self.attach_replicas(ctx, &nodes)
     }
 
     fn attach_replicas(&mut self, ctx: &mut Ctx<'_>, nodes: &[NodeId]) -> Result<(), Halt> {
         let mut result = Ok(());
         for node in nodes {
-            match self.session.attach_node(ctx, *node) {
+            match self.servers.attach_node(ctx, &self.requests, &mut self.state, *node) {
                 Attach::Ready(_) => {}
                 Attach::Wait(reason) => result = Err(reason.into()),
                 Attach::Failed => {
                     // A read selects another node when it is processed again.
-                    self.session.avoid_node(ctx, *node);
-                    return Err(self.session.wait_for_node(ctx, *node));
+                    self.servers.avoid_node(ctx, *node);
+                    return Err(self.servers.wait_for_node(ctx, &self.requests, *node));
                 }
             }
         }

@@ -6,13 +6,13 @@ use std::collections::VecDeque;
 
 use super::compare::NodeResponse;
 use super::plan::{MismatchPolicy, PlanError, PlanPhase, PlanStep, ReplicationPlan, TargetNodes};
-use super::{AwaitedReply, NodeProgress, ReplicatedRequest, ReplicatedSession, Replication, RequestEnd};
+use super::statement::ReplicatedStatement;
+use super::{AwaitedReply, NodeProgress, Replicated, ReplicatedRequest, RequestEnd};
 use crate::cluster::failover::Cause;
 use crate::pool::OutstandingRequest;
-use crate::session::context::{Ctx, WorkerTask};
-use crate::session::state::ReplicatedStatement;
-use crate::session::stats::log_internal;
-use crate::shm::{SessionCount, SessionStatus};
+use crate::session::client::{Ctx, Ending, log_internal};
+use crate::session::worker::WorkerTask;
+use crate::shm::SessionStatus;
 use crate::sql::Kind;
 use crate::types::NodeId;
 use crate::wire::backend::{self, TxStatus};
@@ -21,7 +21,7 @@ use crate::wire::frontend;
 /// Name of internal statements and portals. The unnamed ones belong to the client.
 const INTERNAL_NAME: &[u8] = b"pgbalancer";
 
-impl Replication {
+impl Replicated {
     /// Returns the nodes of the current request, its main node first.
     fn request_nodes(&self) -> Vec<NodeId> {
         let Some(request) = &self.request else { return Vec::new() };
@@ -46,38 +46,36 @@ impl Replication {
             self.request.as_ref().is_some_and(|unit| !unit.is_copying && has_started(unit));
         self.client_disconnected
     }
-}
 
-impl ReplicatedSession<'_> {
     /// Takes the first step of a request.
     pub(super) fn start_request(&mut self, ctx: &mut Ctx<'_>) {
-        let nodes = self.session.replication.request_nodes();
-        let Some(request) = &mut self.session.replication.request else { return };
+        let nodes = self.request_nodes();
+        let Some(request) = &mut self.request else { return };
         let next = request.plan.first_step(&nodes);
         let texts: Vec<_> = request.executed.iter().map(|statement| statement.text.clone()).collect();
         for warning in request.executed.iter().filter_map(|statement| statement.warning.as_deref()) {
             crate::log!(Warning, "{}", warning);
         }
         for text in &texts {
-            self.session.log_statement(ctx, text);
+            ctx.log_statement(text);
         }
         if ctx.shared.cache.is_some() {
             self.note_cached_request(ctx);
         }
-        self.session.set_last_statement(ctx, texts.first().map_or(b"", |text| text));
-        self.session.set_status(ctx, SessionStatus::ExecuteCommand);
+        ctx.set_last_statement(texts.first().map_or(b"", |text| text));
+        ctx.set_status(SessionStatus::ExecuteCommand);
         self.start_step(ctx, &nodes, next);
     }
 
     /// Tells the query cache what the request may change.
     fn note_cached_request(&mut self, ctx: &mut Ctx<'_>) {
-        let Some(request) = &self.session.replication.request else { return };
+        let Some(request) = &self.request else { return };
         let (node, executed) = (request.response_node, request.executed.clone());
         if request.plan.targets != TargetNodes::One {
-            self.session.forget_cache_settings();
+            self.cache.forget_cache_settings(&mut self.state);
         }
         for statement in executed {
-            self.session.note_cached_statement(ctx, node, &statement.query);
+            self.cache.note_cached_statement(ctx, &mut self.state, node, &statement.query);
         }
     }
 
@@ -90,19 +88,19 @@ impl ReplicatedSession<'_> {
 
     /// Takes the next step if all nodes of the last step have responded.
     pub(super) fn advance_replication(&mut self, ctx: &mut Ctx<'_>) {
-        if !self.session.replication.unclear_losses.is_empty() {
+        if ctx.client.is_closed() || !self.unclear_losses.is_empty() {
             return;
         }
         self.abort_partial_copy(ctx);
         self.release_snapshot_lock(ctx);
-        let nodes = self.session.replication.request_nodes();
+        let nodes = self.request_nodes();
         let config = &ctx.config;
         let policy = MismatchPolicy {
             detach_on_result_mismatch: config.replication_stop_on_mismatch,
             detach_on_row_count_mismatch: config.failover_if_affected_tuples_mismatch,
         };
-        let status = self.session.replication.status;
-        let Some(request) = &mut self.session.replication.request else { return };
+        let status = self.status;
+        let Some(request) = &mut self.request else { return };
         if request.pending_step.is_some()
             || request.working_nodes.iter().any(|run| !run.awaited_replies.is_empty())
         {
@@ -118,11 +116,11 @@ impl ReplicatedSession<'_> {
             working_nodes.first_mut().map(|run| std::mem::take(&mut run.response.values)).unwrap_or_default();
         let answers = working_nodes.into_iter().map(|run| (run.node, run.response)).collect();
         match phase {
-            PlanPhase::QueryValues => self.session.replication.insert_volatile_values(&values),
-            PlanPhase::FirstNode => self.session.replication.record_sequence_state(values),
+            PlanPhase::QueryValues => self.insert_volatile_values(&values),
+            PlanPhase::FirstNode => self.record_sequence_state(values),
             _ => {}
         }
-        let Some(request) = &mut self.session.replication.request else { return };
+        let Some(request) = &mut self.request else { return };
         let next = request.plan.next_step(&nodes, answers, policy);
         if phase == PlanPhase::TakeSnapshot && request.plan.error.is_none() {
             self.record_snapshot(ctx);
@@ -133,21 +131,24 @@ impl ReplicatedSession<'_> {
 
     /// Takes a step. Before a commit, it waits until all nodes that would miss the writes are detached.
     pub(super) fn execute_plan_step(&mut self, ctx: &mut Ctx<'_>, next: PlanStep) {
+        if ctx.client.is_closed() {
+            return;
+        }
         self.detach_diverged_nodes(ctx);
-        self.session.replication.remove_detached_nodes(ctx);
-        let node_to_detach = self.session.replication.nodes_to_detach.first().copied();
-        let Some(request) = &mut self.session.replication.request else { return };
+        self.remove_detached_nodes(ctx);
+        let node_to_detach = self.nodes_to_detach.first().copied();
+        let Some(request) = &mut self.request else { return };
         if request.plan.is_commit_step(&next)
             && let Some(node) = node_to_detach
         {
             if request.pending_step.replace(next.clone()).is_none() {
-                self.session.failover.wait = None;
+                ctx.client.end_cluster_wait();
                 crate::log!(Debug1, "commit waits until backend {} is detached", node);
             }
             if !request.plan.committed {
-                ctx.shared.snapshot_lock.release(self.session.slot);
+                ctx.shared.snapshot_lock.release(ctx.client.slot());
             }
-            if self.session.failover.can_keep_waiting(ctx) {
+            if ctx.can_keep_waiting() {
                 return;
             }
             return self.abort_detach_wait(ctx, node);
@@ -155,7 +156,7 @@ impl ReplicatedSession<'_> {
         if !self.acquire_snapshot_lock(ctx, &next) {
             return self.wait_for_snapshot_lock(ctx, next);
         }
-        let Some(request) = &mut self.session.replication.request else { return };
+        let Some(request) = &mut self.request else { return };
         request.pending_step = None;
         match next {
             PlanStep::TakeSnapshot(nodes) => self.take_snapshot(ctx, &nodes),
@@ -174,18 +175,18 @@ impl ReplicatedSession<'_> {
 
     /// Gives up waiting for a failed node to be detached.
     fn abort_detach_wait(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
-        if self.session.replication.request.as_ref().is_some_and(|unit| unit.plan.committed) {
+        if self.request.as_ref().is_some_and(|unit| unit.plan.committed) {
             let text = format!("backend {node} lacks committed writes and is still attached");
-            return self.session.fatal(ctx, "08007", &text);
+            return ctx.fatal("08007", &text);
         }
         self.abort_pending_step(ctx, PlanError::NodeNotDetached);
     }
 
     /// Rolls back instead of taking the waiting step.
     pub(super) fn abort_pending_step(&mut self, ctx: &mut Ctx<'_>, error: PlanError) {
-        self.session.failover.wait = None;
-        let nodes = self.session.replication.nodes.clone();
-        let Some(request) = &mut self.session.replication.request else { return };
+        ctx.client.end_cluster_wait();
+        let nodes = self.nodes.clone();
+        let Some(request) = &mut self.request else { return };
         request.pending_step = None;
         let next = request.plan.abort(&nodes, error);
         self.execute_plan_step(ctx, next);
@@ -193,31 +194,28 @@ impl ReplicatedSession<'_> {
 
     /// Tries the waiting step again.
     pub(super) fn retry_pending_step(&mut self, ctx: &mut Ctx<'_>) {
-        let pending = self.session.replication.request.as_mut().and_then(|unit| unit.pending_step.clone());
-        if let Some(next) = pending.filter(|_| self.session.replication.unclear_losses.is_empty()) {
+        let pending = self.request.as_mut().and_then(|unit| unit.pending_step.clone());
+        if let Some(next) = pending.filter(|_| self.unclear_losses.is_empty()) {
             self.execute_plan_step(ctx, next);
         }
     }
 
     fn detach_diverged_nodes(&mut self, ctx: &mut Ctx<'_>) {
-        let Some(request) = &mut self.session.replication.request else { return };
+        let Some(request) = &mut self.request else { return };
         for node in std::mem::take(&mut request.plan.diverged) {
             let reason = "its results differ from those of the other nodes".to_owned();
             crate::log!(Warning, "detaching backend {}: {}", node, reason);
             ctx.shared.tasks.push(WorkerTask::Unreachable { node, reason, cause: Cause::Differs });
-            if !self.session.replication.nodes_to_detach.contains(&node) {
-                self.session.replication.nodes_to_detach.push(node);
+            if !self.nodes_to_detach.contains(&node) {
+                self.nodes_to_detach.push(node);
             }
-            self.session.replication.nodes.retain(|other| *other != node);
-            if let Some(at) = self.session.servers.links.iter().position(|server| server.node == node) {
-                let server = self.session.servers.links.remove(at);
-                ctx.pool.close_connection(ctx.wire, server.pool_slot);
-            }
+            self.nodes.retain(|other| *other != node);
+            self.servers.discard(ctx, node);
         }
     }
 
     pub(super) fn send_messages_to_replicas(&mut self, ctx: &mut Ctx<'_>, nodes: &[NodeId]) {
-        let Some(request) = &mut self.session.replication.request else { return };
+        let Some(request) = &mut self.request else { return };
         let is_first = request.plan.phase != PlanPhase::OtherNodes;
         if is_first {
             request.response_node = nodes.first().copied().unwrap_or_default();
@@ -246,11 +244,11 @@ impl ReplicatedSession<'_> {
                 self.send_internal(ctx, *node, text, *reply);
             }
             for statement in &executed {
-                self.session.log_sent_message(ctx, *node, log_prefix, &statement.text);
-                self.session.count_statement(ctx, *node, &statement.query);
+                self.servers.log_sent_message(ctx, *node, log_prefix, &statement.text);
+                ctx.count_statement(*node, &statement.query, self.router.rule());
             }
             self.push_awaited_reply(ctx, *node, AwaitedReply::Client);
-            self.session.servers.send_to(ctx, *node, &messages);
+            self.servers.send_to(ctx, *node, &messages);
             if is_autocommit_read {
                 self.send_internal(ctx, *node, "COMMIT", AwaitedReply::Internal);
             }
@@ -259,15 +257,11 @@ impl ReplicatedSession<'_> {
 
     /// Sends the Parse and Close messages that the node needs for the request, but has not got.
     fn send_missed_statements(&mut self, ctx: &mut Ctx<'_>, node: NodeId, executed: &[ReplicatedStatement]) {
-        let mut missed = self.session.replication.statement_changes.inform(
-            node,
-            executed,
-            self.session.state.gucs.encoding,
-        );
+        let mut missed = self.statement_changes.inform(node, executed, self.state.gucs().encoding());
         if !missed.is_empty() {
             frontend::put_sync(&mut missed);
             self.push_awaited_reply(ctx, node, AwaitedReply::Internal);
-            self.session.servers.send_to(ctx, node, &missed);
+            self.servers.send_to(ctx, node, &missed);
         }
     }
 
@@ -285,10 +279,10 @@ impl ReplicatedSession<'_> {
         texts: &[&str],
         reply: AwaitedReply,
     ) {
-        let end = self.session.replication.request.as_ref().map(|unit| unit.end);
+        let end = self.request.as_ref().map(|unit| unit.end);
         let is_simple = end.is_some_and(RequestEnd::is_simple);
         // Names of tables may have any character.
-        let encoding = self.session.state.gucs.encoding;
+        let encoding = self.state.gucs().encoding();
         let encode = |text: &str| encoding.encode(text).map_or_else(|| text.into(), Cow::into_owned);
         let mut out = Vec::new();
         if is_simple {
@@ -305,18 +299,18 @@ impl ReplicatedSession<'_> {
             }
             frontend::put_sync(&mut out);
         }
-        let pid = self.session.servers.backend(ctx, node).map_or(0, |backend| backend.pid);
+        let pid = self.servers.backend(ctx.pool, node).map_or(0, |backend| backend.pid);
         for text in texts {
             log_internal(&ctx.config, node, pid, text);
         }
         self.push_awaited_reply(ctx, node, reply);
-        self.session.servers.send_to(ctx, node, &out);
+        self.servers.send_to(ctx, node, &out);
     }
 
     fn push_awaited_reply(&mut self, ctx: &mut Ctx<'_>, node: NodeId, reply: AwaitedReply) {
-        let Some(backend) = self.session.servers.backend(ctx, node) else { return };
+        let Some(backend) = self.servers.backend(ctx.pool, node) else { return };
         backend.outstanding.push_back(OutstandingRequest::Query);
-        let Some(request) = &mut self.session.replication.request else { return };
+        let Some(request) = &mut self.request else { return };
         match request.working_nodes.iter_mut().find(|run| run.node == node) {
             Some(run) => run.awaited_replies.push_back(reply),
             None => request.working_nodes.push(NodeProgress {
@@ -330,31 +324,31 @@ impl ReplicatedSession<'_> {
 
     /// Completes the request and reports its result to the client.
     fn finish_replicated_request(&mut self, ctx: &mut Ctx<'_>) {
-        let Some(request) = self.session.replication.request.take() else { return };
+        let Some(request) = self.request.take() else { return };
         let ReplicatedRequest { deferred_response: mut response, end, plan, executed, response_node, .. } =
             *request;
         let ReplicationPlan { error, transaction_failed, targets, in_internal_transaction, must_end, .. } =
             plan;
         let failed = error.is_some();
         if let Some(error) = &error {
-            response = error.error_response(&self.session.activity.last_statement);
+            response = error.error_response(ctx.client.last_statement());
         }
-        let offset = self.session.replication.script.as_ref().map_or(0, |script| script.offset());
+        let offset = self.script.as_ref().map_or(0, |script| script.offset());
         if offset > 0 && is_error(&response) {
             response = backend::shift_position(&response, offset);
         }
-        self.session.replication.in_internal_transaction = in_internal_transaction && !must_end && !failed;
+        self.in_internal_transaction = in_internal_transaction && !must_end && !failed;
         if in_internal_transaction || (failed && matches!(targets, TargetNodes::EndTransaction(_))) {
-            self.session.replication.status = TxStatus::Idle;
+            self.status = TxStatus::Idle;
         } else if transaction_failed {
-            self.session.replication.status = TxStatus::Failed;
+            self.status = TxStatus::Failed;
         }
-        let has_ended = self.session.replication.status == TxStatus::Idle;
-        let is_outside_transaction = has_ended && !self.session.replication.in_internal_transaction;
+        let has_ended = self.status == TxStatus::Idle;
+        let is_outside_transaction = has_ended && !self.in_internal_transaction;
         if !matches!(end, RequestEnd::Internal { .. }) {
             self.end_statement_changes();
             if is_outside_transaction {
-                self.session.close_portals();
+                self.portals.clear();
             }
         }
         let changes_catalog = |kind: &Kind| matches!(kind, Kind::Ddl | Kind::Do | Kind::Call);
@@ -362,69 +356,65 @@ impl ReplicatedSession<'_> {
             .iter()
             .flat_map(|statement| &statement.query.statements)
             .any(|one| changes_catalog(&one.kind));
-        self.session.replication.has_changed_catalog |= changes;
-        if changes || (has_ended && self.session.replication.has_changed_catalog) {
+        self.has_changed_catalog |= changes;
+        if changes || (has_ended && self.has_changed_catalog) {
             // The session sees the change at once, other sessions after the commit.
-            ctx.shared.relations.invalidate(&self.session.identity.key.database);
+            ctx.shared.relations.invalidate(&ctx.client.key().database);
         }
-        self.session.replication.has_changed_catalog &= !has_ended;
+        self.has_changed_catalog &= !has_ended;
         if matches!(targets, TargetNodes::EndTransaction(_)) || is_outside_transaction {
             self.reset_snapshot_isolation();
         }
         if is_outside_transaction {
-            self.session.on_replicated_change(ctx);
+            self.cache.on_replicated_change(ctx);
         }
-        ctx.shared.snapshot_lock.release(self.session.slot);
+        ctx.shared.snapshot_lock.release(ctx.client.slot());
         if !matches!(targets, TargetNodes::One | TargetNodes::SnapshotOnly) {
-            self.session.count_transaction(ctx, response_node, !failed);
+            ctx.count_transaction(response_node, !failed);
         }
-        self.session.finish(ctx);
-        self.session.failover.wait = None;
+        self.requests.finish(ctx);
+        ctx.client.end_cluster_wait();
         match end {
             RequestEnd::ScriptPart if !failed && !is_error(&response) => {}
             RequestEnd::Query | RequestEnd::ScriptPart | RequestEnd::Sync => {
-                self.session.replication.script = None;
-                backend::put_ready(&mut response, self.session.replication.status);
+                self.script = None;
+                backend::put_ready(&mut response, self.status);
             }
-            RequestEnd::Flush | RequestEnd::ImplicitSync => {
-                self.session.replication.is_skipping = failed || is_error(&response)
-            }
+            RequestEnd::Flush | RequestEnd::ImplicitSync => self.is_skipping = failed || is_error(&response),
             RequestEnd::Internal { is_simple } => {
-                self.session.wake();
+                ctx.client.wake();
                 if failed {
                     self.report_snapshot_error(ctx, is_simple, response);
                 }
                 return self.finish_if_disconnected(ctx);
             }
         }
-        self.session.result_cache.record(ctx, &response);
-        self.session.activity.count(SessionCount::Sent, response.len() as u64);
-        ctx.wire.send(self.session.client, &response);
-        self.session.update_status(ctx);
-        self.session.wake();
+        self.cache.forward_to_client(ctx, &response);
+        ctx.update_status(self.status);
+        ctx.client.wake();
         self.finish_if_disconnected(ctx);
     }
 
     fn finish_if_disconnected(&mut self, ctx: &mut Ctx<'_>) {
-        if self.session.replication.client_disconnected {
-            self.session.end_session(ctx, false);
+        if self.client_disconnected {
+            ctx.client.end(Ending::Lost);
         }
     }
 
     /// Sends COMMIT to the main node if the session ends while the other nodes are committing.
-    pub(crate) fn commit_on_main_node(&mut self, ctx: &mut Ctx<'_>) {
-        let Some(request) = &self.session.replication.request else { return };
+    pub(super) fn commit_on_main_node(&mut self, ctx: &mut Ctx<'_>) {
+        let Some(request) = &self.request else { return };
         // A waiting step has not been sent to any node.
         let must_commit = if request.pending_step.is_some() {
             request.plan.committed
         } else {
             request.plan.is_committing_others()
         };
-        let main = self.session.replication.nodes.first().copied();
+        let main = self.nodes.first().copied();
         if let Some(main) = main.filter(|_| must_commit) {
             let mut out = Vec::new();
             frontend::put_query(&mut out, b"COMMIT");
-            self.session.servers.send_to(ctx, main, &out);
+            self.servers.send_to(ctx, main, &out);
         }
     }
 }

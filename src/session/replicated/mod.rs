@@ -12,6 +12,7 @@ mod compare;
 mod copy_rows;
 mod dispatch;
 mod error;
+mod events;
 mod execute;
 mod plan;
 mod prepared;
@@ -27,33 +28,41 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::rc::Rc;
 
 use crate::cluster::view::ClusterView;
-use crate::config::{ClusteringMode, Config};
-use crate::session::Session;
-use crate::session::client::ErrorReply;
-use crate::session::context::Ctx;
-use crate::session::state::ReplicatedStatement;
+use crate::pool::NameMap;
+use crate::session::cache::ResultCache;
+use crate::session::client::Ctx;
+use crate::session::commands::Commands;
+use crate::session::halt::ErrorReply;
+use crate::session::limits::TimeLimits;
+use crate::session::requests::Requests;
+use crate::session::router::Router;
+use crate::session::servers::Servers;
+use crate::session::state::ServerState;
 use crate::sql::{Columns, Name};
 use crate::types::NodeId;
 use crate::wire::backend::TxStatus;
 use compare::NodeResponse;
 use copy_rows::CopyRows;
 use plan::{PlanStep, ReplicationPlan};
-use prepared::StatementChanges;
+use prepared::{Named, StatementChanges};
 use script::Script;
 use snapshot::SnapshotIsolation;
+use statement::ReplicatedStatement;
 use termination::ConnectionLoss;
 
 /// A session in a replicating `backend_clustering_mode`.
-///
-/// It has its own rules for messages, responses and lost connections. For all the rest it borrows the components that
-/// every session has: login, input, server connections, catalog, statistics and limits.
-pub(super) struct ReplicatedSession<'a> {
-    session: &'a mut Session,
-}
-
-/// State that only a replicated session has.
 #[derive(Default)]
-pub(crate) struct Replication {
+pub(crate) struct Replicated {
+    requests: Requests,
+    servers: Servers,
+    router: Router,
+    state: ServerState,
+    limits: TimeLimits,
+    cache: ResultCache,
+    commands: Commands,
+    /// Prepared statements and portals, as the nodes have got them.
+    statements: NameMap<Named>,
+    portals: NameMap<Option<Named>>,
     /// Nodes with the complete state of the session, the main node first. Empty as long as there is no state.
     nodes: Vec<NodeId>,
     /// Lost or diverged nodes that may still be attached. Nothing is committed until they are detached.
@@ -191,69 +200,35 @@ struct ReplicatedRequest {
     pending_step: Option<PlanStep>,
 }
 
-impl Replication {
-    pub(super) fn status(&self) -> TxStatus {
-        self.status
-    }
-
+impl Replicated {
     /// True if no request is in progress and no transaction is open.
-    pub(super) fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.request.is_none()
             && self.script.is_none()
             && self.status == TxStatus::Idle
             && !self.in_internal_transaction
     }
 
-    /// True if a request is in progress.
-    pub(super) fn is_running(&self) -> bool {
-        self.request.is_some() || self.script.is_some()
-    }
-
     /// True if a request waits for COPY data of the client.
-    pub(super) fn is_copying(&self) -> bool {
+    pub(crate) fn is_copying(&self) -> bool {
         self.request.as_ref().is_some_and(|request| request.is_copying)
     }
 
     /// True if the next step of the request is waiting.
-    pub(super) fn has_pending_step(&self) -> bool {
+    pub(crate) fn has_pending_step(&self) -> bool {
         !self.unclear_losses.is_empty()
             || self.request.as_ref().is_some_and(|unit| unit.pending_step.is_some())
     }
 
     /// Returns an attached node that lacks the state of the session.
-    pub(super) fn find_new_node(&self, view: &ClusterView) -> Option<NodeId> {
+    pub(crate) fn find_new_node(&self, view: &ClusterView) -> Option<NodeId> {
         let known = |id: &NodeId| self.nodes.contains(id) || self.nodes_to_detach.contains(id);
         let mut new = view.nodes.iter().filter(|node| node.usable).map(|node| node.id);
         new.find(|id| !self.nodes.is_empty() && !known(id))
     }
-}
 
-impl Session {
-    /// Chooses the type of the session by `backend_clustering_mode`, at the end of the login.
-    pub(super) fn choose_session_type(&mut self, config: &Config) {
-        let mode = config.backend_clustering_mode;
-        if mode.replicates() {
-            let snapshot_isolation = SnapshotIsolation::new(mode == ClusteringMode::SnapshotIsolation);
-            self.replication.replace_with(Some(Replication { snapshot_isolation, ..Replication::default() }));
-        }
-    }
-
-    /// True in the clustering modes in which pgbalancer itself replicates writes.
-    #[inline]
-    pub(super) fn is_replicated(&self) -> bool {
-        self.replication.used().is_some()
-    }
-
-    /// Returns the session as a replicated one, if it is.
-    #[inline]
-    pub(super) fn replicated(&mut self) -> Option<ReplicatedSession<'_>> {
-        self.is_replicated().then_some(ReplicatedSession { session: self })
-    }
-}
-
-impl ReplicatedSession<'_> {
     /// Continues whatever waits, after an event that it may have waited for.
-    pub(super) fn resume(&mut self, ctx: &mut Ctx<'_>) {
+    pub(crate) fn resume(&mut self, ctx: &mut Ctx<'_>) {
         self.check_lost_nodes(ctx);
         self.retry_pending_step(ctx);
         self.continue_script(ctx);

@@ -6,8 +6,9 @@
 
 use std::rc::Rc;
 
-use super::ReplicatedSession;
-use crate::session::state::{Portal, PrepareSource, Prepared, ReplicatedStatement};
+use super::Replicated;
+use super::statement::ReplicatedStatement;
+use crate::session::client::{Charge, Client, Ctx, MAX_STATEMENT_LENGTH};
 use crate::sql::{Kind, Statement};
 use crate::types::NodeId;
 use crate::wire::backend::NO_PARAMETERS;
@@ -37,7 +38,7 @@ struct Change {
     /// Messages that create it on a node; nothing for a removal.
     parse: Rc<[u8]>,
     /// The statement that had the name before.
-    replaced: Option<Rc<Prepared>>,
+    replaced: Option<Named>,
 }
 
 /// The last change of a name, which a node has not got.
@@ -132,29 +133,34 @@ impl StatementChanges {
     }
 }
 
-impl ReplicatedSession<'_> {
+impl Replicated {
     /// Records a Parse message, as the nodes get it.
-    pub(super) fn note_parse(&mut self, name: &[u8], statement: ReplicatedStatement, message: Rc<[u8]>) {
-        let source = PrepareSource::Message(Rc::clone(&message));
-        let prepared = self.new_prepared(name, Rc::new(statement), source);
+    pub(super) fn note_parse(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        name: &[u8],
+        statement: ReplicatedStatement,
+        message: Rc<[u8]>,
+    ) {
+        let prepared = new_named(ctx.client, name, Rc::new(statement));
         let change = self.change(name, Some(prepared), message);
-        self.session.replication.statement_changes.changes.push(vec![change]);
+        self.statement_changes.changes.push(vec![change]);
     }
 
     /// Records the Close of a statement.
     pub(super) fn note_close(&mut self, name: &[u8]) {
         let change = self.change(name, None, Rc::default());
-        self.session.replication.statement_changes.changes.push(vec![change]);
+        self.statement_changes.changes.push(vec![change]);
     }
 
     /// Records an Execute message or a simple query, which may run PREPARE, DEALLOCATE or DISCARD ALL.
-    pub(super) fn note_execution(&mut self, executed: &ReplicatedStatement) {
-        let (encoding, mut changes) = (self.session.state.gucs.encoding, Vec::new());
+    pub(super) fn note_execution(&mut self, ctx: &mut Ctx<'_>, executed: &ReplicatedStatement) {
+        let (encoding, mut changes) = (self.state.gucs().encoding(), Vec::new());
         for statement in &executed.query.statements {
             match (&statement.kind, &executed.creates) {
                 (Kind::Prepare { name, .. }, Some(new)) => {
                     let name = encoding.name(name);
-                    let new = self.new_prepared(&name, Rc::clone(new), PrepareSource::Sql);
+                    let new = new_named(ctx.client, &name, Rc::clone(new));
                     changes.push(self.change(&name, Some(new), repeat_prepare(executed).into()));
                 }
                 // An unknown statement runs on all nodes.
@@ -162,33 +168,32 @@ impl ReplicatedSession<'_> {
                     changes.push(self.change(&encoding.name(name), None, Rc::default()));
                 }
                 (Kind::Deallocate(None) | Kind::DiscardAll, _) => {
-                    let names: Vec<Box<[u8]>> =
-                        self.session.prepared.statements.names().map(Box::from).collect();
+                    let names: Vec<Box<[u8]>> = self.statements.names().map(Box::from).collect();
                     changes.extend(names.iter().map(|name| self.change(name, None, Rc::default())));
                 }
                 _ => {}
             }
         }
-        self.session.replication.statement_changes.changes.push(changes);
+        self.statement_changes.changes.push(changes);
     }
 
     /// Records a Bind message, and returns its statement if that is known.
     pub(super) fn note_bind(&mut self, portal: &[u8], name: &[u8]) -> Option<Rc<ReplicatedStatement>> {
-        self.session.replication.statement_changes.need(name);
-        let prepared = self.session.prepared.statements.get(name).cloned();
-        let statement = prepared.as_ref().and_then(|prepared| prepared.replicated.clone());
-        self.session.prepared.portals.insert(portal, Portal { prepared, ..Portal::default() });
+        self.statement_changes.need(name);
+        let prepared = self.statements.get(name).cloned();
+        let statement = prepared.as_ref().map(|named| Rc::clone(&named.0));
+        self.portals.insert(portal, prepared);
         statement
     }
 
     /// Returns the statement that an EXECUTE names.
     pub(super) fn statement_to_execute(&self, name: &str) -> Option<&ReplicatedStatement> {
-        self.session.prepared.used()?.replicated_statement(&self.session.state.gucs.encoding.name(name))
+        self.replicated_statement(&self.state.gucs().encoding().name(name))
     }
 
     /// Returns the statements of the request, and those that an EXECUTE in them runs; `None` for an unknown one.
     pub(super) fn statements_of_request(&self) -> impl Iterator<Item = Option<&ReplicatedStatement>> {
-        let own = self.session.replication.request.iter().flat_map(|request| &request.executed);
+        let own = self.request.iter().flat_map(|request| &request.executed);
         let executes = |one: &&Statement| !matches!(one.kind, Kind::Prepare { .. } | Kind::Deallocate(_));
         let names = own
             .clone()
@@ -200,32 +205,28 @@ impl ReplicatedSession<'_> {
 
     /// Ends the request, and undoes its changes that have got no answer.
     pub(super) fn end_statement_changes(&mut self) {
-        let replication = &mut *self.session.replication;
-        let unanswered = replication.statement_changes.end_request(&replication.nodes);
+        let unanswered = self.statement_changes.end_request(&self.nodes);
         for Change { name, replaced, .. } in unanswered.into_iter().rev() {
             self.change(&name, replaced, Rc::default());
         }
     }
 
-    fn new_prepared(
-        &mut self,
-        name: &[u8],
-        statement: Rc<ReplicatedStatement>,
-        source: PrepareSource,
-    ) -> Rc<Prepared> {
-        let plain =
-            self.session.new_prepared(name, Rc::clone(&statement.query), Rc::clone(&statement.text), source);
-        Rc::new(Prepared { replicated: Some(statement), ..plain })
-    }
-
     /// Sets or removes the statement of a name in the registry.
-    fn change(&mut self, name: &[u8], new: Option<Rc<Prepared>>, parse: Rc<[u8]>) -> Change {
-        let statements = &mut self.session.prepared.statements;
+    fn change(&mut self, name: &[u8], new: Option<Named>, parse: Rc<[u8]>) -> Change {
+        let statements = &mut self.statements;
         let replaced = statements.remove(name);
         if let Some(new) = new {
             statements.insert(name, new);
         }
         Change { name: name.into(), parse, replaced }
+    }
+
+    pub(super) fn replicated_statement(&self, name: &[u8]) -> Option<&ReplicatedStatement> {
+        Some(&self.statements.get(name)?.0)
+    }
+
+    pub(super) fn replicated_portal(&self, name: &[u8]) -> Option<&ReplicatedStatement> {
+        Some(&self.portals.get(name)?.as_ref()?.0)
     }
 }
 
@@ -239,4 +240,15 @@ fn repeat_prepare(prepare: &ReplicatedStatement) -> Vec<u8> {
     frontend::put_close(&mut out, b'P', REPEATED_PREPARE);
     frontend::put_close(&mut out, b'S', REPEATED_PREPARE);
     out
+}
+
+/// A prepared statement, and the memory that it counts for.
+pub(super) type Named = Rc<(Rc<ReplicatedStatement>, Charge)>;
+
+/// Counts the memory of a new statement. A long text must be able to run as the unnamed statement.
+fn new_named(client: &mut Client, name: &[u8], statement: Rc<ReplicatedStatement>) -> Named {
+    let text = statement.text.len().min(if name.is_empty() { MAX_STATEMENT_LENGTH } else { usize::MAX });
+    let charge = client
+        .charge(size_of::<ReplicatedStatement>() + 3 * name.len() + 2 * text + statement.query.memory());
+    Rc::new((statement, charge))
 }

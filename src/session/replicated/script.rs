@@ -3,11 +3,10 @@
 //! As in PostgreSQL, they run in one transaction unless the text contains BEGIN or COMMIT, and an error skips
 //! the rest.
 
-use super::{Batch, ReplicatedSession, Replication, RequestEnd};
-use crate::session::client::{ErrorReply, MAX_STATEMENT_LENGTH};
-use crate::session::context::Ctx;
-use crate::session::halt::Halt;
-use crate::session::state::ReplicatedStatement;
+use super::statement::ReplicatedStatement;
+use super::{Batch, Replicated, RequestEnd};
+use crate::session::client::{Ctx, MAX_STATEMENT_LENGTH};
+use crate::session::halt::{ErrorReply, Halt};
 use crate::sql::{self, Kind, ParseOutcome, ParsedQuery, Statement};
 use crate::wire::backend::TxStatus;
 use crate::wire::{frame, frontend};
@@ -34,9 +33,9 @@ impl Script {
     }
 }
 
-impl Replication {
+impl Replicated {
     /// True if the next statement of a script could not be started yet.
-    pub(crate) fn is_script_waiting(&self) -> bool {
+    pub(super) fn is_script_waiting(&self) -> bool {
         self.request.is_none() && self.script.is_some()
     }
 
@@ -51,9 +50,7 @@ impl Replication {
             self.status = TxStatus::InTransaction;
         }
     }
-}
 
-impl ReplicatedSession<'_> {
     /// Splits a simple query into its statements; `None` if it can be sent as a whole.
     pub(super) fn split_script(
         &self,
@@ -61,8 +58,7 @@ impl ReplicatedSession<'_> {
         query: &ParsedQuery,
         text: &[u8],
     ) -> Option<Box<Script>> {
-        let is_single = self.session.replication.has_single_replica(ctx)
-            && !self.session.replication.snapshot_isolation.is_enabled;
+        let is_single = self.has_single_replica(ctx) && !self.snapshot_isolation.is_enabled;
         if is_single || text.len() > MAX_STATEMENT_LENGTH {
             return None;
         }
@@ -73,7 +69,7 @@ impl ReplicatedSession<'_> {
         if count < 2 || query.parse != ParseOutcome::Ok || query.statements.iter().all(is_read) {
             return None;
         }
-        let encoding = self.session.state.gucs.encoding.of_text(text);
+        let encoding = self.state.gucs().encoding().of_text(text);
         let whole = encoding.decode(text)?;
         let (mut parts, mut counted, mut offset) = (Vec::new(), 0, 0);
         for range in sql::statement_ranges(&whole, count)? {
@@ -86,30 +82,33 @@ impl ReplicatedSession<'_> {
 
     /// Executes the next statement of the script, unless one is running.
     pub(super) fn continue_script(&mut self, ctx: &mut Ctx<'_>) {
-        while self.session.replication.request.is_none() && !self.session.is_closed() {
-            let Some(script) = &self.session.replication.script else { return };
+        while self.request.is_none() && !ctx.client.is_closed() {
+            let Some(script) = &self.script else { return };
             let Some(part) = script.parts.get(script.next) else { return };
             let is_last = script.next + 1 == script.parts.len();
             let (text, end) =
                 (part.text.clone(), if is_last { RequestEnd::Query } else { RequestEnd::ScriptPart });
             match self.replicate_statement(ctx, &text, end) {
                 Ok(()) => {
-                    if let Some(script) = &mut self.session.replication.script {
+                    if let Some(script) = &mut self.script {
                         script.next += 1;
                     }
-                    self.session.input.parser_jobs.clear();
+                    ctx.client.forget_parser_jobs();
                     return;
                 }
                 Err(Halt::Reject(error)) => self.reject_script(ctx, *error),
-                Err(halt) => return self.session.on_halt(ctx, halt, &[]),
+                Err(halt) => {
+                    ctx.halt(halt);
+                    return ctx.show_wait(&[]);
+                }
             }
         }
     }
 
     /// Answers the script with an error instead of executing its next statement.
-    pub(crate) fn reject_script(&mut self, ctx: &mut Ctx<'_>, error_reply: ErrorReply) {
-        self.session.replication.script = None;
-        self.session.input.parser_jobs.clear();
+    pub(super) fn reject_script(&mut self, ctx: &mut Ctx<'_>, error_reply: ErrorReply) {
+        self.script = None;
+        ctx.client.forget_parser_jobs();
         self.reject_replicated(ctx, RequestEnd::Query, error_reply);
     }
 

@@ -4,12 +4,13 @@
 
 use super::compare::NodeResponse;
 use super::plan::{PlanError, PlanPhase};
-use super::{AwaitedReply, NodeProgress, ReplicatedSession, Replication};
+use super::{AwaitedReply, NodeProgress, Replicated};
 use crate::cluster::failover::Cause;
-use crate::pool::{FatalError, OutstandingRequest};
-use crate::session::context::{Ctx, WorkerTask};
-use crate::session::server::ResponseAction;
-use crate::shm::SessionCount;
+use crate::pool::FatalError;
+use crate::session::client::Ctx;
+use crate::session::handler::Handler;
+use crate::session::servers::on_internal_message;
+use crate::session::worker::WorkerTask;
 use crate::types::{NodeId, PoolSlot};
 use crate::wire::backend::{self, TxStatus};
 use crate::wire::frame::{self, Header};
@@ -18,7 +19,7 @@ use crate::wire::{Piece, frontend};
 /// Longer messages are streamed instead of buffered.
 const MAX_BUFFERED_MESSAGE: usize = 1 << 20;
 
-impl Replication {
+impl Replicated {
     /// Forwards the held messages, which have turned out not to be the end of the response.
     fn forward_deferred_response(&mut self, out: &mut Vec<u8>) {
         if let Some(request) = &mut self.request {
@@ -53,11 +54,9 @@ impl Replication {
             self.status = status;
         }
     }
-}
 
-impl ReplicatedSession<'_> {
     /// Handles data from a node.
-    pub(crate) fn on_replica_data(
+    pub(super) fn on_replica_data(
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
@@ -65,17 +64,16 @@ impl ReplicatedSession<'_> {
         mut bytes: &[u8],
     ) {
         let mut out = Vec::new();
-        while self.session.servers.attached_server(node).is_some()
+        while !ctx.client.is_closed()
+            && self.servers.attached_server(node).is_some()
             && let Some(backend) = ctx.pool.get(slot)
         {
             match backend.stream.next(&mut bytes, |header| header.length <= MAX_BUFFERED_MESSAGE) {
                 Ok(Some(Piece::Message(header, message))) if message.len() == header.length => {
                     self.on_replica_message(ctx, node, slot, header, &message, &mut out);
                 }
-                Ok(Some(Piece::Message(_, start)))
-                    if self.session.replication.is_response_forwarded(node) =>
-                {
-                    self.session.replication.forward_deferred_response(&mut out);
+                Ok(Some(Piece::Message(_, start))) if self.is_response_forwarded(node) => {
+                    self.forward_deferred_response(&mut out);
                     out.extend_from_slice(&start);
                 }
                 Ok(Some(Piece::Part { bytes, is_forwarded: true })) => out.extend_from_slice(bytes),
@@ -83,16 +81,12 @@ impl ReplicatedSession<'_> {
                 Ok(None) => break,
                 Err(e) => {
                     crate::log!(Error, "backend {} sent an invalid message: {}", node, e);
-                    ctx.wire.send(self.session.client, &out);
-                    return self.session.drop_failed_node(ctx, node, "it sent an invalid message");
+                    ctx.send(&out);
+                    return self.drop_node(ctx, node, "it sent an invalid message", false);
                 }
             }
         }
-        if !out.is_empty() && !self.session.is_closed() {
-            self.session.result_cache.record(ctx, &out);
-            self.session.activity.count(SessionCount::Sent, out.len() as u64);
-            ctx.wire.send(self.session.client, &out);
-        }
+        self.cache.forward_to_client(ctx, &out);
         self.advance_replication(ctx);
     }
 
@@ -106,12 +100,10 @@ impl ReplicatedSession<'_> {
         out: &mut Vec<u8>,
     ) {
         let Some(owner) = ctx.pool.get(slot) else { return };
-        if let Some(OutstandingRequest::Internal(_)) = owner.outstanding.front() {
+        if owner.internal_query().is_some() {
             // Response to a SET or catalog query of the session.
-            if let ResponseAction::DropNode(error) =
-                self.session.on_server_message(ctx, node, slot, header, Some(frame))
-            {
-                self.session.drop_failed_node(ctx, node, &error);
+            if let Some(purpose) = on_internal_message(owner, header.kind, frame::body(frame)) {
+                self.internal_query_done(ctx, node, slot, purpose);
             }
             return;
         }
@@ -119,15 +111,13 @@ impl ReplicatedSession<'_> {
             return;
         }
         let body = frame::body(frame);
-        let is_forwarded = self.session.replication.is_response_forwarded(node);
+        let is_forwarded = self.is_response_forwarded(node);
         match header.kind {
-            b'1' | b'3' | b'C' | b'I' | b's' if is_forwarded => {
-                self.session.replication.statement_changes.confirm()
-            }
-            b'E' if !is_forwarded => self.session.replication.statement_changes.on_node_error(node),
+            b'1' | b'3' | b'C' | b'I' | b's' if is_forwarded => self.statement_changes.confirm(),
+            b'E' if !is_forwarded => self.statement_changes.on_node_error(node),
             _ => {}
         }
-        let Some(request) = &mut self.session.replication.request else { return };
+        let Some(request) = &mut self.request else { return };
         let defers_all = request.plan.phase == PlanPhase::ClientEndMain;
         let Some(run) = request.working_nodes.iter_mut().find(|run| run.node == node) else { return };
         record_message(run, header.kind, frame, body);
@@ -135,28 +125,28 @@ impl ReplicatedSession<'_> {
             b'G' if run.awaited_replies.front() == Some(&AwaitedReply::Client) => {
                 run.awaits_copy_data = true;
                 if is_forwarded {
-                    self.session.replication.forward_deferred_response(out);
-                    self.session.replication.defer_response(frame);
+                    self.forward_deferred_response(out);
+                    self.defer_response(frame);
                 }
                 self.on_replica_copy_in(ctx, out);
             }
             b't' if is_forwarded => {
                 let hidden = request.hidden_parameters.pop_front().unwrap_or(0);
-                self.session.replication.forward_deferred_response(out);
+                self.forward_deferred_response(out);
                 backend::put_parameters_without(out, body, hidden);
             }
             b'N' if is_forwarded && !defers_all => out.extend_from_slice(frame),
             b'N' => {}
             _ if !is_forwarded => {}
-            _ if defers_all => self.session.replication.defer_response(frame),
+            _ if defers_all => self.defer_response(frame),
             b'C' | b's' | b'I' | b'E' => {
                 if !request.deferred_response.is_empty() {
-                    self.session.replication.forward_deferred_response(out);
+                    self.forward_deferred_response(out);
                 }
-                self.session.replication.defer_response(frame);
+                self.defer_response(frame);
             }
             _ => {
-                self.session.replication.forward_deferred_response(out);
+                self.forward_deferred_response(out);
                 out.extend_from_slice(frame);
             }
         }
@@ -174,17 +164,15 @@ impl ReplicatedSession<'_> {
     ) -> bool {
         let Some(owner) = ctx.pool.get(slot) else { return true };
         let body = frame::body(frame);
-        let is_main = self.session.replication.nodes.first().is_none_or(|main| *main == node);
+        let is_main = self.nodes.first().is_none_or(|main| *main == node);
         match header.kind {
             b'S' => {
-                if is_main
-                    && matches!(self.session.on_parameter(ctx, node, body, false), ResponseAction::Forward)
-                {
+                if is_main && self.state.on_parameter(ctx, node, body, false) {
                     out.extend_from_slice(frame);
                 }
             }
             b'A' if is_main => {
-                self.session.input.last_active = ctx.shared.now;
+                ctx.client.note_activity(ctx.shared.now);
                 out.extend_from_slice(frame);
             }
             b'A' => {}
@@ -195,15 +183,15 @@ impl ReplicatedSession<'_> {
                     return true;
                 }
                 let pid = owner.pid;
-                self.session.count_error(ctx, node, &fields);
-                self.session.activity.log_error(node, pid, &fields, true);
+                ctx.count_error(node, &fields);
+                ctx.client.log_error(node, pid, &fields, true);
                 return false;
             }
             b'Z' => {
                 let status = backend::ready(body).unwrap_or(owner.tx);
                 owner.tx = status;
                 owner.outstanding.pop_front();
-                self.session.replication.on_replica_ready(node, status);
+                self.on_replica_ready(node, status);
             }
             _ => return false,
         }
@@ -213,31 +201,31 @@ impl ReplicatedSession<'_> {
     /// Handles a request for COPY data. The data is not buffered: the other nodes get the COPY statement now,
     /// then all nodes receive the data at the same time.
     fn on_replica_copy_in(&mut self, ctx: &mut Ctx<'_>, out: &mut Vec<u8>) {
-        let nodes = self.session.replication.nodes.clone();
-        let Some(request) = &mut self.session.replication.request else { return };
+        let nodes = self.nodes.clone();
+        let Some(request) = &mut self.request else { return };
         if request.plan.phase == PlanPhase::FirstNode {
             request.plan.phase = PlanPhase::OtherNodes;
             let values =
                 request.working_nodes.first_mut().map(|run| std::mem::take(&mut run.response.values));
-            self.session.replication.record_sequence_state(values.unwrap_or_default());
+            self.record_sequence_state(values.unwrap_or_default());
             let others: Vec<NodeId> = nodes.into_iter().skip(1).collect();
             if !others.is_empty() {
                 return self.send_messages_to_replicas(ctx, &others);
             }
         }
-        let Some(request) = &mut self.session.replication.request else { return };
+        let Some(request) = &mut self.request else { return };
         if request.plan.error.is_none()
             && request.working_nodes.iter().all(|run| run.awaits_copy_data)
             && !request.is_copying
         {
             request.is_copying = true;
-            self.session.replication.forward_deferred_response(out);
+            self.forward_deferred_response(out);
         }
     }
 
     /// Ends a COPY if some nodes wait for data while others have failed or the forwarding node was lost.
     pub(super) fn abort_partial_copy(&mut self, ctx: &mut Ctx<'_>) {
-        let Some(request) = &mut self.session.replication.request else { return };
+        let Some(request) = &mut self.request else { return };
         let has_failed = request.plan.error.is_some()
             || request.working_nodes.iter().any(|run| run.awaited_replies.is_empty());
         if request.is_copying || !has_failed || !request.working_nodes.iter().any(|run| run.awaits_copy_data)
@@ -255,43 +243,34 @@ impl ReplicatedSession<'_> {
             nodes.push(run.node);
         }
         for node in nodes {
-            self.session.servers.send_to(ctx, node, &end);
+            self.servers.send_to(ctx, node, &end);
         }
     }
 
     /// Continues the session without a node that has failed.
     pub(super) fn on_replica_failed(&mut self, ctx: &mut Ctx<'_>, node: NodeId, reason: &str) {
-        self.session.replication.unclear_losses.retain(|loss| loss.node != node);
-        let was_replica = self.session.replication.nodes.contains(&node);
-        let is_committed = self.session.replication.request.as_ref().is_some_and(|unit| unit.plan.committed);
+        self.unclear_losses.retain(|loss| loss.node != node);
+        let was_replica = self.nodes.contains(&node);
+        let is_committed = self.request.as_ref().is_some_and(|unit| unit.plan.committed);
         // The failure may have been on this node only, while the transaction is still valid on the others.
-        let had_failed = self.session.replication.status == TxStatus::Failed
-            && self.session.replication.nodes.first() == Some(&node);
+        let had_failed = self.status == TxStatus::Failed && self.nodes.first() == Some(&node);
         if had_failed && !is_committed {
-            return self.session.fatal(
-                ctx,
-                "57P01",
-                &format!("connection to backend {node} was lost: {reason}"),
-            );
+            return ctx.fatal("57P01", &format!("connection to backend {node} was lost: {reason}"));
         }
-        self.session.replication.nodes.retain(|other| *other != node);
-        self.session.replication.snapshot_isolation.on_node_lost(node);
+        self.nodes.retain(|other| *other != node);
+        self.snapshot_isolation.on_node_lost(node);
         // One session must not detach the last node. If it has failed, new sessions cannot connect to it.
-        if was_replica && ctx.shared.view.is_usable(node) && !self.session.replication.nodes.is_empty() {
-            self.session.replication.nodes_to_detach.push(node);
+        if was_replica && ctx.shared.view.is_usable(node) && !self.nodes.is_empty() {
+            self.nodes_to_detach.push(node);
             let (reason, cause) = (reason.to_owned(), Cause::Session);
             ctx.shared.tasks.push(WorkerTask::Unreachable { node, reason, cause });
         }
-        self.session.balance.catalog.query = None;
-        if was_replica && self.session.replication.nodes.is_empty() {
-            return self.session.fatal(
-                ctx,
-                "57P01",
-                &format!("connection to the last backend {node} was lost"),
-            );
+
+        if was_replica && self.nodes.is_empty() {
+            return ctx.fatal("57P01", &format!("connection to the last backend {node} was lost"));
         }
-        let nodes = self.session.replication.nodes.clone();
-        let Some(request) = &mut self.session.replication.request else { return };
+        let nodes = self.nodes.clone();
+        let Some(request) = &mut self.request else { return };
         let Some(at) = request.working_nodes.iter().position(|run| run.node == node) else {
             // Responses of the other nodes may have arrived while the loss was unclear.
             return self.advance_replication(ctx);

@@ -9,11 +9,10 @@ use std::time::Duration;
 
 use super::classify::{may_change, takes_snapshot};
 use super::plan::{PlanError, PlanStep, ReplicationPlan, TargetNodes};
-use super::{AwaitedReply, Batch, ReplicatedSession, Replication, RequestEnd};
-use crate::session::client::ErrorReply;
-use crate::session::context::Ctx;
-use crate::session::halt::{Halt, WaitFor};
-use crate::session::state::ReplicatedStatement;
+use super::statement::ReplicatedStatement;
+use super::{AwaitedReply, Batch, Replicated, RequestEnd};
+use crate::session::client::Ctx;
+use crate::session::halt::{ErrorReply, Halt, WaitFor};
 use crate::shm::LockMode;
 use crate::sql::{Kind, ParsedQuery};
 use crate::types::NodeId;
@@ -49,7 +48,7 @@ impl SnapshotIsolation {
     }
 }
 
-impl Replication {
+impl Replicated {
     /// Adds the snapshot handling to a plan. `is_part`: more messages will follow in the same internal
     /// transaction.
     pub(super) fn plan_snapshot(
@@ -80,36 +79,30 @@ impl Replication {
         };
         self.snapshot_isolation.is_enabled && self.batch.executed.iter().any(begins)
     }
-}
 
-impl ReplicatedSession<'_> {
     /// True if the message needs a snapshot that the client's transaction does not have yet. Applies to Parse
     /// and Bind, too, because the catalog may have to be queried for them.
     pub(super) fn needs_snapshot(&mut self, ctx: &mut Ctx<'_>, kind: u8, body: &[u8]) -> Result<bool, Halt> {
-        let replicas = &self.session.replication;
-        if !replicas.snapshot_isolation.is_enabled
-            || replicas.snapshot_isolation.snapshot_epoch.is_some()
-            || replicas.status != TxStatus::InTransaction
+        if !self.snapshot_isolation.is_enabled
+            || self.snapshot_isolation.snapshot_epoch.is_some()
+            || self.status != TxStatus::InTransaction
         {
             return Ok(false);
         }
-        let prepared = self.session.prepared.used();
+
         let statement_needs_snapshot =
             |text: Option<&ReplicatedStatement>| text.is_none_or(|text| takes_snapshot(&text.query));
         Ok(match kind {
-            b'Q' => takes_snapshot(&*self.parse(ctx, frontend::query(body).unwrap_or_default())?),
+            b'Q' => takes_snapshot(&*self.parse_text(ctx, frontend::query(body).unwrap_or_default())?),
             b'P' => takes_snapshot(
-                &*self.parse(ctx, frontend::parse(body).map(|parse| parse.text).unwrap_or_default())?,
+                &*self.parse_text(ctx, frontend::parse(body).map(|parse| parse.text).unwrap_or_default())?,
             ),
             b'B' => match frontend::bind_head(body) {
-                Ok(Some(head)) => {
-                    statement_needs_snapshot(prepared.and_then(|it| it.replicated_statement(head.statement)))
-                }
+                Ok(Some(head)) => statement_needs_snapshot(self.replicated_statement(head.statement)),
                 Ok(None) | Err(_) => false,
             },
-            b'E' => frontend::execute(body).is_ok_and(|execute| {
-                statement_needs_snapshot(prepared.and_then(|it| it.replicated_portal(execute.portal)))
-            }),
+            b'E' => frontend::execute(body)
+                .is_ok_and(|execute| statement_needs_snapshot(self.replicated_portal(execute.portal))),
             _ => false,
         })
     }
@@ -138,104 +131,90 @@ impl ReplicatedSession<'_> {
         ctx: &mut Ctx<'_>,
         executed: &[ReplicatedStatement],
     ) -> Option<NodeId> {
-        self.session.replication.snapshot_isolation.snapshot_epoch?;
-        let known = self.session.replication.snapshot_isolation.read_node;
+        self.snapshot_isolation.snapshot_epoch?;
+        let known = self.snapshot_isolation.read_node;
         let node = known.or_else(|| self.balanced_replica(ctx, executed));
-        self.session.replication.snapshot_isolation.read_node =
-            node.or(self.session.replication.nodes.first().copied());
-        self.session.replication.snapshot_isolation.read_node
+        self.snapshot_isolation.read_node = node.or(self.nodes.first().copied());
+        self.snapshot_isolation.read_node
     }
 
     /// Records that the transaction has taken its snapshot.
     pub(super) fn record_snapshot(&mut self, ctx: &Ctx<'_>) {
-        self.session.replication.snapshot_isolation.snapshot_epoch =
-            Some(ctx.shared.relations.epoch(&self.session.identity.key.database));
+        self.snapshot_isolation.snapshot_epoch = Some(ctx.shared.relations.epoch(&ctx.client.key().database));
     }
 
     /// Uses a private catalog cache if the catalog has changed since the snapshot. Catalog queries in the
     /// transaction see the state of the snapshot, which is wrong for other sessions.
     pub(super) fn use_snapshot_catalog(&mut self, ctx: &Ctx<'_>) {
         let relations = &ctx.shared.relations;
-        let is_old = |snapshot: u64| snapshot != relations.epoch(&self.session.identity.key.database);
-        if self.session.replication.snapshot_isolation.snapshot_epoch.is_some_and(is_old)
-            && self.session.balance.catalog.of_transaction.is_none()
-        {
-            self.session.balance.catalog.of_transaction = Some(Box::new(relations.new_private()));
+        let is_old = |snapshot: u64| snapshot != relations.epoch(&ctx.client.key().database);
+        if self.snapshot_isolation.snapshot_epoch.is_some_and(is_old) && !self.state.has_private_catalog() {
+            self.state.use_private_catalog(&relations);
         }
     }
 
     /// Resets the snapshot state at the end of a transaction, also before a chained one.
     pub(super) fn reset_snapshot_isolation(&mut self) {
-        let is_enabled = self.session.replication.snapshot_isolation.is_enabled;
-        self.session.replication.snapshot_isolation = SnapshotIsolation::new(is_enabled);
-        if self.session.balance.catalog.of_transaction.take().is_some() {
-            self.session.replication.table_cache = None;
+        let is_enabled = self.snapshot_isolation.is_enabled;
+        self.snapshot_isolation = SnapshotIsolation::new(is_enabled);
+        if self.state.drop_private_catalog() {
+            self.table_cache = None;
         }
     }
 
     /// True if the step needs no snapshot lock or has acquired it.
     pub(super) fn acquire_snapshot_lock(&mut self, ctx: &mut Ctx<'_>, next: &PlanStep) -> bool {
-        let Some(request) = &self.session.replication.request else { return true };
+        let Some(request) = &self.request else { return true };
         let mode = match next {
             PlanStep::TakeSnapshot(_) => LockMode::Snapshot,
             PlanStep::SendMessages(_) if request.plan.is_autocommit_read => LockMode::Snapshot,
-            _ if self.session.replication.snapshot_isolation.has_visible_changes
-                && request.plan.is_commit_step(next) =>
-            {
+            _ if self.snapshot_isolation.has_visible_changes && request.plan.is_commit_step(next) => {
                 LockMode::Commit
             }
             _ => return true,
         };
-        ctx.shared.snapshot_lock.acquire(self.session.slot, mode)
+        ctx.shared.snapshot_lock.acquire(ctx.client.slot(), mode)
     }
 
     /// Lets the step wait for snapshots or commits of other transactions, up to a timeout.
     pub(super) fn wait_for_snapshot_lock(&mut self, ctx: &mut Ctx<'_>, next: PlanStep) {
-        let Some(request) = &mut self.session.replication.request else { return };
+        let Some(request) = &mut self.request else { return };
         if request.pending_step.replace(next).is_none() {
-            self.session.failover.wait = None;
+            ctx.client.end_cluster_wait();
         }
         let limit = ctx.config.failover_wait_timeout;
-        if !self.session.failover.can_wait_for(ctx, limit.max(MIN_LOCK_TIMEOUT)) {
-            ctx.shared.snapshot_lock.release(self.session.slot);
+        if !ctx.can_wait_for(limit.max(MIN_LOCK_TIMEOUT)) {
+            ctx.shared.snapshot_lock.release(ctx.client.slot());
             self.abort_pending_step(ctx, PlanError::LockTimeout);
         }
     }
 
     /// Cancels a step that waits for the snapshot lock. Returns false if none does.
     pub(crate) fn cancel_snapshot_lock_wait(&mut self, ctx: &mut Ctx<'_>) -> bool {
-        let waits = self.session.replication.has_pending_step()
-            && ctx.shared.snapshot_lock.is_waiting(self.session.slot);
+        let waits = self.has_pending_step() && ctx.shared.snapshot_lock.is_waiting(ctx.client.slot());
         if waits {
-            ctx.shared.snapshot_lock.release(self.session.slot);
+            ctx.shared.snapshot_lock.release(ctx.client.slot());
             self.abort_pending_step(ctx, PlanError::Cancelled);
-            self.session.wake();
+            ctx.client.wake();
         }
         waits
     }
 
     /// Releases the snapshot lock after all nodes have taken the snapshot.
     pub(super) fn release_snapshot_lock(&self, ctx: &mut Ctx<'_>) {
-        let Some(request) = self
-            .session
-            .replication
-            .request
-            .as_ref()
-            .filter(|_| self.session.replication.snapshot_isolation.is_enabled)
-        else {
+        let Some(request) = self.request.as_ref().filter(|_| self.snapshot_isolation.is_enabled) else {
             return;
         };
         let is_taken =
             request.working_nodes.iter().all(|run| !run.awaited_replies.contains(&AwaitedReply::Snapshot));
-        if is_taken && ctx.shared.snapshot_lock.mode(self.session.slot) == Some(LockMode::Snapshot) {
-            ctx.shared.snapshot_lock.release(self.session.slot);
+        if is_taken && ctx.shared.snapshot_lock.mode(ctx.client.slot()) == Some(LockMode::Snapshot) {
+            ctx.shared.snapshot_lock.release(ctx.client.slot());
         }
     }
 
     /// Takes the snapshot of the current transaction on these nodes.
     pub(super) fn take_snapshot(&mut self, ctx: &mut Ctx<'_>, nodes: &[NodeId]) {
-        let is_internal =
-            self.session.replication.request.as_ref().is_some_and(|unit| !unit.plan.in_client_transaction);
+        let is_internal = self.request.as_ref().is_some_and(|unit| !unit.plan.in_client_transaction);
         for node in nodes {
             self.send_internal_statements(
                 ctx,
@@ -249,10 +228,10 @@ impl ReplicatedSession<'_> {
     /// Rejects the client's next message, because its snapshot could not be taken.
     pub(super) fn report_snapshot_error(&mut self, ctx: &mut Ctx<'_>, is_simple: bool, reason: Vec<u8>) {
         if is_simple {
-            self.session.reject_waiting_message(ctx, ErrorReply::FromServer(reason));
+            self.reject_waiting_message(ctx, ErrorReply::FromServer(reason));
         } else {
-            self.session.replication.is_skipping = true;
-            ctx.wire.send(self.session.client, &reason);
+            self.is_skipping = true;
+            ctx.send(&reason);
         }
     }
 }

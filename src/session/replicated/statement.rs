@@ -5,17 +5,18 @@ use std::borrow::Cow;
 use std::collections::HashSet;
 use std::rc::Rc;
 
-use super::{ReplicatedSession, Replication, TableCache};
+use super::{Replicated, TableCache};
 use crate::parser::{Answer, Task};
 use crate::route::{self, Question};
-use crate::session::context::Ctx;
+use crate::session::client::Ctx;
 use crate::session::halt::{Halt, WaitFor};
-use crate::session::state::ReplicatedStatement;
+use crate::session::router::with_routing_input;
 use crate::sql::{
     self, Columns, CopyAdditions, Kind, Name, NotReplicable, ParseOutcome, ParsedQuery, Statement,
     VolatileCalls,
 };
 use crate::wire::backend::TxStatus;
+use crate::wire::encoding::ClientEncoding;
 
 /// Maximum length of a text that is parsed. The limit of other sessions is lower: they only need to know that a
 /// long text writes.
@@ -23,9 +24,29 @@ const MAX_PARSED_TEXT: usize = 32 << 20;
 /// Maximum number of tables with cached columns.
 const MAX_TABLES: usize = 1000;
 
-impl Replication {
+/// A statement of a replicated session, without values that would differ by node.
+#[derive(Clone)]
+pub(crate) struct ReplicatedStatement {
+    pub(super) query: Rc<ParsedQuery>,
+    /// The text, in UTF-8 if it was parsed.
+    pub(super) text: Rc<[u8]>,
+    /// Encoding of the client's text.
+    encoding: ClientEncoding,
+    /// Calls with node-dependent results. They are additional parameters of a prepared statement.
+    pub(super) volatile_calls: Rc<VolatileCalls>,
+    /// The text differs from that of the client.
+    pub(super) is_rewritten: bool,
+    /// Columns added to a COPY.
+    pub(super) copy: Option<Rc<CopyAdditions>>,
+    /// Why the nodes may get different values (`pgpool_quirks`).
+    pub(super) warning: Option<Rc<str>>,
+    /// The statement that a PREPARE creates.
+    pub(super) creates: Option<Rc<ReplicatedStatement>>,
+}
+
+impl Replicated {
     /// Stores the columns of a table from the catalog.
-    pub(crate) fn cache_columns(&mut self, table: &Name, epoch: u64, answer: &str) {
+    pub(super) fn cache_columns(&mut self, table: &Name, epoch: u64, answer: &str) {
         if let Some(tables) = self.table_cache.as_mut().filter(|tables| tables.epoch == epoch) {
             let columns = Columns::parse(answer);
             tables.columns.insert(table.clone(), Rc::new(columns));
@@ -37,20 +58,13 @@ impl Replication {
         let is_read = |kind: &Kind| matches!(kind, Kind::Select | Kind::CopyTo { to_client: true });
         self.status != TxStatus::Failed && statement.query.single().is_some_and(|one| is_read(&one.kind))
     }
-}
 
-/// Rejects a statement for which the parser process has no answer.
-fn parser_failure() -> Halt {
-    Halt::reject("54001", "could not parse the statement for replication")
-}
-
-impl ReplicatedSession<'_> {
     /// Returns the parse result of a text of the client.
-    pub(super) fn parse(&mut self, ctx: &mut Ctx<'_>, text: &[u8]) -> Result<Rc<ParsedQuery>, WaitFor> {
+    pub(super) fn parse_text(&mut self, ctx: &mut Ctx<'_>, text: &[u8]) -> Result<Rc<ParsedQuery>, WaitFor> {
         if text.len() > MAX_PARSED_TEXT {
             return Ok(Rc::new(ParsedQuery::too_long(text)));
         }
-        self.session.parse(ctx, text, self.session.state.gucs.encoding)
+        ctx.parse(text, self.state.gucs().encoding())
     }
 
     /// Parses a statement and writes out column defaults that would differ by node.
@@ -60,11 +74,10 @@ impl ReplicatedSession<'_> {
         text: &[u8],
     ) -> Result<ReplicatedStatement, Halt> {
         let plain = |query| ReplicatedStatement::plain(query, text);
-        let query = self.parse(ctx, text)?;
-        let encoding = self.session.state.gucs.encoding.of_text(text);
+        let query = self.parse_text(ctx, text)?;
+        let encoding = self.state.gucs().encoding().of_text(text);
         let sql_text = encoding.decode(text).filter(|_| query.parse == ParseOutcome::Ok);
-        let is_exempt = self.session.replication.status == TxStatus::Failed
-            || self.session.replication.has_single_replica(ctx);
+        let is_exempt = self.status == TxStatus::Failed || self.has_single_replica(ctx);
         let Some(sql_text) = sql_text.filter(|_| !is_exempt) else {
             return Ok(plain(query));
         };
@@ -117,20 +130,15 @@ impl ReplicatedSession<'_> {
             if columns.is_deterministic() {
                 continue;
             }
-            let Answer::StarSource(source) =
-                self.session.run_parser_task(ctx, Task::StarSource, text.as_bytes())?
-            else {
+            let Answer::StarSource(source) = ctx.run_parser_task(Task::StarSource, text.as_bytes())? else {
                 return Err(parser_failure());
             };
             let star_width = match source {
                 Some(source) => self.table_columns(ctx, &source)?.count(),
                 None => None,
             };
-            let Answer::ExpandDefaults(expanded) = self.session.run_parser_task(
-                ctx,
-                Task::ExpandDefaults((*columns).clone(), star_width),
-                text.as_bytes(),
-            )?
+            let Answer::ExpandDefaults(expanded) =
+                ctx.run_parser_task(Task::ExpandDefaults((*columns).clone(), star_width), text.as_bytes())?
             else {
                 return Err(parser_failure());
             };
@@ -140,8 +148,7 @@ impl ReplicatedSession<'_> {
                 Err(unlike) => self.accept_or_reject(ctx, warning, &unlike)?,
             }
         }
-        let Answer::ReplaceCalls(replaced) =
-            self.session.run_parser_task(ctx, Task::ReplaceCalls, new_text.as_bytes())?
+        let Answer::ReplaceCalls(replaced) = ctx.run_parser_task(Task::ReplaceCalls, new_text.as_bytes())?
         else {
             return Err(parser_failure());
         };
@@ -163,8 +170,7 @@ impl ReplicatedSession<'_> {
         inner: &Statement,
         warning: &mut Option<Rc<str>>,
     ) -> Result<(String, Option<ReplicatedStatement>), Halt> {
-        let Answer::InnerOfPrepare(found) =
-            self.session.run_parser_task(ctx, Task::InnerOfPrepare, text.as_bytes())?
+        let Answer::InnerOfPrepare(found) = ctx.run_parser_task(Task::InnerOfPrepare, text.as_bytes())?
         else {
             return Err(parser_failure());
         };
@@ -201,7 +207,7 @@ impl ReplicatedSession<'_> {
         let Some(table) = insert_targets(query).into_iter().next() else { return Ok(None) };
         let columns = Rc::unwrap_or_clone(self.table_columns(ctx, &table)?);
         let Answer::CopyAdditions(additions) =
-            self.session.run_parser_task(ctx, Task::CopyAdditions(columns), text.as_bytes())?
+            ctx.run_parser_task(Task::CopyAdditions(columns), text.as_bytes())?
         else {
             return Err(parser_failure());
         };
@@ -215,7 +221,7 @@ impl ReplicatedSession<'_> {
         warning: &mut Option<Rc<str>>,
         reason: &NotReplicable,
     ) -> Result<(), Halt> {
-        if self.session.replication.can_run_unchanged(ctx) {
+        if self.can_run_unchanged(ctx) {
             *warning = Some(reason.to_string().into());
             return Ok(());
         }
@@ -225,19 +231,18 @@ impl ReplicatedSession<'_> {
     fn table_columns(&mut self, ctx: &mut Ctx<'_>, table: &Name) -> Result<Rc<Columns>, Halt> {
         self.use_snapshot_catalog(ctx);
         self.refresh_table_cache(ctx);
-        match self.session.replication.table_cache.as_ref().and_then(|tables| tables.columns.get(table)) {
+        match self.table_cache.as_ref().and_then(|tables| tables.columns.get(table)) {
             Some(columns) => Ok(Rc::clone(columns)),
-            None => Err(self.session.query_catalog(ctx, Question::Columns(table.clone()))),
+            None => Err(self.ask(ctx, Question::Columns(table.clone()).into())),
         }
     }
 
     /// Clears the cached table properties if the catalog has changed.
     pub(super) fn refresh_table_cache(&mut self, ctx: &Ctx<'_>) {
-        let epoch = ctx.shared.relations.epoch(&self.session.identity.key.database);
+        let epoch = ctx.shared.relations.epoch(&ctx.client.key().database);
         let is_current = |tables: &TableCache| tables.epoch == epoch && tables.columns.len() <= MAX_TABLES;
-        if !self.session.replication.table_cache.as_ref().is_some_and(|tables| is_current(tables)) {
-            self.session.replication.table_cache =
-                Some(Box::new(TableCache { epoch, ..TableCache::default() }));
+        if !self.table_cache.as_ref().is_some_and(|tables| is_current(tables)) {
+            self.table_cache = Some(Box::new(TableCache { epoch, ..TableCache::default() }));
         }
     }
 
@@ -248,10 +253,16 @@ impl ReplicatedSession<'_> {
         statement: &ReplicatedStatement,
     ) -> Result<bool, Halt> {
         self.use_snapshot_catalog(ctx);
-        let reads = self.session.with_routing_input(ctx, |view, cluster, routes, catalog| {
-            route::only_reads(&statement.query, &statement.text, view, cluster, routes, catalog)
-        });
-        reads.map_err(|questions| self.session.query_first(ctx, questions))
+        let reads = with_routing_input(
+            ctx,
+            &mut self.state,
+            &self.servers,
+            None,
+            |view, cluster, routes, catalog| {
+                route::only_reads(&statement.query, &statement.text, view, cluster, routes, catalog)
+            },
+        );
+        reads.map_err(|questions| self.ask(ctx, Halt::ask_first(questions)))
     }
 }
 
@@ -265,6 +276,25 @@ impl ReplicatedStatement {
     pub(super) fn encode(&self, rewritten: &str) -> Vec<u8> {
         self.encoding.encode(rewritten).map_or_else(|| rewritten.as_bytes().to_vec(), Cow::into_owned)
     }
+
+    /// Returns a statement that the nodes get as it is.
+    pub(super) fn plain(query: Rc<ParsedQuery>, text: &[u8]) -> ReplicatedStatement {
+        ReplicatedStatement {
+            query,
+            text: text.into(),
+            encoding: ClientEncoding::default(),
+            volatile_calls: Rc::default(),
+            is_rewritten: false,
+            copy: None,
+            warning: None,
+            creates: None,
+        }
+    }
+}
+
+/// Rejects a statement for which the parser process has no answer.
+fn parser_failure() -> Halt {
+    Halt::reject("54001", "could not parse the statement for replication")
 }
 
 /// Returns the tables into which rows are inserted.

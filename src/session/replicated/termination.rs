@@ -3,11 +3,11 @@
 //! A node that misses writes must be detached. But if the server still runs, it is enough to end the session:
 //! its transaction is then rolled back on all nodes.
 
-use super::ReplicatedSession;
+use super::Replicated;
 use crate::pool::{Checkout, Failure, FailureKind};
-use crate::session::context::Ctx;
-use crate::session::failover::LostConnection;
+use crate::session::client::Ctx;
 use crate::session::halt::WaitFor;
+use crate::session::servers::LostConnection;
 use crate::types::NodeId;
 
 /// A lost connection to a node that has the state of the session.
@@ -19,13 +19,13 @@ pub(super) struct ConnectionLoss {
     text: String,
 }
 
-impl ReplicatedSession<'_> {
+impl Replicated {
     /// Handles a lost connection. If its server still runs, the session ends; otherwise it continues with the
     /// remaining nodes.
-    pub(crate) fn on_replica_lost(&mut self, ctx: &mut Ctx<'_>, node: NodeId, lost: &LostConnection) {
-        let request = self.session.replication.request.as_ref();
+    pub(super) fn on_replica_lost(&mut self, ctx: &mut Ctx<'_>, node: NodeId, lost: &LostConnection) {
+        let request = self.request.as_ref();
         let can_roll_back = request.is_none_or(|request| request.plan.can_be_abandoned());
-        let is_replica = self.session.replication.nodes.contains(&node) && ctx.shared.view.is_usable(node);
+        let is_replica = self.nodes.contains(&node) && ctx.shared.view.is_usable(node);
         if !can_roll_back || !is_replica {
             return self.on_replica_failed(ctx, node, lost.text());
         }
@@ -35,52 +35,52 @@ impl ReplicatedSession<'_> {
         let text = inner.and_then(|text| text.strip_suffix(&format!(" ({code})"))).unwrap_or(lost.text());
         let loss = ConnectionLoss { node, code: code.to_owned(), text: text.to_owned() };
         if !lost.is_server_down() {
-            return self.session.fatal(ctx, &loss.code, &loss.text);
+            return ctx.fatal(&loss.code, &loss.text);
         }
-        self.session.replication.unclear_losses.push(loss);
+        self.unclear_losses.push(loss);
         self.check_lost_nodes(ctx);
     }
 
     /// Opens new connections to the nodes whose connections were lost, to see whether the servers run.
     pub(super) fn check_lost_nodes(&mut self, ctx: &mut Ctx<'_>) {
-        while let Some(loss) =
-            self.session.replication.unclear_losses.first().cloned().filter(|_| !self.session.is_closed())
-        {
-            match self.session.servers.attached_server(loss.node).map(|link| link.opening) {
+        while let Some(loss) = self.unclear_losses.first().cloned().filter(|_| !ctx.client.is_closed()) {
+            match self.servers.attached_server(loss.node).map(|link| link.opening()) {
                 Some(true) => break,
-                Some(false) => return self.session.fatal(ctx, &loss.code, &loss.text),
-                None => match self.session.checkout_server(ctx, loss.node) {
-                    Checkout::Ready(slot) => self.session.add_server(ctx, loss.node, slot, false),
-                    Checkout::Opening(slot) => self.session.add_server(ctx, loss.node, slot, true),
+                Some(false) => return ctx.fatal(&loss.code, &loss.text),
+                None => match self.servers.checkout_server(ctx, &self.state, loss.node) {
+                    Checkout::Ready(slot) => {
+                        self.servers.add_server(ctx, &self.state, loss.node, slot, false)
+                    }
+                    Checkout::Opening(slot) => {
+                        self.servers.add_server(ctx, &self.state, loss.node, slot, true)
+                    }
                     Checkout::Full => break,
                     Checkout::Failed(failure) => {
-                        self.session.report_unreachable(ctx, loss.node, &failure);
+                        ctx.report_unreachable(loss.node, &failure);
                         self.on_lost_node_checked(ctx, loss.node, &failure);
                     }
                 },
             }
         }
-        if !self.session.replication.unclear_losses.is_empty() {
-            self.session.input.wait = Some(WaitFor::Connection);
+        if !self.unclear_losses.is_empty() {
+            ctx.client.begin_wait(WaitFor::Connection);
         }
     }
 
     /// Handles the failure of such a connection. Returns false if it was opened for another purpose.
-    pub(crate) fn on_lost_node_checked(
+    pub(super) fn on_lost_node_checked(
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
         failure: &Failure,
     ) -> bool {
-        let Some(loss) =
-            self.session.replication.unclear_losses.iter().find(|loss| loss.node == node).cloned()
-        else {
+        let Some(loss) = self.unclear_losses.iter().find(|loss| loss.node == node).cloned() else {
             return false;
         };
         if matches!(failure.kind, FailureKind::Unreachable | FailureKind::Unavailable) {
             self.on_replica_failed(ctx, node, &loss.text);
         } else {
-            self.session.fatal(ctx, &loss.code, &loss.text);
+            ctx.fatal(&loss.code, &loss.text);
         }
         true
     }

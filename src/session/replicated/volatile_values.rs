@@ -4,9 +4,9 @@
 use super::copy_rows::CopyRows;
 use super::plan::{PlanPhase, TargetNodes};
 use super::sequence::{SequenceSource, lock_table_statement, sequence_sources, sequence_state_query};
-use super::{AwaitedReply, ReplicatedSession, Replication};
-use crate::session::context::Ctx;
-use crate::session::state::ReplicatedStatement;
+use super::statement::ReplicatedStatement;
+use super::{AwaitedReply, Replicated};
+use crate::session::client::Ctx;
 use crate::sql::{Kind, Name, SEPARATOR};
 use crate::sys::random;
 use crate::types::NodeId;
@@ -17,7 +17,7 @@ const NO_INSERT_LOCK: &[u8] = b"/*NO INSERT LOCK*/";
 /// Maximum number of tables remembered as having no sequence.
 const MAX_WITHOUT_SEQUENCES: usize = 1000;
 
-impl Replication {
+impl Replicated {
     /// Inserts the main node's values into the messages; missing values become NULL.
     pub(super) fn insert_volatile_values(&mut self, values: &[Option<String>]) {
         let Some(request) = &mut self.request else { return };
@@ -75,18 +75,16 @@ impl Replication {
         }
         request.setval_statement = value.filter(|text| !text.is_empty());
     }
-}
 
-impl ReplicatedSession<'_> {
     /// Prepares messages for `nodes`. Returns true if queries were sent to the main node first.
     pub(super) fn query_volatile_values(&mut self, ctx: &mut Ctx<'_>, nodes: &[NodeId]) -> bool {
         let preceding_statements = self.sequence_lock_statements(ctx, nodes);
         let uses_random =
             self.statements_of_request().any(|one| one.is_none_or(|it| it.volatile_calls.uses_random()));
-        let Some(request) = &mut self.session.replication.request else { return false };
+        let Some(request) = &mut self.request else { return false };
         if request.plan.targets != TargetNodes::All {
             // Statements that need values get here only if the server will reject them anyway: NULL will do.
-            self.session.replication.insert_volatile_values(&[]);
+            self.insert_volatile_values(&[]);
             return false;
         }
         request.preceding_statements = preceding_statements;
@@ -117,7 +115,7 @@ impl ReplicatedSession<'_> {
     fn sequence_lock_statements(&mut self, ctx: &Ctx<'_>, nodes: &[NodeId]) -> Vec<(String, AwaitedReply)> {
         let mut lock_statements = Vec::new();
         self.refresh_table_cache(ctx);
-        let Some(request) = &self.session.replication.request else { return lock_statements };
+        let Some(request) = &self.request else { return lock_statements };
         let disables_lock = |statement: &ReplicatedStatement| statement.text.starts_with(NO_INSERT_LOCK);
         if !ctx.config.insert_lock || nodes.len() < 2 || request.executed.iter().any(disables_lock) {
             return lock_statements;
@@ -141,11 +139,7 @@ impl ReplicatedSession<'_> {
             );
         }
         let is_known = |name: &Name| {
-            self.session
-                .replication
-                .table_cache
-                .as_ref()
-                .is_some_and(|tables| tables.without_sequences.contains(name))
+            self.table_cache.as_ref().is_some_and(|tables| tables.without_sequences.contains(name))
         };
         let has_no_sequence =
             |source: &SequenceSource| matches!(source, SequenceSource::Table(name) if is_known(name));

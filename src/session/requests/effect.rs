@@ -5,28 +5,52 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use super::Requests;
-use crate::session::limits::Charge;
-use crate::session::state::may_change_literals;
+use crate::pool::PHYSICAL_REPLICATION;
+use crate::session::client::{Charge, Ctx};
+use crate::session::prepared::may_change_literals;
+use crate::session::worker::WorkerTask;
 use crate::sql::{self, ParsedQuery, Statement};
 
 /// A change of the session state by a running statement, applied if the statement succeeds.
 pub(crate) struct PendingEffect {
-    pub(crate) query: Rc<ParsedQuery>,
-    pub(crate) text: Rc<[u8]>,
+    query: Rc<ParsedQuery>,
+    text: Rc<[u8]>,
     /// The statements are those that EXECUTE runs; the text is that of the client.
-    pub(crate) has_replaced_executes: bool,
+    has_replaced_executes: bool,
     /// Number of statements of the request that precede it.
-    pub(crate) preceding_statements: usize,
+    pub(super) preceding_statements: usize,
     /// Process that the statement signals, if its ID is a parameter.
-    pub(crate) signaled_pid: Option<i32>,
+    signaled_pid: Option<i32>,
+    /// No later statement of its request has an effect.
+    is_last: bool,
     /// Positions of the statements in the text, once they were needed.
-    pub(crate) ranges: OnceCell<Option<Vec<Range<usize>>>>,
+    ranges: OnceCell<Option<Vec<Range<usize>>>>,
     /// Result of `may_change_literals`, once it was needed.
-    pub(crate) changes_literals: OnceCell<bool>,
-    pub(crate) _charge: Charge,
+    changes_literals: OnceCell<bool>,
+    _charge: Charge,
 }
 
 impl PendingEffect {
+    pub(crate) fn signaled_pid(&self) -> Option<i32> {
+        self.signaled_pid
+    }
+
+    pub(crate) fn preceding_statements(&self) -> usize {
+        self.preceding_statements
+    }
+
+    pub(crate) fn is_last(&self) -> bool {
+        self.is_last
+    }
+
+    pub(crate) fn text(&self) -> &Rc<[u8]> {
+        &self.text
+    }
+
+    pub(crate) fn query(&self) -> &Rc<ParsedQuery> {
+        &self.query
+    }
+
     /// Returns those of its statements that are among the first `count` statements of the request.
     pub(crate) fn statements_among_first(&self, count: usize) -> impl Iterator<Item = &Statement> {
         self.query.statements.iter().take(count.saturating_sub(self.preceding_statements))
@@ -70,12 +94,14 @@ impl Requests {
     ) {
         let Some(request) = self.queue.back_mut() else { return };
         self.effect_count += 1;
+        request.effects.last_mut().into_iter().for_each(|effect| effect.is_last = false);
         request.effects.push(PendingEffect {
             query: Rc::clone(query),
             text: text.into(),
             has_replaced_executes,
             preceding_statements: request.statement_count,
             signaled_pid: None,
+            is_last: true,
             ranges: OnceCell::new(),
             changes_literals: OnceCell::new(),
             _charge,
@@ -109,5 +135,17 @@ impl Requests {
     /// True if outstanding requests may change where the next statement goes.
     pub(crate) fn must_wait_for_effects(&self) -> bool {
         self.outstanding() > 0 && (self.has_effects() || self.query_failed())
+    }
+
+    /// Ends the sessions in a database that this one has just dropped by force.
+    pub(crate) fn on_database_dropped(&self, ctx: &mut Ctx<'_>) {
+        // In a pipeline, only the first one is certain to have succeeded.
+        let mut statements = self.effects().flat_map(|effect| &effect.query.statements);
+        let dropped = statements.next().filter(|statement| statement.is_forced);
+        let database = dropped.and_then(|statement| statement.exclusive_database.as_deref());
+        // IF EXISTS succeeds for this name without any privilege.
+        if let Some(database) = database.filter(|name| *name != PHYSICAL_REPLICATION) {
+            ctx.shared.tasks.push(WorkerTask::DatabaseDropped(database.to_owned()));
+        }
     }
 }

@@ -7,6 +7,7 @@
 mod effect;
 mod replay_buffer;
 mod timing;
+mod writes;
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -16,16 +17,16 @@ use thin_vec::ThinVec;
 
 use crate::pool::OutstandingRequest;
 use crate::route::{RouteConfig, WriteKind};
-use crate::session::Session;
-use crate::session::context::{Ctx, WorkerState};
-use crate::session::state::WriteSet;
+use crate::session::client::Ctx;
+use crate::session::worker::WorkerState;
 use crate::sql::{Name, ParsedQuery};
 use crate::types::NodeId;
 use replay_buffer::{ReplayBuffer, ReplayEntry};
 use timing::{RunningStatements, Timing};
 
 pub(super) use effect::PendingEffect;
-pub(super) use timing::{Running, StatementKind};
+pub(super) use timing::StatementKind;
+pub(super) use writes::WriteSet;
 
 /// The unanswered requests of a session, oldest first.
 #[derive(Default)]
@@ -367,15 +368,13 @@ impl Requests {
         self.release_replay_buffer();
         messages
     }
-}
 
-impl Session {
     /// Counts a completed statement with this command tag.
     pub(crate) fn complete_statement(&mut self, ctx: &mut Ctx<'_>, tag: &[u8]) {
-        self.requests.response.completed_statements += 1;
+        self.response.completed_statements += 1;
         self.on_execute_done(ctx);
         if let b"COMMIT\0" | b"ROLLBACK\0" = tag {
-            self.requests.response.commit_tags.push(tag == b"COMMIT\0");
+            self.response.commit_tags.push(tag == b"COMMIT\0");
         }
     }
 
@@ -383,20 +382,20 @@ impl Session {
     #[inline(always)]
     pub(crate) fn finish(&mut self, ctx: &mut Ctx<'_>) -> Option<Finished> {
         self.end_statements(ctx);
-        let is_own_sync = self.requests.own_sync_sent() && self.requests.queue.len() == 1;
-        let Request { is_simple, effects, writes, .. } = self.requests.queue.pop_front()?;
-        let (number, response) = (self.requests.first_number, std::mem::take(&mut self.requests.response));
-        self.requests.first_number += 1;
-        self.requests.effect_count -= effects.len() as u32;
-        self.requests.copy_in = None;
+        let is_own_sync = self.own_sync_sent() && self.queue.len() == 1;
+        let Request { is_simple, effects, writes, .. } = self.queue.pop_front()?;
+        let (number, response) = (self.first_number, std::mem::take(&mut self.response));
+        self.first_number += 1;
+        self.effect_count -= effects.len() as u32;
+        self.copy_in = None;
         match is_own_sync {
-            true => self.requests.skip_to_sync |= response.has_failed,
-            false => self.requests.end_response(),
+            true => self.skip_to_sync |= response.has_failed,
+            false => self.end_response(),
         }
-        if self.requests.queue.is_empty() {
-            (self.requests.is_open, self.requests.batch_node) = (false, None);
+        if self.queue.is_empty() {
+            (self.is_open, self.batch_node) = (false, None);
         }
-        self.requests.release_replay_buffer();
+        self.release_replay_buffer();
         Some(Finished { number, is_simple, effects, writes, response, matched_tags: Cell::new(0) })
     }
 }

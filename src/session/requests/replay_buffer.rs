@@ -247,7 +247,7 @@ impl Requests {
     }
 
     /// True if the first request may use a portal of an earlier one: it starts with no Query, Parse or Bind.
-    pub(crate) fn starts_with_portal(&self) -> bool {
+    fn starts_with_portal(&self) -> bool {
         let kind = self.queue.front().and_then(|request| self.replay.messages.get(request.replay.offset));
         !matches!(kind, Some(b'Q' | b'P' | b'B'))
     }
@@ -263,6 +263,16 @@ impl Requests {
     pub(crate) fn note_consumed(&mut self, bytes: usize) {
         self.replay.replaying_bytes = self.replay.replaying_bytes.saturating_sub(bytes);
         self.replay.must_confirm_read &= self.replay.replaying_bytes > 0;
+    }
+
+    /// True if all requests can run again on another node.
+    pub(crate) fn can_replay_all(&self) -> bool {
+        self.first_replayable() == Some(0)
+            && !self.is_replaying()
+            && !self.starts_with_portal()
+            && !self.has_effects()
+            && !self.has_unanswered_write()
+            && !self.awaits_cancel()
     }
 }
 

@@ -8,11 +8,10 @@ use std::time::{Duration, Instant};
 
 use super::Requests;
 use crate::route::adaptive::{Outcome, RunningStatement};
-use crate::session::Session;
-use crate::session::context::{Ctx, WorkerState};
+use crate::session::client::Ctx;
 use crate::session::on_demand::OnDemand;
-use crate::session::query::{discard_measurement, end_measurement};
-use crate::session::state::Prepared;
+use crate::session::prepared::Prepared;
+use crate::session::worker::{WorkerState, discard_measurement, end_measurement};
 use crate::shm::SessionCount;
 use crate::sql::ParsedQuery;
 use crate::sys::clock;
@@ -78,6 +77,8 @@ pub(crate) struct Running {
     span: Option<Box<Span>>,
 }
 
+share_default!(VecDeque<Running>);
+
 /// Which message completes a statement.
 pub(crate) enum StatementKind {
     /// ReadyForQuery.
@@ -90,7 +91,7 @@ impl StatementKind {
     fn query(&self) -> Option<&ParsedQuery> {
         match self {
             StatementKind::Simple(query) => Some(query),
-            StatementKind::Execute(prepared) => prepared.as_ref().map(|prepared| &*prepared.query),
+            StatementKind::Execute(prepared) => prepared.as_ref().map(|prepared| &**prepared.query()),
         }
     }
 }
@@ -116,9 +117,7 @@ impl Requests {
     pub(crate) fn note_slow_client(&mut self) {
         self.timing.is_client_slow = true;
     }
-}
 
-impl Session {
     /// Starts to measure a statement of the open request. `rule`: number of its routing rule.
     #[inline(always)]
     pub(crate) fn time(
@@ -129,11 +128,11 @@ impl Session {
         text: &[u8],
         rule: u8,
     ) {
-        let (sent, key) = (ctx.shared.now, &self.identity.key);
+        let (sent, key) = (ctx.shared.now, ctx.client.key());
         let span =
             ctx.shared.tracer.as_ref().and_then(|tracer| tracer.begin(text, &key.user, &key.database, rule));
         let class = kind.query().map(|query| ctx.shared.class(query, text)).unwrap_or_default();
-        let ticket = self.activity.begin_measurement(ctx.shared, node, class).map(Box::new);
+        let ticket = ctx.client.begin_measurement(ctx.shared, node, class).map(Box::new);
         self.add_running(ctx, Running { node, sent, kind, ticket, span, is_batched: false });
     }
 
@@ -151,36 +150,36 @@ impl Session {
 
     #[inline(always)]
     fn add_running(&mut self, ctx: &mut Ctx<'_>, running: Running) {
-        self.activity.count_wait(ctx.shared.now);
-        if let Some(request) = self.requests.queue.back_mut() {
+        ctx.client.count_wait(ctx.shared.now);
+        if let Some(request) = self.queue.back_mut() {
             request.running.push(running);
         }
     }
 
     /// Counts the time since the last statement of the open transaction.
     pub(crate) fn count_idle_in_transaction(&self, ctx: &Ctx<'_>) {
-        if let Some(end) = self.requests.timing.last_end.filter(|_| self.requests.running_since().is_none()) {
+        if let Some(end) = self.timing.last_end.filter(|_| self.running_since().is_none()) {
             let idle = clock::micros(ctx.shared.now.saturating_duration_since(end));
-            self.activity.count(SessionCount::IdleInTransactionMicros, idle);
+            ctx.client.count(SessionCount::IdleInTransactionMicros, idle);
         }
     }
 
     /// Records an error of this node that the client receives. The request is not replayed any more.
     pub(crate) fn fail_statement(&mut self, ctx: &mut Ctx<'_>, node: NodeId, code: &[u8]) {
-        self.activity.counts().count_failure(node);
-        self.requests.timing.failed = Some(Outcome::of_sqlstate(code));
+        ctx.client.counts().count_failure(node);
+        self.timing.failed = Some(Outcome::of_sqlstate(code));
         if let Some(span) =
-            self.requests.queue.front_mut().and_then(|request| request.running.first.as_mut()?.span.as_mut())
+            self.queue.front_mut().and_then(|request| request.running.first.as_mut()?.span.as_mut())
         {
             span.set_error(code);
         }
         self.on_execute_done(ctx);
-        self.requests.exclude_current_request();
+        self.exclude_current_request();
     }
 
     /// Records the end of an Execute, with or without an error. Simple queries end with ReadyForQuery.
     pub(super) fn on_execute_done(&mut self, ctx: &mut Ctx<'_>) {
-        let Some(request) = self.requests.queue.front_mut() else { return };
+        let Some(request) = self.queue.front_mut() else { return };
         if matches!(request.running.first, Some(Running { kind: StatementKind::Execute(_), .. }))
             && let Some(running) = request.running.pop_first()
         {
@@ -191,10 +190,8 @@ impl Session {
     /// Ends the remaining statements of the oldest request. After an error, the server has skipped each Execute.
     #[inline(always)]
     pub(super) fn end_statements(&mut self, ctx: &mut Ctx<'_>) {
-        while let Some(running) =
-            self.requests.queue.front_mut().and_then(|request| request.running.pop_first())
-        {
-            if !self.requests.query_failed() || matches!(running.kind, StatementKind::Simple(_)) {
+        while let Some(running) = self.queue.front_mut().and_then(|request| request.running.pop_first()) {
+            if !self.query_failed() || matches!(running.kind, StatementKind::Simple(_)) {
                 self.end_statement(ctx, &running);
             } else if let Some(ticket) = running.ticket {
                 discard_measurement(ctx.shared, *ticket);
@@ -204,17 +201,16 @@ impl Session {
 
     fn end_statement(&mut self, ctx: &mut Ctx<'_>, running: &Running) {
         let shared = &*ctx.shared;
-        let begun = self.requests.timing.last_end.map_or(running.sent, |ended| ended.max(running.sent));
+        let begun = self.timing.last_end.map_or(running.sent, |ended| ended.max(running.sent));
         let duration = shared.now.saturating_duration_since(begun);
-        self.requests.timing.last_end = Some(shared.now);
+        self.timing.last_end = Some(shared.now);
         let micros = clock::micros(duration);
-        self.activity.counts().count_statement(running.node, micros);
+        ctx.client.counts().count_statement(running.node, micros);
         if let Some(span) = &running.span {
             shared.tracer.iter().for_each(|tracer| tracer.end(span, running.node, duration));
         }
-        let failed = self.requests.timing.failed.take();
-        let is_unrepresentative =
-            std::mem::take(&mut self.requests.timing.is_client_slow) && failed.is_none();
+        let failed = self.timing.failed.take();
+        let is_unrepresentative = std::mem::take(&mut self.timing.is_client_slow) && failed.is_none();
         match running.ticket.as_deref().copied() {
             Some(ticket) if is_unrepresentative => discard_measurement(shared, ticket),
             Some(ticket) => end_measurement(shared, ticket, micros, failed.unwrap_or(Outcome::Ok)),
@@ -226,9 +222,9 @@ impl Session {
             query.batch_limit.note(1, duration);
         }
         if ctx.config.log_min_duration_statement.is_some_and(|limit| duration >= limit) {
-            log_slow(running, &self.activity.last_statement, micros);
+            log_slow(running, ctx.client.last_statement(), micros);
         }
-        self.activity.shorten_last_statement();
+        ctx.client.shorten_last_statement();
     }
 }
 
@@ -244,11 +240,11 @@ fn log_slow(running: &Running, last_statement: &[u8], micros: u64) {
             crate::log!(Log, "DB node id: {node} {duration}  execute <unknown>")
         }
         StatementKind::Execute(Some(prepared)) => {
-            let name = match &*prepared.name {
+            let name = match &*prepared.name() {
                 b"" => "<unnamed>".into(),
                 name => String::from_utf8_lossy(name),
             };
-            let text = String::from_utf8_lossy(&prepared.text);
+            let text = String::from_utf8_lossy(prepared.text());
             crate::log!(Log, "DB node id: {node} {duration}  execute {name}: {text}");
         }
     }

@@ -5,10 +5,10 @@
 
 use std::fmt::Write;
 
-use super::server_state::ServerState;
+use super::ServerState;
 use crate::pool::{InternalQuery, ServerConn};
-use crate::session::Session;
-use crate::session::context::Ctx;
+use crate::session::client::Ctx;
+use crate::session::requests::Requests;
 use crate::sql::{Kind, SetConfig, Statement};
 use crate::types::PoolSlot;
 use crate::wire::backend::{self, TxStatus};
@@ -44,20 +44,12 @@ impl ServerState {
         }
         is_needed
     }
-}
 
-impl Session {
     /// Sets the name on the connection of a login.
     pub(crate) fn send_application_name(&self, ctx: &mut Ctx<'_>, slot: PoolSlot) {
         let mut out = Vec::new();
         if let Some(server) = ctx.pool.get(slot)
-            && self.state.put_application_name(
-                self.identity.application_name(),
-                server,
-                false,
-                false,
-                &mut out,
-            )
+            && self.put_application_name(ctx.client.application_name(), server, false, false, &mut out)
         {
             ctx.wire.send(server.conn, &out);
         }
@@ -65,24 +57,30 @@ impl Session {
 
     /// Records a ParameterStatus for the connection. Returns true if it reports a reset to the name with which the connection
     /// was opened: the client expects its own.
-    pub(crate) fn note_application_name(&self, server: &mut ServerConn, body: &[u8]) -> bool {
+    pub(crate) fn note_application_name(
+        &self,
+        requests: &Requests,
+        own: Option<&str>,
+        server: &mut ServerConn,
+        body: &[u8],
+    ) -> bool {
         let Ok((b"application_name", value)) = backend::parameter_status(body) else { return false };
         if server.login.parameters.get(NAME) != Some(value) {
             server.application_name = Some(String::from_utf8_lossy(value).into());
             return false;
         }
         server.reset_application_name();
-        let statements = self.requests.statements_with_effects(usize::MAX);
+        let statements = requests.statements_with_effects(usize::MAX);
         let is_reset = statements.filter_map(resets_name).last();
-        !server.has_application_name(self.identity.application_name())
-            && is_reset.unwrap_or_else(|| !self.state.has_setting(NAME, false))
+        !server.has_application_name(own) && is_reset.unwrap_or_else(|| !self.has_setting(NAME, false))
     }
 
     /// Tells the client that it has its startup name again.
     pub(crate) fn report_application_name(&mut self, ctx: &mut Ctx<'_>) {
-        let name = self.identity.application_name().unwrap_or_default().as_bytes();
-        if self.state.report_parameter(NAME.as_bytes(), name) {
-            self.send_to_client(ctx, |out| backend::put_parameter_status(out, NAME.as_bytes(), name));
+        let name = ctx.client.shared_application_name().unwrap_or_default();
+        let name = name.as_bytes();
+        if self.report_parameter(NAME.as_bytes(), name) {
+            ctx.send_to_client(|out| backend::put_parameter_status(out, NAME.as_bytes(), name));
         }
     }
 }

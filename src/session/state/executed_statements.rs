@@ -3,7 +3,8 @@
 use std::collections::HashMap;
 use std::rc::Rc;
 
-use crate::session::Session;
+use super::ServerState;
+use crate::session::requests::Requests;
 use crate::sql::{Kind, ParseOutcome, ParsedQuery, Statement};
 
 /// Maximum number of names in the statements that one text executes. With more, its effects count as unknown.
@@ -11,32 +12,46 @@ const MAX_COPIED_NAMES: usize = 50_000;
 
 /// A prepared statement, with its text or that of its PREPARE.
 pub(crate) struct Executed {
-    pub(crate) query: Rc<ParsedQuery>,
-    pub(crate) text: Rc<[u8]>,
+    query: Rc<ParsedQuery>,
+    text: Rc<[u8]>,
 }
 
-impl Session {
+impl Executed {
+    pub(crate) fn text(&self) -> &Rc<[u8]> {
+        &self.text
+    }
+
+    pub(crate) fn query(&self) -> &Rc<ParsedQuery> {
+        &self.query
+    }
+}
+
+impl ServerState {
     /// Returns the prepared statement that a single EXECUTE runs.
-    pub(crate) fn executed_statement(&self, query: &ParsedQuery) -> Option<Executed> {
+    pub(crate) fn executed_statement(&self, requests: &Requests, query: &ParsedQuery) -> Option<Executed> {
         let Kind::Execute(name) = &query.single()?.run_statement().kind else { return None };
-        self.find_prepared(name)
+        self.find_prepared(requests, name)
     }
 
     /// Returns the prepared statement of this name, also if its PREPARE belongs to an outstanding request.
-    fn find_prepared(&self, name: &str) -> Option<Executed> {
-        let outstanding = self.requests.effects().filter_map(|effect| {
-            let statement = prepared_in(&effect.query.statements, name)?.clone();
-            let query = Rc::new(ParsedQuery::new(effect.query.parse, vec![statement]));
-            Some(Executed { query, text: Rc::clone(&effect.text) })
+    fn find_prepared(&self, requests: &Requests, name: &str) -> Option<Executed> {
+        let outstanding = requests.effects().filter_map(|effect| {
+            let statement = prepared_in(&effect.query().statements, name)?.clone();
+            let query = Rc::new(ParsedQuery::new(effect.query().parse, vec![statement]));
+            Some(Executed { query, text: Rc::clone(effect.text()) })
         });
         outstanding.last().or_else(|| {
-            let prepared = self.prepared.statements.get(&self.state.gucs.encoding.name(name))?;
-            Some(Executed { query: Rc::clone(&prepared.query), text: Rc::clone(&prepared.text) })
+            let prepared = self.prepared.statements.get(&self.gucs.encoding.name(name))?;
+            Some(Executed { query: Rc::clone(prepared.query()), text: Rc::clone(prepared.text()) })
         })
     }
 
     /// Replaces each EXECUTE among several statements by the statement that it runs. `None`: there is none.
-    pub(crate) fn replace_executes(&self, query: &ParsedQuery) -> Option<Rc<ParsedQuery>> {
+    pub(crate) fn replace_executes(
+        &self,
+        requests: &Requests,
+        query: &ParsedQuery,
+    ) -> Option<Rc<ParsedQuery>> {
         let is_execute = |statement: &Statement| matches!(statement.run_statement().kind, Kind::Execute(_));
         if query.statements.len() < 2 || !query.statements.iter().any(is_execute) {
             return None;
@@ -50,7 +65,7 @@ impl Session {
                     .get(name)
                     .copied()
                     .cloned()
-                    .or_else(|| self.find_prepared(name)?.query.single().cloned()),
+                    .or_else(|| self.find_prepared(requests, name)?.query.single().cloned()),
                 Kind::Prepare { name, inner } => {
                     prepared_here.insert(name, &**inner);
                     None

@@ -37,9 +37,9 @@ pub(super) fn has_value(entries: &[Entry], name: &str) -> bool {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct GucVersion {
     /// Of the settings for all nodes.
-    pub(crate) all: u64,
+    all: u64,
     /// Of the settings for the primary only.
-    pub(crate) primary_only: u64,
+    primary_only: u64,
 }
 
 impl GucVersion {
@@ -47,13 +47,24 @@ impl GucVersion {
     fn at_least(self, number: u64) -> GucVersion {
         GucVersion { all: self.all.max(number), primary_only: self.primary_only.max(number) }
     }
+
+    /// Returns the version of a node that has got all settings up to `newest`.
+    pub(crate) fn updated(self, newest: u64, is_primary: bool) -> GucVersion {
+        GucVersion { all: newest, primary_only: if is_primary { newest } else { self.primary_only } }
+    }
+
+    /// Returns the version of a node that has run the setting `newest`. It counts only if the node had the `previous` one.
+    pub(crate) fn advanced(self, previous: u64, newest: u64) -> GucVersion {
+        let advance = |applied| if applied >= previous { newest } else { applied };
+        GucVersion { all: advance(self.all), primary_only: advance(self.primary_only) }
+    }
 }
 
 /// The settings of a session, oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct GucTracker {
     /// `client_encoding`, as the server has reported it.
-    pub(crate) encoding: ClientEncoding,
+    pub(super) encoding: ClientEncoding,
     /// `client_encoding` at BEGIN; `None` outside of a transaction.
     encoding_at_begin: Option<ClientEncoding>,
     pub(super) entries: ThinVec<Entry>,
@@ -63,6 +74,10 @@ pub(crate) struct GucTracker {
 }
 
 impl GucTracker {
+    pub(crate) fn encoding(&self) -> ClientEncoding {
+        self.encoding
+    }
+
     /// Records a successful statement; `sql`: its text in ASCII, which is valid after a change of the encoding.
     pub(crate) fn note(&mut self, statement: &Statement, sql: Option<&str>) {
         let sql = sql.map_or_else(|| rebuild(&statement.kind, self.encoding), str::to_string);
@@ -88,7 +103,7 @@ impl GucTracker {
     }
 
     /// True if the setting can be tracked. Only custom settings exist in any number.
-    pub(super) fn has_room_for(&self, name: &str) -> bool {
+    pub(crate) fn has_room_for(&self, name: &str) -> bool {
         self.entries.len() < MAX_ENTRIES
             || !name.contains('.')
             || self.entries.iter().any(|entry| *entry.name == *name)
@@ -147,7 +162,7 @@ impl GucTracker {
     }
 
     /// Returns the encoding after outstanding statements. It is unknown if only the server can tell it.
-    pub(crate) fn encoding_after<'a>(
+    pub(super) fn encoding_after<'a>(
         &self,
         statements: impl IntoIterator<Item = &'a Statement>,
     ) -> ClientEncoding {
@@ -182,14 +197,14 @@ impl GucTracker {
     }
 
     /// True if the session has set this parameter to a known value.
-    pub(super) fn has_value(&self, name: &str) -> bool {
+    pub(crate) fn has_value(&self, name: &str) -> bool {
         let is_reset =
             |sql: &str| sql.trim_start().get(..5).is_some_and(|word| word.eq_ignore_ascii_case("reset"));
         self.entries.iter().any(|entry| *entry.name == *name && !is_reset(&entry.sql))
     }
 
     /// Returns what a node has after all its settings were reset. Another DISCARD ALL would drop its statements.
-    pub(super) fn version_after_reset(&self) -> GucVersion {
+    pub(crate) fn version_after_reset(&self) -> GucVersion {
         let resets =
             self.entries.iter().take_while(|entry| matches!(&*entry.name, "discard all" | "reset all"));
         GucVersion::default().at_least(resets.last().map_or(0, |entry| entry.number))

@@ -1,41 +1,570 @@
-//! State that follows the session to every server: settings, prepared statements, temporary tables, the transaction
-//! and the writes that later reads must see.
+//! Session state on the servers that other nodes must get, too, or cannot get.
+//!
+//! One undo stack restores settings, temporary tables, LISTEN channels and cursors after a rollback. Advisory locks
+//! survive it.
 
 mod application_name;
-mod code_state;
+mod code;
 mod executed_statements;
 mod guc;
-mod known_types;
-mod literal_settings;
-mod monotonic_reads;
 mod name_set;
 mod pinned;
-mod prepared;
-mod prepared_statements;
-mod prepared_statements_view;
+mod registry;
 mod reported_settings;
-mod server_state;
 mod temp_tables;
 mod transaction;
-mod transaction_modes;
 mod transaction_reads;
-mod write_tracking;
+mod writes;
 
-pub(super) use code_state::{Cleanup, StateCheck};
-pub(super) use guc::GucVersion;
-pub(super) use known_types::CHANGED_TYPES;
-pub(super) use literal_settings::may_change_literals;
-pub(super) use monotonic_reads::{MoveTurns, ReadHistory};
+use std::rc::Rc;
+
+use thin_vec::ThinVec;
+
+use crate::catalog::found_state::FoundState;
+use crate::catalog::relcache::RelCache;
+use crate::cluster::view::ClusterView;
+use crate::pool::ServerParameters;
+use crate::route::{Catalog, RouteConfig, SessionHistory, SessionView, SharedWrites, WriteKind};
+use crate::session::client::Ctx;
+use crate::session::on_demand::OnDemand;
+use crate::session::prepared::{LiteralSettings, may_change_setting, may_have_literals};
+use crate::session::requests::Requests;
+use crate::session::worker::WorkerState;
+use crate::shm::PinCause;
+use crate::sql::{Isolation, Kind, Name, ParseOutcome, ParsedQuery, Statement};
+use crate::types::NodeId;
+use crate::wire::encoding::ClientEncoding;
+use guc::{Entry, has_value};
+use pinned::PinnedObjects;
+use registry::PreparedStatements;
+use reported_settings::ReportedSettings;
+use temp_tables::TempTables;
+use writes::WriteTracker;
+
+pub(super) use code::{StateCheck, UsedObject, changes_definitions, own_states};
+pub(super) use guc::{GucTracker, GucVersion};
 pub(super) use pinned::{Pin, PinnedState};
-pub(super) use prepared::{
-    ConsolePortal, JustParsed, Portal, PrepareSource, Prepared, PreparedStatements, ReplicatedStatement,
-};
-pub(super) use prepared_statements::{put_close, put_closes};
-pub(super) use prepared_statements_view::lists_prepared_statements;
-pub(super) use reported_settings::ReportedSettings;
-pub(super) use server_state::ServerState;
-pub(super) use temp_tables::TempTables;
-pub(super) use transaction::Transaction;
-pub(super) use write_tracking::{
-    LaggingStandbys, LastCommit, UnannouncedWrites, UnfinishedWrites, WriteSet, WriteTracker,
-};
+pub(super) use registry::{ConsolePortal, Portal};
+pub(super) use transaction::{Aborted, Transaction, starts_with_transaction_end};
+pub(super) use transaction_reads::{exports_snapshot, is_read};
+pub(super) use writes::{LastCommit, UnannouncedWrites};
+
+/// Settings, temporary tables and other state that the session has on its servers.
+#[derive(Default)]
+pub(crate) struct ServerState {
+    transaction: Option<Box<Transaction>>,
+    prepared: OnDemand<PreparedStatements>,
+    writes: WriteTracker,
+    /// Catalog cache since the transaction has changed the catalog, which other sessions do not see yet.
+    private_catalog: Option<Box<RelCache>>,
+    /// A READ ONLY transaction has failed because its snapshot was on a standby.
+    avoids_standby_snapshots: bool,
+
+    /// `default_transaction_isolation` is SERIALIZABLE.
+    is_serializable: bool,
+    /// `default_transaction_isolation` is REPEATABLE READ or SERIALIZABLE.
+    is_repeatable_read: bool,
+    /// Catalog queries since the last statement.
+    lookups: u8,
+    /// The outstanding requests may contain DDL.
+    has_pending_ddl: bool,
+
+    check: OnDemand<StateCheck>,
+    gucs: GucTracker,
+    temp_tables: OnDemand<TempTables>,
+    pinned: OnDemand<PinnedState>,
+    reported: OnDemand<ReportedSettings>,
+    /// ParameterStatus values that the client has received.
+    parameters: ServerParameters,
+    /// `default_transaction_isolation` after the login, which RESET restores.
+    initial_isolation: Option<Isolation>,
+    /// State at BEGIN and at each savepoint. Empty outside of a transaction.
+    savepoints: ThinVec<Savepoint>,
+}
+
+/// State that a rollback restores.
+struct Savepoint {
+    /// Empty for BEGIN.
+    name: Box<str>,
+    settings: ThinVec<Entry>,
+    temp_tables: Option<TempTables>,
+    pinned: Option<PinnedObjects>,
+    /// Bytes of this savepoint and the earlier ones.
+    memory: usize,
+}
+
+impl ServerState {
+    pub(crate) fn check(&self) -> &OnDemand<StateCheck> {
+        &self.check
+    }
+
+    pub(crate) fn check_mut(&mut self) -> &mut OnDemand<StateCheck> {
+        &mut self.check
+    }
+
+    pub(crate) fn parameters(&self) -> &ServerParameters {
+        &self.parameters
+    }
+
+    pub(crate) fn writes(&self) -> &WriteTracker {
+        &self.writes
+    }
+
+    pub(crate) fn gucs_mut(&mut self) -> &mut GucTracker {
+        &mut self.gucs
+    }
+
+    pub(crate) fn temp_tables(&self) -> &OnDemand<TempTables> {
+        &self.temp_tables
+    }
+
+    pub(crate) fn writes_mut(&mut self) -> &mut WriteTracker {
+        &mut self.writes
+    }
+
+    pub(crate) fn pinned_mut(&mut self) -> &mut OnDemand<PinnedState> {
+        &mut self.pinned
+    }
+
+    pub(crate) fn temp_tables_mut(&mut self) -> &mut OnDemand<TempTables> {
+        &mut self.temp_tables
+    }
+
+    pub(crate) fn prepared_mut(&mut self) -> &mut OnDemand<PreparedStatements> {
+        &mut self.prepared
+    }
+
+    pub(crate) fn prepared(&self) -> &OnDemand<PreparedStatements> {
+        &self.prepared
+    }
+
+    pub(crate) fn pinned(&self) -> &OnDemand<PinnedState> {
+        &self.pinned
+    }
+
+    pub(crate) fn transaction_mut(&mut self) -> Option<&mut Transaction> {
+        self.transaction.as_deref_mut()
+    }
+
+    pub(crate) fn gucs(&self) -> &GucTracker {
+        &self.gucs
+    }
+
+    pub(crate) fn transaction(&self) -> Option<&Transaction> {
+        self.transaction.as_deref()
+    }
+
+    /// Records the start of a transaction.
+    pub(crate) fn begin(&mut self) {
+        self.gucs.begin();
+        self.savepoints.clear();
+        self.savepoint("");
+    }
+
+    /// Records SAVEPOINT.
+    pub(crate) fn savepoint(&mut self, name: &str) {
+        let memory = self.memory() + size_of::<Savepoint>();
+        self.savepoints.push(Savepoint {
+            memory,
+            name: name.into(),
+            settings: self.gucs.entries.clone(),
+            temp_tables: self.temp_tables.used().cloned(),
+            pinned: self.pinned.used().map(|pinned| pinned.objects.clone()),
+        });
+    }
+
+    /// Estimates the memory of the state and its savepoints in bytes.
+    pub(crate) fn memory(&self) -> usize {
+        let (saved, settings) =
+            self.savepoints.last().map_or((0, &[][..]), |last| (last.memory, &last.settings));
+        let names = self.temp_tables.used().map_or(0, TempTables::count)
+            + self.pinned.used().map_or(0, |pinned| pinned.objects.count());
+        saved + self.gucs.memory(settings) + names * Name::MEMORY
+    }
+
+    /// Records RELEASE: removes the savepoint and later ones, and keeps the state.
+    pub(crate) fn release(&mut self, name: &str) {
+        if let Some(at) = self.find_savepoint(name) {
+            self.savepoints.truncate(at);
+        }
+    }
+
+    /// Records ROLLBACK TO: restores the state and keeps the savepoint.
+    pub(crate) fn roll_back_to(&mut self, name: &str) {
+        self.pinned.used_mut().into_iter().for_each(|pinned| pinned.end_resets(false));
+        if let Some(at) = self.find_savepoint(name) {
+            self.savepoints.truncate(at + 1);
+            self.restore(at);
+        } else if let Some(tables) = self.temp_tables.used_mut() {
+            // SAVEPOINT was a part of a text that could not be parsed.
+            tables.mark_uncertain();
+        }
+    }
+
+    /// Records the end of the transaction.
+    pub(crate) fn end(&mut self, committed: bool) {
+        if !committed {
+            self.restore(0);
+        }
+        self.savepoints.clear();
+        self.gucs.end();
+        self.pinned.used_mut().into_iter().for_each(|pinned| pinned.end_resets(committed));
+        if let Some(tables) = self.temp_tables.used_mut() {
+            tables.end();
+        }
+    }
+
+    fn restore(&mut self, at: usize) {
+        let Some(savepoint) = self.savepoints.get(at) else { return };
+        self.gucs.entries.clone_from(&savepoint.settings);
+        self.temp_tables.replace_with(savepoint.temp_tables.clone());
+        if let Some(pinned) = self.pinned.used_mut() {
+            pinned.objects = savepoint.pinned.clone().unwrap_or_default();
+        }
+    }
+
+    fn find_savepoint(&self, name: &str) -> Option<usize> {
+        // The first entry is BEGIN.
+        (1..self.savepoints.len())
+            .rev()
+            .find(|at| self.savepoints.get(*at).is_some_and(|it| *it.name == *name))
+    }
+
+    /// True if the session has given the setting a value. `at_begin`: before its open transaction.
+    fn has_setting(&self, name: &str, at_begin: bool) -> bool {
+        let savepoint = self.savepoints.first().filter(|_| at_begin);
+        has_value(savepoint.map_or(&self.gucs.entries, |savepoint| &savepoint.settings), name)
+    }
+
+    /// True if even a request without known effects may change the tracked state.
+    #[inline]
+    pub(crate) fn is_unsettled(&self) -> bool {
+        self.reported.used().is_some() || self.temp_tables.used().is_some() || self.pinned.used().is_some()
+    }
+
+    /// True if a savepoint is set.
+    pub(crate) fn has_savepoint(&self) -> bool {
+        self.savepoints.len() > 1
+    }
+
+    /// Returns the settings that a node lacks, as `GucTracker::missing`. `in_transaction`: whether the transaction must
+    /// be open there.
+    pub(crate) fn missing_settings(
+        &self,
+        applied: GucVersion,
+        is_primary: bool,
+        in_transaction: bool,
+    ) -> (Vec<Rc<str>>, Vec<Rc<str>>) {
+        let at_begin = self.savepoints.first().filter(|_| in_transaction);
+        self.gucs.missing(applied, is_primary, at_begin.map(|savepoint| savepoint.settings.as_slice()))
+    }
+
+    /// Returns the state that only this connection has, if there is any. Such a connection is never released or
+    /// replaced, and its loss ends the session. Objects of the open transaction are not counted.
+    #[inline]
+    pub(crate) fn pin_on(&self, node: NodeId, was_primary: bool) -> Option<PinCause> {
+        if self.pinned.used().is_none() && self.temp_tables.used().is_none() {
+            return None;
+        }
+        self.find_pin_on(node, was_primary)
+    }
+
+    fn find_pin_on(&self, node: NodeId, was_primary: bool) -> Option<PinCause> {
+        let is_committed = |cause: &PinCause| *cause != PinCause::SessionObject || self.savepoints.is_empty();
+        self.tracked_pin().filter(|_| was_primary).or_else(|| self.pinned.causes_on(node).find(is_committed))
+    }
+
+    /// Returns the state on the primary that the statements themselves show.
+    pub(crate) fn tracked_pin(&self) -> Option<PinCause> {
+        let at_begin = self.savepoints.first();
+        let tables = at_begin.map_or(self.temp_tables.used(), |savepoint| savepoint.temp_tables.as_ref());
+        tables.is_some_and(TempTables::is_any).then_some(PinCause::TemporaryObject).or(self.pinned_objects())
+    }
+
+    /// Removes tracked state that the primary does not have.
+    pub(crate) fn correct_tracked_state(&mut self, found: &FoundState) {
+        if !found.has_locks {
+            self.pinned.clear_locks();
+        }
+        if !found.has_temporary_objects {
+            self.temp_tables = OnDemand::default();
+        } else if !self.temp_tables.is_any() {
+            self.temp_tables.mark_uncertain();
+        }
+    }
+
+    /// True if a setting, or other state that reads depend on, is known only to the server.
+    #[inline]
+    fn has_unknown_setting(&self) -> bool {
+        self.pinned.used().is_some_and(PinnedState::has_hidden_state)
+    }
+
+    /// True if a commit of the open transaction would leave new settings, temporary tables or pinned objects.
+    pub(crate) fn is_changed_by_transaction(&self) -> bool {
+        let has_objects = |pinned: &PinnedState| pinned.objects.kind(&pinned.shared_channels).is_some();
+        !self.savepoints.is_empty()
+            && (self.gucs.is_changed_by_transaction()
+                || self.temp_tables.used().is_some_and(TempTables::is_any_after_commit)
+                || self.pinned.used().is_some_and(has_objects))
+    }
+
+    fn pinned_objects(&self) -> Option<PinCause> {
+        let pinned = self.pinned.used()?;
+        let objects = self.committed_objects();
+        objects.and_then(|objects| objects.kind(&pinned.shared_channels)).or(pinned.locks())
+    }
+
+    fn committed_objects(&self) -> Option<&PinnedObjects> {
+        match self.savepoints.first() {
+            Some(at_begin) => at_begin.pinned.as_ref(),
+            None => self.pinned.used().map(|pinned| &pinned.objects),
+        }
+    }
+
+    /// True if the session listens on the channel. LISTEN and UNLISTEN of the open transaction do not count yet.
+    pub(crate) fn listens_on(&self, channel: &str) -> bool {
+        self.committed_objects().is_some_and(|objects| objects.has_channel(channel))
+    }
+
+    /// Returns the channels on which a shared connection listens for the session, or will after its transaction.
+    pub(crate) fn shared_channels(&self) -> &[Box<str>] {
+        self.pinned.used().map(|pinned| pinned.shared_channels.as_slice()).unwrap_or_default()
+    }
+
+    /// True if a shared connection listens for the session.
+    pub(crate) fn has_shared_channels(&self) -> bool {
+        !self.shared_channels().is_empty()
+    }
+
+    /// Removes the shared channels on which the session does not listen after a transaction, and returns them.
+    pub(crate) fn take_unused_shared_channels(&mut self) -> Vec<Box<str>> {
+        let Some(pinned) = self.pinned.used_mut() else { return Vec::new() };
+        let objects = &pinned.objects;
+        pinned.shared_channels.extract_if(.., |channel| !objects.has_channel(channel)).collect()
+    }
+
+    /// Returns the settings with which the server reads the next statement.
+    pub(crate) fn literal_settings(&self) -> LiteralSettings {
+        LiteralSettings::new(&self.parameters)
+    }
+
+    /// As above, if the text may contain literals that depend on them.
+    fn settings_of_literals(&self, text: &[u8]) -> Option<LiteralSettings> {
+        may_have_literals(text).then(|| self.literal_settings())
+    }
+
+    /// True if an outstanding statement may change the settings. The server reports them only at the end of the
+    /// batch.
+    pub(crate) fn may_literals_change(&self, requests: &Requests) -> bool {
+        let in_transaction = self.gucs.is_in_transaction() && self.gucs.newest() > self.gucs.at_begin();
+        let mut statements = requests.effects().flat_map(|effect| &effect.query().statements);
+        statements.any(|statement| may_change_setting(statement, in_transaction))
+    }
+
+    /// Returns the encoding of a text in a batch, which may have changed `client_encoding` before.
+    pub(crate) fn encoding_of_next_text(&self, requests: &Requests) -> ClientEncoding {
+        self.gucs.encoding_after(requests.effects().flat_map(|effect| &effect.query().statements))
+    }
+
+    /// Records what the client has received at its login.
+    pub(crate) fn start(&mut self, parameters: ServerParameters, isolation: Option<Isolation>) {
+        if let Some(name) = parameters.get("client_encoding") {
+            self.gucs.encoding = ClientEncoding::named(name);
+        }
+        (self.parameters, self.initial_isolation) = (parameters, isolation);
+        self.set_default_isolation(isolation);
+    }
+
+    /// Returns the relation cache that shows the catalog as the session sees it.
+    pub(crate) fn relations<'a>(&'a mut self, shared: &'a mut RelCache) -> &'a mut RelCache {
+        self.private_catalog.as_deref_mut().unwrap_or(shared)
+    }
+
+    /// True if the transaction sees another catalog than other sessions.
+    pub(crate) fn has_private_catalog(&self) -> bool {
+        self.private_catalog.is_some()
+    }
+
+    /// Begins an empty relation cache for the transaction.
+    pub(crate) fn use_private_catalog(&mut self, shared: &RelCache) {
+        self.private_catalog = Some(Box::new(shared.new_private()));
+    }
+
+    /// Returns to the common relation cache; returns whether there was another one.
+    pub(crate) fn drop_private_catalog(&mut self) -> bool {
+        self.private_catalog.take().is_some()
+    }
+
+    /// True if the routing input has nothing special about the session, except for an open transaction.
+    /// Its reads may then go where those of any other session may.
+    pub(crate) fn is_default_state(&self, ctx: &Ctx<'_>) -> bool {
+        !ctx.client.has_own_config()
+            && !self.has_unknown_setting()
+            && self.check.used().is_none()
+            && !self.is_serializable
+            && !self.has_private_catalog()
+            && self.temp_tables.is_certainly_empty()
+    }
+
+    /// Returns what matters to all reads of the session.
+    #[inline]
+    pub(crate) fn history(&self, routes: &RouteConfig) -> SessionHistory {
+        let tx = self.transaction.as_ref();
+        let is_serializable = self.is_serializable;
+        SessionHistory {
+            in_transaction: tx.is_some(),
+            tx_failed: tx.is_some_and(|tx| tx.failed_on.is_some()),
+            tx_primary_only: tx.is_some_and(|tx| !tx.can_join_nodes()),
+            tx_wrote: tx.map_or(WriteKind::No, |tx| tx.writes.kind()),
+            any_tx_wrote: self.writes.in_earlier_transaction,
+            session_wrote: self.writes.in_session,
+            unknown_setting: self.has_unknown_setting() || tx.is_some_and(|tx| tx.has_unknown_setting),
+            serializable: tx.map_or(is_serializable, |tx| tx.is_serializable(is_serializable)),
+            snapshot_on_write_node: self.needs_snapshot_on_write_node(routes),
+        }
+    }
+
+    /// Calls `callback` with the catalog as the session sees it.
+    pub(crate) fn with_catalog<T>(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        callback: impl FnOnce(&dyn Catalog) -> T,
+    ) -> T {
+        callback(
+            &self.relations(&mut ctx.shared.relations).catalog(&ctx.client.key().database, ctx.shared.now),
+        )
+    }
+
+    /// Calls `callback` with the session as the routing rules see it.
+    pub(crate) fn with_session_view<T>(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        balance_node: Option<NodeId>,
+        has_snapshot_elsewhere: bool,
+        callback: impl FnOnce(&SessionView<'_>, &ClusterView, &RouteConfig, &dyn Catalog) -> T,
+    ) -> T {
+        let is_writable = self.is_in_writable_transaction(&ctx.routes);
+        let history = self.history(&ctx.routes);
+
+        let read_node = self.transaction_read_node(&ctx.routes).or(balance_node);
+        let routes = &*ctx.routes;
+        let WorkerState { relations, view: cluster, now, segment, .. } = &mut *ctx.shared;
+        let writes = SharedWrites { segment, database: &ctx.client.key().database, routes, view: cluster };
+        let tx = self.transaction.as_ref();
+        let view = SessionView {
+            load_balance_node: read_node,
+            history,
+            written: tx.map_or(&[], |tx| tx.writes.tables()),
+            recent_writes: &writes,
+            snapshot_elsewhere: has_snapshot_elsewhere,
+            time_from_write_node: is_writable,
+            node_of_process: &|pid| segment.node_of_process(pid),
+            has_any_temp: self.temp_tables.is_any(),
+            mentions_temp: &|text| self.temp_tables.is_mentioned(text),
+            has_temp: &|name: &Name| self.temp_tables.has(name),
+        };
+        let relations = self.private_catalog.as_deref_mut().unwrap_or(relations);
+        let catalog = relations.catalog(&ctx.client.key().database, *now);
+        callback(&view, cluster, routes, &catalog)
+    }
+}
+
+/// True if the success of these statements changes state that routing or other nodes depend on.
+pub(crate) fn changes_session(query: &ParsedQuery) -> bool {
+    // A text that is too long to be parsed may contain several statements.
+    query.parse == ParseOutcome::TooLong
+        || query.statements.iter().map(Statement::run_statement).any(|statement| {
+            !statement.creates_temp.is_empty()
+                || !statement.set_config.is_empty()
+                || !statement.signaled.is_none()
+                || PinnedState::is_changed_by(statement)
+                || statement.has_code_with_ddl()
+                || matches!(
+                    statement.kind,
+                    Kind::Ddl
+                        | Kind::Discard
+                        | Kind::Begin(_)
+                        | Kind::Commit { .. }
+                        | Kind::Rollback { .. }
+                        | Kind::Savepoint(_)
+                        | Kind::Release(_)
+                        | Kind::RollbackTo(_)
+                        | Kind::PrepareTransaction
+                        | Kind::Set { .. }
+                        | Kind::SetTransaction { .. }
+                        | Kind::Reset { .. }
+                        | Kind::ResetAll
+                        | Kind::DiscardAll
+                        | Kind::Prepare { .. }
+                        | Kind::Deallocate(_)
+                        | Kind::Unknown
+                )
+        })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sql::{Name, parse_query};
+
+    fn run(state: &mut ServerState, sql: &str) {
+        let query = parse_query(sql);
+        let statement = query.single().unwrap();
+        state.gucs.note(statement, Some(sql));
+        state.temp_tables.note(statement);
+        state.pinned.note(statement);
+    }
+
+    #[test]
+    fn rollback_restores_everything_but_locks() {
+        let mut state = ServerState::default();
+        run(&mut state, "CREATE TEMP TABLE a (x int)");
+        state.begin();
+        for sql in ["SET a.x = 1", "DROP TABLE a", "LISTEN c", "SELECT pg_advisory_lock(1)"] {
+            run(&mut state, sql);
+        }
+        assert_eq!(state.tracked_pin(), Some(PinCause::TemporaryObject), "DROP may be rolled back");
+        state.savepoint("s");
+        run(&mut state, "CREATE TEMP TABLE b (x int)");
+        run(&mut state, "LISTEN d");
+        assert!(state.has_savepoint());
+        let has = |state: &ServerState, name| state.temp_tables.has(&Name::new(None, name)).unwrap();
+        state.roll_back_to("s");
+        assert!(!has(&state, "a") && !has(&state, "b"));
+        state.end(false);
+        assert!(has(&state, "a") && state.gucs.all().is_empty());
+        run(&mut state, "DROP TABLE a");
+        assert_eq!(state.tracked_pin(), Some(PinCause::AdvisoryLock));
+    }
+
+    #[test]
+    fn rollback_to_unknown_savepoint_makes_tables_uncertain() {
+        let mut state = ServerState::default();
+        let has = |state: &ServerState, name| state.temp_tables.has(&Name::new(None, name));
+        state.begin();
+        state.roll_back_to("s");
+        assert_eq!(has(&state, "a"), Some(false), "there was none");
+        run(&mut state, "CREATE TEMP TABLE a (x int)");
+        state.roll_back_to("s");
+        assert_eq!((has(&state, "a"), has(&state, "b")), (Some(true), None));
+    }
+
+    #[test]
+    fn changes_count_as_pinned_after_the_commit() {
+        let mut state = ServerState::default();
+        for committed in [false, true] {
+            state.begin();
+            run(&mut state, "LISTEN a");
+            run(&mut state, "CREATE TEMP TABLE a (x int)");
+            assert_eq!(state.tracked_pin(), None, "not yet");
+            state.end(committed);
+            assert_eq!(state.tracked_pin(), committed.then_some(PinCause::TemporaryObject));
+            assert_eq!(state.pinned_objects(), committed.then_some(PinCause::Listen));
+        }
+        state.begin();
+        run(&mut state, "UNLISTEN a");
+        assert_eq!(state.pinned_objects(), Some(PinCause::Listen), "still");
+        state.end(true);
+        assert_eq!(state.pinned_objects(), None);
+    }
+}

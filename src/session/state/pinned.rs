@@ -39,7 +39,7 @@ impl Pin {
     }
 
     /// Returns the pin after a change; `None` if no state is expected.
-    pub(super) fn after(change: &StateChange, node: NodeId, source: &str) -> Option<Pin> {
+    pub(crate) fn after(change: &StateChange, node: NodeId, source: &str) -> Option<Pin> {
         let pin = |cause| Pin::new(cause, node, source);
         Some(match change {
             StateChange::Removal | StateChange::Unknown => return None,
@@ -52,7 +52,7 @@ impl Pin {
     }
 
     /// Returns the pin for code in a request that may still be outstanding.
-    pub(super) fn of_request(self, request: u64) -> Pin {
+    pub(crate) fn of_request(self, request: u64) -> Pin {
         Pin { removable_from: request + 1, ..self }
     }
 
@@ -83,6 +83,8 @@ pub(crate) struct PinnedState {
     /// Channels on which a shared connection listens for the session, which do not pin it.
     pub(super) shared_channels: Vec<Box<str>>,
 }
+
+share_default!(PinnedState);
 
 /// State that a rollback restores.
 #[derive(Debug, Default, Clone)]
@@ -175,7 +177,7 @@ impl PinnedState {
     }
 
     /// Replaces the pins on a node that its server can report.
-    pub(super) fn set_found(&mut self, node: NodeId, causes: &[PinCause], source: &str) {
+    pub(crate) fn set_found(&mut self, node: NodeId, causes: &[PinCause], source: &str) {
         self.pins.retain(|pin| pin.node != node || pin.is_hidden() || causes.contains(&pin.cause));
         for cause in causes {
             if !self.causes_on(node).any(|known| known == *cause) {
@@ -185,7 +187,7 @@ impl PinnedState {
     }
 
     /// True if the node has state that only its server can declare as ended.
-    pub(super) fn has_found_state(&self, node: NodeId) -> bool {
+    pub(crate) fn has_found_state(&self, node: NodeId) -> bool {
         self.pins.iter().any(|pin| pin.node == node && !pin.is_hidden())
     }
 
@@ -209,7 +211,7 @@ impl PinnedState {
     }
 
     /// Records a successful SET, RESET or DISCARD ALL of this request.
-    pub(super) fn note_reset(&mut self, kind: &Kind, request: u64) {
+    pub(crate) fn note_reset(&mut self, kind: &Kind, request: u64) {
         for pin in self.pins.iter_mut().filter(|pin| pin.removable_from <= request) {
             pin.is_reset |= match kind {
                 Kind::Set { name, local: false, .. } | Kind::Reset { name } => pin.setting == *name,

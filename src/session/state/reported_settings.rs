@@ -5,10 +5,9 @@
 
 use std::borrow::Cow;
 
-use super::server_state::ServerState;
+use super::ServerState;
 use crate::pool::ServerParameters;
-use crate::session::Session;
-use crate::session::context::Ctx;
+use crate::session::client::Ctx;
 use crate::session::requests::{Finished, PendingEffect};
 use crate::sql::{Kind, SetConfig, Statement};
 use crate::types::NodeId;
@@ -39,9 +38,11 @@ pub(crate) struct ReportedSettings {
     at_begin: Option<ServerParameters>,
 }
 
+share_default!(ReportedSettings);
+
 impl ServerState {
     /// Records a ParameterStatus of a server; returns whether the value has changed.
-    pub(crate) fn report_parameter(&mut self, name: &[u8], value: &[u8]) -> bool {
+    pub(super) fn report_parameter(&mut self, name: &[u8], value: &[u8]) -> bool {
         let before = self.parameters.clone();
         let has_changed = self.set_parameter(name, value);
         if has_changed {
@@ -58,7 +59,7 @@ impl ServerState {
     }
 
     /// Records that the write node has reported a new value.
-    pub(crate) fn note_reported_setting(&mut self, name: &[u8]) {
+    fn note_reported_setting(&mut self, name: &[u8]) {
         let known = TRACKED.iter().find(|known| name.eq_ignore_ascii_case(known.as_bytes()));
         if let Some(known) = known.filter(|known| !self.reported.changed.contains(known)) {
             self.reported.changed.push(known);
@@ -72,20 +73,18 @@ impl ServerState {
         let encoding = self.gucs.encoding.of_text(value);
         encoding.decode(value).map(Cow::into_owned)
     }
-}
 
-impl Session {
     /// Records the parameters that a rollback would restore after a request that has ended with `status`.
     ///
     /// Servers report only the values at the end of a request. If it has ended a transaction and begun another one,
     /// a setting belongs to the new transaction if a statement after that end names it.
     pub(crate) fn note_initial_parameters(&mut self, status: TxStatus, request: &Finished) {
-        let Some(reported) = self.state.reported.used_mut() else { return };
+        let Some(reported) = self.reported.used_mut() else { return };
         let (at_begin, before) = (reported.at_begin.take(), reported.before_request.take());
         if status == TxStatus::Idle || (at_begin.is_none() && before.is_none()) {
             return;
         }
-        let before = before.unwrap_or_else(|| self.state.parameters.clone());
+        let before = before.unwrap_or_else(|| self.parameters.clone());
         let has_committed = request.has_commit_tag();
         let restored = at_begin.filter(|_| !has_committed).unwrap_or(before);
         let done = request.succeeded_statements();
@@ -96,7 +95,7 @@ impl Session {
             reported.at_begin = Some(restored);
             return;
         };
-        let at_begin = reported.at_begin.insert(self.state.parameters.clone());
+        let at_begin = reported.at_begin.insert(self.parameters.clone());
         for (name, value) in restored.iter() {
             if open.iter().any(|statement| sets(statement, name)) {
                 at_begin.set(name, value);
@@ -106,40 +105,59 @@ impl Session {
 
     /// Tells the client which parameters have their former values again after a rollback. No server does: the
     /// connection was lost, or pgbalancer itself has rolled back.
-    pub(crate) fn restore_parameters(&mut self, ctx: &mut Ctx<'_>) {
-        let Some(reported) = self.state.reported.used_mut() else { return };
+    pub(super) fn restore_parameters(&mut self, ctx: &mut Ctx<'_>) {
+        let Some(reported) = self.reported.used_mut() else { return };
         let Some(parameters) = reported.at_begin.take().or(reported.before_request.take()) else { return };
         for (name, value) in parameters.iter() {
-            if self.state.set_parameter(name, value) {
-                self.send_to_client(ctx, |out| backend::put_parameter_status(out, name, value));
+            if self.set_parameter(name, value) {
+                ctx.send_to_client(|out| backend::put_parameter_status(out, name, value));
             }
         }
     }
 
     /// Returns the reported settings that the statements of this request do not explain.
     pub(crate) fn take_unexplained_settings(&mut self, request: &Finished) -> Vec<&'static str> {
-        let Some(reported) = self.state.reported.used_mut() else { return Vec::new() };
+        let Some(reported) = self.reported.used_mut() else { return Vec::new() };
         let mut changed = std::mem::take(&mut reported.changed);
         if !changed.is_empty() {
-            let (effects, hidden) = (request.effects(), &self.state.reported.hidden);
+            let (effects, hidden) = (request.effects(), &self.reported.hidden);
             changed
                 .retain(|name| !effects.iter().any(|effect| explains(effect, name, hidden.contains(name))));
         }
         changed
     }
 
-    /// Repeats unexplained settings on other nodes, with the reported values.
-    pub(crate) fn track_reported_settings(&mut self, node: NodeId, names: &[&'static str]) {
-        for name in names {
-            if let Some(value) = self.state.reported_value(name) {
-                self.change_settings(node, |settings| settings.note_config(name, &value, false));
-            }
-            if self.transaction.is_some() && !self.state.reported.hidden.contains(name) {
-                self.state.reported.hidden.push(name);
-            }
+    /// Returns whether the client gets a ParameterStatus: those of the primary, and values that differ on a standby.
+    /// Parameters that only distinguish a standby are dropped.
+    pub(crate) fn on_parameter(
+        &mut self,
+        ctx: &Ctx<'_>,
+        node: NodeId,
+        body: &[u8],
+        is_internal: bool,
+    ) -> bool {
+        let Ok((name, value)) = backend::parameter_status(body) else { return false };
+        let is_primary = ctx.shared.view.primary.is_none_or(|primary| primary == node);
+        let roles: [&[u8]; 2] = [b"in_hot_standby", b"default_transaction_read_only"];
+        if is_internal || (!is_primary && roles.contains(&name)) {
+            return false;
         }
-        if self.transaction.is_none() {
-            self.state.reported.used_mut().into_iter().for_each(|reported| reported.hidden.clear());
+        if !self.report_parameter(name, value) {
+            return false;
+        }
+        if is_primary {
+            self.note_reported_setting(name);
+        }
+        true
+    }
+
+    /// Records settings that a function has changed, since the end of the open transaction may restore them.
+    pub(crate) fn note_hidden_settings(&mut self, names: &[&'static str]) {
+        let hidden = &mut self.reported.hidden;
+        hidden.retain(|known| !names.contains(known));
+        match self.transaction {
+            Some(_) => hidden.extend(names),
+            None => hidden.clear(),
         }
     }
 }
@@ -147,7 +165,7 @@ impl Session {
 /// True if a statement sets or restores the setting. `is_hidden`: a function has changed it before, which the
 /// end of the transaction does not restore here.
 fn explains(effect: &PendingEffect, name: &str, is_hidden: bool) -> bool {
-    effect.query.statements.iter().any(|statement| match statement.kind {
+    effect.query().statements.iter().any(|statement| match statement.kind {
         Kind::Commit { .. } | Kind::Rollback { .. } | Kind::RollbackTo(_) => !is_hidden,
         _ => sets(statement, name.as_bytes()),
     })

@@ -21,9 +21,11 @@ pub(crate) struct TempTables {
     dropped_at_commit: NameSet,
 }
 
+share_default!(TempTables);
+
 impl TempTables {
     /// Returns whether a temporary relation has this name; `None`: unknown.
-    pub(crate) fn has(&self, name: &Name) -> Option<bool> {
+    pub(super) fn has(&self, name: &Name) -> Option<bool> {
         let is_one = self.is_listed(name);
         if is_one || !self.is_uncertain { Some(is_one) } else { None }
     }
@@ -54,7 +56,7 @@ impl TempTables {
     }
 
     /// True if there is certainly at least one.
-    pub(crate) fn is_any(&self) -> bool {
+    pub(super) fn is_any(&self) -> bool {
         self.count() > 0
     }
 
@@ -64,7 +66,7 @@ impl TempTables {
     }
 
     /// True if there is certainly none.
-    pub(crate) fn is_certainly_empty(&self) -> bool {
+    pub(super) fn is_certainly_empty(&self) -> bool {
         !self.is_any() && !self.is_uncertain
     }
 
@@ -91,7 +93,7 @@ impl TempTables {
     }
 
     /// Records the end of the transaction, after a rollback was applied.
-    pub(crate) fn end(&mut self) {
+    pub(super) fn end(&mut self) {
         let gone = std::mem::take(&mut self.dropped_at_commit);
         gone.names().for_each(|name| self.names.remove(name));
     }

@@ -3,6 +3,7 @@
 use super::NO_MESSAGES;
 use super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, query};
 use super::time_limits::{WRITE, cancelled_by_server, wait_and_check};
+use crate::session::SessionEvent;
 use crate::wire::backend::{self, TxStatus};
 use crate::wire::frontend;
 
@@ -47,7 +48,7 @@ fn time_out(fixture: &mut SessionFixture, request: &[u8], response: &[u8]) -> St
     assert_eq!(wait_and_check(fixture, 5), 1);
     fixture.sent_to(PRIMARY);
     fixture.node_sends(PRIMARY, response);
-    fixture.step(|session, ctx| session.on_cancel_done(ctx));
+    fixture.step(|session, ctx| session.on_event(ctx, SessionEvent::CancelDone));
     fixture.client_got().join(", ")
 }
 
@@ -99,7 +100,7 @@ fn cancelled_commit_without_sync_fails_its_batch() {
 fn cancelled_commit_at_own_sync_fails_the_batch() {
     let mut fixture = idle();
     fixture.client_sends(&execute(WRITE));
-    fixture.step(|session, ctx| session.end_batch(ctx, PRIMARY));
+    fixture.step(|session, ctx| session.routed().unwrap().drain(ctx).unwrap_or_default());
     let response = [BOUND, &complete("INSERT 0 1", TxStatus::Idle)].concat();
     assert_eq!(time_out(&mut fixture, &batch(WRITE), &response), "1, 2, E 08007, Z I");
     assert_eq!(fixture.sent_to(PRIMARY), NO_MESSAGES);

@@ -15,7 +15,7 @@ fn session_after_read(conf: &str) -> SessionFixture {
 /// True if the session would send the statement by its cached plan.
 fn is_cached(fixture: &mut SessionFixture, sql: &str) -> bool {
     let (query, mut route) = (fixture.shared.parsed_queries.get(sql.as_bytes()), None);
-    fixture.step(|session, ctx| route = session.cached_route(ctx, &query));
+    fixture.step(|session, ctx| route = session.routed().unwrap().cached_route(ctx, &query));
     route.is_some()
 }
 
@@ -77,7 +77,7 @@ fn fast_path_takes_batches_of_prepared_statements() {
         fixture.node_sends(STANDBY, &extended_response(parses, TxStatus::Idle));
         let got: &[&str] = if parses { &["1", "2", "C", "Z I"] } else { &["2", "C", "Z I"] };
         assert_eq!(fixture.client_got(), got);
-        assert!(fixture.session.is_waiting_for_nothing());
+        assert!(fixture.is_waiting_for_nothing());
     };
     run(&mut fixture, "", "SELECT 1 AS n2", false);
     run(&mut fixture, "", "SELECT 1 AS n2", true);
@@ -88,7 +88,7 @@ fn fast_path_takes_batches_of_prepared_statements() {
     // A simple query drops the unnamed statement.
     fixture.client_sends(&query("SELECT 5"));
     fixture.node_sends(STANDBY, &complete("SELECT 1", TxStatus::Idle));
-    assert!(!fixture.session.prepared.statements.contains(b""));
+    assert!(!fixture.state().prepared().statements().contains(b""));
     fixture.client_got();
     run(&mut fixture, "a", "", true);
 }
@@ -100,7 +100,7 @@ fn statement_is_forgotten_after_a_parse_error() {
         fixture.client_sends(&parse_bind_execute("", "SELECT 2"));
         fixture.node_sends(STANDBY, &answer);
     }
-    assert!(!fixture.session.prepared.statements.contains(b""));
+    assert!(!fixture.state().prepared().statements().contains(b""));
 }
 
 #[test]
@@ -113,7 +113,7 @@ fn fragmented_response_completes_the_fast_path() {
         fixture.node_sends(STANDBY, begin);
         fixture.node_sends(STANDBY, end);
         assert_eq!(fixture.client_bytes(), answer, "{at}");
-        assert!(fixture.session.is_waiting_for_nothing(), "{at}");
+        assert!(fixture.is_waiting_for_nothing(), "{at}");
     }
 }
 
@@ -279,9 +279,9 @@ fn messages_after_an_error_in_a_batch_are_skipped() {
 /// A worker has thousands of idle sessions. What few of them need belongs in an `OnDemand` or a `Box`.
 #[test]
 fn session_that_only_reads_has_no_rare_components() {
-    let session = session_after_read("").session;
-    assert!(session.result_cache.used().is_none() && session.failover.primary_search.used().is_none());
-    assert!(session.writes.unfinished.used().is_none() && session.state.reported.used().is_none());
-    assert!(session.activity.protocol_log.used().is_none());
-    assert!(size_of_val(&session) <= 1264, "{}", size_of_val(&session));
+    let mut fixture = session_after_read("");
+    assert!(!fixture.state().is_unsettled() && fixture.state().prepared().used().is_none());
+    assert!(!fixture.session.routed().unwrap().has_rare_components());
+    let size = size_of_val(&fixture.client) + size_of_val(&fixture.session);
+    assert!(size <= 1100, "{size}");
 }

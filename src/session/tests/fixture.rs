@@ -11,7 +11,8 @@ use crate::config;
 use crate::net::{Address, ConnId, Owner, Peer, Resolver, Transport, Waker};
 use crate::pool::{NodeAddress, Outcome, Phase, Pool, Settings};
 use crate::route::adaptive::Model;
-use crate::session::{Ctx, LostConnection, Session, WorkerState, WorkerTask};
+use crate::session::state::ServerState;
+use crate::session::{Client, Ctx, LostConnection, Session, WorkerState, WorkerTask};
 use crate::shm::{PgRole, Probe, QueryHold, Segment, Sizes};
 use crate::sql::{Access, Name};
 use crate::types::{NodeId, PoolSlot, SessionSlot};
@@ -74,6 +75,7 @@ pub(super) struct SessionFixture {
     pub(super) wire: FakeTransport,
     pub(super) pool: Pool,
     pub(super) shared: WorkerState,
+    pub(super) client: Client,
     pub(super) session: Session,
     /// Nodes that refuse connections.
     refusing_nodes: Vec<NodeId>,
@@ -87,7 +89,7 @@ impl SessionFixture {
         fixture
     }
 
-    fn log_in(&mut self) {
+    pub(super) fn log_in(&mut self) {
         let mut packet = Vec::new();
         frontend::put_startup(&mut packet, crate::wire::PROTOCOL_3_0, &[("user", "u"), ("database", "d")]);
         self.client_sends(&packet);
@@ -166,11 +168,13 @@ impl SessionFixture {
             Resolver::new(Waker::new().unwrap()),
             Box::new(|| "nonce".into()),
         );
-        let session = Session::new(SessionSlot(0), CLIENT, Peer::Local, now, None);
+        let (client, session) =
+            (Client::new(SessionSlot(0), CLIENT, Peer::Local, 0, now), Session::new(None, false));
         let mut fixture = SessionFixture {
             wire: FakeTransport::default(),
             pool,
             shared,
+            client,
             session,
             refusing_nodes: Vec::new(),
         };
@@ -197,9 +201,18 @@ impl SessionFixture {
 
     /// Runs a step of the session and opens the requested connections.
     pub(super) fn step(&mut self, step: impl FnOnce(&mut Session, &mut Ctx<'_>)) {
-        let mut ctx = Ctx::new(&self.session, &mut self.wire, &mut self.pool, &mut self.shared);
+        let mut ctx = Ctx::new(&mut self.client, &mut self.wire, &mut self.pool, &mut self.shared);
         self.session.step(&mut ctx, step);
         self.open_connections();
+    }
+
+    pub(super) fn state(&mut self) -> &ServerState {
+        self.session.handler_mut().unwrap().servers_mut().1
+    }
+
+    /// True if no input is buffered and no response is outstanding.
+    pub(super) fn is_waiting_for_nothing(&self) -> bool {
+        self.client.input().is_empty() && self.session.is_all_answered()
     }
 
     pub(super) fn client_sends(&mut self, bytes: &[u8]) {
@@ -239,7 +252,7 @@ impl SessionFixture {
                 Outcome::Opening { pool_slot, .. } => {
                     self.step(|session, ctx| session.on_connection_opening(ctx, pool_slot));
                 }
-                Outcome::MayRetry { .. } => self.step(|session, _| session.on_may_retry()),
+                Outcome::MayRetry { .. } => self.step(Session::on_may_retry),
                 Outcome::Failed { node, failure, .. } => {
                     self.step(|session, ctx| session.on_backend_failed(ctx, node, &failure));
                 }
@@ -252,7 +265,7 @@ impl SessionFixture {
             .slots()
             .find(|(_, b)| {
                 b.node == node
-                    && b.session() == Some(self.session.slot)
+                    && b.session() == Some(self.client.slot())
                     && matches!(b.phase, Phase::CheckedOut)
             })
             .map(|(slot, _)| slot)
@@ -275,13 +288,16 @@ impl SessionFixture {
         let SessionFixture { pool, wire, .. } = self;
         let lost = LostConnection::of(pool.get(slot).expect("a connection"), "reset");
         pool.on_closed(wire, slot, "reset", self.shared.now);
-        self.step(|session, ctx| session.on_backend_closed(ctx, node, lost));
+        self.step(|session, ctx| session.on_backend_closed(ctx, lost));
     }
 
     /// Replaces the session by a new, logged-in one and returns the old one.
-    pub(super) fn another_session(&mut self) -> Session {
-        let second = Session::new(SessionSlot(1), CLIENT, Peer::Local, self.shared.now, None);
-        let first = std::mem::replace(&mut self.session, second);
+    pub(super) fn another_session(&mut self) -> (Client, Session) {
+        let second = Client::new(SessionSlot(1), CLIENT, Peer::Local, 1, self.shared.now);
+        let first = (
+            std::mem::replace(&mut self.client, second),
+            std::mem::replace(&mut self.session, Session::new(None, false)),
+        );
         self.log_in();
         first
     }
@@ -309,7 +325,7 @@ impl SessionFixture {
         let view = &mut self.shared.view;
         change(view);
         view.main = view.nodes.iter().find(|node| node.usable).map(|node| node.id);
-        if self.session.is_affected_by_cluster(&self.shared) {
+        if self.session.is_affected_by_cluster(&self.client, &self.shared) {
             self.step(|session, ctx| session.on_cluster_changed(ctx));
         }
     }
@@ -342,8 +358,8 @@ impl SessionFixture {
     pub(super) fn wait(&mut self, seconds: u64) {
         for _ in 0..seconds {
             self.shared.now += Duration::from_secs(1);
-            if self.session.is_waiting_for_cluster() {
-                self.step(|session, _| session.wake());
+            if self.session.is_waiting_for_cluster(&self.client) {
+                self.step(|_, ctx| ctx.client.wake());
             }
         }
     }
@@ -367,7 +383,7 @@ impl SessionFixture {
     pub(super) fn run_query(&mut self, sql: &str, node: NodeId, tag: &str, status: TxStatus) {
         self.client_sends(&query(sql));
         let sent = self.sent_to(node);
-        if !(sql == "BEGIN" && self.session.is_waiting_for_nothing()) {
+        if !(sql == "BEGIN" && self.is_waiting_for_nothing()) {
             assert_eq!(sent.last(), Some(&format!("Q {sql}")));
             if sent.iter().any(|word| word.starts_with('+')) {
                 self.node_sends(node, BEGIN_RESPONSE);

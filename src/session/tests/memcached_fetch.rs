@@ -5,6 +5,7 @@ use std::rc::Rc;
 use super::NO_MESSAGES;
 use super::fixture::{PRIMARY, SessionFixture, complete, query};
 use crate::cache::{EntryName, QueryCache};
+use crate::session::SessionEvent;
 use crate::session::WorkerTask;
 use crate::shm::{Segment, Sizes};
 use crate::wire::backend::{self, TxStatus};
@@ -43,7 +44,9 @@ fn take_requested_name(fixture: &mut SessionFixture) -> EntryName {
 }
 
 fn deliver_value(fixture: &mut SessionFixture, name: &EntryName, value: Option<&[u8]>) {
-    fixture.step(|session, _| session.on_fetched(name, value.map(<[u8]>::to_vec)));
+    fixture.step(|session, ctx| {
+        session.on_event(ctx, SessionEvent::Fetched(name.clone(), value.map(<[u8]>::to_vec)))
+    });
 }
 
 /// Runs `READ` on the server; returns the entry that is stored in memcached.

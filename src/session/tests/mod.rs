@@ -24,6 +24,7 @@ mod transaction_reads;
 mod unparsed;
 mod walsender;
 
+use crate::session::SessionEvent;
 use crate::wire::backend::BEGIN_RESPONSE;
 use fixture::{PRIMARY, STANDBY, SessionFixture, complete, error, query};
 
@@ -272,7 +273,7 @@ fn skipped_close_does_not_restore_replaced_statement() {
     fixture.sent_to(STANDBY);
     fixture.node_sends(STANDBY, &error(TxStatus::Idle));
     assert_eq!(fixture.sent_to(STANDBY), ["P", "B", "E", "S"]);
-    let text = fixture.session.prepared.statements.get(b"").map(|prepared| prepared.text.to_vec());
+    let text = fixture.state().prepared().statements().get(b"").map(|prepared| prepared.text().to_vec());
     assert_eq!(text.as_deref(), Some(b"SELECT 2".as_slice()));
 }
 
@@ -448,7 +449,7 @@ fn loss_of_idle_standby_is_unnoticed() {
 fn slow_client_pauses_reading_from_the_server() {
     let mut fixture = SessionFixture::new("");
     fixture.client_sends(&query("SELECT 1"));
-    fixture.wire.queued_bytes.insert(fixture.session.client, 1 << 20);
+    fixture.wire.queued_bytes.insert(fixture.client.conn(), 1 << 20);
     fixture.node_sends(STANDBY, b"D\0\0\0\x06\0\0");
     let conn = fixture.conn(STANDBY);
     assert_eq!(fixture.wire.paused, [conn]);
@@ -493,7 +494,7 @@ fn invalid_message_type_ends_the_session() {
     let mut fixture = SessionFixture::new("");
     fixture.client_sends(b"!\0\0\0\x04");
     assert_eq!(fixture.client_got(), ["E 08P01"]);
-    assert!(fixture.session.is_closed());
+    assert!(fixture.client.is_closed());
 }
 
 #[test]
@@ -503,9 +504,9 @@ fn cancel_request_is_passed_to_the_worker() {
     frontend::put_cancel(&mut packet, 7, b"abcd");
     fixture.client_sends(&packet);
     assert_eq!(fixture.take_tasks().len(), 1);
-    assert!(!fixture.session.is_closed(), "the client waits until the request was sent");
-    fixture.step(|session, ctx| session.on_cancel_done(ctx));
-    assert!(fixture.session.is_closed());
+    assert!(!fixture.client.is_closed(), "the client waits until the request was sent");
+    fixture.step(|session, ctx| session.on_event(ctx, SessionEvent::CancelDone));
+    assert!(fixture.client.is_closed());
 }
 
 #[test]

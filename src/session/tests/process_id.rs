@@ -23,7 +23,7 @@ fn sender_of_own_notifications_is_the_login_process() {
     for (login, sender, seen) in
         [(own, own, own), (own, 8, 8), (known, own, known), (known, known, own), (known, 8, 8)]
     {
-        fixture.session.identity.cancel_key.0 = login;
+        fixture.client.put_new_cancel_key(&mut Vec::new(), login);
         fixture.node_sends(PRIMARY, &notification(sender));
         assert_eq!(fixture.client_bytes(), notification(seen), "{login}, {sender}");
     }

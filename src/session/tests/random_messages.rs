@@ -268,13 +268,13 @@ impl FragmentedSession {
             self.deliver_all();
         }
         let got = || String::from_utf8_lossy(&self.client_received);
-        prop_assert!(!self.fixture.session.is_closed(), "closed: {} {:?}", format_sent(bytes), got());
+        prop_assert!(!self.fixture.client.is_closed(), "closed: {} {:?}", format_sent(bytes), got());
         let asked =
             format_messages(bytes, true).iter().filter(|w| w.starts_with(['Q', 'F', 'S'])).count() + 1;
         let ready =
             format_messages(&self.client_received, false).iter().filter(|w| w.starts_with('Z')).count();
         prop_assert!(ready <= asked, "{ready} ReadyForQuery for {asked}: {}", format_sent(bytes));
-        prop_assert!(self.fixture.session.is_waiting_for_nothing(), "hangs: {}", format_sent(bytes));
+        prop_assert!(self.fixture.is_waiting_for_nothing(), "hangs: {}", format_sent(bytes));
         self.client_received.clear();
         self.send(b"S\0\0\0\x04");
         self.deliver_all();
@@ -347,6 +347,6 @@ proptest! {
         let kind = |word: String| if word.starts_with('E') { "E".to_string() } else { word };
         let kinds = |bytes: &[u8]| format_messages(bytes, false).into_iter().map(kind).collect::<Vec<_>>().join(" ");
         prop_assert_eq!(kinds(&world.client_received), kinds(&direct.output), "{}", format_sent(&bytes));
-        prop_assert!(world.fixture.session.is_waiting_for_nothing());
+        prop_assert!(world.fixture.is_waiting_for_nothing());
     }
 }

@@ -14,7 +14,7 @@ fn mutually_recursive_execute_is_resolved_once() {
     let mut out = Vec::new();
     bind(&mut out, "a");
     fixture.client_sends(&out);
-    assert!(!fixture.session.is_closed());
+    assert!(!fixture.client.is_closed());
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn connection_with_an_open_batch_is_not_reused() {
     let conn = fixture.conn(STANDBY);
     fixture.client_sends(b"X\0\0\0\x04");
     // PostgreSQL reads the Terminate after it has handled the Bind.
-    assert!(!fixture.session.is_closed());
+    assert!(!fixture.client.is_closed());
     fixture.node_sends(STANDBY, b"2\0\0\0\x04");
     assert!(fixture.wire.closed.contains(&conn));
 }
@@ -78,7 +78,7 @@ fn connection_with_an_open_batch_is_not_reused() {
 #[test]
 fn console_results_wait_for_a_slow_client() {
     let mut fixture = SessionFixture::new("");
-    fixture.wire.queued_bytes.insert(fixture.session.client, 2 * HIGH_WATER);
+    fixture.wire.queued_bytes.insert(fixture.client.conn(), 2 * HIGH_WATER);
     fixture.client_sends(&query("SHOW POOL_STATUS"));
     assert_eq!(fixture.client_got(), NO_MESSAGES);
     fixture.wire.queued_bytes.clear();
@@ -97,9 +97,9 @@ fn long_message_waits_for_a_slow_server() {
     fixture.wire.queued_bytes.insert(conn, 2 * HIGH_WATER);
     fixture.client_sends(&vec![1; 100_000]);
     assert!(!fixture.wire.sent.contains_key(&conn));
-    assert_eq!(fixture.wire.paused, [fixture.session.client]);
+    assert_eq!(fixture.wire.paused, [fixture.client.conn()]);
     fixture.wire.queued_bytes.clear();
-    fixture.step(|session, _| session.wake());
+    fixture.step(|_, ctx| ctx.client.wake());
     assert_eq!(fixture.wire.sent[&conn].len(), 100_000);
     assert!(fixture.wire.paused.is_empty());
 }
@@ -399,10 +399,10 @@ fn terminate_waits_for_the_response() {
     let mut fixture = SessionFixture::new("");
     fixture.client_sends(&query("SELECT 1"));
     fixture.client_sends(b"X\0\0\0\x04");
-    assert!(!fixture.session.is_closed());
+    assert!(!fixture.client.is_closed());
     fixture.node_sends(STANDBY, &complete("SELECT 1", TxStatus::Idle));
     assert_eq!(fixture.client_got(), ["C", "Z I"]);
-    assert!(fixture.session.is_closed());
+    assert!(fixture.client.is_closed());
 }
 
 #[test]
@@ -416,5 +416,5 @@ fn end_of_input_waits_for_the_response() {
     assert_eq!(fixture.client_got(), ["S"]);
     fixture.node_sends(STANDBY, &complete("SELECT 1", TxStatus::Idle));
     assert_eq!(fixture.client_got(), ["C", "Z I"]);
-    assert!(fixture.session.is_closed());
+    assert!(fixture.client.is_closed());
 }

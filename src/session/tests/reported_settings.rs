@@ -176,7 +176,7 @@ fn restored_after(requests: &[Request]) -> Vec<String> {
     fixture.client_got();
     fixture.client_sends(&query("ROLLBACK"));
     let reports = fixture.client_got().iter().filter(|message| *message == "S").count();
-    vec![fixture.session.state.reported_value("search_path").unwrap(); reports]
+    vec![fixture.state().reported_value("search_path").unwrap(); reports]
 }
 
 #[test]

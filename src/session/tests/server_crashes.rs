@@ -156,7 +156,7 @@ proptest! {
         let asked = format_messages(&bytes, true).iter().filter(|word| word.starts_with(['Q', 'S'])).count();
         let got = format_messages(&world.client_received, false);
         prop_assert_eq!(count(&got, 'Z'), asked, "{} for {}", got.join(" "), format_sent(&bytes));
-        prop_assert!(world.fixture.session.is_waiting_for_nothing());
+        prop_assert!(world.fixture.is_waiting_for_nothing());
     }
 
     #[test]

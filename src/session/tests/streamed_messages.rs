@@ -21,13 +21,13 @@ fn termination_error_is_sent_only_between_messages() {
         let mut fixture = SessionFixture::new("");
         fixture.client_sends(&query("SELECT 1"));
         fixture.node_sends(STANDBY, &row[..there]);
-        fixture.step(|session, ctx| session.terminate(ctx, "57P01", "terminating connection"));
+        fixture.step(|_, ctx| ctx.fatal("57P01", "terminating connection"));
         let got = fixture.client_bytes();
         assert_eq!(got[..there], row[..there]);
         let end = String::from_utf8_lossy(&got[there..]);
         assert_eq!(end.matches("terminating connection").count(), words);
         assert_eq!(end.is_empty(), words == 0);
-        assert!(fixture.session.is_closed() && fixture.wire.closed.contains(&CLIENT));
+        assert!(fixture.client.is_closed() && fixture.wire.closed.contains(&CLIENT));
     }
 }
 
@@ -42,7 +42,7 @@ fn statement_notice_waits_for_the_end_of_a_row() {
     assert_eq!(fixture.notices(), 0, "the client has received only a part of a row");
     fixture.node_sends(STANDBY, &row[half..]);
     assert_eq!(fixture.client_bytes(), row[half..]);
-    fixture.step(|session, ctx| session.send_notices(ctx, Vec::new()));
+    fixture.step(|session, ctx| ctx.send_notices(Vec::new(), session.is_mid_message(ctx)));
     assert_eq!(fixture.client_got(), vec!["N"; of_the_batch]);
 }
 

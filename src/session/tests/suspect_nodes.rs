@@ -17,9 +17,9 @@ fn suspect(fixture: &mut SessionFixture, node: NodeId) {
 
 /// Returns a session whose next read goes to the primary, although the standby could serve it.
 fn reading_on_primary(conf: &str) -> SessionFixture {
-    let mut fixture = SessionFixture::new(conf);
+    let mut fixture = SessionFixture::without_login(conf);
     fixture.change_cluster(|view| (view.nodes[PRIMARY].weight, view.nodes[STANDBY].weight) = (1.0, 1e-9));
-    fixture.session.balance.session_node = Some(PRIMARY);
+    fixture.log_in();
     fixture
 }
 

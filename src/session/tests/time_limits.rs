@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use super::NO_MESSAGES;
 use super::fixture::{PRIMARY, SessionFixture, complete, query};
+use crate::session::SessionEvent;
 use crate::session::WorkerTask;
-use crate::session::limits::LimitSchedule;
+
 use crate::wire::backend::{Notice, TxStatus, put_error, put_ready};
 
 pub(super) const WRITE: &str = "INSERT INTO t VALUES (1)";
@@ -13,8 +14,8 @@ pub(super) const WRITE: &str = "INSERT INTO t VALUES (1)";
 /// Lets some time pass, then checks the limits; returns the number of cancel requests.
 pub(super) fn wait_and_check(fixture: &mut SessionFixture, seconds: u64) -> usize {
     fixture.wait(seconds);
-    fixture.shared.limit_schedule = LimitSchedule::default();
-    fixture.step(|session, ctx| session.check_time_limits(ctx));
+    fixture.shared.limit_schedule = Default::default();
+    fixture.step(|session, ctx| session.on_event(ctx, SessionEvent::TimeLimit));
     let cancelled = |task| match task {
         WorkerTask::CancelStatements { targets, .. } => targets.len(),
         _ => 0,
@@ -41,7 +42,7 @@ fn next_statement_waits_for_a_late_cancel_request() {
     fixture.client_sends(&query(WRITE));
     assert_eq!(fixture.sent_to(PRIMARY), NO_MESSAGES);
     assert_eq!(wait_and_check(&mut fixture, 9), 0, "the waiting statement has not begun");
-    fixture.step(|session, ctx| session.on_cancel_done(ctx));
+    fixture.step(|session, ctx| session.on_event(ctx, SessionEvent::CancelDone));
     assert_eq!(fixture.sent_to(PRIMARY), [format!("Q {WRITE}")]);
     fixture.client_got();
     // An error that the limit has not caused is not changed.
@@ -56,7 +57,7 @@ fn transaction_is_rolled_back_after_its_statement() {
     fixture.run_query(WRITE, PRIMARY, "INSERT 0 1", TxStatus::InTransaction);
     fixture.client_sends(&query(WRITE));
     assert_eq!(wait_and_check(&mut fixture, 5), 1);
-    fixture.step(|session, ctx| session.on_cancel_done(ctx));
+    fixture.step(|session, ctx| session.on_event(ctx, SessionEvent::CancelDone));
     fixture.sent_to(PRIMARY);
     fixture.node_sends(PRIMARY, &cancelled_by_server(TxStatus::Failed));
     assert_eq!(fixture.client_got(), ["E 25P04", "Z E"]);
@@ -75,7 +76,7 @@ fn server_that_ignores_cancel_requests_is_left() {
     fixture.client_sends(&query(WRITE));
     assert_eq!(wait_and_check(&mut fixture, 5), 1);
     assert_eq!(wait_and_check(&mut fixture, 2), 0, "the request is not done");
-    fixture.step(|session, ctx| session.on_cancel_done(ctx));
+    fixture.step(|session, ctx| session.on_event(ctx, SessionEvent::CancelDone));
     assert_eq!(wait_and_check(&mut fixture, 1), 1, "the server may have got it before the statement");
     assert_eq!(wait_and_check(&mut fixture, 7), 0);
     // The write may have taken effect.

@@ -66,7 +66,7 @@ fn unknown_statement_keeps_reads_on_the_primary() {
     let mut fixture = SessionFixture::new("check_temp_table = trace");
     fixture.run_query("SET some new syntax", PRIMARY, "SET", TxStatus::Idle);
     fixture.lose_connection(PRIMARY);
-    assert!(fixture.session.is_closed(), "the setting is lost");
+    assert!(fixture.client.is_closed(), "the setting is lost");
 }
 
 #[test]

@@ -49,7 +49,7 @@ fn error_follows_the_last_complete_message() {
     assert_eq!(fixture.client_bytes(), message);
     fixture.lose_connection(PRIMARY);
     assert_eq!(fixture.client_got(), ["E 57P01"]);
-    assert!(fixture.session.is_closed() && fixture.wire.closed.contains(&CLIENT));
+    assert!(fixture.client.is_closed() && fixture.wire.closed.contains(&CLIENT));
 }
 
 #[test]
@@ -60,7 +60,7 @@ fn no_error_is_inserted_into_a_long_message() {
     assert_eq!(fixture.client_bytes(), &message[..10_000]);
     fixture.detach_node(PRIMARY, false);
     assert_eq!(fixture.client_bytes(), b"");
-    assert!(fixture.session.is_closed() && fixture.wire.closed.contains(&CLIENT));
+    assert!(fixture.client.is_closed() && fixture.wire.closed.contains(&CLIENT));
 }
 
 #[test]
@@ -77,7 +77,7 @@ fn slow_receiver_pauses_only_its_sender() {
     fixture.client_sends(&wal(HIGH_WATER * 2));
     assert_eq!(fixture.wire.paused, [CLIENT]);
     fixture.wire.queued_bytes.clear();
-    fixture.step(|session, _| session.wake());
+    fixture.step(|_, ctx| ctx.client.wake());
     assert_eq!((fixture.sent_to(PRIMARY), fixture.wire.paused.len()), (vec!["d".to_owned()], 0));
 }
 

@@ -160,6 +160,6 @@ fn streamed_partial_row_ends_the_session() {
     fixture.client_sends(&query("SELECT 1"));
     fixture.node_sends(STANDBY, b"D\x3f\xff\xff\xff\0\x01");
     fixture.lose_connection(STANDBY);
-    assert!(fixture.session.is_closed());
-    assert!(fixture.wire.closed.contains(&fixture.session.client));
+    assert!(fixture.client.is_closed());
+    assert!(fixture.wire.closed.contains(&fixture.client.conn()));
 }

@@ -21,7 +21,7 @@ fn rejected_setting_drops_the_node_but_not_the_session() {
     assert_eq!(fixture.sent_to(STANDBY), ["Q SET search_path TO a"]);
     fixture.node_sends(STANDBY, &error(TxStatus::Idle));
     assert_eq!(fixture.sent_to(PRIMARY), ["Q SELECT 1"]);
-    assert!(!fixture.session.is_closed() && !fixture.has_connection(STANDBY));
+    assert!(!fixture.client.is_closed() && !fixture.has_connection(STANDBY));
 }
 
 #[test]
@@ -30,7 +30,7 @@ fn listening_session_survives_the_loss_of_a_standby() {
     fixture.run_query("LISTEN x", PRIMARY, "LISTEN", TxStatus::Idle);
     fixture.run_query("SELECT 1", STANDBY, "SELECT 1", TxStatus::Idle);
     fixture.lose_connection(STANDBY);
-    assert_eq!((fixture.client_got(), fixture.session.is_closed()), (vec![], false));
+    assert_eq!((fixture.client_got(), fixture.client.is_closed()), (vec![], false));
 }
 
 #[test]
@@ -42,7 +42,7 @@ fn idle_connections_are_closed_when_their_server_dies() {
     fixture.run_query("SELECT 1", STANDBY, "SELECT 1", TxStatus::Idle);
     let left = fixture.conn(STANDBY);
     fixture.client_sends(b"X\0\0\0\x04");
-    fixture.session = first;
+    (fixture.client, fixture.session) = first;
     fixture.pool_receives(left, &complete("DISCARD ALL", TxStatus::Idle));
     let waits = |b: &ServerConn| b.node == STANDBY && matches!(b.phase, Phase::Idle);
     let idle = |fixture: &SessionFixture| fixture.pool.slots().filter(|(_, b)| waits(b)).count();
@@ -63,12 +63,13 @@ fn replay_does_not_get_a_connection_that_was_busy_when_its_server_died() {
         fixture.set_refusing(PRIMARY, true);
         fixture.lose_connection(PRIMARY);
 
-        std::mem::swap(&mut fixture.session, &mut other);
+        std::mem::swap(&mut fixture.session, &mut other.1);
+        std::mem::swap(&mut fixture.client, &mut other.0);
         fixture.node_sends(PRIMARY, &complete("SELECT 1", TxStatus::Idle));
         assert_eq!(fixture.client_got(), ["C", "Z I"], "{pool_mode}");
         fixture.client_sends(b"X\0\0\0\x04");
 
-        fixture.session = other;
+        (fixture.client, fixture.session) = other;
         fixture.wait(1);
         assert!(fixture.pool.slots().all(|(_, connection)| connection.node != PRIMARY), "{pool_mode}");
         fixture.start_failover();

@@ -26,11 +26,11 @@ fn pinned_session_is_closed_only_with_the_primary() {
                 if node == STANDBY {
                     fixture.lose_connection(STANDBY);
                 }
-                assert!(!fixture.session.is_closed(), "{sql}");
+                assert!(!fixture.client.is_closed(), "{sql}");
             } else {
                 fixture.lose_connection(PRIMARY);
                 assert_eq!(fixture.client_got(), ["E 57P01"], "{sql}");
-                assert!(fixture.session.is_closed(), "{sql}");
+                assert!(fixture.client.is_closed(), "{sql}");
             }
         }
     }
@@ -49,7 +49,7 @@ fn session_without_pinned_state_survives() {
         let mut fixture = SessionFixture::new("load_balance_mode = off");
         texts.iter().for_each(|sql| fixture.run_query(sql, PRIMARY, "DONE", TxStatus::Idle));
         fixture.lose_connection(PRIMARY);
-        assert!(!fixture.session.is_closed(), "{texts:?}");
+        assert!(!fixture.client.is_closed(), "{texts:?}");
     }
     for sql in ["CREATE TEMP TABLE x (n int)", "LISTEN x", "DECLARE c CURSOR WITH HOLD FOR SELECT 1"] {
         let mut fixture = in_transaction(PRIMARY);
@@ -78,8 +78,8 @@ fn is_closed_within_request(earlier: Option<&str>, texts: &[&str], answered: usi
     }
     assert_eq!(fixture.client_got().iter().filter(|kind| *kind == "C").count(), answered, "{texts:?}");
     fixture.lose_connection(PRIMARY);
-    assert_eq!(fixture.client_got() == ["E 57P01"], fixture.session.is_closed(), "{texts:?}");
-    fixture.session.is_closed()
+    assert_eq!(fixture.client_got() == ["E 57P01"], fixture.client.is_closed(), "{texts:?}");
+    fixture.client.is_closed()
 }
 
 #[test]
@@ -128,7 +128,7 @@ fn pinned_session_is_closed_when_the_primary_changes() {
     let mut fixture = SessionFixture::new("");
     fixture.run_query("SET a.b TO 1", PRIMARY, "SET", TxStatus::Idle);
     fixture.promote();
-    assert!(!fixture.session.is_closed() && fixture.has_connection(PRIMARY), "a setting can be restored");
+    assert!(!fixture.client.is_closed() && fixture.has_connection(PRIMARY), "a setting can be restored");
 }
 
 #[test]
@@ -177,11 +177,11 @@ fn disconnect_policy_ends_sessions_with_their_nodes() {
     fixture.run_query("SELECT 1", STANDBY, "SELECT 1", TxStatus::Idle);
     fixture.lose_connection(STANDBY);
     assert_eq!(fixture.client_got(), ["E 57P01"]);
-    assert!(fixture.session.is_closed());
+    assert!(fixture.client.is_closed());
     // A session that does not use the node is not affected.
     let mut fixture = SessionFixture::new(conf);
     fixture.detach_node(STANDBY, false);
-    assert!(!fixture.session.is_closed());
+    assert!(!fixture.client.is_closed());
     fixture.lose_connection(PRIMARY);
-    assert!(fixture.session.is_closed());
+    assert!(fixture.client.is_closed());
 }

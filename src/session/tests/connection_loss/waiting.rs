@@ -126,7 +126,9 @@ fn waiting_session_is_not_idle_and_can_be_canceled() {
     fixture.start_failover();
     fixture.client_sends(&query("INSERT INTO t VALUES (1)"));
     let now = fixture.shared.now + std::time::Duration::from_secs(9);
-    assert!(fixture.session.idle_for(now).is_none());
+    let later = now + std::time::Duration::from_secs(1);
+    fixture.client.check_idle_time(&fixture.shared, later, fixture.session.is_all_answered());
+    assert_eq!(fixture.client.last_active(), later);
     assert_eq!(fixture.cancel(), 0);
     assert_eq!(fixture.client_got(), ["E 57014", "Z I"]);
 }
@@ -160,7 +162,7 @@ fn new_client_waits_while_nodes_refuse_connections() {
     fixture.client_sends(&startup_packet());
     fixture.wait(9);
     assert_eq!(fixture.client_got().last().map(String::as_str), Some("E 57P03"));
-    assert!(fixture.session.is_closed());
+    assert!(fixture.client.is_closed());
 }
 
 #[test]

@@ -1,0 +1,389 @@
+//! The query cache in a session: serves cached results, records new ones, and invalidates those that its
+//! writes affect.
+//!
+//! It is not used within a transaction or a started batch, nor while requests are outstanding. The settings
+//! that results depend on besides the statement (role, search_path, DateStyle …) are queried from the server
+//! once, and again after a statement that may have changed them.
+
+mod memcached_fetch;
+
+use std::rc::Rc;
+
+use crate::admin::AdminError;
+use crate::cache::{
+    Batch, Cacheability, CustomSettings, DataVersion, Invalidation, Key, QueryCache, Recording,
+    RecordingState, check_cacheable, find_invalidated,
+};
+use crate::log;
+use crate::route::{Catalog, Question};
+use crate::session::client::Ctx;
+use crate::session::halt::Halt;
+use crate::session::on_demand::OnDemand;
+use crate::session::requests::Requests;
+use crate::session::state::{ServerState, UnannouncedWrites};
+use crate::session::worker::WorkerTask;
+use crate::shm::PinCause;
+use crate::sql::ParsedQuery;
+use crate::types::NodeId;
+use crate::wire::backend::{self, TxStatus};
+use crate::wire::frontend;
+use memcached_fetch::Fetch;
+
+/// Query cache state of a session.
+#[derive(Default)]
+pub(crate) struct ResultCacheState {
+    /// Result that is being recorded.
+    pending_entry: Option<Box<PendingEntry>>,
+    /// Tables written by the session, if their cached results are not invalidated yet.
+    tables_to_invalidate: UnannouncedWrites,
+    /// Settings that results depend on, and the number of the newest SET when they were queried.
+    settings: Option<(u64, Rc<[u8]>)>,
+    custom_settings: CustomSettings,
+    /// Outstanding request to memcached.
+    fetch: Option<Fetch>,
+}
+
+share_default!(ResultCacheState);
+
+/// A result that is being recorded for the cache.
+struct PendingEntry {
+    key: Key,
+    table_slots: Vec<u64>,
+    /// Newest commit on each node when the statement arrived, and the primary at that time.
+    commits: Vec<(NodeId, u64)>,
+    primary: Option<NodeId>,
+    began: u64,
+    /// Node that runs the statement.
+    node: Option<NodeId>,
+    recording: Recording,
+}
+
+/// The part of a session in the query cache.
+pub(crate) type ResultCache = OnDemand<ResultCacheState>;
+
+/// Result of a search in the cache.
+pub(crate) enum Lookup {
+    /// The whole response.
+    Hit(Vec<u8>),
+    /// The result may be stored under this key. It depends on the tables with these slots.
+    Miss(Key, Vec<u64>),
+    NotCacheable,
+}
+
+impl ResultCache {
+    /// Records bytes that are sent to the client, if its result may be cached.
+    #[inline]
+    fn record(&mut self, ctx: &mut Ctx<'_>, bytes: &[u8]) {
+        if let Some(state) = self.used_mut().filter(|state| state.pending_entry.is_some()) {
+            state.record_answer(ctx, bytes);
+        }
+    }
+
+    /// Stops recording: another node may answer the request, or none.
+    pub(crate) fn stop_recording(&mut self) {
+        self.used_mut().into_iter().for_each(|state| state.pending_entry = None);
+    }
+
+    /// True if the session has written tables and their cached results are not invalidated yet.
+    #[inline]
+    fn has_tables_to_invalidate(&self) -> bool {
+        self.used().is_some_and(|state| !state.tables_to_invalidate.is_empty())
+    }
+
+    /// Clears the written tables after the invalidation.
+    pub(crate) fn clear_tables_to_invalidate(&mut self) {
+        self.used_mut().into_iter().for_each(|state| state.tables_to_invalidate.clear());
+    }
+
+    /// Searches the response to a statement. `batch`: its messages and parameter types, unless it is a simple query.
+    pub(crate) fn look_up(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        requests: &Requests,
+        state: &mut ServerState,
+
+        query: &ParsedQuery,
+        text: &[u8],
+        batch: Option<(&Batch<'_>, &[u8])>,
+    ) -> Result<Lookup, Halt> {
+        let Some(cache) = &ctx.shared.cache.clone() else { return Ok(Lookup::NotCacheable) };
+        self.pending_entry = None;
+        query_written_tables(ctx, requests, state, query)?;
+        if !self.can_use_cache(requests, state, cache) {
+            return Ok(Lookup::NotCacheable);
+        }
+        let tables =
+            match state.with_catalog(ctx, |catalog| check_cacheable(query, text, &cache.lists, catalog)) {
+                Cacheability::Cacheable(tables) => tables,
+                Cacheability::NeedsCatalog(question) => return Err(question.into()),
+                Cacheability::NotCacheable(why) => {
+                    crate::log!(Debug1, "result is not cached: {}", why);
+                    return Ok(Lookup::NotCacheable);
+                }
+            };
+        match state.temp_tables().is_mentioned(text) {
+            Some(true) => return Ok(Lookup::NotCacheable),
+            Some(false) => {}
+            None => return Err(Halt::from(Question::Temporary)),
+        }
+        if let Some(question) = self.with_custom_settings(ctx, state, CustomSettings::resolve) {
+            return Err(question.into());
+        }
+        if !self.custom_settings.is_complete() {
+            return Ok(Lookup::NotCacheable);
+        }
+        let newest = state.gucs().newest();
+        let Some((_, settings)) = self.settings.clone().filter(|(number, _)| *number == newest) else {
+            return Err(Halt::from(Question::Settings(
+                self.custom_settings.names().map(Box::from).collect(),
+            )));
+        };
+        if settings.is_empty() {
+            return Ok(Lookup::NotCacheable);
+        }
+        let (user, database) = (&ctx.client.key().user, &ctx.client.key().database);
+        let key = match batch {
+            Some((batch, types)) => Key::of_batch(user, database, &settings, (text, types), batch),
+            None => Key::of_query(user, database, &settings, text),
+        };
+        let answer = self.find_result(ctx, cache, &key)?;
+        cache.count_lookup(answer.is_some());
+        let Some(mut answer) = answer else {
+            let table_slots =
+                cache.table_slots(&ctx.client.key().database, tables.iter().map(|name| &*name.name));
+            return Ok(Lookup::Miss(key, table_slots));
+        };
+
+        ctx.log_statement(text);
+        if ctx.config.log_per_node_statement {
+            let statement = String::from_utf8_lossy(text);
+            let line = log::Line::new(log::Level::Log, "fetch from memory cache");
+            line.detail(format!("query result fetched from cache. statement: {statement}")).emit();
+        }
+        backend::put_ready(&mut answer, TxStatus::Idle);
+
+        Ok(Lookup::Hit(answer))
+    }
+
+    fn can_use_cache(&self, requests: &Requests, state: &ServerState, cache: &QueryCache) -> bool {
+        let is_quiet = state.transaction().is_none() && requests.is_all_answered();
+        is_quiet
+            && !requests.query_failed()
+            && self.custom_settings.is_complete()
+            && !state.pinned().has(PinCause::UnknownState)
+            && !requests.is_replaying()
+            && cache.is_available()
+    }
+
+    /// Records the next response, to store it after a miss.
+    pub(crate) fn begin_recording(&mut self, ctx: &Ctx<'_>, key: Key, table_slots: Vec<u64>) {
+        let Some(cache) = &ctx.shared.cache else { return };
+        let (view, segment) = (&ctx.shared.view, &ctx.shared.segment);
+        let writer = view.writer();
+        // Replicated nodes have all commits before their clients learn of them.
+        let has_all = |node| Some(node) == writer || ctx.routes.mode.replicates();
+        let commit = |node| if has_all(node) { segment.commits() } else { segment.replayed(node).1 };
+        let commits = view.nodes.iter().map(|node| (node.id, commit(node.id))).collect();
+        // Read after the commits: if these include the invalidation by a new primary, it is visible here.
+        self.pending_entry = (segment.primary() == view.primary).then(|| {
+            Box::new(PendingEntry {
+                key,
+                table_slots,
+                commits,
+                primary: view.primary,
+                began: ctx.shared.micros(),
+                node: None,
+                recording: Recording::new(cache.max_result_size()),
+            })
+        });
+    }
+
+    /// Stores the settings that results depend on, as returned by the server.
+    pub(crate) fn on_settings(&mut self, ctx: &Ctx<'_>, state: &ServerState, answer: &[u8]) {
+        let mut settings = answer.to_vec();
+        // The startup message may have custom settings, too. An empty answer means that the query has failed.
+        for (name, value) in ctx.client.key().options.iter().filter(|_| !answer.is_empty()) {
+            if name.contains('.') || name == "options" {
+                settings.extend(format!("\0{name}\0{value}").bytes());
+            }
+        }
+        self.settings = Some((state.gucs().newest(), settings.into()));
+    }
+
+    fn with_custom_settings<T>(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        state: &mut ServerState,
+        callback: impl FnOnce(&mut CustomSettings, &dyn Catalog) -> T,
+    ) -> T {
+        let relations = state.relations(&mut ctx.shared.relations);
+        let catalog = relations.catalog(&ctx.client.key().database, ctx.shared.now);
+        callback(&mut self.custom_settings, &catalog)
+    }
+
+    /// Records the custom settings that a query may change.
+    pub(crate) fn note_custom_settings(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        state: &mut ServerState,
+        query: &ParsedQuery,
+    ) {
+        if ctx.shared.cache.is_some()
+            && self.with_custom_settings(ctx, state, |custom, catalog| custom.note(query, catalog))
+        {
+            self.settings = None;
+        }
+    }
+
+    /// Records which tables a statement invalidates, and whether its result may be cached.
+    pub(crate) fn note_cached_statement(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        state: &mut ServerState,
+        node: NodeId,
+        query: &ParsedQuery,
+    ) {
+        let Some(cache) = ctx.shared.cache.clone() else { return };
+        self.note_custom_settings(ctx, state, query);
+        let invalidation = state.with_catalog(ctx, |catalog| find_invalidated(query, catalog).0);
+        let only_reads = matches!(&invalidation, Invalidation::Tables(tables) if tables.is_empty());
+        if invalidation == Invalidation::All {
+            self.settings = None;
+        }
+        match invalidation {
+            Invalidation::Tables(tables) if cache.invalidates_on_write => {
+                self.tables_to_invalidate.add(&tables)
+            }
+            Invalidation::Tables(_) => {}
+            Invalidation::All => self.tables_to_invalidate.add_any(),
+        }
+        // A recording covers the result of one statement.
+        let keeping = self.pending_entry.take().filter(|keeping| keeping.node.is_none() && only_reads);
+        self.pending_entry = keeping.map(|mut keeping| {
+            keeping.node = Some(node);
+            keeping
+        });
+    }
+
+    /// Invalidates the results that a commit affects, before the client is told of the commit.
+    fn invalidate_cached_results(&self, ctx: &Ctx<'_>) {
+        ctx.shared.segment.note_commit(&self.tables_to_invalidate.written(&ctx.client.key().database));
+    }
+
+    /// Invalidates the results that a replicated request affects. The settings may have changed, too.
+    pub(crate) fn on_replicated_change(&mut self, ctx: &Ctx<'_>) {
+        if self.has_tables_to_invalidate() {
+            self.invalidate_cached_results(ctx);
+            self.clear_tables_to_invalidate();
+        }
+    }
+
+    /// Forgets what the cache knows of the session, after a replicated request that may have changed it.
+    pub(crate) fn forget_cache_settings(&mut self, state: &mut ServerState) {
+        self.used_mut().into_iter().for_each(|state| state.settings = None);
+        state.temp_tables_mut().mark_uncertain();
+    }
+
+    /// Marks the written tables as uncertain: running statements are abandoned and may still take effect.
+    pub(crate) fn mark_writes_uncertain(&self, ctx: &Ctx<'_>) {
+        if self.has_tables_to_invalidate() {
+            ctx.shared.segment.mark_uncertain(
+                &self.tables_to_invalidate.written(&ctx.client.key().database),
+                ctx.shared.micros(),
+            );
+        }
+    }
+
+    /// Announces writes before the client is told of a success.
+    /// `commits`: the success is that of a transaction, or of a statement outside of one.
+    #[inline]
+    pub(crate) fn announce_writes(&self, ctx: &Ctx<'_>, state: &ServerState, commits: bool) {
+        if commits && state.writes().has_unannounced_writes() {
+            state.writes().announce_commit(ctx);
+        }
+        if commits && self.has_tables_to_invalidate() {
+            self.invalidate_cached_results(ctx);
+        }
+    }
+
+    /// Forwards bytes of a server, and records them if they may be cached.
+    #[inline]
+    pub(crate) fn forward_to_client(&mut self, ctx: &mut Ctx<'_>, bytes: &[u8]) {
+        if !bytes.is_empty() {
+            self.record(ctx, bytes);
+            ctx.forward(bytes);
+        }
+    }
+}
+
+impl ResultCacheState {
+    fn record_answer(&mut self, ctx: &mut Ctx<'_>, bytes: &[u8]) {
+        let Some(entry) = &mut self.pending_entry else { return };
+        let answer = match entry.recording.add(bytes) {
+            RecordingState::Incomplete => return,
+            RecordingState::Complete(answer) => Some(answer),
+            RecordingState::NotCacheable => None,
+        };
+        let Some(entry) = self.pending_entry.take() else { return };
+        let commit = entry.commits.iter().find(|(node, _)| Some(*node) == entry.node);
+        let same_primary = entry.primary == ctx.shared.segment.primary();
+        if let (Some(answer), Some((_, commit)), Some(cache)) = (answer, commit, &ctx.shared.cache)
+            && same_primary
+            && cache.is_available()
+        {
+            crate::log!(Debug1, "committing SELECT results to cache storage");
+            let moment = DataVersion { commit: *commit, queried_at: entry.began };
+            let Some(name) = cache.name(&entry.key) else {
+                cache.store(&entry.key, moment, &entry.table_slots, &answer);
+                return;
+            };
+            let value = cache.sign_entry(&entry.key, moment, &entry.table_slots, &answer);
+            ctx.shared.tasks.extend(value.map(|value| WorkerTask::StoreCachedResult { name, value }));
+        }
+    }
+}
+
+/// Queries the catalog for the tables that a statement writes when it is prepared: Execute needs them.
+pub(crate) fn query_tables_of_parse(
+    ctx: &mut Ctx<'_>,
+    requests: &Requests,
+    state: &mut ServerState,
+    bytes: &[u8],
+) -> Result<(), Halt> {
+    let Ok(Some(header)) = crate::wire::frame::header(bytes) else { return Ok(()) };
+    let body = bytes.get(5..header.length).filter(|_| header.kind == b'P').unwrap_or_default();
+    let Ok(parse) = frontend::parse(body) else { return Ok(()) };
+    let query = ctx.parse(parse.text, state.encoding_of_next_text(requests))?;
+    query_written_tables(ctx, requests, state, &query)
+}
+
+/// Queries the catalog for tables that a statement writes without naming them, if that is possible now.
+fn query_written_tables(
+    ctx: &mut Ctx<'_>,
+    requests: &Requests,
+    state: &mut ServerState,
+    query: &ParsedQuery,
+) -> Result<(), Halt> {
+    if requests.outstanding() > 0 || requests.batch_node().is_some() || state.failed_on().is_some() {
+        return Ok(());
+    }
+    match state.with_catalog(ctx, |catalog| find_invalidated(query, catalog).1) {
+        Some(question) => Err(question.into()),
+        None => Ok(()),
+    }
+}
+
+/// Removes the cached results of a statement for this user and database (`PGPOOL SET CACHE DELETE`).
+pub(crate) fn delete_cached_query(ctx: &mut Ctx<'_>, text: &str) -> Result<&'static str, AdminError> {
+    let cache = ctx.shared.cache.clone().ok_or(AdminError::NoCache)?;
+    // memcached does not tell whether it had a result.
+    let text = match cache.forget(&ctx.client.key().user, &ctx.client.key().database, text.as_bytes()) {
+        Some(0) => "the query cache has no result of that statement".to_owned(),
+        _ => format!("query cache deleted. query: \"{text}\""),
+    };
+    log::Line::new(log::Level::Notice, text).emit();
+    // The client gets the notice before the result, not after it like other log messages.
+    let notices = log::take_client_notices();
+    ctx.send_notices(notices, false);
+    Ok("SET")
+}

@@ -1,0 +1,110 @@
+//! The environment of one step of a session.
+
+use std::rc::Rc;
+
+use super::activity::log_internal;
+use super::{Client, Stage};
+use crate::config::Config;
+use crate::net::{HIGH_WATER, Transport};
+use crate::pool::{InternalQuery, Pool};
+use crate::route::RouteConfig;
+use crate::session::worker::{ActiveConfig, WorkerState};
+use crate::shm::{LoginId, SessionCount, SessionStatus};
+use crate::types::{NodeId, PoolSlot};
+use crate::wire::backend::{self, TxStatus};
+
+/// Passed to every step of a session.
+pub struct Ctx<'a> {
+    pub client: &'a mut Client,
+    pub wire: &'a mut dyn Transport,
+    pub pool: &'a mut Pool,
+    pub shared: &'a mut WorkerState,
+    /// Configuration of the session: the common one, or that with its own parameters (`PGPOOL SET`).
+    pub config: Rc<Config>,
+    pub routes: Rc<RouteConfig>,
+}
+
+impl Ctx<'_> {
+    /// Runs an internal query on the connection in this slot; the client sees nothing of it.
+    pub(crate) fn run_internal_query(&mut self, slot: PoolSlot, text: &str, purpose: InternalQuery) {
+        self.run_described_query(slot, text, text, purpose);
+    }
+
+    /// Runs an internal query that appears in the log with this description.
+    pub(crate) fn run_described_query(
+        &mut self,
+        slot: PoolSlot,
+        text: &str,
+        description: &str,
+        purpose: InternalQuery,
+    ) {
+        let Some(backend) = self.pool.get(slot) else { return };
+        log_internal(&self.config, backend.node, backend.pid, description);
+        let mut out = Vec::new();
+        backend.put_query(&mut out, text.as_bytes(), purpose);
+        let conn = backend.conn;
+        self.wire.send(conn, &out);
+    }
+
+    /// Sends messages of pgbalancer to the client.
+    pub(crate) fn send_to_client(&mut self, put: impl FnOnce(&mut Vec<u8>)) {
+        let mut out = Vec::new();
+        put(&mut out);
+        self.send(&out);
+    }
+
+    pub(crate) fn send_ready_for_query(&mut self, status: TxStatus) {
+        self.send_to_client(|out| backend::put_ready(out, status));
+    }
+
+    /// True if a server has accepted this login within `login_cache_ttl`.
+    pub(crate) fn is_recent_login(&self, id: LoginId) -> bool {
+        let oldest = self.shared.micros_before(self.config.login_cache_ttl);
+        self.shared.segment.login_accepted_at(id).is_some_and(|at| at > oldest)
+    }
+
+    /// Returns the environment for a step of this client's session.
+    #[inline]
+    pub(crate) fn new<'a>(
+        client: &'a mut Client,
+        wire: &'a mut dyn Transport,
+        pool: &'a mut Pool,
+        shared: &'a mut WorkerState,
+    ) -> Ctx<'a> {
+        let ActiveConfig { config, routes } = client.config(shared).clone();
+        Ctx { client, wire, pool, shared, config, routes }
+    }
+
+    /// Sends bytes to the client, unless its session ends.
+    #[inline]
+    pub(crate) fn send(&mut self, bytes: &[u8]) {
+        if !self.client.is_closed() {
+            self.wire.send(self.client.conn, bytes);
+        }
+    }
+
+    /// Sends and counts bytes of a server.
+    #[inline]
+    pub(crate) fn forward(&mut self, bytes: &[u8]) {
+        self.client.count(SessionCount::Sent, bytes.len() as u64);
+        self.send(bytes);
+    }
+
+    /// True if the client must read before it gets more.
+    #[inline]
+    pub(crate) fn is_client_backlogged(&self) -> bool {
+        self.wire.queued(self.client.conn) > HIGH_WATER
+    }
+
+    /// Starts the session after the login. `servers`: number of its server connections; `node`: its load balance node.
+    pub(crate) fn start_session(&mut self, stage: Stage, servers: usize, node: Option<NodeId>) {
+        let (client, shared) = (&mut *self.client, &*self.shared);
+        (client.stage, client.cluster_wait) = (Some(stage), None);
+        client.activity.counts =
+            shared.segment.traffic_counts(shared.worker, &client.key().user, &client.key().database);
+        client.count(SessionCount::Logins, 1);
+        client.count(SessionCount::ServerAssignments, servers as u64);
+        self.write_row(SessionStatus::Idle, node);
+        self.set_status(SessionStatus::Idle);
+    }
+}

@@ -1,0 +1,65 @@
+//! What a session logs in to the servers with.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use super::Client;
+use crate::auth::pool_passwd::Secret;
+use crate::pool::{CheckoutRequest, ClientPassword, Holder, LoginNeed};
+
+#[derive(Default)]
+pub(super) struct Credentials {
+    /// Cleartext password of the client.
+    sent_password: Option<ClientPassword>,
+    /// SCRAM keys or password that the client has proved.
+    proved_secret: Option<Rc<Secret>>,
+}
+
+share_default!(Credentials);
+
+impl Client {
+    /// Returns the cleartext password of the client, if the servers get it.
+    #[inline]
+    pub(crate) fn sent_password(&self) -> Option<&ClientPassword> {
+        self.credentials.used()?.sent_password.as_ref()
+    }
+
+    /// Returns the SCRAM keys or the password that the client has proved.
+    pub(crate) fn proved_secret(&self) -> Option<&Rc<Secret>> {
+        self.credentials.used()?.proved_secret.as_ref()
+    }
+
+    pub(crate) fn keep_password(&mut self, password: Option<ClientPassword>) {
+        if password.is_some() {
+            self.credentials.sent_password = password;
+        }
+    }
+
+    pub(crate) fn keep_secret(&mut self, secret: Option<Rc<Secret>>) {
+        if secret.is_some() {
+            self.credentials.proved_secret = secret;
+        }
+    }
+
+    /// Returns whether the next connection must be a new login to its server.
+    pub(crate) fn login_need(&self) -> LoginNeed {
+        self.login_need
+    }
+
+    pub(crate) fn require_login(&mut self, need: LoginNeed) {
+        self.login_need = need;
+    }
+
+    /// Returns what the pool needs to open a connection for this session.
+    pub(crate) fn checkout_request(&self, waited: Duration) -> CheckoutRequest<'_> {
+        CheckoutRequest {
+            holder: Holder::Session(self.slot),
+            application_name: self.application_name(),
+            client_password: self.sent_password(),
+            scram_keys: self.proved_secret(),
+            waited,
+            is_exempt: self.identity.key.is_replication(),
+            login_need: self.login_need,
+        }
+    }
+}

@@ -1,0 +1,291 @@
+//! State that functions, triggers, views and DO blocks leave on a server connection.
+//!
+//! 1. The catalog tells what the code of a statement may leave. It is asked before the statement if possible, and
+//!    otherwise after the transaction.
+//! 2. State that the code is known to leave pins the session at once (`pinned`).
+//! 3. After the transaction the server is asked what it has. That adds pins and removes them.
+//! 4. A connection that has run unknown code gets the settings of the session again before it is released.
+//!
+//! The client's next request waits for these steps. Otherwise a busy client would never release its connection.
+
+use crate::catalog::found_state::FoundState;
+use crate::catalog::left_state::{LeftState, LeftStates};
+use crate::pool::InternalQuery;
+use crate::route::{Question, WriteKind};
+use crate::session::catalog::send_catalog_query;
+use crate::session::client::Ctx;
+use crate::session::requests::Requests;
+use crate::session::servers::{Attach, Cleanup, Servers, reason_not_to_share};
+use crate::session::state::{Pin, ServerState, StateCheck, UsedObject, changes_definitions, own_states};
+use crate::shm::PinCause;
+use crate::sql::{Access, ParsedQuery, StateChange};
+use crate::types::NodeId;
+
+/// Removes what unknown code may have left, if the server has reported nothing. Unlike DISCARD ALL it keeps the plans.
+const CLEANING_SQL: &str = "RESET SESSION AUTHORIZATION; RESET ROLE; RESET ALL";
+
+/// Records the code of statements that are being sent. An error does not undo all that it leaves.
+pub(crate) fn note_code(
+    ctx: &mut Ctx<'_>,
+    requests: &Requests,
+    state: &mut ServerState,
+    servers: &mut Servers,
+    node: NodeId,
+    query: &ParsedQuery,
+    write: WriteKind,
+) {
+    let mut is_catalog_old = state.begin_code(requests, query);
+    if !ctx.routes.follows_state {
+        if write == WriteKind::AnyTable {
+            state.temp_tables_mut().mark_uncertain();
+        }
+        return;
+    }
+    let request = requests.request_number();
+
+    if !is_catalog_old && state.is_stateless(ctx, query) {
+        return;
+    }
+    for statement in &query.statements {
+        is_catalog_old |= changes_definitions(statement);
+        if statement.run_statement().advisory.acquired > 0 && ctx.config.shares_connections() {
+            // The count is wrong after a failed attempt or an error.
+            ask_server_later(state, servers, node, "");
+        }
+        let mut states = own_states(statement);
+        for (access, name) in statement.used_objects() {
+            match state.cached_state(ctx, access, name).filter(|it| !is_catalog_old && is_readable(it)) {
+                Some(known) => states.extend(known),
+                None => look_up_later(ctx, state, servers, UsedObject::new(node, access, name, request)),
+            }
+        }
+        note_left_state(ctx, state, servers, node, request, &states, write);
+    }
+}
+
+fn look_up_later(ctx: &Ctx<'_>, state: &mut ServerState, servers: &mut Servers, object: UsedObject) {
+    let Some(link) = servers.attached_server(object.node()) else { return };
+    link.note_unresolved_code(true);
+    let Some(object) = state.check_mut().add(object) else { return };
+    let left = LeftState { change: StateChange::Unknown, source: object.name().name.clone() };
+    note_left_state(ctx, state, servers, object.node(), object.request(), &[left], WriteKind::AnyTable);
+}
+
+/// Has the server asked for its state after the transaction.
+pub(crate) fn ask_server_later(state: &mut ServerState, servers: &mut Servers, node: NodeId, source: &str) {
+    if let Some(link) = servers.attached_server(node) {
+        link.note_state_unknown(true);
+        state.check_mut().note_source(source);
+    }
+}
+
+fn note_left_state(
+    ctx: &Ctx<'_>,
+    state: &mut ServerState,
+    servers: &mut Servers,
+    node: NodeId,
+    request: u64,
+    states: &[LeftState],
+    write: WriteKind,
+) {
+    let is_shared = ctx.config.shares_connections();
+    for LeftState { change, source } in states {
+        let Some(link) = servers.attached_server(node) else { return };
+        let has_found_state = state.pinned().has_found_state(node);
+        let must_ask = match change {
+            StateChange::Removal => {
+                has_found_state || is_shared && (link.cleanup().must_reset() || link.pin(state).is_some())
+            }
+            // A connection of its own is asked only before it is replaced.
+            StateChange::Unknown => {
+                link.note_unknown_code();
+                has_found_state || is_shared
+            }
+            _ => matches!(change, StateChange::Objects | StateChange::Lock),
+        };
+        if must_ask {
+            ask_server_later(state, servers, node, if *change == StateChange::Removal { "" } else { source });
+        }
+        if *change == StateChange::Objects || *change == StateChange::Unknown && write == WriteKind::AnyTable
+        {
+            state.temp_tables_mut().mark_uncertain();
+        }
+        // Other nodes get the values that the server reports.
+        if !matches!(change, StateChange::Setting(name) if state.reported_value(name).is_some()) {
+            state.add_pin(Pin::after(change, node, source).map(|pin| pin.of_request(request)));
+        }
+    }
+}
+
+/// Applies what the catalog knows by now about code that the session has run.
+pub(crate) fn resolve_earlier_code(
+    ctx: &mut Ctx<'_>,
+    requests: &Requests,
+    state: &mut ServerState,
+    servers: &mut Servers,
+) {
+    // Outstanding DDL has not invalidated the cache yet.
+    while !requests.has_effects()
+        && let Some(object) = state.check_mut().used_mut().and_then(StateCheck::pop)
+    {
+        let Some(states) =
+            state.cached_state(ctx, object.access(), object.name()).filter(|it| is_readable(it))
+        else {
+            state.check_mut().add(object);
+            return;
+        };
+        note_left_state(ctx, state, servers, object.node(), object.request(), &states, WriteKind::AnyTable);
+    }
+}
+
+/// Applies an answer of the catalog, which the cache may have dropped at once.
+pub(crate) fn on_left_states(
+    ctx: &Ctx<'_>,
+    state: &mut ServerState,
+    servers: &mut Servers,
+    question: &Question,
+    states: &LeftStates,
+) {
+    state.count_lookup();
+    let Some(check) = state.check_mut().used_mut() else { return };
+    if !is_readable(states.after(Access::Read)) && check.may_repeat() {
+        return;
+    }
+    for object in check.take_answered(question) {
+        note_left_state(
+            ctx,
+            state,
+            servers,
+            object.node(),
+            object.request(),
+            states.after(object.access()),
+            WriteKind::AnyTable,
+        );
+    }
+}
+
+/// Replaces the pins on a node by the state that its server has reported.
+pub(crate) fn on_found_state(
+    ctx: &Ctx<'_>,
+    state: &mut ServerState,
+    servers: &mut Servers,
+    node: NodeId,
+    answer: &[u8],
+) {
+    let found = FoundState::parse(answer);
+    if found.is_none() && state.check_mut().may_repeat() {
+        return;
+    }
+    let Some(link) = servers.attached_server(node) else { return };
+    link.note_state_unknown(false);
+    let (Some(found), Some(backend)) = (found, ctx.pool.peek(link.pool_slot())) else {
+        return state.add_pin(Some(Pin::new(PinCause::UnknownState, node, "failed query for the state")));
+    };
+
+    if link.was_primary() {
+        state.correct_tracked_state(&found);
+    }
+    let is_tracked_channel = |name: &Vec<u8>| {
+        let name = state.gucs().encoding().decode(name).unwrap_or_default();
+        state.listens_on(&name) || state.shared_channels().iter().any(|shared| **shared == *name)
+    };
+    let is_tracked_statement = |name: &Vec<u8>| {
+        backend.statements.contains(name) || backend.statements_to_close.iter().any(|old| **old == **name)
+    };
+    // A shared connection is asked again when the tracked state ends.
+    let is_pinned = ctx.config.shares_connections() && link.was_primary() && state.tracked_pin().is_some();
+    let causes = [
+        (PinCause::AdvisoryLock, found.has_locks && !is_pinned),
+        (PinCause::TemporaryObject, found.has_temporary_objects && !is_pinned),
+        (PinCause::Cursor, found.has_cursors && !is_pinned),
+        (PinCause::Listen, !found.channels.iter().all(is_tracked_channel)),
+        (PinCause::PreparedStatement, !found.statements.iter().all(is_tracked_statement)),
+    ];
+    let causes: Vec<PinCause> = causes.into_iter().filter(|(_, is_it)| *is_it).map(|(it, _)| it).collect();
+    let source = state.check().source().to_owned();
+    state.pinned_mut().set_found(node, &causes, &source);
+    let has_startup_role =
+        ctx.client.key().options.iter().any(|(name, value)| name == "role" || value.contains("role="));
+    for name in found.settings {
+        if !(state.gucs().has_value(&name) || name == "role" && has_startup_role) {
+            state.add_pin(Pin::after(&StateChange::Setting(name.into()), node, &source));
+        }
+    }
+}
+
+/// Takes the next step of the check after a transaction. Returns true while the session must wait for it.
+#[inline(never)]
+pub(crate) fn check_left_state(
+    ctx: &mut Ctx<'_>,
+    requests: &Requests,
+    state: &mut ServerState,
+    servers: &mut Servers,
+) -> bool {
+    let can_check = state.check().used().is_some()
+        && requests.is_all_answered()
+        && (state.transaction().is_none() || state.is_aborted())
+        && !ctx.client.is_streaming()
+        && !requests.awaits_cancel()
+        && !requests.is_replaying();
+    if !can_check {
+        return false;
+    }
+    resolve_earlier_code(ctx, requests, state, servers);
+    let links = servers.links().iter().filter(|link| link.cleanup() != Cleanup::default());
+    let nodes: Vec<NodeId> = links.map(|link| link.node()).collect();
+    if servers.catalog_query().is_some()
+        || nodes.into_iter().any(|node| clean_up(ctx, requests, state, servers, node))
+    {
+        return true;
+    }
+    state.check_mut().replace_with(None);
+
+    false
+}
+
+/// Takes the next step for one connection; returns true if it waits for the server.
+fn clean_up(
+    ctx: &mut Ctx<'_>,
+    requests: &Requests,
+    state: &mut ServerState,
+    servers: &mut Servers,
+    node: NodeId,
+) -> bool {
+    let may_share = ctx.config.shares_connections() && reason_not_to_share(ctx, state).is_none();
+    let Some(link) = servers.attached_server(node) else { return false };
+    let slot = link.pool_slot();
+    if ctx.pool.peek(slot).is_some_and(|backend| !backend.has_all_responses()) {
+        return true;
+    }
+    let question = state.check().question_on(node);
+    link.note_unresolved_code(question.is_some());
+    let has_settings = link.was_primary() && !state.gucs().has_newer_than(link.guc_version(), true);
+    let of_server =
+        Question::SessionState { node, with_settings: link.cleanup().must_reset() && has_settings };
+
+    if let Some(question) = question.or(link.cleanup().must_ask().then_some(of_server)) {
+        send_catalog_query(ctx, servers, node, slot, question, false);
+        return true;
+    }
+    if link.cleanup().must_reset() && may_share && !link.has_written() && link.pin(state).is_none() {
+        if state.transaction().is_some() {
+            // The settings after the aborted transaction are not known yet.
+            servers.discard(ctx, node);
+            return false;
+        }
+        link.note_reset(state.gucs().version_after_reset());
+        ctx.run_internal_query(slot, CLEANING_SQL, InternalQuery::Settings);
+        return true;
+    }
+    if link.cleanup().must_restore()
+        && matches!(servers.attach_node(ctx, requests, state, node), Attach::Wait(_))
+    {
+        return true;
+    }
+    servers.attached_server(node).into_iter().for_each(|link| link.note_restored());
+    false
+}
+
+fn is_readable(states: &[LeftState]) -> bool {
+    states.iter().all(|state| state.change != StateChange::Unreadable)
+}

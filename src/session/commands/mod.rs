@@ -1,0 +1,138 @@
+//! Console commands (`SHOW POOL_…`, `PGPOOL …`), which pgbalancer answers itself.
+
+mod superuser;
+mod supervisor;
+
+use std::sync::Arc;
+
+use crate::admin;
+use crate::console::{self, ConsoleCommand, ConsoleResult};
+use crate::pgclient::superuser::SuperuserCheck;
+use crate::session::cache::delete_cached_query;
+use crate::session::client::Ctx;
+use crate::session::halt::Halt;
+use crate::session::on_demand::OnDemand;
+use crate::session::requests::Requests;
+use crate::session::router::Router;
+use crate::session::servers::Servers;
+use crate::session::state::ServerState;
+use crate::shm::SessionStatus;
+use crate::types::NodeId;
+use crate::wire::backend::{self, TxStatus};
+use supervisor::PendingCommand;
+
+pub(super) use supervisor::CommandProgress;
+
+/// State of the console in a session.
+#[derive(Default)]
+pub(crate) struct ConsoleState {
+    /// The message at the head of the input waits for the result of a PGPOOL command.
+    pending_command: Option<PendingCommand>,
+    /// Number of the last such command.
+    last_command: u64,
+    /// The message at the head of the input waits for this answer.
+    superuser_check: Option<Arc<SuperuserCheck>>,
+}
+
+share_default!(ConsoleState);
+
+/// The console commands of a session.
+pub(crate) type Commands = OnDemand<ConsoleState>;
+
+/// What the result of a command depends on, besides the client.
+#[derive(Clone, Copy)]
+pub(crate) struct Caller {
+    /// The server has reported that the current role is a superuser.
+    has_superuser_role: bool,
+    is_console_admin: bool,
+    in_transaction: bool,
+    balance_node: Option<NodeId>,
+}
+
+impl Commands {
+    pub(crate) fn run_console_command(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        requests: &Requests,
+        state: &mut ServerState,
+        servers: &Servers,
+        router: &mut Router,
+        command: &ConsoleCommand,
+    ) -> Result<ConsoleResult, Halt> {
+        let caller = Caller::of_session(state, router);
+        self.confirm_superuser(ctx, caller, command)?;
+        Ok(match command {
+            ConsoleCommand::Report(request) => caller.report(ctx, request.clone()).into(),
+            ConsoleCommand::Command(command) => self.run_supervisor_command(ctx, caller, command)?,
+            ConsoleCommand::Invalid(message) => {
+                ConsoleResult::Error { message: message.clone(), detail: None }
+            }
+            ConsoleCommand::Help => console::help(),
+            ConsoleCommand::Set(name, value) => ctx
+                .set_session_parameter(name, value.as_deref(), caller.admin_context(ctx).is_privileged())
+                .into(),
+            ConsoleCommand::ResetAll => {
+                ctx.reset_session_parameters();
+                ConsoleResult::CommandComplete("RESET")
+            }
+            ConsoleCommand::DeleteCachedQuery(text) => delete_cached_query(ctx, text).into(),
+            ConsoleCommand::ExplainRoute(text) => {
+                router.explain_route(ctx, requests, state, servers, text.as_bytes())?
+            }
+        })
+    }
+}
+
+impl Caller {
+    pub(crate) fn report(
+        &self,
+        ctx: &Ctx<'_>,
+        request: admin::Request,
+    ) -> Result<admin::Reply, admin::AdminError> {
+        // The report includes this session and its current status.
+        let (segment, worker, slot) = (ctx.shared.segment, ctx.shared.worker, ctx.client.slot().index());
+        let before = segment.session_status(worker, slot);
+        segment.set_session_status(worker, slot, SessionStatus::ExecuteCommand);
+        let reply = admin::handle(request, &self.admin_context(ctx));
+        segment.set_session_status(worker, slot, before);
+        reply
+    }
+
+    pub(crate) fn admin_context<'a>(&self, ctx: &'a Ctx<'_>) -> admin::Context<'a> {
+        let shared = &*ctx.shared;
+        admin::Context {
+            segment: &shared.segment,
+            config: &ctx.config,
+            session: Some(admin::RequestingSession {
+                balance_node: self.balance_node,
+                slot: (shared.worker, ctx.client.slot().index()),
+                is_superuser: self.is_superuser(ctx) || self.is_console_admin,
+            }),
+            now: shared.clock.unix_now,
+        }
+    }
+
+    /// Returns the caller in a session with this state.
+    pub(crate) fn of_session(state: &ServerState, router: &Router) -> Caller {
+        Caller {
+            has_superuser_role: state.parameters().is_superuser(),
+            is_console_admin: false,
+            in_transaction: state.transaction().is_some(),
+            balance_node: router.session_node(),
+        }
+    }
+
+    /// Returns the caller in the console database.
+    pub(crate) fn of_console(is_console_admin: bool) -> Caller {
+        Caller { has_superuser_role: false, is_console_admin, in_transaction: false, balance_node: None }
+    }
+}
+
+/// Answers a console command in a simple query. pgpool-II always reports the status idle; a client in a transaction needs the real one.
+pub(crate) fn send_console_result(ctx: &mut Ctx<'_>, text: &[u8], result: &ConsoleResult, status: TxStatus) {
+    ctx.log_statement(text);
+    ctx.send_to_client(|out| {
+        console::encode(result, out);
+        backend::put_ready(out, status);
+    });
+}

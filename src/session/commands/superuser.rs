@@ -1,0 +1,94 @@
+//! Whether a session has the rights of a superuser in the console.
+//!
+//! A server reports `is_superuser` at the login, but not that the role has lost this right. So a command asks a server each
+//! time. For reports, an answer or a login is valid for `login_cache_ttl`.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use super::{Caller, Commands};
+use crate::admin::Request;
+use crate::console::ConsoleCommand;
+use crate::pgclient::client::Target;
+use crate::pgclient::superuser::SuperuserCheck;
+use crate::session::client::Ctx;
+use crate::session::halt::{Halt, WaitFor};
+use crate::session::worker::WorkerTask;
+use crate::shm::LoginId;
+
+impl Caller {
+    /// True if the current role is a superuser, and a server has recently confirmed that.
+    pub(super) fn is_superuser(&self, ctx: &Ctx<'_>) -> bool {
+        self.has_superuser_role && ctx.is_recent_login(superuser_id(ctx))
+    }
+}
+
+impl Commands {
+    /// Brings `is_superuser` up to date if the command depends on it.
+    pub(super) fn confirm_superuser(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        caller: Caller,
+        command: &ConsoleCommand,
+    ) -> Result<(), Halt> {
+        let must_ask = match command {
+            _ if !caller.has_superuser_role => false,
+            ConsoleCommand::Command(_) => self.pending_command.is_none(),
+            // These are the same for all users, and must not wait for a server.
+            ConsoleCommand::Report(
+                Request::ShowNodes
+                | Request::ShowCache
+                | Request::ShowVersion
+                | Request::ShowBackendStats
+                | Request::ShowHealthCheckStats
+                | Request::ShowAdaptive,
+            ) => false,
+            ConsoleCommand::Report(_) | ConsoleCommand::Set(..) => !caller.is_superuser(ctx),
+            _ => false,
+        };
+        if !must_ask {
+            return Ok(());
+        }
+        let check = self.superuser_check.take().unwrap_or_else(|| start_superuser_check(ctx));
+        let Some(answer) = check.answer.get() else {
+            self.superuser_check = Some(check);
+            return Err(WaitFor::SuperuserCheck.into());
+        };
+        match answer {
+            Ok(true) => ctx.shared.segment.record_accepted_login(superuser_id(ctx), ctx.shared.micros()),
+            _ => ctx.shared.segment.forget_accepted_login(superuser_id(ctx)),
+        }
+        let Err(why) = answer else { return Ok(()) };
+        let text = format!("no server has confirmed that the user is a superuser: {why}");
+        if matches!(command, ConsoleCommand::Command(_)) {
+            return Err(Halt::reject("42501", text));
+        }
+        // The client gets this warning, and the result for ordinary users.
+        crate::log!(Warning, "{text}");
+        Ok(())
+    }
+
+    /// Drops the answer for a message that has ended without it: it would be too old for a later one.
+    pub(crate) fn drop_unawaited_superuser_check(&mut self, ctx: &Ctx<'_>) {
+        if let Some(own) = self.used_mut().filter(|_| ctx.client.wait() != Some(WaitFor::SuperuserCheck)) {
+            own.superuser_check = None;
+        }
+    }
+}
+
+fn superuser_id(ctx: &Ctx<'_>) -> LoginId {
+    ctx.shared.segment.superuser_id(ctx.shared.view.writer(), &ctx.client.key().user)
+}
+
+fn start_superuser_check(ctx: &mut Ctx<'_>) -> Arc<SuperuserCheck> {
+    let (view, key) = (&ctx.shared.view, ctx.client.key());
+    let mut backends = ctx.config.backends();
+    backends.sort_by_key(|it| (!view.is_usable(it.id), view.is_suspect(it.id), view.writer() != Some(it.id)));
+    let check = Arc::new(SuperuserCheck {
+        targets: backends.iter().map(|backend| Target::of(backend, &key.user, &key.database)).collect(),
+        secret: ctx.pool.secret_for(&key.user, ctx.client.checkout_request(Duration::ZERO)).cloned(),
+        answer: OnceLock::new(),
+    });
+    ctx.shared.tasks.push(WorkerTask::CheckSuperuser(Arc::clone(&check)));
+    check
+}

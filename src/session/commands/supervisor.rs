@@ -1,0 +1,121 @@
+//! PGPOOL commands that the supervisor executes (`PGPOOL CANCEL`, `PGPOOL PAUSE` …), and their permissions.
+//!
+//! The message with the command stays at the head of the input until the supervisor has answered.
+
+use super::{Caller, Commands};
+use crate::admin::{self, Actor, AdminError, Command};
+use crate::console::ConsoleResult;
+use crate::session::client::Ctx;
+use crate::session::halt::WaitFor;
+use crate::session::worker::WorkerTask;
+use crate::shm::FixedStr;
+
+/// A command that was sent to the supervisor.
+pub(crate) struct PendingCommand {
+    /// Distinguishes it from earlier commands.
+    number: u64,
+    /// Answer of the supervisor.
+    result: Option<Result<(), AdminError>>,
+}
+
+/// Progress of a command for the supervisor.
+pub(crate) enum CommandProgress {
+    NotSent,
+    /// The supervisor has not answered yet.
+    Waiting,
+    Finished(Result<(), AdminError>),
+}
+
+impl Commands {
+    /// Has the supervisor execute a command.
+    pub(super) fn run_supervisor_command(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        caller: Caller,
+        command: &Command,
+    ) -> Result<ConsoleResult, WaitFor> {
+        match self.take_command_progress() {
+            CommandProgress::Finished(result) => Ok(result.map(|()| command.tag()).into()),
+            CommandProgress::NotSent => match self.send_supervisor_command(ctx, caller, command) {
+                Ok(()) => Err(WaitFor::Supervisor),
+                Err(error) => Ok(Err::<&str, _>(error).into()),
+            },
+            CommandProgress::Waiting => Err(WaitFor::Supervisor),
+        }
+    }
+
+    /// Returns the progress of the command at the head of the input; its result is returned once.
+    pub(crate) fn take_command_progress(&mut self) -> CommandProgress {
+        match self.pending_command.take() {
+            None => CommandProgress::NotSent,
+            Some(PendingCommand { result: Some(result), .. }) => CommandProgress::Finished(result),
+            Some(pending) => {
+                self.pending_command = Some(pending);
+                CommandProgress::Waiting
+            }
+        }
+    }
+
+    /// Sends a command to the supervisor, if the client may run it.
+    pub(crate) fn send_supervisor_command(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        caller: Caller,
+        command: &Command,
+    ) -> Result<(), AdminError> {
+        let actor = Actor {
+            interface: "SQL",
+            user: ctx.client.key().user.clone(),
+            from: ctx.client.client_address(),
+        };
+        if let Err(error) = caller.check_command_permission(ctx, command) {
+            admin::audit(&actor, command, &Err(error.clone()));
+            return Err(error);
+        }
+        self.last_command += 1;
+        let number = self.last_command;
+        self.pending_command = Some(PendingCommand { number, result: None });
+        ctx.shared.tasks.push(WorkerTask::Command {
+            client: ctx.client.slot(),
+            session: ctx.client.number(),
+            number,
+            actor,
+            command: command.clone(),
+        });
+        Ok(())
+    }
+
+    /// Handles the supervisor's answer to a command.
+    pub(crate) fn on_command_done(&mut self, ctx: &mut Ctx<'_>, number: u64, result: Result<(), AdminError>) {
+        if let Some(pending) = self.pending_command.as_mut().filter(|commanded| commanded.number == number) {
+            pending.result = Some(result);
+            ctx.client.wake();
+        }
+    }
+
+    /// Stops waiting for the supervisor, since the message has got an error.
+    pub(crate) fn abandon_command(&mut self) {
+        self.used_mut().into_iter().for_each(|console| console.pending_command = None);
+    }
+}
+
+impl Caller {
+    /// Checks the client's permission to run a command.
+    /// Superusers may run every command, others only those on their own sessions, as with
+    /// pg_cancel_backend().
+    fn check_command_permission(&self, ctx: &Ctx<'_>, command: &Command) -> Result<(), AdminError> {
+        let context = self.admin_context(ctx);
+        admin::check(command, &context)?;
+        if matches!(command, Command::Pause) && self.in_transaction {
+            return Err(AdminError::PauseInTransaction);
+        }
+        let is_own = match command {
+            Command::CancelSession { session } | Command::TerminateSession { session } => {
+                let user: FixedStr<64> = ctx.client.key().user.as_str().into();
+                admin::find_session(context.segment, *session).is_some_and(|(_, row)| row.user == user)
+            }
+            _ => false,
+        };
+        if context.is_privileged() || is_own { Ok(()) } else { Err(AdminError::NotPermitted) }
+    }
+}

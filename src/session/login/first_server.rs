@@ -1,0 +1,229 @@
+//! The server of a new client: it confirms that the user has access, and provides the parameters.
+//!
+//! A known login or a pooled connection is enough for `login_cache_ttl` after that server has accepted the user. Then one
+//! session of all workers logs in again, and the others wait for its result.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use super::Login;
+use crate::cluster::view::NodeView;
+use crate::pool::{Failure, FailureKind, IdleFilter, Limit, LoginNeed};
+use crate::session::client::{Ctx, Ending};
+use crate::session::halt::WaitFor;
+use crate::session::servers::Attach;
+use crate::session::worker::WorkerTask;
+use crate::shm::{CountedFailure, QueryHold};
+use crate::types::{NodeId, PoolSlot};
+
+/// Time in which a server notices that a connection was closed.
+const EXIT_TIME: Duration = Duration::from_millis(500);
+/// Time for which a client waits for room on a server, even with a shorter `failover_wait_timeout`.
+const MIN_WAIT_FOR_ROOM: Duration = Duration::from_secs(3);
+
+impl Login {
+    /// Returns the node for a new client: the primary, or else any other node.
+    pub(super) fn first_node(&self, ctx: &Ctx<'_>) -> Option<NodeId> {
+        let view = &ctx.shared.view;
+        let wanted = view.primary.into_iter().chain(view.main).chain(view.nodes.iter().map(|n| n.id));
+        wanted
+            .filter(|node| self.servers.is_node_usable(ctx.shared, *node))
+            .min_by_key(|node| view.is_suspect(*node))
+    }
+
+    /// Continues the startup with a known login, a pooled connection or a new one. Called again after each wait.
+    pub(super) fn attach_first_server(&mut self, ctx: &mut Ctx<'_>) {
+        if ctx.shared.view.is_database_paused(&ctx.client.key().database) {
+            ctx.client.begin_wait(WaitFor::Resume);
+            return;
+        }
+        if ctx.client.key().is_replication() {
+            return self.attach_walsender(ctx);
+        }
+        let Some(node) = self.first_node(ctx) else { return self.wait_for_first_server(ctx) };
+        let key = Rc::clone(ctx.client.key());
+        let id = ctx.pool.login_id(node, &key, ctx.client.checkout_request(Duration::ZERO));
+        let is_recent = ctx.is_recent_login(id);
+        let must_log_in = !is_recent && ctx.client.login_need() == LoginNeed::None;
+        if must_log_in {
+            // The client may have held a pooled connection during its authentication.
+            self.servers.release_login_servers(ctx);
+        }
+        let (known, needs_no_connection) = (ctx.pool.known_login(&key), self.can_start_without_server(ctx));
+        match &known {
+            Some(login) if is_recent && needs_no_connection && !self.must_verify_database(ctx) => {
+                return self.continue_startup(ctx, login);
+            }
+            Some(_) if must_log_in && !ctx.shared.segment.claim_login(id, ctx.shared.micros()) => {
+                self.servers.queue_behind_login();
+                return ctx.pool.wait_for_claimed_login(id, ctx.client.slot());
+            }
+            // The other login may wait for a suspect node.
+            _ if needs_no_connection
+                && self.servers.links().is_empty()
+                && ctx.shared.view.suspects.is_empty() =>
+            {
+                if ctx.pool.wait_for_login(&key, ctx.client.slot()) {
+                    return self.servers.queue_behind_login();
+                }
+            }
+            _ => {}
+        }
+        ctx.client.require_login(match () {
+            () if needs_no_connection => LoginNeed::Only,
+            () if is_recent => LoginNeed::None,
+            () => LoginNeed::WithConnection,
+        });
+        self.connect_first_server(ctx, node);
+    }
+
+    fn connect_first_server(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
+        match self.servers.attach_node(ctx, &self.requests, &mut self.state, node) {
+            // A pooled connection may only be waiting for its new application_name: that is enough.
+            Attach::Ready(_) | Attach::Wait(_) => {
+                let link = self.servers.attached_server(node).filter(|link| !link.opening());
+                if let Some(slot) = link.map(|link| link.pool_slot()) {
+                    self.on_first_server_ready(ctx, slot);
+                }
+            }
+            Attach::Failed => match ctx.pool.server_limit(node, ctx.client.key()) {
+                Some(limit) => self.on_first_server_full(ctx, node, limit, None),
+                None => self.try_next_server(ctx, node),
+            },
+        }
+    }
+
+    fn try_next_server(&mut self, ctx: &mut Ctx<'_>, failed: NodeId) {
+        self.servers.avoid_node(ctx, failed);
+        ctx.client.wake();
+    }
+
+    /// Makes room on a server at its connection limit, or rejects the client if pgbalancer does not fill the limit.
+    fn on_first_server_full(&mut self, ctx: &mut Ctx<'_>, node: NodeId, limit: Limit, error: Option<&[u8]>) {
+        let (key, now, shares) =
+            (Rc::clone(ctx.client.key()), ctx.shared.now, ctx.config.shares_connections());
+        if ctx.pool.make_room(ctx.wire, limit, node, &key) {
+            self.filled_limit_at = Some(now);
+            return ctx.client.wake();
+        }
+        // A shared pool may have closed its only connection a moment ago.
+        if ctx.pool.may_get_room(limit, node, &key) || shares && self.filled_limit_at.is_none() {
+            self.filled_limit_at = Some(now);
+        }
+        let expects_room = self.filled_limit_at.is_some_and(|at| now < at + EXIT_TIME);
+        if expects_room && self.can_wait_for_room(ctx) {
+            ctx.client.require_login(LoginNeed::WithConnection);
+            return match shares {
+                true => self.servers.queue_for_connection(ctx, node),
+                false => ctx
+                    .shared
+                    .tasks
+                    .push(WorkerTask::CloseIdleConnections(IdleFilter::for_limit(limit, node, &key))),
+            };
+        }
+        match (limit, error) {
+            // The other limits may be meant to withdraw access, which a standby learns later.
+            (Limit::Server, _) if shares => self.try_next_server(ctx, node),
+            (_, Some(error)) => ctx.client.end(Ending::Message(error.to_vec())),
+            (Limit::User, None) => {
+                ctx.fatal("53300", &format!("too many connections for role \"{}\"", key.user))
+            }
+            (_, None) => {
+                ctx.fatal("53300", &format!("too many connections for database \"{}\"", key.database))
+            }
+        }
+    }
+
+    /// Lets a new client wait for the cluster, unless it has waited for this long.
+    pub(super) fn can_wait_at_login(&mut self, ctx: &mut Ctx<'_>, limit: Duration) -> bool {
+        let can_wait = ctx.can_wait_for(limit);
+        if can_wait {
+            ctx.client.begin_wait(WaitFor::Cluster);
+        }
+        can_wait
+    }
+
+    /// Lets a client wait until idle connections are closed, unless it has waited for too long.
+    pub(super) fn can_wait_for_room(&mut self, ctx: &mut Ctx<'_>) -> bool {
+        self.can_wait_at_login(ctx, ctx.config.failover_wait_timeout.max(MIN_WAIT_FOR_ROOM))
+    }
+
+    /// Lets a client without a usable node wait, if one is expected.
+    pub(super) fn can_wait_for_first_node(&mut self, ctx: &mut Ctx<'_>) -> bool {
+        let view = &ctx.shared.view;
+        let may_change = |node: &NodeView| node.usable && !ctx.shared.is_exempt_from_failover(node.id);
+        let may_come = view.hold == QueryHold::Writes || view.nodes.iter().any(may_change);
+        self.servers.forget_avoided_nodes();
+        may_come && self.can_wait_at_login(ctx, ctx.config.failover_wait_timeout)
+    }
+
+    /// Waits for a node that can take the session, or rejects the client.
+    fn wait_for_first_server(&mut self, ctx: &mut Ctx<'_>) {
+        if self.can_wait_for_first_node(ctx) {
+            return;
+        }
+        if ctx.shared.view.nodes.iter().any(|node| ctx.pool.is_at_limit(node.id, ctx.client.key())) {
+            return ctx.fatal("53300", "Sorry, too many clients already");
+        }
+        let text = "all backend nodes are down, pgpool requires at least one valid node";
+        let hint = "repair the backend nodes and restart pgpool";
+        ctx.fatal_with("57P03", text, None, Some(hint));
+    }
+
+    /// True if the session shares server connections and a node will be there for its statements: then it needs
+    /// no connection of its own to start.
+    pub(super) fn can_start_without_server(&self, ctx: &Ctx<'_>) -> bool {
+        let (config, view) = (&ctx.config, &ctx.shared.view);
+        config.shares_connections()
+            && ctx.client.key().is_poolable(true)
+            && ctx.client.sent_password().is_none()
+            && view.primary.is_some_and(|node| self.servers.is_node_usable(ctx.shared, node))
+    }
+
+    /// True if the database may have been dropped since the last login, and the primary can tell that now.
+    fn must_verify_database(&self, ctx: &Ctx<'_>) -> bool {
+        let view = &ctx.shared.view;
+        let primary = view.primary.filter(|node| !view.paused && !view.is_suspect(*node));
+        primary.is_some_and(|node| !ctx.pool.is_connected_to(node, &ctx.client.key().database))
+    }
+
+    /// Continues the startup on the session's first server connection.
+    pub(super) fn on_first_server_ready(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot) {
+        let Some(connection) = ctx.pool.peek(slot) else { return };
+        let login = connection.known_login();
+        if connection.login.need == LoginNeed::Only && connection.attempt.is_outdated {
+            self.servers.release_login_servers(ctx);
+        }
+        self.continue_startup(ctx, &login);
+    }
+
+    pub(super) fn on_first_server_failed(&mut self, ctx: &mut Ctx<'_>, node: NodeId, failure: &Failure) {
+        ctx.client.require_login(LoginNeed::None);
+        if let Some(limit) = failure.exceeded_limit().filter(|_| !ctx.client.key().is_replication()) {
+            self.on_first_server_full(ctx, node, limit, failure.server_error.as_deref());
+        } else if failure.is_transient() {
+            self.try_next_server(ctx, node);
+        } else if let FailureKind::NoPassword(requested_auth) = failure.kind
+            && self.can_request_password(ctx, requested_auth)
+        {
+            self.request_password(ctx);
+        } else if self.is_rejected_by_server(ctx, failure) {
+            let why = self.password_error.take().unwrap_or_else(|| failure.text.clone());
+            self.reject_password(ctx, &why);
+        } else if let Some(answer) = &failure.server_error {
+            if failure.kind == FailureKind::Denied {
+                ctx.shared.segment.count_failure(CountedFailure::Client);
+            }
+            // Return the server's own error, as a direct connection would.
+            ctx.client.end(Ending::Message(answer.clone()));
+        } else if failure.kind == FailureKind::Denied
+            && ctx.shared.auth.passwords.get(&ctx.client.key().user).is_none()
+        {
+            self.reject_password(ctx, &failure.text);
+        } else {
+            ctx.shared.segment.count_failure(CountedFailure::Client);
+            let text = format!("failed to authenticate with backend {node}");
+            ctx.fatal_with("28000", &text, Some(&failure.text), None);
+        }
+    }
+}

@@ -1,0 +1,223 @@
+//! A session from its first packet until the client has logged in. Then another kind of session takes over.
+
+mod authentication;
+mod first_server;
+mod replication;
+mod startup;
+mod user_lookup;
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Instant;
+
+use crate::auth::client_login::{AuthMethod, ClientLogin};
+use crate::auth::pool_passwd::Secret;
+use crate::pool::Failure;
+use crate::session::client::{Client, Ctx, Ending, MAX_STATEMENT_LENGTH, Stage};
+use crate::session::halt::{Halt, Step, WaitFor};
+use crate::session::handler::Handler;
+use crate::session::requests::Requests;
+use crate::session::servers::{LostConnection, Servers, end_internal_query, on_internal_message};
+use crate::session::state::ServerState;
+use crate::session::worker::UserLookup;
+use crate::types::{NodeId, PoolSlot};
+use crate::wire::frame;
+use authentication::{ExternalCheck, PasswordChecker};
+use startup::Tls;
+
+/// A client that is logging in.
+#[derive(Default)]
+pub(crate) struct Login {
+    phase: LoginPhase,
+    servers: Servers,
+    state: ServerState,
+    /// Always empty: no message is sent before the login is complete.
+    requests: Requests,
+    /// Only reserved connections were left: the client gets "too many clients".
+    is_over_limit: bool,
+    /// End of `authentication_timeout`.
+    deadline: Option<Instant>,
+    /// When the client was asked to authenticate itself.
+    asked_at: Option<Instant>,
+    tls: Tls,
+    /// Host name that also resolves to the client's address, once looked up for pool_hba.conf.
+    verified_host: Option<Option<String>>,
+
+    /// Why the cleartext password is wrong. The server is asked nevertheless, so that the time does not reveal which
+    /// users are in pool_passwd.
+    password_error: Option<String>,
+
+    /// Password or verifier from `auth_query`, until the client is authenticated.
+    auth_query_secret: Option<Rc<Secret>>,
+
+    /// When connections of pgbalancer were last found to fill a limit of the server.
+    filled_limit_at: Option<Instant>,
+}
+
+#[derive(Default)]
+enum LoginPhase {
+    /// No startup packet received yet.
+    #[default]
+    AwaitingStartup,
+    /// Waits for its first server connection. If the client is not authenticated yet, the method of the server applies.
+    AwaitingServer {
+        is_authenticated: bool,
+    },
+    /// `auth_query` is running; then the client is authenticated with this method.
+    AwaitingAuthQuery {
+        method: AuthMethod,
+        lookup: Option<Arc<UserLookup>>,
+    },
+    /// Exchanges authentication messages with the client.
+    Authenticating {
+        login: Box<ClientLogin>,
+        checker: PasswordChecker,
+    },
+    /// Waits for another thread: host name lookup, PAM or LDAP.
+    AwaitingExternalCheck {
+        check: Box<ExternalCheck>,
+    },
+    /// The client has sent a cancel request; its connection stays open until the request is done.
+    Cancelling,
+    Complete(Stage),
+}
+
+impl Login {
+    pub(crate) fn new(deadline: Option<Instant>, is_over_limit: bool) -> Login {
+        Login { deadline, is_over_limit, ..Login::default() }
+    }
+
+    /// Handles the packet or message at the start of `rest`.
+    #[inline(never)]
+    pub(crate) fn on_message(&mut self, ctx: &mut Ctx<'_>, rest: &[u8]) -> Step {
+        match self.phase {
+            LoginPhase::AwaitingStartup => self.first_packet(ctx, rest),
+            LoginPhase::Authenticating { .. } => {
+                self.password_message(ctx, frame::header(rest)?.ok_or(Halt::Incomplete)?, rest)
+            }
+            LoginPhase::Cancelling => Ok(rest.len()),
+            _ => Err(WaitFor::Login.into()),
+        }
+    }
+
+    /// Continues after a wait. At the end of the login, returns what the next kind of session starts with.
+    pub(crate) fn resume(&mut self, ctx: &mut Ctx<'_>) -> Option<(Stage, Servers, ServerState)> {
+        match self.phase {
+            LoginPhase::AwaitingServer { .. } => self.attach_first_server(ctx),
+            LoginPhase::AwaitingAuthQuery { method, .. } => self.find_user_secret(ctx, method),
+            LoginPhase::Complete(stage) => {
+                return Some((stage, std::mem::take(&mut self.servers), std::mem::take(&mut self.state)));
+            }
+            _ => {}
+        }
+        None
+    }
+
+    fn complete(&mut self, ctx: &mut Ctx<'_>, stage: Stage) {
+        // Nodes that failed during the startup may be available again when they are needed.
+        self.servers.forget_avoided_nodes();
+        self.phase = LoginPhase::Complete(stage);
+        ctx.client.wake();
+    }
+
+    /// Returns since when the login waits for the client. Waits for servers do not count.
+    pub(crate) fn awaits_client_since(&self, client: &Client) -> Option<Instant> {
+        match self.phase {
+            LoginPhase::AwaitingStartup => Some(client.started()),
+            LoginPhase::Authenticating { .. } => self.asked_at,
+            _ => None,
+        }
+    }
+
+    /// Returns the SQLSTATE and the text for a login that has taken too long.
+    pub(crate) fn timeout_error(&self, now: Instant) -> Option<(&'static str, &'static str)> {
+        self.deadline.filter(|deadline| *deadline <= now).map(|_| match self.servers.is_queued() {
+            true => ("53300", "too many clients: no server connection became free for the login"),
+            false => ("57014", "canceling authentication due to timeout"),
+        })
+    }
+
+    /// Logs the reason if the client was lost during the TLS handshake.
+    pub(crate) fn log_loss(&self, reason: &str) {
+        if matches!(self.tls, Tls::Handshake | Tls::DirectHandshake) {
+            crate::log!(Log, "pool_ssl: \"SSL_accept\": \"{}\"", reason);
+        }
+    }
+
+    /// Closes the connection that has brought a cancel request, now that it is done; the client waits for that.
+    pub(crate) fn on_cancel_done(&self, ctx: &mut Ctx<'_>) {
+        if matches!(self.phase, LoginPhase::Cancelling) {
+            ctx.client.end(Ending::Terminate);
+        }
+    }
+
+    /// Handles a server connection that is open now.
+    pub(crate) fn on_server_ready(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot) {
+        self.state.send_application_name(ctx, slot);
+        self.on_first_server_ready(ctx, slot);
+    }
+
+    /// True if the login can continue on another node at no cost.
+    pub(crate) fn can_leave(&self, ctx: &Ctx<'_>, node: NodeId) -> bool {
+        matches!(self.phase, LoginPhase::AwaitingServer { .. })
+            && !ctx.client.key().is_replication()
+            && self.servers.links().iter().any(|link| link.node() == node && link.opening())
+    }
+
+    /// Reads the response to the query that sets `application_name`. The client gets no server messages yet.
+    fn read_response(ctx: &mut Ctx<'_>, slot: PoolSlot, mut bytes: &[u8]) -> Result<(), String> {
+        while let Some(backend) = ctx.pool.get(slot)
+            && let Some((header, message)) = backend
+                .stream
+                .next_whole(&mut bytes, MAX_STATEMENT_LENGTH)
+                .map_err(|error| error.to_string())?
+        {
+            if let Some(purpose) = on_internal_message(backend, header.kind, frame::body(&message)) {
+                end_internal_query(ctx, slot, purpose)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Handler for Login {
+    fn servers(&self) -> &Servers {
+        &self.servers
+    }
+
+    fn servers_mut(&mut self) -> (&mut Servers, &ServerState) {
+        (&mut self.servers, &self.state)
+    }
+
+    fn requests(&self) -> &Requests {
+        &self.requests
+    }
+
+    fn on_server_data(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot, bytes: &[u8]) {
+        if let Some(node) = self.servers.sender(ctx, slot).map(|link| link.node())
+            && let Err(error) = Login::read_response(ctx, slot, bytes)
+        {
+            self.servers.avoid_node(ctx, node);
+            self.drop_node(ctx, node, &error, true);
+        }
+    }
+
+    fn on_server_failed(&mut self, ctx: &mut Ctx<'_>, node: NodeId, failure: &Failure) {
+        self.on_first_server_failed(ctx, node, failure);
+    }
+
+    fn on_server_lost(&mut self, ctx: &mut Ctx<'_>, lost: LostConnection) {
+        self.servers.remove_lost(ctx, &lost);
+        ctx.client.wake();
+    }
+
+    fn on_cluster_changed(&mut self, ctx: &mut Ctx<'_>) {
+        while let Some(lost) = self.servers.close_unused_node(ctx, &self.requests, &self.state) {
+            self.on_server_lost(ctx, lost);
+        }
+    }
+
+    fn end(&mut self, ctx: &mut Ctx<'_>) {
+        self.servers.release_all(ctx, &self.requests, &self.state);
+    }
+}

@@ -1,0 +1,65 @@
+//! Chooses and connects the server of a replication connection.
+
+use super::Login;
+use crate::config::RedirectTo;
+use crate::session::client::Ctx;
+use crate::session::servers::Attach;
+use crate::session::worker::WorkerState;
+use crate::types::NodeId;
+
+impl Login {
+    /// Attaches the server connection, or waits for a node.
+    pub(super) fn attach_walsender(&mut self, ctx: &mut Ctx<'_>) {
+        let Some(node) = self.choose_walsender_node(ctx) else {
+            if self.can_wait_at_login(ctx, ctx.config.failover_wait_timeout) {
+                return self.servers.forget_avoided_nodes();
+            }
+            return ctx.fatal("57P03", "no backend node is available for the replication connection");
+        };
+        // A connection that is still being opened to another node is of no use.
+        if !self.servers.is_attached_to(node) {
+            self.servers.release_login_servers(ctx);
+        }
+        let attached = self.servers.attach_node(ctx, &self.requests, &mut self.state, node);
+
+        match attached {
+            Attach::Ready(slot) => self.on_first_server_ready(ctx, slot),
+            Attach::Wait(_) => {}
+            Attach::Failed => {
+                self.servers.avoid_node(ctx, node);
+                // The next check of the cluster tries again.
+                if !self.can_wait_at_login(ctx, ctx.config.failover_wait_timeout) {
+                    let text = format!("could not connect to backend {node} for the replication connection");
+                    ctx.fatal("57P03", &text);
+                }
+            }
+        }
+    }
+
+    fn choose_walsender_node(&self, ctx: &Ctx<'_>) -> Option<NodeId> {
+        let (shared, routes) = (&*ctx.shared, &ctx.routes);
+        let application = ctx.client.application_name().unwrap_or_default();
+        let preferred = crate::route::application_preference(routes, application);
+        choose_node(shared, preferred, |node| self.servers.is_node_usable(shared, node))
+    }
+}
+
+/// Returns the node for a replication connection: the preferred one of the application, or else the primary.
+///
+/// Of several standbys, the first is taken: pg_basebackup opens two connections, which need the same node.
+fn choose_node(
+    shared: &WorkerState,
+    preferred: Option<RedirectTo>,
+    is_usable: impl Fn(NodeId) -> bool,
+) -> Option<NodeId> {
+    let writer = shared.view.writer();
+    let preferred = match preferred {
+        Some(RedirectTo::Node(node)) => Some(node),
+        Some(RedirectTo::Standby) => {
+            let mut standbys = shared.view.nodes.iter().map(|node| node.id).filter(|id| Some(*id) != writer);
+            standbys.find(|node| is_usable(*node))
+        }
+        Some(RedirectTo::Primary) | None => None,
+    };
+    preferred.filter(|node| is_usable(*node)).or(writer.filter(|node| is_usable(*node)))
+}

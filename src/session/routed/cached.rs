@@ -1,0 +1,117 @@
+//! Answers requests from the query cache.
+
+use super::Routed;
+use crate::cache::Batch;
+use crate::pool::OutstandingRequest;
+use crate::session::cache::{Lookup, query_tables_of_parse};
+use crate::session::client::Ctx;
+use crate::session::halt::Halt;
+use crate::session::prepared::PrepareSource;
+use crate::sql::{ParsedQuery, has_time_keyword};
+use crate::wire::backend::TxStatus;
+use crate::wire::{frame, frontend};
+
+impl Routed {
+    /// Answers the batch at the head of the input from the cache, if possible; returns its length.
+    pub(super) fn batch_from_cache(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        bytes: &[u8],
+    ) -> Result<Option<usize>, Halt> {
+        if self.requests.batch_node().is_some() {
+            return Ok(None);
+        }
+        self.cache.stop_recording();
+        if self.servers.must_wait_to_begin(ctx, &self.requests, &self.state) {
+            return Ok(None);
+        }
+        let batch = Batch::read(bytes).filter(|batch| frontend::bind(batch.bind).is_ok());
+        let Some((batch, parse)) = batch.and_then(|batch| Some((batch, batch.parsed().ok()?))) else {
+            return query_tables_of_parse(ctx, &self.requests, &mut self.state, bytes).map(|()| None);
+        };
+        let known = self.state.prepared().statements().get(batch.statement).cloned();
+        let answered = match (parse, known) {
+            // Only the server knows whether the name is in use.
+            (Some(parse), Some(_)) if !parse.name.is_empty() => None,
+            (Some(parse), _) => {
+                let query = ctx.parse(parse.text, self.state.encoding_of_next_text(&self.requests))?;
+                let answered =
+                    self.answer_from_cache(ctx, &query, parse.text, Some((&batch, parse.types_raw)))?;
+                if answered.is_some() {
+                    let source = PrepareSource::Message(batch.parse.unwrap_or_default().into());
+                    self.state.add_statement(
+                        ctx,
+                        &self.requests,
+                        parse.name,
+                        &query,
+                        parse.text.into(),
+                        source,
+                    );
+                }
+                answered
+            }
+            (None, Some(prepared)) => {
+                let Some(message) = prepared.message() else {
+                    return Ok(None);
+                };
+                let parse = frontend::parse(frame::body(message));
+                let mut key_types = parse.map_or(&[][..], |parse| parse.types_raw).to_vec();
+                if let Some(types) = prepared.types()
+                    && !batch.describes
+                {
+                    // Without a description the result must have the types that the client knows.
+                    key_types.extend_from_slice(&types.result().to_be_bytes());
+                }
+                self.answer_from_cache(ctx, prepared.query(), prepared.text(), Some((&batch, &key_types)))?
+            }
+            (None, None) => None,
+        };
+        if let Some(answer) = &answered
+            && batch.describes
+            && !batch.statement.is_empty()
+        {
+            self.copies.learn_cached_types(ctx, &mut self.state, &mut self.servers, batch.statement, answer);
+        }
+
+        Ok(answered.map(|_| batch.length))
+    }
+
+    /// Answers a request from the cache, if possible, and returns the response. `batch`: see `ResultCache::look_up`.
+    pub(super) fn answer_from_cache(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+
+        query: &ParsedQuery,
+        text: &[u8],
+        batch: Option<(&Batch<'_>, &[u8])>,
+    ) -> Result<Option<Vec<u8>>, Halt> {
+        self.cache.stop_recording();
+        if self.servers.must_wait_to_begin(ctx, &self.requests, &self.state)
+            || batch.is_some_and(|(batch, _)| has_time_keyword(batch.bind_parameters()))
+        {
+            return Ok(None);
+        }
+        match self.cache.look_up(ctx, &self.requests, &mut self.state, query, text, batch)? {
+            Lookup::Hit(answer) => {
+                self.begin_request(ctx, None);
+                self.router.begin_read(ctx, None, query, text);
+                self.close_request(ctx, None, OutstandingRequest::Query);
+                self.finish_request(ctx, None, TxStatus::Idle);
+                ctx.send(&answer);
+                return Ok(Some(answer));
+            }
+            Lookup::Miss(key, table_slots) => match self.router.standby_position_question(
+                ctx,
+                &self.state,
+                &self.servers,
+                &table_slots,
+                ctx.shared.class(query, text),
+            ) {
+                Some(question) => return Err(question.into()),
+                None => self.cache.begin_recording(ctx, key, table_slots),
+            },
+            Lookup::NotCacheable => {}
+        }
+        Ok(None)
+    }
+}

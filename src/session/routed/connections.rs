@@ -1,0 +1,196 @@
+//! Returns the server connections that a routed session does not need, and continues after the loss of one.
+
+use super::Routed;
+use crate::pool::Pool;
+use crate::session::client::Ctx;
+use crate::session::code::{ask_server_later, check_left_state};
+use crate::session::failover::{
+    has_transaction_moved_from, lost_state, on_transaction_lost, prepare_to_leave,
+};
+use crate::session::halt::ErrorReply;
+use crate::session::handler::Handler;
+use crate::session::servers::{AttachedServer, LostConnection, is_in_use};
+use crate::types::NodeId;
+
+impl Routed {
+    /// Returns unneeded connections after a statement, if they are shared.
+    pub(super) fn update_shared_pooling(&mut self, ctx: &mut Ctx<'_>) {
+        if self.state.check().used().is_some() && !ctx.client.is_closed() {
+            check_left_state(ctx, &self.requests, &mut self.state, &mut self.servers);
+        }
+        if !self.channels.is_awaiting_notifications() {
+            self.servers.release_at_rest(ctx, &self.requests, &self.state);
+        }
+        // The state that has kept an old connection may have ended.
+        if !self.servers.links().is_empty() && ctx.client.is_active() {
+            self.drop_outdated_servers(ctx);
+        }
+    }
+
+    /// Returns spare connections. Called after each event of the session.
+    #[inline(never)]
+    pub(crate) fn return_spare_connections(&mut self, ctx: &mut Ctx<'_>) {
+        if self.state.check().used().is_some()
+            || !self.servers.links().iter().all(|link| is_in_use(&self.requests, &self.state, link))
+        {
+            self.update_shared_pooling(ctx);
+            if !ctx.client.is_closed() && !self.channels.is_awaiting_notifications() {
+                self.servers.return_connections(ctx, &self.requests, &self.state, self.servers.is_queued());
+            }
+        }
+    }
+
+    /// Drops connections to a former primary, to old addresses, and to nodes that are not in use any more.
+    pub(super) fn drop_unused_nodes(&mut self, ctx: &mut Ctx<'_>) {
+        let former_primary = self
+            .servers
+            .links()
+            .iter()
+            .find(|link| link.has_lost_primary_role(ctx.shared))
+            .map(|link| (link.node(), link.pin(&self.state).is_some()));
+        if let Some((node, is_pinned)) = former_primary {
+            let is_busy = self.servers.is_busy_on(ctx, &self.requests, &self.state, node);
+            if is_pinned || is_busy && self.state.transaction().is_some() {
+                return self.drop_node(ctx, node, "another node is the primary now", true);
+            }
+            // A node that is a standby now rejects writes not executed yet, and they are replayed.
+            self.servers.attached_server(node).into_iter().for_each(|link| link.demote(is_busy));
+        }
+        self.drop_outdated_servers(ctx);
+        while let Some(lost) = self.servers.close_unused_node(ctx, &self.requests, &self.state) {
+            self.on_server_lost(ctx, lost);
+        }
+    }
+
+    /// Drops connections to old addresses that nothing uses now. State that only such a server has keeps the
+    /// connection open.
+    fn drop_outdated_servers(&mut self, ctx: &mut Ctx<'_>) {
+        if !self.servers.has_outdated_server(ctx.pool) {
+            return;
+        }
+        let is_outdated = |link: &&AttachedServer| {
+            let is_needed = link.pin(&self.state).is_some();
+            let attempt = ctx.pool.peek(link.pool_slot()).map(|backend| &backend.attempt);
+            attempt.is_some_and(|attempt| attempt.is_outdated && !is_needed || attempt.is_replaced_server)
+        };
+        let outdated: Vec<NodeId> =
+            self.servers.links().iter().filter(is_outdated).map(|link| link.node()).collect();
+        for node in outdated {
+            if self.servers.is_busy_on(ctx, &self.requests, &self.state, node) {
+                self.servers.attached_server(node).into_iter().for_each(|link| link.retire());
+            } else if self.servers.attached_server(node).is_some_and(|link| link.cleanup().is_unchecked())
+                && self
+                    .servers
+                    .backend(ctx.pool, node)
+                    .is_some_and(|it| !it.attempt.has_old_address && !it.attempt.is_replaced_server)
+            {
+                // The answer leads here again.
+                ask_server_later(&mut self.state, &mut self.servers, node, "");
+                check_left_state(ctx, &self.requests, &mut self.state, &mut self.servers);
+            } else if !ctx.client.is_closed() {
+                self.drop_node(ctx, node, "its connections are being replaced", true);
+            }
+        }
+    }
+
+    /// Drops a node to which the session state could not be applied; the session continues without it.
+    pub(super) fn drop_unsynced_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId, reason: &str) {
+        let Some(lost) = self.servers.close_server(ctx, node, reason, true) else { return };
+
+        self.servers.avoid_node(ctx, node);
+        let waits = lost.client_request_count() == 0 && self.requests.batch_node() != Some(node);
+        if let Some(link) = self.servers.links_mut().iter_mut().find(|link| link.node() == node)
+            && self.state.transaction().is_some_and(|tx| !tx.depends_on(node))
+        {
+            // The transaction has only read there, if it had joined the node at all.
+            link.leave_transaction(false);
+        }
+        if !self.handle_connection_loss(ctx, lost) {
+            return;
+        }
+        if waits && Some(node) == ctx.shared.view.writer() {
+            // The waiting statement needs this node, and would fail in the same way forever.
+            let message = format!("could not apply the session state to backend {node}: {reason}");
+            self.reject_waiting_message(ctx, ErrorReply::Local("08006", message));
+        } else {
+            ctx.client.wake();
+        }
+    }
+
+    /// Handles the loss of a connection; returns whether the session continues.
+    pub(super) fn handle_connection_loss(&mut self, ctx: &mut Ctx<'_>, mut lost: LostConnection) -> bool {
+        let node = lost.node();
+        let is_left_behind =
+            lost.was_idle_in_transaction() && has_transaction_moved_from(&self.state, &self.servers, node);
+
+        self.cache.stop_recording();
+        self.cache.mark_writes_uncertain(ctx);
+        let Some(link) = self.servers.remove_lost(ctx, &lost) else { return false };
+        if let Some(what) = lost_state(&self.state, &self.requests, &link) {
+            ctx.fatal(lost.session_end_code(), &format!("{}; the session has lost {what}", lost.message()));
+            return false;
+        }
+        self.failover.forget_read_only_error(&mut self.requests, node);
+        self.state.forget_code_on(node);
+
+        let queries = lost.client_request_count();
+        self.copies.forget_lost_objects(&mut self.state, node, lost.take_outstanding());
+        let is_transaction_lost = self.state.transaction().is_some_and(|tx| tx.depends_on(node));
+        let is_busy = queries > 0 || self.requests.batch_node() == Some(node);
+        // An aborted transaction cannot be lost again.
+        let is_open = is_busy || !(self.state.is_aborted() || is_left_behind);
+        if is_open && (is_transaction_lost || (link.in_transaction() && self.state.failed_on().is_none())) {
+            on_transaction_lost(
+                ctx,
+                &mut self.requests,
+                &mut self.state,
+                &mut self.servers,
+                &self.cache,
+                &lost,
+            );
+        } else if is_busy {
+            self.failover.on_statements_lost(
+                ctx,
+                &mut self.requests,
+                &mut self.state,
+                &mut self.servers,
+                &lost,
+            );
+        }
+        ctx.client.stop_streaming(node, false);
+        true
+    }
+
+    /// Wakes the session if it waits. Otherwise returns the connections that it no longer needs.
+    #[inline]
+    pub(super) fn wake_or_release(&mut self, ctx: &mut Ctx<'_>) {
+        if ctx.client.is_blocked() { ctx.client.wake() } else { self.update_shared_pooling(ctx) }
+    }
+
+    /// True while the state that the last transaction has left is being checked. Afterwards its connection is released.
+    pub(super) fn is_checking_state(&mut self, ctx: &mut Ctx<'_>) -> bool {
+        let must_wait = check_left_state(ctx, &self.requests, &mut self.state, &mut self.servers);
+        if self.state.check().used().is_none() && !self.channels.is_awaiting_notifications() {
+            self.servers.release_at_rest(ctx, &self.requests, &self.state);
+        }
+        must_wait
+    }
+
+    /// Returns connections that others wait for. Called once a second.
+    pub(crate) fn yield_connections(&mut self, ctx: &mut Ctx<'_>) {
+        if !self.channels.is_awaiting_notifications() {
+            self.servers.return_scarce_connections(ctx, &self.requests, &self.state);
+        }
+    }
+
+    /// True if the session can continue without a suspect node, and is prepared for that.
+    pub(crate) fn can_leave(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> bool {
+        prepare_to_leave(ctx, &mut self.requests, &self.state, &mut self.servers, &self.router, node)
+    }
+
+    /// True if the session has more connections than its running request needs, and other sessions could use them.
+    #[inline(always)]
+    pub(crate) fn has_spare_connection(&self, pool: &Pool) -> bool {
+        self.servers.may_have_spare_connection(&self.requests) && pool.settings.transaction_pooling
+    }
+}

@@ -1,0 +1,237 @@
+//! The events of a routed session that do not come from its client.
+
+use std::rc::Rc;
+
+use super::Routed;
+use super::reader::has_completed_statement;
+use crate::cluster::view::ClusterView;
+use crate::pool::Failure;
+use crate::route::Question;
+use crate::session::catalog::{CatalogAnswer, take_long_catalog_answer};
+use crate::session::channels::{on_listener_unavailable, open_listener};
+use crate::session::client::{Client, Ctx};
+use crate::session::code::{on_found_state, on_left_states};
+use crate::session::handler::{Handler, SessionEvent};
+use crate::session::limits::{IGNORED_CANCEL, Overdue};
+use crate::session::listeners::Notification;
+use crate::session::requests::Requests;
+use crate::session::servers::{LostConnection, Servers};
+use crate::session::state::{Aborted, ServerState};
+use crate::session::transaction::roll_back_aborted;
+use crate::session::worker::WorkerState;
+use crate::types::{NodeId, PoolSlot};
+use crate::wire::backend::TxStatus;
+
+/// What the shared listening connection tells a session, or needs from it.
+pub(crate) enum ListenerEvent<'a> {
+    /// With the process ID of the listening connection.
+    Notification(&'a Rc<Notification>, i32),
+    /// All notifications before the session's request have arrived.
+    Synced,
+    /// Notifications may have been lost.
+    Lost,
+    /// No server could be found in time.
+    Unavailable,
+    /// The connection must be opened with the login of this session.
+    Open,
+    /// The client can take more notifications.
+    ClientDrained,
+}
+
+impl Routed {
+    /// True if the client has no open statement, batch or transaction on any server.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.requests.is_all_answered()
+            && (!self.servers.has_open_transaction(&self.state) || self.state.is_aborted())
+    }
+
+    /// True if the session is limited, and not idle outside a transaction.
+    pub(crate) fn may_exceed_limit(&self, client: &Client) -> bool {
+        self.limits.is_limited()
+            && (self.state.transaction().is_some()
+                || !self.requests.is_all_answered()
+                || !client.input().is_empty())
+    }
+
+    /// True if the session knows something about a former primary.
+    pub(crate) fn is_outdated(&self, view: &ClusterView) -> bool {
+        self.state.writes().has_outdated_position(view)
+    }
+
+    pub(crate) fn on_event(&mut self, ctx: &mut Ctx<'_>, event: SessionEvent) {
+        match event {
+            SessionEvent::Reload => {
+                self.router.load_redirect_preference(ctx);
+                self.limits.load_timeouts(ctx);
+            }
+            SessionEvent::CancelledByOperator => self.requests.note_own_cancel(&ctx.routes),
+            SessionEvent::CancelBegun => self.requests.begin_cancel(),
+            SessionEvent::CancelDone => {
+                self.limits.on_statement_cancelled(ctx, &mut self.requests, self.state.status())
+            }
+            SessionEvent::Fetched(name, value) => self.cache.on_fetched(ctx, &name, value),
+            SessionEvent::CommandDone(number, result) => self.commands.on_command_done(ctx, number, result),
+            SessionEvent::TimeLimit => self.check_time_limits(ctx),
+            SessionEvent::StillQueued => {
+                match self.servers.check_connection_wait(ctx, self.limits.wait_timeout()) {
+                    Err(error) => self.reject_waiting_message(ctx, error),
+                    Ok(()) if self.router.leave_exhausted_node(ctx, &self.servers) => ctx.client.wake(),
+                    Ok(()) => {}
+                }
+            }
+            SessionEvent::Resumed => {
+                let answer = take_long_catalog_answer(ctx, &mut self.state, &mut self.servers);
+                self.on_answer(ctx, answer);
+                self.wake_or_release(ctx);
+            }
+        }
+    }
+
+    fn check_time_limits(&mut self, ctx: &mut Ctx<'_>) {
+        match self.limits.enforce(
+            ctx,
+            &mut self.requests,
+            &self.state,
+            &mut self.servers,
+            self.state.status(),
+        ) {
+            Some(Overdue::WaitingMessage(error)) => self.reject_waiting_message(ctx, error),
+            Some(Overdue::HungServers(nodes)) => {
+                nodes.into_iter().for_each(|node| self.drop_node(ctx, node, IGNORED_CANCEL, true))
+            }
+            Some(Overdue::Transaction(code, text)) => {
+                // A client that has received an error expects 25P02.
+                self.state.abort_transaction(Aborted::new(
+                    code,
+                    text.to_owned(),
+                    self.state.status() == TxStatus::Failed,
+                ));
+                roll_back_aborted(ctx, &mut self.state, &mut self.servers);
+                self.state.end(false);
+                self.update_shared_pooling(ctx);
+                if ctx.client.is_blocked() {
+                    ctx.client.wake();
+                }
+            }
+            None => {}
+        }
+    }
+
+    /// Passes the answer of a server to the part that has asked.
+    pub(super) fn on_answer(&mut self, ctx: &mut Ctx<'_>, answer: Option<CatalogAnswer>) {
+        match answer {
+            Some(CatalogAnswer::LeftStates(question, left)) => {
+                on_left_states(ctx, &mut self.state, &mut self.servers, &question, &left)
+            }
+            Some(CatalogAnswer::Value(Question::SessionState { node, .. }, value, _)) => {
+                on_found_state(ctx, &mut self.state, &mut self.servers, node, &value)
+            }
+            Some(CatalogAnswer::Value(Question::Settings(_), value, _)) => {
+                self.cache.on_settings(ctx, &self.state, &value)
+            }
+            Some(CatalogAnswer::Value(Question::InRecovery(node), value, _)) => {
+                self.failover.on_node_role(ctx, node, &value)
+            }
+            Some(CatalogAnswer::Value(question, value, commits)) => {
+                self.router.on_position(ctx, &mut self.state, &question, &value, commits)
+            }
+            Some(CatalogAnswer::Columns(..)) | None => {}
+        }
+    }
+
+    pub(crate) fn on_listener_event(&mut self, ctx: &mut Ctx<'_>, event: ListenerEvent<'_>) {
+        match event {
+            ListenerEvent::Notification(notification, pid) => self.channels.on_shared_notification(
+                ctx,
+                &self.requests,
+                &self.state,
+                &self.servers,
+                notification,
+                pid,
+            ),
+            ListenerEvent::Synced => self.channels.on_notifications_synced(ctx, &self.state, &mut self.cache),
+            ListenerEvent::Lost => self.channels.on_notifications_lost(ctx, &self.requests, &self.state),
+            ListenerEvent::Unavailable => on_listener_unavailable(ctx, &self.state),
+            ListenerEvent::Open => open_listener(ctx, &self.state),
+            ListenerEvent::ClientDrained => {
+                self.channels.deliver_notifications(ctx, &self.requests, &self.state)
+            }
+        }
+    }
+
+    /// Forgets the running statements of a session that has ended or panicked.
+    pub(crate) fn abandon_requests(&mut self, shared: &WorkerState) {
+        self.requests.abandon(shared, None, None);
+    }
+}
+
+impl Handler for Routed {
+    fn servers(&self) -> &Servers {
+        &self.servers
+    }
+
+    fn servers_mut(&mut self) -> (&mut Servers, &ServerState) {
+        (&mut self.servers, &self.state)
+    }
+
+    fn requests(&self) -> &Requests {
+        &self.requests
+    }
+
+    #[inline]
+    fn on_server_data(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot, bytes: &[u8]) {
+        let Some(link) = self.servers.sender(ctx, slot) else { return };
+        let is_within = || ctx.pool.peek(slot).is_some_and(|backend| !backend.stream.is_between_messages());
+        let node = link.node();
+        if link.is_former_primary() && (is_within() || has_completed_statement(bytes)) {
+            // A statement has completed on a former primary: the new one does not have its writes.
+            return self.drop_node(ctx, node, "another node is the primary now", true);
+        }
+        if !self.forward_plain_response(ctx, node, slot, bytes) {
+            self.process_server_messages(ctx, node, slot, bytes);
+            if self.servers.pause_server_if_backlogged(ctx, node, slot) {
+                self.requests.note_slow_client();
+            }
+        }
+        if self.servers.links().iter().any(|link| link.is_detached() || link.is_former_primary()) {
+            self.drop_unused_nodes(ctx);
+        }
+        // Client messages may have waited for this response.
+        self.wake_or_release(ctx);
+    }
+
+    fn on_server_failed(&mut self, ctx: &mut Ctx<'_>, node: NodeId, failure: &Failure) {
+        self.router.give_up_move();
+        if self.failover.clear_terminated_node(node) {
+            self.servers.avoid_node(ctx, node);
+            ctx.client.wake();
+        } else if let Some(error) = self.servers.on_connect_failure(ctx, &self.requests, node, failure) {
+            self.reject_waiting_message(ctx, error);
+        }
+    }
+
+    fn on_server_lost(&mut self, ctx: &mut Ctx<'_>, lost: LostConnection) {
+        if self.handle_connection_loss(ctx, lost) {
+            ctx.client.wake();
+        }
+    }
+
+    fn on_cluster_changed(&mut self, ctx: &mut Ctx<'_>) {
+        if self.state.writes().has_outdated_position(&ctx.shared.view) {
+            self.state.writes_mut().note_unknown_commit();
+        }
+        self.drop_unused_nodes(ctx);
+    }
+
+    fn end(&mut self, ctx: &mut Ctx<'_>) {
+        self.channels.leave_channels(ctx);
+        if !self.requests.is_all_answered() {
+            self.cache.mark_writes_uncertain(ctx);
+        }
+        if let Some(node) = self.state.transaction().and_then(|tx| tx.write_node()) {
+            ctx.count_transaction(node, false);
+        }
+        self.servers.release_all(ctx, &self.requests, &self.state);
+        self.abandon_requests(ctx.shared);
+    }
+}

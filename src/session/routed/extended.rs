@@ -1,0 +1,483 @@
+//! Extended query protocol: statements and portals belong to the session, the nodes have copies.
+//!
+//! The messages up to a Sync are a batch. A batch that started with reads on a standby moves to the primary
+//! if necessary: pgbalancer first ends it on the standby with a Sync of its own. Batches are pipelined as
+//! long as they go to the same node and change nothing that routing depends on.
+
+use std::rc::Rc;
+
+use super::Routed;
+use super::plan::{Messages, Plan};
+use crate::pool::OutstandingRequest;
+use crate::route::WriteKind;
+use crate::session::client::{
+    Ctx, MAX_SHORT_MESSAGE, MAX_STATEMENT_LENGTH, TOO_LONG_STATEMENT, bind_names, logs_messages,
+};
+use crate::session::halt::{Halt, Step, WaitFor};
+use crate::session::prepared::{PrepareSource, Prepared, REJECTED_ID};
+use crate::session::requests::StatementKind;
+use crate::session::servers::{Attach, wait_to_begin};
+use crate::session::state::Portal;
+use crate::session::statements::{
+    close_locally, close_unnamed_statement, expect_description, is_prepare_outstanding,
+    prepare_for_description, query_parameter_types, reject_parameter_count, reserve_name, send_parse,
+    use_on_node,
+};
+use crate::shm::SessionCount;
+use crate::sql::ParsedQuery;
+use crate::types::NodeId;
+use crate::wire::backend::TxStatus;
+use crate::wire::frame::{self, Header};
+use crate::wire::frontend::{self, Execute, Target};
+
+impl Routed {
+    /// Sends the batch at the head of the input in one piece, if it runs one plain statement that its node has. Returns its length.
+    ///
+    /// The batch may parse the unnamed statement again with the same text, as clients without named statements do.
+    pub(super) fn whole_batch(&mut self, ctx: &mut Ctx<'_>, rest: &[u8]) -> Result<Option<usize>, Halt> {
+        let may_skip_messages = self.requests.is_all_answered()
+            && ctx.routes.is_decided_by_catalog()
+            && ctx.shared.cache.is_none()
+            && !logs_messages(&ctx.config);
+        let Some((batch, prepared)) =
+            may_skip_messages.then(|| self.state.prepared().known_batch(rest)).flatten()
+        else {
+            return Ok(None);
+        };
+        let Some(route) = self.cached_route(ctx, prepared.query()) else {
+            return Ok(None);
+        };
+        self.router.allow_query_to_wait(batch.length);
+        let plan =
+            self.plan_with(ctx, prepared.query(), prepared.text(), Messages::WholeBatch, Some(route))?;
+        let Plan { node, write, .. } = plan;
+        if self.router.has_planned_wait() || !use_on_node(ctx, &self.servers, node, &batch, &prepared) {
+            return Ok(None);
+        }
+        if self.state.transaction().is_some() {
+            // A later batch of the transaction may execute the portal again.
+            self.state
+                .prepared_mut()
+                .bind(batch.portal, Portal::new(Some(node), Some(Rc::clone(&prepared)), write, None));
+        }
+        self.begin_request(ctx, Some(node));
+        self.begin_statement(ctx, plan, prepared.query(), prepared.text());
+        self.requests.time(
+            ctx,
+            node,
+            StatementKind::Execute(Some(Rc::clone(&prepared))),
+            prepared.text(),
+            self.router.rule(),
+        );
+        self.servers.send_to_node(
+            ctx,
+            &mut self.requests,
+            node,
+            rest.get(..batch.length).unwrap_or_default(),
+        );
+        self.close_request(ctx, Some(node), OutstandingRequest::Sync { is_internal: false });
+        Ok(Some(batch.length))
+    }
+
+    #[inline(never)]
+    pub(super) fn parse_message(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
+        if header.length > MAX_STATEMENT_LENGTH {
+            return self.long_parse(ctx, header, rest);
+        }
+        let whole = rest.get(..header.length).ok_or(Halt::Incomplete)?;
+        let parse = frontend::parse(frame::body(whole))?;
+        let is_taken = !parse.name.is_empty() && self.state.prepared().statements().contains(parse.name);
+        if self.requests.outstanding() > 0
+            && (is_taken || self.state.prepared().is_closing(&self.requests, parse.name))
+        {
+            // Whether the name is in use is known only after the outstanding requests.
+            return Err(WaitFor::Responses.into());
+        }
+        if let Some(command) = crate::console::parse_console_command(parse.text) {
+            return self.console_parse(ctx, &parse, command, header.length);
+        }
+        if ctx.shared.cache.is_some()
+            && let Some(length) = self.batch_from_cache(ctx, rest)?
+        {
+            return Ok(length);
+        }
+        let query = ctx.parse(parse.text, self.state.encoding_of_next_text(&self.requests))?;
+        self.router.allow_batch_to_wait(ctx, &self.requests, rest);
+        if let Some(step) = self.begin_transaction_in_batch(ctx, &query, rest) {
+            return step;
+        }
+        let (node, write) = self.route_in_batch(ctx, &query, parse.text)?;
+        // A duplicate name must be rejected by the server, which therefore needs the existing statement.
+        let existing =
+            self.state.prepared().statements().get(parse.name).filter(|_| !parse.name.is_empty()).cloned();
+        let id = match existing {
+            Some(existing) => {
+                reserve_name(ctx, &mut self.servers, node, &existing);
+                REJECTED_ID
+            }
+            None => {
+                let (text, message) = match self.state.prepared().statements().get(parse.name) {
+                    // Clients without named statements repeat the same Parse: share its text.
+                    Some(known)
+                        if let Some(message) = known
+                            .message()
+                            .filter(|message| ***message == *whole && known.console().is_none()) =>
+                    {
+                        (Rc::clone(known.text()), Rc::clone(message))
+                    }
+                    _ => (parse.text.into(), whole.into()),
+                };
+                self.state.add_statement(
+                    ctx,
+                    &self.requests,
+                    parse.name,
+                    &query,
+                    text,
+                    PrepareSource::Message(message),
+                )
+            }
+        };
+        ctx.client.log_unparsed(&query, parse.text);
+        if !parse.name.is_empty() {
+            ctx.client.count(SessionCount::ClientParses, 1);
+        }
+        send_parse(ctx, &mut self.servers, node, parse.name, parse.text, id);
+        self.requests.note_batch_message();
+        self.servers.send_to_node(ctx, &mut self.requests, node, whole);
+        query_parameter_types(ctx, &self.requests, &self.state, &mut self.servers, node, parse.name, id);
+        self.copies.note_parsed(&self.requests, id, node, write);
+        Ok(header.length)
+    }
+
+    /// Handles a Parse message that is too long to keep: only the primary gets the statement.
+    fn long_parse(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
+        let body = frame::body(rest);
+        let Some(end) = memchr::memchr(0, body.get(..body.len().min(MAX_SHORT_MESSAGE)).unwrap_or_default())
+        else {
+            if body.len() >= MAX_SHORT_MESSAGE {
+                return Err(Halt::violation("the statement name of a Parse message is too long"));
+            }
+            return Err(Halt::Incomplete);
+        };
+        let name = body.get(..end).unwrap_or_default();
+        let query = Rc::new(ParsedQuery::too_long(body.get(end + 1..).unwrap_or_default()));
+        let (node, _) = self.route_in_batch(ctx, &query, b"")?;
+        let id = self.state.add_statement(
+            ctx,
+            &self.requests,
+            name,
+            &query,
+            Rc::default(),
+            PrepareSource::OnlyOnNode(node),
+        );
+        send_parse(ctx, &mut self.servers, node, name, TOO_LONG_STATEMENT.as_bytes(), id);
+        self.requests.note_batch_message();
+        self.servers.send_frame(ctx, &mut self.requests, node, header, rest)
+    }
+
+    #[inline(never)]
+    pub(super) fn bind_message(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
+        let body = rest.get(5..header.length.min(rest.len())).unwrap_or_default();
+        let head = bind_names(header, rest)?;
+        let (portal, statement) = (head.portal, head.statement);
+        let prepared = self.state.prepared().statements().get(statement).cloned();
+        if let Some(prepared) = &prepared
+            && let Some(command) = prepared.console().cloned()
+        {
+            return self.console_bind(ctx, portal, prepared, command, header.length, rest);
+        }
+        if ctx.shared.cache.is_some()
+            && let Some(length) = self.batch_from_cache(ctx, rest)?
+        {
+            return Ok(length);
+        }
+        if self.state.prepared().is_closing(&self.requests, statement) {
+            return Err(WaitFor::Responses.into());
+        }
+        self.router.allow_batch_to_wait(ctx, &self.requests, rest);
+        if let Some(prepared) = &prepared
+            && let Some(step) = self.begin_transaction_in_batch(ctx, prepared.query(), rest)
+        {
+            return step;
+        }
+        let behind = rest.get(header.length..).unwrap_or_default();
+        let signaled_parameter =
+            prepared.as_ref().and_then(|prepared| prepared.query().single()?.signaled.parameter);
+        let found = match signaled_parameter {
+            Some(_) if rest.len() < header.length => return Err(Halt::Incomplete),
+            Some(parameter) => self.node_for_signal(ctx, prepared.as_deref(), body, parameter),
+            None => self
+                .node_for_updatable_portal(ctx, portal, prepared.as_deref(), behind)
+                .unwrap_or_else(|| self.node_for_statement(ctx, prepared.as_deref())),
+        };
+        let (node, write) = found?;
+        if is_prepare_outstanding(ctx, &self.requests, &self.servers, node, statement) {
+            return Err(WaitFor::InternalQuery.into());
+        }
+        if !statement.is_empty() {
+            ctx.client.count(SessionCount::Binds, 1);
+        }
+        if let Some(prepared) = &prepared {
+            let count = || frontend::bind(body).ok().map(|bind| bind.parameter_count);
+            if !reject_parameter_count(ctx, &mut self.servers, node, prepared, count) {
+                self.copies.ensure_prepared(
+                    ctx,
+                    &self.requests,
+                    &self.state,
+                    &mut self.servers,
+                    node,
+                    prepared,
+                )?;
+            }
+            self.servers.log_sent_message(ctx, node, "Bind: ", prepared.text());
+        } else if statement.is_empty() {
+            close_unnamed_statement(ctx, &mut self.servers, node);
+        }
+        let signaled_pid =
+            signaled_parameter.and_then(|parameter| frontend::bound_integer(body, parameter).ok().flatten());
+        self.state.prepared_mut().bind(portal, Portal::new(Some(node), prepared, write, signaled_pid));
+        self.requests.note_batch_message();
+        self.servers.send_frame(ctx, &mut self.requests, node, header, rest)
+    }
+
+    pub(super) fn describe_message(&mut self, ctx: &mut Ctx<'_>, target: Target<'_>, whole: &[u8]) -> Step {
+        if let Some((command, formats)) = self.state.prepared_mut().console_target(target) {
+            return self.console_describe(ctx, target, &command, &formats, whole.len());
+        }
+        let is_statement = target.kind == b'S';
+        let prepared = match is_statement {
+            true => self.state.prepared().statements().get(target.name).cloned(),
+            // The fast path does not track types of the unnamed statement, which clients usually parse again.
+            false => {
+                let portal = self.state.prepared().portals().get(target.name);
+                portal
+                    .and_then(|portal| portal.prepared().cloned())
+                    .filter(|prepared| !prepared.name().is_empty())
+            }
+        };
+        let node = if is_statement {
+            if self.state.prepared().is_closing(&self.requests, target.name) {
+                return Err(WaitFor::Responses.into());
+            }
+            let (node, _) = self.node_for_statement(ctx, prepared.as_deref())?;
+            if let Some(prepared) = &prepared {
+                if is_prepare_outstanding(ctx, &self.requests, &self.servers, node, target.name) {
+                    return Err(WaitFor::InternalQuery.into());
+                }
+                let has_failed = self.state.still_failed_on(&self.requests) == Some(node);
+                if !(has_failed && prepare_for_description(ctx, &mut self.servers, node, prepared)) {
+                    self.copies.ensure_prepared(
+                        ctx,
+                        &self.requests,
+                        &self.state,
+                        &mut self.servers,
+                        node,
+                        prepared,
+                    )?;
+                }
+            } else if target.name.is_empty() {
+                close_unnamed_statement(ctx, &mut self.servers, node);
+            }
+            node
+        } else {
+            self.node_for_portal(ctx, target.name)?
+        };
+        self.servers.log_sent_message(ctx, node, "", b"D message");
+        expect_description(ctx, &mut self.servers, node, prepared.as_deref());
+        self.requests.note_batch_message();
+        self.servers.send_to_node(ctx, &mut self.requests, node, whole);
+        Ok(whole.len())
+    }
+
+    pub(super) fn execute_message(&mut self, ctx: &mut Ctx<'_>, execute: Execute<'_>, whole: &[u8]) -> Step {
+        let portal = execute.portal;
+        if self.state.prepared_mut().console_portal(portal).is_some() {
+            return self.console_execute(ctx, portal, execute.max_rows, whole.len());
+        }
+        let node = self.node_for_portal(ctx, portal)?;
+        let known = self.state.prepared().portals().get(portal).cloned();
+        if let Some(portal) = &known
+            && let Some(prepared) = portal.prepared()
+        {
+            self.begin_statement(
+                ctx,
+                Plan { node, write: portal.write(), is_plain: false },
+                prepared.query(),
+                prepared.text(),
+            );
+            self.servers.log_sent_message(ctx, node, "Execute: ", prepared.text());
+            if let Some(pid) = portal.signaled_pid() {
+                self.requests.note_signaled_process(pid);
+            }
+        }
+        let prepared = known.and_then(|portal| portal.prepared().cloned());
+        let text = prepared.as_ref().map_or(&[][..], |prepared| prepared.text());
+        self.requests.time(ctx, node, StatementKind::Execute(prepared.clone()), text, self.router.rule());
+        self.requests.note_batch_message();
+        self.servers.send_to_node(ctx, &mut self.requests, node, whole);
+        Ok(whole.len())
+    }
+
+    pub(super) fn close_message(&mut self, ctx: &mut Ctx<'_>, target: Target<'_>, whole: &[u8]) -> Step {
+        if self.state.prepared_mut().console_target(target).is_some() {
+            self.drain(ctx)?;
+            close_locally(ctx, &mut self.state, &self.servers, target);
+            return Ok(whole.len());
+        }
+        if target.kind == b'S' && self.requests.outstanding() > 0 {
+            // Which statement has the name is known only after the outstanding requests.
+            return Err(WaitFor::Responses.into());
+        }
+        let node = if target.kind == b'S' {
+            let node = self
+                .requests
+                .batch_node()
+                .or_else(|| self.state.failed_on())
+                .or_else(|| self.servers.node_with_statement(ctx, target.name));
+            self.set_batch_node(ctx, node)?
+        } else {
+            self.node_for_portal(ctx, target.name)?
+        };
+        let mut statement = None;
+        if target.kind == b'S' {
+            statement = Some((target.name.into(), self.state.prepared_mut().begin_close(target.name)));
+        } else {
+            self.state.prepared_mut().close_portal(target.name);
+        }
+        if let Some(backend) = self.servers.backend(ctx.pool, node) {
+            let there = if target.kind == b'S' { backend.statements.remove(target.name) } else { None };
+            let is_there = statement.as_ref().is_some_and(|(_, id)| there == Some(*id));
+            backend.outstanding.push_back(OutstandingRequest::Close {
+                statement,
+                existed: is_there,
+                is_internal: false,
+            });
+        }
+        self.servers.log_sent_message(ctx, node, "", b"C message");
+        self.requests.note_batch_message();
+        self.servers.send_to_node(ctx, &mut self.requests, node, whole);
+        Ok(whole.len())
+    }
+
+    pub(super) fn flush_message(&mut self, ctx: &mut Ctx<'_>, whole: &[u8]) -> Step {
+        if let Some(node) = self.requests.batch_node() {
+            self.servers.send_to_node(ctx, &mut self.requests, node, whole);
+        }
+        Ok(whole.len())
+    }
+
+    pub(super) fn sync_message(&mut self, ctx: &mut Ctx<'_>, whole: &[u8]) -> Step {
+        if let Some(node) = self.requests.copy_in() {
+            // The server ignores Sync during COPY FROM STDIN.
+            self.servers.send_to_node(ctx, &mut self.requests, node, whole);
+            return Ok(whole.len());
+        }
+        match self.requests.batch_node() {
+            Some(node) => {
+                self.close_request(ctx, Some(node), OutstandingRequest::Sync { is_internal: false });
+                self.servers.send_to_node(ctx, &mut self.requests, node, whole);
+            }
+            None if self.requests.outstanding() > 0 => return Err(WaitFor::Responses.into()),
+            None => {
+                self.requests.end_skipping();
+                let status = self.state.status();
+                if status == TxStatus::Idle {
+                    self.state.close_portals();
+                }
+                ctx.send_ready_for_query(status);
+            }
+        }
+        Ok(whole.len())
+    }
+
+    /// Returns the node for a prepared statement; an unknown one goes to a server, which reports the error.
+    fn node_for_statement(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        prepared: Option<&Prepared>,
+    ) -> Result<(NodeId, WriteKind), Halt> {
+        match prepared {
+            Some(prepared) if let PrepareSource::OnlyOnNode(node) = prepared.source() => {
+                self.set_batch_node(ctx, Some(*node)).map(|node| (node, WriteKind::AnyTable))
+            }
+            Some(prepared) => match self.copies.route_of_parsed(&self.requests, prepared.id()) {
+                Some(_) if self.requests.must_wait_for_effects() => Err(WaitFor::Responses.into()),
+                Some(route) => Ok(route),
+                None => self.route_in_batch(ctx, prepared.query(), prepared.text()),
+            },
+            None => {
+                let node = self.requests.batch_node();
+                self.set_batch_node(ctx, node).map(|node| (node, WriteKind::No))
+            }
+        }
+    }
+
+    /// Returns the node that runs the server process given by a parameter of a Bind message.
+    fn node_for_signal(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        prepared: Option<&Prepared>,
+        body: &[u8],
+        parameter: u16,
+    ) -> Result<(NodeId, WriteKind), Halt> {
+        let pid = frontend::bound_integer(body, parameter).ok().flatten();
+        let node = pid.and_then(|pid| ctx.shared.segment.node_of_process(pid));
+        // On the write node, normal routing also tells what the statement writes.
+        let is_routed =
+            |node| self.requests.batch_node() == Some(node) && self.state.write_node(ctx) == Some(node);
+        match node.filter(|node| self.state.failed_on().is_none() && !is_routed(*node)) {
+            // The statements before it belong to the same transaction, which cannot continue on another node.
+            Some(node) if self.requests.sent_statements() > 0 && self.requests.batch_node() != Some(node) => {
+                let text = "a process of another node cannot be signaled after other statements of a batch";
+                Err(Halt::reject("0A000", text))
+            }
+            Some(node) => self.set_batch_node(ctx, Some(node)).map(|node| (node, WriteKind::No)),
+            None => self.node_for_statement(ctx, prepared),
+        }
+    }
+
+    fn node_for_portal(&mut self, ctx: &mut Ctx<'_>, portal: &[u8]) -> Result<NodeId, Halt> {
+        let bound = self.state.prepared().portals().get(portal).and_then(|portal| portal.node());
+        let here = bound.filter(|_| bound == self.requests.batch_node());
+        let node = here.or_else(|| self.state.failed_on()).or(bound).or(self.requests.batch_node());
+        self.set_batch_node(ctx, node)
+    }
+
+    fn route_in_batch(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        query: &Rc<ParsedQuery>,
+        text: &[u8],
+    ) -> Result<(NodeId, WriteKind), Halt> {
+        if self.requests.must_wait_for_effects() {
+            return Err(WaitFor::Responses.into());
+        }
+        let Plan { node, write, .. } = self.plan(ctx, query, text, Messages::PartOfBatch)?;
+        self.set_batch_node(ctx, Some(node)).map(|node| (node, write))
+    }
+
+    /// Attaches `node` and moves the batch to it. `None`: the current node of the batch, or the primary.
+    pub(super) fn set_batch_node(&mut self, ctx: &mut Ctx<'_>, node: Option<NodeId>) -> Result<NodeId, Halt> {
+        let write_node = self.state.transaction().and_then(|tx| tx.failed_on().or(tx.write_node()));
+        let Some(node) = node.or(write_node).or(ctx.shared.view.writer()) else {
+            return Err(self.servers.wait_for_any_node(ctx, &mut self.requests));
+        };
+        if self.requests.batch_node() == Some(node) {
+            return Ok(node);
+        }
+        self.servers.drain(ctx, &mut self.requests, Some(node))?;
+        if self.servers.must_wait_to_begin(ctx, &self.requests, &self.state) {
+            return Err(wait_to_begin(ctx, &self.requests));
+        }
+        match self.servers.attach_node(ctx, &self.requests, &mut self.state, node) {
+            Attach::Ready(_) => {
+                self.router.send_batch_wait(ctx, &mut self.servers, node);
+                self.begin_request(ctx, Some(node));
+                self.requests.continue_on(node);
+                Ok(node)
+            }
+            Attach::Wait(reason) => Err(reason.into()),
+            Attach::Failed => Err(self.servers.wait_for_node(ctx, &self.requests, node)),
+        }
+    }
+}

@@ -1,0 +1,269 @@
+//! A session in which each statement runs on one node: streaming replication, and all other modes that do not replicate.
+//!
+//! `simple::simple_query` shows the way of a statement. `plan` chooses and prepares its node, `request` begins and ends its
+//! request, and `responses` handles what the server sends.
+
+mod cached;
+mod connections;
+mod console;
+mod deferred_begin;
+mod events;
+mod extended;
+mod plan;
+mod read_batch;
+mod reader;
+mod request;
+mod responses;
+mod simple;
+mod updatable_portal;
+
+use crate::pool::OutstandingRequest;
+use crate::session::cache::ResultCache;
+use crate::session::catalog::query_catalog;
+use crate::session::channels::Channels;
+use crate::session::client::{Ctx, Ending, MAX_SHORT_MESSAGE, Stage, memory_exceeded};
+use crate::session::commands::Commands;
+use crate::session::failover::Failover;
+use crate::session::halt::{ErrorReply, Halt, Step, WaitFor};
+use crate::session::handler::Handler;
+use crate::session::limits::TimeLimits;
+use crate::session::requests::Requests;
+use crate::session::router::Router;
+use crate::session::servers::Servers;
+use crate::session::state::ServerState;
+use crate::session::statements::StatementCopies;
+use crate::session::transaction::{aborted_message, reject_message};
+use crate::wire::frame::{self, Header};
+use crate::wire::frontend;
+use console::is_console_query;
+
+pub(super) use events::ListenerEvent;
+pub(super) use read_batch::{BatchBuilder, Member};
+
+/// A routed session. What every query reads comes first, to keep it in few cache lines.
+#[repr(C)]
+#[derive(Default)]
+pub(crate) struct Routed {
+    requests: Requests,
+    servers: Servers,
+    router: Router,
+    state: ServerState,
+    limits: TimeLimits,
+    channels: Channels,
+    cache: ResultCache,
+    copies: StatementCopies,
+    commands: Commands,
+    failover: Failover,
+}
+
+impl Routed {
+    /// Takes over from the login.
+    pub(crate) fn start(ctx: &mut Ctx<'_>, servers: Servers, state: ServerState) -> Routed {
+        let mut session = Routed { servers, state, ..Routed::default() };
+        session.limits.load_timeouts(ctx);
+        session.servers.join_shared_pool(ctx, &session.requests, &session.state);
+        let node = session.router.choose_session_node(ctx, &session.servers);
+        ctx.start_session(Stage::Sql, session.servers.links().len(), node);
+        session
+    }
+
+    #[cfg(test)]
+    pub(crate) fn has_rare_components(&self) -> bool {
+        self.cache.used().is_some()
+            || self.channels.used().is_some()
+            || self.copies.used().is_some()
+            || self.commands.used().is_some()
+    }
+
+    /// Prepares for new input of the client.
+    #[inline(always)]
+    pub(crate) fn before_input(&mut self, ctx: &mut Ctx<'_>) {
+        if self.limits.is_limited() {
+            self.limits.start_time_limits(ctx, &self.requests, self.state.status());
+        }
+        if let Some(node) = self.servers.shutting_down_node() {
+            // A statement sent to this server now would be lost, and it would be unknown whether it ran.
+            self.drop_node(ctx, node, "the server closed the connection", false);
+        }
+    }
+
+    /// Continues after new input was handled.
+    #[inline(always)]
+    pub(crate) fn after_input(&mut self, ctx: &mut Ctx<'_>) {
+        // COPY data that the server does not read yet must not pile up in memory.
+        if self.requests.copy_in().is_some() {
+            if !ctx.client.is_blocked() && (self.servers.is_backlogged(ctx) || ctx.is_client_backlogged()) {
+                ctx.client.begin_wait(WaitFor::Output);
+            }
+            if ctx.client.is_blocked() {
+                ctx.wire.pause(ctx.client.conn());
+            }
+        }
+        if self.channels.used().is_some() {
+            // The client may have ended a transaction that no server knows of.
+            self.channels.deliver_notifications(ctx, &self.requests, &self.state);
+        }
+    }
+
+    /// Continues after the waiting input was retried.
+    pub(crate) fn after_retry(&mut self, ctx: &mut Ctx<'_>) {
+        self.cache.drop_unawaited_fetch(ctx);
+        self.commands.drop_unawaited_superuser_check(ctx);
+        if self.requests.outstanding() == 0 && !ctx.client.is_woken() {
+            self.update_shared_pooling(ctx);
+        }
+    }
+
+    /// Handles the message, or the part of a long one, at the start of `rest`.
+    #[inline(always)]
+    pub(crate) fn on_message(&mut self, ctx: &mut Ctx<'_>, rest: &[u8]) -> Step {
+        // Servers that have answered everything have also read everything.
+        if !self.requests.is_all_answered() && self.servers.is_backlogged(ctx) {
+            return Err(WaitFor::Output.into());
+        }
+        if ctx.client.is_streaming() {
+            return Ok(self.servers.stream(ctx, &mut self.requests, rest));
+        }
+        let header = frame::header(rest)?.ok_or(Halt::Incomplete)?;
+        let extended = self.state.prepared().used().map_or(0, |prepared| {
+            prepared.portals().memory()
+                + self.requests.unanswered_messages() * size_of::<OutstandingRequest>()
+        });
+        if ctx.exceeds_memory_limit(extended + rest.len().min(header.length)) {
+            return Err(memory_exceeded(ctx));
+        }
+        let is_logged = ctx.config.log_client_messages;
+        if is_logged {
+            ctx.client.log_client_message(header, rest);
+        }
+        let used =
+            self.dispatch_message(ctx, header, rest).or_else(|halt| self.on_halt(ctx, header, rest, halt))?;
+        if is_logged {
+            ctx.client.on_client_message_done();
+        }
+        self.on_consumed(ctx, used);
+        Ok(used)
+    }
+
+    /// Asks the question of a message, or answers it with its error. All other reasons to stop are for the loop.
+    #[inline(never)]
+    fn on_halt(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8], mut halt: Halt) -> Step {
+        if let Halt::Ask(question) = halt {
+            halt = query_catalog(
+                ctx,
+                &mut self.requests,
+                &mut self.state,
+                &mut self.servers,
+                *question,
+                self.router.session_node(),
+            );
+            if matches!(halt, Halt::Wait(reason) if reason.is_polled()) {
+                self.router.give_up_move();
+            }
+        }
+        let Halt::Reject(error) = halt else { return Err(halt) };
+        if !matches!(header.kind, b'Q' | b'F') {
+            self.drain(ctx)?;
+        }
+        reject_message(ctx, &mut self.requests, &mut self.state, &mut self.servers, header.kind, *error);
+        Ok(ctx.client.skip_or_stream(header, rest, None))
+    }
+
+    /// Forgets what a message has waited for, since this many bytes of the input were consumed.
+    #[inline(always)]
+    fn on_consumed(&mut self, ctx: &mut Ctx<'_>, bytes: usize) {
+        ctx.client.forget_parser_jobs();
+        if self.requests.is_replaying() {
+            self.failover.note_replayed_bytes(&mut self.requests, bytes);
+        }
+        if ctx.client.end_cluster_wait() {
+            ctx.hide_wait(self.state.status());
+        }
+    }
+
+    /// Answers the waiting message at the head of the input with an error.
+    pub(crate) fn reject_waiting_message(&mut self, ctx: &mut Ctx<'_>, error: ErrorReply) {
+        let Some((kind, received)) = ctx.client.drop_waiting_message() else { return };
+        self.commands.abandon_command();
+        self.servers.end_connection_wait();
+        self.on_consumed(ctx, received);
+        reject_message(ctx, &mut self.requests, &mut self.state, &mut self.servers, kind, error);
+        ctx.hide_wait(self.state.status());
+        ctx.client.wake();
+    }
+
+    #[inline(always)]
+    fn dispatch_message(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
+        if header.length > MAX_SHORT_MESSAGE
+            && matches!(header.kind, b'D' | b'E' | b'C' | b'S' | b'H' | b'X' | b'c' | b'f')
+        {
+            return Err(Halt::violation(format!("message of type {:?} is too long", header.kind as char)));
+        }
+
+        match header.kind {
+            _ if self.state.check().used().is_some()
+                && !self.requests.skip_to_sync()
+                && self.is_checking_state(ctx) =>
+            {
+                Err(WaitFor::InternalQuery.into())
+            }
+            _ if self.channels.is_ready_held() => Err(WaitFor::Listener.into()),
+            b'X' if self.servers.must_answer_before_end(ctx, &mut self.requests) => {
+                Err(WaitFor::Responses.into())
+            }
+            b'X' => {
+                ctx.client.end(Ending::Terminate);
+                Ok(rest.len())
+            }
+            // The next message must not become part of the batch that the internal Sync ends, nor be cancelled.
+            _ if self.requests.own_sync_sent() => Err(WaitFor::Responses.into()),
+            _ if self.requests.awaits_cancel() => Err(WaitFor::Cancel.into()),
+            b'Q' | b'F' | b'P' | b'B' | b'D' | b'E' | b'C'
+                if self.channels.must_notify_first(&self.requests) =>
+            {
+                Err(WaitFor::Responses.into())
+            }
+            b'Q' | b'F' | b'P' | b'B' | b'D' | b'E' | b'C' | b'H' if self.requests.skip_to_sync() => {
+                Ok(ctx.client.skip_or_stream(header, rest, None))
+            }
+            b'Q' | b'F' | b'P' | b'B' | b'D' | b'E' | b'C' if self.requests.copy_in().is_some() => {
+                // The server would drop the message, too.
+                self.servers.fail_copy(
+                    ctx,
+                    &mut self.requests,
+                    "unexpected message type during COPY from stdin",
+                );
+                Ok(ctx.client.skip_or_stream(header, rest, None))
+            }
+            b'Q' | b'F' | b'P' | b'B' | b'D' | b'E' | b'C' | b'H'
+                if self.state.is_aborted() && !is_console_query(header, rest) =>
+            {
+                aborted_message(ctx, &mut self.requests, &mut self.state, &mut self.servers, header, rest)
+            }
+            b'Q' => self.simple_query(ctx, header, rest),
+            b'F' => self.function_call(ctx, header, rest),
+            b'P' | b'B' if let Some(length) = self.whole_batch(ctx, rest)? => Ok(length),
+            b'P' => self.parse_message(ctx, header, rest),
+            b'B' => self.bind_message(ctx, header, rest),
+            b'D' | b'E' | b'C' | b'H' | b'S' => match rest.get(..header.length) {
+                None => Err(Halt::Incomplete),
+                Some(whole) => self.short_message(ctx, header, whole),
+            },
+            b'd' | b'c' | b'f' => self.servers.copy_message(ctx, &mut self.requests, header, rest),
+            kind => Err(Halt::violation(format!("invalid frontend message type {kind}"))),
+        }
+    }
+
+    /// Handles Describe, Execute, Close, Flush and Sync, which are short and therefore complete.
+    #[inline(never)]
+    fn short_message(&mut self, ctx: &mut Ctx<'_>, header: Header, whole: &[u8]) -> Step {
+        let body = frame::body(whole);
+        match header.kind {
+            b'D' => self.describe_message(ctx, frontend::describe(body)?, whole),
+            b'E' => self.execute_message(ctx, frontend::execute(body)?, whole),
+            b'C' => self.close_message(ctx, frontend::close(body)?, whole),
+            b'S' => self.sync_message(ctx, whole),
+            _ => self.flush_message(ctx, whole),
+        }
+    }
+}

@@ -1,0 +1,346 @@
+//! Decides where a statement runs, and makes that node ready for it.
+//!
+//! Each step may have to wait, and the statement is then planned again. A cached route is the fast path: it replaces the routing
+//! rules, and tells that the statement is plain, so that the steps for other statements are skipped.
+
+use std::rc::Rc;
+
+use super::Routed;
+use crate::pool::InternalQuery;
+use crate::route::{Question, WriteKind};
+use crate::session::client::Ctx;
+use crate::session::halt::{Halt, WaitFor};
+use crate::session::router::{Placement, cached_route};
+use crate::session::servers::{Attach, wait_to_begin};
+use crate::session::state::starts_with_transaction_end;
+use crate::session::statements::{is_prepare_outstanding, reject_parameter_count};
+use crate::session::transaction::{report_earlier_reads, wait_for_exclusive_database, would_leave_snapshot};
+use crate::sql::{CachedRoute, Kind, ParsedQuery, quote_ident};
+use crate::types::NodeId;
+
+/// How a statement runs.
+#[derive(Clone, Copy)]
+pub(crate) struct Plan {
+    pub(super) node: NodeId,
+    /// What later reads must see.
+    pub(super) write: WriteKind,
+    /// It is known to change no session state, and to leave none on its server connection.
+    pub(super) is_plain: bool,
+}
+
+/// The messages that bring a statement.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Messages {
+    /// A simple query or a function call.
+    Simple,
+    /// A batch with one result, up to its Sync.
+    WholeBatch,
+    /// One message of any other batch.
+    PartOfBatch,
+}
+
+impl Routed {
+    /// Returns the route of a plain statement, if it follows from its cached plan.
+    #[inline(always)]
+    pub(crate) fn cached_route(&self, ctx: &mut Ctx<'_>, query: &ParsedQuery) -> Option<CachedRoute> {
+        cached_route(ctx, &self.requests, &self.state, &self.servers, query)
+    }
+
+    /// Waits until all requests are answered, so that pgbalancer can answer the next one itself.
+    pub(crate) fn drain(&mut self, ctx: &mut Ctx<'_>) -> Result<(), Halt> {
+        self.servers.drain(ctx, &mut self.requests, None)
+    }
+
+    /// Returns the plan for a statement. Its node is attached, and has the state of the session.
+    #[inline(always)]
+    pub(super) fn plan(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        query: &Rc<ParsedQuery>,
+        text: &[u8],
+        messages: Messages,
+    ) -> Result<Plan, Halt> {
+        let cached = self.cached_route(ctx, query);
+        self.plan_with(ctx, query, text, messages, cached)
+    }
+
+    /// As above, with the result of `cached_route`.
+    pub(super) fn plan_with(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        query: &Rc<ParsedQuery>,
+        text: &[u8],
+        messages: Messages,
+        cached: Option<CachedRoute>,
+    ) -> Result<Plan, Halt> {
+        self.admit_statement(ctx, query, text, cached.is_some())?;
+        let may_wait = self.router.begin_lsn_wait();
+        // Each iteration excludes one unreachable node.
+        for _ in 0..ctx.shared.view.nodes.len() + 1 {
+            let placement = match cached {
+                Some(route) => self.router.follow_cached_route(
+                    ctx,
+                    &self.requests,
+                    &self.state,
+                    &self.servers,
+                    route,
+                    ctx.shared.class(query, text),
+                ),
+                None => self.router.route_statement(
+                    ctx,
+                    &self.requests,
+                    &mut self.state,
+                    &mut self.servers,
+                    query,
+                    text,
+                ),
+            };
+            let (node, write) = match placement {
+                Placement::Node { node, write } => (node, write),
+                Placement::QueryCatalog(Question::ReplayLsn(node, lsn))
+                    if may_wait
+                        && self.router.plan_lsn_wait(ctx, &self.requests, &mut self.servers, node, lsn) =>
+                {
+                    (node, WriteKind::No)
+                }
+                Placement::QueryCatalog(Question::ReplayLsn(node, _))
+                    if self.requests.is_all_answered()
+                        && matches!(
+                            self.servers.connect_node(ctx, &self.requests, &self.state, node),
+                            Some(Attach::Failed)
+                        ) =>
+                {
+                    self.router.read_elsewhere(ctx, &mut self.state, &mut self.servers, node);
+                    continue;
+                }
+                Placement::QueryCatalog(question) => return Err(question.into()),
+                Placement::NoNode => break,
+            };
+            let plan = Plan { node, write, is_plain: cached.is_some() };
+            if plan.is_plain && self.state.transaction().is_some() {
+                self.state.note_read_node(query, node);
+            }
+            self.check_node(ctx, plan, query)?;
+            if plan.is_plain
+                && messages != Messages::PartOfBatch
+                && self.servers.queue_plain_statement(ctx, &self.state, node, query)
+            {
+                self.offer_read(ctx, query, Some(text).filter(|_| messages == Messages::Simple));
+                return Err(WaitFor::Connection.into());
+            }
+            match self.servers.attach_node(ctx, &self.requests, &mut self.state, node) {
+                Attach::Ready(_) => return self.prepare_node(ctx, plan, query, messages).map(|()| plan),
+                Attach::Wait(reason) => return Err(reason.into()),
+                Attach::Failed if Some(node) == ctx.shared.view.writer() => {
+                    return Err(self.servers.wait_for_node(ctx, &self.requests, node));
+                }
+                Attach::Failed => self.router.read_elsewhere(ctx, &mut self.state, &mut self.servers, node),
+            }
+        }
+        Err(self.servers.wait_for_any_node(ctx, &mut self.requests))
+    }
+
+    /// Checks that the statement may run now, on whichever node.
+    #[inline(always)]
+    fn admit_statement(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        query: &ParsedQuery,
+        text: &[u8],
+        is_plain: bool,
+    ) -> Result<(), Halt> {
+        if self.requests.is_replaying() {
+            self.failover.check_replay(
+                ctx,
+                &mut self.requests,
+                &mut self.state,
+                &mut self.servers,
+                query,
+                text,
+            )?;
+        }
+        if query.calls_lastval {
+            self.state.check_last_value(ctx, &self.requests)?;
+        }
+        if ctx.is_blocked_statement(query, text) {
+            self.drain(ctx)?;
+            return Err(ctx.reject_blocked_statement(query, text));
+        }
+        if self.servers.must_wait_to_begin(ctx, &self.requests, &self.state) {
+            return Err(wait_to_begin(ctx, &self.requests));
+        }
+        if !is_plain {
+            wait_for_exclusive_database(ctx, &mut self.requests, &self.state, &mut self.servers, query)?;
+        }
+        if !is_plain || self.channels.used().is_some() {
+            self.channels.prepare_channels(ctx, &mut self.state, &mut self.servers, query)?;
+        }
+        Ok(())
+    }
+
+    /// Checks that the statement may go to its node now.
+    #[inline(always)]
+    fn check_node(&mut self, ctx: &mut Ctx<'_>, plan: Plan, query: &ParsedQuery) -> Result<(), Halt> {
+        if self.state.transaction().is_some()
+            && would_leave_snapshot(ctx, &self.requests, &self.state, &self.servers, query, plan.node)
+        {
+            self.drain(ctx)?;
+            return Err(self.state.reject_second_snapshot());
+        }
+        if !self.requests.is_all_answered() {
+            self.servers.drain(ctx, &mut self.requests, Some(plan.node))?;
+        }
+        let begins = || query.statements.iter().any(|statement| matches!(statement.kind, Kind::Begin(_)));
+        if plan.write >= WriteKind::NamedTables || !plan.is_plain && begins() {
+            self.failover.verify_primary(ctx, &self.requests, &self.state, &self.servers, plan.node)?;
+        }
+        Ok(())
+    }
+
+    /// Gives the attached node what this statement needs.
+    #[inline(always)]
+    fn prepare_node(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        plan: Plan,
+        query: &ParsedQuery,
+        messages: Messages,
+    ) -> Result<(), Halt> {
+        let Plan { node, write, is_plain } = plan;
+        if !is_plain && self.prepare_on_node(ctx, node, query, messages != Messages::Simple) {
+            return Err(WaitFor::InternalQuery.into());
+        }
+        if self.channels.used().is_some()
+            && self.channels.must_sync_notifications(ctx, &mut self.servers, node, query, write)
+        {
+            return Err(WaitFor::Listener.into());
+        }
+        if !is_plain {
+            if self.state.failed_on().is_some_and(|failed| failed != node)
+                && starts_with_transaction_end(query)
+            {
+                // The first statement ends a failed transaction: let it fail on this node, too.
+                self.servers.fail_on(ctx, node);
+            }
+            report_earlier_reads(ctx, &self.state, &mut self.servers, node, query);
+        }
+        Ok(())
+    }
+
+    /// Prepares the statements that PREPARE and EXECUTE refer to, if the node lacks them. True: retry later.
+    fn prepare_on_node(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        query: &ParsedQuery,
+        may_describe: bool,
+    ) -> bool {
+        let mut recovery = None;
+        if self.state.still_failed_on(&self.requests) == Some(node) {
+            recovery = recovery_sql(query).filter(|_| self.requests.is_all_answered());
+            if recovery.is_none() {
+                return false;
+            }
+        } else if self.copies.prepare_listed_statements(
+            ctx,
+            &mut self.requests,
+            &self.state,
+            &mut self.servers,
+            node,
+            query,
+        ) {
+            return true;
+        }
+        for statement in &query.statements {
+            let Some(name) = statement.prepared_name() else { continue };
+            let name = &*self.state.gucs().encoding().name(name);
+            let prepared = self.state.prepared().statements().get(name).cloned();
+            if self.state.prepared().is_closing(&self.requests, name)
+                || prepared.is_some()
+                    && is_prepare_outstanding(ctx, &self.requests, &self.servers, node, name)
+            {
+                return true;
+            }
+            let Some(prepared) = prepared else { continue };
+            if self
+                .state
+                .prepared()
+                .failed_prepares(&self.requests, prepared.id())
+                .any(|failed| failed.node() == node)
+            {
+                // The node rejects the unknown name; the client gets the error of this attempt. A wrong number of
+                // arguments comes first.
+                if let Kind::Execute(_) = statement.kind {
+                    reject_parameter_count(ctx, &mut self.servers, node, &prepared, || {
+                        Some(statement.arguments)
+                    });
+                }
+                continue;
+            }
+            // PREPARE and DEALLOCATE only need the name.
+            let is_executed = !matches!(statement.kind, Kind::Prepare { .. } | Kind::Deallocate(_));
+            let Some(backend) = self.servers.backend(ctx.pool, node) else { continue };
+            if backend.is_checking_types() {
+                return true;
+            }
+            let is_there = match is_executed {
+                true => backend.statements.get(name) == Some(&prepared.id()),
+                false => backend.statements.contains(name),
+            };
+            if is_there || !prepared.can_be_copied(is_executed) {
+                continue;
+            }
+            if let Kind::Execute(_) = statement.kind
+                && (!may_describe || self.copies.has_changed_types(&prepared, node))
+                && reject_parameter_count(ctx, &mut self.servers, node, &prepared, || {
+                    Some(statement.arguments)
+                })
+            {
+                continue;
+            }
+            if is_executed && self.copies.reject_changed_types(ctx, &mut self.servers, node, &prepared) {
+                // The server does not execute the rest of the text.
+                return false;
+            }
+            if self.requests.batch_node() == Some(node) {
+                if self
+                    .copies
+                    .ensure_prepared(ctx, &self.requests, &self.state, &mut self.servers, node, &prepared)
+                    .is_err()
+                {
+                    return true;
+                }
+                continue;
+            }
+            if let Some(batch) = self.requests.batch_node() {
+                self.servers.end_batch(ctx, &mut self.requests, batch);
+                return true;
+            }
+            if self.requests.outstanding() > 0 {
+                return true;
+            }
+            if let Some(recovery) = &recovery {
+                self.servers.run_on(ctx, node, recovery, InternalQuery::FailTransaction);
+            }
+            self.copies.prepare_separately(ctx, &self.state, &mut self.servers, node, prepared, is_executed);
+            if recovery.is_some() {
+                self.servers.fail_on(ctx, node);
+            }
+            return true;
+        }
+        false
+    }
+}
+
+/// Returns the SQL that lets a server prepare statements in a failed transaction; `None`: the text does not begin with
+/// the end of the failure, so they will not be executed. The transaction must fail again before the text.
+fn recovery_sql(query: &ParsedQuery) -> Option<String> {
+    match &query.statements.first().filter(|_| query.statements.len() > 1)?.kind {
+        // With a savepoint, AND CHAIN of the text keeps the options of the transaction.
+        Kind::Commit { .. } | Kind::Rollback { .. } => {
+            Some("ROLLBACK AND CHAIN; SAVEPOINT pgbalancer_prepare".to_owned())
+        }
+        Kind::RollbackTo(name) if name.is_ascii() => Some(format!("ROLLBACK TO {}", quote_ident(name))),
+        _ => None,
+    }
+}

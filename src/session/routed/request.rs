@@ -1,0 +1,138 @@
+//! The begin and the end of a request, whoever answers it: a server, a read batch or the query cache.
+
+use std::rc::Rc;
+
+use super::Routed;
+use super::plan::Plan;
+use crate::pool::OutstandingRequest;
+use crate::session::client::Ctx;
+use crate::session::code::note_code;
+use crate::session::requests::{PendingEffect, Source};
+use crate::session::state::changes_session;
+use crate::session::transaction::{apply_request, note_used_cursors};
+use crate::shm::SessionStatus;
+use crate::sql::ParsedQuery;
+use crate::types::NodeId;
+use crate::wire::backend::TxStatus;
+
+impl Routed {
+    /// Begins a request. `node`: the one that gets the client's messages, if any.
+    #[inline(always)]
+    pub(super) fn begin_request(&mut self, ctx: &Ctx<'_>, node: Option<NodeId>) {
+        let source = match node {
+            Some(_) if node != self.state.write_node(ctx) => Source::Standby,
+            Some(_) if self.state.transaction().is_none() => Source::WriteNode,
+            _ => Source::Final,
+        };
+        self.requests.begin(source);
+    }
+
+    /// Adds a statement to the open request, and logs and counts it.
+    #[inline(always)]
+    pub(super) fn begin_statement(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        plan: Plan,
+        query: &Rc<ParsedQuery>,
+        text: &[u8],
+    ) {
+        let Plan { node, write, is_plain } = plan;
+        if !is_plain || ctx.shared.cache.is_some() {
+            self.note_effects(ctx, plan, query, text);
+        } else if write.is_write() {
+            self.state.note_plain_write(write);
+        }
+        if self.state.transaction().is_some() {
+            self.requests.count_idle_in_transaction(ctx);
+        }
+        self.servers.mark_written(ctx, &self.requests, &self.state, node, write);
+        self.requests.add_statement(query, write);
+        self.router.begin_read(ctx, Some(node), query, text);
+        ctx.count_statement(node, query, self.router.rule());
+        ctx.set_last_statement(text);
+        ctx.log_statement(text);
+        ctx.set_status(SessionStatus::ExecuteCommand);
+    }
+
+    /// Records what a statement may change in the session, in the query cache and on its server connection.
+    #[inline(never)]
+    fn note_effects(&mut self, ctx: &mut Ctx<'_>, plan: Plan, query: &Rc<ParsedQuery>, text: &[u8]) {
+        let Plan { node, write, .. } = plan;
+        let executed = self.state.executed_statement(&self.requests, query);
+        let replaced = self.state.replace_executes(&self.requests, query);
+        let executed_query =
+            executed.as_ref().map(|known| known.query()).or(replaced.as_ref()).unwrap_or(query);
+        if write.is_write() {
+            let has_snapshot_elsewhere = self.servers.has_snapshot_elsewhere(ctx, &self.state);
+            self.state.note_write(ctx, &mut self.requests, write, executed_query, has_snapshot_elsewhere);
+        }
+        if ctx.shared.cache.is_some() {
+            self.cache.note_cached_statement(ctx, &mut self.state, node, executed_query);
+        }
+        note_code(ctx, &self.requests, &mut self.state, &mut self.servers, node, executed_query, write);
+        if !Rc::ptr_eq(executed_query, query) {
+            // The arguments of EXECUTE.
+            note_code(ctx, &self.requests, &mut self.state, &mut self.servers, node, query, write);
+            self.cache.note_custom_settings(ctx, &mut self.state, query);
+        }
+        note_used_cursors(ctx, &mut self.state, &self.servers, node, query);
+        let executed = executed.filter(|known| changes_session(known.query()));
+        // Other nodes may lack the prepared statement: its own text restores the effect there.
+        let (query, text) = executed
+            .as_ref()
+            .map_or((replaced.as_ref().unwrap_or(query), text), |known| (known.query(), &**known.text()));
+        if changes_session(query) {
+            let charge = ctx.client.charge(size_of::<PendingEffect>() + text.len());
+            self.requests.add_effect(query, text, replaced.is_some(), charge);
+        }
+    }
+
+    /// Records the client's last message of the open request, which goes to `node`, if to any.
+    #[inline(always)]
+    pub(super) fn close_request(&mut self, ctx: &mut Ctx<'_>, node: Option<NodeId>, end: OutstandingRequest) {
+        self.requests.close(&end);
+        if let Some(backend) = node.and_then(|node| self.servers.backend(ctx.pool, node)) {
+            backend.outstanding.push_back(end);
+        }
+        self.router.forget_placement();
+    }
+
+    /// Ends the oldest request before the client gets its ReadyForQuery. `node`: the one that has run it, if any.
+    pub(super) fn finish_request(&mut self, ctx: &mut Ctx<'_>, node: Option<NodeId>, status: TxStatus) {
+        let Some(mut request) = self.requests.finish(ctx) else { return };
+        self.router.end_reads(ctx, &self.requests);
+        if let Some(writes) = request.take_writes() {
+            self.state.writes_mut().keep_for_next_transaction(&writes);
+        }
+        if let Some(node) = node {
+            let is_unchanged = request.effects().is_empty()
+                && status == self.state.status()
+                && status != TxStatus::Failed
+                && !self.state.is_unsettled();
+            let has_ended = !is_unchanged
+                && apply_request(
+                    ctx,
+                    &self.requests,
+                    &mut self.state,
+                    &mut self.servers,
+                    node,
+                    status,
+                    &request,
+                );
+            if status == TxStatus::Idle && !has_ended {
+                ctx.count_transaction(node, request.is_committed());
+            }
+        }
+        if status == TxStatus::Idle {
+            // Without a COMMIT, the commit happens right before ReadyForQuery, not at CommandComplete.
+            self.cache.announce_writes(ctx, &self.state, true);
+            self.state.writes_mut().clear_announced_writes(&self.requests);
+            // A pipelined batch may have created portals already.
+            if self.requests.is_all_answered() {
+                self.state.close_portals();
+                self.cache.clear_tables_to_invalidate();
+            }
+        }
+        ctx.update_status(self.state.status());
+    }
+}

@@ -1,0 +1,413 @@
+//! Decides about each server message: forward it to the client, drop it, or act on it.
+//!
+//! Most messages are recognized by type and length alone. Only messages that end a query, report an error or
+//! a parameter, start a COPY or answer an internal query are parsed.
+
+use std::rc::Rc;
+
+use super::Routed;
+use crate::config::LogBackendMessages;
+use crate::pool::{FatalError, InternalQuery, OutstandingRequest, ServerConn};
+use crate::session::catalog::on_catalog_result;
+use crate::session::channels::is_on_shared_channel;
+use crate::session::client::Ctx;
+use crate::session::router::is_failed_wait;
+use crate::session::servers::{begin_copy_in, end_internal_query, on_internal_message};
+use crate::session::statements::{CHANGED_TYPES, on_statement_closed};
+use crate::types::{NodeId, PoolSlot};
+use crate::wire::backend::{self, TxStatus};
+use crate::wire::frame::{self, Header};
+
+/// What to do with a server message.
+pub(crate) enum ResponseAction {
+    Forward,
+    Drop,
+    /// Replace a ReadyForQuery, since the node does not know that the transaction has failed elsewhere.
+    ReportFailedTransaction,
+    /// Replace a ReadyForQuery, since notifications may precede it.
+    HoldReady,
+    /// Replace a ParameterStatus with the `application_name` of another session.
+    ReportApplicationName,
+    /// Replace an error: the types of a prepared statement have changed.
+    ReportChangedTypes,
+    /// Replace an error by the ErrorResponse with this body.
+    ReplaceError(Rc<[u8]>),
+    /// Forward a notification with this process ID as its sender.
+    ReplaceSender(i32),
+    /// An internal query failed with this error: drop the node.
+    DropNode(String),
+}
+
+impl Routed {
+    /// Forwards `bytes` in one piece if they are a whole response that tells nothing but the result; returns whether they are.
+    #[inline(always)]
+    pub(super) fn forward_plain_response(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        slot: PoolSlot,
+        bytes: &[u8],
+    ) -> bool {
+        if !self.requests.expects_plain_response()
+            || self.channels.used().is_some()
+            || ctx.config.log_backend_messages != LogBackendMessages::None
+        {
+            return false;
+        }
+        let status = self.state.status();
+        let Some(response) =
+            ctx.pool.get(slot).and_then(|backend| take_plain_response(backend, bytes, status))
+        else {
+            return false;
+        };
+        self.finish_request(ctx, Some(node), status);
+        self.cache.forward_to_client(ctx, response);
+        true
+    }
+
+    /// Handles one message; `whole` is `None` if it is streamed. Inlined, because it runs for each row of a
+    /// result, and returning the action through memory would cost as much as all the rest.
+    #[inline(always)]
+    pub(super) fn on_server_message(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        slot: PoolSlot,
+        header: Header,
+        whole: Option<&[u8]>,
+    ) -> ResponseAction {
+        let log_messages = ctx.config.log_backend_messages;
+        if log_messages != LogBackendMessages::None {
+            ctx.client.log_server_message(log_messages, node, header.kind);
+        }
+        let Some(backend) = ctx.pool.get(slot) else { return ResponseAction::Drop };
+        let body = whole.map(frame::body).unwrap_or_default();
+        let internal_query = backend.internal_query();
+        match header.kind {
+            b'Z' => return self.on_ready(ctx, node, slot, body),
+            b'E' => return self.on_error(ctx, node, slot, body, internal_query),
+            b'1' | b'2' | b'C' if backend.take_internal_answer(header.kind) => return ResponseAction::Drop,
+            b'1' if backend.on_parse_complete() => return ResponseAction::Drop,
+            b'3' => match backend.on_close_complete() {
+                Some(OutstandingRequest::Close { is_internal: true, .. }) => return ResponseAction::Drop,
+                Some(OutstandingRequest::Close { statement: Some((name, id)), .. }) => {
+                    on_statement_closed(ctx, &mut self.state, &self.servers, node, &name, id);
+                }
+                _ => {}
+            },
+            b't' | b'T' | b'n' => {
+                backend.remove_ignored_copy_ends();
+                if matches!(backend.outstanding.front(), Some(OutstandingRequest::Describe { .. }))
+                    && self.copies.on_description(
+                        ctx,
+                        &mut self.state,
+                        &mut self.servers,
+                        node,
+                        header.kind,
+                        body,
+                    )
+                {
+                    return ResponseAction::Drop;
+                }
+                if header.kind == b'T' && internal_query.is_none() && !self.requests.note_columns(body) {
+                    return ResponseAction::DropNode("the columns of the result have changed".to_owned());
+                }
+            }
+            b'C' if internal_query == Some(InternalQuery::WaitForLsn) => {
+                self.servers.on_lsn_replayed(ctx, node);
+                return ResponseAction::Drop;
+            }
+            b'S' if self.state.note_application_name(
+                &self.requests,
+                ctx.client.application_name(),
+                backend,
+                body,
+            ) && internal_query.is_none() =>
+            {
+                return ResponseAction::ReportApplicationName;
+            }
+            b'S' => {
+                return if self.state.on_parameter(ctx, node, body, internal_query.is_some()) {
+                    ResponseAction::Forward
+                } else {
+                    ResponseAction::Drop
+                };
+            }
+            b'A' => return self.on_notification(ctx, slot, body),
+            b'N' if internal_query.is_none() => {
+                let is_held_back = self.servers.must_hold_back_notice(ctx, node, slot, whole);
+                if is_held_back {
+                    return ResponseAction::Drop;
+                }
+            }
+            b'C' if internal_query.is_none() => self.on_command_complete(ctx, body),
+            b'I' | b's' if internal_query.is_none() => self.requests.complete_statement(ctx, b""),
+            b'D' if internal_query == Some(InternalQuery::CatalogQuery) => {
+                on_internal_message(backend, header.kind, body);
+            }
+            b'G' if internal_query.is_none() => begin_copy_in(ctx, &mut self.requests, node, slot),
+            _ => {}
+        }
+        if internal_query.is_none() {
+            self.requests.note_batch_answer(node, header.kind);
+        }
+        if internal_query.is_some() || self.requests.note_answer(header.kind) {
+            ResponseAction::Drop
+        } else {
+            ResponseAction::Forward
+        }
+    }
+
+    /// Counts a completed statement, and records what its command tag tells.
+    fn on_command_complete(&mut self, ctx: &mut Ctx<'_>, tag: &[u8]) {
+        self.requests.complete_statement(ctx, tag);
+        if tag == b"DROP DATABASE\0" {
+            self.requests.on_database_dropped(ctx);
+        }
+        // PREPARE TRANSACTION commits nothing; COMMIT PREPARED counts as a write to any table.
+        self.cache.announce_writes(
+            ctx,
+            &self.state,
+            self.state.transaction().is_none() || tag == b"COMMIT\0",
+        );
+    }
+
+    fn on_notification(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot, body: &[u8]) -> ResponseAction {
+        let Some(backend) = ctx.pool.peek(slot) else { return ResponseAction::Drop };
+        if is_on_shared_channel(&self.state, body) {
+            return ResponseAction::Drop;
+        }
+        // client_idle_limit counts from the last notification: the client waits for the next one.
+        ctx.client.note_activity(ctx.shared.now);
+        match ctx.client.notification_sender(backend.pid, body) {
+            Some(sender) => ResponseAction::ReplaceSender(sender),
+            None => ResponseAction::Forward,
+        }
+    }
+
+    fn on_ready(&mut self, ctx: &mut Ctx<'_>, node: NodeId, slot: PoolSlot, body: &[u8]) -> ResponseAction {
+        let Some(backend) = ctx.pool.get(slot) else { return ResponseAction::Drop };
+        let status = backend::ready(body).unwrap_or(backend.tx);
+        backend.tx = status;
+        let mut ended = None;
+        let mut skipped = Vec::new();
+        while let Some(request) = backend.outstanding.pop_front() {
+            if request.ends_with_ready() {
+                ended = Some(request);
+                break;
+            }
+            skipped.push(request);
+        }
+        if !skipped.is_empty() {
+            self.state.prepared_mut().revert_skipped(Some(backend), skipped);
+        }
+        backend.remove_ignored_copy_ends();
+        match ended {
+            Some(OutstandingRequest::Internal(purpose)) => self.internal_query_done(ctx, node, slot, purpose),
+            Some(OutstandingRequest::Sync { is_internal: true }) => {
+                // The batch may continue elsewhere, unless it has failed.
+                self.finish_request(ctx, Some(node), status);
+                self.router.allow_position_queries();
+                ctx.client.wake();
+                ResponseAction::Drop
+            }
+            None => ResponseAction::Drop,
+            Some(_)
+                if self.failover.replay_after_read_only_error(
+                    ctx,
+                    &mut self.requests,
+                    &mut self.state,
+                    &mut self.servers,
+                    &mut self.router,
+                    node,
+                ) =>
+            {
+                ResponseAction::Drop
+            }
+            Some(_) => {
+                self.finish_request(ctx, Some(node), status);
+                let must_report_failure =
+                    status == TxStatus::InTransaction && self.state.failed_on().is_some();
+                if must_report_failure {
+                    ResponseAction::ReportFailedTransaction
+                } else if self.channels.must_hold_ready(&self.requests, status) {
+                    ResponseAction::HoldReady
+                } else {
+                    ResponseAction::Forward
+                }
+            }
+        }
+    }
+
+    fn on_error(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        slot: PoolSlot,
+        body: &[u8],
+        internal_query: Option<InternalQuery>,
+    ) -> ResponseAction {
+        let mut fields = backend::error(body).unwrap_or_default();
+        let Some(backend) = ctx.pool.get(slot) else { return ResponseAction::Drop };
+        let has_changed_types =
+            fields.code == b"26000" && backend.outstanding.front() == Some(&OutstandingRequest::ChangedTypes);
+        if has_changed_types {
+            fields = CHANGED_TYPES;
+        }
+        let own_error = match !has_changed_types && internal_query.is_none() {
+            true => self
+                .state
+                .prepared()
+                .error_of_failed_prepare(&self.requests, node, &fields)
+                .or_else(|| self.limits.time_limit_error(&fields)),
+            false => None,
+        };
+        if let Some(body) = &own_error {
+            fields = backend::error(body).unwrap_or_default();
+        }
+        ctx.count_error(node, &fields);
+        let Some(backend) = ctx.pool.get(slot) else { return ResponseAction::Drop };
+        if is_before_simple_query(backend) && !fields.is_fatal() {
+            // The server would skip everything up to a Sync, which a simple query does not have.
+            return ResponseAction::DropNode(fields.to_string());
+        }
+        let is_wait = internal_query == Some(InternalQuery::WaitForLsn);
+        if internal_query.is_some() && !is_wait {
+            backend.results.internal_error = Some(body.into());
+            return ResponseAction::Drop;
+        }
+        let (pid, simple) =
+            (backend.pid, matches!(backend.outstanding.front(), Some(OutstandingRequest::Query)));
+        let has_failed_to_wait = is_wait && is_failed_wait(&fields);
+        let will_be_retried = if has_failed_to_wait {
+            self.failover.retry_after_lsn_wait(ctx, &self.requests, node)
+        } else {
+            self.failover.retry_read_only_error(
+                ctx,
+                &mut self.requests,
+                &self.state,
+                &self.servers,
+                node,
+                own_error.as_deref().unwrap_or(body),
+            ) || self.failover.retry_with_position(&self.requests, &self.router, node, &fields)
+        };
+        if has_failed_to_wait && !will_be_retried {
+            return ResponseAction::DropNode(fields.to_string());
+        }
+        if !will_be_retried {
+            ctx.client.log_error(node, pid, &fields, simple);
+        }
+        let Some(backend) = ctx.pool.get(slot) else { return ResponseAction::Drop };
+        if fields.is_fatal() {
+            // The server closes the connection now; the client is answered when it is closed.
+            backend.results.fatal_error = Some(FatalError::from(&fields));
+            self.servers.note_shutdown(node);
+            return ResponseAction::Drop;
+        }
+        // The server skips everything between the error and the Sync.
+        let mut skipped = Vec::new();
+        while let Some(request) = backend.outstanding.pop_front_if(|expect| !expect.ends_with_ready()) {
+            skipped.push(request);
+        }
+        self.state.prepared_mut().revert_skipped(Some(backend), skipped);
+        self.requests.note_error(node);
+        if will_be_retried {
+            return ResponseAction::Drop;
+        }
+        // Errors in the text that a function runs have no position.
+        if fields.code == b"42601" && fields.position.is_some() {
+            self.servers.on_syntax_error(&self.requests, node);
+        }
+        self.requests.fail_statement(ctx, node, fields.code);
+        match own_error {
+            Some(body) => ResponseAction::ReplaceError(body),
+            None if has_changed_types => ResponseAction::ReportChangedTypes,
+            None => ResponseAction::Forward,
+        }
+    }
+
+    /// Handles the end of an internal query.
+    fn internal_query_done(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        slot: PoolSlot,
+        purpose: InternalQuery,
+    ) -> ResponseAction {
+        match (end_internal_query(ctx, slot, purpose), purpose) {
+            (Err(error), _) => return ResponseAction::DropNode(error),
+            (Ok(error), InternalQuery::CatalogQuery) => {
+                let answer =
+                    on_catalog_result(ctx, &mut self.state, &mut self.servers, slot, error.as_deref());
+                self.on_answer(ctx, answer);
+            }
+            (Ok(error), InternalQuery::Prepare) => {
+                self.copies.on_prepared(&self.requests, &mut self.state, node, error)
+            }
+            (Ok(_), _) => {}
+        }
+        ResponseAction::Drop
+    }
+
+    /// Forwards a notification with another sender.
+    pub(super) fn forward_notification(&mut self, ctx: &mut Ctx<'_>, message: &[u8], sender: i32) {
+        let mut message = message.to_vec();
+        if let Some(place) = message.get_mut(5..9) {
+            place.copy_from_slice(&sender.to_be_bytes());
+        }
+        self.cache.forward_to_client(ctx, &message);
+    }
+}
+
+/// True if the server handles an internal message without a Sync that was sent ahead of a simple query.
+fn is_before_simple_query(backend: &ServerConn) -> bool {
+    use OutstandingRequest::{Begin, Close, Parse, Prepare, Query};
+    match backend.outstanding.front() {
+        Some(Begin) => true,
+        Some(Close { is_internal: true, .. } | Parse { is_internal: true, .. } | Prepare { .. }) => {
+            backend.outstanding.iter().find(|request| request.ends_with_ready()) == Some(&Query)
+        }
+        _ => false,
+    }
+}
+
+/// Returns the client's part of a plain response that answers all that the connection has got, and records that.
+#[inline(always)]
+fn take_plain_response<'a>(backend: &mut ServerConn, bytes: &'a [u8], status: TxStatus) -> Option<&'a [u8]> {
+    let has_begun = matches!(backend.outstanding.front()?, OutstandingRequest::Begin);
+    let bytes = if has_begun { bytes.strip_prefix(backend::BEGIN_RESPONSE)? } else { bytes };
+    let is_from_client = |request: &OutstandingRequest| {
+        request.is_client_request()
+            || matches!(
+                request,
+                OutstandingRequest::Parse { is_internal: false, .. }
+                    | OutstandingRequest::Describe { statement: None, is_internal: false }
+            )
+    };
+    let is_plain = backend.stream.is_between_messages()
+        && backend.results.shutdown_notice.is_none()
+        && backend.outstanding.iter().skip(usize::from(has_begun)).all(is_from_client)
+        && is_plain_answer(bytes, status);
+    if !is_plain {
+        return None;
+    }
+    while backend.outstanding.pop_front().is_some() {}
+    backend.tx = status;
+    Some(bytes)
+}
+
+/// True if these are complete result messages followed by ReadyForQuery with this status.
+#[inline(always)]
+fn is_plain_answer(bytes: &[u8], status: TxStatus) -> bool {
+    let Some((mut rest, end)) = bytes.split_last_chunk() else { return false };
+    if status == TxStatus::Failed || *end != [b'Z', 0, 0, 0, 5, status.byte()] {
+        return false;
+    }
+    while let Ok(Some(header)) = frame::header(rest)
+        && matches!(header.kind, b'1' | b'2' | b'n' | b'T' | b'D' | b'C')
+        && let Some(behind) = rest.get(header.length..)
+    {
+        rest = behind;
+    }
+    rest.is_empty()
+}

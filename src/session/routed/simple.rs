@@ -1,0 +1,131 @@
+//! The simple query protocol: one string at a time, answered before the next one is sent.
+
+use std::rc::Rc;
+
+use super::Routed;
+use super::deferred_begin::is_plain_begin;
+use super::plan::{Messages, Plan};
+use crate::console;
+use crate::pool::OutstandingRequest;
+use crate::route::WriteKind;
+use crate::session::client::{Ctx, MAX_STATEMENT_LENGTH, TOO_LONG_STATEMENT, logs_messages};
+use crate::session::halt::{Halt, Step, WaitFor};
+use crate::session::requests::StatementKind;
+use crate::session::statements::forget_statement;
+use crate::sql::{Kind, ParseOutcome, ParsedQuery, Statement};
+use crate::types::NodeId;
+use crate::wire::frame::{self, Header};
+use crate::wire::frontend;
+
+impl Routed {
+    /// Handles a simple query. This is the way of each statement to its server; `finish_request` ends it.
+    #[inline(always)]
+    pub(super) fn simple_query(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
+        if self.requests.outstanding() > 0 {
+            return Err(WaitFor::Responses.into());
+        }
+        if header.length > MAX_STATEMENT_LENGTH {
+            return self.long_query(ctx, header, rest);
+        }
+        let whole = rest.get(..header.length).ok_or(Halt::Incomplete)?;
+        let text = frontend::query(frame::body(whole))?;
+
+        // Some statements need no server.
+        if let Some(command) = console::parse_console_command(text) {
+            self.drain(ctx)?;
+            self.answer_console_query(ctx, &command, text)?;
+            return Ok(header.length);
+        }
+        let query = ctx.parse(text, self.state.gucs().encoding())?;
+        if ctx.shared.cache.is_some() && self.answer_from_cache(ctx, &query, text, None)?.is_some() {
+            return Ok(header.length);
+        }
+        if is_plain_begin(&query) && self.begin_transaction(ctx, &query, text) {
+            return Ok(header.length);
+        }
+
+        // Choose the node, take a connection, and give it the state of the session.
+        self.router.allow_query_to_wait(header.length);
+        let plan = self.plan(ctx, &query, text, Messages::Simple)?;
+        if self.requests.batch_node().is_none() {
+            self.begin_request(ctx, Some(plan.node));
+        } else if !self.join_batch(ctx, plan.node)? {
+            return Ok(header.length);
+        }
+
+        // From here on nothing waits.
+        forget_statement(ctx, &mut self.state, &mut self.servers, plan.node, b"");
+        self.begin_simple_statement(ctx, plan, query, text);
+        match self.router.take_query_wait(ctx, &mut self.servers, plan.node) {
+            Some(lsn) => self.router.send_waiting_query(
+                ctx,
+                &mut self.requests,
+                &mut self.servers,
+                plan.node,
+                lsn,
+                whole,
+            ),
+            None => self.servers.send_to_node(ctx, &mut self.requests, plan.node, whole),
+        }
+        self.close_request(ctx, Some(plan.node), OutstandingRequest::Query);
+        Ok(header.length)
+    }
+
+    /// Lets a query replace the Sync of the open batch, in the same transaction. False: the batch has failed, so the query is skipped.
+    fn join_batch(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Result<bool, WaitFor> {
+        if !self.servers.is_batch_answered(ctx, &mut self.requests, node) {
+            return if self.requests.query_failed() { Ok(false) } else { Err(WaitFor::Responses) };
+        }
+        if let Some(backend) = self.servers.backend(ctx.pool, node) {
+            // Everything before it is answered: the server has ignored the end of COPY data without a COPY.
+            backend.remove_ignored_copy_ends();
+        }
+        Ok(true)
+    }
+
+    #[inline(always)]
+    fn begin_simple_statement(&mut self, ctx: &mut Ctx<'_>, plan: Plan, query: Rc<ParsedQuery>, text: &[u8]) {
+        self.begin_statement(ctx, plan, &query, text);
+        ctx.client.log_unparsed(&query, text);
+        if logs_messages(&ctx.config) {
+            self.servers.log_sent_message(ctx, plan.node, "", text);
+        }
+        self.requests.time(ctx, plan.node, StatementKind::Simple(query), text, self.router.rule());
+    }
+
+    /// Handles a query that is too long to be parsed.
+    #[inline(never)]
+    fn long_query(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
+        let query = ParsedQuery::too_long(frame::body(rest));
+        self.send_unparsed(ctx, header, rest, query, TOO_LONG_STATEMENT.as_bytes())
+    }
+
+    #[inline(never)]
+    pub(super) fn function_call(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
+        if self.requests.outstanding() > 0 {
+            return Err(WaitFor::Responses.into());
+        }
+        let query = ParsedQuery::new(ParseOutcome::TooLong, vec![Statement::new(Kind::Call)]);
+        self.send_unparsed(ctx, header, rest, query, b"(function call)")
+    }
+
+    /// Sends a message that cannot be parsed, which counts as an opaque write. `name`: its text in the log.
+    fn send_unparsed(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        header: Header,
+        rest: &[u8],
+        query: ParsedQuery,
+        name: &[u8],
+    ) -> Step {
+        self.drain(ctx)?;
+        let query = Rc::new(query);
+        let plan = self.plan(ctx, &query, b"", Messages::Simple)?;
+        let node = plan.node;
+        self.begin_request(ctx, Some(node));
+        self.requests.exclude_last_request();
+        self.begin_simple_statement(ctx, Plan { write: WriteKind::AnyTable, ..plan }, query, name);
+        self.close_request(ctx, Some(node), OutstandingRequest::Query);
+        self.servers.send_frame(ctx, &mut self.requests, node, header, rest)
+    }
+}

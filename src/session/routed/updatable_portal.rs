@@ -1,0 +1,47 @@
+//! Portals whose rows the client may change with `UPDATE … WHERE CURRENT OF`: they must be on the primary.
+
+use super::Routed;
+use crate::route::WriteKind;
+use crate::session::client::Ctx;
+use crate::session::halt::Halt;
+use crate::session::prepared::Prepared;
+use crate::sql::Kind;
+use crate::types::NodeId;
+use crate::wire::{frame, frontend};
+
+impl Routed {
+    /// Returns the write node for such a portal, and `None` for any other one. `behind`: the messages after Bind.
+    ///
+    /// Such a portal has a name, reads one table, and is read row by row. A query that is read several rows at a time
+    /// counts after the first WHERE CURRENT OF, which fails. Other portals may be on a standby.
+    pub(super) fn node_for_updatable_portal(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        portal: &[u8],
+        prepared: Option<&Prepared>,
+        behind: &[u8],
+    ) -> Option<Result<(NodeId, WriteKind), Halt>> {
+        if portal.is_empty()
+            || !self.state.is_in_writable_transaction(&ctx.routes)
+            || self.state.failed_on().is_some()
+        {
+            return None;
+        }
+        let query = &prepared?.query();
+        if !query.is_updatable_portal.get() && !reads_one_row(behind) {
+            return None;
+        }
+        query.single().filter(|one| one.kind == Kind::Select && one.relations.len() == 1)?;
+        let node = self.state.write_node(ctx)?;
+        self.state.note_read_node(query, node);
+        Some(self.set_batch_node(ctx, Some(node)).map(|node| (node, WriteKind::No)))
+    }
+}
+
+/// True if the next Execute asks for a single row.
+fn reads_one_row(messages: &[u8]) -> bool {
+    frame::messages(messages).find(|(header, _)| header.kind != b'D').is_some_and(|(header, message)| {
+        header.kind == b'E'
+            && frontend::execute(frame::body(message)).is_ok_and(|execute| execute.max_rows == 1)
+    })
+}

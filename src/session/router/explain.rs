@@ -1,0 +1,94 @@
+//! `PGPOOL EXPLAIN ROUTE`.
+
+use super::Router;
+use super::placement::with_routing_input;
+use crate::admin::{self, NodeScore};
+use crate::console::{self, ConsoleResult};
+use crate::route::adaptive::StatementClass;
+use crate::route::{self, NodeView, Target};
+use crate::session::client::Ctx;
+use crate::session::halt::Halt;
+use crate::session::requests::Requests;
+use crate::session::servers::Servers;
+use crate::session::state::ServerState;
+use crate::types::NodeId;
+
+impl Router {
+    /// Explains where a statement would go if the client sent it now.
+    pub(crate) fn explain_route(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        requests: &Requests,
+        state: &mut ServerState,
+        servers: &Servers,
+        text: &[u8],
+    ) -> Result<ConsoleResult, Halt> {
+        let query = ctx.parse(text, state.gucs().encoding())?;
+        let explained =
+            with_routing_input(ctx, state, servers, self.session_node, |view, cluster, routes, catalog| {
+                route::explain(&query, text, view, cluster, routes, catalog)
+            });
+        let explanation = explained.map_err(Halt::ask_first)?;
+        if let Some(question) =
+            state.question_before(ctx, requests, &query).filter(|_| state.failed_on().is_none())
+        {
+            return Err(question.into());
+        }
+        let (write_node, class) = (state.write_node(ctx), ctx.shared.class(&query, text));
+        let node = match &explanation.route.target {
+            Target::LoadBalanceNode => {
+                match self.up_to_date_node(
+                    ctx,
+                    requests,
+                    state,
+                    servers,
+                    explanation.route.required_commit,
+                    class,
+                ) {
+                    Ok(node) => node,
+                    Err(question) => return Err(question.into()),
+                }
+            }
+            Target::Prepared(name) => {
+                servers.node_with_statement(ctx, &state.gucs().encoding().name(name)).or(write_node)
+            }
+            Target::Node(node) => Some(*node),
+            Target::Standby => self.standby_node(ctx, state, servers, class),
+            Target::Primary | Target::AllSessionNodes => write_node,
+        };
+        self.forget_placement();
+        let number = |node: NodeId| node.to_string();
+        let candidates = explanation.candidates.iter().copied().map(number).collect::<Vec<_>>().join(", ");
+        let row = vec![
+            node.map_or_else(String::new, number),
+            explanation.target(),
+            explanation.route.reason.to_string(),
+            explanation.route.reason.rule().to_owned(),
+            candidates,
+            explanation.relations_text(),
+            explanation.functions_text(),
+            explanation.write().to_owned(),
+            scores_text(ctx, &explanation.candidates, class),
+            if explanation.may_be_batched { "yes" } else { "no" }.to_owned(),
+            state.describe_left_state(ctx, &query),
+            servers
+                .pin_cause(ctx, state)
+                .and_then(|(cause, detail)| cause.describe(&detail))
+                .unwrap_or_default(),
+        ];
+        Ok(ConsoleResult::Table { columns: console::explain_columns(), rows: vec![row] })
+    }
+}
+
+/// Returns the scores of adaptive load balancing for these nodes; empty if it is off.
+fn scores_text(ctx: &Ctx<'_>, nodes: &[NodeId], class: StatementClass) -> String {
+    let shared = &*ctx.shared;
+    let Some(model) = route::adaptive_model(&shared.segment).filter(|_| ctx.routes.must_measure_statements())
+    else {
+        return String::new();
+    };
+    let may = |node: &NodeView| nodes.contains(&node.id);
+    let candidates: Vec<_> = route::candidates(&shared.view, &ctx.routes, &may).collect();
+    let scores = model.scores(&ctx.routes.adaptive, &candidates, class, shared.micros());
+    admin::scores_text(&scores.into_iter().map(NodeScore::from).collect::<Vec<_>>())
+}

@@ -1,0 +1,142 @@
+//! Lets reads wait on a standby until it has replayed the commits that they must see (PostgreSQL 19).
+//!
+//! WAIT FOR LSN is sent in the same message as a simple query, or together with a complete batch, in the same
+//! implicit transaction. If the standby does not catch up in time, the server skips the read, and it is
+//! retried on the primary.
+
+use super::Router;
+use crate::cache::Batch;
+use crate::catalog::relcache::wait_for_lsn_sql;
+use crate::pool::OutstandingRequest;
+use crate::route::ReadAfterWrite;
+use crate::session::client::Ctx;
+use crate::session::requests::Requests;
+use crate::session::servers::Servers;
+use crate::types::NodeId;
+use crate::wire::backend::ErrorFields;
+use crate::wire::{frame, frontend};
+
+/// Limits the time that a read waits for a standby.
+const WAIT_OPTIONS: &str = "TIMEOUT '50ms'";
+/// Follows the wait. A transaction notices changed functions and types only at its start, and when it locks a table
+/// (`findings/old_function_after_wait_for_lsn.sh`).
+const REFRESH_DEFINITIONS: &str = "LOCK pg_catalog.pg_am IN ACCESS SHARE MODE";
+/// Maximum length of a request that waits. Longer ones might not fit into the replay buffer.
+const MAX_REQUEST: usize = 32 * 1024;
+
+/// Wait for a WAL position ahead of the client's next request.
+#[derive(Debug, Default)]
+pub(crate) struct LsnWait {
+    /// The request is complete and short, so that it can be retried on another node.
+    can_retry_request: bool,
+    /// Position that the standby must have replayed.
+    needed: Option<u64>,
+    /// Number after the last request with a WAIT FOR LSN in its text, which shifts error positions.
+    request_with_prefix: u64,
+}
+
+impl Router {
+    /// Lets the next request wait, if its length permits a retry.
+    pub(crate) fn allow_query_to_wait(&mut self, length: usize) {
+        self.lsn_wait.can_retry_request = length <= MAX_REQUEST;
+    }
+
+    /// True if the planned request must wait on its standby.
+    pub(crate) fn has_planned_wait(&self) -> bool {
+        self.lsn_wait.needed.is_some()
+    }
+
+    /// Discards an unused wait; returns whether the request that is being routed may wait.
+    pub(crate) fn begin_lsn_wait(&mut self) -> bool {
+        self.lsn_wait.needed = None;
+        std::mem::take(&mut self.lsn_wait.can_retry_request)
+    }
+
+    /// Lets the next batch wait, if `rest` has all its messages.
+    pub(crate) fn allow_batch_to_wait(&mut self, ctx: &Ctx<'_>, requests: &Requests, rest: &[u8]) {
+        self.lsn_wait.can_retry_request = ctx.routes.read_after_write != ReadAfterWrite::Off
+            && requests.is_all_answered()
+            && Batch::read(rest).is_some_and(|batch| batch.length <= MAX_REQUEST);
+    }
+
+    /// Makes the request wait for `lsn` on the standby; returns false if that is not possible.
+    pub(crate) fn plan_lsn_wait(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        requests: &Requests,
+        servers: &mut Servers,
+        node: NodeId,
+        lsn: u64,
+    ) -> bool {
+        let is_idle = requests.is_all_answered()
+            && servers.backend(ctx.pool, node).is_some_and(|backend| backend.outstanding.is_empty());
+        // The position for a move is not all that the read needs.
+        let may_wait = is_idle && !self.has_turn && servers.can_wait_for_lsn(ctx, node);
+        self.lsn_wait.needed = may_wait.then_some(lsn);
+        may_wait
+    }
+
+    /// Returns the position that the simple query must wait for, and expects the response to the wait.
+    pub(crate) fn take_query_wait(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        servers: &mut Servers,
+        node: NodeId,
+    ) -> Option<u64> {
+        let lsn = self.lsn_wait.needed.take()?;
+        let outstanding = &mut servers.backend(ctx.pool, node)?.outstanding;
+        outstanding.extend(wait_statements(lsn).map(|_| OutstandingRequest::WaitForLsn(lsn)));
+        Some(lsn)
+    }
+
+    /// Sends a simple query that waits first. The replay buffer gets the client's message `whole`.
+    pub(crate) fn send_waiting_query(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        requests: &mut Requests,
+        servers: &mut Servers,
+        node: NodeId,
+        lsn: u64,
+
+        whole: &[u8],
+    ) {
+        self.lsn_wait.request_with_prefix = requests.request_number() + 1;
+        requests.note_sent(whole);
+        let text = frontend::query(frame::body(whole)).unwrap_or_default();
+        let mut waiting = wait_statements(lsn).join("; ").into_bytes();
+        waiting.extend_from_slice(b"; ");
+        waiting.extend_from_slice(text);
+        let mut out = Vec::new();
+        frontend::put_query(&mut out, &waiting);
+        if let Some(backend) = servers.backend(ctx.pool, node) {
+            let conn = backend.conn;
+            ctx.wire.send(conn, &out);
+        }
+    }
+
+    /// Sends the planned wait ahead of the messages of a batch.
+    pub(crate) fn send_batch_wait(&mut self, ctx: &mut Ctx<'_>, servers: &mut Servers, node: NodeId) {
+        let Some(lsn) = self.lsn_wait.needed.take() else { return };
+        let Some(backend) = servers.backend(ctx.pool, node) else { return };
+        let (mut out, conn) = (Vec::new(), backend.conn);
+        for text in wait_statements(lsn) {
+            backend.put_without_sync(&mut out, text.as_bytes(), OutstandingRequest::WaitForLsn(lsn));
+        }
+        ctx.wire.send(conn, &out);
+    }
+
+    /// True if the text of the last request begins with a wait.
+    pub(crate) fn has_wait_prefix(&self, requests: &Requests) -> bool {
+        self.lsn_wait.request_with_prefix == requests.request_number()
+    }
+}
+
+/// Returns the statements that precede a read.
+fn wait_statements(lsn: u64) -> [String; 2] {
+    [wait_for_lsn_sql(lsn, WAIT_OPTIONS), REFRESH_DEFINITIONS.to_owned()]
+}
+
+/// True if the standby could not wait, or not long enough. Otherwise the client has cancelled the request.
+pub(crate) fn is_failed_wait(fields: &ErrorFields<'_>) -> bool {
+    !fields.is_fatal() && (fields.routine == Some(b"ExecWaitStmt") || fields.code != b"57014")
+}

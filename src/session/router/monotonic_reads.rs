@@ -1,0 +1,135 @@
+//! `monotonic_reads`: a session never reads older data than it has read before.
+//!
+//! The primary and the node of the last read always qualify. Another standby must have replayed a position that the
+//! primary had after that read. The first commit number after the read stands for this position, so the bookkeeping of
+//! `read_after_write` applies, also to writes that bypass pgbalancer.
+//!
+//! A session that pauses between its reads profits from the positions that others have queried. A busy one stays on its
+//! node at no cost, and queries positions for a move only when it has the turn in its worker.
+
+use std::cell::LazyCell;
+
+use super::Router;
+use crate::route::{self, Question};
+use crate::session::client::Ctx;
+use crate::session::requests::Requests;
+use crate::session::servers::Servers;
+use crate::session::state::ServerState;
+use crate::session::worker::Move;
+use crate::shm::Segment;
+use crate::sql::{Kind, ParseOutcome, ParsedQuery, Statement};
+use crate::types::NodeId;
+
+/// Stands for the commit number after a read that has not ended.
+pub(super) const RUNNING: u64 = u64::MAX;
+
+/// What a session has read.
+#[derive(Debug, Default)]
+pub(crate) struct ReadHistory {
+    /// A node with this commit has all that the session has seen.
+    commit: u64,
+    /// So has this node, while it has this replay epoch.
+    last_node: Option<(NodeId, u64)>,
+    /// Node that the session keeps for balanced reads until it can move.
+    home: Option<NodeId>,
+}
+
+share_default!(ReadHistory);
+
+impl ReadHistory {
+    /// Returns the commit that a standby must have for the next read.
+    pub(super) fn required_commit(&self, segment: &Segment, standby: NodeId) -> u64 {
+        if self.last_node == Some((standby, segment.replay_epoch(standby))) { 0 } else { self.commit }
+    }
+
+    /// True if the standby is known to have all that the session has seen.
+    fn allows(&self, segment: &Segment, standby: NodeId) -> bool {
+        self.required_commit(segment, standby) <= segment.replayed(standby).1
+    }
+
+    /// Lets the next read take the node that is drawn for it.
+    pub(super) fn leave_home(&mut self) {
+        self.home = None;
+    }
+}
+
+impl Router {
+    /// Records a statement that is being sent to `node`; `None`: the query cache answers it.
+    #[inline]
+    pub(crate) fn begin_read(
+        &mut self,
+        ctx: &Ctx<'_>,
+        node: Option<NodeId>,
+        query: &ParsedQuery,
+        text: &[u8],
+    ) {
+        if ctx.routes.monotonic_reads && shows_data(query, text) {
+            let (segment, reads) = (&ctx.shared.segment, &mut *self.reads);
+            // A snapshot or a portal can lead a statement to a standby that lacks what the session has seen.
+            let last_node = node.map(|node| (node, segment.replay_epoch(node)));
+            reads.last_node = last_node.filter(|(node, _)| reads.allows(segment, *node));
+            reads.commit = RUNNING;
+        }
+    }
+
+    /// Records that the reads have ended, unless a request is outstanding. A later call only makes a move harder.
+    #[inline]
+    pub(crate) fn end_reads(&mut self, ctx: &Ctx<'_>, requests: &Requests) {
+        if let Some(reads) = self.reads.used_mut()
+            && reads.commit == RUNNING
+            && requests.is_all_answered()
+        {
+            reads.commit = ctx.shared.segment.commits() + 1;
+        }
+    }
+
+    /// Returns `drawn` if the session can move there, or else the node that it has used so far.
+    pub(super) fn move_or_stay(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        state: &ServerState,
+        servers: &Servers,
+        drawn: NodeId,
+    ) -> Result<NodeId, Question> {
+        let (shared, preference) = (&*ctx.shared, self.redirect_preference.as_deref().copied());
+        let home = self.reads.home.filter(|home| {
+            *home != drawn
+                && ctx.routes.statement_level
+                && servers.is_node_responsive(shared, *home)
+                && route::may_keep_balance_node(&shared.view, &ctx.routes, preference, *home)
+                && route::node_for_read(&shared.view, &ctx.routes, *home).0 == *home
+        });
+        if let Some(home) = home {
+            // A move to the primary needs a way back: with lagging standbys, all busy sessions would end there.
+            let standby = if shared.view.primary == Some(drawn) { home } else { drawn };
+            if !self.has_commit(ctx, state, servers, standby, self.reads.commit, Some(Move::Balance))? {
+                (self.session_node, self.statement_node) = (Some(home), Some(home));
+                return Ok(home);
+            }
+        }
+        self.reads.home = Some(drawn);
+        Ok(drawn)
+    }
+}
+
+/// True if the result may have data from tables. The row count of a write does not count.
+fn shows_data(query: &ParsedQuery, text: &[u8]) -> bool {
+    let has_returning = LazyCell::new(|| text.windows(9).any(|word| word.eq_ignore_ascii_case(b"returning")));
+    let may_show = |statement: &Statement| match &statement.kind {
+        Kind::Select => !statement.relations.is_empty() || !statement.functions.is_empty(),
+        Kind::Insert | Kind::Update | Kind::Delete | Kind::Merge => *has_returning,
+        Kind::Begin(_) | Kind::Savepoint(_) | Kind::Release(_) | Kind::RollbackTo(_) => false,
+        Kind::Set { .. }
+        | Kind::SetTransaction { .. }
+        | Kind::Reset { .. }
+        | Kind::ResetAll
+        | Kind::Show(_) => false,
+        Kind::Prepare { .. }
+        | Kind::Deallocate(_)
+        | Kind::CloseCursor(_)
+        | Kind::Discard
+        | Kind::DiscardAll => false,
+        kind => !kind.ends_transaction(),
+    };
+    query.parse != ParseOutcome::Ok || query.statements.iter().any(may_show)
+}

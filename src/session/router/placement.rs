@@ -1,0 +1,297 @@
+//! Chooses the node for a statement: `route::rules`, adapted to the open transaction and batch.
+
+use super::cached_plan::{cache_plan, plan_state};
+use super::{Router, log_obstacle};
+use crate::cluster::view::ClusterView;
+use crate::log;
+use crate::route::adaptive::StatementClass;
+use crate::route::{
+    self, Catalog, Decision, Question, Reason, Route, RouteConfig, SessionView, Target, WriteKind,
+};
+use crate::session::client::Ctx;
+use crate::session::code::resolve_earlier_code;
+use crate::session::requests::Requests;
+use crate::session::servers::Servers;
+use crate::session::state::ServerState;
+use crate::session::transaction::read_only_transaction_node;
+use crate::sql::{Kind, ParsedQuery};
+use crate::types::NodeId;
+
+/// Result of routing.
+pub(crate) enum Placement {
+    /// Send it to this node; `write`: what later reads must see.
+    Node { node: NodeId, write: WriteKind },
+    /// Query the catalog first.
+    QueryCatalog(Question),
+    /// No node can run it.
+    NoNode,
+}
+
+impl Router {
+    /// Chooses the node for a statement.
+    pub(crate) fn route_statement(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        requests: &Requests,
+        state: &mut ServerState,
+        servers: &mut Servers,
+        query: &ParsedQuery,
+        text: &[u8],
+    ) -> Placement {
+        let replaced = state.replace_executes(requests, query);
+        let placement =
+            self.place_statement(ctx, requests, state, servers, replaced.as_deref().unwrap_or(query), text);
+        if let Placement::Node { node, .. } = placement {
+            state.note_read_node(query, node);
+            state.note_snapshot_export(query, text);
+        }
+        placement
+    }
+
+    /// Returns the placement of a statement that the state of the transaction or of the batch decides.
+    fn place_by_state(
+        &self,
+        ctx: &mut Ctx<'_>,
+        requests: &Requests,
+        state: &mut ServerState,
+        servers: &Servers,
+        query: &ParsedQuery,
+        text: &[u8],
+    ) -> Option<Placement> {
+        if let Some((node, runs)) = state.failed_node(ctx, requests, query) {
+            let write = if runs {
+                self.known_write_kind(ctx, requests, state, servers, query, text)
+            } else {
+                WriteKind::No
+            };
+            return Some(Placement::Node { node, write });
+        }
+        if let Some(portal) = state.portal_used_as_cursor(query)
+            && let Some(node) = portal.node().filter(|_| portal.node() != state.write_node(ctx))
+        {
+            return Some(Placement::Node { node, write: portal.write() });
+        }
+        if let Some(node) = read_only_transaction_node(state, servers, query) {
+            return Some(Placement::Node { node, write: WriteKind::No });
+        }
+        if let Some(node) = state.only_node_with_statement(query) {
+            return Some(Placement::Node { node, write: WriteKind::AnyTable });
+        }
+        if let Some(batch) = requests.batch_node().filter(|_| requests.batch_node() == state.write_node(ctx))
+            && requests.has_effects()
+        {
+            // The transaction that may have begun in this batch must know whether the statement writes.
+            let write = self.known_write_kind(ctx, requests, state, servers, query, text);
+            return Some(Placement::Node { node: batch, write });
+        }
+        None
+    }
+
+    fn place_statement(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        requests: &Requests,
+        state: &mut ServerState,
+        servers: &mut Servers,
+        query: &ParsedQuery,
+        text: &[u8],
+    ) -> Placement {
+        self.rule = 0;
+        if let Some(placement) = self.place_by_state(ctx, requests, state, servers, query, text) {
+            return placement;
+        }
+        resolve_earlier_code(ctx, requests, state, servers);
+        clear_outdated_rejection(ctx, query);
+        let decision = self.decide_executed(ctx, requests, state, servers, query, text);
+        let route = match decision {
+            Decision::Route(route) if state.is_unknown_statement(&route.target) => {
+                Route { write: WriteKind::AnyTable, ..route }
+            }
+            Decision::Route(route) => route,
+            // A catalog query would end the batch that runs on the primary.
+            Decision::QueryCatalog(_)
+                if requests.batch_node().is_some() && requests.batch_node() == state.write_node(ctx) =>
+            {
+                return Placement::Node {
+                    node: requests.batch_node().unwrap_or_default(),
+                    write: WriteKind::AnyTable,
+                };
+            }
+            Decision::QueryCatalog(questions) => {
+                return questions.into_iter().next().map_or(Placement::NoNode, Placement::QueryCatalog);
+            }
+        };
+        if route.reason == Reason::Empty && ctx.config.shares_connections() {
+            return self.place_empty_query(ctx, requests, state, servers);
+        }
+        let question = match route.target {
+            Target::LoadBalanceNode | Target::Standby => state.question_about_earlier_code(requests),
+            _ => state.question_before(ctx, requests, query),
+        };
+        if let Some(question) = question {
+            return Placement::QueryCatalog(question);
+        }
+        self.rule = route.reason.rule_number();
+        let write_node = state.write_node(ctx);
+        let node = match &route.target {
+            // Without a transaction, COMMIT and ROLLBACK give the same result on every node.
+            Target::Primary | Target::AllSessionNodes => {
+                write_node.or(ctx.shared.view.main.filter(|_| is_transaction_end(query)))
+            }
+            Target::Node(node) => Some(*node),
+            Target::Standby => {
+                let class = ctx.shared.class(query, text);
+                self.standby_node(ctx, state, servers, class).or(write_node)
+            }
+            Target::LoadBalanceNode => {
+                match self.up_to_date_node(
+                    ctx,
+                    requests,
+                    state,
+                    servers,
+                    route.required_commit,
+                    ctx.shared.class(query, text),
+                ) {
+                    Ok(node) => node,
+                    Err(question) => return Placement::QueryCatalog(question),
+                }
+            }
+            Target::Prepared(name) if is_deallocate(query) => {
+                servers.node_with_statement(ctx, &state.gucs().encoding().name(name)).or(write_node)
+            }
+            Target::Prepared(_) => write_node,
+        };
+        match node {
+            // A batch that runs on the primary stays there.
+            Some(_) if requests.batch_node().is_some() && requests.batch_node() == write_node => {
+                self.rule = 0;
+                Placement::Node { node: write_node.unwrap_or_default(), write: route.write }
+            }
+            Some(node) => Placement::Node { node, write: route.write },
+            None => Placement::NoNode,
+        }
+    }
+
+    /// Places an empty query on a connection that the session has, if possible. It reads nothing, so it needs no WAL
+    /// position.
+    fn place_empty_query(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        requests: &Requests,
+        state: &ServerState,
+        servers: &Servers,
+    ) -> Placement {
+        let write_node = state.write_node(ctx);
+        let attached = servers.links().iter().map(|link| link.node());
+        let attached = attached
+            .filter(|node| servers.is_node_responsive(ctx.shared, *node))
+            .max_by_key(|node| Some(*node) == write_node);
+        let node = requests
+            .batch_node()
+            .or(attached)
+            .or_else(|| self.read_node(ctx, state, servers, StatementClass::UNKNOWN));
+        node.or(write_node).map_or(Placement::NoNode, |node| Placement::Node { node, write: WriteKind::No })
+    }
+
+    /// Decides about a statement, or about the one that an EXECUTE runs.
+    fn decide_executed(
+        &self,
+        ctx: &mut Ctx<'_>,
+        requests: &Requests,
+        state: &mut ServerState,
+        servers: &Servers,
+        query: &ParsedQuery,
+        text: &[u8],
+    ) -> Decision {
+        let mut decision = self.decide(ctx, state, servers, query, text);
+        if let Decision::Route(Route { target: Target::Prepared(name), .. }) = &decision
+            && !is_deallocate(query)
+            && let Some(prepared) =
+                state.prepared().statements().get(&state.gucs().encoding().name(name)).cloned()
+        {
+            // Resolved only once: prepared statements may execute each other.
+            clear_outdated_rejection(ctx, prepared.query());
+            decision = self.decide(ctx, state, servers, prepared.query(), prepared.text());
+            let write_node = state.write_node(ctx);
+            if let Decision::Route(route) = &mut decision
+                && state
+                    .prepared()
+                    .failed_prepares(requests, prepared.id())
+                    .any(|failed| Some(failed.node()) != write_node)
+            {
+                route.target = Target::Primary;
+            }
+        }
+        decision
+    }
+
+    /// Returns what the statement writes, without asking the catalog.
+    fn known_write_kind(
+        &self,
+        ctx: &mut Ctx<'_>,
+        requests: &Requests,
+        state: &mut ServerState,
+        servers: &Servers,
+        query: &ParsedQuery,
+        text: &[u8],
+    ) -> WriteKind {
+        let executed = state.executed_statement(requests, query);
+        let (query, text) =
+            executed.as_ref().map_or((query, text), |executed| (&**executed.query(), &**executed.text()));
+        match self.decide(ctx, state, servers, query, text) {
+            Decision::Route(route) => route.write,
+            Decision::QueryCatalog(_) => WriteKind::AnyTable,
+        }
+    }
+
+    fn decide(
+        &self,
+        ctx: &mut Ctx<'_>,
+        state: &mut ServerState,
+        servers: &Servers,
+        query: &ParsedQuery,
+        text: &[u8],
+    ) -> Decision {
+        // Read before the decision, since the catalog may change meanwhile.
+        let catalog_state = plan_state(ctx, state);
+        let decision =
+            with_routing_input(ctx, state, servers, self.session_node, |view, cluster, routes, catalog| {
+                route::decide(query, text, view, cluster, routes, catalog)
+            });
+        if let (Some(catalog_state), Decision::Route(route)) = (catalog_state, &decision) {
+            cache_plan(ctx, state, servers, query, text, route, catalog_state);
+        }
+        if let Decision::Route(route) = &decision
+            && log::enabled(log::Level::Debug1)
+        {
+            crate::log!(Debug1, "route: {:?} because {}", route.target, route.reason);
+            log_obstacle(&route.reason);
+        }
+        decision
+    }
+}
+
+/// Lets a statement that a standby has rejected go to standbys again, if the catalog has changed.
+fn clear_outdated_rejection(ctx: &Ctx<'_>, query: &ParsedQuery) {
+    query.plans.expire_refusal(|| ctx.shared.relations.epoch(&ctx.client.key().database));
+}
+
+fn is_transaction_end(query: &ParsedQuery) -> bool {
+    query.single().is_some_and(|statement| statement.kind.ends_transaction())
+}
+
+fn is_deallocate(query: &ParsedQuery) -> bool {
+    query.single().is_some_and(|statement| matches!(statement.kind, Kind::Deallocate(_)))
+}
+
+/// Calls `callback` with everything that routing depends on.
+pub(crate) fn with_routing_input<T>(
+    ctx: &mut Ctx<'_>,
+    state: &mut ServerState,
+    servers: &Servers,
+    balance_node: Option<NodeId>,
+    callback: impl FnOnce(&SessionView<'_>, &ClusterView, &RouteConfig, &dyn Catalog) -> T,
+) -> T {
+    let has_snapshot_elsewhere = servers.has_snapshot_elsewhere(ctx, state);
+    state.with_session_view(ctx, balance_node, has_snapshot_elsewhere, callback)
+}

@@ -1,0 +1,198 @@
+//! Keeps reads away from standbys that lack commits which the reads must see (`read_after_write`).
+//!
+//! The WAL position of these commits is queried from the primary when it is needed, not at each commit. The position of the
+//! standby comes from the replication check or from other sessions, or is queried.
+
+use super::Router;
+use super::monotonic_reads::RUNNING;
+use crate::route::adaptive::StatementClass;
+use crate::route::{Question, ReadAfterWrite, Reason};
+use crate::session::client::Ctx;
+use crate::session::requests::Requests;
+use crate::session::servers::Servers;
+use crate::session::state::{LastCommit, ServerState};
+use crate::session::worker::Move;
+use crate::types::NodeId;
+
+impl Router {
+    /// Allows the next statement to query WAL positions.
+    #[inline]
+    pub(crate) fn allow_position_queries(&mut self) {
+        (self.positions_queried, self.has_asked_primary, self.has_turn) = (false, false, false);
+    }
+
+    /// Handles the result of a position query; `commits`: number of commits before the query.
+    pub(crate) fn on_position(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        state: &mut ServerState,
+        question: &Question,
+        answer: &[u8],
+        commits: u64,
+    ) {
+        let has_waited = answer == b"success";
+        let lsn = match question {
+            Question::ReplayLsn(_, needed) if has_waited => Some(*needed),
+            _ => std::str::from_utf8(answer).ok().and_then(crate::cluster::probe::parse_last_record_end),
+        };
+        let shared = &mut *ctx.shared;
+        match (question, lsn) {
+            (Question::InsertLsn, Some(lsn)) => {
+                self.has_asked_primary = true;
+                shared.segment.record_primary_position(commits, lsn);
+                state.writes_mut().note_primary_position(shared.view.primary, lsn);
+            }
+            (Question::ReplayLsn(node, _), Some(lsn)) => {
+                shared.segment.note_replayed(*node, lsn);
+                if !has_waited {
+                    shared.observed.lagging_standbys_mut().add(*node, shared.now);
+                }
+                self.positions_queried = true;
+            }
+            (Question::ReplayLsn(node, _), None) if answer == b"timeout" => {
+                shared.observed.lagging_standbys_mut().add_timed_out(*node, shared.now);
+                self.positions_queried = true;
+            }
+            _ => self.positions_queried = true,
+        }
+    }
+
+    /// Returns the load balance node, or the write node if the former lacks commits that the read must see.
+    /// The error is the position query needed to decide.
+    pub(super) fn up_to_date_node(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        requests: &Requests,
+        state: &ServerState,
+        servers: &Servers,
+
+        required_commit: u64,
+        class: StatementClass,
+    ) -> Result<Option<NodeId>, Question> {
+        let write_node = state.write_node(ctx);
+        let mut node =
+            requests.batch_node().or_else(|| self.read_node(ctx, state, servers, class)).or(write_node);
+        let is_monotonic = ctx.routes.monotonic_reads;
+        if ctx.routes.read_after_write == ReadAfterWrite::Off && !is_monotonic
+            || servers.has_snapshot_on(state, node)
+        {
+            return Ok(node);
+        }
+        self.end_reads(ctx, requests);
+        if is_monotonic
+            && requests.batch_node().is_none()
+            && state.transaction_read_node(&ctx.routes).is_none()
+        {
+            node = node.map(|drawn| self.move_or_stay(ctx, state, servers, drawn)).transpose()?;
+        }
+        let Some(standby) = node.filter(|_| node != write_node) else { return Ok(node) };
+        let seen = if is_monotonic { self.reads.required_commit(&ctx.shared.segment, standby) } else { 0 };
+        let is_current = self.has_commit(ctx, state, servers, standby, seen, Some(Move::Return))?
+            && match (ctx.routes.read_after_write, state.writes().last_commit()) {
+                (ReadAfterWrite::Off, _) | (ReadAfterWrite::Session, LastCommit::None) => true,
+                (ReadAfterWrite::Session, LastCommit::UpTo(primary, lsn))
+                    if ctx.shared.view.primary == Some(primary) =>
+                {
+                    self.has_position(ctx, state, standby, Some(lsn))?
+                }
+                (ReadAfterWrite::Session, _) => self.has_position(ctx, state, standby, None)?,
+                (ReadAfterWrite::Global, _) => {
+                    self.has_commit(ctx, state, servers, standby, required_commit, None)?
+                }
+            };
+        Ok(if is_current { node } else { self.read_on(write_node) })
+    }
+
+    /// True if the standby is known to have a commit. A query for a move must wait for its turn.
+    pub(super) fn has_commit(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        state: &ServerState,
+        servers: &Servers,
+        standby: NodeId,
+        commit: u64,
+        purpose: Option<Move>,
+    ) -> Result<bool, Question> {
+        let segment = &ctx.shared.segment;
+        if commit <= segment.replayed(standby).1 || commit == RUNNING {
+            return Ok(commit != RUNNING);
+        }
+        let (known, lsn) = segment.known_position();
+        let result = self.has_position(ctx, state, standby, (commit <= known).then_some(lsn));
+        let (Err(question), Some(purpose)) = (&result, purpose) else { return result };
+        // A read that has another node must not wait for a connection to this one.
+        let asked = ctx.shared.view.primary.filter(|_| *question == Question::InsertLsn).unwrap_or(standby);
+
+        let is_available = servers.is_node_responsive(ctx.shared, asked) && !servers.is_exhausted(ctx, asked);
+        self.has_turn = self.has_turn
+            || is_available && ctx.shared.observed.move_turns_mut().take(purpose, ctx.shared.now);
+        if self.has_turn { result } else { Ok(false) }
+    }
+
+    /// True if the standby is known to have replayed a position; `None`: the current one of the primary.
+    fn has_position(
+        &self,
+        ctx: &Ctx<'_>,
+        state: &ServerState,
+        standby: NodeId,
+        needed: Option<u64>,
+    ) -> Result<bool, Question> {
+        let shared = &*ctx.shared;
+        let Some(needed) = needed else {
+            let may_ask = !self.positions_queried
+                && !self.has_asked_primary
+                && shared.view.primary.is_some()
+                && state.write_node(ctx) == shared.view.primary;
+            return if may_ask { Err(Question::InsertLsn) } else { Ok(false) };
+        };
+        let (replayed, _) = shared.segment.replayed(standby);
+        if replayed >= needed {
+            // Lets the next read decide by the commit number.
+            shared.segment.note_replayed(standby, replayed);
+            return Ok(true);
+        }
+        // The query would be the first statement of the transaction there, and its snapshot would be too old.
+        let may_ask = !self.positions_queried
+            && state.transaction().is_none()
+            && !shared.observed.lagging_standbys().has(standby, shared.now);
+        if may_ask { Err(Question::ReplayLsn(standby, needed)) } else { Ok(false) }
+    }
+
+    /// Returns the write node for a read, because the load balance node lacks earlier writes.
+    fn read_on(&mut self, write_node: Option<NodeId>) -> Option<NodeId> {
+        self.rule = Reason::NotReplayed.rule_number();
+        write_node
+    }
+
+    /// Returns the question that tells whether the standby for the next read has the last writes of these
+    /// tables: otherwise the result could not be used again.
+    pub(crate) fn standby_position_question(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        state: &ServerState,
+        servers: &Servers,
+        table_slots: &[u64],
+        class: StatementClass,
+    ) -> Option<Question> {
+        if self.positions_queried {
+            return None;
+        }
+        let primary = ctx.shared.view.primary?;
+        let standby = self.read_node(ctx, state, servers, class).filter(|node| *node != primary)?;
+        let segment = &ctx.shared.segment;
+        let (replayed, commit) = segment.replayed(standby);
+        let required = segment.last_commit_in(table_slots);
+        if required <= commit {
+            return None;
+        }
+        let (known, lsn) = segment.known_position();
+        if known < required {
+            return Some(Question::InsertLsn);
+        }
+        if replayed >= lsn {
+            segment.note_replayed(standby, replayed);
+            return None;
+        }
+        Some(Question::ReplayLsn(standby, lsn))
+    }
+}

@@ -1,0 +1,341 @@
+//! Attaches a node to the session and brings it up to date: connection, settings, transaction.
+
+use std::time::{Duration, Instant};
+
+use super::Servers;
+use super::link::AttachedServer;
+use crate::config::FailoverSessionPolicy;
+use crate::pool::{Checkout, Failure, InternalQuery, OutstandingRequest, ServerConn};
+use crate::session::client::{Ctx, Ending, log_internal};
+use crate::session::halt::{ErrorReply, Halt, WaitFor};
+use crate::session::listeners::quote_identifier;
+use crate::session::requests::Requests;
+use crate::session::state::ServerState;
+use crate::session::worker::WorkerTask;
+use crate::shm::NodeStatus;
+use crate::types::{NodeId, PoolSlot};
+use crate::wire::frontend;
+
+/// Time for which a session does not read from a node that has failed, unless there is no other.
+const AVOID_DURATION: Duration = Duration::from_secs(5);
+
+/// Result of attaching a node.
+pub(crate) enum Attach {
+    /// The node can take the client's next message, on the connection in this pool slot.
+    Ready(PoolSlot),
+    /// Not yet.
+    Wait(WaitFor),
+    /// There is no connection; the reason is in the log.
+    Failed,
+}
+
+impl Servers {
+    /// True if the node has recently failed in this session.
+    pub(crate) fn is_avoided(&self, now: Instant, node: NodeId) -> bool {
+        self.avoided_nodes.iter().any(|(avoided, until)| *avoided == node && now < *until)
+    }
+
+    /// Attaches `node` and brings it to the state of the session.
+    pub(crate) fn attach_node(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        requests: &Requests,
+        state: &mut ServerState,
+        node: NodeId,
+    ) -> Attach {
+        self.attach_with_state(ctx, requests, state, node, true)
+    }
+
+    /// As above. Internal queries save the round trip for `application_name` (`needs_name`).
+    fn attach_with_state(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        requests: &Requests,
+        state: &mut ServerState,
+        node: NodeId,
+        needs_name: bool,
+    ) -> Attach {
+        if let Some(incomplete) = self.connect_node(ctx, requests, state, node) {
+            return incomplete;
+        }
+        let is_write_node = state.write_node(ctx) == Some(node);
+        if is_write_node {
+            self.restart_transaction_if_promoted(ctx, requests, state, node);
+        }
+        let explicit = state.transaction().is_some();
+        let Some(link) = self.links.iter_mut().find(|link| link.node == node) else {
+            return Attach::Wait(WaitFor::Connection);
+        };
+        link.was_primary |= is_write_node;
+        let Some(backend) = ctx.pool.get(link.pool_slot).filter(|_| !link.opening) else {
+            return Attach::Wait(WaitFor::Connection);
+        };
+        if backend.outstanding.iter().any(is_awaited) {
+            return Attach::Wait(WaitFor::InternalQuery);
+        }
+        if state.transaction().is_some_and(|tx| tx.failed_on() == Some(node)) {
+            // It accepts nothing but the end of the transaction.
+            return Attach::Ready(link.pool_slot);
+        }
+        if requests.batch_node() == Some(node) {
+            // It was brought up to date when the batch began, which now prevents internal queries.
+            return Attach::Ready(link.pool_slot);
+        }
+        let out = ctx.shared.scratch.messages_mut();
+        out.clear();
+        if backend.outstanding.back().is_none_or(OutstandingRequest::ends_with_ready) {
+            put_closes(backend, out);
+        }
+        let inside = state.transaction().is_some_and(|tx| link.has_transaction(tx));
+        let mut wait = false;
+        if state.gucs().has_newer_than(link.guc_version, is_write_node) {
+            let (before, after) = state.missing_settings(link.guc_version, is_write_node, explicit);
+            let texts = before.into_iter().chain(after.into_iter().filter(|_| inside || !explicit));
+            for text in texts {
+                log_internal(&ctx.config, node, backend.pid, &text);
+                backend.put_query(out, text.as_bytes(), InternalQuery::Settings);
+                wait = true;
+            }
+        }
+        // An outstanding request may be changing the name.
+        if needs_name && requests.is_all_answered() {
+            wait |= state.put_application_name(ctx.client.application_name(), backend, inside, wait, out);
+        }
+        if is_write_node && !inside && self.must_list_channels {
+            wait |= put_channels(state, link, backend, out);
+        }
+        let at_begin = state.gucs().at_begin();
+        if !inside && let Some(tx) = state.transaction_mut() {
+            let begin = link.join(tx, backend, at_begin, is_write_node, out);
+            log_internal(&ctx.config, node, backend.pid, &begin);
+            let (_, after) = state.missing_settings(link.guc_version, is_write_node, true);
+            for text in after {
+                log_internal(&ctx.config, node, backend.pid, &text);
+                backend.put_query(out, text.as_bytes(), InternalQuery::Settings);
+                wait = true;
+            }
+        }
+        link.guc_version = link.guc_version.updated(state.gucs().newest(), is_write_node);
+        if !out.is_empty() {
+            ctx.wire.send(backend.conn, out);
+        }
+        if wait { Attach::Wait(WaitFor::InternalQuery) } else { Attach::Ready(link.pool_slot) }
+    }
+
+    /// Attaches `node` for a query that depends on no session state. If the client's transaction is not open
+    /// there, the query does not open it.
+    pub(crate) fn attach_for_catalog(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        requests: &Requests,
+        state: &mut ServerState,
+        node: NodeId,
+    ) -> Attach {
+        let needs_transaction = match state.transaction() {
+            Some(tx) => self.links.iter().any(|link| link.node == node && link.has_transaction(tx)),
+            None => true,
+        };
+        if needs_transaction {
+            return self.attach_with_state(ctx, requests, state, node, false);
+        }
+        if let Some(incomplete) = self.connect_node(ctx, requests, state, node) {
+            return incomplete;
+        }
+        let Some(link) = self.attached_server(node).filter(|link| !link.opening) else {
+            return Attach::Wait(WaitFor::Connection);
+        };
+        match ctx.pool.peek(link.pool_slot) {
+            Some(backend) if !backend.outstanding.iter().any(is_awaited) => Attach::Ready(link.pool_slot),
+            _ => Attach::Wait(WaitFor::InternalQuery),
+        }
+    }
+
+    /// Takes a connection to `node` from the pool, unless the session has one. Returns a result if that is not
+    /// possible at once.
+    pub(crate) fn connect_node(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        requests: &Requests,
+        state: &ServerState,
+        node: NodeId,
+    ) -> Option<Attach> {
+        if self.attached_server(node).is_some() {
+            return None;
+        }
+        if self.shared_pooling.is_waiting {
+            return Some(Attach::Wait(WaitFor::Connection));
+        }
+        match self.checkout_server(ctx, state, node) {
+            Checkout::Ready(slot) => {
+                self.add_server(ctx, state, node, slot, false);
+                None
+            }
+            Checkout::Opening(slot) => {
+                self.add_server(ctx, state, node, slot, true);
+                Some(Attach::Wait(WaitFor::Connection))
+            }
+            Checkout::Full => Some(self.wait_for_budget(ctx, requests, state, node)),
+            Checkout::Failed(failure) => {
+                ctx.report_unreachable(node, &failure);
+                Some(Attach::Failed)
+            }
+        }
+    }
+
+    /// Restarts the transaction on a node that joined it as a standby and was promoted since.
+    /// The old transaction there is read-only.
+    fn restart_transaction_if_promoted(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        requests: &Requests,
+        state: &ServerState,
+        node: NodeId,
+    ) {
+        if state.transaction().is_some_and(|tx| tx.write_node().is_none() && tx.failed_on() != Some(node))
+            && requests.batch_node() != Some(node)
+            && let Some(link) = self.attached_server(node).filter(|link| link.in_transaction)
+        {
+            link.roll_back(ctx);
+        }
+    }
+
+    pub(crate) fn checkout_server(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        state: &ServerState,
+        node: NodeId,
+    ) -> Checkout {
+        // Many new clients must not open a connection each if a few are enough for their statements.
+        let may_wait = self.links.is_empty() && !self.has_open_transaction(state);
+        if let Some(slot) = self.checkout_shared(ctx, state, node, may_wait, None) {
+            return Checkout::Ready(slot);
+        }
+        if self.shared_pooling.is_waiting {
+            return Checkout::Full;
+        }
+        let request = ctx.client.checkout_request(self.connection_wait(ctx.shared.now));
+        let checkout = ctx.pool.checkout(ctx.wire, ctx.client.key(), node, request, ctx.shared.now);
+        if !matches!(checkout, Checkout::Full) {
+            ctx.count_checkout(node, &checkout);
+        }
+        checkout
+    }
+
+    /// Avoids the node for reads of this session for a while.
+    pub(crate) fn avoid_node(&mut self, ctx: &Ctx<'_>, node: NodeId) {
+        self.avoid_node_until(node, ctx.shared.now + AVOID_DURATION);
+    }
+
+    pub(super) fn avoid_node_until(&mut self, node: NodeId, until: Instant) {
+        self.avoided_nodes.retain(|(avoided, _)| *avoided != node);
+        self.avoided_nodes.push((node, until));
+    }
+
+    /// Schedules a statement to be closed on all nodes that have it.
+    pub(crate) fn close_on_other_nodes(&self, ctx: &mut Ctx<'_>, name: &[u8]) {
+        for link in &self.links {
+            let Some(backend) = ctx.pool.get(link.pool_slot) else { continue };
+            if backend.statements.remove(name).is_some() {
+                backend.statements_to_close.push(name.into());
+            }
+        }
+    }
+
+    /// Records that a connection is open now.
+    pub(crate) fn on_opened(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot) {
+        let Some(link) = self.links.iter_mut().find(|link| link.pool_slot == slot) else { return };
+        link.opening = false;
+        // In modes without replication checks, nothing else marks the node as up.
+        if ctx.shared.segment.node(link.node).status == NodeStatus::Waiting {
+            ctx.shared.tasks.push(WorkerTask::ReportResponding(link.node));
+        }
+    }
+
+    /// Removes a connection that the pool has closed.
+    pub(crate) fn forget(&mut self, node: NodeId) {
+        self.links.retain(|link| link.node != node);
+    }
+
+    /// Decides about the waiting message after a connection could not be opened. Returns its error, if it gets one.
+    pub(crate) fn on_connect_failure(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        requests: &Requests,
+        node: NodeId,
+        failure: &Failure,
+    ) -> Option<ErrorReply> {
+        let message = format!("failed to connect to backend {node}: {}", failure.text);
+        if Some(node) != ctx.shared.view.writer() {
+            // Reads can go to other nodes.
+            self.avoid_node(ctx, node);
+            ctx.client.wake();
+        } else if let Some(error) = failure.server_error.as_ref().filter(|_| failure.is_refusal()) {
+            ctx.client.end(Ending::Message(error.clone()));
+        } else if failure.is_refusal() {
+            let text =
+                format!("the password of user \"{}\" is no longer valid: reconnect", ctx.client.key().user);
+            ctx.fatal_with("28P01", &text, Some(&failure.text), None);
+        } else if !failure.is_transient() {
+            return Some(ErrorReply::Local("08006", message));
+        } else if ctx.config.failover_session_policy == FailoverSessionPolicy::Disconnect {
+            ctx.fatal("57P01", &message);
+        } else if ctx.client.is_blocked() {
+            match self.wait_for_node(ctx, requests, node) {
+                Halt::Reject(error) => return Some(*error),
+                halt => ctx.halt(halt),
+            }
+        }
+        None
+    }
+
+    /// Lets the session try all nodes again.
+    pub(crate) fn forget_avoided_nodes(&mut self) {
+        self.avoided_nodes.clear();
+    }
+
+    /// Sets whether the write node must listen on all channels of the session before the next statement.
+    pub(crate) fn expect_channel_list(&mut self, is_expected: bool) {
+        self.must_list_channels = is_expected;
+    }
+}
+
+/// True if no statement may be sent before the end of the request.
+fn is_awaited(request: &OutstandingRequest) -> bool {
+    use InternalQuery::{ApplicationName, CatalogQuery, Prepare, Settings};
+    matches!(request, OutstandingRequest::Internal(Settings | ApplicationName | CatalogQuery | Prepare))
+}
+
+/// Closes the statements that the session does not have any more.
+pub(crate) fn put_closes(backend: &mut ServerConn, out: &mut Vec<u8>) {
+    while let Some(name) = backend.statements_to_close.pop() {
+        if !backend.statements.contains(&name) {
+            put_internal_close(backend, name, out);
+        }
+    }
+}
+
+/// Closes a statement; the client does not see the response.
+pub(crate) fn put_internal_close(backend: &mut ServerConn, name: Box<[u8]>, out: &mut Vec<u8>) {
+    frontend::put_close(out, b'S', &name);
+    let statement = Some((name, 0));
+    backend.outstanding.push_back(OutstandingRequest::Close { statement, existed: false, is_internal: true });
+}
+
+/// Lets the session's own connection listen on all its channels, for a statement that calls `pg_listening_channels()`;
+/// returns whether that is necessary. The transaction must not be open there.
+pub(crate) fn put_channels(
+    state: &ServerState,
+
+    link: &mut AttachedServer,
+    server: &mut ServerConn,
+    out: &mut Vec<u8>,
+) -> bool {
+    if link.lists_channels {
+        return false;
+    }
+    let names = state.shared_channels().iter().filter(|name| state.listens_on(name));
+    let texts: Vec<String> = names.map(|name| format!("LISTEN {}", quote_identifier(name))).collect();
+    server.put_query(out, texts.join("; ").as_bytes(), InternalQuery::Settings);
+    (link.listens, link.lists_channels) = (true, true);
+    true
+}

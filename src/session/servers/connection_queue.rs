@@ -1,0 +1,249 @@
+//! Waiting for a server connection that other sessions use (`pool_mode`).
+
+use std::time::{Duration, Instant};
+
+use super::Servers;
+use super::attach::Attach;
+use super::spare_connections::must_keep;
+use super::transaction_pooling::SharedPooling;
+use crate::log::{ClientNotice, Level};
+use crate::pool::{Pool, WaitingRead};
+use crate::session::client::Ctx;
+use crate::session::halt::{ErrorReply, WaitFor};
+use crate::session::requests::Requests;
+use crate::session::state::ServerState;
+use crate::shm::CountedFailure;
+use crate::types::{NodeId, PoolSlot, SessionSlot};
+
+/// SQLSTATE of a statement that has waited too long for a server connection. Class 53: insufficient resources; the
+/// standard leaves subclasses from I to Z to implementations.
+const WAITED_TOO_LONG: &str = "53Q01";
+/// Time for which reads that must not wait avoid a node without a free connection.
+const AVOID_FULL_NODE: Duration = Duration::from_millis(20);
+
+/// Membership of a session in a batch.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Membership {
+    #[default]
+    None,
+    /// The request at the head of its input was sent in the batch with this number.
+    Member(u64),
+    /// The request with this number must be sent alone.
+    Excluded(u64),
+}
+
+impl SharedPooling {
+    /// Marks the session as waiting; returns the time since which it waits.
+    pub(super) fn start_waiting(&mut self, now: Instant) -> Instant {
+        self.is_waiting = true;
+        *self.waiting_since.get_or_insert(now)
+    }
+
+    /// Forgets the waiting time, as the session has a connection.
+    pub(super) fn end_wait(&mut self) {
+        (self.waiting_since, self.has_told_client) = (None, false);
+    }
+}
+
+impl Servers {
+    /// Queues the session for the next connection to `node` that another session returns.
+    pub(crate) fn queue_for_connection(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
+        if self.shared_pooling.is_waiting {
+            return;
+        }
+        let since = self.shared_pooling.start_waiting(ctx.shared.now);
+        match &self.shared_pooling.shared_pool {
+            Some((_, shared_pool)) => ctx.pool.enqueue(shared_pool, node, ctx.client.slot(), since),
+            None => ctx.pool.wait_outside(
+                ctx.client.slot(),
+                ctx.client.checkout_request(Duration::ZERO),
+                node,
+                ctx.client.key(),
+                since,
+            ),
+        }
+    }
+
+    /// Queues the session, as all connections to `node` that pgbalancer may open are in use.
+    ///
+    /// With a connection that it must keep, a session waits only for the write node, so that no sessions wait for each other.
+    /// Its read is routed again without `node`. It returns here only if no other node can serve it.
+    pub(super) fn wait_for_budget(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        requests: &Requests,
+        state: &ServerState,
+        node: NodeId,
+    ) -> Attach {
+        let (write_node, now) = (state.write_node(ctx), ctx.shared.now);
+        let has_write_node = self.links.iter().any(|link| Some(link.node) == write_node);
+        // Routing may change during each wait. A read must not go back and forth for ever.
+        let keeps_one = has_write_node && self.shared_pooling.has_left_write_node
+            || self.links.iter().any(|link| must_keep(ctx, requests, state, link));
+        if keeps_one && write_node != Some(node) && !self.is_avoided(now, node) {
+            self.avoid_node_until(node, now + AVOID_FULL_NODE);
+            return Attach::Failed;
+        }
+        self.shared_pooling.has_left_write_node |= has_write_node;
+        self.queue_for_connection(ctx, node);
+        Attach::Wait(WaitFor::Connection)
+    }
+
+    /// Time that the session has waited for a connection.
+    pub(crate) fn connection_wait(&self, now: Instant) -> Duration {
+        let since = self.shared_pooling.waiting_since;
+        since.map_or(Duration::ZERO, |since| now.saturating_duration_since(since))
+    }
+
+    /// Handles a connection that is being reset for the session.
+    pub(crate) fn on_connection_opening(&mut self, ctx: &mut Ctx<'_>, state: &ServerState, slot: PoolSlot) {
+        let Some(node) = ctx.pool.peek(slot).map(|backend| backend.node) else { return };
+        if std::mem::take(&mut self.shared_pooling.is_waiting) && self.attached_server(node).is_none() {
+            self.add_server(ctx, state, node, slot, true);
+        } else {
+            ctx.pool.release(ctx.wire, slot, true, ctx.shared.now);
+        }
+    }
+
+    /// Handles a connection that the session has queued for.
+    pub(crate) fn on_shared_connection(&mut self, ctx: &mut Ctx<'_>, state: &ServerState, slot: PoolSlot) {
+        let Some(node) = ctx.pool.peek(slot).map(|backend| backend.node) else { return };
+        if !std::mem::take(&mut self.shared_pooling.is_waiting) || self.attached_server(node).is_some() {
+            return ctx.pool.close_connection(ctx.wire, slot);
+        }
+        self.add_server(ctx, state, node, slot, false);
+        ctx.client.wake();
+    }
+
+    /// Retries the input or the login: the session may open a connection instead of waiting for one.
+    pub(crate) fn on_may_retry(&mut self, ctx: &mut Ctx<'_>) {
+        if std::mem::take(&mut self.shared_pooling.is_waiting) {
+            ctx.client.wake();
+        }
+    }
+
+    /// Stops waiting for a shared connection, because the input is handled again.
+    #[inline]
+    pub(crate) fn stop_waiting_for_connection(&mut self, pool: &mut Pool, slot: SessionSlot) {
+        if std::mem::take(&mut self.shared_pooling.is_waiting) {
+            if let Membership::Member(_) = self.shared_pooling.membership {
+                // The answer will be dropped.
+                self.shared_pooling.membership = Membership::None;
+                return;
+            }
+            pool.revoke_connection(slot);
+            match &self.shared_pooling.shared_pool {
+                Some((_, shared_pool)) => shared_pool.stop_waiting(slot),
+                None => pool.stop_waiting_outside(slot),
+            }
+        }
+    }
+
+    /// Tells the client that its statement waits, or rejects the statement after the time limit.  Called once a second.
+    pub(crate) fn check_connection_wait(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        limit: Option<Duration>,
+    ) -> Result<(), ErrorReply> {
+        let waited = self.connection_wait(ctx.shared.now);
+        let config = &ctx.config;
+        if limit.is_some_and(|limit| waited >= limit) {
+            let text = format!("no server connection became free in {} s", waited.as_secs());
+            crate::log!(Log, "could not run statement: {}", text);
+            ctx.shared.segment.count_failure(CountedFailure::QueryWaitTimeout);
+            let error = ErrorReply::with_detail(
+                WAITED_TOO_LONG,
+                &text,
+                ctx.shared.describe_pinned_sessions(ctx.client.key()).as_deref(),
+            );
+            return Err(error);
+        }
+        if config.query_wait_notify.is_some_and(|limit| waited >= limit)
+            && !self.shared_pooling.has_told_client
+        {
+            self.shared_pooling.has_told_client = true;
+            let text = "all server connections are in use: the statement waits for one".to_owned();
+            ctx.send_notices(
+                vec![ClientNotice { level: Level::Notice, text, detail: None, hint: None }],
+                self.is_mid_message(ctx),
+            );
+        }
+        Ok(())
+    }
+
+    /// Sends the read again, as the batch has not answered it. `is_alone`: not in another batch.
+    pub(crate) fn repeat_batched_read(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        requests: &Requests,
+        number: u64,
+        is_alone: bool,
+    ) {
+        if self.leave_read_batch(number) {
+            if is_alone {
+                self.shared_pooling.membership = Membership::Excluded(requests.request_number());
+            }
+            ctx.client.wake();
+        }
+    }
+
+    /// True if all connections of the session's shared pool to the node are in use.
+    pub(crate) fn is_exhausted(&self, ctx: &Ctx<'_>, node: NodeId) -> bool {
+        self.shared_pooling.shared_pool.as_ref().is_some_and(|(_, pool)| ctx.pool.is_exhausted(pool, node))
+    }
+
+    /// True if the session waits in a queue of the pool.
+    #[inline]
+    pub(crate) fn is_queued(&self) -> bool {
+        self.shared_pooling.is_waiting
+    }
+
+    /// Records that the pool will wake the session after the login of another one.
+    pub(crate) fn queue_behind_login(&mut self) {
+        self.shared_pooling.is_waiting = true;
+    }
+
+    /// Forgets how long the message at the head of the input has waited for connections.
+    pub(crate) fn end_connection_wait(&mut self) {
+        self.shared_pooling.end_wait();
+        self.shared_pooling.has_left_write_node = false;
+    }
+
+    /// Lets the shared pool put the waiting read into a batch, unless it must run alone or needs other settings.
+    pub(crate) fn offer_to_pool(
+        &self,
+        ctx: &Ctx<'_>,
+        requests: &Requests,
+        state: &ServerState,
+        read: WaitingRead,
+    ) {
+        let pooling = &self.shared_pooling;
+        if let Some((at, shared_pool)) = &pooling.shared_pool
+            && *at == state.gucs().newest()
+            && pooling.membership != Membership::Excluded(requests.request_number())
+        {
+            shared_pool.offer_read(ctx.client.slot(), read);
+        }
+    }
+
+    /// Records that the batch with this number has the waiting read.
+    pub(crate) fn enter_read_batch(&mut self, number: u64) {
+        self.shared_pooling.membership = Membership::Member(number);
+        self.shared_pooling.end_wait();
+    }
+
+    /// Ends the wait for the batch with this number; returns false if the session has left it before.
+    pub(crate) fn leave_read_batch(&mut self, number: u64) -> bool {
+        let pooling = &mut self.shared_pooling;
+        let is_member = pooling.membership == Membership::Member(number);
+        if is_member {
+            (pooling.membership, pooling.is_waiting) = (Membership::None, false);
+        }
+        is_member
+    }
+
+    /// True if the session belongs to a shared pool.
+    pub(crate) fn has_shared_pool(&self) -> bool {
+        self.shared_pooling.shared_pool.is_some()
+    }
+}

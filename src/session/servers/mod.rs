@@ -1,0 +1,178 @@
+//! The server connections of a session.
+
+mod attach;
+mod cluster_wait;
+mod connection_queue;
+mod copy;
+mod internal;
+mod link;
+mod loss;
+mod pins;
+mod send;
+mod spare_connections;
+mod transaction_pooling;
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use thin_vec::ThinVec;
+
+use crate::parser::Job;
+use crate::pool::{Pool, ServerConn};
+use crate::route::Question;
+use crate::session::client::Ctx;
+use crate::session::requests::Requests;
+use crate::session::state::{ServerState, Transaction};
+use crate::session::worker::{CancelTarget, WorkerState};
+use crate::shm::PinCause;
+use crate::types::{NodeId, PoolSlot};
+use transaction_pooling::SharedPooling;
+
+pub(super) use attach::{Attach, put_internal_close};
+pub(super) use cluster_wait::{wait_for, wait_to_begin};
+pub(super) use copy::begin_copy_in;
+pub(super) use internal::{end_internal_query, on_internal_message};
+pub(super) use link::{AttachedServer, Cleanup};
+pub use loss::LostConnection;
+pub(super) use spare_connections::is_in_use;
+pub(super) use transaction_pooling::reason_not_to_share;
+
+/// Server connections that the session uses, and nodes that it avoids.
+#[derive(Default)]
+pub(crate) struct Servers {
+    links: Vec<AttachedServer>,
+    /// Nodes that failed in this session, and when they may be tried again.
+    avoided_nodes: ThinVec<(NodeId, Instant)>,
+    /// Node that has announced the end of the connection, but has not closed it yet.
+    shutting_down_node: Option<NodeId>,
+    /// Cause that the row in shared memory has.
+    shown_pin: PinCause,
+    /// The next statement calls `pg_listening_channels()`.
+    must_list_channels: bool,
+    catalog_query: Option<Box<CatalogQuery>>,
+    shared_pooling: SharedPooling,
+}
+
+/// Running catalog query, the catalog epoch or number of commits when it was sent, and the job that reads a long answer.
+pub(crate) type CatalogQuery = (Question, u64, Option<Arc<Job>>);
+
+impl Servers {
+    pub(crate) fn shutting_down_node(&self) -> Option<NodeId> {
+        self.shutting_down_node
+    }
+
+    pub(crate) fn links_mut(&mut self) -> &mut [AttachedServer] {
+        &mut self.links
+    }
+
+    pub(crate) fn catalog_query(&self) -> Option<&CatalogQuery> {
+        self.catalog_query.as_deref()
+    }
+
+    pub(crate) fn links(&self) -> &[AttachedServer] {
+        &self.links
+    }
+
+    /// Returns the connection to a node, if it is attached.
+    pub(crate) fn backend<'a>(&self, pool: &'a mut Pool, node: NodeId) -> Option<&'a mut ServerConn> {
+        let link = self.links.iter().find(|link| link.node == node)?;
+        pool.get(link.pool_slot)
+    }
+
+    pub(crate) fn attached_server(&mut self, node: NodeId) -> Option<&mut AttachedServer> {
+        self.links.iter_mut().find(|link| link.node == node)
+    }
+
+    /// True if the client has received only a part of a server message: no other may be sent now.
+    pub(crate) fn is_mid_message(&self, ctx: &Ctx<'_>) -> bool {
+        self.links
+            .iter()
+            .any(|link| ctx.pool.peek(link.pool_slot).is_some_and(|it| it.stream.is_mid_message()))
+    }
+
+    /// True if the node may serve reads of this session now.
+    pub(crate) fn is_node_usable(&self, shared: &WorkerState, node: NodeId) -> bool {
+        shared.view.is_usable(node) && !self.is_avoided(shared.now, node)
+    }
+
+    /// As above, and the node is not suspect.
+    pub(crate) fn is_node_responsive(&self, shared: &WorkerState, node: NodeId) -> bool {
+        self.is_node_usable(shared, node) && !shared.view.is_suspect(node)
+    }
+
+    /// True if the session has a connection to the node.
+    pub(crate) fn is_attached_to(&self, node: NodeId) -> bool {
+        self.links.iter().any(|link| link.node == node)
+    }
+
+    /// True if a statement, batch or transaction of the session is open on the node.
+    pub(crate) fn is_busy_on(
+        &self,
+        ctx: &Ctx<'_>,
+        requests: &Requests,
+        state: &ServerState,
+        node: NodeId,
+    ) -> bool {
+        let Some(link) = self.links.iter().find(|link| link.node == node) else { return false };
+        link.in_transaction
+            || state.transaction().is_some_and(|tx| tx.depends_on(node))
+            || requests.batch_node() == Some(node)
+            || ctx.pool.peek(link.pool_slot).is_some_and(ServerConn::has_client_request)
+    }
+
+    /// True if the client's transaction is open on any node.
+    pub(crate) fn has_open_transaction(&self, state: &ServerState) -> bool {
+        let is_open = |tx: &Transaction| {
+            tx.write_node().is_some() || self.links.iter().any(|link| link.has_transaction(tx))
+        };
+        state.transaction().is_some_and(is_open)
+    }
+
+    /// True if the transaction has its snapshot on another node than the write node.
+    pub(crate) fn has_snapshot_elsewhere(&self, ctx: &Ctx<'_>, state: &ServerState) -> bool {
+        let read_node = state.transaction().and_then(|tx| tx.last_read_node());
+        read_node != state.write_node(ctx) && self.has_snapshot_on(state, read_node)
+    }
+
+    /// True if the transaction has its snapshot on this node, so that later commits do not matter.
+    pub(crate) fn has_snapshot_on(&self, state: &ServerState, node: Option<NodeId>) -> bool {
+        let Some(tx) = state.transaction().filter(|tx| node.is_some() && tx.last_read_node() == node) else {
+            return false;
+        };
+        // A node that failed before its first statement has no snapshot.
+        let is_open = |link: &AttachedServer| Some(link.node) == node && link.has_transaction(tx);
+        state.keeps_snapshot() && self.links.iter().any(is_open)
+    }
+
+    /// Returns the cancel requests for all running statements.
+    pub(crate) fn cancel_targets(&self, ctx: &Ctx<'_>, requests: &Requests) -> Vec<CancelTarget> {
+        let pool = &*ctx.pool;
+        let busy = self.links.iter().filter_map(|link| {
+            // A batch without its Sync counts as running.
+            let open = requests.batch_node() == Some(link.node);
+            let backend = pool.peek(link.pool_slot).filter(|backend| open || backend.has_client_request())?;
+            CancelTarget::of(link.pool_slot, backend)
+        });
+        busy.collect()
+    }
+
+    /// Returns a node that has the statement.
+    pub(crate) fn node_with_statement(&self, ctx: &Ctx<'_>, name: &[u8]) -> Option<NodeId> {
+        let has = |slot| ctx.pool.peek(slot).is_some_and(|b: &ServerConn| b.statements.contains(name));
+        self.links.iter().find(|link| has(link.pool_slot)).map(|link| link.node)
+    }
+
+    pub(crate) fn release_login_servers(&mut self, ctx: &mut Ctx<'_>) {
+        for link in std::mem::take(&mut self.links) {
+            ctx.pool.release(ctx.wire, link.pool_slot, !link.opening, ctx.shared.now);
+        }
+    }
+
+    /// Returns the connection in this pool slot, which has sent data.
+    #[inline]
+    pub(crate) fn sender(&self, ctx: &mut Ctx<'_>, slot: PoolSlot) -> Option<&AttachedServer> {
+        let link = self.links.iter().find(|link| link.pool_slot == slot)?;
+        ctx.pool.get(slot)?.is_clean = false;
+        Some(link)
+    }
+}

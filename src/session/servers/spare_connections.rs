@@ -1,0 +1,94 @@
+//! Returns server connections that a session holds without needing them (`pool_mode`).
+//!
+//! A statement may need several nodes in turn, for catalog queries and WAL positions. Sessions that kept these connections
+//! while they wait for the next one would wait for each other.
+
+use super::Servers;
+use super::link::AttachedServer;
+use super::transaction_pooling::may_share;
+use crate::pool::ServerConn;
+use crate::session::client::Ctx;
+use crate::session::requests::Requests;
+use crate::session::state::ServerState;
+
+impl Servers {
+    /// True if nothing runs on the connection, and it can serve further statements.
+    #[inline(always)]
+    pub(super) fn is_at_rest(&self, link: &AttachedServer, backend: &ServerConn) -> bool {
+        !(link.opening || link.paused || link.is_former_primary || link.is_detached)
+            && self.shutting_down_node != Some(link.node)
+            && backend.can_release_shared()
+    }
+
+    /// True if the session has more connections than its running request needs.
+    #[inline(always)]
+    pub(crate) fn may_have_spare_connection(&self, requests: &Requests) -> bool {
+        self.links.len() > usize::from(requests.outstanding() > 0)
+    }
+
+    /// Returns the connections to standbys of a session outside of shared pools, if others wait for them. Called once a
+    /// second, since they must be reset.
+    pub(crate) fn return_scarce_connections(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        requests: &Requests,
+        state: &ServerState,
+    ) {
+        if self
+            .links
+            .iter()
+            .any(|link| !must_keep(ctx, requests, state, link) && ctx.pool.is_awaited(link.node))
+        {
+            self.return_connections(ctx, requests, state, true);
+        }
+    }
+
+    /// Returns connections to the shared pool. Those with other settings are reset: between the requests of a member,
+    /// or if `is_urgent`.
+    pub(crate) fn return_connections(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        requests: &Requests,
+        state: &ServerState,
+        is_urgent: bool,
+    ) {
+        let joined_at = self.shared_pooling.shared_pool.as_ref().map(|(at, _)| *at);
+        let is_member = joined_at == Some(state.gucs().newest()) && may_share(ctx, requests, state);
+        if is_member {
+            self.release_shared(ctx, requests, state);
+        }
+        if !(is_urgent || is_member && requests.is_all_answered() && !ctx.client.is_blocked()) {
+            return;
+        }
+        while let Some(at) = self.links.iter().position(|link| {
+            let backend = ctx.pool.peek(link.pool_slot);
+            !must_keep(ctx, requests, state, link)
+                && backend.is_some_and(|backend| self.is_at_rest(link, backend))
+        }) {
+            let link = self.links.remove(at);
+            ctx.pool.release(ctx.wire, link.pool_slot, ctx.pool.can_recycle(), ctx.shared.now);
+        }
+    }
+}
+
+/// True if the connection is pinned, or has the transaction or the batch of the client.
+#[inline(always)]
+pub(crate) fn is_in_use(requests: &Requests, state: &ServerState, link: &AttachedServer) -> bool {
+    link.is_pinned(state)
+        || link.in_transaction
+        || requests.batch_node() == Some(link.node)
+        || state.transaction().is_some_and(|tx| tx.aborted().is_none() && tx.depends_on(link.node))
+}
+
+/// True if the session cannot return the connection, even after its internal queries.
+pub(super) fn must_keep(
+    ctx: &Ctx<'_>,
+    requests: &Requests,
+    state: &ServerState,
+    link: &AttachedServer,
+) -> bool {
+    ctx.routes.mode.replicates()
+        || is_in_use(requests, state, link)
+        || link.was_primary && !may_share(ctx, requests, state)
+        || !ctx.client.key().is_poolable(true)
+}

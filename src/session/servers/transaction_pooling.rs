@@ -1,0 +1,271 @@
+//! Transaction pooling (`pool_mode`): the session returns a server connection after each transaction unless
+//! it has state there, and takes any free one when it needs one.
+//!
+//! Session state is restored on the next connection: settings by `attach`, statements by
+//! `prepared_statements`. A connection with state that cannot be restored (`pinned`, `temp_tables`) stays
+//! with the session.
+
+use std::rc::Rc;
+use std::time::Instant;
+
+use super::Servers;
+use super::connection_queue::Membership;
+use super::link::{AttachedServer, Cleanup, Written};
+use super::spare_connections::is_in_use;
+use crate::config::PoolMode;
+use crate::pool::{ServerConn, SharedCheckout, SharedPoolHandle, SharedPoolKey};
+use crate::route::{Mode, WriteKind};
+use crate::session::client::Ctx;
+use crate::session::prepared::PrepareSource;
+use crate::session::requests::Requests;
+use crate::session::state::{GucVersion, ServerState};
+use crate::shm::{PinCause, SessionCount};
+use crate::sql::ParsedQuery;
+use crate::types::{NodeId, PoolSlot};
+
+/// Transaction pooling state of a session.
+#[derive(Debug, Default)]
+pub(crate) struct SharedPooling {
+    /// Pool that it shares with equal sessions, and the number of its newest SET at that time.
+    pub(super) shared_pool: Option<(u64, SharedPoolHandle)>,
+    /// The session waits for a connection from it.
+    pub(super) is_waiting: bool,
+    /// Since when the message at the head of the input has waited for a connection.
+    pub(super) waiting_since: Option<Instant>,
+    /// The waiting read is in a batch.
+    pub(super) membership: Membership,
+    /// The client was told that it waits.
+    pub(super) has_told_client: bool,
+    /// The message has returned a connection to the write node in order to wait for another node.
+    pub(super) has_left_write_node: bool,
+}
+
+impl Servers {
+    /// Takes a connection from the shared pool, if one is free. `may_wait`: otherwise queues for one. `query`: the
+    /// statement that needs it, if it is known.
+    #[inline(never)]
+    pub(super) fn checkout_shared(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        state: &ServerState,
+        node: NodeId,
+        may_wait: bool,
+        query: Option<&ParsedQuery>,
+    ) -> Option<PoolSlot> {
+        let now = ctx.shared.now;
+        let since = may_wait.then(|| self.shared_pooling.waiting_since.unwrap_or(now));
+        let is_short_read = state.transaction().is_none() && query.is_some_and(ParsedQuery::is_short_read);
+        let (_, shared_pool) = self.shared_pooling.shared_pool.as_ref()?;
+        let checkout =
+            ctx.pool.checkout_shared(shared_pool, node, ctx.client.slot(), is_short_read, since, now);
+        if checkout == SharedCheckout::Wait {
+            self.shared_pooling.start_waiting(now);
+        }
+        match checkout {
+            SharedCheckout::Ready(slot) => Some(slot),
+            SharedCheckout::Wait | SharedCheckout::None => None,
+        }
+    }
+
+    /// Takes a connection of the shared pool for a plain statement, unless the session has one. True: it waits for one.
+    #[inline(always)]
+    pub(crate) fn queue_plain_statement(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        state: &ServerState,
+        node: NodeId,
+        query: &ParsedQuery,
+    ) -> bool {
+        if self.is_attached_to(node) || self.shared_pooling.is_waiting {
+            return false;
+        }
+        // At a limit, `wait_for_budget` decides whether a session with other connections waits.
+        let may_wait = !self.has_open_transaction(state)
+            && (self.links.is_empty() || !ctx.pool.is_at_limit(node, ctx.client.key()));
+        if let Some(slot) = self.checkout_shared(ctx, state, node, may_wait, Some(query)) {
+            self.add_server(ctx, state, node, slot, false);
+        }
+        self.shared_pooling.is_waiting
+    }
+
+    /// Adds a server connection to the session, ready or still being opened.
+    pub(crate) fn add_server(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        state: &ServerState,
+        node: NodeId,
+        pool_slot: PoolSlot,
+        opening: bool,
+    ) {
+        let applied = if opening { None } else { self.reuse_server_state(ctx, state, pool_slot) };
+        let link = AttachedServer {
+            node,
+            pool_slot,
+            opening,
+            guc_version: applied.unwrap_or_default(),
+            guc_version_at_begin: GucVersion::default(),
+            in_transaction: false,
+            paused: false,
+            was_primary: false,
+            is_former_primary: false,
+            is_detached: false,
+            listens: false,
+            lists_channels: false,
+            cleanup: Cleanup::default(),
+            written: Written::None,
+        };
+        // Most sessions use one or two nodes.
+        self.links.reserve_exact(1);
+        self.links.push(link);
+        self.shared_pooling.end_wait();
+        ctx.client.count(SessionCount::ServerAssignments, 1);
+    }
+
+    /// Returns which settings a reused connection has, if it comes from the session's shared pool. Its statements that
+    /// this session does not know will be closed.
+    fn reuse_server_state(
+        &self,
+        ctx: &mut Ctx<'_>,
+        state: &ServerState,
+        slot: PoolSlot,
+    ) -> Option<GucVersion> {
+        let backend = ctx.pool.get(slot)?;
+        let statements = state.prepared().statements();
+        let is_known = |name: &[u8], id: &u64| statements.get(name).is_some_and(|known| known.id() == *id);
+        backend.statements_to_close.extend(backend.statements.take_unless(is_known));
+        let (newest, shared_pool) = self.shared_pooling.shared_pool.as_ref()?;
+        shared_pool.is_same_pool(backend.shared_pool.as_ref()).then(|| state.gucs().applied_by(*newest))
+    }
+
+    /// Keeps the connection to `node` after a write, if `pool_mode = reads`.
+    #[inline]
+    pub(crate) fn mark_written(
+        &mut self,
+        ctx: &Ctx<'_>,
+        requests: &Requests,
+        state: &ServerState,
+        node: NodeId,
+        write: WriteKind,
+    ) {
+        if ctx.config.pool_mode == PoolMode::Reads
+            && write > WriteKind::SessionState
+            && let Some(link) = self.attached_server(node)
+        {
+            let own = Written::Request(requests.request_number());
+            link.written =
+                if link.written == Written::None || link.written == own { own } else { Written::Several };
+            if self.shown_pin == PinCause::None {
+                self.show_pin(ctx, state);
+            }
+        }
+    }
+
+    /// Undoes `mark_written` for the request that `node` rejects with a syntax error, if it has run nothing.
+    pub(crate) fn on_syntax_error(&mut self, requests: &Requests, node: NodeId) {
+        let request = requests.oldest_unanswered();
+        let link = self.attached_server(node).filter(|link| link.written == Written::Request(request));
+        if let Some(link) = link.filter(|_| requests.completed_statements() == 0) {
+            link.written = Written::None;
+        }
+    }
+
+    /// Returns the connections without state, unless a request or a transaction needs them.
+    pub(crate) fn release_at_rest(&mut self, ctx: &mut Ctx<'_>, requests: &Requests, state: &ServerState) {
+        let is_at_rest =
+            !ctx.client.is_closed() && requests.is_all_answered() && !self.shared_pooling.is_waiting;
+        if is_at_rest {
+            self.join_shared_pool(ctx, requests, state);
+            // After a time limit, the servers have no transaction any more, although the client has.
+            if state.transaction().is_none() || state.is_aborted() {
+                self.release_shared(ctx, requests, state);
+                if self.shown_pin != PinCause::None || !self.links.is_empty() {
+                    self.show_pin(ctx, state);
+                }
+            }
+        }
+    }
+
+    /// Joins the pool of equal sessions, or leaves it, after all outstanding requests. This must happen
+    /// before the next statement is sent, since its response may take the fast path, which checks only the
+    /// pool.
+    pub(crate) fn join_shared_pool(&mut self, ctx: &mut Ctx<'_>, requests: &Requests, state: &ServerState) {
+        if !ctx.config.shares_connections() {
+            return;
+        }
+        if !may_share(ctx, requests, state) {
+            self.shared_pooling.shared_pool = None;
+            return;
+        }
+        let newest = state.gucs().newest();
+        let is_known = self.shared_pooling.shared_pool.as_ref().is_some_and(|(at, _)| *at == newest);
+        if is_known || state.transaction().is_some() {
+            return;
+        }
+        let pool_key = SharedPoolKey {
+            key: Rc::clone(ctx.client.key()),
+            has_proved: ctx.client.proved_secret().is_some(),
+            settings: state.gucs().all(),
+        };
+        self.shared_pooling.shared_pool = Some((newest, ctx.pool.join(pool_key)));
+    }
+
+    /// Returns the connections on which the session has no state. Its shared pool must be up to date.
+    #[inline]
+    pub(super) fn release_shared(&mut self, ctx: &mut Ctx<'_>, requests: &Requests, state: &ServerState) {
+        if self.shared_pooling.shared_pool.is_some() {
+            self.release_unpinned(ctx, requests, state);
+        }
+    }
+
+    #[inline(never)]
+    fn release_unpinned(&mut self, ctx: &mut Ctx<'_>, requests: &Requests, state: &ServerState) {
+        let Some((_, shared_pool)) = &self.shared_pooling.shared_pool else { return };
+        let settings = state.gucs();
+        let primary = ctx.shared.view.primary;
+        let mut at = 0;
+        while let Some(link) = self.links.get(at) {
+            let is_releasable = |backend: &&mut ServerConn| {
+                !is_in_use(requests, state, link)
+                    && self.is_at_rest(link, backend)
+                    && !settings.has_newer_than(link.guc_version, primary == Some(link.node))
+            };
+            match ctx.pool.get(link.pool_slot).filter(is_releasable) {
+                Some(backend) => {
+                    backend.statements.remove(b"");
+                    ctx.pool.release_shared(ctx.wire, shared_pool, link.pool_slot, ctx.shared.now);
+                    self.links.remove(at);
+                }
+                None => at += 1,
+            }
+        }
+    }
+}
+
+/// Returns why the session shares none of its connections.
+pub(crate) fn reason_not_to_share(ctx: &Ctx<'_>, state: &ServerState) -> Option<PinCause> {
+    let has_uncopyable_statement = || {
+        let statements = state.prepared().statements();
+        let mut all = statements.names().filter_map(|name| statements.get(name));
+        all.any(|prepared| matches!(prepared.source(), PrepareSource::OnlyOnNode(_)))
+    };
+    match () {
+        () if ctx.client.has_own_config() => Some(PinCause::OwnParameters),
+        () if ctx.client.sent_password().is_some() => Some(PinCause::ClearPassword),
+        () if ctx.routes.mode == Mode::Raw => Some(PinCause::RawMode),
+        () => (state.prepared().has_uncopyable_statement() && has_uncopyable_statement())
+            .then_some(PinCause::PreparedStatement),
+    }
+}
+
+/// True if the reset at the end of the session removes all that it may have left on the connection.
+pub(crate) fn can_reset(ctx: &Ctx<'_>, state: &ServerState, link: &AttachedServer) -> bool {
+    let has_state = link.cleanup != Cleanup::default() || link.pin(state).is_some();
+    let is_reset_complete = ctx.pool.can_recycle() || !ctx.config.shares_connections();
+    !has_state
+        || is_reset_complete && !link.cleanup.must_look_up && !state.pinned().has(PinCause::ProcessState)
+}
+
+/// True if any connection with the settings of the session can serve it.
+pub(super) fn may_share(ctx: &Ctx<'_>, requests: &Requests, state: &ServerState) -> bool {
+    !requests.is_replaying() && !requests.has_effects() && reason_not_to_share(ctx, state).is_none()
+}

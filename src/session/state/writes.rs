@@ -1,0 +1,210 @@
+//! The writes of a session that later reads must see, in this session and in others.
+
+use super::ServerState;
+use crate::cluster::view::ClusterView;
+use crate::route::{OnWrite, ReadAfterWrite, RouteConfig, WriteKind, changes_definitions, tables_written};
+use crate::session::client::Ctx;
+use crate::session::on_demand::OnDemand;
+use crate::session::requests::{Requests, WriteSet};
+use crate::shm::WrittenTable;
+use crate::sql::{Name, ParsedQuery};
+use crate::sys::clock;
+use crate::types::NodeId;
+
+/// Maximum number of tables that are announced to other sessions by name.
+const MAX_ANNOUNCED_TABLES: usize = 100;
+
+/// Writes of a session that its later reads must see.
+#[derive(Default)]
+pub(crate) struct WriteTracker {
+    /// There was a write in an earlier explicit transaction.
+    pub(super) in_earlier_transaction: bool,
+    /// There was a write in any statement.
+    pub(super) in_session: bool,
+
+    last_commit: LastCommit,
+    pub(super) unfinished: OnDemand<UnfinishedWrites>,
+}
+
+/// Writes of statements that still run, or whose transaction has not ended.
+#[derive(Default)]
+pub(crate) struct UnfinishedWrites {
+    /// Writes of the last request that belong to a transaction that begins in it.
+    pub(super) before_begin: WriteSet,
+    unannounced: UnannouncedWrites,
+}
+
+share_default!(UnfinishedWrites);
+
+/// Written tables that other sessions must be told of before the client learns of the commit.
+#[derive(Debug, Default)]
+pub(crate) struct UnannouncedWrites {
+    tables: Vec<Name>,
+    /// There may be others.
+    any_table: bool,
+    /// Definitions change, so that reads of other tables are affected, too.
+    definitions: bool,
+}
+
+/// WAL position of the session's last commit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum LastCommit {
+    /// The session has written nothing.
+    #[default]
+    None,
+    /// The position is unknown.
+    Unknown,
+    /// At or before this position of this primary.
+    UpTo(NodeId, u64),
+}
+
+impl UnannouncedWrites {
+    /// True if there is nothing to announce.
+    #[inline]
+    pub(crate) fn is_empty(&self) -> bool {
+        !self.any_table && !self.definitions && self.tables.is_empty()
+    }
+
+    pub(crate) fn clear(&mut self) {
+        self.tables.clear();
+        (self.any_table, self.definitions) = (false, false);
+    }
+
+    /// Records that any table may be written.
+    pub(crate) fn add_any(&mut self) {
+        self.any_table = true;
+    }
+
+    /// Returns the tables in the form that shared memory uses.
+    pub(crate) fn written<'a>(&'a self, database: &'a str) -> Vec<WrittenTable<'a>> {
+        let tables = self.tables.iter().map(|name| Some((database, &*name.name)));
+        tables.chain(self.any_table.then_some(None)).collect()
+    }
+
+    pub(crate) fn add(&mut self, tables: &[Name]) {
+        for table in tables {
+            if !self.any_table && !self.tables.contains(table) {
+                self.tables.push(table.clone());
+            }
+        }
+        if self.tables.len() > MAX_ANNOUNCED_TABLES {
+            self.tables.clear();
+            self.any_table = true;
+        }
+    }
+}
+
+impl WriteTracker {
+    pub(crate) fn last_commit(&self) -> LastCommit {
+        self.last_commit
+    }
+
+    pub(crate) fn in_session(&self) -> bool {
+        self.in_session
+    }
+
+    /// Counts writes for a transaction that begins in the request that is being finished.
+    pub(crate) fn keep_for_next_transaction(&mut self, writes: &WriteSet) {
+        self.unfinished.before_begin.add(writes.kind(), writes.tables().to_vec());
+    }
+
+    pub(crate) fn announce_commit(&self, ctx: &Ctx<'_>) {
+        let mut written = self.unfinished.unannounced.written(&ctx.client.key().database);
+        let (segment, routes) = (&ctx.shared.segment, &ctx.routes);
+        if routes.on_write == OnWrite::DmlAdaptiveGlobal {
+            let now = clock::monotonic_micros();
+            written.iter().for_each(|table| segment.note_written(*table, now));
+        }
+        if routes.read_after_write == ReadAfterWrite::Global {
+            written.extend(self.unfinished.unannounced.definitions.then_some(None));
+            segment.note_commit(&written);
+        }
+    }
+
+    /// Clears the announced writes after the end of a transaction, unless later requests are outstanding.
+    pub(crate) fn clear_announced_writes(&mut self, requests: &Requests) {
+        let is_all_answered = requests.is_all_answered();
+
+        if let Some(writes) = self.unfinished.used_mut() {
+            if is_all_answered {
+                writes.unannounced.clear();
+            }
+            writes.before_begin = WriteSet::default();
+        }
+    }
+
+    /// True if other sessions must be told of the next commit.
+    #[inline]
+    pub(crate) fn has_unannounced_writes(&self) -> bool {
+        self.unfinished.used().is_some_and(|writes| !writes.unannounced.is_empty())
+    }
+
+    /// Records a position that the primary has had after the last commit of the session.
+    pub(crate) fn note_primary_position(&mut self, primary: Option<NodeId>, lsn: u64) {
+        if let Some(primary) = primary.filter(|_| self.last_commit != LastCommit::None) {
+            self.last_commit = LastCommit::UpTo(primary, lsn);
+        }
+    }
+
+    /// True if the position of the last commit is that of a former primary. WAL positions of different primaries cannot be compared.
+    pub(crate) fn has_outdated_position(&self, view: &ClusterView) -> bool {
+        matches!(self.last_commit, LastCommit::UpTo(primary, _) if view.primary != Some(primary))
+    }
+
+    /// Records a commit whose position is not known.
+    pub(crate) fn note_unknown_commit(&mut self) {
+        self.last_commit = LastCommit::Unknown;
+    }
+}
+
+impl ServerState {
+    /// Records a write without its tables.
+    pub(crate) fn note_plain_write(&mut self, write: WriteKind) {
+        self.writes.in_session = true;
+
+        match &mut self.transaction {
+            Some(tx) => tx.writes.raise(write),
+            None if write >= WriteKind::NamedTables => self.writes.last_commit = LastCommit::Unknown,
+            None => {}
+        }
+    }
+
+    /// Records a write that is being sent.
+    pub(crate) fn note_write(
+        &mut self,
+        ctx: &Ctx<'_>,
+        requests: &mut Requests,
+        write: WriteKind,
+        query: &ParsedQuery,
+        has_snapshot_elsewhere: bool,
+    ) {
+        if write == WriteKind::SessionState && has_snapshot_elsewhere {
+            // The node of the snapshot gets settings, too; it must serve all reads until data is written.
+            self.writes.in_session = true;
+            return;
+        }
+        self.note_plain_write(write);
+        let routes = &ctx.routes;
+        let mut tables = Vec::new();
+        if routes.must_track_tables() && write >= WriteKind::NamedTables {
+            tables =
+                query.statements.iter().flat_map(|statement| tables_written(statement, routes)).collect();
+            if must_announce_tables(routes) {
+                self.writes.unfinished.unannounced.any_table |= write == WriteKind::AnyTable;
+                self.writes.unfinished.unannounced.definitions |=
+                    query.statements.iter().any(changes_definitions);
+                self.writes.unfinished.unannounced.add(&tables);
+            }
+        }
+        match &mut self.transaction {
+            Some(tx) => tx.writes.add(write, tables),
+            // A BEGIN may precede it in the same batch.
+            None => requests.add_writes(write, tables),
+        }
+    }
+}
+
+/// True if other sessions must be told which tables are written.
+fn must_announce_tables(routes: &RouteConfig) -> bool {
+    routes.on_write == OnWrite::DmlAdaptiveGlobal || routes.read_after_write == ReadAfterWrite::Global
+}

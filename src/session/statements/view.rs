@@ -1,0 +1,66 @@
+//! Completes `pg_prepared_statements`: a node has only those statements of the session that were used there.
+
+use super::StatementCopies;
+use super::messages::put_prepare;
+use crate::pool::{InternalQuery, OutstandingRequest};
+use crate::session::client::Ctx;
+use crate::session::prepared::PrepareSource;
+use crate::session::requests::Requests;
+use crate::session::servers::Servers;
+use crate::session::state::ServerState;
+use crate::sql::{Name, ParsedQuery};
+use crate::types::NodeId;
+use crate::wire::frontend;
+
+impl StatementCopies {
+    /// Prepares all named statements on a node that is about to list them. True: retry later.
+    pub(crate) fn prepare_listed_statements(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        requests: &mut Requests,
+        state: &ServerState,
+        servers: &mut Servers,
+        node: NodeId,
+        query: &ParsedQuery,
+    ) -> bool {
+        // Statements that cannot be prepared there are not tried again for the same request.
+        if !lists_prepared_statements(query) || self.listed_at == Some((requests.request_number(), node)) {
+            return false;
+        }
+        let Some(backend) = servers.backend(ctx.pool, node) else { return false };
+        let is_missing = |name: &[u8]| !name.is_empty() && !backend.statements.contains(name);
+        let names = state.prepared().statements().names().filter(|name| is_missing(name)).map(<[u8]>::to_vec);
+        let missing: Vec<_> =
+            names.filter_map(|name| state.prepared().statements().get(&name).cloned()).collect();
+        if missing.is_empty() {
+            return false;
+        }
+        if let Some(batch) = requests.batch_node() {
+            servers.end_batch(ctx, requests, batch);
+            return true;
+        }
+        if requests.outstanding() > 0 {
+            return true;
+        }
+        let settings = state.literal_settings();
+        let Some(backend) = servers.backend(ctx.pool, node) else { return false };
+        let mut out = Vec::new();
+        for prepared in missing.iter().filter(|one| !matches!(one.source(), PrepareSource::OnlyOnNode(_))) {
+            put_prepare(backend, prepared.name(), prepared, prepared.plain_id(), Some(&settings), &mut out);
+            // An error must not affect the other statements.
+            frontend::put_sync(&mut out);
+            backend.outstanding.push_back(OutstandingRequest::Internal(InternalQuery::Prepare));
+        }
+        let conn = backend.conn;
+        ctx.wire.send(conn, &out);
+        self.listed_at = Some((requests.request_number(), node));
+        !out.is_empty()
+    }
+}
+
+/// True if the statement shows which prepared statements a server has.
+pub(crate) fn lists_prepared_statements(query: &ParsedQuery) -> bool {
+    let is_list = |name: &Name| matches!(&*name.name, "pg_prepared_statements" | "pg_prepared_statement");
+    let mut names = query.statements.iter().flat_map(|one| one.relations.iter().chain(&one.functions));
+    names.any(is_list)
+}

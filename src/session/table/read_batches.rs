@@ -1,0 +1,295 @@
+//! Read batches: short reads of several sessions that are sent to a server together, with one Sync.
+//!
+//! Only reads that wait for a connection are batched (`pool::WaitingRead`); none waits for others to join. A session keeps
+//! its request in the input buffer until the complete answer is there, as if it still waited for a connection. So it can
+//! leave the batch at any time: it is cancelled, closed or sent elsewhere without the server. If something goes wrong, the
+//! reads without an answer are simply sent again, one by one.
+//!
+//! `batch_response` splits the response of the server, and `routed::read_batch` is the part of a session.
+
+use std::collections::VecDeque;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use super::SessionTable;
+use super::batch_response::{End, Response};
+use crate::net::Transport;
+use crate::route::adaptive::Outcome;
+use crate::session::Session;
+use crate::session::routed::{BatchBuilder, Member};
+use crate::session::worker::{CancelTarget, WorkerTask, discard_measurement, end_measurement};
+use crate::sys::clock;
+use crate::types::{NodeId, PoolSlot, SessionSlot};
+
+/// Length of an answer from which on similar reads are not batched for a while.
+const LONG_ANSWER: usize = 16 * 1024;
+/// Time without an answer after which the reads of a batch are sent again, one by one: the server may wait for a lock.
+const OVERDUE: Duration = Duration::from_millis(250);
+/// Time after which the connection of an overdue batch is closed. Its server may hang.
+const HUNG: Duration = Duration::from_secs(10);
+/// Maximum length of the part of a response that is kept.
+const MAX_ANSWER: usize = 1 << 20;
+
+/// Why a batch does not answer its remaining reads.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Obstacle {
+    /// The first read has failed, or the connection.
+    Failure,
+    /// One of the reads has caused a notice.
+    Notice,
+    /// The server still works for the first read, which takes too long for a batch.
+    SlowRead,
+}
+
+/// Time that a server has needed for the answers that arrived together.
+#[derive(Clone, Copy)]
+struct Pace {
+    count: u32,
+    total: Duration,
+}
+
+/// The running batches of a worker.
+#[derive(Default)]
+pub(super) struct ReadBatches {
+    running: Vec<ReadBatch>,
+    /// Number of the last batch.
+    last_number: u64,
+}
+
+/// Reads that were sent to a server together.
+pub(crate) struct ReadBatch {
+    pool_slot: PoolSlot,
+    node: NodeId,
+    /// Reads without an answer, in the order of sending.
+    members: VecDeque<Member>,
+    /// Number of reads that were sent.
+    size: u32,
+
+    response: Response,
+    sent: Instant,
+    /// When the last answer was complete, or the batch was sent.
+    last_end: Instant,
+    /// No answer is expected any more: the rest of the response is dropped.
+    is_abandoned: bool,
+}
+
+impl ReadBatch {
+    /// Determines the time for the answers that are complete now. The server sends many at once, so each gets an equal
+    /// share.
+    fn note_answers(&mut self, count: usize, now: Instant) -> Pace {
+        let total = now.saturating_duration_since(self.last_end);
+        if count > 0 {
+            self.last_end = now;
+        }
+        Pace { count: u32::try_from(count).unwrap_or(u32::MAX), total }
+    }
+
+    fn new(pool_slot: PoolSlot, node: NodeId, now: Instant) -> ReadBatch {
+        ReadBatch {
+            pool_slot,
+            node,
+            members: VecDeque::new(),
+            size: 0,
+
+            response: Response::default(),
+            sent: now,
+            last_end: now,
+            is_abandoned: false,
+        }
+    }
+}
+
+impl SessionTable {
+    /// Sends the reads of these sessions together.
+    pub(super) fn start_read_batch(
+        &mut self,
+        wire: &mut dyn Transport,
+        pool_slot: PoolSlot,
+        sessions: Vec<SessionSlot>,
+    ) {
+        let Some(node) = self.pool.peek(pool_slot).map(|connection| connection.node) else { return };
+        let mut batch = ReadBatch::new(pool_slot, node, self.shared.now);
+        let mut builder = BatchBuilder::new(self.read_batches.next_number(), pool_slot, node);
+        let mut others = Vec::new();
+        for slot in sessions {
+            let mut member = None;
+            self.run_step(wire, slot, |session, ctx| {
+                member = session.routed().and_then(|it| it.join_read_batch(ctx, &mut builder))
+            });
+            match member {
+                Some(member) => batch.members.push_back(member),
+                None => others.push(slot),
+            }
+        }
+        if batch.members.is_empty() {
+            // The first session may need to prepare its statement there.
+            match others.is_empty() {
+                true => self.pool.release_batch(wire, pool_slot, None, self.shared.now),
+                false => {
+                    let first = others.remove(0);
+                    self.pool.pass_to_session(pool_slot, first);
+                    self.run_step(wire, first, |session, ctx| session.on_shared_connection(ctx, pool_slot));
+                }
+            }
+        } else {
+            batch.size = u32::try_from(batch.members.len()).unwrap_or(u32::MAX);
+            if let Some(connection) = self.pool.peek(pool_slot) {
+                wire.send(connection.conn, &builder.finish_messages());
+            }
+            if batch.size > 1 {
+                let counters = self.shared.segment.counters(self.shared.worker, node);
+                counters.read_batches.fetch_add(1, Relaxed);
+                counters.batched_reads.fetch_add(batch.size.into(), Relaxed);
+            }
+            self.read_batches.running.push(batch);
+        }
+        for slot in others {
+            self.run_step(wire, slot, Session::on_may_retry);
+        }
+    }
+
+    /// Handles a part of the response to a batch.
+    pub(super) fn on_read_batch_data(
+        &mut self,
+        wire: &mut dyn Transport,
+        pool_slot: PoolSlot,
+        mut bytes: &[u8],
+    ) {
+        let Some(mut batch) = self.read_batches.take(pool_slot) else { return };
+        loop {
+            let (answers, end) = batch.response.split(&mut bytes);
+            let pace = batch.note_answers(answers.len(), self.shared.now);
+            for answer in answers {
+                match batch.members.pop_front() {
+                    Some(member) => self.deliver(wire, batch.node, member, &answer, pace),
+                    None if batch.is_abandoned => {}
+                    None => return self.pool.close_connection(wire, pool_slot),
+                }
+            }
+            match end {
+                End::Incomplete => {
+                    if batch.response.kept_length() > MAX_ANSWER {
+                        self.abandon(wire, &mut batch, Obstacle::SlowRead);
+                    }
+                    return self.read_batches.running.push(batch);
+                }
+                End::Error => self.abandon(wire, &mut batch, Obstacle::Failure),
+                End::Notice => self.abandon(wire, &mut batch, Obstacle::Notice),
+                End::Ready => {
+                    let is_complete = batch.members.is_empty();
+                    self.abandon(wire, &mut batch, Obstacle::Failure);
+                    return self.end_read_batch(wire, &batch, is_complete);
+                }
+                End::Unexpected => {
+                    self.abandon(wire, &mut batch, Obstacle::Failure);
+                    return self.pool.close_connection(wire, pool_slot);
+                }
+            }
+        }
+    }
+
+    /// Returns the connection of a batch to the pool.
+    fn end_read_batch(&mut self, wire: &mut dyn Transport, batch: &ReadBatch, is_complete: bool) {
+        let pool_slot = batch.pool_slot;
+        let Some(connection) = self.pool.get(pool_slot) else { return };
+        connection.statements.remove(b"");
+        if is_complete && connection.can_release_shared() && self.shared.view.is_usable(connection.node) {
+            let read_time = self.shared.now.saturating_duration_since(batch.sent) / batch.size;
+            let read_time = Some(read_time).filter(|_| batch.size > 1);
+            self.pool.release_batch(wire, pool_slot, read_time, self.shared.now);
+        } else {
+            self.pool.close_connection(wire, pool_slot);
+        }
+    }
+
+    fn deliver(&mut self, wire: &mut dyn Transport, node: NodeId, member: Member, answer: &[u8], pace: Pace) {
+        if answer.len() >= LONG_ANSWER {
+            member.query().batch_limit.exclude();
+        } else {
+            member.query().batch_limit.note(pace.count, pace.total);
+        }
+        let duration = pace.total / pace.count.max(1);
+        if let Some(measurement) = member.measurement() {
+            end_measurement(&self.shared, measurement, clock::micros(duration), Outcome::Ok);
+        }
+        self.run_step(wire, member.session(), |session, ctx| {
+            if let Some(session) = session.routed() {
+                session.on_batched_answer(ctx, node, &member, answer, duration);
+            }
+        });
+    }
+
+    /// Lets the sessions without an answer send their reads again. After a failure, only the first one must run alone.
+    fn abandon(&mut self, wire: &mut dyn Transport, batch: &mut ReadBatch, obstacle: Obstacle) {
+        batch.is_abandoned = true;
+        let suspects = match obstacle {
+            Obstacle::Failure => 0,
+            Obstacle::SlowRead => 1,
+            Obstacle::Notice => batch.members.len(),
+        };
+        batch.members.iter().take(suspects).for_each(|member| member.query().batch_limit.exclude());
+        let repeated = self.shared.segment.counters(self.shared.worker, batch.node).repeated_reads;
+        repeated.fetch_add(batch.members.len() as u64, Relaxed);
+        for (at, member) in std::mem::take(&mut batch.members).into_iter().enumerate() {
+            if let Some(measurement) = member.measurement() {
+                discard_measurement(&self.shared, measurement);
+            }
+            let is_alone = at == 0 || obstacle != Obstacle::Failure;
+            self.run_step(wire, member.session(), |session, ctx| {
+                if let Some(session) = session.routed() {
+                    session.on_batch_abandoned(ctx, member.number(), is_alone);
+                }
+            });
+        }
+        if obstacle == Obstacle::SlowRead
+            && let Some(connection) = self.pool.peek(batch.pool_slot)
+            && let Some(target) = CancelTarget::of(batch.pool_slot, connection)
+        {
+            self.shared.tasks.push(WorkerTask::CancelStatements { client: None, targets: vec![target] });
+        }
+    }
+
+    /// Handles the loss of the connection of a batch.
+    pub(super) fn on_read_batch_lost(&mut self, wire: &mut dyn Transport, pool_slot: PoolSlot) {
+        if let Some(mut batch) = self.read_batches.take(pool_slot) {
+            self.abandon(wire, &mut batch, Obstacle::Failure);
+        }
+    }
+
+    /// Gives up batches that take long; returns whether there were any.
+    pub fn abandon_overdue_batches(&mut self, wire: &mut dyn Transport, now: Instant) -> bool {
+        let is_overdue =
+            |batch: &ReadBatch| batch.last_end + if batch.is_abandoned { HUNG } else { OVERDUE } <= now;
+        let mut has_found = false;
+        while let Some(at) = self.read_batches.running.iter().position(is_overdue) {
+            has_found = true;
+            let mut batch = self.read_batches.running.swap_remove(at);
+            if batch.is_abandoned {
+                self.pool.close_connection(wire, batch.pool_slot);
+                continue;
+            }
+            self.abandon(wire, &mut batch, Obstacle::SlowRead);
+            self.read_batches.running.push(batch);
+        }
+        has_found
+    }
+}
+
+impl ReadBatches {
+    /// True if no batch is running.
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.running.is_empty()
+    }
+
+    /// Returns the number for another batch.
+    fn next_number(&mut self) -> u64 {
+        self.last_number += 1;
+        self.last_number
+    }
+
+    fn take(&mut self, pool_slot: PoolSlot) -> Option<ReadBatch> {
+        let at = self.running.iter().position(|batch| batch.pool_slot == pool_slot)?;
+        Some(self.running.swap_remove(at))
+    }
+}

@@ -1,0 +1,50 @@
+//! Protects a database from DROP DATABASE and similar statements while clients are logged in to it.
+//!
+//! The server cannot do that, because idle sessions have no server connection.
+
+use crate::pool::DATABASE_IN_USE_TIMEOUT;
+use crate::session::client::Ctx;
+use crate::session::halt::{ErrorReply, Halt, WaitFor};
+use crate::session::requests::Requests;
+use crate::session::servers::Servers;
+use crate::session::state::ServerState;
+use crate::shm::{Admission, FixedStr};
+use crate::sql::ParsedQuery;
+use crate::wire::backend::{self, Notice};
+
+/// Lets a statement that needs a database to itself wait for the other sessions, as long as PostgreSQL does.
+pub(crate) fn wait_for_exclusive_database(
+    ctx: &mut Ctx<'_>,
+    requests: &mut Requests,
+    state: &ServerState,
+    servers: &mut Servers,
+    query: &ParsedQuery,
+) -> Result<(), Halt> {
+    let statements = query.statements.iter().filter(|statement| !statement.is_forced);
+    for database in statements.filter_map(|statement| statement.exclusive_database.as_deref()) {
+        let name: FixedStr<64> = database.into();
+        let others =
+            ctx.shared.segment.count_sessions(|row| row.admission == Admission::In && row.database == name);
+        let others = others.saturating_sub(u64::from(ctx.client.key().database == database));
+        if others == 0 || state.failed_on().is_some() {
+            continue;
+        }
+        servers.drain(ctx, requests, requests.batch_node())?;
+        return Err(match ctx.can_wait_for(DATABASE_IN_USE_TIMEOUT) {
+            true => WaitFor::Database.into(),
+            false => in_use_error(database, others).into(),
+        });
+    }
+    Ok(())
+}
+
+fn in_use_error(database: &str, sessions: u64) -> ErrorReply {
+    let message = &format!("database \"{database}\" is being accessed by other users");
+    let detail = format!("Other sessions of pgbalancer in this database: {sessions}.");
+    let hint = "SHOW POOL_SESSIONS lists them. PGPOOL TERMINATE and DROP DATABASE WITH (FORCE) end them.";
+    let notice =
+        Notice { severity: "ERROR", code: "55006", message, detail: Some(&detail), hint: Some(hint) };
+    let mut out = Vec::new();
+    backend::put_error(&mut out, &notice);
+    ErrorReply::FromServer(out)
+}

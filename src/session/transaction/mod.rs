@@ -1,0 +1,215 @@
+//! Begins and ends the client's transaction on all its nodes, and applies finished requests to the state of the session.
+
+mod aborted;
+mod effects;
+mod exclusive_database;
+mod modes;
+mod reject;
+
+use std::time::Instant;
+
+use crate::pool::InternalQuery;
+use crate::route::{Catalog, LeftState, Volatility};
+use crate::session::client::Ctx;
+use crate::session::requests::Requests;
+use crate::session::servers::Servers;
+use crate::session::state::{ServerState, exports_snapshot, is_read};
+use crate::sql::{Access, BeginOptions, Kind, Name, ParsedQuery, StateChange, Statement};
+use crate::types::NodeId;
+
+pub(super) use aborted::{aborted_message, end_aborted, roll_back_aborted};
+pub(super) use effects::apply_request;
+pub(super) use exclusive_database::wait_for_exclusive_database;
+pub(super) use modes::report_earlier_reads;
+pub(super) use reject::{fail_transaction, reject_message, reject_query, reject_until_sync};
+
+/// Begins an explicit transaction. `write_node`: the node that has got its BEGIN, if any.
+pub(crate) fn start_transaction(
+    state: &mut ServerState,
+    servers: &mut Servers,
+    now: Instant,
+    write_node: Option<NodeId>,
+    options: Option<BeginOptions>,
+) {
+    if !state.gucs().is_in_transaction() {
+        mark_begin(state, servers, write_node);
+    }
+    state.open_transaction(now, write_node, options);
+}
+
+fn mark_begin(state: &mut ServerState, servers: &mut Servers, node: Option<NodeId>) {
+    state.begin();
+    if let Some(link) = node.and_then(|node| servers.attached_server(node)) {
+        link.note_begin();
+    }
+}
+
+/// Handles the end of the transaction. `node`: the one that received the client's last statements.
+pub(crate) fn end_transaction(
+    ctx: &mut Ctx<'_>,
+    state: &mut ServerState,
+    servers: &mut Servers,
+    node: Option<NodeId>,
+    committed: bool,
+    chain: bool,
+) {
+    end_explicit_transaction(ctx, state, servers, node, committed, chain);
+    state.end(committed);
+}
+
+fn end_explicit_transaction(
+    ctx: &mut Ctx<'_>,
+    state: &mut ServerState,
+    servers: &mut Servers,
+    node: Option<NodeId>,
+    committed: bool,
+    chain: bool,
+) {
+    let Some(tx) = state.transaction() else { return };
+    if let Some(node) = node {
+        ctx.count_transaction(node, committed);
+    }
+
+    let is_rolled_back = tx.aborted().is_some_and(|aborted| aborted.is_rolled_back());
+    if let Some(node) = node.filter(|_| !is_rolled_back) {
+        end_on_other_nodes(ctx, state, servers, node, committed, chain);
+    }
+    state.close_transaction(ctx, committed);
+    if let Some(link) = node.and_then(|node| servers.attached_server(node)) {
+        link.leave_transaction(committed);
+    }
+}
+
+/// Ends the transaction on the nodes other than `node`.
+/// Those are nodes that have joined, and the write node if statements went to another one after a failure
+/// there. With `chain` the write node begins the next transaction.
+pub(crate) fn end_on_other_nodes(
+    ctx: &mut Ctx<'_>,
+    state: &ServerState,
+    servers: &mut Servers,
+    node: NodeId,
+    committed: bool,
+    chain: bool,
+) {
+    let keeps_options = chain && chains_options_after_error(ctx, state, servers, node);
+    let Some(tx) = state.transaction() else { return };
+    for link in servers.links_mut().iter_mut().filter(|link| link.node() != node && link.has_transaction(tx))
+    {
+        link.leave_transaction(committed);
+        let text = match (committed, chain && Some(link.node()) == tx.write_node()) {
+            (true, false) => "COMMIT",
+            (true, true) => "COMMIT AND CHAIN",
+            (false, false) => "ROLLBACK",
+            (false, true) if keeps_options => "ROLLBACK AND CHAIN",
+            // The transaction has not failed on this node: AND CHAIN would keep the options of BEGIN.
+            (false, true) => "ROLLBACK; BEGIN",
+        };
+        ctx.run_internal_query(link.pool_slot(), text, InternalQuery::EndTransaction);
+    }
+}
+
+/// True if AND CHAIN keeps the options of the transaction after an error on this node.
+fn chains_options_after_error(
+    ctx: &mut Ctx<'_>,
+    state: &ServerState,
+    servers: &Servers,
+    node: NodeId,
+) -> bool {
+    state.has_savepoint()
+        || servers.backend(ctx.pool, node).is_some_and(|backend| backend.chains_options_after_error())
+}
+
+/// Records that the transaction is about to be rolled back on its standbys only.
+pub(crate) fn note_standby_rollback(ctx: &Ctx<'_>, state: &mut ServerState, servers: &Servers) {
+    if servers.has_snapshot_elsewhere(ctx, state)
+        && let Some(tx) = state.transaction_mut()
+    {
+        tx.lose_snapshot();
+    }
+}
+
+/// True if the query would read tables on `node` with another snapshot than that of the transaction.
+pub(crate) fn would_leave_snapshot(
+    ctx: &mut Ctx<'_>,
+    requests: &Requests,
+    state: &ServerState,
+    servers: &Servers,
+    query: &ParsedQuery,
+    node: NodeId,
+) -> bool {
+    let is_lost = state.transaction().is_some_and(|tx| tx.has_lost_snapshot());
+    let leaves =
+        is_lost || servers.has_snapshot_elsewhere(ctx, state) && !servers.has_snapshot_on(state, Some(node));
+    if !leaves || ctx.routes.quirks || state.failed_on().is_some() {
+        return false;
+    }
+    let executed = state.executed_statement(requests, query);
+    let statements = executed.as_ref().map_or(&query.statements, |executed| &executed.query().statements);
+    let catalog = ctx.shared.relations.catalog(&ctx.client.key().database, ctx.shared.now);
+    let mut within = statements.iter().take_while(|statement| !statement.kind.ends_transaction());
+    within.any(|statement| may_read_tables(statement.run_statement(), &catalog))
+}
+
+/// True if a statement of a READ ONLY transaction may read other tables than catalogs. Writes do not count: the write node
+/// rejects them with PostgreSQL's own error. Nor do functions that change settings, which must run there.
+fn may_read_tables(statement: &Statement, catalog: &dyn Catalog) -> bool {
+    use Volatility::{StableUserDefined, StableWithoutTime, Volatile};
+    let is_table = |name: &Name| !name.name.starts_with("pg_");
+    let changes_setting =
+        |state: &LeftState| matches!(state.change, StateChange::Setting(_) | StateChange::AnySetting);
+    let is_of_user = |name: &Name| {
+        matches!(catalog.function(name), Some(StableUserDefined | StableWithoutTime | Volatile))
+            && !catalog.left_state(Access::Call, name).iter().flatten().any(changes_setting)
+    };
+    let only_reads = is_read(&statement.kind) && !statement.modifies && !statement.row_locks;
+    matches!(statement.kind, Kind::Do | Kind::Call)
+        || exports_snapshot(statement)
+        || only_reads
+            && (statement.relations.iter().any(is_table) || statement.functions.iter().any(is_of_user))
+}
+
+/// Returns the node on which to end a read-only transaction that the write node does not know of.
+pub(crate) fn read_only_transaction_node(
+    state: &ServerState,
+    servers: &Servers,
+    query: &ParsedQuery,
+) -> Option<NodeId> {
+    let tx = state.transaction().filter(|tx| tx.write_node().is_none())?;
+    let (Kind::Commit { chain: false } | Kind::Rollback { chain: false }) = query.single()?.kind else {
+        return None;
+    };
+    servers.links().iter().find(|link| link.has_transaction(tx)).map(|link| link.node())
+}
+
+/// Forgets the portals that CLOSE closes, and notes those of WHERE CURRENT OF. CLOSE ALL must reach the other
+/// nodes, too.
+pub(crate) fn note_used_cursors(
+    ctx: &mut Ctx<'_>,
+    state: &mut ServerState,
+    servers: &Servers,
+    node: NodeId,
+    query: &ParsedQuery,
+) {
+    for statement in &query.statements {
+        match &statement.kind {
+            Kind::CloseCursor(Some(name)) => {
+                let name = state.gucs().encoding().name(name);
+                state.prepared_mut().close_portal(&name);
+            }
+            Kind::CloseCursor(None) => {
+                for link in servers.links().iter().filter(|link| link.node() != node && link.in_transaction())
+                {
+                    ctx.run_internal_query(link.pool_slot(), "CLOSE ALL", InternalQuery::EndTransaction);
+                }
+            }
+            Kind::Update | Kind::Delete => {
+                let name = statement.current_of.as_deref().map(|name| state.gucs().encoding().name(name));
+                let portal = name.and_then(|name| state.prepared().portals().get(&name));
+                if let Some(prepared) = portal.and_then(|portal| portal.prepared()) {
+                    prepared.query().is_updatable_portal.set(true);
+                }
+            }
+            _ => {}
+        }
+    }
+}

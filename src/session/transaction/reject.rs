@@ -1,0 +1,69 @@
+//! Errors that pgbalancer raises itself. They fail the transaction, as those of a server do.
+
+use super::aborted::roll_back_aborted;
+use crate::session::client::Ctx;
+use crate::session::halt::ErrorReply;
+use crate::session::requests::Requests;
+use crate::session::servers::Servers;
+use crate::session::state::{Aborted, ServerState};
+use crate::wire::backend::{self, TxStatus};
+
+/// Answers a simple query with an error and ReadyForQuery.
+pub(crate) fn reject_query(
+    ctx: &mut Ctx<'_>,
+    requests: &mut Requests,
+    state: &mut ServerState,
+    servers: &mut Servers,
+    refusal: ErrorReply,
+) {
+    requests.end_response();
+    fail_transaction(ctx, state, servers);
+    let status = state.status();
+    ctx.send_to_client(|out| {
+        refusal.put(out);
+        backend::put_ready(out, status);
+    });
+}
+
+/// Answers an extended query with an error; further messages are skipped until Sync.
+pub(crate) fn reject_until_sync(
+    ctx: &mut Ctx<'_>,
+    requests: &mut Requests,
+    state: &mut ServerState,
+    servers: &mut Servers,
+    refusal: ErrorReply,
+) {
+    requests.end_response();
+    fail_transaction(ctx, state, servers);
+    ctx.send_to_client(|out| refusal.put(out));
+    requests.begin_skipping();
+}
+
+/// Answers a message with an error, by the rules of its query protocol.
+pub(crate) fn reject_message(
+    ctx: &mut Ctx<'_>,
+    requests: &mut Requests,
+    state: &mut ServerState,
+    servers: &mut Servers,
+    kind: u8,
+    refusal: ErrorReply,
+) {
+    match kind {
+        b'Q' | b'F' => reject_query(ctx, requests, state, servers, refusal),
+        _ => reject_until_sync(ctx, requests, state, servers, refusal),
+    }
+}
+
+/// Fails the client's transaction after an error that pgbalancer itself has raised.
+/// As after an error of the server, only ROLLBACK TO and the end of the transaction are accepted then.
+pub(crate) fn fail_transaction(ctx: &mut Ctx<'_>, state: &mut ServerState, servers: &mut Servers) {
+    let is_alive = state.status() == TxStatus::InTransaction;
+    let Some(tx) = state.transaction_mut().filter(|_| is_alive) else { return };
+    match tx.fail_on_write_node() {
+        Some(node) => servers.fail_on(ctx, node),
+        None => {
+            state.abort_transaction(Aborted::new("25P02", String::new(), true));
+            roll_back_aborted(ctx, state, servers);
+        }
+    }
+}

@@ -1,0 +1,231 @@
+//! Replication connections (`replication=true` or `database` in the startup packet): pg_basebackup,
+//! pg_receivewal, pg_recvlogical, standbys and Debezium.
+//!
+//! Each has its own server connection, which is closed with the client. All messages are passed through. They
+//! are split only to find the end of the session, statements for reports, and places where an error of
+//! pgbalancer may be inserted.
+
+use std::borrow::Cow;
+
+use crate::pool::{Failure, FatalError, OutstandingRequest, ServerConn};
+use crate::session::client::{Ctx, Ending, Stage};
+use crate::session::halt::{Halt, Step, WaitFor};
+use crate::session::handler::Handler;
+use crate::session::requests::Requests;
+use crate::session::servers::{LostConnection, Servers};
+use crate::session::state::ServerState;
+use crate::shm::SessionStatus;
+use crate::sys::clock;
+use crate::types::{NodeId, PoolSlot};
+use crate::wire::Piece;
+use crate::wire::backend::{self, TxStatus};
+use crate::wire::frame::{self, Header};
+
+/// Maximum length of a message that is forwarded only when it is complete. If the server fails before that,
+/// the client still gets an error. Messages with WAL have up to 128 KiB.
+const MAX_HELD_MESSAGE: usize = 256 * 1024;
+/// Maximum length of a statement in reports.
+const MAX_SHOWN: usize = 1024;
+
+/// A replication connection.
+pub(crate) struct Walsender {
+    servers: Servers,
+    state: ServerState,
+    /// Always empty: the messages are not interpreted.
+    requests: Requests,
+}
+
+impl Walsender {
+    /// Starts the session on its server connection, with the server's own parameters.
+    fn start_walsender(&mut self, ctx: &mut Ctx<'_>) {
+        let link = self.servers.links().first();
+        let Some(server) = link.and_then(|link| ctx.pool.get(link.pool_slot())) else { return };
+        server.is_clean = false;
+        let node = server.node;
+        let mut out = Vec::new();
+        for (name, value) in server.login.parameters.iter() {
+            backend::put_parameter_status(&mut out, name, value);
+        }
+        ctx.client.put_new_cancel_key(&mut out, server.pid);
+        out.extend_from_slice(&server.login.login_notices);
+        backend::put_ready(&mut out, TxStatus::Idle);
+        ctx.send(&out);
+        ctx.start_session(Stage::ReplicationStream, 1, Some(node));
+        // The node may have lost its role during the login.
+        self.check_walsender_node(ctx);
+    }
+
+    /// Forwards a message of the client to its server.
+    pub(super) fn on_message(&mut self, ctx: &mut Ctx<'_>, rest: &[u8]) -> Step {
+        let node = self.servers.links().first().ok_or(WaitFor::Connection)?.node();
+        if self.servers.is_backlogged(ctx) {
+            return Err(WaitFor::Output.into());
+        }
+        if ctx.client.is_streaming() {
+            let (part, ..) = ctx.client.next_part(rest);
+            self.servers.send_to(ctx, node, part);
+            return Ok(part.len());
+        }
+        let header = frame::header(rest)?.ok_or(Halt::Incomplete)?;
+        match header.kind {
+            b'X' => {
+                ctx.client.end(Ending::Terminate);
+                return Ok(rest.len());
+            }
+            b'Q' | b'F' | b'S' => {
+                if let Some(server) = self.servers.backend(ctx.pool, node) {
+                    server.outstanding.push_back(OutstandingRequest::Query);
+                }
+
+                if header.kind == b'Q' {
+                    let text = rest.get(frame::HEADER_LENGTH..header.length.min(rest.len()));
+                    let text = text.and_then(|text| text.split(|byte| *byte == 0).next()).unwrap_or_default();
+                    ctx.set_last_statement(text.get(..MAX_SHOWN).unwrap_or(text));
+                    ctx.log_statement(text);
+                }
+                ctx.set_status(SessionStatus::ExecuteCommand);
+            }
+            _ => {}
+        }
+        self.servers.send_frame(ctx, &mut self.requests, node, header, rest)
+    }
+
+    /// Forwards data of the server to the client.
+    fn on_walsender_data(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot, bytes: &[u8]) {
+        let Some(server) = ctx.pool.get(slot) else { return };
+        // The client gets what began in earlier input, and then one range of this input.
+        let (mut held, mut unsent, mut rest) = (Vec::new(), bytes, bytes);
+        let (node, mut has_written) = (server.node, false);
+        let (range, error) = loop {
+            let start = rest;
+            match server.stream.next(&mut rest, |header| header.length <= MAX_HELD_MESSAGE) {
+                Ok(Some(Piece::Message(header, message))) => {
+                    has_written |= message.len() == header.length
+                        && on_walsender_message(server, header, frame::body(&message));
+                    if let Cow::Owned(message) = message {
+                        held.push(message);
+                        unsent = rest;
+                    }
+                }
+                Ok(Some(Piece::Part { .. })) => {}
+                end => break (frame::before(unsent, start), end.err()),
+            }
+        };
+        let is_idle = server.outstanding.is_empty();
+        if has_written {
+            self.announce_unknown_write(ctx);
+        }
+        for part in held.iter().map(Vec::as_slice).chain([range]) {
+            ctx.forward(part);
+        }
+        if let Some(error) = error {
+            return ctx.fatal("08P01", &format!("backend {node} sent an invalid message: {error}"));
+        }
+        if is_idle {
+            ctx.set_status(SessionStatus::Idle);
+        }
+    }
+
+    /// Tells all sessions that any table and definition may have changed, before the client learns of it.
+    fn announce_unknown_write(&self, ctx: &Ctx<'_>) {
+        let segment = &ctx.shared.segment;
+        segment.invalidate_catalog(&ctx.client.key().database);
+        segment.note_written(None, clock::monotonic_micros());
+        segment.note_commit(&[None]);
+    }
+
+    /// Ends the session, since the server has closed the connection.
+    fn on_walsender_lost(&mut self, ctx: &mut Ctx<'_>, node: NodeId, lost: &LostConnection) {
+        self.servers.forget(node);
+        if lost.is_mid_message() || !lost.code().is_empty() {
+            // The client has got the server's own error, or can get none within a message.
+            crate::log!(Log, "replication connection to backend {node} ended: {}", lost.text());
+            return ctx.client.end(Ending::Message(Vec::new()));
+        }
+        let text = format!("replication connection to backend {node} was lost: {}", lost.text());
+        ctx.fatal("57P01", &text);
+    }
+
+    /// Ends the session if its node is not in use any more, or is no longer the primary.
+    fn check_walsender_node(&mut self, ctx: &mut Ctx<'_>) {
+        let Some(link) = self.servers.links().first() else { return };
+        let (node, shared) = (link.node(), &*ctx.shared);
+
+        let cause = match () {
+            () if link.has_lost_primary_role(shared) => "another node is the primary now".to_owned(),
+            () if shared.view.is_usable(node) => return,
+            () => shared.why_unusable(node),
+        };
+        let text = format!("terminating replication connection to backend {node}: {cause}");
+        ctx.fatal("57P01", &text);
+    }
+
+    /// Takes over from the login.
+    pub(super) fn start(ctx: &mut Ctx<'_>, servers: Servers, state: ServerState) -> Walsender {
+        let mut session = Walsender { servers, state, requests: Requests::default() };
+        session.start_walsender(ctx);
+        session
+    }
+}
+
+impl Handler for Walsender {
+    fn servers(&self) -> &Servers {
+        &self.servers
+    }
+
+    fn servers_mut(&mut self) -> (&mut Servers, &ServerState) {
+        (&mut self.servers, &self.state)
+    }
+
+    fn requests(&self) -> &Requests {
+        &self.requests
+    }
+
+    fn on_server_data(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot, bytes: &[u8]) {
+        let Some(node) = self.servers.sender(ctx, slot).map(|link| link.node()) else { return };
+        self.on_walsender_data(ctx, slot, bytes);
+        self.servers.pause_server_if_backlogged(ctx, node, slot);
+    }
+
+    fn on_server_failed(&mut self, ctx: &mut Ctx<'_>, _: NodeId, failure: &Failure) {
+        ctx.fatal("57P01", &failure.text);
+    }
+
+    fn on_server_lost(&mut self, ctx: &mut Ctx<'_>, lost: LostConnection) {
+        self.on_walsender_lost(ctx, lost.node(), &lost);
+    }
+
+    fn on_cluster_changed(&mut self, ctx: &mut Ctx<'_>) {
+        self.check_walsender_node(ctx);
+    }
+
+    fn end(&mut self, ctx: &mut Ctx<'_>) {
+        self.servers.release_all(ctx, &self.requests, &self.state);
+    }
+}
+
+/// Applies a message of the server: the end of a statement, or the error that ends the connection. Returns true
+/// if SQL may have written something.
+fn on_walsender_message(server: &mut ServerConn, header: Header, body: &[u8]) -> bool {
+    match header.kind {
+        b'C' => return !is_replication_command(backend::command_tag(body).unwrap_or_default()),
+        b'Z' => {
+            server.outstanding.pop_front();
+            server.tx = backend::ready(body).unwrap_or(TxStatus::Idle);
+        }
+        b'E' => {
+            let fields = backend::error(body).unwrap_or_default();
+            if fields.is_fatal() {
+                server.results.fatal_error = Some(FatalError::from(&fields));
+            }
+        }
+        _ => {}
+    }
+    false
+}
+
+/// True for the tags of replication commands, such as IDENTIFY_SYSTEM. SQL is not parsed here, and also a SELECT may
+/// write.
+fn is_replication_command(tag: &[u8]) -> bool {
+    tag.contains(&b'_') || tag == b"SHOW"
+}

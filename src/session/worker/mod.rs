@@ -1,0 +1,230 @@
+//! The state that all sessions of a worker share, and their requests to the worker.
+
+mod limit_schedule;
+mod observed;
+mod pinned_sessions;
+mod tasks;
+
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use crate::auth::hba::Hba;
+use crate::auth::pool_passwd::PoolPasswd;
+use crate::cache::QueryCache;
+use crate::catalog::relcache::RelCache;
+use crate::cluster::view::ClusterView;
+use crate::config::Config;
+use crate::pgclient::auth_query::AuthQueryCache;
+use crate::route::adaptive::{Candidate, Outcome, RunningStatement, StatementClass};
+use crate::route::{self, RouteConfig};
+use crate::session::listeners::Listeners;
+use crate::shm::{Segment, SnapshotLock};
+use crate::sql::{self, ParsedQuery};
+use crate::sys::clock;
+use crate::tls::Acceptor;
+use crate::trace::Tracer;
+use crate::types::NodeId;
+use limit_schedule::LimitSchedule;
+use observed::ObservedNodes;
+use pinned_sessions::PinnedSessions;
+
+pub(super) use observed::Move;
+pub use tasks::{CancelTarget, UserLookup, WorkerTask};
+
+/// Number of texts in the parse cache of a worker.
+const PARSE_CACHE_SIZE: usize = 4096;
+
+/// State shared by the sessions of one worker.
+pub struct WorkerState {
+    pub worker: usize,
+    /// Configuration of all sessions without parameters of their own.
+    pub common: ActiveConfig,
+    pub segment: Segment,
+    /// Group lock that separates snapshots and commits of `snapshot_isolation`.
+    pub snapshot_lock: SnapshotLock,
+    pub view: ClusterView,
+    /// Generation of the cluster state in `view`.
+    pub generation: u64,
+    pub parsed_queries: sql::ParseCache,
+    pub relations: RelCache,
+    pub observed: ObservedNodes,
+    pinned_sessions: PinnedSessions,
+    /// Connections that listen for several sessions.
+    pub listeners: Listeners,
+
+    /// The query cache, if enabled.
+    pub cache: Option<Rc<QueryCache>>,
+    pub auth: LoginRules,
+    /// Traces statements, if `otlp_endpoint` is set.
+    pub tracer: Option<Tracer>,
+    /// Time of the current event.
+    pub now: Instant,
+    pub clock: WorkerClock,
+    /// Real time for which a session may handle messages in one step. `None` in virtual time.
+    pub time_slice: Option<Duration>,
+    pub random: Random,
+    /// When the time limits of the sessions are checked.
+    pub limit_schedule: LimitSchedule,
+    /// Tasks for the worker, done after the current event.
+    pub tasks: Vec<WorkerTask>,
+    pub scratch: Scratch,
+}
+
+/// A configuration, and the routing rules that follow from it.
+#[derive(Clone)]
+pub struct ActiveConfig {
+    pub config: Rc<Config>,
+    pub routes: Rc<RouteConfig>,
+}
+
+/// Relates the clock of the events to others.
+pub struct WorkerClock {
+    /// Seconds since 1970, for output.
+    pub unix_now: u64,
+    /// A moment in this process.
+    pub origin: Instant,
+    /// The clock that all processes share, at that moment (microseconds).
+    pub origin_micros: u64,
+}
+
+/// Buffers that keep their memory.
+#[derive(Default)]
+pub struct Scratch {
+    /// Internal messages.
+    messages: Vec<u8>,
+    /// Load balancing candidates.
+    candidates: Vec<Candidate>,
+}
+
+impl Scratch {
+    pub(crate) fn candidates_mut(&mut self) -> &mut Vec<Candidate> {
+        &mut self.candidates
+    }
+
+    pub(crate) fn messages_mut(&mut self) -> &mut Vec<u8> {
+        &mut self.messages
+    }
+}
+
+/// What client logins are checked with.
+#[derive(Default)]
+pub struct LoginRules {
+    pub passwords: Rc<PoolPasswd>,
+    /// Cached results of `auth_query`.
+    pub auth_query_cache: AuthQueryCache,
+    /// Rules of pool_hba.conf, if `enable_pool_hba` is on.
+    pub hba: Option<Hba>,
+    /// TLS context for client connections, if `ssl` is on.
+    pub tls: Option<Rc<Acceptor>>,
+}
+
+/// Pseudo-random numbers for choosing nodes (xorshift64*, Vigna 2014); never for secrets.
+pub struct Random(u64);
+
+impl ActiveConfig {
+    /// Derives the routing rules.
+    pub fn new(config: Rc<Config>) -> ActiveConfig {
+        ActiveConfig { routes: Rc::new(RouteConfig::from(&*config)), config }
+    }
+}
+
+impl WorkerState {
+    /// Returns the state of a worker without login rules, query cache and traces. `seed`: for random numbers.
+    pub fn new(worker: usize, segment: Segment, config: Rc<Config>, now: Instant, seed: u64) -> WorkerState {
+        WorkerState {
+            worker,
+            // Read before the state, which may change in between.
+            generation: segment.generation(),
+            view: ClusterView::snapshot(&segment, &config),
+            segment,
+            snapshot_lock: SnapshotLock::new(segment, worker),
+            parsed_queries: sql::ParseCache::new(PARSE_CACHE_SIZE),
+            relations: RelCache::configured(&config, segment),
+            observed: ObservedNodes::default(),
+            pinned_sessions: PinnedSessions::default(),
+            listeners: Listeners::default(),
+
+            cache: None,
+            auth: LoginRules::default(),
+            tracer: None,
+            now,
+            // In shared memory, 0 means never.
+            clock: WorkerClock { unix_now: 0, origin: now, origin_micros: 1 },
+            time_slice: None,
+            random: Random::new(seed),
+            limit_schedule: LimitSchedule::default(),
+            tasks: Vec::new(),
+            scratch: Scratch::default(),
+            common: ActiveConfig::new(config),
+        }
+    }
+
+    /// Returns the result that `micros` had this long ago.
+    pub(crate) fn micros_before(&self, age: Duration) -> u64 {
+        self.micros().saturating_sub(clock::micros(age))
+    }
+
+    /// True if no failover can replace the node (`DISALLOW_TO_FAILOVER`), so that waiting is useless.
+    pub(crate) fn is_exempt_from_failover(&self, node: NodeId) -> bool {
+        self.common.config.backends().iter().any(|backend| backend.id == node && !backend.allow_to_failover)
+    }
+
+    /// Returns the time of the current event in microseconds, on the clock that all processes share.
+    pub fn micros(&self) -> u64 {
+        let since = self.now.saturating_duration_since(self.clock.origin).as_micros();
+        self.clock.origin_micros.saturating_add(u64::try_from(since).unwrap_or(u64::MAX))
+    }
+
+    /// Returns the class of similar statements, if load balancing needs it.
+    pub(crate) fn class(&self, query: &ParsedQuery, text: &[u8]) -> StatementClass {
+        if self.common.routes.must_measure_statements() {
+            query.fingerprint(text).into()
+        } else {
+            StatementClass::UNKNOWN
+        }
+    }
+
+    /// Returns why a node is not in use any more.
+    pub(crate) fn why_unusable(&self, node: NodeId) -> String {
+        match self.segment.node(node).reason.as_str() {
+            _ if self.view.is_removed(node) => "the node was removed from the configuration",
+            "" => "the node is down or detached",
+            reason => reason,
+        }
+        .to_owned()
+    }
+}
+
+impl Random {
+    /// Creates the generator; a zero seed is replaced, since all its numbers would be zero.
+    pub fn new(seed: u64) -> Self {
+        Random(seed.max(1))
+    }
+
+    /// Returns 64 random bits.
+    pub fn bits(&mut self) -> u64 {
+        self.0 ^= self.0 >> 12;
+        self.0 ^= self.0 << 25;
+        self.0 ^= self.0 >> 27;
+        self.0.wrapping_mul(0x2545_F491_4F6C_DD1D)
+    }
+
+    /// Returns a uniformly distributed number in 0..1.
+    pub fn uniform(&mut self) -> f64 {
+        (self.bits() >> 11) as f64 / (1u64 << 53) as f64
+    }
+}
+
+/// Records duration and outcome of a statement.
+pub(crate) fn end_measurement(shared: &WorkerState, ticket: RunningStatement, micros: u64, outcome: Outcome) {
+    if let Some(model) = route::adaptive_model(&shared.segment) {
+        model.end(&shared.common.routes.adaptive, shared.worker, ticket, micros, outcome, shared.micros());
+    }
+}
+
+/// Removes a running statement without learning from it.
+pub(crate) fn discard_measurement(shared: &WorkerState, ticket: RunningStatement) {
+    if let Some(model) = route::adaptive_model(&shared.segment) {
+        model.abandon(shared.worker, ticket);
+    }
+}

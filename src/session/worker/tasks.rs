@@ -1,0 +1,118 @@
+//! What sessions ask their worker to do.
+
+use std::net::IpAddr;
+use std::sync::{Arc, OnceLock};
+
+use crate::admin::{Actor, Command};
+use crate::auth::external::LookupRequest;
+use crate::auth::pool_passwd::Secret;
+use crate::cache::EntryName;
+use crate::cluster::failover::Cause;
+use crate::net::{Address, ConnId};
+use crate::parser::{Job, Requester};
+use crate::pgclient::auth_query::LookupError;
+use crate::pgclient::superuser::SuperuserCheck;
+use crate::pool::{IdleFilter, ServerConn, YieldRequest};
+use crate::types::{NodeId, PoolSlot, SessionSlot};
+
+/// A request of a session to its worker.
+#[derive(Debug)]
+pub enum WorkerTask {
+    /// Forward a cancel request; the connection of the client in this slot stays open until it is done.
+    Cancel { client: SessionSlot, pid: i32, key: Vec<u8> },
+    /// Cancel what the session with this process ID runs on nodes other than that of the process.
+    CancelOnOtherNodes(i32),
+    /// Report an unreachable node to the supervisor.
+    Unreachable { node: NodeId, reason: String, cause: Cause },
+    /// Have the supervisor execute a command of the session with this number in this slot.
+    Command { client: SessionSlot, session: u64, number: u64, actor: Actor, command: Command },
+    /// Run `auth_query` for a new client.
+    RunAuthQuery(Arc<UserLookup>),
+    /// Ask the servers whether the user of a session is a superuser.
+    CheckSuperuser(Arc<SuperuserCheck>),
+    /// Ask another thread (DNS, PAM, LDAP) on behalf of the session with this number in this slot.
+    RunExternalCheck { client: SessionSlot, session: u64, request: LookupRequest },
+    /// Send an authentication error after `auth_failure_delay`; the session has ended already.
+    SendErrorLater { client: ConnId, from: Option<IpAddr>, bytes: Vec<u8> },
+    /// Have the node roles checked: the presumed primary has rejected a write as read-only.
+    CheckNodeRoles,
+    /// The host name of this node has another address: the other workers look it up, too.
+    NodeMoved(NodeId),
+    /// Report the primary to the supervisor: the replication check cannot find it.
+    ReportPrimary(NodeId),
+    /// Report to the supervisor that a node with status `waiting` has accepted a connection.
+    ReportResponding(NodeId),
+    /// Close idle connections of all workers to free server slots.
+    CloseIdleConnections(IdleFilter),
+    /// End the sessions of all workers in this database.
+    DatabaseDropped(String),
+    /// Ask the workers with the most connections to close one.
+    YieldConnections(YieldRequest),
+    /// Fetch a result from memcached for the session with this number in this slot.
+    Fetch { client: SessionSlot, session: u64, name: EntryName },
+    /// Run a job in a parser process, and then resume the session with this number in this slot.
+    Parse { client: SessionSlot, session: u64, requester: Requester, job: Arc<Job> },
+    /// Resume the session with this number in this slot after the events of the others.
+    Resume { client: SessionSlot, session: u64 },
+    /// Store a result in memcached.
+    StoreCachedResult { name: EntryName, value: Vec<u8> },
+    /// Cancel the statements of the session in this slot, and tell it when that is done.
+    CancelStatements { client: Option<SessionSlot>, targets: Vec<CancelTarget> },
+    /// Wake this worker: its sessions may pass the snapshot lock.
+    Wake(usize),
+}
+
+/// Where to send a cancel request, and its contents.
+#[derive(Debug)]
+pub struct CancelTarget {
+    /// Pool slot of the connection that runs the statement.
+    pub pool_slot: PoolSlot,
+    pub address: Address,
+    /// Node that provides the TLS settings, if that connection uses TLS.
+    pub tls: Option<NodeId>,
+    /// Process ID and secret key from the server's BackendKeyData.
+    pub pid: i32,
+    pub key: Vec<u8>,
+}
+
+/// One run of `auth_query`, which a session shares with the thread that answers it.
+#[derive(Debug)]
+pub struct UserLookup {
+    pub user: String,
+    pub node: NodeId,
+    /// Microseconds of CLOCK_MONOTONIC.
+    asked_at: u64,
+    answer: OnceLock<Result<Option<Secret>, LookupError>>,
+}
+
+impl CancelTarget {
+    /// Returns the target for what the connection in this slot runs.
+    pub(crate) fn of(pool_slot: PoolSlot, connection: &ServerConn) -> Option<CancelTarget> {
+        Some(CancelTarget {
+            pool_slot,
+            address: connection.login.address.clone()?,
+            tls: connection.login.tls_info.as_ref().map(|_| connection.node),
+            pid: connection.pid,
+            key: connection.login.cancel_key.clone(),
+        })
+    }
+}
+
+impl UserLookup {
+    pub(crate) fn new(user: String, node: NodeId, asked_at: u64) -> UserLookup {
+        UserLookup { user, node, asked_at, answer: OnceLock::new() }
+    }
+
+    pub(crate) fn asked_at(&self) -> u64 {
+        self.asked_at
+    }
+
+    pub(crate) fn answer(&self) -> &OnceLock<Result<Option<Secret>, LookupError>> {
+        &self.answer
+    }
+
+    /// Stores the answer, unless there is one already.
+    pub fn complete(&self, answer: Result<Option<Secret>, LookupError>) {
+        self.answer.get_or_init(|| answer);
+    }
+}
