@@ -64,7 +64,6 @@ fn can_continue_without(
 }
 
 /// True if the session waits for the primary although a standby would do, and has no state there.
-
 fn can_leave_primary(
     ctx: &mut Ctx<'_>,
     requests: &Requests,

@@ -61,11 +61,10 @@ impl Login {
             // The other login may wait for a suspect node.
             _ if needs_no_connection
                 && self.servers.links().is_empty()
-                && ctx.shared.view.suspects.is_empty() =>
+                && ctx.shared.view.suspects.is_empty()
+                && ctx.pool.wait_for_login(&key, ctx.client.slot()) =>
             {
-                if ctx.pool.wait_for_login(&key, ctx.client.slot()) {
-                    return self.servers.queue_behind_login();
-                }
+                return self.servers.queue_behind_login();
             }
             _ => {}
         }

@@ -149,7 +149,7 @@ impl Replicated {
         let relations = &ctx.shared.relations;
         let is_old = |snapshot: u64| snapshot != relations.epoch(&ctx.client.key().database);
         if self.snapshot_isolation.snapshot_epoch.is_some_and(is_old) && !self.state.has_private_catalog() {
-            self.state.use_private_catalog(&relations);
+            self.state.use_private_catalog(relations);
         }
     }
 

@@ -240,7 +240,7 @@ fn log_slow(running: &Running, last_statement: &[u8], micros: u64) {
             crate::log!(Log, "DB node id: {node} {duration}  execute <unknown>")
         }
         StatementKind::Execute(Some(prepared)) => {
-            let name = match &*prepared.name() {
+            let name = match prepared.name() {
                 b"" => "<unnamed>".into(),
                 name => String::from_utf8_lossy(name),
             };

@@ -235,51 +235,37 @@ impl Routed {
         query: &ParsedQuery,
         may_describe: bool,
     ) -> bool {
+        let Routed { requests, state, servers, copies, .. } = self;
         let mut recovery = None;
-        if self.state.still_failed_on(&self.requests) == Some(node) {
-            recovery = recovery_sql(query).filter(|_| self.requests.is_all_answered());
+        if state.still_failed_on(requests) == Some(node) {
+            recovery = recovery_sql(query).filter(|_| requests.is_all_answered());
             if recovery.is_none() {
                 return false;
             }
-        } else if self.copies.prepare_listed_statements(
-            ctx,
-            &mut self.requests,
-            &self.state,
-            &mut self.servers,
-            node,
-            query,
-        ) {
+        } else if copies.prepare_listed_statements(ctx, requests, state, servers, node, query) {
             return true;
         }
         for statement in &query.statements {
             let Some(name) = statement.prepared_name() else { continue };
-            let name = &*self.state.gucs().encoding().name(name);
-            let prepared = self.state.prepared().statements().get(name).cloned();
-            if self.state.prepared().is_closing(&self.requests, name)
-                || prepared.is_some()
-                    && is_prepare_outstanding(ctx, &self.requests, &self.servers, node, name)
+            let name = &*state.gucs().encoding().name(name);
+            let prepared = state.prepared().statements().get(name).cloned();
+            if state.prepared().is_closing(requests, name)
+                || prepared.is_some() && is_prepare_outstanding(ctx, requests, servers, node, name)
             {
                 return true;
             }
             let Some(prepared) = prepared else { continue };
-            if self
-                .state
-                .prepared()
-                .failed_prepares(&self.requests, prepared.id())
-                .any(|failed| failed.node() == node)
-            {
+            if state.prepared().failed_prepares(requests, prepared.id()).any(|failed| failed.node() == node) {
                 // The node rejects the unknown name; the client gets the error of this attempt. A wrong number of
                 // arguments comes first.
                 if let Kind::Execute(_) = statement.kind {
-                    reject_parameter_count(ctx, &mut self.servers, node, &prepared, || {
-                        Some(statement.arguments)
-                    });
+                    reject_parameter_count(ctx, servers, node, &prepared, || Some(statement.arguments));
                 }
                 continue;
             }
             // PREPARE and DEALLOCATE only need the name.
             let is_executed = !matches!(statement.kind, Kind::Prepare { .. } | Kind::Deallocate(_));
-            let Some(backend) = self.servers.backend(ctx.pool, node) else { continue };
+            let Some(backend) = servers.backend(ctx.pool, node) else { continue };
             if backend.is_checking_types() {
                 return true;
             }
@@ -291,40 +277,34 @@ impl Routed {
                 continue;
             }
             if let Kind::Execute(_) = statement.kind
-                && (!may_describe || self.copies.has_changed_types(&prepared, node))
-                && reject_parameter_count(ctx, &mut self.servers, node, &prepared, || {
-                    Some(statement.arguments)
-                })
+                && (!may_describe || copies.has_changed_types(&prepared, node))
+                && reject_parameter_count(ctx, servers, node, &prepared, || Some(statement.arguments))
             {
                 continue;
             }
-            if is_executed && self.copies.reject_changed_types(ctx, &mut self.servers, node, &prepared) {
+            if is_executed && copies.reject_changed_types(ctx, servers, node, &prepared) {
                 // The server does not execute the rest of the text.
                 return false;
             }
-            if self.requests.batch_node() == Some(node) {
-                if self
-                    .copies
-                    .ensure_prepared(ctx, &self.requests, &self.state, &mut self.servers, node, &prepared)
-                    .is_err()
-                {
+            if requests.batch_node() == Some(node) {
+                if copies.ensure_prepared(ctx, requests, state, servers, node, &prepared).is_err() {
                     return true;
                 }
                 continue;
             }
-            if let Some(batch) = self.requests.batch_node() {
-                self.servers.end_batch(ctx, &mut self.requests, batch);
+            if let Some(batch) = requests.batch_node() {
+                servers.end_batch(ctx, requests, batch);
                 return true;
             }
-            if self.requests.outstanding() > 0 {
+            if requests.outstanding() > 0 {
                 return true;
             }
             if let Some(recovery) = &recovery {
-                self.servers.run_on(ctx, node, recovery, InternalQuery::FailTransaction);
+                servers.run_on(ctx, node, recovery, InternalQuery::FailTransaction);
             }
-            self.copies.prepare_separately(ctx, &self.state, &mut self.servers, node, prepared, is_executed);
+            copies.prepare_separately(ctx, state, servers, node, prepared, is_executed);
             if recovery.is_some() {
-                self.servers.fail_on(ctx, node);
+                servers.fail_on(ctx, node);
             }
             return true;
         }

@@ -99,30 +99,40 @@ impl Routed {
                 self.cache.forward_to_client(ctx, &message);
                 unsent = rest;
             }
-            match action {
-                ResponseAction::Forward | ResponseAction::Drop => {}
-                ResponseAction::ReportFailedTransaction => ctx.send_ready_for_query(TxStatus::Failed),
-                ResponseAction::ReportApplicationName => self.state.report_application_name(ctx),
-                ResponseAction::HoldReady => self.channels.end_listening_request(
-                    ctx,
-                    &mut self.state,
-                    &mut self.servers,
-                    &mut self.cache,
-                ),
-                ResponseAction::ReportChangedTypes => send_changed_types(ctx),
-                ResponseAction::ReplaceError(body) => {
-                    ctx.send_to_client(|out| backend::put_error_body(out, &body));
-                }
-                ResponseAction::ReplaceSender(sender) => {
-                    self.forward_notification(ctx, whole.unwrap_or_default(), sender);
-                }
-                ResponseAction::DropNode(error) => {
-                    crate::log!(Log, "could not apply the session state to backend {}: {}", node, error);
-                    return self.drop_unsynced_node(ctx, node, &error);
-                }
+            if !matches!(action, ResponseAction::Forward)
+                && let Err(error) = self.replace_message(ctx, action, &message)
+            {
+                crate::log!(Log, "could not apply the session state to backend {}: {}", node, error);
+                return self.drop_unsynced_node(ctx, node, &error);
             }
         }
         self.cache.forward_to_client(ctx, unsent);
+    }
+
+    /// Sends what the client gets instead of a message. The error is the reason to drop the node.
+    fn replace_message(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        action: ResponseAction,
+        message: &[u8],
+    ) -> Result<(), String> {
+        match action {
+            ResponseAction::Forward | ResponseAction::Drop => {}
+            ResponseAction::ReportFailedTransaction => ctx.send_ready_for_query(TxStatus::Failed),
+            ResponseAction::ReportApplicationName => self.state.report_application_name(ctx),
+            ResponseAction::HoldReady => {
+                self.channels.end_listening_request(ctx, &mut self.state, &mut self.servers, &mut self.cache)
+            }
+            ResponseAction::ReportChangedTypes => send_changed_types(ctx),
+            ResponseAction::ReplaceError(body) => {
+                ctx.send_to_client(|out| backend::put_error_body(out, &body));
+            }
+            ResponseAction::ReplaceSender(sender) => {
+                self.forward_notification(ctx, message, sender);
+            }
+            ResponseAction::DropNode(error) => return Err(error),
+        }
+        Ok(())
     }
 }
 

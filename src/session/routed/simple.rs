@@ -56,17 +56,7 @@ impl Routed {
         // From here on nothing waits.
         forget_statement(ctx, &mut self.state, &mut self.servers, plan.node, b"");
         self.begin_simple_statement(ctx, plan, query, text);
-        match self.router.take_query_wait(ctx, &mut self.servers, plan.node) {
-            Some(lsn) => self.router.send_waiting_query(
-                ctx,
-                &mut self.requests,
-                &mut self.servers,
-                plan.node,
-                lsn,
-                whole,
-            ),
-            None => self.servers.send_to_node(ctx, &mut self.requests, plan.node, whole),
-        }
+        self.router.send_query(ctx, &mut self.requests, &self.servers, plan.node, whole);
         self.close_request(ctx, Some(plan.node), OutstandingRequest::Query);
         Ok(header.length)
     }

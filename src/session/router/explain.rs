@@ -37,17 +37,7 @@ impl Router {
         let (write_node, class) = (state.write_node(ctx), ctx.shared.class(&query, text));
         let node = match &explanation.route.target {
             Target::LoadBalanceNode => {
-                match self.up_to_date_node(
-                    ctx,
-                    requests,
-                    state,
-                    servers,
-                    explanation.route.required_commit,
-                    class,
-                ) {
-                    Ok(node) => node,
-                    Err(question) => return Err(question.into()),
-                }
+                self.up_to_date_node(ctx, requests, state, servers, explanation.route.required_commit, class)?
             }
             Target::Prepared(name) => {
                 servers.node_with_statement(ctx, &state.gucs().encoding().name(name)).or(write_node)

@@ -76,53 +76,37 @@ impl Router {
         may_wait
     }
 
-    /// Returns the position that the simple query must wait for, and expects the response to the wait.
-    pub(crate) fn take_query_wait(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        servers: &mut Servers,
-        node: NodeId,
-    ) -> Option<u64> {
-        let lsn = self.lsn_wait.needed.take()?;
-        let outstanding = &mut servers.backend(ctx.pool, node)?.outstanding;
-        outstanding.extend(wait_statements(lsn).map(|_| OutstandingRequest::WaitForLsn(lsn)));
-        Some(lsn)
-    }
-
-    /// Sends a simple query that waits first. The replay buffer gets the client's message `whole`.
-    pub(crate) fn send_waiting_query(
+    /// Sends a simple query, with the planned wait at the start of its text. The replay buffer gets the client's message.
+    #[inline(always)]
+    pub(crate) fn send_query(
         &mut self,
         ctx: &mut Ctx<'_>,
         requests: &mut Requests,
-        servers: &mut Servers,
+        servers: &Servers,
         node: NodeId,
-        lsn: u64,
-
-        whole: &[u8],
+        message: &[u8],
     ) {
+        let Some(lsn) = self.lsn_wait.needed.take() else {
+            return servers.send_to_node(ctx, requests, node, message);
+        };
         self.lsn_wait.request_with_prefix = requests.request_number() + 1;
-        requests.note_sent(whole);
-        let text = frontend::query(frame::body(whole)).unwrap_or_default();
-        let mut waiting = wait_statements(lsn).join("; ").into_bytes();
-        waiting.extend_from_slice(b"; ");
-        waiting.extend_from_slice(text);
-        let mut out = Vec::new();
-        frontend::put_query(&mut out, &waiting);
-        if let Some(backend) = servers.backend(ctx.pool, node) {
-            let conn = backend.conn;
-            ctx.wire.send(conn, &out);
-        }
+        requests.note_sent(message);
+        servers.send_own(ctx, node, |backend, out| {
+            let (waits, text) =
+                (wait_statements(lsn), frontend::query(frame::body(message)).unwrap_or_default());
+            frontend::put_query(out, &[waits.join("; ").as_bytes(), b"; ", text].concat());
+            backend.outstanding.extend(waits.map(|_| OutstandingRequest::WaitForLsn(lsn)));
+        });
     }
 
     /// Sends the planned wait ahead of the messages of a batch.
     pub(crate) fn send_batch_wait(&mut self, ctx: &mut Ctx<'_>, servers: &mut Servers, node: NodeId) {
         let Some(lsn) = self.lsn_wait.needed.take() else { return };
-        let Some(backend) = servers.backend(ctx.pool, node) else { return };
-        let (mut out, conn) = (Vec::new(), backend.conn);
-        for text in wait_statements(lsn) {
-            backend.put_without_sync(&mut out, text.as_bytes(), OutstandingRequest::WaitForLsn(lsn));
-        }
-        ctx.wire.send(conn, &out);
+        servers.send_own(ctx, node, |backend, out| {
+            for text in wait_statements(lsn) {
+                backend.put_without_sync(out, text.as_bytes(), OutstandingRequest::WaitForLsn(lsn));
+            }
+        });
     }
 
     /// True if the text of the last request begins with a wait.

@@ -3,7 +3,7 @@
 use super::Servers;
 use crate::log;
 use crate::net::HIGH_WATER;
-use crate::pool::{InternalQuery, OutstandingRequest};
+use crate::pool::{InternalQuery, OutstandingRequest, ServerConn};
 use crate::session::client::Ctx;
 use crate::session::halt::{Halt, Step, WaitFor};
 use crate::session::requests::Requests;
@@ -15,6 +15,22 @@ use crate::wire::frontend;
 const FAIL_TRANSACTION_SQL: &str = "ROLLBACK TO refused_by_pgbalancer";
 
 impl Servers {
+    /// Sends messages of pgbalancer to an attached node. `put` writes them, and records the responses to expect.
+    #[inline(never)]
+    pub(crate) fn send_own(
+        &self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        put: impl FnOnce(&mut ServerConn, &mut Vec<u8>),
+    ) {
+        let Some(backend) = self.backend(ctx.pool, node) else { return };
+        let mut out = Vec::new();
+        put(backend, &mut out);
+        if !out.is_empty() {
+            ctx.wire.send(backend.conn, &out);
+        }
+    }
+
     pub(crate) fn send_to(&self, ctx: &mut Ctx<'_>, node: NodeId, bytes: &[u8]) {
         let server = self.links.iter().find(|link| link.node == node);
         if let Some(backend) = server.and_then(|link| ctx.pool.peek(link.pool_slot)) {

@@ -74,7 +74,7 @@ impl StatementCopies {
 
         prepared: &Prepared,
     ) -> Result<(), Halt> {
-        let name = &*prepared.name();
+        let name = prepared.name();
         let is_failed = requests.query_failed();
         let is_changed = self.descriptions.changed.take_if(|it| *it == (prepared.id(), node)).is_some();
         let settings = (!state.may_literals_change(requests)).then(|| state.literal_settings());
@@ -96,8 +96,7 @@ impl StatementCopies {
         }
         let must_wait = backend.is_checking_types();
         if !out.is_empty() {
-            let conn = backend.conn;
-            ctx.wire.send(conn, &out);
+            ctx.wire.send(backend.conn, &out);
         }
         if is_sent {
             servers.log_sent_message(ctx, node, "Parse: ", prepared.text());
@@ -117,8 +116,7 @@ impl StatementCopies {
         if is_changed && let Some(backend) = servers.backend(ctx.pool, node) {
             let mut out = Vec::new();
             put_rejection(backend, prepared.name(), &mut out);
-            let conn = backend.conn;
-            ctx.wire.send(conn, &out);
+            ctx.wire.send(backend.conn, &out);
         }
         is_changed
     }
@@ -262,8 +260,7 @@ pub(super) fn query_types(
     put_type_check(backend, name, id, &mut out);
     frontend::put_sync(&mut out);
     backend.outstanding.push_back(OutstandingRequest::Internal(InternalQuery::Prepare));
-    let conn = backend.conn;
-    ctx.wire.send(conn, &out);
+    ctx.wire.send(backend.conn, &out);
 }
 
 /// Queries the types of a statement with parameters right after its Parse, if other sessions may use it. Many clients
@@ -293,8 +290,7 @@ pub(crate) fn query_parameter_types(
     let mut out = Vec::new();
     put_type_check(backend, name, id, &mut out);
     frontend::put_flush(&mut out);
-    let conn = backend.conn;
-    ctx.wire.send(conn, &out);
+    ctx.wire.send(backend.conn, &out);
 }
 
 /// Records a Describe of the client. `prepared`: the statement, or that of the portal.

@@ -50,8 +50,7 @@ pub(crate) fn send_parse(
     }
     backend.outstanding.push_back(OutstandingRequest::Parse { name: name.into(), id, is_internal: false });
     if !out.is_empty() {
-        let conn = backend.conn;
-        ctx.wire.send(conn, &out);
+        ctx.wire.send(backend.conn, &out);
     }
 }
 
@@ -84,11 +83,9 @@ pub(crate) fn use_on_node(
 /// Lets a node reject a message that refers to the unnamed statement of a session that has none. A shared connection
 /// may still have that of another session.
 pub(crate) fn close_unnamed_statement(ctx: &mut Ctx<'_>, servers: &mut Servers, node: NodeId) {
-    let Some(backend) = servers.backend(ctx.pool, node) else { return };
-    let mut out = Vec::new();
-    put_internal_close(backend, Box::default(), &mut out);
-    let conn = backend.conn;
-    ctx.wire.send(conn, &out);
+    servers.send_own(ctx, node, |backend, out| {
+        put_internal_close(backend, Box::default(), out);
+    });
 }
 
 /// Ensures that a node rejects another statement of the same name. An empty statement is enough for that;
@@ -124,20 +121,18 @@ fn must_prepare(ctx: &mut Ctx<'_>, servers: &Servers, node: NodeId, prepared: &P
 
 /// Prepares an empty statement with the name and the parameters of the original one.
 fn prepare_empty(ctx: &mut Ctx<'_>, servers: &mut Servers, node: NodeId, prepared: &Prepared) {
-    let Some(backend) = servers.backend(ctx.pool, node) else { return };
     let name = prepared.name();
-    let mut out = Vec::new();
-    put_close(backend, name, &mut out);
-    let parameters = prepared.types().and_then(KnownTypes::parameters);
-    frontend::put_parse(&mut out, name, b"", parameters.unwrap_or(backend::NO_PARAMETERS));
-    backend.outstanding.push_back(OutstandingRequest::Parse {
-        name: name.into(),
-        id: REJECTED_ID,
-        is_internal: true,
+    servers.send_own(ctx, node, |backend, out| {
+        put_close(backend, name, out);
+        let parameters = prepared.types().and_then(KnownTypes::parameters);
+        frontend::put_parse(out, name, b"", parameters.unwrap_or(backend::NO_PARAMETERS));
+        backend.outstanding.push_back(OutstandingRequest::Parse {
+            name: name.into(),
+            id: REJECTED_ID,
+            is_internal: true,
+        });
+        backend.statements.insert(name, REJECTED_ID);
     });
-    backend.statements.insert(name, REJECTED_ID);
-    let conn = backend.conn;
-    ctx.wire.send(conn, &out);
 }
 
 /// Lets a node that lacks the statement reject a wrong number of parameters: it reports this error before any

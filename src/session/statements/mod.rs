@@ -71,7 +71,7 @@ impl StatementCopies {
         checks_types: bool,
     ) {
         let Some(backend) = servers.backend(ctx.pool, node) else { return };
-        let (name, mut out) = (&*prepared.name(), Vec::new());
+        let (name, mut out) = (prepared.name(), Vec::new());
         let settings = state.literal_settings();
         put_prepare(backend, name, &prepared, prepared.id(), Some(&settings), &mut out);
         ctx.client.count_server_parse(name);
@@ -80,8 +80,7 @@ impl StatementCopies {
         }
         frontend::put_sync(&mut out);
         backend.outstanding.push_back(OutstandingRequest::Internal(InternalQuery::Prepare));
-        let conn = backend.conn;
-        ctx.wire.send(conn, &out);
+        ctx.wire.send(backend.conn, &out);
         self.preparing = Some(prepared);
     }
 

@@ -51,8 +51,7 @@ impl StatementCopies {
             frontend::put_sync(&mut out);
             backend.outstanding.push_back(OutstandingRequest::Internal(InternalQuery::Prepare));
         }
-        let conn = backend.conn;
-        ctx.wire.send(conn, &out);
+        ctx.wire.send(backend.conn, &out);
         self.listed_at = Some((requests.request_number(), node));
         !out.is_empty()
     }

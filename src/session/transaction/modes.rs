@@ -48,8 +48,7 @@ pub(crate) fn report_earlier_reads(
     if let Some(backend) = servers.backend(ctx.pool, node).filter(|_| must_report) {
         let mut out = Vec::new();
         backend.put_begin(&mut out, SNAPSHOT_SQL);
-        let conn = backend.conn;
-        ctx.wire.send(conn, &out);
+        ctx.wire.send(backend.conn, &out);
     }
 }
 
