@@ -304,7 +304,7 @@ impl Channels {
     pub(super) fn must_sync_notifications(
         &mut self,
         ctx: &mut Ctx<'_>,
-        servers: &mut Servers,
+        servers: &Servers,
         node: NodeId,
         query: &ParsedQuery,
         write: WriteKind,

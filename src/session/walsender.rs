@@ -37,7 +37,7 @@ pub(crate) struct Walsender {
 
 impl Walsender {
     /// Starts the session on its server connection, with the server's own parameters.
-    fn start_walsender(&mut self, ctx: &mut Ctx<'_>) {
+    fn start_walsender(&self, ctx: &mut Ctx<'_>) {
         let link = self.servers.links().first();
         let Some(server) = link.and_then(|link| ctx.pool.get(link.pool_slot())) else { return };
         server.is_clean = false;
@@ -91,7 +91,7 @@ impl Walsender {
     }
 
     /// Forwards data of the server to the client.
-    fn on_walsender_data(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot, bytes: &[u8]) {
+    fn on_walsender_data(&self, ctx: &mut Ctx<'_>, slot: PoolSlot, bytes: &[u8]) {
         let Some(server) = ctx.pool.get(slot) else { return };
         // The client gets what began in earlier input, and then one range of this input.
         let (mut held, mut unsent, mut rest) = (Vec::new(), bytes, bytes);
@@ -147,7 +147,7 @@ impl Walsender {
     }
 
     /// Ends the session if its node is not in use any more, or is no longer the primary.
-    fn check_walsender_node(&mut self, ctx: &mut Ctx<'_>) {
+    fn check_walsender_node(&self, ctx: &mut Ctx<'_>) {
         let Some(link) = self.servers.links().first() else { return };
         let (node, shared) = (link.node(), &*ctx.shared);
 
@@ -162,7 +162,7 @@ impl Walsender {
 
     /// Takes over from the login.
     pub(super) fn start(ctx: &mut Ctx<'_>, servers: Servers, state: ServerState) -> Walsender {
-        let mut session = Walsender { servers, state, requests: Requests::default() };
+        let session = Walsender { servers, state, requests: Requests::default() };
         session.start_walsender(ctx);
         session
     }

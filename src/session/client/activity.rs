@@ -120,7 +120,7 @@ impl Ctx<'_> {
 
     /// Sets the status that SHOW POOL_PROCESSES displays, according to the transaction status.
     #[inline(always)]
-    pub(crate) fn update_status(&mut self, transaction: TxStatus) {
+    pub(crate) fn update_status(&self, transaction: TxStatus) {
         let status = match transaction {
             TxStatus::Idle => SessionStatus::Idle,
             _ => SessionStatus::IdleInTransaction,
@@ -129,7 +129,7 @@ impl Ctx<'_> {
     }
 
     #[inline(always)]
-    pub(crate) fn set_status(&mut self, status: SessionStatus) {
+    pub(crate) fn set_status(&self, status: SessionStatus) {
         let (segment, worker, slot) = (self.shared.segment, self.shared.worker, self.client.slot().index());
         segment.set_session_status(worker, slot, status);
         if self.client.activity.title_length > 0 {
@@ -216,7 +216,7 @@ impl Ctx<'_> {
     }
 
     /// Writes the session's row in shared memory.
-    pub(crate) fn write_row(&mut self, status: SessionStatus, balance_node: Option<NodeId>) {
+    pub(crate) fn write_row(&self, status: SessionStatus, balance_node: Option<NodeId>) {
         let here = self.shared.now.duration_since(self.client.identity.started).as_secs();
         let mut row = SessionRow {
             status,

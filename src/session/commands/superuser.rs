@@ -83,7 +83,9 @@ fn superuser_id(ctx: &Ctx<'_>) -> LoginId {
 fn start_superuser_check(ctx: &mut Ctx<'_>) -> Arc<SuperuserCheck> {
     let (view, key) = (&ctx.shared.view, ctx.client.key());
     let mut backends = ctx.config.backends();
-    backends.sort_by_key(|it| (!view.is_usable(it.id), view.is_suspect(it.id), view.writer() != Some(it.id)));
+    // A detached node may have old roles. It counts only if there is no other, so that an operator can attach one.
+    backends.retain(|it| view.is_usable(it.id) || view.main.is_none());
+    backends.sort_by_key(|it| (view.is_suspect(it.id), view.writer() != Some(it.id)));
     let check = Arc::new(SuperuserCheck {
         targets: backends.iter().map(|backend| Target::of(backend, &key.user, &key.database)).collect(),
         secret: ctx.pool.secret_for(&key.user, ctx.client.checkout_request(Duration::ZERO)).cloned(),

@@ -68,7 +68,7 @@ pub(crate) fn check_cancelled_commit(
 pub(crate) fn report_cancelled_commit(
     ctx: &mut Ctx<'_>,
     requests: &mut Requests,
-    servers: &mut Servers,
+    servers: &Servers,
     cache: &mut ResultCache,
     node: NodeId,
 ) {

@@ -167,7 +167,7 @@ impl TimeLimits {
         ctx: &mut Ctx<'_>,
         requests: &mut Requests,
         state: &ServerState,
-        servers: &mut Servers,
+        servers: &Servers,
         status: TxStatus,
     ) -> Option<Overdue> {
         let now = ctx.shared.now;
@@ -304,7 +304,7 @@ impl TimeLimits {
         &mut self,
         ctx: &mut Ctx<'_>,
         requests: &mut Requests,
-        servers: &mut Servers,
+        servers: &Servers,
         limit: TimeLimit,
         node: NodeId,
     ) -> Option<Overdue> {

@@ -374,7 +374,7 @@ impl Login {
         self.start_authentication(ctx, AuthMethod::Clear, PasswordChecker::Internal);
     }
 
-    pub(super) fn reject_password(&mut self, ctx: &mut Ctx<'_>, why: &str) {
+    pub(super) fn reject_password(&self, ctx: &mut Ctx<'_>, why: &str) {
         ctx.shared.segment.record_password_mismatch(&ctx.client.key().user, ctx.shared.micros());
         let text = format!("password authentication failed for user \"{}\"", ctx.client.key().user);
         self.reject_authentication(ctx, "28P01", &text, why);
@@ -390,7 +390,7 @@ impl Login {
     }
 
     /// Rejects the client; the reason is only logged.
-    fn reject_authentication(&mut self, ctx: &mut Ctx<'_>, code: &str, text: &str, why: &str) {
+    fn reject_authentication(&self, ctx: &mut Ctx<'_>, code: &str, text: &str, why: &str) {
         crate::log::Line::new(crate::log::Level::Log, text).detail(why).emit();
         if self.is_throttled(ctx) {
             return self.reject_throttled(ctx);
@@ -408,13 +408,13 @@ impl Login {
         delay > 0 && shared.segment.is_throttled(from, delay, shared.micros())
     }
 
-    fn reject_throttled(&mut self, ctx: &mut Ctx<'_>) {
+    fn reject_throttled(&self, ctx: &mut Ctx<'_>) {
         ctx.shared.segment.count_failure(CountedFailure::Client);
         ctx.fatal("53300", TOO_MANY_FAILED_LOGINS);
     }
 
     /// Rejects a client that has no entry in pool_hba.conf, or a `reject` entry.
-    fn reject_by_hba(&mut self, ctx: &mut Ctx<'_>, what: &str) {
+    fn reject_by_hba(&self, ctx: &mut Ctx<'_>, what: &str) {
         let (host, key) = (ctx.client.peer().host(), ctx.client.key());
         let tls = if self.tls.is_on() { "on" } else { "off" };
         let (user, database) = (&key.user, &key.database);

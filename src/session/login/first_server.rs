@@ -134,7 +134,7 @@ impl Login {
     }
 
     /// Lets a new client wait for the cluster, unless it has waited for this long.
-    pub(super) fn can_wait_at_login(&mut self, ctx: &mut Ctx<'_>, limit: Duration) -> bool {
+    pub(super) fn can_wait_at_login(&self, ctx: &mut Ctx<'_>, limit: Duration) -> bool {
         let can_wait = ctx.can_wait_for(limit);
         if can_wait {
             ctx.client.begin_wait(WaitFor::Cluster);
@@ -143,7 +143,7 @@ impl Login {
     }
 
     /// Lets a client wait until idle connections are closed, unless it has waited for too long.
-    pub(super) fn can_wait_for_room(&mut self, ctx: &mut Ctx<'_>) -> bool {
+    pub(super) fn can_wait_for_room(&self, ctx: &mut Ctx<'_>) -> bool {
         self.can_wait_at_login(ctx, ctx.config.failover_wait_timeout.max(MIN_WAIT_FOR_ROOM))
     }
 

@@ -118,7 +118,7 @@ impl Login {
         }
     }
 
-    fn start_tls(&mut self, ctx: &mut Ctx<'_>, acceptor: &Acceptor, received: &[u8]) {
+    fn start_tls(&self, ctx: &mut Ctx<'_>, acceptor: &Acceptor, received: &[u8]) {
         match acceptor.start() {
             Ok(ssl) => ctx.wire.secure(ctx.client.conn(), Owner::Client(ctx.client.slot()), ssl, received),
             Err(e) => ctx.fatal("53200", &format!("could not begin TLS: {}", tls::reasons(&e))),

@@ -34,7 +34,7 @@ impl Replicated {
     }
 
     /// Continues after the waiting input was retried.
-    pub(crate) fn after_retry(&mut self, ctx: &mut Ctx<'_>) {
+    pub(crate) fn after_retry(&mut self, ctx: &Ctx<'_>) {
         self.cache.drop_unawaited_fetch(ctx);
         self.commands.drop_unawaited_superuser_check(ctx);
     }
@@ -58,7 +58,7 @@ impl Replicated {
         Ok(used)
     }
 
-    fn on_consumed(&mut self, ctx: &mut Ctx<'_>) {
+    fn on_consumed(&self, ctx: &mut Ctx<'_>) {
         if !self.is_script_waiting() {
             ctx.client.forget_parser_jobs();
         }
@@ -144,22 +144,18 @@ impl Replicated {
             }
             SessionEvent::Fetched(name, value) => self.cache.on_fetched(ctx, &name, value),
             SessionEvent::CommandDone(number, result) => self.commands.on_command_done(ctx, number, result),
-            SessionEvent::TimeLimit => match self.limits.enforce(
-                ctx,
-                &mut self.requests,
-                &self.state,
-                &mut self.servers,
-                self.status,
-            ) {
-                Some(Overdue::WaitingMessage(error)) => self.reject_waiting_message(ctx, error),
-                Some(Overdue::HungServers(nodes)) => {
-                    nodes.into_iter().for_each(|node| self.drop_node(ctx, node, IGNORED_CANCEL, true))
+            SessionEvent::TimeLimit => {
+                match self.limits.enforce(ctx, &mut self.requests, &self.state, &self.servers, self.status) {
+                    Some(Overdue::WaitingMessage(error)) => self.reject_waiting_message(ctx, error),
+                    Some(Overdue::HungServers(nodes)) => {
+                        nodes.into_iter().for_each(|node| self.drop_node(ctx, node, IGNORED_CANCEL, true))
+                    }
+                    Some(Overdue::Transaction(code, text)) => ctx.fatal(code, text),
+                    // The next statement of a script begins without a message of the client.
+                    None if self.script.is_some() => self.limits.schedule_check(ctx.shared),
+                    None => {}
                 }
-                Some(Overdue::Transaction(code, text)) => ctx.fatal(code, text),
-                // The next statement of a script begins without a message of the client.
-                None if self.script.is_some() => self.limits.schedule_check(ctx.shared),
-                None => {}
-            },
+            }
             SessionEvent::StillQueued => {
                 if let Err(error) = self.servers.check_connection_wait(ctx, self.limits.wait_timeout()) {
                     self.reject_waiting_message(ctx, error);

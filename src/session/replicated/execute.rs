@@ -395,14 +395,14 @@ impl Replicated {
         self.finish_if_disconnected(ctx);
     }
 
-    fn finish_if_disconnected(&mut self, ctx: &mut Ctx<'_>) {
+    fn finish_if_disconnected(&self, ctx: &mut Ctx<'_>) {
         if self.client_disconnected {
             ctx.client.end(Ending::Lost);
         }
     }
 
     /// Sends COMMIT to the main node if the session ends while the other nodes are committing.
-    pub(super) fn commit_on_main_node(&mut self, ctx: &mut Ctx<'_>) {
+    pub(super) fn commit_on_main_node(&self, ctx: &mut Ctx<'_>) {
         let Some(request) = &self.request else { return };
         // A waiting step has not been sent to any node.
         let must_commit = if request.pending_step.is_some() {

@@ -82,7 +82,7 @@ impl Replicated {
 
     /// True if the message needs a snapshot that the client's transaction does not have yet. Applies to Parse
     /// and Bind, too, because the catalog may have to be queried for them.
-    pub(super) fn needs_snapshot(&mut self, ctx: &mut Ctx<'_>, kind: u8, body: &[u8]) -> Result<bool, Halt> {
+    pub(super) fn needs_snapshot(&self, ctx: &mut Ctx<'_>, kind: u8, body: &[u8]) -> Result<bool, Halt> {
         if !self.snapshot_isolation.is_enabled
             || self.snapshot_isolation.snapshot_epoch.is_some()
             || self.status != TxStatus::InTransaction
@@ -163,7 +163,7 @@ impl Replicated {
     }
 
     /// True if the step needs no snapshot lock or has acquired it.
-    pub(super) fn acquire_snapshot_lock(&mut self, ctx: &mut Ctx<'_>, next: &PlanStep) -> bool {
+    pub(super) fn acquire_snapshot_lock(&self, ctx: &mut Ctx<'_>, next: &PlanStep) -> bool {
         let Some(request) = &self.request else { return true };
         let mode = match next {
             PlanStep::TakeSnapshot(_) => LockMode::Snapshot,

@@ -60,7 +60,7 @@ impl Replicated {
     }
 
     /// Returns the parse result of a text of the client.
-    pub(super) fn parse_text(&mut self, ctx: &mut Ctx<'_>, text: &[u8]) -> Result<Rc<ParsedQuery>, WaitFor> {
+    pub(super) fn parse_text(&self, ctx: &mut Ctx<'_>, text: &[u8]) -> Result<Rc<ParsedQuery>, WaitFor> {
         if text.len() > MAX_PARSED_TEXT {
             return Ok(Rc::new(ParsedQuery::too_long(text)));
         }
@@ -216,7 +216,7 @@ impl Replicated {
 
     /// Rejects a statement that cannot be replicated exactly, or lets it run with a warning.
     fn accept_or_reject(
-        &mut self,
+        &self,
         ctx: &Ctx<'_>,
         warning: &mut Option<Rc<str>>,
         reason: &NotReplicable,

@@ -70,7 +70,7 @@ impl Routed {
             && batch.describes
             && !batch.statement.is_empty()
         {
-            self.copies.learn_cached_types(ctx, &mut self.state, &mut self.servers, batch.statement, answer);
+            self.copies.learn_cached_types(ctx, &mut self.state, &self.servers, batch.statement, answer);
         }
 
         Ok(answered.map(|_| batch.length))

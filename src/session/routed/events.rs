@@ -88,13 +88,7 @@ impl Routed {
     }
 
     fn check_time_limits(&mut self, ctx: &mut Ctx<'_>) {
-        match self.limits.enforce(
-            ctx,
-            &mut self.requests,
-            &self.state,
-            &mut self.servers,
-            self.state.status(),
-        ) {
+        match self.limits.enforce(ctx, &mut self.requests, &self.state, &self.servers, self.state.status()) {
             Some(Overdue::WaitingMessage(error)) => self.reject_waiting_message(ctx, error),
             Some(Overdue::HungServers(nodes)) => {
                 nodes.into_iter().for_each(|node| self.drop_node(ctx, node, IGNORED_CANCEL, true))

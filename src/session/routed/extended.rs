@@ -112,7 +112,7 @@ impl Routed {
             self.state.prepared().statements().get(parse.name).filter(|_| !parse.name.is_empty()).cloned();
         let id = match existing {
             Some(existing) => {
-                reserve_name(ctx, &mut self.servers, node, &existing);
+                reserve_name(ctx, &self.servers, node, &existing);
                 REJECTED_ID
             }
             None => {
@@ -141,10 +141,10 @@ impl Routed {
         if !parse.name.is_empty() {
             ctx.client.count(SessionCount::ClientParses, 1);
         }
-        send_parse(ctx, &mut self.servers, node, parse.name, parse.text, id);
+        send_parse(ctx, &self.servers, node, parse.name, parse.text, id);
         self.requests.note_batch_message();
         self.servers.send_to_node(ctx, &mut self.requests, node, whole);
-        query_parameter_types(ctx, &self.requests, &self.state, &mut self.servers, node, parse.name, id);
+        query_parameter_types(ctx, &self.requests, &self.state, &self.servers, node, parse.name, id);
         self.copies.note_parsed(&self.requests, id, node, write);
         Ok(header.length)
     }
@@ -170,7 +170,7 @@ impl Routed {
             Rc::default(),
             PrepareSource::OnlyOnNode(node),
         );
-        send_parse(ctx, &mut self.servers, node, name, TOO_LONG_STATEMENT.as_bytes(), id);
+        send_parse(ctx, &self.servers, node, name, TOO_LONG_STATEMENT.as_bytes(), id);
         self.requests.note_batch_message();
         self.servers.send_frame(ctx, &mut self.requests, node, header, rest)
     }
@@ -219,19 +219,19 @@ impl Routed {
         }
         if let Some(prepared) = &prepared {
             let count = || frontend::bind(body).ok().map(|bind| bind.parameter_count);
-            if !reject_parameter_count(ctx, &mut self.servers, node, prepared, count) {
+            if !reject_parameter_count(ctx, &self.servers, node, prepared, count) {
                 self.copies.ensure_prepared(
                     ctx,
                     &self.requests,
                     &self.state,
-                    &mut self.servers,
+                    &self.servers,
                     node,
                     prepared,
                 )?;
             }
             self.servers.log_sent_message(ctx, node, "Bind: ", prepared.text());
         } else if statement.is_empty() {
-            close_unnamed_statement(ctx, &mut self.servers, node);
+            close_unnamed_statement(ctx, &self.servers, node);
         }
         let signaled_pid =
             signaled_parameter.and_then(|parameter| frontend::bound_integer(body, parameter).ok().flatten());
@@ -265,25 +265,25 @@ impl Routed {
                     return Err(WaitFor::InternalQuery.into());
                 }
                 let has_failed = self.state.still_failed_on(&self.requests) == Some(node);
-                if !(has_failed && prepare_for_description(ctx, &mut self.servers, node, prepared)) {
+                if !(has_failed && prepare_for_description(ctx, &self.servers, node, prepared)) {
                     self.copies.ensure_prepared(
                         ctx,
                         &self.requests,
                         &self.state,
-                        &mut self.servers,
+                        &self.servers,
                         node,
                         prepared,
                     )?;
                 }
             } else if target.name.is_empty() {
-                close_unnamed_statement(ctx, &mut self.servers, node);
+                close_unnamed_statement(ctx, &self.servers, node);
             }
             node
         } else {
             self.node_for_portal(ctx, target.name)?
         };
         self.servers.log_sent_message(ctx, node, "", b"D message");
-        expect_description(ctx, &mut self.servers, node, prepared.as_deref());
+        expect_description(ctx, &self.servers, node, prepared.as_deref());
         self.requests.note_batch_message();
         self.servers.send_to_node(ctx, &mut self.requests, node, whole);
         Ok(whole.len())
@@ -471,7 +471,7 @@ impl Routed {
         }
         match self.servers.attach_node(ctx, &self.requests, &mut self.state, node) {
             Attach::Ready(_) => {
-                self.router.send_batch_wait(ctx, &mut self.servers, node);
+                self.router.send_batch_wait(ctx, &self.servers, node);
                 self.begin_request(ctx, Some(node));
                 self.requests.continue_on(node);
                 Ok(node)

@@ -99,7 +99,7 @@ impl Routed {
                 Placement::Node { node, write } => (node, write),
                 Placement::QueryCatalog(Question::ReplayLsn(node, lsn))
                     if may_wait
-                        && self.router.plan_lsn_wait(ctx, &self.requests, &mut self.servers, node, lsn) =>
+                        && self.router.plan_lsn_wait(ctx, &self.requests, &self.servers, node, lsn) =>
                 {
                     (node, WriteKind::No)
                 }
@@ -170,7 +170,7 @@ impl Routed {
             return Err(wait_to_begin(ctx, &self.requests));
         }
         if !is_plain {
-            wait_for_exclusive_database(ctx, &mut self.requests, &self.state, &mut self.servers, query)?;
+            wait_for_exclusive_database(ctx, &mut self.requests, &self.state, &self.servers, query)?;
         }
         if !is_plain || self.channels.used().is_some() {
             self.channels.prepare_channels(ctx, &mut self.state, &mut self.servers, query)?;
@@ -211,7 +211,7 @@ impl Routed {
             return Err(WaitFor::InternalQuery.into());
         }
         if self.channels.used().is_some()
-            && self.channels.must_sync_notifications(ctx, &mut self.servers, node, query, write)
+            && self.channels.must_sync_notifications(ctx, &self.servers, node, query, write)
         {
             return Err(WaitFor::Listener.into());
         }
@@ -222,7 +222,7 @@ impl Routed {
                 // The first statement ends a failed transaction: let it fail on this node, too.
                 self.servers.fail_on(ctx, node);
             }
-            report_earlier_reads(ctx, &self.state, &mut self.servers, node, query);
+            report_earlier_reads(ctx, &self.state, &self.servers, node, query);
         }
         Ok(())
     }

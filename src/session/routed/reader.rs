@@ -74,13 +74,7 @@ impl Routed {
                 self.cache.forward_to_client(ctx, frame::before(unsent, start));
                 unsent = start;
                 if commit == CancelledCommit::Report {
-                    report_cancelled_commit(
-                        ctx,
-                        &mut self.requests,
-                        &mut self.servers,
-                        &mut self.cache,
-                        node,
-                    );
+                    report_cancelled_commit(ctx, &mut self.requests, &self.servers, &mut self.cache, node);
                 } else if commit == CancelledCommit::Disconnect {
                     return self.drop_node(ctx, node, "a commit was cancelled", true);
                 }

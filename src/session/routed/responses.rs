@@ -101,7 +101,7 @@ impl Routed {
                     && self.copies.on_description(
                         ctx,
                         &mut self.state,
-                        &mut self.servers,
+                        &self.servers,
                         node,
                         header.kind,
                         body,
@@ -172,7 +172,7 @@ impl Routed {
         );
     }
 
-    fn on_notification(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot, body: &[u8]) -> ResponseAction {
+    fn on_notification(&self, ctx: &mut Ctx<'_>, slot: PoolSlot, body: &[u8]) -> ResponseAction {
         let Some(backend) = ctx.pool.peek(slot) else { return ResponseAction::Drop };
         if is_on_shared_channel(&self.state, body) {
             return ResponseAction::Drop;

@@ -54,7 +54,7 @@ impl Routed {
         }
 
         // From here on nothing waits.
-        forget_statement(ctx, &mut self.state, &mut self.servers, plan.node, b"");
+        forget_statement(ctx, &mut self.state, &self.servers, plan.node, b"");
         self.begin_simple_statement(ctx, plan, query, text);
         self.router.send_query(ctx, &mut self.requests, &self.servers, plan.node, whole);
         self.close_request(ctx, Some(plan.node), OutstandingRequest::Query);

@@ -64,7 +64,7 @@ impl Router {
         &mut self,
         ctx: &mut Ctx<'_>,
         requests: &Requests,
-        servers: &mut Servers,
+        servers: &Servers,
         node: NodeId,
         lsn: u64,
     ) -> bool {
@@ -100,7 +100,7 @@ impl Router {
     }
 
     /// Sends the planned wait ahead of the messages of a batch.
-    pub(crate) fn send_batch_wait(&mut self, ctx: &mut Ctx<'_>, servers: &mut Servers, node: NodeId) {
+    pub(crate) fn send_batch_wait(&mut self, ctx: &mut Ctx<'_>, servers: &Servers, node: NodeId) {
         let Some(lsn) = self.lsn_wait.needed.take() else { return };
         servers.send_own(ctx, node, |backend, out| {
             for text in wait_statements(lsn) {

@@ -13,7 +13,7 @@ use crate::types::NodeId;
 
 impl Servers {
     /// Lets the message at the head of the input wait, as no node can serve it.
-    pub(crate) fn wait_for_any_node(&mut self, ctx: &mut Ctx<'_>, requests: &mut Requests) -> Halt {
+    pub(crate) fn wait_for_any_node(&self, ctx: &mut Ctx<'_>, requests: &mut Requests) -> Halt {
         self.drain(ctx, requests, None)
             .err()
             .unwrap_or_else(|| wait_for(ctx, requests, ClusterChange::Primary))

@@ -16,7 +16,7 @@ impl Servers {
     /// follows the data.
     #[inline(never)]
     pub(crate) fn copy_message(
-        &mut self,
+        &self,
         ctx: &mut Ctx<'_>,
         requests: &mut Requests,
         header: Header,

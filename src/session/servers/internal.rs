@@ -13,7 +13,7 @@ const MAX_DELAY: u64 = 10_000;
 
 impl Servers {
     /// Records that the standby has replayed the position of the wait.
-    pub(crate) fn on_lsn_replayed(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
+    pub(crate) fn on_lsn_replayed(&self, ctx: &mut Ctx<'_>, node: NodeId) {
         let Some(backend) = self.backend(ctx.pool, node) else { return };
         if let Some(OutstandingRequest::WaitForLsn(lsn)) = backend.outstanding.pop_front() {
             ctx.shared.segment.note_replayed(node, lsn);

@@ -111,7 +111,7 @@ impl LostConnection {
 impl Servers {
     /// Closes the connection, but does not remove it from `links`.
     pub(crate) fn close_server(
-        &mut self,
+        &self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
         reason: &str,

@@ -67,7 +67,7 @@ impl Servers {
     /// That is a batch on another node, which is ended here, or responses of other nodes, which would
     /// otherwise get out of order. Nothing is pipelined after a simple query, since it may be a COPY.
     pub(crate) fn drain(
-        &mut self,
+        &self,
         ctx: &mut Ctx<'_>,
         requests: &mut Requests,
         node: Option<NodeId>,
@@ -117,7 +117,7 @@ impl Servers {
     }
 
     /// Ends the batch on its current node with an internal Sync.
-    pub(crate) fn end_batch(&mut self, ctx: &mut Ctx<'_>, requests: &mut Requests, node: NodeId) {
+    pub(crate) fn end_batch(&self, ctx: &mut Ctx<'_>, requests: &mut Requests, node: NodeId) {
         if requests.own_sync_sent() {
             return;
         }
@@ -156,7 +156,7 @@ impl Servers {
     }
 
     /// Logs a message that is being sent to a node. `form`: the kind of message; empty for simple queries.
-    pub(crate) fn log_sent_message(&mut self, ctx: &mut Ctx<'_>, node: NodeId, form: &str, text: &[u8]) {
+    pub(crate) fn log_sent_message(&self, ctx: &mut Ctx<'_>, node: NodeId, form: &str, text: &[u8]) {
         if ctx.config.log_per_node_statement {
             let pid = self.backend(ctx.pool, node).map_or(0, |backend| backend.pid);
             let text = String::from_utf8_lossy(text);

@@ -287,7 +287,7 @@ impl ServerState {
     }
 
     /// Invalidates cached catalog data after DDL.
-    pub(crate) fn invalidate_catalog(&mut self, ctx: &mut Ctx<'_>, statement: &Statement) {
+    pub(crate) fn invalidate_catalog(&mut self, ctx: &Ctx<'_>, statement: &Statement) {
         let is_own = |name: &Name| name.in_temp_schema() || self.temp_tables.has(name) == Some(true);
         let all_own = |names: &[Name]| !names.is_empty() && names.iter().all(is_own);
         if !statement.creates_temp.is_empty() || all_own(&statement.drops) || all_own(&statement.written) {

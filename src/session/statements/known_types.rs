@@ -69,7 +69,7 @@ impl StatementCopies {
         ctx: &mut Ctx<'_>,
         requests: &Requests,
         state: &ServerState,
-        servers: &mut Servers,
+        servers: &Servers,
         node: NodeId,
 
         prepared: &Prepared,
@@ -108,7 +108,7 @@ impl StatementCopies {
     pub(crate) fn reject_changed_types(
         &mut self,
         ctx: &mut Ctx<'_>,
-        servers: &mut Servers,
+        servers: &Servers,
         node: NodeId,
         prepared: &Prepared,
     ) -> bool {
@@ -128,7 +128,7 @@ impl StatementCopies {
         &mut self,
         ctx: &mut Ctx<'_>,
         state: &mut ServerState,
-        servers: &mut Servers,
+        servers: &Servers,
         node: NodeId,
         kind: u8,
         body: &[u8],
@@ -189,7 +189,7 @@ impl StatementCopies {
         &mut self,
         ctx: &mut Ctx<'_>,
         state: &mut ServerState,
-        servers: &mut Servers,
+        servers: &Servers,
         name: &[u8],
         response: &[u8],
     ) {
@@ -212,7 +212,7 @@ impl StatementCopies {
         &mut self,
         ctx: &mut Ctx<'_>,
         state: &mut ServerState,
-        servers: &mut Servers,
+        servers: &Servers,
         node: Option<NodeId>,
         prepared: &Prepared,
         types: KnownTypes,
@@ -242,7 +242,7 @@ impl StatementCopies {
 pub(super) fn query_types(
     ctx: &mut Ctx<'_>,
     requests: &Requests,
-    servers: &mut Servers,
+    servers: &Servers,
     node: NodeId,
     name: &[u8],
     id: u64,
@@ -269,7 +269,7 @@ pub(crate) fn query_parameter_types(
     ctx: &mut Ctx<'_>,
     requests: &Requests,
     state: &ServerState,
-    servers: &mut Servers,
+    servers: &Servers,
     node: NodeId,
     name: &[u8],
     id: u64,
@@ -296,7 +296,7 @@ pub(crate) fn query_parameter_types(
 /// Records a Describe of the client. `prepared`: the statement, or that of the portal.
 pub(crate) fn expect_description(
     ctx: &mut Ctx<'_>,
-    servers: &mut Servers,
+    servers: &Servers,
     node: NodeId,
     prepared: Option<&Prepared>,
 ) {

@@ -33,7 +33,7 @@ pub(super) fn with_own_settings(
 
 pub(crate) fn send_parse(
     ctx: &mut Ctx<'_>,
-    servers: &mut Servers,
+    servers: &Servers,
     node: NodeId,
     name: &[u8],
     text: &[u8],
@@ -82,7 +82,7 @@ pub(crate) fn use_on_node(
 
 /// Lets a node reject a message that refers to the unnamed statement of a session that has none. A shared connection
 /// may still have that of another session.
-pub(crate) fn close_unnamed_statement(ctx: &mut Ctx<'_>, servers: &mut Servers, node: NodeId) {
+pub(crate) fn close_unnamed_statement(ctx: &mut Ctx<'_>, servers: &Servers, node: NodeId) {
     servers.send_own(ctx, node, |backend, out| {
         put_internal_close(backend, Box::default(), out);
     });
@@ -90,7 +90,7 @@ pub(crate) fn close_unnamed_statement(ctx: &mut Ctx<'_>, servers: &mut Servers, 
 
 /// Ensures that a node rejects another statement of the same name. An empty statement is enough for that;
 /// preparing the original one might fail, for example if a table was dropped.
-pub(crate) fn reserve_name(ctx: &mut Ctx<'_>, servers: &mut Servers, node: NodeId, prepared: &Prepared) {
+pub(crate) fn reserve_name(ctx: &mut Ctx<'_>, servers: &Servers, node: NodeId, prepared: &Prepared) {
     if servers.backend(ctx.pool, node).is_some_and(|backend| !backend.statements.contains(prepared.name())) {
         prepare_empty(ctx, servers, node, prepared);
     }
@@ -100,7 +100,7 @@ pub(crate) fn reserve_name(ctx: &mut Ctx<'_>, servers: &mut Servers, node: NodeI
 /// rows. The node could not prepare it now, but an empty one has the same description.
 pub(crate) fn prepare_for_description(
     ctx: &mut Ctx<'_>,
-    servers: &mut Servers,
+    servers: &Servers,
     node: NodeId,
     prepared: &Prepared,
 ) -> bool {
@@ -120,7 +120,7 @@ fn must_prepare(ctx: &mut Ctx<'_>, servers: &Servers, node: NodeId, prepared: &P
 }
 
 /// Prepares an empty statement with the name and the parameters of the original one.
-fn prepare_empty(ctx: &mut Ctx<'_>, servers: &mut Servers, node: NodeId, prepared: &Prepared) {
+fn prepare_empty(ctx: &mut Ctx<'_>, servers: &Servers, node: NodeId, prepared: &Prepared) {
     let name = prepared.name();
     servers.send_own(ctx, node, |backend, out| {
         put_close(backend, name, out);
@@ -139,7 +139,7 @@ fn prepare_empty(ctx: &mut Ctx<'_>, servers: &mut Servers, node: NodeId, prepare
 /// error of the statement itself. Returns whether the number is wrong.
 pub(crate) fn reject_parameter_count(
     ctx: &mut Ctx<'_>,
-    servers: &mut Servers,
+    servers: &Servers,
     node: NodeId,
     prepared: &Prepared,
     count: impl FnOnce() -> Option<u16>,

@@ -65,7 +65,7 @@ impl StatementCopies {
         &mut self,
         ctx: &mut Ctx<'_>,
         state: &ServerState,
-        servers: &mut Servers,
+        servers: &Servers,
         node: NodeId,
         prepared: Rc<Prepared>,
         checks_types: bool,
@@ -165,7 +165,7 @@ pub(crate) fn note_prepared(
     ctx: &mut Ctx<'_>,
     requests: &Requests,
     state: &mut ServerState,
-    servers: &mut Servers,
+    servers: &Servers,
     node: NodeId,
     statement: &Statement,
 
@@ -219,7 +219,7 @@ pub(crate) fn note_prepared(
 pub(crate) fn forget_statement(
     ctx: &mut Ctx<'_>,
     state: &mut ServerState,
-    servers: &mut Servers,
+    servers: &Servers,
     node: NodeId,
     name: &[u8],
 ) {

@@ -19,7 +19,7 @@ impl StatementCopies {
         ctx: &mut Ctx<'_>,
         requests: &mut Requests,
         state: &ServerState,
-        servers: &mut Servers,
+        servers: &Servers,
         node: NodeId,
         query: &ParsedQuery,
     ) -> bool {

@@ -17,7 +17,7 @@ pub(crate) fn wait_for_exclusive_database(
     ctx: &mut Ctx<'_>,
     requests: &mut Requests,
     state: &ServerState,
-    servers: &mut Servers,
+    servers: &Servers,
     query: &ParsedQuery,
 ) -> Result<(), Halt> {
     let statements = query.statements.iter().filter(|statement| !statement.is_forced);

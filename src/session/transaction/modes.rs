@@ -36,7 +36,7 @@ pub(crate) fn note_transaction_modes(
 pub(crate) fn report_earlier_reads(
     ctx: &mut Ctx<'_>,
     state: &ServerState,
-    servers: &mut Servers,
+    servers: &Servers,
     node: NodeId,
     query: &ParsedQuery,
 ) {
