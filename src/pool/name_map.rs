@@ -4,6 +4,9 @@
 
 use std::collections::HashMap;
 
+/// Number of names up to which comparing them is cheaper than hashing.
+const MAX_SEARCHED: usize = 3;
+
 #[derive(Debug)]
 pub struct NameMap<V> {
     unnamed: Option<V>,
@@ -21,7 +24,13 @@ impl<V> Default for NameMap<V> {
 impl<V> NameMap<V> {
     #[inline]
     pub fn get(&self, name: &[u8]) -> Option<&V> {
-        if name.is_empty() { self.unnamed.as_ref() } else { self.named.get(name) }
+        if name.is_empty() {
+            self.unnamed.as_ref()
+        } else if self.named.capacity() <= MAX_SEARCHED {
+            self.named.iter().find(|(known, _)| ***known == *name).map(|(_, value)| value)
+        } else {
+            self.named.get(name)
+        }
     }
 
     pub fn get_mut(&mut self, name: &[u8]) -> Option<&mut V> {
@@ -60,7 +69,7 @@ impl<V> NameMap<V> {
     /// Removes all entries for which `keep` returns false, and returns their names except the empty one.
     pub fn take_unless(&mut self, keep: impl Fn(&[u8], &V) -> bool) -> Vec<Box<[u8]>> {
         self.unnamed.take_if(|value| !keep(b"", value));
-        if self.named.is_empty() {
+        if self.named.is_empty() || self.named.iter().all(|(name, value)| keep(name, value)) {
             return Vec::new();
         }
         self.named

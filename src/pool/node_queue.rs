@@ -1,6 +1,6 @@
 //! Connections of a shared pool to one node, and the sessions that wait for them.
 //!
-//! Short reads are sent together (`session::read_batch`). As long as they keep all processors of the server busy, further
+//! Short reads are sent together (`session::table::read_batches`). As long as they keep all processors of the server busy, further
 //! ones wait: the server could not run them earlier anyway.
 
 use std::collections::VecDeque;

@@ -26,7 +26,10 @@ pub use batch_group::batch_group;
 pub use config::{FunctionLists, Mode, OnWrite, ReadAfterWrite, RouteConfig};
 pub use dml_adaptive::{NoRecentWrites, RecentWrites, changes_definitions, same_table, tables_written};
 pub use explain::{Explanation, explain};
-pub use node::{Draw, candidates, choose_balance_node, draw_by_weight, may_keep_balance_node, node_for_read};
+pub use node::{
+    Draw, candidates, choose_balance_node, choose_by_weight, draw_by_weight, may_keep_balance_node,
+    node_for_read,
+};
 pub use reason::{Reason, numbered_rules};
 pub use redirect::{Preference, application_preference, preference};
 pub use replay_safety::only_reads;

@@ -39,6 +39,31 @@ pub fn choose_balance_node(
     preferred.or_else(|| draw(random, &|_| true)).or_else(fallback)
 }
 
+/// As above, by the weights of the nodes.
+pub fn choose_by_weight(
+    cluster: &ClusterView,
+    config: &RouteConfig,
+    preference: Option<Preference>,
+    random: f64,
+) -> Option<NodeId> {
+    match is_drawn_by_weight_alone(cluster, config, preference) {
+        true => draw_by_weight(cluster, random, &|_| true).or(cluster.main),
+        false => choose_balance_node(cluster, config, preference, random, &mut |random, is_allowed| {
+            draw_by_weight(cluster, random, is_allowed)
+        }),
+    }
+}
+
+/// True in the usual case, in which no rule restricts the draw.
+#[inline]
+fn is_drawn_by_weight_alone(
+    cluster: &ClusterView,
+    config: &RouteConfig,
+    preference: Option<Preference>,
+) -> bool {
+    config.mode != Mode::Raw && config.load_balance && preference.is_none() && cluster.suspects.is_empty()
+}
+
 /// True if a session may keep its load balance node: [`choose_balance_node`] could still draw it.
 ///
 /// Otherwise the node has only stood in for another one, or roles or weights have changed since the draw.
@@ -48,6 +73,11 @@ pub fn may_keep_balance_node(
     preference: Option<Preference>,
     node: NodeId,
 ) -> bool {
+    if is_drawn_by_weight_alone(cluster, config, preference)
+        && cluster.node(node).is_some_and(NodeView::shares_reads)
+    {
+        return true;
+    }
     // A preference may refer to roles, which are not known without a primary.
     if preference.is_some() && cluster.primary.is_none() {
         return !cluster.is_suspect(node);
@@ -95,6 +125,7 @@ fn draw_preferred(
 }
 
 /// Draws one of the usable nodes that `is_allowed` accepts, by weight; `None` if none has a weight.
+#[inline(always)]
 pub fn draw_by_weight(
     cluster: &ClusterView,
     random: f64,
@@ -137,6 +168,7 @@ pub fn candidates<'a>(
 }
 
 /// Returns the node for a read: the load balance node, unless it is unusable or lags too far behind.
+#[inline(always)]
 pub fn node_for_read(cluster: &ClusterView, config: &RouteConfig, balance_node: NodeId) -> (NodeId, Reason) {
     let fallback = cluster.writer().unwrap_or(balance_node);
     if config.mode == Mode::Raw {
@@ -183,6 +215,7 @@ fn relative_delay(node: &NodeView, config: &RouteConfig) -> f32 {
 
 /// Compares the delay with each threshold that is set; an unknown delay is within none.
 /// The exception is a suspect primary: no delay can be measured then, and the primary would not answer the read.
+#[inline(always)]
 fn lag(cluster: &ClusterView, node: &NodeView, config: &RouteConfig) -> Lag {
     let mut unknown = false;
     for (limit, lag) in limits(node, config) {

@@ -75,7 +75,7 @@ pub struct SessionHistory {
 impl SessionHistory {
     /// Returns why all reads go to the write node; `None`: it depends on what they read. The first rule
     /// that applies is the reason.
-    #[inline]
+    #[inline(always)]
     pub fn reason_for_primary(&self, cluster: &ClusterView, config: &RouteConfig) -> Option<Reason> {
         let has_written = self.tx_wrote.is_write();
         let rule = match config.on_write {

@@ -1,4 +1,4 @@
-//! How many executions of a query may run in one batch (`session::read_batch`), learned from their durations.
+//! How many executions of a query may run in one batch (`session::table::read_batches`), learned from their durations.
 
 use std::cell::Cell;
 use std::time::Duration;

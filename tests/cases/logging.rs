@@ -202,7 +202,7 @@ fn log_error_verbosity_selects_the_logged_fields() {
             |at: &&str| at.starts_with("src/") && !at.starts_with("src/log/") && at.contains(".rs:");
         assert!(places.iter().all(is_place), "{places:?}");
         assert!(
-            !location || places.iter().any(|at| at.starts_with("src/session/stats/activity.rs:")),
+            !location || places.iter().any(|at| at.starts_with("src/session/client/activity.rs:")),
             "{places:?}"
         );
     }

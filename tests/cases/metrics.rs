@@ -123,7 +123,7 @@ fn primary_reads(balancer: &Balancer, before: &Page) -> Vec<(String, f64)> {
 fn reads_on_the_primary_are_counted_by_rule() {
     let database = shared().database("rules");
     shared().prepare(&database, "CREATE SEQUENCE s; CREATE TABLE t (n int)");
-    // Without the statement log, repeated statements take the fast path.
+    // Without the statement log, repeated statements are sent in one piece.
     for change in [|conf| conf, Conf::with_statement_log] {
         let balancer = start(change);
         let mut client = Client::connect(&balancer.target(&database));

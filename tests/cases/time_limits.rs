@@ -67,6 +67,18 @@ fn roll_back(client: &mut Client, is_simple: bool) {
 }
 
 #[test]
+fn connection_of_an_ended_transaction_passes_no_setting_on() {
+    let database = shared().database("idle_transaction_setting");
+    let balancer = start(|conf| conf.set("idle_transaction_timeout", "200ms").set("default_pool_size", "1"));
+    let target = balancer.target(&database);
+    let (mut idle, mut other) = (Client::connect(&target), Client::connect(&target));
+    idle.simple("SET work_mem = '7MB'").simple("BEGIN ISOLATION LEVEL SERIALIZABLE").send();
+    idle.read_until_ready().succeeded();
+    idle.read_until_ready().succeeded();
+    assert_eq!(other.query_value("SHOW work_mem"), "4MB");
+}
+
+#[test]
 fn idle_transaction_frees_locks_and_connection_at_once() {
     let cluster = shared();
     let database = cluster.database("idle_transaction");

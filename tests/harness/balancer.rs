@@ -76,7 +76,7 @@ impl Conf {
             .set("statement_level_load_balance", "off")
     }
 
-    /// Enables the log line for each statement. This closes the fast path (`session/query/fast_path.rs`).
+    /// Enables the log line for each statement. Then no reads are batched, and BEGIN is sent at once.
     pub(crate) fn with_statement_log(self) -> Conf {
         self.set("log_per_node_statement", "on")
     }

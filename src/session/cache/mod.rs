@@ -266,6 +266,7 @@ impl ResultCache {
     }
 
     /// Invalidates the results that a commit affects, before the client is told of the commit.
+    #[inline(never)]
     fn invalidate_cached_results(&self, ctx: &Ctx<'_>) {
         ctx.shared.segment.note_commit(&self.tables_to_invalidate.written(&ctx.client.key().database));
     }

@@ -158,7 +158,7 @@ impl Ctx<'_> {
         }
     }
 
-    /// As above, with `failover_wait_timeout`.
+    /// Like `can_wait_for`, with `failover_wait_timeout`.
     pub(crate) fn can_keep_waiting(&mut self) -> bool {
         self.can_wait_for(self.config.failover_wait_timeout)
     }

@@ -1,7 +1,7 @@
 //! Handles the loss of a server connection.
 //!
 //! Statements on other nodes continue. Reads are replayed (`replay`), other statements get an error. A
-//! transaction fails until its end (`aborted_transaction`). A session with state that cannot be restored is
+//! transaction fails until its end (`transaction::aborted`). A session with state that cannot be restored is
 //! closed.
 
 use super::Failover;

@@ -66,6 +66,7 @@ impl Failover {
     }
 
     /// Checks the role of the presumed primary before a write, or before a transaction that may write.
+    #[inline]
     pub(crate) fn verify_primary(
         &self,
         ctx: &mut Ctx<'_>,

@@ -57,6 +57,7 @@ impl Failover {
     }
 
     /// Checks that a replayed statement may run again.
+    #[inline(never)]
     pub(crate) fn check_replay(
         &mut self,
         ctx: &mut Ctx<'_>,

@@ -132,7 +132,8 @@ impl TimeLimits {
         let key = ctx.client.key();
         let timeouts = shared.common.config.timeouts(&key.user, roles.of(&key.user), &key.database);
         self.set(timeouts, shared.now);
-        if self.is_limited() {
+        // A new session is idle.
+        if self.is_limited() && ctx.client.is_active() {
             shared.limit_schedule.check_at(shared.now);
         }
     }
@@ -227,7 +228,8 @@ impl TimeLimits {
             Some(_) => is_skipping || requests.unanswered_messages() == 0,
             None => status != TxStatus::Idle,
         };
-        let is_idle = statement.is_none() && awaits_client && ctx.client.input().is_empty();
+        let is_idle =
+            statement.is_none() && awaits_client && ctx.client.input().is_empty() && !ctx.client.is_blocked();
         let last_end = requests.last_end();
         let idle = last_end.map_or(ctx.client.last_active(), |end| end.max(ctx.client.last_active()));
         let batch = (requests.batch_node().is_some() && !ctx.client.is_blocked()).then_some(idle);

@@ -17,7 +17,9 @@ use crate::session::client::{Client, Ctx, Ending, MAX_STATEMENT_LENGTH, Stage};
 use crate::session::halt::{Halt, Step, WaitFor};
 use crate::session::handler::Handler;
 use crate::session::requests::Requests;
-use crate::session::servers::{LostConnection, Servers, end_internal_query, on_internal_message};
+use crate::session::servers::{
+    AttachedServer, LostConnection, Servers, end_internal_query, on_internal_message,
+};
 use crate::session::state::ServerState;
 use crate::session::worker::UserLookup;
 use crate::types::{NodeId, PoolSlot};
@@ -214,6 +216,14 @@ impl Handler for Login {
     fn on_cluster_changed(&mut self, ctx: &mut Ctx<'_>) {
         while let Some(lost) = self.servers.close_unused_node(ctx, &self.requests, &self.state) {
             self.on_server_lost(ctx, lost);
+        }
+        let has_moved = |link: &&AttachedServer| {
+            ctx.pool
+                .peek(link.pool_slot())
+                .is_some_and(|it| it.attempt.has_old_address || it.attempt.is_replaced_server)
+        };
+        if let Some(node) = self.servers.links().iter().find(has_moved).map(AttachedServer::node) {
+            self.drop_node(ctx, node, "its connections are being replaced", true);
         }
     }
 

@@ -13,6 +13,7 @@ use crate::wire::{frame, frontend};
 
 impl Routed {
     /// Answers the batch at the head of the input from the cache, if possible; returns its length.
+    #[inline(never)]
     pub(super) fn batch_from_cache(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -77,6 +78,7 @@ impl Routed {
     }
 
     /// Answers a request from the cache, if possible, and returns the response. `batch`: see `ResultCache::look_up`.
+    #[inline(never)]
     pub(super) fn answer_from_cache(
         &mut self,
         ctx: &mut Ctx<'_>,

@@ -14,6 +14,7 @@ use crate::types::NodeId;
 
 impl Routed {
     /// Returns unneeded connections after a statement, if they are shared.
+    #[inline(always)]
     pub(super) fn update_shared_pooling(&mut self, ctx: &mut Ctx<'_>) {
         if self.state.check().used().is_some() && !ctx.client.is_closed() {
             check_left_state(ctx, &self.requests, &mut self.state, &mut self.servers);
@@ -22,7 +23,7 @@ impl Routed {
             self.servers.release_at_rest(ctx, &self.requests, &self.state);
         }
         // The state that has kept an old connection may have ended.
-        if !self.servers.links().is_empty() && ctx.client.is_active() {
+        if self.servers.has_outdated_server(ctx.pool) && ctx.client.is_active() {
             self.drop_outdated_servers(ctx);
         }
     }

@@ -18,6 +18,7 @@ use crate::wire::frontend::{self, Bind, Parse};
 
 impl Routed {
     /// Answers a console command sent as a simple query.
+    #[inline(never)]
     pub(super) fn answer_console_query(
         &mut self,
         ctx: &mut Ctx<'_>,

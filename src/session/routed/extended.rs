@@ -247,7 +247,7 @@ impl Routed {
         let is_statement = target.kind == b'S';
         let prepared = match is_statement {
             true => self.state.prepared().statements().get(target.name).cloned(),
-            // The fast path does not track types of the unnamed statement, which clients usually parse again.
+            // `whole_batch` does not track types of the unnamed statement, which clients usually parse again.
             false => {
                 let portal = self.state.prepared().portals().get(target.name);
                 portal

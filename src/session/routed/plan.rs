@@ -228,6 +228,7 @@ impl Routed {
     }
 
     /// Prepares the statements that PREPARE and EXECUTE refer to, if the node lacks them. True: retry later.
+    #[inline(never)]
     fn prepare_on_node(
         &mut self,
         ctx: &mut Ctx<'_>,

@@ -119,6 +119,10 @@ impl Routed {
                     status,
                     &request,
                 );
+            if !is_unchanged && self.requests.is_all_answered() {
+                // A waiting message may begin a transaction, in which the session cannot change its pool.
+                self.servers.join_shared_pool(ctx, &self.requests, &self.state);
+            }
             if status == TxStatus::Idle && !has_ended {
                 ctx.count_transaction(node, request.is_committed());
             }

@@ -153,21 +153,27 @@ impl Router {
         class: StatementClass,
     ) -> Option<NodeId> {
         let shared = &mut *ctx.shared;
-        let (model, micros) = (route::adaptive_model(&shared.segment), shared.micros());
+        let (number, preference) = (shared.random.uniform(), self.redirect_preference.as_deref().copied());
+        let model = shared
+            .common
+            .routes
+            .must_measure_statements()
+            .then(|| route::adaptive_model(&shared.segment))
+            .flatten();
+        let Some(model) = model else {
+            return route::choose_by_weight(&shared.view, &shared.common.routes, preference, number);
+        };
+        let (micros, mut choice) = (shared.micros(), None);
         let WorkerState { view, common, random, scratch, now, .. } = shared;
         let (routes, scratch) = (&*common.routes, scratch.candidates_mut());
-        let (number, mut choice) = (random.uniform(), None);
-        let draw = &mut |number: f64, is_allowed: &dyn Fn(&NodeView) -> bool| {
-            let Some(model) = model.filter(|_| routes.must_measure_statements()) else {
-                return route::draw_by_weight(view, number, is_allowed);
-            };
+
+        let draw = &mut |_: f64, is_allowed: &dyn Fn(&NodeView) -> bool| {
             scratch.clear();
             let is_allowed = |node: &NodeView| is_allowed(node) && !servers.is_avoided(*now, node.id);
             scratch.extend(route::candidates(view, routes, &is_allowed));
             choice = model.choose(&routes.adaptive, scratch, class, micros, &mut || random.bits());
             choice.map(|choice| choice.node)
         };
-        let preference = self.redirect_preference.as_deref().copied();
         let node = route::choose_balance_node(view, routes, preference, number, draw);
         ctx.client.note_choice(choice);
         node

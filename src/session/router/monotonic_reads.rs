@@ -55,7 +55,7 @@ impl ReadHistory {
 
 impl Router {
     /// Records a statement that is being sent to `node`; `None`: the query cache answers it.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn begin_read(
         &mut self,
         ctx: &Ctx<'_>,
@@ -114,7 +114,11 @@ impl Router {
 
 /// True if the result may have data from tables. The row count of a write does not count.
 fn shows_data(query: &ParsedQuery, text: &[u8]) -> bool {
-    let has_returning = LazyCell::new(|| text.windows(9).any(|word| word.eq_ignore_ascii_case(b"returning")));
+    let has_returning = LazyCell::new(|| {
+        let mut words =
+            memchr::memchr2_iter(b'g', b'G', text).filter_map(|end| text.get(end.checked_sub(8)?..=end));
+        words.any(|word| word.eq_ignore_ascii_case(b"returning"))
+    });
     let may_show = |statement: &Statement| match &statement.kind {
         Kind::Select => !statement.relations.is_empty() || !statement.functions.is_empty(),
         Kind::Insert | Kind::Update | Kind::Delete | Kind::Merge => *has_returning,

@@ -29,6 +29,7 @@ pub(crate) enum Placement {
 
 impl Router {
     /// Chooses the node for a statement.
+    #[inline(never)]
     pub(crate) fn route_statement(
         &mut self,
         ctx: &mut Ctx<'_>,

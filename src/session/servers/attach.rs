@@ -1,10 +1,11 @@
 //! Attaches a node to the session and brings it up to date: connection, settings, transaction.
 
+use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use super::Servers;
 use super::link::AttachedServer;
-use crate::config::FailoverSessionPolicy;
+use crate::config::{Config, FailoverSessionPolicy};
 use crate::pool::{Checkout, Failure, InternalQuery, OutstandingRequest, ServerConn};
 use crate::session::client::{Ctx, Ending, log_internal};
 use crate::session::halt::{ErrorReply, Halt, WaitFor};
@@ -55,7 +56,9 @@ impl Servers {
         node: NodeId,
         needs_name: bool,
     ) -> Attach {
-        if let Some(incomplete) = self.connect_node(ctx, requests, state, node) {
+        if !self.is_attached_to(node)
+            && let Some(incomplete) = self.connect_node(ctx, requests, state, node)
+        {
             return incomplete;
         }
         let is_write_node = state.write_node(ctx) == Some(node);
@@ -70,7 +73,7 @@ impl Servers {
         let Some(backend) = ctx.pool.get(link.pool_slot).filter(|_| !link.opening) else {
             return Attach::Wait(WaitFor::Connection);
         };
-        if backend.outstanding.iter().any(is_awaited) {
+        if !backend.outstanding.is_empty() && backend.outstanding.iter().any(is_awaited) {
             return Attach::Wait(WaitFor::InternalQuery);
         }
         if state.transaction().is_some_and(|tx| tx.failed_on() == Some(node)) {
@@ -83,7 +86,9 @@ impl Servers {
         }
         let out = ctx.shared.scratch.messages_mut();
         out.clear();
-        if backend.outstanding.back().is_none_or(OutstandingRequest::ends_with_ready) {
+        if !backend.statements_to_close.is_empty()
+            && backend.outstanding.back().is_none_or(OutstandingRequest::ends_with_ready)
+        {
             put_closes(backend, out);
         }
         let inside = state.transaction().is_some_and(|tx| link.has_transaction(tx));
@@ -91,14 +96,13 @@ impl Servers {
         if state.gucs().has_newer_than(link.guc_version, is_write_node) {
             let (before, after) = state.missing_settings(link.guc_version, is_write_node, explicit);
             let texts = before.into_iter().chain(after.into_iter().filter(|_| inside || !explicit));
-            for text in texts {
-                log_internal(&ctx.config, node, backend.pid, &text);
-                backend.put_query(out, text.as_bytes(), InternalQuery::Settings);
-                wait = true;
-            }
+            wait |= put_settings(&ctx.config, backend, texts, out);
         }
         // An outstanding request may be changing the name.
-        if needs_name && requests.is_all_answered() {
+        if needs_name
+            && requests.is_all_answered()
+            && (wait || !backend.has_application_name(ctx.client.application_name()))
+        {
             wait |= state.put_application_name(ctx.client.application_name(), backend, inside, wait, out);
         }
         if is_write_node && !inside && self.must_list_channels {
@@ -108,11 +112,9 @@ impl Servers {
         if !inside && let Some(tx) = state.transaction_mut() {
             let begin = link.join(tx, backend, at_begin, is_write_node, out);
             log_internal(&ctx.config, node, backend.pid, &begin);
-            let (_, after) = state.missing_settings(link.guc_version, is_write_node, true);
-            for text in after {
-                log_internal(&ctx.config, node, backend.pid, &text);
-                backend.put_query(out, text.as_bytes(), InternalQuery::Settings);
-                wait = true;
+            if state.gucs().has_newer_than(link.guc_version, is_write_node) {
+                let (_, after) = state.missing_settings(link.guc_version, is_write_node, true);
+                wait |= put_settings(&ctx.config, backend, after, out);
             }
         }
         link.guc_version = link.guc_version.updated(state.gucs().newest(), is_write_node);
@@ -338,4 +340,20 @@ pub(crate) fn put_channels(
     server.put_query(out, texts.join("; ").as_bytes(), InternalQuery::Settings);
     (link.listens, link.lists_channels) = (true, true);
     true
+}
+
+/// Appends a query for each setting; returns whether there is one.
+#[inline(never)]
+fn put_settings(
+    config: &Config,
+    backend: &mut ServerConn,
+    texts: impl IntoIterator<Item = Rc<str>>,
+    out: &mut Vec<u8>,
+) -> bool {
+    let length = out.len();
+    for text in texts {
+        log_internal(config, backend.node, backend.pid, &text);
+        backend.put_query(out, text.as_bytes(), InternalQuery::Settings);
+    }
+    out.len() > length
 }

@@ -38,6 +38,7 @@ impl Servers {
         }
     }
 
+    #[inline(always)]
     pub(crate) fn send_to_node(
         &self,
         ctx: &mut Ctx<'_>,

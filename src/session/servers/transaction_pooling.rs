@@ -2,7 +2,7 @@
 //! it has state there, and takes any free one when it needs one.
 //!
 //! Session state is restored on the next connection: settings by `attach`, statements by
-//! `prepared_statements`. A connection with state that cannot be restored (`pinned`, `temp_tables`) stays
+//! `statements`. A connection with state that cannot be restored (`pinned`, `temp_tables`) stays
 //! with the session.
 
 use std::rc::Rc;
@@ -170,13 +170,14 @@ impl Servers {
     }
 
     /// Returns the connections without state, unless a request or a transaction needs them.
+    #[inline(always)]
     pub(crate) fn release_at_rest(&mut self, ctx: &mut Ctx<'_>, requests: &Requests, state: &ServerState) {
         let is_at_rest =
             !ctx.client.is_closed() && requests.is_all_answered() && !self.shared_pooling.is_waiting;
         if is_at_rest {
-            self.join_shared_pool(ctx, requests, state);
             // After a time limit, the servers have no transaction any more, although the client has.
             if state.transaction().is_none() || state.is_aborted() {
+                self.join_shared_pool(ctx, requests, state);
                 self.release_shared(ctx, requests, state);
                 if self.shown_pin != PinCause::None || !self.links.is_empty() {
                     self.show_pin(ctx, state);
@@ -185,9 +186,7 @@ impl Servers {
         }
     }
 
-    /// Joins the pool of equal sessions, or leaves it, after all outstanding requests. This must happen
-    /// before the next statement is sent, since its response may take the fast path, which checks only the
-    /// pool.
+    /// Joins the pool of equal sessions, or leaves it, after all outstanding requests.
     pub(crate) fn join_shared_pool(&mut self, ctx: &mut Ctx<'_>, requests: &Requests, state: &ServerState) {
         if !ctx.config.shares_connections() {
             return;
@@ -209,10 +208,11 @@ impl Servers {
         self.shared_pooling.shared_pool = Some((newest, ctx.pool.join(pool_key)));
     }
 
-    /// Returns the connections on which the session has no state. Its shared pool must be up to date.
+    /// Returns the connections on which the session has no state. They must have the settings of its shared pool.
     #[inline]
     pub(super) fn release_shared(&mut self, ctx: &mut Ctx<'_>, requests: &Requests, state: &ServerState) {
-        if self.shared_pooling.shared_pool.is_some() {
+        if self.shared_pooling.shared_pool.as_ref().is_some_and(|(at, _)| *at >= state.gucs().newest_valid())
+        {
             self.release_unpinned(ctx, requests, state);
         }
     }
@@ -242,6 +242,7 @@ impl Servers {
 }
 
 /// Returns why the session shares none of its connections.
+#[inline(always)]
 pub(crate) fn reason_not_to_share(ctx: &Ctx<'_>, state: &ServerState) -> Option<PinCause> {
     let has_uncopyable_statement = || {
         let statements = state.prepared().statements();

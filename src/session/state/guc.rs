@@ -301,7 +301,7 @@ fn set_config(name: &str, value: &str, local: bool, encoding: ClientEncoding) ->
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::session::ServerState;
+    use crate::session::state::ServerState;
 
     fn run(state: &mut ServerState, sql: &str) {
         let query = crate::sql::parse_query(sql);

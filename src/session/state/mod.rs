@@ -407,7 +407,7 @@ impl ServerState {
     }
 
     /// Returns what matters to all reads of the session.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn history(&self, routes: &RouteConfig) -> SessionHistory {
         let tx = self.transaction.as_ref();
         let is_serializable = self.is_serializable;

@@ -142,7 +142,7 @@ impl PreparedStatements {
 
     /// Returns the batch at the head of the input with its statement, if it asks for one result and tells the session
     /// nothing new about the statement.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn known_batch<'a>(&self, rest: &'a [u8]) -> Option<(Batch<'a>, Rc<Prepared>)> {
         let batch = Batch::read(rest)?;
         let prepared = self.statements.get(batch.statement).filter(|known| known.can_be_copied(true))?;

@@ -1,7 +1,7 @@
 //! Settings that the server reports (ParameterStatus), so that changes inside functions are known, too.
 //!
 //! Without the report, a read on another node would use the old value after a function has changed it. Other settings
-//! pin the session (`code_state`).
+//! pin the session (`code`).
 
 use std::borrow::Cow;
 

@@ -108,6 +108,7 @@ impl WriteTracker {
         self.unfinished.before_begin.add(writes.kind(), writes.tables().to_vec());
     }
 
+    #[inline(never)]
     pub(crate) fn announce_commit(&self, ctx: &Ctx<'_>) {
         let mut written = self.unfinished.unannounced.written(&ctx.client.key().database);
         let (segment, routes) = (&ctx.shared.segment, &ctx.routes);

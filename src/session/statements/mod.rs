@@ -216,6 +216,7 @@ pub(crate) fn note_prepared(
 }
 
 /// Removes a statement from the session; `node` does not have it any more.
+#[inline(always)]
 pub(crate) fn forget_statement(
     ctx: &mut Ctx<'_>,
     state: &mut ServerState,

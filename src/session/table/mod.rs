@@ -36,7 +36,7 @@ pub struct SessionTable {
     read_batches: ReadBatches,
     pub pool: Pool,
     pub shared: WorkerState,
-    /// Slots of sessions that have ended since the last call of `ended`.
+    /// Slots of sessions that have ended since the last call of `take_ended`.
     ended_slots: Vec<SessionSlot>,
 }
 
@@ -361,7 +361,7 @@ impl SessionTable {
         }
     }
 
-    /// True if `settle` has nothing to do.
+    /// True if `process_pending` has nothing to do.
     pub fn has_nothing_pending(&self) -> bool {
         self.shared.tasks.is_empty()
             && self.ended_slots.is_empty()
