@@ -295,7 +295,6 @@ mod tests {
                 catalog: is("pg_class"),
                 sequence: is("numbers"),
                 writes_elsewhere: is("watched"),
-                has_parts: false,
                 role_dependent: is("guarded"),
                 views: match &*relation.name {
                     "seen" => Some(Rc::new(parse_query("SELECT a FROM t JOIN u USING (a);"))),

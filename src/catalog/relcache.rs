@@ -94,8 +94,6 @@ pub struct Relation {
     /// A write may change other tables, or the same rows under another relation name.
     /// Set for triggers, cascades, rules, views, partitions and inheritance.
     pub writes_elsewhere: bool,
-    /// One has partitions or children, so that each read may lock others of them.
-    pub has_parts: bool,
     /// One has row security, so that roles see different rows, or is a foreign table.
     pub role_dependent: bool,
     /// A read of it may call a function of users without naming it: through an operator, a cast or a domain of this
@@ -660,17 +658,13 @@ fn relation_sql(name: &Name, declared: &str) -> String {
     let roots = "SELECT access, oid FROM found, pg_catalog.unnest(ARRAY['read', 'write']) AS access";
     let code = reached_code_sql(roots, declared);
     format!(
-        "{all} SELECT pg_catalog.concat({}, {}, {}, {}, {}, {}, {}, '|', (SELECT pg_catalog.string_agg(pg_catalog.pg_get_viewdef(oid), ' ') \
+        "{all} SELECT pg_catalog.concat({}, {}, {}, {}, {}, {}, '|', (SELECT pg_catalog.string_agg(pg_catalog.pg_get_viewdef(oid), ' ') \
          FROM found WHERE relkind OPERATOR(pg_catalog.=) 'v' AND NOT {ours}), {code})",
         letter('u', "relpersistence OPERATOR(pg_catalog.=) 'u'"),
         letter('c', &ours),
         letter('s', "relkind OPERATOR(pg_catalog.=) 'S'"),
         letter('w', spreads),
         letter('h', HIDES_CALLS),
-        letter(
-            'p',
-            "EXISTS (SELECT 1 FROM pg_catalog.pg_inherits WHERE inhparent OPERATOR(pg_catalog.=) found.oid)"
-        ),
         letter(
             'g',
             "relrowsecurity OR NOT relkind OPERATOR(pg_catalog.=) ANY (ARRAY['r', 'p', 'm', 'v', 'S']::pg_catalog.\"char\"[])"
@@ -787,7 +781,6 @@ fn relation(value: &[u8]) -> Relation {
     let unknown = Relation {
         unlogged: true,
         writes_elsewhere: true,
-        has_parts: true,
         role_dependent: true,
         may_hide_calls: true,
         ..Relation::default()
@@ -801,7 +794,6 @@ fn relation(value: &[u8]) -> Relation {
         catalog: letters.contains('c'),
         sequence: letters.contains('s'),
         writes_elsewhere: letters.contains('w'),
-        has_parts: letters.contains('p'),
         role_dependent: letters.contains('g'),
         may_hide_calls: letters.contains('h'),
         views: (views.parse != ParseOutcome::Empty).then(|| Rc::new(views)),

@@ -143,6 +143,8 @@ parameters! {
             "Short statements that run at once per worker and backend; 0 means no limit (pgbalancer only).";
         read_batch_size: i64 = int(64, 1, 1000), Reload,
             "Short reads that are sent to a backend together if they wait for it; 1: none (pgbalancer only).";
+        late_transactions: bool = switch(false).recommended("on"), Reload,
+            "Begins a transaction on a backend only when a statement needs one (pgbalancer only).";
         default_pool_size: i64 = int(0, 0, INT_MAX).recommended("40"), Reload,
             "Maximum number of server connections per user, database and backend; 0: no limit (pgbalancer only).";
         min_pool_size: i64 = int(0, 0, INT_MAX), Reload,

@@ -104,6 +104,7 @@ impl Pool {
         }
         backend.is_clean = true;
         backend.statements.clear();
+        backend.shared_statements.clear();
         backend.shared_pool = None;
         backend.statements_to_close.clear();
         backend.phase = match backend.holder {

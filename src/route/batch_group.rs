@@ -10,7 +10,7 @@ use crate::sql::{Kind, Name, ParsedQuery, Statement};
 /// Returns a number that is equal for reads of the same relations; `None` if the read must be sent alone.
 ///
 /// Other reads must not notice that they share a transaction with this one. It takes locks on the relations that it
-/// names, and on no others. It calls only built-in functions, and none that returns the start time of the transaction.
+/// names, on their partitions, and on those behind views. It calls only built-in functions, and none that returns the start time of the transaction.
 pub fn batch_group(
     query: &ParsedQuery,
     text: &[u8],
@@ -19,7 +19,7 @@ pub fn batch_group(
     config: &RouteConfig,
     catalog: &dyn Catalog,
 ) -> Option<NonZeroU64> {
-    if !config.batches_reads || query.reads_transaction_time {
+    if !(config.batches_reads || config.late_transactions) || query.reads_transaction_time {
         return None;
     }
     let statement = query.single()?;
@@ -46,6 +46,29 @@ impl RoutingInput<'_> {
         Some(checks.relations_to_ask).filter(|questions| !questions.is_empty())
     }
 
+    /// True if the statement and its views call only built-in functions. `views`: how many more may be checked.
+    fn is_plain(&self, statement: &Statement, views: &mut usize) -> bool {
+        let is_plain_function = |name: &Name| {
+            matches!(self.catalog.function(name), Some(Volatility::Immutable | Volatility::StableBuiltin))
+                && &*name.name != "statement_timestamp"
+        };
+        statement.functions.iter().all(is_plain_function)
+            && statement.relations.iter().all(|name| {
+                // A policy may run any code.
+                let Some(known) = self
+                    .catalog
+                    .relation(name)
+                    .filter(|known| !known.role_dependent && !known.may_hide_calls)
+                else {
+                    return false;
+                };
+                known.views.iter().flat_map(|query| &query.statements).all(|inner| {
+                    *views = views.saturating_sub(1);
+                    *views > 0 && self.is_plain(inner, views)
+                })
+            })
+    }
+
     fn batch_group(&self, statement: &Statement) -> Option<NonZeroU64> {
         let changes_nothing = !statement.modifies
             && !statement.row_locks
@@ -61,20 +84,7 @@ impl RoutingInput<'_> {
         if checks.relation_reason.is_some() || checks.writing_function.is_some() || checks.may_read_time {
             return None;
         }
-        let is_plain_function = |name: &Name| {
-            matches!(self.catalog.function(name), Some(Volatility::Immutable | Volatility::StableBuiltin))
-                && &*name.name != "statement_timestamp"
-        };
-        // A view, a partitioned table and a policy read other relations than those that the text names.
-        let is_plain_relation = |name: &Name| {
-            let relation = self.catalog.relation(name);
-            relation.is_some_and(|known| {
-                !known.has_parts && !known.role_dependent && known.views.is_none() && !known.may_hide_calls
-            })
-        };
-        if !statement.functions.iter().all(is_plain_function)
-            || !statement.relations.iter().all(is_plain_relation)
-        {
+        if !self.is_plain(statement, &mut { super::relations::MAX_VIEWS }) {
             return None;
         }
         let mut names: Vec<_> = statement.relations.iter().collect();

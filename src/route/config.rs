@@ -54,6 +54,8 @@ pub struct RouteConfig {
     pub mutation_tracking: MutationTracking,
     /// Waiting reads are sent together, if the catalog allows it (`read_batch_size`).
     pub batches_reads: bool,
+    /// `late_transactions`, if sessions share connections.
+    pub late_transactions: bool,
     /// The catalog is asked which session state functions, triggers and views leave.
     pub follows_state: bool,
 }
@@ -149,6 +151,9 @@ impl From<&Config> for RouteConfig {
             monotonic_reads: config.monotonic_reads
                 && config.backend_clustering_mode == Mode::StreamingReplication,
             batches_reads: config.batches_reads(),
+            late_transactions: config.late_transactions
+                && config.shares_connections()
+                && !config.pgpool_quirks,
             follows_state: (config.shares_connections() || !config.pgpool_quirks)
                 && config.backend_clustering_mode != Mode::Raw
                 && !config.backend_clustering_mode.replicates(),
@@ -172,7 +177,6 @@ impl RouteConfig {
     /// Earlier writes and numbers in the text do not matter then, so equal parse results have equal routes.
     pub fn is_decided_by_catalog(&self) -> bool {
         self.primary_routing.is_empty()
-            && self.read_after_write != ReadAfterWrite::Global
             && !matches!(self.on_write, OnWrite::Always | OnWrite::DmlAdaptiveGlobal)
     }
 
@@ -211,6 +215,7 @@ impl Default for RouteConfig {
             read_after_write: ReadAfterWrite::Off,
             monotonic_reads: false,
             batches_reads: false,
+            late_transactions: false,
             follows_state: true,
             mutation_tracking: MutationTracking {
                 factor: 5.0,

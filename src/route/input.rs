@@ -37,6 +37,11 @@ impl<'a> RoutingInput<'a> {
         self.session
     }
 
+    /// Returns the commits of all sessions. A cached plan keeps the tables that were asked for, and asks again.
+    pub(super) fn commits(&self) -> &dyn super::RecentWrites {
+        self.session.recent_writes
+    }
+
     /// True if a rule has called `session`.
     pub(super) fn depends_on_session(&self) -> bool {
         self.depends_on_session.get()

@@ -19,6 +19,7 @@ mod replay_safety;
 mod rules;
 mod session_history;
 mod shared_writes;
+mod tables_read;
 #[cfg(test)]
 mod tests;
 
@@ -36,6 +37,7 @@ pub use replay_safety::only_reads;
 pub use rules::decide;
 pub use session_history::{SessionHistory, SessionRule};
 pub use shared_writes::SharedWrites;
+pub use tables_read::tables_read;
 
 pub use crate::catalog::left_state::LeftState;
 pub use crate::catalog::relcache::{Catalog, Question, Relation, Volatility};

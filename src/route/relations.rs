@@ -33,7 +33,7 @@ pub(super) struct StatementChecks {
 }
 
 /// Maximum number of views that are checked for one statement.
-const MAX_VIEWS: usize = 100;
+pub(super) const MAX_VIEWS: usize = 100;
 
 impl RoutingInput<'_> {
     /// Checks everything that the statement names, and the views that it reads.
@@ -49,8 +49,7 @@ impl RoutingInput<'_> {
         if self.config.read_after_write == ReadAfterWrite::Global && !matches!(statement.kind, Kind::Show(_))
         {
             // Types, functions and names in literals depend on definitions, also without a table.
-            checks.required_commit =
-                checks.required_commit.max(self.session().recent_writes.last_unnamed_commit());
+            checks.required_commit = checks.required_commit.max(self.commits().last_unnamed_commit());
         }
         let mut views = Vec::new();
         self.check_relations(statement, None, &mut checks, &mut views);
@@ -196,15 +195,14 @@ impl RoutingInput<'_> {
             }
         }
         if self.config.read_after_write == ReadAfterWrite::Global {
-            checks.required_commit =
-                checks.required_commit.max(self.session().recent_writes.last_commit(name));
+            checks.required_commit = checks.required_commit.max(self.commits().last_commit(name));
         }
     }
 
     /// Requires the newest commit, because the statement may read any table.
     fn require_newest_commit(&self, checks: &mut StatementChecks) {
         if self.config.read_after_write == ReadAfterWrite::Global {
-            checks.required_commit = self.session().recent_writes.newest_commit();
+            checks.required_commit = self.commits().newest_commit();
         }
     }
 

@@ -73,7 +73,6 @@ impl Catalog for TestCatalog {
             may_hide_calls: is("hiding"),
             role_dependent: is("guarded"),
             writes_elsewhere: is("wide"),
-            has_parts: is("parted"),
             views,
         })
     }
@@ -1307,6 +1306,7 @@ fn only_plain_reads_may_run_together() {
     assert_eq!(group("SELECT f(c) FROM t ORDER BY 1"), plain);
     assert_eq!(group("SELECT * FROM t, u"), group("SELECT * FROM u JOIN t USING (a)"));
     assert!(group("SELECT * FROM t, u") != plain);
+    assert!(group("SELECT * FROM view_plain").is_some());
     for text in [
         "SELECT * FROM t FOR SHARE",
         "SELECT now() FROM t",
@@ -1317,8 +1317,6 @@ fn only_plain_reads_may_run_together() {
         "SELECT (a).f FROM t",
         "SELECT vol() FROM t",
         "SELECT reads(a) FROM t",
-        "SELECT * FROM view_plain",
-        "SELECT * FROM parted",
         "SELECT * FROM guarded",
         "SELECT * FROM temp",
         "SELECT * FROM ask_t",

@@ -177,7 +177,7 @@ impl Channels {
         let is_between_transactions = ctx.client.is_active()
             && requests.is_all_answered()
             && !requests.skip_to_sync()
-            && state.transaction().is_none()
+            && state.status() == TxStatus::Idle
             && !self.is_ready_held;
         if is_between_transactions {
             self.send_notifications(ctx, state);
@@ -219,6 +219,11 @@ impl Channels {
     /// True if the session must send ReadyForQuery itself, since notifications may precede it.
     pub(super) fn must_hold_ready(&self, requests: &Requests, status: TxStatus) -> bool {
         self.used().is_some() && status == TxStatus::Idle && requests.is_all_answered()
+    }
+
+    /// True if notifications wait for the end of the transaction. They must precede its ReadyForQuery.
+    pub(crate) fn has_notifications(&self) -> bool {
+        !self.queue.is_empty() || self.loss.is_some()
     }
 
     /// True if the client will get ReadyForQuery after notifications.

@@ -1,6 +1,6 @@
 //! Decisions about a text that hold for all sessions without special state, until the catalog changes.
 
-use std::cell::Cell;
+use std::cell::{Cell, Ref, RefCell};
 use std::num::NonZeroU64;
 
 /// Where a plain statement goes: one that changes no session state, and leaves none on its server connection.
@@ -26,6 +26,8 @@ pub struct CachedPlan {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct PlanCache {
     plan: Cell<Option<CachedPlan>>,
+    /// Slots in the commit log of the tables that a balanced read depends on; `None`: it may read any.
+    tables: RefCell<Option<Vec<u64>>>,
     /// Catalog epoch in which a standby has refused the text.
     refused_at: Cell<Option<u64>>,
     /// Catalog state in which the text leaves no state on its server connection.
@@ -49,6 +51,16 @@ impl PlanCache {
         if !self.is_balanced(plan.catalog) {
             self.plan.set(Some(plan));
         }
+    }
+
+    /// Returns the slots of the tables that a balanced read depends on; `None`: it may read any.
+    pub fn tables(&self) -> Ref<'_, Option<Vec<u64>>> {
+        self.tables.borrow()
+    }
+
+    /// Stores the result of `tables`, together with a plan.
+    pub fn store_tables(&self, tables: Option<Vec<u64>>) {
+        self.tables.replace(tables);
     }
 
     /// Returns the batch group of the last plan.

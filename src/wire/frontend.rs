@@ -383,6 +383,11 @@ pub fn put_sasl_response(out: &mut Vec<u8>, data: &[u8]) {
     write::frame(out, b'p', |out| out.extend_from_slice(data));
 }
 
+/// Returns the number of parameters in a Bind message; `values`: its body after the two names.
+pub fn bound_parameter_count(values: &[u8]) -> Option<u16> {
+    let formats = usize::from(u16::from_be_bytes(*values.first_chunk()?));
+    Some(u16::from_be_bytes(*values.get(2 + 2 * formats..)?.first_chunk()?))
+}
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

@@ -36,6 +36,7 @@ mod generated_sql;
 mod health;
 mod hostile;
 mod large_values;
+mod late_transactions;
 mod layers;
 mod limits;
 mod listen;

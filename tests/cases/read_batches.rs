@@ -311,13 +311,13 @@ fn reads_of_different_tables_are_in_different_batches() {
 }
 
 #[test]
-fn reads_that_lock_unnamed_tables_are_not_batched() {
+fn views_and_partitioned_tables_are_batched() {
     let mut crowd = Crowd::new("read_batch_parts", 6);
     let relations = "CREATE VIEW w AS TABLE t;
         CREATE TABLE p (n int, v int) PARTITION BY RANGE (n); CREATE TABLE p1 PARTITION OF p DEFAULT";
     shared().prepare(&crowd.target.database, relations);
     for relation in ["w", "p"] {
-        crowd.run_unbatched(&|client, _| {
+        crowd.warm_up(&|client, _| {
             client.simple(&format!("SELECT v FROM {relation} WHERE n = 1"));
         });
     }
@@ -363,9 +363,7 @@ fn statistics_count_each_read_of_a_batch() {
 
 #[test]
 fn reads_run_alone_if_a_parameter_needs_that() {
-    for (name, value) in
-        [("read_batch_size", "1"), ("read_after_write", "global"), ("log_per_node_statement", "on")]
-    {
+    for (name, value) in [("read_batch_size", "1"), ("log_per_node_statement", "on")] {
         let mut crowd = Crowd::with(&format!("unbatched_{name}"), 4, |conf| conf.set(name, value));
         let replies = crowd.run_unbatched(&value_of);
         assert_eq!(replies[3].value().as_deref(), Some("40"), "{name}");
@@ -390,6 +388,37 @@ fn batched_reads_are_logged_like_others() {
             });
         }
     }
+}
+
+#[test]
+fn applications_get_batches_with_the_recommended_settings() {
+    let mut crowd = Crowd::with("read_batch_profile", 6, |conf| {
+        conf.set("read_after_write", "global").set("monotonic_reads", "on")
+    });
+    for (number, client) in crowd.clients.iter_mut().enumerate() {
+        client
+            .parse(&format!("own_{number}"), "SELECT v FROM t WHERE n = $1")
+            .sync()
+            .send()
+            .read_until_ready()
+            .succeeded();
+        client.query("BEGIN").succeeded();
+    }
+    let read = |client: &mut Client, number: usize| {
+        client.bind("", &format!("own_{number}"), &[&(number + 1).to_string()]).execute("", 0).sync();
+    };
+    crowd.warm_up(&read);
+    let answers: Vec<_> =
+        crowd.run(&read).iter().map(|reply| (reply.value().unwrap(), reply.status())).collect();
+    assert_eq!(answers, [10, 20, 30, 40, 50, 60].map(|value| (value.to_string(), 'T')));
+
+    // The shared statement is invisible, and comes back after it was removed.
+    assert_eq!(crowd.holder.query_value("SELECT count(*) FROM pg_prepared_statements"), "0");
+    crowd.warm_up(&read);
+    crowd.holder.query("DEALLOCATE ALL").succeeded();
+    crowd.warm_up(&read);
+    crowd.holder.query("ALTER TABLE t ALTER v TYPE text").succeeded();
+    assert!(crowd.run(&read).iter().all(|reply| reply.error_code() == "0A000" && reply.status() == 'E'));
 }
 
 #[test]

@@ -180,6 +180,7 @@ const NEW: &[(&str, &[&str])] = &[
             "ssl_max_protocol_version",
             "profile",
             "monotonic_reads",
+            "late_transactions",
             "read_after_write",
             "failover_by_sql",
             "server_restart_command",

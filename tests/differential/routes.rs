@@ -103,7 +103,6 @@ impl Catalog for Described {
             sequence: name == "s",
             role_dependent: false,
             writes_elsewhere: false,
-            has_parts: false,
             views: (!view.is_empty()).then(|| Rc::new(parse_query(view))),
         })
     }

@@ -166,7 +166,7 @@ impl ResultCache {
     }
 
     fn can_use_cache(&self, requests: &Requests, state: &ServerState, cache: &QueryCache) -> bool {
-        let is_quiet = state.transaction().is_none() && requests.is_all_answered();
+        let is_quiet = state.status() == TxStatus::Idle && requests.is_all_answered();
         is_quiet
             && !requests.query_failed()
             && self.custom_settings.is_complete()

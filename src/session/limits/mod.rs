@@ -220,6 +220,7 @@ impl TimeLimits {
         let statement = running.or(is_running.then_some(progress.request_start)).filter(|_| !is_skipping);
         let transaction = match state.transaction() {
             Some(tx) => Some(tx.started()),
+            None if let Some(late) = state.late() => Some(late.started()),
             None if status != TxStatus::Idle => Some(progress.transaction_start),
             None if requests.batch_node().is_some() => Some(progress.transaction_start),
             None => statement,

@@ -11,6 +11,7 @@ use crate::session::client::{Charge, Client};
 use crate::sql::ParsedQuery;
 use crate::types::NodeId;
 use crate::wire::backend::NO_PARAMETERS;
+use crate::wire::{frame, frontend};
 
 pub(super) use literal_settings::{
     LiteralSettings, may_change_literals, may_change_setting, may_have_literals,
@@ -29,6 +30,8 @@ pub(crate) struct Prepared {
     plain_id: u64,
     /// Hash of the text and of the settings that determine its meaning.
     meaning: u64,
+    /// Hash of all that makes it equal to a statement with another name; known together with its types.
+    content_id: Option<u64>,
     name: Box<[u8]>,
     query: Rc<ParsedQuery>,
     text: Rc<[u8]>,
@@ -146,6 +149,7 @@ impl Prepared {
             _charge,
             id,
             plain_id: id,
+            content_id: None,
             meaning,
             name,
             query,
@@ -164,11 +168,34 @@ impl Prepared {
 
     /// Returns the statement with the types that the client knows now. Other sessions give it the same id.
     pub(crate) fn with_types(&self, types: KnownTypes) -> Prepared {
+        let parse = self.message().and_then(|message| frontend::parse(frame::body(message)).ok());
+        let is_known = !self.name.is_empty() && (types.parameters.is_some() || !self.text.contains(&b'$'));
+        let content = parse.filter(|_| is_known).map(|parse| {
+            (parse.text, parse.types_raw, &self.literal_settings, types.parameters(), types.result)
+        });
         Prepared {
+            content_id: content.map(|content| hash(&content).max(1)),
             id: hash(&(self.meaning, types.parameters(), types.result)).max(1),
             types: Some(types),
             ..self.clone()
         }
+    }
+
+    pub(crate) fn content_id(&self) -> Option<u64> {
+        self.content_id
+    }
+
+    /// Returns the statement under the name for this result of `content_id`.
+    pub(crate) fn shared_copy(&self, id: u64) -> Prepared {
+        let (name, mut message) = (shared_name(id), Vec::new());
+        let parse = self.message().and_then(|message| frontend::parse(frame::body(message)).ok());
+        frontend::put_parse(
+            &mut message,
+            &name,
+            &self.text,
+            parse.map_or(NO_PARAMETERS, |parse| parse.types_raw),
+        );
+        Prepared { id, name: name.into(), source: PrepareSource::Message(message.into()), ..self.clone() }
     }
 
     /// Returns its Parse message, if it has one.
@@ -208,4 +235,13 @@ impl KnownTypes {
 pub(crate) fn hash(value: &impl std::hash::Hash) -> u64 {
     static KEYS: LazyLock<RandomState> = LazyLock::new(RandomState::new);
     KEYS.hash_one(value)
+}
+
+/// Returns the name under which servers have the statement with this content id.
+pub(crate) fn shared_name(id: u64) -> [u8; 27] {
+    let mut name = *b"pgbalancer_0000000000000000";
+    for (at, letter) in name.iter_mut().rev().take(16).enumerate() {
+        *letter = b'a' + (id >> (4 * at) & 15) as u8;
+    }
+    name
 }

@@ -7,6 +7,7 @@ use std::rc::Rc;
 
 use super::Routed;
 use crate::cache::Batch;
+use crate::config::ReadAfterWrite;
 use crate::session::client::{Ctx, MAX_SHORT_MESSAGE, logs_messages};
 use crate::session::halt::{Halt, Step};
 use crate::session::prepared::PrepareSource;
@@ -17,30 +18,46 @@ use crate::wire::backend::{self, TxStatus};
 use crate::wire::{frame, frontend};
 
 impl Routed {
-    /// Answers a plain BEGIN in a simple query, if that is possible now. Read-only transactions on a standby then never reach the
+    /// Answers a BEGIN in a simple query, if that is possible now. Read-only transactions on a standby then never reach the
     /// primary.
     #[inline(never)]
-    pub(super) fn begin_transaction(&mut self, ctx: &mut Ctx<'_>, query: &ParsedQuery, text: &[u8]) -> bool {
+    pub(super) fn begin_transaction(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        query: &ParsedQuery,
+        text: &[u8],
+        options: BeginOptions,
+    ) -> bool {
         // Otherwise its first statement is likely to need the primary anyway, for a catalog query or a WAL position.
         let saves_work = self.requests.request_number() > 0
             && ctx.shared.cache.is_none()
-            && !logs_messages(&ctx.config)
-            && plan_state(ctx, &self.state).is_some()
-            && !self.state.prepared().statements().contains(b"");
-        let can_defer = (saves_work || self.channels.used().is_some())
+            && ctx.routes.read_after_write != ReadAfterWrite::Global
+            && plan_state(ctx, &self.state).is_some();
+        let is_plain = options == BeginOptions::default();
+        let is_wanted =
+            (self.can_begin_late(ctx, options) || is_plain && saves_work) && !logs_messages(&ctx.config);
+        let can_defer = (is_wanted || is_plain && self.channels.used().is_some())
             && self.requests.is_all_answered()
             && !self.requests.is_replaying()
             && !ctx.routes.quirks
             && !ctx.is_blocked_statement(query, text);
-        if !can_defer || !self.defer_begin(ctx, query, BeginOptions::default()) {
+        if !can_defer || !self.defer_begin(ctx, query, options) {
             return false;
+        }
+        self.answer_query_locally(ctx, text, begin_tag(text));
+        true
+    }
+
+    /// Answers a simple query with a command tag. As on a server, it drops the unnamed statement.
+    pub(super) fn answer_query_locally(&mut self, ctx: &mut Ctx<'_>, text: &[u8], tag: &str) {
+        if self.state.prepared_mut().used_mut().is_some_and(|prepared| prepared.undefine(b"")) {
+            self.servers.close_on_other_nodes(ctx, b"");
         }
         ctx.log_statement(text);
         ctx.send_to_client(|out| {
-            backend::put_command_complete(out, begin_tag(text));
-            backend::put_ready(out, TxStatus::InTransaction);
+            backend::put_command_complete(out, tag);
+            backend::put_ready(out, self.state.status());
         });
-        true
     }
 
     /// Opens a transaction that no server knows of yet; returns whether that is possible now.
@@ -50,7 +67,11 @@ impl Routed {
         let Some(write_node) = self.state.write_node(ctx).filter(|_| may_begin) else { return false };
         self.servers.join_shared_pool(ctx, &self.requests, &self.state);
         ctx.count_statement(write_node, query, self.router.rule());
-        start_transaction(&mut self.state, &mut self.servers, ctx.shared.now, None, Some(options));
+        if self.can_begin_late(ctx, options) {
+            self.state.begin_late(options, ctx.shared.now);
+        } else {
+            start_transaction(&mut self.state, &mut self.servers, ctx.shared.now, None, Some(options));
+        }
         self.requests.note_begin(ctx.shared.now);
         ctx.update_status(self.state.status());
         true
@@ -64,30 +85,45 @@ impl Routed {
         query: &Rc<ParsedQuery>,
         rest: &[u8],
     ) -> Option<Step> {
-        let Kind::Begin(options) = query.single()?.kind else { return None };
-        if !can_defer(options) || self.requests.batch_node().is_some() || self.requests.is_replaying() {
+        let options = deferrable_begin(query)?;
+        if self.requests.batch_node().is_some() || self.requests.is_replaying() {
             return None;
         }
         let Some(batch) = Batch::read_without_sync(rest) else {
             return may_continue(rest).then_some(Err(Halt::Incomplete));
         };
-        let parse = batch.parsed().ok()?;
-        let is_taken = parse.is_some_and(|parse| {
-            !parse.name.is_empty()
-                && (self.state.prepared().statements().contains(parse.name)
-                    || self.state.prepared().is_closing(&self.requests, parse.name))
-        });
-        let has_parameters = frontend::bind(batch.bind).ok()?.parameter_count > 0;
-        if is_taken || has_parameters || !batch.portal.is_empty() {
+        if !self.can_answer_locally(&batch) {
             return None;
         }
         if let Err(halt) = self.drain(ctx) {
             return Some(Err(halt));
         }
-        if !self.defer_begin(ctx, query, options) {
-            return None;
-        }
-        if let (Some(parse), Some(whole)) = (parse, batch.parse) {
+        self.defer_begin(ctx, query, options)
+            .then(|| self.answer_batch_locally(ctx, query, &batch, rest, begin_tag))
+    }
+
+    /// True if no server would reject these messages for a statement without parameters.
+    pub(super) fn can_answer_locally(&self, batch: &Batch<'_>) -> bool {
+        let (prepared, name) = (self.state.prepared(), batch.statement);
+        let is_taken = batch.parse.is_some()
+            && !name.is_empty()
+            && (prepared.statements().contains(name) || prepared.is_closing(&self.requests, name));
+        !is_taken
+            && batch.parsed().is_ok()
+            && batch.portal.is_empty()
+            && frontend::bind(batch.bind).is_ok_and(|bind| bind.parameter_count == 0)
+    }
+
+    /// Answers the messages at the start of `rest`, up to their Execute. `tag` returns the command tag for the text.
+    pub(super) fn answer_batch_locally(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        query: &Rc<ParsedQuery>,
+        batch: &Batch<'_>,
+        rest: &[u8],
+        tag: impl Fn(&[u8]) -> &'static str,
+    ) -> Step {
+        if let (Some(parse), Some(whole)) = (batch.parsed()?, batch.parse) {
             self.state.add_statement(
                 ctx,
                 &self.requests,
@@ -105,7 +141,7 @@ impl Routed {
             .map(|prepared| Rc::clone(prepared.text()));
         let text = text.unwrap_or_default();
         ctx.log_statement(&text);
-        ctx.client.log_further_messages(&ctx.config, rest.get(..batch.length)?);
+        ctx.client.log_further_messages(&ctx.config, rest.get(..batch.length).unwrap_or_default());
         ctx.send_to_client(|out| {
             if batch.parse.is_some() {
                 backend::put_parse_complete(out);
@@ -114,9 +150,9 @@ impl Routed {
             if batch.describes {
                 backend::put_no_data(out);
             }
-            backend::put_command_complete(out, begin_tag(&text));
+            backend::put_command_complete(out, tag(&text));
         });
-        Some(Ok(batch.length))
+        Ok(batch.length)
     }
 }
 
@@ -128,10 +164,13 @@ pub(super) fn begin_tag(text: &[u8]) -> &'static str {
     }
 }
 
-/// True if no server can reject a BEGIN with these options. A standby rejects the others, and without a
-/// primary the write node may be one.
-fn can_defer(options: BeginOptions) -> bool {
-    options.read_only != Some(false) && options.isolation != Some(Isolation::Serializable)
+/// Returns the options of a single BEGIN that no server can reject. A standby rejects the others, and without a primary the
+/// write node may be one.
+#[inline]
+pub(super) fn deferrable_begin(query: &ParsedQuery) -> Option<BeginOptions> {
+    let Kind::Begin(options) = query.single()?.kind else { return None };
+    (options.read_only != Some(false) && options.isolation != Some(Isolation::Serializable))
+        .then_some(options)
 }
 
 /// True if the received messages end before Execute. The client then sends more without waiting for
@@ -150,12 +189,4 @@ fn may_continue(messages: &[u8]) -> bool {
     }
     // Otherwise the header is invalid.
     rest.len() < frame::HEADER_LENGTH
-}
-
-/// True for a single BEGIN without options.
-#[inline]
-pub(super) fn is_plain_begin(query: &ParsedQuery) -> bool {
-    query.single().is_some_and(
-        |statement| matches!(statement.kind, Kind::Begin(options) if options == BeginOptions::default()),
-    )
 }

@@ -17,7 +17,7 @@ use crate::session::listeners::Notification;
 use crate::session::requests::Requests;
 use crate::session::servers::{LostConnection, Servers};
 use crate::session::state::{Aborted, ServerState};
-use crate::session::transaction::roll_back_aborted;
+use crate::session::transaction::{fail_transaction, roll_back_aborted};
 use crate::session::worker::WorkerState;
 use crate::types::{NodeId, PoolSlot};
 use crate::wire::backend::TxStatus;
@@ -48,7 +48,7 @@ impl Routed {
     /// True if the session is limited, and not idle outside a transaction.
     pub(crate) fn may_exceed_limit(&self, client: &Client) -> bool {
         self.limits.is_limited()
-            && (self.state.transaction().is_some()
+            && (self.state.status() != TxStatus::Idle
                 || !self.requests.is_all_answered()
                 || !client.input().is_empty())
     }
@@ -95,11 +95,10 @@ impl Routed {
             }
             Some(Overdue::Transaction(code, text)) => {
                 // A client that has received an error expects 25P02.
-                self.state.abort_transaction(Aborted::new(
-                    code,
-                    text.to_owned(),
-                    self.state.status() == TxStatus::Failed,
-                ));
+                let aborted = Aborted::new(code, text.to_owned(), self.state.status() == TxStatus::Failed);
+                self.track_late_transaction();
+                self.state.end_late();
+                self.state.abort_transaction(aborted);
                 roll_back_aborted(ctx, &mut self.state, &mut self.servers);
                 self.state.end(false);
                 self.update_shared_pooling(ctx);
@@ -196,6 +195,12 @@ impl Handler for Routed {
 
     fn on_server_failed(&mut self, ctx: &mut Ctx<'_>, node: NodeId, failure: &Failure) {
         self.router.give_up_move();
+        if self.state.late().is_some() && self.state.transaction().is_some() {
+            // The failed transaction was about to begin there: pgbalancer answers for it instead.
+            self.state.end_late();
+            fail_transaction(ctx, &mut self.state, &mut self.servers);
+            return ctx.client.wake();
+        }
         if self.failover.clear_terminated_node(node) {
             self.servers.avoid_node(ctx, node);
             ctx.client.wake();

@@ -20,8 +20,8 @@ use crate::session::servers::{Attach, wait_to_begin};
 use crate::session::state::Portal;
 use crate::session::statements::{
     close_locally, close_unnamed_statement, expect_description, is_prepare_outstanding,
-    prepare_for_description, query_parameter_types, reject_parameter_count, reserve_name, send_parse,
-    use_on_node,
+    prepare_for_description, put_with_shared_name, query_parameter_types, reject_parameter_count,
+    reserve_name, send_parse, use_on_node,
 };
 use crate::shm::SessionCount;
 use crate::sql::ParsedQuery;
@@ -51,8 +51,22 @@ impl Routed {
         let plan =
             self.plan_with(ctx, prepared.query(), prepared.text(), Messages::WholeBatch, Some(route))?;
         let Plan { node, write, .. } = plan;
-        if self.router.has_planned_wait() || !use_on_node(ctx, &self.servers, node, &batch, &prepared) {
+        if self.router.has_planned_wait() {
             return Ok(None);
+        }
+        let (messages, mut renamed) = (rest.get(..batch.length).unwrap_or_default(), Vec::new());
+        let has_statement = use_on_node(ctx, &self.servers, node, &batch, &prepared)
+            || self.servers.backend(ctx.pool, node).is_some_and(|backend| {
+                put_with_shared_name(backend, &prepared, &batch, messages, &mut renamed)
+            });
+        if !has_statement {
+            return match self.copies.prepare_shared(ctx, &self.state, &self.servers, node, &prepared) {
+                true => Err(WaitFor::InternalQuery.into()),
+                false => Ok(None),
+            };
+        }
+        if !batch.statement.is_empty() {
+            ctx.client.count(SessionCount::Binds, 1);
         }
         if self.state.transaction().is_some() {
             // A later batch of the transaction may execute the portal again.
@@ -69,12 +83,8 @@ impl Routed {
             prepared.text(),
             self.router.rule(),
         );
-        self.servers.send_to_node(
-            ctx,
-            &mut self.requests,
-            node,
-            rest.get(..batch.length).unwrap_or_default(),
-        );
+        self.requests.note_sent(messages);
+        self.servers.send_to(ctx, node, if renamed.is_empty() { messages } else { &renamed });
         self.close_request(ctx, Some(node), OutstandingRequest::Sync { is_internal: false });
         Ok(Some(batch.length))
     }

@@ -9,6 +9,7 @@ mod console;
 mod deferred_begin;
 mod events;
 mod extended;
+mod late_transaction;
 mod plan;
 mod read_batch;
 mod reader;
@@ -109,6 +110,9 @@ impl Routed {
     pub(crate) fn after_retry(&mut self, ctx: &mut Ctx<'_>) {
         self.cache.drop_unawaited_fetch(ctx);
         self.commands.drop_unawaited_superuser_check(ctx);
+        if self.channels.used().is_some() {
+            self.channels.deliver_notifications(ctx, &self.requests, &self.state);
+        }
         if self.requests.outstanding() == 0 && !ctx.client.is_woken() {
             self.update_shared_pooling(ctx);
         }
@@ -234,6 +238,13 @@ impl Routed {
                     "unexpected message type during COPY from stdin",
                 );
                 Ok(ctx.client.skip_or_stream(header, rest, None))
+            }
+            b'Q' | b'F' | b'P' | b'B' | b'D' | b'E' | b'C'
+                if self.state.late().is_some()
+                    && self.requests.batch_node().is_none()
+                    && let Some(length) = self.late_request(ctx, header, rest)? =>
+            {
+                Ok(length)
             }
             b'Q' | b'F' | b'P' | b'B' | b'D' | b'E' | b'C' | b'H'
                 if self.state.is_aborted() && !is_console_query(header, rest) =>

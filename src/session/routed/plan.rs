@@ -74,7 +74,7 @@ impl Routed {
         cached: Option<CachedRoute>,
     ) -> Result<Plan, Halt> {
         self.admit_statement(ctx, query, text, cached.is_some())?;
-        let may_wait = self.router.begin_lsn_wait();
+        let may_wait = self.router.begin_lsn_wait() && self.state.transaction().is_none();
         // Each iteration excludes one unreachable node.
         for _ in 0..ctx.shared.view.nodes.len() + 1 {
             let placement = match cached {
@@ -84,7 +84,7 @@ impl Routed {
                     &self.state,
                     &self.servers,
                     route,
-                    ctx.shared.class(query, text),
+                    (query, text),
                 ),
                 None => self.router.route_statement(
                     ctx,

@@ -13,6 +13,7 @@ use crate::session::client::{Ctx, logs_messages};
 use crate::session::prepared::Prepared;
 use crate::session::requests::StatementKind;
 use crate::session::router::Placement;
+use crate::session::statements::put_with_shared_name;
 use crate::shm::SessionCount;
 use crate::sql::ParsedQuery;
 use crate::types::{NodeId, PoolSlot, SessionSlot};
@@ -131,16 +132,20 @@ impl Routed {
             (statement, length, form) = (None, header.length, Form::Simple);
         } else {
             let (request, prepared) = self.state.prepared().known_batch(input)?;
-            let connection = ctx.pool.peek(batch.pool_slot)?;
-            let is_there = connection.statements.get(request.statement) == Some(&prepared.id());
-            if !request.portal.is_empty() || request.parse.is_none() && !is_there {
+            if !request.portal.is_empty() {
                 return None;
             }
             class = ctx.shared.class(prepared.query(), prepared.text());
             self.check_target(ctx, batch, prepared.query(), prepared.text())?;
             // All but the Sync, which has no body.
             let messages = input.get(..request.length.checked_sub(frame::HEADER_LENGTH)?)?;
-            let is_repeated = batch.add_messages(messages, request.parse.map_or(0, <[u8]>::len));
+            let connection = ctx.pool.get(batch.pool_slot)?;
+            let is_there = request.parse.is_some()
+                || connection.statements.get(request.statement) == Some(&prepared.id());
+            if !is_there && !put_with_shared_name(connection, &prepared, &request, messages, &mut batch.out) {
+                return None;
+            }
+            let is_repeated = is_there && batch.add_messages(messages, request.parse.map_or(0, <[u8]>::len));
             form = match request.parse {
                 None => Form::Named,
                 Some(_) if is_repeated => Form::ParsedBefore,
@@ -177,7 +182,7 @@ impl Routed {
             &self.state,
             &self.servers,
             route,
-            ctx.shared.class(query, text),
+            (query, text),
         );
         matches!(placement, Placement::Node { node, write: WriteKind::No } if node == batch.node)
             .then_some(())
@@ -218,7 +223,7 @@ impl Routed {
             out.extend_from_slice(PARSE_COMPLETE);
         }
         out.extend_from_slice(answer);
-        backend::put_ready(&mut out, TxStatus::Idle);
+        backend::put_ready(&mut out, self.state.status());
         ctx.forward(&out);
         *ctx.shared.scratch.messages_mut() = out;
 

@@ -112,7 +112,7 @@ impl Routed {
     ) -> Result<(), String> {
         match action {
             ResponseAction::Forward | ResponseAction::Drop => {}
-            ResponseAction::ReportFailedTransaction => ctx.send_ready_for_query(TxStatus::Failed),
+            ResponseAction::ReportStatus => ctx.send_ready_for_query(self.state.status()),
             ResponseAction::ReportApplicationName => self.state.report_application_name(ctx),
             ResponseAction::HoldReady => {
                 self.channels.end_listening_request(ctx, &mut self.state, &mut self.servers, &mut self.cache)

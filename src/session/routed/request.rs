@@ -39,10 +39,12 @@ impl Routed {
         let Plan { node, write, is_plain } = plan;
         if !is_plain || ctx.shared.cache.is_some() {
             self.note_effects(ctx, plan, query, text);
+        } else if write.is_write() && ctx.routes.must_track_tables() {
+            self.state.note_write(ctx, &mut self.requests, write, query, false);
         } else if write.is_write() {
             self.state.note_plain_write(write);
         }
-        if self.state.transaction().is_some() {
+        if self.state.status() != TxStatus::Idle {
             self.requests.count_idle_in_transaction(ctx);
         }
         self.servers.mark_written(ctx, &self.requests, &self.state, node, write);
@@ -106,7 +108,7 @@ impl Routed {
         }
         if let Some(node) = node {
             let is_unchanged = request.effects().is_empty()
-                && status == self.state.status()
+                && status == self.state.server_status()
                 && status != TxStatus::Failed
                 && !self.state.is_unsettled();
             let has_ended = !is_unchanged
@@ -123,7 +125,9 @@ impl Routed {
                 // A waiting message may begin a transaction, in which the session cannot change its pool.
                 self.servers.join_shared_pool(ctx, &self.requests, &self.state);
             }
-            if status == TxStatus::Idle && !has_ended {
+            if let Some(late) = self.state.late_mut() {
+                late.note_read(request.is_committed());
+            } else if status == TxStatus::Idle && !has_ended {
                 ctx.count_transaction(node, request.is_committed());
             }
         }

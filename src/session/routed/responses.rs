@@ -13,7 +13,7 @@ use crate::session::channels::is_on_shared_channel;
 use crate::session::client::Ctx;
 use crate::session::router::is_failed_wait;
 use crate::session::servers::{begin_copy_in, end_internal_query, on_internal_message};
-use crate::session::statements::{CHANGED_TYPES, on_statement_closed};
+use crate::session::statements::{CHANGED_TYPES, close_shared, on_statement_closed};
 use crate::types::{NodeId, PoolSlot};
 use crate::wire::backend::{self, TxStatus};
 use crate::wire::frame::{self, Header};
@@ -22,8 +22,8 @@ use crate::wire::frame::{self, Header};
 pub(crate) enum ResponseAction {
     Forward,
     Drop,
-    /// Replace a ReadyForQuery, since the node does not know that the transaction has failed elsewhere.
-    ReportFailedTransaction,
+    /// Replace a ReadyForQuery, since the node does not know of the transaction, or that it has failed elsewhere.
+    ReportStatus,
     /// Replace a ReadyForQuery, since notifications may precede it.
     HoldReady,
     /// Replace a ParameterStatus with the `application_name` of another session.
@@ -54,14 +54,20 @@ impl Routed {
         {
             return false;
         }
-        let status = self.state.status();
+        let status = self.state.server_status();
         let Some(response) =
             ctx.pool.get(slot).and_then(|backend| take_plain_response(backend, bytes, status))
         else {
             return false;
         };
         self.finish_request(ctx, Some(node), status);
-        self.cache.forward_to_client(ctx, response);
+        match response.split_last().filter(|_| self.state.late().is_some()) {
+            // The last byte is the status.
+            Some((_, start)) => {
+                [start, &[TxStatus::InTransaction.byte()]].into_iter().for_each(|part| ctx.forward(part))
+            }
+            None => self.cache.forward_to_client(ctx, response),
+        }
         true
     }
 
@@ -203,7 +209,7 @@ impl Routed {
         }
         backend.remove_ignored_copy_ends();
         match ended {
-            Some(OutstandingRequest::Internal(purpose)) => self.internal_query_done(ctx, node, slot, purpose),
+            Some(OutstandingRequest::Internal(purpose)) => self.internal_query_done(ctx, slot, purpose),
             Some(OutstandingRequest::Sync { is_internal: true }) => {
                 // The batch may continue elsewhere, unless it has failed.
                 self.finish_request(ctx, Some(node), status);
@@ -228,8 +234,8 @@ impl Routed {
                 self.finish_request(ctx, Some(node), status);
                 let must_report_failure =
                     status == TxStatus::InTransaction && self.state.failed_on().is_some();
-                if must_report_failure {
-                    ResponseAction::ReportFailedTransaction
+                if must_report_failure || self.state.late().is_some() {
+                    ResponseAction::ReportStatus
                 } else if self.channels.must_hold_ready(&self.requests, status) {
                     ResponseAction::HoldReady
                 } else {
@@ -253,6 +259,9 @@ impl Routed {
             fields.code == b"26000" && backend.outstanding.front() == Some(&OutstandingRequest::ChangedTypes);
         if has_changed_types {
             fields = CHANGED_TYPES;
+        } else if fields.code == b"26000" {
+            // A function may have removed all statements.
+            close_shared(backend, 0);
         }
         let own_error = match !has_changed_types && internal_query.is_none() {
             true => self
@@ -330,7 +339,6 @@ impl Routed {
     fn internal_query_done(
         &mut self,
         ctx: &mut Ctx<'_>,
-        node: NodeId,
         slot: PoolSlot,
         purpose: InternalQuery,
     ) -> ResponseAction {
@@ -341,8 +349,8 @@ impl Routed {
                     on_catalog_result(ctx, &mut self.state, &mut self.servers, slot, error.as_deref());
                 self.on_answer(ctx, answer);
             }
-            (Ok(error), InternalQuery::Prepare) => {
-                self.copies.on_prepared(&self.requests, &mut self.state, node, error)
+            (Ok(error), InternalQuery::Prepare) if let Some(backend) = ctx.pool.get(slot) => {
+                self.copies.on_prepared(&self.requests, &mut self.state, backend, error)
             }
             (Ok(_), _) => {}
         }

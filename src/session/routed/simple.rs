@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use super::Routed;
-use super::deferred_begin::is_plain_begin;
+use super::deferred_begin::deferrable_begin;
 use super::plan::{Messages, Plan};
 use crate::console;
 use crate::pool::OutstandingRequest;
@@ -40,7 +40,9 @@ impl Routed {
         if ctx.shared.cache.is_some() && self.answer_from_cache(ctx, &query, text, None)?.is_some() {
             return Ok(header.length);
         }
-        if is_plain_begin(&query) && self.begin_transaction(ctx, &query, text) {
+        if let Some(options) = deferrable_begin(&query)
+            && self.begin_transaction(ctx, &query, text, options)
+        {
             return Ok(header.length);
         }
 

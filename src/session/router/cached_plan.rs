@@ -1,7 +1,10 @@
 //! Stores the plans of plain statements for all sessions, and applies them to this one.
 
+use std::rc::Rc;
+
 use super::Router;
 use super::placement::{Placement, with_routing_input};
+use crate::config::ReadAfterWrite;
 use crate::log;
 use crate::route::adaptive::StatementClass;
 use crate::route::{self, OnWrite, Reason, Route, Target, WriteKind};
@@ -10,7 +13,7 @@ use crate::session::requests::Requests;
 use crate::session::servers::Servers;
 use crate::session::state::{ServerState, changes_session};
 use crate::session::statements::lists_prepared_statements;
-use crate::sql::{CachedPlan, CachedRoute, Kind, ParsedQuery, Statement};
+use crate::sql::{CachedPlan, CachedRoute, Kind, Name, ParsedQuery, Statement};
 
 impl Router {
     /// Chooses the node for a statement with a cached route.
@@ -22,7 +25,7 @@ impl Router {
         state: &ServerState,
         servers: &Servers,
         route: CachedRoute,
-        class: StatementClass,
+        (query, text): (&ParsedQuery, &[u8]),
     ) -> Placement {
         let write_node = state.write_node(ctx);
         let (node, write) = match route {
@@ -31,8 +34,9 @@ impl Router {
                 (write_node, if writes { WriteKind::NamedTables } else { WriteKind::No })
             }
             CachedRoute::AnyNode { .. } => {
-                self.rule = 0;
-                match self.up_to_date_node(ctx, requests, state, servers, 0, class) {
+                self.rule = Reason::Read.rule_number();
+                let (commit, class) = (required_commit(ctx, query), ctx.shared.class(query, text));
+                match self.up_to_date_node(ctx, requests, state, servers, commit, class) {
                     Ok(node) => (node, WriteKind::No),
                     Err(question) => return Placement::QueryCatalog(question),
                 }
@@ -99,16 +103,23 @@ pub(super) fn cache_plan(
     let reads_time = query.reads_transaction_time || route.may_read_time;
     let balanced = Route {
         may_read_time: route.may_read_time,
+        required_commit: route.required_commit,
         ..Route::new(Target::LoadBalanceNode, Reason::Read, WriteKind::No)
     };
     let route = if *route == balanced {
         CachedRoute::AnyNode { reads_time }
-    } else if is_plain_primary_query(state, query, route) && !ctx.routes.must_track_tables() {
+    } else if is_plain_primary_query(state, query, route) {
         CachedRoute::Primary { writes: route.write.is_write(), rule: route.reason.rule_number() }
     } else {
         return;
     };
+    let (segment, key) = (ctx.shared.segment, Rc::clone(ctx.client.key()));
     let group = with_routing_input(ctx, state, servers, None, |view, cluster, routes, catalog| {
+        if matches!(route, CachedRoute::AnyNode { .. }) {
+            let tables = route::tables_read(query, text, view, cluster, routes, catalog);
+            let slot = |name: &Name| segment.table_place(Some((&key.database, &name.name)));
+            query.plans.store_tables(tables.map(|tables| tables.iter().map(slot).collect()));
+        }
         route::batch_group(query, text, view, cluster, routes, catalog)
     });
     let batch_group = group.filter(|_| route != CachedRoute::AnyNode { reads_time: true });
@@ -129,4 +140,18 @@ fn is_plain_primary_query(state: &ServerState, query: &ParsedQuery, route: &Rout
             && state.transaction().is_none_or(|tx| tx.writes().kind() != WriteKind::AnyTable)
             && query.single().is_some_and(is_plain)
             && !lists_prepared_statements(query)
+}
+
+/// Returns the newest commit of any session that a standby must have for a read with a cached plan.
+#[inline]
+fn required_commit(ctx: &Ctx<'_>, query: &ParsedQuery) -> u64 {
+    if ctx.routes.read_after_write != ReadAfterWrite::Global {
+        return 0;
+    }
+    let segment = &ctx.shared.segment;
+    query
+        .plans
+        .tables()
+        .as_ref()
+        .map_or_else(|| segment.last_write(), |tables| segment.last_commit_in(tables))
 }

@@ -93,9 +93,9 @@ impl Router {
                 (ReadAfterWrite::Session, LastCommit::UpTo(primary, lsn))
                     if ctx.shared.view.primary == Some(primary) =>
                 {
-                    self.has_position(ctx, state, standby, Some(lsn))?
+                    self.has_position(ctx, state, servers, standby, Some(lsn))?
                 }
-                (ReadAfterWrite::Session, _) => self.has_position(ctx, state, standby, None)?,
+                (ReadAfterWrite::Session, _) => self.has_position(ctx, state, servers, standby, None)?,
                 (ReadAfterWrite::Global, _) => {
                     self.has_commit(ctx, state, servers, standby, required_commit, None)?
                 }
@@ -118,7 +118,7 @@ impl Router {
             return Ok(commit != RUNNING);
         }
         let (known, lsn) = segment.known_position();
-        let result = self.has_position(ctx, state, standby, (commit <= known).then_some(lsn));
+        let result = self.has_position(ctx, state, servers, standby, (commit <= known).then_some(lsn));
         let (Err(question), Some(purpose)) = (&result, purpose) else { return result };
         // A read that has another node must not wait for a connection to this one.
         let asked = ctx.shared.view.primary.filter(|_| *question == Question::InsertLsn).unwrap_or(standby);
@@ -134,6 +134,7 @@ impl Router {
         &self,
         ctx: &Ctx<'_>,
         state: &ServerState,
+        servers: &Servers,
         standby: NodeId,
         needed: Option<u64>,
     ) -> Result<bool, Question> {
@@ -151,9 +152,9 @@ impl Router {
             shared.segment.note_replayed(standby, replayed);
             return Ok(true);
         }
-        // The query would be the first statement of the transaction there, and its snapshot would be too old.
+        // The query runs before the client's transaction begins there, so that its snapshot is not too old.
         let may_ask = !self.positions_queried
-            && state.transaction().is_none()
+            && !servers.links().iter().any(|link| link.node() == standby && link.in_transaction())
             && !shared.observed.lagging_standbys().has(standby, shared.now);
         if may_ask { Err(Question::ReplayLsn(standby, needed)) } else { Ok(false) }
     }

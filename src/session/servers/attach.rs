@@ -352,6 +352,9 @@ fn put_settings(
 ) -> bool {
     let length = out.len();
     for text in texts {
+        if text.to_ascii_lowercase().contains("discard") {
+            backend.shared_statements.clear();
+        }
         log_internal(config, backend.node, backend.pid, &text);
         backend.put_query(out, text.as_bytes(), InternalQuery::Settings);
     }

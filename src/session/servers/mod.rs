@@ -28,7 +28,7 @@ use crate::shm::PinCause;
 use crate::types::{NodeId, PoolSlot};
 use transaction_pooling::SharedPooling;
 
-pub(super) use attach::{Attach, put_internal_close};
+pub(super) use attach::{Attach, put_closes, put_internal_close};
 pub(super) use cluster_wait::{wait_for, wait_to_begin};
 pub(super) use copy::begin_copy_in;
 pub(super) use internal::{end_internal_query, on_internal_message};

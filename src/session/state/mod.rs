@@ -7,6 +7,7 @@ mod application_name;
 mod code;
 mod executed_statements;
 mod guc;
+mod late;
 mod name_set;
 mod pinned;
 mod registry;
@@ -53,6 +54,7 @@ pub(super) use writes::{LastCommit, UnannouncedWrites};
 #[derive(Default)]
 pub(crate) struct ServerState {
     transaction: Option<Box<Transaction>>,
+    late: Option<Box<late::LateTransaction>>,
     prepared: OnDemand<PreparedStatements>,
     writes: WriteTracker,
     /// Catalog cache since the transaction has changed the catalog, which other sessions do not see yet.

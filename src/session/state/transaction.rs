@@ -9,6 +9,7 @@ use std::borrow::Cow;
 use std::time::Instant;
 
 use super::ServerState;
+use super::late::LateTransaction;
 use super::pinned::Pin;
 use crate::config::PoolMode;
 use crate::route::{Mode, RouteConfig, WriteKind};
@@ -31,6 +32,8 @@ pub(crate) struct Transaction {
     pub(super) has_unknown_setting: bool,
     /// The standby with its snapshot was rolled back, but the transaction continues.
     has_lost_snapshot: bool,
+    /// It has read before it began on a server.
+    has_late_reads: bool,
     /// Node on which a statement failed; it gets all statements until ROLLBACK.
     pub(super) failed_on: Option<NodeId>,
     /// Node that serves the next read, unless only the primary can; see `transaction_reads`.
@@ -88,6 +91,7 @@ impl Transaction {
 
             has_unknown_setting: false,
             has_lost_snapshot: false,
+            has_late_reads: false,
             failed_on: None,
             last_read_node: None,
             started,
@@ -105,6 +109,11 @@ impl Transaction {
             // Another node does not know of the failure: it has parsed ROLLBACK TO, but not executed it.
             _ => drop(self.failed_on.take_if(|failed| *failed == node)),
         }
+    }
+
+    /// True if it has read, and this node may not know that.
+    pub(crate) fn has_read_elsewhere(&self, node: NodeId) -> bool {
+        self.last_read_node.map_or(self.has_late_reads, |read| read != node)
     }
 
     /// True if it was begun as READ ONLY.
@@ -225,8 +234,45 @@ impl ServerState {
         Some(format!("SET {}datestyle TO {value}", if *local { "LOCAL " } else { "" }))
     }
 
+    /// Returns the transaction that has not begun on a server yet.
+    #[inline]
+    pub(crate) fn late(&self) -> Option<&LateTransaction> {
+        self.late.as_deref()
+    }
+
+    pub(crate) fn late_mut(&mut self) -> Option<&mut LateTransaction> {
+        self.late.as_deref_mut()
+    }
+
+    /// True if each statement of such a transaction has its own snapshot, and the session has set no time limit for it.
+    pub(crate) fn allows_late_transaction(&self, options: BeginOptions) -> bool {
+        let is_limited = ["idle_in_transaction_session_timeout", "transaction_timeout"]
+            .iter()
+            .any(|name| self.has_setting(name, false));
+        !(self.is_repeatable_read
+            || is_limited
+            || matches!(options.isolation, Some(Isolation::RepeatableRead | Isolation::Serializable)))
+    }
+
+    pub(crate) fn begin_late(&mut self, options: BeginOptions, now: Instant) {
+        self.late = Some(Box::new(LateTransaction::new(options, now)));
+    }
+
+    /// Ends the late transaction, or lets the tracked one take its place.
+    pub(crate) fn end_late(&mut self) {
+        if let Some((late, tx)) = self.late.take().zip(self.transaction.as_mut()) {
+            tx.has_late_reads = late.has_read();
+        }
+    }
+
     /// Returns the transaction status that the client sees.
+    #[inline]
     pub(crate) fn status(&self) -> TxStatus {
+        self.late().map_or_else(|| self.server_status(), LateTransaction::status)
+    }
+
+    /// Returns the transaction status without a late transaction.
+    pub(crate) fn server_status(&self) -> TxStatus {
         match &self.transaction {
             None => TxStatus::Idle,
             Some(tx) if tx.failed_on.is_some() || tx.aborted.is_some() => TxStatus::Failed,

@@ -150,8 +150,14 @@ impl StatementCopies {
         let Some((name, id)) = statement else { return is_internal };
         let has_id = |prepared: &&Rc<Prepared>| prepared.id() == id;
         let closing = || state.prepared().closing().iter().find(has_id).filter(|_| !is_internal);
-        let Some(prepared) =
-            state.prepared().statements().get(&name).filter(has_id).or_else(closing).cloned()
+        let Some(prepared) = state
+            .prepared()
+            .statements()
+            .get(&name)
+            .filter(has_id)
+            .or_else(closing)
+            .or(self.preparing.as_ref().filter(has_id))
+            .cloned()
         else {
             return is_internal;
         };

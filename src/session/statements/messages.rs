@@ -5,7 +5,7 @@ use crate::pool::{OutstandingRequest, ServerConn};
 use crate::session::client::Ctx;
 use crate::session::prepared::{KnownTypes, LiteralSettings, PrepareSource, Prepared, REJECTED_ID};
 use crate::session::servers::{Servers, put_internal_close};
-use crate::shm::SessionCount;
+
 use crate::types::NodeId;
 use crate::wire::{backend, frontend};
 
@@ -74,9 +74,7 @@ pub(crate) fn use_on_node(
     } else if backend.statements.get(batch.statement) != Some(&prepared.id()) {
         return false;
     }
-    if !batch.statement.is_empty() {
-        ctx.client.count(SessionCount::Binds, 1);
-    }
+
     true
 }
 

@@ -6,12 +6,13 @@
 
 mod known_types;
 mod messages;
+mod shared;
 mod view;
 
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-use crate::pool::{InternalQuery, OutstandingRequest};
+use crate::pool::{InternalQuery, OutstandingRequest, ServerConn};
 use crate::route::WriteKind;
 use crate::session::client::Ctx;
 use crate::session::on_demand::OnDemand;
@@ -30,6 +31,7 @@ pub(super) use messages::{
     close_unnamed_statement, prepare_for_description, reject_parameter_count, reserve_name, send_parse,
     use_on_node,
 };
+pub(super) use shared::{close_shared, put_with_shared_name};
 pub(super) use view::lists_prepared_statements;
 
 /// What a session knows about the copies of its statements on the nodes.
@@ -45,6 +47,8 @@ pub(crate) struct CopyState {
     /// Number of the request for which all statements were prepared on this node (`pg_prepared_statements`).
     listed_at: Option<(u64, NodeId)>,
     descriptions: Descriptions,
+    /// Shared copy that is being prepared, or that could not be prepared.
+    last_shared: Option<u64>,
 }
 
 share_default!(CopyState);
@@ -89,9 +93,13 @@ impl StatementCopies {
         &mut self,
         requests: &Requests,
         state: &mut ServerState,
-        node: NodeId,
+        server: &mut ServerConn,
         error: Option<Rc<[u8]>>,
     ) {
+        if let Some(copy) = self.preparing.take_if(|it| it.content_id() == Some(it.id())) {
+            return self.on_shared_prepared(server, &copy, error.is_some());
+        }
+        let node = server.node;
         let Some((prepared, error)) = self.preparing.take().zip(error) else { return };
         crate::log!(
             Debug1,
@@ -115,6 +123,7 @@ impl StatementCopies {
 
         self.preparing = None;
         self.just_parsed = None;
+        self.last_shared = None;
         self.descriptions.forget_node(node);
     }
 
@@ -206,6 +215,7 @@ pub(crate) fn note_prepared(
             forget_statement(ctx, state, servers, node, &state.gucs().encoding().name(name));
         }
         Kind::Deallocate(None) | Kind::DiscardAll => {
+            servers.backend(ctx.pool, node).into_iter().for_each(|backend| close_shared(backend, 0));
             // SQL commands do not affect the unnamed statement.
             for name in state.prepared().statements().names().map(<[u8]>::to_vec).collect::<Vec<_>>() {
                 forget_statement(ctx, state, servers, node, &name);

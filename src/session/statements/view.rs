@@ -6,7 +6,7 @@ use crate::pool::{InternalQuery, OutstandingRequest};
 use crate::session::client::Ctx;
 use crate::session::prepared::PrepareSource;
 use crate::session::requests::Requests;
-use crate::session::servers::Servers;
+use crate::session::servers::{Servers, put_closes};
 use crate::session::state::ServerState;
 use crate::sql::{Name, ParsedQuery};
 use crate::types::NodeId;
@@ -26,6 +26,12 @@ impl StatementCopies {
         // Statements that cannot be prepared there are not tried again for the same request.
         if !lists_prepared_statements(query) || self.listed_at == Some((requests.request_number(), node)) {
             return false;
+        }
+        if servers.backend(ctx.pool, node).is_some_and(|it| !it.shared_statements.is_empty()) {
+            servers.send_own(ctx, node, |backend, out| {
+                super::shared::close_shared(backend, 0);
+                put_closes(backend, out);
+            });
         }
         let Some(backend) = servers.backend(ctx.pool, node) else { return false };
         let is_missing = |name: &[u8]| !name.is_empty() && !backend.statements.contains(name);

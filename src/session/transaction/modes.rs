@@ -40,11 +40,9 @@ pub(crate) fn report_earlier_reads(
     node: NodeId,
     query: &ParsedQuery,
 ) {
-    let is_read_elsewhere = |read: Option<NodeId>| read.is_some_and(|read| read != node);
-    let must_report = state
-        .transaction()
-        .is_some_and(|tx| tx.failed_on().is_none() && is_read_elsewhere(tx.last_read_node()))
-        && query.statements.iter().any(|statement| must_precede_queries(&statement.kind));
+    let must_report =
+        state.transaction().is_some_and(|tx| tx.failed_on().is_none() && tx.has_read_elsewhere(node))
+            && query.statements.iter().any(|statement| must_precede_queries(&statement.kind));
     if let Some(backend) = servers.backend(ctx.pool, node).filter(|_| must_report) {
         let mut out = Vec::new();
         backend.put_begin(&mut out, SNAPSHOT_SQL);
@@ -55,6 +53,7 @@ pub(crate) fn report_earlier_reads(
 /// True if PostgreSQL may reject the statement after the first query of the transaction.
 fn must_precede_queries(kind: &Kind) -> bool {
     matches!(kind, Kind::Set { name, .. } if &**name == "transaction_snapshot")
+        || matches!(kind, Kind::Begin(options) if *options != BeginOptions::default())
         || changed_modes(kind).is_some_and(|modes| modes != READ_ONLY)
 }
 

@@ -57,6 +57,9 @@ pub(crate) fn reject_message(
 /// Fails the client's transaction after an error that pgbalancer itself has raised.
 /// As after an error of the server, only ROLLBACK TO and the end of the transaction are accepted then.
 pub(crate) fn fail_transaction(ctx: &mut Ctx<'_>, state: &mut ServerState, servers: &mut Servers) {
+    if let Some(late) = state.late_mut() {
+        return late.note_read(false);
+    }
     let is_alive = state.status() == TxStatus::InTransaction;
     let Some(tx) = state.transaction_mut().filter(|_| is_alive) else { return };
     match tx.fail_on_write_node() {

@@ -1,0 +1,148 @@
+//! `late_transactions`: a transaction begins on a server only with its first statement that needs one.
+//!
+//! At READ COMMITTED each read has its own snapshot. So reads that could share a read batch run as if in autocommit, and only the
+//! client is told of a transaction. Each request is examined before it is handled; any other one starts the real transaction.
+
+use std::rc::Rc;
+
+use super::Routed;
+use crate::cache::Batch;
+use crate::route::Question;
+use crate::session::client::{Ctx, MAX_STATEMENT_LENGTH};
+use crate::session::halt::{Halt, WaitFor};
+use crate::session::router::{Placement, plan_state};
+use crate::session::servers::Attach;
+use crate::session::transaction::{fail_transaction, start_transaction};
+use crate::sql::{BeginOptions, CachedRoute, Kind, ParsedQuery};
+use crate::wire::backend::TxStatus;
+use crate::wire::frame::{self, Header};
+use crate::wire::frontend;
+
+impl Routed {
+    /// True if a transaction with these options may begin late. A pinned connection could deliver notifications within it.
+    pub(super) fn can_begin_late(&self, ctx: &mut Ctx<'_>, options: BeginOptions) -> bool {
+        ctx.routes.late_transactions
+            && self.state.allows_late_transaction(options)
+            && plan_state(ctx, &self.state).is_some()
+            && !self.servers.links().iter().any(|link| link.is_pinned(&self.state))
+    }
+
+    /// Examines the request at the start of `rest`. Returns its length if it has ended the transaction.
+    #[inline(never)]
+    pub(super) fn late_request(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        header: Header,
+        rest: &[u8],
+    ) -> Result<Option<usize>, Halt> {
+        // An earlier read may fail the transaction.
+        self.drain(ctx)?;
+        let known;
+        let mut batch = None;
+        let found = match header.kind {
+            _ if header.length > MAX_STATEMENT_LENGTH || self.state.transaction().is_some() => None,
+            b'Q' => Some((
+                frontend::query(frame::body(rest.get(..header.length).ok_or(Halt::Incomplete)?))?,
+                None,
+            )),
+            _ => {
+                batch = Batch::read(rest).filter(|batch| batch.portal.is_empty());
+                known =
+                    batch.and_then(|batch| self.state.prepared().statements().get(batch.statement).cloned());
+                match batch.map(|batch| batch.parsed()).transpose()?.flatten() {
+                    Some(parse) => Some((parse.text, None)),
+                    None => known.as_ref().map(|known| (&**known.text(), Some(Rc::clone(known.query())))),
+                }
+            }
+        };
+        if let Some((text, query)) = found {
+            let query = query.map_or_else(|| ctx.parse(text, self.state.gucs().encoding()), Ok)?;
+            let has_failed = self.state.status() == TxStatus::Failed;
+            match query.single().map(|statement| &statement.kind) {
+                Some(Kind::Select) if !has_failed && self.needs_no_transaction(ctx, &query, text)? => {
+                    return Ok(None);
+                }
+                Some(end @ (Kind::Commit { chain: false } | Kind::Rollback { chain: false }))
+                    if batch.is_none_or(|batch| self.can_answer_locally(&batch))
+                        && !self.channels.has_notifications() =>
+                {
+                    let commits = !has_failed && matches!(end, Kind::Commit { .. });
+                    self.end_late(ctx, &query, commits);
+                    let tag = if commits { "COMMIT" } else { "ROLLBACK" };
+                    let Some(batch) = Batch::read_without_sync(rest) else {
+                        self.answer_query_locally(ctx, text, tag);
+                        return Ok(Some(header.length));
+                    };
+                    return self.answer_batch_locally(ctx, &query, &batch, rest, |_| tag).map(Some);
+                }
+                _ => {}
+            }
+        }
+        self.start_late_transaction(ctx)?;
+        Ok(None)
+    }
+
+    /// True for a read that meets the conditions of read batches for tables and functions.
+    fn needs_no_transaction(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        query: &ParsedQuery,
+        text: &[u8],
+    ) -> Result<bool, Question> {
+        let mut route = self.cached_route(ctx, query);
+        if route.is_none() {
+            // Routing stores the plan.
+            let placement = self.router.route_statement(
+                ctx,
+                &self.requests,
+                &mut self.state,
+                &mut self.servers,
+                query,
+                text,
+            );
+            if let Placement::QueryCatalog(question @ (Question::Function(_) | Question::Relation(_))) =
+                placement
+            {
+                return Err(question);
+            }
+            route = self.cached_route(ctx, query);
+        }
+        let only_reads =
+            matches!(route, Some(CachedRoute::AnyNode { .. } | CachedRoute::Primary { writes: false, .. }));
+        Ok(only_reads && query.plans.batch_group().is_some())
+    }
+
+    fn end_late(&mut self, ctx: &mut Ctx<'_>, query: &ParsedQuery, commits: bool) {
+        self.state.end_late();
+        if let Some(node) = self.router.session_node().or(self.state.write_node(ctx)) {
+            ctx.count_statement(node, query, 0);
+            ctx.count_transaction(node, commits);
+        }
+        ctx.update_status(TxStatus::Idle);
+    }
+
+    /// Turns the late transaction into an ordinary one. If it has failed, it fails on the write node, too, so that all further
+    /// errors are those of PostgreSQL.
+    fn start_late_transaction(&mut self, ctx: &mut Ctx<'_>) -> Result<(), WaitFor> {
+        let has_failed = self.state.status() == TxStatus::Failed;
+        self.track_late_transaction();
+        if let Some(node) = self.state.write_node(ctx).filter(|_| has_failed)
+            && let Attach::Wait(reason) = self.servers.attach_node(ctx, &self.requests, &mut self.state, node)
+        {
+            return Err(reason);
+        }
+        self.state.end_late();
+        if has_failed {
+            fail_transaction(ctx, &mut self.state, &mut self.servers);
+        }
+        Ok(())
+    }
+
+    /// Begins to track the late transaction, if there is one. No node knows of it yet.
+    pub(super) fn track_late_transaction(&mut self) {
+        if let Some(late) = self.state.late().filter(|_| self.state.transaction().is_none()) {
+            let (started, options) = (late.started(), late.options());
+            start_transaction(&mut self.state, &mut self.servers, started, None, Some(options));
+        }
+    }
+}

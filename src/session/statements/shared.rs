@@ -1,0 +1,89 @@
+//! Statements that a connection has under a name made of their content, so that all sessions share its plan and its batches.
+//!
+//! Only a whole batch with a plain statement uses such a copy. Everything else refers to the name of the client.
+
+use std::rc::Rc;
+
+use super::StatementCopies;
+use crate::cache::Batch;
+use crate::pool::ServerConn;
+use crate::session::client::Ctx;
+use crate::session::prepared::{Prepared, shared_name};
+use crate::session::servers::Servers;
+use crate::session::state::ServerState;
+use crate::types::NodeId;
+use crate::wire::{frame, frontend};
+
+/// Number of shared statements on a connection above which the one that was used least recently is closed.
+const MAX_SHARED: usize = 200;
+
+impl StatementCopies {
+    /// Prepares the shared copy of a statement; returns false if that is not possible. An error would end a transaction.
+    pub(crate) fn prepare_shared(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        state: &ServerState,
+        servers: &Servers,
+        node: NodeId,
+        prepared: &Prepared,
+    ) -> bool {
+        let Some(id) = prepared.content_id().filter(|id| self.last_shared != Some(*id)) else { return false };
+        let is_missing =
+            servers.backend(ctx.pool, node).is_some_and(|backend| !backend.shared_statements.contains(&id));
+        if !is_missing || state.transaction().is_some() || !servers.has_shared_pool() {
+            return false;
+        }
+        self.last_shared = Some(id);
+        self.prepare_separately(ctx, state, servers, node, Rc::new(prepared.shared_copy(id)), true);
+        true
+    }
+
+    /// Offers the copy that was prepared to all sessions, if it has the types that the client knows. Otherwise the session
+    /// uses its own statement, and gets the error for that.
+    pub(super) fn on_shared_prepared(&mut self, backend: &mut ServerConn, copy: &Prepared, has_failed: bool) {
+        self.descriptions.forget_node(backend.node);
+        if backend.statements.remove(copy.name()) != Some(copy.id()) || has_failed {
+            return backend.statements_to_close.push(copy.name().into());
+        }
+        self.last_shared = None;
+        backend.shared_statements.put(copy.id(), ());
+        close_shared(backend, MAX_SHARED);
+    }
+}
+
+/// Schedules shared statements to be closed, until this many are left.
+pub(crate) fn close_shared(backend: &mut ServerConn, kept: usize) {
+    while backend.shared_statements.len() > kept
+        && let Some((id, ())) = backend.shared_statements.pop_lru()
+    {
+        backend.statements_to_close.push(shared_name(id).into());
+    }
+}
+
+/// Appends the messages of a batch with the name of the shared copy in its Bind. Returns false if the connection has no such copy,
+/// or if an error about the parameters would show that name.
+pub(crate) fn put_with_shared_name(
+    backend: &mut ServerConn,
+    prepared: &Prepared,
+    batch: &Batch<'_>,
+    messages: &[u8],
+    out: &mut Vec<u8>,
+) -> bool {
+    let Some(id) = prepared.content_id().filter(|id| backend.shared_statements.get(id).is_some()) else {
+        return false;
+    };
+    let values = batch.bind_parameters();
+    if frontend::bound_parameter_count(values)
+        != prepared.types().map(|types| types.parameter_count().unwrap_or(0))
+    {
+        return false;
+    }
+    let name = shared_name(id);
+    let length = (4 + batch.portal.len() + name.len() + 2 + values.len()) as u32;
+    let behind = messages.get(frame::HEADER_LENGTH + batch.bind.len()..).unwrap_or_default();
+    out.reserve(messages.len() + name.len());
+    for part in [b"B", &length.to_be_bytes()[..], batch.portal, b"\0", &name, b"\0", values, behind] {
+        out.extend_from_slice(part);
+    }
+    true
+}
