@@ -22,7 +22,7 @@ impl<V> Default for NameMap<V> {
 }
 
 impl<V> NameMap<V> {
-    #[inline]
+    #[inline(always)]
     pub fn get(&self, name: &[u8]) -> Option<&V> {
         if name.is_empty() {
             self.unnamed.as_ref()

@@ -861,7 +861,7 @@ fn only_rules_that_read_the_session_keep_a_read_out_of_the_cache() {
         (with(|c| c.on_write = OnWrite::DmlAdaptive), false),
         (with(|c| c.read_after_write = ReadAfterWrite::Session), false),
         (with(|c| c.on_write = OnWrite::DmlAdaptiveGlobal), true),
-        (with(|c| c.read_after_write = ReadAfterWrite::Global), true),
+        (with(|c| c.read_after_write = ReadAfterWrite::Global), false),
     ] {
         for session in [idle(), in_tx()] {
             let text = "SELECT f() FROM t";

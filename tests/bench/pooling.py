@@ -54,6 +54,7 @@ def busy_user(servers, port):
 
 
 POOLERS = ["pgbouncer-pool", "sample-epoll-pool", "sample-uring-pool"]
+AGAINST_PGBOUNCER = ["pgbouncer-pool", "sample-file-1n", "sample-file"]
 WRITES = {"-N": Load(["-N"], True), "TPC-B": Load(["-b", "tpcb-like"], True)}
 PLANS = {
     "pooling": Plan(f"{{}} clients on {POOL_SIZE} server connections", [200, 1000, 10000], POOLERS,
@@ -67,6 +68,10 @@ PLANS = {
     "batches": Plan("short reads, {} clients", [1, 8, 32, 200],
                     ["direct", "batch", "pgbouncer-pool", "sample-file-1n", "sample-file", "earlier-1n", "earlier"],
                     {"read": Load(["-f", READ])}),
+    "transactions": Plan("three reads in a transaction, {} clients", [200], ["direct", "batch", *AGAINST_PGBOUNCER],
+                         {"transaction": Load(["-f", str(HERE / "read_transaction.sql")])}),
+    "requests": Plan("transactions that wait 50 ms for their {} clients", [1000], AGAINST_PGBOUNCER,
+                     {"request": Load(["-f", str(HERE / "slow_request.sql")], True)}),
     "mixed": Plan("short and long reads, {} clients", [32, 200], ["sample-file-unbatched", "sample-file"],
                   {"mixed": Load(["-f", f"{READ}@95", "-f", f"{HERE / 'long_read.sql'}@5"], others=disturbers)}),
 }

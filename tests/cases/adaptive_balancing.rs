@@ -214,5 +214,7 @@ fn reload_enables_collection_of_statistics() {
         client.query_value("SELECT alike()");
         standby_column(&mut client, "total_queries").iter().sum::<f64>() > 0.0
     });
-    assert_eq!(get(&fixture.balancer, "/api/v1/status").success_json()["ai_enabled"], true);
+    wait::until_true("the reload of the REST API", || {
+        get(&fixture.balancer, "/api/v1/status").success_json()["ai_enabled"] == true
+    });
 }

@@ -180,6 +180,7 @@ fn serialize_accept_does_not_change_worker_wakeups() {
             let before = count();
             let client = Client::connect(&balancer.target("postgres"));
             // A wakeup is counted when the worker sleeps again, and the serving worker may still be awake.
+            wait::until_true("a wakeup", || count() != before);
             rest();
             woken += before.iter().zip(count()).filter(|(before, after)| *before != after).count();
             client.terminate();

@@ -102,7 +102,7 @@ fn pause_that_times_out_is_reported_and_stays_in_force() {
     let balancer = start(|conf| conf);
     let target = balancer.target("postgres");
     let mut holder = Client::connect(&target);
-    holder.query("BEGIN").succeeded();
+    holder.query("BEGIN; SELECT 1").succeeded();
     let mut operator = Client::connect(&target);
     let told = error(&operator.query("PGPOOL PAUSE"));
     assert!(told.starts_with("paused, but earlier transactions are still running"), "{told}");

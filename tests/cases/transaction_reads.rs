@@ -93,7 +93,10 @@ fn reads_follow_a_read_that_needs_the_primary() {
 #[test]
 fn reads_of_a_transaction_stay_on_one_standby() {
     let fixture = Fixture::new("tx_one_standby", |conf| {
-        conf.with_fixed_read_node().weights([0, 1, 1]).set("statement_level_load_balance", "on")
+        conf.with_fixed_read_node()
+            .weights([0, 1, 1])
+            .set("statement_level_load_balance", "on")
+            .set("late_transactions", "off")
     });
     let mut client = fixture.client();
     for is_extended in [false, true] {

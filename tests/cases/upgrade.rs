@@ -389,7 +389,7 @@ fn old_sessions_are_reported_cancelled_and_terminated() {
         Client::try_connect(&fixture.target(), &options).unwrap_or_else(|_| panic!("a connection"))
     };
     let (mut first, mut second) = (connect("first"), connect("second"));
-    first.query("BEGIN").succeeded();
+    first.query("BEGIN; SELECT 1").succeeded();
     fixture.upgrade();
     // A session of the program in the middle, which passes commands on.
     let mut third = connect("third");

@@ -308,7 +308,7 @@ impl ResultCache {
     }
 
     /// Forwards bytes of a server, and records them if they may be cached.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn forward_to_client(&mut self, ctx: &mut Ctx<'_>, bytes: &[u8]) {
         if !bytes.is_empty() {
             self.record(ctx, bytes);

@@ -122,7 +122,7 @@ impl Requests {
     }
 
     /// Buffers client messages of the last request.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn note_sent(&mut self, bytes: &[u8]) {
         if self.queue.back().is_some_and(|request| request.replay.is_replayable) {
             if self.replay.messages.len() + bytes.len() > MAX_BUFFERED {
@@ -188,7 +188,9 @@ impl Requests {
             self.replay.messages.clear();
             self.replay.messages.shrink_to(MAX_IDLE);
             self.replay.last_query = None;
-            self.queue.shrink_to(MAX_IDLE_REQUESTS);
+            if self.queue.capacity() > MAX_IDLE_REQUESTS {
+                self.queue = Default::default();
+            }
         }
     }
 

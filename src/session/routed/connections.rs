@@ -163,7 +163,7 @@ impl Routed {
     }
 
     /// Wakes the session if it waits. Otherwise returns the connections that it no longer needs.
-    #[inline]
+    #[inline(always)]
     pub(super) fn wake_or_release(&mut self, ctx: &mut Ctx<'_>) {
         if ctx.client.is_blocked() { ctx.client.wake() } else { self.update_shared_pooling(ctx) }
     }

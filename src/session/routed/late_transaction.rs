@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use super::Routed;
 use crate::cache::Batch;
-use crate::route::Question;
+use crate::route::{OnWrite, Question};
 use crate::session::client::{Ctx, MAX_STATEMENT_LENGTH};
 use crate::session::halt::{Halt, WaitFor};
 use crate::session::router::{Placement, plan_state};
@@ -21,7 +21,15 @@ use crate::wire::frontend;
 impl Routed {
     /// True if a transaction with these options may begin late. A pinned connection could deliver notifications within it.
     pub(super) fn can_begin_late(&self, ctx: &mut Ctx<'_>, options: BeginOptions) -> bool {
+        // A server enforces its time limits only for its own transactions.
+        let options_of_login = &ctx.client.key().options;
+        let is_set = |limit: &&str| {
+            self.state.gucs().has_value(limit)
+                || options_of_login.iter().any(|(name, value)| name == limit || value.contains(limit))
+        };
         ctx.routes.late_transactions
+            && ctx.routes.on_write != OnWrite::TransTransaction
+            && !["idle_in_transaction_session_timeout", "transaction_timeout"].iter().any(is_set)
             && self.state.allows_late_transaction(options)
             && plan_state(ctx, &self.state).is_some()
             && !self.servers.links().iter().any(|link| link.is_pinned(&self.state))

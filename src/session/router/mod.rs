@@ -82,6 +82,7 @@ impl Router {
     }
 
     /// Returns the node for a read of this class, considering the current replication delay.
+    #[inline(always)]
     pub(crate) fn read_node(
         &mut self,
         ctx: &mut Ctx<'_>,

@@ -91,6 +91,9 @@ impl Router {
         servers: &Servers,
         drawn: NodeId,
     ) -> Result<NodeId, Question> {
+        if self.reads.used().is_some_and(|reads| reads.home == Some(drawn)) {
+            return Ok(drawn);
+        }
         let (shared, preference) = (&*ctx.shared, self.redirect_preference.as_deref().copied());
         let home = self.reads.home.filter(|home| {
             *home != drawn

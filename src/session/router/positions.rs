@@ -87,7 +87,8 @@ impl Router {
         }
         let Some(standby) = node.filter(|_| node != write_node) else { return Ok(node) };
         let seen = if is_monotonic { self.reads.required_commit(&ctx.shared.segment, standby) } else { 0 };
-        let is_current = self.has_commit(ctx, state, servers, standby, seen, Some(Move::Return))?
+        let is_current = (seen == 0
+            || self.has_commit(ctx, state, servers, standby, seen, Some(Move::Return))?)
             && match (ctx.routes.read_after_write, state.writes().last_commit()) {
                 (ReadAfterWrite::Off, _) | (ReadAfterWrite::Session, LastCommit::None) => true,
                 (ReadAfterWrite::Session, LastCommit::UpTo(primary, lsn))

@@ -31,6 +31,7 @@ impl Servers {
         }
     }
 
+    #[inline(always)]
     pub(crate) fn send_to(&self, ctx: &mut Ctx<'_>, node: NodeId, bytes: &[u8]) {
         let server = self.links.iter().find(|link| link.node == node);
         if let Some(backend) = server.and_then(|link| ctx.pool.peek(link.pool_slot)) {

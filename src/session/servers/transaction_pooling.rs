@@ -187,6 +187,7 @@ impl Servers {
     }
 
     /// Joins the pool of equal sessions, or leaves it, after all outstanding requests.
+    #[inline(always)]
     pub(crate) fn join_shared_pool(&mut self, ctx: &mut Ctx<'_>, requests: &Requests, state: &ServerState) {
         if !ctx.config.shares_connections() {
             return;
@@ -200,12 +201,17 @@ impl Servers {
         if is_known || state.transaction().is_some() {
             return;
         }
+        self.change_shared_pool(ctx, state);
+    }
+
+    #[inline(never)]
+    fn change_shared_pool(&mut self, ctx: &mut Ctx<'_>, state: &ServerState) {
         let pool_key = SharedPoolKey {
             key: Rc::clone(ctx.client.key()),
             has_proved: ctx.client.proved_secret().is_some(),
             settings: state.gucs().all(),
         };
-        self.shared_pooling.shared_pool = Some((newest, ctx.pool.join(pool_key)));
+        self.shared_pooling.shared_pool = Some((state.gucs().newest(), ctx.pool.join(pool_key)));
     }
 
     /// Returns the connections on which the session has no state. They must have the settings of its shared pool.
@@ -267,6 +273,7 @@ pub(crate) fn can_reset(ctx: &Ctx<'_>, state: &ServerState, link: &AttachedServe
 }
 
 /// True if any connection with the settings of the session can serve it.
+#[inline(always)]
 pub(super) fn may_share(ctx: &Ctx<'_>, requests: &Requests, state: &ServerState) -> bool {
     !requests.is_replaying() && !requests.has_effects() && reason_not_to_share(ctx, state).is_none()
 }

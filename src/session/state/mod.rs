@@ -399,6 +399,7 @@ impl ServerState {
 
     /// True if the routing input has nothing special about the session, except for an open transaction.
     /// Its reads may then go where those of any other session may.
+    #[inline(always)]
     pub(crate) fn is_default_state(&self, ctx: &Ctx<'_>) -> bool {
         !ctx.client.has_own_config()
             && !self.has_unknown_setting()

@@ -244,13 +244,9 @@ impl ServerState {
         self.late.as_deref_mut()
     }
 
-    /// True if each statement of such a transaction has its own snapshot, and the session has set no time limit for it.
+    /// True if each statement of such a transaction has its own snapshot.
     pub(crate) fn allows_late_transaction(&self, options: BeginOptions) -> bool {
-        let is_limited = ["idle_in_transaction_session_timeout", "transaction_timeout"]
-            .iter()
-            .any(|name| self.has_setting(name, false));
         !(self.is_repeatable_read
-            || is_limited
             || matches!(options.isolation, Some(Isolation::RepeatableRead | Isolation::Serializable)))
     }
 

@@ -134,7 +134,7 @@ fn batch_continues_after_the_end_of_a_lost_transaction() {
     // The statement prepared meanwhile can be used like any other.
     fixture.run_query("BEGIN", PRIMARY, "BEGIN", TxStatus::InTransaction);
     fixture.client_sends(&parse_bind_execute("r", ""));
-    assert_eq!(fixture.sent_to(PRIMARY), ["P", "B", "E", "S"]);
+    assert_eq!(fixture.sent_to(PRIMARY), ["C", "+ BEGIN", "P", "B", "E", "S"]);
 }
 
 #[test]
