@@ -16,6 +16,7 @@ import subprocess
 import sys
 
 import api
+import applications
 import balance
 import builds
 import failover
@@ -32,17 +33,23 @@ from targets import ABOUT, ABOUT_POOLING, ROUTING, Targets
 
 BULK_TARGETS = ["direct", "relay", "pgbouncer", "pgpool", "drop-in", "sample-epoll", "sample-uring"]
 IDLE = [(name, count) for name in (*pooling.POOLERS, "sample-epoll-4", "sample-uring-4") for count in (1000, 10000)]
-PARTS = ["peers", "queries", *pooling.PLANS, "bulk", "memory", "instructions", "builds", "routing", "failover", "api", "balance", "workers"]
+PARTS = ["peers", *applications.PARTS, "queries", *pooling.PLANS, "bulk", "memory", "instructions", "builds", "routing",
+         "failover", "api", "balance", "workers"]
 
 
 def arguments():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--program", required=True, help="pgbalancer binary to measure")
     parser.add_argument("--earlier", default="", help="another pgbalancer binary to compare with")
+    parser.add_argument("--prototype", default="", help="absolute path of a minimal pooler for the database bench to compare with; "
+                        "its arguments are PORT SERVER_PORT CONNECTIONS MAX_BATCH")
+    parser.add_argument("--python", default=sys.executable, help="interpreter with Django, psycopg and asyncpg")
     parser.add_argument("--bin", required=True, help="directory of PostgreSQL's programs")
     parser.add_argument("--cluster", required=True, help="scripts/cluster")
-    parser.add_argument("--parts", default=",".join(PARTS), help="comma-separated; default: %(default)s")
+    parser.add_argument("--parts", default=",".join(PARTS), help="comma-separated; "
+                        f"'applications' stands for {','.join(applications.PARTS)}; default: %(default)s")
     parser.add_argument("--only", help="comma-separated targets: " + ",".join(ABOUT | ABOUT_POOLING))
+    parser.add_argument("--loads", default="", help="regular expression that selects loads of applications by their titles")
     parser.add_argument("--modes", default=",".join(MODES), help="comma-separated; default: all")
     parser.add_argument("--clients", type=lambda text: list(map(int, text.split(","))),
                         help="comma-separated numbers of clients; the default depends on the part")
@@ -52,6 +59,7 @@ def arguments():
     parser.add_argument("--quick", action="store_true", help="8 and 32 clients, -S only, 3 seconds, 200 MB")
     parser.add_argument("--results", type=pathlib.Path, help="JSON file to which the results are added")
     found = parser.parse_args()
+    found.parts = found.parts.replace("applications", ",".join(applications.PARTS))
     if found.quick:
         found.clients, found.modes, found.seconds, found.megabytes = [8, 32], "simple,extended,prepared", 3, 200
     return found
@@ -112,6 +120,10 @@ def queries(options, servers, targets, names, results):
 
 def pooling_part(part, options, servers, targets, _names, results):
     results.setdefault(part, {}).update(pooling.measure(part, options, servers, targets, report.ratio))
+
+
+def applications_part(part, options, _servers, targets, _names, results):
+    results.setdefault(part, {}).update(applications.PARTS[part](options, targets))
 
 
 def bulks(options, servers, targets, names, results):
@@ -224,6 +236,7 @@ def main():
                  "instructions": instruction_counts, "builds": two_builds, "api": apis, "balance": balances,
                  "workers": more_workers, "peers": other_poolers}
         parts |= {part: functools.partial(pooling_part, part) for part in pooling.PLANS}
+        parts |= {part: functools.partial(applications_part, part) for part in applications.PARTS}
         for part in options.parts.split(","):
             parts[part](options, servers, targets, names, results)
             if options.results:

@@ -34,6 +34,7 @@ class Load:
     writes: bool = False
     others: object = None
     user: str = "postgres"
+    warm_up: float = WARM_UP
 
 
 @dataclasses.dataclass
@@ -54,7 +55,6 @@ def busy_user(servers, port):
 
 
 POOLERS = ["pgbouncer-pool", "sample-epoll-pool", "sample-uring-pool"]
-AGAINST_PGBOUNCER = ["pgbouncer-pool", "sample-file-1n", "sample-file"]
 WRITES = {"-N": Load(["-N"], True), "TPC-B": Load(["-b", "tpcb-like"], True)}
 PLANS = {
     "pooling": Plan(f"{{}} clients on {POOL_SIZE} server connections", [200, 1000, 10000], POOLERS,
@@ -68,10 +68,6 @@ PLANS = {
     "batches": Plan("short reads, {} clients", [1, 8, 32, 200],
                     ["direct", "batch", "pgbouncer-pool", "sample-file-1n", "sample-file", "earlier-1n", "earlier"],
                     {"read": Load(["-f", READ])}),
-    "transactions": Plan("three reads in a transaction, {} clients", [200], ["direct", "batch", *AGAINST_PGBOUNCER],
-                         {"transaction": Load(["-f", str(HERE / "read_transaction.sql")])}),
-    "requests": Plan("transactions that wait 50 ms for their {} clients", [1000], AGAINST_PGBOUNCER,
-                     {"request": Load(["-f", str(HERE / "slow_request.sql")], True)}),
     "mixed": Plan("short and long reads, {} clients", [32, 200], ["sample-file-unbatched", "sample-file"],
                   {"mixed": Load(["-f", f"{READ}@95", "-f", f"{HERE / 'long_read.sql'}@5"], others=disturbers)}),
 }
@@ -81,7 +77,7 @@ class Clients:
     """The clients of a target, suspended except in the turns of this target. They log each transaction."""
 
     def __init__(self, servers, port, roots, load, protocol, count, database):
-        self.servers, self.roots = servers, roots
+        self.servers, self.roots, self.warm_up = servers, roots, load.warm_up
         self.directory = tempfile.TemporaryDirectory()
         # Mostly notices of waiting clients.
         self.errors = tempfile.TemporaryFile("w+")
@@ -103,7 +99,7 @@ class Clients:
         # pgbench opens its log files first, and writes to them when all clients are connected.
         while self.is_running() and time.monotonic() < until and not self.has_started():
             time.sleep(0.05)
-        time.sleep(WARM_UP + self.settling)
+        time.sleep(self.warm_up + self.settling)
         self.tell(signal.SIGSTOP)
         return self
 
@@ -152,12 +148,16 @@ class Clients:
         lines = (line.split() for path in self.logs() for line in path.read_text().splitlines())
         return sorted((int(line[4]) + int(line[5]) / 1e6, int(line[2]) / 1000) for line in lines if len(line) == 6)
 
+    def transactions_by_turn(self):
+        """Ends the clients; returns each turn with its transactions. Empty if clients have failed."""
+        found = self.transactions() if self.is_running() else []
+        return [(turn, found[bisect.bisect(found, turn[:1]):bisect.bisect(found, turn[1:2])]) for turn in self.turns if found]
+
     def rows(self):
         """Returns for each turn: CPU per transaction of target and servers in µs, transactions per second, and p99 latency
         in ms. Empty if clients have failed."""
-        found, rows = self.transactions() if self.is_running() else [], []
-        for begin, end, own, server in self.turns:
-            done = found[bisect.bisect(found, (begin,)):bisect.bisect(found, (end,))]
+        rows = []
+        for (begin, end, own, server), done in self.transactions_by_turn():
             # Transactions that were suspended do not count.
             latencies = [latency for ended, latency in done if ended - latency / 1000 >= begin - self.settling]
             if len(latencies) < 2:

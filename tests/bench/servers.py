@@ -1,4 +1,4 @@
-"""Temporary cluster for the measurements: a primary and two standbys."""
+"""Temporary cluster for the measurements: a primary and its standbys."""
 import contextlib
 import os
 import pathlib
@@ -32,7 +32,9 @@ def answers(port):
 
 
 class Servers:
-    def __init__(self, bin, script, scale=10):
+    def __init__(self, bin, script, scale=10, standbys=2, settings=()):
+        self.standbys = standbys
+        self.settings = settings
         self.scale = scale
         self.bin = bin
         self.script = script
@@ -51,7 +53,7 @@ class Servers:
     def start(self):
         cluster, hba = str(self.directory / "cluster"), self.directory / "hba.conf"
         hba.write_text(HBA)
-        subprocess.run([self.script, "up", cluster, "2", str(hba)], check=True, stdout=subprocess.DEVNULL)
+        subprocess.run([self.script, "up", cluster, str(self.standbys), str(hba)], check=True, stdout=subprocess.DEVNULL)
         lines = pathlib.Path(cluster, "nodes").read_text().splitlines()
         self.ports = [int(line.split()[1]) for line in lines]
         self.make_certificate()
@@ -61,6 +63,8 @@ class Servers:
             self.sql(port, "ALTER SYSTEM SET ssl = on")
             self.sql(port, "ALTER SYSTEM SET log_statement = 'none'")
             self.sql(port, "ALTER SYSTEM SET max_connections = 3500")
+            for setting in self.settings:
+                self.sql(port, f"ALTER SYSTEM SET {setting}")
             restart = [f"{self.bin}/pg_ctl", "-D", f"{cluster}/node{id}", "-l", f"{cluster}/node{id}.log",
                        "-w", "-s", "-m", "fast", "restart"]
             subprocess.run(self.as_server(restart), check=True, cwd=self.directory)

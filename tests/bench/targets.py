@@ -71,7 +71,7 @@ class Targets:
 
     def build_floor(self):
         source = pathlib.Path(__file__).parent / "floor"
-        for name, libraries in (("relay", []), ("uring", ["-luring"]), ("answers", []), ("batch", [])):
+        for name, libraries in (("relay", []), ("uring", ["-luring"]), ("answers", []), ("batch", []), ("delay", [])):
             subprocess.run(["cc", "-O2", "-o", str(self.directory / name), str(source / f"{name}.c"), *libraries],
                            check=True)
 
@@ -173,7 +173,7 @@ server_tls_sslmode = disable
         """Starts a target; yields its ports and processes. There is no port if the program is missing or does
         not start."""
         if name.startswith("direct"):
-            ports = self.servers.ports if name == "direct-3" else self.servers.ports[:1]
+            ports = self.servers.ports if name == "direct-3" else (nodes or self.servers.ports)[:1]
             yield ports, []
             return
         port = free_port()

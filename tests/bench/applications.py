@@ -1,0 +1,246 @@
+"""Measures loads that are shaped like applications, in the recommended profile and with fsync.
+
+Each part has servers of its own. All targets of a load run at the same time, and their clients work in turn.
+"""
+import collections
+import contextlib
+import dataclasses
+import re
+import statistics
+import subprocess
+import urllib.request
+
+import pooling
+from pooling import HERE, POOL_SIZE
+from report import ratio
+from servers import Servers, free_port
+from targets import Targets
+
+SETTINGS = ["fsync = on", "shared_buffers = '256MB'", "max_connections = 400"]
+EVENTS = """CREATE TABLE events (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, at timestamptz DEFAULT now(),
+    account int, note text)"""
+OTHERS = ("direct", "pgbouncer", "prototype")
+# Seconds.
+WARM_UP, SHORT_TURN = 2, 0.05
+# Transactions of oltp_read_write per second.
+MODERATE_RATE = 50
+
+
+@dataclasses.dataclass
+class Load:
+    """`script`: a file for pgbench or Python, or a test of sysbench. `others`: the targets that can run it."""
+    title: str
+    script: str
+    protocol: str = ""
+    clients: int = 200
+    others: tuple = OTHERS
+    pool_size: int = POOL_SIZE
+    parameters: tuple = ()
+    arguments: tuple = ()
+    # The clients sleep, so that suspending them would change their rate.
+    sleeps: bool = False
+
+
+READS = Load("reads, prepared", "read.sql", "prepared")
+TRANSACTIONS = Load("three reads in a transaction, simple", "read_transaction.sql", "simple")
+INSERTS = Load("inserts, prepared", "insert.sql", "prepared")
+MAIN_LOADS = [READS, TRANSACTIONS, INSERTS]
+ALL_LOADS = [
+    READS,
+    Load("reads, prepared, `read_after_write = session`", "read.sql", "prepared", others=("direct",),
+         parameters=("read_after_write = session",)),
+    Load("sysbench `oltp_point_select`", "oltp_point_select", others=OTHERS[:2]),
+    Load("reads of asyncpg", "asyncpg_reads.py", clients=60, others=OTHERS[:2]),
+    TRANSACTIONS,
+    INSERTS,
+    Load("inserts, simple", "insert.sql", "simple"),
+    Load("transactions that wait 50 ms, extended", "slow_request.sql", "extended", 1000, ("pgbouncer",), sleeps=True),
+    Load("Django views that wait 200 ms, 5 connections", "django_requests.py", others=("pgbouncer",), pool_size=5),
+]
+
+
+class Programs(Targets):
+    """The targets of a part. `nodes`: the ports at which they reach the servers."""
+
+    def __init__(self, options, servers, targets):
+        super().__init__(servers, targets.program, targets.earlier)
+        self.options, self.nodes, self.floor = options, servers.ports, targets.directory
+        self.pool_mode, self.pool_size = "transaction", POOL_SIZE
+        self.api_ports = {}
+
+    def command(self, name, port, clients, nodes=None):
+        if name == "delay":
+            return [str(self.floor / name), str(port), str(nodes[0])]
+        if name == "prototype":
+            return [self.options.prototype, str(port), str(nodes[0]), "2", "64"]
+        size = f"default_pool_size = {self.pool_size}"
+        if name == "pgbouncer":
+            command = self.pgbouncer(name, port, nodes)
+            with open(command[-1], "a") as file:
+                print(size, file=file)
+            return command
+        self.api_ports[name] = free_port()
+        lines = ["profile = recommended", size, f"rest_api_port = {self.api_ports[name]}", "rest_api_trust_local = on"]
+        return [self.earlier if name == "earlier" else self.program, "-n", "-D", "-f", self.pool_conf(name, port, nodes, lines)]
+
+    def start(self, stack, names, load):
+        """Returns the port of each available target."""
+        self.pool_size, self.more = load.pool_size, load.parameters
+        found = {name: stack.enter_context(self.running(name, load.clients, self.nodes))[0] for name in names}
+        return {name: ports[0] for name, ports in found.items() if ports}
+
+    def batched_share(self):
+        """Returns the share of the reads and inserts that pgbalancer has sent in batches."""
+        with urllib.request.urlopen(f"http://127.0.0.1:{self.api_ports['pgbalancer']}/metrics") as response:
+            page = response.read().decode()
+        batched, total = (sum(map(float, re.findall(rf"^pgbalancer_{name}\S* (\S+)", page, re.M | re.I)))
+                          for name in ("batched_(?:reads|inserts)_total", 'queries_total{type="(?:select|insert)"'))
+        return batched / max(total, 1)
+
+    def client_command(self, load, port):
+        if load.script.endswith(".py"):
+            return [self.options.python, str(HERE / load.script), str(port), str(load.clients)]
+        if load.script.endswith(".sql"):
+            return [f"{self.servers.bin}/pgbench", *self.servers.at(port), "-n", "-c", str(load.clients), "-j", "2",
+                    "-M", load.protocol, "-T", "600", "-P", "1", "-f", str(HERE / load.script), "bench"]
+        return [*sysbench(load.script, port), f"--threads={load.clients}", "--time=600", "--report-interval=1", *load.arguments, "run"]
+
+    def clients(self, stack, load, port):
+        if load.sleeps or not load.script.endswith(".sql"):
+            return RestartedClients(self.client_command(load, port))
+        script = pooling.Load(["-f", str(HERE / load.script)], warm_up=min(WARM_UP, 0.5 + load.clients / 100))
+        return stack.enter_context(SuspendedClients(self.servers, port, [], script, load.protocol, load.clients, "bench"))
+
+
+class SuspendedClients(pooling.Clients):
+    def rates(self):
+        return [(len(done) / (end - begin),) for (begin, end, *_), done in self.transactions_by_turn()]
+
+
+class RestartedClients:
+    """A program that prints its rate every second. It starts again for each turn."""
+
+    def __init__(self, command):
+        self.command, self.turns = command, []
+
+    def turn(self, seconds):
+        rates, last_lines = [], collections.deque(maxlen=3)
+        with subprocess.Popen(self.command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, start_new_session=True) as process:
+            try:
+                for line in process.stdout:
+                    last_lines.append(line)
+                    rates += [float(before or after) for before, after in re.findall(r"s, ([\d.]+) tps|tps: ([\d.]+)", line)]
+                    if len(rates) == WARM_UP + seconds or "aborted" in line:
+                        break
+            finally:
+                process.kill()
+        has_failed = len(rates) < WARM_UP + seconds
+        self.turns.append(None if has_failed else (statistics.mean(rates[WARM_UP:]),))
+        if has_failed:
+            print("".join(last_lines), end="")
+
+    def rates(self):
+        return self.turns if all(self.turns) else []
+
+
+def sysbench(test, port):
+    return ["sysbench", test, "--db-driver=pgsql", "--pgsql-host=127.0.0.1", f"--pgsql-port={port}", "--pgsql-user=postgres",
+            "--pgsql-db=bench", "--table-size=100000"]
+
+
+@contextlib.contextmanager
+def programs_with_servers(options, targets, standbys):
+    with Servers(options.bin, options.cluster, 5, standbys, SETTINGS) as servers:
+        subprocess.run([*sysbench("oltp_read_write", servers.ports[0]), "prepare"], check=True, stdout=subprocess.DEVNULL)
+        for statement in (EVENTS, "VACUUM ANALYZE", "CHECKPOINT"):
+            servers.sql(servers.ports[0], statement, "bench")
+        yield Programs(options, servers, targets)
+
+
+def selected(options, loads):
+    return [load for load in loads if re.search(options.loads, load.title)]
+
+
+def print_row(*cells):
+    print("|", " | ".join(map(str, cells)), "|", flush=True)
+
+
+def print_head(title, *columns):
+    print(f"\n### {title}\n")
+    print_row(*columns)
+    print("|---" * len(columns) + "|")
+
+
+def median_rate(cells, name):
+    if name not in cells:
+        return "–"
+    return f"{statistics.median(rate for rate, in cells[name]):,.0f}" if cells[name] else "failed"
+
+
+def compare_targets(title, programs, loads):
+    options, results, columns = programs.options, {}, [*OTHERS, "pgbalancer"]
+    print_head(f"transactions per second, {title}", "load", "clients", *columns, *(f"to {name}" for name in OTHERS), "batched")
+    for load in selected(options, loads):
+        others = [name for name in load.others if not options.only or name in options.only.split(",")]
+        with contextlib.ExitStack() as stack:
+            ports = programs.start(stack, [*others, "pgbalancer"], load)
+            crowds = {name: programs.clients(stack, load, port) for name, port in ports.items()}
+            for crowd in list(crowds.values()) * options.rounds:
+                crowd.turn(options.seconds)
+            cells = results[load.title] = {name: crowd.rates() for name, crowd in crowds.items()}
+            print_row(load.title, load.clients, *(median_rate(cells, name) for name in columns),
+                      *(ratio(cells, "pgbalancer", name, 0) for name in OTHERS), f"{programs.batched_share():.0%}")
+    return results
+
+
+def one_server(options, targets):
+    with programs_with_servers(options, targets, 0) as programs:
+        return compare_targets("one server", programs, ALL_LOADS)
+
+
+def three_servers(options, targets):
+    with programs_with_servers(options, targets, 2) as programs:
+        return compare_targets("three servers", programs, MAIN_LOADS)
+
+
+def distant_servers(options, targets):
+    with programs_with_servers(options, targets, 2) as programs, contextlib.ExitStack() as stack:
+        programs.nodes = [stack.enter_context(programs.running("delay", 0, [port]))[0][0] for port in programs.nodes]
+        return compare_targets("three servers with 1 ms more per round trip", programs, MAIN_LOADS)
+
+
+def few_clients(options, targets):
+    """Compares with --earlier in many short turns: long ones differ by more than the programs do."""
+    names, results = ["earlier", "pgbalancer"], {}
+    if not options.earlier:
+        return results
+    print_head("transactions per second of few clients, one server", "load", "clients", *names, "to earlier")
+    loads = [dataclasses.replace(load, clients=count) for load in selected(options, MAIN_LOADS) for count in options.clients or [1, 8]]
+    with programs_with_servers(options, targets, 0) as programs:
+        for load in loads:
+            with contextlib.ExitStack() as stack:
+                crowds = {name: programs.clients(stack, load, port) for name, port in programs.start(stack, names, load).items()}
+                for crowd in list(crowds.values()) * options.rounds * options.seconds * 8:
+                    crowd.settling = SHORT_TURN / 5
+                    crowd.turn(SHORT_TURN)
+                cells = results[f"{load.title}, {load.clients}"] = {name: crowd.rates() for name, crowd in crowds.items()}
+            print_row(load.title, load.clients, *(median_rate(cells, name) for name in names), ratio(cells, "pgbalancer", "earlier", 0))
+    return results
+
+
+def standby_reads(options, targets):
+    load, results = Load("", "oltp_read_write", clients=8, arguments=(f"--rate={MODERATE_RATE}",)), {}
+    print_head(f"sysbench `oltp_read_write`, {load.clients} clients", "program", "transactions per second", "reads on two standbys")
+    with programs_with_servers(options, targets, 2) as programs, contextlib.ExitStack() as stack:
+        for name, port in programs.start(stack, ["earlier", "pgbalancer"], load).items():
+            crowd = programs.clients(stack, load, port)
+            crowd.turn(options.rounds * options.seconds)
+            nodes = subprocess.check_output(programs.servers.psql(port, "SHOW POOL_NODES", "bench"), text=True)
+            select_counts = [int(line.split("|")[8]) for line in nodes.splitlines()]
+            results[name] = sum(select_counts[1:]) / max(sum(select_counts), 1)
+            print_row(name, median_rate({name: crowd.rates()}, name), f"{results[name]:.1%}")
+    return results
+
+
+PARTS = {"one-server": one_server, "three-servers": three_servers, "distant-servers": distant_servers, "few-clients": few_clients,
+         "standby-reads": standby_reads}
