@@ -237,7 +237,11 @@ impl Listener {
         loop {
             match self.reader.next_whole(&mut bytes, MAX_MESSAGE) {
                 Ok(Some((header, message))) => {
-                    self.on_message(header.kind, frame::body(&message), &mut events)
+                    self.on_message(header.kind, frame::body(&message), &mut events);
+                    if header.kind == b'E' {
+                        // The requests behind it stay unanswered, so that `on_closed` reports their sessions.
+                        return events;
+                    }
                 }
                 Ok(None) => return events,
                 Err(error) => {
@@ -381,6 +385,16 @@ mod tests {
         );
         listener.subscribe("c", SessionSlot(1));
         assert_eq!(answer(&mut listener, 1), [Event::Listening(vec![SessionSlot(1)])], "reported once");
+    }
+
+    #[test]
+    fn sync_behind_an_error_is_reported_as_unanswered() {
+        let mut listener = listener();
+        listener.subscribe("a", SessionSlot(1));
+        listener.request_sync(SessionSlot(1));
+        let events = listener.on_data(b"E\0\0\0\x05\0Z\0\0\0\x05IZ\0\0\0\x05I");
+        assert!(matches!(events[..], [Event::Failed(_)]));
+        assert_eq!(listener.on_closed(), [SessionSlot(1)]);
     }
 
     #[test]
