@@ -199,8 +199,15 @@ impl Case<'_> {
             return if excluded.is_some() { Standing::Superseded } else { unless_succeeded() };
         };
         let is_later = branch.timeline > primary.branch.timeline;
+        // A takeover without a promotion was undone: the recorded primary streams from this server on the same timeline.
+        let is_reinstated = branch.timeline == primary.branch.timeline
+            && self.record.primary_node(self.nodes).is_some_and(|recorded| {
+                !recorded.claims_primary() && follows(recorded, node, self.nodes) == Some(true)
+            });
         match () {
-            () if excluded.is_some_and(|it| it.is_former || !is_later) => Standing::Superseded,
+            () if excluded.is_some_and(|it| it.is_former || !is_later) && !is_reinstated => {
+                Standing::Superseded
+            }
             () if !branch.continues(&primary.branch) && is_later => Standing::Diverged,
             () if !branch.continues(&primary.branch) => Standing::Superseded,
             () if is_later => self.judge_promoted(node, branch, excluded.is_some()),

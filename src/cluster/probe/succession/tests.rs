@@ -227,3 +227,18 @@ fn record_stays_small_and_keeps_recent_positions() {
         assert!((age..=2 * age).contains(&seconds), "{age} {seconds}");
     }
 }
+
+#[test]
+fn former_primary_returns_if_its_successor_follows_it() {
+    let standing = |forks: &[Lsn], lsn, successor: Option<Answer>| {
+        let mut record = record("", &[]);
+        record.note_primary(&cluster([None, Some(primary(forks, 110))]), 1, 11);
+        assess(&cluster([Some(primary(&[], lsn)), successor]), &record, Context::default()).standing(0)
+    };
+    let follower = |lsn| Some(streaming(0, standby("a", &[], lsn)));
+    assert_eq!(standing(&[], 110, follower(110)), Standing::Primary);
+    assert_eq!(standing(&[], 110, None), Standing::Superseded);
+    assert_eq!(standing(&[], 110, Some(standby("a", &[], 110))), Standing::Superseded);
+    assert_eq!(standing(&[], 100, follower(100)), Standing::Superseded, "it lacks commits");
+    assert_eq!(standing(&[100], 110, follower(110)), Standing::Superseded, "the successor was promoted");
+}
