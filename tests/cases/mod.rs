@@ -75,6 +75,7 @@ mod session_isolation;
 mod session_limits;
 mod session_overrides;
 mod session_state;
+mod shared_statements;
 mod show;
 mod small_pool;
 mod time_limits;

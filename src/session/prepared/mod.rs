@@ -8,7 +8,7 @@ use std::sync::LazyLock;
 
 use crate::console::ConsoleCommand;
 use crate::session::client::{Charge, Client};
-use crate::sql::ParsedQuery;
+use crate::sql::{ParsedQuery, has_time_keyword};
 use crate::types::NodeId;
 use crate::wire::backend::NO_PARAMETERS;
 use crate::wire::{frame, frontend};
@@ -170,7 +170,9 @@ impl Prepared {
     pub(crate) fn with_types(&self, types: KnownTypes) -> Prepared {
         let parse = self.message().and_then(|message| frontend::parse(frame::body(message)).ok());
         let is_known = !self.name.is_empty() && (types.parameters.is_some() || !self.text.contains(&b'$'));
-        let content = parse.filter(|_| is_known).map(|parse| {
+        // A literal such as 'today' keeps the time of its Parse, and a shared copy outlives its session.
+        let may_keep_time = may_have_literals(&self.text) && has_time_keyword(&self.text);
+        let content = parse.filter(|_| is_known && !may_keep_time).map(|parse| {
             (parse.text, parse.types_raw, &self.literal_settings, types.parameters(), types.result)
         });
         Prepared {

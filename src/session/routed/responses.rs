@@ -259,8 +259,8 @@ impl Routed {
             fields.code == b"26000" && backend.outstanding.front() == Some(&OutstandingRequest::ChangedTypes);
         if has_changed_types {
             fields = CHANGED_TYPES;
-        } else if fields.code == b"26000" {
-            // A function may have removed all statements.
+        } else if fields.code == b"26000" || fields.routine == CHANGED_TYPES.routine {
+            // A function may have removed all statements. After a change of a collation, a new statement has the old name.
             close_shared(backend, 0);
         }
         let own_error = match !has_changed_types && internal_query.is_none() {
