@@ -198,3 +198,33 @@ fn reads_in_a_transaction_return_to_the_standby_after_a_write() {
         });
     }
 }
+
+#[test]
+fn failed_transaction_ends_without_a_free_connection() {
+    let (_balancer, target) = start("late_exhausted", |conf| conf.set("query_wait_timeout", "1"));
+    let [mut client, mut holder] = [(); 2].map(|()| Client::connect(&target));
+    client.query("BEGIN").succeeded();
+    assert_eq!(client.query(FAILING_READ).status(), 'E');
+    holder.query("BEGIN; LOCK other").succeeded();
+    assert_eq!(client.query(READ).status(), 'E');
+    assert_eq!(client.query("ROLLBACK").succeeded().status(), 'I');
+}
+
+#[test]
+fn paused_transactions_send_nothing_to_servers() {
+    let (_balancer, target) = start("late_pause", |conf| conf.set("pause_timeout", "1"));
+    let [mut failed, mut reader] = [(); 2].map(|()| Client::connect(&target));
+    reader.query("BEGIN").succeeded();
+    failed.query("BEGIN").succeeded();
+    assert_eq!(failed.query(FAILING_READ).status(), 'E');
+    Client::connect(&target).query("PGPOOL PAUSE").succeeded();
+    let paused_at = shared().on_node(0, "postgres", "SELECT now()");
+    assert_eq!(reader.query("TABLE other").error_code(), "57P03");
+    assert_eq!(failed.query(READ).error_code(), "25P02");
+    let used = format!(
+        "SELECT count(*) FROM pg_stat_activity
+        WHERE datname = '{}' AND backend_type = 'client backend' AND query_start > '{paused_at}'",
+        target.database
+    );
+    assert_eq!(shared().on_node(0, "postgres", &used), "0");
+}

@@ -14,7 +14,7 @@ use crate::session::prepared::PrepareSource;
 use crate::session::router::plan_state;
 use crate::session::transaction::start_transaction;
 use crate::sql::{BeginOptions, Isolation, Kind, ParsedQuery};
-use crate::wire::backend::{self, TxStatus};
+use crate::wire::backend;
 use crate::wire::{frame, frontend};
 
 impl Routed {

@@ -197,7 +197,6 @@ impl Handler for Routed {
         self.router.give_up_move();
         if self.state.late().is_some() && self.state.transaction().is_some() {
             // The failed transaction was about to begin there: pgbalancer answers for it instead.
-            self.state.end_late();
             fail_transaction(ctx, &mut self.state, &mut self.servers);
             return ctx.client.wake();
         }

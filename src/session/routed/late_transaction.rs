@@ -11,7 +11,7 @@ use crate::route::{OnWrite, Question};
 use crate::session::client::{Ctx, MAX_STATEMENT_LENGTH};
 use crate::session::halt::{Halt, WaitFor};
 use crate::session::router::{Placement, plan_state};
-use crate::session::servers::Attach;
+use crate::session::servers::{Attach, wait_to_begin};
 use crate::session::transaction::{fail_transaction, start_transaction};
 use crate::sql::{BeginOptions, CachedRoute, Kind, ParsedQuery};
 use crate::wire::backend::TxStatus;
@@ -67,6 +67,12 @@ impl Routed {
             let query = query.map_or_else(|| ctx.parse(text, self.state.gucs().encoding()), Ok)?;
             let has_failed = self.state.status() == TxStatus::Failed;
             match query.single().map(|statement| &statement.kind) {
+                // Its catalog queries must wait, too.
+                Some(Kind::Select)
+                    if !has_failed && self.servers.must_wait_to_begin(ctx, &self.requests, &self.state) =>
+                {
+                    return Err(wait_to_begin(ctx, &self.requests));
+                }
                 Some(Kind::Select) if !has_failed && self.needs_no_transaction(ctx, &query, text)? => {
                     return Ok(None);
                 }
@@ -135,6 +141,7 @@ impl Routed {
         let has_failed = self.state.status() == TxStatus::Failed;
         self.track_late_transaction();
         if let Some(node) = self.state.write_node(ctx).filter(|_| has_failed)
+            && !self.servers.must_wait_to_begin(ctx, &self.requests, &self.state)
             && let Attach::Wait(reason) = self.servers.attach_node(ctx, &self.requests, &mut self.state, node)
         {
             return Err(reason);

@@ -15,7 +15,7 @@ use crate::session::limits::{CancelledCommit, check_cancelled_commit, report_can
 use crate::session::statements::send_changed_types;
 use crate::types::{NodeId, PoolSlot};
 use crate::wire::Piece;
-use crate::wire::backend::{self, TxStatus};
+use crate::wire::backend;
 use crate::wire::frame::{self, Header};
 
 /// Maximum length of a message that is parsed; longer ones are streamed.

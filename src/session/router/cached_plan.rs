@@ -6,7 +6,6 @@ use super::Router;
 use super::placement::{Placement, with_routing_input};
 use crate::config::ReadAfterWrite;
 use crate::log;
-use crate::route::adaptive::StatementClass;
 use crate::route::{self, OnWrite, Reason, Route, Target, WriteKind};
 use crate::session::client::Ctx;
 use crate::session::requests::Requests;

@@ -57,7 +57,10 @@ pub(crate) fn reject_message(
 /// Fails the client's transaction after an error that pgbalancer itself has raised.
 /// As after an error of the server, only ROLLBACK TO and the end of the transaction are accepted then.
 pub(crate) fn fail_transaction(ctx: &mut Ctx<'_>, state: &mut ServerState, servers: &mut Servers) {
-    if let Some(late) = state.late_mut() {
+    if state.transaction().is_some() {
+        // A late transaction that was about to begin on a server must not wait for that again.
+        state.end_late();
+    } else if let Some(late) = state.late_mut() {
         return late.note_read(false);
     }
     let is_alive = state.status() == TxStatus::InTransaction;
