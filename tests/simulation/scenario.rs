@@ -114,6 +114,8 @@ pub(super) struct Scenario {
     pub(super) steps: u64,
     /// Many clients, which mostly read the same table without a pause.
     pub(super) is_crowd: bool,
+    /// Clients often run transactions that only read.
+    pub(super) reads_in_transactions: bool,
     /// Maximum pause between two steps of a client.
     pub(super) pause: Micros,
     /// Synchronous replication: commits wait for the standbys.
@@ -175,6 +177,7 @@ impl Scenario {
             steps,
             pause: if is_crowd { 0 } else { *dice.pick(&[2 * MILLISECOND, 100 * MILLISECOND, SECOND]) },
             has_pool_limit: false,
+            reads_in_transactions: false,
             names: 1,
             options: 1,
             is_crowd,
@@ -213,6 +216,10 @@ impl Scenario {
         let lines =
             ["log_statement = on\n", "read_batch_size = 1\n", "relcache_query_target = load_balance_node\n"];
         self.configuration.extend(lines.into_iter().filter(|_| dice.chance(15)));
+        if dice.chance(60) {
+            self.configuration += "late_transactions = on\n";
+            self.reads_in_transactions = self.configuration.contains("pool_mode") && dice.chance(70);
+        }
         self
     }
 

@@ -178,7 +178,7 @@ impl Statement {
             ["SELECT", "pg_advisory_lock", key] => Lock(key.parse().ok()?),
             ["SELECT", "pg_advisory_unlock", key] => Unlock(key.parse().ok()?),
             ["/*NO", "LOAD", "BALANCE*/", "SELECT", "pg_listening_channels"] => ListeningChannels,
-            ["SELECT", "1/0"] => DivisionByZero,
+            ["SELECT", "1/0", ..] => DivisionByZero,
             ["SELEC", ..] => SyntaxError,
             ["BEGIN"] => Begin,
             ["BEGIN", "READ", "ONLY"] => BeginReadOnly,
@@ -270,7 +270,7 @@ impl fmt::Display for Statement {
             Fetch(name) => write!(f, "FETCH 1 FROM {name}"),
             CopyIn => f.write_str("COPY ledger FROM STDIN"),
             CopyOut => f.write_str("COPY numbers TO STDOUT"),
-            DivisionByZero => f.write_str("SELECT 1/0"),
+            DivisionByZero => f.write_str("SELECT 1/0 FROM numbers"),
             SyntaxError => f.write_str("SELEC 1"),
             Empty => Ok(()),
         }

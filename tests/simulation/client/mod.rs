@@ -103,7 +103,7 @@ impl Client {
             connection: None,
             checker: Checker::new(),
             model: SessionModel::new(Writer::default(), false),
-            script: Script::new(number, dice.split(), scenario.is_crowd),
+            script: Script::new(number, dice.split(), scenario),
             copy: None,
             steps: scenario.steps,
             refuses_reads: scenario.refuses_reads(),

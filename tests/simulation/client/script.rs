@@ -6,6 +6,7 @@ use pgbalancer::wire::backend::TxStatus;
 use pgbalancer::wire::frontend;
 
 use super::super::rng::Rng;
+use super::super::scenario::Scenario;
 use super::super::statement::{Id, ROWS, Statement};
 use super::super::write_history::{WriteHistory, Writer};
 use super::belief::SessionModel;
@@ -33,6 +34,7 @@ pub(super) struct Plan {
 pub(super) struct Script {
     /// Most statements read a row by its number.
     mostly_reads: bool,
+    reads_in_transactions: bool,
     pub(super) writer: Writer,
     pub(super) dice: Rng,
     /// True if it uses objects that pin the session to a server connection.
@@ -50,9 +52,10 @@ pub(super) struct Script {
 const NAMES: [&str; 2] = ["sim.a", "sim.b"];
 
 impl Script {
-    pub(super) fn new(client: usize, mut dice: Rng, mostly_reads: bool) -> Script {
+    pub(super) fn new(client: usize, mut dice: Rng, scenario: &Scenario) -> Script {
         Script {
-            mostly_reads,
+            mostly_reads: scenario.is_crowd,
+            reads_in_transactions: scenario.reads_in_transactions,
             writer: Writer { client, session: 0 },
             pins_session: dice.chance(25),
             dice,
@@ -112,6 +115,12 @@ impl Script {
     /// Returns the next step.
     pub(super) fn next(&mut self, model: &SessionModel, ledger: &mut WriteHistory) -> Plan {
         match model.status() {
+            TxStatus::Idle if self.reads_in_transactions && self.dice.chance(30) => {
+                self.single_statement(Statement::Begin, ledger)
+            }
+            TxStatus::InTransaction if self.reads_in_transactions && self.dice.chance(75) => {
+                self.inside_reading_transaction(model, ledger)
+            }
             TxStatus::Idle => self.outside_transaction(model, ledger),
             TxStatus::InTransaction => self.inside_transaction(model, ledger),
             TxStatus::Failed => {
@@ -176,6 +185,20 @@ impl Script {
                 let read = self.read(model, ledger);
                 self.single_statement(read, ledger)
             }
+        }
+    }
+
+    /// Returns a step that needs no transaction on a server (`late_transactions`).
+    fn inside_reading_transaction(&mut self, model: &SessionModel, ledger: &mut WriteHistory) -> Plan {
+        let by_id = ledger.some(&mut self.dice).filter(|_| self.mostly_reads).map(Statement::SelectById);
+        let read = by_id.unwrap_or_else(|| self.read_to_prepare(model, ledger));
+        let named = self.prepared.iter().find(|(_, inner)| inner.is_read()).cloned();
+        match (self.dice.below(12), named) {
+            (0 | 1, _) => self.single_statement(Statement::Commit, ledger),
+            (2, _) => self.single_statement(Statement::DivisionByZero, ledger),
+            (3, _) => self.batches(&[vec![read], vec![Statement::Rows(2)], vec![Statement::Commit]], ledger),
+            (4..=7, Some((name, inner))) => self.execute_named(&name, &inner, None),
+            _ => self.single_statement(read, ledger),
         }
     }
 
@@ -404,14 +427,16 @@ impl Script {
                 plan.outstanding.push(OutstandingRequest::Sync);
                 plan
             }
-            _ => {
-                let mut plan = Plan::default();
-                self.put_execution(&mut plan, &name, &inner, id);
-                frontend::put_sync(&mut plan.bytes);
-                plan.outstanding.push(OutstandingRequest::Sync);
-                plan
-            }
+            _ => self.execute_named(&name, &inner, id),
         }
+    }
+
+    fn execute_named(&mut self, name: &str, statement: &Statement, parameter: Option<Id>) -> Plan {
+        let mut plan = Plan::default();
+        self.put_execution(&mut plan, name, statement, parameter);
+        frontend::put_sync(&mut plan.bytes);
+        plan.outstanding.push(OutstandingRequest::Sync);
+        plan
     }
 
     fn read_to_prepare(&mut self, model: &SessionModel, ledger: &WriteHistory) -> Statement {

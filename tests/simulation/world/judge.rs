@@ -88,7 +88,10 @@ impl World {
                 let mut pinned = pinned.filter_map(|client| self.network.connections.get(client.connection?));
                 let may_be_primary = server.node == 0 || !self.scenario.faults.is_empty();
                 let is_kept = may_be_primary && pinned.any(|it| it.worker == number && Some(it.id) == holder);
-                if !is_kept && self.workers.iter().any(|worker| worker.awaits(server.node)) {
+                // Without a limit, the connections of one worker take nothing from the others.
+                let is_awaited = worker.awaits(server.node)
+                    || self.scenario.has_pool_limit && self.workers.iter().any(|it| it.awaits(server.node));
+                if !is_kept && is_awaited {
                     // With `pool_concurrency`, sessions take turns on fewer connections than are idle.
                     let all =
                         worker.sessions.pool.slots().map(|(_, it)| it).filter(|it| it.node == server.node);
