@@ -290,6 +290,7 @@ mod tests {
         fn relation(&self, relation: &Name) -> Option<Relation> {
             let is = |name: &str| &*relation.name == name;
             (!is("unknown")).then(|| Relation {
+                has_insert_code: false,
                 may_hide_calls: false,
                 unlogged: is("unlogged"),
                 catalog: is("pg_class"),

@@ -25,6 +25,24 @@ const ORAFCE_WITH_STATE: &str = "seed initialize set_nonbizday unset_nonbizday d
 const WITH_DYNAMIC_SQL: &str = "query_to_xml query_to_xml_and_xmlschema ts_stat ts_rewrite crosstab crosstab2 crosstab3 \
     crosstab4 connectby xpath_table st_fromflatgeobuftotable";
 
+/// Volatile functions that only generate a value, whichever transaction calls them.
+pub const VALUE_GENERATORS: [&str; 11] = [
+    "nextval",
+    "random",
+    "clock_timestamp",
+    "timeofday",
+    "gen_random_uuid",
+    "gen_random_bytes",
+    "uuidv4",
+    "uuidv7",
+    "uuid_generate_v1mc",
+    "uuid_generate_v4",
+    "uuid_generate_v7",
+];
+
+/// Prefixes of the built-in functions that tell about the transaction or the server process.
+pub const SYSTEM_PREFIXES: [&str; 2] = ["pg_", "txid_"];
+
 fn is_in(list: &str, name: &str) -> bool {
     list.split(' ').any(|item| item == name)
 }

@@ -1,6 +1,6 @@
 //! What the system catalog says about relations and functions, cached for routing.
 
 pub mod found_state;
-mod known_functions;
+pub mod known_functions;
 pub mod left_state;
 pub mod relcache;

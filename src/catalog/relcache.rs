@@ -20,7 +20,8 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::found_state::FoundState;
-use super::left_state::{LeftState, LeftStates, SEPARATOR, decode_hex, reached_code_sql};
+use super::known_functions::{SYSTEM_PREFIXES, VALUE_GENERATORS};
+use super::left_state::{LeftState, LeftStates, SEPARATOR, decode_hex, qualified, reached_code_sql};
 use crate::config::Config;
 use crate::shm::{CatalogKey, Segment};
 use crate::sql::{
@@ -99,6 +100,9 @@ pub struct Relation {
     /// A read of it may call a function of users without naming it: through an operator, a cast or a domain of this
     /// database, or as `relation.function`. Immutable functions and those in C do not count.
     pub may_hide_calls: bool,
+    /// An insert may notice that it shares its transaction: one has triggers, rules or deferrable constraints, or its defaults
+    /// and constraints call other functions than plain ones.
+    pub has_insert_code: bool,
     /// Parsed definitions of the views among them.
     pub views: Option<Rc<ParsedQuery>>,
 }
@@ -657,14 +661,18 @@ fn relation_sql(name: &Name, declared: &str) -> String {
     };
     let roots = "SELECT access, oid FROM found, pg_catalog.unnest(ARRAY['read', 'write']) AS access";
     let code = reached_code_sql(roots, declared);
+    let insert_code = qualified(include_str!("insert_code.sql"))
+        .replace("{system}", &SYSTEM_PREFIXES.join("|"))
+        .replace("{generators}", &VALUE_GENERATORS.join("|"));
     format!(
-        "{all} SELECT pg_catalog.concat({}, {}, {}, {}, {}, {}, '|', (SELECT pg_catalog.string_agg(pg_catalog.pg_get_viewdef(oid), ' ') \
+        "{all} SELECT pg_catalog.concat({}, {}, {}, {}, {}, {}, {}, '|', (SELECT pg_catalog.string_agg(pg_catalog.pg_get_viewdef(oid), ' ') \
          FROM found WHERE relkind OPERATOR(pg_catalog.=) 'v' AND NOT {ours}), {code})",
         letter('u', "relpersistence OPERATOR(pg_catalog.=) 'u'"),
         letter('c', &ours),
         letter('s', "relkind OPERATOR(pg_catalog.=) 'S'"),
         letter('w', spreads),
         letter('h', HIDES_CALLS),
+        letter('i', &insert_code),
         letter(
             'g',
             "relrowsecurity OR NOT relkind OPERATOR(pg_catalog.=) ANY (ARRAY['r', 'p', 'm', 'v', 'S']::pg_catalog.\"char\"[])"
@@ -783,6 +791,7 @@ fn relation(value: &[u8]) -> Relation {
         writes_elsewhere: true,
         role_dependent: true,
         may_hide_calls: true,
+        has_insert_code: true,
         ..Relation::default()
     };
     let Some((letters, views)) = std::str::from_utf8(value).ok().and_then(|text| text.split_once('|')) else {
@@ -796,6 +805,7 @@ fn relation(value: &[u8]) -> Relation {
         writes_elsewhere: letters.contains('w'),
         role_dependent: letters.contains('g'),
         may_hide_calls: letters.contains('h'),
+        has_insert_code: letters.contains('i'),
         views: (views.parse != ParseOutcome::Empty).then(|| Rc::new(views)),
     }
 }

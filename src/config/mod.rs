@@ -234,6 +234,15 @@ impl Config {
             && !self.backend_clustering_mode.replicates()
     }
 
+    /// True if waiting inserts share a transaction (`insert_batches`). A lost batch never ends its sessions.
+    pub fn batches_inserts(&self) -> bool {
+        self.insert_batches
+            && self.batches_reads()
+            && self.pool_mode == PoolMode::Transaction
+            && self.failover_session_policy != FailoverSessionPolicy::Disconnect
+            && !self.pgpool_quirks
+    }
+
     /// True if waiting reads are sent together (`read_batch_size`).
     pub fn batches_reads(&self) -> bool {
         self.read_batch_size > 1 && self.shares_connections()

@@ -142,7 +142,9 @@ parameters! {
         pool_concurrency: i64 = int(6, 0, INT_MAX), Init,
             "Short statements that run at once per worker and backend; 0 means no limit (pgbalancer only).";
         read_batch_size: i64 = int(64, 1, 1000), Reload,
-            "Short reads that are sent to a backend together if they wait for it; 1: none (pgbalancer only).";
+            "Waiting reads or inserts that are sent to a backend together; 1: none (pgbalancer only).";
+        insert_batches: bool = switch(false).recommended("on"), Reload,
+            "Commits single inserts together if they wait for the same table (pgbalancer only).";
         late_transactions: bool = switch(false).recommended("on"), Reload,
             "Begins a transaction on a backend only when a statement needs one (pgbalancer only).";
         default_pool_size: i64 = int(0, 0, INT_MAX).recommended("40"), Reload,

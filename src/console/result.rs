@@ -33,6 +33,8 @@ pub fn explain_columns() -> Vec<String> {
         "may_be_batched",
         "leaves_state",
         "pinned_by",
+        "not_batched_because",
+        "starts_transaction_because",
     ]
     .map(str::to_owned)
     .into()

@@ -13,8 +13,8 @@ pub enum Holder {
     Session(SessionSlot),
     /// The listener that receives notifications for several sessions.
     Listener(ListenerId),
-    /// A batch of reads of several sessions.
-    ReadBatch,
+    /// Statements of several sessions that run together.
+    Batch,
 }
 
 impl Holder {
@@ -22,7 +22,7 @@ impl Holder {
     pub fn session(self) -> Option<SessionSlot> {
         match self {
             Holder::Session(slot) => Some(slot),
-            Holder::Listener(_) | Holder::ReadBatch => None,
+            Holder::Listener(_) | Holder::Batch => None,
         }
     }
 }

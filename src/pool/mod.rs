@@ -34,7 +34,7 @@ pub use holder::{Holder, ListenerId};
 pub use known_logins::{KnownLogin, LoginNeed};
 pub use known_values::Known;
 pub use name_map::NameMap;
-pub use node_queue::WaitingRead;
+pub use node_queue::BatchOffer;
 pub use parameters::ServerParameters;
 pub use roles::UserRoles;
 pub use server_conn::{FatalError, InternalQuery, OutstandingRequest, Phase, ServerConn};
@@ -276,7 +276,7 @@ pub enum Outcome {
     /// The session gets a released connection of its shared pool.
     CheckedOut { session: SessionSlot, pool_slot: PoolSlot },
     /// These sessions get a released connection of their shared pool for one read each, in this order.
-    CheckedOutForReads { sessions: Vec<SessionSlot>, pool_slot: PoolSlot },
+    CheckedOutForBatch { sessions: Vec<SessionSlot>, pool_slot: PoolSlot },
     /// A connection of other sessions is being reset for this one; `Ready` or `Failed` will follow.
     Opening { session: SessionSlot, pool_slot: PoolSlot },
     /// The session may check out a connection itself now.

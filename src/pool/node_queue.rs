@@ -49,12 +49,12 @@ pub(super) struct Waiter {
     pub(super) session: SessionSlot,
     pub(super) since: Instant,
     /// The statement that waits, if it may be sent together with others.
-    pub(super) read: Option<WaitingRead>,
+    pub(super) read: Option<BatchOffer>,
 }
 
-/// A read that may be sent together with others.
+/// A read or an insert that may be sent together with others.
 #[derive(Debug)]
-pub struct WaitingRead {
+pub struct BatchOffer {
     pub query: Rc<ParsedQuery>,
     /// It uses the simple query protocol.
     pub is_simple: bool,
@@ -85,9 +85,9 @@ pub(super) struct Successor {
     pub(super) runs_reads: bool,
 }
 
-impl WaitingRead {
-    fn may_join(&self, first: &WaitingRead) -> bool {
-        self.query.is_short_read()
+impl BatchOffer {
+    fn may_join(&self, first: &BatchOffer) -> bool {
+        self.query.batch_limit.get() > 1
             && self.is_simple == first.is_simple
             && self.application_name == first.application_name
             && self.query.plans.batch_group() == first.query.plans.batch_group()
@@ -222,7 +222,7 @@ mod tests {
         query.plans.store(crate::sql::CachedPlan {
             catalog: 1,
             route,
-            batch_group: std::num::NonZeroU64::new(group),
+            batch_group: Ok(std::num::NonZeroU64::new(group).unwrap()),
         });
         query.batch_limit.allow(batch_limit);
         Rc::new(query)
@@ -233,7 +233,7 @@ mod tests {
         let mut queue = NodeQueue::new(0);
         for (session, read) in (0..).zip(reads) {
             queue.add_waiter(SessionSlot(session), now);
-            queue.waiting[session as usize].read = read.map(|(query, is_simple)| WaitingRead {
+            queue.waiting[session as usize].read = read.map(|(query, is_simple)| BatchOffer {
                 query: Rc::clone(query),
                 is_simple,
                 application_name: None,

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use super::node_queue::{Limits, NodeQueue, SHORT_STATEMENT, Successor, WaitingRead};
+use super::node_queue::{BatchOffer, Limits, NodeQueue, SHORT_STATEMENT, Successor};
 use super::{Holder, Key, Outcome, Phase, Pool, ServerConn, Settings};
 use crate::net::Transport;
 use crate::types::{NodeId, PoolSlot, SessionSlot};
@@ -69,7 +69,7 @@ impl SharedPoolHandle {
     }
 
     /// Allows the statement of a queued session to be sent together with others.
-    pub fn offer_read(&self, session: SessionSlot, read: WaitingRead) {
+    pub fn offer_for_batch(&self, session: SessionSlot, read: BatchOffer) {
         let mut queues = self.0.queues.borrow_mut();
         let mut waiters = queues.iter_mut().flat_map(|queue| queue.waiting.iter_mut().rev());
         if let Some(waiter) = waiters.find(|waiter| waiter.session == session) {
@@ -391,8 +391,8 @@ impl Pool {
             self.outcomes.push(Outcome::CheckedOut { session, pool_slot: slot });
         } else {
             others.insert(0, session);
-            self.assign(slot, Holder::ReadBatch);
-            self.outcomes.push(Outcome::CheckedOutForReads { sessions: others, pool_slot: slot });
+            self.assign(slot, Holder::Batch);
+            self.outcomes.push(Outcome::CheckedOutForBatch { sessions: others, pool_slot: slot });
         }
     }
 

@@ -454,16 +454,16 @@ fn short_reads_on_local_servers_share_the_processors() {
     query.plans.store(crate::sql::CachedPlan {
         catalog: 1,
         route,
-        batch_group: std::num::NonZeroU64::new(1),
+        batch_group: Ok(std::num::NonZeroU64::new(1).unwrap()),
     });
     query.batch_limit.allow(64);
     let read = |fixture: &mut PoolFixture, node, session| {
         fixture.now += Duration::from_micros(1);
         let found = fixture.pool.checkout_shared(member, node, session, true, Some(fixture.now), fixture.now);
         if found == SharedCheckout::Wait {
-            member.offer_read(
+            member.offer_for_batch(
                 session,
-                WaitingRead { query: Rc::clone(&query), is_simple: true, application_name: None },
+                BatchOffer { query: Rc::clone(&query), is_simple: true, application_name: None },
             );
         }
         found
@@ -474,7 +474,7 @@ fn short_reads_on_local_servers_share_the_processors() {
     }
     fixture.pool.release_shared(&mut fixture.wire, member, slots[0], fixture.now);
     let started = fixture.pool.take_outcomes();
-    let [Outcome::CheckedOutForReads { sessions, pool_slot }] = &started[..] else { panic!("{started:?}") };
+    let [Outcome::CheckedOutForBatch { sessions, pool_slot }] = &started[..] else { panic!("{started:?}") };
     assert_eq!(
         (&sessions[..], *pool_slot),
         (&[2, 4].map(SessionSlot)[..], slots[1]),

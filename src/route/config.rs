@@ -54,6 +54,8 @@ pub struct RouteConfig {
     pub mutation_tracking: MutationTracking,
     /// Waiting reads are sent together, if the catalog allows it (`read_batch_size`).
     pub batches_reads: bool,
+    /// The same for inserts (`insert_batches`).
+    pub batches_inserts: bool,
     /// `late_transactions`, if sessions share connections.
     pub late_transactions: bool,
     /// The catalog is asked which session state functions, triggers and views leave.
@@ -151,6 +153,7 @@ impl From<&Config> for RouteConfig {
             monotonic_reads: config.monotonic_reads
                 && config.backend_clustering_mode == Mode::StreamingReplication,
             batches_reads: config.batches_reads(),
+            batches_inserts: config.batches_inserts(),
             late_transactions: config.late_transactions
                 && config.shares_connections()
                 && !config.pgpool_quirks,
@@ -215,6 +218,7 @@ impl Default for RouteConfig {
             read_after_write: ReadAfterWrite::Off,
             monotonic_reads: false,
             batches_reads: false,
+            batches_inserts: false,
             late_transactions: false,
             follows_state: true,
             mutation_tracking: MutationTracking {

@@ -2,7 +2,7 @@
 
 use super::{
     Catalog, ClusterView, Decision, Question, Route, RouteConfig, SessionView, Target, Volatility, WriteKind,
-    batch_group, decide,
+    decide,
 };
 use crate::sql::{Kind, Name, ParsedQuery, Statement};
 use crate::types::NodeId;
@@ -18,8 +18,6 @@ pub struct Explanation {
     pub relations: Vec<Name>,
     /// Functions that the statement calls, including those inside views.
     pub functions: Vec<(Name, Option<Volatility>)>,
-    /// The statement may be sent together with reads of other sessions (`read_batch_size`).
-    pub may_be_batched: bool,
 }
 
 /// Explains where the statements of `text` go; `facts` is the parsed text.
@@ -44,8 +42,6 @@ pub fn explain(
         candidates: candidates.map(|node| node.id).collect(),
         relations: Vec::new(),
         functions: Vec::new(),
-        may_be_batched: !session.history.in_transaction
-            && batch_group(query, text, session, cluster, config, catalog).is_some(),
     };
     for statement in &query.statements {
         explanation.add(statement, catalog);

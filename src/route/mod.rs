@@ -43,6 +43,7 @@ pub use crate::catalog::left_state::LeftState;
 pub use crate::catalog::relcache::{Catalog, Question, Relation, Volatility};
 pub use crate::cluster::view::{ClusterView, NodeView};
 pub use crate::config::{PatternError, PatternList};
+pub use crate::sql::WriteKind;
 
 use crate::shm::Segment;
 use crate::sql::{Kind, Name, Statement};
@@ -126,27 +127,6 @@ impl Route {
     /// Creates a route that needs no particular commit, and has none of the other properties of balanced reads.
     pub fn new(target: Target, reason: Reason, write: WriteKind) -> Route {
         Route { target, reason, write, required_commit: 0, may_read_time: false, depends_on_session: false }
-    }
-}
-
-/// What a statement writes, as far as the routing of later reads depends on it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum WriteKind {
-    /// Nothing.
-    #[default]
-    No,
-    /// Counts as a write by pgpool-II's rules, but changes no data: SET, SAVEPOINT …
-    SessionState,
-    /// Writes only the tables that it names.
-    NamedTables,
-    /// May have written or created anything.
-    AnyTable,
-}
-
-impl WriteKind {
-    /// True if the statement counts as a write at all.
-    pub fn is_write(self) -> bool {
-        self != WriteKind::No
     }
 }
 

@@ -71,6 +71,7 @@ impl Catalog for TestCatalog {
             catalog,
             sequence: is("seq"),
             may_hide_calls: is("hiding"),
+            has_insert_code: is("wide"),
             role_dependent: is("guarded"),
             writes_elsewhere: is("wide"),
             views,
@@ -1299,7 +1300,7 @@ fn only_plain_reads_may_run_together() {
     let config = with(|config| config.batches_reads = true);
     let group = |text: &str| {
         let query = parse_query(text);
-        batch_group(&query, text.as_bytes(), &idle(), &cluster(), &config, &TestCatalog)
+        batch_group(&query, text.as_bytes(), &idle(), &cluster(), &config, &TestCatalog).ok()
     };
     let plain = group("SELECT a FROM t WHERE b = 1");
     assert!(plain.is_some());

@@ -43,6 +43,8 @@ pub(crate) enum WaitFor {
     InternalQuery,
     /// A connection that is being opened, or that another session will return.
     Connection,
+    /// The end of the insert batch that has its statement.
+    InsertBatch,
     /// The end of a cancel request, which could hit the next statement.
     Cancel,
     /// An answer on the shared connection for LISTEN.

@@ -13,7 +13,7 @@
 //! replayed  × nodes                     LSN, commit, primary, epoch, goal         any process
 //! tables    × (tables + 1)              write time, commit, uncertain until       any process
 //! gate      × workers                   turns held, turns awaited                 that worker
-//! rules     × workers                   reads on the primary × RULES              that worker
+//! rules     × workers                   counts by rule and by obstacle            that worker
 //! events    × rings × EVENTS            cell EventRow                             supervisor
 //! files                                 cell ConfigFilesRow                       supervisor
 //! refusal                               cell RefusalRow                           supervisor
@@ -59,7 +59,7 @@ use super::database_holds::DatabaseHold;
 use super::encoding::ShmEncode;
 use super::failures::{ConfigFilesRow, CountedFailure, RefusalRow};
 use super::recent_logins::SET_WORDS;
-use super::routing_stats::RULES;
+use super::routing_stats::ROUTING_WORDS;
 use super::rows::{
     CatalogRow, EventRow, FailoverReason, HealthRow, KeyRow, MqttRow, NodeState, PoolRow, Probe, RecoveryRow,
     Ring, SessionRow, StatementRow, TrafficKey, WaitRow, WorkerRow,
@@ -240,7 +240,7 @@ impl Layout {
         let tables = table(replayed, REPLAYED_WORDS, &[sizes.nodes])?;
         let gate = table(tables, TRIPLE, &[sizes.tables.checked_add(1)?])?;
         let rules = table(gate, GATE_WORDS, &[sizes.workers])?;
-        let traffic = table(rules, RULES, &[sizes.workers])?;
+        let traffic = table(rules, ROUTING_WORDS, &[sizes.workers])?;
         let rows = table(0, traffic_row(sizes.nodes)?, &[statement_stats::ROWS])?;
         let of_worker =
             table(TRAFFIC_HEAD, statement_stats::LATENCY_CLASSES, &[sizes.nodes])?.checked_add(rows)?;
@@ -398,10 +398,10 @@ impl Layout {
         (worker < self.sizes.workers).then_some(start..start + GATE_WORDS)
     }
 
-    /// Reads that a worker has sent to the primary, by routing rule.
-    pub(super) fn primary_reads(&self, worker: usize) -> Option<Range<usize>> {
-        let start = self.rules + worker * RULES;
-        (worker < self.sizes.workers).then_some(start..start + RULES)
+    /// Counts of a worker by routing rule and by obstacle.
+    pub(super) fn routing_counts(&self, worker: usize) -> Option<Range<usize>> {
+        let start = self.rules + worker * ROUTING_WORDS;
+        (worker < self.sizes.workers).then_some(start..start + ROUTING_WORDS)
     }
 
     pub(super) fn node_status(&self, id: usize) -> Option<usize> {
@@ -672,7 +672,7 @@ mod tests {
         }
         for worker in 0..sizes.workers {
             mark(layout.snapshot_lock(worker).unwrap());
-            mark(layout.primary_reads(worker).unwrap());
+            mark(layout.routing_counts(worker).unwrap());
             let used = layout.traffic_used(worker).unwrap();
             mark(used..used + 1);
             for copy in 0..statement_stats::COPIES {

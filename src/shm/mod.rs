@@ -5,6 +5,7 @@
 //! writer, listed in `layout`; the supervisor clears the rows of a dead process.
 
 mod auth_throttle;
+mod batch_obstacle;
 mod blocked_statements;
 mod catalog_cache;
 mod commit_log;
@@ -33,6 +34,7 @@ mod statement_stats;
 mod watchdog;
 
 pub use auth_throttle::{MAX_PENDING_FAILURES, throttled_address};
+pub use batch_obstacle::{BatchObstacle, ObstacleEffect};
 pub use blocked_statements::{BlockedStatement, MAX_BLOCK_REASON};
 pub use catalog_cache::CatalogKey;
 pub use commit_log::WrittenTable;

@@ -3,28 +3,54 @@
 
 use std::sync::atomic::Ordering;
 
+use strum::{EnumCount, IntoEnumIterator};
+
+use super::batch_obstacle::{BatchObstacle, ObstacleEffect};
 use super::segment::Segment;
 
 /// Maximum number of routing rules.
 pub const RULES: usize = 72;
+/// Words of a worker: one for each obstacle and effect, then one for each rule.
+pub(super) const ROUTING_WORDS: usize = OBSTACLES + RULES;
+const OBSTACLES: usize = ObstacleEffect::COUNT * BatchObstacle::COUNT;
+
+fn place(effect: ObstacleEffect, obstacle: BatchObstacle) -> usize {
+    effect as usize * BatchObstacle::COUNT + obstacle as usize
+}
 
 impl Segment {
     /// Counts a read that the rule with this number has sent to the primary. Only for that worker.
     #[inline]
     pub fn count_primary_read(&self, worker: usize, rule: u8) {
-        if let Some(count) = self.cell(self.layout.primary_reads(worker)).get(usize::from(rule)) {
-            count.store(count.load(Ordering::Relaxed).wrapping_add(1), Ordering::Relaxed);
-        }
+        self.count_routing(worker, OBSTACLES + usize::from(rule));
     }
 
     /// Number of reads that each rule has sent to the primary, over all workers.
     pub fn primary_reads(&self) -> [u64; RULES] {
-        let mut sums = [0; RULES];
-        for worker in 0..self.sizes().workers {
-            let counts = self.cell(self.layout.primary_reads(worker));
-            sums.iter_mut().zip(counts).for_each(|(sum, count)| *sum += count.load(Ordering::Relaxed));
+        std::array::from_fn(|rule| self.routing_total(OBSTACLES + rule))
+    }
+
+    /// Counts that an obstacle has had this effect. Only for that worker.
+    pub fn count_obstacle(&self, worker: usize, effect: ObstacleEffect, obstacle: BatchObstacle) {
+        self.count_routing(worker, place(effect, obstacle));
+    }
+
+    /// How often each obstacle has had this effect, over all workers.
+    pub fn obstacle_counts(&self, effect: ObstacleEffect) -> impl Iterator<Item = (BatchObstacle, u64)> {
+        BatchObstacle::iter().map(move |obstacle| (obstacle, self.routing_total(place(effect, obstacle))))
+    }
+
+    #[inline]
+    fn count_routing(&self, worker: usize, place: usize) {
+        if let Some(count) = self.cell(self.layout.routing_counts(worker)).get(place) {
+            count.store(count.load(Ordering::Relaxed).wrapping_add(1), Ordering::Relaxed);
         }
-        sums
+    }
+
+    fn routing_total(&self, place: usize) -> u64 {
+        let counts = (0..self.sizes().workers)
+            .filter_map(|worker| self.cell(self.layout.routing_counts(worker)).get(place));
+        counts.map(|count| count.load(Ordering::Relaxed)).sum()
     }
 }
 

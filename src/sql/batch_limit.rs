@@ -1,4 +1,4 @@
-//! How many executions of a query may run in one batch (`session::table::read_batches`), learned from their durations.
+//! How many executions of a query may run in one batch (`session::table::batches`), learned from their durations.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -8,6 +8,9 @@ const SHORT: Duration = Duration::from_millis(1);
 
 /// Average duration of executions that only a busy machine makes longer.
 const VERY_SHORT: Duration = Duration::from_micros(250);
+
+/// Duration of a batch that the network alone may explain.
+const ROUND_TRIP: Duration = Duration::from_millis(3);
 
 /// Duration of a batch above which larger ones are not tried, unless the executions are very short.
 const LONG_BATCH: Duration = Duration::from_millis(5);
@@ -47,7 +50,7 @@ impl BatchLimit {
             }
         } else if limit < 1 {
             self.0.set(limit + 1);
-        } else if each < SHORT && (total < LONG_BATCH || each < VERY_SHORT) {
+        } else if total < ROUND_TRIP || each < SHORT && (total < LONG_BATCH || each < VERY_SHORT) {
             let doubled = i16::try_from(size.saturating_mul(2)).unwrap_or(i16::MAX);
             self.0.set(limit.max(doubled));
         }
@@ -81,7 +84,7 @@ mod tests {
     #[test]
     fn batches_grow_as_long_as_they_are_short() {
         let micros = Duration::from_micros;
-        let rows = [(40, 128), (200, 128), (600, 16), (900, 8), (1500, 1), (20_000, 1)];
+        let rows = [(40, 128), (200, 128), (600, 16), (900, 8), (1500, 2), (3000, 1), (20_000, 1)];
         for (each, expected) in rows {
             assert_eq!(limit_after(20, micros(each)), expected, "{each} µs");
         }

@@ -23,7 +23,15 @@ pub(super) struct TooDeep;
 pub(super) fn collect(root: Node<'_>, statement: &mut Statement) -> Result<(), TooDeep> {
     let mut walk = Walk::new(statement);
     walk.push(root, Place { depth: 0, scope: None });
-    walk.run()
+    walk.run()?;
+    if let Node::InsertStmt(insert) = root {
+        let has_values =
+            matches!(insert.select_stmt(), Node::SelectStmt(rows) if !rows.values_lists().is_empty());
+        walk.found.inserts_values = walk.selects == usize::from(has_values)
+            && walk.ctes.is_empty()
+            && insert.on_conflict_clause().is_none();
+    }
+    Ok(())
 }
 
 /// Returns the name of a relation in the parse tree.
@@ -142,7 +150,7 @@ impl<'a, 's> Walk<'a, 's> {
         self.todo.push((node, place));
     }
 
-    fn run(mut self) -> Result<(), TooDeep> {
+    fn run(&mut self) -> Result<(), TooDeep> {
         while let Some((node, place)) = self.todo.pop() {
             if place.depth > MAX_DEPTH || self.names() > MAX_NAMES {
                 return Err(TooDeep);

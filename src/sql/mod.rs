@@ -33,7 +33,7 @@ pub use effect::StatementEffect;
 pub use fingerprint::{Fingerprint, fingerprint};
 pub use insert_defaults::{Columns, quote_ident, star_source};
 pub use parse_cache::ParseCache;
-pub use plan_cache::{CachedPlan, CachedRoute, PlanCache};
+pub use plan_cache::{CachedPlan, CachedRoute, PlanCache, WriteKind};
 pub use prepared_text::{inner_of_prepare, with_arguments};
 pub use quote::quote_literal;
 pub use redact::{comments, without_literals};

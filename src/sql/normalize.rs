@@ -1,13 +1,17 @@
-//! Normalises number literals, so that texts that differ only in numbers share a cache key.
+//! Normalises literals, so that texts that differ only in numbers and strings share a cache key.
 //!
 //! Only texts that can be split without PostgreSQL's lexer are normalised: one SELECT, INSERT, UPDATE or
-//! DELETE without quotes, comments, dollar signs and backslashes. All other texts are their own key.
+//! DELETE without comments, dollar signs and backslashes. All other texts are their own key.
+
+use super::time_dependent::has_time_keyword;
 
 /// Replaces a number. No client text contains this byte, because it ends the text in the protocol.
 const NUMBER: u8 = 0;
+/// Replaces a string. Numbers never follow each other.
+const STRING: [u8; 2] = [NUMBER; 2];
 
 /// Writes the key of `text` to `key`; returns false if the text must be its own key.
-pub(super) fn normalize_numbers(text: &[u8], key: &mut Vec<u8>) -> bool {
+pub(super) fn normalize_literals(text: &[u8], key: &mut Vec<u8>) -> bool {
     key.clear();
     if !has_normalizable_command(text) {
         return false;
@@ -31,6 +35,12 @@ pub(super) fn normalize_numbers(text: &[u8], key: &mut Vec<u8>) -> bool {
             (before, rest) = (byte, behind);
             continue;
         }
+        if matches!(byte, b'\'' | b'"') {
+            // `U&` begins a text with escapes.
+            let Some(behind) = add_quoted(byte, behind, key).filter(|_| before != b'&') else { return false };
+            (before, rest) = (byte, behind);
+            continue;
+        }
         let opens_comment = matches!((byte, behind.first()), (b'-', Some(b'-')) | (b'/', Some(b'*')));
         let ends = byte == b';' && !behind.iter().all(u8::is_ascii_whitespace);
         if opens_comment || ends || !matches!(byte, b'-' | b'/' | b';') {
@@ -43,7 +53,22 @@ pub(super) fn normalize_numbers(text: &[u8], key: &mut Vec<u8>) -> bool {
     true
 }
 
-/// True if `key`, made by [`normalize_numbers`], is also the key of `text`. Faster than making it again.
+/// Adds the string or name that begins with `text`, behind its opening quote. Returns what follows; `None` if that is not certain.
+fn add_quoted<'a>(quote: u8, text: &'a [u8], key: &mut Vec<u8>) -> Option<&'a [u8]> {
+    let (content, end) = text.split_at(memchr::memchr3(quote, b'\\', 0, text)?);
+    let behind = end.strip_prefix(&[quote])?;
+    std::str::from_utf8(content).ok()?;
+    let matters = quote == b'"' || has_time_keyword(content);
+    key.push(quote);
+    key.extend_from_slice(if matters { content } else { &STRING });
+    key.push(quote);
+    // A string may continue on the next line.
+    let gap = behind.iter().take_while(|byte| **byte <= b' ').count();
+    (gap == 0 || behind.get(gap) != Some(&b'\'')).then_some(behind)
+}
+
+/// True if `key`, made by [`normalize_literals`], is also the key of `text`. Faster than making it again,
+/// but always false for a key with a replaced string.
 pub(super) fn is_key_of(mut key: &[u8], mut text: &[u8]) -> bool {
     while let Some(at) = memchr::memchr(NUMBER, key) {
         let (plain, number) = key.split_at(at);
@@ -107,13 +132,14 @@ mod tests {
 
     fn key(text: &str) -> Option<Vec<u8>> {
         let mut key = Vec::new();
-        normalize_numbers(text.as_bytes(), &mut key).then_some(key)
+        normalize_literals(text.as_bytes(), &mut key).then_some(key)
     }
 
     #[test]
-    fn only_plain_numbers_are_normalized() {
+    fn only_plain_literals_are_normalized() {
         for (a, b) in [
             ("SELECT a FROM t WHERE id = 17", "SELECT a FROM t WHERE id = 4"),
+            ("INSERT INTO \"it's\" VALUES (1, 'a')", "INSERT INTO \"it's\" VALUES (2, '\"; -- $1')"),
             ("select f(1,-2) limit 10;", "select f(33,-4) limit 9;"),
             ("UPDATE t SET a=a+1 WHERE b IN (1,2)", "UPDATE t SET a=a+22 WHERE b IN (7,9)"),
         ] {
@@ -123,6 +149,9 @@ mod tests {
         for (a, b) in [
             ("SELECT a FROM t1", "SELECT a FROM t2"),
             ("SELECT a FROM t_1", "SELECT a FROM t_2"),
+            ("SELECT \"1\"", "SELECT \"2\""),
+            ("SELECT 'now'", "SELECT 'new'"),
+            ("SELECT 'a', f(), ''", "SELECT 'a'', f(), '''"),
             ("SELECT 1.5", "SELECT 1.6"),
             ("SELECT 0x10", "SELECT 0x11"),
             ("SELECT 1e5", "SELECT 1e6"),
@@ -135,8 +164,10 @@ mod tests {
     #[test]
     fn text_that_needs_a_lexer_is_its_own_key() {
         for text in [
-            "SELECT '1'",
-            "SELECT \"1\"",
+            "SELECT '1",
+            "SELECT 'a\\', 1 --'",
+            "SELECT 'no'\n'w'",
+            "SELECT U&\"a!0061\" UESCAPE '!'",
             "SELECT $1",
             "SELECT $$1$$",
             "SELECT 1 -- 2",

@@ -1,6 +1,6 @@
 //! Caches parse results, so that a repeated text costs one hash instead of a parse.
 //!
-//! Each worker has one cache. Texts share a result if they are equal or differ only in plain numbers
+//! Each worker has one cache. Texts share a result if they are equal or differ only in plain literals
 //! (`normalize`).
 
 use std::hash::BuildHasher;
@@ -9,7 +9,7 @@ use std::rc::Rc;
 use foldhash::fast::{FixedState, RandomState};
 use lru::LruCache;
 
-use super::normalize::{is_key_of, normalize_numbers};
+use super::normalize::{is_key_of, normalize_literals};
 use super::{ParseOutcome, ParsedQuery, parse_bytes};
 
 /// Approximate limit for the memory of all texts and results.
@@ -71,7 +71,7 @@ impl ParseCache {
         if text.len() > MAX_CACHED_TEXT {
             return None;
         }
-        let is_normalized = normalize_numbers(text, &mut self.key);
+        let is_normalized = normalize_literals(text, &mut self.key);
         let key = if is_normalized { self.key.as_slice() } else { text };
         if let Some(known) = self.entries.get(key) {
             let known = Rc::clone(known);
@@ -82,7 +82,7 @@ impl ParseCache {
             }
             return Some(known);
         }
-        // The properties of some texts depend on their numbers.
+        // The properties of some texts depend on their literals.
         if is_normalized { self.entries.get(text).cloned() } else { None }
     }
 
@@ -94,9 +94,9 @@ impl ParseCache {
         if text.len() > MAX_CACHED_TEXT || found.parse == ParseOutcome::TooLong {
             return found;
         }
-        let is_normalized = normalize_numbers(text, &mut self.key);
+        let is_normalized = normalize_literals(text, &mut self.key);
         // A syntax error can be caused by a number, so only successful results are shared between numbers.
-        if is_normalized && found.parse == ParseOutcome::Ok && found.is_independent_of_numbers() {
+        if is_normalized && found.parse == ParseOutcome::Ok && found.is_independent_of_literals() {
             let key = std::mem::take(&mut self.key);
             self.insert(&key, Rc::clone(&found));
             self.key = key;

@@ -3,13 +3,36 @@
 use std::cell::{Cell, Ref, RefCell};
 use std::num::NonZeroU64;
 
+use crate::shm::BatchObstacle;
+
+/// What a statement writes, as far as the routing of later reads depends on it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum WriteKind {
+    /// Nothing.
+    #[default]
+    No,
+    /// Counts as a write by pgpool-II's rules, but changes no data: SET, SAVEPOINT …
+    SessionState,
+    /// Writes only the tables that it names.
+    NamedTables,
+    /// May have written or created anything.
+    AnyTable,
+}
+
+impl WriteKind {
+    /// True if the statement counts as a write at all.
+    pub fn is_write(self) -> bool {
+        self != WriteKind::No
+    }
+}
+
 /// Where a plain statement goes: one that changes no session state, and leaves none on its server connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CachedRoute {
     /// A read. `reads_time`: it may return the start time of the transaction, which differs between nodes.
     AnyNode { reads_time: bool },
     /// `rule`: number of the routing rule, for statistics.
-    Primary { writes: bool, rule: u8 },
+    Primary { write: WriteKind, rule: u8 },
 }
 
 /// The plan for a plain statement.
@@ -18,8 +41,8 @@ pub struct CachedPlan {
     /// State of the catalog for which it is valid; see `RelCache::state`.
     pub catalog: u64,
     pub route: CachedRoute,
-    /// Reads of the same group may be sent to a server together.
-    pub batch_group: Option<NonZeroU64>,
+    /// Statements of the same group may be sent to a server together.
+    pub batch_group: Result<NonZeroU64, BatchObstacle>,
 }
 
 /// What the sessions of a worker have found out about one text.
@@ -35,10 +58,16 @@ pub struct PlanCache {
 }
 
 impl PlanCache {
-    /// Returns the route for this state of the catalog, unless a standby has proved it wrong.
+    /// Returns the plan for this state of the catalog, unless a standby has proved it wrong.
+    #[inline]
+    pub fn plan(&self, catalog: u64) -> Option<CachedPlan> {
+        self.plan.get().filter(|plan| plan.catalog == catalog && !self.is_refused())
+    }
+
+    /// Returns the route of that plan.
     #[inline]
     pub fn route(&self, catalog: u64) -> Option<CachedRoute> {
-        self.plan.get().filter(|plan| plan.catalog == catalog && !self.is_refused()).map(|plan| plan.route)
+        self.plan(catalog).map(|plan| plan.route)
     }
 
     /// True if any node may serve the text in this state of the catalog.
@@ -66,7 +95,7 @@ impl PlanCache {
     /// Returns the batch group of the last plan.
     #[inline]
     pub fn batch_group(&self) -> Option<NonZeroU64> {
-        self.plan.get()?.batch_group
+        self.plan.get()?.batch_group.ok()
     }
 
     /// True if a standby has refused the text.

@@ -73,9 +73,15 @@ impl ParsedQuery {
         ParsedQuery::new(ParseOutcome::TooLong, vec![unparsed_statement(&start, true)])
     }
 
-    /// True if the text has the same properties with other numbers in it.
-    pub(super) fn is_independent_of_numbers(&self) -> bool {
-        self.statements.iter().all(|statement| statement.signaled.pids.is_empty())
+    /// True if the text has the same properties with other numbers and strings in it.
+    pub(super) fn is_independent_of_literals(&self) -> bool {
+        let reads_arguments = |name: &Name| {
+            matches!(
+                &*name.name,
+                "set_config" | "current_setting" | "pg_cancel_backend" | "pg_terminate_backend"
+            )
+        };
+        !self.statements.iter().flat_map(|statement| &statement.functions).any(reads_arguments)
     }
 
     /// Estimates its memory in bytes.
@@ -100,10 +106,16 @@ impl ParsedQuery {
 
     /// True for a read that may be sent together with others, and whose executions were short.
     pub fn is_short_read(&self) -> bool {
-        self.batch_limit.get() > 1 && self.plans.batch_group().is_some()
+        self.batch_limit.get() > 1 && self.plans.batch_group().is_some() && !self.is_insert()
     }
 
-    /// True for a read that may be sent together with others once its executions are known to be short.
+    /// True for a single INSERT.
+    #[inline]
+    pub fn is_insert(&self) -> bool {
+        self.single().is_some_and(|statement| matches!(statement.kind, Kind::Insert))
+    }
+
+    /// True for a statement that may be sent together with others once its executions are known to be short.
     #[inline]
     pub fn awaits_batches(&self) -> bool {
         self.plans.batch_group().is_some() && self.batch_limit.get() <= 1
@@ -150,6 +162,8 @@ pub struct Statement {
     pub row_locks: bool,
     /// Contains INSERT, UPDATE, DELETE or MERGE at any depth, or SELECT INTO.
     pub modifies: bool,
+    /// INSERT with VALUES or DEFAULT VALUES, and without ON CONFLICT, WITH and subqueries.
+    pub inserts_values: bool,
     /// Temporary relations that it creates.
     pub creates_temp: Vec<Name>,
     /// The temporary relations are dropped at the end of the transaction (ON COMMIT DROP).
@@ -258,6 +272,7 @@ impl Statement {
             functions: Vec::new(),
             row_locks: false,
             modifies: false,
+            inserts_values: false,
             creates_temp: Vec::new(),
             drops_at_commit: false,
             drops: Vec::new(),
@@ -518,13 +533,23 @@ mod tests {
     fn batch_group_belongs_to_the_catalog_state_of_the_routes() {
         let query = ParsedQuery::new(ParseOutcome::Ok, Vec::new());
         use crate::sql::{CachedPlan, CachedRoute};
-        let (read, bound) =
-            (CachedRoute::AnyNode { reads_time: false }, CachedRoute::Primary { writes: false, rule: 1 });
+        let (read, bound) = (
+            CachedRoute::AnyNode { reads_time: false },
+            CachedRoute::Primary { write: crate::sql::WriteKind::No, rule: 1 },
+        );
         let group = std::num::NonZeroU64::new(7);
-        query.plans.store(CachedPlan { catalog: 1, route: read, batch_group: group });
-        query.plans.store(CachedPlan { catalog: 1, route: bound, batch_group: None });
+        query.plans.store(CachedPlan { catalog: 1, route: read, batch_group: Ok(group.unwrap()) });
+        query.plans.store(CachedPlan {
+            catalog: 1,
+            route: bound,
+            batch_group: Err(crate::shm::BatchObstacle::Table),
+        });
         assert_eq!((query.plans.route(1), query.plans.batch_group()), (Some(read), group));
-        query.plans.store(CachedPlan { catalog: 2, route: bound, batch_group: None });
+        query.plans.store(CachedPlan {
+            catalog: 2,
+            route: bound,
+            batch_group: Err(crate::shm::BatchObstacle::Table),
+        });
         assert_eq!(
             (query.plans.route(1), query.plans.route(2), query.plans.batch_group()),
             (None, Some(bound), None)

@@ -35,6 +35,7 @@ pub(crate) mod fixture;
 mod generated_sql;
 mod health;
 mod hostile;
+mod insert_batches;
 mod large_values;
 mod late_transactions;
 mod layers;

@@ -1,94 +1,10 @@
 //! Short reads of several sessions that are sent to a server together (`read_batch_size`).
 
 use std::collections::BTreeSet;
-use std::thread;
-use std::time::Duration;
 
-use crate::harness::balancer::Conf;
+use crate::harness::crowd::{AddMessages, Crowd};
 use crate::harness::message::{Body, Reply};
-use crate::harness::promtool::Page;
-use crate::harness::{Balancer, Client, Cluster, ConnectTarget, pcp, rest, shared, wait};
-
-type AddMessages<'a> = &'a dyn Fn(&mut Client, usize);
-
-/// A worker with one server connection. One client holds it while the reads of others pile up.
-struct Crowd {
-    balancer: Balancer,
-    target: ConnectTarget,
-    holder: Client,
-    /// Statement with which its transaction takes the connection.
-    hold: &'static str,
-    clients: Vec<Client>,
-}
-
-impl Crowd {
-    fn new(topic: &str, count: usize) -> Crowd {
-        Crowd::with(topic, count, |conf| conf)
-    }
-
-    fn with(topic: &str, count: usize, change: impl FnOnce(Conf) -> Conf) -> Crowd {
-        Crowd::on(shared(), topic, count, change)
-    }
-
-    fn on(cluster: &Cluster, topic: &str, count: usize, change: impl FnOnce(Conf) -> Conf) -> Crowd {
-        let database = cluster.database(topic);
-        cluster
-            .prepare(&database, "CREATE TABLE t AS SELECT n, n * 10 AS v FROM generate_series(1, 100) AS n");
-        let conf = Conf::of(cluster).with_fixed_read_node().set("rest_api_enabled", "on").weights([1, 0, 0]);
-        let conf = conf.set("num_init_children", "1").set("sessions_per_child", "100");
-        let conf = conf.set("pool_mode", "transaction").set("default_pool_size", "1");
-        let balancer = Balancer::start_with(change(conf), &[pcp::CONF]);
-        balancer.wait_roles();
-        let target = balancer.target(&database);
-        let holder = Client::connect(&target);
-        let clients = (0..count).map(|_| Client::connect(&target)).collect();
-        Crowd { balancer, target, holder, hold: "CREATE TEMPORARY TABLE held () ON COMMIT DROP", clients }
-    }
-
-    /// Lets each client send the messages that `add` gives it while no connection is free; returns the responses.
-    fn run(&mut self, add: AddMessages<'_>) -> Vec<Reply> {
-        self.send_all(add);
-        self.clients.iter_mut().map(Client::read_until_ready).collect()
-    }
-
-    fn send_all(&mut self, add: AddMessages<'_>) {
-        self.holder.query("BEGIN").succeeded();
-        self.holder.query(self.hold).succeeded();
-        for (number, client) in self.clients.iter_mut().enumerate() {
-            add(client, number);
-            client.send();
-        }
-        // Now all of them wait.
-        thread::sleep(Duration::from_millis(50));
-        self.holder.query("COMMIT").succeeded();
-    }
-
-    /// Sends reads of this kind until pgbalancer knows that they are short.
-    fn warm_up(&mut self, add: AddMessages<'_>) {
-        wait::until_true("batches", || {
-            let before = self.batched_reads();
-            self.run(add).into_iter().for_each(|reply| drop(reply.succeeded()));
-            self.batched_reads() > before
-        });
-    }
-
-    /// Sends reads of this kind more often than short ones need to get into batches; returns the last responses.
-    fn run_unbatched(&mut self, add: AddMessages<'_>) -> Vec<Reply> {
-        let before = self.batched_reads();
-        let last =
-            (0..5).map(|_| self.run(add).into_iter().map(Reply::succeeded).collect()).reduce(|_, next| next);
-        assert_eq!(self.batched_reads(), before);
-        last.unwrap()
-    }
-
-    fn batched_reads(&self) -> u64 {
-        self.metric("pgbalancer_batched_reads_total")
-    }
-
-    fn metric(&self, name: &str) -> u64 {
-        Page::parse(&rest::get(&self.balancer, "/metrics").body).sum(name) as u64
-    }
-}
+use crate::harness::{Client, Cluster, shared, wait};
 
 fn value_of(client: &mut Client, number: usize) {
     client.simple(&format!("SELECT v FROM t WHERE n = {}", number + 1));
@@ -230,7 +146,7 @@ fn long_answers_and_slow_reads_are_not_batched() {
         }
     }
     // The first two long answers show that there are any.
-    assert!(crowd.batched_reads() <= 2, "{}", crowd.batched_reads());
+    assert!(crowd.batched() <= 2, "{}", crowd.batched());
 }
 
 /// The server reports a name that is too long while it parses the text: before the first read of a simple query runs.
@@ -306,7 +222,7 @@ fn reads_of_different_tables_are_in_different_batches() {
     for _ in 0..10 {
         crowd.run(&send);
     }
-    let (batches, reads) = (crowd.metric("pgbalancer_read_batches_total"), crowd.batched_reads());
+    let (batches, reads) = (crowd.metric("pgbalancer_read_batches_total"), crowd.batched());
     assert!(reads <= 3 * batches, "{reads} reads in {batches} batches, but three clients read each table");
 }
 
@@ -374,7 +290,7 @@ fn reads_run_alone_if_a_parameter_needs_that() {
 }
 
 #[test]
-fn batched_reads_are_logged_like_others() {
+fn batched_are_logged_like_others() {
     for (name, value) in [("log_statement", "on"), ("log_min_duration_statement", "0")] {
         let mut crowd = Crowd::with(&format!("batched_{name}"), 4, |conf| conf.set(name, value));
         let rounds = std::cell::Cell::new(0);

@@ -38,7 +38,7 @@ fn start(schema: &str, change: impl FnOnce(Conf) -> Conf) -> Fixture {
 /// Returns the columns `leaves_state` and `pinned_by` of `PGPOOL EXPLAIN ROUTE`.
 fn explain(client: &mut Client, sql: &str) -> [String; 2] {
     let rows = client.query(&format!("PGPOOL EXPLAIN ROUTE {sql}")).succeeded().rows();
-    rows[0].last_chunk::<2>().unwrap().clone().map(Option::unwrap_or_default)
+    rows[0][10..].first_chunk::<2>().unwrap().clone().map(Option::unwrap_or_default)
 }
 
 fn pin(client: &mut Client) -> String {

@@ -181,6 +181,7 @@ const NEW: &[(&str, &[&str])] = &[
             "profile",
             "monotonic_reads",
             "late_transactions",
+            "insert_batches",
             "read_after_write",
             "failover_by_sql",
             "server_restart_command",

@@ -97,6 +97,7 @@ impl Catalog for Described {
             _ => "",
         };
         Some(Relation {
+            has_insert_code: false,
             may_hide_calls: false,
             unlogged: matches!(name, "unlogged" | "mixed"),
             catalog: name.starts_with("pg_") && name != "pg_mine",

@@ -4,6 +4,7 @@ pub(crate) mod balancer;
 pub(crate) mod certs;
 pub(crate) mod client;
 pub(crate) mod cluster;
+pub(crate) mod crowd;
 mod databases;
 pub(crate) mod history;
 pub(crate) mod http;

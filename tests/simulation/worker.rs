@@ -70,7 +70,7 @@ impl Worker {
         let is_gone = |holder| match holder {
             Holder::Session(slot) => self.sessions.owner(Owner::Client(slot)).is_none(),
             Holder::Listener(_) => false,
-            Holder::ReadBatch => true,
+            Holder::Batch => true,
         };
         let is_leased = |backend: &ServerConn| matches!(backend.phase, Phase::CheckedOut);
         let slots = self.sessions.pool.slots();
@@ -164,7 +164,7 @@ impl Worker {
             .sessions
             .pool
             .slots()
-            .filter(move |(_, it)| is_unused(it) && it.holder != Some(Holder::ReadBatch));
+            .filter(move |(_, it)| is_unused(it) && it.holder != Some(Holder::Batch));
         unused.map(|(slot, it)| (it, self.sessions.owner(Owner::Backend(slot)).map(|(_, client)| client)))
     }
 

@@ -9,7 +9,7 @@ use super::metrics::MetricsData;
 use super::prometheus_text::Page;
 use crate::admin::{self, TrafficRow};
 use crate::route;
-use crate::shm::{CountedFailure, OTHERS, PinCause};
+use crate::shm::{CountedFailure, OTHERS, ObstacleEffect, PinCause};
 
 /// Maximum number of users and databases with metrics of their own.
 const MAX_USERS: usize = 200;
@@ -65,6 +65,23 @@ pub(super) fn alert_metrics(page: &mut Page, data: &MetricsData<'_>, history: &M
     let counts = data.context.segment.primary_reads();
     for ((_, rule), count) in route::numbered_rules().zip(counts) {
         page.sample("primary_reads_total", &[("rule", rule)], count);
+    }
+    for (name, about, effect) in [
+        (
+            "unbatched_statements_total",
+            "Statements that waited for a server and then ran alone.",
+            ObstacleEffect::Unbatched,
+        ),
+        (
+            "late_transaction_starts_total",
+            "Late transactions that had to begin on a server.",
+            ObstacleEffect::TransactionStart,
+        ),
+    ] {
+        page.family(name, "counter", about);
+        for (obstacle, count) in data.context.segment.obstacle_counts(effect) {
+            page.sample(name, &[("reason", &obstacle.to_string())], count);
+        }
     }
     traffic(page, data, history);
     traces(page, data);

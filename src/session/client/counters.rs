@@ -78,6 +78,12 @@ impl Client {
         self.activity.wait_start = Some(now);
     }
 
+    /// True if the next statement has waited for a server.
+    #[inline]
+    pub(crate) fn has_waited(&self) -> bool {
+        self.activity.wait_start.is_some()
+    }
+
     /// Counts the time of a wait, if there was one.
     #[inline]
     pub(crate) fn count_wait(&mut self, now: Instant) {

@@ -153,7 +153,7 @@ impl TimeLimits {
     }
 
     /// Records that the next statement has not begun before now.
-    fn restart_request_time(&mut self, shared: &WorkerState, status: TxStatus) {
+    pub(crate) fn restart_request_time(&mut self, shared: &WorkerState, status: TxStatus) {
         let is_in_transaction = status != TxStatus::Idle;
         let Some(progress) = &mut self.progress else { return };
         (progress.request_start, progress.cancelled) = (shared.now, None);
@@ -212,6 +212,7 @@ impl TimeLimits {
             return Occupation::default();
         }
         let is_running = requests.outstanding() > 0
+            || servers.is_inserting()
             || ctx.client.is_blocked()
                 && !servers.is_queued()
                 && !ctx.client.wait().is_some_and(WaitFor::is_polled)

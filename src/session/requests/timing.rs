@@ -69,7 +69,7 @@ impl RunningStatements {
 pub(crate) struct Running {
     node: NodeId,
     sent: Instant,
-    /// Its read batch learns from the duration.
+    /// Its batch learns from the duration.
     is_batched: bool,
     kind: StatementKind,
     /// For adaptive load balancing.
@@ -136,7 +136,7 @@ impl Requests {
         self.add_running(ctx, Running { node, sent, kind, ticket, span, is_batched: false });
     }
 
-    /// Adds a read for which the server of a read batch has needed this time.
+    /// Adds a statement for which the server of a batch has needed this time.
     pub(crate) fn time_batched(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -219,7 +219,12 @@ impl Requests {
         if let Some(query) =
             running.kind.query().filter(|query| !running.is_batched && query.awaits_batches())
         {
-            query.batch_limit.note(1, duration);
+            match (query.is_insert(), failed) {
+                (false, _) => query.batch_limit.note(1, duration),
+                // Its time is mostly that of the commit, which a batch saves.
+                (true, None) => query.batch_limit.note(1, Duration::ZERO),
+                (true, Some(_)) => query.batch_limit.exclude(),
+            }
         }
         if ctx.config.log_min_duration_statement.is_some_and(|limit| duration >= limit) {
             log_slow(running, ctx.client.last_statement(), micros);

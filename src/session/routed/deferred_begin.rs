@@ -11,7 +11,7 @@ use crate::config::ReadAfterWrite;
 use crate::session::client::{Ctx, MAX_SHORT_MESSAGE, logs_messages};
 use crate::session::halt::{Halt, Step};
 use crate::session::prepared::PrepareSource;
-use crate::session::router::plan_state;
+use crate::session::router::{can_begin_late, plan_state};
 use crate::session::transaction::start_transaction;
 use crate::sql::{BeginOptions, Isolation, Kind, ParsedQuery};
 use crate::wire::backend;
@@ -34,8 +34,8 @@ impl Routed {
             && ctx.routes.read_after_write != ReadAfterWrite::Global
             && plan_state(ctx, &self.state).is_some();
         let is_plain = options == BeginOptions::default();
-        let is_wanted =
-            (self.can_begin_late(ctx, options) || is_plain && saves_work) && !logs_messages(&ctx.config);
+        let is_wanted = (can_begin_late(ctx, &self.state, &self.servers, options) || is_plain && saves_work)
+            && !logs_messages(&ctx.config);
         let can_defer = (is_wanted || is_plain && self.channels.used().is_some())
             && self.requests.is_all_answered()
             && !self.requests.is_replaying()
@@ -67,7 +67,7 @@ impl Routed {
         let Some(write_node) = self.state.write_node(ctx).filter(|_| may_begin) else { return false };
         self.servers.join_shared_pool(ctx, &self.requests, &self.state);
         ctx.count_statement(write_node, query, self.router.rule());
-        if self.can_begin_late(ctx, options) {
+        if can_begin_late(ctx, &self.state, &self.servers, options) {
             self.state.begin_late(options, ctx.shared.now);
         } else {
             start_transaction(&mut self.state, &mut self.servers, ctx.shared.now, None, Some(options));

@@ -7,34 +7,19 @@ use std::rc::Rc;
 
 use super::Routed;
 use crate::cache::Batch;
-use crate::route::{OnWrite, Question};
+use crate::route::{Question, WriteKind};
 use crate::session::client::{Ctx, MAX_STATEMENT_LENGTH};
 use crate::session::halt::{Halt, WaitFor};
-use crate::session::router::{Placement, plan_state};
+use crate::session::router::{Placement, obstacle_of_statement};
 use crate::session::servers::{Attach, wait_to_begin};
 use crate::session::transaction::{fail_transaction, start_transaction};
-use crate::sql::{BeginOptions, CachedRoute, Kind, ParsedQuery};
+use crate::shm::{BatchObstacle, ObstacleEffect};
+use crate::sql::{CachedRoute, Kind, ParsedQuery};
 use crate::wire::backend::TxStatus;
 use crate::wire::frame::{self, Header};
 use crate::wire::frontend;
 
 impl Routed {
-    /// True if a transaction with these options may begin late. A pinned connection could deliver notifications within it.
-    pub(super) fn can_begin_late(&self, ctx: &mut Ctx<'_>, options: BeginOptions) -> bool {
-        // A server enforces its time limits only for its own transactions.
-        let options_of_login = &ctx.client.key().options;
-        let is_set = |limit: &&str| {
-            self.state.gucs().has_value(limit)
-                || options_of_login.iter().any(|(name, value)| name == limit || value.contains(limit))
-        };
-        ctx.routes.late_transactions
-            && ctx.routes.on_write != OnWrite::TransTransaction
-            && !["idle_in_transaction_session_timeout", "transaction_timeout"].iter().any(is_set)
-            && self.state.allows_late_transaction(options)
-            && plan_state(ctx, &self.state).is_some()
-            && !self.servers.links().iter().any(|link| link.is_pinned(&self.state))
-    }
-
     /// Examines the request at the start of `rest`. Returns its length if it has ended the transaction.
     #[inline(never)]
     pub(super) fn late_request(
@@ -63,6 +48,7 @@ impl Routed {
                 }
             }
         };
+        let mut obstacle = BatchObstacle::Protocol;
         if let Some((text, query)) = found {
             let query = query.map_or_else(|| ctx.parse(text, self.state.gucs().encoding()), Ok)?;
             let has_failed = self.state.status() == TxStatus::Failed;
@@ -89,8 +75,16 @@ impl Routed {
                     };
                     return self.answer_batch_locally(ctx, &query, &batch, rest, |_| tag).map(Some);
                 }
-                _ => {}
+                _ if has_failed => obstacle = BatchObstacle::Transaction,
+                Some(Kind::Insert) => obstacle = BatchObstacle::Write,
+                _ => {
+                    obstacle = obstacle_of_statement(ctx, &mut self.state, &self.servers, &query, text)
+                        .unwrap_or(BatchObstacle::Session)
+                }
             }
+        }
+        if self.state.transaction().is_none() {
+            ctx.shared.segment.count_obstacle(ctx.shared.worker, ObstacleEffect::TransactionStart, obstacle);
         }
         self.start_late_transaction(ctx)?;
         Ok(None)
@@ -121,8 +115,10 @@ impl Routed {
             }
             route = self.cached_route(ctx, query);
         }
-        let only_reads =
-            matches!(route, Some(CachedRoute::AnyNode { .. } | CachedRoute::Primary { writes: false, .. }));
+        let only_reads = matches!(
+            route,
+            Some(CachedRoute::AnyNode { .. } | CachedRoute::Primary { write: WriteKind::No, .. })
+        );
         Ok(only_reads && query.plans.batch_group().is_some())
     }
 

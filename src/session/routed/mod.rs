@@ -3,6 +3,7 @@
 //! `simple::simple_query` shows the way of a statement. `plan` chooses and prepares its node, `request` begins and ends its
 //! request, and `responses` handles what the server sends.
 
+mod batch;
 mod cached;
 mod connections;
 mod console;
@@ -11,7 +12,7 @@ mod events;
 mod extended;
 mod late_transaction;
 mod plan;
-mod read_batch;
+
 mod reader;
 mod request;
 mod responses;
@@ -38,8 +39,8 @@ use crate::wire::frame::{self, Header};
 use crate::wire::frontend;
 use console::is_console_query;
 
+pub(super) use batch::{BatchBuilder, Member};
 pub(super) use events::ListenerEvent;
-pub(super) use read_batch::{BatchBuilder, Member};
 
 /// A routed session. What every query reads comes first, to keep it in few cache lines.
 #[repr(C)]
@@ -55,6 +56,8 @@ pub(crate) struct Routed {
     copies: StatementCopies,
     commands: Commands,
     failover: Failover,
+    /// Error of a cancel request or time limit for a statement in an insert batch. The batch decides whether it applies.
+    interruption: Option<Box<ErrorReply>>,
 }
 
 impl Routed {
@@ -125,6 +128,9 @@ impl Routed {
         if !self.requests.is_all_answered() && self.servers.is_backlogged(ctx) {
             return Err(WaitFor::Output.into());
         }
+        if self.servers.is_inserting() {
+            return Err(WaitFor::InsertBatch.into());
+        }
         if ctx.client.is_streaming() {
             return Ok(self.servers.stream(ctx, &mut self.requests, rest));
         }
@@ -187,6 +193,10 @@ impl Routed {
 
     /// Answers the waiting message at the head of the input with an error.
     pub(crate) fn reject_waiting_message(&mut self, ctx: &mut Ctx<'_>, error: ErrorReply) {
+        if self.servers.is_inserting() {
+            self.interruption = Some(Box::new(error));
+            return;
+        }
         let Some((kind, received)) = ctx.client.drop_waiting_message() else { return };
         self.commands.abandon_command();
         self.servers.end_connection_wait();

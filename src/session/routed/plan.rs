@@ -125,7 +125,7 @@ impl Routed {
                 && messages != Messages::PartOfBatch
                 && self.servers.queue_plain_statement(ctx, &self.state, node, query)
             {
-                self.offer_read(ctx, query, Some(text).filter(|_| messages == Messages::Simple));
+                self.offer_for_batch(ctx, query, Some(text).filter(|_| messages == Messages::Simple));
                 return Err(WaitFor::Connection.into());
             }
             match self.servers.attach_node(ctx, &self.requests, &mut self.state, node) {

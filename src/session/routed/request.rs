@@ -1,4 +1,4 @@
-//! The begin and the end of a request, whoever answers it: a server, a read batch or the query cache.
+//! The begin and the end of a request, whoever answers it: a server, a batch or the query cache.
 
 use std::rc::Rc;
 
@@ -46,6 +46,9 @@ impl Routed {
         }
         if self.state.status() != TxStatus::Idle {
             self.requests.count_idle_in_transaction(ctx);
+        }
+        if ctx.client.has_waited() {
+            self.count_unbatched(ctx, query, text);
         }
         self.servers.mark_written(ctx, &self.requests, &self.state, node, write);
         self.requests.add_statement(query, write);

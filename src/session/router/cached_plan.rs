@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use super::Router;
-use super::placement::{Placement, with_routing_input};
+use super::placement::{Placement, balanced_rule, with_routing_input};
 use crate::config::ReadAfterWrite;
 use crate::log;
 use crate::route::{self, OnWrite, Reason, Route, Target, WriteKind};
@@ -12,6 +12,7 @@ use crate::session::requests::Requests;
 use crate::session::servers::Servers;
 use crate::session::state::{ServerState, changes_session};
 use crate::session::statements::lists_prepared_statements;
+use crate::shm::BatchObstacle;
 use crate::sql::{CachedPlan, CachedRoute, Kind, Name, ParsedQuery, Statement};
 
 impl Router {
@@ -28,12 +29,12 @@ impl Router {
     ) -> Placement {
         let write_node = state.write_node(ctx);
         let (node, write) = match route {
-            CachedRoute::Primary { writes, rule } => {
+            CachedRoute::Primary { write, rule } => {
                 self.rule = rule;
-                (write_node, if writes { WriteKind::NamedTables } else { WriteKind::No })
+                (write_node, write)
             }
             CachedRoute::AnyNode { .. } => {
-                self.rule = Reason::Read.rule_number();
+                self.rule = balanced_rule(requests, self.rule);
                 let (commit, class) = (required_commit(ctx, query), ctx.shared.class(query, text));
                 match self.up_to_date_node(ctx, requests, state, servers, commit, class) {
                     Ok(node) => (node, WriteKind::No),
@@ -65,11 +66,11 @@ pub(crate) fn cached_route(
 ) -> Option<CachedRoute> {
     let cached = query.plans.route(plan_state(ctx, state)?).filter(|_| !requests.has_effects())?;
     let route = match cached {
-        CachedRoute::Primary { writes: true, .. } => cached,
+        CachedRoute::Primary { write, .. } if write.is_write() => cached,
         _ if let Some(reason) =
             state.history(&ctx.routes).reason_for_primary(&ctx.shared.view, &ctx.routes) =>
         {
-            CachedRoute::Primary { writes: false, rule: reason.rule_number() }
+            CachedRoute::Primary { write: WriteKind::No, rule: reason.rule_number() }
         }
         CachedRoute::AnyNode { .. } => cached,
         CachedRoute::Primary { .. } => return None,
@@ -79,8 +80,8 @@ pub(crate) fn cached_route(
         // Usually the write node must return this time.
         CachedRoute::AnyNode { reads_time } => reads_time,
         // The snapshot may be on a standby, although the function of a read counts as a write, or a lock does.
-        CachedRoute::Primary { writes, .. } => {
-            tx.is_read_only() && (writes || servers.has_snapshot_elsewhere(ctx, state))
+        CachedRoute::Primary { write, .. } => {
+            tx.is_read_only() && (write.is_write() || servers.has_snapshot_elsewhere(ctx, state))
         }
     };
     (!needs_rules && tx.failed_on().is_none() && ctx.routes.on_write == OnWrite::Transaction).then_some(route)
@@ -108,7 +109,7 @@ pub(super) fn cache_plan(
     let route = if *route == balanced {
         CachedRoute::AnyNode { reads_time }
     } else if is_plain_primary_query(state, query, route) {
-        CachedRoute::Primary { writes: route.write.is_write(), rule: route.reason.rule_number() }
+        CachedRoute::Primary { write: route.write, rule: route.reason.rule_number() }
     } else {
         return;
     };
@@ -121,7 +122,15 @@ pub(super) fn cache_plan(
         }
         route::batch_group(query, text, view, cluster, routes, catalog)
     });
-    let batch_group = group.filter(|_| route != CachedRoute::AnyNode { reads_time: true });
+    // An insert into a partitioned table, for example. Only the conditions of batches tell that it runs no unknown code.
+    if group.is_err() && matches!(route, CachedRoute::Primary { write: WriteKind::AnyTable, .. }) {
+        return;
+    }
+    let batch_group = if route == (CachedRoute::AnyNode { reads_time: true }) {
+        Err(BatchObstacle::TransactionTime)
+    } else {
+        group
+    };
     query.plans.store(CachedPlan { catalog: catalog_state, route, batch_group });
 }
 
@@ -134,7 +143,7 @@ fn is_plain_primary_query(state: &ServerState, query: &ParsedQuery, route: &Rout
             && matches!(statement.kind, Kind::Select | Kind::Insert | Kind::Update | Kind::Delete)
     };
     route.target == Target::Primary
-            && matches!(route.write, WriteKind::No | WriteKind::NamedTables)
+            && (matches!(route.write, WriteKind::No | WriteKind::NamedTables) || query.is_insert())
             // After an opaque write, routing does not tell any more whether a statement writes.
             && state.transaction().is_none_or(|tx| tx.writes().kind() != WriteKind::AnyTable)
             && query.single().is_some_and(is_plain)

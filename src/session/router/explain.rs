@@ -1,7 +1,7 @@
 //! `PGPOOL EXPLAIN ROUTE`.
 
-use super::Router;
 use super::placement::with_routing_input;
+use super::{Router, can_begin_late, obstacle_of_session, obstacle_of_statement};
 use crate::admin::{self, NodeScore};
 use crate::console::{self, ConsoleResult};
 use crate::route::adaptive::StatementClass;
@@ -11,6 +11,8 @@ use crate::session::halt::Halt;
 use crate::session::requests::Requests;
 use crate::session::servers::Servers;
 use crate::session::state::ServerState;
+use crate::shm::BatchObstacle;
+use crate::sql::BeginOptions;
 use crate::types::NodeId;
 
 impl Router {
@@ -49,6 +51,16 @@ impl Router {
         self.forget_placement();
         let number = |node: NodeId| node.to_string();
         let candidates = explanation.candidates.iter().copied().map(number).collect::<Vec<_>>().join(", ");
+        let obstacle = obstacle_of_statement(ctx, state, servers, &query, text);
+        let no_batch = obstacle_of_session(ctx, state, &query).or(obstacle);
+        let starts = match () {
+            () if !ctx.routes.late_transactions => Some(BatchObstacle::Configuration),
+            () if !can_begin_late(ctx, state, servers, BeginOptions::default()) => {
+                Some(BatchObstacle::Session)
+            }
+            () if query.is_insert() => Some(BatchObstacle::Write),
+            () => obstacle,
+        };
         let row = vec![
             node.map_or_else(String::new, number),
             explanation.target(),
@@ -59,12 +71,14 @@ impl Router {
             explanation.functions_text(),
             explanation.write().to_owned(),
             scores_text(ctx, &explanation.candidates, class),
-            if explanation.may_be_batched { "yes" } else { "no" }.to_owned(),
+            if no_batch.is_none() { "yes" } else { "no" }.to_owned(),
             state.describe_left_state(ctx, &query),
             servers
                 .pin_cause(ctx, state)
                 .and_then(|(cause, detail)| cause.describe(&detail))
                 .unwrap_or_default(),
+            no_batch.map(BatchObstacle::describe).unwrap_or_default(),
+            starts.map(BatchObstacle::describe).unwrap_or_default(),
         ];
         Ok(ConsoleResult::Table { columns: console::explain_columns(), rows: vec![row] })
     }

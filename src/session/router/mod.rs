@@ -4,6 +4,7 @@ mod cached_plan;
 mod explain;
 mod lsn_wait;
 mod monotonic_reads;
+mod obstacles;
 mod placement;
 mod positions;
 
@@ -24,6 +25,7 @@ use monotonic_reads::ReadHistory;
 
 pub(super) use cached_plan::{cached_route, plan_state};
 pub(super) use lsn_wait::is_failed_wait;
+pub(super) use obstacles::{can_begin_late, obstacle_of_session, obstacle_of_statement};
 pub(super) use placement::{Placement, with_routing_input};
 
 /// Attempts to choose that node by the rules of load balancing.

@@ -97,7 +97,7 @@ impl Router {
         query: &ParsedQuery,
         text: &[u8],
     ) -> Placement {
-        self.rule = 0;
+        let earlier_rule = std::mem::take(&mut self.rule);
         if let Some(placement) = self.place_by_state(ctx, requests, state, servers, query, text) {
             return placement;
         }
@@ -132,7 +132,11 @@ impl Router {
         if let Some(question) = question {
             return Placement::QueryCatalog(question);
         }
-        self.rule = route.reason.rule_number();
+        self.rule = if route.reason == Reason::Read {
+            balanced_rule(requests, earlier_rule)
+        } else {
+            route.reason.rule_number()
+        };
         let write_node = state.write_node(ctx);
         let node = match &route.target {
             // Without a transaction, COMMIT and ROLLBACK give the same result on every node.
@@ -164,7 +168,11 @@ impl Router {
         };
         match node {
             // A batch that runs on the primary stays there.
-            Some(_) if requests.batch_node().is_some() && requests.batch_node() == write_node => {
+            Some(node)
+                if Some(node) != write_node
+                    && requests.batch_node().is_some()
+                    && requests.batch_node() == write_node =>
+            {
                 self.rule = 0;
                 Placement::Node { node: write_node.unwrap_or_default(), write: route.write }
             }
@@ -269,6 +277,17 @@ impl Router {
             log_obstacle(&route.reason);
         }
         decision
+    }
+}
+
+/// Returns the rule for a read that any node may serve. In a batch of messages, the `earlier` one has chosen the node.
+#[inline]
+pub(super) fn balanced_rule(requests: &Requests, earlier: u8) -> u8 {
+    match requests.batch_node() {
+        None => Reason::Read.rule_number(),
+        // That was the Parse message of this read.
+        Some(_) if requests.running_since().is_none() => earlier,
+        Some(_) => 0,
     }
 }
 

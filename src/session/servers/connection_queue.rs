@@ -7,7 +7,7 @@ use super::attach::Attach;
 use super::spare_connections::must_keep;
 use super::transaction_pooling::SharedPooling;
 use crate::log::{ClientNotice, Level};
-use crate::pool::{Pool, WaitingRead};
+use crate::pool::{BatchOffer, Pool};
 use crate::session::client::Ctx;
 use crate::session::halt::{ErrorReply, WaitFor};
 use crate::session::requests::Requests;
@@ -28,6 +28,8 @@ pub(crate) enum Membership {
     None,
     /// The request at the head of its input was sent in the batch with this number.
     Member(u64),
+    /// The same for an insert. The session cannot leave this batch.
+    Inserting(u64),
     /// The request with this number must be sent alone.
     Excluded(u64),
 }
@@ -171,15 +173,15 @@ impl Servers {
         Ok(())
     }
 
-    /// Sends the read again, as the batch has not answered it. `is_alone`: not in another batch.
-    pub(crate) fn repeat_batched_read(
+    /// Sends the statement again, as the batch has not answered it. `is_alone`: not in another batch.
+    pub(crate) fn repeat_batched(
         &mut self,
         ctx: &mut Ctx<'_>,
         requests: &Requests,
         number: u64,
         is_alone: bool,
     ) {
-        if self.leave_read_batch(number) {
+        if self.leave_batch(number) {
             if is_alone {
                 self.shared_pooling.membership = Membership::Excluded(requests.request_number());
             }
@@ -209,33 +211,46 @@ impl Servers {
         self.shared_pooling.has_left_write_node = false;
     }
 
-    /// Lets the shared pool put the waiting read into a batch, unless it must run alone or needs other settings.
+    /// Lets the shared pool put the waiting statement into a batch, unless it must run alone or needs other settings.
     pub(crate) fn offer_to_pool(
         &self,
         ctx: &Ctx<'_>,
         requests: &Requests,
         state: &ServerState,
-        read: WaitingRead,
+        read: BatchOffer,
     ) {
         let pooling = &self.shared_pooling;
         if let Some((at, shared_pool)) = &pooling.shared_pool
             && *at == state.gucs().newest()
             && pooling.membership != Membership::Excluded(requests.request_number())
         {
-            shared_pool.offer_read(ctx.client.slot(), read);
+            shared_pool.offer_for_batch(ctx.client.slot(), read);
         }
     }
 
-    /// Records that the batch with this number has the waiting read.
-    pub(crate) fn enter_read_batch(&mut self, number: u64) {
-        self.shared_pooling.membership = Membership::Member(number);
-        self.shared_pooling.end_wait();
+    /// Records that the batch with this number has the waiting statement.
+    pub(crate) fn enter_batch(&mut self, number: u64, is_insert: bool) {
+        let pooling = &mut self.shared_pooling;
+        pooling.membership =
+            if is_insert { Membership::Inserting(number) } else { Membership::Member(number) };
+        pooling.is_waiting = !is_insert;
+        pooling.end_wait();
+    }
+
+    /// True if an insert batch has the request at the head of the input.
+    #[inline]
+    pub(crate) fn is_inserting(&self) -> bool {
+        matches!(self.shared_pooling.membership, Membership::Inserting(_))
+    }
+
+    /// True if the session waits for the batch with this number.
+    pub(crate) fn is_in_batch(&self, number: u64) -> bool {
+        matches!(self.shared_pooling.membership, Membership::Member(own) | Membership::Inserting(own) if own == number)
     }
 
     /// Ends the wait for the batch with this number; returns false if the session has left it before.
-    pub(crate) fn leave_read_batch(&mut self, number: u64) -> bool {
-        let pooling = &mut self.shared_pooling;
-        let is_member = pooling.membership == Membership::Member(number);
+    pub(crate) fn leave_batch(&mut self, number: u64) -> bool {
+        let (is_member, pooling) = (self.is_in_batch(number), &mut self.shared_pooling);
         if is_member {
             (pooling.membership, pooling.is_waiting) = (Membership::None, false);
         }

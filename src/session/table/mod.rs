@@ -4,6 +4,9 @@
 //! ends only that session.
 
 mod batch_response;
+mod batches;
+mod insert_batches;
+mod insert_response;
 mod listeners;
 mod read_batches;
 mod unfinished_logins;
@@ -25,15 +28,18 @@ use crate::shm::{QueryHold, SessionRow};
 use crate::tls::TlsInfo;
 use crate::types::{PoolSlot, SessionSlot};
 use crate::wire::backend::{self, Notice};
-use read_batches::ReadBatches;
+use insert_batches::InsertBatch;
+use read_batches::ReadBatch;
 
 /// All sessions of a worker.
 pub struct SessionTable {
     slots: Vec<Option<Box<Occupant>>>,
     /// Free slots.
     free_slots: Vec<SessionSlot>,
-    /// Reads of several sessions that run together.
-    read_batches: ReadBatches,
+    /// Statements of several sessions that run together, and the number of the last batch.
+    read_batches: Vec<ReadBatch>,
+    insert_batches: Vec<InsertBatch>,
+    last_batch: u64,
     pub pool: Pool,
     pub shared: WorkerState,
     /// Slots of sessions that have ended since the last call of `take_ended`.
@@ -54,7 +60,9 @@ impl SessionTable {
             free_slots: (0..capacity as u32).rev().map(SessionSlot).collect(),
             pool,
             shared,
-            read_batches: ReadBatches::default(),
+            read_batches: Vec::new(),
+            insert_batches: Vec::new(),
+            last_batch: 0,
             ended_slots: Vec::new(),
         }
     }
@@ -142,6 +150,7 @@ impl SessionTable {
         let view = &self.shared.view;
 
         self.pool.drop_idle(wire, |backend| !view.is_usable(backend.node));
+        self.close_misplaced_insert_batches(wire);
         self.run_steps(
             wire,
             |table, it| it.session.is_affected_by_cluster(&it.client, &table.shared),
@@ -180,7 +189,7 @@ impl SessionTable {
         let hold = hold.map(|(_, number)| number).filter(|number| segment.drained_hold(worker) != *number);
         let pause = segment.pause().filter(|number| view.paused && segment.drained_pause(worker) != *number);
         let is_wanted = hold.is_some() || pause.is_some();
-        let is_idle = || self.read_batches.is_empty() && self.sessions().all(|it| it.session.is_idle());
+        let is_idle = || !self.has_batches() && self.sessions().all(|it| it.session.is_idle());
         if is_wanted && is_idle() {
             hold.into_iter().for_each(|number| segment.set_drained_hold(worker, number));
             pause.into_iter().for_each(|number| segment.set_drained_pause(worker, number));
@@ -293,7 +302,7 @@ impl SessionTable {
                 Some(ServerConn { phase: Phase::CheckedOut, holder: Some(holder), .. }) => match *holder {
                     Holder::Session(session) => (session, Some(slot)),
                     Holder::Listener(id) => return self.on_listener_data(wire, id, bytes),
-                    Holder::ReadBatch => return self.on_read_batch_data(wire, slot, bytes),
+                    Holder::Batch => return self.on_batch_data(wire, id, slot, bytes),
                 },
                 Some(ServerConn { phase: Phase::Idle | Phase::Resetting(_), node, .. }) => {
                     let node = *node;
@@ -353,7 +362,10 @@ impl SessionTable {
                         self.run_step(wire, session, |session, ctx| session.on_backend_closed(ctx, lost));
                     }
                     Some((Holder::Listener(id), _)) => self.on_listener_closed(wire, id, reason),
-                    Some((Holder::ReadBatch, _)) => self.on_read_batch_lost(wire, slot),
+                    Some((Holder::Batch, _)) => match self.take_insert_batch(id) {
+                        Some(batch) => self.on_insert_batch_lost(wire, &batch, &lost),
+                        None => self.on_read_batch_lost(wire, slot),
+                    },
                     None => {}
                 }
             }
@@ -390,8 +402,8 @@ impl SessionTable {
                         self.on_listener_failed(wire, id, &failure)
                     }
                     // A batch gets only connections that are open.
-                    Outcome::Ready { holder: Holder::ReadBatch, .. }
-                    | Outcome::Failed { holder: Holder::ReadBatch, .. } => {}
+                    Outcome::Ready { holder: Holder::Batch, .. }
+                    | Outcome::Failed { holder: Holder::Batch, .. } => {}
                     Outcome::Ready { holder: Holder::Session(session), pool_slot: backend } => {
                         self.run_step(wire, session, |session, ctx| session.on_backend_ready(ctx, backend));
                     }
@@ -400,8 +412,8 @@ impl SessionTable {
                             session.on_shared_connection(ctx, backend)
                         });
                     }
-                    Outcome::CheckedOutForReads { sessions, pool_slot } => {
-                        self.start_read_batch(wire, pool_slot, sessions);
+                    Outcome::CheckedOutForBatch { sessions, pool_slot } => {
+                        self.start_batch(wire, pool_slot, sessions);
                     }
                     Outcome::Opening { session, pool_slot: backend } => {
                         self.run_step(wire, session, |session, ctx| {
@@ -551,11 +563,6 @@ impl SessionTable {
             |session, ctx| session.on_event(ctx, SessionEvent::TimeLimit),
         );
         true
-    }
-
-    /// True if a read batch is running.
-    pub fn has_read_batches(&self) -> bool {
-        !self.read_batches.is_empty()
     }
 
     fn client(&self, slot: SessionSlot) -> Option<&Client> {

@@ -1,11 +1,11 @@
 //! Read batches: short reads of several sessions that are sent to a server together, with one Sync.
 //!
-//! Only reads that wait for a connection are batched (`pool::WaitingRead`); none waits for others to join. A session keeps
+//! Only reads that wait for a connection are batched (`pool::BatchOffer`); none waits for others to join. A session keeps
 //! its request in the input buffer until the complete answer is there, as if it still waited for a connection. So it can
 //! leave the batch at any time: it is cancelled, closed or sent elsewhere without the server. If something goes wrong, the
 //! reads without an answer are simply sent again, one by one.
 //!
-//! `batch_response` splits the response of the server, and `routed::read_batch` is the part of a session.
+//! `batch_response` splits the response of the server, and `routed::batch` is the part of a session.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering::Relaxed;
@@ -15,11 +15,11 @@ use super::SessionTable;
 use super::batch_response::{End, Response};
 use crate::net::Transport;
 use crate::route::adaptive::Outcome;
-use crate::session::Session;
-use crate::session::routed::{BatchBuilder, Member};
-use crate::session::worker::{CancelTarget, WorkerTask, discard_measurement, end_measurement};
+
+use crate::session::routed::Member;
+use crate::session::worker::{discard_measurement, end_measurement};
 use crate::sys::clock;
-use crate::types::{NodeId, PoolSlot, SessionSlot};
+use crate::types::{NodeId, PoolSlot};
 
 /// Length of an answer from which on similar reads are not batched for a while.
 const LONG_ANSWER: usize = 16 * 1024;
@@ -46,14 +46,6 @@ enum Obstacle {
 struct Pace {
     count: u32,
     total: Duration,
-}
-
-/// The running batches of a worker.
-#[derive(Default)]
-pub(super) struct ReadBatches {
-    running: Vec<ReadBatch>,
-    /// Number of the last batch.
-    last_number: u64,
 }
 
 /// Reads that were sent to a server together.
@@ -84,13 +76,12 @@ impl ReadBatch {
         Pace { count: u32::try_from(count).unwrap_or(u32::MAX), total }
     }
 
-    fn new(pool_slot: PoolSlot, node: NodeId, now: Instant) -> ReadBatch {
+    pub(super) fn new(pool_slot: PoolSlot, node: NodeId, members: Vec<Member>, now: Instant) -> ReadBatch {
         ReadBatch {
             pool_slot,
             node,
-            members: VecDeque::new(),
-            size: 0,
-
+            size: members.len() as u32,
+            members: members.into(),
             response: Response::default(),
             sent: now,
             last_end: now,
@@ -100,52 +91,8 @@ impl ReadBatch {
 }
 
 impl SessionTable {
-    /// Sends the reads of these sessions together.
-    pub(super) fn start_read_batch(
-        &mut self,
-        wire: &mut dyn Transport,
-        pool_slot: PoolSlot,
-        sessions: Vec<SessionSlot>,
-    ) {
-        let Some(node) = self.pool.peek(pool_slot).map(|connection| connection.node) else { return };
-        let mut batch = ReadBatch::new(pool_slot, node, self.shared.now);
-        let mut builder = BatchBuilder::new(self.read_batches.next_number(), pool_slot, node);
-        let mut others = Vec::new();
-        for slot in sessions {
-            let mut member = None;
-            self.run_step(wire, slot, |session, ctx| {
-                member = session.routed().and_then(|it| it.join_read_batch(ctx, &mut builder))
-            });
-            match member {
-                Some(member) => batch.members.push_back(member),
-                None => others.push(slot),
-            }
-        }
-        if batch.members.is_empty() {
-            // The first session may need to prepare its statement there.
-            match others.is_empty() {
-                true => self.pool.release_batch(wire, pool_slot, None, self.shared.now),
-                false => {
-                    let first = others.remove(0);
-                    self.pool.pass_to_session(pool_slot, first);
-                    self.run_step(wire, first, |session, ctx| session.on_shared_connection(ctx, pool_slot));
-                }
-            }
-        } else {
-            batch.size = u32::try_from(batch.members.len()).unwrap_or(u32::MAX);
-            if let Some(connection) = self.pool.peek(pool_slot) {
-                wire.send(connection.conn, &builder.finish_messages());
-            }
-            if batch.size > 1 {
-                let counters = self.shared.segment.counters(self.shared.worker, node);
-                counters.read_batches.fetch_add(1, Relaxed);
-                counters.batched_reads.fetch_add(batch.size.into(), Relaxed);
-            }
-            self.read_batches.running.push(batch);
-        }
-        for slot in others {
-            self.run_step(wire, slot, Session::on_may_retry);
-        }
+    fn take_read_batch(&mut self, pool_slot: PoolSlot) -> Option<ReadBatch> {
+        self.read_batches.extract_if(.., |batch| batch.pool_slot == pool_slot).next()
     }
 
     /// Handles a part of the response to a batch.
@@ -155,7 +102,7 @@ impl SessionTable {
         pool_slot: PoolSlot,
         mut bytes: &[u8],
     ) {
-        let Some(mut batch) = self.read_batches.take(pool_slot) else { return };
+        let Some(mut batch) = self.take_read_batch(pool_slot) else { return };
         loop {
             let (answers, end) = batch.response.split(&mut bytes);
             let pace = batch.note_answers(answers.len(), self.shared.now);
@@ -171,34 +118,22 @@ impl SessionTable {
                     if batch.response.kept_length() > MAX_ANSWER {
                         self.abandon(wire, &mut batch, Obstacle::SlowRead);
                     }
-                    return self.read_batches.running.push(batch);
+                    return self.read_batches.push(batch);
                 }
                 End::Error => self.abandon(wire, &mut batch, Obstacle::Failure),
                 End::Notice => self.abandon(wire, &mut batch, Obstacle::Notice),
                 End::Ready => {
                     let is_complete = batch.members.is_empty();
                     self.abandon(wire, &mut batch, Obstacle::Failure);
-                    return self.end_read_batch(wire, &batch, is_complete);
+                    let total = self.shared.now.saturating_duration_since(batch.sent);
+                    let read_time = (batch.size > 1).then(|| total / batch.size);
+                    return self.release_batch_connection(wire, pool_slot, is_complete, read_time);
                 }
                 End::Unexpected => {
                     self.abandon(wire, &mut batch, Obstacle::Failure);
                     return self.pool.close_connection(wire, pool_slot);
                 }
             }
-        }
-    }
-
-    /// Returns the connection of a batch to the pool.
-    fn end_read_batch(&mut self, wire: &mut dyn Transport, batch: &ReadBatch, is_complete: bool) {
-        let pool_slot = batch.pool_slot;
-        let Some(connection) = self.pool.get(pool_slot) else { return };
-        connection.statements.remove(b"");
-        if is_complete && connection.can_release_shared() && self.shared.view.is_usable(connection.node) {
-            let read_time = self.shared.now.saturating_duration_since(batch.sent) / batch.size;
-            let read_time = Some(read_time).filter(|_| batch.size > 1);
-            self.pool.release_batch(wire, pool_slot, read_time, self.shared.now);
-        } else {
-            self.pool.close_connection(wire, pool_slot);
         }
     }
 
@@ -214,7 +149,7 @@ impl SessionTable {
         }
         self.run_step(wire, member.session(), |session, ctx| {
             if let Some(session) = session.routed() {
-                session.on_batched_answer(ctx, node, &member, answer, duration);
+                session.on_batched_answer(ctx, node, &member, Ok(answer), duration);
             }
         });
     }
@@ -241,55 +176,33 @@ impl SessionTable {
                 }
             });
         }
-        if obstacle == Obstacle::SlowRead
-            && let Some(connection) = self.pool.peek(batch.pool_slot)
-            && let Some(target) = CancelTarget::of(batch.pool_slot, connection)
-        {
-            self.shared.tasks.push(WorkerTask::CancelStatements { client: None, targets: vec![target] });
+        if obstacle == Obstacle::SlowRead {
+            self.cancel_batch(batch.pool_slot);
         }
     }
 
     /// Handles the loss of the connection of a batch.
     pub(super) fn on_read_batch_lost(&mut self, wire: &mut dyn Transport, pool_slot: PoolSlot) {
-        if let Some(mut batch) = self.read_batches.take(pool_slot) {
+        if let Some(mut batch) = self.take_read_batch(pool_slot) {
             self.abandon(wire, &mut batch, Obstacle::Failure);
         }
     }
 
     /// Gives up batches that take long; returns whether there were any.
-    pub fn abandon_overdue_batches(&mut self, wire: &mut dyn Transport, now: Instant) -> bool {
+    pub(super) fn check_read_batches(&mut self, wire: &mut dyn Transport, now: Instant) -> bool {
         let is_overdue =
             |batch: &ReadBatch| batch.last_end + if batch.is_abandoned { HUNG } else { OVERDUE } <= now;
         let mut has_found = false;
-        while let Some(at) = self.read_batches.running.iter().position(is_overdue) {
+        while let Some(at) = self.read_batches.iter().position(is_overdue) {
             has_found = true;
-            let mut batch = self.read_batches.running.swap_remove(at);
+            let mut batch = self.read_batches.swap_remove(at);
             if batch.is_abandoned {
                 self.pool.close_connection(wire, batch.pool_slot);
                 continue;
             }
             self.abandon(wire, &mut batch, Obstacle::SlowRead);
-            self.read_batches.running.push(batch);
+            self.read_batches.push(batch);
         }
         has_found
-    }
-}
-
-impl ReadBatches {
-    /// True if no batch is running.
-    #[inline]
-    pub(super) fn is_empty(&self) -> bool {
-        self.running.is_empty()
-    }
-
-    /// Returns the number for another batch.
-    fn next_number(&mut self) -> u64 {
-        self.last_number += 1;
-        self.last_number
-    }
-
-    fn take(&mut self, pool_slot: PoolSlot) -> Option<ReadBatch> {
-        let at = self.running.iter().position(|batch| batch.pool_slot == pool_slot)?;
-        Some(self.running.swap_remove(at))
     }
 }

@@ -248,7 +248,7 @@ impl SessionFixture {
                 Outcome::CheckedOut { pool_slot, .. } => {
                     self.step(|session, ctx| session.on_shared_connection(ctx, pool_slot))
                 }
-                Outcome::CheckedOutForReads { .. } => unreachable!("read_batch_size is 1"),
+                Outcome::CheckedOutForBatch { .. } => unreachable!("read_batch_size is 1"),
                 Outcome::Opening { pool_slot, .. } => {
                     self.step(|session, ctx| session.on_connection_opening(ctx, pool_slot));
                 }

@@ -1,20 +1,22 @@
-//! The part of a session in a read batch.
+//! The part of a session in a read batch or an insert batch.
 
+use std::num::NonZeroU64;
 use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
 use super::Routed;
 use super::plan::Plan;
-use crate::pool::{OutstandingRequest, WaitingRead};
+use crate::pool::{BatchOffer, OutstandingRequest};
 use crate::route::WriteKind;
 use crate::route::adaptive::RunningStatement;
-use crate::session::client::{Ctx, logs_messages};
+use crate::session::client::Ctx;
+use crate::session::halt::{ErrorReply, WaitFor};
 use crate::session::prepared::Prepared;
 use crate::session::requests::StatementKind;
-use crate::session::router::Placement;
+use crate::session::router::{Placement, obstacle_of_session, obstacle_of_statement};
 use crate::session::statements::put_with_shared_name;
-use crate::shm::SessionCount;
+use crate::shm::{BatchObstacle, ObstacleEffect, SessionCount, SessionStatus};
 use crate::sql::ParsedQuery;
 use crate::types::{NodeId, PoolSlot, SessionSlot};
 use crate::wire::backend::{self, TxStatus};
@@ -23,7 +25,12 @@ use crate::wire::{frame, frontend};
 /// Response to a Parse message.
 const PARSE_COMPLETE: &[u8] = b"1\0\0\0\x04";
 
-/// A read in a batch.
+/// Begins an insert batch. It holds the locks of several clients, so it must give up long before `deadlock_timeout`.
+const BEGIN_INSERTS: [&[u8]; 2] = [b"BEGIN", b"SET LOCAL lock_timeout = 5"];
+/// Maximum length of a request in an insert batch.
+const MAX_INSERT: usize = 64 * 1024;
+
+/// A statement in a batch.
 pub(crate) struct Member {
     /// Slot of the session.
     session: SessionSlot,
@@ -35,10 +42,15 @@ pub(crate) struct Member {
     /// Length of the request in the session's input.
     length: usize,
     form: Form,
+    write: WriteKind,
     measurement: Option<RunningStatement>,
 }
 
 impl Member {
+    pub(crate) fn is_simple(&self) -> bool {
+        self.form == Form::Simple
+    }
+
     pub(crate) fn number(&self) -> u64 {
         self.number
     }
@@ -56,7 +68,7 @@ impl Member {
     }
 }
 
-/// Protocol of a read.
+/// Protocol of a statement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Form {
     Simple,
@@ -64,31 +76,57 @@ enum Form {
     Named,
     /// Extended, with a Parse message.
     Parsed,
-    /// The same, but the server has the statement from the read before.
+    /// The same, but the server has the statement from the member before.
     ParsedBefore,
 }
 
-/// The messages of a batch, while sessions add their reads.
+/// The messages of a batch, while sessions add their statements.
 pub(crate) struct BatchBuilder {
     number: u64,
     pool_slot: PoolSlot,
     node: NodeId,
+    /// Group of the first statement.
+    group: Option<NonZeroU64>,
     out: Vec<u8>,
     /// Place of the last Parse message in `out`.
     last_parse: Range<usize>,
 }
 
 impl Routed {
-    /// Allows the read that waits for a connection to be sent together with others. `text`: that of a simple query.
-    pub(super) fn offer_read(&self, ctx: &Ctx<'_>, query: &Rc<ParsedQuery>, text: Option<&[u8]>) {
-        let is_allowed = query.plans.batch_group().is_some()
-            && self.state.transaction().is_none()
+    /// Returns why the session must run this statement alone now, whatever its tables and functions are.
+    fn obstacle_of_session(&self, ctx: &Ctx<'_>, query: &ParsedQuery) -> Option<BatchObstacle> {
+        let is_special = self.channels.used().is_some() || self.requests.is_replaying();
+        obstacle_of_session(ctx, &self.state, query).or(is_special.then_some(BatchObstacle::Session))
+    }
 
-            && ctx.shared.tracer.is_none() && ctx.shared.cache.is_none() && self.channels.used().is_none() && !self.requests.is_replaying() && !logs_messages(&ctx.config)
+    /// Counts why a statement that has waited for a connection runs alone.
+    #[inline(never)]
+    pub(super) fn count_unbatched(&mut self, ctx: &mut Ctx<'_>, query: &ParsedQuery, text: &[u8]) {
+        let obstacle = self
+            .obstacle_of_session(ctx, query)
+            .or_else(|| obstacle_of_statement(ctx, &mut self.state, &self.servers, query, text));
+        let otherwise = if query.awaits_batches() {
+            BatchObstacle::History
+        } else if self.requests.unanswered_messages() > 0 {
+            BatchObstacle::Protocol
+        } else {
+            BatchObstacle::NoPartner
+        };
+        ctx.shared.segment.count_obstacle(
+            ctx.shared.worker,
+            ObstacleEffect::Unbatched,
+            obstacle.unwrap_or(otherwise),
+        );
+    }
+
+    /// Allows the statement that waits for a connection to be sent together with others. `text`: that of a simple query.
+    pub(super) fn offer_for_batch(&self, ctx: &Ctx<'_>, query: &Rc<ParsedQuery>, text: Option<&[u8]>) {
+        let is_allowed = query.plans.batch_group().is_some()
+            && self.obstacle_of_session(ctx, query).is_none()
             // Settings decide what a backslash means: it could hide the end of the text.
             && text.is_none_or(|text| memchr::memchr(b'\\', text).is_none());
         if is_allowed {
-            let read = WaitingRead {
+            let read = BatchOffer {
                 query: Rc::clone(query),
                 is_simple: text.is_some(),
                 application_name: ctx.client.shared_application_name(),
@@ -97,8 +135,8 @@ impl Routed {
         }
     }
 
-    /// Adds the read that waits for a connection to a batch. `None`: that is not possible.
-    pub(crate) fn join_read_batch(&mut self, ctx: &mut Ctx<'_>, batch: &mut BatchBuilder) -> Option<Member> {
+    /// Adds the statement that waits for a connection to a batch. `None`: that is not possible.
+    pub(crate) fn add_to_batch(&mut self, ctx: &mut Ctx<'_>, batch: &mut BatchBuilder) -> Option<Member> {
         let can_join = self.servers.is_queued()
             && self.requests.is_all_answered()
             && !self.servers.must_wait_to_begin(ctx, &self.requests, &self.state)
@@ -111,15 +149,23 @@ impl Routed {
             return None;
         }
         let input = ctx.client.take_input();
-        let member = self.add_read(ctx, batch, &input);
+        let member = self.add_request(ctx, batch, &input);
         ctx.client.put_back(input, 0);
-        member.inspect(|_| self.servers.enter_read_batch(batch.number))
+        let is_insert = member.as_ref()?.query.is_insert();
+        self.servers.enter_batch(batch.number, is_insert);
+        if is_insert {
+            ctx.client.begin_wait(WaitFor::InsertBatch);
+            ctx.set_status(SessionStatus::ExecuteCommand);
+            self.limits.restart_request_time(ctx.shared, TxStatus::Idle);
+        }
+        ctx.client.count_wait(ctx.shared.now);
+        member
     }
 
-    fn add_read(&mut self, ctx: &mut Ctx<'_>, batch: &mut BatchBuilder, input: &[u8]) -> Option<Member> {
+    fn add_request(&mut self, ctx: &mut Ctx<'_>, batch: &mut BatchBuilder, input: &[u8]) -> Option<Member> {
         let header = frame::header(input).ok()??;
         let (query, length, form);
-        let (class, statement);
+        let (class, statement, write);
         if header.kind == b'Q' {
             let text = frontend::query(input.get(frame::HEADER_LENGTH..header.length)?).ok()?;
             query = ctx.parse(text, self.state.gucs().encoding()).ok()?;
@@ -127,8 +173,14 @@ impl Routed {
                 return None;
             }
             class = ctx.shared.class(&query, text);
-            self.check_target(ctx, batch, &query, text)?;
-            batch.add_text(text);
+            write = self.check_target(ctx, batch, &query, text)?;
+            batch.admit(&query, header.length)?;
+            if query.is_insert() {
+                put_as_extended(&mut batch.out, text);
+                batch.last_parse = 0..0;
+            } else {
+                batch.add_text(text);
+            }
             (statement, length, form) = (None, header.length, Form::Simple);
         } else {
             let (request, prepared) = self.state.prepared().known_batch(input)?;
@@ -136,7 +188,8 @@ impl Routed {
                 return None;
             }
             class = ctx.shared.class(prepared.query(), prepared.text());
-            self.check_target(ctx, batch, prepared.query(), prepared.text())?;
+            write = self.check_target(ctx, batch, prepared.query(), prepared.text())?;
+            batch.admit(prepared.query(), request.length)?;
             // All but the Sync, which has no body.
             let messages = input.get(..request.length.checked_sub(frame::HEADER_LENGTH)?)?;
             let connection = ctx.pool.get(batch.pool_slot)?;
@@ -153,6 +206,9 @@ impl Routed {
             };
             (query, length, statement) = (Rc::clone(prepared.query()), request.length, Some(prepared));
         }
+        if query.is_insert() {
+            frontend::put_close(&mut batch.out, b'P', b"");
+        }
         let measurement = ctx.client.begin_measurement(ctx.shared, batch.node, class);
         let number = batch.number;
         Some(Member {
@@ -162,19 +218,19 @@ impl Routed {
             prepared: statement,
             length,
             form,
+            write,
             measurement,
         })
     }
 
-    /// Returns `None` if the read must not go to the node of the batch any more.
+    /// Returns what the statement writes; `None` if it must not go to the node of the batch any more.
     fn check_target(
         &mut self,
         ctx: &mut Ctx<'_>,
         batch: &BatchBuilder,
         query: &ParsedQuery,
         text: &[u8],
-    ) -> Option<()> {
-        query.plans.batch_group()?;
+    ) -> Option<WriteKind> {
         let route = self.cached_route(ctx, query)?;
         let placement = self.router.follow_cached_route(
             ctx,
@@ -184,22 +240,29 @@ impl Routed {
             route,
             (query, text),
         );
-        matches!(placement, Placement::Node { node, write: WriteKind::No } if node == batch.node)
-            .then_some(())
+        match placement {
+            Placement::Node { node, write }
+                if node == batch.node && write.is_write() == query.is_insert() =>
+            {
+                Some(write)
+            }
+            _ => None,
+        }
     }
 
-    /// Sends the answer to the client, if it still waits for it, and continues with its next messages.
+    /// Sends the answer, or an error with this SQLSTATE and text, if the client still waits for it.
     pub(crate) fn on_batched_answer(
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
         member: &Member,
-        answer: &[u8],
+        answer: Result<&[u8], (&'static str, &str)>,
         duration: Duration,
     ) {
-        if !self.servers.leave_read_batch(member.number) {
+        if !self.servers.leave_batch(member.number) {
             return;
         }
+        self.interruption = None;
         let input = ctx.client.take_input();
         let (text, kind) = match &member.prepared {
             Some(prepared) => (&**prepared.text(), StatementKind::Execute(Some(Rc::clone(prepared)))),
@@ -209,9 +272,13 @@ impl Routed {
             ),
         };
         self.begin_request(ctx, None);
-        self.begin_statement(ctx, Plan { node, write: WriteKind::No, is_plain: true }, &member.query, text);
+        self.begin_statement(ctx, Plan { node, write: member.write, is_plain: true }, &member.query, text);
         self.requests.time_batched(ctx, node, kind, duration);
         self.close_request(ctx, None, OutstandingRequest::Query);
+        if let Err((code, _)) = answer {
+            self.requests.note_error(node);
+            self.requests.fail_statement(ctx, node, code.as_bytes());
+        }
         self.finish_request(ctx, Some(node), TxStatus::Idle);
         ctx.client.put_back(input, member.length);
         if member.form == Form::Named {
@@ -222,7 +289,10 @@ impl Routed {
         if member.form == Form::ParsedBefore {
             out.extend_from_slice(PARSE_COMPLETE);
         }
-        out.extend_from_slice(answer);
+        match answer {
+            Ok(answer) => out.extend_from_slice(answer),
+            Err((code, text)) => ErrorReply::Local(code, text.to_owned()).put(&mut out),
+        }
         backend::put_ready(&mut out, self.state.status());
         ctx.forward(&out);
         *ctx.shared.scratch.messages_mut() = out;
@@ -236,13 +306,40 @@ impl Routed {
         }
     }
 
-    /// Sends the read again, as its batch has not answered it. `is_alone`: not in another batch.
+    /// Sends the statement again, as its batch has not answered it. `is_alone`: not in another batch.
     pub(crate) fn on_batch_abandoned(&mut self, ctx: &mut Ctx<'_>, number: u64, is_alone: bool) {
-        self.servers.repeat_batched_read(ctx, &self.requests, number, is_alone);
+        let interruption = self.interruption.take_if(|_| self.servers.is_in_batch(number));
+        self.servers.repeat_batched(ctx, &self.requests, number, is_alone);
+        if let Some(error) = interruption {
+            self.reject_waiting_message(ctx, *error);
+        }
+    }
+
+    /// True if a cancel request or a time limit has hit this statement of the session.
+    pub(crate) fn has_given_up(&self, member: &Member) -> bool {
+        self.interruption.is_some() && self.servers.is_in_batch(member.number)
     }
 }
 
+/// Appends the messages that run a simple query without a Sync.
+fn put_as_extended(out: &mut Vec<u8>, text: &[u8]) {
+    frontend::put_parse(out, b"", text, &[]);
+    frontend::put_bind(out, b"", b"");
+    frontend::put_describe(out, b'P', b"");
+    frontend::put_execute(out, b"");
+}
+
 impl BatchBuilder {
+    /// Prepares for a request of this length; `None`: it does not fit the others.
+    fn admit(&mut self, query: &ParsedQuery, length: usize) -> Option<()> {
+        let group = query.plans.batch_group().filter(|_| length <= MAX_INSERT || !query.is_insert())?;
+        if self.group.is_none() && query.is_insert() {
+            BEGIN_INSERTS.iter().for_each(|text| put_as_extended(&mut self.out, text));
+            frontend::put_close(&mut self.out, b'P', b"");
+        }
+        (*self.group.get_or_insert(group) == group).then_some(())
+    }
+
     /// Adds the text of a simple query. It must not be able to change where the next text begins.
     fn add_text(&mut self, text: &[u8]) {
         if self.out.is_empty() {
@@ -283,6 +380,6 @@ impl BatchBuilder {
     }
 
     pub(crate) fn new(number: u64, pool_slot: PoolSlot, node: NodeId) -> BatchBuilder {
-        BatchBuilder { number, pool_slot, node, out: Vec::new(), last_parse: 0..0 }
+        BatchBuilder { number, pool_slot, node, group: None, out: Vec::new(), last_parse: 0..0 }
     }
 }

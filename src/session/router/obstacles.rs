@@ -1,0 +1,72 @@
+//! What keeps a statement out of batches and late transactions.
+
+use super::cached_plan::plan_state;
+use super::placement::with_routing_input;
+use crate::route::{self, OnWrite};
+use crate::session::client::{Ctx, logs_messages};
+use crate::session::servers::Servers;
+use crate::session::state::ServerState;
+use crate::shm::BatchObstacle;
+use crate::sql::{BeginOptions, ParsedQuery};
+
+/// Returns why the session must run this statement alone now, whatever its tables and functions are.
+pub(crate) fn obstacle_of_session(
+    ctx: &Ctx<'_>,
+    state: &ServerState,
+    query: &ParsedQuery,
+) -> Option<BatchObstacle> {
+    if !ctx.routes.batches_reads
+        || ctx.shared.tracer.is_some()
+        || ctx.shared.cache.is_some()
+        || logs_messages(&ctx.config)
+    {
+        return Some(BatchObstacle::Configuration);
+    }
+    (state.transaction().is_some() || state.late().is_some() && query.is_insert())
+        .then_some(BatchObstacle::Transaction)
+}
+
+/// Returns why a statement that was routed can share no server transaction with those of other sessions.
+pub(crate) fn obstacle_of_statement(
+    ctx: &mut Ctx<'_>,
+    state: &mut ServerState,
+    servers: &Servers,
+    query: &ParsedQuery,
+    text: &[u8],
+) -> Option<BatchObstacle> {
+    let Some(catalog_state) = plan_state(ctx, state) else {
+        return Some(if state.is_default_state(ctx) {
+            BatchObstacle::Configuration
+        } else {
+            BatchObstacle::Session
+        });
+    };
+    if let Some(plan) = query.plans.plan(catalog_state) {
+        return plan.batch_group.err();
+    }
+    let group = with_routing_input(ctx, state, servers, None, |view, cluster, routes, catalog| {
+        route::batch_group(query, text, view, cluster, routes, catalog)
+    });
+    group.err().or_else(|| (!state.is_stateless(ctx, query)).then_some(BatchObstacle::Function))
+}
+
+/// True if a transaction with these options may begin late. A pinned connection could deliver notifications within it.
+pub(crate) fn can_begin_late(
+    ctx: &mut Ctx<'_>,
+    state: &ServerState,
+    servers: &Servers,
+    options: BeginOptions,
+) -> bool {
+    // A server enforces its time limits only for its own transactions.
+    let options_of_login = &ctx.client.key().options;
+    let is_set = |limit: &&str| {
+        state.gucs().has_value(limit)
+            || options_of_login.iter().any(|(name, value)| name == limit || value.contains(limit))
+    };
+    ctx.routes.late_transactions
+        && ctx.routes.on_write != OnWrite::TransTransaction
+        && !["idle_in_transaction_session_timeout", "transaction_timeout"].iter().any(is_set)
+        && state.allows_late_transaction(options)
+        && plan_state(ctx, state).is_some()
+        && !servers.links().iter().any(|link| link.is_pinned(state))
+}

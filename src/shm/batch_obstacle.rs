@@ -1,0 +1,59 @@
+//! Why a statement runs outside of batches, or needs a transaction on a server.
+#![forbid(unsafe_code)]
+
+use strum::{Display, EnumCount, EnumIter, EnumMessage};
+
+/// What keeps a statement from sharing a server transaction with those of other sessions.
+///
+/// The names are labels of metrics. `PGPOOL EXPLAIN ROUTE` adds the messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Display, EnumCount, EnumIter, EnumMessage)]
+#[strum(serialize_all = "snake_case")]
+#[allow(missing_docs, reason = "the messages describe them")]
+pub enum BatchObstacle {
+    #[strum(message = "a parameter of pgbalancer prevents it")]
+    Configuration,
+    #[strum(message = "not a single plain SELECT")]
+    Command,
+    #[strum(message = "changes or locks rows")]
+    Write,
+    #[strum(message = "INSERT with ON CONFLICT, WITH or a query")]
+    InsertForm,
+    #[strum(message = "reads no table")]
+    NoTable,
+    #[strum(message = "a table is temporary, unlogged or foreign, a catalog, or has row security")]
+    Table,
+    #[strum(
+        message = "the table has triggers, rules, deferrable constraints or defaults with unknown functions"
+    )]
+    TableCode,
+    #[strum(message = "may call a function that is volatile or not built in")]
+    Function,
+    #[strum(message = "reads the start time of the transaction")]
+    TransactionTime,
+    #[strum(message = "the session has own state, such as temporary tables, channels or an isolation level")]
+    Session,
+    #[strum(message = "the transaction has begun on a server, or has failed")]
+    Transaction,
+    #[strum(message = "has a named portal or a row limit, or no Sync of its own")]
+    Protocol,
+    #[strum(message = "is new, or earlier executions were slow, long or have failed")]
+    History,
+    #[strum(message = "no statement of the same kind and tables could go with it")]
+    NoPartner,
+}
+
+impl BatchObstacle {
+    /// Returns the name and its meaning.
+    pub fn describe(self) -> String {
+        format!("{self}: {}", self.get_message().unwrap_or_default())
+    }
+}
+
+/// What an obstacle has led to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, EnumCount)]
+pub enum ObstacleEffect {
+    /// A statement has waited for a connection, and then ran alone.
+    Unbatched,
+    /// A late transaction began on a server.
+    TransactionStart,
+}
