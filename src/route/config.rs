@@ -191,7 +191,12 @@ impl RouteConfig {
     /// True if the tables that a transaction writes must be tracked.
     pub fn must_track_tables(&self) -> bool {
         matches!(self.on_write, OnWrite::DmlAdaptive | OnWrite::DmlAdaptiveGlobal)
-            || self.read_after_write == ReadAfterWrite::Global
+            || self.must_announce_commits()
+    }
+
+    /// True if commits get numbers. Next to strict sessions there may be others with `global`.
+    pub fn must_announce_commits(&self) -> bool {
+        matches!(self.read_after_write, ReadAfterWrite::Global | ReadAfterWrite::Strict)
     }
 }
 

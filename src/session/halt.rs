@@ -41,6 +41,8 @@ pub(crate) enum WaitFor {
     Responses,
     /// The response to a query of pgbalancer: catalog, WAL position, settings or prepared statement.
     InternalQuery,
+    /// A WAL position that another session asks for.
+    Position,
     /// A connection that is being opened, or that another session will return.
     Connection,
     /// The end of the insert batch that has its statement.
@@ -98,6 +100,7 @@ impl WaitFor {
             self,
             WaitFor::Cluster
                 | WaitFor::ConnectionLimit
+                | WaitFor::Position
                 | WaitFor::UserLookup
                 | WaitFor::Resume
                 | WaitFor::Database

@@ -160,6 +160,7 @@ impl Session {
     #[inline(never)]
     fn retry(&mut self, ctx: &mut Ctx<'_>) {
         ctx.client.end_wait();
+        ctx.shared.position_queries.withdraw(ctx.client.slot());
         self.with_servers(|servers, _| servers.stop_waiting_for_connection(ctx.pool, ctx.client.slot()));
         match &mut self.kind {
             SessionKind::Login(login) => {
@@ -232,6 +233,7 @@ impl Session {
         let is_mid_message = self.is_mid_message(ctx);
         self.with_servers(|servers, _| servers.stop_waiting_for_connection(ctx.pool, ctx.client.slot()));
         self.handler_mut().into_iter().for_each(|session| session.end(ctx));
+        ctx.shared.position_queries.withdraw(ctx.client.slot());
         self.kind = SessionKind::Closed;
         ctx.close(is_mid_message);
     }

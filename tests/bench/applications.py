@@ -3,6 +3,7 @@
 Each part has servers of its own. All targets of a load run at the same time, and their clients work in turn.
 """
 import collections
+import concurrent.futures
 import contextlib
 import dataclasses
 import re
@@ -24,6 +25,8 @@ OTHERS = ("direct", "pgbouncer", "prototype")
 WARM_UP, SHORT_TURN = 2, 0.05
 # Transactions of oltp_read_write per second.
 MODERATE_RATE = 50
+# Share of the writes next to strict reads.
+WRITE_SHARE = 0.05
 
 
 @dataclasses.dataclass
@@ -96,6 +99,11 @@ class Programs(Targets):
         batched, total = (sum(map(float, re.findall(rf"^pgbalancer_{name}\S* (\S+)", page, re.M | re.I)))
                           for name in ("batched_(?:reads|inserts)_total", 'queries_total{type="(?:select|insert)"'))
         return batched / max(total, 1)
+
+    def read_counts(self, port):
+        """Returns the number of reads that each node has served."""
+        nodes = subprocess.check_output(self.servers.psql(port, "SHOW POOL_NODES", "bench"), text=True)
+        return [int(line.split("|")[8]) for line in nodes.splitlines()]
 
     def client_command(self, load, port):
         if load.script.endswith(".py"):
@@ -235,12 +243,39 @@ def standby_reads(options, targets):
         for name, port in programs.start(stack, ["earlier", "pgbalancer"], load).items():
             crowd = programs.clients(stack, load, port)
             crowd.turn(options.rounds * options.seconds)
-            nodes = subprocess.check_output(programs.servers.psql(port, "SHOW POOL_NODES", "bench"), text=True)
-            select_counts = [int(line.split("|")[8]) for line in nodes.splitlines()]
-            results[name] = sum(select_counts[1:]) / max(sum(select_counts), 1)
+            counts = programs.read_counts(port)
+            results[name] = sum(counts[1:]) / max(sum(counts), 1)
             print_row(name, median_rate({name: crowd.rates()}, name), f"{results[name]:.1%}")
     return results
 
 
+def strict_reads(options, targets):
+    """The writes go through another instance. Their rate follows that of the reads in earlier turns."""
+    cells, ports = {"global": [], "strict": []}, {}
+    print_head(f"{READS.clients} clients that read, three servers", "`read_after_write`", "reads per second", "to `global`", "writes",
+               "reads on standbys")
+    with programs_with_servers(options, targets, 2) as programs, contextlib.ExitStack() as stack:
+        def measure(command):
+            clients = RestartedClients(command)
+            clients.turn(options.seconds)
+            return clients.rates()[0][0]
+
+        for mode in ("session", *cells):
+            ports |= programs.start(stack, [mode], dataclasses.replace(READS, parameters=(f"read_after_write = {mode}",)))
+        writer = programs.client_command(dataclasses.replace(INSERTS, clients=100), ports["session"])
+        threads, expected = stack.enter_context(concurrent.futures.ThreadPoolExecutor()), dict.fromkeys(cells, 10000)
+        for turn in range(-2, options.rounds):
+            for mode, turns in cells.items():
+                before, limit = programs.read_counts(ports[mode]), f"--rate={expected[mode] * WRITE_SHARE / (1 - WRITE_SHARE)}"
+                reads, writes = threads.map(measure, [programs.client_command(READS, ports[mode]), [*writer, limit]])
+                counts, expected[mode] = [new - old for new, old in zip(programs.read_counts(ports[mode]), before)], reads
+                if turn >= 0:
+                    turns.append((reads, writes / (reads + writes), sum(counts[1:]) / sum(counts)))
+    for mode, turns in cells.items():
+        rate, writes, on_standbys = map(statistics.median, zip(*turns))
+        print_row(mode, f"{rate:,.0f}", ratio(cells, mode, "global", 0), f"{writes:.1%}", f"{on_standbys:.1%}")
+    return cells
+
+
 PARTS = {"one-server": one_server, "three-servers": three_servers, "distant-servers": distant_servers, "few-clients": few_clients,
-         "standby-reads": standby_reads}
+         "standby-reads": standby_reads, "strict-reads": strict_reads}

@@ -739,7 +739,7 @@ impl OtherClients {
 
 /// Parameters that select code paths. Within a step, standbys may lag behind, so `read_after_write` is never off.
 const PARAMETERS: &[(&str, &[&str])] = &[
-    ("read_after_write", &["session", "session", "global"]),
+    ("read_after_write", &["session", "strict", "global"]),
     ("statement_level_load_balance", &["on", "off"]),
     ("load_balance_mode", &["on", "on", "on", "off"]),
     ("disable_load_balance_on_write", &["transaction", "transaction", "trans_transaction", "always"]),

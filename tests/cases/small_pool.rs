@@ -72,7 +72,7 @@ fn clients_by_worker(fixture: &Fixture, count: usize) -> [Vec<Client>; 2] {
 
 #[test]
 fn reads_after_writes_do_not_wait_for_each_other() {
-    for scope in ["session", "global"] {
+    for scope in ["session", "global", "strict"] {
         let fixture = start(&format!("positions_{scope}"), |conf| {
             conf.set("read_after_write", scope).set("default_pool_size", "2")
         });

@@ -23,6 +23,7 @@ mod setup;
 mod silent_nodes;
 mod snapshot_isolation;
 mod sql_failover;
+mod strict_reads;
 mod switchover;
 mod syslog;
 mod test_hosts;

@@ -68,7 +68,9 @@ fn standby_serves_reads_after_a_commit_at_a_page_end() {
 fn standby_of_version_19_serves_reads_right_after_commits() {
     let cluster = Cluster::private_with_standbys(Some(19), 1);
     cluster.prepare("postgres", "CREATE TABLE t (n int); INSERT INTO t VALUES (0)");
-    for (mode, pool_mode) in [("session", "session"), ("global", "session"), ("session", "transaction")] {
+    for (mode, pool_mode) in
+        [("session", "session"), ("global", "session"), ("session", "transaction"), ("strict", "transaction")]
+    {
         let conf = standby_conf(&cluster).set("read_after_write", mode).set("pool_mode", pool_mode);
         let balancer = Balancer::start(conf);
         let mut client = Client::connect(&balancer.target("postgres"));

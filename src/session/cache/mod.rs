@@ -15,7 +15,7 @@ use crate::cache::{
     RecordingState, check_cacheable, find_invalidated,
 };
 use crate::log;
-use crate::route::{Catalog, Question};
+use crate::route::{Catalog, Question, ReadAfterWrite};
 use crate::session::client::Ctx;
 use crate::session::halt::Halt;
 use crate::session::on_demand::OnDemand;
@@ -109,7 +109,9 @@ impl ResultCache {
         let Some(cache) = &ctx.shared.cache.clone() else { return Ok(Lookup::NotCacheable) };
         self.pending_entry = None;
         query_written_tables(ctx, requests, state, query)?;
-        if !self.can_use_cache(requests, state, cache) {
+        if ctx.routes.read_after_write == ReadAfterWrite::Strict
+            || !self.can_use_cache(requests, state, cache)
+        {
             return Ok(Lookup::NotCacheable);
         }
         let tables =

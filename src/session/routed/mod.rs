@@ -82,6 +82,9 @@ impl Routed {
     /// Prepares for new input of the client.
     #[inline(always)]
     pub(crate) fn before_input(&mut self, ctx: &mut Ctx<'_>) {
+        if self.router.note_input() {
+            self.copies.forget_route_of_parsed();
+        }
         if self.limits.is_limited() {
             self.limits.start_time_limits(ctx, &self.requests, self.state.status());
         }
@@ -164,9 +167,10 @@ impl Routed {
                 &mut self.requests,
                 &mut self.state,
                 &mut self.servers,
-                *question,
+                (*question).clone(),
                 self.router.session_node(),
             );
+            self.router.offer_position_query(ctx, &question, &halt);
             if matches!(halt, Halt::Wait(reason) if reason.is_polled()) {
                 self.router.give_up_move();
             }

@@ -10,7 +10,7 @@ use crate::pool::InternalQuery;
 use crate::route::{Question, WriteKind};
 use crate::session::client::Ctx;
 use crate::session::halt::{Halt, WaitFor};
-use crate::session::router::{Placement, cached_route};
+use crate::session::router::{Placement, cached_route, is_strict_read};
 use crate::session::servers::{Attach, wait_to_begin};
 use crate::session::state::starts_with_transaction_end;
 use crate::session::statements::{is_prepare_outstanding, reject_parameter_count};
@@ -103,6 +103,11 @@ impl Routed {
                 {
                     (node, WriteKind::No)
                 }
+                Placement::QueryCatalog(question)
+                    if self.router.join_position_query(ctx, &self.requests, &self.servers, &question) =>
+                {
+                    return Err(WaitFor::Position.into());
+                }
                 Placement::QueryCatalog(Question::ReplayLsn(node, _))
                     if self.requests.is_all_answered()
                         && matches!(
@@ -191,8 +196,13 @@ impl Routed {
             self.servers.drain(ctx, &mut self.requests, Some(plan.node))?;
         }
         let begins = || query.statements.iter().any(|statement| matches!(statement.kind, Kind::Begin(_)));
-        if plan.write >= WriteKind::NamedTables || !plan.is_plain && begins() {
+        let lacks_primary = ctx.shared.view.primary.is_none()
+            && is_strict_read(ctx, &self.state, &self.servers, query, plan.node);
+        if lacks_primary || plan.write >= WriteKind::NamedTables || !plan.is_plain && begins() {
             self.failover.verify_primary(ctx, &self.requests, &self.state, &self.servers, plan.node)?;
+        }
+        if lacks_primary {
+            return Err(self.servers.wait_for_any_node(ctx, &mut self.requests));
         }
         Ok(())
     }

@@ -4,6 +4,8 @@
 //! implicit transaction. If the standby does not catch up in time, the server skips the read, and it is
 //! retried on the primary.
 
+use std::num::NonZeroU64;
+
 use super::Router;
 use crate::cache::Batch;
 use crate::catalog::relcache::wait_for_lsn_sql;
@@ -30,7 +32,7 @@ pub(crate) struct LsnWait {
     /// The request is complete and short, so that it can be retried on another node.
     can_retry_request: bool,
     /// Position that the standby must have replayed.
-    needed: Option<u64>,
+    needed: Option<NonZeroU64>,
     /// Number after the last request with a WAIT FOR LSN in its text, which shifts error positions.
     request_with_prefix: u64,
 }
@@ -72,7 +74,7 @@ impl Router {
             && servers.backend(ctx.pool, node).is_some_and(|backend| backend.outstanding.is_empty());
         // The position for a move is not all that the read needs.
         let may_wait = is_idle && !self.has_turn && servers.can_wait_for_lsn(ctx, node);
-        self.lsn_wait.needed = may_wait.then_some(lsn);
+        self.lsn_wait.needed = NonZeroU64::new(lsn).filter(|_| may_wait);
         may_wait
     }
 
@@ -86,7 +88,7 @@ impl Router {
         node: NodeId,
         message: &[u8],
     ) {
-        let Some(lsn) = self.lsn_wait.needed.take() else {
+        let Some(lsn) = self.lsn_wait.needed.take().map(NonZeroU64::get) else {
             return servers.send_to_node(ctx, requests, node, message);
         };
         self.lsn_wait.request_with_prefix = requests.request_number() + 1;
@@ -101,7 +103,7 @@ impl Router {
 
     /// Sends the planned wait ahead of the messages of a batch.
     pub(crate) fn send_batch_wait(&mut self, ctx: &mut Ctx<'_>, servers: &Servers, node: NodeId) {
-        let Some(lsn) = self.lsn_wait.needed.take() else { return };
+        let Some(lsn) = self.lsn_wait.needed.take().map(NonZeroU64::get) else { return };
         servers.send_own(ctx, node, |backend, out| {
             for text in wait_statements(lsn) {
                 backend.put_without_sync(out, text.as_bytes(), OutstandingRequest::WaitForLsn(lsn));

@@ -7,6 +7,7 @@ mod monotonic_reads;
 mod obstacles;
 mod placement;
 mod positions;
+mod strict_reads;
 
 use std::time::Duration;
 
@@ -22,11 +23,13 @@ use crate::session::worker::WorkerState;
 use crate::types::NodeId;
 use lsn_wait::LsnWait;
 use monotonic_reads::ReadHistory;
+use strict_reads::Arrival;
 
 pub(super) use cached_plan::{cached_route, plan_state};
 pub(super) use lsn_wait::is_failed_wait;
 pub(super) use obstacles::{can_begin_late, obstacle_of_session, obstacle_of_statement};
 pub(super) use placement::{Placement, with_routing_input};
+pub(super) use strict_reads::is_strict_read;
 
 /// Attempts to choose that node by the rules of load balancing.
 const DRAWS: usize = 16;
@@ -49,6 +52,9 @@ pub(crate) struct Router {
     has_asked_primary: bool,
     /// The waiting statement has the turn to query positions for a move.
     has_turn: bool,
+    /// Its standby was behind. If it returned there later, it would wait for a connection twice.
+    stays_on_primary: bool,
+    arrival: OnDemand<Option<Arrival>>,
     reads: OnDemand<ReadHistory>,
     lsn_wait: LsnWait,
     /// Match in the redirect preference lists.

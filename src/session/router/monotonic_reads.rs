@@ -10,7 +10,7 @@
 use std::cell::LazyCell;
 
 use super::Router;
-use crate::route::{self, Question};
+use crate::route::{self, Question, ReadAfterWrite};
 use crate::session::client::Ctx;
 use crate::session::requests::Requests;
 use crate::session::servers::Servers;
@@ -81,6 +81,17 @@ impl Router {
         {
             reads.commit = ctx.shared.segment.commits() + 1;
         }
+    }
+
+    /// True for a strict read that has arrived after the end of all earlier ones. The session then moves to `drawn`.
+    #[inline]
+    pub(super) fn is_monotonic_by_arrival(&mut self, ctx: &Ctx<'_>, drawn: Option<NodeId>) -> bool {
+        let is_later = ctx.routes.read_after_write == ReadAfterWrite::Strict
+            && self.arrival_commit(ctx) >= self.reads.commit;
+        if is_later {
+            self.reads.home = drawn;
+        }
+        is_later
     }
 
     /// Returns `drawn` if the session can move there, or else the node that it has used so far.

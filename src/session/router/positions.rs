@@ -19,6 +19,7 @@ impl Router {
     #[inline]
     pub(crate) fn allow_position_queries(&mut self) {
         (self.positions_queried, self.has_asked_primary, self.has_turn) = (false, false, false);
+        self.stays_on_primary = false;
     }
 
     /// Handles the result of a position query; `commits`: number of commits before the query.
@@ -40,11 +41,13 @@ impl Router {
             (Question::InsertLsn, Some(lsn)) => {
                 self.has_asked_primary = true;
                 shared.segment.record_primary_position(commits, lsn);
+                shared.position_queries.record(commits, lsn);
                 state.writes_mut().note_primary_position(shared.view.primary, lsn);
             }
-            (Question::ReplayLsn(node, _), Some(lsn)) => {
+            (Question::ReplayLsn(node, needed), Some(lsn)) => {
                 shared.segment.note_replayed(*node, lsn);
-                if !has_waited {
+                // Strict reads share their queries, so only those to a lagging standby need a limit.
+                if lsn < *needed || !has_waited && ctx.routes.read_after_write != ReadAfterWrite::Strict {
                     shared.observed.lagging_standbys_mut().add(*node, shared.now);
                 }
                 self.positions_queried = true;
@@ -79,6 +82,7 @@ impl Router {
             return Ok(node);
         }
         self.end_reads(ctx, requests);
+        let is_monotonic = is_monotonic && !self.is_monotonic_by_arrival(ctx, node);
         if is_monotonic
             && requests.batch_node().is_none()
             && state.transaction_read_node(&ctx.routes).is_none()
@@ -97,6 +101,7 @@ impl Router {
                     self.has_position(ctx, state, servers, standby, Some(lsn))?
                 }
                 (ReadAfterWrite::Session, _) => self.has_position(ctx, state, servers, standby, None)?,
+                (ReadAfterWrite::Strict, _) => self.has_earlier_commits(ctx, state, servers, standby)?,
                 (ReadAfterWrite::Global, _) => {
                     self.has_commit(ctx, state, servers, standby, required_commit, None)?
                 }
@@ -131,7 +136,7 @@ impl Router {
     }
 
     /// True if the standby is known to have replayed a position; `None`: the current one of the primary.
-    fn has_position(
+    pub(super) fn has_position(
         &self,
         ctx: &Ctx<'_>,
         state: &ServerState,

@@ -2,7 +2,7 @@
 
 use super::ServerState;
 use crate::cluster::view::ClusterView;
-use crate::route::{OnWrite, ReadAfterWrite, RouteConfig, WriteKind, changes_definitions, tables_written};
+use crate::route::{OnWrite, RouteConfig, WriteKind, changes_definitions, tables_written};
 use crate::session::client::Ctx;
 use crate::session::on_demand::OnDemand;
 use crate::session::requests::{Requests, WriteSet};
@@ -116,7 +116,7 @@ impl WriteTracker {
             let now = clock::monotonic_micros();
             written.iter().for_each(|table| segment.note_written(*table, now));
         }
-        if routes.read_after_write == ReadAfterWrite::Global {
+        if routes.must_announce_commits() {
             written.extend(self.unfinished.unannounced.definitions.then_some(None));
             segment.note_commit(&written);
         }
@@ -207,5 +207,5 @@ impl ServerState {
 
 /// True if other sessions must be told which tables are written.
 fn must_announce_tables(routes: &RouteConfig) -> bool {
-    routes.on_write == OnWrite::DmlAdaptiveGlobal || routes.read_after_write == ReadAfterWrite::Global
+    routes.on_write == OnWrite::DmlAdaptiveGlobal || routes.must_announce_commits()
 }

@@ -132,6 +132,11 @@ impl StatementCopies {
         self.just_parsed = Some((JustParsed::new(requests, id, node), write));
     }
 
+    /// Lets the Bind of the statement that was just parsed choose its node again.
+    pub(crate) fn forget_route_of_parsed(&mut self) {
+        self.used_mut().into_iter().for_each(|copies| copies.just_parsed = None);
+    }
+
     /// Returns the node and the writes of a statement if it was just parsed.
     pub(crate) fn route_of_parsed(&self, requests: &Requests, id: u64) -> Option<(NodeId, WriteKind)> {
         let ((just, write), node) = self.just_parsed.zip(requests.batch_node())?;

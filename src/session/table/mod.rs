@@ -21,6 +21,7 @@ use crate::net::{ConnId, Owner, Transport};
 use crate::pool::{Holder, Outcome, Phase, Pool, ServerConn};
 use crate::session::Session;
 use crate::session::client::{Client, Ctx};
+use crate::session::halt::WaitFor;
 use crate::session::handler::SessionEvent;
 use crate::session::servers::{LostConnection, Servers};
 use crate::session::worker::{WorkerState, WorkerTask};
@@ -379,12 +380,14 @@ impl SessionTable {
             && self.ended_slots.is_empty()
             && self.pool.has_no_updates()
             && self.shared.snapshot_lock.is_unused()
+            && !self.shared.position_queries.has_ended()
     }
 
     /// Handles what an event has caused in the pool and the snapshot lock; returns the worker's tasks.
     pub fn process_pending(&mut self, wire: &mut dyn Transport) -> Vec<WorkerTask> {
         self.pool.exchange_logins(&self.shared.segment, self.shared.micros());
         loop {
+            self.end_position_waits(wire);
             let outcomes = self.pool.take_outcomes();
             let admitted = self.shared.snapshot_lock.next_granted();
             if outcomes.is_empty() && admitted.is_none() {
@@ -438,6 +441,17 @@ impl SessionTable {
         let awake = self.shared.snapshot_lock.take_workers_to_wake();
         self.shared.tasks.extend(awake.into_iter().map(WorkerTask::Wake));
         std::mem::take(&mut self.shared.tasks)
+    }
+
+    /// Retries the sessions that wait for a query of another one, if that has ended.
+    fn end_position_waits(&mut self, wire: &mut dyn Transport) {
+        while let Some(slots) = self.shared.position_queries.take_ended() {
+            for slot in slots {
+                if self.client(slot).is_some_and(|client| client.wait() == Some(WaitFor::Position)) {
+                    self.run_step(wire, slot, |_, ctx| ctx.client.wake());
+                }
+            }
+        }
     }
 
     /// Returns the connection in a pool slot, if it is still the one that the event belongs to.
@@ -535,6 +549,7 @@ impl SessionTable {
             it.session.routed().into_iter().for_each(|session| session.abandon_requests(&self.shared));
         }
         self.shared.snapshot_lock.release(slot);
+        self.shared.position_queries.withdraw(slot);
         self.shared.listeners.remove_session(&mut self.pool, wire, slot);
         // The old cancel key must not affect the next session in this slot.
         self.shared.segment.set_session(self.shared.worker, slot.index(), &SessionRow::default());

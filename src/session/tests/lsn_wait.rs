@@ -10,7 +10,7 @@ const WAIT: &str = "WAIT FOR LSN 'F/1000' WITH (TIMEOUT '50ms')";
 const LOCK: &str = "LOCK pg_catalog.pg_am IN ACCESS SHARE MODE";
 
 /// Response to an internal query with one value.
-fn value(text: &[u8]) -> Vec<u8> {
+pub(super) fn value(text: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     put_data_row(&mut out, &[Some(text)]);
     out.extend(complete("SELECT 1", TxStatus::Idle));

@@ -18,6 +18,7 @@ mod reported_settings;
 mod server_crashes;
 mod statement_names;
 mod streamed_messages;
+mod strict_reads;
 mod suspect_nodes;
 mod time_limits;
 mod transaction_reads;

@@ -3,6 +3,7 @@
 mod limit_schedule;
 mod observed;
 mod pinned_sessions;
+mod position_queries;
 mod tasks;
 
 use std::rc::Rc;
@@ -27,6 +28,7 @@ use crate::types::NodeId;
 use limit_schedule::LimitSchedule;
 use observed::ObservedNodes;
 use pinned_sessions::PinnedSessions;
+use position_queries::PositionQueries;
 
 pub(super) use observed::Move;
 pub use tasks::{CancelTarget, UserLookup, WorkerTask};
@@ -48,6 +50,7 @@ pub struct WorkerState {
     pub parsed_queries: sql::ParseCache,
     pub relations: RelCache,
     pub observed: ObservedNodes,
+    pub position_queries: PositionQueries,
     pinned_sessions: PinnedSessions,
     /// Connections that listen for several sessions.
     pub listeners: Listeners,
@@ -141,6 +144,7 @@ impl WorkerState {
             parsed_queries: sql::ParseCache::new(PARSE_CACHE_SIZE),
             relations: RelCache::configured(&config, segment),
             observed: ObservedNodes::default(),
+            position_queries: PositionQueries::default(),
             pinned_sessions: PinnedSessions::default(),
             listeners: Listeners::default(),
 

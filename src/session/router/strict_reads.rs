@@ -1,0 +1,125 @@
+//! `read_after_write = strict`: a read sees every commit that was acknowledged before it arrived, also to others than pgbalancer.
+//!
+//! A standby must have replayed a position that the primary had after that arrival. Commit numbers order arrivals and queries.
+
+use std::time::{Duration, Instant};
+
+use super::Router;
+use crate::route::{Mode, Question, ReadAfterWrite};
+use crate::session::client::Ctx;
+use crate::session::halt::{Halt, WaitFor};
+use crate::session::requests::Requests;
+use crate::session::servers::Servers;
+use crate::session::state::{ServerState, is_read};
+use crate::sql::{Kind, ParsedQuery};
+use crate::types::NodeId;
+
+/// Time after which a read no longer waits for the queries of other sessions, so that its own limits for waits apply.
+const SHARING_TIME: Duration = Duration::from_millis(500);
+
+/// What the reads in the input of a client must see.
+pub(super) struct Arrival {
+    /// Queries with this commit number or a higher one were sent after the input had arrived.
+    commit: u64,
+    at: Instant,
+    /// The first answer to such a query. Under load, no standby ever has the newest one.
+    position: Option<u64>,
+}
+
+share_default!(Option<Arrival>);
+
+impl Router {
+    /// Makes the next read need a new position; returns whether an earlier one has needed any.
+    #[inline(always)]
+    pub(crate) fn note_input(&mut self) -> bool {
+        self.arrival.used_mut().and_then(Option::take).is_some()
+    }
+
+    fn arrival(&mut self, ctx: &Ctx<'_>) -> &mut Arrival {
+        self.arrival.get_or_insert_with(|| Arrival {
+            commit: ctx.shared.segment.commits() + 1,
+            at: ctx.shared.now,
+            position: None,
+        })
+    }
+
+    /// Returns the commit number that stands for the arrival of the read.
+    pub(super) fn arrival_commit(&mut self, ctx: &Ctx<'_>) -> u64 {
+        self.arrival(ctx).commit
+    }
+
+    /// True if the standby is known to have all commits from before the arrival of the read.
+    #[inline(never)]
+    pub(super) fn has_earlier_commits(
+        &mut self,
+        ctx: &Ctx<'_>,
+        state: &ServerState,
+        servers: &Servers,
+        standby: NodeId,
+    ) -> Result<bool, Question> {
+        let arrival = self.arrival(ctx);
+        arrival.position = arrival.position.or(ctx.shared.position_queries.position_after(arrival.commit));
+        let needed = arrival.position;
+        self.stays_on_primary =
+            self.stays_on_primary || !self.has_position(ctx, state, servers, standby, needed)?;
+        Ok(!self.stays_on_primary)
+    }
+
+    /// Returns the node that answers a question, if the session shares this question with others.
+    fn node_for_shared_query(&self, ctx: &Ctx<'_>, question: &Question) -> Option<NodeId> {
+        self.arrival.used()?.as_ref().filter(|arrival| ctx.shared.now < arrival.at + SHARING_TIME)?;
+        match question {
+            Question::InsertLsn => ctx.shared.view.primary,
+            Question::ReplayLsn(node, _) => Some(*node),
+            _ => None,
+        }
+    }
+
+    /// Lets the read wait for another session that asks the same node; returns whether there is one.
+    pub(crate) fn join_position_query(
+        &self,
+        ctx: &mut Ctx<'_>,
+        requests: &Requests,
+        servers: &Servers,
+        question: &Question,
+    ) -> bool {
+        // The other session may wait for a connection of this one.
+        let key = servers.links().is_empty().then(|| ctx.client.key());
+        requests.is_all_answered()
+            && self
+                .node_for_shared_query(ctx, question)
+                .is_some_and(|node| ctx.shared.position_queries.join(ctx.client.slot(), node, key))
+    }
+
+    /// Lets other sessions wait for the answer to a question. `halt`: result of the attempt to send it.
+    pub(crate) fn offer_position_query(&self, ctx: &mut Ctx<'_>, question: &Question, halt: &Halt) {
+        if let Halt::Wait(reason @ (WaitFor::Connection | WaitFor::InternalQuery)) = halt
+            && let Some(node) = self.node_for_shared_query(ctx, question)
+        {
+            ctx.shared.position_queries.offer(
+                ctx.client.slot(),
+                node,
+                ctx.client.key(),
+                *reason == WaitFor::InternalQuery,
+            );
+        }
+    }
+}
+
+/// True if the statement must not run on `node` without a primary: another instance may know a new one.
+#[cold]
+pub(crate) fn is_strict_read(
+    ctx: &Ctx<'_>,
+    state: &ServerState,
+    servers: &Servers,
+    query: &ParsedQuery,
+    node: NodeId,
+) -> bool {
+    ctx.routes.read_after_write == ReadAfterWrite::Strict
+        && ctx.routes.mode == Mode::StreamingReplication
+        && query
+            .statements
+            .iter()
+            .any(|statement| is_read(&statement.kind) || matches!(statement.kind, Kind::Unknown))
+        && !servers.has_snapshot_on(state, Some(node))
+}
