@@ -6,11 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::processes::{pools_in_use, sessions_of, workers};
 use super::sessions::report_of;
-use super::{Context, SessionReport};
+use super::{Context, SessionReport, own_member_name, state_text};
 use crate::shm::SessionStatus;
 use crate::types::NodeId;
 
@@ -78,7 +78,7 @@ impl ServerProcess {
 }
 
 /// Server connection of a session.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct SessionServer {
     /// Node number.
     pub node: NodeId,
@@ -89,6 +89,8 @@ pub struct SessionServer {
 /// What a session does.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SessionActivity {
+    /// Name of its member, if there is a member channel.
+    pub member: Option<String>,
     pub session: SessionReport,
     /// The server connection that runs the statement comes first.
     pub servers: Vec<SessionServer>,
@@ -102,10 +104,28 @@ pub struct SessionActivity {
     pub blocked_by: Vec<i32>,
 }
 
-/// Returns what each client does. `processes` are those of the servers that have answered.
-pub fn session_activity(context: &Context<'_>, processes: &[ServerProcess]) -> Vec<SessionActivity> {
-    let known: HashMap<(NodeId, i32), &ServerProcess> =
-        processes.iter().map(|process| ((process.node, process.pid), process)).collect();
+/// What shared memory tells of a session.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct SessionSnapshot {
+    pub member: Option<String>,
+    pub session: SessionReport,
+    pub servers: Vec<SessionServer>,
+    status: SessionStatus,
+    /// Statement that waits in pgbalancer, and for how many milliseconds.
+    waiting: Option<(String, u64)>,
+}
+
+/// Sessions of the other members.
+#[derive(Default)]
+pub struct MemberSessions {
+    pub sessions: Vec<SessionSnapshot>,
+    /// Members that have not answered.
+    pub unreachable: Vec<String>,
+}
+
+/// Returns the sessions of this instance.
+pub fn session_snapshots(context: &Context<'_>) -> Vec<SessionSnapshot> {
+    let member = own_member_name(context.segment, context.config);
     let mut sessions = Vec::new();
     for (index, worker) in workers(context.segment) {
         let mut servers: BTreeMap<u32, Vec<SessionServer>> = BTreeMap::new();
@@ -114,34 +134,60 @@ pub fn session_activity(context: &Context<'_>, processes: &[ServerProcess]) -> V
             servers.entry(row.session_plus_1 - 1).or_default().push(server);
         }
         for (slot, row) in sessions_of(context.segment, index) {
-            let mut servers = servers.remove(&slot).unwrap_or_default();
-            let process = |server: &SessionServer| known.get(&(server.node, server.pid)).copied();
-            servers.sort_by_key(|server| process(server).map_or(3, rank));
-            let report = report_of(worker.pid, slot, &row);
-            let wait_row = context.segment.session_wait(index, slot as usize);
-            let mut activity = SessionActivity {
-                session: report,
-                wait: wait_reason(row.status),
-                servers,
-                statement: None,
-                duration: None,
-                blocked_by: Vec::new(),
-            };
-            if row.status.is_waiting() {
-                let millis = crate::sys::clock::unix_millis().saturating_sub(wait_row.since_millis);
-                activity.duration = Some(millis as f64 / 1000.0);
-                activity.statement = Some(wait_row.statement.to_string());
-            } else if let Some(process) = activity.servers.first().and_then(process) {
-                activity.duration = process.duration;
-                activity.statement = process.statement.clone().filter(|_| row.status != SessionStatus::Idle);
-                if process.lock.is_some() {
-                    (activity.wait, activity.blocked_by) = (Some("lock"), process.blocked_by.clone());
-                }
-            }
-            sessions.push(activity);
+            let waiting = row.status.is_waiting().then(|| {
+                let wait = context.segment.session_wait(index, slot as usize);
+                (
+                    wait.statement.to_string(),
+                    crate::sys::clock::unix_millis().saturating_sub(wait.since_millis),
+                )
+            });
+            sessions.push(SessionSnapshot {
+                member: member.clone(),
+                session: report_of(worker.pid, slot, &row),
+                servers: servers.remove(&slot).unwrap_or_default(),
+                status: row.status,
+                waiting,
+            });
         }
     }
     sessions
+}
+
+/// Returns what each client does, here and `elsewhere`. `processes` are those of the servers that have answered.
+pub fn session_activity(
+    context: &Context<'_>,
+    processes: &[ServerProcess],
+    elsewhere: &[SessionSnapshot],
+) -> Vec<SessionActivity> {
+    let known: HashMap<(NodeId, i32), &ServerProcess> =
+        processes.iter().map(|process| ((process.node, process.pid), process)).collect();
+    let process = |server: &SessionServer| known.get(&(server.node, server.pid)).copied();
+    let combine = |SessionSnapshot { member, mut session, mut servers, status, waiting }| {
+        servers.sort_by_key(|server| process(server).map_or(3, rank));
+        // The channel carries only the status.
+        session.state = state_text(status);
+        let mut activity = SessionActivity {
+            member,
+            session,
+            wait: wait_reason(status),
+            servers,
+            statement: None,
+            duration: None,
+            blocked_by: Vec::new(),
+        };
+        if let Some((statement, millis)) = waiting {
+            activity.duration = Some(millis as f64 / 1000.0);
+            activity.statement = Some(statement);
+        } else if let Some(process) = activity.servers.first().and_then(process) {
+            activity.duration = process.duration;
+            activity.statement = process.statement.clone().filter(|_| status != SessionStatus::Idle);
+            if process.lock.is_some() {
+                (activity.wait, activity.blocked_by) = (Some("lock"), process.blocked_by.clone());
+            }
+        }
+        activity
+    };
+    session_snapshots(context).into_iter().chain(elsewhere.iter().cloned()).map(combine).collect()
 }
 
 /// Order of the servers of a session.
@@ -174,8 +220,12 @@ pub struct LockReport {
 }
 
 /// Returns the blocking chains of all nodes: each process is followed by those that it blocks.
-pub fn locks(context: &Context<'_>, processes: &[ServerProcess]) -> Vec<LockReport> {
-    let sessions = session_activity(context, &[]);
+pub fn locks(
+    context: &Context<'_>,
+    processes: &[ServerProcess],
+    elsewhere: &[SessionSnapshot],
+) -> Vec<LockReport> {
+    let sessions = session_activity(context, &[], elsewhere);
     let client = |node: NodeId, pid: i32| {
         let is_its = |server: &SessionServer| (server.node, server.pid) == (node, pid);
         sessions.iter().find(|found| found.servers.iter().any(is_its)).map(|found| found.session.clone())
@@ -267,7 +317,7 @@ mod tests {
             let row = PoolRow { backend_pid: pid, session_plus_1: slot, ..PoolRow::default() };
             segment.set_pool(0, pool, node, &row);
         }
-        let found = session_activity(&context, &[process(1, 71, &[72]), process(0, 72, &[])]);
+        let found = session_activity(&context, &[process(1, 71, &[72]), process(0, 72, &[])], &[]);
         assert_eq!(
             found[0].servers,
             [SessionServer { node: 1, pid: 71 }, SessionServer { node: 0, pid: 70 }]
@@ -287,7 +337,7 @@ mod tests {
         let (segment, config) = (segment(1), config(""));
         let context = context(&segment, &config);
         let chains = |processes: &[ServerProcess]| {
-            let found = locks(&context, processes);
+            let found = locks(&context, processes, &[]);
             found.iter().map(|lock| (lock.process.node, lock.process.pid, lock.depth)).collect::<Vec<_>>()
         };
         let waiting = [

@@ -10,6 +10,7 @@ mod blocked_statements;
 mod cache;
 mod columns;
 mod health;
+mod members;
 mod node_fault;
 mod nodes;
 mod operator_command;
@@ -28,13 +29,14 @@ use std::borrow::Cow;
 use thiserror::Error;
 
 pub use activity::{
-    ACTIVITY_SETTINGS_SQL, ACTIVITY_SQL, LockReport, MAX_REPORTED_STATEMENT, ServerProcess, SessionActivity,
-    SessionServer, locks, session_activity,
+    ACTIVITY_SETTINGS_SQL, ACTIVITY_SQL, LockReport, MAX_REPORTED_STATEMENT, MemberSessions, ServerProcess,
+    SessionActivity, SessionServer, SessionSnapshot, locks, session_activity, session_snapshots,
 };
 pub use adaptive::{AdaptiveReport, NodeScore, adaptive_report, scores_text};
 pub use blocked_statements::{BlockReport, StatementFingerprint, blocked_statements};
 pub use cache::{CacheReport, cache};
 pub use health::{HealthReport, health};
+pub use members::{Instance, instances, own_member_name};
 pub use node_fault::NodeFault;
 pub use nodes::{NodeReport, Role, nodes, pg_status_text, status_text};
 pub use operator_command::{
@@ -43,11 +45,13 @@ pub use operator_command::{
 pub use overview::{Overview, clients_of_old_program, overview, readiness};
 pub use processes::{
     ConnectionCounts, PoolReport, PoolTotals, connection_counts, connections_by_process, find_process,
-    pool_totals, pools, process_workers, worker_pids,
+    pool_totals, pools, process_workers, worker_pids, workers,
 };
 pub use replication::{LagCause, REPLICATION_SQL, ReplicationReport, ServerReplication, replication};
 pub use route::{RouteReport, RouteRequest, ServerAnswers, StateBefore, route};
-pub use sessions::{SessionId, SessionReport, find_session, pinned_sessions, sessions, state_text};
+pub use sessions::{
+    SessionId, SessionReport, find_session, pinned_sessions, sessions, sessions_in, state_text,
+};
 pub use traffic::{Latency, NodeLatency, TrafficReport, TrafficRow, traffic};
 pub use waiting::{WaitReport, waiting_clients};
 pub use watchdog::{WatchdogReport, watchdog};

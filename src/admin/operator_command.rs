@@ -337,6 +337,10 @@ pub fn check(command: &Command, context: &Context<'_>) -> Result<(), AdminError>
         }
         Command::RotateLog if !context.config.logging_collector => Err(AdminError::NoCollector),
         Command::InvalidateCache if context.segment.results().is_none() => Err(AdminError::NoCache),
+        // Another member may have the session.
+        Command::CancelSession { .. } | Command::TerminateSession { .. } if context.segment.has_channel() => {
+            Ok(())
+        }
         Command::CancelSession { session } | Command::TerminateSession { session } => {
             find_session(context.segment, session).map(drop).ok_or(AdminError::UnknownSession(session))
         }

@@ -239,7 +239,7 @@ pub fn worker_pids(context: &Context<'_>) -> Vec<ProcessId> {
 }
 
 /// Returns the running workers, including those of the programs before an upgrade.
-pub(super) fn workers(segment: &Segment) -> impl Iterator<Item = (usize, WorkerRow)> + '_ {
+pub fn workers(segment: &Segment) -> impl Iterator<Item = (usize, WorkerRow)> + '_ {
     (0..segment.all_workers()).map(|index| (index, segment.worker(index))).filter(|(_, row)| row.pid != 0)
 }
 

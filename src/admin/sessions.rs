@@ -45,7 +45,7 @@ impl FromStr for SessionId {
 }
 
 /// A connected client.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionReport {
     pub id: SessionId,
     /// PID of its worker.
@@ -57,6 +57,7 @@ pub struct SessionReport {
     /// Address and port, or `[local]`.
     pub client: String,
     /// State of the session; see [`state_text`].
+    #[serde(skip)]
     pub state: &'static str,
     /// Unix seconds.
     pub connected_at: u64,
@@ -77,7 +78,8 @@ pub fn pinned_sessions(segment: &Segment) -> impl Iterator<Item = SessionReport>
     sessions_in(segment).filter(|session| session.pin_cause != PinCause::None)
 }
 
-fn sessions_in(segment: &Segment) -> impl Iterator<Item = SessionReport> {
+/// Returns the clients of all workers.
+pub fn sessions_in(segment: &Segment) -> impl Iterator<Item = SessionReport> {
     let of_worker = move |(index, worker): (usize, WorkerRow)| {
         sessions_of(segment, index).map(move |(slot, row)| report_of(worker.pid, slot, &row))
     };

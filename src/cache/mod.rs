@@ -129,7 +129,7 @@ impl QueryCache {
             .as_ref()
             .map(|_| self.segment.table_place(statement_pseudo_table(&key.statement_id())));
         let is_current = self.segment.is_current(slots.chain(statement), commit, queried_at);
-        (is_young && is_current).then(|| entry.result.to_vec())
+        (is_young && is_current && self.segment.knows_writes_of_members(now)).then(|| entry.result.to_vec())
     }
 
     /// Stores a result that was read from the tables with these hash slots.
@@ -154,6 +154,7 @@ impl QueryCache {
     /// Removes a statement's results for a user and database, with any settings and parameters. Returns their
     /// number if it is known.
     pub fn forget(&self, user: &str, database: &str, text: &[u8]) -> Option<u64> {
+        self.segment.invalidate_results_elsewhere();
         if self.signer.is_some() {
             // memcached entries cannot be searched. A write to a pseudo-table that belongs to the statement
             // invalidates them.

@@ -4,5 +4,6 @@ pub mod down_request;
 pub mod failover;
 pub mod health;
 pub mod probe;
+pub mod shared_settings;
 pub mod status_file;
 pub mod view;

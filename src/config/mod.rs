@@ -10,6 +10,7 @@ mod lexer;
 mod lists;
 mod load;
 mod logging;
+mod members;
 mod migrate;
 mod mqtt;
 mod names;

@@ -10,12 +10,16 @@ pub use crate::admin::StopMode;
 use crate::admin::{DatabaseChange, ReloadReport, SessionId, StatementFingerprint, Weight};
 use crate::cluster::failover;
 use crate::cluster::probe::succession::Record;
+use crate::cluster::shared_settings::Setting;
 use crate::pool::{IdleFilter, YieldRequest};
 use crate::shm::EventNote;
 use crate::sys::socket::{receive_packet, send_packet};
 use crate::types::NodeId;
 use crate::watchdog::ClusterCommand;
 use crate::watchdog::payload::Proposal;
+
+/// Name of the channel process in the table of roles.
+pub const CHANNEL: &str = "member_channel";
 
 /// Requests of a child.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -100,6 +104,10 @@ pub enum Request {
     ClusterCommand(ClusterCommand),
     /// Invalidate all results in the query cache.
     InvalidateCache,
+    /// Put a setting of another member in force; without a value, undo it.
+    Adopt(Setting, Option<String>),
+    /// Result of [`ChildCommand::Share`].
+    Shared(failover::Ticket, Answer),
     /// Record an event. The only request without a reply.
     NoteEvent(EventNote),
     /// Keep this record of the replication check for the next failover. Not answered.
@@ -146,6 +154,8 @@ pub enum ChildCommand {
     SetWatchdogMembership(bool),
     /// For the watchdog process: send this command to the other members.
     ClusterCommand(ClusterCommand),
+    /// For the channel process: have the other members follow this command.
+    Share(failover::Ticket, Box<Request>),
     /// The cancel request that this worker passed on has been carried out.
     Cancelled(Ticket),
     /// Cancel the running statement of this session, if it still has this slot.
@@ -197,6 +207,11 @@ pub struct Ticket {
     pub worker: usize,
     /// Number within that worker.
     pub number: u64,
+}
+
+impl Ticket {
+    /// Worker number in the tickets of the channel process.
+    pub const OF_CHANNEL: usize = usize::MAX - 1;
 }
 
 /// Messages that a child receives.

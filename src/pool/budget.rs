@@ -1,7 +1,7 @@
 //! Limits for server connections, counted over all workers (`default_pool_size` and others).
 //!
 //! A worker publishes a new connection first, and then counts. Of two workers that open one at the same time, at
-//! least one sees the other's, so a limit is never exceeded.
+//! least one sees the other's, so a limit is never exceeded. With a member channel, each instance has a share of each limit.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -11,7 +11,7 @@ use super::server_limits::{IdleFilter, Limit};
 use super::{Checkout, CheckoutRequest, Key, LoginNeed, Phase, Pool, ServerConn};
 use crate::config::{Config, limit_in_list};
 use crate::net::Transport;
-use crate::shm::{PoolRow, Segment};
+use crate::shm::{LimitShare, PoolRow, Segment, UsageKey, usage_key};
 use crate::types::{NodeId, PoolSlot};
 
 /// Seconds without a checkout after which a connection is not expected back soon. Its row may be 2 s behind.
@@ -37,6 +37,8 @@ pub struct Budget {
     pub nodes: Vec<(NodeId, u64)>,
     /// Connections of a server that stay free for checks, `auth_query` and the logins of new clients.
     pub own_reserve: u64,
+    /// Names of the nodes on all members.
+    pub node_names: Vec<(NodeId, String)>,
 }
 
 /// Number of connections to a node.
@@ -47,6 +49,20 @@ struct Usage {
     user: u64,
     database: u64,
     node: u64,
+    /// The same four numbers for all other members.
+    elsewhere: [u64; 4],
+    share: LimitShare,
+}
+
+/// Returns the keys of the numbers in a `Usage`.
+fn usage_keys(node: &str, row: &PoolRow) -> [UsageKey; 4] {
+    let (user, database) = (Some(row.user.as_str()), Some(row.database.as_str()));
+    [(user, database), (user, None), (None, database), (None, None)].map(|names| usage_key((node, names)))
+}
+
+/// Returns the keys under which the other members count a connection to the node with this shared name.
+pub fn counted_keys(node: &str, row: &PoolRow) -> impl Iterator<Item = UsageKey> {
+    usage_keys(node, row).into_iter().skip(if row.is_exempt { 3 } else { 0 })
 }
 
 impl Budget {
@@ -67,6 +83,7 @@ impl Budget {
                 .iter()
                 .map(|backend| (backend.id, size(*config.backend_max_connections.get(backend.id))))
                 .collect(),
+            node_names: config.shared_node_names(),
             own_reserve: 2 + if config.auth_query.is_empty() { 0 } else { size(config.num_init_children) },
         }
     }
@@ -86,17 +103,19 @@ impl Budget {
         server: Option<u64>,
         waited: Duration,
     ) -> Option<Limit> {
-        let is_over = |count: u64, limit: u64| limit > 0 && count > limit;
+        let is_over =
+            |count: u64, limit: u64, elsewhere| limit > 0 && count > usage.share.of(limit, elsewhere);
+        let [in_pool, of_user, to_database, to_node] = usage.elsewhere;
         let reserve = if waited >= self.reserve_timeout { self.reserve_size } else { 0 };
         let pool = if self.pool_size > 0 { self.pool_size + reserve } else { 0 };
         let configured = self.nodes.iter().find(|(id, _)| *id == node).map_or(0, |(_, limit)| *limit);
         let user = limit_in_list(&self.users, &key.user).unwrap_or(self.user);
         let database = limit_in_list(&self.databases, &key.database).unwrap_or(self.database);
         match () {
-            () if is_over(usage.pool, pool) => Some(Limit::Pool),
-            () if is_over(usage.user, user) => Some(Limit::User),
-            () if is_over(usage.database, database) => Some(Limit::Database),
-            () if is_over(usage.node, configured) => Some(Limit::Server),
+            () if is_over(usage.pool, pool, in_pool) => Some(Limit::Pool),
+            () if is_over(usage.user, user, of_user) => Some(Limit::User),
+            () if is_over(usage.database, database, to_database) => Some(Limit::Database),
+            () if is_over(usage.node, configured, to_node) => Some(Limit::Server),
             // One connection is always allowed, so that the server itself can decide.
             () if server.is_some_and(|free| usage.node > free.max(1)) => Some(Limit::Server),
             () => None,
@@ -109,10 +128,10 @@ impl Usage {
     fn plus(self, change: i64) -> Usage {
         let [pool, user, database, node] =
             [self.pool, self.user, self.database, self.node].map(|count| count.saturating_add_signed(change));
-        Usage { pool, user, database, node }
+        Usage { pool, user, database, node, ..self }
     }
 
-    fn count(segment: &Segment, node: NodeId, key: &Key) -> Usage {
+    fn count(segment: &Segment, budget: &Budget, node: NodeId, key: &Key) -> Usage {
         let wanted = PoolRow {
             user: key.user.as_str().into(),
             database: key.database.as_str().into(),
@@ -129,6 +148,12 @@ impl Usage {
             usage.database += u64::from(database);
             usage.pool += u64::from(user && database);
         });
+        usage.share = segment.limit_share();
+        if let Some((_, name)) =
+            budget.node_names.iter().find(|(id, _)| *id == node && usage.share.members > 1)
+        {
+            usage.elsewhere = usage_keys(name, &wanted).map(|key| segment.usage_elsewhere(key));
+        }
         usage
     }
 }
@@ -145,10 +170,10 @@ impl Pool {
     ) -> Option<Limit> {
         let (segment, worker) = self.shared_rows.filter(|_| self.settings.transaction_pooling)?;
         self.publish_rows(&segment, worker);
-        let usage = Usage::count(&segment, node, key);
+        let usage = Usage::count(&segment, &self.settings.budget, node, key);
         let server = segment.node(node).probe.connections;
         let (usage, server) = match request.is_exempt {
-            true => (Usage { node: usage.node, ..Usage::default() }, server),
+            true => (Usage { pool: 0, user: 0, database: 0, ..usage }, server),
             false if is_brief => (Usage { pool: 0, ..usage }, server),
             false => (usage, self.settings.budget.without_reserve(server)),
         };
@@ -207,7 +232,7 @@ impl Pool {
         };
         min_size > 0 && self.settings.transaction_pooling && {
             self.publish_rows(&segment, worker);
-            Usage::count(&segment, node, key).pool <= min_size
+            Usage::count(&segment, &self.settings.budget, node, key).pool <= min_size
         }
     }
 
@@ -225,7 +250,8 @@ impl Pool {
         let request = CheckoutRequest { waited: Duration::ZERO, ..login };
         let server = self.settings.budget.without_reserve(segment.node(node).probe.connections);
         for _ in 0..self.settings.budget.min_size {
-            let (budget, usage) = (&self.settings.budget, Usage::count(&segment, node, key).plus(1));
+            let (budget, usage) =
+                (&self.settings.budget, Usage::count(&segment, &self.settings.budget, node, key).plus(1));
             if usage.pool > budget.min_size
                 || budget.exceeded(node, key, usage, server, Duration::ZERO).is_some()
                 || self.full_servers.server_limit(node, key).is_some()
@@ -242,6 +268,13 @@ impl Pool {
         }
     }
 
+    /// Gives up connections if another member has claimed its share of the limits.
+    pub fn follow_limit_share(&mut self, wire: &mut dyn Transport, share: LimitShare) {
+        if std::mem::replace(&mut self.limit_share, share) != share {
+            self.apply_lower_limits(wire);
+        }
+    }
+
     /// Closes idle connections above the limits, after a reload. If that is not enough, those in use are replaced.
     pub(super) fn apply_lower_limits(&mut self, wire: &mut dyn Transport) {
         let Some((segment, worker)) = self.shared_rows.filter(|_| self.settings.transaction_pooling) else {
@@ -254,7 +287,9 @@ impl Pool {
         }
         for ((is_in_use, node, key), slots) in pools {
             self.publish_rows(&segment, worker);
-            let mut usage = Usage::count(&segment, node, &key);
+            // Other members close their own surplus.
+            let mut usage =
+                Usage { elsewhere: [0; 4], ..Usage::count(&segment, &self.settings.budget, node, &key) };
             for slot in slots {
                 if self.settings.budget.exceeded(node, &key, usage, None, Duration::MAX).is_none() {
                     break;
@@ -294,7 +329,7 @@ mod tests {
     #[test]
     fn each_limit_applies_to_its_connections() {
         let key = Key { user: "u".into(), database: "d".into(), options: Vec::new() };
-        let usage = Usage { pool: 3, user: 4, database: 5, node: 6 };
+        let usage = Usage { pool: 3, user: 4, database: 5, node: 6, ..Usage::default() };
         let seconds = Duration::from_secs;
         let exceeded = |budget: &Budget, server, waited| budget.exceeded(1, &key, usage, server, waited);
         let none = Budget::default();
@@ -314,7 +349,7 @@ mod tests {
     #[test]
     fn first_connection_is_always_allowed() {
         let key = Key { user: "u".into(), database: "d".into(), options: Vec::new() };
-        let usage = Usage { pool: 1, user: 1, database: 1, node: 1 };
+        let usage = Usage { pool: 1, user: 1, database: 1, node: 1, ..Usage::default() };
         assert_eq!(Budget::default().exceeded(0, &key, usage, Some(0), Duration::ZERO), None);
     }
 }

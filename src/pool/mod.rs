@@ -28,7 +28,7 @@ use std::collections::HashMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-pub use budget::Budget;
+pub use budget::{Budget, counted_keys};
 pub use claims::YieldRequest;
 pub use holder::{Holder, ListenerId};
 pub use known_logins::{KnownLogin, LoginNeed};
@@ -378,6 +378,8 @@ pub struct Pool {
     changed_rows: Vec<ChangedRow>,
     /// The segment, and the number of this worker in it.
     pub shared_rows: Option<(Segment, usize)>,
+    /// Share of the limits to which the connections were last reduced.
+    limit_share: crate::shm::LimitShare,
     /// Values that connections and sessions share.
     pub known: Known,
     logins: KnownLogins,
@@ -411,6 +413,7 @@ impl Pool {
             unix_now: 0,
             changed_rows: Vec::new(),
             shared_rows: None,
+            limit_share: Default::default(),
             known: Known::default(),
             logins: KnownLogins::default(),
             outcomes: Vec::new(),

@@ -1,6 +1,7 @@
 //! The child processes, one file or folder each, and the table from which the supervisor starts them.
 
 mod background_tasks;
+mod channel;
 mod check_login;
 mod commands;
 mod delay_source;
@@ -114,6 +115,17 @@ pub const CHILD_PROCESSES: &[Role] = &[
         outlives_supervisor: true,
         clear: |segment, _| segment.repair_watchdog(),
         run: watchdog::run,
+    },
+    Role {
+        process: crate::ipc::message::CHANNEL,
+        label: "member channel",
+        title: "member channel",
+        indexes: |config| (0..usize::from(config.has_channel())).collect(),
+        listener_purpose: None,
+        is_logger: false,
+        outlives_supervisor: false,
+        clear: |_, _| {},
+        run: channel::run,
     },
     Role {
         process: "discovery",

@@ -78,7 +78,7 @@ use servers::Servers;
 use state::ServerState;
 use walsender::Walsender;
 
-pub use client::{Client, Ctx};
+pub use client::{Client, Ctx, counted_keys};
 pub use handler::SessionEvent;
 pub use servers::LostConnection;
 pub use table::SessionTable;

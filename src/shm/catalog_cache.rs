@@ -8,6 +8,7 @@ use std::time::Duration;
 use foldhash::fast::FixedState;
 
 use super::layout::EPOCHS;
+use super::peers::Change;
 use super::rows::{ANSWER, CatalogRow};
 use super::segment::Segment;
 use super::seqlock;
@@ -36,7 +37,9 @@ impl Segment {
 
     /// Invalidates the cached catalog of a database after DDL.
     pub fn invalidate_catalog(&self, database: &str) {
-        self.raise_epoch(Self::catalog_place(database));
+        let place = Self::catalog_place(database);
+        self.raise_epoch(place);
+        self.mark_change(Change::Catalog(place));
     }
 
     /// Invalidates the cached catalogs of all databases.
@@ -44,7 +47,7 @@ impl Segment {
         (0..EPOCHS).for_each(|place| self.raise_epoch(place));
     }
 
-    fn raise_epoch(&self, place: usize) {
+    pub(super) fn raise_epoch(&self, place: usize) {
         if let Some(epoch) = self.word(self.layout.epoch(place)) {
             epoch.fetch_add(1, Ordering::Release);
         }

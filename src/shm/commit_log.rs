@@ -13,6 +13,7 @@ use std::sync::atomic::Ordering;
 use foldhash::fast::FixedState;
 
 use super::layout;
+use super::peers::Change;
 use super::segment::Segment;
 use crate::sys::clock;
 use crate::types::NodeId;
@@ -53,10 +54,15 @@ impl Segment {
 
     /// Records a commit with writes to these tables. Must be called before the client is told of it.
     pub fn note_commit(&self, tables: &[WrittenTable<'_>]) {
+        let places = tables.iter().map(|table| self.place(*table));
+        self.note_commit_in(places.inspect(|place| self.mark_change(Change::Commit(*place))));
+    }
+
+    pub(super) fn note_commit_in(&self, places: impl Iterator<Item = usize>) {
         let number = self.next_commit_number();
         self.store_max(Some(layout::LAST_WRITE), number);
-        for table in tables {
-            self.store_max(self.layout.written(self.place(*table)).map(|at| at + 1), number);
+        for place in places {
+            self.store_max(self.layout.written(place).map(|at| at + 1), number);
         }
     }
 
@@ -96,10 +102,16 @@ impl Segment {
 
     /// Records that a statement with writes to these tables was abandoned and may still take effect.
     pub fn mark_uncertain(&self, tables: &[WrittenTable<'_>], now_micros: u64) {
-        let until_micros = now_micros.saturating_add(ABANDONED_MICROS);
-        for table in tables {
-            self.store_max(self.layout.written(self.place(*table)).map(|at| at + 2), until_micros);
+        for place in tables.iter().map(|table| self.place(*table)) {
+            self.mark_change(Change::Abandoned(place, self.mark_place_uncertain(place, now_micros)));
         }
+    }
+
+    /// Returns the end of the uncertainty.
+    pub(super) fn mark_place_uncertain(&self, place: usize, now_micros: u64) -> u64 {
+        let until_micros = now_micros.saturating_add(ABANDONED_MICROS);
+        self.store_max(self.layout.written(place).map(|at| at + 2), until_micros);
+        until_micros
     }
 
     /// True if a read that saw all commits up to `commit` and began at `began_micros` is still current: no

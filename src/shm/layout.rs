@@ -27,6 +27,7 @@
 //! holds     × HOLDS                     cell DatabaseHold                         supervisor
 //! blocked   × BLOCKED_STATEMENTS        cell BlockedStatement                     supervisor
 //! passwords × PASSWORDS                 owner, claim, cell with a text            process with the claim
+//! channel                               see `peers`                               channel; markers: any process
 //! nodes     × nodes                     status, weight, cell NodeState            supervisor
 //!                                       cell Probe                                replication check
 //!                                       cell HealthRow, suspect                   health check of that node
@@ -175,7 +176,8 @@ pub(super) const PASSWORDS: usize = 256;
 /// Words of a result: version, length, 8 KiB of text.
 const PASSWORD_CELL: usize = 2 + 1024;
 const PASSWORD: usize = 2 + PASSWORD_CELL;
-const HEAD: usize = PASSWORDS_AT + PASSWORDS * PASSWORD;
+pub(super) const CHANNEL_AT: usize = PASSWORDS_AT + PASSWORDS * PASSWORD;
+const HEAD: usize = super::peers::END;
 const NODE: usize = 2 + size::<NodeState>() + size::<Probe>() + size::<HealthRow>() + 2;
 const WORKER: usize = 3 + size::<WorkerRow>();
 const COUNTER_WORDS: usize = 1 + COUNTERS;
@@ -638,6 +640,7 @@ mod tests {
         }
         mark(layout.refusal().unwrap());
         mark(layout.mqtt().unwrap());
+        mark(CHANNEL_AT..HEAD);
         mark(layout.last_recovery().unwrap());
         mark(layout.throttle_entry(0).unwrap()..layout.throttle_entry(THROTTLE_SLOTS - 1).unwrap() + 1);
         mark(layout.login_word(0, 0).unwrap()..layout.login_word(u64::MAX, SET_WORDS - 1).unwrap() + 1);

@@ -148,6 +148,8 @@ row! {
         pub host: FixedStr<128>,
         /// Watchdog port.
         pub wd_port: u32,
+        /// Port of the member channel, if a store lists the members.
+        pub channel_port: u32,
         /// Port for clients.
         pub pgpool_port: u32,
         /// The member with the highest priority becomes the leader.
@@ -156,6 +158,13 @@ row! {
         pub delegate_ip: FixedStr<64>,
         /// True if its lifecheck has started.
         pub life_check_started: bool,
+    }
+}
+
+impl MemberRow {
+    /// True if it takes part in the election.
+    pub fn is_live(&self) -> bool {
+        matches!(self.state, MemberState::Leader | MemberState::Standby)
     }
 }
 

@@ -11,6 +11,7 @@ use super::adaptive_state::AdaptiveStateFile;
 use super::failover::Failover;
 use super::listen;
 use super::log_collector::Collector;
+use super::members::SharedCommands;
 use super::nodes::Nodes;
 use super::pause::PauseState;
 use super::pidfile::PidFile;
@@ -74,6 +75,7 @@ pub(super) struct Supervisor {
     /// Operators' requests that the leader of the watchdog cluster executes. They are answered when its node states
     /// show the result.
     pub(super) forwarded: DeferredRequests<failover::Request>,
+    pub(super) shared_commands: SharedCommands,
     /// Saves and reports what adaptive routing has learned.
     pub(super) adaptive_state: AdaptiveStateFile,
     /// Last known primary.
@@ -123,6 +125,7 @@ impl Supervisor {
             next_watchdog_ping: launch.notifier.watchdog_interval().map(|_| Instant::now()),
             pause: PauseState::default(),
             forwarded: DeferredRequests::new(FIRST_FORWARDED_TICKET),
+            shared_commands: SharedCommands::default(),
             last_primary: None,
             moved_nodes: HashMap::new(),
             is_failing_over: false,
@@ -173,6 +176,7 @@ impl Supervisor {
             self.poll_failover();
             self.check_pauses();
             self.check_forwarded_requests();
+            self.check_shared_commands();
             self.retry_replies();
         }
     }
@@ -223,6 +227,7 @@ impl Supervisor {
             self.successor_due(),
             self.failover.due(),
             self.pause.due(),
+            self.shared_commands.due(),
             self.forwarded.next_timeout(),
             self.adaptive_state.due(),
             self.next_watchdog_ping,
@@ -407,7 +412,11 @@ impl Supervisor {
                 }
                 Received::Message(request) => {
                     let pid = child.pid;
-                    let outcome = self.handle(request, pid);
+                    // Only clients and operators begin something for all members.
+                    let outcome = match self.segment.has_channel() && slot.role.listener_purpose.is_some() {
+                        true => self.handle_for_all_members(request, pid),
+                        false => self.handle(request, pid),
+                    };
                     self.send_replies(place, |queue| queue.add(outcome));
                 }
                 Received::Nothing => return,
@@ -417,7 +426,7 @@ impl Supervisor {
         }
     }
 
-    fn handle(&mut self, request: Request, pid: process::ProcessId) -> Outcome {
+    pub(super) fn handle(&mut self, request: Request, pid: process::ProcessId) -> Outcome {
         let answer = match request {
             Request::Failover(request) => return self.handle_failover_request(request, pid),
             // The other members may have other IDs for the nodes.
@@ -464,6 +473,11 @@ impl Supervisor {
                 ServiceOwner::Current => self.apply_to_all_programs(request),
                 _ => Answer::Refused(UPGRADE_IN_PROGRESS.to_owned()),
             },
+            Request::Adopt(setting, value) => self.adopt(setting, value),
+            Request::Shared(ticket, answer) => {
+                self.complete_reply(ticket, &answer);
+                Answer::Done
+            }
             Request::ResetAdaptive => self.reset_adaptive_state(),
             Request::SetWatchdogMembership(on) => {
                 match self.send_to_watchdog(ChildCommand::SetWatchdogMembership(on)) {
@@ -599,6 +613,7 @@ impl Supervisor {
 
     /// Delivers a deferred reply to the child that waits for it.
     pub(super) fn complete_reply(&mut self, ticket: Ticket, answer: &Answer) {
+        let Outcome::Answered(answer) = &self.await_members(ticket, answer) else { return };
         for place in 0..self.processes.slots.len() {
             self.send_replies(place, |queue| queue.complete(ticket, answer));
         }

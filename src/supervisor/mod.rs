@@ -12,6 +12,7 @@ mod events;
 mod failover;
 mod listen;
 mod log_collector;
+mod members;
 mod nodes;
 mod operator_commands;
 mod pause;

@@ -57,9 +57,13 @@ impl Supervisor {
                 "the program from before the upgrade still has sessions, and these cannot be paused",
             );
         }
-        self.set_paused(true, "requested by an operator");
-        self.pause.expires_at = self.config.max_pause_duration.map(|limit| Instant::now() + limit);
+        self.begin_pause("requested by an operator");
         self.pause.waiting.add((), DRAIN_TIMEOUT)
+    }
+
+    pub(super) fn begin_pause(&mut self, reason: &str) {
+        self.set_paused(true, reason);
+        self.pause.expires_at = self.config.max_pause_duration.map(|limit| Instant::now() + limit);
     }
 
     pub(super) fn resume(&mut self) -> Answer {
@@ -70,7 +74,7 @@ impl Supervisor {
         Answer::Done
     }
 
-    fn end_pause(&mut self, reason: &str) {
+    pub(super) fn end_pause(&mut self, reason: &str) {
         (self.pause.expires_at, self.pause.failed) = (None, Vec::new());
         self.set_paused(false, reason);
         let refusal = Answer::Refused("resumed before all transactions had ended".to_owned());

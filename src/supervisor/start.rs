@@ -144,6 +144,9 @@ fn prepare(
     let segment = segment.with_former(SharedMemory::open(&former));
     crate::log!(Log, "allocating shared memory segment of size: {}", segment.bytes());
     Nodes { segment: &segment, config: &config }.set_initial_states(&saved, clock::unix_seconds());
+    if config.has_channel() {
+        segment.expect_members();
+    }
     blocked_statements::restore(&segment, &status_file.sibling_path(blocked_statements::NAME));
     let listeners = listen::open(&config, inheritance.as_mut().map(|inheritance| &mut inheritance.listeners))
         .map_err(|error| Failure { text: error.to_string(), exit: exit::FATAL })?;

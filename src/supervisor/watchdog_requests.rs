@@ -102,7 +102,12 @@ impl Supervisor {
 
     /// Sends a command to the watchdog process. Returns false if no process takes it.
     pub(super) fn send_to_watchdog(&self, command: ChildCommand) -> bool {
-        let slot = self.processes.slots.iter().find(|slot| slot.role.process == "watchdog");
+        self.send_to_process("watchdog", command)
+    }
+
+    /// As above, to the process with this name in the table of roles.
+    pub(super) fn send_to_process(&self, name: &str, command: ChildCommand) -> bool {
+        let slot = self.processes.slots.iter().find(|slot| slot.role.process == name);
         match slot.map(|slot| &slot.state) {
             Some(State::Running(Child { socket: Some(socket), .. })) => {
                 send_to_child(socket, &FromSupervisor::Command(command)).is_ok()

@@ -294,6 +294,7 @@ impl Watchdog {
                 node_name: info.node_name.as_str().into(),
                 host: member.host.as_str().into(),
                 wd_port: u32::from(member.wd_port),
+                channel_port: 0,
                 pgpool_port: u32::from(member.pgpool_port),
                 priority: i32::try_from(info.wd_priority).unwrap_or(i32::MAX),
                 delegate_ip: info.vip.as_str().into(),

@@ -218,6 +218,7 @@ const NEW: &[(&str, &[&str])] = &[
             "load_balance_algorithm",
             "wd_leader_election",
             "wd_etcd_addresses",
+            "wd_channel_port",
             "wd_auth_method",
             "etcd_*",
             "ai_*",

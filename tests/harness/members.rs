@@ -15,6 +15,7 @@ pub(crate) fn members(conf: &Conf, count: usize, real: &[usize]) -> Vec<Balancer
     let mut all: Vec<Balancer> = (0..count).map(|id| Balancer::prepare(program(id), conf.clone())).collect();
     let places: Vec<(u16, u16, u16)> =
         all.iter().map(|member| (member.port, ports::free(), ports::free())).collect();
+    let channel_ports: Vec<u16> = all.iter().map(|_| ports::free()).collect();
     for (own, member) in all.iter_mut().enumerate() {
         process::write(&member.dir.path().join("pgpool_node_id"), format!("{own}\n"));
         member.rewrite(|conf| {
@@ -28,6 +29,7 @@ pub(crate) fn members(conf: &Conf, count: usize, real: &[usize]) -> Vec<Balancer
                 conf.set(&format!("hostname{id}"), "'localhost'")
                     .set(&format!("pgpool_port{id}"), &port.to_string())
                     .set(&format!("wd_port{id}"), &wd_port.to_string())
+                    .set(&format!("wd_channel_port{id}"), &channel_ports[id].to_string())
                     .set(&format!("heartbeat_hostname{id}"), "'localhost'")
                     .set(&format!("heartbeat_port{id}"), &heartbeat_port.to_string())
             })

@@ -71,8 +71,17 @@ export interface Event {
   reason: string
 }
 
+export interface Member {
+  number: number
+  name: string
+  sessions: number | null
+  connections: number | null
+  paused: boolean | null
+}
+
 export interface Session {
   id: string
+  member?: string
   user: string
   database: string
   application: string

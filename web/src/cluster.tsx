@@ -1,7 +1,7 @@
 // First page: the state of the cluster in one sentence, as a diagram, and its latest events.
 import { useState } from 'preact/hooks'
 import { ActionButton } from './action'
-import { type Event, type History, type Lock, type Node, post, type Standby, type Status, type Watchdog } from './api'
+import { type Event, type History, type Lock, type Member, type Node, post, type Standby, type Status, type Watchdog } from './api'
 import { Diagram } from './diagram'
 import { EventList } from './events'
 import { duration, number, plural, time } from './format'
@@ -95,9 +95,21 @@ export function ClusterPage({ status, nodes, history, events, mayChange, onChang
   )
 }
 
+/** What a member reports on the member channel. */
+function MemberLoad({ member }: { member?: Member }) {
+  if (member?.sessions == null) return <span class="state bad">does not answer</span>
+  return (
+    <small>
+      member {member.name} · {plural(member.sessions, 'session')} · {plural(member.connections ?? 0, 'server connection')}
+      {member.paused && ' · paused'}
+    </small>
+  )
+}
+
 /** Members of the watchdog, if there is one. */
 function Members() {
   const { data } = usePolled<Watchdog>('watchdog/info', 5)
+  const members = usePolled<{ members: Member[] }>('members', 5).data?.members ?? []
   if (data === undefined || data.status === 'off') return null
   return (
     <section>
@@ -115,6 +127,7 @@ function Members() {
               {member.id === data.leader && data.escalated && 'holds the virtual IP · '}
               {member.since === null ? `port ${member.pgpool_port}` : `since ${time(member.since)}`}
             </small>
+            {members.some((one) => one.sessions !== null) && <MemberLoad member={members.find((one) => one.number === member.id)} />}
           </li>
         ))}
       </ul>

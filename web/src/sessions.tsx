@@ -32,7 +32,7 @@ interface SessionsPageProps {
 }
 
 export function SessionsPage({ nodes, mayChange }: SessionsPageProps) {
-  const sessions = usePolled<{ sessions: Session[] }>('sessions', 5)
+  const sessions = usePolled<{ sessions: Session[]; unreachable?: string[] }>('sessions', 5)
   const locks = usePolled<{ locks: Lock[] }>('locks', 5)
   const [filter, setFilter] = useState('')
   const [isComplete, setComplete] = useState(false)
@@ -44,8 +44,8 @@ export function SessionsPage({ nodes, mayChange }: SessionsPageProps) {
   }
   const words = filter.toLowerCase().split(/\s+/).filter(Boolean)
   const isWanted = (session: Session) => {
-    const { user, database, application, client, state, statement } = session
-    const text = [user, database, application, client, state, statement].join(' ').toLowerCase()
+    const { user, database, application, client, state, statement, member } = session
+    const text = [user, database, application, client, state, statement, member].join(' ').toLowerCase()
     return words.every((word) => text.includes(word))
   }
   const wanted = all.filter(isWanted).sort(compare)
@@ -58,6 +58,7 @@ export function SessionsPage({ nodes, mayChange }: SessionsPageProps) {
         {plural(all.length, 'session')}
         {blocked > 0 && `, ${blocked} blocked`}
       </h1>
+      {sessions.data?.unreachable && <p role="status">The list lacks the members that do not answer: {sessions.data.unreachable.join(', ')}</p>}
       <Blocking locks={locks.data?.locks ?? []} mayChange={mayChange} onChange={refresh} />
       <div class="bar">
         <input
@@ -115,7 +116,7 @@ function SessionRow({ session, hosts, mayChange, onChange }: SessionRowProps) {
     <tr class={isStuck ? 'stuck' : undefined}>
       <td>
         {session.user}@{session.database}
-        <small>{[session.application, session.client].filter(Boolean).join(' · ')}</small>
+        <small>{[session.application, session.client, session.member && `member ${session.member}`].filter(Boolean).join(' · ')}</small>
       </td>
       <td>
         {isStuck ? WAITS[session.wait as string] : session.state}

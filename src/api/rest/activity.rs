@@ -15,6 +15,7 @@ use crate::admin::{
 pub struct ServerActivity {
     pub processes: Vec<ServerProcess>,
     pub replication: Vec<ServerReplication>,
+    pub elsewhere: admin::MemberSessions,
     pub shows_statements: bool,
 }
 
@@ -23,6 +24,9 @@ pub struct ServerActivity {
 pub(super) struct Session {
     /// Session ID: process, slot and number. It is never reused.
     pub id: String,
+    /// Member that has the session; only with a member channel.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub member: Option<String>,
     /// Process ID of the worker.
     pub pid: i32,
     /// User name.
@@ -65,6 +69,12 @@ pub(super) struct Session {
 pub(super) struct Sessions {
     /// List of sessions.
     pub sessions: Vec<Session>,
+    /// Member that has answered this request; only with a member channel.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub member: Option<String>,
+    /// Members whose sessions are missing, if there are any.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unreachable: Vec<String>,
 }
 
 /// Server process that waits for a lock or blocks others.
@@ -140,17 +150,24 @@ pub(super) fn sessions(
     let is_wanted = |found: &SessionActivity| {
         wanted.is_none_or(|pid| found.servers.iter().any(|server| server.pid == pid))
     };
-    let all = admin::session_activity(&view.admin, &activity.processes).into_iter().filter(is_wanted);
-    Ok(Sessions { sessions: all.map(|found| session(found, activity.shows_statements)).collect() })
+    let all = admin::session_activity(&view.admin, &activity.processes, &activity.elsewhere.sessions)
+        .into_iter()
+        .filter(is_wanted);
+    Ok(Sessions {
+        sessions: all.map(|found| session(found, activity.shows_statements)).collect(),
+        member: admin::own_member_name(view.admin.segment, view.admin.config),
+        unreachable: activity.elsewhere.unreachable.clone(),
+    })
 }
 
 fn session(found: SessionActivity, shows_statements: bool) -> Session {
-    let SessionActivity { session, servers, statement, duration, wait, blocked_by } = found;
+    let SessionActivity { member, session, servers, statement, duration, wait, blocked_by } = found;
     let complete = statement.as_deref().filter(|text| text.chars().count() < MAX_REPORTED_STATEMENT);
     let fingerprint = complete.map(|text| StatementFingerprint::of(text).to_string());
     Session {
         pinned_by: session.pinned_by(),
         id: session.id.to_string(),
+        member,
         pid: session.pid,
         user: session.user.to_string(),
         database: session.database.to_string(),
@@ -175,7 +192,7 @@ pub(super) fn locks(
     _: &MatchedEndpoint,
     activity: &ServerActivity,
 ) -> Result<Locks, ApiError> {
-    let all = admin::locks(&view.admin, &activity.processes).into_iter();
+    let all = admin::locks(&view.admin, &activity.processes, &activity.elsewhere.sessions).into_iter();
     Ok(Locks { locks: all.map(|found| lock(found, activity.shows_statements)).collect() })
 }
 

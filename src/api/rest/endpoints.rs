@@ -10,7 +10,7 @@ use super::activity::{self, ServerActivity};
 use super::error::ApiError;
 use super::event::EventList;
 use super::request::{MatchedEndpoint, Method};
-use super::{ReportContext, history, metrics, report};
+use super::{ReportContext, history, members, metrics, report};
 use super::{blocked_statements, body};
 use crate::admin::{Command, RouteReport, TrafficReport};
 use crate::api::json::{self, request_schema, schema};
@@ -305,6 +305,7 @@ pub static ENDPOINTS: &[Endpoint] = &[
     report!("/api/v1/version", "Versions.", report::version, body::Versions),
     report!("/api/v1/ai-stats", "State of adaptive load balancing.", report::adaptive, body::Adaptive)
         .with_aliases(&["/api/ai-stats", "/api/v1/ai/stats"]),
+    report!("/api/v1/members", "Instances that act as one.", members::members, members::Members),
     report!("/api/v1/watchdog/info", "Watchdog cluster and its members.", report::watchdog_info, body::WatchdogInfo),
     report!("/api/v1/watchdog/status", "Watchdog status.", report::watchdog_status, body::WatchdogStatus),
     report!("/api/v1/mqtt", "State of the MQTT client, and its topics.", report::mqtt, body::Mqtt)

@@ -15,6 +15,7 @@ pub mod endpoints;
 mod error;
 mod event;
 mod history;
+mod members;
 mod metrics;
 mod openapi;
 mod pgbouncer_exporter;

@@ -138,6 +138,8 @@ pub(super) enum Command {
         #[command(subcommand)]
         command: Option<Cache>,
     },
+    /// Show the instances that act as one
+    Members,
     /// Show, start or stop the watchdog
     Watchdog {
         #[command(subcommand)]

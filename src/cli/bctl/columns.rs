@@ -142,6 +142,7 @@ pub(super) const SESSIONS: List = List {
 
 const SESSION: &[Field] = &[
     plain("ID", "id"),
+    plain("Member", "member"),
     plain("PID", "pid"),
     plain("User", "user"),
     plain("Database", "database"),
@@ -157,6 +158,28 @@ const SESSION: &[Field] = &[
     field("Duration", "duration", Kind::Seconds),
     plain("Fingerprint", "fingerprint"),
     plain("Statement", "statement"),
+];
+
+pub(super) const INSTANCES: List = List {
+    path: "/members",
+    key: "members",
+    heading: "Members:",
+    singular: "Member",
+    plural: "members",
+    columns: INSTANCE,
+    lines: INSTANCE,
+    widths: &[],
+};
+
+const INSTANCE: &[Field] = &[
+    plain("ID", "name"),
+    plain("Host", "host"),
+    plain("Status", "status"),
+    plain("This One", "own"),
+    plain("Reachable", "reachable"),
+    plain("Sessions", "sessions"),
+    plain("Connections", "connections"),
+    plain("Paused", "paused"),
 ];
 
 pub(super) const BLOCKED: List = List {
@@ -444,6 +467,7 @@ mod tests {
             &POOLS,
             &SESSIONS,
             &BLOCKED,
+            &INSTANCES,
             &LOCKS,
             &TRAFFIC,
             &ADAPTIVE_NODES,

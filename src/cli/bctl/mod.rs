@@ -125,6 +125,7 @@ fn run_command(command: Command, settings: &Settings, out: Output, joined: bool)
             Some(Statements::Unblock { statement }) => action::unblock(&mut api()?, out, &statement)?,
             Some(Statements::Blocked) | None => report::list(&mut api()?, out, &columns::BLOCKED)?,
         },
+        Command::Members => report::list(&mut api()?, out, &columns::INSTANCES)?,
         Command::Locks => report::locks(&mut api()?, out)?,
         Command::Cache { command } => match command {
             Some(Cache::Invalidate) => simple("/cache/invalidate", "Query cache invalidated")?,

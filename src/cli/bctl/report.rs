@@ -74,6 +74,9 @@ fn format_lock(lock: &Value) -> String {
 fn list_from(api: &mut Api<'_>, out: Output, list: &List, path: &str) -> Result<(), Failure> {
     let answer = api.get(path)?;
     out.print_report(&answer, |format| format_list(&objects(&answer.value, list.key), list, format));
+    if let Some(members) = plain("", "unreachable").value_in(&answer.value) {
+        out.print_hint(&format!("the list lacks the members that do not answer: {members}"));
+    }
     Ok(())
 }
 
@@ -102,7 +105,11 @@ pub(super) fn processes(api: &mut Api<'_>, out: Output) -> Result<(), Failure> {
     let mut answer = api.get(columns::PROCESSES.path)?;
     if out.format != Format::Json {
         match api.get(columns::SESSIONS.path) {
-            Ok(sessions) => add_nodes(&mut answer.value, &objects(&sessions.value, columns::SESSIONS.key)),
+            Ok(sessions) => {
+                let mut own = objects(&sessions.value, columns::SESSIONS.key);
+                own.retain(|session| session.get("member") == sessions.value.get("member"));
+                add_nodes(&mut answer.value, &own);
+            }
             // Older servers have no list of sessions.
             Err(Failure::Refused(404, _)) => {}
             Err(failure) => return Err(failure),

@@ -28,6 +28,7 @@ use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::task::{JoinHandle, LocalSet};
 
 use super::FAILED;
+use super::channel::configured_key;
 use super::commands::PendingCommands;
 use super::online_recovery::OnlineRecovery;
 use super::reloading_file::ReloadingFile;
@@ -43,7 +44,7 @@ use crate::supervisor::{ChildContext, FromSupervisor, TokenSeed};
 use crate::sys::async_fd::watch;
 use crate::sys::signals::{Signal, Signals};
 use crate::sys::{host, process};
-use crate::tls::{Acceptor, TlsError};
+use crate::tls::{Acceptor, SharedKey, TlsError};
 use commands::Requester;
 use connection_limit::ConnectionLimit;
 use login::AuthFile;
@@ -104,6 +105,7 @@ struct Server {
     /// TLS settings for TCP clients; `None` if TLS is off.
     acceptor: RefCell<Option<Rc<Acceptor>>>,
     tokens: RefCell<Tokens>,
+    channel_key: RefCell<Option<Rc<SharedKey>>>,
     pcp_users: RefCell<ReloadingFile<PcpConf>>,
     auth_file: RefCell<AuthFile>,
     attempts: RefCell<LoginThrottle>,
@@ -141,6 +143,7 @@ impl Server {
             // If TLS fails, the process exits and is restarted: passwords must not be sent in clear text.
             acceptor: RefCell::new(first_acceptor(&context).map_err(io::Error::other)?),
             tokens: RefCell::new(tokens(config, &context.token_seed)),
+            channel_key: RefCell::new(configured_key(&context)),
             pcp_users: RefCell::new(ReloadingFile::new(context.files.pcp.clone(), pcp_conf::load)),
             auth_file: RefCell::new(AuthFile::of(config)),
             attempts: RefCell::new(LoginThrottle::default()),
@@ -242,6 +245,7 @@ impl Server {
         self.commands.borrow_mut().reload(config);
         *self.policy.borrow_mut() = Rc::new(policy(config));
         *self.tokens.borrow_mut() = tokens(config, &context.token_seed);
+        *self.channel_key.borrow_mut() = configured_key(&context);
         *self.auth_file.borrow_mut() = AuthFile::of(config);
         self.pcp_users.borrow_mut().reload();
     }

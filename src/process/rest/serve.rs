@@ -86,7 +86,11 @@ impl Server {
             Handler::Report(report) => self.report(report, &found, is_operator),
             Handler::ServerReport(report) => {
                 let Activity { processes, replication } = self.query_activity().await;
-                let activity = ServerActivity { processes, replication, shows_statements: is_operator };
+                let shows_sessions = found.endpoint.path.ends_with("/sessions")
+                    || processes.iter().any(|process| process.lock.is_some());
+                let elsewhere = if shows_sessions { self.query_members().await } else { Default::default() };
+                let activity =
+                    ServerActivity { processes, replication, elsewhere, shows_statements: is_operator };
                 let bytes = report(&self.view(&self.context.borrow(), is_operator), &found, &activity)?;
                 Ok(reply::uncached(found.endpoint.status, JSON, bytes))
             }

@@ -7,11 +7,13 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::Server;
-use crate::admin::{ACTIVITY_SETTINGS_SQL, ACTIVITY_SQL, REPLICATION_SQL, ServerProcess, ServerReplication};
+use crate::admin::{
+    ACTIVITY_SETTINGS_SQL, ACTIVITY_SQL, MemberSessions, REPLICATION_SQL, ServerProcess, ServerReplication,
+};
 use crate::auth::pool_passwd::Secret;
 use crate::config::Config;
 use crate::pgclient::client::{Client, ClientError, Target};
-use crate::process::check_login;
+use crate::process::{channel, check_login};
 use crate::supervisor::ChildContext;
 use crate::types::NodeId;
 
@@ -69,6 +71,13 @@ impl Server {
         let activity = self.query_activity_now().await;
         *recent = Some((Instant::now(), activity.clone()));
         activity
+    }
+
+    /// Returns the sessions of the other members.
+    pub(super) async fn query_members(&self) -> MemberSessions {
+        let Some(key) = self.channel_key.borrow().clone() else { return MemberSessions::default() };
+        let _turn = self.server_queries.acquire().await;
+        channel::sessions_of_members(key, &self.context).await
     }
 
     async fn query_activity_now(&self) -> Activity {

@@ -7,6 +7,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
@@ -365,12 +366,21 @@ impl MemberConnections {
 
 /// Opens the sockets for incoming connections of other members.
 pub(super) fn listeners(config: &Config, own: &Member) -> io::Result<Vec<Listener>> {
-    const BACKLOG: i32 = 128;
     let port = u16::try_from(config.wd_listen_port).ok().filter(|port| *port > 0).unwrap_or(own.wd_port);
-    let host = match config.wd_listen_address.as_str() {
-        "" => own.host.as_str(),
-        host => host,
-    };
+    Ok(listen_for_members(&config.wd_listen_address, &own.host, port)?
+        .into_iter()
+        .map(Listener::from)
+        .collect())
+}
+
+/// Opens a port on `wd_listen_address`, or else on the host of this member. Blocks for the lookup of a name.
+pub(in crate::process) fn listen_for_members(
+    address: &str,
+    own_host: &str,
+    port: u16,
+) -> io::Result<Vec<OwnedFd>> {
+    const BACKLOG: i32 = 128;
+    let host = if address.is_empty() { own_host } else { address };
     let addresses: Vec<SocketAddr> = match host {
         "" | "*" => vec![([0_u8; 4], port).into(), ([0_u16; 8], port).into()],
         host => (host, port).to_socket_addrs().map_err(|error| described(host, &error))?.collect(),
@@ -384,7 +394,7 @@ pub(super) fn listeners(config: &Config, own: &Member) -> io::Result<Vec<Listene
     let (mut listeners, mut failure) = (Vec::new(), None);
     for address in addresses {
         match listen_tcp(address, BACKLOG) {
-            Ok(socket) => listeners.push(socket.into()),
+            Ok(socket) => listeners.push(socket),
             Err(error) => {
                 failure = Some(described(&address.to_string(), &error));
             }

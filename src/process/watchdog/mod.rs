@@ -16,6 +16,8 @@ use std::io;
 use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
+pub(super) use connections::listen_for_members;
+
 use super::FAILED;
 use crate::cluster::failover::is_detached_by_operator;
 use crate::config::WdLeaderElection;

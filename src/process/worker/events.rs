@@ -142,6 +142,7 @@ impl Worker {
                     | ChildCommand::AcceptPrimary(_)
                     | ChildCommand::StopRecording
                     | ChildCommand::Propose(_)
+                    | ChildCommand::Share(..)
                     | ChildCommand::SetWatchdogMembership(_)
                     | ChildCommand::ClusterCommand(_),
                 )) => {}

@@ -7,7 +7,12 @@
 use super::Client;
 use super::context::Ctx;
 use crate::config::limit_in_list;
-use crate::shm::{Admission, FixedStr, SessionRow, SessionStatus};
+use crate::shm::{Admission, FixedStr, SessionRow, SessionStatus, UsageKey, usage_key};
+
+/// Returns the keys under which the other members count a session that has its own server connections.
+pub fn counted_keys(user: FixedStr<64>, database: FixedStr<64>) -> [UsageKey; 2] {
+    [("user", user.as_str()), ("database", database.as_str())].map(usage_key)
+}
 
 impl Client {
     fn limits(&self, ctx: &Ctx<'_>) -> Vec<Limit> {
@@ -32,16 +37,22 @@ impl Client {
         ];
         if !config.shares_connections() {
             // Each client has its own server connection.
-            limits.push(user(
-                &config.max_user_connections_list,
-                ["max_user_connections_list", "max_user_connections"],
-                config.max_user_connections,
-            ));
-            limits.push(database(
-                &config.max_db_connections_list,
-                ["max_db_connections_list", "max_db_connections"],
-                config.max_db_connections,
-            ));
+            let of_servers = [
+                user(
+                    &config.max_user_connections_list,
+                    ["max_user_connections_list", "max_user_connections"],
+                    config.max_user_connections,
+                ),
+                database(
+                    &config.max_db_connections_list,
+                    ["max_db_connections_list", "max_db_connections"],
+                    config.max_db_connections,
+                ),
+            ];
+            let keys = counted_keys(of_servers[0].name, of_servers[1].name);
+            for (limit, key) in of_servers.into_iter().zip(keys) {
+                limits.push(Limit { elsewhere: ctx.shared.segment.usage_elsewhere(key), ..limit });
+            }
         }
         limits.retain(|limit| limit.max > 0);
         limits
@@ -57,7 +68,7 @@ impl Client {
             counts_first && (limit.name_in_row)(row) == limit.name
         };
         match ctx.shared.segment.count_sessions(counts) {
-            others if others < limit.max => Ok(()),
+            others if others + limit.elsewhere < limit.max => Ok(()),
             _ => Err(format!(
                 "too many connections for {} \"{}\": {} is {}",
                 limit.kind, limit.name, limit.parameter, limit.max
@@ -88,6 +99,8 @@ struct Limit {
     parameter: &'static str,
     /// 0: no limit.
     max: u64,
+    /// Sessions of other members that count, too.
+    elsewhere: u64,
     name_in_row: fn(&SessionRow) -> FixedStr<64>,
 }
 
@@ -106,6 +119,6 @@ impl Limit {
             Some(max) => (max, parameters[0]),
             None => (general.unsigned_abs(), parameters[1]),
         };
-        Limit { kind, name: name.into(), parameter, max, name_in_row }
+        Limit { kind, name: name.into(), parameter, max, elsewhere: 0, name_in_row }
     }
 }

@@ -32,6 +32,7 @@ use waiting::FailoverWait;
 
 pub(super) use activity::{log_internal, logs_messages};
 pub(super) use close::Ending;
+pub use connection_limits::counted_keys;
 pub use context::Ctx;
 pub(super) use input::{MAX_SHORT_MESSAGE, MAX_STATEMENT_LENGTH, TOO_LONG_STATEMENT, bind_names};
 pub(super) use memory::{Charge, memory_exceeded, memory_limit};

@@ -151,6 +151,7 @@ impl SessionTable {
         let view = &self.shared.view;
 
         self.pool.drop_idle(wire, |backend| !view.is_usable(backend.node));
+        self.pool.follow_limit_share(wire, self.shared.segment.limit_share());
         self.close_misplaced_insert_batches(wire);
         self.run_steps(
             wire,

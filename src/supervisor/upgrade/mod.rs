@@ -351,7 +351,8 @@ impl Supervisor {
         self.send_to_replication_check(ChildCommand::StopRecording);
         self.stop(StopMode::Smart, exit::OK);
         // Two MQTT connections with the same client id would make the broker close each other.
-        self.processes.signal(Number::SIGTERM, |role| role.process == "mqtt");
+        // The new program needs the port of the member channel.
+        self.processes.signal(Number::SIGTERM, |role| ["mqtt", message::CHANNEL].contains(&role.process));
     }
 
     /// Handles a cancel request from the new program: the session may be here or in a still older program.
@@ -380,6 +381,7 @@ impl Supervisor {
                     return predecessor.cancels.push(ticket);
                 }
             }
+            None if ticket.worker == Ticket::OF_CHANNEL => {}
             None => crate::log!(Log, "invalid cancel key: pid:{} keylen:{}", pid, key.len()),
         }
         self.on_cancel_done(ticket);
@@ -400,6 +402,10 @@ impl Supervisor {
 
     /// Reports that a cancel request is done to the worker or the program that sent it.
     pub(super) fn on_cancel_done(&mut self, ticket: Ticket) -> Answer {
+        if ticket.worker == Ticket::OF_CHANNEL {
+            self.send_to_process(message::CHANNEL, ChildCommand::Cancelled(ticket));
+            return Answer::Done;
+        }
         if ticket.worker != OTHER_SUPERVISOR {
             return self.send_to_worker(ticket.worker, ChildCommand::Cancelled(ticket));
         }

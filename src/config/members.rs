@@ -1,0 +1,35 @@
+//! What the parameters mean for the member channel.
+
+use super::{Config, WdLeaderElection};
+use crate::types::NodeId;
+
+impl Config {
+    /// True if the parameters ask for a member channel.
+    pub fn has_channel(&self) -> bool {
+        self.use_watchdog && self.members_need_tls() && self.channel_port(self.own_member) != 0
+    }
+
+    /// Returns the port of a member's channel.
+    pub fn channel_port(&self, member: usize) -> u32 {
+        u32::try_from(*self.wd_channel_port.get(member)).unwrap_or(0)
+    }
+
+    /// True if the protocol of the watchdog gives all members the node states of the leader.
+    pub fn watchdog_copies_nodes(&self) -> bool {
+        self.wd_leader_election == WdLeaderElection::Members && !self.has_external_manager()
+    }
+
+    /// Returns the nodes with the names that they have on all members. Discovery numbers them differently on each one.
+    pub fn shared_node_names(&self) -> Vec<(NodeId, String)> {
+        let named = self.backends().into_iter().map(|node| match self.has_external_manager() {
+            true => (node.id, format!("{}:{}", node.hostname, node.port)),
+            false => (node.id, node.id.to_string()),
+        });
+        named.collect()
+    }
+
+    /// Returns the node that another member has named.
+    pub fn node_with_shared_name(&self, name: &str) -> Option<NodeId> {
+        self.shared_node_names().into_iter().find(|(_, known)| known == name).map(|(id, _)| id)
+    }
+}

@@ -1,0 +1,154 @@
+//! Passes commands and cancel requests of this member on to the others.
+
+use std::io;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use super::link::{CALL_TIMEOUT, Call, call_once};
+use super::peers::Peer;
+use super::{Channel, INTERVAL};
+use crate::admin::{AdminError, DatabaseChange, Instance, SessionId};
+use crate::cluster::failover::Request::{Attach, Detach, ForceDetach};
+use crate::cluster::shared_settings::Setting;
+use crate::supervisor::{Answer, Request};
+use crate::sys::clock;
+
+/// Longest time that a pause waits for the transactions of other members.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl Channel {
+    /// Has the other members follow a command of an operator.
+    pub(super) async fn share(self: &Rc<Self>, request: Request) -> Answer {
+        let names = self.context.borrow().config.shared_node_names();
+        let name = |node| names.iter().find(|(id, _)| *id == node).map(|(_, name)| name.clone());
+        let (setting, action) = match request.clone() {
+            Request::CancelSession(id) => return self.command_session(id, Call::CancelSession(id)).await,
+            Request::TerminateSession(id) => {
+                return self.command_session(id, Call::TerminateSession(id)).await;
+            }
+            Request::Pause | Request::Resume => (Some(Setting::Pause), None),
+            Request::BlockStatement { fingerprint, .. } | Request::UnblockStatement(fingerprint) => {
+                (Some(Setting::Blocked(fingerprint.0)), None)
+            }
+            Request::SetWeight { node, .. } => (name(node).map(Setting::Weight), None),
+            Request::Failover(Attach { node }) => {
+                (name(node).map(Setting::Detached), name(node).map(Call::Attach))
+            }
+            Request::Failover(Detach { node, .. } | ForceDetach { node }) => {
+                (name(node).map(Setting::Detached), None)
+            }
+            Request::ChangeDatabase { database, change } => match change {
+                DatabaseChange::Pause | DatabaseChange::Resume => {
+                    (Some(Setting::PausedDatabase(database)), None)
+                }
+                DatabaseChange::Disable | DatabaseChange::Enable => {
+                    (Some(Setting::DisabledDatabase(database)), None)
+                }
+                DatabaseChange::Kill => {
+                    (Some(Setting::PausedDatabase(database.clone())), Some(Call::KillDatabase(database)))
+                }
+                DatabaseChange::Reconnect => (None, Some(Call::ReconnectDatabase(database))),
+            },
+            Request::InvalidateCache => (None, Some(Call::InvalidateCache)),
+            _ => (None, None),
+        };
+        self.synchronize_settings().await;
+        self.follow_member_list();
+        let adopt = setting
+            .map(|it| Call::Adopt(it.clone(), self.settings.borrow_mut().renew(it, clock::unix_millis())));
+        let mut failure = self.own.get().is_none().then(|| "the other members are not known yet".to_owned());
+        for call in adopt.into_iter().chain(action) {
+            for (member, reply) in self.call_members(&call, Peer::is_expected).join_all().await {
+                match reply {
+                    Ok(Answer::Refused(why)) => {
+                        failure =
+                            Some(format!("member {:?} refuses it: {}", member.name, why.escape_debug()));
+                    }
+                    Ok(_) => {}
+                    // It does not run, and asks for the settings at its start.
+                    Err(error) if error.kind() == io::ErrorKind::ConnectionRefused && !member.is_live => {}
+                    Err(error) => failure = Some(silence(&member, &error)),
+                }
+            }
+        }
+        match failure {
+            Some(why) => Answer::Refused(format!("in force on this member, but {why}")),
+            None if request == Request::Pause => self.await_transactions().await,
+            None => Answer::Done,
+        }
+    }
+
+    async fn await_transactions(&self) -> Answer {
+        let (since, deadline) = (clock::monotonic_micros(), Instant::now() + DRAIN_TIMEOUT);
+        let is_drained = |peer: &Peer| {
+            !peer.is_expected() || peer.status.is_drained && peer.row.is_some_and(|row| row.asked_at > since)
+        };
+        while Instant::now() < deadline {
+            if self.segment.pause().is_none() {
+                return Answer::Refused("resumed before all transactions had ended".to_owned());
+            }
+            if self.peers.borrow().values().all(is_drained) && self.status().is_drained {
+                return Answer::Done;
+            }
+            sleep(INTERVAL / 4).await;
+        }
+        Answer::Draining
+    }
+
+    async fn command_session(&self, id: SessionId, call: Call) -> Answer {
+        match self.call_owner(&call, Peer::is_expected).await {
+            Ok(true) => Answer::Done,
+            Ok(false) => Answer::Refused(AdminError::UnknownSession(id).to_string()),
+            Err(why) => Answer::Refused(why),
+        }
+    }
+
+    /// Executes a cancel request for which no worker has a session. The program before an upgrade may have it.
+    pub(super) async fn pass_cancel_on(&self, pid: i32, key: Vec<u8>) {
+        let length = key.len();
+        self.cancel_here(pid, key.clone()).await;
+        // The limit also keeps a late request from cancelling a later statement.
+        let found = match timeout(CALL_TIMEOUT, self.cancel_turns.acquire()).await {
+            Ok(_turn) => self.call_owner(&Call::Cancel { pid, key }, |peer| peer.failure.is_none()).await,
+            Err(_) => Err("too many are waiting".to_owned()),
+        };
+        match found {
+            Ok(true) => {}
+            Ok(false) => crate::log!(Log, "invalid cancel key: pid:{pid} keylen:{length}"),
+            Err(why) => crate::log!(Log, "could not forward a cancel request: {why}"),
+        }
+    }
+
+    /// Makes a call about a session; returns whether a member has it.
+    async fn call_owner(&self, call: &Call, is_asked: fn(&Peer) -> bool) -> Result<bool, String> {
+        let (mut calls, mut result) = (self.call_members(call, is_asked), Ok(false));
+        while let Some(Ok((member, reply))) = calls.join_next().await {
+            match reply {
+                Ok(Answer::Done) => return Ok(true),
+                Ok(_) => {}
+                Err(error) => result = Err(silence(&member, &error)),
+            }
+        }
+        result
+    }
+
+    fn call_members(
+        &self,
+        call: &Call,
+        is_asked: fn(&Peer) -> bool,
+    ) -> JoinSet<(Instance, io::Result<Answer>)> {
+        let mut calls = JoinSet::new();
+        for peer in self.peers.borrow().values().filter(|peer| is_asked(peer)) {
+            let (key, member, call) = (self.key(), peer.member, call.clone());
+            calls.spawn_local(async move { (member, call_once(&key, &member, &call).await) });
+        }
+        calls
+    }
+}
+
+fn silence(member: &Instance, error: &io::Error) -> String {
+    format!("member {:?} does not answer: {error}", member.name)
+}

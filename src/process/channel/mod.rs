@@ -1,0 +1,187 @@
+//! The channel process, by which several instances act as one: cancel requests, commands of operators, invalidation
+//! of the query cache, and shares of the connection limits.
+//!
+//! The election supplies the list of members. Each member asks each other one for its status; no statement waits for that.
+
+mod commands;
+mod link;
+mod peers;
+mod serve;
+mod sessions;
+mod settings;
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use tokio::sync::{Mutex, Semaphore, oneshot};
+use tokio::task::{LocalSet, spawn_local};
+
+use crate::admin::Instance;
+use crate::cluster::shared_settings::SharedSettings;
+use crate::shm::{Segment, UsageKey};
+use crate::supervisor::{Answer, ChildCommand, ChildContext, FromSupervisor, NO_RESTART, Request};
+use crate::sys::async_fd::watch;
+use crate::sys::process;
+use crate::sys::signals::{Signal, Signals};
+use crate::tls::SharedKey;
+use peers::Peer;
+pub(super) use sessions::sessions_of_members;
+
+/// Interval between two status calls to a member.
+const INTERVAL: Duration = Duration::from_millis(200);
+
+/// Cancel requests that are passed on at the same time. Clients need no login for them.
+const MAX_CANCELS: usize = 16;
+
+struct Channel {
+    context: RefCell<ChildContext>,
+    segment: Segment,
+    key: RefCell<Rc<SharedKey>>,
+    /// This member, once the election has listed it.
+    own: Cell<Option<Instance>>,
+    /// The other members by name.
+    peers: RefCell<BTreeMap<String, Peer>>,
+    /// Time until which this member claims a share of the connection limits.
+    busy_until: Cell<Option<Instant>>,
+    /// Connections of the other members, as last written to shared memory.
+    usage: RefCell<Option<BTreeMap<UsageKey, u32>>>,
+    settings: RefCell<SharedSettings>,
+    /// Held while settings are adopted, so that these do not count as changes of this member.
+    adoption: Mutex<()>,
+    /// Receivers of the supervisor's answers, in the order of the requests.
+    answers: RefCell<VecDeque<oneshot::Sender<Answer>>>,
+    /// Cancel requests that workers execute, by ticket number.
+    cancels: RefCell<BTreeMap<u64, oneshot::Sender<()>>>,
+    last_ticket: Cell<u64>,
+    cancel_turns: Semaphore,
+}
+
+/// Talks to the other members until a stop signal or the end of the supervisor.
+pub(super) fn run(context: ChildContext) -> ! {
+    if !context.segment.has_channel() {
+        crate::log!(
+            Warning,
+            "the member channel needs a restart after wd_authkey or wd_auth_method has changed"
+        );
+        process::exit_now(NO_RESTART)
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    // The runtime is never dropped: that would wait for lookups of host names.
+    let result = runtime.as_ref().map(|runtime| LocalSet::new().block_on(runtime, Channel::run(context)));
+    if let Err(&error) | Ok(Err(error)) = result.as_ref().map(Result::as_ref) {
+        crate::log!(Error, "member channel: {error}");
+        process::exit_now(super::FAILED)
+    }
+    process::exit_now(0)
+}
+
+/// Derives the key of the channel; `None` if there is no channel or no secret.
+pub(super) fn configured_key(context: &ChildContext) -> Option<Rc<SharedKey>> {
+    let secret = &context.config.wd_authkey;
+    (context.segment.has_channel() && !secret.is_empty())
+        .then(|| SharedKey::derive(secret))?
+        .ok()
+        .map(Rc::new)
+}
+
+impl Channel {
+    async fn run(context: ChildContext) -> io::Result<()> {
+        let signals = Signals::new()?;
+        let (signal_fd, supervisor) = (watch(&signals)?, watch(&context.supervisor)?);
+        let key = configured_key(&context).ok_or_else(|| io::Error::other("wd_authkey is empty"))?;
+        let channel = Rc::new(Channel {
+            segment: context.segment,
+            key: RefCell::new(key),
+            own: Cell::default(),
+            peers: RefCell::default(),
+            busy_until: Cell::default(),
+            usage: RefCell::default(),
+            settings: RefCell::new(SharedSettings::new(settings::in_force(&context))),
+            adoption: Mutex::default(),
+            answers: RefCell::default(),
+            cancels: RefCell::default(),
+            last_ticket: Cell::default(),
+            cancel_turns: Semaphore::new(MAX_CANCELS),
+            context: RefCell::new(context),
+        });
+        spawn_local(Rc::clone(&channel).listen());
+        let mut rounds = spawn_local(Rc::clone(&channel).run_rounds());
+        loop {
+            tokio::select! {
+                ready = signal_fd.readable() => ready?.clear_ready(),
+                ready = supervisor.readable() => ready?.clear_ready(),
+                ended = &mut rounds => return Ok(ended?),
+            }
+            while let Some(signal) = signals.read() {
+                match signal {
+                    Signal::Hangup => channel.reload(),
+                    Signal::Terminate | Signal::Interrupt | Signal::Quit => return Ok(()),
+                    Signal::User1 | Signal::User2 | Signal::Child => {}
+                }
+            }
+            for message in std::iter::from_fn(|| channel.context.borrow().supervisor.recv()) {
+                match message {
+                    FromSupervisor::Disconnected => return Ok(()),
+                    FromSupervisor::Answer(answer) => {
+                        _ = channel.answers.borrow_mut().pop_front().map(|waiting| waiting.send(answer));
+                    }
+                    FromSupervisor::Command(command) => _ = spawn_local(Rc::clone(&channel).execute(command)),
+                }
+            }
+        }
+    }
+
+    async fn run_rounds(self: Rc<Self>) {
+        loop {
+            self.follow_member_list();
+            self.publish();
+            let has_met_all = self.has_met_all();
+            self.synchronize_settings().await;
+            if has_met_all {
+                self.segment.end_joining();
+            }
+            tokio::time::sleep(INTERVAL).await;
+        }
+    }
+
+    async fn execute(self: Rc<Self>, command: ChildCommand) {
+        let reply = match command {
+            ChildCommand::Share(ticket, request) => Request::Shared(ticket, self.share(*request).await),
+            ChildCommand::Cancel { pid, key, ticket } => {
+                self.pass_cancel_on(pid, key).await;
+                Request::Cancelled(ticket)
+            }
+            ChildCommand::Cancelled(ticket) => return drop(self.cancels.borrow_mut().remove(&ticket.number)),
+            _ => return,
+        };
+        self.ask_supervisor(&reply).await;
+    }
+
+    fn reload(&self) {
+        let mut context = self.context.borrow_mut();
+        context.reload();
+        if let Some(key) = configured_key(&context) {
+            self.key.replace(key);
+        }
+    }
+
+    fn key(&self) -> Rc<SharedKey> {
+        Rc::clone(&self.key.borrow())
+    }
+
+    async fn ask_supervisor(&self, request: &Request) -> Answer {
+        let send = || self.context.borrow().supervisor.send(request);
+        while let Err(error) = send() {
+            if error.kind() != io::ErrorKind::WouldBlock {
+                return Answer::Refused(format!("could not send a request to the main process: {error}"));
+            }
+            tokio::time::sleep(INTERVAL).await;
+        }
+        let (sender, receiver) = oneshot::channel();
+        self.answers.borrow_mut().push_back(sender);
+        receiver.await.unwrap_or_else(|_| Answer::Refused("shutting down".to_owned()))
+    }
+}

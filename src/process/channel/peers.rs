@@ -1,0 +1,279 @@
+//! Asks each member for its status, and publishes what follows from the answers.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::io;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+use tokio::task::{AbortHandle, spawn_local};
+use tokio::time::sleep;
+
+use super::link::{Call, Link};
+use super::{Channel, INTERVAL};
+use crate::admin::{self, Instance};
+use crate::cluster::shared_settings::Entries;
+use crate::log::{Level, Line};
+use crate::shm::{LimitShare, PeerView, SessionStatus, UsageKey};
+use crate::sys::{clock, process, signals};
+use crate::{pool, session};
+
+/// Calls for changed tables per `INTERVAL`, if there is a query cache.
+const CACHE_CALLS: u32 = 10;
+
+/// Time for which a member without clients keeps its share of the connection limits.
+const BUSY_TIME: Duration = Duration::from_secs(10);
+
+/// State of a member. Fields may be missing, so that versions can differ.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Status {
+    view: [u64; 8],
+    sessions: u64,
+    connections: u64,
+    is_paused: bool,
+    /// It is paused, and its transactions have ended.
+    pub(super) is_drained: bool,
+    /// It reports all writes of its clients.
+    reports_writes: bool,
+    /// It claims a share of the connection limits.
+    is_busy: bool,
+    /// The other members that it knows, and whether it leaves them a share.
+    shares: BTreeMap<String, bool>,
+    usage: BTreeMap<UsageKey, u32>,
+    /// Empty if nothing has changed since the last call on this connection.
+    pub(super) settings: Entries,
+}
+
+/// Tables and catalogs that have changed since the last call on this connection.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Changes {
+    pub(super) format: u32,
+    pub(super) markers: Vec<usize>,
+}
+
+/// Another member.
+pub(super) struct Peer {
+    pub(super) member: Instance,
+    task: AbortHandle,
+    /// Its last answer.
+    pub(super) status: Status,
+    pub(super) row: Option<PeerView>,
+    /// Error of the last attempt to reach it.
+    pub(super) failure: Option<io::ErrorKind>,
+}
+
+impl Status {
+    fn row(&self, asked_at: u64) -> PeerView {
+        let Status { view, sessions, connections, is_paused, .. } = *self;
+        PeerView { view, asked_at, sessions, connections, is_paused }
+    }
+}
+
+impl Peer {
+    /// True if it is known not to run. A silent member may still serve clients.
+    fn is_stopped(&self) -> bool {
+        !self.member.is_live && self.failure == Some(io::ErrorKind::ConnectionRefused)
+    }
+
+    /// True if a command is complete only with this member.
+    pub(super) fn is_expected(&self) -> bool {
+        self.member.is_live || self.failure.is_none()
+    }
+
+    fn gets_share(&self) -> bool {
+        !self.is_stopped() && (self.status.is_busy || self.failure.is_some() || self.row.is_none())
+    }
+
+    fn writes_known_until(&self) -> u64 {
+        let row = self.row.filter(|_| self.failure.is_none() && self.status.reports_writes);
+        if self.is_stopped() { u64::MAX } else { row.map_or(0, |row| row.valid_until()) }
+    }
+}
+
+impl Channel {
+    /// Begins to ask new members, and forgets removed ones.
+    pub(super) fn follow_member_list(self: &Rc<Self>) {
+        let all = admin::instances(&self.segment, &self.context.borrow().config);
+        let (own, others): (Vec<_>, Vec<_>) = all.into_iter().partition(|it| it.is_own);
+        let Some(own) = own.first() else { return };
+        self.own.set(Some(*own));
+        let mut peers = self.peers.borrow_mut();
+        let address = |it: &Instance| (it.number, it.name, it.host, it.port);
+        for (_, removed) in
+            peers.extract_if(.., |_, peer| others.iter().all(|other| address(other) != address(&peer.member)))
+        {
+            removed.task.abort();
+            self.segment.set_peer_view(removed.member.number, None);
+            self.segment.apply_unknown_changes();
+        }
+        for member in others {
+            let peer = peers.entry(member.name.to_string()).or_insert_with(|| {
+                let task = spawn_local(Rc::clone(self).follow(member)).abort_handle();
+                Peer { member, task, status: Status::default(), row: None, failure: None }
+            });
+            peer.member = member;
+        }
+    }
+
+    /// True if each member that answers has sent its settings, and knows this one.
+    pub(super) fn has_met_all(&self) -> bool {
+        self.own.get().is_some_and(|own| {
+            let is_met =
+                |peer: &Peer| peer.failure.is_some() || peer.status.shares.contains_key(own.name.as_str());
+            self.peers.borrow().values().all(is_met)
+        })
+    }
+
+    async fn follow(self: Rc<Self>, member: Instance) {
+        loop {
+            let Err(error) = self.ask_repeatedly(&member).await;
+            if let Some(peer) = self.peers.borrow_mut().get_mut(member.name.as_str())
+                && peer.failure.replace(error.kind()) != Some(error.kind())
+            {
+                self.segment.apply_unknown_changes();
+                let level = if peer.member.is_live { Level::Warning } else { Level::Log };
+                Line::new(
+                    level,
+                    format!("could not reach member {:?} on port {}: {error}", member.name, member.port),
+                )
+                .hint("All members need the same wd_authkey, and access to wd_channel_port.")
+                .emit();
+            }
+            sleep(INTERVAL).await;
+        }
+    }
+
+    async fn ask_repeatedly(&self, member: &Instance) -> io::Result<Infallible> {
+        let mut link = Link::connect(&self.key(), member).await?;
+        self.segment.apply_unknown_changes();
+        let calls = if self.segment.results().is_some() { CACHE_CALLS } else { 1 };
+        loop {
+            let asked_at = clock::monotonic_micros();
+            self.ask_for_changes(&mut link).await?;
+            self.on_status(member, link.call(&Call::Status).await?, asked_at);
+            for _ in 1..calls {
+                sleep(INTERVAL / calls).await;
+                self.ask_for_changes(&mut link).await?;
+            }
+            sleep(INTERVAL / calls).await;
+        }
+    }
+
+    async fn ask_for_changes(&self, link: &mut Link) -> io::Result<()> {
+        let Changes { format, markers } = link.call(&Call::Changes).await?;
+        match format == self.segment.marker_format() || markers.is_empty() {
+            true => self.segment.apply_changes(&markers),
+            false => self.segment.apply_unknown_changes(),
+        }
+        Ok(())
+    }
+
+    fn on_status(&self, member: &Instance, mut status: Status, asked_at: u64) {
+        self.settings.borrow_mut().merge(std::mem::take(&mut status.settings));
+        let mut peers = self.peers.borrow_mut();
+        let Some(peer) = peers.get_mut(member.name.as_str()) else { return };
+        if peer.failure.take().is_some() || peer.row.is_none() {
+            crate::log!(Log, "member {:?} answers on the channel", member.name);
+        }
+        if status.reports_writes && !peer.status.reports_writes {
+            self.segment.apply_unknown_changes();
+        }
+        (peer.row, peer.status) = (Some(status.row(asked_at)), status);
+        self.segment.set_peer_view(member.number, peer.row);
+        drop(peers);
+        self.publish_usage();
+    }
+
+    /// Returns the state of this member, without its settings.
+    pub(super) fn status(&self) -> Status {
+        let (segment, config) = (&self.segment, &self.context.borrow().config);
+        let sessions = admin::workers(segment).map(|(_, row)| row.sessions).sum();
+        // A single session, such as that of a monitoring tool, rarely needs more than one connection.
+        if sessions > 1 || segment.count_sessions(|row| row.status == SessionStatus::AwaitingConnection) > 0 {
+            self.busy_until.set(Some(Instant::now() + BUSY_TIME));
+        }
+        let is_busy = self.busy_until.get() > Some(Instant::now());
+        // Before the connections are counted: later ones obey the share.
+        self.publish_share(is_busy);
+        let (mut usage, mut connections) = (BTreeMap::new(), 0);
+        let mut count = |key| *usage.entry(key).or_default() += 1;
+        for (node, name) in config.shared_node_names() {
+            segment.for_each_connection(node, |_, row| {
+                connections += 1;
+                pool::counted_keys(&name, row).for_each(&mut count);
+            });
+        }
+        if !config.shares_connections() {
+            admin::sessions_in(segment)
+                .flat_map(|it| session::counted_keys(it.user, it.database))
+                .for_each(count);
+        }
+        let is_drained =
+            |pause| admin::workers(segment).all(|(worker, _)| segment.drained_pause(worker) == pause);
+        Status {
+            view: segment.own_view(),
+            sessions,
+            connections,
+            is_paused: segment.pause().is_some(),
+            is_drained: segment.pause().is_some_and(is_drained),
+            reports_writes: segment.results().is_some_and(|results| !results.is_suspended()),
+            is_busy,
+            shares: self
+                .peers
+                .borrow()
+                .iter()
+                .map(|(name, peer)| (name.clone(), peer.gets_share()))
+                .collect(),
+            usage,
+            settings: Entries::new(),
+        }
+    }
+
+    /// Writes the last answers to shared memory.
+    pub(super) fn publish(&self) {
+        let Some(own) = self.own.get() else { return };
+        self.publish_usage();
+        let (row, peers) = (self.status().row(clock::monotonic_micros()), self.peers.borrow());
+        self.segment.set_peer_view(own.number, Some(row));
+        self.segment.set_writes_known_until(
+            peers.values().map(Peer::writes_known_until).fold(row.valid_until(), u64::min),
+        );
+    }
+
+    fn publish_usage(&self) {
+        let mut sums = BTreeMap::<UsageKey, u32>::new();
+        for peer in self.peers.borrow().values().filter(|peer| peer.failure.is_none()) {
+            for (key, count) in &peer.status.usage {
+                sums.entry(*key).and_modify(|sum| *sum = sum.saturating_add(*count)).or_insert(*count);
+            }
+        }
+        if self.usage.borrow().as_ref() != Some(&sums) {
+            self.segment.set_usage_elsewhere(sums.iter().map(|(key, count)| (*key, *count)));
+            self.usage.replace(Some(sums));
+        }
+    }
+
+    /// Takes a share only after all members have left it. One that is not reachable does so for the same reason.
+    fn publish_share(&self, is_busy: bool) {
+        let Some(own) = self.own.get() else { return };
+        let (peers, before, name) = (self.peers.borrow(), self.segment.limit_share(), own.name.as_str());
+        let agrees = |peer: &Peer| peer.failure.is_some() || peer.status.shares.get(name) == Some(&true);
+        let has_share = is_busy && (before.busy > 0 || peers.values().all(agrees));
+        let others = peers.values().filter(|peer| peer.gets_share());
+        let [members, busy, rank] = [
+            1 + peers.values().filter(|peer| !peer.is_stopped()).count(),
+            if has_share { 1 + others.clone().count() } else { 0 },
+            others.filter(|peer| peer.member.name.as_str() < name).count(),
+        ]
+        .map(|count| u8::try_from(count).unwrap_or(u8::MAX));
+        let share = LimitShare { members, busy, rank };
+        if share != before {
+            self.segment.set_limit_share(share);
+            // Idle workers must close connections, too. One that has exited needs no signal.
+            admin::workers(&self.segment)
+                .for_each(|(_, row)| _ = process::send_signal(row.pid, signals::WAKE));
+        }
+    }
+}

@@ -1,0 +1,293 @@
+//! What the member channel knows of the other instances, and what it must tell them.
+#![forbid(unsafe_code)]
+
+use std::hash::{BuildHasher, Hash};
+use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use foldhash::fast::FixedState;
+
+use super::encoding::row;
+use super::layout::{self, EPOCHS};
+use super::segment::Segment;
+use super::seqlock::size;
+use super::watchdog::MAX_MEMBERS;
+use crate::sys::{clock, random};
+
+/// Age in microseconds from which the last answer of a member says nothing about it.
+const ANSWER_LIFETIME: u64 = 2_000_000;
+
+/// Groups of table slots. Group 0 is slot 0, which stands for all tables.
+const TABLE_GROUPS: usize = 2049;
+/// Change markers: for each group a count of commits and the end of abandoned writes, then a count for each catalog epoch.
+const MARKERS: usize = 2 * TABLE_GROUPS + EPOCHS;
+/// Words with a [`UsageKey`] and its count.
+const USAGE_SLOTS: usize = 8192;
+
+/// 1 until the settings of the other members are in force.
+const IS_JOINING: usize = layout::CHANNEL_AT;
+/// Time until which all writes of other members count as known; 0 without a channel.
+const WRITES_KNOWN_UNTIL: usize = IS_JOINING + 1;
+const SHARE: usize = WRITES_KNOWN_UNTIL + 1;
+const OWN_VIEW: usize = SHARE + 1;
+const PEERS_AT: usize = OWN_VIEW + size::<[u64; 8]>();
+const MARKERS_AT: usize = PEERS_AT + MAX_MEMBERS * size::<PeerView>();
+const USAGE_AT: usize = MARKERS_AT + MARKERS;
+pub(super) const END: usize = USAGE_AT + USAGE_SLOTS;
+
+row! {
+    /// Last answer of a member on the channel.
+    pub struct PeerView {
+        /// Its value of [`Segment::own_view`].
+        pub view: [u64; 8],
+        /// Time of the request (CLOCK_MONOTONIC in microseconds); the answer is newer.
+        pub asked_at: u64,
+        pub sessions: u64,
+        /// Connections to all servers.
+        pub connections: u64,
+        pub is_paused: bool,
+    }
+}
+
+impl PeerView {
+    /// True if the member still answers.
+    pub fn is_recent(&self) -> bool {
+        clock::monotonic_micros() < self.valid_until()
+    }
+
+    /// Time at which the member counts as silent.
+    pub fn valid_until(&self) -> u64 {
+        self.asked_at.saturating_add(ANSWER_LIFETIME)
+    }
+}
+
+/// Part of each limit for server connections that this instance may use.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LimitShare {
+    /// Number of members, each of which gets one connection; 0 without a channel.
+    pub members: u8,
+    /// Number of members that divide the rest; 0 if this one is not among them.
+    pub busy: u8,
+    /// Position of this one among them.
+    pub rank: u8,
+}
+
+impl LimitShare {
+    /// Returns the part of a limit, given the connections that the other members still have.
+    pub fn of(self, limit: u64, elsewhere: u64) -> u64 {
+        let [members, busy, rank] = [self.members, self.busy, self.rank].map(u64::from);
+        let share = match (members, busy) {
+            (0 | 1, _) => return limit,
+            (_, 0) => 1,
+            _ => 1 + limit.saturating_sub(members + rank).div_ceil(busy),
+        };
+        share.min(limit.max(members).saturating_sub(elsewhere))
+    }
+}
+
+/// Identifies the connections or sessions that count towards one limit, on all members.
+pub type UsageKey = u32;
+
+/// Returns the key for the names that select connections or sessions.
+pub fn usage_key(names: impl Hash) -> UsageKey {
+    FixedState::default().hash_one(names) as UsageKey
+}
+
+/// A change of the data that the other members must learn of.
+#[derive(Clone, Copy)]
+pub(super) enum Change {
+    /// Commit with a write to this table slot.
+    Commit(usize),
+    /// Abandoned write to this table slot, which may take effect until this time.
+    Abandoned(usize, u64),
+    /// DDL in a database with this catalog epoch.
+    Catalog(usize),
+}
+
+fn group_of(place: usize) -> usize {
+    place.checked_sub(1).map_or(0, |place| 1 + place % (TABLE_GROUPS - 1))
+}
+
+fn peer_cell(index: usize) -> Option<Range<usize>> {
+    let start = PEERS_AT + index * size::<PeerView>();
+    (index < MAX_MEMBERS).then_some(start..start + size::<PeerView>())
+}
+
+impl Segment {
+    /// Prepares for other members. Only for the supervisor, before its first child.
+    pub fn expect_members(&self) {
+        self.store(Some(IS_JOINING), 1);
+        self.set_writes_known_until(0);
+        // Containers have equal process IDs, so the number must make a session ID unique.
+        self.store(Some(layout::SESSIONS_BEGUN), (random::uniform() * 1e12) as u64);
+    }
+
+    /// True if this program has a member channel.
+    pub fn has_channel(&self) -> bool {
+        self.load(Some(WRITES_KNOWN_UNTIL)) != 0
+    }
+
+    /// True until the settings of the other members are in force.
+    pub fn is_joining(&self) -> bool {
+        self.load(Some(IS_JOINING)) != 0
+    }
+
+    /// Lets the workers accept clients.
+    pub fn end_joining(&self) {
+        self.store(Some(IS_JOINING), 0);
+    }
+
+    /// Returns what the election tells the other members.
+    pub fn own_view(&self) -> [u64; 8] {
+        self.read(Some(OWN_VIEW..PEERS_AT))
+    }
+
+    /// Stores what the election tells the other members. Only for the watchdog process.
+    pub fn set_own_view(&self, view: [u64; 8]) {
+        self.write(Some(OWN_VIEW..PEERS_AT), &view);
+    }
+
+    /// Returns the last answer of a member, which may be this one.
+    pub fn peer_view(&self, member: usize) -> Option<PeerView> {
+        Some(self.read::<PeerView>(peer_cell(member))).filter(|row| row.asked_at != 0)
+    }
+
+    /// Stores the last answer of a member. Only for the channel process.
+    pub fn set_peer_view(&self, member: usize, row: Option<PeerView>) {
+        self.write(peer_cell(member), &row.unwrap_or_default());
+    }
+
+    /// Returns the part of the connection limits that this instance may use.
+    pub fn limit_share(&self) -> LimitShare {
+        let [members, busy, rank, ..] = self.load(Some(SHARE)).to_le_bytes();
+        LimitShare { members, busy, rank }
+    }
+
+    /// Changes the part of the connection limits. Only for the channel process.
+    pub fn set_limit_share(&self, LimitShare { members, busy, rank }: LimitShare) {
+        self.store(Some(SHARE), u32::from_le_bytes([members, busy, rank, 0]).into());
+        self.increment_generation();
+    }
+
+    /// Returns the count of all other members for a key; 0 if another key has taken its slot.
+    pub fn usage_elsewhere(&self, key: UsageKey) -> u64 {
+        let word = self.load(self.has_channel().then_some(USAGE_AT + key as usize % USAGE_SLOTS));
+        if word >> 32 == u64::from(key) { word & u64::from(u32::MAX) } else { 0 }
+    }
+
+    /// Replaces the counts of the other members. Only for the channel process.
+    pub fn set_usage_elsewhere(&self, counts: impl Iterator<Item = (UsageKey, u32)>) {
+        let mut words = vec![0; USAGE_SLOTS];
+        for (key, count) in counts {
+            words[key as usize % USAGE_SLOTS] = u64::from(key) << 32 | u64::from(count);
+        }
+        for (slot, word) in self.cell(Some(USAGE_AT..END)).iter().zip(words) {
+            slot.store(word, Ordering::Release);
+        }
+    }
+
+    /// True if no other member may have written for long without a notice.
+    pub fn knows_writes_of_members(&self, now_micros: u64) -> bool {
+        let until = self.load(Some(WRITES_KNOWN_UNTIL));
+        until == 0 || now_micros < until
+    }
+
+    /// Allows cached results until this time. Only for the channel process.
+    pub fn set_writes_known_until(&self, micros: u64) {
+        self.store(Some(WRITES_KNOWN_UNTIL), micros.max(1));
+    }
+
+    /// Makes the other members drop all cached results.
+    pub fn invalidate_results_elsewhere(&self) {
+        self.mark_change(Change::Commit(0));
+    }
+
+    fn markers(&self) -> &[AtomicU64] {
+        self.cell(self.has_channel().then_some(MARKERS_AT..USAGE_AT))
+    }
+
+    pub(super) fn mark_change(&self, change: Change) {
+        let marker = |index: usize| self.markers().get(index);
+        let count = |word: &AtomicU64| word.fetch_add(1, Ordering::AcqRel);
+        match change {
+            Change::Commit(place) => marker(group_of(place)).map(count),
+            Change::Abandoned(place, until) => {
+                marker(TABLE_GROUPS + group_of(place)).map(|word| word.fetch_max(until, Ordering::AcqRel))
+            }
+            Change::Catalog(place) => marker(2 * TABLE_GROUPS + place).map(count),
+        };
+    }
+
+    /// Returns a number that is equal on members whose change markers mean the same.
+    pub fn marker_format(&self) -> u32 {
+        usage_key(("markers", MARKERS, self.sizes().tables))
+    }
+
+    /// Returns the markers that sessions of this program have changed since the last call with `seen`.
+    pub fn take_changes(&self, seen: &mut Vec<u64>) -> Vec<usize> {
+        seen.resize(MARKERS, 0);
+        let (now, mut changed) = (clock::monotonic_micros(), Vec::new());
+        for (index, (word, seen)) in self.markers().iter().zip(seen).enumerate() {
+            let value = word.load(Ordering::Acquire);
+            if value != *seen && (index / TABLE_GROUPS != 1 || value > now) {
+                changed.push(index);
+            }
+            *seen = value;
+        }
+        changed
+    }
+
+    /// Invalidates the results and catalogs that another member has changed. Marks nothing, so no change returns there.
+    pub fn apply_changes(&self, markers: &[usize]) {
+        for marker in markers.iter().take(MARKERS) {
+            let group = marker % TABLE_GROUPS;
+            let last = if group == 0 { 0 } else { self.sizes().tables };
+            let places = (group..=last).step_by(TABLE_GROUPS - 1);
+            match marker / TABLE_GROUPS {
+                0 => self.note_commit_in(places),
+                1 => places.for_each(|place| _ = self.mark_place_uncertain(place, clock::monotonic_micros())),
+                _ => self.raise_epoch(group),
+            }
+        }
+    }
+
+    /// As above, if the changes are unknown.
+    pub fn apply_unknown_changes(&self) {
+        self.invalidate_catalogs();
+        self.apply_changes(&[0]);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shm::Sizes;
+
+    #[test]
+    fn shares_add_up_to_the_limit() {
+        for (limit, busy) in (1..30).flat_map(|limit| (1..=4).map(move |busy| (limit, busy))) {
+            let share = |rank| LimitShare { members: 4, busy: if rank < busy { busy } else { 0 }, rank };
+            assert_eq!((0..4).map(|rank| share(rank).of(limit, 0)).sum::<u64>(), limit.max(4));
+        }
+        let share = LimitShare { members: 3, busy: 3, rank: 0 };
+        assert_eq!([0, 7, 20].map(|elsewhere| share.of(9, elsewhere)), [3, 2, 0]);
+    }
+
+    #[test]
+    fn changes_reach_another_member_and_do_not_return() {
+        let [one, other] =
+            [(); 2].map(|()| Segment::create(Sizes { tables: 9000, ..Sizes::default() }).unwrap());
+        [one, other].iter().for_each(Segment::expect_members);
+        let tables = ["written", "abandoned", "other"].map(|name| Some(("db", name)));
+        let (commit, now, mut seen) = (other.commits(), clock::monotonic_micros(), Vec::new());
+        one.note_commit(&tables[..1]);
+        one.mark_uncertain(&tables[1..2], now);
+        one.invalidate_catalog("db");
+        other.apply_changes(&one.take_changes(&mut seen));
+        let is_current = |table| other.is_current([other.table_place(table)].into_iter(), commit, now);
+        assert_eq!(tables.map(is_current), [false, false, true]);
+        assert_eq!(other.catalog_epoch(Segment::catalog_place("db")), 1);
+        other.apply_changes(&[MARKERS, usize::MAX]);
+        assert!(one.take_changes(&mut seen).is_empty() && other.take_changes(&mut Vec::new()).is_empty());
+    }
+}

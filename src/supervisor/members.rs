@@ -1,0 +1,193 @@
+//! Passes commands of operators to the channel process, and adopts the settings of other members.
+
+use std::time::{Duration, Instant};
+
+use super::event_loop::Supervisor;
+use super::reply_queue::Outcome;
+use super::upgrade::{ServiceOwner, UPGRADE_IN_PROGRESS};
+use crate::admin::{self, DatabaseChange, StatementFingerprint, Weight};
+use crate::cluster::failover::{self, DETACHED, Input, NodeStates, Ticket};
+use crate::cluster::shared_settings::Setting;
+use crate::ipc::message::{Answer, CHANNEL, ChildCommand, Request};
+use crate::shm::{NodeStatus, QueryHold};
+use crate::sys::process::ProcessId;
+use crate::types::NodeId;
+
+/// Above the tickets of the failover manager, and below those of the watchdog.
+const FIRST_TICKET: Ticket = 1 << 61;
+
+/// Time limit for the channel process, which has shorter ones for the members.
+const CHANNEL_TIMEOUT: Duration = Duration::from_secs(18);
+
+const NO_CHANNEL: &str = "the other members have not confirmed this: the channel process does not answer";
+
+/// Commands that are answered when all members have executed them.
+#[derive(Default)]
+pub(super) struct SharedCommands {
+    count: u64,
+    /// Commands that this member still executes.
+    local: Vec<(Ticket, Request)>,
+    /// Deadlines of the commands that the channel process has.
+    sent: Vec<(Ticket, Instant)>,
+}
+
+impl SharedCommands {
+    /// Time at which the next command is given up.
+    pub(super) fn due(&self) -> Option<Instant> {
+        self.sent.first().map(|(_, deadline)| *deadline)
+    }
+}
+
+impl Supervisor {
+    /// Executes a request here, and then on the other members if it concerns them.
+    pub(super) fn handle_for_all_members(&mut self, request: Request, pid: ProcessId) -> Outcome {
+        use failover::Request::{Attach, Detach, ForceDetach};
+        let outcome = match request {
+            Request::Cancel { worker: None, pid, ref key, ticket }
+                if self.send_to_process(CHANNEL, ChildCommand::Cancel { pid, key: key.clone(), ticket }) =>
+            {
+                return Outcome::Answered(Answer::Done);
+            }
+            Request::CancelSession(id) | Request::TerminateSession(id)
+                if admin::find_session(&self.segment, id).is_none() =>
+            {
+                Outcome::Answered(Answer::Done)
+            }
+            Request::Failover(Attach { .. } | Detach { .. } | ForceDetach { .. })
+                if !self.config.watchdog_copies_nodes() =>
+            {
+                self.handle(request.clone(), pid)
+            }
+            Request::Pause
+            | Request::Resume
+            | Request::ChangeDatabase { .. }
+            | Request::BlockStatement { .. }
+            | Request::UnblockStatement(_)
+            | Request::SetWeight { .. }
+            | Request::InvalidateCache => self.handle(request.clone(), pid),
+            _ => return self.handle(request, pid),
+        };
+        match outcome {
+            Outcome::Answered(Answer::Done) => {
+                self.shared_commands.count += 1;
+                self.share(FIRST_TICKET + self.shared_commands.count, request)
+            }
+            Outcome::Deferred(ticket) => {
+                self.shared_commands.local.push((ticket, request));
+                outcome
+            }
+            Outcome::Answered(_) => outcome,
+        }
+    }
+
+    fn share(&mut self, ticket: Ticket, request: Request) -> Outcome {
+        if !self.send_to_process(CHANNEL, ChildCommand::Share(ticket, Box::new(request))) {
+            return Outcome::Answered(Answer::Refused(NO_CHANNEL.to_owned()));
+        }
+        self.shared_commands.sent.push((ticket, Instant::now() + CHANNEL_TIMEOUT));
+        Outcome::Deferred(ticket)
+    }
+
+    /// Defers a reply once more if the other members must confirm its command.
+    pub(super) fn await_members(&mut self, ticket: Ticket, answer: &Answer) -> Outcome {
+        self.shared_commands.sent.retain(|(sent, _)| *sent != ticket);
+        let command = self.shared_commands.local.extract_if(.., |(local, _)| *local == ticket).next();
+        match (command, answer) {
+            (Some((_, request)), Answer::Done | Answer::Draining) => self.share(ticket, request),
+            _ => Outcome::Answered(answer.clone()),
+        }
+    }
+
+    /// Gives up commands that the channel process has not answered; called once per loop.
+    pub(super) fn check_shared_commands(&mut self) {
+        if let Some(&(ticket, deadline)) = self.shared_commands.sent.first()
+            && deadline <= Instant::now()
+        {
+            self.complete_reply(ticket, &Answer::Refused(NO_CHANNEL.to_owned()));
+        }
+    }
+
+    /// Puts a setting of another member in force. The channel process repeats it until the answer is `Done`.
+    pub(super) fn adopt(&mut self, setting: Setting, value: Option<String>) -> Answer {
+        if self.service_owner == ServiceOwner::New {
+            return Answer::Refused(UPGRADE_IN_PROGRESS.to_owned());
+        }
+        let is_set = value.is_some();
+        let change =
+            |database, on, off| Request::ChangeDatabase { database, change: if is_set { on } else { off } };
+        let request = match (setting, value) {
+            (Setting::Pause, _) => {
+                let reason = "requested on another member";
+                if is_set {
+                    self.begin_pause(reason)
+                } else {
+                    self.end_pause(reason)
+                }
+                return Answer::Done;
+            }
+            (Setting::PausedDatabase(name), _) => change(name, DatabaseChange::Pause, DatabaseChange::Resume),
+            (Setting::DisabledDatabase(name), _) => {
+                change(name, DatabaseChange::Disable, DatabaseChange::Enable)
+            }
+            (Setting::Blocked(number), Some(reason)) => {
+                Request::BlockStatement { fingerprint: StatementFingerprint(number), reason }
+            }
+            (Setting::Blocked(number), None) => {
+                if self.segment.blocked_statements().all(|row| row.fingerprint != number) {
+                    return Answer::Done;
+                }
+                Request::UnblockStatement(StatementFingerprint(number))
+            }
+            (Setting::Detached(name), _) => {
+                return self.with_node(&name, is_set, |own, node| own.adopt_detached(node, is_set));
+            }
+            (Setting::Weight(name), value) => {
+                return self.with_node(&name, is_set, |own, node| own.adopt_weight(node, value));
+            }
+        };
+        self.apply_to_all_programs(request)
+    }
+
+    fn with_node(
+        &mut self,
+        name: &str,
+        is_set: bool,
+        adopt: impl FnOnce(&mut Self, NodeId) -> Answer,
+    ) -> Answer {
+        match self.config.node_with_shared_name(name) {
+            Some(node) => adopt(self, node),
+            None if is_set => Answer::Refused(format!("there is no node {name}")),
+            None => Answer::Done,
+        }
+    }
+
+    fn adopt_weight(&mut self, node: NodeId, value: Option<String>) -> Answer {
+        match value.map(|text| Weight::new(text.parse().unwrap_or(f64::NAN))) {
+            Some(Ok(weight)) => self.apply_to_all_programs(Request::SetWeight { node, weight }),
+            Some(Err(error)) => Answer::Refused(error.to_string()),
+            None => {
+                self.segment.set_weight(node, None);
+                Answer::Done
+            }
+        }
+    }
+
+    /// Changes only the status: the scripts have run on the member that got the command.
+    fn adopt_detached(&mut self, node: NodeId, is_detached: bool) -> Answer {
+        let (row, primary) = (self.segment.node(node), self.failover.manager.primary());
+        if failover::is_detached_by_operator(row.status, row.reason.as_str()) == is_detached {
+            return Answer::Done;
+        }
+        // A primary stays until it is replaced, and a failed node is detached when it returns.
+        if is_detached && (primary == Some(node) || row.status == NodeStatus::Down) {
+            return Answer::Draining;
+        }
+        let (status, reason) =
+            if is_detached { (NodeStatus::Down, DETACHED) } else { (NodeStatus::Waiting, "attached") };
+        crate::log!(Log, "node {node} was {reason} on another member");
+        let nodes = vec![(node, status, reason.to_owned())];
+        self.step_manager(Input::Import(NodeStates { nodes, primary, hold: QueryHold::Nothing }));
+        self.request_replication_check();
+        Answer::Done
+    }
+}
