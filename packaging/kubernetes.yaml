@@ -109,6 +109,11 @@ spec:
                 secretKeyRef:
                   name: pgbalancer-login
                   key: password
+            - name: PGPOOL_PARAMS_WD_AUTHKEY
+              valueFrom:
+                secretKeyRef:
+                  name: pgbalancer-login
+                  key: password
             - name: PGPOOL_PARAMS_SR_CHECK_USER
               valueFrom: *username
             - name: PGPOOL_PARAMS_BACKEND_HOSTNAME0
@@ -140,6 +145,8 @@ spec:
               containerPort: 5432
             - name: http
               containerPort: 8080
+            - name: members
+              containerPort: 9010
           startupProbe:
             httpGet: &live
               path: /healthz

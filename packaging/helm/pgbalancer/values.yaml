@@ -11,6 +11,9 @@ loginSecret: pgbalancer-login
 # a pod may change things.
 adminSecret: ""
 
+# Secret with the key password, by which the pods authenticate each other. Default: loginSecret.
+memberSecret: ""
+
 replicas: 2
 
 image:

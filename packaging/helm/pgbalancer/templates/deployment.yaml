@@ -47,6 +47,11 @@ spec:
                 secretKeyRef:
                   name: {{ .Values.loginSecret }}
                   key: password
+            - name: PGPOOL_PARAMS_WD_AUTHKEY
+              valueFrom:
+                secretKeyRef:
+                  name: {{ .Values.memberSecret | default .Values.loginSecret }}
+                  key: password
             {{- with $secret := .Values.adminSecret }}
             {{- range $variable, $key := dict "USER" "username" "PASSWORD" "password" }}
             - name: PGPOOL_PCP_{{ $variable }}
@@ -80,6 +85,8 @@ spec:
               containerPort: {{ .Values.parameters.port | default 5432 }}
             - name: http
               containerPort: {{ .Values.parameters.rest_api_port | default 8080 }}
+            - name: members
+              containerPort: {{ .Values.parameters.wd_channel_port | default 9010 }}
           startupProbe:
             httpGet: &live
               path: /healthz
