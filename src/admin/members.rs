@@ -1,7 +1,8 @@
 //! The members of the election, as the member channel and its reports need them.
 
 use crate::config::{Config, WdLeaderElection};
-use crate::shm::{FixedStr, Segment};
+use crate::shm::{FixedStr, MemberRow, Segment};
+use crate::watchdog::{self, Member};
 
 /// A member, possibly this one.
 #[derive(Clone, Copy)]
@@ -20,26 +21,28 @@ pub struct Instance {
 
 /// Returns the stored list of members.
 pub fn instances(segment: &Segment, config: &Config) -> Vec<Instance> {
-    let (members, election) = (segment.members(), segment.watchdog());
-    let all = members.into_iter().map(|(number, row)| {
-        let (name, port, own) = match config.wd_leader_election {
-            WdLeaderElection::Members => {
-                (number.to_string().as_str().into(), config.channel_port(number), config.own_member)
-            }
-            _ => (row.node_name, row.channel_port, election.own as usize),
-        };
-        let is_leader = election.leader() == Some(number);
-        Instance {
-            number,
-            name,
-            host: row.host,
-            port,
-            is_live: row.is_live(),
-            is_own: number == own,
-            is_leader,
-        }
-    });
-    all.collect()
+    let election = segment.watchdog();
+    let listed = |(number, row): (usize, MemberRow)| Instance {
+        number,
+        name: row.node_name,
+        host: row.host,
+        port: row.channel_port,
+        is_live: row.is_live(),
+        is_own: number == election.own as usize,
+        is_leader: election.leader() == Some(number),
+    };
+    // These are known also while the watchdog process does not run.
+    let configured = |Member { id, host, .. }| Instance {
+        name: id.to_string().as_str().into(),
+        host: host.as_str().into(),
+        port: config.channel_port(id),
+        is_own: id == config.own_member,
+        ..listed((id, segment.member(id)))
+    };
+    match config.use_watchdog && config.wd_leader_election == WdLeaderElection::Members {
+        true => watchdog::members(config).into_iter().map(configured).collect(),
+        false => segment.members().into_iter().map(listed).collect(),
+    }
 }
 
 /// Returns the name of this member, if it has a member channel.

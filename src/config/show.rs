@@ -336,8 +336,8 @@ mod tests {
         assert!(rows("heartbeat").is_empty());
         let all = rows("all");
         let one = PARAMETERS.iter().filter(|param| param.spec.nodes == Nodes::One).count();
-        // backend_max_connections and backend_password_command have only a common value here.
-        assert_eq!(all.len(), 14 + 24 + 3 + 2 + one);
+        // backend_max_connections, backend_password_command and wd_channel_port have only a common value here.
+        assert_eq!(all.len(), 14 + 24 + 3 + 3 + one);
     }
 
     #[test]

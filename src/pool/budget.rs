@@ -49,20 +49,15 @@ struct Usage {
     user: u64,
     database: u64,
     node: u64,
-    /// The same four numbers for all other members.
-    elsewhere: [u64; 4],
+    /// The same four numbers for all other members, each with the part that exceeds their shares.
+    elsewhere: [[u64; 2]; 4],
     share: LimitShare,
 }
 
-/// Returns the keys of the numbers in a `Usage`.
+/// Returns the keys of the numbers in a `Usage`. A surplus has the inverted key.
 fn usage_keys(node: &str, row: &PoolRow) -> [UsageKey; 4] {
     let (user, database) = (Some(row.user.as_str()), Some(row.database.as_str()));
     [(user, database), (user, None), (None, database), (None, None)].map(|names| usage_key((node, names)))
-}
-
-/// Returns the keys under which the other members count a connection to the node with this shared name.
-pub fn counted_keys(node: &str, row: &PoolRow) -> impl Iterator<Item = UsageKey> {
-    usage_keys(node, row).into_iter().skip(if row.is_exempt { 3 } else { 0 })
 }
 
 impl Budget {
@@ -93,6 +88,39 @@ impl Budget {
         server.map(|free| free - self.own_reserve.min(free / 10))
     }
 
+    /// Returns the limits for the numbers in a `Usage`.
+    fn limits(&self, node: NodeId, user: &str, database: &str, waited: Duration) -> [u64; 4] {
+        let reserve = if waited >= self.reserve_timeout { self.reserve_size } else { 0 };
+        [
+            if self.pool_size > 0 { self.pool_size + reserve } else { 0 },
+            limit_in_list(&self.users, user).unwrap_or(self.user),
+            limit_in_list(&self.databases, database).unwrap_or(self.database),
+            self.nodes.iter().find(|(id, _)| *id == node).map_or(0, |(_, limit)| *limit),
+        ]
+    }
+
+    /// Counts the connections of this instance for the other members: all, and those under each limit.
+    pub fn count_for_members(&self, segment: &Segment) -> (u64, BTreeMap<UsageKey, u32>) {
+        let (share, mut total, mut counts) = (segment.limit_share(), 0, BTreeMap::<_, u32>::new());
+        for (node, name) in &self.node_names {
+            segment.for_each_connection(*node, |_, row| {
+                total += 1;
+                let limits = self.limits(*node, row.user.as_str(), row.database.as_str(), Duration::MAX);
+                // An exempt connection counts only for its node.
+                let all =
+                    usage_keys(name, row).into_iter().zip(limits).skip(if row.is_exempt { 3 } else { 0 });
+                for (key, limit) in all.filter(|(_, limit)| *limit > 0) {
+                    let count = counts.entry(key).or_default();
+                    *count += 1;
+                    if u64::from(*count) > share.of(limit, [0; 2]) {
+                        *counts.entry(!key).or_default() += 1;
+                    }
+                }
+            });
+        }
+        (total, counts)
+    }
+
     /// Returns the limit that the counted connections exceed. `server`: number of connections that the server has
     /// for pgbalancer, if known; `waited`: waiting time of the client that needs the last connection.
     fn exceeded(
@@ -106,11 +134,7 @@ impl Budget {
         let is_over =
             |count: u64, limit: u64, elsewhere| limit > 0 && count > usage.share.of(limit, elsewhere);
         let [in_pool, of_user, to_database, to_node] = usage.elsewhere;
-        let reserve = if waited >= self.reserve_timeout { self.reserve_size } else { 0 };
-        let pool = if self.pool_size > 0 { self.pool_size + reserve } else { 0 };
-        let configured = self.nodes.iter().find(|(id, _)| *id == node).map_or(0, |(_, limit)| *limit);
-        let user = limit_in_list(&self.users, &key.user).unwrap_or(self.user);
-        let database = limit_in_list(&self.databases, &key.database).unwrap_or(self.database);
+        let [pool, user, database, configured] = self.limits(node, &key.user, &key.database, waited);
         match () {
             () if is_over(usage.pool, pool, in_pool) => Some(Limit::Pool),
             () if is_over(usage.user, user, of_user) => Some(Limit::User),
@@ -152,7 +176,8 @@ impl Usage {
         if let Some((_, name)) =
             budget.node_names.iter().find(|(id, _)| *id == node && usage.share.members > 1)
         {
-            usage.elsewhere = usage_keys(name, &wanted).map(|key| segment.usage_elsewhere(key));
+            usage.elsewhere =
+                usage_keys(name, &wanted).map(|key| [key, !key].map(|key| segment.usage_elsewhere(key)));
         }
         usage
     }
@@ -288,8 +313,10 @@ impl Pool {
         for ((is_in_use, node, key), slots) in pools {
             self.publish_rows(&segment, worker);
             // Other members close their own surplus.
-            let mut usage =
-                Usage { elsewhere: [0; 4], ..Usage::count(&segment, &self.settings.budget, node, &key) };
+            let mut usage = Usage {
+                elsewhere: Default::default(),
+                ..Usage::count(&segment, &self.settings.budget, node, &key)
+            };
             for slot in slots {
                 if self.settings.budget.exceeded(node, &key, usage, None, Duration::MAX).is_none() {
                     break;

@@ -28,7 +28,7 @@ use std::collections::HashMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-pub use budget::{Budget, counted_keys};
+pub use budget::Budget;
 pub use claims::YieldRequest;
 pub use holder::{Holder, ListenerId};
 pub use known_logins::{KnownLogin, LoginNeed};

@@ -73,15 +73,15 @@ pub struct LimitShare {
 }
 
 impl LimitShare {
-    /// Returns the part of a limit, given the connections that the other members still have.
-    pub fn of(self, limit: u64, elsewhere: u64) -> u64 {
+    /// Returns the part of a limit, given the connections of the other members, and how many exceed their shares.
+    pub fn of(self, limit: u64, [elsewhere, surplus]: [u64; 2]) -> u64 {
         let [members, busy, rank] = [self.members, self.busy, self.rank].map(u64::from);
         let share = match (members, busy) {
             (0 | 1, _) => return limit,
             (_, 0) => 1,
             _ => 1 + limit.saturating_sub(members + rank).div_ceil(busy),
         };
-        share.min(limit.max(members).saturating_sub(elsewhere))
+        share.saturating_sub(surplus).max(1).min(limit.max(members).saturating_sub(elsewhere))
     }
 }
 
@@ -267,10 +267,10 @@ mod tests {
     fn shares_add_up_to_the_limit() {
         for (limit, busy) in (1..30).flat_map(|limit| (1..=4).map(move |busy| (limit, busy))) {
             let share = |rank| LimitShare { members: 4, busy: if rank < busy { busy } else { 0 }, rank };
-            assert_eq!((0..4).map(|rank| share(rank).of(limit, 0)).sum::<u64>(), limit.max(4));
+            assert_eq!((0..4).map(|rank| share(rank).of(limit, [0; 2])).sum::<u64>(), limit.max(4));
         }
         let share = LimitShare { members: 3, busy: 3, rank: 0 };
-        assert_eq!([0, 7, 20].map(|elsewhere| share.of(9, elsewhere)), [3, 2, 0]);
+        assert_eq!([[6, 0], [4, 1], [7, 4], [9, 6]].map(|elsewhere| share.of(9, elsewhere)), [3, 2, 1, 0]);
     }
 
     #[test]

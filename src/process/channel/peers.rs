@@ -197,18 +197,11 @@ impl Channel {
         let is_busy = self.busy_until.get() > Some(Instant::now());
         // Before the connections are counted: later ones obey the share.
         self.publish_share(is_busy);
-        let (mut usage, mut connections) = (BTreeMap::new(), 0);
-        let mut count = |key| *usage.entry(key).or_default() += 1;
-        for (node, name) in config.shared_node_names() {
-            segment.for_each_connection(node, |_, row| {
-                connections += 1;
-                pool::counted_keys(&name, row).for_each(&mut count);
-            });
-        }
+        let (connections, mut usage) = pool::Budget::from_config(config).count_for_members(segment);
         if !config.shares_connections() {
             admin::sessions_in(segment)
                 .flat_map(|it| session::counted_keys(it.user, it.database))
-                .for_each(count);
+                .for_each(|key| *usage.entry(key).or_default() += 1);
         }
         let is_drained =
             |pause| admin::workers(segment).all(|(worker, _)| segment.drained_pause(worker) == pause);
