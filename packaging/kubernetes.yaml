@@ -89,6 +89,8 @@ spec:
         fsGroup: 1001
         seccompProfile:
           type: RuntimeDefault
+      # Includes preStop.
+      terminationGracePeriodSeconds: 40
       containers:
         - name: pgbalancer
           image: "pgbalancer:1.0.0"
@@ -128,6 +130,8 @@ spec:
               value: "5432"
             - name: PGPOOL_PARAMS_BACKEND_WEIGHT1
               value: "1"
+            - name: PGPOOL_PARAMS_DRAIN_TIMEOUT
+              value: "30"
             - name: PGPOOL_PARAMS_FAILOVER_ON_BACKEND_ERROR
               value: "off"
             - name: PGPOOL_PARAMS_NUM_INIT_CHILDREN
@@ -136,6 +140,8 @@ spec:
               value: "5432"
             - name: PGPOOL_PARAMS_PROFILE
               value: "recommended"
+            - name: PGPOOL_PARAMS_READ_AFTER_WRITE
+              value: "strict"
             - name: PGPOOL_PARAMS_REST_API_ALLOWED_HOSTS
               value: "pgbalancer-management,pgbalancer-management.default.svc"
             - name: PGPOOL_PARAMS_REST_API_LISTEN_ADDRESSES

@@ -30,6 +30,7 @@ check_chart() {
     render >"$WORK/default.yaml"
     [ -z "${UPDATE_MANIFEST:-}" ] || cp "$WORK/default.yaml" "$ROOT/packaging/kubernetes.yaml"
     check 'packaging/kubernetes.yaml is up to date' diff "$ROOT/packaging/kubernetes.yaml" "$WORK/default.yaml"
+    check 'one replica needs no strict reads' no grep strict <(render --set replicas=1)
     check 'large numbers keep their digits' grep '"10000000"' <(render -f - <<<'parameters: {delay_threshold: 10000000}')
     render --set tlsSecret=tls,adminSecret=admin,service.type=LoadBalancer,nodeSelector.disk=fast >"$WORK/more.yaml"
     check 'the Service for clients has no management port' \
@@ -40,7 +41,7 @@ check_chart() {
 # Writes the environment variables of the chart's container to $WORK/variables.
 write_variables() {
     render --set "servers[0].host=127.0.0.1,servers[0].port=$PRIMARY,servers[1].host=127.0.0.1,servers[1].port=$STANDBY" \
-        --set "adminSecret=admin,parameters.port=$PORT,parameters.rest_api_port=$REST,parameters.pcp_port=$(free_port)" |
+        --set "adminSecret=admin,drainSeconds=2,parameters.port=$PORT,parameters.rest_api_port=$REST,parameters.pcp_port=$(free_port)" |
         "$TARGET/venv/bin/python" -c '
 import sys, yaml
 secret = {"username": "pgbalancer", "password": "secret"}

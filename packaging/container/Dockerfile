@@ -20,6 +20,5 @@ RUN ln -s entrypoint.sh /opt/bitnami/scripts/pgpool/run.sh \
 
 USER 1001
 EXPOSE 5432 9999 9898
-STOPSIGNAL SIGINT
 HEALTHCHECK --start-period=30s CMD ["/opt/bitnami/scripts/pgpool/healthcheck.sh"]
 ENTRYPOINT ["/opt/bitnami/scripts/pgpool/entrypoint.sh"]

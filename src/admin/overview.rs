@@ -71,6 +71,9 @@ fn primary(context: &Context<'_>) -> Option<NodeId> {
 /// # Errors
 /// The reason why it would not be served.
 pub fn readiness(context: &Context<'_>) -> Result<(), String> {
+    if context.segment.is_draining() {
+        return Err("draining: this instance is shutting down".to_owned());
+    }
     if super::is_paused(context) {
         return Err("paused: new transactions wait until an operator resumes them".to_owned());
     }

@@ -105,7 +105,7 @@ fn launch(arguments: &Arguments, name: &OsStr) -> Launch {
         pcp_path: named_or(&arguments.pcp_path, "pcp.conf"),
         key_path: arguments.key_path.as_ref().map(absolute),
         foreground: arguments.foreground,
-        fast_stop: arguments.container.is_some(),
+        is_container: arguments.container.is_some(),
         debug: arguments.debug,
         discard_status: arguments.discard_status,
         program: Program::new(name),

@@ -1,4 +1,8 @@
-//! Structured lists: redirect preferences, connection limits, object relationships.
+//! Structured lists: redirect preferences, connection limits, object relationships, networks.
+
+use std::net::IpAddr;
+
+use ipnet::IpNet;
 
 use super::pattern;
 use crate::types::NodeId;
@@ -154,9 +158,35 @@ fn parse_relationship(item: &str) -> Result<Relationship, String> {
     })
 }
 
+/// Parses addresses and networks that are separated by commas.
+fn parse_networks(list: &str) -> impl Iterator<Item = Result<IpNet, String>> {
+    list.split(',').map(str::trim).filter(|item| !item.is_empty()).map(|item| {
+        let network = item.parse().or_else(|_| item.parse::<IpAddr>().map(IpNet::from));
+        network.map_err(|_| format!("\"{item}\" is neither an IP address nor a network such as 10.0.0.0/24"))
+    })
+}
+
+pub(super) fn check_networks(list: &str) -> Result<String, String> {
+    parse_networks(list).find_map(Result::err).map_or_else(|| Ok(list.to_owned()), Err)
+}
+
+/// True if a list of networks contains the address.
+pub fn is_in_networks(list: &str, address: IpAddr) -> bool {
+    parse_networks(list).flatten().any(|network| network.contains(&address.to_canonical()))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn networks_contain_their_addresses() {
+        let list = check_networks("10.0.0.0/24, 192.0.2.1,fd00::/8").unwrap();
+        let is_listed = |address: &str| is_in_networks(&list, address.parse().unwrap());
+        assert_eq!(["10.0.0.9", "::ffff:10.0.0.9", "192.0.2.1", "fd00::1"].map(is_listed), [true; 4]);
+        assert_eq!(["10.0.1.9", "192.0.2.2", "::1"].map(is_listed), [false; 3]);
+        assert!(check_networks("10.0.0.0/33").is_err() && check_networks("::1, localhost").is_err());
+    }
 
     #[test]
     fn limits_are_found_by_the_whole_name() {

@@ -43,8 +43,8 @@ pub use discovered::{DiscoveredNode, read_nodes, write_nodes};
 pub use enums::*;
 pub use field::PerNode;
 pub use lists::{
-    FunctionState, Redirect, RedirectTo, Relationship, limit_in_list, parse_function_states, parse_redirects,
-    parse_relationships,
+    FunctionState, Redirect, RedirectTo, Relationship, is_in_networks, limit_in_list, parse_function_states,
+    parse_redirects, parse_relationships,
 };
 pub use load::{Loaded, load, parse_text};
 pub use logging::{log_levels, log_settings};

@@ -175,6 +175,10 @@ parameters! {
             "Time between two TCP keepalives; 0: the system's default (pgbalancer only).";
         tcp_keepalives_count: i64 = int(0, 0, 127), Init,
             "Unanswered TCP keepalives that end a connection; 0: the system's default (pgbalancer only).";
+        drain_timeout: Duration = seconds(8, 0, INT_MAX), Reload,
+            "Time to close all sessions on SIGTERM in a container, or after an upgrade (pgbalancer only).";
+        upgrade_drain_delay: Option<Duration> = seconds(1800, 0, INT_MAX), Reload,
+            "Time after an upgrade until the old program closes its sessions; 0 means never (pgbalancer only).";
         child_life_time: Option<Duration> = seconds(300, 0, INT_MAX), Init,
             "Idle time after which a worker process is replaced; 0 disables this.";
         child_max_connections: i64 = int(0, 0, INT_MAX), Init,
@@ -234,6 +238,8 @@ parameters! {
             "File with user names and passwords for authentication; '' disables it.";
         authentication_timeout: Option<Duration> = seconds(60, 0, INT_MAX), Init,
             "Maximum time to complete client authentication; 0 means no limit.";
+        proxy_protocol_networks: String = checked("", lists::check_networks), Reload,
+            "Networks of TCP balancers, whose connections must begin with a PROXY header (pgbalancer only).";
         max_unfinished_logins: i64 = int(100, 0, INT_MAX), Reload,
             "Logins per address and worker that may wait for the client; 0 means no limit (pgbalancer only).";
         auth_failure_delay: Duration = millis(0, 0, 60_000), Reload,

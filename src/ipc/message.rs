@@ -186,6 +186,8 @@ pub enum ChildCommand {
     CancelOnOtherNodes(i32),
     /// Exit, unless a client has connected.
     ExitIfIdle,
+    /// Close this percentage of all sessions, each between two transactions.
+    Drain(u8),
     /// For the replication check: check the nodes now.
     CheckNodes,
     /// For the replication check: accept this node as the next primary.

@@ -41,6 +41,21 @@ impl Session {
         }
     }
 
+    /// True if the session is among this percentage of all sessions, and its client has no transaction and awaits nothing.
+    #[cold]
+    pub(super) fn is_drained(&self, client: &Client, percent: u8) -> bool {
+        // The factor spreads consecutive numbers evenly.
+        client.number().wrapping_mul(61) % 100 < u64::from(percent)
+            && client.input().is_empty()
+            && !client.is_blocked()
+            && match &self.kind {
+                SessionKind::Routed(session) => session.is_between_transactions(),
+                SessionKind::Replicated(session) => session.is_idle(),
+                SessionKind::Console(_) => true,
+                SessionKind::Login(_) | SessionKind::Walsender(_) | SessionKind::Closed => false,
+            }
+    }
+
     pub(super) fn is_all_answered(&self) -> bool {
         self.handler().is_none_or(|session| session.requests().is_all_answered())
     }
@@ -128,6 +143,13 @@ impl Session {
             (SessionKind::Login(login), SessionEvent::CancelDone) => login.on_cancel_done(ctx),
             (_, SessionEvent::Resumed) => ctx.client.wake(),
             _ => {}
+        }
+    }
+
+    /// Handles the connection of a new client.
+    pub fn on_accepted(&mut self, ctx: &mut Ctx<'_>) {
+        if let SessionKind::Login(login) = &mut self.kind {
+            login.on_accepted(ctx);
         }
     }
 

@@ -123,6 +123,12 @@ impl Session {
             {
                 session.return_spare_connections(ctx);
             }
+            if ctx.shared.drained_percent > 0 && self.is_drained(ctx.client, ctx.shared.drained_percent) {
+                ctx.fatal(
+                    "57P01",
+                    "terminating connection between transactions because pgbalancer is shutting down",
+                );
+            }
             if !ctx.client.is_woken() && !ctx.client.is_closed() {
                 return;
             }

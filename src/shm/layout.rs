@@ -138,8 +138,11 @@ const FAILURES_AT: usize = FAILOVERS_AT + FailoverReason::ALL.len();
 /// Number of traced statements that were sent to the collector, then of those that were dropped.
 pub(super) const SPANS: usize = FAILURES_AT + CountedFailure::COUNT;
 
+/// 1 while the sessions are being closed for a shutdown.
+pub(super) const DRAINING: usize = SPANS + 2;
+
 /// Number of the last commit with writes; other numbers only mark a time.
-pub(super) const LAST_WRITE: usize = SPANS + 2;
+pub(super) const LAST_WRITE: usize = DRAINING + 1;
 
 const EPOCHS_AT: usize = LAST_WRITE + 1;
 /// Catalog epochs; databases with the same hash share one.
@@ -628,6 +631,7 @@ mod tests {
         }
         CountedFailure::iter().for_each(|kind| mark(layout.failures(kind)..layout.failures(kind) + 1));
         mark(SPANS..SPANS + 2);
+        mark(DRAINING..DRAINING + 1);
         mark(LAST_WRITE..LAST_WRITE + 1);
         mark(layout.config_files().unwrap());
         for index in 0..EPOCHS {

@@ -52,6 +52,16 @@ impl Segment {
         }
     }
 
+    /// True while the sessions are being closed for a shutdown.
+    pub fn is_draining(&self) -> bool {
+        self.load(Some(layout::DRAINING)) != 0
+    }
+
+    /// Records the start of that. Only for the supervisor.
+    pub fn set_draining(&self) {
+        self.store(Some(layout::DRAINING), 1);
+    }
+
     /// Number of the last pause for which a worker has no older transaction left.
     pub fn drained_pause(&self, worker: usize) -> u64 {
         self.load(self.layout.drained_pause(worker))

@@ -218,7 +218,7 @@ impl Supervisor {
 
     fn timeout(&self) -> PollTimeout {
         let start = self.start_deadline.map(|_| Instant::now() + Duration::from_millis(50));
-        let stop = self.stopping.as_ref().and_then(Stopping::kill_at);
+        let stop = self.stopping.as_ref().and_then(|stopping| stopping.due(&self.config));
         let times = [
             self.processes.next_due(),
             start,

@@ -1,11 +1,15 @@
 //! Shutdown: smart waits for the clients, fast and immediate do not. All other waits have a time limit.
+//!
+//! Draining limits a smart shutdown. In the first half of `drain_timeout`, a growing share of the sessions is closed between
+//! transactions. The second half is left for running transactions, and a fast shutdown follows.
 
 use std::time::{Duration, Instant};
 
 use super::event_loop::Supervisor;
 use super::process_table::Role;
 use super::upgrade::ServiceOwner;
-use crate::ipc::message::StopMode;
+use crate::config::Config;
+use crate::ipc::message::{ChildCommand, StopMode};
 use crate::shm::EventKind;
 use crate::sys::notify::Notifier;
 use crate::sys::signals::{Number, Signal};
@@ -13,17 +17,44 @@ use crate::sys::signals::{Number, Signal};
 /// Time between the signal to exit and SIGKILL.
 const KILL_DELAY: Duration = Duration::from_secs(10);
 
+/// Number of steps in `drain_timeout`.
+const DRAIN_STEPS: u8 = 100;
+
 /// A shutdown in progress.
 pub(super) struct Stopping {
     mode: StopMode,
     /// When the remaining children are killed.
     kill_at: Option<Instant>,
+    drain: Option<Drain>,
     exit: u8,
 }
 
+/// Progress of draining.
+#[derive(Clone, Copy)]
+enum Drain {
+    /// The new program took over at this time; `upgrade_drain_delay` applies.
+    Delayed(Instant),
+    Running {
+        since: Instant,
+        step: u8,
+    },
+}
+
+impl Drain {
+    fn next_step(self, config: &Config) -> Option<Instant> {
+        match self {
+            Drain::Delayed(since) => Some(since + config.upgrade_drain_delay?),
+            Drain::Running { since, step } => {
+                Some(since + config.drain_timeout / DRAIN_STEPS.into() * step.into())
+            }
+        }
+    }
+}
+
 impl Stopping {
-    pub(super) fn kill_at(&self) -> Option<Instant> {
-        self.kill_at
+    /// Returns when the shutdown continues without an event.
+    pub(super) fn due(&self, config: &Config) -> Option<Instant> {
+        self.kill_at.or_else(|| self.drain?.next_step(config))
     }
 }
 
@@ -31,11 +62,43 @@ impl Supervisor {
     pub(super) fn stop_by(&mut self, signal: Signal) {
         let mode = match signal {
             Signal::Interrupt => StopMode::Fast,
-            Signal::Terminate if self.launch.fast_stop => StopMode::Fast,
+            Signal::Terminate if self.launch.is_container => return self.start_draining(),
             Signal::Quit => StopMode::Immediate,
             _ => StopMode::Smart,
         };
         self.stop(mode, crate::types::exit::OK);
+    }
+
+    fn start_draining(&mut self) {
+        if self.segment.is_draining() {
+            return;
+        }
+        self.segment.set_draining();
+        self.stop(StopMode::Smart, crate::types::exit::OK);
+        crate::log!(Log, "draining: closing all sessions within {} s", self.config.drain_timeout.as_secs());
+        if let Some(stopping) = &mut self.stopping {
+            stopping.drain = Some(Drain::Running { since: Instant::now(), step: 1 });
+        }
+    }
+
+    /// Takes the next step of draining, if it is due.
+    fn continue_draining(&mut self, now: Instant) {
+        let Some(Stopping { kill_at: None, drain: Some(drain), .. }) = &mut self.stopping else { return };
+        if drain.next_step(&self.config).is_none_or(|due| due > now) {
+            return;
+        }
+        match drain {
+            Drain::Delayed(_) => self.start_draining(),
+            Drain::Running { step: DRAIN_STEPS.., .. } => {
+                crate::log!(Warning, "draining: terminating the remaining sessions after drain_timeout");
+                self.stop(StopMode::Fast, crate::types::exit::OK);
+            }
+            Drain::Running { step, .. } => {
+                let percent = (*step * 2).min(100);
+                *step += 1;
+                self.send_to_workers(&ChildCommand::Drain(percent));
+            }
+        }
     }
 
     /// Starts a shutdown, or switches one in progress to a faster mode.
@@ -57,7 +120,10 @@ impl Supervisor {
         self.processes.stop_forking(true);
         self.note_event(EventKind::Stop, mode.name(), "");
         let kill_at = (mode != StopMode::Smart).then(|| Instant::now() + KILL_DELAY);
-        if mode == StopMode::Smart {
+        if mode == StopMode::Smart && self.segment.is_draining() {
+            // The REST API still answers probes.
+            self.processes.signal(signal, Role::serves_clients);
+        } else if mode == StopMode::Smart {
             // Processes with listening sockets close them; the others are needed until the last session ends.
             self.processes.signal(signal, |role| role.listener_purpose.is_some());
         } else {
@@ -66,12 +132,14 @@ impl Supervisor {
             // Nodes that fail from now on must not cause a failover: perhaps the whole host is shutting down.
             self.stop_failover();
         }
-        self.stopping = Some(Stopping { mode, kill_at, exit });
+        let drain = (self.service_owner == ServiceOwner::New).then(|| Drain::Delayed(Instant::now()));
+        self.stopping = Some(Stopping { mode, kill_at, drain, exit });
     }
 
     /// Takes the next step of a shutdown. Returns the exit code once it is complete.
     pub(super) fn continue_shutdown(&mut self) -> Option<u8> {
         let now = Instant::now();
+        self.continue_draining(now);
         let stopping = self.stopping.as_mut()?;
         // After an upgrade the old program lets its scripts finish, because only it gets their result.
         let hears = self.service_owner == ServiceOwner::New && stopping.mode == StopMode::Smart;

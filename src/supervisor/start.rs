@@ -44,8 +44,8 @@ pub struct Launch {
     pub key_path: Option<PathBuf>,
     /// Stay in the foreground (`-n`).
     pub foreground: bool,
-    /// SIGTERM disconnects the clients, as managers of containers expect (`--container`).
-    pub fast_stop: bool,
+    /// SIGTERM drains the sessions, since managers of containers wait only for a short time (`--container`).
+    pub is_container: bool,
     /// Log from DEBUG1 on (`-d`).
     pub debug: bool,
     /// Forget which nodes were down (`-D`).

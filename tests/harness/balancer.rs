@@ -216,6 +216,20 @@ impl Balancer {
         balancer
     }
 
+    /// Starts a prepared or stopped instance as the container image does, with its configuration in a volume.
+    pub(crate) fn start_as_container(&mut self) {
+        let volume = self.dir.path().join("volume");
+        std::fs::create_dir_all(&volume).unwrap();
+        process::write(&volume.join("pgpool.conf"), format!("include = '{}'\n", self.conf_path().display()));
+        process::write(&volume.join("pool_hba.conf"), "host all all all trust\n");
+        let volume = format!("PGPOOL_CONF_VOLUME={}", volume.display());
+        self.launcher =
+            ["env", &volume, "PGPOOL_PARAMS_PROFILE=recommended", "PGPOOL_PARAMS_LISTEN_ADDRESSES=127.0.0.1"]
+                .map(str::to_owned)
+                .into();
+        self.start_again(&[format!("--container={}", self.dir.path().display()).leak()]);
+    }
+
     /// Starts a prepared instance on another host.
     pub(crate) fn start_on(&mut self, host: &Host) {
         (self.launcher, self.host) = (host.launcher(), host.address.clone());

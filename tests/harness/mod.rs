@@ -6,6 +6,7 @@ pub(crate) mod client;
 pub(crate) mod cluster;
 pub(crate) mod crowd;
 mod databases;
+pub(crate) mod haproxy;
 pub(crate) mod history;
 pub(crate) mod http;
 pub(crate) mod load;

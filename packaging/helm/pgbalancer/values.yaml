@@ -22,7 +22,10 @@ image:
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# Any parameters of pgbalancer.conf.
+# Time in which a stopped pod closes its sessions. Transactions get at least half of it.
+drainSeconds: 30
+
+# Any parameters of pgbalancer.conf. With several replicas, the default of read_after_write is strict.
 parameters:
   profile: recommended
   # A pod without a CPU limit sees all processors of its host.

@@ -1,5 +1,6 @@
 //! Dispatch of events to sessions and to the other parts of the worker.
 
+use std::net::IpAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
@@ -109,6 +110,9 @@ impl Worker {
                 Some(FromSupervisor::Command(ChildCommand::ExitIfIdle)) => {
                     self.exit_when_idle = self.is_unused()
                 }
+                Some(FromSupervisor::Command(ChildCommand::Drain(percent))) => {
+                    self.sessions.drain(&mut self.net, percent)
+                }
                 Some(FromSupervisor::Command(ChildCommand::CloseIdle(room))) => {
                     self.sessions.pool.close_idle_matching(&mut self.net, room, self.sessions.shared.now);
                 }
@@ -190,19 +194,11 @@ impl Worker {
                 self.row.client_connections += 1;
                 self.write_row();
                 let shared = &self.sessions.shared;
-                let mut client =
+                let client =
                     Client::new(slot, client, peer, shared.segment.next_session_number(), shared.now);
                 let session = Session::new(deadline, self.needs_reserved_connections(0));
-                match peer.ip().filter(|_| self.sessions.shared.common.config.log_hostname) {
-                    Some(ip) => match self.names.resolve(ip, self.sessions.shared.now) {
-                        HostName::Known(name) => {
-                            client.log_connection(&self.sessions.shared.common.config, Some(name))
-                        }
-                        HostName::Wait => client.expect_host_name(),
-                    },
-                    None => client.log_connection(&self.sessions.shared.common.config, None),
-                }
                 self.sessions.add(client, session);
+                self.with_session(slot, Session::on_accepted);
                 if !self.sessions.has_free_slot() {
                     self.sessions.limit_unfinished_logins(&mut self.net);
                 }
@@ -226,6 +222,13 @@ impl Worker {
                     session.on_external_result(ctx, answer);
                 }
             });
+        }
+    }
+
+    /// Passes the host name of a client to its session, now or after a lookup.
+    pub(super) fn find_host_name(&mut self, slot: SessionSlot, ip: IpAddr) {
+        if let HostName::Known(name) = self.names.resolve(ip, self.sessions.shared.now) {
+            self.with_session(slot, |_, ctx| ctx.on_host_name(&name));
         }
     }
 

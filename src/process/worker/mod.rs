@@ -342,6 +342,7 @@ impl Worker {
             WorkerTask::Command { client, session, number, actor, command } => {
                 self.command(CommandRequester { client, session, number }, actor, command);
             }
+            WorkerTask::FindHostName { client, ip } => self.find_host_name(client, ip),
             WorkerTask::RunAuthQuery(lookup) => self.auth_queries.start(&self.sessions.shared, &lookup),
             WorkerTask::CheckSuperuser(check) => self.auth_queries.check_superuser(&check),
             WorkerTask::SendErrorLater { client, from, bytes } => {

@@ -7,9 +7,10 @@ use std::time::Instant;
 
 use smallvec::{SmallVec, smallvec};
 
-use super::{Client, Stage};
+use super::{Client, Ctx, Stage};
 use crate::net::Peer;
 use crate::pool::Key;
+use crate::session::worker::WorkerTask;
 use crate::shm::Admission;
 use crate::sys::random;
 use crate::wire::backend;
@@ -36,12 +37,21 @@ pub(crate) struct ClientIdentity {
     pub(super) admission: Admission,
 }
 
-impl Client {
-    /// Records that the client's host name is being looked up; then the connection is logged.
-    pub fn expect_host_name(&mut self) {
-        self.identity.awaits_host_name = true;
+impl Ctx<'_> {
+    /// Sets the address of the client, and logs the connection. With `log_hostname`, that waits for the name.
+    pub(crate) fn announce_peer(&mut self, peer: Peer) {
+        self.client.identity.peer = peer;
+        match peer.ip().filter(|_| self.config.log_hostname) {
+            Some(ip) => {
+                self.client.identity.awaits_host_name = true;
+                self.shared.tasks.push(WorkerTask::FindHostName { client: self.client.slot(), ip });
+            }
+            None => self.client.log_connection(&self.config, None),
+        }
     }
+}
 
+impl Client {
     /// True if the session waits for the host name of this address.
     pub fn is_expecting_host_name(&self, ip: IpAddr) -> bool {
         self.identity.awaits_host_name && self.identity.peer.ip() == Some(ip)

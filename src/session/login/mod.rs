@@ -2,6 +2,7 @@
 
 mod authentication;
 mod first_server;
+mod proxy_protocol;
 mod replication;
 mod startup;
 mod user_lookup;
@@ -58,6 +59,8 @@ pub(crate) struct Login {
 
 #[derive(Default)]
 enum LoginPhase {
+    /// The connection comes from one of the `proxy_protocol_networks`.
+    AwaitingProxyHeader,
     /// No startup packet received yet.
     #[default]
     AwaitingStartup,
@@ -93,6 +96,7 @@ impl Login {
     #[inline(never)]
     pub(crate) fn on_message(&mut self, ctx: &mut Ctx<'_>, rest: &[u8]) -> Step {
         match self.phase {
+            LoginPhase::AwaitingProxyHeader => self.proxy_header(ctx, rest),
             LoginPhase::AwaitingStartup => self.first_packet(ctx, rest),
             LoginPhase::Authenticating { .. } => {
                 self.password_message(ctx, frame::header(rest)?.ok_or(Halt::Incomplete)?, rest)
@@ -125,7 +129,7 @@ impl Login {
     /// Returns since when the login waits for the client. Waits for servers do not count.
     pub(crate) fn awaits_client_since(&self, client: &Client) -> Option<Instant> {
         match self.phase {
-            LoginPhase::AwaitingStartup => Some(client.started()),
+            LoginPhase::AwaitingProxyHeader | LoginPhase::AwaitingStartup => Some(client.started()),
             LoginPhase::Authenticating { .. } => self.asked_at,
             _ => None,
         }

@@ -45,6 +45,14 @@ impl Routed {
             && (!self.servers.has_open_transaction(&self.state) || self.state.is_aborted())
     }
 
+    /// True if the client has all its responses, and knows of no transaction.
+    pub(crate) fn is_between_transactions(&self) -> bool {
+        self.requests.is_all_answered()
+            && self.state.status() == TxStatus::Idle
+            && !self.requests.skip_to_sync()
+            && !self.channels.is_ready_held()
+    }
+
     /// True if the session is limited, and not idle outside a transaction.
     pub(crate) fn may_exceed_limit(&self, client: &Client) -> bool {
         self.limits.is_limited()

@@ -509,6 +509,12 @@ impl SessionTable {
         }
     }
 
+    /// Ends this percentage of all sessions, each as soon as it is between transactions.
+    pub fn drain(&mut self, wire: &mut dyn Transport, percent: u8) {
+        self.shared.drained_percent = percent;
+        self.run_steps(wire, |_, it| it.session.is_drained(&it.client, percent), |_, _| {});
+    }
+
     /// Ends all sessions with this error.
     pub fn shut_all(&mut self, wire: &mut dyn Transport, code: &str, message: &str) {
         for slot in (0..self.slots.len() as u32).map(SessionSlot) {

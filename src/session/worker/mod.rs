@@ -60,6 +60,8 @@ pub struct WorkerState {
     pub auth: LoginRules,
     /// Traces statements, if `otlp_endpoint` is set.
     pub tracer: Option<Tracer>,
+    /// Percentage of the sessions that end as soon as they are between transactions.
+    pub drained_percent: u8,
     /// Time of the current event.
     pub now: Instant,
     pub clock: WorkerClock,
@@ -151,6 +153,7 @@ impl WorkerState {
             cache: None,
             auth: LoginRules::default(),
             tracer: None,
+            drained_percent: 0,
             now,
             // In shared memory, 0 means never.
             clock: WorkerClock { unix_now: 0, origin: now, origin_micros: 1 },

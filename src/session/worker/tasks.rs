@@ -26,6 +26,8 @@ pub enum WorkerTask {
     Unreachable { node: NodeId, reason: String, cause: Cause },
     /// Have the supervisor execute a command of the session with this number in this slot.
     Command { client: SessionSlot, session: u64, number: u64, actor: Actor, command: Command },
+    /// Look up the name of the client in this slot, for `log_hostname`.
+    FindHostName { client: SessionSlot, ip: IpAddr },
     /// Run `auth_query` for a new client.
     RunAuthQuery(Arc<UserLookup>),
     /// Ask the servers whether the user of a session is a superuser.

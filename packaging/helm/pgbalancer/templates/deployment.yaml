@@ -27,6 +27,8 @@ spec:
       imagePullSecrets:
         {{- toYaml . | nindent 8 }}
       {{- end }}
+      # Includes preStop.
+      terminationGracePeriodSeconds: {{ add .Values.drainSeconds 10 }}
       containers:
         - name: pgbalancer
           image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
@@ -74,6 +76,8 @@ spec:
             {{- $management := printf "%s-management" (trunc 52 .Release.Name) }}
             {{- $defaults := dict
               "port" 5432
+              "drain_timeout" .Values.drainSeconds
+              "read_after_write" (gt (int .Values.replicas) 1 | ternary "strict" "global")
               "rest_api_allowed_hosts" (printf "%s,%s.%s.svc" $management $management .Release.Namespace)
               "rest_api_listen_addresses" "*" }}
             {{- range $name, $value := merge (deepCopy .Values.parameters) $defaults }}

@@ -1,0 +1,97 @@
+//! PROXY protocol: rules, limits and logs see the client behind a TCP balancer.
+
+use crate::harness::balancer::Conf;
+use crate::harness::client::PROTOCOL_3_0;
+use crate::harness::{Balancer, Client, shared, wait};
+
+fn start(networks: &str, rule: &str, change: impl FnOnce(Conf) -> Conf) -> Balancer {
+    let conf = Conf::of(shared()).set("proxy_protocol_networks", &format!("'{networks}'"));
+    Balancer::start_with(
+        change(conf.set("enable_pool_hba", "on").set("log_connections", "on")),
+        &[("pool_hba.conf", rule)],
+    )
+}
+
+/// Sends a header byte by byte.
+fn open(balancer: &Balancer, header: &str) -> Client {
+    let mut client = Client::open(&balancer.target("postgres"));
+    header.bytes().for_each(|byte| client.send_raw(&[byte]));
+    client
+}
+
+fn log_in(balancer: &Balancer, mut client: Client) -> Result<(), String> {
+    client.send_startup(&balancer.target("postgres"), PROTOCOL_3_0, &[]).map_err(|error| error.message)
+}
+
+const HEADER: &str = "PROXY TCP4 192.0.2.7 192.0.2.1 4711 5432\r\n";
+const RULE: &str = "host all all 192.0.2.7/32 trust\n";
+
+#[test]
+fn only_listed_networks_send_exactly_one_header() {
+    let mut balancer = start("127.0.0.0/8", RULE, |conf| conf);
+    assert_eq!(log_in(&balancer, open(&balancer, HEADER)), Ok(()));
+    balancer.wait_log("connecting host=192.0.2.7 port=4711");
+    for (header, part) in [
+        ("PROXY TCP6 2001:db8::7 ::1 4711 5432\r\n", "2001:db8::7"),
+        ("PROXY UNKNOWN\r\n", "127.0.0.1"),
+        ("", "valid PROXY header"),
+    ] {
+        assert!(log_in(&balancer, open(&balancer, header)).is_err());
+        balancer.wait_log(part);
+    }
+    let assert_refused = |mut client: Client| {
+        client.send_raw(HEADER.as_bytes());
+        assert_eq!(client.read().unwrap().report().code, "08P01");
+    };
+    assert_refused(open(&balancer, HEADER));
+    balancer.stop();
+    assert_refused(open(&start("10.0.0.0/8", RULE, |conf| conf), ""));
+}
+
+#[test]
+fn unfinished_logins_count_for_the_address_of_the_client() {
+    let balancer = start("127.0.0.1", RULE, |conf| {
+        conf.set("max_unfinished_logins", "1").set("num_init_children", "1").set("sessions_per_child", "4")
+    });
+    let open_as = |header: &str, port: &str| {
+        let client = open(&balancer, &header.replace("4711", port));
+        balancer.wait_log(&format!("port={port}"));
+        client
+    };
+    let (oldest, other) = (open_as(HEADER, "1"), HEADER.replace(".7 ", ".8 "));
+    let mut others = ["2", "3", "4"].map(|port| open_as(&other, port));
+    assert_eq!(others[0].read().unwrap().report().code, "53300");
+    assert_eq!(log_in(&balancer, oldest), Ok(()));
+}
+
+mod interop {
+    use super::*;
+    use crate::harness::certs::Authority;
+    use crate::harness::haproxy::Haproxy;
+    use crate::harness::tools;
+
+    #[test]
+    fn haproxy_passes_addresses_tls_and_cancel_requests() {
+        let authority = Authority::new();
+        let pair = authority.sign("host", "host", "DNS:localhost");
+        let balancers = [start(Haproxy::SOURCE, "host all all 127.0.0.1/32 trust\n", |conf| {
+            conf.set("ssl", "on")
+                .set("ssl_cert", &format!("'{}'", pair.cert.display()))
+                .set("ssl_key", &format!("'{}'", pair.key.display()))
+        })];
+        for options in ["send-proxy check", "send-proxy-v2 proxy-v2-options crc32c check"] {
+            let haproxy = Haproxy::start(&balancers, "postgres", options);
+            tools::run(tools::psql(&haproxy.target).env("PGSSLMODE", "require").args(["-c", "SELECT 1"]))
+                .succeeded();
+            let mut client = Client::connect(&haproxy.target);
+            balancers[0].wait_log(&format!("host=127.0.0.1 port={}", client.local_port()));
+            client.simple("SELECT pg_sleep(60)").send();
+            wait::until_true("the cancellation", || {
+                client.cancel();
+                client.has_unread_data()
+            });
+            assert_eq!(client.read_until_ready().error_code(), "57014");
+        }
+        assert!(!balancers[0].log_contains("FATAL"));
+    }
+}

@@ -1,0 +1,52 @@
+//! A real HAProxy in front of instances.
+
+use std::fmt::Write;
+use std::net::TcpStream;
+use std::process::{Child, Command, Stdio};
+
+use super::{Balancer, ConnectTarget, ports, process, tier, wait};
+
+/// A TCP balancer, killed when dropped.
+pub(crate) struct Haproxy {
+    pub(crate) target: ConnectTarget,
+    child: Child,
+    _dir: tempfile::TempDir,
+}
+
+impl Haproxy {
+    /// Address from which it connects to the instances.
+    pub(crate) const SOURCE: &str = "127.0.0.2";
+
+    /// Starts it with these further options for each `server`.
+    pub(crate) fn start(instances: &[Balancer], database: &str, options: &str) -> Haproxy {
+        tier::require_interop();
+        let (dir, port) = (process::server_dir("haproxy"), ports::free());
+        let mut text = format!(
+            "global\n maxconn 200\nlisten postgres\n bind 127.0.0.1:{port}\n mode tcp\n balance roundrobin\n option redispatch 1\n \
+             timeout connect 10s\n timeout client 1h\n timeout server 1h\n source {}\n",
+            Haproxy::SOURCE
+        );
+        for port in instances.iter().map(|instance| instance.target(database).port) {
+            writeln!(text, " server port{port} 127.0.0.1:{port} {options}").unwrap();
+        }
+        let path = dir.path().join("haproxy.cfg");
+        process::write(&path, text);
+        let child = Command::new("/usr/sbin/haproxy")
+            .args(["-db", "-f"])
+            .arg(path)
+            .stdin(Stdio::null())
+            .spawn()
+            .unwrap();
+        let haproxy =
+            Haproxy { target: ConnectTarget { port, ..instances[0].target(database) }, child, _dir: dir };
+        wait::until_true("HAProxy to listen", || TcpStream::connect(("127.0.0.1", port)).is_ok());
+        haproxy
+    }
+}
+
+impl Drop for Haproxy {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
