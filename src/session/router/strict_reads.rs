@@ -2,6 +2,7 @@
 //!
 //! A standby must have replayed a position that the primary had after that arrival. Commit numbers order arrivals and queries.
 
+use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use super::Router;
@@ -11,6 +12,7 @@ use crate::session::halt::{Halt, WaitFor};
 use crate::session::requests::Requests;
 use crate::session::servers::Servers;
 use crate::session::state::{ServerState, is_read};
+use crate::session::worker::WaitingRead;
 use crate::sql::{Kind, ParsedQuery};
 use crate::types::NodeId;
 
@@ -22,8 +24,8 @@ pub(super) struct Arrival {
     /// Queries with this commit number or a higher one were sent after the input had arrived.
     commit: u64,
     at: Instant,
-    /// The first answer to such a query. Under load, no standby ever has the newest one.
-    position: Option<u64>,
+    /// Standby that was last considered for a read.
+    standby: NodeId,
 }
 
 share_default!(Option<Arrival>);
@@ -39,7 +41,7 @@ impl Router {
         self.arrival.get_or_insert_with(|| Arrival {
             commit: ctx.shared.segment.commits() + 1,
             at: ctx.shared.now,
-            position: None,
+            standby: 0,
         })
     }
 
@@ -58,8 +60,8 @@ impl Router {
         standby: NodeId,
     ) -> Result<bool, Question> {
         let arrival = self.arrival(ctx);
-        arrival.position = arrival.position.or(ctx.shared.position_queries.position_after(arrival.commit));
-        let needed = arrival.position;
+        arrival.standby = standby;
+        let needed = ctx.shared.position_queries.position_after(arrival.commit);
         self.stays_on_primary =
             self.stays_on_primary || !self.has_position(ctx, state, servers, standby, needed)?;
         Ok(!self.stays_on_primary)
@@ -83,12 +85,16 @@ impl Router {
         servers: &Servers,
         question: &Question,
     ) -> bool {
+        // Queries for a move of `monotonic_reads` are rare, and need other positions.
+        let node = self
+            .node_for_shared_query(ctx, question)
+            .filter(|_| requests.is_all_answered() && !self.has_turn);
+        let Some((node, arrival)) = node.zip(self.arrival.as_ref()) else { return false };
         // The other session may wait for a connection of this one.
-        let key = servers.links().is_empty().then(|| ctx.client.key());
-        requests.is_all_answered()
-            && self
-                .node_for_shared_query(ctx, question)
-                .is_some_and(|node| ctx.shared.position_queries.join(ctx.client.slot(), node, key))
+        let key = servers.links().is_empty().then(|| Rc::clone(ctx.client.key()));
+        ctx.shared
+            .position_queries
+            .join(WaitingRead::new(ctx.client.slot(), arrival.commit, arrival.standby, key), node)
     }
 
     /// Lets other sessions wait for the answer to a question. `halt`: result of the attempt to send it.

@@ -446,9 +446,11 @@ impl SessionTable {
 
     /// Retries the sessions that wait for a query of another one, if that has ended.
     fn end_position_waits(&mut self, wire: &mut dyn Transport) {
-        while let Some(slots) = self.shared.position_queries.take_ended() {
-            for slot in slots {
-                if self.client(slot).is_some_and(|client| client.wait() == Some(WaitFor::Position)) {
+        while let Some(reads) = self.shared.position_queries.take_ended() {
+            for read in reads {
+                if let Some(slot) = read.wait_again(&mut self.shared)
+                    && self.client(slot).is_some_and(|client| client.wait() == Some(WaitFor::Position))
+                {
                     self.run_step(wire, slot, |_, ctx| ctx.client.wake());
                 }
             }

@@ -31,6 +31,7 @@ use pinned_sessions::PinnedSessions;
 use position_queries::PositionQueries;
 
 pub(super) use observed::Move;
+pub(super) use position_queries::WaitingRead;
 pub use tasks::{CancelTarget, UserLookup, WorkerTask};
 
 /// Number of texts in the parse cache of a worker.
