@@ -17,6 +17,52 @@ spec:
       app.kubernetes.io/instance: pgbalancer
 
 ---
+# Source: pgbalancer/templates/role.yaml
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: pgbalancer
+  labels:
+    app.kubernetes.io/name: pgbalancer
+    app.kubernetes.io/instance: pgbalancer
+    app.kubernetes.io/version: "1.0.0"
+    app.kubernetes.io/managed-by: Helm
+---
+# Source: pgbalancer/templates/role.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: pgbalancer
+  labels:
+    app.kubernetes.io/name: pgbalancer
+    app.kubernetes.io/instance: pgbalancer
+    app.kubernetes.io/version: "1.0.0"
+    app.kubernetes.io/managed-by: Helm
+rules:
+  - apiGroups: [coordination.k8s.io]
+    resources: [leases]
+    resourceNames: ["pgbalancer"]
+    verbs: [get, create, update]
+---
+# Source: pgbalancer/templates/role.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: pgbalancer
+  labels:
+    app.kubernetes.io/name: pgbalancer
+    app.kubernetes.io/instance: pgbalancer
+    app.kubernetes.io/version: "1.0.0"
+    app.kubernetes.io/managed-by: Helm
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: Role
+  name: pgbalancer
+subjects:
+  - kind: ServiceAccount
+    name: pgbalancer
+
+---
 # Source: pgbalancer/templates/service.yaml
 apiVersion: v1
 kind: Service
@@ -82,7 +128,7 @@ spec:
         app.kubernetes.io/name: pgbalancer
         app.kubernetes.io/instance: pgbalancer
     spec:
-      automountServiceAccountToken: false
+      serviceAccountName: pgbalancer
       securityContext:
         runAsNonRoot: true
         runAsUser: 1001
@@ -130,6 +176,10 @@ spec:
               value: "5432"
             - name: PGPOOL_PARAMS_BACKEND_WEIGHT1
               value: "1"
+            - name: PGPOOL_PARAMS_HOSTNAME0
+              valueFrom:
+                fieldRef:
+                  fieldPath: status.podIP
             - name: PGPOOL_PARAMS_DRAIN_TIMEOUT
               value: "30"
             - name: PGPOOL_PARAMS_FAILOVER_ON_BACKEND_ERROR
@@ -146,6 +196,12 @@ spec:
               value: "pgbalancer-management,pgbalancer-management.default.svc"
             - name: PGPOOL_PARAMS_REST_API_LISTEN_ADDRESSES
               value: "*"
+            - name: PGPOOL_PARAMS_USE_WATCHDOG
+              value: "on"
+            - name: PGPOOL_PARAMS_WD_KUBERNETES_LEASE
+              value: "pgbalancer"
+            - name: PGPOOL_PARAMS_WD_LEADER_ELECTION
+              value: "kubernetes"
           ports:
             - name: postgresql
               containerPort: 5432

@@ -31,14 +31,14 @@ pub(crate) fn configure(trusted: RootCerts, identity: Option<ClientCert>) -> Con
 
 /// Why a request has failed.
 pub(crate) enum HttpError {
-    /// The server has answered with an error status.
-    Refused(String),
+    /// The server has answered with this error status.
+    Refused(u16, String),
     /// There is no usable answer in time.
     Failed(String),
 }
 
 impl From<HttpError> for String {
-    fn from((HttpError::Refused(text) | HttpError::Failed(text)): HttpError) -> String {
+    fn from((HttpError::Refused(_, text) | HttpError::Failed(text)): HttpError) -> String {
         text
     }
 }
@@ -67,6 +67,28 @@ impl HttpClient {
     /// There is no usable answer in time.
     pub(crate) fn get<T: DeserializeOwned>(&self, url: &str) -> Result<T, String> {
         Ok(read(url, self.0.get(url).call())?)
+    }
+
+    /// Sends a GET request, with `token` as its Authorization header.
+    ///
+    /// # Errors
+    /// There is no usable answer in time.
+    pub(crate) fn get_as<T: DeserializeOwned>(&self, url: &str, token: &str) -> Result<T, HttpError> {
+        read(url, self.0.get(url).header("Authorization", token).call())
+    }
+
+    /// Sends a PUT request, with `token` as its Authorization header.
+    ///
+    /// # Errors
+    /// There is no usable answer in time.
+    pub(crate) fn put<T: DeserializeOwned>(
+        &self,
+        url: &str,
+        token: &str,
+        body: &Value,
+    ) -> Result<T, HttpError> {
+        let request = self.0.put(url).content_type("application/json").header("Authorization", token);
+        read(url, request.send(body.to_string()))
     }
 
     /// Sends a POST request, with `token` as its Authorization header.
@@ -98,7 +120,10 @@ fn read<T: DeserializeOwned>(
         let text = String::from_utf8_lossy(&body);
         let text: String =
             text.chars().filter(|letter| !letter.is_control()).take(MAX_ERROR_LENGTH).collect();
-        return Err(HttpError::Refused(format!("{url}: {}: {text}", response.status())));
+        return Err(HttpError::Refused(
+            response.status().as_u16(),
+            format!("{url}: {}: {text}", response.status()),
+        ));
     }
     serde_json::from_slice(&body)
         .map_err(|error| HttpError::Failed(format!("{url}: unexpected answer: {error}")))

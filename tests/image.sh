@@ -47,7 +47,8 @@ import sys, yaml
 secret = {"username": "pgbalancer", "password": "secret"}
 deployment = next(part for part in yaml.safe_load_all(sys.stdin) if part["kind"] == "Deployment")
 for variable in deployment["spec"]["template"]["spec"]["containers"][0]["env"]:
-    value = variable.get("value") or secret[variable["valueFrom"]["secretKeyRef"]["key"]]
+    address = "fieldRef" in variable.get("valueFrom", {}) and "127.0.0.1"
+    value = variable.get("value") or address or secret[variable["valueFrom"]["secretKeyRef"]["key"]]
     print(variable["name"] + "=" + value)' >"$WORK/variables"
 }
 

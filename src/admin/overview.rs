@@ -2,6 +2,7 @@
 
 use super::nodes::{self, node_row};
 use super::{Context, NodeFault, process_workers, status_text};
+use crate::cluster::view::{ClusterView, NO_LEASE};
 use crate::config::Backend;
 use crate::shm::QueryHold;
 use crate::types::NodeId;
@@ -90,6 +91,9 @@ pub fn readiness(context: &Context<'_>) -> Result<(), String> {
         }
         QueryHold::Transactions => return Err("new transactions wait for a planned switchover".to_owned()),
     }
+    if ClusterView::snapshot(context.segment, context.config).lacks_lease {
+        return Err(NO_LEASE.to_owned());
+    }
     let workers = process_workers(context);
     match workers.iter().any(|worker| worker.listens) {
         true => Ok(()),
@@ -120,6 +124,21 @@ mod tests {
         let some = overview(&now);
         assert_eq!((some.workers, some.idle_workers, some.clients), (2, 1, 2));
         assert_eq!((some.healthy_nodes, some.is_paused), (0, true));
+    }
+
+    #[test]
+    fn writes_go_only_to_the_node_of_the_lease() {
+        use crate::shm::{Probe, WriteLease};
+        let config = config("failover_by_sql = on\nuse_watchdog = on\nwd_leader_election = kubernetes");
+        let segment = segment(1);
+        for (node, diverged, writer) in [(0, false, Some(0)), (1, false, None), (0, true, None)] {
+            segment.set_write_lease(WriteLease { node, until: u64::MAX });
+            segment.set_probe(0, Probe { diverged, ..Probe::default() });
+            assert_eq!(ClusterView::snapshot(&segment, &config).writer(), writer);
+        }
+        segment.set_probe(0, Probe::default());
+        segment.set_write_lease(WriteLease::default());
+        assert_eq!(readiness(&context(&segment, &config)), Err(NO_LEASE.to_owned()));
     }
 
     #[test]

@@ -26,7 +26,7 @@ pub fn watchdog(context: &Context<'_>) -> Result<WatchdogReport, AdminError> {
         return Err(AdminError::NoWatchdog);
     }
     let (seen, mut members) = (context.segment.watchdog(), context.segment.members());
-    members.sort_by_key(|(id, _)| (*id != context.config.own_member, *id));
+    members.sort_by_key(|(id, _)| (*id != seen.own as usize, *id));
     Ok(WatchdogReport { seen, members })
 }
 

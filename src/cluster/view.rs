@@ -10,6 +10,9 @@ use crate::types::NodeId;
 /// Later changes are seen in the next turn.
 const MAX_RETRIES: usize = 8;
 
+/// Reason for clients, the log and the readiness check.
+pub const NO_LEASE: &str = "this member has no lease for writes";
+
 /// State of all configured nodes, including unusable ones.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ClusterView {
@@ -23,6 +26,10 @@ pub struct ClusterView {
     pub suspects: Vec<NodeId>,
     /// Work that sessions must hold back during a failover or switchover.
     pub hold: QueryHold,
+    /// The primary is usable only as long as its lease lasts.
+    pub is_leased: bool,
+    /// This member needs a lease and has none for a usable primary.
+    pub lacks_lease: bool,
     /// An operator has paused all new transactions.
     pub paused: bool,
     /// Databases that operators have paused or closed for new clients.
@@ -54,22 +61,32 @@ impl ClusterView {
 
     fn read(segment: &Segment, config: &Config) -> ClusterView {
         let primary = segment.primary();
+        let needs_lease = config.needs_write_lease();
         let nodes: Vec<NodeView> = config
             .backends()
             .into_iter()
             .map(|backend| {
                 let row = segment.node(backend.id);
                 let is_outdated = row.probe.diverged && row.probe.pg_role == PgRole::Standby;
+                let is_primary = primary == Some(backend.id);
+                let is_forbidden = needs_lease
+                    && if is_primary {
+                        !segment.has_write_lease(primary)
+                    } else {
+                        row.probe.pg_role == PgRole::Primary
+                    };
                 NodeView {
                     id: backend.id,
                     // The data of a second primary, and of nodes that do not follow the primary, may differ.
-                    usable: matches!(row.status, NodeStatus::Waiting | NodeStatus::Up) && !row.probe.diverged,
+                    usable: matches!(row.status, NodeStatus::Waiting | NodeStatus::Up)
+                        && !row.probe.diverged
+                        && !is_forbidden,
                     // Reads that began before the standby lost the primary may finish, too.
                     detached_by_operator: row.detached_by_operator || is_outdated,
                     weight: segment.weight(backend.id).unwrap_or(backend.weight),
                     // The configuration of this process may be older.
                     is_removed: row.status == NodeStatus::Unused,
-                    is_primary: primary == Some(backend.id),
+                    is_primary,
                     lag_bytes: row.probe.lag_bytes,
                     lag_micros: row.probe.lag_micros,
                 }
@@ -77,12 +94,26 @@ impl ClusterView {
             .collect();
         let usable = |id: &NodeId| nodes.iter().any(|node| node.id == *id && node.usable);
         let main = nodes.iter().find(|node| node.usable).map(|node| node.id);
-        let (hold, paused) = (segment.hold().0, segment.pause().is_some());
+        let primary = primary.filter(usable);
+        let lacks_lease = needs_lease && primary.is_none();
+        // Without the hold, writes would go to the main node, which may be an old primary.
+        let hold = if lacks_lease { QueryHold::Writes } else { segment.hold().0 };
+        let (paused, is_leased) = (segment.pause().is_some(), needs_lease && !lacks_lease);
         let held_databases = segment.database_holds().collect();
         let blocked_statements = segment.blocked_statements().collect();
-        let primary = primary.filter(usable);
         let suspects = find_suspects(segment, &nodes);
-        ClusterView { primary, main, suspects, nodes, hold, paused, held_databases, blocked_statements }
+        ClusterView {
+            primary,
+            main,
+            suspects,
+            nodes,
+            hold,
+            is_leased,
+            lacks_lease,
+            paused,
+            held_databases,
+            blocked_statements,
+        }
     }
 
     /// True if reads should avoid the node.
@@ -119,6 +150,11 @@ impl ClusterView {
     /// `None` while a primary is searched.
     pub fn writer(&self) -> Option<NodeId> {
         self.primary.or(self.main.filter(|_| self.hold != QueryHold::Writes))
+    }
+
+    /// True if another node is the primary instead of this one, or may become it at any time.
+    pub fn has_replaced(&self, id: NodeId) -> bool {
+        self.primary.map_or(self.lacks_lease, |primary| primary != id)
     }
 
     /// True if a reload has removed the node.

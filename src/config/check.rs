@@ -233,6 +233,9 @@ fn check_recovery(builder: &ConfigBuilder) -> Vec<ConfigError> {
 fn check_watchdog(builder: &ConfigBuilder, own: Result<Option<usize>, String>) -> Option<ConfigError> {
     let config = &builder.config;
     let place = builder.place("use_watchdog");
+    if config.wd_leader_election == WdLeaderElection::Kubernetes {
+        return None;
+    }
     if config.wd_leader_election == WdLeaderElection::Etcd {
         let has_path = config.wd_etcd_addresses.iter().any(|address| {
             let (_, rest) = address.split_once("://").unwrap_or(("", address));

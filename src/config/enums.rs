@@ -160,6 +160,7 @@ words! {
     WdLeaderElection {
         Members = "members",
         Etcd = "etcd",
+        Kubernetes = "kubernetes",
     }
     /// `wd_auth_method`: how members prove `wd_authkey`.
     WdAuthMethod { Auto = "auto", Tls = "tls", Pgpool = "pgpool" }

@@ -3,6 +3,7 @@
 
 mod check;
 mod discovered;
+mod election;
 mod enums;
 pub mod field;
 mod legacy_mode;

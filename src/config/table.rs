@@ -531,9 +531,15 @@ parameters! {
         ping_path: String = text("/bin"), Init,
             "Has no effect: replaced by trusted_server_command.";
         wd_leader_election: WdLeaderElection = words("members", WdLeaderElection::WORDS), Init,
-            "Whether the members choose their leader by votes, or by a lock in etcd (pgbalancer only).";
+            "Whether the members choose their leader by votes, in etcd or in Kubernetes (pgbalancer only).";
         wd_etcd_addresses: Vec<String> = list("", ','), Init,
-            "Addresses of etcd, and the path of the leader lock there (pgbalancer only).";
+            "Addresses of etcd, and the key of the list of members there (pgbalancer only).";
+        wd_kubernetes_lease: String = text("pgbalancer"), Init,
+            "Name of the Lease with the list of members (pgbalancer only).";
+        wd_kubernetes_address: String = text(""), Init,
+            "Host and port of the Kubernetes API; '' means that of the pod (pgbalancer only).";
+        wd_kubernetes_account_dir: String = text("/var/run/secrets/kubernetes.io/serviceaccount"), Init,
+            "Directory with the files token, ca.crt and namespace (pgbalancer only).";
         etcd_user: String = text(""), Reload,
             "User in etcd, for the leader election and for backend_discovery (pgbalancer only).";
         etcd_password: String = text("").hidden(), Reload,

@@ -9,6 +9,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread;
+use std::time::Duration;
 
 use crate::sys::pipe;
 use crate::sys::process::{self, PANICKED};
@@ -48,6 +49,11 @@ impl<T: Send + 'static> BackgroundTasks<T> {
     /// Returns the next result, if there is one.
     pub(super) fn next_result(&self) -> Option<T> {
         self.results.1.try_recv().ok()
+    }
+
+    /// Waits for the next result.
+    pub(super) fn wait_result(&self, limit: Duration) -> Option<T> {
+        self.results.1.recv_timeout(limit).ok()
     }
 
     /// Drains the descriptor, which must be readable.

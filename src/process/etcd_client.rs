@@ -54,12 +54,12 @@ impl EtcdClient {
         let cache = || TOKEN.lock().unwrap_or_else(PoisonError::into_inner);
         let known = cache().clone().filter(|(used, _)| used == login);
         match known.map(|(_, token)| http.post(&url, token.as_deref(), body)) {
-            None | Some(Err(HttpError::Refused(_))) => {}
+            None | Some(Err(HttpError::Refused(..))) => {}
             Some(result) => return Ok(result?),
         }
         let token = match http.post::<Value>(&format!("{base}/v3/auth/authenticate"), None, login) {
             // Clients get their passwords before etcd starts to require them.
-            Err(HttpError::Refused(text)) if text.contains("authentication is not enabled") => None,
+            Err(HttpError::Refused(_, text)) if text.contains("authentication is not enabled") => None,
             answer => answer?["token"].as_str().map(str::to_owned),
         };
         *cache() = Some((login.clone(), token.clone()));

@@ -6,6 +6,7 @@
 
 use std::io;
 use std::os::fd::AsFd;
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use super::check_login;
@@ -435,9 +436,12 @@ fn period(config: &Config) -> Duration {
 }
 
 fn job(config: &Config, passwords: &PoolPasswd, backend: &Backend) -> Job {
+    static NAME: OnceLock<String> = OnceLock::new();
+    // Other instances recognize this one by it.
+    let application_name = NAME.get_or_init(|| format!("pgbalancer check {}", config.instance_id()));
     let login = |user: &str, password: &str, database: &str| Login {
         secret: check_login::secret(passwords, user, password),
-        target: Target::of(backend, user, database),
+        target: Target { application_name, ..Target::of(backend, user, database) },
     };
     let admin = Some(ServerLogin::configured(config)).filter(|admin| admin.user != config.sr_check_user);
     Job {

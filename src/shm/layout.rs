@@ -6,6 +6,7 @@
 //!                                       generation, sessions started, failures    any process, atomically
 //!                                       recovery                                  process that recovers a node
 //!                                       leader named by an external manager       discovery
+//!                                       write lease                               watchdog
 //!                                       secret of the login throttle              once, at startup
 //!                                       newest turn of the snapshot lock          any worker
 //!                                       catalog epochs                            any worker that runs DDL
@@ -144,7 +145,10 @@ pub(super) const DRAINING: usize = SPANS + 2;
 /// Number of the last commit with writes; other numbers only mark a time.
 pub(super) const LAST_WRITE: usize = DRAINING + 1;
 
-const EPOCHS_AT: usize = LAST_WRITE + 1;
+/// Words of [`super::lease`].
+pub(super) const LEASE_AT: usize = LAST_WRITE + 1;
+
+const EPOCHS_AT: usize = LEASE_AT + super::lease::WORDS;
 /// Catalog epochs; databases with the same hash share one.
 pub(super) const EPOCHS: usize = 64;
 
@@ -633,6 +637,7 @@ mod tests {
         mark(SPANS..SPANS + 2);
         mark(DRAINING..DRAINING + 1);
         mark(LAST_WRITE..LAST_WRITE + 1);
+        mark(LEASE_AT..EPOCHS_AT);
         mark(layout.config_files().unwrap());
         for index in 0..EPOCHS {
             let epoch = layout.epoch(index).unwrap();

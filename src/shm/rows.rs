@@ -295,6 +295,11 @@ row! {
         pub asked_at: u64,
         /// The node is a second primary or follows one, so its data may differ from the primary's.
         pub diverged: bool,
+        /// Timeline and system identifier; 0 if unknown.
+        pub timeline: u32,
+        pub system_id: u64,
+        /// Another instance of pgbalancer checks the server.
+        pub has_other_instance: bool,
         /// Relation of its data to that of the primary.
         pub standing: Standing,
         /// The server has waited for its disk for seconds, without flushing any WAL.

@@ -127,6 +127,11 @@ row! {
 }
 
 impl WatchdogRow {
+    /// True if this member is the leader.
+    pub fn leads(&self) -> bool {
+        self.is_running && self.leader() == Some(self.own as usize)
+    }
+
     /// Number of the leader.
     pub fn leader(&self) -> Option<usize> {
         (self.leader_plus_1 as usize).checked_sub(1)

@@ -9,6 +9,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::adaptive_state::AdaptiveStateFile;
 use super::failover::Failover;
+use super::lease::LeaseState;
 use super::listen;
 use super::log_collector::Collector;
 use super::members::SharedCommands;
@@ -68,6 +69,7 @@ pub(super) struct Supervisor {
     pub(super) spare: SpareChildren,
     /// Failover manager and its scripts.
     pub(super) failover: Failover,
+    pub(super) lease: LeaseState,
     /// When systemd gets the next `WATCHDOG=1`.
     next_watchdog_ping: Option<Instant>,
     /// Pause requests that wait until the running transactions have ended.
@@ -116,6 +118,7 @@ impl Supervisor {
             pid_file,
             processes,
             stopping: None,
+            lease: LeaseState::default(),
             collector: None,
             service_owner: ServiceOwner::Current,
             predecessor: None,
@@ -169,6 +172,7 @@ impl Supervisor {
             while let Some(signal) = self.signals.as_ref().and_then(Signals::read) {
                 self.on_signal(signal);
             }
+            self.check_lease();
             for place in places {
                 self.handle_requests(place);
             }
@@ -226,6 +230,7 @@ impl Supervisor {
             self.next_spare_check(),
             self.successor_due(),
             self.failover.due(),
+            self.next_lease_check(),
             self.pause.due(),
             self.shared_commands.due(),
             self.forwarded.next_timeout(),

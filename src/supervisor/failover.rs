@@ -129,6 +129,7 @@ impl Supervisor {
     pub(super) fn step_manager(&mut self, input: Input) -> Option<Outcome> {
         let now = self.failover.started_at.elapsed();
         let actions = self.failover.manager.step(now, input);
+        self.segment.set_promotion_need(self.failover.manager.promotion_need());
         self.execute_actions(actions)
     }
 

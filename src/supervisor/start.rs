@@ -168,6 +168,7 @@ fn prepare(
     if let Some(inheritance) = inheritance.take() {
         supervisor.predecessor = Some(Predecessor::new(inheritance));
         supervisor.service_owner = ServiceOwner::Old;
+        supervisor.segment.set_upgrade_stage(crate::shm::UpgradeStage::Waiting);
         supervisor.segment.suspend_results(true);
     }
     supervisor.shared_memory = std::iter::once(memory).chain(former).collect();

@@ -9,9 +9,9 @@ use super::process_table::{Child, State};
 use super::reply_queue::Outcome;
 use crate::cluster::failover::{Input, Manager, Node, Request, Rules, Ticket};
 use crate::cluster::probe::Report;
-use crate::config::WdLeaderElection;
+use crate::cluster::view::ClusterView;
 use crate::ipc::message::{Answer, ChildCommand, FromSupervisor, send_to_child};
-use crate::shm::NodeStatus;
+use crate::shm::{NodeStatus, UpgradeStage};
 use crate::sys::process::ProcessId;
 use crate::watchdog::payload::Proposal;
 
@@ -26,18 +26,26 @@ impl Supervisor {
     pub(super) fn forward_to_leader(&mut self, request: Request, by: ProcessId) -> Result<Request, Outcome> {
         let row = self.segment.watchdog();
         let decides = !self.config.use_watchdog || self.config.has_external_manager();
-        if decides || row.is_running && row.leader() == Some(self.config.own_member) {
+        // Without the lease, the primary of this member may not be that of the others.
+        let may_repair =
+            decides || row.leads() && !ClusterView::snapshot(&self.segment, &self.config).lacks_lease;
+        let request = match request {
+            Request::Report(report) if !may_repair => {
+                Request::Report(Report { repairs: Vec::new(), ..report })
+            }
+            request => request,
+        };
+        if decides || row.leads() {
             return Ok(request);
         }
         let not_leading = || {
             let text = "this member does not lead: promote the server through the leader";
             Err(Outcome::Answered(Answer::Refused(text.to_owned())))
         };
-        if self.config.wd_leader_election == WdLeaderElection::Etcd {
-            // The members have no contact, so each one manages its own view of the nodes. Only the leader changes servers.
+        if self.config.has_member_store() {
+            // Each member manages its own view of the nodes. Only the leader changes servers.
             return match request {
                 Request::Promote { .. } | Request::AcceptLoss { .. } => not_leading(),
-                Request::Report(report) => Ok(Request::Report(Report { repairs: Vec::new(), ..report })),
                 request => Ok(request),
             };
         }
@@ -102,7 +110,7 @@ impl Supervisor {
 
     /// Sends a command to the watchdog process. Returns false if no process takes it.
     pub(super) fn send_to_watchdog(&self, command: ChildCommand) -> bool {
-        self.send_to_process("watchdog", command)
+        self.segment.upgrade_stage() != UpgradeStage::Waiting && self.send_to_process("watchdog", command)
     }
 
     /// As above, to the process with this name in the table of roles.

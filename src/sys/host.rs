@@ -42,8 +42,19 @@ pub fn available_memory() -> f64 {
 pub fn system_and_name() -> String {
     let system = std::fs::read_to_string("/proc/sys/kernel/ostype");
     let system = system.map_or_else(|_| std::env::consts::OS.to_owned(), |text| text.trim().to_owned());
-    let name = gethostname().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
-    format!("{system} {name}")
+    format!("{system} {}", name())
+}
+
+/// Name of this host.
+pub fn name() -> String {
+    gethostname().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default()
+}
+
+/// Text that differs between hosts and containers with ports of their own, even if their names are equal.
+pub fn network_id() -> String {
+    let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+    let network = std::fs::read_link("/proc/self/ns/net").unwrap_or_default();
+    format!("{} {boot} {}", name(), network.display())
 }
 
 /// Processor time that this process has used, in seconds.

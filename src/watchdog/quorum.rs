@@ -56,7 +56,7 @@ impl QuorumRules {
     }
 
     /// Number of votes that detach a node.
-    pub(super) fn votes(&self, remote: usize) -> usize {
+    pub fn votes(&self, remote: usize) -> usize {
         Self::needed(remote) + 1 + usize::from(!remote.is_multiple_of(2) && !self.accept_half_votes)
     }
 }

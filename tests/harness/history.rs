@@ -36,6 +36,8 @@ enum Outcome {
 struct Write {
     outcome: Outcome,
     ended: Instant,
+    /// Timeline of the server, if it was asked for.
+    timeline: Option<String>,
 }
 
 struct Read {
@@ -53,6 +55,7 @@ struct History {
     writes: BTreeMap<Value, Write>,
     reads: Vec<Read>,
     failed_reads: Vec<String>,
+    has_timelines: bool,
 }
 
 /// Results of the checks. A value in a list of reads is the one that the read has missed.
@@ -60,6 +63,8 @@ struct History {
 pub(crate) struct Verdict {
     /// Acknowledged writes that the primary lacks.
     pub(crate) lost: Vec<Value>,
+    /// Writes that were acknowledged after one on a later timeline. Needs `Workload::with_timelines`.
+    pub(crate) late: Vec<Value>,
     pub(crate) duplicated: Vec<Value>,
     /// Writes that were reported as failed, and that the primary has or a read has seen.
     pub(crate) failed_but_applied: Vec<Value>,
@@ -153,6 +158,12 @@ impl Workload {
         workload
     }
 
+    /// Lets each further write return the timeline of its server.
+    pub(crate) fn with_timelines(self) -> Workload {
+        self.history.lock().unwrap().has_timelines = true;
+        self
+    }
+
     /// Waits until each writer has had a further write acknowledged.
     pub(crate) fn wait_writes(&self) {
         let (since, writers) = (Instant::now(), self.loads.iter().map(|it| it.clients() - READERS).sum());
@@ -192,14 +203,25 @@ impl Workload {
 
 /// Appends a value: in odd rounds in a transaction that reads first, else in autocommit mode.
 fn write(client: &mut Client, value: Value, history: &Mutex<History>) -> Result<(), WorkError> {
-    let insert = format!("INSERT INTO ledger VALUES ({}, {})", value.0, value.1);
+    let mut insert = format!("INSERT INTO ledger VALUES ({}, {})", value.0, value.1);
+    if history.lock().unwrap().has_timelines {
+        insert += " RETURNING left(pg_walfile_name(pg_current_wal_lsn()), 8)";
+    }
+    let mut timeline = None;
+    let mut run = |sql: &str| {
+        load::run(client, sql).inspect(|reply| {
+            if sql == insert {
+                timeline = reply.rows().concat().pop().flatten()
+            }
+        })
+    };
     let (before, commit): (&[&str], &str) = match value.1 % 2 {
         1 => (&["BEGIN", "SELECT count(*) FROM ledger WHERE client = -1", &insert], "COMMIT"),
         _ => (&[], &insert),
     };
-    let (outcome, result) = match before.iter().try_for_each(|sql| load::run(client, sql).map(drop)) {
+    let (outcome, result) = match before.iter().try_for_each(|sql| run(sql).map(drop)) {
         Err(error) => (Outcome::Failed, Err(error)),
-        Ok(()) => match load::run(client, commit) {
+        Ok(()) => match run(commit) {
             Ok(reply) if reply.tags() == ["ROLLBACK"] => (Outcome::Failed, Ok(())),
             Ok(_) => (Outcome::Acknowledged, Ok(())),
             Err(WorkError::ErrorResponse(error)) if error.code != "08007" => {
@@ -208,7 +230,7 @@ fn write(client: &mut Client, value: Value, history: &Mutex<History>) -> Result<
             Err(error) => (Outcome::Unknown, Err(error)),
         },
     };
-    history.lock().unwrap().writes.insert(value, Write { outcome, ended: Instant::now() });
+    history.lock().unwrap().writes.insert(value, Write { outcome, ended: Instant::now(), timeline });
     if matches!(result, Err(WorkError::ErrorResponse(_))) {
         assert_eq!(client.try_query("ROLLBACK")?.status(), 'I', "after {result:?}");
     }
@@ -246,12 +268,25 @@ impl History {
         self.writes.iter().filter(move |(_, write)| write.outcome == outcome).map(|(value, _)| *value)
     }
 
+    fn late_writes(&self) -> Vec<Value> {
+        let mut values: Vec<Value> = self.with_outcome(Outcome::Acknowledged).collect();
+        values.sort_by_key(|value| self.writes[value].ended);
+        let mut newest = &None;
+        values.retain(|value| {
+            let timeline = &self.writes[value].timeline;
+            newest = newest.max(timeline);
+            timeline.is_some() && timeline < newest
+        });
+        values
+    }
+
     /// `stored`: how often the primary has each value. `period`: the time in which pauses count.
     fn check(&self, stored: &BTreeMap<Value, u32>, period: (Instant, Instant)) -> Verdict {
         let was_read = |(client, round): Value| self.reads.iter().any(|read| read.seen[client] == round);
         let acknowledged = || self.with_outcome(Outcome::Acknowledged);
         let mut verdict = Verdict {
             lost: acknowledged().filter(|value| !stored.contains_key(value)).collect(),
+            late: self.late_writes(),
             duplicated: stored.iter().filter(|(_, count)| **count > 1).map(|(value, _)| *value).collect(),
             failed_but_applied: (self.with_outcome(Outcome::Failed))
                 .filter(|value| stored.contains_key(value) || was_read(*value))

@@ -9,6 +9,8 @@ mod databases;
 pub(crate) mod haproxy;
 pub(crate) mod history;
 pub(crate) mod http;
+pub(crate) mod instances;
+mod kubernetes;
 pub(crate) mod load;
 pub(crate) mod members;
 pub(crate) mod memcached;

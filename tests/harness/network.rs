@@ -97,6 +97,13 @@ impl Host {
         other.drop_from(self);
     }
 
+    /// Drops the packets between a group and the other ones of these hosts.
+    pub(crate) fn separate<'a>(group: &[&Host], hosts: impl Iterator<Item = &'a Host>) {
+        for other in hosts.filter(|host| group.iter().all(|it| it.address != host.address)) {
+            group.iter().for_each(|host| host.cut_from(other));
+        }
+    }
+
     /// Drops all packets from and to this host, as after a power failure. Its processes continue.
     pub(crate) fn silence(&self) {
         self.run("nft add rule ip test silence iifname eth0 drop");
@@ -128,25 +135,39 @@ pub(crate) struct Site {
     /// Hosts of the servers, by node ID.
     pub(crate) servers: Vec<Host>,
     pub(crate) balancer_host: Host,
+    network: Network,
 }
 
 impl Site {
     pub(crate) fn start(standbys: usize) -> Site {
         let network = Network::enter();
         let servers: Vec<Host> = (0..=standbys).map(|_| network.add_host()).collect();
-        let site = Site { cluster: Cluster::on_hosts(&servers), servers, balancer_host: network.add_host() };
-        site.fix_hardware_addresses();
+        let site = Site {
+            cluster: Cluster::on_hosts(&servers),
+            servers,
+            balancer_host: network.add_host(),
+            network,
+        };
+        site.fix_hardware_addresses(&[]);
         site
     }
 
+    /// Connects hosts for further instances.
+    pub(crate) fn add_hosts(&self, count: usize) -> Vec<Host> {
+        let hosts: Vec<Host> = (0..count).map(|_| self.network.add_host()).collect();
+        self.fix_hardware_addresses(&hosts);
+        hosts
+    }
+
     /// Without this, ARP would reveal a silent host after some seconds. Behind a router, nothing does.
-    fn fix_hardware_addresses(&self) {
+    fn fix_hardware_addresses(&self, more: &[Host]) {
         let entry = |host: &Host| {
             let link = host.run("ip -brief link show eth0");
             format!("ip neigh replace {} lladdr {}", host.address, link.split_whitespace().nth(2).unwrap())
         };
-        let entries: String = self.hosts().map(|host| format!("{} dev eth0\n", entry(host))).collect();
-        self.hosts().for_each(|host| drop(host.run(&entries)));
+        let entries: String =
+            self.hosts().chain(more).map(|host| format!("{} dev eth0\n", entry(host))).collect();
+        self.hosts().chain(more).for_each(|host| drop(host.run(&entries)));
     }
 
     fn hosts(&self) -> impl Iterator<Item = &Host> {

@@ -248,7 +248,7 @@ pub(crate) fn spawn_etcd_with_tls(
 }
 
 /// Starts a program in its directory, where its log is.
-fn spawn(command: &mut Command, home: &Path) -> Child {
+pub(super) fn spawn(command: &mut Command, home: &Path) -> Child {
     let log = File::options().create(true).append(true).open(home.join("log")).unwrap();
     command
         .current_dir(home)

@@ -12,9 +12,31 @@ use crate::harness::history::{LEDGER, Verdict, Workload};
 use crate::harness::network::Site;
 use crate::harness::pcp::{self, tool};
 use crate::harness::server_watch::ask_once;
-use crate::harness::{Balancer, Client, process, tools, wait};
+use crate::harness::{Balancer, Client, Cluster, process, tools, wait};
 
 pub(crate) const ANY_ONE: &str = "ANY 1 (node0, node1, node2)";
+
+/// Sets `synchronous_standby_names` of all servers, creates the ledger, and returns the settings of doc/failover.md.
+pub(crate) fn prepare_failover(cluster: &Cluster, standby_names: &str) -> Conf {
+    let mut conf = Conf::of(cluster)
+        .with_data_directories(cluster)
+        .set("listen_addresses", "'*'")
+        .set("pcp_listen_addresses", "'*'")
+        .set("rest_api_enabled", "on")
+        .set("failover_by_sql", "on")
+        .set("recovery_user", "'postgres'")
+        .set("health_check_user", "'postgres'")
+        .set("health_check_period", "1")
+        .set("health_check_timeout", "2");
+    for node in 0..3 {
+        conf = conf.set(&format!("backend_application_name{node}"), &format!("'node{node}'"));
+        let set = format!("ALTER SYSTEM SET synchronous_standby_names = '{standby_names}'");
+        cluster.on_node(node, "postgres", &set);
+        cluster.on_node(node, "postgres", "SELECT pg_reload_conf()");
+    }
+    cluster.prepare("postgres", LEDGER);
+    conf
+}
 
 /// Three servers and pgbalancer with the settings of doc/failover.md.
 pub(crate) struct Trial {
@@ -26,24 +48,7 @@ impl Trial {
     /// `standby_names`: `synchronous_standby_names` of all servers.
     pub(crate) fn start(standby_names: &str, change: impl FnOnce(Conf) -> Conf) -> Trial {
         let site = Site::start(2);
-        let cluster = &site.cluster;
-        let mut conf = Conf::of(cluster)
-            .with_data_directories(cluster)
-            .set("listen_addresses", "'*'")
-            .set("pcp_listen_addresses", "'*'")
-            .set("rest_api_enabled", "on")
-            .set("failover_by_sql", "on")
-            .set("recovery_user", "'postgres'")
-            .set("health_check_user", "'postgres'")
-            .set("health_check_period", "1")
-            .set("health_check_timeout", "2");
-        for node in 0..3 {
-            conf = conf.set(&format!("backend_application_name{node}"), &format!("'node{node}'"));
-            let set = format!("ALTER SYSTEM SET synchronous_standby_names = '{standby_names}'");
-            cluster.on_node(node, "postgres", &set);
-            cluster.on_node(node, "postgres", "SELECT pg_reload_conf()");
-        }
-        cluster.prepare("postgres", LEDGER);
+        let conf = prepare_failover(&site.cluster, standby_names);
         let mut balancer = Balancer::prepare(Program::under_test(), change(conf));
         let passwords = balancer.dir.path().join(pcp::CONF.0);
         process::write(&passwords, pcp::CONF.1);
@@ -129,6 +134,24 @@ impl Trial {
 #[track_caller]
 fn assert_contains(text: &str, part: &str) {
     assert!(text.contains(part), "no \"{part}\" in:\n{text}");
+}
+
+#[test]
+fn instances_without_an_election_promote_nothing() {
+    let trial = Trial::start(ANY_ONE, |conf| conf);
+    let (site, hosts) = (&trial.site, trial.site.add_hosts(1));
+    let mut other = Balancer::prepare(Program::under_test(), prepare_failover(&site.cluster, ANY_ONE));
+    other.start_on(&hosts[0]);
+    let workload = trial.start_workload();
+    [&trial.balancer, &other].iter().for_each(|it| it.wait_log("automatic failover is off"));
+    site.servers[2].cut_from(&site.servers[0]);
+    workload.wait_writes();
+    site.cluster.nodes[0].kill();
+    other.wait_log("no standby is promoted: another instance");
+    trial.assert_refusal("another instance uses the same servers");
+    other.stop();
+    trial.bctl("nodes promote 1 --accept-loss --yes");
+    trial.finish(workload).assert_durable();
 }
 
 #[test]

@@ -101,10 +101,8 @@ fn etcd_gets_the_client_certificate_and_the_password() {
     etcd.announce(2, &token, &balancer);
 
     let lock = json!({ "key": BASE64.encode("/pgbalancer/leader") });
-    let lease = || etcd.post("kv/range", &token, &lock)["kvs"][0]["lease"].as_str().map(str::to_owned);
-    etcd.post("lease/revoke", &token, &json!({ "ID": wait::until("the lock", wait::LIMIT, lease) }));
-    wait::until("the lock with the new password", wait::LIMIT, lease);
-
     etcd.post("kv/deleterange", &token, &lock);
-    wait::until("the leader to notice the deletion of its lock", wait::LIMIT, lease);
+    wait::until_true("the record, written with the new password", || {
+        etcd.post("kv/range", &token, &lock)["count"] == "1"
+    });
 }

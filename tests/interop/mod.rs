@@ -6,6 +6,7 @@ mod dashboard;
 mod etcd_access;
 mod etcd_election;
 mod init_script;
+pub(crate) mod leases;
 mod memcached;
 mod mqtt;
 mod newer_syntax;

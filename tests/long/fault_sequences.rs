@@ -12,7 +12,7 @@ use crate::simulation::rng::Rng;
 
 const FAULTS: usize = 4;
 
-fn number(variable: &str, default: u64) -> u64 {
+pub(super) fn number(variable: &str, default: u64) -> u64 {
     std::env::var(variable).map_or(default, |text| text.parse().unwrap())
 }
 

@@ -2,5 +2,6 @@
 
 mod applications;
 mod fault_sequences;
+mod leases;
 mod noisy_client;
 mod rest_schema;

@@ -14,7 +14,11 @@ adminSecret: ""
 # Secret with the key password, by which the pods authenticate each other. Default: loginSecret.
 memberSecret: ""
 
-replicas: 2
+# Default: 2. With failover_by_sql or failover_command: 3, in a StatefulSet.
+replicas: null
+
+# The pods find each other and elect a leader by a Lease. Their role allows only that.
+election: true
 
 image:
   repository: pgbalancer

@@ -285,7 +285,7 @@ pub(super) fn watchdog_info(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Re
         status: watchdog_state(&report),
         quorum: Some(report.has_quorum()),
         health,
-        own: Some(view.admin.config.own_member),
+        own: report.members.first().map(|(id, _)| *id).filter(|id| *id == report.seen.own as usize),
         leader: report.seen.leader(),
         escalated: report.seen.escalated,
         nodes: report.members.into_iter().map(member).collect(),

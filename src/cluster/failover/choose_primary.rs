@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::manager::{ChangeKind, Manager, unknown_node};
+use super::mandate::Mandate;
 use super::request::{Action, Reply};
 use crate::log::Level;
 use crate::shm::FailoverReason;
@@ -85,6 +86,9 @@ impl Manager {
 
     /// Starts the time limit of the search; called when no script is running.
     pub(super) fn begin_searching(&mut self) {
+        if self.mandate == Mandate::Pending && !self.scripts.postponed.is_empty() {
+            return;
+        }
         let alone = self.main().is_none();
         let Some(search) = self.search.as_mut().filter(|search| !search.begun) else { return };
         if alone {
@@ -120,7 +124,9 @@ impl Manager {
     pub(super) fn finish(&mut self) {
         let Some(change) = self.change.take() else { return };
         // The standbys of a primary that has returned still follow it.
-        if let Some(before) = change.before.filter(|before| before.primary != self.primary) {
+        if let Some(before) =
+            change.before.filter(|before| before.primary != self.primary && self.mandate != Mandate::Follower)
+        {
             self.begin_following(before, change.is_promotion);
         }
         let number = self.primary.map_or("-1".to_owned(), |id| id.to_string());

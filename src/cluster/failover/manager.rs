@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::choose_primary::Search;
 use super::detach::{DETACHED, FAILED_PRIMARY, is_detached_by_operator};
 use super::failback::FailedPrimary;
+use super::mandate::Mandate;
 use super::node::{Node, Rules};
 use super::planned::Planned;
 use super::reconcile::Reconciler;
@@ -22,6 +23,7 @@ use crate::types::NodeId;
 #[derive(Debug)]
 pub struct Manager {
     pub(super) rules: Rules,
+    pub(super) mandate: Mandate,
     pub(super) nodes: Vec<Node>,
     pub(super) primary: Option<NodeId>,
     /// Time of the first input.
@@ -114,6 +116,7 @@ impl Manager {
             rules,
             nodes,
             primary: None,
+            mandate: Mandate::default(),
             started_at: None,
             had_primary: false,
             last_primary: None,
@@ -162,6 +165,7 @@ impl Manager {
             Input::Time => self.time_passes(),
             Input::Reload(rules, nodes) => self.reload(rules, nodes),
             Input::Import(states) => self.import_states(states),
+            Input::Mandate(mandate) => self.set_mandate(mandate),
             Input::Retire => self.retire(),
         }
         if !self.retired {
@@ -381,6 +385,8 @@ impl Manager {
         }
         if self.primary != states.primary {
             self.set_primary(states.primary);
+            self.search.take_if(|_| states.primary.is_some());
+            states.primary.into_iter().for_each(|id| self.end_switchover(id));
         }
         failed.into_iter().for_each(|id| self.note_failed_primary(id));
         if changes && states.hold == QueryHold::Nothing {
@@ -450,6 +456,7 @@ impl Manager {
 
     pub(super) fn set_primary(&mut self, primary: Option<NodeId>) {
         self.had_primary |= primary.is_some();
+        self.scripts.postponed.retain(|_| primary.is_none());
         self.last_primary = primary.or(self.last_primary);
         self.successor = self.successor.filter(|_| primary.is_none());
         if primary.is_some() && self.refusal.take().is_some() {

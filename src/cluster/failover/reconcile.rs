@@ -98,7 +98,8 @@ impl Manager {
         let is_handled =
             self.retry_promotion_at.is_some() || self.switchover.is_some() || !self.scripts.is_idle();
         let is_lost = self.reconciler.report.lacks_primary && self.primary.is_none();
-        if !self.rules.promotes_by_sql() || self.rules.use_watchdog || !is_lost || may_start || is_handled {
+        let lacks_votes = self.rules.use_watchdog && !self.rules.has_leases;
+        if !self.rules.promotes_by_sql() || lacks_votes || !is_lost || may_start || is_handled {
             return;
         }
         if self.had_primary {

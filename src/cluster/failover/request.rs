@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::Cause;
+use super::mandate::Mandate;
 use super::node::{Node, Rules};
 use super::server_task::ServerTask;
 use crate::cluster::probe::Report;
@@ -167,6 +168,8 @@ pub enum Input {
     Reload(Rules, Vec<Node>),
     /// State of the nodes as decided by another process.
     Import(NodeStates),
+    /// The permission to promote servers has changed.
+    Mandate(Mandate),
     /// Another process manages the nodes from now on, or none does. Drops everything that has not begun.
     Retire,
 }

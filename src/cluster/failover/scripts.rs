@@ -27,6 +27,8 @@ const MAX_ABANDONED: usize = 8;
 pub(super) struct Scripts {
     last: ScriptId,
     waiting: VecDeque<Work>,
+    /// Work that waits for the mandate to promote.
+    pub(super) postponed: Vec<Work>,
     running: Option<Run>,
     /// Abandoned scripts, which exceeded their time limit and are still running.
     abandoned: Vec<Run>,
@@ -145,6 +147,11 @@ impl Scripts {
         self.waiting.push_front(Work::Task(task));
     }
 
+    /// Puts the postponed work at the head of the queue.
+    pub(super) fn resume_postponed(&mut self) {
+        self.postponed.drain(..).rev().for_each(|work| self.waiting.push_front(work));
+    }
+
     /// Removes the waiting `failover_command` for this node.
     pub(super) fn drop_failover(&mut self, node: NodeId) {
         let is_it = |job: &Job| job.command == Command::Failover && job.node == node;
@@ -179,6 +186,7 @@ impl Scripts {
 
     pub(super) fn drop_waiting(&mut self) {
         self.waiting.clear();
+        self.postponed.clear();
         self.follow = None;
     }
 
@@ -207,9 +215,14 @@ impl Manager {
         self.end_needless_task();
         while self.scripts.running.is_none() {
             let Some(work) = self.scripts.waiting.pop_front() else { return };
+            let Some(work) = self.admit(work) else { continue };
             self.scripts.running = match work {
                 Work::Script(job) => self.start_job(job),
                 Work::Task(ServerTask::Replace(_)) if self.primary.is_some() => None,
+                // Work that was postponed with it has promoted a node.
+                Work::Task(ServerTask::Replace(task)) if self.successor.is_some() && !task.accepts_loss => {
+                    None
+                }
                 Work::Task(task) => Some(self.start_task(task)),
             };
         }

@@ -174,7 +174,7 @@ impl Manager {
         }
     }
 
-    fn note_refusal(&mut self, refusal: &Refusal) {
+    pub(super) fn note_refusal(&mut self, refusal: &Refusal) {
         if matches!(refusal.obstacle, Obstacle::PrimaryReachable(_)) {
             self.retry_promotion_at = self.retry_promotion_at.max(Some(self.now + REACHABLE_RETRY_INTERVAL));
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::manager::{ChangeKind, Manager, NodeChange};
 use super::request::{Action, Command, Reply, ScriptEnd, Ticket};
-use super::scripts::Job;
+use super::scripts::{Job, Work};
 use super::server_task::ServerTask;
 use crate::log::Level;
 use crate::shm::{FailoverReason, NodeStatus};
@@ -13,6 +13,9 @@ use crate::types::NodeId;
 
 /// Time in which the replication check finds a node that was promoted although the script has failed.
 const CONFIRMATION_TIME: Duration = Duration::from_secs(2);
+
+/// Further time for a promotion, in which the lease of a silent member ends.
+const LEASE_WAIT: Duration = Duration::from_secs(8);
 
 /// A switchover after the detach of the old primary.
 #[derive(Debug)]
@@ -103,7 +106,9 @@ impl Manager {
     /// Time at which a promotion that begins now has failed.
     /// Together with the wait for transactions, this is `failover_wait_timeout`.
     fn promotion_limit(&self) -> Duration {
-        self.now + self.rules.drain_timeout.max(CONFIRMATION_TIME)
+        self.now
+            + self.rules.drain_timeout.max(CONFIRMATION_TIME)
+            + LEASE_WAIT * u32::from(self.rules.has_leases)
     }
 
     /// Continues after the restart of the old primary as a standby.
@@ -182,6 +187,7 @@ impl Manager {
     fn fail_switchover(&mut self) {
         let Some(switchover) = self.switchover.take() else { return };
         let Switchover { ticket, old, new, .. } = switchover;
+        self.scripts.postponed.retain(|work| switchover.has_failed && matches!(work, Work::Script(_)));
         let why = switchover.problem.unwrap_or_else(|| match self.rules.promotes_by_sql() {
             true => format!("node {new} was not promoted in time"),
             false => format!("failover_command has not promoted node {new} in time"),

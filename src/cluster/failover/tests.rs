@@ -35,6 +35,7 @@ fn rules() -> Rules {
         auto_failback: false,
         auto_failback_interval: Duration::from_secs(60),
         use_watchdog: false,
+        has_leases: false,
         drain_timeout: Duration::from_secs(15),
     }
 }

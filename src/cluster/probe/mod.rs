@@ -84,6 +84,8 @@ pub struct Answer {
     pub waits_for_disk: bool,
     /// The startup process of a standby does something else than wait for WAL.
     pub is_startup_busy: bool,
+    /// The replication check of another instance is connected.
+    pub has_other_instance: bool,
 }
 
 impl Answer {

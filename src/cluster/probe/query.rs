@@ -29,6 +29,7 @@ const NEWEST_WAL_FILE: &str =
     "SELECT max(name COLLATE \"C\") FROM pg_catalog.pg_ls_waldir() WHERE name ~ '^[0-9A-F]{24}$'";
 
 /// Identity, settings and processes of a server. Privileges are asked for first, so that the server logs no errors.
+/// Only the own user counts as another instance: otherwise any client could prevent failovers.
 const SETUP: &str = "SELECT (SELECT system_identifier FROM pg_catalog.pg_control_system()), \
     CASE WHEN pg_catalog.pg_has_role('pg_read_all_settings', 'USAGE') \
         THEN pg_catalog.current_setting('primary_conninfo', true) END, \
@@ -38,7 +39,10 @@ const SETUP: &str = "SELECT (SELECT system_identifier FROM pg_catalog.pg_control
     bool_or(wait_event_type = 'IO' AND wait_event ~* '^(wal|datafile).*(write|sync|extend)'), \
     pg_catalog.has_function_privilege('pg_catalog.pg_ls_waldir()', 'EXECUTE'), \
     pg_catalog.current_setting('synchronous_commit') IN ('off', 'local'), \
-    bool_or(backend_type = 'startup' AND coalesce(wait_event, '') !~* '^recovery(wal|retrieve)') \
+    bool_or(backend_type = 'startup' AND coalesce(wait_event, '') !~* '^recovery(wal|retrieve)'), \
+    bool_or(application_name LIKE 'pgbalancer check %' AND usename = session_user \
+        AND application_name <> pg_catalog.current_setting('application_name') \
+        AND coalesce(state_change > pg_catalog.now() - interval '1 min', true)) \
     FROM pg_catalog.pg_stat_activity";
 
 const MAY_READ_FILES: &str =
@@ -148,6 +152,7 @@ fn add_setup(answer: &mut Answer, rows: &[Row]) {
     answer.has_receiver = text(4) == Some("t");
     answer.waits_for_disk = !answer.in_recovery && text(5) == Some("t");
     answer.is_startup_busy = text(8) == Some("t");
+    answer.has_other_instance = text(9) == Some("t");
 }
 
 /// Replaces the error of a refused query by `None`.

@@ -37,6 +37,9 @@ pub(super) fn probe(
         at: now,
         asked_at: node.answer().map_or(0, |answer| answer.asked_at),
         diverged,
+        timeline: node.answer().and_then(|answer| answer.timeline).unwrap_or(0),
+        system_id: node.answer().and_then(|answer| answer.system_id).unwrap_or(0),
+        has_other_instance: node.answer().is_some_and(|answer| answer.has_other_instance),
         root: root(node, nodes).map(|root| root as u64),
         why: FixedStr::from(why(node, nodes, choice).as_str()),
         ..Probe::default()

@@ -5,11 +5,13 @@
 
 mod authentication;
 mod connections;
-mod etcd_election;
 mod event_source;
 mod heartbeat;
 mod ipc;
+mod leases;
 mod lifecheck;
+mod store;
+mod store_election;
 mod virtual_ip;
 
 use std::io;
@@ -20,10 +22,9 @@ pub(super) use connections::listen_for_members;
 
 use super::FAILED;
 use crate::cluster::failover::is_detached_by_operator;
-use crate::config::WdLeaderElection;
 use crate::log::{Level, Line};
 use crate::net::{ConnId, Event, Method, Net, Owner, Resolver, Transport};
-use crate::shm::{EventKind, EventNote, MemberRow, WatchdogRow};
+use crate::shm::{EventKind, EventNote, MemberRow, UpgradeStage, WatchdogRow};
 use crate::supervisor::{ChildCommand, ChildContext, FromSupervisor, Request};
 use crate::sys::signals::{Signal, Signals};
 use crate::sys::{clock, host, poll, process};
@@ -35,6 +36,7 @@ use connections::{CloseEffect, MemberConnections, listeners};
 use event_source::EventSource;
 use heartbeat::Signer;
 use ipc::Ipc;
+use leases::QuorumLeases;
 use lifecheck::LifeCheck;
 use virtual_ip::LeaderTasks;
 
@@ -50,12 +52,7 @@ const TICK: Duration = Duration::from_millis(200);
 
 /// Runs the watchdog until a stop signal or the end of the supervisor.
 pub fn run(context: ChildContext) -> ! {
-    let served = match context.segment.watchdog().is_stopped {
-        true => wait_until_started(context),
-        false if context.config.wd_leader_election == WdLeaderElection::Etcd => etcd_election::run(context),
-        false => WatchdogProcess::new(context).and_then(|mut shell| shell.run()),
-    };
-    let code = match served {
+    let code = match serve(context) {
         Ok(()) => 0,
         Err(error) => {
             crate::log!(Error, "watchdog: {error}");
@@ -63,6 +60,30 @@ pub fn run(context: ChildContext) -> ! {
         }
     };
     process::exit_now(code)
+}
+
+fn serve(mut context: ChildContext) -> io::Result<()> {
+    match context.segment.watchdog().is_stopped {
+        true => wait_until_started(context),
+        false if !wait_for_old_program(&mut context)? => Ok(()),
+        false if context.config.has_member_store() => store_election::run(context),
+        false => WatchdogProcess::new(context)?.run(),
+    }
+}
+
+/// Waits while the program before an upgrade is the member; returns false if the process must exit.
+fn wait_for_old_program(context: &mut ChildContext) -> io::Result<bool> {
+    let signals = Signals::new()?;
+    while context.segment.upgrade_stage() == UpgradeStage::Waiting {
+        poll::readable([signals.as_fd(), context.supervisor.as_fd()], Some(TICK / 4))?;
+        match (signals.read(), context.supervisor.recv()) {
+            (Some(Signal::Terminate | Signal::Interrupt | Signal::Quit), _)
+            | (_, Some(FromSupervisor::Disconnected)) => return Ok(false),
+            (Some(Signal::Hangup), _) => _ = context.reload(),
+            _ => {}
+        }
+    }
+    Ok(true)
 }
 
 /// Waits while the watchdog is stopped by an operator. When it is started again, a new process takes over.
@@ -98,6 +119,7 @@ struct WatchdogProcess {
     signer: Signer,
     members: Vec<Member>,
     watchdog: Watchdog,
+    leases: QuorumLeases,
     /// Start time, from which the time of the state machine counts.
     started_at: Instant,
     /// State as last written to shared memory.
@@ -144,6 +166,7 @@ impl WatchdogProcess {
             signer,
             members: others,
             watchdog,
+            leases: QuorumLeases::new(&context),
             started_at: now,
             published: Default::default(),
             generation: None,
@@ -163,6 +186,7 @@ impl WatchdogProcess {
                 if !self.handle(event, now) {
                     // A cluster-wide stop may still be queued here, as the stop signal arrives separately.
                     self.process_supervisor_commands();
+                    leases::give_up(&self.context.segment);
                     self.input(Input::Leave);
                     self.publish();
                     self.event_sources.iter_mut().for_each(|one| one.shut_down());
@@ -184,6 +208,7 @@ impl WatchdogProcess {
             }
             self.links.dial(&mut self.net, &mut self.resolver, &self.members, now);
             self.publish();
+            self.leases.advance(&self.context);
         }
     }
 

@@ -198,7 +198,7 @@ impl EventSource for LeaderTasks {
 
     fn advance(&mut self, segment: &Segment, _: Instant) -> Vec<Input> {
         let row = segment.watchdog();
-        let wanted = row.is_running && row.leader() == Some(row.own as usize) && row.quorum >= 0;
+        let wanted = row.leads() && row.quorum >= 0;
         if wanted && self.clears_cache && !self.state().wanted {
             // Clients may have written through the former leader, which this member did not see.
             segment.invalidate_results();

@@ -137,6 +137,9 @@ impl Ctx<'_> {
 
     pub(crate) fn wait_timeout_message(&self, awaited: ClusterChange) -> String {
         let what = match awaited {
+            ClusterChange::Primary if self.shared.view.lacks_lease => {
+                "no primary with a lease for writes".to_owned()
+            }
             ClusterChange::Primary => "no primary".to_owned(),
             ClusterChange::Switchover => "a switchover is in progress".to_owned(),
             ClusterChange::Node(node) => format!("backend {node} cannot be reached"),

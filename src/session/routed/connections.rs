@@ -1,6 +1,7 @@
 //! Returns the server connections that a routed session does not need, and continues after the loss of one.
 
 use super::Routed;
+use crate::cluster::view::NO_LEASE;
 use crate::pool::Pool;
 use crate::session::client::Ctx;
 use crate::session::code::{ask_server_later, check_left_state};
@@ -51,8 +52,12 @@ impl Routed {
             .map(|link| (link.node(), link.pin(&self.state).is_some()));
         if let Some((node, is_pinned)) = former_primary {
             let is_busy = self.servers.is_busy_on(ctx, &self.requests, &self.state, node);
-            if is_pinned || is_busy && self.state.transaction().is_some() {
-                return self.drop_node(ctx, node, "another node is the primary now", true);
+            let view = &ctx.shared.view;
+            // With leases, no commit of a former primary may be confirmed.
+            let must_fail = self.state.transaction().is_some() || view.is_leased || view.lacks_lease;
+            if is_pinned || is_busy && must_fail {
+                let why = if view.lacks_lease { NO_LEASE } else { "another node is the primary now" };
+                return self.drop_node(ctx, node, why, true);
             }
             // A node that is a standby now rejects writes not executed yet, and they are replayed.
             self.servers.attached_server(node).into_iter().for_each(|link| link.demote(is_busy));

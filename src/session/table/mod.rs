@@ -298,6 +298,13 @@ impl SessionTable {
 
     /// Handles received bytes.
     pub fn on_received(&mut self, wire: &mut dyn Transport, id: ConnId, owner: Owner, bytes: &[u8]) {
+        // The bytes may confirm a commit. Without the lease, their connection is closed first.
+        if self.shared.view.is_leased
+            && matches!(owner, Owner::Backend(_))
+            && !self.shared.segment.has_write_lease(self.shared.view.primary)
+        {
+            self.update_cluster_view(wire);
+        }
         let (session, backend) = match owner {
             Owner::Client(slot) if self.is_client_slot(id, slot) => (slot, None),
             Owner::Backend(slot) => match self.backend(id, slot) {

@@ -13,7 +13,7 @@ use crate::auth::hba::Hba;
 use crate::auth::pool_passwd::PoolPasswd;
 use crate::cache::QueryCache;
 use crate::catalog::relcache::RelCache;
-use crate::cluster::view::ClusterView;
+use crate::cluster::view::{ClusterView, NO_LEASE};
 use crate::config::Config;
 use crate::pgclient::auth_query::AuthQueryCache;
 use crate::route::adaptive::{Candidate, Outcome, RunningStatement, StatementClass};
@@ -196,6 +196,7 @@ impl WorkerState {
     pub(crate) fn why_unusable(&self, node: NodeId) -> String {
         match self.segment.node(node).reason.as_str() {
             _ if self.view.is_removed(node) => "the node was removed from the configuration",
+            _ if self.view.lacks_lease && self.segment.node(node).status.is_used() => NO_LEASE,
             "" => "the node is down or detached",
             reason => reason,
         }

@@ -6,6 +6,7 @@
 //! command and node states. Only one of the two decides about nodes; the other follows. If the new program
 //! fails to start, nothing changes.
 
+mod lease;
 mod memory;
 mod nodes;
 
@@ -24,6 +25,7 @@ use super::listen::Inherited;
 use crate::cluster::failover::{Cause, NodeStates, Request};
 use crate::ipc::child_context::ListenerKind;
 use crate::ipc::message::{self, Answer, ChildCommand, Received, StopMode, Ticket, receive};
+use crate::shm::WriteLease;
 use crate::sys::inherited_fds;
 use crate::sys::process::{self, Ending, ProcessId};
 use crate::sys::signals::Number;
@@ -65,6 +67,8 @@ enum UpgradeMessage {
     NodeFailed { node: NodeId, reason: String, cause: Cause, by: ProcessId },
     /// From the old program: its transactions from before this query hold have ended.
     Quiet(u64),
+    /// From the old program: its watchdog process has ended with this lease. From the new program: a change of the lease.
+    Lease(WriteLease),
 }
 
 fn send_message(link: &OwnedFd, message: &UpgradeMessage) -> io::Result<()> {
@@ -322,6 +326,7 @@ impl Supervisor {
                         _ => self.apply_to_all_programs(request),
                     });
                 }
+                Received::Message(UpgradeMessage::Lease(lease)) => self.segment.set_write_lease(lease),
                 Received::Message(UpgradeMessage::Stop(mode)) => self.stop(mode, exit::OK),
                 Received::Message(UpgradeMessage::Nodes(told, hold)) => self.follow_successor(told, hold),
                 Received::Message(_) => {}
@@ -350,6 +355,7 @@ impl Supervisor {
         self.hand_over_nodes();
         self.send_to_replication_check(ChildCommand::StopRecording);
         self.stop(StopMode::Smart, exit::OK);
+        self.hand_over_membership();
         // Two MQTT connections with the same client id would make the broker close each other.
         // The new program needs the port of the member channel.
         self.processes.signal(Number::SIGTERM, |role| ["mqtt", message::CHANNEL].contains(&role.process));
@@ -441,6 +447,7 @@ impl Supervisor {
                 Received::Message(UpgradeMessage::LookForClients) => {
                     self.wake_idle_worker(0);
                 }
+                Received::Message(UpgradeMessage::Lease(lease)) => self.inherit_lease(lease),
                 Received::Message(UpgradeMessage::Quiet(number)) => predecessor.drained_hold = number,
                 Received::Message(UpgradeMessage::Nodes(told, _)) => self.inherit_nodes(told),
                 Received::Message(UpgradeMessage::NodeFailed { node, reason, cause, by }) => {

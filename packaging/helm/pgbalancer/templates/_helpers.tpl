@@ -19,3 +19,13 @@ labels:
 {{- define "pgbalancer.value" -}}
 {{ kindIs "float64" . | ternary (toJson .) . | quote }}
 {{- end }}
+
+{{/* Not empty if pgbalancer promotes standbys. */}}
+{{- define "pgbalancer.promotes" -}}
+{{- $bySql := has (.Values.parameters.failover_by_sql | toString | lower) (list "on" "true" "yes" "1") }}
+{{- if or $bySql .Values.parameters.failover_command }}true{{ end }}
+{{- end }}
+
+{{- define "pgbalancer.replicas" -}}
+{{ kindIs "invalid" .Values.replicas | ternary (include "pgbalancer.promotes" . | empty | ternary 2 3) .Values.replicas }}
+{{- end }}

@@ -1,9 +1,16 @@
+{{- $promotes := include "pgbalancer.promotes" . }}
+{{- $replicas := include "pgbalancer.replicas" . | int -}}
 apiVersion: apps/v1
-kind: Deployment
+{{- /* A majority needs members that keep their names. */}}
+kind: {{ empty $promotes | ternary "Deployment" "StatefulSet" }}
 metadata:
   {{- include "pgbalancer.metadata" . | nindent 2 }}
 spec:
-  replicas: {{ .Values.replicas }}
+  replicas: {{ $replicas }}
+  {{- if $promotes }}
+  serviceName: {{ .Release.Name }}
+  podManagementPolicy: Parallel
+  {{- end }}
   selector:
     matchLabels:
       {{- include "pgbalancer.selector" . | nindent 6 }}
@@ -16,7 +23,11 @@ spec:
         {{- toYaml . | nindent 8 }}
       {{- end }}
     spec:
+      {{- if .Values.election }}
+      serviceAccountName: {{ .Release.Name }}
+      {{- else }}
       automountServiceAccountToken: false
+      {{- end }}
       securityContext:
         runAsNonRoot: true
         runAsUser: 1001
@@ -77,9 +88,16 @@ spec:
             {{- $defaults := dict
               "port" 5432
               "drain_timeout" .Values.drainSeconds
-              "read_after_write" (gt (int .Values.replicas) 1 | ternary "strict" "global")
+              "read_after_write" (gt $replicas 1 | ternary "strict" "global")
               "rest_api_allowed_hosts" (printf "%s,%s.%s.svc" $management $management .Release.Namespace)
               "rest_api_listen_addresses" "*" }}
+            {{- if .Values.election }}
+            {{- $defaults = merge $defaults (dict "use_watchdog" "on" "wd_leader_election" "kubernetes" "wd_kubernetes_lease" .Release.Name) }}
+            - name: PGPOOL_PARAMS_HOSTNAME0
+              valueFrom:
+                fieldRef:
+                  fieldPath: status.podIP
+            {{- end }}
             {{- range $name, $value := merge (deepCopy .Values.parameters) $defaults }}
             - name: PGPOOL_PARAMS_{{ upper $name }}
               value: {{ include "pgbalancer.value" $value }}

@@ -1,4 +1,4 @@
-{{- if and .Values.podDisruptionBudget (gt (int .Values.replicas) 1) }}
+{{- if and .Values.podDisruptionBudget (gt (include "pgbalancer.replicas" . | int) 1) }}
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

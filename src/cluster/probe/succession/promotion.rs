@@ -21,7 +21,7 @@ pub struct Policy {
     pub max_loss_bytes: u64,
     /// `failover_max_loss_time`.
     pub max_loss_time: Duration,
-    /// No script, other program or other instance promotes servers.
+    /// No script, other program or other instance promotes servers, except for a leader that stores its choice.
     pub is_sole_promoter: bool,
     /// The standbys are re-pointed by SQL, and not by `follow_primary_command`.
     pub repoints: bool,
@@ -34,7 +34,9 @@ impl Policy {
         Policy {
             max_loss_bytes: config.failover_max_loss_bytes.unsigned_abs(),
             max_loss_time: config.failover_max_loss_time,
-            is_sole_promoter: by_sql && config.failover_command.is_empty() && !config.use_watchdog,
+            is_sole_promoter: by_sql
+                && config.failover_command.is_empty()
+                && (!config.use_watchdog || config.has_member_store()),
             repoints: config.follow_primary_command.is_empty(),
         }
     }
@@ -87,6 +89,8 @@ pub enum Obstacle {
     LossLimit,
     /// The server has refused its promotion, or has stopped, for this reason.
     PromotionFailed(String),
+    /// Another instance could promote another standby, or write to the old primary.
+    OtherInstance,
 }
 
 impl Display for Obstacle {
@@ -116,6 +120,9 @@ impl Display for Obstacle {
             }
             Obstacle::LossLimit => {
                 f.write_str("the loss exceeds failover_max_loss_bytes or failover_max_loss_time")
+            }
+            Obstacle::OtherInstance => {
+                f.write_str("another instance uses the same servers, and use_watchdog is off")
             }
             Obstacle::PromotionFailed(why) => f.write_str(why),
         }

@@ -1,0 +1,81 @@
+//! Postpones promotions while another instance may still write to the old primary.
+
+use super::manager::Manager;
+use super::request::{Action, Command};
+use super::scripts::Work;
+use super::server_task::ServerTask;
+use crate::cluster::probe::succession::{Obstacle, Refusal};
+use crate::shm::PromotionNeed;
+
+/// Whether this instance may promote a server.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Mandate {
+    #[default]
+    Granted,
+    /// It leads, but members may have leases.
+    Pending,
+    /// It does not lead.
+    Follower,
+    /// Another instance uses the servers, and there is no election. Only an operator may promote.
+    Contested,
+}
+
+impl Manager {
+    /// Returns whether this instance may promote a server.
+    pub fn mandate(&self) -> Mandate {
+        self.mandate
+    }
+
+    /// Returns why the leases of the members must end.
+    pub fn promotion_need(&self) -> PromotionNeed {
+        let is_waiting = !self.scripts.postponed.is_empty();
+        let is_detached = self.last_primary.and_then(|id| self.node(id)).is_some_and(|node| node.is_detached);
+        match () {
+            () if self.switchover.is_some() || is_waiting && is_detached => PromotionNeed::Operator,
+            () if is_waiting => PromotionNeed::Failure,
+            () => PromotionNeed::Nothing,
+        }
+    }
+
+    pub(super) fn set_mandate(&mut self, mandate: Mandate) {
+        self.mandate = mandate;
+        let is_forbidden = |task: &ServerTask| mandate == Mandate::Follower && task.promotes();
+        if let Some(id) = self.scripts.take_task(is_forbidden) {
+            self.act(Action::End(id));
+            self.retry_promotion_later();
+        }
+        self.scripts.resume_postponed();
+    }
+
+    /// Returns the work if it may start now. Postponed work delays nothing else, so the old primary can still return.
+    pub(super) fn admit(&mut self, work: Work) -> Option<Work> {
+        let promotes = match &work {
+            Work::Script(job) => job.command == Command::Failover,
+            Work::Task(task) => task.promotes(),
+        };
+        if !promotes || self.primary.is_some() || self.mandate == Mandate::Granted {
+            return Some(work);
+        }
+        let postponed = &mut self.scripts.postponed;
+        // One attempt by SQL is enough, and jobs of a node that fails again and again must not pile up.
+        postponed.retain(|old| match (old, &work) {
+            (Work::Script(old), Work::Script(new)) => (old.node, old.primary) != (new.node, new.primary),
+            (old, new) => !matches!((old, new), (Work::Task(_), Work::Task(_))),
+        });
+        postponed.push(work);
+        if self.mandate == Mandate::Contested {
+            if self.promotion_need() == PromotionNeed::Operator {
+                return self.scripts.postponed.pop();
+            }
+            let candidate = self.main().filter(|_| self.rules.failover_by_sql);
+            self.note_refusal(&Refusal { obstacle: Obstacle::OtherInstance, candidate, loss: None });
+        }
+        None
+    }
+}
+
+impl ServerTask {
+    fn promotes(&self) -> bool {
+        matches!(self, ServerTask::Replace(_) | ServerTask::Promote { .. })
+    }
+}

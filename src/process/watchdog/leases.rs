@@ -1,0 +1,157 @@
+//! Connects `watchdog::lease` with the shared memory, for all kinds of elections.
+
+use std::time::Duration;
+
+use crate::cluster::failover::{NodeStates, is_detached_by_operator};
+use crate::cluster::probe::succession::Policy;
+use crate::shm::{Membership, NodeStatus, PgRole, PgStatus, QueryHold, Segment, UpgradeStage, WriteLease};
+use crate::supervisor::{ChildContext, Request};
+use crate::sys::clock;
+use crate::types::NodeId;
+use crate::watchdog::QuorumRules;
+use crate::watchdog::lease::{Grant, Heard, Observation, Primary, Statement, Voter};
+
+/// Returns the time in which all processes measure leases.
+pub(super) fn now() -> Duration {
+    Duration::from_micros(clock::monotonic_micros())
+}
+
+/// Returns the last statement of a member.
+pub(super) fn heard(segment: &Segment, member: usize) -> Heard {
+    let answer = segment.peer_view(member).unwrap_or_default();
+    Heard { statement: Statement::from_words(answer.view), asked_at: Duration::from_micros(answer.asked_at) }
+}
+
+/// Ends lease and statement, unless the other program of an upgrade continues as this member. Returns whether it has.
+pub(super) fn give_up(segment: &Segment) -> bool {
+    segment.allow_promotion(0);
+    segment.set_own_view(Statement::default().to_words());
+    let is_alone = segment.upgrade_stage() == UpgradeStage::Alone;
+    if is_alone {
+        segment.set_write_lease(WriteLease::default());
+    }
+    is_alone
+}
+
+/// Returns the node if it has answered the last check as a primary.
+fn probed_primary(segment: &Segment, node: NodeId) -> Option<Primary> {
+    let probe = segment.node(node).probe;
+    (probe.pg_role == PgRole::Primary).then_some(Primary {
+        node,
+        timeline: probe.timeline,
+        system_id: probe.system_id,
+    })
+}
+
+/// Source of observations.
+#[derive(Default)]
+pub(super) struct Observer {
+    last: Option<Primary>,
+}
+
+impl Observer {
+    pub(super) fn observe(&mut self, context: &ChildContext) -> Observation {
+        let ChildContext { segment, config, .. } = context;
+        // The members may have other IDs for the nodes.
+        if config.has_external_manager() {
+            return Observation::default();
+        }
+        let primary = segment.primary().filter(|_| config.needs_write_lease()).and_then(|node| {
+            let probe = segment.node(node).probe;
+            let has_no_login = config.sr_check_user.is_empty() || probe.pg_status == PgStatus::Up;
+            let unknown = has_no_login.then_some(Primary { node, timeline: 0, system_id: 0 });
+            let silent = self.last.filter(|last| last.node == node).or(unknown);
+            probed_primary(segment, node).or(silent.filter(|_| probe.pg_role != PgRole::Standby))
+        });
+        self.last = primary.or(self.last);
+        let has_failed = |node: &NodeId| {
+            let row = segment.node(*node);
+            row.status == NodeStatus::Quarantine
+                || row.status == NodeStatus::Down && row.probe.pg_status != PgStatus::Up
+        };
+        Observation {
+            primary,
+            last: self.last,
+            failed: (0..segment.sizes().nodes).filter(has_failed).collect(),
+            shares_lease: segment.upgrade_stage() != UpgradeStage::Alone,
+            need: segment.promotion_need(),
+        }
+    }
+}
+
+/// Puts a grant into force.
+pub(super) fn apply(context: &ChildContext, grant: Grant) {
+    let (segment, before) = (context.segment, context.segment.write_lease());
+    let extended = |(node, until)| WriteLease {
+        node,
+        until: clock::micros(until).max(if before.node == node { before.until } else { 0 }),
+    };
+    segment.set_write_lease(grant.lease.map(extended).unwrap_or_default());
+    segment.allow_promotion(clock::micros(grant.may_promote_until));
+    segment.set_own_view(grant.statement.to_words());
+    if let Some(chosen) =
+        grant.follow.filter(|it| context.config.needs_write_lease() && Some(it.node) != segment.primary())
+    {
+        follow(context, chosen);
+    }
+}
+
+/// Makes the choice of the members the primary, as soon as it answers with the right timeline.
+fn follow(context: &ChildContext, chosen: Primary) {
+    let (segment, node) = (&context.segment, chosen.node);
+    let (row, own) = (segment.node(node), segment.primary().and_then(|own| probed_primary(segment, own)));
+    // The leader is about to notice the promotion by another program, too.
+    let is_ahead = !Policy::configured(&context.config).is_sole_promoter
+        && own.is_some_and(|own| own.timeline > chosen.timeline);
+    let is_excluded =
+        row.status == NodeStatus::Quarantine || is_detached_by_operator(row.status, row.reason.as_str());
+    if is_ahead || is_excluded || probed_primary(segment, node) != Some(chosen) {
+        return;
+    }
+    let attached =
+        (!row.status.is_used()).then(|| (node, NodeStatus::Waiting, "chosen by the members".to_owned()));
+    let states =
+        NodeStates { nodes: attached.into_iter().collect(), primary: Some(node), hold: QueryHold::Nothing };
+    // The next grant repeats it.
+    let _ = context.supervisor.send(&Request::NodeStates(states));
+}
+
+/// Leases of a member that uses the protocol of the watchdog.
+pub(super) struct QuorumLeases {
+    observer: Observer,
+    voter: Voter,
+}
+
+impl QuorumLeases {
+    pub(super) fn new(context: &ChildContext) -> QuorumLeases {
+        let mut observer = Observer::default();
+        let leased =
+            observer.observe(context).primary.filter(|it| context.segment.has_write_lease(Some(it.node)));
+        QuorumLeases { observer, voter: Voter::new(leased) }
+    }
+
+    /// Renews the lease. The members must be in shared memory.
+    pub(super) fn advance(&mut self, context: &ChildContext) {
+        let ChildContext { segment, config, .. } = context;
+        if !config.needs_write_lease() {
+            return;
+        }
+        let counted = segment.members().into_iter().filter(|(_, row)| row.membership == Membership::Member);
+        let others: Vec<Heard> = counted
+            .map(|it| it.0)
+            .filter(|id| *id != config.own_member)
+            .map(|id| heard(segment, id))
+            .collect();
+        let is_dropped = |primary: Primary| {
+            let row = segment.node(primary.node);
+            matches!(row.status, NodeStatus::Down | NodeStatus::Unused)
+                || row.probe.pg_role == PgRole::Standby
+                || row.probe.diverged
+        };
+        let (seen, quorum) =
+            (self.observer.observe(context), QuorumRules::configured(config).votes(others.len()));
+        let grant = self.voter.grant(now(), &seen, is_dropped, &others, quorum);
+        let of_follower = Grant { lease: grant.lease, statement: grant.statement, ..Grant::default() };
+        apply(context, if segment.watchdog().leads() { grant } else { of_follower });
+    }
+}

@@ -1,0 +1,252 @@
+//! Watchdog process for `wd_leader_election = etcd` or `kubernetes`: a thin layer around `watchdog::lease::Participant`.
+//!
+//! Each member puts a failed node into quarantine, which is its vote. With a majority, the leader detaches the node.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::AsFd;
+use std::time::{Duration, Instant};
+
+use super::super::background_tasks::BackgroundTasks;
+use super::event_source::EventSource;
+use super::leases::{self, Observer};
+use super::store;
+use super::virtual_ip::LeaderTasks;
+use crate::cluster::failover::{self, Cause};
+use crate::config::Config;
+use crate::log::{Level, Line};
+use crate::shm::{MAX_MEMBERS, MemberRow, MemberState, NodeStatus, WatchdogRow};
+use crate::supervisor::{ChildCommand, ChildContext, FromSupervisor, Request};
+use crate::sys::signals::{Signal, Signals};
+use crate::sys::{clock, host, poll};
+use crate::types::NodeId;
+use crate::watchdog::Input;
+use crate::watchdog::lease::{Contact, Participant, Roster};
+
+/// Interval for checking time limits and the nodes.
+const TICK: Duration = Duration::from_millis(100);
+
+/// Takes part in the election until a stop signal or the end of the supervisor.
+pub(super) fn run(context: ChildContext) -> io::Result<()> {
+    let contact = contact(&context.config);
+    crate::log!(Log, "watchdog: taking part in the leader election as \"{}\"", contact.name);
+    let mut election = Election {
+        signals: Signals::new()?,
+        requests: BackgroundTasks::new()?,
+        participant: Participant::new(contact),
+        observer: Observer::default(),
+        tasks: LeaderTasks::new(&context.config, context.segment)?,
+        row: WatchdogRow { started_at: clock::unix_seconds(), knows_nodes: true, ..WatchdogRow::default() },
+        causes: BTreeMap::new(),
+        failures: 0,
+        has_failed: false,
+        is_orphan: false,
+        context,
+    };
+    while election.process_commands() {
+        election.advance();
+        let fds = [election.signals.as_fd(), election.context.supervisor.as_fd(), election.requests.as_fd()];
+        if poll::readable(fds, Some(TICK))?[2] {
+            election.requests.drain();
+        }
+    }
+    if let Err(error) = election.leave() {
+        crate::log!(Log, "watchdog: could not leave the list of members: {error}");
+    }
+    Ok(())
+}
+
+fn contact(config: &Config) -> Contact {
+    let own = config.own_member;
+    let has_address = config.hostname.ids().any(|id| id == own);
+    Contact {
+        name: format!("{}:{}", host::name(), config.port),
+        instance: config.instance_id(),
+        host: if has_address { config.hostname.get(own).clone() } else { host::name() },
+        port: u32::try_from(config.port).unwrap_or(0),
+        channel_port: if config.has_channel() { config.channel_port(own) } else { 0 },
+    }
+}
+
+struct Election {
+    context: ChildContext,
+    signals: Signals,
+    requests: BackgroundTasks<Result<Roster, String>>,
+    participant: Participant,
+    observer: Observer,
+    tasks: LeaderTasks,
+    /// State as last written to shared memory.
+    row: WatchdogRow,
+    /// How the last failure of each node was noticed.
+    causes: BTreeMap<NodeId, Cause>,
+    /// Number of failed requests, and whether the last one has failed.
+    failures: usize,
+    has_failed: bool,
+    /// The supervisor has crashed, so the member is expected to return.
+    is_orphan: bool,
+}
+
+impl Election {
+    fn advance(&mut self) {
+        let (segment, answer) = (self.context.segment, self.requests.next_result());
+        let has_new_votes = matches!(answer, Some(Ok(_)));
+        answer.into_iter().for_each(|answer| self.on_answer(answer));
+        self.publish();
+        self.participant.guards_writes = self.context.config.needs_write_lease();
+        let seen = self.observer.observe(&self.context);
+        let grant = self.participant.grant(leases::now(), seen, |member| leases::heard(&segment, member));
+        leases::apply(&self.context, grant);
+        if has_new_votes && self.row.leads() {
+            self.confirm_failures();
+        }
+        if let Some(update) = self.participant.next_request(leases::now()) {
+            let store = store::open(&self.context.config, self.failures);
+            if let Err(error) = self.requests.start("store".to_owned(), move || store?.update(&update)) {
+                self.on_answer(Err(format!("could not start a thread: {error}")));
+            }
+        }
+        for input in self.tasks.advance(&segment, Instant::now()) {
+            if let Input::Escalated(escalated) = input {
+                self.row.escalated = escalated;
+            }
+        }
+    }
+
+    fn on_answer(&mut self, answer: Result<Roster, String>) {
+        let error = answer.as_ref().err().cloned();
+        self.participant.on_answer(leases::now(), answer.ok());
+        let refusal = "Another instance has the same host name and port, or the list is full.";
+        let error = error.or_else(|| self.participant.number().is_none().then(|| refusal.to_owned()));
+        self.failures += usize::from(error.is_some());
+        if let (false, Some(error)) = (std::mem::replace(&mut self.has_failed, error.is_some()), error) {
+            Line::new(Level::Warning, "watchdog: could not renew the membership").detail(error).emit();
+        }
+    }
+
+    fn confirm_failures(&self) {
+        let segment = self.context.segment;
+        for node in (0..segment.sizes().nodes).filter(|node| self.participant.has_failed(*node)) {
+            let (row, cause) =
+                (segment.node(node), self.causes.get(&node).copied().unwrap_or(Cause::HealthCheck));
+            if row.status == NodeStatus::Quarantine {
+                self.request(failover::Request::FailureConfirmed {
+                    node,
+                    reason: row.reason.to_string(),
+                    cause,
+                });
+            }
+        }
+    }
+
+    /// Writes members and leader to shared memory.
+    fn publish(&mut self) {
+        let (segment, before, own) = (self.context.segment, self.row, self.participant.number());
+        let leader = self.participant.leader(leases::now());
+        let members: Vec<_> = self.participant.members().collect();
+        for id in 0..MAX_MEMBERS {
+            let (old, member) = (segment.member(id), members.iter().find(|it| it.0 == id));
+            let row =
+                member.map(|(_, contact, is_live)| member_row(contact, *is_live, leader == Some(id), &old));
+            if row.unwrap_or_default() != old {
+                segment.set_member(id, &row.unwrap_or_default());
+            }
+        }
+        self.row = WatchdogRow {
+            is_running: true,
+            own: own.unwrap_or(MAX_MEMBERS) as u32,
+            leader_plus_1: leader.map_or(0, |id| id as u32 + 1),
+            quorum: if leader.is_some() { 1 } else { -2 },
+            remote_members: members.len().saturating_sub(1) as u32,
+            needed: members.len() as u32 / 2,
+            alive: members.iter().filter(|(id, _, is_live)| *is_live && Some(*id) != own).count() as u32,
+            changed_at: if before.leader() == leader { before.changed_at } else { clock::unix_seconds() },
+            ..before
+        };
+        if segment.watchdog() != self.row {
+            segment.set_watchdog(&self.row);
+        }
+        match (self.row.leads(), before.leads()) {
+            (true, false) => crate::log!(Log, "watchdog: this member leads"),
+            (false, true) => crate::log!(Log, "watchdog: this member no longer leads"),
+            _ => {}
+        }
+    }
+
+    /// Processes signals and commands; returns false if the process must exit.
+    fn process_commands(&mut self) -> bool {
+        while let Some(signal) = self.signals.read() {
+            match signal {
+                Signal::Terminate | Signal::Interrupt | Signal::Quit => return false,
+                Signal::Hangup => {
+                    self.context.reload();
+                    // Other credentials may fail for another reason.
+                    self.has_failed = false;
+                    self.tasks.reload(&self.context.config);
+                }
+                Signal::User1 | Signal::User2 | Signal::Child => {}
+            }
+        }
+        while let Some(incoming) = self.context.supervisor.recv() {
+            match incoming {
+                FromSupervisor::Command(ChildCommand::Propose(proposal)) => {
+                    if let failover::Request::Failed { node, reason, cause } = proposal.request {
+                        self.causes.insert(node, cause);
+                        self.request(failover::Request::Quarantine { node, reason });
+                    }
+                }
+                FromSupervisor::Command(ChildCommand::SetWatchdogMembership(false)) => {
+                    self.row.is_stopped = true;
+                    return false;
+                }
+                FromSupervisor::Disconnected => {
+                    self.is_orphan = true;
+                    return false;
+                }
+                FromSupervisor::Command(_) | FromSupervisor::Answer(_) => {}
+            }
+        }
+        true
+    }
+
+    fn request(&self, request: failover::Request) {
+        if let Err(error) = self.context.supervisor.send(&Request::Failover(request)) {
+            crate::log!(Warning, "watchdog: could not send a request to the supervisor: {error}");
+        }
+    }
+
+    /// Releases the lease and the virtual IP, then the lock, so that another member can take over at once.
+    fn leave(&mut self) -> Result<(), String> {
+        let has_ended = leases::give_up(&self.context.segment);
+        self.context.segment.set_watchdog(&WatchdogRow { leader_plus_1: 0, quorum: -2, ..self.row });
+        self.tasks.shut_down();
+        if !has_ended {
+            return Ok(());
+        }
+        // A request on its way would add the member again.
+        if self.participant.is_asking() {
+            let answer = self.requests.wait_result(store::TIMEOUT).ok_or("there is no answer")?;
+            self.on_answer(answer);
+        }
+        store::open(&self.context.config, self.failures)?
+            .update(&self.participant.leave(self.is_orphan))
+            .map(drop)
+    }
+}
+
+fn member_row(contact: &Contact, is_live: bool, is_leader: bool, before: &MemberRow) -> MemberRow {
+    let state = match (is_leader, is_live) {
+        (true, _) => MemberState::Leader,
+        (false, true) => MemberState::Standby,
+        (false, false) => MemberState::Lost,
+    };
+    MemberRow {
+        is_used: true,
+        state,
+        since: if before.state == state { before.since } else { clock::unix_seconds() },
+        node_name: contact.name.as_str().into(),
+        host: contact.host.as_str().into(),
+        pgpool_port: contact.port,
+        channel_port: contact.channel_port,
+        ..MemberRow::default()
+    }
+}

@@ -1,0 +1,41 @@
+//! Membership during an upgrade: the new program continues it, and the old one gets copies of the write lease.
+
+use super::{ServiceOwner, UpgradeMessage, send_message};
+use crate::shm::{UpgradeStage, WriteLease};
+use crate::supervisor::event_loop::Supervisor;
+use crate::sys::signals::Number;
+
+impl Supervisor {
+    /// Ends the watchdog process, unless the new program can work without one.
+    pub(super) fn hand_over_membership(&mut self) {
+        if self.config.has_member_store() || self.config.needs_write_lease() {
+            self.segment.set_upgrade_stage(UpgradeStage::Sharing);
+            self.processes.signal(Number::SIGTERM, |role| role.process == "watchdog");
+        }
+    }
+
+    /// Takes the last lease of the old program, and lets the watchdog process begin.
+    pub(super) fn inherit_lease(&mut self, lease: WriteLease) {
+        self.segment.set_write_lease(lease);
+        self.segment.set_upgrade_stage(UpgradeStage::Sharing);
+    }
+
+    /// Sends the lease to the programs that need it.
+    pub(in crate::supervisor) fn share_lease(&mut self) {
+        let (lease, is_replaced) = (self.segment.write_lease(), self.service_owner == ServiceOwner::New);
+        let send = |link| send_message(link, &UpgradeMessage::Lease(lease)).is_ok();
+        if let Some(successor) = self.successor.as_ref().filter(|_| is_replaced && !self.lease.is_handed_over)
+            && self.config.use_watchdog
+            && !self.processes.any_running(|role| role.process == "watchdog")
+        {
+            self.lease.is_handed_over = send(&successor.link);
+        }
+        match &self.predecessor {
+            Some(predecessor) if lease != self.lease.shared && send(&predecessor.link) => {
+                self.lease.shared = lease
+            }
+            None if !is_replaced => self.segment.set_upgrade_stage(UpgradeStage::Alone),
+            _ => {}
+        }
+    }
+}

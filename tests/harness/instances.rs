@@ -1,0 +1,118 @@
+//! Three instances that act as one, on this host or on test hosts.
+
+use std::process::Child;
+
+use super::balancer::Conf;
+use super::kubernetes::Kubernetes;
+use super::members::members;
+use super::network::{Host, TEST_ADDRESS};
+use super::patroni::spawn_etcd;
+use super::{Balancer, ports, process, rest, wait};
+
+/// What elects the leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum System {
+    Etcd,
+    Kubernetes,
+    Watchdog,
+}
+
+/// etcd, alone or behind Kubernetes, on the host of the test.
+pub(crate) struct Store {
+    pub(crate) kubernetes: Option<Kubernetes>,
+    etcd: Child,
+    etcd_port: u16,
+    host: &'static str,
+    _dir: tempfile::TempDir,
+}
+
+impl Store {
+    fn start(system: System, host: &'static str) -> Store {
+        let (dir, etcd_port) = (process::server_dir("store"), ports::free());
+        let etcd = spawn_etcd(dir.path(), host, etcd_port, ports::free());
+        let kubernetes =
+            (system == System::Kubernetes).then(|| Kubernetes::start(dir.path(), host, etcd_port));
+        Store { kubernetes, etcd, etcd_port, host, _dir: dir }
+    }
+
+    fn configure(&self, conf: Conf) -> Conf {
+        let address = format!("'{}:{}/pgbalancer'", self.host, self.etcd_port);
+        match &self.kubernetes {
+            Some(kubernetes) => kubernetes.configure(conf),
+            None => conf.set("wd_leader_election", "etcd").set("wd_etcd_addresses", &address),
+        }
+    }
+
+    /// Drops its packets to a host, until that is reconnected.
+    pub(crate) fn cut_from(&self, host: &Host) {
+        let port = self.kubernetes.as_ref().map_or(self.etcd_port, |it| it.port);
+        host.run(&format!("nft add rule ip test silence ip saddr {TEST_ADDRESS} tcp sport {port} drop"));
+    }
+}
+
+impl Drop for Store {
+    fn drop(&mut self) {
+        let _ = self.etcd.kill();
+        let _ = self.etcd.wait();
+    }
+}
+
+pub(crate) struct Instances {
+    pub(crate) all: Vec<Balancer>,
+    pub(crate) store: Option<Store>,
+}
+
+impl Instances {
+    /// Starts them on this host, and waits until they are ready.
+    pub(crate) fn start(system: System, conf: &Conf) -> Instances {
+        Instances::start_on(system, conf, &[])
+    }
+
+    /// As `start`, each one on its host.
+    pub(crate) fn start_on(system: System, conf: &Conf, hosts: &[Host]) -> Instances {
+        let own = if hosts.is_empty() { "127.0.0.1" } else { TEST_ADDRESS };
+        let store = (system != System::Watchdog).then(|| Store::start(system, own));
+        let conf =
+            store.iter().fold(conf.clone().set("rest_api_enabled", "on"), |conf, it| it.configure(conf));
+        let mut all = members(&conf, 3, &[]);
+        let place = |conf: Conf, (id, host): (usize, &Host)| {
+            let address = format!("'{}'", host.address);
+            conf.set(&format!("hostname{id}"), &address)
+                .set(&format!("heartbeat_hostname{id}"), &address)
+                .set("listen_addresses", "'*'")
+        };
+        for (id, member) in all.iter_mut().enumerate() {
+            member.rewrite(|conf| hosts.iter().enumerate().fold(conf, place));
+            match hosts.get(id) {
+                Some(host) => member.start_on(host),
+                None => member.start_again(&[]),
+            }
+        }
+        let instances = Instances { all, store };
+        instances.leader();
+        wait::until_true("all members to be ready", || (0..3).all(|id| instances.is_ready(id)));
+        instances
+    }
+
+    pub(crate) fn is_ready(&self, id: usize) -> bool {
+        rest::over_unix(&self.all[id], "GET", "/readyz").status == 200
+    }
+
+    /// Waits until all know each other and the same leader, and returns its index in `all`.
+    pub(crate) fn leader(&self) -> usize {
+        wait::until("one leader", wait::LIMIT * 2, || {
+            let reports: Vec<_> = self
+                .all
+                .iter()
+                .map(|it| rest::over_unix(it, "GET", "/api/v1/watchdog/info").json())
+                .collect();
+            let leader = reports[0]["leader"].as_u64()?;
+            let agree = reports.iter().all(|it| {
+                it["leader"] == leader
+                    && it["health"] == "healthy"
+                    && it["nodes"].as_array().unwrap().len() == self.all.len()
+            });
+            reports.iter().position(|it| agree && it["own"] == leader)
+        })
+    }
+}

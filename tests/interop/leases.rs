@@ -1,0 +1,220 @@
+//! Three instances with `failover_by_sql` on separate hosts. `long::leases` runs each case with the other systems.
+
+use std::time::Duration;
+
+use crate::harness::balancer::Conf;
+use crate::harness::history::{Verdict, Workload};
+use crate::harness::instances::{Instances, System};
+use crate::harness::network::{Host, Site};
+use crate::harness::server_watch::ask_once;
+use crate::harness::{Client, process, rest, shared, wait};
+use crate::hosts::safe_failover::prepare_failover;
+
+/// Longer than a lease.
+const LEASE_END: Duration = Duration::from_secs(7);
+
+pub(crate) struct Trial {
+    pub(crate) instances: Instances,
+    /// Hosts of the instances.
+    pub(crate) hosts: Vec<Host>,
+    pub(crate) site: Site,
+}
+
+impl Trial {
+    /// `standby_names`: `synchronous_standby_names` of all servers.
+    pub(crate) fn start(system: System, standby_names: &str) -> Trial {
+        let site = Site::start(2);
+        let hosts = site.add_hosts(3);
+        let conf = prepare_failover(&site.cluster, standby_names)
+            .set("num_init_children", "1")
+            .set("default_pool_size", "30")
+            .set("connect_timeout", "2000")
+            .set("failover_wait_timeout", "10");
+        Trial { instances: Instances::start_on(system, &conf, &hosts), hosts, site }
+    }
+
+    pub(crate) fn start_workload(&self) -> Workload {
+        let targets: Vec<_> = self.instances.all.iter().map(|it| it.target("postgres")).collect();
+        Workload::start(&targets, 1, self.site.cluster.targets()).with_timelines()
+    }
+
+    fn connect(&self, member: usize) -> Client {
+        Client::connect(&self.instances.all[member].target("postgres"))
+    }
+
+    /// Returns the node that gets the writes of a member.
+    pub(crate) fn primary_of(&self, member: usize) -> Option<usize> {
+        let sql = "/*NO LOAD BALANCE*/ SELECT host(inet_server_addr()) WHERE NOT pg_is_in_recovery()";
+        let target =
+            self.instances.is_ready(member).then(|| self.instances.all[member].target("postgres"))?;
+        let address = ask_once(&target, sql)?;
+        self.site.servers.iter().position(|host| host.address == address)
+    }
+
+    fn has_promoted(&self) -> bool {
+        (1..3).any(|node| self.site.cluster.on_node(node, "postgres", "SELECT pg_is_in_recovery()") == "f")
+    }
+
+    pub(crate) fn cut_from_store(&self, member: usize) {
+        self.instances.store.iter().for_each(|store| store.cut_from(&self.hosts[member]));
+    }
+
+    /// Leaves a member and a server only each other, and the clients.
+    pub(crate) fn isolate(&self, member: usize, node: usize) {
+        let inside = [&self.hosts[member], &self.site.servers[node]];
+        Host::separate(&inside, self.hosts.iter().chain(&self.site.servers));
+        self.cut_from_store(member);
+    }
+
+    pub(crate) fn heal(&self) {
+        self.hosts.iter().chain(&self.site.servers).for_each(Host::reconnect);
+    }
+
+    /// Waits until all members use the same primary, and returns it.
+    pub(crate) fn wait_primary(&self) -> usize {
+        wait::until("one primary for all members", wait::LIMIT * 3, || {
+            self.primary_of(0).filter(|node| (1..3).all(|member| self.primary_of(member) == Some(*node)))
+        })
+    }
+
+    pub(crate) fn finish(&self, workload: Workload) -> Verdict {
+        self.heal();
+        self.wait_primary();
+        workload.wait_writes();
+        let verdict = workload.finish(self.wait_primary());
+        assert_eq!(verdict.late, [], "acknowledged by an old primary after a write of a new one");
+        verdict
+    }
+}
+
+/// The primary and one instance are cut off. Replication is asynchronous, so only the lease stops their writes.
+pub(crate) fn cut_off_with_the_primary(system: System, is_leader: bool) {
+    let trial = Trial::start(system, "");
+    let member = (trial.instances.leader() + usize::from(!is_leader)) % 3;
+    let workload = trial.start_workload();
+    trial.isolate(member, 0);
+    wait::until("a promotion", wait::LIMIT * 3, || trial.has_promoted().then_some(()));
+    assert!(!trial.instances.is_ready(member));
+    wait::until_true("the new primary", || trial.primary_of((member + 1) % 3).is_some());
+    wait::hold(Duration::from_secs(1));
+    let verdict = trial.finish(workload);
+    eprintln!("{} asynchronous commits were lost", verdict.lost.len());
+    assert_eq!((verdict.duplicated, verdict.failed_but_applied), (vec![], vec![]));
+    assert_ne!(trial.wait_primary(), 0);
+}
+
+/// The standbys lose the primary, too. So only the other members can tell that it runs.
+pub(crate) fn cut_leader_from_the_primary(system: System) {
+    let trial = Trial::start(system, "");
+    let (leader, workload) = (trial.instances.leader(), trial.start_workload());
+    Host::separate(&[&trial.site.servers[0]], trial.site.servers.iter().chain([&trial.hosts[leader]]));
+    let is_stored = system != System::Watchdog;
+    trial.instances.all[leader].wait_log(if is_stored { "no longer leads" } else { "Starting quarantine" });
+    wait::hold(if is_stored { Duration::ZERO } else { LEASE_END });
+    wait::until_equal(Some(0), || trial.primary_of((leader + 1) % 3));
+    trial.finish(workload).assert_durable();
+    assert!(!trial.has_promoted() && !trial.instances.all[leader].log_contains("Starting degeneration"));
+}
+
+pub(crate) fn lose_the_store(system: System) {
+    let trial = Trial::start(system, "");
+    let workload = trial.start_workload();
+    (0..3).for_each(|member| trial.cut_from_store(member));
+    wait::hold(LEASE_END);
+    workload.wait_writes();
+    workload.finish(0).assert_only_open_transactions_failed(0);
+    trial.site.cluster.nodes[0].kill();
+    wait::hold(LEASE_END * 2);
+    assert!(!trial.has_promoted());
+    trial.heal();
+    assert_ne!(trial.wait_primary(), 0);
+}
+
+/// The old program keeps its sessions, and the new one can change the primary meanwhile.
+pub(crate) fn upgrade_and_switch_over(system: System) {
+    let trial = Trial::start(system, "");
+    let (leader, workload) = (trial.instances.leader(), trial.start_workload());
+    let (upgraded, mut client) = (&trial.instances.all[leader], trial.connect(leader));
+    client.query("BEGIN; CREATE TABLE kept ()").succeeded();
+    assert!(upgraded.command(&["--upgrade"]).status().unwrap().success());
+    let _successor = Successor(upgraded.command(&["-m", "fast", "stop"]));
+    wait::hold(LEASE_END);
+    client.query("COMMIT").succeeded();
+    let leader = &trial.instances.all[trial.instances.leader()];
+    rest::over_unix(leader, "POST", "/api/v1/nodes/2/promote").success_json();
+    assert_eq!(trial.wait_primary(), 2);
+    trial.finish(workload).assert_durable();
+}
+
+/// Stops the new program of an upgrade, which is no child of the test.
+struct Successor(std::process::Command);
+
+impl Drop for Successor {
+    fn drop(&mut self) {
+        let _ = self.0.output();
+    }
+}
+
+#[test]
+fn cut_off_member_stops_before_the_promotion() {
+    cut_off_with_the_primary(System::Etcd, false);
+}
+
+#[test]
+fn cut_off_watchdog_member_stops_before_the_promotion() {
+    cut_off_with_the_primary(System::Watchdog, false);
+}
+
+#[test]
+fn leader_alone_promotes_nothing() {
+    cut_leader_from_the_primary(System::Etcd);
+}
+
+/// Supervisor and watchdog process hang, so the worker must notice the end of the lease by itself.
+#[test]
+fn commit_after_the_end_of_the_lease_is_uncertain() {
+    let trial = Trial::start(System::Etcd, "");
+    let (member, cluster) = (&trial.instances.all[0], &trial.site.cluster);
+    cluster.prepare("postgres", "CREATE TABLE keys (id int UNIQUE INITIALLY DEFERRED)");
+    let mut rival = Client::connect(&cluster.target(0, "postgres"));
+    rival.query("BEGIN; INSERT INTO keys VALUES (1), (2)").succeeded();
+    let mut clients = [trial.connect(0), trial.connect(0)];
+    clients[0].query("BEGIN; INSERT INTO keys VALUES (1)").succeeded();
+    clients[0].simple("COMMIT").send();
+    clients[1].simple("INSERT INTO keys VALUES (2)").send();
+    wait::until_true("two commits", || {
+        cluster.on_primary("postgres", "SELECT count(*) FROM pg_locks WHERE NOT granted") == "2"
+    });
+    let stopped = [member.pid(), member.child_titled("watchdog").unwrap()];
+    stopped.into_iter().for_each(process::stop);
+    wait::hold(LEASE_END);
+    rival.query("ROLLBACK").succeeded();
+    let replies = clients.each_mut().map(|client| client.read_until_ready());
+    stopped.into_iter().for_each(process::resume);
+    replies.into_iter().for_each(|reply| assert_eq!(reply.error_code(), "08007"));
+    clients[1].query("INSERT INTO keys VALUES (3)").succeeded();
+}
+
+#[test]
+fn kubernetes_accepts_the_chart_and_its_role_suffices() {
+    let mut instances =
+        Instances::start(System::Kubernetes, &Conf::of(shared()).set("num_init_children", "1"));
+    let kubernetes = instances.store.as_ref().unwrap().kubernetes.as_ref().unwrap();
+    let promoting = "parameters.failover_by_sql=on,tlsSecret=tls,adminSecret=admin";
+    for (values, kind, replicas) in [("", "Deployment", 2), (promoting, "StatefulSet", 3)] {
+        let objects = kubernetes.install_chart(values);
+        assert_eq!(objects.iter().find(|it| it["kind"] == kind).unwrap()["spec"]["replicas"], replicas);
+    }
+    let other = "apis/coordination.k8s.io/v1/namespaces/default/leases/other";
+    assert!(kubernetes.request("member", other, &[]).contains("Forbidden"));
+
+    instances.all.remove(instances.leader());
+    instances.leader();
+    // Another program promotes, so nothing depends on the store, or on other members.
+    instances.store = None;
+    instances.all.pop();
+    instances.all[0].wait_log("could not renew the membership");
+    wait::hold(LEASE_END);
+    assert!(instances.is_ready(0));
+    Client::connect(&instances.all[0].target("postgres")).query("CREATE TEMP TABLE written ()").succeeded();
+}
