@@ -12,5 +12,6 @@ mod mqtt;
 mod newer_syntax;
 mod pcp;
 mod random_sequences;
+mod rollout;
 mod versions;
 mod wal_positions;
