@@ -184,6 +184,12 @@ mod hosts {
         assert_eq!(cluster.on_node(0, "postgres", "SELECT count(*) FROM t"), "1");
         assert_eq!(roles(&mut operator), ["primary", "standby", "standby"]);
         assert!(!balancer.log_contains("received degenerate backend request"));
+        // Only standbys that follow can confirm the rights of the operator below. They reconnect every 5 s.
+        cluster.wait_streaming(0, 2);
+        wait::until_true("standbys that follow", || {
+            let states = operator.query("SHOW POOL_NODES").succeeded().column("replication_state");
+            states.iter().all(|state| state != "not following")
+        });
         // A server that is still down after the pause is replaced.
         balancer.rewrite(|conf| conf.set("failover_wait_timeout", "30"));
         balancer.reload();

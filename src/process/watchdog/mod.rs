@@ -79,7 +79,7 @@ fn wait_for_old_program(context: &mut ChildContext) -> io::Result<bool> {
         match (signals.read(), context.supervisor.recv()) {
             (Some(Signal::Terminate | Signal::Interrupt | Signal::Quit), _)
             | (_, Some(FromSupervisor::Disconnected)) => return Ok(false),
-            (Some(Signal::Hangup), _) => _ = context.reload(),
+            (Some(Signal::Hangup), _) => context.reload(),
             _ => {}
         }
     }
