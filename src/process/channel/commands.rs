@@ -59,7 +59,7 @@ impl Channel {
         self.follow_member_list();
         let adopt = setting
             .map(|it| Call::Adopt(it.clone(), self.settings.borrow_mut().renew(it, clock::unix_millis())));
-        let mut failure = self.own.get().is_none().then(|| "the other members are not known yet".to_owned());
+        let mut failure = self.is_isolated().then(|| "it reaches no majority of the members".to_owned());
         for call in adopt.into_iter().chain(action) {
             for (member, reply) in self.call_members(&call, Peer::is_expected).join_all().await {
                 match reply {
@@ -79,6 +79,13 @@ impl Channel {
             None if request == Request::Pause => self.await_transactions().await,
             None => Answer::Done,
         }
+    }
+
+    /// True if the members that a command skips as lost may have a leader of their own.
+    fn is_isolated(&self) -> bool {
+        let peers = self.peers.borrow();
+        let skipped = peers.values().filter(|peer| peer.is_silent() && !peer.is_expected());
+        self.own.get().is_none() || 2 * skipped.count() > peers.len()
     }
 
     async fn await_transactions(&self) -> Answer {
@@ -124,7 +131,11 @@ impl Channel {
 
     /// Makes a call about a session; returns whether a member has it.
     async fn call_owner(&self, call: &Call, is_asked: fn(&Peer) -> bool) -> Result<bool, String> {
-        let (mut calls, mut result) = (self.call_members(call, is_asked), Ok(false));
+        let mut calls = self.call_members(call, is_asked);
+        let mut result = match self.peers.borrow().values().find(|peer| peer.is_silent() && !is_asked(peer)) {
+            Some(peer) => Err(format!("member {:?} does not answer", peer.member.name)),
+            None => Ok(false),
+        };
         while let Some(Ok((member, reply))) = calls.join_next().await {
             match reply {
                 Ok(Answer::Done) => return Ok(true),

@@ -82,6 +82,11 @@ impl Peer {
         self.member.is_live || self.failure.is_none()
     }
 
+    /// True if it may run, but does not answer.
+    pub(super) fn is_silent(&self) -> bool {
+        self.failure.is_some() && !self.is_stopped()
+    }
+
     fn gets_share(&self) -> bool {
         !self.is_stopped() && (self.status.is_busy || self.failure.is_some() || self.row.is_none())
     }
