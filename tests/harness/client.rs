@@ -299,7 +299,15 @@ impl Client {
 
     pub(crate) fn cancel_with(&self, key: &[u8]) {
         let host = self.stream.peer_addr().unwrap().ip();
-        let mut stream = TcpStream::connect((host, self.port)).unwrap();
+        self.send_cancel(TcpStream::connect((host, self.port)).unwrap(), key);
+    }
+
+    /// Sends the cancel request to another instance on this host.
+    pub(crate) fn cancel_through(&self, port: u16, key: &[u8]) {
+        self.send_cancel(TcpStream::connect(("127.0.0.1", port)).unwrap(), key);
+    }
+
+    fn send_cancel(&self, mut stream: TcpStream, key: &[u8]) {
         let body = Body::default().int32(CANCEL_REQUEST).int32(self.pid).bytes(key).0;
         let mut packet = (body.len() as i32 + 4).to_be_bytes().to_vec();
         packet.extend(body);

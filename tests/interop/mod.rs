@@ -7,6 +7,7 @@ mod etcd_access;
 mod etcd_election;
 mod init_script;
 pub(crate) mod leases;
+mod member_channel;
 mod memcached;
 mod mqtt;
 mod newer_syntax;
