@@ -4,7 +4,7 @@ use crate::wire::ParseError;
 use crate::wire::frame::{self, Header};
 use crate::wire::frontend::{self, Parse};
 
-/// `[Parse] Bind [Describe] Execute Sync` for one portal, without row limit.
+/// `[Parse] Bind [Describe] Execute Sync` for one portal. It has no row limit, unless stated otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Batch<'a> {
     /// The whole Parse message. Only its statement name was checked.
@@ -24,15 +24,30 @@ impl<'a> Batch<'a> {
     /// Reads a complete batch at the start of `bytes`; `None` for anything else.
     #[inline(always)]
     pub fn read(bytes: &'a [u8]) -> Option<Batch<'a>> {
-        let batch = Batch::read_without_sync(bytes)?;
-        let mut rest = bytes.get(batch.length..)?;
+        Batch::read_without_sync(bytes)?.with_sync(bytes)
+    }
+
+    /// As `read`, but the unnamed portal may have a row limit. asyncpg fetches single rows in this way.
+    #[inline(always)]
+    pub fn read_with_row_limit(bytes: &'a [u8]) -> Option<Batch<'a>> {
+        Batch::read_to_execute(bytes, true)?.with_sync(bytes)
+    }
+
+    #[inline(always)]
+    fn with_sync(self, bytes: &[u8]) -> Option<Batch<'a>> {
+        let mut rest = bytes.get(self.length..)?;
         let (kind, _) = next(&mut rest)?;
-        (kind == b'S').then(|| Batch { length: bytes.len() - rest.len(), ..batch })
+        (kind == b'S').then(|| Batch { length: bytes.len() - rest.len(), ..self })
     }
 
     /// Reads the messages before the Sync, which may be followed by any message.
     #[inline(always)]
     pub fn read_without_sync(bytes: &'a [u8]) -> Option<Batch<'a>> {
+        Batch::read_to_execute(bytes, false)
+    }
+
+    #[inline(always)]
+    fn read_to_execute(bytes: &'a [u8], allows_row_limit: bool) -> Option<Batch<'a>> {
         let mut rest = bytes;
         let (mut kind, mut body) = next(&mut rest)?;
         let mut parse = None;
@@ -56,7 +71,7 @@ impl<'a> Batch<'a> {
             (kind, body) = next(&mut rest)?;
         }
         let row_limit = i32::from_be_bytes(after_name(body, portal)?.try_into().ok()?);
-        if kind != b'E' || row_limit > 0 {
+        if kind != b'E' || row_limit > 0 && !(allows_row_limit && portal.is_empty()) {
             return None;
         }
         let (parse, length) = (parse.map(|(_, whole)| whole), bytes.len() - rest.len());

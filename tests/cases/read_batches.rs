@@ -38,6 +38,23 @@ fn each_client_gets_its_own_rows() {
     }
 }
 
+#[test]
+fn reads_with_a_row_limit_are_batched() {
+    let mut crowd = Crowd::new("read_batch_row_limit", 6);
+    let first_row = |client: &mut Client, number: usize| {
+        client.parse("", "SELECT n FROM t WHERE n <= $1 ORDER BY n DESC");
+        client.bind("", "", &[&number.to_string()]).execute("", 1).sync();
+    };
+    crowd.warm_up(&first_row);
+    let replies = crowd.run(&first_row);
+    assert_eq!(replies[0].kinds(), "12CZ");
+    for (number, reply) in replies.iter().enumerate().skip(1) {
+        assert_eq!((reply.kinds(), reply.value()), ("12DsZ".to_owned(), Some(number.to_string())));
+    }
+    let reply = crowd.clients[5].execute("", 1).sync().send().read_until_ready();
+    assert_eq!(reply.error().unwrap().code, "34000", "the portal has ended with its Sync");
+}
+
 /// Divides by zero for client 5.
 const DIVISION: &str = "SELECT 100 / (n - 6) FROM t WHERE n = ";
 

@@ -412,7 +412,7 @@ fn is_plain_answer(bytes: &[u8], status: TxStatus) -> bool {
         return false;
     }
     while let Ok(Some(header)) = frame::header(rest)
-        && matches!(header.kind, b'1' | b'2' | b'n' | b'T' | b'D' | b'C')
+        && matches!(header.kind, b'1' | b'2' | b'n' | b'T' | b'D' | b'C' | b's')
         && let Some(behind) = rest.get(header.length..)
     {
         rest = behind;

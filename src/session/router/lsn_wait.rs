@@ -56,7 +56,7 @@ impl Router {
     pub(crate) fn allow_batch_to_wait(&mut self, ctx: &Ctx<'_>, requests: &Requests, rest: &[u8]) {
         self.lsn_wait.can_retry_request = ctx.routes.read_after_write != ReadAfterWrite::Off
             && requests.is_all_answered()
-            && Batch::read(rest).is_some_and(|batch| batch.length <= MAX_REQUEST);
+            && Batch::read_with_row_limit(rest).is_some_and(|batch| batch.length <= MAX_REQUEST);
     }
 
     /// Makes the request wait for `lsn` on the standby; returns false if that is not possible.

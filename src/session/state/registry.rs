@@ -144,7 +144,7 @@ impl PreparedStatements {
     /// nothing new about the statement.
     #[inline(always)]
     pub(crate) fn known_batch<'a>(&self, rest: &'a [u8]) -> Option<(Batch<'a>, Rc<Prepared>)> {
-        let batch = Batch::read(rest)?;
+        let batch = Batch::read_with_row_limit(rest)?;
         let prepared = self.statements.get(batch.statement).filter(|known| known.can_be_copied(true))?;
         let is_known = |parse: &[u8]| {
             batch.statement.is_empty()

@@ -58,7 +58,7 @@ impl Response {
             }
             start = input;
             match header.kind {
-                b'C' => answers.push(answer),
+                b'C' | b's' => answers.push(answer),
                 b'E' => break End::Error,
                 b'N' => break End::Notice,
                 b'Z' if answer.len() == header.length => break End::Ready,
