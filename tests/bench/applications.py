@@ -205,6 +205,8 @@ def three_servers(options, targets):
 
 def distant_servers(options, targets):
     with programs_with_servers(options, targets, 2) as programs, contextlib.ExitStack() as stack:
+        # With this spelling of 127.0.0.1, pgbalancer treats the servers as those of other hosts.
+        programs.host = "127.1"
         programs.nodes = [stack.enter_context(programs.running("delay", 0, [port]))[0][0] for port in programs.nodes]
         return compare_targets("three servers with 1 ms more per round trip", programs, MAIN_LOADS)
 

@@ -57,6 +57,7 @@ class Targets:
         # Additional configuration of pool targets.
         self.more = []
         self.pool_mode = "session"
+        self.host = "127.0.0.1"
         # TLS for client connections; server connections are not encrypted.
         self.tls = False
         (self.directory / "pool_passwd").write_text(f"bencher:TEXT{SECRET}\n")
@@ -157,7 +158,7 @@ server_tls_sslmode = disable
         weight = (lambda id: int(id == 0)) if name.endswith("routed") else (lambda _id: 1)
         balance = "off" if name.endswith("unrouted") else "on"
         backends = [line for id, node in enumerate(nodes) for line in
-                    (f"backend_hostname{id} = '127.0.0.1'", f"backend_port{id} = {node}", f"backend_weight{id} = {weight(id)}")]
+                    (f"backend_hostname{id} = '{self.host}'", f"backend_port{id} = {node}", f"backend_weight{id} = {weight(id)}")]
         path = self.directory / f"{name}.conf"
         path.write_text("\n".join([
             f"port = {port}", "listen_addresses = '127.0.0.1'", f"pcp_port = {free_port()}",
