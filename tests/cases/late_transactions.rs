@@ -37,6 +37,21 @@ fn server_transactions(target: &ConnectTarget) -> String {
 }
 
 #[test]
+fn chained_isolation_level_survives_a_failed_write() {
+    let (_balancer, target) = start("late_chain", |conf| conf.weights([0, 1, 0]));
+    let mut client = Client::connect(&target);
+    for sql in [
+        "BEGIN ISOLATION LEVEL SERIALIZABLE",
+        "COMMIT AND CHAIN",
+        "UPDATE t SET v = 1 / 0",
+        "ROLLBACK AND CHAIN",
+    ] {
+        client.query(sql);
+    }
+    assert_eq!(client.query_value("SHOW transaction_isolation"), "serializable");
+}
+
+#[test]
 fn idle_readers_share_one_connection_and_see_commits() {
     let (_balancer, target) = start("late_readers", |conf| conf);
     let mut clients: Vec<Client> = (0..6).map(|_| Client::connect(&target)).collect();

@@ -6,7 +6,7 @@
 use std::rc::Rc;
 
 use super::name_set::NameSet;
-use crate::sql::{Kind, Name, Statement};
+use crate::sql::{AffectedResults, Kind, Name, Statement};
 
 /// Maximum product of the number of names and the length of a text. Beyond it, the text is assumed to contain one.
 const MAX_SEARCHED_BYTES: usize = 16 << 20;
@@ -80,9 +80,11 @@ impl TempTables {
         }
         // An index on a temporary table is temporary, too, and its name may not be part of the statement.
         let makes_another = statement.creates_temp.is_empty() && statement.drops.is_empty();
+        // So is a view that reads one.
+        let may_be_view = self.is_any() && statement.affects == AffectedResults::OfNamed;
         self.is_uncertain |= makes_another
             && statement.kind == Kind::Ddl
-            && statement.written.iter().any(|name| self.is_listed(name));
+            && (may_be_view || statement.written.iter().any(|name| self.is_listed(name)));
         let is_temporary = |drop: &&Name| drop.schema.is_none() || drop.in_temp_schema();
         statement.drops.iter().filter(is_temporary).for_each(|drop| self.names.remove(&drop.name));
     }
@@ -116,6 +118,14 @@ mod tests {
 
     fn has(temporary: &TempTables, name: &str) -> Option<bool> {
         temporary.has(&Name::new(None, name))
+    }
+
+    #[test]
+    fn view_of_a_temporary_table_may_be_temporary() {
+        let mut temporary = TempTables::default();
+        note(&mut temporary, "CREATE TEMP TABLE a (x int)");
+        note(&mut temporary, "CREATE VIEW v AS SELECT x FROM a");
+        assert_eq!(temporary.is_mentioned(b"SELECT 'v'::oid"), None);
     }
 
     #[test]

@@ -143,7 +143,12 @@ impl Transaction {
     /// Returns the options of the next transaction after AND CHAIN. `after_error`: whether an error keeps them.
     pub(crate) fn next_options(&self, after_error: bool) -> Option<BeginOptions> {
         let is_reset = self.failed_on.is_some() && !after_error;
-        if is_reset { self.options.map(|_| BeginOptions::default()) } else { self.options }
+        if !is_reset {
+            return self.options;
+        }
+        // A server keeps the options that an earlier AND CHAIN has passed on. Only the write node knows them then.
+        let is_known = self.failed_on != self.write_node || self.options == Some(BeginOptions::default());
+        self.options.filter(|_| is_known).map(|_| BeginOptions::default())
     }
 
     /// Returns the BEGIN for a node that joins. Never READ WRITE or SERIALIZABLE, which a standby rejects:
