@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use crate::harness::balancer::Conf;
 use crate::harness::client::Client;
+use crate::harness::insert_partner::{EVENTS, InsertPartner};
 use crate::harness::message::{Body, Message};
 use crate::harness::recording_proxy::RecordingProxy;
 use crate::harness::{Balancer, Cluster, ConnectTarget, shared, wait};
@@ -22,7 +23,7 @@ const SESSIONS: u64 = 12;
 
 /// Run at the start of every session.
 const TABLES: &str = "DROP TABLE IF EXISTS t; CREATE TABLE t (id int PRIMARY KEY, v text);
-    INSERT INTO t SELECT n, 'v' || n FROM generate_series(1, 6) n; GRANT ALL ON t TO alice";
+    INSERT INTO t SELECT n, 'v' || n FROM generate_series(1, 6) n; GRANT ALL ON t TO alice; DELETE FROM events";
 
 const FUNCTIONS: &str = "CREATE FUNCTION say(text) RETURNS text LANGUAGE plpgsql STABLE
     AS 'BEGIN RAISE NOTICE ''%'', $1; RETURN $1; END';
@@ -153,6 +154,23 @@ const WITH_VALUE: &[&str] = &[
     "SELECT 12 / $1::int",
     "UPDATE t SET v = 'p' WHERE id = $1::int RETURNING v",
     "SELECT g FROM generate_series(1, $1::int) g",
+];
+
+/// Reads that need no transaction on a server. The last one fails if its parameter is 0.
+const PLAIN_READS: &[&str] = &[
+    "SELECT * FROM events WHERE v <> 'partner' ORDER BY id, v",
+    "SELECT count(*) FROM events WHERE v = $1",
+    "SELECT v FROM t WHERE id = $1",
+    "SELECT 12 / (id - 1 + $1) FROM t WHERE id < 3 ORDER BY id DESC",
+];
+
+/// Inserts that may share a batch. The last two can violate constraints.
+const PLAIN_INSERTS: &[&str] = &[
+    "INSERT INTO events (v) VALUES ('é')",
+    "INSERT INTO events (v) VALUES ('v' || $1) RETURNING *",
+    "INSERT INTO events (v) VALUES ('a'), ('b') RETURNING v, day -- comment",
+    "INSERT INTO events (v) VALUES ($1) RETURNING v",
+    "INSERT INTO events VALUES ($1, 'key');",
 ];
 
 /// Statements of which the sessions consist.
@@ -325,6 +343,29 @@ impl Random {
         }
     }
 
+    /// Returns a single statement, as drivers send it. Most keep a transaction late, or may share a batch.
+    pub(crate) fn plain_step(&mut self, state: char) -> Step {
+        let texts = match (state, self.below(10)) {
+            ('I', 0..3) => self.words.begins,
+            ('I', 3..8) | (_, 0) => PLAIN_INSERTS,
+            ('T', 1..3) | ('E', 1..7) => ENDS,
+            _ => PLAIN_READS,
+        };
+        let (sql, value) = (self.one(texts), self.one(&["0", "1", "2", "3", "4"]));
+        let parse = |name| Op::Parse(name, sql.to_owned());
+        let (name, mut ops) = match self.below(3) {
+            0 => return Step::Simple(sql.replace("$1", &format!("'{value}'"))),
+            1 if state != 'E' => {
+                ("s3", vec![Op::Close('S', "s3"), parse("s3"), Op::Describe('S', "s3"), Op::Sync])
+            }
+            _ => ("", vec![parse("")]),
+        };
+        ops.push(Op::Bind("", name, sql.contains("$1").then_some(value)));
+        ops.extend((self.below(2) == 0).then_some(Op::Describe('P', "")));
+        ops.extend([Op::Execute("", self.one(&[0, 0, 0, 1])), Op::Sync]);
+        Step::Extended(ops)
+    }
+
     fn batch(&mut self, state: char, ops: &mut Vec<Op>) {
         for _ in 0..=self.below(3) {
             let (statement, portal) = (self.one(&["", "", "s1", "s2"]), self.one(&["", "", "p1"]));
@@ -403,6 +444,7 @@ pub(crate) struct Side {
     other: Option<Client>,
     /// Executes `Step::Failure`.
     pub(crate) fail: Option<Box<dyn Fn(Failure) + Send>>,
+    pub(crate) partner: Option<InsertPartner>,
 }
 
 impl Side {
@@ -417,11 +459,18 @@ impl Side {
             target: target.clone(),
             other: None,
             fail: None,
+            partner: None,
         }
     }
 
     /// Runs a step and returns the responses as text, without the parts that may differ.
     pub(crate) fn run(&mut self, step: &Step) -> Vec<String> {
+        if let Some(partner) = &mut self.partner
+            && self.state == 'I'
+            && format!("{step:?}").contains("INTO events")
+        {
+            partner.queue_insert(matches!(step, Step::Simple(_)));
+        }
         let mut words = Vec::new();
         match step {
             Step::Simple(sql) => {
@@ -744,7 +793,7 @@ const PARAMETERS: &[(&str, &[&str])] = &[
     ("load_balance_mode", &["on", "on", "on", "off"]),
     ("disable_load_balance_on_write", &["transaction", "transaction", "trans_transaction", "always"]),
     ("log_per_node_statement", &["off", "off", "on"]),
-    ("pool_concurrency", &["0", "1", "4"]),
+    ("pool_concurrency", &["0", "1", "1", "4"]),
     ("num_init_children", &["1", "1", "1", "2"]),
 ];
 
@@ -874,6 +923,7 @@ fn random_sessions_get_what_a_direct_connection_gets() {
     let databases = ["random_direct", "random_through"].map(|topic| {
         let database = cluster.database(topic);
         cluster.prepare(&database, FUNCTIONS);
+        cluster.prepare(&database, EVENTS);
         database
     });
     let first = number("RANDOM_SESSIONS_SEED");
@@ -902,6 +952,7 @@ fn random_sessions_get_what_a_direct_connection_gets() {
         let mut random = Random::new(seed, &VOCABULARY);
         let mut run = |steps: &mut dyn FnMut(usize, char) -> Option<Step>| {
             let mut sides = doors.each_ref().map(|door| Side::new(door, TABLES));
+            sides[1].partner = (mode == "transaction").then(|| InsertPartner::connect(&target));
             replay.wait();
             let compared = compare(&mut sides, steps, |state| {
                 if state == 'I' {
@@ -913,8 +964,14 @@ fn random_sessions_get_what_a_direct_connection_gets() {
             neighbours.check_progress();
             compared
         };
+        let mut step = |number, state| match number % 100 < 30 && random.below(4) > 0 {
+            // Joins the pool of the partner.
+            true if state == 'I' && number % 100 < 4 => Step::Simple("DISCARD ALL".to_owned()),
+            true => random.plain_step(state),
+            false => random.step(state),
+        };
         let (mut steps, mut difference) =
-            run(&mut |number, state| (number < STEPS).then(|| random.step(state)));
+            run(&mut |number, state| (number < STEPS).then(|| step(number, state)));
         if difference.is_some() && number("RANDOM_SESSIONS_SHRINK").is_some() {
             (steps, difference) = shrink(steps, |fewer| run(&mut |number, _| fewer.get(number).cloned()));
         }

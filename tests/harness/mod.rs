@@ -8,6 +8,7 @@ pub(crate) mod crowd;
 mod databases;
 pub(crate) mod history;
 pub(crate) mod http;
+pub(crate) mod insert_partner;
 pub(crate) mod load;
 pub(crate) mod members;
 pub(crate) mod memcached;

@@ -7,6 +7,7 @@ pub(crate) mod failover_under_load;
 mod following;
 mod fresh_definitions;
 pub(crate) mod init;
+mod insert_batches_under_load;
 mod monotonic_reads;
 mod moved_servers;
 pub(crate) mod native_replication;

@@ -21,7 +21,7 @@ pub(crate) struct Fixture {
     pub(crate) cluster: Cluster,
     pub(crate) balancer: Balancer,
     scripts: tempfile::TempDir,
-    primary: usize,
+    pub(crate) primary: usize,
     /// Beginning of the `application_name` of each standby; its node ID follows.
     standby_name: &'static str,
 }

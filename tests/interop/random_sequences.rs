@@ -16,11 +16,14 @@ use crate::cases::random_sessions::{
     Changes, Failure, Op, Random, Side, Step, Vocabulary, compare, describe, number, shrink,
 };
 use crate::harness::balancer::Conf;
+use crate::harness::insert_partner::{EVENTS, InsertPartner};
 use crate::harness::promtool::Page;
 use crate::harness::rest::{get, post};
 use crate::harness::{Balancer, Client, Cluster, ConnectTarget, pcp, wait};
 
 const SEQUENCES: u64 = 100;
+/// Index of the first configuration with `pool_mode = transaction`.
+const FIRST_TRANSACTION_POOL: usize = 2;
 /// Index of the configuration whose reads run in batches.
 const CONFIGURATION_WITH_CROWD: usize = 4;
 /// Sequences that run on the same connections.
@@ -50,11 +53,11 @@ const TABLES: &str = "SET client_min_messages = error;
     CREATE TABLE other.t (id int PRIMARY KEY, v text); INSERT INTO other.t VALUES (1, 'other');
     GRANT ALL ON other.t TO alice;
     CREATE OR REPLACE FUNCTION answer() RETURNS int LANGUAGE sql IMMUTABLE AS 'SELECT 1';
-    RESET client_min_messages";
+    DELETE FROM events; RESET client_min_messages";
 
-/// Restores the rows of both tables.
+/// Restores the rows of the tables.
 const ROWS: &str = "DELETE FROM t; INSERT INTO t SELECT n, 'v' || n FROM generate_series(1, 6) n;
-    DELETE FROM other.t; INSERT INTO other.t VALUES (1, 'other')";
+    DELETE FROM other.t; INSERT INTO other.t VALUES (1, 'other'); DELETE FROM events";
 
 const STATE: &str = "SELECT current_user, session_user, nullif(current_setting('app.a', true), ''),
     nullif(current_setting('app.b', true), ''), current_setting('search_path'), current_setting('TimeZone'),
@@ -267,6 +270,7 @@ struct Pair {
     cluster: Arc<Cluster>,
     targets: [ConnectTarget; 2],
     sides: Option<[Side; 2]>,
+    shares_connections: bool,
     /// Number of sequences.
     ran: u64,
 }
@@ -287,6 +291,7 @@ impl Crowd {
                 while !is_done.load(Ordering::Relaxed) {
                     // Other sequences drop the table, and crash the server.
                     let Ok(mut client) = Client::try_connect(&target, &[]) else { continue };
+                    let _ = client.try_query("DISCARD ALL");
                     while !is_done.load(Ordering::Relaxed) && client.try_query(reads.next().unwrap()).is_ok()
                     {
                         // Leaves most of the CPU time to the sequences.
@@ -311,6 +316,9 @@ impl Pair {
         self.sides.get_or_insert_with(|| {
             let [direct, mut through] = self.targets.each_ref().map(|target| Side::new(target, TABLES));
             let (balancer, cluster) = (Arc::clone(&self.balancer), Arc::clone(&self.cluster));
+            // Only sessions with the same history of settings share batches.
+            through.client.query("DISCARD ALL").succeeded();
+            through.partner = self.shares_connections.then(|| InsertPartner::connect(&self.targets[1]));
             through.fail = Some(Box::new(move |failure| match failure {
                 Failure::Detach => {
                     // The node may still be detached after a crash in the sequence of another configuration.
@@ -374,7 +382,11 @@ impl Pair {
             match std::mem::replace(&mut side.changes, Changes::None) {
                 Changes::None => {}
                 Changes::Rows => drop(side.client.query(ROWS).succeeded()),
-                Changes::Definitions => drop(side.client.query(TABLES).succeeded()),
+                Changes::Definitions => {
+                    for sql in [TABLES, "DISCARD ALL"] {
+                        side.client.query(sql).succeeded();
+                    }
+                }
             }
         }
     }
@@ -388,7 +400,10 @@ impl Pair {
             if let Some((_, failure)) = failure.take_if(|(at, _)| *at == number) {
                 return Some(Step::Failure(failure));
             }
-            (number < length).then(|| step(&mut random, state))
+            (number < length).then(|| match seed % 2 == 1 && random.below(4) > 0 {
+                true => random.plain_step(state),
+                false => step(&mut random, state),
+            })
         });
         let Some(difference) = difference else {
             if verbose {
@@ -415,23 +430,25 @@ fn pairs(direct: &Cluster, cluster: &Arc<Cluster>) -> Vec<Pair> {
     let conf =
         conf.set("read_after_write", "global").set("rest_api_enabled", "on").set("auto_failback", "on");
     let conf = conf.set("auto_failback_interval", "1").set("backend_weight0", "0");
+    let batching = conf
+        .clone()
+        .set("num_init_children", "1")
+        .set("sessions_per_child", "30")
+        .set("pool_concurrency", "1");
     let confs = [
         conf.clone().set("pool_mode", "session"),
-        conf.clone().set("pool_mode", "reads"),
-        conf.clone().set("pool_mode", "transaction"),
-        conf.clone().set("backend_weight0", "1").set("statement_level_load_balance", "on"),
-        // All on the primary, which needs no `read_after_write`. That would prevent batches.
-        conf.set("backend_weight0", "1")
-            .set("backend_weight1", "0")
-            .set("read_after_write", "off")
-            .set("pool_mode", "transaction")
-            .set("pool_concurrency", "1"),
+        conf.set("pool_mode", "reads"),
+        batching.clone(),
+        batching.clone().set("backend_weight0", "1").set("statement_level_load_balance", "on"),
+        // All on the primary, which needs no `read_after_write`.
+        batching.set("backend_weight0", "1").set("backend_weight1", "0").set("read_after_write", "off"),
     ];
     let start = |(at, conf)| {
         let database = format!("sequences{at}");
         for cluster in [direct, cluster] {
             cluster.prepare("postgres", &format!("CREATE DATABASE {database}"));
             cluster.prepare(&database, SETUP);
+            cluster.prepare(&database, EVENTS);
         }
         let balancer = Balancer::start_with(conf, &[pcp::CONF]);
         balancer.wait_roles();
@@ -442,6 +459,7 @@ fn pairs(direct: &Cluster, cluster: &Arc<Cluster>) -> Vec<Pair> {
             cluster: Arc::clone(cluster),
             targets,
             sides: None,
+            shares_connections: at >= FIRST_TRANSACTION_POOL,
             ran: 0,
             crowd,
         }
@@ -502,11 +520,12 @@ fn random_sequences_get_what_a_direct_connection_gets() {
                     }
                 }
                 // A few sequences may end before the reads are known to be short.
-                if pair.crowd.is_some() && count >= 1000 {
+                if pair.shares_connections && count >= 1000 {
                     let metrics = Page::parse(&get(&pair.balancer, "/metrics").body);
-                    let batched = metrics.sum("pgbalancer_batched_reads_total");
-                    eprintln!("{batched} reads ran in batches");
-                    assert!(batched > 0.0);
+                    let [reads, inserts] =
+                        ["reads", "inserts"].map(|it| metrics.sum(&format!("pgbalancer_batched_{it}_total")));
+                    eprintln!("{reads} reads and {inserts} inserts ran in batches");
+                    assert!(inserts > 0.0 && (reads > 0.0 || pair.crowd.is_none()));
                 }
             });
         }
