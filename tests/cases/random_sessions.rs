@@ -259,11 +259,13 @@ pub(crate) enum Op {
 pub(crate) struct Random {
     state: u64,
     words: &'static Vocabulary,
+    /// The next results of `plain_step`, the first one at the end.
+    planned: Vec<Step>,
 }
 
 impl Random {
     pub(crate) fn new(seed: u64, words: &'static Vocabulary) -> Random {
-        Random { state: seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1, words }
+        Random { state: seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1, words, planned: Vec::new() }
     }
 
     pub(crate) fn below(&mut self, limit: usize) -> usize {
@@ -345,21 +347,37 @@ impl Random {
 
     /// Returns a single statement, as drivers send it. Most keep a transaction late, or may share a batch.
     pub(crate) fn plain_step(&mut self, state: char) -> Step {
+        if let Some(step) = self.planned.pop().filter(|_| state == 'I') {
+            return step;
+        }
         let texts = match (state, self.below(10)) {
-            ('I', 0..3) => self.words.begins,
-            ('I', 3..8) | (_, 0) => PLAIN_INSERTS,
+            ('I', 0..5) => self.words.begins,
+            ('I', 5..9) | (_, 0) => PLAIN_INSERTS,
             ('T', 1..3) | ('E', 1..7) => ENDS,
             _ => PLAIN_READS,
         };
-        let (sql, value) = (self.one(texts), self.one(&["0", "1", "2", "3", "4"]));
-        let parse = |name| Op::Parse(name, sql.to_owned());
-        let (name, mut ops) = match self.below(3) {
-            0 => return Step::Simple(sql.replace("$1", &format!("'{value}'"))),
-            1 if state != 'E' => {
-                ("s3", vec![Op::Close('S', "s3"), parse("s3"), Op::Describe('S', "s3"), Op::Sync])
+        let mut sql = self.one(texts).to_owned();
+        let name = self.one(&[None, Some(""), Some(if state == 'E' { "" } else { "s3" })]);
+        if state == 'I' && texts == PLAIN_INSERTS {
+            // A text is batched only after a success, and not after a failure.
+            write!(sql, " /* {} */", self.below(1000)).unwrap();
+            self.planned = (0..3).map(|_| self.execution(&sql, name)).collect();
+        }
+        match (self.execution(&sql, name), name) {
+            (Step::Extended(ops), Some(name @ "s3")) => {
+                let prepare =
+                    vec![Op::Close('S', name), Op::Parse(name, sql), Op::Describe('S', name), Op::Sync];
+                Step::Extended([prepare, ops].concat())
             }
-            _ => ("", vec![parse("")]),
-        };
+            (step, _) => step,
+        }
+    }
+
+    /// Runs a statement with a random value. `name`: that of the prepared statement; `None`: a simple query.
+    fn execution(&mut self, sql: &str, name: Option<&'static str>) -> Step {
+        let value = self.one(&["0", "1", "2", "3", "4"]);
+        let Some(name) = name else { return Step::Simple(sql.replace("$1", &format!("'{value}'"))) };
+        let mut ops = Vec::from_iter(name.is_empty().then(|| Op::Parse("", sql.to_owned())));
         ops.push(Op::Bind("", name, sql.contains("$1").then_some(value)));
         ops.extend((self.below(2) == 0).then_some(Op::Describe('P', "")));
         ops.extend([Op::Execute("", self.one(&[0, 0, 0, 1])), Op::Sync]);
@@ -467,7 +485,7 @@ impl Side {
     pub(crate) fn run(&mut self, step: &Step) -> Vec<String> {
         if let Some(partner) = &mut self.partner
             && self.state == 'I'
-            && format!("{step:?}").contains("INTO events")
+            && ["INTO events", "s3"].iter().any(|word| format!("{step:?}").contains(word))
         {
             partner.queue_insert(matches!(step, Step::Simple(_)));
         }
