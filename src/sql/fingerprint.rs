@@ -150,6 +150,20 @@ fn after_string(mut rest: &[u8], has_escapes: bool) -> &[u8] {
     }
 }
 
+/// Returns the text from its first keyword on, without the comments and empty statements before it.
+pub fn skip_to_command(mut text: &[u8]) -> &[u8] {
+    loop {
+        text = match text {
+            [b'/', b'*', rest @ ..] => after_comment(rest),
+            [b'-', b'-', rest @ ..] => {
+                memchr2(b'\n', b'\r', rest).and_then(|end| rest.get(end..)).unwrap_or_default()
+            }
+            [0..=b' ' | b';', rest @ ..] => rest,
+            _ => return text,
+        };
+    }
+}
+
 /// Returns the text after a comment; `rest` begins inside it. Comments can be nested.
 fn after_comment(mut rest: &[u8]) -> &[u8] {
     let mut depth = 1_usize;

@@ -30,7 +30,7 @@ mod volatile_calls;
 pub use code::{Access, Code, StateChange};
 pub use copy_defaults::{AddedValue, CopyAdditions, RowFormat};
 pub use effect::StatementEffect;
-pub use fingerprint::{Fingerprint, fingerprint};
+pub use fingerprint::{Fingerprint, fingerprint, skip_to_command};
 pub use insert_defaults::{Columns, quote_ident, star_source};
 pub use parse_cache::ParseCache;
 pub use plan_cache::{CachedPlan, CachedRoute, PlanCache, WriteKind};

@@ -37,6 +37,18 @@ fn server_transactions(target: &ConnectTarget) -> String {
 }
 
 #[test]
+fn start_transaction_after_comments_keeps_its_tag() {
+    let (_balancer, target) = start("late_tag", |conf| conf);
+    let mut client = Client::connect(&target);
+    client.query(READ).succeeded();
+    for is_simple in [true, false] {
+        let reply = run(&mut client, is_simple, "; /* a /* b */ */ -- c\n START TRANSACTION");
+        assert_eq!(reply.tags(), ["START TRANSACTION"]);
+        client.query("COMMIT").succeeded();
+    }
+}
+
+#[test]
 fn chained_isolation_level_survives_a_failed_write() {
     let (_balancer, target) = start("late_chain", |conf| conf.weights([0, 1, 0]));
     let mut client = Client::connect(&target);

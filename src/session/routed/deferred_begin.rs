@@ -13,7 +13,7 @@ use crate::session::halt::{Halt, Step};
 use crate::session::prepared::PrepareSource;
 use crate::session::router::{can_begin_late, plan_state};
 use crate::session::transaction::start_transaction;
-use crate::sql::{BeginOptions, Isolation, Kind, ParsedQuery};
+use crate::sql::{BeginOptions, Isolation, Kind, ParsedQuery, skip_to_command};
 use crate::wire::backend;
 use crate::wire::{frame, frontend};
 
@@ -158,7 +158,7 @@ impl Routed {
 
 /// Returns the command tag of BEGIN or START TRANSACTION.
 pub(super) fn begin_tag(text: &[u8]) -> &'static str {
-    match text.trim_ascii_start() {
+    match skip_to_command(text) {
         [b's' | b'S', ..] => "START TRANSACTION",
         _ => "BEGIN",
     }
