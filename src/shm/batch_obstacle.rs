@@ -16,7 +16,7 @@ pub enum BatchObstacle {
     Command,
     #[strum(message = "changes or locks rows")]
     Write,
-    #[strum(message = "INSERT with ON CONFLICT, WITH or a query")]
+    #[strum(message = "INSERT with ON CONFLICT, WITH, a query or a name that is too long")]
     InsertForm,
     #[strum(message = "reads no table")]
     NoTable,

@@ -162,7 +162,7 @@ pub struct Statement {
     pub row_locks: bool,
     /// Contains INSERT, UPDATE, DELETE or MERGE at any depth, or SELECT INTO.
     pub modifies: bool,
-    /// INSERT with VALUES or DEFAULT VALUES, and without ON CONFLICT, WITH and subqueries.
+    /// INSERT with VALUES or DEFAULT VALUES, and without ON CONFLICT, WITH, subqueries and names that are truncated.
     pub inserts_values: bool,
     /// Temporary relations that it creates.
     pub creates_temp: Vec<Name>,

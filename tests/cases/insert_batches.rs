@@ -253,6 +253,8 @@ fn explain_and_metrics_name_the_obstacle() {
         ("INSERT INTO e DEFAULT VALUES", "", "write"),
         ("INSERT INTO e VALUES (nextval('e_id_seq'), now()), (2, NULL)", "", "write"),
         ("INSERT INTO e VALUES (1) ON CONFLICT DO NOTHING", "insert_form", "write"),
+        (&format!("INSERT INTO e AS {} VALUES (1)", "a".repeat(64)), "insert_form", "write"),
+        (&format!("INSERT INTO e (note) VALUES ('{}')", "a".repeat(64)), "", "write"),
         ("INSERT INTO e SELECT 1", "insert_form", "write"),
         ("INSERT INTO e VALUES ((SELECT max(id) FROM e))", "insert_form", "write"),
         ("WITH d AS (DELETE FROM t) INSERT INTO e VALUES (1)", "insert_form", "write"),

@@ -26,7 +26,7 @@ use crate::wire::{frame, frontend};
 const PARSE_COMPLETE: &[u8] = b"1\0\0\0\x04";
 
 /// Begins an insert batch. It holds the locks of several clients, so it must give up long before `deadlock_timeout`.
-const BEGIN_INSERTS: [&[u8]; 2] = [b"BEGIN", b"SET LOCAL lock_timeout = 5"];
+pub(crate) const BEGIN_INSERTS: [&[u8]; 2] = [b"BEGIN", b"SET LOCAL lock_timeout = 5"];
 /// Maximum length of a request in an insert batch.
 const MAX_INSERT: usize = 64 * 1024;
 
@@ -85,8 +85,8 @@ pub(crate) struct BatchBuilder {
     number: u64,
     pool_slot: PoolSlot,
     node: NodeId,
-    /// Group of the first statement.
-    group: Option<NonZeroU64>,
+    /// Group of the first statement, and whether it is a simple query.
+    group: Option<(NonZeroU64, bool)>,
     out: Vec<u8>,
     /// Place of the last Parse message in `out`.
     last_parse: Range<usize>,
@@ -174,13 +174,8 @@ impl Routed {
             }
             class = ctx.shared.class(&query, text);
             write = self.check_target(ctx, batch, &query, text)?;
-            batch.admit(&query, header.length)?;
-            if query.is_insert() {
-                put_as_extended(&mut batch.out, text);
-                batch.last_parse = 0..0;
-            } else {
-                batch.add_text(text);
-            }
+            batch.admit(&query, header.length, true)?;
+            batch.add_text(text);
             (statement, length, form) = (None, header.length, Form::Simple);
         } else {
             let (request, prepared) = self.state.prepared().known_batch(input)?;
@@ -189,7 +184,7 @@ impl Routed {
             }
             class = ctx.shared.class(prepared.query(), prepared.text());
             write = self.check_target(ctx, batch, prepared.query(), prepared.text())?;
-            batch.admit(prepared.query(), request.length)?;
+            batch.admit(prepared.query(), request.length, false)?;
             // All but the Sync, which has no body.
             let messages = input.get(..request.length.checked_sub(frame::HEADER_LENGTH)?)?;
             let connection = ctx.pool.get(batch.pool_slot)?;
@@ -206,7 +201,7 @@ impl Routed {
             };
             (query, length, statement) = (Rc::clone(prepared.query()), request.length, Some(prepared));
         }
-        if query.is_insert() {
+        if query.is_insert() && form != Form::Simple {
             frontend::put_close(&mut batch.out, b'P', b"");
         }
         let measurement = ctx.client.begin_measurement(ctx.shared, batch.node, class);
@@ -321,23 +316,23 @@ impl Routed {
     }
 }
 
-/// Appends the messages that run a simple query without a Sync.
-fn put_as_extended(out: &mut Vec<u8>, text: &[u8]) {
-    frontend::put_parse(out, b"", text, &[]);
-    frontend::put_bind(out, b"", b"");
-    frontend::put_describe(out, b'P', b"");
-    frontend::put_execute(out, b"");
-}
-
 impl BatchBuilder {
     /// Prepares for a request of this length; `None`: it does not fit the others.
-    fn admit(&mut self, query: &ParsedQuery, length: usize) -> Option<()> {
+    fn admit(&mut self, query: &ParsedQuery, length: usize, is_simple: bool) -> Option<()> {
         let group = query.plans.batch_group().filter(|_| length <= MAX_INSERT || !query.is_insert())?;
         if self.group.is_none() && query.is_insert() {
-            BEGIN_INSERTS.iter().for_each(|text| put_as_extended(&mut self.out, text));
-            frontend::put_close(&mut self.out, b'P', b"");
+            for text in BEGIN_INSERTS {
+                if is_simple {
+                    self.add_text(text);
+                    continue;
+                }
+                frontend::put_parse(&mut self.out, b"", text, &[]);
+                frontend::put_bind(&mut self.out, b"", b"");
+                frontend::put_execute(&mut self.out, b"");
+                frontend::put_close(&mut self.out, b'P', b"");
+            }
         }
-        (*self.group.get_or_insert(group) == group).then_some(())
+        (*self.group.get_or_insert((group, is_simple)) == (group, is_simple)).then_some(())
     }
 
     /// Adds the text of a simple query. It must not be able to change where the next text begins.

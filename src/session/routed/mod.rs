@@ -39,7 +39,7 @@ use crate::wire::frame::{self, Header};
 use crate::wire::frontend;
 use console::is_console_query;
 
-pub(super) use batch::{BatchBuilder, Member};
+pub(super) use batch::{BEGIN_INSERTS, BatchBuilder, Member};
 pub(super) use events::ListenerEvent;
 
 /// A routed session. What every query reads comes first, to keep it in few cache lines.

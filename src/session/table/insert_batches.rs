@@ -59,7 +59,8 @@ impl InsertBatch {
         members: Vec<Member>,
         now: Instant,
     ) -> InsertBatch {
-        let (response, phase) = (InsertResponse::default(), Phase::Inserting);
+        let (response, phase) =
+            (InsertResponse::new(members.first().is_some_and(Member::is_simple)), Phase::Inserting);
         InsertBatch { pool_slot, conn, node, members, response, phase, sent: now, next_check: now + OVERDUE }
     }
 }
@@ -142,7 +143,7 @@ impl SessionTable {
                 discard_measurement(&self.shared, measurement);
             }
             answer.clear();
-            batch.response.put_answer(index, member.is_simple(), &mut answer);
+            batch.response.put_answer(index, &mut answer);
             self.tell(wire, batch, member, fate, &answer);
         }
     }
