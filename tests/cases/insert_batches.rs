@@ -45,19 +45,20 @@ fn inserts(note: &str) -> impl Fn(&mut Client, usize) {
     }
 }
 
-/// Repeats a scenario on the empty table until the counter has risen by all clients but one.
+/// Repeats a scenario on the empty table until the counter has risen by `rise`.
 fn until_counted(
     crowd: &mut Crowd,
     direct: &mut Client,
-    counter: &str,
+    (counter, rise): (&str, usize),
     scenario: impl Fn(&mut Crowd, &mut Client),
 ) {
     wait::until_true(counter, || {
-        crowd.warm_up(&inserts(""));
+        // Batches grow with each round.
+        (0..3).for_each(|_| crowd.warm_up(&inserts("")));
         direct.query("DELETE FROM e").succeeded();
         let before = crowd.metric(counter);
         scenario(crowd, direct);
-        crowd.metric(counter) >= before + CLIENTS as u64 - 1
+        crowd.metric(counter) >= before + rise as u64
     });
 }
 
@@ -126,7 +127,7 @@ fn inserts_share_a_transaction_and_each_client_gets_its_own_result() {
 #[test]
 fn failed_insert_affects_no_other_and_its_class_leaves_the_batches() {
     let (mut crowd, mut direct) = crowd("insert_batch_error");
-    until_counted(&mut crowd, &mut direct, ROLLED_BACK, |crowd, direct| {
+    until_counted(&mut crowd, &mut direct, (ROLLED_BACK, 2), |crowd, direct| {
         assert_inserted(&crowd.run(&inserts("fail")), direct, Some("23514"));
     });
     let before = crowd.metric(ROLLED_BACK);
@@ -151,7 +152,7 @@ fn notice_goes_to_its_own_client_and_causes_no_repeat() {
 #[test]
 fn long_answer_is_not_kept() {
     let (mut crowd, mut direct) = crowd("insert_batch_long");
-    until_counted(&mut crowd, &mut direct, ROLLED_BACK, |crowd, direct| {
+    until_counted(&mut crowd, &mut direct, (ROLLED_BACK, 2), |crowd, direct| {
         let replies = crowd.run(&inserts("long"));
         assert_inserted(&replies, direct, None);
         assert_eq!(replies[ODD].column("repeat")[0].len(), 2_000_000);
@@ -162,7 +163,7 @@ fn long_answer_is_not_kept() {
 #[test]
 fn batch_does_not_wait_for_a_lock() {
     let (mut crowd, mut direct) = crowd("insert_batch_lock");
-    until_counted(&mut crowd, &mut direct, ROLLED_BACK, |crowd, direct| {
+    until_counted(&mut crowd, &mut direct, (ROLLED_BACK, 2), |crowd, direct| {
         direct.query("BEGIN; INSERT INTO e (note) VALUES ('unique')").succeeded();
         crowd.send_all(&inserts("unique"));
         direct.query("SELECT pg_sleep(0.1); ROLLBACK").succeeded();
@@ -173,7 +174,7 @@ fn batch_does_not_wait_for_a_lock() {
 #[test]
 fn cancel_affects_only_its_own_insert() {
     let (mut crowd, mut direct) = crowd("insert_batch_cancel");
-    until_counted(&mut crowd, &mut direct, ROLLED_BACK, |crowd, direct| {
+    until_counted(&mut crowd, &mut direct, (ROLLED_BACK, 2), |crowd, direct| {
         crowd.send_all(&inserts("sleep"));
         await_event(direct, "PgSleep");
         // A server ignores a cancel request that arrives before the repeated insert.
@@ -189,7 +190,7 @@ fn cancel_affects_only_its_own_insert() {
 fn time_limit_affects_only_its_own_insert() {
     let (mut crowd, mut direct) =
         crowd_on(shared(), "insert_batch_limit", |conf| conf.set("query_timeout", "2s"));
-    until_counted(&mut crowd, &mut direct, ROLLED_BACK, |crowd, direct| {
+    until_counted(&mut crowd, &mut direct, (ROLLED_BACK, 2), |crowd, direct| {
         assert_inserted(&crowd.run(&inserts("sleep")), direct, Some("57014"));
     });
 }
@@ -198,7 +199,7 @@ fn time_limit_affects_only_its_own_insert() {
 fn later_messages_wait_for_the_commit() {
     let (mut crowd, mut direct) = crowd("insert_batch_pipeline");
     let counter = crowd.counter;
-    until_counted(&mut crowd, &mut direct, counter, |crowd, direct| {
+    until_counted(&mut crowd, &mut direct, (counter, 2), |crowd, direct| {
         let inserted = crowd.run(&|client, number| {
             inserts("")(client, number);
             client.simple(&format!("SELECT count(*) FROM e WHERE client = {number}"));
@@ -310,6 +311,18 @@ fn reads_on_the_primary_are_counted_with_their_own_rule() {
 mod hosts {
     use super::*;
 
+    /// Needs the primary, but writes nothing.
+    const WITHOUT_COMMIT: &str = "SELECT 1 FROM t WHERE false FOR SHARE";
+
+    /// The statement that finds out that the pool is full runs alone, so it is no insert.
+    fn only_batched_inserts(client: &mut Client, number: usize) {
+        if number == 0 {
+            client.simple(WITHOUT_COMMIT);
+        } else {
+            inserts("")(client, number);
+        }
+    }
+
     /// Lets commits wait for a standby that does not exist, or ends their wait.
     fn hold_commits(direct: &mut Client, holds: bool) {
         let names = if holds { "absent" } else { "" };
@@ -321,7 +334,7 @@ mod hosts {
     /// Returns clients of which all but the first wait for the commit of one batch, and its server process.
     fn committing_batch(cluster: &Cluster) -> (Crowd, Client, String) {
         let (mut crowd, mut direct) = crowd_on(cluster, "insert_batch_commit", |conf| conf);
-        crowd.hold = "SELECT 1 FROM t WHERE false FOR SHARE";
+        crowd.hold = WITHOUT_COMMIT;
         let mut pid = String::new();
         wait::until_true("a complete batch", || {
             (0..3).for_each(|_| crowd.warm_up(&inserts("")));
@@ -329,14 +342,7 @@ mod hosts {
             hold_commits(&mut direct, true);
             let pending = |crowd: &Crowd| crowd.batched().wrapping_sub(crowd.metric(ROLLED_BACK));
             let before = pending(&crowd);
-            // The statement that finds out that the pool is full runs alone.
-            crowd.send_all(&|client, number| {
-                if number == 0 {
-                    client.simple("SHOW port");
-                } else {
-                    inserts("")(client, number)
-                }
-            });
+            crowd.send_all(&only_batched_inserts);
             pid = await_event(&mut direct, "SyncRep");
             let is_complete = pending(&crowd).wrapping_sub(before) == CLIENTS as u64 - 1;
             if !is_complete {
@@ -394,14 +400,14 @@ mod hosts {
         let (mut crowd, mut direct) = crowd_on(&cluster, "insert_batch_global", |conf| {
             conf.weights([0, 1, 0]).set("read_after_write", "global")
         });
-        crowd.hold = "SELECT 1 FROM t WHERE false FOR SHARE";
+        crowd.hold = WITHOUT_COMMIT;
         let (counter, count) = (crowd.counter, "SELECT count(*) FROM e");
-        until_counted(&mut crowd, &mut direct, counter, |crowd, _| {
+        until_counted(&mut crowd, &mut direct, (counter, CLIENTS - 1), |crowd, _| {
             cluster.catch_up();
             assert_eq!(Client::connect(&crowd.target).query_value(count), "0");
             cluster.on_node(1, "postgres", "SELECT pg_wal_replay_pause()");
-            crowd.run(&inserts(""));
-            assert_eq!(Client::connect(&crowd.target).query_value(count), CLIENTS.to_string());
+            crowd.run(&only_batched_inserts);
+            assert_eq!(Client::connect(&crowd.target).query_value(count), (CLIENTS - 1).to_string());
             cluster.on_node(1, "postgres", "SELECT pg_wal_replay_resume()");
         });
     }

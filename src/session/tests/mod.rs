@@ -572,7 +572,7 @@ fn chained_transaction_continues_on_primary_after_failure() {
 }
 
 #[test]
-fn error_resets_transaction_modes_for_chained_transaction() {
+fn only_the_primary_knows_chained_modes_after_its_error() {
     let mut fixture = SessionFixture::new("disable_load_balance_on_write = 'off'");
     let begin = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY";
     fixture.run_query(begin, PRIMARY, "BEGIN", TxStatus::InTransaction);
@@ -589,7 +589,7 @@ fn error_resets_transaction_modes_for_chained_transaction() {
     fixture.sent_to(STANDBY);
     fixture.node_sends(STANDBY, &complete("ROLLBACK", TxStatus::Idle));
     fixture.client_sends(&query("SELECT 2"));
-    assert_eq!(fixture.sent_to(STANDBY)[0], "+ BEGIN");
+    assert_eq!([PRIMARY, STANDBY].map(|node| fixture.sent_to(node).len()), [1, 0]);
 }
 
 #[test]
