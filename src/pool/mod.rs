@@ -275,7 +275,7 @@ pub enum Outcome {
     Failed { holder: Holder, node: NodeId, failure: Failure },
     /// The session gets a released connection of its shared pool.
     CheckedOut { session: SessionSlot, pool_slot: PoolSlot },
-    /// These sessions get a released connection of their shared pool for one read each, in this order.
+    /// These sessions get a released connection of their shared pool for one statement each, in this order.
     CheckedOutForBatch { sessions: Vec<SessionSlot>, pool_slot: PoolSlot },
     /// A connection of other sessions is being reset for this one; `Ready` or `Failed` will follow.
     Opening { session: SessionSlot, pool_slot: PoolSlot },

@@ -12,7 +12,6 @@ mod events;
 mod extended;
 mod late_transaction;
 mod plan;
-
 mod reader;
 mod request;
 mod responses;

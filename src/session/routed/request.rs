@@ -1,4 +1,4 @@
-//! The begin and the end of a request, whoever answers it: a server, a batch or the query cache.
+//! Begins and ends a request. Its response may come from a server, a batch or the query cache.
 
 use std::rc::Rc;
 

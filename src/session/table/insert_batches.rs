@@ -33,7 +33,7 @@ enum Phase {
 #[derive(Clone, Copy)]
 enum Fate<'a> {
     Committed,
-    /// The server has reported the rollback, or the client has given up before the commit. Otherwise the insert runs again.
+    /// It will never be committed. It runs again, unless its client has given up.
     RolledBack,
     /// The client gets this SQLSTATE and text.
     Failed(&'static str, &'a str),
@@ -125,7 +125,7 @@ impl SessionTable {
         wire.send(batch.conn, &out);
     }
 
-    /// True if a cancel request or a time limit has ended the patience of this member.
+    /// True if a cancel request or a time limit has hit the insert of this member.
     fn has_given_up(&mut self, member: &Member) -> bool {
         let occupant = self.slots.get_mut(member.session().index()).and_then(Option::as_mut);
         occupant.and_then(|it| it.session.routed()).is_some_and(|session| session.has_given_up(member))

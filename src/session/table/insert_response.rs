@@ -66,7 +66,7 @@ impl InsertResponse {
         Ok(None)
     }
 
-    /// Returns the number of inserts whose answers are complete.
+    /// Returns the number of completed inserts.
     pub(super) fn answered(&self) -> usize {
         self.ends.len().saturating_sub(BEGIN_INSERTS.len())
     }

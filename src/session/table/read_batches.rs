@@ -15,7 +15,6 @@ use super::SessionTable;
 use super::batch_response::{End, Response};
 use crate::net::Transport;
 use crate::route::adaptive::Outcome;
-
 use crate::session::routed::Member;
 use crate::session::worker::{discard_measurement, end_measurement};
 use crate::sys::clock;
