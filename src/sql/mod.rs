@@ -30,7 +30,7 @@ mod volatile_calls;
 pub use code::{Access, Code, StateChange};
 pub use copy_defaults::{AddedValue, CopyAdditions, RowFormat};
 pub use effect::StatementEffect;
-pub use fingerprint::{Fingerprint, fingerprint};
+pub use fingerprint::{Fingerprint, fingerprint, skip_to_command};
 pub use insert_defaults::{Columns, quote_ident, star_source};
 pub use parse_cache::ParseCache;
 pub use plan_cache::{CachedPlan, CachedRoute, PlanCache, WriteKind};
@@ -54,7 +54,14 @@ pub use crate::ffi::pg_parse::{allow_long_texts, can_parse};
 pub fn parse_query(text: &str) -> ParsedQuery {
     match parse_statements(text) {
         Ok(statements) if statements.is_empty() => ParsedQuery::new(ParseOutcome::Empty, statements),
-        Ok(statements) => ParsedQuery::new(ParseOutcome::Ok, statements),
+        Ok(mut statements) => {
+            if let [insert] = &mut *statements
+                && insert.inserts_values
+            {
+                insert.inserts_values = !tokens::has_long_name(text);
+            }
+            ParsedQuery::new(ParseOutcome::Ok, statements)
+        }
         Err(ParseOutcome::TooLong) => ParsedQuery::too_long(text.as_bytes()),
         Err(outcome) => parse_each(text, outcome),
     }

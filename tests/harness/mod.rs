@@ -9,6 +9,7 @@ mod databases;
 pub(crate) mod haproxy;
 pub(crate) mod history;
 pub(crate) mod http;
+pub(crate) mod insert_partner;
 pub(crate) mod instances;
 mod kubernetes;
 pub(crate) mod load;
