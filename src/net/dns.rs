@@ -10,8 +10,10 @@ use std::time::{Duration, Instant};
 use super::{Address, Waker};
 use crate::sys::shortage;
 
-/// Time for which a result is cached. getaddrinfo does not report the TTL of the record.
-const CACHE_TTL: Duration = Duration::from_secs(30);
+/// Limits for the time for which a result is cached; getaddrinfo does not report the TTL of the record. Within them, addresses
+/// are trusted for as long as they have been the same: name servers may disagree for a while after a change.
+const MIN_TTL: Duration = Duration::from_secs(1);
+const MAX_TTL: Duration = Duration::from_secs(30);
 
 /// Time for which a failed lookup is not repeated. The name may appear at any moment, for example when a
 /// container has started.
@@ -69,6 +71,8 @@ struct CacheEntry {
     error: Option<LookupError>,
     /// When the last lookup ended; `None` before that.
     finished_at: Option<Instant>,
+    /// Since when the name has lost no address.
+    stable_since: Option<Instant>,
     /// When the result expires.
     expires_at: Option<Instant>,
     /// When the running lookup began; `None` if none is running.
@@ -100,12 +104,14 @@ impl CacheEntry {
     /// Stores the result of a lookup. After an error the known addresses stay in use: the name server may be
     /// unavailable while the host is not. Returns true if the name has lost an address.
     fn store(&mut self, answer: Result<Vec<IpAddr>, LookupError>, now: Instant) -> bool {
-        let ttl = if answer.is_ok() { CACHE_TTL } else { FAILURE_TTL };
-        (self.running_since, self.finished_at, self.expires_at) = (None, Some(now), Some(now + ttl));
+        (self.running_since, self.finished_at, self.expires_at) = (None, Some(now), Some(now + FAILURE_TTL));
         match answer {
             Ok(addresses) => {
                 let has_moved = self.addresses.iter().any(|old| !addresses.contains(old));
                 (self.addresses, self.error) = (addresses, None);
+                let since = self.stable_since.filter(|_| !has_moved).unwrap_or(now);
+                self.stable_since = Some(since);
+                self.expires_at = Some(now + now.saturating_duration_since(since).clamp(MIN_TTL, MAX_TTL));
                 has_moved
             }
             Err(error) => {
@@ -203,6 +209,21 @@ impl Resolver {
                 Resolved::Wait
             }
             Err(e) => Resolved::Shortage(format!("could not start lookup thread: {e}")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn new_address_is_confirmed_soon() {
+        let (mut entry, begin) = (CacheEntry::default(), Instant::now());
+        for (second, host, ttl) in [(0, 1, 1), (4, 1, 4), (100, 1, 30), (101, 2, 1), (103, 2, 2)] {
+            let now = begin + Duration::from_secs(second);
+            entry.store(Ok(vec![IpAddr::from([127, 0, 0, host])]), now);
+            assert_eq!(entry.expires_at, Some(now + Duration::from_secs(ttl)), "at {second} s");
         }
     }
 }

@@ -519,7 +519,7 @@ impl Pool {
         self.remove_unused_shared_pools();
         self.expire_yields(now);
         self.full_servers.tick(now);
-        self.resolver.tick(now);
+        self.renew_addresses(now);
         self.drop_idle(wire, |backend| backend.attempt.is_outdated);
         for slot in (0..self.connections.len() as u32).map(PoolSlot) {
             if self.get(slot).is_some_and(|backend| std::mem::take(&mut backend.row.is_changed)) {

@@ -54,6 +54,16 @@ impl Pool {
         }
     }
 
+    /// Renews the expired addresses of the nodes in use. No other process may have seen an address that a name had only briefly.
+    pub(super) fn renew_addresses(&mut self, now: Instant) {
+        self.resolver.tick(now);
+        for node in &self.settings.node_addresses {
+            if self.connections.iter().flatten().any(|connection| connection.node == node.node) {
+                self.resolver.resolve(&node.host, node.port, now);
+            }
+        }
+    }
+
     /// Applies new settings. Connections to the former address of a node are replaced, and those above the limits
     /// are closed.
     pub fn change_settings(&mut self, wire: &mut dyn Transport, settings: Settings, now: Instant) {
