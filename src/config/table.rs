@@ -145,6 +145,8 @@ parameters! {
             "Waiting reads or inserts that are sent to a backend together; 1: none (pgbalancer only).";
         insert_batches: bool = switch(false).recommended("on"), Reload,
             "Commits single inserts together if they wait for the same table (pgbalancer only).";
+        debug_batches: bool = switch(false), Reload,
+            "For tests: runs statements in batches even if no others wait (pgbalancer only).";
         late_transactions: bool = switch(false).recommended("on"), Reload,
             "Begins a transaction on a backend only when a statement needs one (pgbalancer only).";
         default_pool_size: i64 = int(0, 0, INT_MAX).recommended("40"), Reload,

@@ -36,8 +36,7 @@ pub fn batch_group(
         _ if statement.modifies => return Err(BatchObstacle::Write),
         _ => return Err(BatchObstacle::Command),
     }
-    // `(value).name` may be any function.
-    require(memchr::memmem::find(text, b").").is_none(), BatchObstacle::Function)?;
+    require(!statement.selects_field, BatchObstacle::Function)?;
     let mut names: Vec<_> = statement.relations.iter().collect();
     names.sort_unstable();
     let mut hasher = DefaultHasher::new();

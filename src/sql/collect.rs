@@ -196,6 +196,7 @@ impl<'a, 's> Walk<'a, 's> {
             node => {
                 self.found.time_dependent |= is_time_dependent(node);
                 self.found.reads_transaction_time |= is_transaction_time(node);
+                self.found.selects_field |= matches!(node, Node::A_Indirection(it) if it.indirection().iter().any(|part| part.as_str().is_some()));
                 self.queue_children(node, place, None);
             }
         }

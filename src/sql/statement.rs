@@ -182,6 +182,8 @@ pub struct Statement {
     pub time_dependent: bool,
     /// Calls now(), CURRENT_TIMESTAMP etc., which return the start time of the transaction.
     pub reads_transaction_time: bool,
+    /// Has `(value).name`, which may call any function.
+    pub selects_field: bool,
     /// Number of arguments of EXECUTE.
     pub arguments: u16,
     /// Name of the cursor in WHERE CURRENT OF.
@@ -282,6 +284,7 @@ impl Statement {
             signaled: SignaledProcesses::default(),
             time_dependent: false,
             reads_transaction_time: false,
+            selects_field: false,
             arguments: 0,
             current_of: None,
             executes: None,

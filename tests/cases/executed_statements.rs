@@ -240,3 +240,27 @@ fn prepare_among_other_statements_is_known_on_each_node() {
         client.query("COMMIT; DEALLOCATE q").succeeded();
     }
 }
+
+#[test]
+fn name_is_known_even_if_its_statement_cannot_be_prepared_again() {
+    let fixture = Fixture::new("only_the_name", reads_on_node_1);
+    let mut client = fixture.client();
+    for (sql, error) in
+        [("DEALLOCATE s", None), ("PREPARE s AS SELECT 1", Some("42P05")), ("EXECUTE p", Some("42P05"))]
+    {
+        for is_simple in [true, false] {
+            client.query("DISCARD ALL").succeeded();
+            for (name, text) in [("p", "PREPARE s AS SELECT 1"), ("s", "SELECT n FROM t")] {
+                client.parse(name, text).sync().send().read_until_ready().succeeded();
+            }
+            // The primary lacks the statement.
+            client.query("BEGIN; UPDATE t SET n = n; SET search_path = pg_catalog").succeeded();
+            let reply = if is_simple { client.query(sql) } else { client.extended(sql, &[]) };
+            match error {
+                Some(code) => assert_eq!(reply.error_code(), code, "{sql}"),
+                None => assert_eq!(reply.tags(), ["DEALLOCATE"]),
+            }
+            client.query("ROLLBACK").succeeded();
+        }
+    }
+}

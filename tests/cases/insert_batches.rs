@@ -412,3 +412,18 @@ mod hosts {
         });
     }
 }
+
+#[test]
+fn forced_batch_needs_no_partner() {
+    let (mut crowd, mut direct) =
+        crowd_on(shared(), "forced_batches", |conf| conf.set("debug_batches", "on"));
+    // Only a real field selection may call a function.
+    let insert = |note: &str| format!("INSERT INTO e (client, note) VALUES (1, '{note}')");
+    wait::until_true("a batch", || {
+        crowd.clients[0].query(&insert("(a).b")).succeeded();
+        crowd.metric(crowd.counter) > 0
+    });
+    direct.query("DELETE FROM e").succeeded();
+    assert_eq!(crowd.clients[0].query(&insert("fail")).error_code(), "23514");
+    assert_eq!(direct.query_value("SELECT count(*) FROM e"), "0");
+}

@@ -182,6 +182,7 @@ const NEW: &[(&str, &[&str])] = &[
             "monotonic_reads",
             "late_transactions",
             "insert_batches",
+            "debug_batches",
             "read_after_write",
             "failover_by_sql",
             "server_restart_command",

@@ -119,13 +119,17 @@ impl Routed {
         );
     }
 
-    /// Allows the statement that waits for a connection to be sent together with others. `text`: that of a simple query.
-    pub(super) fn offer_for_batch(&self, ctx: &Ctx<'_>, query: &Rc<ParsedQuery>, text: Option<&[u8]>) {
-        let is_allowed = query.plans.batch_group().is_some()
+    /// True if the statement may run in a batch. `text`: that of a simple query.
+    pub(super) fn may_join_batch(&self, ctx: &Ctx<'_>, query: &ParsedQuery, text: Option<&[u8]>) -> bool {
+        query.plans.batch_group().is_some()
             && self.obstacle_of_session(ctx, query).is_none()
             // Settings decide what a backslash means: it could hide the end of the text.
-            && text.is_none_or(|text| memchr::memchr(b'\\', text).is_none());
-        if is_allowed {
+            && text.is_none_or(|text| memchr::memchr(b'\\', text).is_none())
+    }
+
+    /// Allows the statement that waits for a connection to be sent together with others.
+    pub(super) fn offer_for_batch(&self, ctx: &Ctx<'_>, query: &Rc<ParsedQuery>, text: Option<&[u8]>) {
+        if self.may_join_batch(ctx, query, text) {
             let read = BatchOffer {
                 query: Rc::clone(query),
                 is_simple: text.is_some(),

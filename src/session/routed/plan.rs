@@ -12,8 +12,8 @@ use crate::session::client::Ctx;
 use crate::session::halt::{Halt, WaitFor};
 use crate::session::router::{Placement, cached_route};
 use crate::session::servers::{Attach, wait_to_begin};
-use crate::session::state::starts_with_transaction_end;
-use crate::session::statements::{is_prepare_outstanding, reject_parameter_count};
+use crate::session::state::{ServerState, starts_with_transaction_end};
+use crate::session::statements::{is_prepare_outstanding, reject_parameter_count, reserve_name};
 use crate::session::transaction::{report_earlier_reads, wait_for_exclusive_database, would_leave_snapshot};
 use crate::sql::{CachedRoute, Kind, ParsedQuery, quote_ident};
 use crate::types::NodeId;
@@ -121,12 +121,13 @@ impl Routed {
                 self.state.note_read_node(query, node);
             }
             self.check_node(ctx, plan, query)?;
-            if plan.is_plain
-                && messages != Messages::PartOfBatch
-                && self.servers.queue_plain_statement(ctx, &self.state, node, query)
-            {
-                self.offer_for_batch(ctx, query, Some(text).filter(|_| messages == Messages::Simple));
-                return Err(WaitFor::Connection.into());
+            if plan.is_plain && messages != Messages::PartOfBatch {
+                self.take_shared_connection(
+                    ctx,
+                    node,
+                    query,
+                    Some(text).filter(|_| messages == Messages::Simple),
+                )?;
             }
             match self.servers.attach_node(ctx, &self.requests, &mut self.state, node) {
                 Attach::Ready(_) => return self.prepare_node(ctx, plan, query, messages).map(|()| plan),
@@ -138,6 +139,25 @@ impl Routed {
             }
         }
         Err(self.servers.wait_for_any_node(ctx, &mut self.requests))
+    }
+
+    /// Takes a connection for a plain statement, or waits for one or for a batch. `text`: that of a simple query.
+    #[inline(always)]
+    fn take_shared_connection(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        query: &Rc<ParsedQuery>,
+        text: Option<&[u8]>,
+    ) -> Result<(), Halt> {
+        let is_forced = ctx.config.debug_batches
+            && self.may_join_batch(ctx, query, text)
+            && self.servers.force_batch(ctx, &self.requests, &self.state, node);
+        if is_forced || self.servers.queue_plain_statement(ctx, &self.state, node, query) {
+            self.offer_for_batch(ctx, query, text);
+            return Err(WaitFor::Connection.into());
+        }
+        Ok(())
     }
 
     /// Checks that the statement may run now, on whichever node.
@@ -246,7 +266,8 @@ impl Routed {
         } else if copies.prepare_listed_statements(ctx, requests, state, servers, node, query) {
             return true;
         }
-        for statement in &query.statements {
+        let executed = executed_statements(state, query);
+        for statement in query.statements.iter().chain(executed.iter().flat_map(|inner| &inner.statements)) {
             let Some(name) = statement.prepared_name() else { continue };
             let name = &*state.gucs().encoding().name(name);
             let prepared = state.prepared().statements().get(name).cloned();
@@ -288,7 +309,9 @@ impl Routed {
                 return false;
             }
             if requests.batch_node() == Some(node) {
-                if copies.ensure_prepared(ctx, requests, state, servers, node, &prepared).is_err() {
+                if !is_executed {
+                    reserve_name(ctx, servers, node, &prepared);
+                } else if copies.ensure_prepared(ctx, requests, state, servers, node, &prepared).is_err() {
                     return true;
                 }
                 continue;
@@ -311,6 +334,15 @@ impl Routed {
         }
         false
     }
+}
+
+/// Returns the prepared statements that a query executes. They may be a PREPARE or DEALLOCATE themselves.
+fn executed_statements(state: &ServerState, query: &ParsedQuery) -> Vec<Rc<ParsedQuery>> {
+    let executed = query.statements.iter().filter_map(|statement| match &statement.kind {
+        Kind::Execute(name) => state.prepared().statements().get(&state.gucs().encoding().name(name)),
+        _ => None,
+    });
+    executed.map(|prepared| Rc::clone(prepared.query())).collect()
 }
 
 /// Returns the SQL that lets a server prepare statements in a failed transaction; `None`: the text does not begin with

@@ -22,6 +22,9 @@ pub(crate) fn obstacle_of_session(
     {
         return Some(BatchObstacle::Configuration);
     }
+    if state.has_shared_channels() {
+        return Some(BatchObstacle::Session);
+    }
     (state.transaction().is_some() || state.late().is_some() && query.is_insert())
         .then_some(BatchObstacle::Transaction)
 }

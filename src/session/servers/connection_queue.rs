@@ -7,7 +7,7 @@ use super::attach::Attach;
 use super::spare_connections::must_keep;
 use super::transaction_pooling::SharedPooling;
 use crate::log::{ClientNotice, Level};
-use crate::pool::{BatchOffer, Pool};
+use crate::pool::{BatchOffer, Pool, SharedPoolHandle};
 use crate::session::client::Ctx;
 use crate::session::halt::{ErrorReply, WaitFor};
 use crate::session::requests::Requests;
@@ -219,13 +219,34 @@ impl Servers {
         state: &ServerState,
         read: BatchOffer,
     ) {
-        let pooling = &self.shared_pooling;
-        if let Some((at, shared_pool)) = &pooling.shared_pool
-            && *at == state.gucs().newest()
-            && pooling.membership != Membership::Excluded(requests.request_number())
-        {
+        if let Some(shared_pool) = self.pool_for_batch(requests, state) {
             shared_pool.offer_for_batch(ctx.client.slot(), read);
         }
+    }
+
+    /// Gives the statement a batch of its own (`debug_batches`); returns whether that is possible.
+    pub(crate) fn force_batch(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        requests: &Requests,
+        state: &ServerState,
+        node: NodeId,
+    ) -> bool {
+        let is_forced = self.links.is_empty()
+            && !self.shared_pooling.is_waiting
+            && self
+                .pool_for_batch(requests, state)
+                .is_some_and(|pool| ctx.pool.checkout_for_batch(pool, node, ctx.client.slot()));
+        if is_forced {
+            self.shared_pooling.start_waiting(ctx.shared.now);
+        }
+        is_forced
+    }
+
+    fn pool_for_batch(&self, requests: &Requests, state: &ServerState) -> Option<&SharedPoolHandle> {
+        let (at, shared_pool) = self.shared_pooling.shared_pool.as_ref()?;
+        let is_excluded = self.shared_pooling.membership == Membership::Excluded(requests.request_number());
+        (*at == state.gucs().newest() && !is_excluded).then_some(shared_pool)
     }
 
     /// Records that the batch with this number has the waiting statement.

@@ -64,7 +64,7 @@ pub(crate) struct JustParsed {
 }
 
 impl StatementCopies {
-    /// Prepares a statement on a node without outstanding requests. `checks_types`: also compares its result types.
+    /// Prepares a statement on a node without outstanding requests. Unless it `is_executed`, only its name is taken.
     pub(crate) fn prepare_separately(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -72,15 +72,19 @@ impl StatementCopies {
         servers: &Servers,
         node: NodeId,
         prepared: Rc<Prepared>,
-        checks_types: bool,
+        is_executed: bool,
     ) {
+        if !is_executed {
+            reserve_name(ctx, servers, node, &prepared);
+        }
         let Some(backend) = servers.backend(ctx.pool, node) else { return };
         let (name, mut out) = (prepared.name(), Vec::new());
-        let settings = state.literal_settings();
-        put_prepare(backend, name, &prepared, prepared.id(), Some(&settings), &mut out);
-        ctx.client.count_server_parse(name);
-        if checks_types && prepared.types().is_some() {
-            put_type_check(backend, name, prepared.id(), &mut out);
+        if is_executed {
+            put_prepare(backend, name, &prepared, prepared.id(), Some(&state.literal_settings()), &mut out);
+            ctx.client.count_server_parse(name);
+            if prepared.types().is_some() {
+                put_type_check(backend, name, prepared.id(), &mut out);
+            }
         }
         frontend::put_sync(&mut out);
         backend.outstanding.push_back(OutstandingRequest::Internal(InternalQuery::Prepare));

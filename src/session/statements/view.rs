@@ -4,7 +4,7 @@ use super::StatementCopies;
 use super::messages::put_prepare;
 use crate::pool::{InternalQuery, OutstandingRequest};
 use crate::session::client::Ctx;
-use crate::session::prepared::PrepareSource;
+use crate::session::prepared::{PrepareSource, REJECTED_ID};
 use crate::session::requests::Requests;
 use crate::session::servers::{Servers, put_closes};
 use crate::session::state::ServerState;
@@ -34,7 +34,9 @@ impl StatementCopies {
             });
         }
         let Some(backend) = servers.backend(ctx.pool, node) else { return false };
-        let is_missing = |name: &[u8]| !name.is_empty() && !backend.statements.contains(name);
+        let is_missing = |name: &[u8]| {
+            !name.is_empty() && backend.statements.get(name).is_none_or(|id| *id == REJECTED_ID)
+        };
         let names = state.prepared().statements().names().filter(|name| is_missing(name)).map(<[u8]>::to_vec);
         let missing: Vec<_> =
             names.filter_map(|name| state.prepared().statements().get(&name).cloned()).collect();

@@ -73,7 +73,7 @@ impl SessionTable {
             self.read_batches.push(ReadBatch::new(pool_slot, node, members, self.shared.now));
             (counters.read_batches, counters.batched_reads)
         };
-        if size > 1 {
+        if size > 1 || self.shared.common.config.debug_batches {
             batches.fetch_add(1, Relaxed);
             statements.fetch_add(size, Relaxed);
         }

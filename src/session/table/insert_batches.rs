@@ -177,7 +177,9 @@ impl SessionTable {
         batch: &InsertBatch,
         lost: &LostConnection,
     ) {
-        self.pool.on_server_down(wire, batch.node);
+        if lost.is_server_down() {
+            self.pool.on_server_down(wire, batch.node);
+        }
         self.fail_insert_batch(wire, batch, lost.text());
     }
 
