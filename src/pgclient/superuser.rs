@@ -2,14 +2,17 @@
 //!
 //! A login of its own also notices a locked role, and works in a pause, with a full pool and in a failed transaction.
 
-use std::sync::OnceLock;
-use std::time::Duration;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
 use super::client::{Client, ClientError, Target};
 use crate::auth::pool_passwd::Secret;
 
 /// Time limit for the login to each server, and again for the query.
 const TIME_LIMIT: Duration = Duration::from_secs(3);
+
+/// Time between two attempts while no server is available.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// First major version in which a membership may forbid SET ROLE.
 const MIN_VERSION_WITH_SET_OPTION: u32 = 16;
@@ -20,21 +23,30 @@ pub struct SuperuserCheck {
     /// The user's logins to the servers. The first server that is available decides.
     pub targets: Vec<Target>,
     pub secret: Option<Secret>,
+    /// Longest wait for a server to become available.
+    pub retry_time: Duration,
     /// The error tells why the answer is unknown.
     pub answer: OnceLock<Result<bool, String>>,
 }
 
 impl SuperuserCheck {
     /// Blocks until it has stored the answer.
-    pub fn run(&self) {
-        let mut answer = Err("no server is configured".to_owned());
-        for target in &self.targets {
-            let asked = self.ask(target);
-            let is_final = asked.as_ref().err().is_none_or(ClientError::is_refusal);
-            answer = asked.map_err(|error| error.to_string());
-            if is_final {
+    pub fn run(self: &Arc<Self>) {
+        let (mut answer, began) = (Err("no server is configured".to_owned()), Instant::now());
+        'attempts: loop {
+            for target in &self.targets {
+                let asked = self.ask(target);
+                let is_final = asked.as_ref().err().is_none_or(ClientError::is_refusal);
+                answer = asked.map_err(|error| error.to_string());
+                if is_final {
+                    break 'attempts;
+                }
+            }
+            let is_awaited = Arc::strong_count(self) > 1;
+            if !is_awaited || began.elapsed() >= self.retry_time {
                 break;
             }
+            std::thread::sleep(RETRY_INTERVAL);
         }
         self.answer.get_or_init(|| answer);
     }

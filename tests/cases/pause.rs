@@ -149,6 +149,21 @@ mod hosts {
     use super::*;
 
     #[test]
+    fn resume_waits_for_a_server_unless_the_session_has_paused() {
+        let cluster = Cluster::private();
+        let balancer = Balancer::start(Conf::of(&cluster));
+        let [mut operator, mut other] = [(); 2].map(|()| Client::connect(&balancer.target("postgres")));
+        operator.query("PGPOOL PAUSE").succeeded();
+        cluster.nodes.iter().for_each(|node| node.stop());
+        other.simple("PGPOOL RESUME").send();
+        cluster.nodes[0].start();
+        other.read_until_ready().succeeded();
+        operator.query("PGPOOL PAUSE").succeeded();
+        cluster.nodes[0].stop();
+        operator.query("PGPOOL RESUME").succeeded();
+    }
+
+    #[test]
     fn primary_can_be_restarted_in_a_pause() {
         let cluster = Cluster::private();
         cluster.prepare("postgres", "CREATE TABLE t (n int)");
@@ -184,12 +199,7 @@ mod hosts {
         assert_eq!(cluster.on_node(0, "postgres", "SELECT count(*) FROM t"), "1");
         assert_eq!(roles(&mut operator), ["primary", "standby", "standby"]);
         assert!(!balancer.log_contains("received degenerate backend request"));
-        // Only standbys that follow can confirm the rights of the operator below. They reconnect every 5 s.
         cluster.wait_streaming(0, 2);
-        wait::until_true("standbys that follow", || {
-            let states = operator.query("SHOW POOL_NODES").succeeded().column("replication_state");
-            states.iter().all(|state| state != "not following")
-        });
         // A server that is still down after the pause is replaced.
         balancer.rewrite(|conf| conf.set("failover_wait_timeout", "30"));
         balancer.reload();

@@ -30,6 +30,8 @@ pub(crate) struct ConsoleState {
     pending_command: Option<PendingCommand>,
     /// Number of the last such command.
     last_command: u64,
+    /// Number of the pause that this session has requested.
+    own_pause: Option<u64>,
     /// The message at the head of the input waits for this answer.
     superuser_check: Option<Arc<SuperuserCheck>>,
 }

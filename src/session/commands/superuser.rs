@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use super::{Caller, Commands};
-use crate::admin::Request;
+use crate::admin::{Command, Request};
 use crate::console::ConsoleCommand;
 use crate::pgclient::client::Target;
 use crate::pgclient::superuser::SuperuserCheck;
@@ -33,7 +33,9 @@ impl Commands {
     ) -> Result<(), Halt> {
         let must_ask = match command {
             _ if !caller.has_superuser_role => false,
-            ConsoleCommand::Command(_) => self.pending_command.is_none(),
+            ConsoleCommand::Command(command) => {
+                self.pending_command.is_none() && !self.ends_own_pause(ctx, command)
+            }
             // These are the same for all users, and must not wait for a server.
             ConsoleCommand::Report(
                 Request::ShowNodes
@@ -49,7 +51,7 @@ impl Commands {
         if !must_ask {
             return Ok(());
         }
-        let check = self.superuser_check.take().unwrap_or_else(|| start_superuser_check(ctx));
+        let check = self.superuser_check.take().unwrap_or_else(|| start_superuser_check(ctx, command));
         let Some(answer) = check.answer.get() else {
             self.superuser_check = Some(check);
             return Err(WaitFor::SuperuserCheck.into());
@@ -80,7 +82,7 @@ fn superuser_id(ctx: &Ctx<'_>) -> LoginId {
     ctx.shared.segment.superuser_id(ctx.shared.view.writer(), &ctx.client.key().user)
 }
 
-fn start_superuser_check(ctx: &mut Ctx<'_>) -> Arc<SuperuserCheck> {
+fn start_superuser_check(ctx: &mut Ctx<'_>, command: &ConsoleCommand) -> Arc<SuperuserCheck> {
     let (view, key) = (&ctx.shared.view, ctx.client.key());
     let mut backends = ctx.config.backends();
     // A detached node may have old roles. It counts only if there is no other, so that an operator can attach one.
@@ -89,6 +91,10 @@ fn start_superuser_check(ctx: &mut Ctx<'_>) -> Arc<SuperuserCheck> {
     let check = Arc::new(SuperuserCheck {
         targets: backends.iter().map(|backend| Target::of(backend, &key.user, &key.database)).collect(),
         secret: ctx.pool.secret_for(&key.user, ctx.client.checkout_request(Duration::ZERO)).cloned(),
+        retry_time: match command {
+            ConsoleCommand::Command(Command::Resume) if view.paused => ctx.config.failover_wait_timeout,
+            _ => Duration::ZERO,
+        },
         answer: OnceLock::new(),
     });
     ctx.shared.tasks.push(WorkerTask::CheckSuperuser(Arc::clone(&check)));

@@ -35,13 +35,25 @@ impl Commands {
         command: &Command,
     ) -> Result<ConsoleResult, WaitFor> {
         match self.take_command_progress() {
-            CommandProgress::Finished(result) => Ok(result.map(|()| command.tag()).into()),
+            CommandProgress::Finished(result) => {
+                if *command == Command::Pause {
+                    self.own_pause = ctx.shared.segment.pause();
+                }
+                Ok(result.map(|()| command.tag()).into())
+            }
             CommandProgress::NotSent => match self.send_supervisor_command(ctx, caller, command) {
                 Ok(()) => Err(WaitFor::Supervisor),
                 Err(error) => Ok(Err::<&str, _>(error).into()),
             },
             CommandProgress::Waiting => Err(WaitFor::Supervisor),
         }
+    }
+
+    /// True if the command ends the pause of this session. That needs no server: all of them may be down.
+    pub(super) fn ends_own_pause(&self, ctx: &Ctx<'_>, command: &Command) -> bool {
+        *command == Command::Resume
+            && self.own_pause.is_some()
+            && self.own_pause == ctx.shared.segment.pause()
     }
 
     /// Returns the progress of the command at the head of the input; its result is returned once.
@@ -68,7 +80,9 @@ impl Commands {
             user: ctx.client.key().user.clone(),
             from: ctx.client.client_address(),
         };
-        if let Err(error) = caller.check_command_permission(ctx, command) {
+        if !self.ends_own_pause(ctx, command)
+            && let Err(error) = caller.check_command_permission(ctx, command)
+        {
             admin::audit(&actor, command, &Err(error.clone()));
             return Err(error);
         }
