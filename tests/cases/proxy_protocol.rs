@@ -33,7 +33,7 @@ fn only_listed_networks_send_exactly_one_header() {
     balancer.wait_log("connecting host=192.0.2.7 port=4711");
     for (header, part) in [
         ("PROXY TCP6 2001:db8::7 ::1 4711 5432\r\n", "2001:db8::7"),
-        ("PROXY UNKNOWN\r\n", "127.0.0.1"),
+        ("PROXY UNKNOWN\r\n", "connecting host=127.0.0.1"),
         ("", "valid PROXY header"),
     ] {
         assert!(log_in(&balancer, open(&balancer, header)).is_err());
@@ -55,7 +55,7 @@ fn unfinished_logins_count_for_the_address_of_the_client() {
     });
     let open_as = |header: &str, port: &str| {
         let client = open(&balancer, &header.replace("4711", port));
-        balancer.wait_log(&format!("port={port}"));
+        balancer.wait_log(&format!("host={} port={port}", header.split(' ').nth(2).unwrap()));
         client
     };
     let (oldest, other) = (open_as(HEADER, "1"), HEADER.replace(".7 ", ".8 "));

@@ -21,7 +21,7 @@ fn roll_out(system: System) {
         .set("failover_by_sql", "on")
         .set("num_init_children", "1")
         .set("default_pool_size", "20")
-        .set("drain_timeout", "6");
+        .set("drain_timeout", "10");
     let mut instances = Instances::start(system, &conf);
     let start = |instances: &mut Instances, id: usize| {
         instances.all[id].start_as_container();
