@@ -10,7 +10,7 @@ pub use crate::admin::StopMode;
 use crate::admin::{DatabaseChange, ReloadReport, SessionId, StatementFingerprint, Weight};
 use crate::cluster::failover;
 use crate::cluster::probe::succession::Record;
-use crate::cluster::shared_settings::Setting;
+use crate::cluster::shared_settings::{Setting, Version};
 use crate::pool::{IdleFilter, YieldRequest};
 use crate::shm::EventNote;
 use crate::sys::socket::{receive_packet, send_packet};
@@ -105,7 +105,9 @@ pub enum Request {
     /// Invalidate all results in the query cache.
     InvalidateCache,
     /// Put a setting of another member in force; without a value, undo it.
-    Adopt(Setting, Option<String>),
+    Adopt(Setting, Version),
+    /// Tell whether the pause of this database, or of all, has left no running work.
+    ConfirmPause(Option<String>),
     /// Result of [`ChildCommand::Share`].
     Shared(failover::Ticket, Answer),
     /// Record an event. The only request without a reply.
@@ -125,6 +127,8 @@ pub enum Answer {
     Draining,
     /// The configuration was reloaded.
     Reloaded(ReloadReport),
+    /// No member has this session.
+    UnknownSession(SessionId),
 }
 
 /// The part of a cluster command that this member executes itself.

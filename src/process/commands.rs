@@ -98,6 +98,7 @@ impl<T> PendingCommands<T> {
             Answer::Done => Ok(None),
             Answer::Reloaded(report) => Ok(Some(report)),
             Answer::Refused(why) => Err(AdminError::Refused(why)),
+            Answer::UnknownSession(id) => Err(AdminError::UnknownSession(id)),
             Answer::Draining => Err(AdminError::Draining),
         };
         admin::audit(&waiting.actor, &waiting.command, &result.clone().map(drop));

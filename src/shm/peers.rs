@@ -194,6 +194,11 @@ impl Segment {
 
     /// Allows cached results until this time. Only for the channel process.
     pub fn set_writes_known_until(&self, micros: u64) {
+        let now = clock::monotonic_micros();
+        // Results are also stored while a member is silent. It may have stopped without a report of its writes.
+        if now < micros && !self.knows_writes_of_members(now) {
+            self.apply_unknown_changes();
+        }
         self.store(Some(WRITES_KNOWN_UNTIL), micros.max(1));
     }
 
@@ -271,6 +276,17 @@ mod tests {
         }
         let share = LimitShare { members: 3, busy: 3, rank: 0 };
         assert_eq!([[6, 0], [4, 1], [7, 4], [9, 6]].map(|elsewhere| share.of(9, elsewhere)), [3, 2, 1, 0]);
+    }
+
+    #[test]
+    fn results_from_the_silence_of_a_member_are_dropped() {
+        let segment = Segment::create(Sizes { tables: 8, ..Sizes::default() }).unwrap();
+        segment.expect_members();
+        for stays in [false, true] {
+            let (commit, place) = (segment.commits(), segment.table_place(Some(("db", "t"))));
+            segment.set_writes_known_until(u64::MAX);
+            assert_eq!(segment.is_current([place].into_iter(), commit, clock::monotonic_micros()), stays);
+        }
     }
 
     #[test]

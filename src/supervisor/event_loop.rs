@@ -478,7 +478,8 @@ impl Supervisor {
                 ServiceOwner::Current => self.apply_to_all_programs(request),
                 _ => Answer::Refused(UPGRADE_IN_PROGRESS.to_owned()),
             },
-            Request::Adopt(setting, value) => self.adopt(setting, value),
+            Request::Adopt(setting, version) => self.adopt(setting, version),
+            Request::ConfirmPause(database) => self.confirm_pause(database.as_deref()),
             Request::Shared(ticket, answer) => {
                 self.complete_reply(ticket, &answer);
                 Answer::Done

@@ -7,7 +7,7 @@ use super::reply_queue::Outcome;
 use super::upgrade::{ServiceOwner, UPGRADE_IN_PROGRESS};
 use crate::admin::{self, DatabaseChange, StatementFingerprint, Weight};
 use crate::cluster::failover::{self, DETACHED, Input, NodeStates, Ticket};
-use crate::cluster::shared_settings::Setting;
+use crate::cluster::shared_settings::{Setting, Version};
 use crate::ipc::message::{Answer, CHANNEL, ChildCommand, Request};
 use crate::shm::{NodeStatus, QueryHold};
 use crate::sys::process::ProcessId;
@@ -108,7 +108,7 @@ impl Supervisor {
     }
 
     /// Puts a setting of another member in force. The channel process repeats it until the answer is `Done`.
-    pub(super) fn adopt(&mut self, setting: Setting, value: Option<String>) -> Answer {
+    pub(super) fn adopt(&mut self, setting: Setting, Version { time, value }: Version) -> Answer {
         if self.service_owner == ServiceOwner::New {
             return Answer::Refused(UPGRADE_IN_PROGRESS.to_owned());
         }
@@ -139,7 +139,7 @@ impl Supervisor {
                 Request::UnblockStatement(StatementFingerprint(number))
             }
             (Setting::Detached(name), _) => {
-                return self.with_node(&name, is_set, |own, node| own.adopt_detached(node, is_set));
+                return self.with_node(&name, is_set, |own, node| own.adopt_detached(node, is_set, time));
             }
             (Setting::Weight(name), value) => {
                 return self.with_node(&name, is_set, |own, node| own.adopt_weight(node, value));
@@ -173,19 +173,21 @@ impl Supervisor {
     }
 
     /// Changes only the status: the scripts have run on the member that got the command.
-    fn adopt_detached(&mut self, node: NodeId, is_detached: bool) -> Answer {
+    fn adopt_detached(&mut self, node: NodeId, is_detached: bool, time: u64) -> Answer {
         let (row, primary) = (self.segment.node(node), self.failover.manager.primary());
         if failover::is_detached_by_operator(row.status, row.reason.as_str()) == is_detached {
             return Answer::Done;
         }
-        // A primary stays until it is replaced, and a failed node is detached when it returns.
-        if is_detached && (primary == Some(node) || row.status == NodeStatus::Down) {
+        // The primary stays if the leader replaces it, or if only an old status file names it.
+        let stays = primary == Some(node) && (self.config.promotes() || time == 0);
+        // A failed node is detached when it returns.
+        if is_detached && (stays || row.status == NodeStatus::Down) {
             return Answer::Draining;
         }
         let (status, reason) =
             if is_detached { (NodeStatus::Down, DETACHED) } else { (NodeStatus::Waiting, "attached") };
         crate::log!(Log, "node {node} was {reason} on another member");
-        let nodes = vec![(node, status, reason.to_owned())];
+        let (nodes, primary) = (vec![(node, status, reason.to_owned())], primary.filter(|id| *id != node));
         self.step_manager(Input::Import(NodeStates { nodes, primary, hold: QueryHold::Nothing }));
         self.request_replication_check();
         Answer::Done

@@ -1,7 +1,7 @@
 //! Commands of operators for sessions and node weights.
 
 use super::event_loop::Supervisor;
-use crate::admin::{self, AdminError, SessionId, Weight};
+use crate::admin::{self, SessionId, Weight};
 use crate::config::Config;
 use crate::ipc::message::{Answer, ChildCommand, Request};
 use crate::types::NodeId;
@@ -10,7 +10,7 @@ impl Supervisor {
     /// Sends a command for a session to its worker, or to the program before an upgrade that has the session.
     pub(super) fn send_session_command(&self, id: SessionId, request: Request) -> Answer {
         let Some((worker, _)) = admin::find_session(&self.segment, id) else {
-            return Answer::Refused(AdminError::UnknownSession(id).to_string());
+            return Answer::UnknownSession(id);
         };
         if worker >= self.segment.sizes().workers {
             return self.forward_to_predecessor(request);

@@ -7,10 +7,12 @@ use std::time::{Duration, Instant};
 use super::event_loop::Supervisor;
 use super::reply_queue::{DeferredRequests, Outcome};
 use super::upgrade::{ServiceOwner, UPGRADE_IN_PROGRESS};
+use crate::admin::{Context, pgbouncer};
 use crate::cluster::failover::{self, Cause, Ticket};
 use crate::ipc::message::Answer;
 use crate::log::{Level, Line};
 use crate::shm::EventKind;
+use crate::sys::clock;
 use crate::types::NodeId;
 
 /// Longest time that a pause request waits for running transactions.
@@ -21,6 +23,11 @@ const DRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The tickets are far above those of the failover manager, which count from one.
 const FIRST_TICKET: Ticket = 1 << 63;
+
+const OLD_SESSIONS: &str =
+    "the program from before the upgrade still has sessions, and these cannot be paused";
+
+const RESUMED: &str = "resumed before all transactions had ended";
 
 /// State of the pause.
 pub(super) struct PauseState {
@@ -53,9 +60,7 @@ impl Supervisor {
             return refused(UPGRADE_IN_PROGRESS);
         }
         if self.predecessor.is_some() {
-            return refused(
-                "the program from before the upgrade still has sessions, and these cannot be paused",
-            );
+            return refused(OLD_SESSIONS);
         }
         self.begin_pause("requested by an operator");
         self.pause.waiting.add((), DRAIN_TIMEOUT)
@@ -77,7 +82,7 @@ impl Supervisor {
     pub(super) fn end_pause(&mut self, reason: &str) {
         (self.pause.expires_at, self.pause.failed) = (None, Vec::new());
         self.set_paused(false, reason);
-        let refusal = Answer::Refused("resumed before all transactions had ended".to_owned());
+        let refusal = Answer::Refused(RESUMED.to_owned());
         self.answer_pauses(|_| Some(refusal.clone()));
     }
 
@@ -125,11 +130,28 @@ impl Supervisor {
         if self.pause.waiting.is_empty() {
             return;
         }
-        let Some(number) = self.segment.pause() else { return };
-        if self.processes.workers().all(|(worker, _)| self.segment.drained_pause(worker) == number) {
-            return self.answer_pauses(|_| Some(Answer::Done));
-        }
-        self.answer_pauses(|is_late| is_late.then_some(Answer::Draining));
+        let answer = self.confirm_pause(None);
+        self.answer_pauses(|is_late| (is_late || answer != Answer::Draining).then(|| answer.clone()));
+    }
+
+    /// Tells whether the pause of a database, or of all, has left no running work on this member.
+    pub(super) fn confirm_pause(&self, database: Option<&str>) -> Answer {
+        let segment = &self.segment;
+        let is_paused =
+            |name| segment.database_holds().any(|hold| hold.is_paused && hold.database.as_str() == name);
+        let has_work = match (database, segment.pause()) {
+            (Some(name), _) if is_paused(name) => {
+                let context =
+                    Context { segment, config: &self.config, session: None, now: clock::unix_seconds() };
+                pgbouncer::has_servers(&context, name)
+            }
+            (None, Some(_)) if self.predecessor.is_some() => return Answer::Refused(OLD_SESSIONS.to_owned()),
+            (None, Some(number)) => {
+                self.processes.workers().any(|(worker, _)| segment.drained_pause(worker) != number)
+            }
+            _ => return Answer::Refused(RESUMED.to_owned()),
+        };
+        if has_work { Answer::Draining } else { Answer::Done }
     }
 
     /// `answer` gets whether the time of the request is over.

@@ -39,13 +39,18 @@ impl Supervisor {
             return Ok(request);
         }
         let not_leading = || {
-            let text = "this member does not lead: promote the server through the leader";
+            let text = "this member does not lead: change the primary through the leader";
             Err(Outcome::Answered(Answer::Refused(text.to_owned())))
         };
         if self.config.has_member_store() {
             // Each member manages its own view of the nodes. Only the leader changes servers.
             return match request {
                 Request::Promote { .. } | Request::AcceptLoss { .. } => not_leading(),
+                Request::Detach { node, .. } | Request::ForceDetach { node }
+                    if self.config.promotes() && self.segment.primary() == Some(node) =>
+                {
+                    not_leading()
+                }
                 request => Ok(request),
             };
         }

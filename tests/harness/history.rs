@@ -316,7 +316,7 @@ fn insert(client: &mut Client, value: Value, history: &Mutex<History>) -> Result
             Outcome::Failed
         }
     };
-    history.lock().unwrap().writes.insert(value, Write { outcome, ended: Instant::now() });
+    history.lock().unwrap().writes.insert(value, Write { outcome, ended: Instant::now(), timeline: None });
     reply.error().map_or(Ok(()), |error| Err(WorkError::ErrorResponse(error)))
 }
 

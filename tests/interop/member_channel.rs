@@ -3,7 +3,6 @@
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::process::Command;
-use std::time::Instant;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -15,7 +14,7 @@ use crate::cases::upgrade::UpgradeFixture;
 use crate::harness::balancer::Conf;
 use crate::harness::history::{LEDGER, Workload};
 use crate::harness::instances::{Instances, System};
-use crate::harness::{Balancer, Client, Cluster, process, rest, shared, tools, wait};
+use crate::harness::{Balancer, Client, Cluster, pcp, process, rest, shared, tools, wait};
 
 fn conf(cluster: &Cluster) -> Conf {
     Conf::of(cluster).set("default_pool_size", "6")
@@ -32,6 +31,10 @@ fn wait_for_channel(all: &[Balancer]) {
     for member in all {
         wait::until_equal(3, || list(member, "members").iter().filter(is_there).count());
     }
+}
+
+fn wait_for_pause(member: &Balancer) {
+    wait::until_true("the pause", || list(member, "members").iter().all(|it| it["paused"] == true));
 }
 
 fn get(member: &Balancer, path: &str) -> Value {
@@ -60,6 +63,12 @@ fn channel_port(member: &Balancer, id: usize) -> u16 {
     text.lines().find_map(|line| line.strip_prefix(&start)).unwrap().parse().unwrap()
 }
 
+/// Stops a member, and keeps its port silent, as that of a dead host.
+fn silence(all: &mut [Balancer], id: usize) -> TcpListener {
+    all[id].stop();
+    TcpListener::bind(("127.0.0.1", channel_port(&all[id], id))).unwrap()
+}
+
 fn count_processes(database: &str, condition: &str) -> u32 {
     let sql = format!(
         "SELECT count(*) FROM pg_stat_activity WHERE datname = '{database}' AND backend_type = 'client backend' AND {condition}"
@@ -86,15 +95,13 @@ fn sessions_are_reached_through_any_member(all: &[Balancer], database: &str) {
     });
     let (id, name) = (session["id"].as_str().unwrap(), session["member"].as_str().unwrap());
     assert_eq!((&get(&all[0], "sessions")["member"], &session["state"]), (&json!(name), &json!("active")));
-    assert!(
-        bctl(&all[2], "sessions").contains(id)
-            && bctl(&all[2], "members").contains(&format!("Member {name}:"))
-    );
+    wait::until_true("the session in bctl", || bctl(&all[2], "sessions").contains(id));
+    assert!(bctl(&all[2], "members").contains(&format!("Member {name}:")));
     bctl(&all[1], &format!("sessions cancel {id}"));
     assert_eq!(client.read_until_ready().error_code(), "57014");
     bctl(&all[2], &format!("sessions terminate {id}"));
     assert_eq!(client.read_until('E').error_code(), "57P01");
-    rest::post(&all[2], "/api/v1/sessions/1-1-1/cancel", "").error_message(409);
+    rest::post(&all[2], "/api/v1/sessions/1-1-1/cancel", "").error_message(404);
 }
 
 fn writes_invalidate_all_caches(all: &[Balancer], database: &str) {
@@ -111,9 +118,8 @@ fn writes_invalidate_all_caches(all: &[Balancer], database: &str) {
     };
     for other in all[1..].iter().cycle().take(4) {
         fill_cache(&mut reader);
-        let (written, since) = (Client::connect(&other.target(database)).query_value(WRITE), Instant::now());
+        let written = Client::connect(&other.target(database)).query_value(WRITE);
         wait::until_equal(written, || reader.query_value(READ));
-        eprintln!("invalidated within {:?}", since.elapsed());
     }
     let hidden = fill_cache(&mut reader);
     bctl(&all[1], "cache invalidate");
@@ -125,7 +131,7 @@ fn writes_invalidate_all_caches(all: &[Balancer], database: &str) {
     assert!(error.contains("does not answer"), "{error}");
     assert_eq!(reader.query_value(READ), hidden);
     assert_eq!(shared().on_primary(database, WRITE), reader.query_value(READ));
-    assert_eq!(get(&all[0], "sessions")["unreachable"].as_array().unwrap().len(), 1);
+    wait::until_equal(1, || get(&all[0], "sessions")["unreachable"].as_array().unwrap().len());
     kill(Pid::from_raw(silent), Signal::SIGKILL).unwrap();
     wait_for_channel(all);
     fill_cache(&mut reader);
@@ -195,6 +201,8 @@ fn commands_reach_all_members(all: &mut [Balancer], late: usize, database: &str)
     all.iter().for_each(|member| {
         wait::until_equal((expected.clone(), true), || (state(member), is_detached(member)))
     });
+    // Earlier answers of the restarted member do not show that its port is open.
+    all.iter().for_each(wait_for_pause);
     bctl(&all[late], "resume");
     bctl(&all[second], "nodes attach 2");
     for member in &*all {
@@ -226,13 +234,17 @@ fn pause_prevents_a_failover(system: System) {
         .set("health_check_max_retries", "0");
     let instances = start(system, &conf);
     let (all, leader) = (&instances.all, instances.leader());
+    if system != System::Watchdog {
+        let error = rest::post(&all[(leader + 1) % 3], "/api/v1/nodes/0/detach", "").error_message(409);
+        assert!(error.contains("does not lead"), "{error}");
+    }
     let targets: Vec<_> = all.iter().map(|member| member.target("postgres")).collect();
     let workload = Workload::start(&targets, 1, cluster.targets());
     let mut open = Client::connect(&targets[leader]);
     open.query("BEGIN; SELECT txid_current()").succeeded();
     std::thread::scope(|scope| {
         let pause = scope.spawn(|| bctl(&all[(leader + 1) % 3], "pause"));
-        wait::until_true("the pause", || list(&all[leader], "members").iter().all(|it| it["paused"] == true));
+        wait_for_pause(&all[leader]);
         assert!(!pause.is_finished(), "a transaction is open on another member");
         open.query("COMMIT").succeeded();
     });
@@ -304,13 +316,68 @@ fn upgraded_member_takes_over_the_channel() {
 #[test]
 fn isolated_member_reports_no_success_of_a_pause() {
     let mut instances = start(System::Watchdog, &conf(shared()));
-    let _silent = [1, 2].map(|id| {
-        instances.all[id].stop();
-        TcpListener::bind(("127.0.0.1", channel_port(&instances.all[id], id))).unwrap()
-    });
+    let _silent = [1, 2].map(|id| silence(&mut instances.all, id));
     let post = |path: &str| rest::post(&instances.all[0], &format!("/api/v1/{path}"), "");
     wait::until_true("the refusal", || post("control/pause").json().to_string().contains("no majority"));
     assert!(post("sessions/1-1-1/cancel").error_message(409).contains("does not answer"));
+}
+
+#[test]
+fn pause_names_a_lost_member() {
+    let mut instances = start(System::Watchdog, &conf(shared()));
+    let _silent = silence(&mut instances.all, 2);
+    let post = |path: &str, body| rest::post(&instances.all[0], &format!("/api/v1/{path}"), body);
+    wait::until_true("a member that is lost, but may run", || {
+        post("nodes/2/weight", r#"{"weight": 0}"#).status == 200
+            && post("sessions/1-1-1/cancel", "").status == 409
+    });
+    assert!(post("control/pause", "").error_message(409).contains("member \"2\" does not answer"));
+}
+
+#[test]
+fn dead_member_counts_as_stopped_after_its_lease() {
+    let database = shared().database("member_dead");
+    let mut instances =
+        start(System::Watchdog, &conf(shared()).weights([1, 0, 0]).set("failover_command", "'true'"));
+    let dead = (instances.leader() + 1) % 3;
+    let (_silent, member) = (silence(&mut instances.all, dead), &instances.all[(dead + 1) % 3]);
+    member.wait_log("counts as stopped");
+    bctl(member, "pause");
+    bctl(member, "resume");
+    let mut clients: Vec<_> = (0..5).map(|_| Client::connect(&member.target(&database))).collect();
+    clients.iter_mut().for_each(|client| _ = client.query("BEGIN; SELECT txid_current()").succeeded());
+}
+
+#[test]
+fn detached_primary_and_paused_database_apply_to_all() {
+    let database = shared().database("member_database");
+    let mut instances = start(System::Etcd, &conf(shared()).set("pgbouncer_admin_users", "'postgres'"));
+    process::write(&instances.all[0].dir.path().join("pool_hba.conf"), "host all all all trust\n");
+    process::write(&instances.all[0].dir.path().join(pcp::CONF.0), pcp::CONF.1);
+    instances.all[0].rewrite(|conf| conf.set("enable_pool_hba", "on"));
+    instances.all[0].stop();
+    instances.all[0].start_again(&[]);
+    wait_for_channel(&instances.all);
+    wait::until_true("the primary", || instances.is_ready(0));
+    let all = &instances.all;
+    pcp::tool(&all[0], "pcp_detach_node 0").succeeded();
+    assert!(all.iter().all(|member| list(member, "nodes")[0]["status"] == "down"));
+    bctl(&all[0], "nodes attach 0");
+    for member in all {
+        wait::until_equal(json!("primary"), || list(member, "nodes")[0]["role"].clone());
+    }
+
+    // A member that has left the election still has clients.
+    bctl(&all[2], "watchdog stop");
+    wait::until_equal(2, || list(&all[0], "members").len());
+    let mut open = Client::connect(&all[2].target(&database));
+    open.query("BEGIN; SELECT txid_current()").succeeded();
+    let mut console = Client::connect(&all[0].target("pgbouncer"));
+    console.simple(&format!("PAUSE {database}")).send();
+    open.query("SELECT pg_sleep(1)").succeeded();
+    assert!(!console.has_unread_data());
+    open.query("COMMIT").succeeded();
+    console.read_until_ready().succeeded();
 }
 
 #[test]

@@ -10,7 +10,7 @@ use tokio::time::{sleep, timeout};
 use super::link::{CALL_TIMEOUT, Call, call_once};
 use super::peers::Peer;
 use super::{Channel, INTERVAL};
-use crate::admin::{AdminError, DatabaseChange, Instance, SessionId};
+use crate::admin::{DatabaseChange, Instance, SessionId};
 use crate::cluster::failover::Request::{Attach, Detach, ForceDetach};
 use crate::cluster::shared_settings::Setting;
 use crate::supervisor::{Answer, Request};
@@ -59,26 +59,38 @@ impl Channel {
         self.follow_member_list();
         let adopt = setting
             .map(|it| Call::Adopt(it.clone(), self.settings.borrow_mut().renew(it, clock::unix_millis())));
-        let mut failure = self.is_isolated().then(|| "it reaches no majority of the members".to_owned());
+        let mut result = Ok(Answer::Done);
         for call in adopt.into_iter().chain(action) {
-            for (member, reply) in self.call_members(&call, Peer::is_expected).join_all().await {
-                match reply {
-                    Ok(Answer::Refused(why)) => {
-                        failure =
-                            Some(format!("member {:?} refuses it: {}", member.name, why.escape_debug()));
-                    }
-                    Ok(_) => {}
-                    // It does not run, and asks for the settings at its start.
-                    Err(error) if error.kind() == io::ErrorKind::ConnectionRefused && !member.is_live => {}
-                    Err(error) => failure = Some(silence(&member, &error)),
+            result = result.and(self.call_all(&call, Peer::is_expected).await);
+        }
+        let result = match request {
+            _ if result.is_err() => result,
+            _ if self.is_isolated() => Err("it reaches no majority of the members".to_owned()),
+            Request::Pause => self.await_pause(None).await,
+            Request::ChangeDatabase { database, change: DatabaseChange::Pause } => {
+                self.await_pause(Some(database)).await
+            }
+            _ => Ok(Answer::Done),
+        };
+        result.unwrap_or_else(|why| Answer::Refused(format!("in force on this member, but {why}")))
+    }
+
+    /// Makes a call that each member must confirm. The error names those that have not.
+    async fn call_all(&self, call: &Call, is_asked: fn(&Peer) -> bool) -> Result<Answer, String> {
+        let (mut answer, mut failures) = (Answer::Done, Vec::new());
+        for (member, reply) in self.call_members(call, is_asked).join_all().await {
+            match reply {
+                Ok(Answer::Refused(why)) => {
+                    failures.push(format!("member {:?} refuses it: {}", member.name, why.escape_debug()))
                 }
+                Ok(Answer::Draining) => answer = Answer::Draining,
+                Ok(_) => {}
+                // It does not run, and asks for the settings at its start.
+                Err(error) if error.kind() == io::ErrorKind::ConnectionRefused && !member.is_live => {}
+                Err(error) => failures.push(silence(&member, &error)),
             }
         }
-        match failure {
-            Some(why) => Answer::Refused(format!("in force on this member, but {why}")),
-            None if request == Request::Pause => self.await_transactions().await,
-            None => Answer::Done,
-        }
+        if failures.is_empty() { Ok(answer) } else { Err(failures.join("; ")) }
     }
 
     /// True if the members that a command skips as lost may have a leader of their own.
@@ -88,27 +100,29 @@ impl Channel {
         self.own.get().is_none() || 2 * skipped.count() > peers.len()
     }
 
-    async fn await_transactions(&self) -> Answer {
-        let (since, deadline) = (clock::monotonic_micros(), Instant::now() + DRAIN_TIMEOUT);
-        let is_drained = |peer: &Peer| {
-            !peer.is_expected() || peer.status.is_drained && peer.row.is_some_and(|row| row.asked_at > since)
-        };
+    /// Waits until no member has running work. A member that the election has lost may have some, too.
+    async fn await_pause(&self, database: Option<String>) -> Result<Answer, String> {
+        let (call, request) = (Call::ConfirmPause(database.clone()), Request::ConfirmPause(database));
+        let deadline = Instant::now() + DRAIN_TIMEOUT;
         while Instant::now() < deadline {
-            if self.segment.pause().is_none() {
-                return Answer::Refused("resumed before all transactions had ended".to_owned());
+            let others = self.call_all(&call, |peer| !peer.is_stopped()).await;
+            match self.ask_supervisor(&request).await {
+                refusal @ Answer::Refused(_) => return Ok(refusal),
+                own => {
+                    if others? == Answer::Done && own == Answer::Done {
+                        return Ok(own);
+                    }
+                }
             }
-            if self.peers.borrow().values().all(is_drained) && self.status().is_drained {
-                return Answer::Done;
-            }
-            sleep(INTERVAL / 4).await;
+            sleep(INTERVAL / 2).await;
         }
-        Answer::Draining
+        Ok(Answer::Draining)
     }
 
     async fn command_session(&self, id: SessionId, call: Call) -> Answer {
         match self.call_owner(&call, Peer::is_expected).await {
             Ok(true) => Answer::Done,
-            Ok(false) => Answer::Refused(AdminError::UnknownSession(id).to_string()),
+            Ok(false) => Answer::UnknownSession(id),
             Err(why) => Answer::Refused(why),
         }
     }

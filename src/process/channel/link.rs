@@ -32,6 +32,7 @@ pub(super) enum Call {
     /// The reply is a `SessionList`.
     Sessions,
     Adopt(Setting, Version),
+    ConfirmPause(Option<String>),
     /// Cancel request of a client. This and the next two calls are refused if the member does not have the session.
     Cancel {
         pid: i32,

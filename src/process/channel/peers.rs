@@ -15,7 +15,7 @@ use super::{Channel, INTERVAL};
 use crate::admin::{self, Instance};
 use crate::cluster::shared_settings::Entries;
 use crate::log::{Level, Line};
-use crate::shm::{LimitShare, PeerView, SessionStatus, UsageKey};
+use crate::shm::{Admission, LimitShare, MAX_MEMBERS, PeerView, SessionStatus, UsageKey};
 use crate::sys::{clock, process, signals};
 use crate::{pool, session};
 
@@ -25,6 +25,9 @@ const CACHE_CALLS: u32 = 10;
 /// Time for which a member without clients keeps its share of the connection limits.
 const BUSY_TIME: Duration = Duration::from_secs(10);
 
+/// Silence after which a member cannot have renewed its write lease through this one. A lease lasts half as long.
+const LOSS_TIME: Duration = Duration::from_secs(10);
+
 /// State of a member. Fields may be missing, so that versions can differ.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -33,14 +36,14 @@ pub(super) struct Status {
     sessions: u64,
     connections: u64,
     is_paused: bool,
-    /// It is paused, and its transactions have ended.
-    pub(super) is_drained: bool,
     /// It reports all writes of its clients.
     reports_writes: bool,
     /// It claims a share of the connection limits.
     is_busy: bool,
     /// The other members that it knows, and whether it leaves them a share.
     shares: BTreeMap<String, bool>,
+    /// The members that it has lost for `LOSS_TIME`.
+    lost: Vec<String>,
     usage: BTreeMap<UsageKey, u32>,
     /// Empty if nothing has changed since the last call on this connection.
     pub(super) settings: Entries,
@@ -58,8 +61,12 @@ pub(super) struct Peer {
     pub(super) member: Instance,
     task: AbortHandle,
     /// Its last answer.
-    pub(super) status: Status,
-    pub(super) row: Option<PeerView>,
+    status: Status,
+    row: Option<PeerView>,
+    /// Last time that it answered, or that the election saw it.
+    seen_at: Instant,
+    /// A majority has lost it, so it has no write lease.
+    is_expired: bool,
     /// Error of the last attempt to reach it.
     pub(super) failure: Option<io::ErrorKind>,
 }
@@ -72,9 +79,13 @@ impl Status {
 }
 
 impl Peer {
-    /// True if it is known not to run. A silent member may still serve clients.
-    fn is_stopped(&self) -> bool {
-        !self.member.is_live && self.failure == Some(io::ErrorKind::ConnectionRefused)
+    /// True if it does not run, or has no write lease. Any other silent member may still serve clients.
+    pub(super) fn is_stopped(&self) -> bool {
+        !self.is_expected() && (self.is_expired || self.failure == Some(io::ErrorKind::ConnectionRefused))
+    }
+
+    fn is_lost(&self) -> bool {
+        self.seen_at.elapsed() >= LOSS_TIME
     }
 
     /// True if a command is complete only with this member.
@@ -98,7 +109,7 @@ impl Peer {
 }
 
 impl Channel {
-    /// Begins to ask new members, and forgets removed ones.
+    /// Begins to ask new members, and forgets removed ones when they no longer answer.
     pub(super) fn follow_member_list(self: &Rc<Self>) {
         let all = admin::instances(&self.segment, &self.context.borrow().config);
         let (own, others): (Vec<_>, Vec<_>) = all.into_iter().partition(|it| it.is_own);
@@ -106,19 +117,56 @@ impl Channel {
         self.own.set(Some(*own));
         let mut peers = self.peers.borrow_mut();
         let address = |it: &Instance| (it.number, it.name, it.host, it.port);
-        for (_, removed) in
-            peers.extract_if(.., |_, peer| others.iter().all(|other| address(other) != address(&peer.member)))
-        {
-            removed.task.abort();
-            self.segment.set_peer_view(removed.member.number, None);
-            self.segment.apply_unknown_changes();
-        }
+        peers.retain(|_, peer| {
+            let listed = others.iter().find(|other| other.name == peer.member.name);
+            if listed.map(address) == Some(address(&peer.member)) {
+                return true;
+            }
+            self.segment.set_peer_view(peer.member.number, None);
+            // It may serve clients without the election. Its number is free for another member.
+            (peer.member.number, peer.member.is_live) = (MAX_MEMBERS, false);
+            let stays = listed.is_none() && peer.failure.is_none();
+            if !stays {
+                peer.task.abort();
+                self.segment.apply_unknown_changes();
+            }
+            stays
+        });
         for member in others {
             let peer = peers.entry(member.name.to_string()).or_insert_with(|| {
                 let task = spawn_local(Rc::clone(self).follow(member)).abort_handle();
-                Peer { member, task, status: Status::default(), row: None, failure: None }
+                Peer {
+                    member,
+                    task,
+                    status: Status::default(),
+                    row: None,
+                    seen_at: Instant::now(),
+                    is_expired: false,
+                    failure: None,
+                }
             });
             peer.member = member;
+            if peer.is_expected() {
+                peer.seen_at = Instant::now();
+            }
+        }
+        self.find_expired(&mut peers);
+    }
+
+    /// Marks the members whose write leases have ended. Without leases, only the list of members ends the wait for one.
+    fn find_expired(&self, peers: &mut BTreeMap<String, Peer>) {
+        let has_lease =
+            self.context.borrow().config.needs_write_lease() && self.segment.write_lease().is_valid();
+        let answering = peers.values().filter(|peer| peer.failure.is_none() && peer.member.is_live);
+        let votes: Vec<_> = answering.flat_map(|peer| peer.status.lost.clone()).collect();
+        let members = 1 + peers.len();
+        for (name, peer) in peers {
+            let count = 1 + votes.iter().filter(|lost| *lost == name).count();
+            let is_expired = has_lease && peer.is_lost() && 2 * count > members;
+            if is_expired && !peer.is_stopped() {
+                crate::log!(Log, "member {name:?} counts as stopped: its lease has ended");
+            }
+            peer.is_expired = is_expired;
         }
     }
 
@@ -138,11 +186,12 @@ impl Channel {
                 && peer.failure.replace(error.kind()) != Some(error.kind())
             {
                 self.segment.apply_unknown_changes();
-                let level = if peer.member.is_live { Level::Warning } else { Level::Log };
+                let level = if peer.is_stopped() { Level::Log } else { Level::Warning };
                 Line::new(
                     level,
                     format!("could not reach member {:?} on port {}: {error}", member.name, member.port),
                 )
+                .detail("While it may run, it keeps its share of the connection limits, and no cached result is used.")
                 .hint("All members need the same wd_authkey, and access to wd_channel_port.")
                 .emit();
             }
@@ -186,7 +235,7 @@ impl Channel {
             self.segment.apply_unknown_changes();
         }
         (peer.row, peer.status) = (Some(status.row(asked_at)), status);
-        self.segment.set_peer_view(member.number, peer.row);
+        self.segment.set_peer_view(peer.member.number, peer.row);
         drop(peers);
         self.publish_usage();
     }
@@ -204,26 +253,26 @@ impl Channel {
         self.publish_share(is_busy);
         let (connections, mut usage) = pool::Budget::from_config(config).count_for_members(segment);
         if !config.shares_connections() {
-            admin::sessions_in(segment)
+            admin::workers(segment)
+                .flat_map(|(worker, _)| {
+                    (0..segment.sessions_used(worker)).map(move |slot| segment.session(worker, slot))
+                })
+                .filter(|row| {
+                    row.status != SessionStatus::WaitForConnection && row.admission == Admission::In
+                })
                 .flat_map(|it| session::counted_keys(it.user, it.database))
                 .for_each(|key| *usage.entry(key).or_default() += 1);
         }
-        let is_drained =
-            |pause| admin::workers(segment).all(|(worker, _)| segment.drained_pause(worker) == pause);
+        let peers = self.peers.borrow();
         Status {
             view: segment.own_view(),
             sessions,
             connections,
             is_paused: segment.pause().is_some(),
-            is_drained: segment.pause().is_some_and(is_drained),
             reports_writes: segment.results().is_some_and(|results| !results.is_suspended()),
             is_busy,
-            shares: self
-                .peers
-                .borrow()
-                .iter()
-                .map(|(name, peer)| (name.clone(), peer.gets_share()))
-                .collect(),
+            shares: peers.iter().map(|(name, peer)| (name.clone(), peer.gets_share())).collect(),
+            lost: peers.iter().filter(|(_, peer)| peer.is_lost()).map(|(name, _)| name.clone()).collect(),
             usage,
             settings: Entries::new(),
         }

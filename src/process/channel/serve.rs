@@ -104,6 +104,7 @@ impl Channel {
                 return refused.map_or(Answer::Done, |(_, why)| Answer::Refused(why));
             }
             Call::Cancel { pid, key } => return self.cancel_here(pid, key).await,
+            Call::ConfirmPause(database) => Request::ConfirmPause(database),
             Call::CancelSession(id) => Request::CancelSession(id),
             Call::TerminateSession(id) => Request::TerminateSession(id),
             Call::Attach(name) => {

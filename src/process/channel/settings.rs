@@ -43,10 +43,10 @@ impl Channel {
         self.settings.borrow_mut().observe(stable, clock::unix_millis());
         let (pending, mut refused) = (self.settings.borrow().pending(), Vec::new());
         for (setting, version) in pending {
-            match self.ask_supervisor(&Request::Adopt(setting.clone(), version.value.clone())).await {
+            match self.ask_supervisor(&Request::Adopt(setting.clone(), version.clone())).await {
                 Answer::Done => self.settings.borrow_mut().on_adopted(setting, version),
                 Answer::Refused(reason) => refused.push((setting, reason)),
-                Answer::Draining | Answer::Reloaded(_) => {}
+                _ => {}
             }
         }
         refused
