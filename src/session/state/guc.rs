@@ -148,8 +148,10 @@ impl GucTracker {
     }
 
     fn add(&mut self, name: &str, local: bool, primary_only: bool, has_value: bool, sql: &str) {
+        // A new session user ends SET ROLE.
+        let is_replaced = |other: &str| other == name || (name, other) == ("session_authorization", "role");
         // SET LOCAL hides the previous value, but does not replace it.
-        self.entries.retain(|entry| &*entry.name != name || (local && !entry.local));
+        self.entries.retain(|entry| !is_replaced(&entry.name) || (local && !entry.local));
         self.last += 1;
         self.entries.push(Entry {
             number: self.last,
@@ -319,6 +321,15 @@ mod tests {
 
     fn outside(state: &ServerState, have: u64, is_lead: bool) -> String {
         state.missing_settings(up_to(have), is_lead, false).0.join(";")
+    }
+
+    #[test]
+    fn role_ends_with_its_session_user() {
+        let mut gucs = GucTracker::default();
+        for sql in ["SET SESSION AUTHORIZATION a", "SET ROLE b", "RESET SESSION AUTHORIZATION"] {
+            gucs.note(&crate::sql::parse_query(sql).statements[0], Some(sql));
+        }
+        assert_eq!(gucs.all(), ["RESET SESSION AUTHORIZATION".into()]);
     }
 
     #[test]
