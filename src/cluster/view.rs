@@ -153,8 +153,10 @@ impl ClusterView {
     }
 
     /// True if another node is the primary instead of this one, or may become it at any time.
+    /// Without leases, a primary that a reload has removed may finish its transactions.
     pub fn has_replaced(&self, id: NodeId) -> bool {
-        self.primary.map_or(self.lacks_lease, |primary| primary != id)
+        self.primary
+            .map_or(self.lacks_lease, |primary| primary != id && (self.is_leased || !self.is_removed(id)))
     }
 
     /// True if a reload has removed the node.

@@ -14,7 +14,9 @@ const LEASE: usize = LEASE_AT;
 const MAY_PROMOTE_UNTIL: usize = LEASE_AT + 1;
 const PROMOTION_NEED: usize = LEASE_AT + 2;
 const UPGRADE_STAGE: usize = LEASE_AT + 3;
-pub(super) const WORDS: usize = 4;
+const SWITCHOVER: usize = LEASE_AT + 4;
+const DRAINED_SWITCHOVER: usize = LEASE_AT + 5;
+pub(super) const WORDS: usize = 6;
 
 /// Permission to use a node as the primary.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,6 +51,8 @@ code! {
         Waiting = 1,
         /// The other program has a copy of the lease.
         Sharing = 2,
+        /// The same in the new program, if the old one was the leader.
+        SucceedingLeader = 3,
     }
 }
 
@@ -99,6 +103,17 @@ impl Segment {
     /// Asks for the end of all leases. Only for the supervisor.
     pub fn set_promotion_need(&self, need: PromotionNeed) {
         self.store(Some(PROMOTION_NEED), need as u64);
+    }
+
+    /// Returns the IDs of the switchover of this member, and of another one for which its transactions have ended; 0 is none.
+    pub fn switchovers(&self) -> [u64; 2] {
+        [SWITCHOVER, DRAINED_SWITCHOVER].map(|at| self.load(Some(at)))
+    }
+
+    /// Stores these IDs for the member channel. Only for the supervisor.
+    pub fn set_switchovers(&self, [own, drained]: [u64; 2]) {
+        self.store(Some(SWITCHOVER), own);
+        self.store(Some(DRAINED_SWITCHOVER), drained);
     }
 
     /// Returns the relation to the other program of an upgrade.

@@ -40,6 +40,8 @@ row! {
     pub struct PeerView {
         /// Its value of [`Segment::own_view`].
         pub view: [u64; 8],
+        /// Its value of [`Segment::switchovers`].
+        pub switchovers: [u64; 2],
         /// Time of the request (CLOCK_MONOTONIC in microseconds); the answer is newer.
         pub asked_at: u64,
         pub sessions: u64,

@@ -239,8 +239,9 @@ impl Supervisor {
         if self.failover.manager.due().is_some_and(|due| due <= self.failover.started_at.elapsed()) {
             self.step_manager(Input::Time);
         }
+        let are_members_drained = self.share_switchover();
         if let (QueryHold::Transactions, number) = self.segment.hold() {
-            self.check_planned_change(self.is_hold_drained(number));
+            self.check_planned_change(are_members_drained && self.is_hold_drained(number));
         }
     }
 
@@ -261,7 +262,7 @@ impl Supervisor {
     }
 
     /// True if no transaction from before this query hold is left, here and in the old program.
-    fn is_hold_drained(&self, number: u64) -> bool {
+    pub(super) fn is_hold_drained(&self, number: u64) -> bool {
         let mut workers = self.processes.workers();
         workers.all(|(worker, _)| self.segment.drained_hold(worker) >= number)
             && self.is_predecessor_drained(number)

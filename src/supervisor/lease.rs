@@ -3,14 +3,19 @@
 use std::time::{Duration, Instant};
 
 use super::event_loop::Supervisor;
+use crate::admin;
 use crate::cluster::failover::{Input, Mandate};
-use crate::cluster::view::NO_LEASE;
+use crate::cluster::view::{ClusterView, NO_LEASE};
 use crate::log::{Level, Line};
-use crate::shm::{PgRole, WriteLease};
+use crate::shm::{PgRole, QueryHold, WriteLease};
+use crate::sys::clock;
 use crate::types::NodeId;
 
 /// Interval for looking at the lease. Workers also check it before they pass an answer on.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Silence in microseconds after which a member neither delays a switchover nor holds transactions for its own.
+const MAX_SILENCE: u64 = 5_000_000;
 
 /// What was announced last.
 #[derive(Default)]
@@ -23,6 +28,10 @@ pub(super) struct LeaseState {
     pub(super) is_handed_over: bool,
     /// Another instance uses the servers.
     is_contested: bool,
+    is_switching_elsewhere: bool,
+    /// This member led when the new program of an upgrade took over.
+    pub(super) was_leader: bool,
+    warning: Option<(&'static str, &'static str)>,
 }
 
 impl Supervisor {
@@ -34,6 +43,12 @@ impl Supervisor {
     /// Announces changes of the lease and of the mandate; called once per loop.
     pub(super) fn check_lease(&mut self) {
         self.share_lease();
+        let warning = self.config.promotion_warning();
+        if std::mem::replace(&mut self.lease.warning, warning) != warning
+            && let Some((text, remedy)) = warning
+        {
+            Line::new(Level::Warning, text).hint(format!("Use {remedy}.")).emit();
+        }
         let lease = self.segment.write_lease();
         let node = lease.is_valid().then_some(lease.node);
         if std::mem::replace(&mut self.lease.node, node) != node {
@@ -57,6 +72,35 @@ impl Supervisor {
             }
             self.step_manager(Input::Mandate(mandate));
         }
+    }
+
+    /// Holds transactions on all members during a switchover; returns false while this member must wait for others.
+    pub(super) fn share_switchover(&mut self) -> bool {
+        let segment = self.segment;
+        if !segment.has_channel() {
+            return true;
+        }
+        let (members, now) = (admin::instances(&segment, &self.config), clock::monotonic_micros());
+        let answers = members.iter().filter(|it| !it.is_own).filter_map(|it| segment.peer_view(it.number));
+        let others: Vec<_> = answers
+            .filter(|it| self.config.promotes() && now < it.asked_at + MAX_SILENCE)
+            .map(|it| it.switchovers)
+            .collect();
+        let foreign = others.iter().map(|[id, _]| *id).find(|id| *id != 0);
+        if std::mem::replace(&mut self.lease.is_switching_elsewhere, foreign.is_some()) != foreign.is_some() {
+            self.step_manager(Input::SwitchoverElsewhere(foreign.is_some()));
+        }
+        let drained = foreign.filter(|_| {
+            ClusterView::snapshot(&segment, &self.config).primary.is_none()
+                || matches!(segment.hold(), (QueryHold::Transactions, number) if self.is_hold_drained(number))
+        });
+        let own = match segment.switchovers() {
+            _ if !self.failover.manager.is_switching() => 0,
+            [0, _] => now,
+            [own, _] => own,
+        };
+        segment.set_switchovers([own, drained.unwrap_or(0)]);
+        own == 0 || others.iter().all(|[_, drained]| *drained == own)
     }
 
     fn find_mandate(&mut self) -> Mandate {

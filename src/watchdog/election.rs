@@ -81,7 +81,8 @@ impl Watchdog {
         let answered = self.pending_request.unanswered.is_empty();
         match self.state {
             MemberState::Loading if self.has_contacted_all() || waited >= LOADING_TIMEOUT => {
-                self.enter(MemberState::Joining)
+                let leads = self.resumes_leading && !self.peers.values().any(super::peer::Peer::leads);
+                self.enter(if leads { MemberState::Leader } else { MemberState::Joining })
             }
             MemberState::Joining if answered || waited >= ANSWER_TIMEOUT => {
                 self.enter(MemberState::Initializing)

@@ -146,6 +146,8 @@ pub struct Watchdog {
     pub(super) quorum: i32,
     pub(super) alive: usize,
     pub(super) escalated: bool,
+    /// The program before an upgrade has led. Its sessions need the virtual IP, so this one skips the election.
+    pub resumes_leading: bool,
     pub(super) pending_request: PendingRequest,
     pub(super) next_beacon: Duration,
     /// True if the life check reports that this member is isolated.
@@ -176,6 +178,7 @@ impl Watchdog {
             quorum: -2,
             alive: 0,
             escalated: false,
+            resumes_leading: false,
             pending_request: PendingRequest::default(),
             next_beacon: Duration::ZERO,
             is_cut_off: false,

@@ -310,6 +310,7 @@ fn reads_on_the_primary_are_counted_with_their_own_rule() {
 
 mod hosts {
     use super::*;
+    use crate::harness::members;
 
     /// Needs the primary, but writes nothing.
     const WITHOUT_COMMIT: &str = "SELECT 1 FROM t WHERE false FOR SHARE";
@@ -332,8 +333,8 @@ mod hosts {
     }
 
     /// Returns clients of which all but the first wait for the commit of one batch, and its server process.
-    fn committing_batch(cluster: &Cluster) -> (Crowd, Client, String) {
-        let (mut crowd, mut direct) = crowd_on(cluster, "insert_batch_commit", |conf| conf);
+    fn committing_batch(cluster: &Cluster, change: fn(Conf) -> Conf) -> (Crowd, Client, String) {
+        let (mut crowd, mut direct) = crowd_on(cluster, "insert_batch_commit", change);
         crowd.hold = WITHOUT_COMMIT;
         let mut pid = String::new();
         wait::until_true("a complete batch", || {
@@ -358,7 +359,7 @@ mod hosts {
     #[test]
     fn nobody_is_answered_before_the_commit_which_is_never_cancelled() {
         let cluster = Cluster::private();
-        let (mut crowd, mut direct, pid) = committing_batch(&cluster);
+        let (mut crowd, mut direct, pid) = committing_batch(&cluster, |conf| conf);
         let mut impatient = crowd.clients.remove(0);
         impatient.cancel();
         assert_eq!(impatient.read_until_ready().error_code(), "08007");
@@ -377,7 +378,7 @@ mod hosts {
     #[test]
     fn unknown_commit_is_reported_to_all_and_not_repeated() {
         let cluster = Cluster::private();
-        let (mut crowd, mut direct, pid) = committing_batch(&cluster);
+        let (mut crowd, mut direct, pid) = committing_batch(&cluster, |conf| conf);
         direct.query(&format!("SELECT pg_terminate_backend({pid})")).succeeded();
         assert!(
             replies(&mut crowd).iter().all(|reply| reply.kinds() == "EZ" && reply.error_code() == "08007")
@@ -387,9 +388,20 @@ mod hosts {
     }
 
     #[test]
+    fn commit_after_the_end_of_the_lease_is_not_confirmed() {
+        let cluster = Cluster::private();
+        let (mut crowd, mut direct, _) = committing_batch(&cluster, members::with_lease);
+        let replies: Vec<_> = members::after_lease(&crowd.balancer, || {
+            hold_commits(&mut direct, false);
+            crowd.clients.iter_mut().map(Client::read_until_ready).collect()
+        });
+        assert!(replies.iter().all(|reply| reply.error_code() == "08007"));
+    }
+
+    #[test]
     fn commit_on_a_detached_primary_is_not_confirmed() {
         let cluster = Cluster::private();
-        let (mut crowd, ..) = committing_batch(&cluster);
+        let (mut crowd, ..) = committing_batch(&cluster, |conf| conf);
         crate::harness::pcp::tool(&crowd.balancer, "pcp_detach_node 0").succeeded();
         assert!(replies(&mut crowd).iter().all(|reply| reply.error_code() == "08007"));
     }

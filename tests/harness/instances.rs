@@ -1,13 +1,16 @@
 //! Three instances that act as one, on this host or on test hosts.
 
-use std::process::Child;
+use std::process::{Child, Command};
 
 use super::balancer::Conf;
 use super::kubernetes::Kubernetes;
 use super::members::members;
 use super::network::{Host, TEST_ADDRESS};
 use super::patroni::spawn_etcd;
-use super::{Balancer, ports, process, rest, wait};
+use super::{Balancer, ports, process, rest, tools, wait};
+
+/// The key in etcd as a JSON field.
+pub(crate) const ETCD_KEY: &str = r#""key": "L3BnYmFsYW5jZXI=""#;
 
 /// What elects the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,7 +30,7 @@ pub(crate) struct Store {
 }
 
 impl Store {
-    fn start(system: System, host: &'static str) -> Store {
+    pub(crate) fn start(system: System, host: &'static str) -> Store {
         let (dir, etcd_port) = (process::server_dir("store"), ports::free());
         let etcd = spawn_etcd(dir.path(), host, etcd_port, ports::free());
         let kubernetes =
@@ -35,7 +38,13 @@ impl Store {
         Store { kubernetes, etcd, etcd_port, host, _dir: dir }
     }
 
-    fn configure(&self, conf: Conf) -> Conf {
+    /// Posts to the JSON gateway of etcd. A range in the path, such as `?[1-9]`, repeats the request.
+    pub(crate) fn post(&self, path: &str, body: &str) -> String {
+        let url = format!("http://{}:{}/v3/{path}", self.host, self.etcd_port);
+        tools::run(Command::new("curl").args(["-s", "--noproxy", "*", "-d", body, &url])).succeeded().out
+    }
+
+    pub(crate) fn configure(&self, conf: Conf) -> Conf {
         let address = format!("'{}:{}/pgbalancer'", self.host, self.etcd_port);
         match &self.kubernetes {
             Some(kubernetes) => kubernetes.configure(conf),
@@ -100,7 +109,8 @@ impl Instances {
 
     /// Waits until all know each other and the same leader, and returns its index in `all`.
     pub(crate) fn leader(&self) -> usize {
-        wait::until("one leader", wait::LIMIT * 2, || {
+        // A stopped member whose last request was too slow stays in the list for a minute.
+        wait::until("one leader", wait::LIMIT * 4, || {
             let reports: Vec<_> = self
                 .all
                 .iter()

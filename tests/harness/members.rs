@@ -1,7 +1,12 @@
 //! Members of a watchdog cluster on this host, running pgbalancer or pgpool-II.
 
+use std::time::Duration;
+
 use super::balancer::{Conf, Program};
 use super::{Balancer, ports, process, wait};
+
+/// Longer than a lease.
+pub(crate) const LEASE_END: Duration = Duration::from_secs(7);
 
 const LEADER_MESSAGE: &str = "I am the cluster leader node";
 const STANDBY_MESSAGE: &str = "successfully joined the watchdog cluster as standby node";
@@ -36,6 +41,28 @@ pub(crate) fn members(conf: &Conf, count: usize, real: &[usize]) -> Vec<Balancer
         });
     }
     all
+}
+
+/// Makes an instance the only member of a watchdog that promotes, so that its writes need a lease.
+pub(crate) fn with_lease(conf: Conf) -> Conf {
+    ["wd_port0", "wd_channel_port0"]
+        .iter()
+        .fold(conf, |conf, name| conf.set(name, &ports::free().to_string()))
+        .set("use_watchdog", "on")
+        .set("hostname0", "'localhost'")
+        .set("wd_authkey", "'secret'")
+        .set("wd_lifecheck_method", "external")
+        .set("failover_command", "'true'")
+}
+
+/// Runs an action after the lease has ended. Supervisor and watchdog process hang, so workers must notice that by themselves.
+pub(crate) fn after_lease<T>(member: &Balancer, action: impl FnOnce() -> T) -> T {
+    let stopped = [member.pid(), member.child_titled("watchdog").unwrap()];
+    stopped.into_iter().for_each(process::stop);
+    wait::hold(LEASE_END);
+    let result = action();
+    stopped.into_iter().for_each(process::resume);
+    result
 }
 
 /// Waits until one member leads and all others follow, and returns the leader's number.

@@ -4,14 +4,12 @@ use std::time::Duration;
 
 use crate::harness::balancer::Conf;
 use crate::harness::history::{Verdict, Workload};
-use crate::harness::instances::{Instances, System};
+use crate::harness::instances::{ETCD_KEY, Instances, Store, System};
+use crate::harness::members::{LEASE_END, after_lease, with_lease};
 use crate::harness::network::{Host, Site};
 use crate::harness::server_watch::ask_once;
-use crate::harness::{Client, process, rest, shared, wait};
+use crate::harness::{Balancer, Client, Cluster, rest, shared, wait};
 use crate::hosts::safe_failover::prepare_failover;
-
-/// Longer than a lease.
-const LEASE_END: Duration = Duration::from_secs(7);
 
 pub(crate) struct Trial {
     pub(crate) instances: Instances,
@@ -28,8 +26,10 @@ impl Trial {
         let conf = prepare_failover(&site.cluster, standby_names)
             .set("num_init_children", "1")
             .set("default_pool_size", "30")
-            .set("connect_timeout", "2000")
-            .set("failover_wait_timeout", "10");
+            // A slow check on a busy machine would be a further vote.
+            .set("connect_timeout", "4000")
+            .set("health_check_timeout", "4")
+            .set("failover_wait_timeout", "25");
         Trial { instances: Instances::start_on(system, &conf, &hosts), hosts, site }
     }
 
@@ -117,12 +117,17 @@ pub(crate) fn cut_leader_from_the_primary(system: System) {
 }
 
 pub(crate) fn lose_the_store(system: System) {
-    let trial = Trial::start(system, "");
+    let mut trial = Trial::start(system, "");
     let workload = trial.start_workload();
     (0..3).for_each(|member| trial.cut_from_store(member));
     wait::hold(LEASE_END);
     workload.wait_writes();
     workload.finish(0).assert_only_open_transactions_failed(0);
+    for end in [Balancer::stop, Balancer::kill] {
+        end(&mut trial.instances.all[0]);
+        trial.instances.all[0].start_on(&trial.hosts[0]);
+        assert_eq!(trial.wait_primary(), 0);
+    }
     trial.site.cluster.nodes[0].kill();
     wait::hold(LEASE_END * 2);
     assert!(!trial.has_promoted());
@@ -140,10 +145,28 @@ pub(crate) fn upgrade_and_switch_over(system: System) {
     let _successor = Successor(upgraded.command(&["-m", "fast", "stop"]));
     wait::hold(LEASE_END);
     client.query("COMMIT").succeeded();
-    let leader = &trial.instances.all[trial.instances.leader()];
-    rest::over_unix(leader, "POST", "/api/v1/nodes/2/promote").success_json();
+    assert_eq!(trial.instances.leader(), leader, "the old sessions need the virtual IP");
+    switch_over(&trial, workload);
+}
+
+/// The leader waits for a transaction on another member, and no client gets an error.
+fn switch_over(trial: &Trial, workload: Workload) {
+    let leader = trial.instances.leader();
+    let [leading, other] = [leader, (leader + 1) % 3].map(|id| &trial.instances.all[id]);
+    wait::until_true("the channel", || leading.log().matches("answers on the channel").count() >= 2);
+    let mut client = Client::connect(&other.target("postgres"));
+    client.query("BEGIN; CREATE TABLE awaited ()").succeeded();
+    std::thread::scope(|scope| {
+        scope.spawn(|| rest::over_unix(leading, "POST", "/api/v1/nodes/2/promote").success_json());
+        wait::until_true("the hold", || rest::over_unix(other, "GET", "/readyz").body.contains("switchover"));
+        wait::hold(Duration::from_secs(1));
+        client.query("COMMIT").succeeded();
+    });
     assert_eq!(trial.wait_primary(), 2);
-    trial.finish(workload).assert_durable();
+    client.query("DROP TABLE awaited").succeeded();
+    let verdict = trial.finish(workload);
+    verdict.assert_durable();
+    verdict.assert_only_open_transactions_failed(0);
 }
 
 /// Stops the new program of an upgrade, which is no child of the test.
@@ -170,27 +193,58 @@ fn leader_alone_promotes_nothing() {
     cut_leader_from_the_primary(System::Etcd);
 }
 
-/// Supervisor and watchdog process hang, so the worker must notice the end of the lease by itself.
+#[test]
+fn switchover_drains_all_members() {
+    let trial = Trial::start(System::Etcd, "");
+    switch_over(&trial, trial.start_workload());
+}
+
+#[test]
+fn member_waits_for_an_older_leader_and_restarts_without_etcd() {
+    let store = Store::start(System::Etcd, "127.0.0.1");
+    wait::until_true("etcd", || store.post("lease/grant", r#"{"ID": 7, "TTL": 600}"#).contains("600"));
+    store.post("kv/put", &format!(r#"{{{ETCD_KEY}, "value": "MCBh", "lease": 7}}"#));
+    let mut member = Balancer::start(store.configure(with_lease(Conf::of(shared()))));
+    member.wait_log("could not renew the membership");
+    assert!(store.post("kv/range", &format!("{{{ETCD_KEY}}}")).contains("MCBh"));
+    assert!(!member.log_contains("this member leads"));
+    store.post("lease/revoke", r#"{"ID": 7}"#);
+    member.wait_log("this member has the lease");
+    drop(store);
+    member.stop();
+    member.start_again(&[]);
+    Client::connect(&member.target("postgres")).query("CREATE TEMP TABLE written ()").succeeded();
+}
+
+#[test]
+fn removed_primary_confirms_no_commit() {
+    let mut member = Balancer::start(with_lease(Conf::of(shared())));
+    let mut client = Client::connect(&member.target("postgres"));
+    client.query("BEGIN; SELECT txid_current()").succeeded();
+    member.rewrite(|conf| conf.without_node(0));
+    member.reload();
+    member.wait_log("this member has no lease");
+    assert!(client.query("COMMIT").error().is_some());
+}
+
 #[test]
 fn commit_after_the_end_of_the_lease_is_uncertain() {
-    let trial = Trial::start(System::Etcd, "");
-    let (member, cluster) = (&trial.instances.all[0], &trial.site.cluster);
+    let cluster = Cluster::private();
+    let member = Balancer::start(with_lease(Conf::of(&cluster)));
     cluster.prepare("postgres", "CREATE TABLE keys (id int UNIQUE INITIALLY DEFERRED)");
     let mut rival = Client::connect(&cluster.target(0, "postgres"));
     rival.query("BEGIN; INSERT INTO keys VALUES (1), (2)").succeeded();
-    let mut clients = [trial.connect(0), trial.connect(0)];
+    let mut clients = [(); 2].map(|()| Client::connect(&member.target("postgres")));
     clients[0].query("BEGIN; INSERT INTO keys VALUES (1)").succeeded();
     clients[0].simple("COMMIT").send();
     clients[1].simple("INSERT INTO keys VALUES (2)").send();
     wait::until_true("two commits", || {
         cluster.on_primary("postgres", "SELECT count(*) FROM pg_locks WHERE NOT granted") == "2"
     });
-    let stopped = [member.pid(), member.child_titled("watchdog").unwrap()];
-    stopped.into_iter().for_each(process::stop);
-    wait::hold(LEASE_END);
-    rival.query("ROLLBACK").succeeded();
-    let replies = clients.each_mut().map(|client| client.read_until_ready());
-    stopped.into_iter().for_each(process::resume);
+    let replies = after_lease(&member, || {
+        rival.query("ROLLBACK").succeeded();
+        clients.each_mut().map(|client| client.read_until_ready())
+    });
     replies.into_iter().for_each(|reply| assert_eq!(reply.error_code(), "08007"));
     clients[1].query("INSERT INTO keys VALUES (3)").succeeded();
 }

@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use super::fault_sequences::number;
+use crate::harness::balancer::Conf;
 use crate::harness::instances::System::{self, Etcd, Kubernetes, Watchdog};
-use crate::harness::wait;
+use crate::harness::instances::{ETCD_KEY, Store};
+use crate::harness::{Balancer, shared, wait};
 use crate::hosts::safe_failover::ANY_ONE;
 use crate::interop::leases::{
     Trial, cut_leader_from_the_primary, cut_off_with_the_primary, lose_the_store, upgrade_and_switch_over,
@@ -45,6 +47,18 @@ fn lost_store_stops_promotions_but_no_writes() {
 #[test]
 fn lease_outlasts_an_upgrade_and_follows_a_switchover() {
     for_each([Etcd, Watchdog], upgrade_and_switch_over);
+}
+
+#[test]
+fn renewals_do_not_fill_etcd() {
+    let store = Store::start(Etcd, "127.0.0.1");
+    (0..10).for_each(|_| drop(store.post("kv/put?[1-1100]", &format!("{{{ETCD_KEY}}}"))));
+    let is_compacted =
+        |at| store.post("kv/range", &format!(r#"{{{ETCD_KEY}, "revision": {at}}}"#)).contains("compacted");
+    assert!(!is_compacted(500));
+    let _member = Balancer::start(store.configure(Conf::of(shared()).set("use_watchdog", "on")));
+    wait::until_true("a compaction", || is_compacted(500));
+    assert!(!is_compacted(1500));
 }
 
 /// Adds a partition, and returns its description.

@@ -48,6 +48,9 @@ pub(super) fn problems(launch: &Launch, config: &Config) -> Vec<Problem> {
     if let Some(text) = config.watchdog_warning() {
         check(true, text, "wd_authkey and wd_auth_method = tls");
     }
+    if let Some((text, remedy)) = config.promotion_warning() {
+        check(true, text, remedy);
+    }
     let backends = config.backends();
     check(
         backends.iter().any(|backend| backend.require_auth.allows("password")),

@@ -24,6 +24,7 @@ use crate::types::NodeId;
 pub struct Manager {
     pub(super) rules: Rules,
     pub(super) mandate: Mandate,
+    is_switching_elsewhere: bool,
     pub(super) nodes: Vec<Node>,
     pub(super) primary: Option<NodeId>,
     /// Time of the first input.
@@ -117,6 +118,7 @@ impl Manager {
             nodes,
             primary: None,
             mandate: Mandate::default(),
+            is_switching_elsewhere: false,
             started_at: None,
             had_primary: false,
             last_primary: None,
@@ -166,6 +168,7 @@ impl Manager {
             Input::Reload(rules, nodes) => self.reload(rules, nodes),
             Input::Import(states) => self.import_states(states),
             Input::Mandate(mandate) => self.set_mandate(mandate),
+            Input::SwitchoverElsewhere(is_running) => self.is_switching_elsewhere = is_running,
             Input::Retire => self.retire(),
         }
         if !self.retired {
@@ -315,6 +318,7 @@ impl Manager {
     fn wanted_hold(&self) -> QueryHold {
         match () {
             () if self.planned.as_ref().is_some_and(Planned::holds) => QueryHold::Transactions,
+            () if self.is_switching_elsewhere && self.primary.is_some() => QueryHold::Transactions,
             // Without any usable node sessions get an error instead of waiting.
             () if self.search.is_some() && self.main().is_some() => QueryHold::Writes,
             () => QueryHold::Nothing,

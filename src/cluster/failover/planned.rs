@@ -92,6 +92,12 @@ impl Planned {
 }
 
 impl Manager {
+    /// True while an operator replaces the primary, so that no member may begin transactions there.
+    pub fn is_switching(&self) -> bool {
+        let concerns_primary = |goal| !matches!(goal, Goal::Detach(id) if Some(id) != self.primary);
+        self.switchover.is_some() || self.planned.is_some_and(|it| it.holds() && concerns_primary(it.goal))
+    }
+
     /// Returns the standby of a switchover while its WAL replay is awaited.
     pub fn awaited_standby(&self) -> Option<NodeId> {
         match self.planned {

@@ -170,6 +170,8 @@ pub enum Input {
     Import(NodeStates),
     /// The permission to promote servers has changed.
     Mandate(Mandate),
+    /// A switchover on another member has begun or ended.
+    SwitchoverElsewhere(bool),
     /// Another process manages the nodes from now on, or none does. Drops everything that has not begun.
     Retire,
 }

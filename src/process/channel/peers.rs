@@ -33,6 +33,7 @@ const LOSS_TIME: Duration = Duration::from_secs(10);
 #[serde(default)]
 pub(super) struct Status {
     view: [u64; 8],
+    switchovers: [u64; 2],
     sessions: u64,
     connections: u64,
     is_paused: bool,
@@ -73,8 +74,8 @@ pub(super) struct Peer {
 
 impl Status {
     fn row(&self, asked_at: u64) -> PeerView {
-        let Status { view, sessions, connections, is_paused, .. } = *self;
-        PeerView { view, asked_at, sessions, connections, is_paused }
+        let Status { view, switchovers, sessions, connections, is_paused, .. } = *self;
+        PeerView { view, switchovers, asked_at, sessions, connections, is_paused }
     }
 }
 
@@ -266,6 +267,7 @@ impl Channel {
         let peers = self.peers.borrow();
         Status {
             view: segment.own_view(),
+            switchovers: segment.switchovers(),
             sessions,
             connections,
             is_paused: segment.pause().is_some(),

@@ -10,6 +10,7 @@ mod heartbeat;
 mod ipc;
 mod leases;
 mod lifecheck;
+mod saved_roster;
 mod store;
 mod store_election;
 mod virtual_ip;
@@ -152,8 +153,9 @@ impl WatchdogProcess {
         for (number, fd) in (EVENT_SOURCES..).zip(descriptors) {
             net.watch(fd, number)?;
         }
-        let watchdog =
+        let mut watchdog =
             Watchdog::new(MemberConfig::configured(config, &host::system_and_name()), clock::unix_seconds());
+        watchdog.resumes_leading = context.segment.upgrade_stage() == UpgradeStage::SucceedingLeader;
         let name = watchdog.name_of(own.id);
         Line::new(Level::Log, format!("setting the local watchdog node name to \"{name}\""))
             .detail(format!("member {}, wd_port {}", own.id, own.wd_port))
@@ -186,11 +188,7 @@ impl WatchdogProcess {
                 if !self.handle(event, now) {
                     // A cluster-wide stop may still be queued here, as the stop signal arrives separately.
                     self.process_supervisor_commands();
-                    leases::give_up(&self.context.segment);
-                    self.input(Input::Leave);
-                    self.publish();
-                    self.event_sources.iter_mut().for_each(|one| one.shut_down());
-                    self.net.finish();
+                    self.leave();
                     return Ok(());
                 }
             }
@@ -210,6 +208,17 @@ impl WatchdogProcess {
             self.publish();
             self.leases.advance(&self.context);
         }
+    }
+
+    fn leave(&mut self) {
+        if !leases::give_up(&self.context.segment) {
+            // The new program of an upgrade must begin before the others have elected a leader, so slow commands run first.
+            self.event_sources.drain(..).for_each(|mut one| one.shut_down());
+        }
+        self.input(Input::Leave);
+        self.publish();
+        self.event_sources.iter_mut().for_each(|one| one.shut_down());
+        self.net.finish();
     }
 
     /// Handles an event; returns false if the process must exit.

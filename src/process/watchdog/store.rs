@@ -19,6 +19,9 @@ const ETCD_PORT: u16 = 2379;
 /// Time limit for an HTTP request, and for the attempts after conflicts.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Revisions of etcd that a compaction keeps: those of about an hour with three members.
+const KEPT_REVISIONS: u64 = 10_000;
+
 /// Annotation of the Lease that has the record.
 const ANNOTATION: &str = "pgbalancer/members";
 
@@ -66,10 +69,44 @@ struct Etcd {
     key: String,
 }
 
+impl Etcd {
+    /// Returns the key at a revision; 0 is the latest.
+    fn get(&self, revision: u64) -> Result<Value, String> {
+        let request = json!({ "key": self.key, "revision": revision });
+        Ok(self.client.post::<Value>(&self.base, "kv/range", &request)?["kvs"][0].clone())
+    }
+
+    /// By default, etcd keeps each renewal until it is full. A history that is mostly that of other keys is left alone.
+    fn compact(&self, latest: &Value) {
+        let (version, revision) =
+            (number(latest, "version"), number(latest, "mod_revision").saturating_sub(KEPT_REVISIONS));
+        let is_own = |old: Value| version > number(&old, "version") + KEPT_REVISIONS / 2;
+        // The request fails if that revision is compacted already.
+        if revision > 0
+            && version.is_multiple_of(KEPT_REVISIONS / 10)
+            && self.get(revision - 1).is_ok_and(is_own)
+            && let Err(error) =
+                self.client.post::<Value>(&self.base, "kv/compaction", &json!({ "revision": revision }))
+        {
+            crate::log!(Warning, "could not compact etcd, which needs --auto-compaction-retention: {error}");
+        }
+    }
+}
+
+/// Returns a field of a key. etcd sends numbers as strings, and omits 0.
+fn number(key: &Value, field: &str) -> u64 {
+    key[field].as_str().and_then(|text| text.parse().ok()).unwrap_or(0)
+}
+
 impl Store for Etcd {
     fn read(&self) -> Result<(Vec<u8>, Value), String> {
-        let answer: Value = self.client.post(&self.base, "kv/range", &json!({ "key": self.key }))?;
-        let field = |name: &str| answer["kvs"][0][name].as_str();
+        let key = self.get(0)?;
+        let field = |name: &str| key[name].as_str();
+        // Such a member takes the key only if there is none, so both versions never lead together.
+        if number(&key, "lease") != 0 {
+            return Err("a member with an older version leads: stop all of them".to_owned());
+        }
+        self.compact(&key);
         let text = BASE64.decode(field("value").unwrap_or_default()).map_err(|error| error.to_string())?;
         Ok((text, field("mod_revision").unwrap_or("0").into()))
     }

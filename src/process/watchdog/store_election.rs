@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use super::super::background_tasks::BackgroundTasks;
 use super::event_source::EventSource;
 use super::leases::{self, Observer};
+use super::saved_roster::SavedRoster;
 use super::store;
 use super::virtual_ip::LeaderTasks;
 use crate::cluster::failover::{self, Cause};
@@ -34,6 +35,7 @@ pub(super) fn run(context: ChildContext) -> io::Result<()> {
         signals: Signals::new()?,
         requests: BackgroundTasks::new()?,
         participant: Participant::new(contact),
+        saved: SavedRoster::configured(&context.config),
         observer: Observer::default(),
         tasks: LeaderTasks::new(&context.config, context.segment)?,
         row: WatchdogRow { started_at: clock::unix_seconds(), knows_nodes: true, ..WatchdogRow::default() },
@@ -73,6 +75,7 @@ struct Election {
     signals: Signals,
     requests: BackgroundTasks<Result<Roster, String>>,
     participant: Participant,
+    saved: SavedRoster,
     observer: Observer,
     tasks: LeaderTasks,
     /// State as last written to shared memory.
@@ -113,6 +116,13 @@ impl Election {
     }
 
     fn on_answer(&mut self, answer: Result<Roster, String>) {
+        match &answer {
+            Ok(roster) if !roster.is_equivalent(self.participant.known()) => self.saved.save(roster),
+            Err(_) if self.failures == 0 => {
+                self.saved.load().into_iter().for_each(|it| self.participant.recall(it))
+            }
+            _ => {}
+        }
         let error = answer.as_ref().err().cloned();
         self.participant.on_answer(leases::now(), answer.ok());
         let refusal = "Another instance has the same host name and port, or the list is full.";
@@ -227,9 +237,13 @@ impl Election {
             let answer = self.requests.wait_result(store::TIMEOUT).ok_or("there is no answer")?;
             self.on_answer(answer);
         }
-        store::open(&self.context.config, self.failures)?
-            .update(&self.participant.leave(self.is_orphan))
-            .map(drop)
+        let store = store::open(&self.context.config, self.failures)?;
+        if !self.is_orphan {
+            // If the store is down, the member stays in the list and needs its copy.
+            store.read()?;
+            self.saved.remove();
+        }
+        store.update(&self.participant.leave(self.is_orphan)).map(drop)
     }
 }
 

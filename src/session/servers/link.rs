@@ -150,7 +150,7 @@ impl AttachedServer {
     /// True if the node was the primary of this session and another one is now.
     /// New writes there would be lost, and the new primary lacks the session state that the node has.
     pub(crate) fn has_lost_primary_role(&self, shared: &WorkerState) -> bool {
-        self.was_primary && shared.view.has_replaced(self.node) && !shared.view.is_removed(self.node)
+        self.was_primary && shared.view.has_replaced(self.node)
     }
 
     /// Returns the state that only this connection has, if there is any.

@@ -203,8 +203,8 @@ impl SessionTable {
     /// Gives up the batches on a former primary: the next one may lack their commits.
     pub(super) fn close_misplaced_insert_batches(&mut self, wire: &mut dyn Transport) {
         let view = &self.shared.view;
-        let is_writable = |node| view.is_usable(node) && !view.has_replaced(node);
-        let is_misplaced = |batch: &mut InsertBatch| !is_writable(batch.node) && !view.is_removed(batch.node);
+        let is_writable = |node| (view.is_usable(node) || view.is_removed(node)) && !view.has_replaced(node);
+        let is_misplaced = |batch: &mut InsertBatch| !is_writable(batch.node);
         for batch in self.insert_batches.extract_if(.., is_misplaced).collect::<Vec<_>>() {
             self.close_insert_batch(wire, &batch, "it is not the primary any more");
         }

@@ -10,14 +10,16 @@ impl Supervisor {
     pub(super) fn hand_over_membership(&mut self) {
         if self.config.has_member_store() || self.config.needs_write_lease() {
             self.segment.set_upgrade_stage(UpgradeStage::Sharing);
+            self.lease.was_leader = self.segment.watchdog().leads();
             self.processes.signal(Number::SIGTERM, |role| role.process == "watchdog");
         }
     }
 
     /// Takes the last lease of the old program, and lets the watchdog process begin.
-    pub(super) fn inherit_lease(&mut self, lease: WriteLease) {
+    pub(super) fn inherit_lease(&mut self, lease: WriteLease, was_leader: bool) {
         self.segment.set_write_lease(lease);
-        self.segment.set_upgrade_stage(UpgradeStage::Sharing);
+        let stage = if was_leader { UpgradeStage::SucceedingLeader } else { UpgradeStage::Sharing };
+        self.segment.set_upgrade_stage(stage);
     }
 
     /// Sends the lease to the programs that need it.
@@ -28,7 +30,8 @@ impl Supervisor {
             && self.config.use_watchdog
             && !self.processes.any_running(|role| role.process == "watchdog")
         {
-            self.lease.is_handed_over = send(&successor.link);
+            let message = UpgradeMessage::Membership { lease, was_leader: self.lease.was_leader };
+            self.lease.is_handed_over = send_message(&successor.link, &message).is_ok();
         }
         match &self.predecessor {
             Some(predecessor) if lease != self.lease.shared && send(&predecessor.link) => {

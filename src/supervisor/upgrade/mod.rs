@@ -67,7 +67,9 @@ enum UpgradeMessage {
     NodeFailed { node: NodeId, reason: String, cause: Cause, by: ProcessId },
     /// From the old program: its transactions from before this query hold have ended.
     Quiet(u64),
-    /// From the old program: its watchdog process has ended with this lease. From the new program: a change of the lease.
+    /// From the old program: its watchdog process has ended.
+    Membership { lease: WriteLease, was_leader: bool },
+    /// From the new program: a change of the lease.
     Lease(WriteLease),
 }
 
@@ -447,7 +449,9 @@ impl Supervisor {
                 Received::Message(UpgradeMessage::LookForClients) => {
                     self.wake_idle_worker(0);
                 }
-                Received::Message(UpgradeMessage::Lease(lease)) => self.inherit_lease(lease),
+                Received::Message(UpgradeMessage::Membership { lease, was_leader }) => {
+                    self.inherit_lease(lease, was_leader)
+                }
                 Received::Message(UpgradeMessage::Quiet(number)) => predecessor.drained_hold = number,
                 Received::Message(UpgradeMessage::Nodes(told, _)) => self.inherit_nodes(told),
                 Received::Message(UpgradeMessage::NodeFailed { node, reason, cause, by }) => {

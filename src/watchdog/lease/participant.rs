@@ -36,6 +36,8 @@ pub struct Participant {
     /// The last answer, and the start of its request.
     roster: Roster,
     renewed_at: Duration,
+    /// The last answer to an earlier process. Until the first own one, it allows leases that all its members confirm.
+    recalled: Roster,
     /// When the entry of each member was first seen as it is, and whether that was a change.
     changes: BTreeMap<String, (Duration, bool)>,
     /// Start of the request without an answer.
@@ -57,6 +59,18 @@ impl Participant {
     /// Creates a member that has not joined yet.
     pub fn new(contact: Contact) -> Participant {
         Participant { contact, ..Participant::default() }
+    }
+
+    /// Takes the last answer to an earlier process of this instance.
+    pub fn recall(&mut self, roster: Roster) {
+        if roster.own_entry(&self.contact).is_some() {
+            self.recalled = roster;
+        }
+    }
+
+    /// Returns the last record that this member has got.
+    pub fn known(&self) -> &Roster {
+        if self.roster.term == 0 { &self.recalled } else { &self.roster }
     }
 
     /// Takes the state of the servers, and returns what this member may do. `heard`: the statement of a member by number.
@@ -82,12 +96,12 @@ impl Participant {
         let backed = self
             .seen
             .primary
-            .filter(|_| self.seen.primary == self.roster.granted() && self.number().is_some());
-        let statement = Statement { backed, term: self.roster.term, ..Statement::default() };
-        let others = self.roster.members.values().filter(|entry| Some(entry.number) != self.number());
+            .filter(|_| self.seen.primary == self.known().granted() && self.number().is_some());
+        let statement = Statement { backed, term: self.known().term, ..Statement::default() };
+        let others = self.known().members.values().filter(|entry| Some(entry.number) != self.number());
         let confirmed = others.map(|entry| Some(heard(entry.number)).filter(|it| it.statement == statement));
         let confirmed_at = confirmed.map(|heard| heard.unwrap_or_default().asked_at).min().unwrap_or(now);
-        let lease = match self.roster.term {
+        let lease = match self.known().term {
             // The lease of an earlier process lasts until the first answer.
             0 => self.seen.primary.map(|it| (it.node, Duration::ZERO)),
             _ => backed.map(|it| (it.node, self.renewed_at.max(confirmed_at) + LEASE_TIME)),
@@ -256,7 +270,7 @@ impl Participant {
 
     /// Returns the number of this member, if it is in the list.
     pub fn number(&self) -> Option<usize> {
-        self.roster.own_entry(&self.contact).map(|entry| entry.number)
+        self.known().own_entry(&self.contact).map(|entry| entry.number)
     }
 
     /// Returns the number of the leader, as far as it is known.
@@ -269,6 +283,9 @@ impl Participant {
 
     /// Returns number and contact of each member, and whether it was alive at the last answer.
     pub fn members(&self) -> impl Iterator<Item = (usize, &Contact, bool)> {
-        self.roster.members.iter().map(|(name, it)| (it.number, &it.contact, self.silence(name) < LEASE_TIME))
+        self.known()
+            .members
+            .iter()
+            .map(|(name, it)| (it.number, &it.contact, self.silence(name) < LEASE_TIME))
     }
 }

@@ -78,6 +78,12 @@ pub struct Update {
 }
 
 impl Roster {
+    /// True if both have the same term, primary and addresses.
+    pub fn is_equivalent(&self, other: &Roster) -> bool {
+        let [own, others] = [self, other].map(|it| it.members.values().map(|entry| &entry.contact));
+        (self.term, self.primary) == (other.term, other.primary) && own.eq(others)
+    }
+
     pub(super) fn own_entry(&self, contact: &Contact) -> Option<&Entry> {
         self.members.get(&contact.name).filter(|entry| entry.contact.instance == contact.instance)
     }
@@ -134,7 +140,7 @@ impl Update {
         (entry.contact, entry.seen) = (contact.clone(), self.seen.clone());
         (entry.renewals, entry.term) = (entry.renewals.wrapping_add(1), known.term);
         if entry.joined_in <= roster.oldest_open_term {
-            let left = if self.claim == Claim::Leave { roster.term + 1 } else { known.term };
+            let left = if self.claim == Claim::Leave && is_in_order { roster.term + 1 } else { known.term };
             roster.oldest_open_term = roster.oldest_open_term.max(left);
         }
         roster.primary = roster.primary.or(self.seen.primary);

@@ -45,6 +45,14 @@ struct Member {
     has_address_until: Duration,
 }
 
+impl Member {
+    fn restart(&mut self, id: usize) {
+        let before = std::mem::replace(&mut self.participant, participant(id));
+        self.participant.recall(before.known().clone());
+        self.answer = None;
+    }
+}
+
 struct World {
     has_store: bool,
     now: Duration,
@@ -150,7 +158,7 @@ fn old_primary_has_no_lease_after_a_new_one() {
                 let member = &mut world.members[id];
                 match member.cuts.get_mut(cut) {
                     Some(cut) => *cut = world.now + world.random.time(30),
-                    None => (member.participant, member.answer) = (participant(id), None),
+                    None => member.restart(id),
                 }
                 world.run(30);
             }
@@ -165,6 +173,7 @@ fn leases_outlast_the_store_only_with_all_members() {
     let mut world = World::new(1, true);
     world.run(50);
     world.members.iter_mut().for_each(|member| member.cuts[0] = Duration::MAX);
+    world.members[1].restart(1);
     world.run(300);
     assert_eq!(world.writers(), [1; MEMBERS]);
     world.members[2].cuts[1] = Duration::MAX;

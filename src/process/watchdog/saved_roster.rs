@@ -1,0 +1,45 @@
+//! Copy of the record of the members in `work_dir`, for a restart while the store is down.
+//!
+//! It must never be older than the term that the member has confirmed. It needs no `fsync`: a reboot changes the ID of the instance.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, BufReader, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use crate::config::Config;
+use crate::watchdog::lease::Roster;
+
+/// Path of the copy.
+pub(super) struct SavedRoster(PathBuf);
+
+impl SavedRoster {
+    pub(super) fn configured(config: &Config) -> SavedRoster {
+        SavedRoster(Path::new(&config.work_dir).join(format!("pgbalancer_members.{}", config.port)))
+    }
+
+    /// Ignores a file of another user, and one that could not have been replaced.
+    pub(super) fn load(&self) -> Option<Roster> {
+        fs::symlink_metadata(&self.0).ok().filter(|it| it.uid() == nix::unistd::geteuid().as_raw())?;
+        let roster = serde_json::from_reader(BufReader::new(File::open(&self.0).ok()?)).ok()?;
+        self.write(&roster).ok().map(|()| roster)
+    }
+
+    /// Errors are only logged, because only the next start needs the file.
+    pub(super) fn save(&self, roster: &Roster) {
+        if let Err(error) = self.write(roster) {
+            crate::log!(Warning, "could not write {}: {error}", self.0.display());
+        }
+    }
+
+    fn write(&self, roster: &Roster) -> io::Result<()> {
+        self.remove();
+        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&self.0)?;
+        file.write_all(&serde_json::to_vec(roster)?)
+    }
+
+    pub(super) fn remove(&self) {
+        // `load` ignores a file that cannot be removed.
+        let _ = fs::remove_file(&self.0);
+    }
+}
