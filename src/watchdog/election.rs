@@ -19,6 +19,10 @@ const ANSWER_TIMEOUT: Duration = SECOND.saturating_mul(4);
 const LEADER_TIMEOUT: Duration = SECOND.saturating_mul(5);
 /// Time in state Isolated before the member tries to join again.
 const REJOIN_DELAY: Duration = SECOND.saturating_mul(10);
+/// Maximum time to wait for the new program in an upgrade of the leader.
+const UPGRADE_TIMEOUT: Duration = SECOND.saturating_mul(8);
+/// Data of the last packet before an upgrade.
+const UPGRADE: &[u8] = b"upgrade";
 const BEACON_INTERVAL: Duration = SECOND.saturating_mul(5);
 /// How long a member counts for the quorum after the beacon that it answered. Shorter than `LOST_AFTER`: it must
 /// no longer count by the time it may follow another leader.
@@ -48,6 +52,7 @@ impl Watchdog {
                 self.pending_request = self.broadcast(kind::DECLARE, &[]);
             }
             MemberState::Standby => {
+                self.no_election_until = Duration::ZERO;
                 if let Some(leader) = self.leader {
                     self.pending_request = PendingRequest {
                         id: self.send(leader, kind::JOIN, Vec::new()),
@@ -87,7 +92,9 @@ impl Watchdog {
             MemberState::Joining if answered || waited >= ANSWER_TIMEOUT => {
                 self.enter(MemberState::Initializing)
             }
-            MemberState::Initializing => self.join_or_start_election(waited),
+            MemberState::Initializing if self.now >= self.no_election_until => {
+                self.join_or_start_election(waited)
+            }
             MemberState::Standing if answered || waited >= ANSWER_TIMEOUT => self.enter(MemberState::Leader),
             MemberState::Voting if waited >= LEADER_TIMEOUT => self.enter(MemberState::Joining),
             MemberState::Isolated if waited >= REJOIN_DELAY && !self.is_cut_off => {
@@ -368,6 +375,18 @@ impl Watchdog {
             self.on_disconnected(id, Connectivity::Silent);
             self.mark_member_lost(id, MemberState::Lost, "no packet was received from it");
         }
+    }
+
+    pub(super) fn leave(&mut self) {
+        self.state = MemberState::Shutdown;
+        self.broadcast(kind::LEAVE, if self.resumes_leading { UPGRADE } else { &[] });
+    }
+
+    pub(super) fn on_leave(&mut self, id: usize, data: &[u8]) {
+        if data == UPGRADE && self.leader == Some(id) {
+            self.no_election_until = self.now + UPGRADE_TIMEOUT;
+        }
+        self.mark_member_lost(id, MemberState::Shutdown, "it was shut down");
     }
 
     /// Marks a member as lost or shut down; if it was the leader, a new election begins.

@@ -68,7 +68,7 @@ impl Watchdog {
             kind::JOIN => self.on_join_request(id, command),
             kind::BEACON => self.on_beacon(id, command, &data),
             kind::SERVICE => self.service(id, data.first().copied().unwrap_or_default()),
-            kind::LEAVE => self.mark_member_lost(id, MemberState::Shutdown, "it was shut down"),
+            kind::LEAVE => self.on_leave(id, &data),
             kind::FAILOVER_COMMAND => self.on_proposal(id, command, &data),
             kind::ASK_DATA => self.send_node_statuses(id, command),
             kind::DATA => self.apply_node_statuses(id, &data),

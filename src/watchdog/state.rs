@@ -146,8 +146,10 @@ pub struct Watchdog {
     pub(super) quorum: i32,
     pub(super) alive: usize,
     pub(super) escalated: bool,
-    /// The program before an upgrade has led. Its sessions need the virtual IP, so this one skips the election.
+    /// The process starts or ends in an upgrade of the leader. Its sessions need the virtual IP, so there is no election.
     pub resumes_leading: bool,
+    /// End of the wait for the new program of the leader.
+    pub(super) no_election_until: Duration,
     pub(super) pending_request: PendingRequest,
     pub(super) next_beacon: Duration,
     /// True if the life check reports that this member is isolated.
@@ -179,6 +181,7 @@ impl Watchdog {
             alive: 0,
             escalated: false,
             resumes_leading: false,
+            no_election_until: Duration::ZERO,
             pending_request: PendingRequest::default(),
             next_beacon: Duration::ZERO,
             is_cut_off: false,
@@ -212,10 +215,7 @@ impl Watchdog {
             Input::ClusterCommand(what) => drop(self.broadcast(kind::COMMAND, &what.data())),
             Input::Reload(setup) => self.reload(*setup),
             Input::Time => {}
-            Input::Leave => {
-                self.state = MemberState::Shutdown;
-                self.broadcast(kind::LEAVE, &[]);
-            }
+            Input::Leave => self.leave(),
         }
         if self.state != MemberState::Shutdown {
             self.on_tick();

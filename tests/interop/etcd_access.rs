@@ -30,6 +30,8 @@ impl Etcd {
             format!("--key-file={}", server.key.display()),
             format!("--trusted-ca-file={}", authority.cert().display()),
             "--client-cert-auth".to_owned(),
+            // With the default, logins exceed their time limit on a busy machine.
+            "--bcrypt-cost=4".to_owned(),
         ];
         let child = spawn_etcd_with_tls(dir, "127.0.0.1", port, ports::free(), &tls);
         Etcd { child, url: format!("https://127.0.0.1:{port}"), authority, client }

@@ -211,10 +211,8 @@ impl WatchdogProcess {
     }
 
     fn leave(&mut self) {
-        if !leases::give_up(&self.context.segment) {
-            // The new program of an upgrade must begin before the others have elected a leader, so slow commands run first.
-            self.event_sources.drain(..).for_each(|mut one| one.shut_down());
-        }
+        leases::give_up(&self.context.segment);
+        self.watchdog.resumes_leading = self.context.segment.upgrade_stage() == UpgradeStage::Sharing;
         self.input(Input::Leave);
         self.publish();
         self.event_sources.iter_mut().for_each(|one| one.shut_down());

@@ -33,10 +33,13 @@ impl Supervisor {
             let message = UpgradeMessage::Membership { lease, was_leader: self.lease.was_leader };
             self.lease.is_handed_over = send_message(&successor.link, &message).is_ok();
         }
+        let stage = self.segment.upgrade_stage();
         match &self.predecessor {
             Some(predecessor) if lease != self.lease.shared && send(&predecessor.link) => {
                 self.lease.shared = lease
             }
+            // The old program may end before the watchdog process has seen that it succeeds the leader.
+            None if stage == UpgradeStage::SucceedingLeader && !self.segment.watchdog().is_running => {}
             None if !is_replaced => self.segment.set_upgrade_stage(UpgradeStage::Alone),
             _ => {}
         }
