@@ -95,7 +95,9 @@ metadata:
     app.kubernetes.io/managed-by: Helm
 spec:
   type: ClusterIP
-  # Each pod has its own sessions and tokens.
+  # In a pause no pod is ready, and `bctl resume` must reach one.
+  publishNotReadyAddresses: true
+  # Each pod has its own tokens.
   sessionAffinity: ClientIP
   selector:
     app.kubernetes.io/name: pgbalancer

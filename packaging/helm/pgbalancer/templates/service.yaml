@@ -22,7 +22,9 @@ metadata:
   {{- include "pgbalancer.labels" . | nindent 2 }}
 spec:
   type: ClusterIP
-  # Each pod has its own sessions and tokens.
+  # In a pause no pod is ready, and `bctl resume` must reach one.
+  publishNotReadyAddresses: true
+  # Each pod has its own tokens.
   sessionAffinity: ClientIP
   selector:
     {{- include "pgbalancer.selector" . | nindent 4 }}
