@@ -260,7 +260,7 @@ pub(super) fn format_sent(bytes: &[u8]) -> String {
 impl FragmentedSession {
     /// Checks that all requests were answered and that one more Sync gets one more response.
     pub(super) fn check_answered(&mut self, bytes: &[u8]) -> Result<(), TestCaseError> {
-        // The fake server shows no source of the function, so it may have left any state.
+        // The fake server cannot tell which state the function has left.
         let has_lost_unknown_state = String::from_utf8_lossy(bytes).contains("f(1)")
             && String::from_utf8_lossy(&self.client_received)
                 .contains("lost state that only the server knows");
