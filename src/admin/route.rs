@@ -124,7 +124,8 @@ pub fn route(
     draw: f64,
     answers: &mut ServerAnswers,
 ) -> Result<RouteReport, Vec<Question>> {
-    let config = RouteConfig::from(context.config);
+    let config = RouteConfig::from(&context.config.for_database(&request.database));
+    let dbname = context.config.real_database(&request.database);
     let cluster = ClusterView::snapshot(context.segment, context.config);
     let preference = route::preference(&config, &request.user, &request.database, &request.application);
     let text = request.sql.as_bytes();
@@ -143,19 +144,15 @@ pub fn route(
         };
         model.choose(&config.adaptive, &candidates, class, now, &mut next).map(|choice| choice.node)
     });
-    let writes = SharedWrites {
-        segment: context.segment,
-        database: &request.database,
-        routes: &config,
-        view: &cluster,
-    };
+    let writes =
+        SharedWrites { segment: context.segment, database: &dbname, routes: &config, view: &cluster };
     let session = SessionView {
         load_balance_node: balance,
         recent_writes: &writes,
         node_of_process: &|pid| context.segment.node_of_process(pid),
         ..SessionView::idle()
     };
-    let catalog = answers.relations.catalog(&request.database, Instant::now());
+    let catalog = answers.relations.catalog(&dbname, Instant::now());
     let explained = route::explain(query, text, &session, &cluster, &config, &catalog)?;
     let node = match &explained.route.target {
         Target::LoadBalanceNode => {

@@ -160,7 +160,7 @@ const DEFAULT_LIFETIME: Duration = Duration::from_secs(60);
 
 /// Returns the time after which answers expire, if any.
 pub fn lifetime(config: &Config) -> Option<Duration> {
-    let must_expire = config.shares_connections() || config.memory_cache_enabled;
+    let must_expire = config.may_share_connections() || config.memory_cache_enabled;
     config.relcache_expire.or(must_expire.then_some(DEFAULT_LIFETIME))
 }
 

@@ -2,6 +2,7 @@
 //! the field type of a parameter that can have values per node.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::value::Value;
@@ -54,13 +55,24 @@ impl Field for Duration {
 #[derive(Clone, Debug, PartialEq)]
 pub struct PerNode<T> {
     common: T,
-    nodes: BTreeMap<usize, T>,
+    /// Shared, because each row of the table of databases has a copy of the configuration.
+    nodes: Arc<BTreeMap<usize, T>>,
 }
 
 impl<T> PerNode<T> {
     /// Returns the value for a node: its own, or else the common one.
     pub fn get(&self, id: usize) -> &T {
         self.nodes.get(&id).unwrap_or(&self.common)
+    }
+
+    /// Returns the value that is set with this number.
+    pub fn own(&self, id: usize) -> Option<&T> {
+        self.nodes.get(&id)
+    }
+
+    /// Returns the values that are set with a number, in order.
+    pub fn own_values(&self) -> impl Iterator<Item = (usize, &T)> {
+        self.nodes.iter().map(|(id, value)| (*id, value))
     }
 
     /// True if the node has its own value.
@@ -86,6 +98,10 @@ pub trait ConfigField {
     fn set(&mut self, id: Option<usize>, value: Option<Value>);
     /// Returns the nodes that have their own value.
     fn ids(&self) -> Vec<usize>;
+    /// True if the node has its own value.
+    fn has_own(&self, _id: usize) -> bool {
+        false
+    }
 }
 
 impl<T: Field> ConfigField for T {
@@ -110,7 +126,7 @@ impl<T: Field> ConfigField for T {
 
 impl<T: Field> ConfigField for PerNode<T> {
     fn with_value(value: Value) -> Option<Self> {
-        T::from_value(value).map(|common| PerNode { common, nodes: BTreeMap::new() })
+        T::from_value(value).map(|common| PerNode { common, nodes: Arc::default() })
     }
 
     fn get(&self, id: Option<usize>) -> Value {
@@ -119,8 +135,8 @@ impl<T: Field> ConfigField for PerNode<T> {
 
     fn set(&mut self, id: Option<usize>, value: Option<Value>) {
         match (id, value.map(T::from_value)) {
-            (Some(id), None) => drop(self.nodes.remove(&id)),
-            (Some(id), Some(Some(value))) => drop(self.nodes.insert(id, value)),
+            (Some(id), None) => drop(Arc::make_mut(&mut self.nodes).remove(&id)),
+            (Some(id), Some(Some(value))) => drop(Arc::make_mut(&mut self.nodes).insert(id, value)),
             (None, Some(Some(value))) => self.common = value,
             (None, None) | (_, Some(None)) => {}
         }
@@ -128,5 +144,9 @@ impl<T: Field> ConfigField for PerNode<T> {
 
     fn ids(&self) -> Vec<usize> {
         self.nodes.keys().copied().collect()
+    }
+
+    fn has_own(&self, id: usize) -> bool {
+        self.is_set(id)
     }
 }

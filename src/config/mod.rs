@@ -2,6 +2,7 @@
 //! sample file and the reference page. Only `load`, `reload`, `migrate` and `discovered` read files. Callers log the notes.
 
 mod check;
+mod databases;
 mod discovered;
 mod election;
 mod enums;
@@ -40,6 +41,7 @@ use crate::tls::ServerTlsConfig;
 use crate::types::NodeId;
 
 pub use check::MIN_JWT_SECRET_LENGTH;
+pub use databases::{DatabaseTarget, MAX_DATABASES, OTHER_DATABASES};
 pub use discovered::{DiscoveredNode, read_nodes, write_nodes};
 pub use enums::*;
 pub use field::PerNode;
@@ -230,7 +232,12 @@ impl Config {
 
     /// True if sessions of a worker share server connections, which they release before they end.
     pub fn shares_connections(&self) -> bool {
-        self.pool_mode != PoolMode::Session
+        self.shares_connections_in(self.pool_mode)
+    }
+
+    /// The same for a database with this mode.
+    pub fn shares_connections_in(&self, mode: PoolMode) -> bool {
+        mode != PoolMode::Session
             && self.sessions_per_child > 1
             && self.connection_cache
             && !self.backend_clustering_mode.replicates()

@@ -61,6 +61,12 @@ impl Spec {
         self
     }
 
+    /// Gives each row of the table of databases its own value, with this example in the sample file.
+    pub const fn each_database(mut self, example: &'static str) -> Spec {
+        self.nodes = Nodes::Each(super::MAX_DATABASES);
+        self.example(example)
+    }
+
     /// Gives all nodes a common value, which each can override.
     pub const fn all_or_each(mut self) -> Spec {
         self.nodes = Nodes::AllOrEach(MAX_NODES);
@@ -145,6 +151,7 @@ pub enum Group {
     Connection,
     Backends,
     Pool,
+    Databases,
     Authentication,
     Tls,
     Log,
@@ -179,6 +186,7 @@ impl Group {
             Group::Connection => "Connections",
             Group::Backends => "Backends",
             Group::Pool => "Processes and connection pooling",
+            Group::Databases => "Table of databases",
             Group::Authentication => "Authentication",
             Group::Tls => "TLS",
             Group::Log => "Logging",

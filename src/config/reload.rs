@@ -121,7 +121,7 @@ pub(super) fn differing(one: &Config, other: &Config) -> Vec<(&'static Param, Op
 /// Returns the value that overrides the common one for a node.
 fn node_value(config: &Config, param: &Param, id: usize) -> Option<super::value::Value> {
     let field = (param.field)(config);
-    field.ids().contains(&id).then(|| field.get(Some(id)))
+    field.has_own(id).then(|| field.get(Some(id)))
 }
 
 fn apply_change(result: &mut Reloaded, param: &Param, id: Option<usize>, new: &Config, needs_restart: bool) {

@@ -189,8 +189,8 @@ fn reference_row(param: &Param) -> String {
         _ => recommended(param).map(|value| format!("`{value}`")).unwrap_or_default(),
     };
     format!(
-        "| `{name}` | `{}` | {recommended} | {values} | {change} | {} |",
-        default(param),
+        "| `{name}` | {} | {recommended} | {values} | {change} | {} |",
+        if param.group == Group::Databases { "not set".to_owned() } else { format!("`{}`", default(param)) },
         about.replace('|', "\\|")
     )
 }

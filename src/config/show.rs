@@ -138,6 +138,10 @@ pub(super) fn shown(config: &Config, param: &Param, id: Option<usize>) -> String
     let value = (param.field)(config).get(id);
     match param.spec.nodes {
         _ if param.spec.hidden => MASK.to_owned(),
+        // The common parameter applies.
+        _ if param.group == Group::Databases && !id.is_some_and(|id| (param.field)(config).has_own(id)) => {
+            String::new()
+        }
         Nodes::One => param.spec.kind.show(&value),
         // As in pgpool-II, values per node have no unit.
         Nodes::Each(_) | Nodes::AllOrEach(_) => param.spec.kind.format_plain(&value),

@@ -9,6 +9,7 @@ use std::time::Duration;
 use super::check::{
     backend_flags, log_destinations, mqtt_broker, mqtt_client_id, mqtt_prefix, otlp_endpoint,
 };
+use super::databases::check_name;
 use super::enums::*;
 use super::field::{ConfigField, PerNode};
 use super::lists;
@@ -26,6 +27,10 @@ macro_rules! parameters {
             pub base_dir: PathBuf,
             /// Number of this watchdog member.
             pub own_member: usize,
+            /// Row of the table of databases whose values have replaced the common ones.
+            pub database_row: Option<usize>,
+            /// The sessions of some row must see the commits of this one (`read_after_write = global`).
+            pub has_commit_readers: bool,
             $($( #[doc = $about] pub $name: $type, )*)*
         }
 
@@ -42,7 +47,13 @@ macro_rules! parameters {
 
         impl Default for Config {
             fn default() -> Self {
-                Config { base_dir: PathBuf::new(), own_member: 0, $($( $name: start(&$spec), )*)* }
+                Config {
+                    base_dir: PathBuf::new(),
+                    own_member: 0,
+                    database_row: None,
+                    has_commit_readers: false,
+                    $($( $name: start(&$spec), )*)*
+                }
             }
         }
     };
@@ -232,6 +243,45 @@ parameters! {
             "Other values of query_wait_timeout, as in query_timeout_list (pgbalancer only).";
         reset_query_list: Vec<String> = list("ABORT;DISCARD ALL", ';'), Reload,
             "Statements that reset a server connection at the end of a session, separated by semicolons.";
+    }
+    Databases {
+        database_name: PerNode<String> = checked("", check_name).each_database("'shop'"), Reload,
+            "Name that clients ask for; '*': all others, which are refused without it (pgbalancer only).";
+        database_dbname: PerNode<String> = checked("", check_name).each_database("'shop_v2'"), Reload,
+            "Name of the database on the servers, if it is another one (pgbalancer only).";
+        database_user: PerNode<String> = checked("", check_name).each_database("'app'"), Reload,
+            "User on the servers for all clients, after their own authentication (pgbalancer only).";
+        database_password: PerNode<String> = text("").hidden().each_database("''"), Reload,
+            "Password of database_user; '' takes it from pool_passwd (pgbalancer only).";
+        database_connect_query: PerNode<String> = text("").each_database("'SET search_path = shop'"), Reload,
+            "SQL that runs on each new server connection, and after its reset (pgbalancer only).";
+        database_pool_mode: PerNode<PoolMode> =
+            words("session", PoolMode::WORDS).each_database("session"), Reload,
+            "Replaces pool_mode for this name (pgbalancer only).";
+        database_pool_size: PerNode<i64> = int(0, 0, INT_MAX).each_database("10"), Reload,
+            "Replaces default_pool_size for this name (pgbalancer only).";
+        database_min_pool_size: PerNode<i64> = int(0, 0, INT_MAX).each_database("2"), Reload,
+            "Replaces min_pool_size for this name (pgbalancer only).";
+        database_reserve_pool_size: PerNode<i64> = int(0, 0, INT_MAX).each_database("2"), Reload,
+            "Replaces reserve_pool_size for this name (pgbalancer only).";
+        database_query_timeout: PerNode<String> = checked("0", timeouts::check).each_database("'30s'"), Reload,
+            "Replaces query_timeout for this name (pgbalancer only).";
+        database_transaction_timeout: PerNode<String> =
+            checked("0", timeouts::check).each_database("'30s'"), Reload,
+            "Replaces transaction_timeout for this name (pgbalancer only).";
+        database_idle_transaction_timeout: PerNode<String> =
+            checked("0", timeouts::check).each_database("'30s'"), Reload,
+            "Replaces idle_transaction_timeout for this name (pgbalancer only).";
+        database_query_wait_timeout: PerNode<String> =
+            checked("0", timeouts::check).each_database("'30s'"), Reload,
+            "Replaces query_wait_timeout for this name (pgbalancer only).";
+        database_read_after_write: PerNode<ReadAfterWrite> =
+            words("off", ReadAfterWrite::WORDS).each_database("off"), Reload,
+            "Replaces read_after_write for this name (pgbalancer only).";
+        database_nodes: PerNode<Vec<String>> = list("", ',').each_database("''"), Reload,
+            "Numbers of the nodes that serve reads for this name; '' means all (pgbalancer only).";
+        database_read_only: PerNode<bool> = switch(false).each_database("off"), Reload,
+            "Runs all statements for this name on standbys (pgbalancer only).";
     }
     Authentication {
         enable_pool_hba: bool = switch(false).recommended("on"), Reload,

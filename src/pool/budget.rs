@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use super::server_limits::{IdleFilter, Limit};
 use super::{Checkout, CheckoutRequest, Key, LoginNeed, Phase, Pool, ServerConn};
-use crate::config::{Config, limit_in_list};
+use crate::config::{Config, OTHER_DATABASES, PerNode, limit_in_list};
 use crate::net::Transport;
 use crate::shm::{LimitShare, PoolRow, Segment, UsageKey, usage_key};
 use crate::types::{NodeId, PoolSlot};
@@ -20,12 +20,10 @@ const STUCK_SECONDS: u64 = 3;
 /// The configured limits. Each applies to every node separately; 0 means no limit.
 #[derive(Clone, Debug, Default)]
 pub struct Budget {
-    /// Connections of a user to a database.
-    pub pool_size: u64,
-    /// Number of them that are kept when they are idle, and opened again if they are lost.
-    pub min_size: u64,
-    /// Further ones, if a client has waited for `reserve_timeout`.
-    pub reserve_size: u64,
+    /// Sizes for the names that `named_sizes` lacks.
+    pub other_sizes: PoolSizes,
+    /// Sizes by the name that clients use for a database.
+    pub named_sizes: BTreeMap<String, PoolSizes>,
     pub reserve_timeout: Duration,
     pub user: u64,
     /// Limits of single users, `name:limit`.
@@ -39,6 +37,17 @@ pub struct Budget {
     pub own_reserve: u64,
     /// Names of the nodes on all members.
     pub node_names: Vec<(NodeId, String)>,
+}
+
+/// Numbers of connections of a user to a database.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct PoolSizes {
+    /// Maximum; 0 means no limit.
+    pub max: u64,
+    /// Those that are kept when they are idle, and opened again if they are lost.
+    pub min: u64,
+    /// Further ones, if a client has waited for `reserve_timeout`.
+    pub reserve: u64,
 }
 
 /// Number of connections to a node.
@@ -64,10 +73,18 @@ impl Budget {
     /// Reads the limits from a configuration.
     pub fn from_config(config: &Config) -> Budget {
         let size = |limit: i64| limit.unsigned_abs();
+        let sizes = |row: Option<usize>| {
+            let of = |own: &PerNode<i64>, common| size(*row.and_then(|row| own.own(row)).unwrap_or(&common));
+            PoolSizes {
+                max: of(&config.database_pool_size, config.default_pool_size),
+                min: of(&config.database_min_pool_size, config.min_pool_size),
+                reserve: of(&config.database_reserve_pool_size, config.reserve_pool_size),
+            }
+        };
+        let rows = config.database_name.own_values();
         Budget {
-            pool_size: size(config.default_pool_size),
-            min_size: size(config.min_pool_size),
-            reserve_size: size(config.reserve_pool_size),
+            other_sizes: sizes(config.find_database(OTHER_DATABASES)),
+            named_sizes: rows.map(|(row, name)| (name.clone(), sizes(Some(row)))).collect(),
             reserve_timeout: config.reserve_pool_timeout,
             user: size(config.max_user_connections),
             users: config.max_user_connections_list.clone(),
@@ -83,6 +100,16 @@ impl Budget {
         }
     }
 
+    /// Returns the sizes for the name that clients use for a database.
+    pub fn sizes(&self, database: &str) -> PoolSizes {
+        *self.named_sizes.get(database).unwrap_or(&self.other_sizes)
+    }
+
+    /// True if any database has a minimum size.
+    pub fn has_minimum(&self) -> bool {
+        self.named_sizes.values().chain([&self.other_sizes]).any(|sizes| sizes.min > 0)
+    }
+
     /// Returns how many of the connections that a server has for pgbalancer are for statements: at least 90%.
     fn without_reserve(&self, server: Option<u64>) -> Option<u64> {
         server.map(|free| free - self.own_reserve.min(free / 10))
@@ -90,9 +117,10 @@ impl Budget {
 
     /// Returns the limits for the numbers in a `Usage`.
     fn limits(&self, node: NodeId, user: &str, database: &str, waited: Duration) -> [u64; 4] {
-        let reserve = if waited >= self.reserve_timeout { self.reserve_size } else { 0 };
+        let sizes = self.sizes(database);
+        let reserve = if waited >= self.reserve_timeout { sizes.reserve } else { 0 };
         [
-            if self.pool_size > 0 { self.pool_size + reserve } else { 0 },
+            if sizes.max > 0 { sizes.max + reserve } else { 0 },
             limit_in_list(&self.users, user).unwrap_or(self.user),
             limit_in_list(&self.databases, database).unwrap_or(self.database),
             self.nodes.iter().find(|(id, _)| *id == node).map_or(0, |(_, limit)| *limit),
@@ -138,7 +166,7 @@ impl Budget {
         match () {
             () if is_over(usage.pool, pool, in_pool) => Some(Limit::Pool),
             () if is_over(usage.user, user, of_user) => Some(Limit::User),
-            () if is_over(usage.database, database, to_database) => Some(Limit::Database),
+            () if is_over(usage.database, database, to_database) => Some(Limit::DatabaseName),
             () if is_over(usage.node, configured, to_node) => Some(Limit::Server),
             // One connection is always allowed, so that the server itself can decide.
             () if server.is_some_and(|free| usage.node > free.max(1)) => Some(Limit::Server),
@@ -193,7 +221,7 @@ impl Pool {
         request: CheckoutRequest<'_>,
         is_brief: bool,
     ) -> Option<Limit> {
-        let (segment, worker) = self.shared_rows.filter(|_| self.settings.transaction_pooling)?;
+        let (segment, worker) = self.shared_rows.filter(|_| self.settings.shares(key))?;
         self.publish_rows(&segment, worker);
         let usage = Usage::count(&segment, &self.settings.budget, node, key);
         let server = segment.node(node).probe.connections;
@@ -225,9 +253,7 @@ impl Pool {
         let (filter, mut moving) = (IdleFilter::for_limit(limit, node, &key), 0);
         segment.for_each_connection(node, |_, row| {
             let is_stuck = row.session_plus_1 > 0 && row.client_connected_at + STUCK_SECONDS <= self.unix_now;
-            moving += usize::from(
-                !is_stuck && !row.is_exempt && filter.matches_names(row.user.as_str(), row.database.as_str()),
-            );
+            moving += usize::from(!is_stuck && !row.is_exempt && filter.matches_row(row));
         });
         // The new connection is one of them.
         let is_allowed = moving <= 1 && self.exceeded_budget(node, &key, request, true).is_none();
@@ -252,10 +278,12 @@ impl Pool {
 
     /// True if `min_pool_size` keeps all connections to the node with this user and database.
     fn is_needed_for_minimum(&mut self, node: NodeId, key: &Key) -> bool {
-        let (min_size, Some((segment, worker))) = (self.settings.budget.min_size, self.shared_rows) else {
+        let (min_size, Some((segment, worker))) =
+            (self.settings.budget.sizes(&key.database).min, self.shared_rows)
+        else {
             return false;
         };
-        min_size > 0 && self.settings.transaction_pooling && {
+        min_size > 0 && self.settings.shares(key) && {
             self.publish_rows(&segment, worker);
             Usage::count(&segment, &self.settings.budget, node, key).pool <= min_size
         }
@@ -274,10 +302,11 @@ impl Pool {
         let Some((segment, _)) = self.shared_rows else { return };
         let request = CheckoutRequest { waited: Duration::ZERO, ..login };
         let server = self.settings.budget.without_reserve(segment.node(node).probe.connections);
-        for _ in 0..self.settings.budget.min_size {
+        let min_size = self.settings.budget.sizes(&key.database).min;
+        for _ in 0..min_size {
             let (budget, usage) =
                 (&self.settings.budget, Usage::count(&segment, &self.settings.budget, node, key).plus(1));
-            if usage.pool > budget.min_size
+            if usage.pool > min_size
                 || budget.exceeded(node, key, usage, server, Duration::ZERO).is_some()
                 || self.full_servers.server_limit(node, key).is_some()
                 || self.free_row_index(node) >= self.settings.max_per_node
@@ -302,11 +331,13 @@ impl Pool {
 
     /// Closes idle connections above the limits, after a reload. If that is not enough, those in use are replaced.
     pub(super) fn apply_lower_limits(&mut self, wire: &mut dyn Transport) {
-        let Some((segment, worker)) = self.shared_rows.filter(|_| self.settings.transaction_pooling) else {
+        let Some((segment, worker)) = self.shared_rows else {
             return;
         };
         let mut pools: BTreeMap<_, Vec<PoolSlot>> = BTreeMap::new();
-        for (slot, connection) in self.slots().filter(|(_, connection)| !connection.usage.is_exempt) {
+        for (slot, connection) in
+            self.slots().filter(|(_, it)| !it.usage.is_exempt && self.settings.shares(&it.key))
+        {
             let is_in_use = !matches!(connection.phase, Phase::Idle);
             pools.entry((is_in_use, connection.node, Rc::clone(&connection.key))).or_default().push(slot);
         }
@@ -355,7 +386,7 @@ mod tests {
 
     #[test]
     fn each_limit_applies_to_its_connections() {
-        let key = Key { user: "u".into(), database: "d".into(), options: Vec::new() };
+        let key = Key::new("u", "d");
         let usage = Usage { pool: 3, user: 4, database: 5, node: 6, ..Usage::default() };
         let seconds = Duration::from_secs;
         let exceeded = |budget: &Budget, server, waited| budget.exceeded(1, &key, usage, server, waited);
@@ -363,11 +394,15 @@ mod tests {
         assert_eq!(exceeded(&none, None, seconds(0)), None);
         assert_eq!(exceeded(&none, Some(6), seconds(0)), None);
         assert_eq!(exceeded(&none, Some(5), seconds(0)), Some(Limit::Server));
-        let pool = Budget { pool_size: 2, reserve_size: 1, reserve_timeout: seconds(5), ..Budget::default() };
+        let pool = Budget {
+            other_sizes: PoolSizes { max: 2, min: 0, reserve: 1 },
+            reserve_timeout: seconds(5),
+            ..Budget::default()
+        };
         assert_eq!(exceeded(&pool, None, seconds(4)), Some(Limit::Pool));
         assert_eq!(exceeded(&pool, None, seconds(5)), None);
         let lists = Budget { user: 3, users: "x:1,u:4".into(), database: 9, databases: "d:4".into(), ..none };
-        assert_eq!(exceeded(&lists, None, seconds(0)), Some(Limit::Database));
+        assert_eq!(exceeded(&lists, None, seconds(0)), Some(Limit::DatabaseName));
         let nodes = |limit| Budget { nodes: vec![(0, 1), (1, limit)], ..Budget::default() };
         assert_eq!(exceeded(&nodes(5), None, seconds(0)), Some(Limit::Server));
         assert_eq!(exceeded(&nodes(6), None, seconds(0)), None);
@@ -375,7 +410,7 @@ mod tests {
 
     #[test]
     fn first_connection_is_always_allowed() {
-        let key = Key { user: "u".into(), database: "d".into(), options: Vec::new() };
+        let key = Key::new("u", "d");
         let usage = Usage { pool: 1, user: 1, database: 1, node: 1, ..Usage::default() };
         assert_eq!(Budget::default().exceeded(0, &key, usage, Some(0), Duration::ZERO), None);
     }

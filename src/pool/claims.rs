@@ -275,9 +275,7 @@ impl Pool {
             self.connections_of(node, &connection.key).count(),
         );
         let is_due = claimed == 0 || claimed + 1 < owned || lead >= TURN && self.is_at_standstill(claim, now);
-        is_due
-            && IdleFilter::for_limit(limit, node, &claim.key)
-                .matches_names(&connection.key.user, &connection.key.database)
+        is_due && IdleFilter::for_limit(limit, node, &claim.key).matches_key(&connection.key)
     }
 
     /// Returns the connections for the statements of this user in this database.
@@ -319,7 +317,7 @@ impl Pool {
             let mut counts = vec![0; segment.all_workers()];
             segment.for_each_connection(claim.node, |owner, row| {
                 if !row.is_exempt
-                    && filter.matches_names(row.user.as_str(), row.database.as_str())
+                    && filter.matches_row(row)
                     && let Some(count) = counts.get_mut(owner)
                 {
                     *count += 1;

@@ -114,7 +114,7 @@ impl Pool {
         // A login without these options does not show that the user may still assume their role.
         let may_set_role = |name: &str| ROLE_OPTIONS.iter().any(|option| name.eq_ignore_ascii_case(option));
         let options: Vec<_> = key.options.iter().filter(|(name, _)| may_set_role(name)).collect();
-        segment.login_id((node, &key.user, &key.database, key.is_replication(), secret, options))
+        segment.login_id((node, &key.user, key.dbname(), key.is_replication(), secret, options))
     }
 
     /// Lets the session wait for the one that has claimed this login. [`Outcome::MayRetry`] follows.
@@ -157,12 +157,14 @@ impl Pool {
     }
 
     /// True if a worker has a connection to the database on this node. Only that proves that it was not dropped.
-    pub fn is_connected_to(&self, node: NodeId, database: &str) -> bool {
-        let mut is_connected =
-            self.slots().any(|(_, it)| it.node == node && !it.is_opening() && it.key.database == database);
+    pub fn is_connected_to(&self, node: NodeId, key: &Key) -> bool {
+        let mut is_connected = self
+            .slots()
+            .any(|(_, it)| it.node == node && !it.is_opening() && it.key.dbname() == key.dbname());
         if let Some((segment, own)) = self.shared_rows.filter(|_| !is_connected) {
+            let id = key.database_id();
             segment.for_each_connection(node, |worker, row| {
-                is_connected |= worker != own && row.backend_pid != 0 && row.database.as_str() == database;
+                is_connected |= worker != own && row.backend_pid != 0 && row.database_id == id;
             });
         }
         is_connected

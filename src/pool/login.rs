@@ -31,6 +31,8 @@ pub struct Login {
     /// Roles of the user; `None` if they are not queried.
     pub roles: Option<Vec<String>>,
     is_authenticated: bool,
+    /// `database_connect_query`, until it is answered.
+    connect_query: Option<String>,
     /// Number of queries that are not answered yet.
     outstanding_queries: usize,
 }
@@ -62,6 +64,7 @@ impl Login {
             isolation: None,
             roles: None,
             is_authenticated: false,
+            connect_query: None,
             outstanding_queries: 0,
         }
     }
@@ -76,6 +79,27 @@ impl Login {
     pub fn with_require_auth(mut self, require_auth: RequireAuth) -> Login {
         self.auth = self.auth.with_require_auth(require_auth);
         self
+    }
+
+    /// Runs this query first. Its error fails the login, because the query may restrict the session.
+    pub fn with_connect_query(mut self, query: Option<&str>) -> Login {
+        self.connect_query = query.map(str::to_owned);
+        self
+    }
+
+    /// Sends the next queries after ReadyForQuery, when none is outstanding.
+    fn send_queries(&mut self, out: &mut Vec<u8>) {
+        if std::mem::replace(&mut self.is_authenticated, true) {
+            self.connect_query = None;
+        }
+        if let Some(query) = &self.connect_query {
+            return frontend::put_query(out, query.as_bytes());
+        }
+        self.outstanding_queries = 1 + usize::from(self.roles.is_some());
+        frontend::put_query(out, ISOLATION_SQL);
+        if self.roles.is_some() {
+            frontend::put_query(out, ROLES_SQL);
+        }
     }
 
     /// Also queries the roles of the user, if they are needed.
@@ -131,15 +155,14 @@ impl Login {
             }
             b'Z' if !self.auth.is_done() => return Err(broken(&LoginError::OutOfOrder)),
             b'Z' if self.outstanding_queries == 1 => return Ok(Progress::Ready),
-            b'Z' if self.is_authenticated => self.outstanding_queries -= 1,
-            b'Z' => {
-                self.is_authenticated = true;
-                self.outstanding_queries = 1 + usize::from(self.roles.is_some());
-                frontend::put_query(out, ISOLATION_SQL);
-                if self.roles.is_some() {
-                    frontend::put_query(out, ROLES_SQL);
-                }
+            b'Z' if self.outstanding_queries > 1 => self.outstanding_queries -= 1,
+            b'Z' if body != b"I" => {
+                return Err(Failure::permanent(
+                    "database_connect_query leaves a transaction open".to_owned(),
+                ));
             }
+            b'Z' => self.send_queries(out),
+            b'D' | b'I' | b'N' if self.is_authenticated && self.connect_query.is_some() => {}
             b'D' if self.is_authenticated => {
                 let row = backend::data_row(body).map_err(|e| broken(&e))?;
                 let value = row.first().copied().flatten().and_then(|value| std::str::from_utf8(value).ok());
@@ -151,7 +174,7 @@ impl Login {
             b'T' | b'C' if self.is_authenticated => {}
             b'E' => {
                 let fields = backend::error(body).map_err(|e| broken(&e))?;
-                if !self.is_authenticated || fields.is_fatal() {
+                if self.outstanding_queries == 0 || fields.is_fatal() {
                     return Err(Failure::from_server_error(frame.to_vec(), &fields));
                 }
             }

@@ -28,7 +28,7 @@ use std::collections::HashMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-pub use budget::Budget;
+pub use budget::{Budget, PoolSizes};
 pub use claims::YieldRequest;
 pub use holder::{Holder, ListenerId};
 pub use known_logins::{KnownLogin, LoginNeed};
@@ -50,9 +50,9 @@ use shared::SharedPools;
 use crate::auth::pool_passwd::{PoolPasswd, Secret};
 use crate::auth::scram::SaltedKeys;
 use crate::auth::server_login::RequestedAuth;
-use crate::config::{Config, PasswordCommand, RequireAuth};
+use crate::config::{Config, DatabaseTarget, PasswordCommand, RequireAuth};
 use crate::net::{Resolver, Transport};
-use crate::shm::Segment;
+use crate::shm::{Segment, database_id};
 use crate::sys::host;
 use crate::tls::Connector;
 use crate::types::{NodeId, PoolSlot, SessionSlot};
@@ -62,8 +62,12 @@ use crate::wire::startup::Replication;
 /// Sessions with equal keys can use the same server connection one after the other.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Key {
+    /// User on the servers; until the authentication, that of the client.
     pub user: String,
+    /// Name that the client has asked for.
     pub database: String,
+    /// What that name stands for.
+    pub target: DatabaseTarget,
     /// Startup options without application_name, sorted by name.
     pub options: Vec<(String, String)>,
 }
@@ -75,6 +79,32 @@ pub const REPLICATION_OPTION: &str = "replication";
 pub const PHYSICAL_REPLICATION: &str = "replication";
 
 impl Key {
+    /// Returns the key for a database without a row, and without options.
+    pub fn new(user: &str, database: &str) -> Key {
+        Key {
+            user: user.to_owned(),
+            database: database.to_owned(),
+            target: DatabaseTarget::plain(database),
+            options: Vec::new(),
+        }
+    }
+
+    /// Returns the name of the database on the servers.
+    #[inline]
+    pub fn dbname(&self) -> &str {
+        &self.target.dbname
+    }
+
+    /// Returns the number of that name in shared memory.
+    pub fn database_id(&self) -> u64 {
+        database_id(self.dbname())
+    }
+
+    /// Returns `database_connect_query`. Replication connections run none.
+    pub fn connect_query(&self) -> Option<&str> {
+        self.target.connect_query.as_deref().filter(|_| !self.is_replication())
+    }
+
     /// True for replication connections, which are never reused.
     pub fn is_replication(&self) -> bool {
         self.options.iter().any(|(name, _)| name == REPLICATION_OPTION)
@@ -89,7 +119,7 @@ impl Key {
     /// False for databases in which an idle connection would disturb: it blocks DROP DATABASE and CREATE DATABASE …
     /// TEMPLATE. `is_shared`: the connection is shared (`pool_mode`).
     pub fn is_poolable(&self, is_shared: bool) -> bool {
-        match self.database.as_str() {
+        match self.dbname() {
             "template0" | "template1" => false,
             // As in pgpool-II, which has no shared connections.
             "postgres" | "regression" => is_shared,
@@ -327,6 +357,12 @@ impl Settings {
             read_batch_size: usize::try_from(config.read_batch_size).unwrap_or(1),
             budget: Budget::from_config(config),
         }
+    }
+
+    /// True if sessions with this key release connections before they end.
+    #[inline]
+    pub fn shares(&self, key: &Key) -> bool {
+        key.target.shares_connections.unwrap_or(self.transaction_pooling)
     }
 
     /// Returns how many short statements may run in any case. `need_processors`: they wait for those of local servers.
@@ -685,8 +721,8 @@ impl Pool {
         if let Some((segment, _)) = self.shared_rows {
             segment.for_each_connection(node, |_, row| {
                 is_found |= row.backend_pid != 0
-                    && (self.settings.transaction_pooling || row.session_plus_1 == 0)
-                    && filter.matches_names(row.user.as_str(), row.database.as_str());
+                    && (self.settings.shares(key) || row.session_plus_1 == 0)
+                    && filter.matches_row(row);
             });
         }
         is_found

@@ -231,7 +231,7 @@ impl Pool {
         let secret = backend.login.scram_keys.clone();
         let login = Login::start(
             &backend.key.user,
-            &backend.key.database,
+            backend.key.dbname(),
             backend.login.application_name.as_deref(),
             &backend.key.options,
             (backend.login.command_password.as_ref())
@@ -245,6 +245,7 @@ impl Pool {
         let login = login
             .with_channel_binding(end_point)
             .with_require_auth(require_auth)
+            .with_connect_query(backend.key.connect_query())
             .with_roles(self.roles.are_needed);
         backend.phase = Phase::Login(Box::new(login));
         wire.send(backend.conn, &out);
@@ -335,7 +336,7 @@ impl Pool {
         self.on_login_failed(&backend, &failure);
         if let FailureKind::TooManyConnections(Some(limit)) = failure.kind {
             // Replication connections have a limit of their own (max_wal_senders).
-            match self.settings.transaction_pooling && !backend.key.is_replication() {
+            match self.settings.shares(&backend.key) && !backend.key.is_replication() {
                 true => self.full_servers.record_limit(backend.node, &backend.key, limit),
                 // Without transaction pooling, sessions keep their connections until they end: no point in
                 // waiting.

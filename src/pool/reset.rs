@@ -21,8 +21,7 @@ impl Pool {
         now: Instant,
     ) {
         let caches = self.settings.connection_cache;
-        let is_shared = self.settings.transaction_pooling;
-        let queries = self.settings.reset_queries.len();
+        let is_shared = self.peek(slot).is_some_and(|backend| self.settings.shares(&backend.key));
         let unix_now = self.unix_now;
         let Some(backend) = self.get(slot) else { return };
         let keep = caches && !backend.key.is_replication() && backend.key.is_poolable(is_shared);
@@ -41,7 +40,7 @@ impl Pool {
             {
                 backend.attempt.deadline = Some(now + RESET_TIMEOUT);
                 // A connection that only supplied the startup parameters needs no reset query.
-                backend.phase = Phase::Resetting(if backend.is_clean { queries } else { 0 });
+                backend.phase = Phase::Resetting(if backend.is_clean { usize::MAX } else { 0 });
                 wire.resume(backend.conn);
                 self.send_next_reset_query(wire, slot);
             }
@@ -73,7 +72,8 @@ impl Pool {
         let resets_all = self.can_recycle();
         let Some(backend) = self.connections.get_mut(slot.index()).and_then(Option::as_mut) else { return };
         let Phase::Resetting(done) = &mut backend.phase else { return };
-        while let Some(query) = self.settings.reset_queries.get(*done) {
+        let queries = self.settings.reset_queries.iter().map(String::as_str);
+        for query in queries.chain(backend.key.connect_query()).skip(*done) {
             *done += 1;
             // As in pgpool-II: ABORT only if a transaction is open.
             if query.eq_ignore_ascii_case("abort") && backend.tx == TxStatus::Idle {

@@ -442,6 +442,7 @@ impl ServerConn {
             session_plus_1: self.session().filter(|_| leased).map_or(0, |slot| slot.0 + 1),
             user: self.key.user.as_str().into(),
             database: self.key.database.as_str().into(),
+            database_id: self.key.database_id(),
             backend_connected_at: self.usage.opened_at,
             client_connected_at: self.usage.checked_out_at,
             client_disconnected_at: self.usage.released_at,

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use super::Key;
+use crate::shm::{PoolRow, database_id};
 use crate::types::NodeId;
 
 /// Interval between attempts to open one more connection to such a server.
@@ -29,6 +30,8 @@ pub enum Limit {
     Database,
     /// `default_pool_size`: connections of a user to a database.
     Pool,
+    /// `max_db_connections`: connections for one name of a database.
+    DatabaseName,
 }
 
 /// Minimum idle time before a connection may be closed to free a server slot. Connections in use are
@@ -40,7 +43,10 @@ const MIN_IDLE_TIME: Duration = Duration::from_secs(1);
 pub struct IdleFilter {
     node: Option<NodeId>,
     user: Option<String>,
+    /// Name that clients ask for.
     database: Option<String>,
+    /// Database on the servers.
+    database_id: Option<u64>,
     /// Minimum idle time.
     idle: Duration,
 }
@@ -51,14 +57,21 @@ impl IdleFilter {
         IdleFilter {
             node: Some(node),
             user: matches!(limit, Limit::User | Limit::Pool).then(|| key.user.clone()),
-            database: matches!(limit, Limit::Database | Limit::Pool).then(|| key.database.clone()),
+            database: matches!(limit, Limit::DatabaseName | Limit::Pool).then(|| key.database.clone()),
+            database_id: (limit == Limit::Database).then(|| key.database_id()),
             idle: MIN_IDLE_TIME,
         }
     }
 
     /// Selects all connections to a database, for a statement that requires exclusive access to it.
     pub fn for_database(database: &str) -> IdleFilter {
-        IdleFilter { node: None, user: None, database: Some(database.to_owned()), idle: Duration::ZERO }
+        IdleFilter {
+            node: None,
+            user: None,
+            database: None,
+            database_id: Some(database_id(database)),
+            idle: Duration::ZERO,
+        }
     }
 
     /// True if there is no minimum idle time.
@@ -66,8 +79,19 @@ impl IdleFilter {
         self.idle.is_zero()
     }
 
-    /// True if connections of this user to this database match, to any node.
-    pub(super) fn matches_names(&self, user: &str, database: &str) -> bool {
+    /// True if connections with this key match, to any node.
+    pub(super) fn matches_key(&self, key: &Key) -> bool {
+        self.matches_names(&key.user, &key.database)
+            && self.database_id.is_none_or(|id| id == key.database_id())
+    }
+
+    /// The same for a connection of any worker.
+    pub(super) fn matches_row(&self, row: &PoolRow) -> bool {
+        self.matches_names(row.user.as_str(), row.database.as_str())
+            && self.database_id.is_none_or(|id| id == row.database_id)
+    }
+
+    fn matches_names(&self, user: &str, database: &str) -> bool {
         self.user.as_deref().is_none_or(|wanted| wanted == user)
             && self.database.as_deref().is_none_or(|wanted| wanted == database)
     }
@@ -77,7 +101,7 @@ impl IdleFilter {
     }
 
     pub(super) fn matches_connection(&self, node: NodeId, key: &Key, idle: Duration) -> bool {
-        self.matches_node(node) && self.matches_names(&key.user, &key.database) && idle >= self.idle
+        self.matches_node(node) && self.matches_key(key) && idle >= self.idle
     }
 }
 
@@ -179,11 +203,7 @@ mod tests {
 
     #[test]
     fn room_is_made_only_by_connections_under_the_limit() {
-        let key = |user: &str, database: &str| Key {
-            user: user.to_owned(),
-            database: database.to_owned(),
-            options: Vec::new(),
-        };
+        let key = Key::new;
         let all = [(0, "u", "d"), (0, "u", "other"), (0, "other", "d"), (0, "other", "other"), (1, "u", "d")];
         let made = |room: IdleFilter, idle| {
             all.map(|(node, user, database)| room.matches_connection(node, &key(user, database), idle))
@@ -198,9 +218,7 @@ mod tests {
 
     #[test]
     fn full_server_is_retried_by_one_session_per_interval() {
-        let key = |user: &str| {
-            Rc::new(Key { user: user.to_string(), database: "d".to_string(), options: Vec::new() })
-        };
+        let key = |user: &str| Rc::new(Key::new(user, "d"));
         let (mut crowded, now, key, other) =
             (FullServers::default(), Instant::now(), key("one"), key("other"));
         assert!(crowded.may_connect(1, &key, now));

@@ -60,7 +60,7 @@ struct PoolFixture {
 }
 
 fn key(user: &str) -> Rc<Key> {
-    Rc::new(Key { user: user.into(), database: "d".into(), options: Vec::new() })
+    Rc::new(Key::new(user, "d"))
 }
 
 fn address(node: NodeId, host: &str, processors: Option<usize>) -> NodeAddress {

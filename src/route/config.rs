@@ -60,6 +60,10 @@ pub struct RouteConfig {
     pub late_transactions: bool,
     /// The catalog is asked which session state functions, triggers and views leave.
     pub follows_state: bool,
+    /// Sessions with another name for the database may need the numbers of the commits.
+    pub has_commit_readers: bool,
+    /// High bits that keep cached plans apart, for names of one database with different rules.
+    pub plan_variant: u64,
 }
 
 /// How long writes are remembered (`track_table_mutation_*`), in microseconds.
@@ -149,6 +153,12 @@ impl From<&Config> for RouteConfig {
                     .unwrap_or_default(),
             ),
             quirks: config.pgpool_quirks,
+            has_commit_readers: config.has_commit_readers,
+            plan_variant: config.database_row.map_or(0, |row| {
+                u64::from(*config.database_read_only.get(row)) << 63
+                    | (config.pool_mode as u64) << 60
+                    | (config.read_after_write as u64) << 57
+            }),
             read_after_write: config.read_after_write,
             monotonic_reads: config.monotonic_reads
                 && config.backend_clustering_mode == Mode::StreamingReplication,
@@ -197,6 +207,7 @@ impl RouteConfig {
     /// True if commits get numbers. Next to strict sessions there may be others with `global`.
     pub fn must_announce_commits(&self) -> bool {
         matches!(self.read_after_write, ReadAfterWrite::Global | ReadAfterWrite::Strict)
+            || self.has_commit_readers
     }
 }
 
@@ -222,6 +233,8 @@ impl Default for RouteConfig {
             quirks: false,
             read_after_write: ReadAfterWrite::Off,
             monotonic_reads: false,
+            has_commit_readers: false,
+            plan_variant: 0,
             batches_reads: false,
             batches_inserts: false,
             late_transactions: false,

@@ -131,7 +131,7 @@ pub(crate) fn send_catalog_query(
     // Read before the query is sent: the answer may lack later changes.
     let state = match question {
         Question::InsertLsn => ctx.shared.segment.next_commit_number(),
-        _ => ctx.shared.relations.epoch(&ctx.client.key().database),
+        _ => ctx.shared.relations.epoch(ctx.client.key().dbname()),
     };
     if reads_tables(&question) && in_transaction {
         // Releases the locks on catalog tables, which the client's transaction would keep until its end.
@@ -235,7 +235,7 @@ pub(crate) fn on_catalog_result(
             let shared = &mut *ctx.shared;
             let relations = state.relations(&mut shared.relations);
             let left =
-                relations.put(&ctx.client.key().database, &question, text.as_bytes(), epoch, shared.now);
+                relations.put(ctx.client.key().dbname(), &question, text.as_bytes(), epoch, shared.now);
             return Some(CatalogAnswer::LeftStates(question, left));
         }
         _ => return Some(CatalogAnswer::Value(question, value.to_vec(), epoch)),
@@ -252,7 +252,7 @@ pub(crate) fn take_long_catalog_answer(
     let answer = servers.catalog_query()?.2.as_ref()?.answer()?.to_catalog_answer();
     let (question, epoch, _) = servers.end_catalog_query()?;
     let left = state.relations(&mut ctx.shared.relations).put_long(
-        &ctx.client.key().database,
+        ctx.client.key().dbname(),
         &question,
         answer,
         epoch,

@@ -8,6 +8,8 @@
 //!
 //! The client's next request waits for these steps. Otherwise a busy client would never release its connection.
 
+use std::rc::Rc;
+
 use crate::catalog::found_state::FoundState;
 use crate::catalog::left_state::{LeftState, LeftStates};
 use crate::pool::InternalQuery;
@@ -274,7 +276,10 @@ fn clean_up(
             return false;
         }
         link.note_reset(state.gucs().version_after_reset());
-        ctx.run_internal_query(slot, CLEANING_SQL, InternalQuery::Settings);
+        let key = Rc::clone(ctx.client.key());
+        for sql in [CLEANING_SQL].into_iter().chain(key.connect_query()) {
+            ctx.run_internal_query(slot, sql, InternalQuery::Settings);
+        }
         return true;
     }
     if link.cleanup().must_restore()

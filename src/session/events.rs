@@ -41,6 +41,20 @@ impl Session {
         }
     }
 
+    /// Ends a drained or outdated session, if it is between transactions.
+    #[cold]
+    pub(super) fn end_if_unwanted(&self, ctx: &mut Ctx<'_>) {
+        let is_login = matches!(self.kind, SessionKind::Login(_));
+        let reason = if self.is_drained(ctx.client, ctx.shared.drained_percent) {
+            "pgbalancer is shutting down"
+        } else if ctx.client.is_outdated() && (is_login || self.is_drained(ctx.client, 100)) {
+            "the configuration of its database has changed"
+        } else {
+            return;
+        };
+        ctx.fatal("57P01", &format!("terminating connection between transactions because {reason}"));
+    }
+
     /// True if the session is among this percentage of all sessions, and its client has no transaction and awaits nothing.
     #[cold]
     pub(super) fn is_drained(&self, client: &Client, percent: u8) -> bool {
@@ -127,7 +141,7 @@ impl Session {
             self.on_event(ctx, SessionEvent::StillQueued);
         } else if self.is_waiting_for_cluster(ctx.client) {
             ctx.client.wake();
-        } else if let Some(session) = self.routed().filter(|session| session.has_spare_connection(ctx.pool)) {
+        } else if let Some(session) = self.routed().filter(|session| session.has_spare_connection(ctx)) {
             session.yield_connections(ctx);
         }
     }

@@ -82,7 +82,7 @@ pub use client::{Client, Ctx, counted_keys};
 pub use handler::SessionEvent;
 pub use servers::LostConnection;
 pub use table::SessionTable;
-pub use worker::{ActiveConfig, CancelTarget, UserLookup, WorkerState, WorkerTask};
+pub use worker::{CancelTarget, UserLookup, WorkerState, WorkerTask};
 
 /// Size of the buffered input above which reading from the client is paused.
 const MAX_INPUT: usize = 64 * 1024;
@@ -119,15 +119,12 @@ impl Session {
                 continue;
             }
             if let SessionKind::Routed(session) = &mut self.kind
-                && session.has_spare_connection(ctx.pool)
+                && session.has_spare_connection(ctx)
             {
                 session.return_spare_connections(ctx);
             }
-            if ctx.shared.drained_percent > 0 && self.is_drained(ctx.client, ctx.shared.drained_percent) {
-                ctx.fatal(
-                    "57P01",
-                    "terminating connection between transactions because pgbalancer is shutting down",
-                );
+            if ctx.shared.ends_sessions {
+                self.end_if_unwanted(ctx);
             }
             if !ctx.client.is_woken() && !ctx.client.is_closed() {
                 return;

@@ -129,7 +129,7 @@ impl Walsender {
     /// Tells all sessions that any table and definition may have changed, before the client learns of it.
     fn announce_unknown_write(&self, ctx: &Ctx<'_>) {
         let segment = &ctx.shared.segment;
-        segment.invalidate_catalog(&ctx.client.key().database);
+        segment.invalidate_catalog(ctx.client.key().dbname());
         segment.note_written(None, clock::monotonic_micros());
         segment.note_commit(&[None]);
     }

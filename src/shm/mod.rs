@@ -56,7 +56,7 @@ pub use routing_stats::RULES;
 pub use rows::{
     Admission, CancelKey, EVENT_VALUES, EventKind, EventNote, EventRow, FailoverReason, HealthRow, MqttRow,
     NodeRow, NodeStatus, PgRole, PgStatus, PoolHead, PoolRow, Probe, QueryHold, RecoveryRow, Ring,
-    SessionRow, SessionStatus, Standing, WaitRow, WorkerRow,
+    SessionRow, SessionStatus, Standing, WaitRow, WorkerRow, database_id,
 };
 pub use segment::Segment;
 pub use server_passwords::PasswordSlot;

@@ -641,6 +641,8 @@ row! {
         /// Why it keeps a server connection, and the setting or code that has caused it.
         pub pin_cause: super::PinCause,
         pub pin_detail: FixedStr<96>,
+        /// See [`database_id`].
+        pub database_id: u64,
     }
 }
 
@@ -699,7 +701,14 @@ row! {
         pub pool_counter: u64,
         /// The limits for the connections of users and databases do not count it.
         pub is_exempt: bool,
+        /// See [`database_id`].
+        pub database_id: u64,
     }
+}
+
+/// Returns the number that rows have for a database on the servers. Their `database` is the name that clients use.
+pub fn database_id(dbname: &str) -> u64 {
+    std::hash::BuildHasher::hash_one(&foldhash::quality::FixedState::default(), dbname)
 }
 
 /// Secret part of a cancel key: 4 bytes in protocol 3.0, up to 32 bytes in 3.2.

@@ -27,6 +27,7 @@ mod console_commands;
 mod container;
 mod copy;
 mod cursors;
+mod database_table;
 mod documents;
 mod draining;
 mod dropped_databases;

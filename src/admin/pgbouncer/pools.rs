@@ -6,7 +6,8 @@ use super::super::{Context, is_paused, pool_totals};
 use super::CONSOLE;
 use super::connections::{clients, servers};
 use super::table::{NULL, Row, row};
-use crate::config::limit_in_list;
+use crate::config::{OTHER_DATABASES, limit_in_list};
+use crate::pool::Budget;
 use crate::shm::OTHERS;
 
 /// Connections of a user to a database.
@@ -42,13 +43,19 @@ impl Pool {
 fn pools(context: &Context<'_>) -> BTreeMap<(String, String), Pool> {
     let segment = context.segment;
     let mut pools: BTreeMap<(String, String), Pool> = BTreeMap::new();
+    let of_client = |database: &str, user: &str| {
+        let row = context.config.find_database(database).filter(|_| database != CONSOLE);
+        let fixed = context.config.database_target(row, database).user;
+        (database.to_owned(), fixed.unwrap_or_else(|| user.to_owned()))
+    };
     for worker in 0..segment.sizes().workers {
         for totals in segment.session_totals(worker).filter(|totals| totals.database.as_str() != OTHERS) {
-            pools.entry((totals.database.to_string(), totals.user.to_string())).or_default();
+            pools.entry(of_client(totals.database.as_str(), totals.user.as_str())).or_default();
         }
     }
     for client in clients(context).into_iter().filter(|client| client.is_authenticated()) {
-        let pool = pools.entry((client.row.database.to_string(), client.row.user.to_string())).or_default();
+        let pool =
+            pools.entry(of_client(client.row.database.as_str(), client.row.user.as_str())).or_default();
         match client.wait_micros {
             Some(micros) => {
                 pool.waiting_clients += 1;
@@ -74,7 +81,7 @@ pub(super) fn pool_rows(context: &Context<'_>) -> Vec<Row> {
     for ((database, user), pool) in pools(context) {
         match database.as_str() {
             CONSOLE => console.add(&pool),
-            _ => rows.push(pool_row(&database, &user, &pool, context.config.pool_mode.word())),
+            _ => rows.push(pool_row(&database, &user, &pool, context.config.pool_mode_of(&database).word())),
         }
     }
     // pgbouncer assigns all users of the console to one pool, and lists it first.
@@ -112,8 +119,8 @@ pub(super) fn capacity(context: &Context<'_>) -> u64 {
 
 /// Maximum number of server connections of a user to a database, on each node. Without a limit, each client may have
 /// one.
-pub(super) fn pool_size(context: &Context<'_>) -> u64 {
-    match context.config.default_pool_size.unsigned_abs() {
+pub(super) fn pool_size(context: &Context<'_>, configured: u64) -> u64 {
+    match configured {
         0 => capacity(context),
         size => size,
     }
@@ -123,6 +130,8 @@ pub(super) fn pool_size(context: &Context<'_>) -> u64 {
 pub(super) fn database_rows(context: &Context<'_>) -> Vec<Row> {
     let held = context.segment.database_holds().map(|hold| (hold.database.to_string(), Pool::default()));
     let mut databases: BTreeMap<String, Pool> = held.collect();
+    let listed = context.config.database_name.own_values().filter(|(_, name)| *name != OTHER_DATABASES);
+    databases.extend(listed.map(|(_, name)| (name.clone(), Pool::default())));
     for ((database, _), pool) in pools(context) {
         databases.entry(database).or_default().add(&pool);
     }
@@ -130,24 +139,27 @@ pub(super) fn database_rows(context: &Context<'_>) -> Vec<Row> {
     let host = backends.iter().map(|backend| backend.hostname.as_str()).collect::<Vec<_>>().join(",");
     let port = backends.first().map_or(0, |backend| u64::from(backend.port));
     let console = databases.remove(CONSOLE).unwrap_or_default();
-    let pool_size = pool_size(context);
+    let budget = Budget::from_config(config);
     let row = |name: &str, pool: &Pool| {
         let is_console = name == CONSOLE;
         let listed = limit_in_list(&config.max_db_connections_list, name);
         let hold = context.segment.database_holds().find(|hold| hold.database.as_str() == name);
-        let reserve = if is_console { 0 } else { config.reserve_pool_size.unsigned_abs() };
+        let number = config.find_database(name).filter(|_| !is_console);
+        let (target, sizes) = (config.database_target(number, name), budget.sizes(name));
+        let mode = number.and_then(|number| config.database_pool_mode.own(number)).map(|mode| mode.word());
+        let reserve = if is_console { 0 } else { sizes.reserve };
         let clients = limit_in_list(&config.max_db_client_connections_list, name);
         row![
             name,
             (!is_console).then_some(host.as_str()),
             if is_console { config.port.unsigned_abs() } else { port },
-            name,
-            is_console.then_some(CONSOLE),
-            if is_console { 0 } else { pool_size },
-            if is_console { 0 } else { config.min_pool_size.unsigned_abs() },
+            target.dbname.as_str(),
+            is_console.then_some(CONSOLE).or(target.user.as_deref()),
+            if is_console { 0 } else { pool_size(context, sizes.max) },
+            if is_console { 0 } else { sizes.min },
             reserve,
             config.server_lifetime.map_or(0, |life| life.as_secs()),
-            is_console.then_some("statement"),
+            is_console.then_some("statement").or(mode),
             NULL,
             listed.unwrap_or(config.max_db_connections.unsigned_abs()),
             pool.servers(),

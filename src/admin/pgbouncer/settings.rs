@@ -50,7 +50,10 @@ pub(super) fn rows(context: &Context<'_>) -> Vec<Row> {
         let changeable = if setting.is_reloadable { "yes" } else { "no" };
         Some(row![*key, setting.value, setting.default, changeable])
     };
-    let derived = [("default_pool_size", pool_size(context)), ("max_client_conn", capacity(context))];
+    let derived = [
+        ("default_pool_size", pool_size(context, context.config.default_pool_size.unsigned_abs())),
+        ("max_client_conn", capacity(context)),
+    ];
     let limits = context.config.timeouts("", &[], "");
     let limits = [
         ("idle_transaction_timeout", limits.idle_transaction),

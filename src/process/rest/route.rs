@@ -37,6 +37,7 @@ impl Server {
         let request = parse_route_request(body, &self.context.borrow().config)?;
         let (draw, deadline) = (random_fraction(), Instant::now() + ROUTE_TIMEOUT);
         let mut answers = ServerAnswers::new(&admin_context(&self.context.borrow()));
+        let dbname = self.context.borrow().config.real_database(&request.database);
         let mut connection = None;
         let text = request.sql.as_bytes();
         let query = self.run_parser_task(Task::Parse, text).await?.to_query(text);
@@ -52,15 +53,15 @@ impl Server {
                     return Err(ApiError::new(503, "the servers did not answer all catalog queries in time"));
                 }
                 let segment = self.context.borrow().segment;
-                let (sql, before) = answers.query(&segment, &request.database, &question);
-                let logins = self.logins(&request.user, &request.database, &question);
+                let (sql, before) = answers.query(&segment, &dbname, &question);
+                let logins = self.logins(&request.user, &dbname, &question);
                 let (next, answer) = self.query_server(connection.take(), logins, sql).await?;
                 connection = Some(next);
                 if LongAnswer::is_long(&answer) {
                     let answer = self.run_parser_task(Task::Catalog, answer.as_bytes()).await?;
-                    answers.add_long(&request.database, &question, answer.to_catalog_answer(), before);
+                    answers.add_long(&dbname, &question, answer.to_catalog_answer(), before);
                 } else {
-                    answers.add(&segment, &request.database, &question, &answer, before);
+                    answers.add(&segment, &dbname, &question, &answer, before);
                 }
             }
         }

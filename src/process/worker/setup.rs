@@ -22,7 +22,7 @@ use crate::parser::ParserPool;
 use crate::pool::{self, Connectors, PasswordFetcher, Pool};
 use crate::process::check_login;
 use crate::process::commands::PendingCommands;
-use crate::session::{ActiveConfig, SessionTable, WorkerState};
+use crate::session::{SessionTable, WorkerState};
 use crate::shm::WorkerRow;
 use crate::supervisor::ChildContext;
 use crate::sys;
@@ -103,7 +103,7 @@ impl Worker {
         self.context.reload();
         self.commands.reload(&self.context.config);
         let (context, shared) = (&self.context, &mut self.sessions.shared);
-        shared.common = ActiveConfig::new(Rc::new(context.config.clone()));
+        shared.set_config(context.config.clone());
         shared.auth.passwords = Rc::new(check_login::load_passwords(context));
         shared.auth.auth_query_cache = Default::default();
         self.auth_queries.reload();

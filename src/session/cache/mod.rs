@@ -7,6 +7,7 @@
 
 mod memcached_fetch;
 
+use std::borrow::Cow;
 use std::rc::Rc;
 
 use crate::admin::AdminError;
@@ -143,7 +144,8 @@ impl ResultCache {
         if settings.is_empty() {
             return Ok(Lookup::NotCacheable);
         }
-        let (user, database) = (&ctx.client.key().user, &ctx.client.key().database);
+        let login = Rc::clone(ctx.client.key());
+        let (user, database) = (&login.user, &cached_database(&login));
         let key = match batch {
             Some((batch, types)) => Key::of_batch(user, database, &settings, (text, types), batch),
             None => Key::of_query(user, database, &settings, text),
@@ -152,7 +154,7 @@ impl ResultCache {
         cache.count_lookup(answer.is_some());
         let Some(mut answer) = answer else {
             let table_slots =
-                cache.table_slots(&ctx.client.key().database, tables.iter().map(|name| &*name.name));
+                cache.table_slots(ctx.client.key().dbname(), tables.iter().map(|name| &*name.name));
             return Ok(Lookup::Miss(key, table_slots));
         };
 
@@ -219,7 +221,7 @@ impl ResultCache {
         callback: impl FnOnce(&mut CustomSettings, &dyn Catalog) -> T,
     ) -> T {
         let relations = state.relations(&mut ctx.shared.relations);
-        let catalog = relations.catalog(&ctx.client.key().database, ctx.shared.now);
+        let catalog = relations.catalog(ctx.client.key().dbname(), ctx.shared.now);
         callback(&mut self.custom_settings, &catalog)
     }
 
@@ -270,7 +272,7 @@ impl ResultCache {
     /// Invalidates the results that a commit affects, before the client is told of the commit.
     #[inline(never)]
     fn invalidate_cached_results(&self, ctx: &Ctx<'_>) {
-        ctx.shared.segment.note_commit(&self.tables_to_invalidate.written(&ctx.client.key().database));
+        ctx.shared.segment.note_commit(&self.tables_to_invalidate.written(ctx.client.key().dbname()));
     }
 
     /// Invalidates the results that a replicated request affects. The settings may have changed, too.
@@ -291,7 +293,7 @@ impl ResultCache {
     pub(crate) fn mark_writes_uncertain(&self, ctx: &Ctx<'_>) {
         if self.has_tables_to_invalidate() {
             ctx.shared.segment.mark_uncertain(
-                &self.tables_to_invalidate.written(&ctx.client.key().database),
+                &self.tables_to_invalidate.written(ctx.client.key().dbname()),
                 ctx.shared.micros(),
             );
         }
@@ -376,11 +378,20 @@ fn query_written_tables(
     }
 }
 
+/// Returns the database in the keys of results. A reload may let the client's name stand for something else.
+fn cached_database(login: &crate::pool::Key) -> Cow<'_, str> {
+    match login.connect_query() {
+        None if login.dbname() == login.database => Cow::Borrowed(&login.database),
+        query => [&login.database, login.dbname(), query.unwrap_or_default()].join("\0").into(),
+    }
+}
+
 /// Removes the cached results of a statement for this user and database (`PGPOOL SET CACHE DELETE`).
 pub(crate) fn delete_cached_query(ctx: &mut Ctx<'_>, text: &str) -> Result<&'static str, AdminError> {
     let cache = ctx.shared.cache.clone().ok_or(AdminError::NoCache)?;
     // memcached does not tell whether it had a result.
-    let text = match cache.forget(&ctx.client.key().user, &ctx.client.key().database, text.as_bytes()) {
+    let text = match cache.forget(&ctx.client.key().user, &cached_database(ctx.client.key()), text.as_bytes())
+    {
         Some(0) => "the query cache has no result of that statement".to_owned(),
         _ => format!("query cache deleted. query: \"{text}\""),
     };

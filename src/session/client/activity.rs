@@ -162,7 +162,7 @@ impl Ctx<'_> {
     /// Sets the client identity for the log prefix and the process title.
     pub(crate) fn set_log_identity(&mut self) {
         let (user, database, host) = (
-            self.client.key().user.clone(),
+            self.client.user().to_owned(),
             self.client.key().database.clone(),
             self.client.host().into_owned(),
         );
@@ -220,7 +220,8 @@ impl Ctx<'_> {
         let here = self.shared.now.duration_since(self.client.identity.started).as_secs();
         let mut row = SessionRow {
             status,
-            user: self.client.key().user.as_str().into(),
+            user: self.client.user().into(),
+            database_id: self.client.key().database_id(),
             database: self.client.key().database.as_str().into(),
             application: self.client.application_name().unwrap_or_default().into(),
             client_host: (&*self.client.host()).into(),

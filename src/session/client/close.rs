@@ -12,7 +12,7 @@ impl Client {
         let time = ctx.shared.now.duration_since(self.identity.started);
         let seconds = time.as_secs();
         // pgpool-II prints missing names as C prints a null pointer.
-        let (user, database) = match self.identity.key.user.as_str() {
+        let (user, database) = match self.user() {
             "" => ("(null)", "(null)"),
             user => (user, self.identity.key.database.as_str()),
         };

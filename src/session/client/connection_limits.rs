@@ -18,7 +18,7 @@ impl Client {
     fn limits(&self, ctx: &Ctx<'_>) -> Vec<Limit> {
         let (config, key) = (&ctx.config, &self.identity.key);
         let user = |list: &str, parameters, general| {
-            Limit::new("user", &key.user, list, parameters, general, |row| row.user)
+            Limit::new("user", self.user(), list, parameters, general, |row| row.user)
         };
         let database = |list: &str, parameters, general| {
             Limit::new("database", &key.database, list, parameters, general, |row| row.database)

@@ -19,7 +19,7 @@ pub struct Ctx<'a> {
     pub wire: &'a mut dyn Transport,
     pub pool: &'a mut Pool,
     pub shared: &'a mut WorkerState,
-    /// Configuration of the session: the common one, or that with its own parameters (`PGPOOL SET`).
+    /// Configuration of the session: that of its database, with its own parameters (`PGPOOL SET`).
     pub config: Rc<Config>,
     pub routes: Rc<RouteConfig>,
 }
@@ -63,6 +63,12 @@ impl Ctx<'_> {
         self.shared.segment.login_accepted_at(id).is_some_and(|at| at > oldest)
     }
 
+    /// Returns the state of the catalog and the rules for which cached plans are valid.
+    #[inline(always)]
+    pub(crate) fn catalog_state(&mut self) -> Option<u64> {
+        Some(self.shared.relations.state(self.client.key().dbname())? | self.routes.plan_variant)
+    }
+
     /// Returns the environment for a step of this client's session.
     #[inline]
     pub(crate) fn new<'a>(
@@ -101,7 +107,7 @@ impl Ctx<'_> {
         let (client, shared) = (&mut *self.client, &*self.shared);
         (client.stage, client.cluster_wait) = (Some(stage), None);
         client.activity.counts =
-            shared.segment.traffic_counts(shared.worker, &client.key().user, &client.key().database);
+            shared.segment.traffic_counts(shared.worker, client.user(), &client.key().database);
         client.count(SessionCount::Logins, 1);
         client.count(SessionCount::ServerAssignments, servers as u64);
         self.write_row(SessionStatus::Idle, node);

@@ -11,8 +11,10 @@ use crate::pool::{CheckoutRequest, ClientPassword, Holder, LoginNeed};
 pub(super) struct Credentials {
     /// Cleartext password of the client.
     sent_password: Option<ClientPassword>,
-    /// SCRAM keys or password that the client has proved.
+    /// SCRAM keys or password that the client has proved, or the password of `database_user`.
     proved_secret: Option<Rc<Secret>>,
+    /// Name of the client, if its key has `database_user`.
+    pub(super) own_user: Option<Box<str>>,
 }
 
 share_default!(Credentials);
@@ -39,6 +41,11 @@ impl Client {
         if secret.is_some() {
             self.credentials.proved_secret = secret;
         }
+    }
+
+    pub(super) fn replace_credentials(&mut self, secret: Option<Secret>) {
+        self.credentials.sent_password = None;
+        self.credentials.proved_secret = secret.map(Rc::new);
     }
 
     /// Returns whether the next connection must be a new login to its server.

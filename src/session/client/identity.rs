@@ -166,7 +166,7 @@ impl ClientIdentity {
     /// Creates the identity of a client that has sent nothing yet.
     pub(super) fn new(peer: Peer, now: Instant) -> ClientIdentity {
         ClientIdentity {
-            key: Rc::new(Key { user: String::new(), database: String::new(), options: Vec::new() }),
+            key: Rc::new(Key::new("", "")),
             number: 0,
             peer,
             host_name: None,

@@ -7,6 +7,7 @@ mod connection_limits;
 mod context;
 mod counters;
 mod credentials;
+mod database;
 mod identity;
 mod idle_timeout;
 mod input;
@@ -34,6 +35,7 @@ pub(super) use activity::{log_internal, logs_messages};
 pub(super) use close::Ending;
 pub use connection_limits::counted_keys;
 pub use context::Ctx;
+pub(super) use database::is_console;
 pub(super) use input::{MAX_SHORT_MESSAGE, MAX_STATEMENT_LENGTH, TOO_LONG_STATEMENT, bind_names};
 pub(super) use memory::{Charge, memory_exceeded, memory_limit};
 pub(super) use protocol_log::log_cancel_request;
@@ -47,12 +49,13 @@ pub struct Client {
     /// `None` during the login.
     stage: Option<Stage>,
     login_need: LoginNeed,
+    is_outdated: bool,
     /// Set as soon as the session is to end.
     ending: Option<Box<Ending>>,
     input: Input,
     /// Since when the message at the head of the input waits for the cluster.
     cluster_wait: Option<Box<FailoverWait>>,
-    /// Parameters that the session has set, if any.
+    /// Set if the configuration is not the common one.
     config: Option<Box<SessionConfig>>,
     memory: MemoryAccount,
     activity: Activity,
@@ -76,6 +79,7 @@ impl Client {
             slot,
             stage: None,
             login_need: LoginNeed::None,
+            is_outdated: false,
             ending: None,
             input: Input::new(now),
             cluster_wait: None,

@@ -12,16 +12,28 @@ use crate::session::worker::{ActiveConfig, WorkerState};
 /// The parameters that a session has set, and the resulting configuration.
 pub(crate) struct SessionConfig {
     overrides: SessionOverrides,
+    /// Configuration of its row in the table of databases.
+    of_database: Option<ActiveConfig>,
     active: ActiveConfig,
     /// Log levels for this client; during its steps, those of the others.
     levels: Option<Levels>,
 }
 
 impl SessionConfig {
-    fn with_overrides(overrides: SessionOverrides, base: &Config) -> SessionConfig {
-        let config = Rc::new(overrides.apply_to(base));
-        let levels = Some(log_levels(&config));
-        SessionConfig { overrides, active: ActiveConfig::new(config), levels }
+    /// Returns `None` if the common configuration applies.
+    fn new(
+        overrides: SessionOverrides,
+        of_database: Option<ActiveConfig>,
+        common: &Config,
+    ) -> Option<Box<SessionConfig>> {
+        let (active, levels) = if overrides.is_empty() {
+            (of_database.clone()?, None)
+        } else {
+            let config = overrides.apply_to(of_database.as_ref().map_or(common, |base| &base.config));
+            let levels = log_levels(&config);
+            (ActiveConfig::new(Rc::new(config)), Some(levels))
+        };
+        Some(Box::new(SessionConfig { overrides, of_database, active, levels }))
     }
 }
 
@@ -40,20 +52,17 @@ impl Client {
         }
     }
 
-    /// Applies a reload of the common configuration, between two steps.
-    pub fn on_reload(&mut self, shared: &WorkerState) {
-        if let Some(session_config) = self.config.take() {
-            self.config = Some(Box::new(SessionConfig::with_overrides(
-                session_config.overrides,
-                &shared.common.config,
-            )));
-        }
+    /// Applies the reloaded configuration with this row of the table of databases.
+    pub(super) fn reload_config(&mut self, shared: &mut WorkerState, row: Option<usize>) {
+        let overrides = self.config.take().map(|own| own.overrides).unwrap_or_default();
+        let of_database = row.map(|row| shared.row_config(row));
+        self.config = SessionConfig::new(overrides, of_database, &shared.common.config);
     }
 
     /// True if the session has set a parameter.
     #[inline]
     pub(crate) fn has_own_config(&self) -> bool {
-        self.config.is_some()
+        self.config.as_ref().is_some_and(|own| !own.overrides.is_empty())
     }
 }
 
@@ -67,15 +76,28 @@ impl Ctx<'_> {
     ) -> Result<&'static str, SetError> {
         let mut overrides = self.client.config.as_ref().map(|own| own.overrides.clone()).unwrap_or_default();
         overrides.change(name, value, is_privileged)?;
-        let config = (!overrides.is_empty())
-            .then(|| Box::new(SessionConfig::with_overrides(overrides, &self.shared.common.config)));
-        self.replace_session_config(config);
+        self.replace_overrides(overrides);
         Ok("SET")
     }
 
     /// Resets all parameters; called within a step.
     pub(crate) fn reset_session_parameters(&mut self) {
-        self.replace_session_config(None);
+        self.replace_overrides(SessionOverrides::default());
+    }
+
+    /// Gives a new session the configuration of this row of the table of databases.
+    pub(super) fn use_database_row(&mut self, row: usize) {
+        let of_database = Some(self.shared.row_config(row));
+        self.replace_session_config(SessionConfig::new(
+            SessionOverrides::default(),
+            of_database,
+            &self.config,
+        ));
+    }
+
+    fn replace_overrides(&mut self, overrides: SessionOverrides) {
+        let of_database = self.client.config.as_ref().and_then(|own| own.of_database.clone());
+        self.replace_session_config(SessionConfig::new(overrides, of_database, &self.shared.common.config));
     }
 
     /// Lets the rest of the step use another configuration; `None`: the common one.

@@ -86,7 +86,7 @@ impl Ctx<'_> {
     /// Starts a job; `resume` is called when it is done.
     pub(crate) fn start_parser_job(&mut self, task: Task, text: &[u8]) -> Arc<Job> {
         let job = Job::new(task, text);
-        let requester = (self.client.key().user.clone(), self.client.peer().ip().map(throttled_address));
+        let requester = (self.client.user().to_owned(), self.client.peer().ip().map(throttled_address));
         let (client, session) = (self.client.slot(), self.client.number());
         self.shared.tasks.push(WorkerTask::Parse { client, session, requester, job: Arc::clone(&job) });
         job

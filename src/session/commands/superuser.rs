@@ -19,7 +19,12 @@ use crate::shm::LoginId;
 impl Caller {
     /// True if the current role is a superuser, and a server has recently confirmed that.
     pub(super) fn is_superuser(&self, ctx: &Ctx<'_>) -> bool {
-        self.has_superuser_role && ctx.is_recent_login(superuser_id(ctx))
+        self.may_be_superuser(ctx) && ctx.is_recent_login(superuser_id(ctx))
+    }
+
+    /// A client has the rights of `database_user` only on the servers.
+    fn may_be_superuser(&self, ctx: &Ctx<'_>) -> bool {
+        self.has_superuser_role && !ctx.client.has_fixed_user()
     }
 }
 
@@ -32,7 +37,7 @@ impl Commands {
         command: &ConsoleCommand,
     ) -> Result<(), Halt> {
         let must_ask = match command {
-            _ if !caller.has_superuser_role => false,
+            _ if !caller.may_be_superuser(ctx) => false,
             ConsoleCommand::Command(command) => {
                 self.pending_command.is_none() && !self.ends_own_pause(ctx, command)
             }
@@ -89,7 +94,7 @@ fn start_superuser_check(ctx: &mut Ctx<'_>, command: &ConsoleCommand) -> Arc<Sup
     backends.retain(|it| view.is_usable(it.id) || view.main.is_none());
     backends.sort_by_key(|it| (view.is_suspect(it.id), view.writer() != Some(it.id)));
     let check = Arc::new(SuperuserCheck {
-        targets: backends.iter().map(|backend| Target::of(backend, &key.user, &key.database)).collect(),
+        targets: backends.iter().map(|backend| Target::of(backend, &key.user, key.dbname())).collect(),
         secret: ctx.pool.secret_for(&key.user, ctx.client.checkout_request(Duration::ZERO)).cloned(),
         retry_time: match command {
             ConsoleCommand::Command(Command::Resume) if view.paused => ctx.config.failover_wait_timeout,

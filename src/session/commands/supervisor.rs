@@ -75,11 +75,8 @@ impl Commands {
         caller: Caller,
         command: &Command,
     ) -> Result<(), AdminError> {
-        let actor = Actor {
-            interface: "SQL",
-            user: ctx.client.key().user.clone(),
-            from: ctx.client.client_address(),
-        };
+        let actor =
+            Actor { interface: "SQL", user: ctx.client.user().to_owned(), from: ctx.client.client_address() };
         if !self.ends_own_pause(ctx, command)
             && let Err(error) = caller.check_command_permission(ctx, command)
         {
@@ -125,7 +122,7 @@ impl Caller {
         }
         let is_own = match command {
             Command::CancelSession { session } | Command::TerminateSession { session } => {
-                let user: FixedStr<64> = ctx.client.key().user.as_str().into();
+                let user: FixedStr<64> = ctx.client.user().into();
                 admin::find_session(context.segment, *session).is_some_and(|(_, row)| row.user == user)
             }
             _ => false,

@@ -78,7 +78,7 @@ impl Failover {
             return false;
         }
         if let Some(query) = requests.last_query() {
-            query.plans.note_refusal(ctx.shared.relations.epoch(&ctx.client.key().database));
+            query.plans.note_refusal(ctx.shared.relations.epoch(ctx.client.key().dbname()));
         }
         // The primary does not have the snapshot of a READ ONLY transaction, so a table might have other rows there.
         let reads_table = |query: &ParsedQuery| query.statements.iter().any(|one| !one.relations.is_empty());

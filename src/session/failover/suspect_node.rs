@@ -83,7 +83,7 @@ fn can_leave_primary(
         (0, Some((question, ..))) => matches!(question, Question::Function(_) | Question::Relation(_)),
         (0, None) => ctx.client.is_blocked() && requests.is_all_answered(),
         _ => {
-            let catalog = ctx.shared.relations.state(&ctx.client.key().database);
+            let catalog = ctx.catalog_state();
             let last_query = requests.last_query();
             router.rule() == Reason::BalanceNode.rule_number()
                 || last_query.zip(catalog).is_some_and(|(query, catalog)| query.plans.is_balanced(catalog))

@@ -130,7 +130,7 @@ impl TimeLimits {
     pub(crate) fn load_timeouts(&mut self, ctx: &mut Ctx<'_>) {
         let (shared, roles) = (&mut *ctx.shared, &ctx.pool.roles);
         let key = ctx.client.key();
-        let timeouts = shared.common.config.timeouts(&key.user, roles.of(&key.user), &key.database);
+        let timeouts = ctx.config.timeouts(ctx.client.user(), roles.of(&key.user), &key.database);
         self.set(timeouts, shared.now);
         // A new session is idle.
         if self.is_limited() && ctx.client.is_active() {

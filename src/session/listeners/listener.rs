@@ -68,6 +68,8 @@ pub(crate) enum Connection {
 pub(crate) struct Listener {
     user: String,
     pub(super) database: String,
+    /// Name of the database on the servers.
+    dbname: String,
     pub(super) connection: Connection,
     channels: HashMap<Box<str>, Channel>,
     requests: VecDeque<Request>,
@@ -106,10 +108,11 @@ impl Listener {
         self.connection
     }
 
-    pub(super) fn new(user: &str, database: &str) -> Listener {
+    pub(super) fn new(key: &Key) -> Listener {
         Listener {
-            user: user.to_owned(),
-            database: database.to_owned(),
+            user: key.user.clone(),
+            database: key.database.clone(),
+            dbname: key.dbname().to_owned(),
             connection: Connection::Closed,
             channels: HashMap::new(),
             requests: VecDeque::new(),
@@ -121,7 +124,7 @@ impl Listener {
 
     /// True if the connection is for the sessions with this login.
     pub(super) fn serves(&self, key: &Key) -> bool {
-        self.user == key.user && self.database == key.database
+        self.user == key.user && self.database == key.database && self.dbname == key.dbname()
     }
 
     /// Adds a session to a channel; returns whether the server listens on it already.
@@ -306,7 +309,7 @@ mod tests {
 
     /// A listener with an open connection.
     fn listener() -> Listener {
-        let mut listener = Listener::new("ann", "db");
+        let mut listener = Listener::new(&Key::new("ann", "db"));
         listener.on_open(PoolSlot(7), 0, 100);
         listener
     }

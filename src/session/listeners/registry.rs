@@ -82,7 +82,7 @@ impl Listeners {
         self.last_id = self.last_id.wrapping_add(1);
         self.entries.push(ListenerEntry {
             id: ListenerId(self.last_id),
-            listener: Listener::new(&key.user, &key.database),
+            listener: Listener::new(key),
             retry_at: now,
             lost_at: None,
             failures: 0,
@@ -239,9 +239,11 @@ impl ListenerEntry {
 
 /// Returns the key of a listening connection. Payloads arrive in UTF-8. The settings also keep it from taking a pooled
 /// connection of the sessions.
-pub(crate) fn listener_key(user: &str, database: &str, major_version: u32) -> Rc<Key> {
+pub(crate) fn listener_key(login: &Key, major_version: u32) -> Rc<Key> {
     let settings = own_settings(major_version).chain([("client_encoding", "UTF8")]);
     let mut options: Vec<_> = settings.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
     options.sort();
-    Rc::new(Key { user: user.to_owned(), database: database.to_owned(), options })
+    let mut key = Key { options, ..login.clone() };
+    key.target.connect_query = None;
+    Rc::new(key)
 }

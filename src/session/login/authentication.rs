@@ -47,7 +47,7 @@ impl Login {
     /// Applies pool_hba.conf; without it, the authentication method of the server applies.
     pub(super) fn apply_hba(&mut self, ctx: &mut Ctx<'_>) {
         let Some(rules) = &ctx.shared.auth.hba else {
-            if self.is_for_console(ctx) {
+            if self.is_checked_only_here(ctx) {
                 let is_md5 =
                     matches!(ctx.shared.auth.passwords.get(&ctx.client.key().user), Some(Secret::Md5(_)));
                 return self.find_user_secret(ctx, if is_md5 { AuthMethod::Md5 } else { AuthMethod::Scram });
@@ -263,7 +263,7 @@ impl Login {
                     return self.accept(ctx);
                 }
                 self.password_error = checked.and_then(Result::err);
-                if self.is_for_console(ctx) {
+                if self.is_checked_only_here(ctx) {
                     let why = self.password_error.take();
                     return self
                         .reject_password(ctx, why.as_deref().unwrap_or("the user is not in pool_passwd"));
@@ -304,6 +304,7 @@ impl Login {
         if self.is_for_console(ctx) {
             return self.complete(ctx, Stage::Console);
         }
+        ctx.assume_server_user();
         self.phase = LoginPhase::AwaitingServer { is_authenticated: true };
         self.attach_first_server(ctx);
     }

@@ -33,6 +33,9 @@ impl Login {
 
     /// Continues the startup with a known login, a pooled connection or a new one. Called again after each wait.
     pub(super) fn attach_first_server(&mut self, ctx: &mut Ctx<'_>) {
+        if ctx.config.has_database_table() && ctx.config.database_row.is_none() {
+            return ctx.fatal("3D000", &format!("no such database: {}", ctx.client.key().database));
+        }
         if ctx.shared.view.is_database_paused(&ctx.client.key().database) {
             ctx.client.begin_wait(WaitFor::Resume);
             return;
@@ -183,7 +186,7 @@ impl Login {
     fn must_verify_database(&self, ctx: &Ctx<'_>) -> bool {
         let view = &ctx.shared.view;
         let primary = view.primary.filter(|node| !view.paused && !view.is_suspect(*node));
-        primary.is_some_and(|node| !ctx.pool.is_connected_to(node, &ctx.client.key().database))
+        primary.is_some_and(|node| !ctx.pool.is_connected_to(node, ctx.client.key()))
     }
 
     /// Continues the startup on the session's first server connection.

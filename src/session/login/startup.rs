@@ -6,11 +6,9 @@
 use std::rc::Rc;
 
 use super::{Login, LoginPhase};
-use crate::admin::pgbouncer::CONSOLE;
-use crate::config::Config;
 use crate::net::Owner;
 use crate::pool::{Key, KnownLogin, LoginNeed, PHYSICAL_REPLICATION, REPLICATION_OPTION};
-use crate::session::client::{Ctx, Stage, log_cancel_request};
+use crate::session::client::{Ctx, Stage, is_console, log_cancel_request};
 use crate::session::halt::{Halt, Step};
 use crate::session::worker::WorkerTask;
 use crate::shm::{QueryHold, SessionStatus};
@@ -167,7 +165,8 @@ impl Login {
         }
         options.sort();
         let minor = startup.minor();
-        let key = Rc::new(Key { user: startup.user, database: startup.database, options });
+        let target = ctx.select_database(&startup.database);
+        let key = Rc::new(Key { user: startup.user, database: startup.database, target, options });
         ctx.client.identify(ctx.pool.known.keys.share(key), startup.application_name.map(Rc::from), minor);
         ctx.set_log_identity();
         ctx.write_row(SessionStatus::Connecting, None);
@@ -233,14 +232,13 @@ impl Login {
         )
     }
 
+    /// True if no server will see the client's user and password, so that only pgbalancer can check them.
+    pub(super) fn is_checked_only_here(&self, ctx: &Ctx<'_>) -> bool {
+        self.is_for_console(ctx) || ctx.client.has_fixed_user()
+    }
+
     /// True if the client wants to connect to the console.
     pub(super) fn is_for_console(&self, ctx: &Ctx<'_>) -> bool {
         is_console(&ctx.config, &ctx.client.key().database)
     }
-}
-
-/// True if the database is the console: otherwise it is an ordinary one.
-fn is_console(config: &Config, database: &str) -> bool {
-    database == CONSOLE
-        && !(config.pgbouncer_admin_users.is_empty() && config.pgbouncer_stats_users.is_empty())
 }

@@ -72,7 +72,7 @@ impl Login {
     /// Returns the time after which a cached answer must have been requested.
     fn oldest_usable_answer(&self, ctx: &Ctx<'_>) -> u64 {
         let mut expiry = ctx.config.auth_query_cache_expiry;
-        if self.is_for_console(ctx) {
+        if self.is_checked_only_here(ctx) {
             // No login to a server follows that would notice a locked role.
             expiry = expiry.min(ctx.config.login_cache_ttl);
         }

@@ -359,7 +359,7 @@ impl Replicated {
         self.has_changed_catalog |= changes;
         if changes || (has_ended && self.has_changed_catalog) {
             // The session sees the change at once, other sessions after the commit.
-            ctx.shared.relations.invalidate(&ctx.client.key().database);
+            ctx.shared.relations.invalidate(ctx.client.key().dbname());
         }
         self.has_changed_catalog &= !has_ended;
         if matches!(targets, TargetNodes::EndTransaction(_)) || is_outside_transaction {

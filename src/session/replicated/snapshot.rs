@@ -140,14 +140,14 @@ impl Replicated {
 
     /// Records that the transaction has taken its snapshot.
     pub(super) fn record_snapshot(&mut self, ctx: &Ctx<'_>) {
-        self.snapshot_isolation.snapshot_epoch = Some(ctx.shared.relations.epoch(&ctx.client.key().database));
+        self.snapshot_isolation.snapshot_epoch = Some(ctx.shared.relations.epoch(ctx.client.key().dbname()));
     }
 
     /// Uses a private catalog cache if the catalog has changed since the snapshot. Catalog queries in the
     /// transaction see the state of the snapshot, which is wrong for other sessions.
     pub(super) fn use_snapshot_catalog(&mut self, ctx: &Ctx<'_>) {
         let relations = &ctx.shared.relations;
-        let is_old = |snapshot: u64| snapshot != relations.epoch(&ctx.client.key().database);
+        let is_old = |snapshot: u64| snapshot != relations.epoch(ctx.client.key().dbname());
         if self.snapshot_isolation.snapshot_epoch.is_some_and(is_old) && !self.state.has_private_catalog() {
             self.state.use_private_catalog(relations);
         }

@@ -239,7 +239,7 @@ impl Replicated {
 
     /// Clears the cached table properties if the catalog has changed.
     pub(super) fn refresh_table_cache(&mut self, ctx: &Ctx<'_>) {
-        let epoch = ctx.shared.relations.epoch(&ctx.client.key().database);
+        let epoch = ctx.shared.relations.epoch(ctx.client.key().dbname());
         let is_current = |tables: &TableCache| tables.epoch == epoch && tables.columns.len() <= MAX_TABLES;
         if !self.table_cache.as_ref().is_some_and(|tables| is_current(tables)) {
             self.table_cache = Some(Box::new(TableCache { epoch, ..TableCache::default() }));

@@ -129,8 +129,11 @@ impl Requests {
         rule: u8,
     ) {
         let (sent, key) = (ctx.shared.now, ctx.client.key());
-        let span =
-            ctx.shared.tracer.as_ref().and_then(|tracer| tracer.begin(text, &key.user, &key.database, rule));
+        let span = ctx
+            .shared
+            .tracer
+            .as_ref()
+            .and_then(|tracer| tracer.begin(text, ctx.client.user(), &key.database, rule));
         let class = kind.query().map(|query| ctx.shared.class(query, text)).unwrap_or_default();
         let ticket = ctx.client.begin_measurement(ctx.shared, node, class).map(Box::new);
         self.add_running(ctx, Running { node, sent, kind, ticket, span, is_batched: false });

@@ -2,7 +2,6 @@
 
 use super::Routed;
 use crate::cluster::view::NO_LEASE;
-use crate::pool::Pool;
 use crate::session::client::Ctx;
 use crate::session::code::{ask_server_later, check_left_state};
 use crate::session::failover::{
@@ -196,7 +195,7 @@ impl Routed {
 
     /// True if the session has more connections than its running request needs, and other sessions could use them.
     #[inline(always)]
-    pub(crate) fn has_spare_connection(&self, pool: &Pool) -> bool {
-        self.servers.may_have_spare_connection(&self.requests) && pool.settings.transaction_pooling
+    pub(crate) fn has_spare_connection(&self, ctx: &Ctx<'_>) -> bool {
+        self.servers.may_have_spare_connection(&self.requests) && ctx.pool.settings.shares(ctx.client.key())
     }
 }

@@ -52,7 +52,7 @@ pub(crate) fn plan_state(ctx: &mut Ctx<'_>, state: &ServerState) -> Option<u64> 
     let is_shared = ctx.routes.is_decided_by_catalog()
         && state.is_default_state(ctx)
         && !log::enabled(log::Level::Debug1);
-    if is_shared { ctx.shared.relations.state(&ctx.client.key().database) } else { None }
+    if is_shared { ctx.catalog_state() } else { None }
 }
 
 /// Returns the route of a plain statement for this session, if it follows from its cached plan.
@@ -117,7 +117,7 @@ pub(super) fn cache_plan(
     let group = with_routing_input(ctx, state, servers, None, |view, cluster, routes, catalog| {
         if matches!(route, CachedRoute::AnyNode { .. }) {
             let tables = route::tables_read(query, text, view, cluster, routes, catalog);
-            let slot = |name: &Name| segment.table_place(Some((&key.database, &name.name)));
+            let slot = |name: &Name| segment.table_place(Some((key.dbname(), &name.name)));
             query.plans.store_tables(tables.map(|tables| tables.iter().map(slot).collect()));
         }
         route::batch_group(query, text, view, cluster, routes, catalog)

@@ -82,7 +82,7 @@ impl Router {
         let application = ctx.client.application_name().unwrap_or_default();
         self.redirect_preference = route::preference(
             &ctx.shared.common.routes,
-            &ctx.client.key().user,
+            ctx.client.user(),
             &ctx.client.key().database,
             application,
         )

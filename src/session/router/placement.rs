@@ -293,7 +293,7 @@ pub(super) fn balanced_rule(requests: &Requests, earlier: u8) -> u8 {
 
 /// Lets a statement that a standby has rejected go to standbys again, if the catalog has changed.
 fn clear_outdated_rejection(ctx: &Ctx<'_>, query: &ParsedQuery) {
-    query.plans.expire_refusal(|| ctx.shared.relations.epoch(&ctx.client.key().database));
+    query.plans.expire_refusal(|| ctx.shared.relations.epoch(ctx.client.key().dbname()));
 }
 
 fn is_transaction_end(query: &ParsedQuery) -> bool {

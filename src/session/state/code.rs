@@ -95,7 +95,7 @@ impl ServerState {
             return Some(Vec::new());
         }
         let relations = self.relations(&mut ctx.shared.relations);
-        relations.catalog(&ctx.client.key().database, ctx.shared.now).left_state(access, name)
+        relations.catalog(ctx.client.key().dbname(), ctx.shared.now).left_state(access, name)
     }
 
     /// True if the statements certainly leave no state, or if that does not matter.
@@ -104,11 +104,11 @@ impl ServerState {
             return true;
         }
         let relations = self.relations(&mut ctx.shared.relations);
-        let state = relations.state(&ctx.client.key().database);
+        let state = relations.state(ctx.client.key().dbname());
         if query.plans.is_stateless(state) {
             return true;
         }
-        let catalog = relations.catalog(&ctx.client.key().database, ctx.shared.now);
+        let catalog = relations.catalog(ctx.client.key().dbname(), ctx.shared.now);
         let is_stateless = query.statements.iter().all(|one| {
             one.advisory.acquired == 0
                 && one.state_changes().next().is_none()

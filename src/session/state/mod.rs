@@ -434,7 +434,7 @@ impl ServerState {
         callback: impl FnOnce(&dyn Catalog) -> T,
     ) -> T {
         callback(
-            &self.relations(&mut ctx.shared.relations).catalog(&ctx.client.key().database, ctx.shared.now),
+            &self.relations(&mut ctx.shared.relations).catalog(ctx.client.key().dbname(), ctx.shared.now),
         )
     }
 
@@ -452,7 +452,7 @@ impl ServerState {
         let read_node = self.transaction_read_node(&ctx.routes).or(balance_node);
         let routes = &*ctx.routes;
         let WorkerState { relations, view: cluster, now, segment, .. } = &mut *ctx.shared;
-        let writes = SharedWrites { segment, database: &ctx.client.key().database, routes, view: cluster };
+        let writes = SharedWrites { segment, database: ctx.client.key().dbname(), routes, view: cluster };
         let tx = self.transaction.as_ref();
         let view = SessionView {
             load_balance_node: read_node,
@@ -467,7 +467,7 @@ impl ServerState {
             has_temp: &|name: &Name| self.temp_tables.has(name),
         };
         let relations = self.private_catalog.as_deref_mut().unwrap_or(relations);
-        let catalog = relations.catalog(&ctx.client.key().database, *now);
+        let catalog = relations.catalog(ctx.client.key().dbname(), *now);
         callback(&view, cluster, routes, &catalog)
     }
 }

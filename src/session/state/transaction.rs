@@ -340,7 +340,7 @@ impl ServerState {
         if !statement.creates_temp.is_empty() || all_own(&statement.drops) || all_own(&statement.written) {
             return;
         }
-        ctx.shared.relations.invalidate(&ctx.client.key().database);
+        ctx.shared.relations.invalidate(ctx.client.key().dbname());
         if self.transaction.is_some() {
             self.use_private_catalog(&ctx.shared.relations);
         }
@@ -438,7 +438,7 @@ impl ServerState {
         }
         if self.drop_private_catalog() {
             // Now other sessions see the changes, or they are rolled back.
-            ctx.shared.relations.invalidate(&ctx.client.key().database);
+            ctx.shared.relations.invalidate(ctx.client.key().dbname());
         }
         if tx.aborted.is_some() {
             self.restore_parameters(ctx);

@@ -110,7 +110,7 @@ impl WriteTracker {
 
     #[inline(never)]
     pub(crate) fn announce_commit(&self, ctx: &Ctx<'_>) {
-        let mut written = self.unfinished.unannounced.written(&ctx.client.key().database);
+        let mut written = self.unfinished.unannounced.written(ctx.client.key().dbname());
         let (segment, routes) = (&ctx.shared.segment, &ctx.routes);
         if routes.on_write == OnWrite::DmlAdaptiveGlobal {
             let now = clock::monotonic_micros();

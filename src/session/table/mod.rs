@@ -126,7 +126,7 @@ impl SessionTable {
 
     /// Applies a reloaded configuration.
     pub fn on_reload(&mut self, wire: &mut dyn Transport) {
-        self.slots.iter_mut().flatten().for_each(|it| it.client.on_reload(&self.shared));
+        self.slots.iter_mut().flatten().for_each(|it| it.client.on_reload(&mut self.shared));
         self.run_steps(wire, |_, _| true, |session, ctx| session.on_event(ctx, SessionEvent::Reload));
         self.leave_outdated_servers(wire);
         self.update_cluster_view(wire);
@@ -218,7 +218,7 @@ impl SessionTable {
 
     /// Opens the connections of `min_pool_size` for each user and database, with the login of one of their sessions.
     pub fn open_minimum(&mut self, wire: &mut dyn Transport) {
-        if self.pool.settings.budget.min_size == 0 {
+        if !self.pool.settings.budget.has_minimum() {
             return;
         }
         let view = &self.shared.view;
@@ -521,6 +521,7 @@ impl SessionTable {
     /// Ends this percentage of all sessions, each as soon as it is between transactions.
     pub fn drain(&mut self, wire: &mut dyn Transport, percent: u8) {
         self.shared.drained_percent = percent;
+        self.shared.ends_sessions = true;
         self.run_steps(wire, |_, it| it.session.is_drained(&it.client, percent), |_, _| {});
     }
 

@@ -213,7 +213,7 @@ fn apply_unknown_text(
         mark_begin(state, servers, Some(node));
     }
     state.add_pin(Some(Pin::new(PinCause::UnknownState, node, "unparsed statement")));
-    ctx.shared.relations.invalidate(&ctx.client.key().database);
+    ctx.shared.relations.invalidate(ctx.client.key().dbname());
 }
 
 /// Records parameters set by `set_config`. A value that only the server knows cannot be restored on other

@@ -8,7 +8,7 @@ use crate::session::halt::{ErrorReply, Halt, WaitFor};
 use crate::session::requests::Requests;
 use crate::session::servers::Servers;
 use crate::session::state::ServerState;
-use crate::shm::{Admission, FixedStr};
+use crate::shm::{Admission, database_id};
 use crate::sql::ParsedQuery;
 use crate::wire::backend::{self, Notice};
 
@@ -22,10 +22,10 @@ pub(crate) fn wait_for_exclusive_database(
 ) -> Result<(), Halt> {
     let statements = query.statements.iter().filter(|statement| !statement.is_forced);
     for database in statements.filter_map(|statement| statement.exclusive_database.as_deref()) {
-        let name: FixedStr<64> = database.into();
+        let id = database_id(database);
         let others =
-            ctx.shared.segment.count_sessions(|row| row.admission == Admission::In && row.database == name);
-        let others = others.saturating_sub(u64::from(ctx.client.key().database == database));
+            ctx.shared.segment.count_sessions(|row| row.admission == Admission::In && row.database_id == id);
+        let others = others.saturating_sub(u64::from(ctx.client.key().dbname() == database));
         if others == 0 || state.failed_on().is_some() {
             continue;
         }

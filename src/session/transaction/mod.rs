@@ -145,7 +145,7 @@ pub(crate) fn would_leave_snapshot(
     }
     let executed = state.executed_statement(requests, query);
     let statements = executed.as_ref().map_or(&query.statements, |executed| &executed.query().statements);
-    let catalog = ctx.shared.relations.catalog(&ctx.client.key().database, ctx.shared.now);
+    let catalog = ctx.shared.relations.catalog(ctx.client.key().dbname(), ctx.shared.now);
     let mut within = statements.iter().take_while(|statement| !statement.kind.ends_transaction());
     within.any(|statement| may_read_tables(statement.run_statement(), &catalog))
 }

@@ -6,6 +6,7 @@ mod pinned_sessions;
 mod position_queries;
 mod tasks;
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -42,6 +43,8 @@ pub struct WorkerState {
     pub worker: usize,
     /// Configuration of all sessions without parameters of their own.
     pub common: ActiveConfig,
+    /// Configurations of the rows in the table of databases that sessions have used.
+    row_configs: BTreeMap<usize, ActiveConfig>,
     pub segment: Segment,
     /// Group lock that separates snapshots and commits of `snapshot_isolation`.
     pub snapshot_lock: SnapshotLock,
@@ -63,6 +66,8 @@ pub struct WorkerState {
     pub tracer: Option<Tracer>,
     /// Percentage of the sessions that end as soon as they are between transactions.
     pub drained_percent: u8,
+    /// Some sessions may have to end between transactions: drained or outdated ones.
+    pub ends_sessions: bool,
     /// Time of the current event.
     pub now: Instant,
     pub clock: WorkerClock,
@@ -155,6 +160,8 @@ impl WorkerState {
             auth: LoginRules::default(),
             tracer: None,
             drained_percent: 0,
+            ends_sessions: false,
+            row_configs: BTreeMap::new(),
             now,
             // In shared memory, 0 means never.
             clock: WorkerClock { unix_now: 0, origin: now, origin_micros: 1 },
@@ -165,6 +172,18 @@ impl WorkerState {
             scratch: Scratch::default(),
             common: ActiveConfig::new(config),
         }
+    }
+
+    /// Replaces the configuration after a reload.
+    pub fn set_config(&mut self, config: Config) {
+        self.common = ActiveConfig::new(Rc::new(config));
+        self.row_configs.clear();
+    }
+
+    /// Returns the configuration of a row in the table of databases.
+    pub(crate) fn row_config(&mut self, row: usize) -> ActiveConfig {
+        let derive = || ActiveConfig::new(Rc::new(self.common.config.for_database_row(row)));
+        self.row_configs.entry(row).or_insert_with(derive).clone()
     }
 
     /// Returns the result that `micros` had this long ago.

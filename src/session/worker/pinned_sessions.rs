@@ -24,8 +24,10 @@ impl WorkerState {
             *known =
                 PinnedSessions { read_at: Some(now), sessions: pinned_sessions(&self.segment).collect() };
         }
-        let is_own =
-            |it: &&SessionReport| it.user.as_str() == key.user && it.database.as_str() == key.database;
+        let is_own = |it: &&SessionReport| {
+            (key.target.user.is_some() || it.user.as_str() == key.user)
+                && it.database.as_str() == key.database
+        };
         let sessions = known.sessions.iter().filter(is_own);
         let named = sessions
             .clone()

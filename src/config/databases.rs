@@ -1,0 +1,158 @@
+//! The table of databases (`database_nameN` and others): what the name that a client asks for stands for.
+
+use std::collections::{BTreeSet, HashSet};
+
+use super::load::ConfigBuilder;
+use super::param::Group;
+use super::table::of_group;
+use super::{Config, ConfigError, PerNode, PoolMode, ReadAfterWrite};
+
+/// Maximum number of rows.
+pub const MAX_DATABASES: usize = 4096;
+
+/// Name of the row for all names without a row of their own.
+pub const OTHER_DATABASES: &str = "*";
+
+/// Length to which PostgreSQL cuts the names of users and databases.
+const MAX_NAME: usize = 63;
+
+/// The properties of a database that cannot change during a session.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct DatabaseTarget {
+    /// Name on the servers.
+    pub dbname: String,
+    /// Server user of all clients.
+    pub user: Option<String>,
+    /// Runs on new server connections, and after their reset.
+    pub connect_query: Option<String>,
+    /// Whether sessions share server connections, if that differs from the common `pool_mode`.
+    pub shares_connections: Option<bool>,
+    pub is_read_only: bool,
+}
+
+impl DatabaseTarget {
+    /// Returns the properties of a database without a row.
+    pub fn plain(name: &str) -> DatabaseTarget {
+        DatabaseTarget { dbname: name.to_owned(), ..DatabaseTarget::default() }
+    }
+}
+
+impl Config {
+    /// True if clients can use only the names in the table.
+    pub fn has_database_table(&self) -> bool {
+        self.database_name.ids().next().is_some()
+    }
+
+    /// Returns the number of the row for the name that a client asks for.
+    pub fn find_database(&self, name: &str) -> Option<usize> {
+        let find = |wanted: &str| self.database_name.own_values().find(|(_, name)| *name == wanted);
+        find(name).or_else(|| find(OTHER_DATABASES)).map(|(row, _)| row)
+    }
+
+    /// Returns the name on the servers for the name that a client asks for.
+    pub fn real_database(&self, name: &str) -> String {
+        self.database_target(self.find_database(name), name).dbname
+    }
+
+    /// Returns what a name stands for in this row of the common configuration.
+    pub fn database_target(&self, row: Option<usize>, name: &str) -> DatabaseTarget {
+        let Some(row) = row else { return DatabaseTarget::plain(name) };
+        let text = |values: &PerNode<String>| Some(values.get(row).clone()).filter(|text| !text.is_empty());
+        let shares = self.database_pool_mode.own(row).map(|mode| self.shares_connections_in(*mode));
+        DatabaseTarget {
+            dbname: text(&self.database_dbname).unwrap_or_else(|| name.to_owned()),
+            user: text(&self.database_user),
+            connect_query: text(&self.database_connect_query),
+            shares_connections: shares.filter(|shares| *shares != self.shares_connections()),
+            is_read_only: *self.database_read_only.get(row),
+        }
+    }
+
+    /// Returns the configuration for the clients that ask for this name.
+    pub fn for_database(&self, name: &str) -> Config {
+        self.find_database(name).map_or_else(|| self.clone(), |row| self.for_database_row(row))
+    }
+
+    /// Returns the configuration in which the values of a row replace the common ones.
+    pub fn for_database_row(&self, row: usize) -> Config {
+        macro_rules! with {
+            ($( $common:ident = $own:ident ),*) => {
+                Config {
+                    database_row: Some(row),
+                    has_commit_readers: self.has_row_that_reads_commits(),
+                    $( $common: self.$own.own(row).unwrap_or(&self.$common).to_owned(), )*
+                    ..self.clone()
+                }
+            };
+        }
+        with!(
+            pool_mode = database_pool_mode,
+            default_pool_size = database_pool_size,
+            min_pool_size = database_min_pool_size,
+            reserve_pool_size = database_reserve_pool_size,
+            query_timeout = database_query_timeout,
+            transaction_timeout = database_transaction_timeout,
+            idle_transaction_timeout = database_idle_transaction_timeout,
+            query_wait_timeout = database_query_wait_timeout,
+            read_after_write = database_read_after_write
+        )
+    }
+
+    /// Returns `pool_mode` for the name that a client asks for.
+    pub fn pool_mode_of(&self, name: &str) -> PoolMode {
+        *self.find_database(name).and_then(|row| self.database_pool_mode.own(row)).unwrap_or(&self.pool_mode)
+    }
+
+    /// True if the sessions of any database may share server connections.
+    pub fn may_share_connections(&self) -> bool {
+        self.shares_connections()
+            || self.database_pool_mode.own_values().any(|(_, mode)| self.shares_connections_in(*mode))
+    }
+
+    fn has_row_that_reads_commits(&self) -> bool {
+        let mode = |row| *self.database_read_after_write.own(row).unwrap_or(&self.read_after_write);
+        self.database_name.ids().any(|row| mode(row) == ReadAfterWrite::Global)
+    }
+}
+
+/// Checks the name of a user or database for the parameter table.
+pub(super) fn check_name(name: &str) -> Result<String, String> {
+    match name.len() {
+        ..=MAX_NAME => Ok(name.to_owned()),
+        _ => Err(format!("a name has at most {MAX_NAME} bytes")),
+    }
+}
+
+/// Checks that each row is complete, and has a name of its own.
+pub(super) fn check(builder: &ConfigBuilder) -> Vec<ConfigError> {
+    let (config, mut names) = (&builder.config, HashSet::new());
+    let rows: BTreeSet<usize> =
+        of_group(Group::Databases).flat_map(|param| (param.field)(config).ids()).collect();
+    let check_row = |row: usize| {
+        let name = config.database_name.get(row);
+        let text = if name.is_empty() {
+            format!("database_name{row} is missing")
+        } else if !names.insert(name) {
+            format!("database_name{row}: \"{name}\" is in the table twice")
+        } else if config.database_user.get(row).is_empty() && !config.database_password.get(row).is_empty() {
+            format!("database_password{row} needs database_user{row}")
+        } else {
+            return None;
+        };
+        let place = of_group(Group::Databases).find_map(|param| builder.place_of(param.name, Some(row)));
+        Some(ConfigError { place: place.cloned(), text })
+    };
+    rows.into_iter().filter_map(check_row).collect()
+}
+
+#[test]
+fn incomplete_and_ambiguous_rows_are_errors() {
+    for (text, expected) in [
+        ("database_user7 = a", "database_name7 is missing"),
+        ("database_name0 = a\ndatabase_name900 = a", "database_name900: \"a\" is in the table twice"),
+        ("database_name0 = a\ndatabase_password0 = b", "database_password0 needs database_user0"),
+    ] {
+        let parsed = super::parse_text(text, "f".as_ref(), &|_| Err(std::io::ErrorKind::NotFound.into()));
+        assert_eq!(parsed.unwrap_err().errors[0].text, expected);
+    }
+}
