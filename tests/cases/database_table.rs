@@ -80,7 +80,8 @@ fn fixed_superuser_gives_no_rights_in_the_console() {
     let mut client = Client::connect(&balancer.target("a").with_user("ann"));
     assert_eq!(client.query_value("SHOW is_superuser"), "on");
     assert!(client.query(set).error().is_some());
-    assert_eq!(client.query("PGPOOL PAUSE").error_code(), "42501");
+    let error = client.query("PGPOOL PAUSE").error().unwrap();
+    assert!(error.message.contains("superuser"), "{error:?}");
     assert!(console(&balancer, "boss").query("SHOW CLIENTS").column("user").contains(&"ann".to_owned()));
 }
 

@@ -1,5 +1,7 @@
 //! The accounts with which pgbalancer logs in to the servers, and what their logins reveal.
 
+use std::collections::BTreeSet;
+
 use super::Problem;
 use super::server::{LoginFailure, Role, ServerFacts, psql};
 use crate::auth::pool_passwd::{self, PoolPasswd, Secret};
@@ -72,6 +74,15 @@ impl Accounts {
         if !config.auth_query.is_empty() {
             accounts.add(&passwords, &config.auth_user, "", &config.auth_dbname, "auth_user");
         }
+        let fixed = config.database_user.own_values().filter(|(_, user)| !user.is_empty());
+        let fixed: BTreeSet<_> = fixed.map(|(row, user)| (user, config.database_password.get(row))).collect();
+        accounts.0.extend(fixed.into_iter().map(|(user, password)| Account {
+            user: user.clone(),
+            secret: passwords.secret(user, password),
+            database: None,
+            source: "database_user",
+            node: None,
+        }));
         let mut users: Vec<&str> = passwords.users().collect();
         users.sort_unstable();
         for user in users {
@@ -122,7 +133,11 @@ pub(super) fn problems(launch: &Launch, config: &Config, facts: &[ServerFacts]) 
     for server in facts {
         let Some(backend) = backends.iter().find(|backend| backend.id == server.node) else { continue };
         for (account, failure) in &server.failed_logins {
-            problems.extend(problem(launch, backend, server, account, failure));
+            // The clients of a fixed server user need no role.
+            let is_only_client = account.source == "pool_passwd"
+                && config.database_user.ids().next().is_some()
+                && server.has_no_role(&account.user);
+            problems.extend(problem(launch, backend, server, account, failure).filter(|_| !is_only_client));
         }
     }
     problems
@@ -232,6 +247,7 @@ fn role_problem(server: &ServerFacts, account: &Account) -> Option<Problem> {
                 "remove {} from pool_passwd, or create the role on the primary: {create}",
                 account.user
             ),
+            "database_user" => format!("create it on the primary: {create}"),
             _ => format!("create it on the primary: {create} IN ROLE pg_monitor"),
         };
         return Some(Problem::new(format!("{of} does not exist on the servers"), fix));
