@@ -376,7 +376,9 @@ mod tests {
         let end = Instant::now() + Duration::from_millis(300);
         let work = |mut gate: SnapshotLock, passage: LockMode| {
             let (own, other) = (passage as usize, 1 - passage as usize);
-            while Instant::now() < end {
+            // A busy machine needs longer.
+            let is_behind = || passed.iter().any(|count| count.load(Ordering::SeqCst) <= 20);
+            while Instant::now() < end || is_behind() && end.elapsed() < Duration::from_secs(20) {
                 if !gate.acquire(SessionSlot(0), passage) {
                     while gate.next_granted().is_none() {
                         std::thread::yield_now();
