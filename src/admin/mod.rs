@@ -168,11 +168,14 @@ impl Context<'_> {
         self.session.is_none_or(|session| session.is_superuser)
     }
 
-    /// True if the request may show what this user does.
-    fn may_see(&self, user: &str) -> bool {
+    /// True if the request may show or end what this user does.
+    pub fn may_see(&self, user: &str) -> bool {
         let is_own =
             |own: RequestingSession| self.segment.session(own.slot.0, own.slot.1).user.as_str() == user;
-        self.is_privileged() || self.session.is_some_and(is_own)
+        // With a fixed server user, the client may only have the same name as a role.
+        let is_role =
+            self.config.database_row.is_none_or(|row| self.config.database_user.get(row).is_empty());
+        self.is_privileged() || is_role && self.session.is_some_and(is_own)
     }
 
     fn visible_config(&self) -> Cow<'_, Config> {

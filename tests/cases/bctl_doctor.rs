@@ -61,6 +61,14 @@ fn old_or_failing_auth_query_is_found() {
 }
 
 #[test]
+fn fixed_server_user_is_checked_instead_of_its_clients() {
+    let cluster = crate::harness::shared();
+    let conf = Conf::drop_in(cluster).with_data_directories(cluster).set("database_name0", "postgres");
+    let conf = conf.set("database_user0", "scram_user").set("pool_passwd", "pool_passwd");
+    expect(examine(conf, "no_role:TEXTx\nscram_user:TEXTwrong\n"), "(database_user)", "database_password");
+}
+
+#[test]
 fn running_program_names_its_file_and_state() {
     let conf =
         Conf::of(crate::harness::shared()).set("rest_api_enabled", "on").set("rest_api_trust_local", "off");

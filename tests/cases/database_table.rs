@@ -82,6 +82,9 @@ fn fixed_superuser_gives_no_rights_in_the_console() {
     assert!(client.query(set).error().is_some());
     let error = client.query("PGPOOL PAUSE").error().unwrap();
     assert!(error.message.contains("superuser"), "{error:?}");
+    let _role = Client::connect(&balancer.target("b").with_user("alice"));
+    let mut namesake = Client::connect(&balancer.target("a").with_user("alice"));
+    assert!(namesake.query("SHOW POOL_SESSIONS").succeeded().rows().is_empty());
     assert!(console(&balancer, "boss").query("SHOW CLIENTS").column("user").contains(&"ann".to_owned()));
 }
 

@@ -8,7 +8,6 @@ use crate::console::ConsoleResult;
 use crate::session::client::Ctx;
 use crate::session::halt::WaitFor;
 use crate::session::worker::WorkerTask;
-use crate::shm::FixedStr;
 
 /// A command that was sent to the supervisor.
 pub(crate) struct PendingCommand {
@@ -122,8 +121,8 @@ impl Caller {
         }
         let is_own = match command {
             Command::CancelSession { session } | Command::TerminateSession { session } => {
-                let user: FixedStr<64> = ctx.client.user().into();
-                admin::find_session(context.segment, *session).is_some_and(|(_, row)| row.user == user)
+                admin::find_session(context.segment, *session)
+                    .is_some_and(|(_, row)| context.may_see(row.user.as_str()))
             }
             _ => false,
         };
