@@ -8,6 +8,7 @@ mod activity;
 mod adaptive;
 mod blocked_statements;
 mod cache;
+mod cluster_move;
 mod columns;
 mod health;
 mod members;
@@ -35,6 +36,7 @@ pub use activity::{
 pub use adaptive::{AdaptiveReport, NodeScore, adaptive_report, scores_text};
 pub use blocked_statements::{BlockReport, StatementFingerprint, blocked_statements};
 pub use cache::{CacheReport, cache};
+pub use cluster_move::{Difference, MoveOptions, MoveReport};
 pub use health::{HealthReport, health};
 pub use members::{Instance, instances, own_member_name};
 pub use node_fault::NodeFault;

@@ -7,7 +7,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::blocked_statements::check_reason;
-use super::{AdminError, Context, SessionId, StatementFingerprint, find_session};
+use super::{AdminError, Context, MoveOptions, SessionId, StatementFingerprint, find_session};
 use crate::config::{Backend, ClusteringMode};
 use crate::recovery::{self, NodeStatuses};
 use crate::shm::NodeStatus;
@@ -56,6 +56,10 @@ pub enum Command {
     SetWeight { node: NodeId, weight: Weight },
     /// Reset adaptive load balancing.
     ResetAdaptive,
+    /// Start a move to another cluster, or its check.
+    Move(MoveOptions),
+    /// Undo the running move, unless it has switched.
+    CancelMove,
     /// Join (true) or leave the watchdog cluster, until the next start.
     SetWatchdog(bool),
     /// Run by all members of the watchdog cluster, including this one.
@@ -141,6 +145,7 @@ impl Command {
             Command::UnblockStatement { .. } => "UNBLOCK",
             Command::SetWeight { .. } => "WEIGHT",
             Command::ResetAdaptive => "AI",
+            Command::Move(_) | Command::CancelMove => "MOVE",
             Command::SetWatchdog(_) | Command::OnAllMembers(_) => "WATCHDOG",
         }
     }
@@ -229,6 +234,8 @@ impl fmt::Display for Command {
             Command::UnblockStatement { fingerprint } => write!(f, "unblock statement {fingerprint}"),
             Command::SetWeight { node, weight } => write!(f, "weight of node {node} {}", weight.value()),
             Command::ResetAdaptive => f.write_str("reset adaptive load balancing"),
+            Command::Move(options) => write!(f, "start a move{}", with(options.check, " (check only)")),
+            Command::CancelMove => f.write_str("cancel the move"),
             Command::SetWatchdog(true) => f.write_str("start the watchdog"),
             Command::SetWatchdog(false) => f.write_str("stop the watchdog"),
             Command::OnAllMembers(ClusterCommand::Reload) => {
@@ -354,6 +361,8 @@ pub fn check(command: &Command, context: &Context<'_>) -> Result<(), AdminError>
         | Command::ChangeDatabase { .. }
         | Command::UnblockStatement { .. }
         | Command::ResetAdaptive
+        | Command::Move(_)
+        | Command::CancelMove
         | Command::InvalidateCache => Ok(()),
         Command::SetWatchdog(_) | Command::OnAllMembers(_) if !context.config.use_watchdog => {
             Err(AdminError::NoWatchdog)

@@ -32,6 +32,8 @@ pub struct ClusterView {
     pub lacks_lease: bool,
     /// An operator has paused all new transactions.
     pub paused: bool,
+    /// The pause belongs to a move to another cluster. It lasts until this process has the new nodes.
+    pub is_moving: bool,
     /// Databases that operators have paused or closed for new clients.
     pub held_databases: Vec<DatabaseHold>,
     /// Statements that operators have blocked.
@@ -98,7 +100,8 @@ impl ClusterView {
         let lacks_lease = needs_lease && primary.is_none();
         // Without the hold, writes would go to the main node, which may be an old primary.
         let hold = if lacks_lease { QueryHold::Writes } else { segment.hold().0 };
-        let (paused, is_leased) = (segment.pause().is_some(), needs_lease && !lacks_lease);
+        let is_moving = segment.is_moving() || config.cluster_move.last_switch() < segment.last_switch();
+        let (paused, is_leased) = (is_moving || segment.pause().is_some(), needs_lease && !lacks_lease);
         let held_databases = segment.database_holds().collect();
         let blocked_statements = segment.blocked_statements().collect();
         let suspects = find_suspects(segment, &nodes);
@@ -111,6 +114,7 @@ impl ClusterView {
             is_leased,
             lacks_lease,
             paused,
+            is_moving,
             held_databases,
             blocked_statements,
         }

@@ -72,7 +72,7 @@ impl Config {
     }
 }
 
-fn set<T: Field>(field: &mut PerNode<T>, id: NodeId, value: Option<T>) {
+pub(super) fn set<T: Field>(field: &mut PerNode<T>, id: NodeId, value: Option<T>) {
     ConfigField::set(field, Some(id), value.map(|value| value.to_value()));
 }
 
@@ -105,7 +105,7 @@ pub fn read_nodes(path: &Path) -> Result<Vec<DiscoveredNode>, String> {
 
 /// Reads a file that no other user can have written: `work_dir` may be /tmp, and clients' passwords are sent to the
 /// servers that the file names.
-fn read_trusted(path: &Path) -> io::Result<Vec<u8>> {
+pub(super) fn read_trusted(path: &Path) -> io::Result<Vec<u8>> {
     let opened = File::open(path)?;
     let (info, directory) = (opened.metadata()?, path.parent().map(std::fs::metadata).transpose()?);
     let is_own = info.uid() == Uid::effective().as_raw()

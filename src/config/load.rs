@@ -45,7 +45,7 @@ pub fn load(path: &Path) -> Result<Loaded, InvalidConfig> {
     match read_file(path) {
         Ok(text) => {
             let mut loaded = parse(&text, path, &read_file)?;
-            let note = discovered::apply(&mut loaded.config);
+            let note = discovered::apply(&mut loaded.config).or(loaded.config.load_move());
             loaded.notes.extend(note);
             Ok(loaded)
         }

@@ -1,7 +1,8 @@
 //! Configuration parameters, all defined in one table. Loads, checks, reloads and shows them, and renders the
-//! sample file and the reference page. Only `load`, `reload`, `migrate` and `discovered` read files. Callers log the notes.
+//! sample file and the reference page. Only `load`, `reload`, `migrate`, `discovered` and `cluster_move` read files. Callers log the notes.
 
 mod check;
+mod cluster_move;
 mod databases;
 mod discovered;
 mod election;
@@ -41,6 +42,7 @@ use crate::tls::ServerTlsConfig;
 use crate::types::NodeId;
 
 pub use check::MIN_JWT_SECRET_LENGTH;
+pub use cluster_move::{ClusterMove, MoveNode, MoveStage, read_move_file, write_move};
 pub use databases::{DatabaseTarget, MAX_DATABASES, OTHER_DATABASES};
 pub use discovered::{DiscoveredNode, read_nodes, write_nodes};
 pub use enums::*;

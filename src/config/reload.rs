@@ -37,9 +37,11 @@ pub fn reload(running: &Config, path: &Path) -> Result<Reloaded, InvalidConfig> 
     load::load(path).map(|loaded| merge(running, loaded))
 }
 
-fn merge(running: &Config, loaded: Loaded) -> Reloaded {
+fn merge(running: &Config, mut loaded: Loaded) -> Reloaded {
+    // The file of the move may be gone.
+    loaded.config.apply_move(&running.cluster_move);
     let mut result = Reloaded {
-        config: running.clone(),
+        config: Config { cluster_move: loaded.config.cluster_move.clone(), ..running.clone() },
         notes: loaded.notes,
         changed: Vec::new(),
         needs_restart: Vec::new(),

@@ -31,6 +31,8 @@ macro_rules! parameters {
             pub database_row: Option<usize>,
             /// The sessions of some row must see the commits of this one (`read_after_write = global`).
             pub has_commit_readers: bool,
+            /// The last move to another cluster.
+            pub cluster_move: Box<super::ClusterMove>,
             $($( #[doc = $about] pub $name: $type, )*)*
         }
 
@@ -52,6 +54,7 @@ macro_rules! parameters {
                     own_member: 0,
                     database_row: None,
                     has_commit_readers: false,
+                    cluster_move: Box::default(),
                     $($( $name: start(&$spec), )*)*
                 }
             }
@@ -556,6 +559,8 @@ parameters! {
             "Maximum time that a statement waits during a pause; 0 means no limit (pgbalancer only).";
         max_pause_duration: Option<Duration> = seconds(600, 0, INT_MAX), Reload,
             "Time after which a forgotten pause ends by itself; 0 means never (pgbalancer only).";
+        cluster_move_target: Vec<String> = list("", ','), Reload,
+            "Servers for bctl cluster move as host:port, the primary first (pgbalancer only).";
     }
     Recovery {
         recovery_user: String = text(""), Reload,

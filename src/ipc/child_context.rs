@@ -126,6 +126,7 @@ impl ChildContext {
     /// The supervisor reads the same file and reports its errors.
     pub fn reload(&mut self) {
         crate::log!(Debug1, "reloading config file");
+        self.config.load_move();
         if let Ok(reloaded) = config::reload(&self.config, &self.config_path) {
             self.config = reloaded.config;
             crate::log::configure(crate::config::log_settings(&self.config, self.debug));

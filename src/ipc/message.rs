@@ -7,10 +7,11 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 pub use crate::admin::StopMode;
-use crate::admin::{DatabaseChange, ReloadReport, SessionId, StatementFingerprint, Weight};
+use crate::admin::{DatabaseChange, MoveOptions, ReloadReport, SessionId, StatementFingerprint, Weight};
 use crate::cluster::failover;
 use crate::cluster::probe::succession::Record;
 use crate::cluster::shared_settings::{Setting, Version};
+use crate::config::ClusterMove;
 use crate::pool::{IdleFilter, YieldRequest};
 use crate::shm::EventNote;
 use crate::sys::socket::{receive_packet, send_packet};
@@ -20,6 +21,9 @@ use crate::watchdog::payload::Proposal;
 
 /// Name of the channel process in the table of roles.
 pub const CHANNEL: &str = "member_channel";
+
+/// Name of the move process in the table of roles.
+pub const MOVE_PROCESS: &str = "cluster_move";
 
 /// Requests of a child.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -98,6 +102,8 @@ pub enum Request {
     },
     /// Forget what adaptive routing has learned.
     ResetAdaptive,
+    /// A step of a move to another cluster.
+    Move(MoveRequest),
     /// Make the watchdog process join (true) or leave the watchdog cluster.
     SetWatchdogMembership(bool),
     /// Execute this here and on all other members of the watchdog cluster.
@@ -114,6 +120,19 @@ pub enum Request {
     NoteEvent(EventNote),
     /// Keep this record of the replication check for the next failover. Not answered.
     NoteRecord(Box<Record>),
+}
+
+/// Requests about a move to another cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MoveRequest {
+    /// Pass the command of an operator to the move process.
+    Start(MoveOptions),
+    /// Undo the running move, unless it has switched.
+    Cancel,
+    /// Put a stage in force here. The answer is `Draining` until this member is ready for the next one.
+    Adopt(Box<ClusterMove>),
+    /// The same on all other members.
+    Share(Box<ClusterMove>),
 }
 
 /// The reply to a request.
@@ -188,6 +207,10 @@ pub enum ChildCommand {
     YieldConnections(YieldRequest),
     /// Cancel what the session with this process ID, if it is here, runs on nodes other than that of the process.
     CancelOnOtherNodes(i32),
+    /// For the move process: begin a check or a move.
+    StartMove(MoveOptions),
+    /// For the move process: undo the move, unless it has switched.
+    CancelMove,
     /// Exit, unless a client has connected.
     ExitIfIdle,
     /// Close this percentage of all sessions, each between two transactions.

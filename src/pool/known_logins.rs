@@ -106,6 +106,11 @@ impl ServerConn {
 }
 
 impl Pool {
+    /// Forgets what the servers have reported, such as their version.
+    pub fn forget_logins(&mut self) {
+        self.logins.known.clear();
+    }
+
     /// Returns the ID of the login that a new connection for this request would have.
     pub fn login_id(&self, node: NodeId, key: &Key, request: CheckoutRequest<'_>) -> LoginId {
         let Some((segment, _)) = self.shared_rows else { return LoginId::default() };

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use crate::admin::{self, Actor, AdminError, Command, ReloadReport};
 use crate::cluster::failover;
 use crate::config::Config;
+use crate::ipc::message::MoveRequest;
 use crate::supervisor::{Answer, Request, ToSupervisor};
 
 /// Time limit for the supervisor's answer, in addition to the time that it waits for transactions.
@@ -158,6 +159,8 @@ fn request(command: &Command) -> Option<Request> {
         Command::UnblockStatement { fingerprint } => Request::UnblockStatement(fingerprint),
         Command::SetWeight { node, weight } => Request::SetWeight { node, weight },
         Command::ResetAdaptive => Request::ResetAdaptive,
+        Command::Move(ref options) => Request::Move(MoveRequest::Start(options.clone())),
+        Command::CancelMove => Request::Move(MoveRequest::Cancel),
         Command::SetWatchdog(on) => Request::SetWatchdogMembership(on),
         Command::OnAllMembers(what) => Request::ClusterCommand(what),
         Command::InvalidateCache => Request::InvalidateCache,

@@ -3,6 +3,7 @@
 mod background_tasks;
 mod channel;
 mod check_login;
+mod cluster_move;
 mod commands;
 mod delay_source;
 mod discovery;
@@ -126,6 +127,20 @@ pub const CHILD_PROCESSES: &[Role] = &[
         outlives_supervisor: false,
         clear: |_, _| {},
         run: channel::run,
+    },
+    Role {
+        process: crate::ipc::message::MOVE_PROCESS,
+        label: "cluster move",
+        title: "cluster move",
+        indexes: |config| {
+            (0..usize::from(!config.cluster_move_target.is_empty() || config.cluster_move.is_open()))
+                .collect()
+        },
+        listener_purpose: None,
+        is_logger: false,
+        outlives_supervisor: false,
+        clear: |segment, _| segment.set_move_command(false),
+        run: cluster_move::run,
     },
     Role {
         process: "discovery",

@@ -141,6 +141,10 @@ impl Check {
         self.round = None;
         self.is_round_requested = true;
         let config = &self.context.config;
+        if self.context.segment.is_switch_unchecked() {
+            self.tracker = Tracker::default();
+            self.context.segment.forget_cluster();
+        }
         if has_roles(config) && config.sr_check_user.is_empty() {
             log::Line::new(
                 log::Level::Warning,
@@ -298,6 +302,7 @@ impl Check {
         self.save_record();
         self.apply(findings);
         self.learn_position(&nodes, current);
+        self.context.segment.set_checked_switch(self.context.config.cluster_move.last_switch());
     }
 
     /// Passes the record on before a new primary is announced. Only a failover by SQL needs the positions in it.

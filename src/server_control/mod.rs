@@ -167,6 +167,6 @@ fn is_in_recovery(client: &mut Client) -> Result<bool, ClientError> {
 
 /// Quotes a text for SQL. Unlike `sql::quote_literal`, the result is a constant in any encoding, as ALTER SYSTEM
 /// and COPY require.
-fn constant(text: &str) -> String {
+pub(crate) fn constant(text: &str) -> String {
     format!("E'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
 }

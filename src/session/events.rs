@@ -116,6 +116,21 @@ impl Session {
         }
     }
 
+    /// Ends the session if its client knows something that is wrong for the new cluster of a move.
+    pub(super) fn on_cluster_moved(&mut self, ctx: &mut Ctx<'_>, changed_types: &[String]) {
+        let has_changed = changed_types.iter().any(|name| name == ctx.client.key().dbname());
+        let detail = match &mut self.kind {
+            SessionKind::Routed(session) if has_changed || session.has_user_type_parameters() => {
+                "Types have other OIDs there, and the client may have cached the old ones."
+            }
+            SessionKind::Routed(session) => return session.forget_commit_position(),
+            SessionKind::Walsender(_) => "WAL positions and replication slots are not valid there.",
+            _ => return,
+        };
+        let text = "terminating connection because the database has moved to another cluster";
+        ctx.fatal_with("57P01", text, Some(detail), Some("Connect again."));
+    }
+
     /// Continues without a node that has become suspect, if that is harmless.
     pub(super) fn leave_suspect_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
         let can_leave = match &mut self.kind {

@@ -147,8 +147,10 @@ pub(super) const LAST_WRITE: usize = DRAINING + 1;
 
 /// Words of [`super::lease`].
 pub(super) const LEASE_AT: usize = LAST_WRITE + 1;
+/// Words of [`super::cluster_move`].
+pub(super) const MOVE_AT: usize = LEASE_AT + super::lease::WORDS;
 
-const EPOCHS_AT: usize = LEASE_AT + super::lease::WORDS;
+const EPOCHS_AT: usize = MOVE_AT + super::cluster_move::WORDS;
 /// Catalog epochs; databases with the same hash share one.
 pub(super) const EPOCHS: usize = 64;
 

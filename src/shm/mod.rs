@@ -8,6 +8,7 @@ mod auth_throttle;
 mod batch_obstacle;
 mod blocked_statements;
 mod catalog_cache;
+mod cluster_move;
 mod commit_log;
 mod counters;
 mod database_holds;

@@ -152,6 +152,7 @@ impl Supervisor {
             }
         }
         loop {
+            self.follow_move();
             self.adjust_spare_workers(Instant::now());
             self.fork_due();
             self.log_started();
@@ -232,6 +233,7 @@ impl Supervisor {
             self.failover.due(),
             self.next_lease_check(),
             self.pause.due(),
+            self.next_move_check(),
             self.shared_commands.due(),
             self.forwarded.next_timeout(),
             self.adaptive_state.due(),
@@ -470,6 +472,7 @@ impl Supervisor {
                 self.send_session_command(id, request)
             }
             Request::Pause => return self.pause(),
+            Request::Move(request) => return self.handle_move_request(request),
             Request::Resume => self.resume(),
             Request::ChangeDatabase { .. }
             | Request::BlockStatement { .. }

@@ -68,16 +68,19 @@ impl Supervisor {
             _ => return self.handle(request, pid),
         };
         match outcome {
-            Outcome::Answered(Answer::Done) => {
-                self.shared_commands.count += 1;
-                self.share(FIRST_TICKET + self.shared_commands.count, request)
-            }
+            Outcome::Answered(Answer::Done) => self.share_new(request),
             Outcome::Deferred(ticket) => {
                 self.shared_commands.local.push((ticket, request));
                 outcome
             }
             Outcome::Answered(_) => outcome,
         }
+    }
+
+    /// Passes a request that has no ticket yet to the other members.
+    pub(super) fn share_new(&mut self, request: Request) -> Outcome {
+        self.shared_commands.count += 1;
+        self.share(FIRST_TICKET + self.shared_commands.count, request)
     }
 
     fn share(&mut self, ticket: Ticket, request: Request) -> Outcome {

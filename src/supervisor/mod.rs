@@ -5,6 +5,7 @@
 
 mod adaptive_state;
 mod blocked_statements;
+mod cluster_move;
 mod config_files;
 mod database_holds;
 mod event_loop;

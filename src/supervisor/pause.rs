@@ -75,6 +75,9 @@ impl Supervisor {
         if self.segment.pause().is_none() {
             return Answer::Refused("nothing is paused".to_owned());
         }
+        if !self.segment.is_paused_by_operator() {
+            return Answer::Refused("the pause belongs to a move: see bctl cluster status".to_owned());
+        }
         self.end_pause("requested by an operator");
         Answer::Done
     }
@@ -91,6 +94,15 @@ impl Supervisor {
     pub(super) fn refuse_failover_in_pause(&mut self, request: &failover::Request) -> Option<Answer> {
         if matches!(request, failover::Request::Report(_)) && self.segment.pause().is_some() {
             return Some(Answer::Refused("no server is changed during a pause".to_owned()));
+        }
+        let changes_roles = matches!(
+            request,
+            failover::Request::Promote { .. }
+                | failover::Request::Detach { .. }
+                | failover::Request::ForceDetach { .. }
+        );
+        if changes_roles && self.segment.is_moving() {
+            return Some(Answer::Refused("a move to another cluster is in progress".to_owned()));
         }
         let (failover::Request::Failed { node, reason, cause }
         | failover::Request::FailureConfirmed { node, reason, cause }) = request
@@ -110,6 +122,13 @@ impl Supervisor {
     }
 
     fn set_paused(&mut self, paused: bool, reason: &str) {
+        self.segment.set_paused_by_operator(paused);
+        self.update_pause(reason);
+    }
+
+    /// Holds the sessions as long as an operator or a move needs that.
+    pub(super) fn update_pause(&mut self, reason: &str) {
+        let paused = self.segment.is_paused_by_operator() || self.segment.is_moving();
         let mut last_generation = self.segment.generation();
         if self.segment.pause().is_some() != paused {
             self.segment.set_paused(paused);

@@ -18,7 +18,7 @@ use super::upgrade::{InheritedFds, Predecessor, Program, ServiceOwner, SharedMem
 use crate::auth::hba;
 use crate::auth::{pool_key, scram, server_password};
 use crate::cluster::probe::succession::Record;
-use crate::config::{self, Config, IoMethod, MemqcacheMethod};
+use crate::config::{self, Config, IoMethod, MemqcacheMethod, MoveStage};
 use crate::ipc::child_context::AccessConfig;
 use crate::ipc::child_context::Files;
 use crate::log;
@@ -136,7 +136,8 @@ fn prepare(
     // exist.
     let status_file = StatusFile::new(&config, launch);
     scram::set_mock_secret(scram_salts::secret(&status_file.sibling_path(scram_salts::NAME)));
-    let saved = status_file.load(launch.discard_status);
+    // After a crash in a move, the file may describe the old cluster.
+    let saved = status_file.load(launch.discard_status || config.cluster_move.stage == MoveStage::Switched);
     let (segment, memory) = SharedMemory::create(sizes(&config))
         .map_err(|error| fatal("could not create the shared memory segment", error))?;
     server_password::share_results(segment);

@@ -306,6 +306,8 @@ pub fn success_result(command: &Command) -> ActionResult {
         Command::BlockStatement { fingerprint, .. } => format!("Statement {fingerprint} blocked"),
         Command::UnblockStatement { fingerprint } => format!("Statement {fingerprint} unblocked"),
         Command::SetWeight { weight, .. } => format!("Node weight set to {}", weight.value()),
+        Command::Move(_) => return accepted_result(command),
+        Command::CancelMove => "The move is undone unless it has switched".to_owned(),
         Command::ResetAdaptive => "Adaptive load balancing data reset".to_owned(),
         Command::SetWatchdog(true) => "Watchdog started successfully".to_owned(),
         Command::SetWatchdog(false) => "Watchdog stopped successfully".to_owned(),
@@ -318,6 +320,7 @@ pub fn success_result(command: &Command) -> ActionResult {
 pub fn accepted_result(command: &Command) -> ActionResult {
     let message = match command {
         Command::Pause => AdminError::Draining.to_string(),
+        Command::Move(_) => "Comparison of the clusters started".to_owned(),
         _ => "Node recovery initiated".to_owned(),
     };
     ActionResult { message, status: "accepted" }

@@ -11,8 +11,8 @@ use super::error::ApiError;
 use super::event::EventList;
 use super::request::{MatchedEndpoint, Method};
 use super::{ReportContext, history, members, metrics, report};
-use super::{blocked_statements, body};
-use crate::admin::{Command, RouteReport, TrafficReport};
+use super::{blocked_statements, body, cluster_move};
+use crate::admin::{Command, MoveOptions, MoveReport, RouteReport, TrafficReport};
 use crate::api::json::{self, request_schema, schema};
 use crate::config::ParamDescription;
 
@@ -306,6 +306,7 @@ pub static ENDPOINTS: &[Endpoint] = &[
     report!("/api/v1/ai-stats", "State of adaptive load balancing.", report::adaptive, body::Adaptive)
         .with_aliases(&["/api/ai-stats", "/api/v1/ai/stats"]),
     report!("/api/v1/members", "Instances that act as one.", members::members, members::Members),
+    report!("/api/v1/cluster/move", "Progress of the last move to another cluster.", cluster_move::report, MoveReport),
     report!("/api/v1/watchdog/info", "Watchdog cluster and its members.", report::watchdog_info, body::WatchdogInfo),
     report!("/api/v1/watchdog/status", "Watchdog status.", report::watchdog_status, body::WatchdogStatus),
     report!("/api/v1/mqtt", "State of the MQTT client, and its topics.", report::mqtt, body::Mqtt)
@@ -437,6 +438,12 @@ pub static ENDPOINTS: &[Endpoint] = &[
             action::reload,
         )
     },
+    Endpoint {
+        status: 202,
+        ..Endpoint::post("/api/v1/cluster/move", "Starts a move to `cluster_move_target`.", cluster_move::start)
+    }
+    .with_body(request_schema::<MoveOptions>),
+    Endpoint::post("/api/v1/cluster/move/cancel", "Undoes the running move, unless it has switched.", cluster_move::cancel),
     Endpoint::post("/api/v1/control/logrotate", "Rotates the log file.", action::rotate_log),
     Endpoint::post("/api/v1/control/stop", "Stops pgbalancer.", action::stop).with_body(request_schema::<StopBody>),
     Endpoint::post("/api/v1/cache/invalidate", "Clears the query cache.", action::invalidate_cache),

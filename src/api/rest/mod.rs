@@ -10,6 +10,7 @@ mod alert_metrics;
 pub mod authorization;
 mod blocked_statements;
 mod body;
+mod cluster_move;
 mod dashboard;
 pub mod endpoints;
 mod error;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use serde_json::Number;
 
-use crate::admin::{MAX_WEIGHT, Weight};
+use crate::admin::{Difference, MAX_WEIGHT, Weight};
 
 /// Version text after the program name.
 pub(super) const VERSION: &str = concat!("(pgbalancer) ", env!("CARGO_PKG_VERSION"));
@@ -140,6 +140,11 @@ pub(super) enum Command {
     },
     /// Show the instances that act as one
     Members,
+    /// Move all clients to another cluster, for example for a major upgrade
+    Cluster {
+        #[command(subcommand)]
+        command: Cluster,
+    },
     /// Show, start or stop the watchdog
     Watchdog {
         #[command(subcommand)]
@@ -209,6 +214,24 @@ pub(super) enum Command {
         #[command(subcommand)]
         command: Option<Mqtt>,
     },
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Cluster {
+    /// Switch to the servers in cluster_move_target, which subscribe to the current primary
+    Move {
+        /// Only compare the clusters, and name what would be lost
+        #[arg(long)]
+        check: bool,
+        /// Move despite these kinds of differences
+        #[arg(long, value_name = "KINDS", value_delimiter = ',')]
+        accept: Vec<Difference>,
+        /// Undo the move if clients have waited for this long [default: 10]
+        #[arg(long, value_name = "SECONDS")]
+        timeout: Option<u16>,
+    },
+    /// Show the last move, and wait for its end
+    Status,
 }
 
 #[derive(Debug, Subcommand)]

@@ -8,6 +8,7 @@ mod aliases;
 mod api;
 mod args;
 mod client;
+mod cluster;
 mod columns;
 mod confirm;
 mod doctor;
@@ -125,6 +126,7 @@ fn run_command(command: Command, settings: &Settings, out: Output, joined: bool)
             Some(Statements::Unblock { statement }) => action::unblock(&mut api()?, out, &statement)?,
             Some(Statements::Blocked) | None => report::list(&mut api()?, out, &columns::BLOCKED)?,
         },
+        Command::Cluster { command } => return cluster::run(&mut api()?, out, command),
         Command::Members => report::list(&mut api()?, out, &columns::INSTANCES)?,
         Command::Locks => report::locks(&mut api()?, out)?,
         Command::Cache { command } => match command {

@@ -13,6 +13,7 @@ use super::{Channel, INTERVAL};
 use crate::admin::{DatabaseChange, Instance, SessionId};
 use crate::cluster::failover::Request::{Attach, Detach, ForceDetach};
 use crate::cluster::shared_settings::Setting;
+use crate::ipc::message::MoveRequest;
 use crate::supervisor::{Answer, Request};
 use crate::sys::clock;
 
@@ -29,6 +30,7 @@ impl Channel {
             Request::TerminateSession(id) => {
                 return self.command_session(id, Call::TerminateSession(id)).await;
             }
+            Request::Move(MoveRequest::Share(record)) => return self.share_move(record).await,
             Request::Pause | Request::Resume => (Some(Setting::Pause), None),
             Request::BlockStatement { fingerprint, .. } | Request::UnblockStatement(fingerprint) => {
                 (Some(Setting::Blocked(fingerprint.0)), None)
@@ -76,7 +78,7 @@ impl Channel {
     }
 
     /// Makes a call that each member must confirm. The error names those that have not.
-    async fn call_all(&self, call: &Call, is_asked: fn(&Peer) -> bool) -> Result<Answer, String> {
+    pub(super) async fn call_all(&self, call: &Call, is_asked: fn(&Peer) -> bool) -> Result<Answer, String> {
         let (mut answer, mut failures) = (Answer::Done, Vec::new());
         for (member, reply) in self.call_members(call, is_asked).join_all().await {
             match reply {
@@ -94,7 +96,7 @@ impl Channel {
     }
 
     /// True if the members that a command skips as lost may have a leader of their own.
-    fn is_isolated(&self) -> bool {
+    pub(super) fn is_isolated(&self) -> bool {
         let peers = self.peers.borrow();
         let skipped = peers.values().filter(|peer| peer.is_silent() && !peer.is_expected());
         self.own.get().is_none() || 2 * skipped.count() > peers.len()

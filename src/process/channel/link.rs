@@ -14,13 +14,14 @@ use tokio_openssl::SslStream;
 
 use crate::admin::{Instance, SessionId};
 use crate::cluster::shared_settings::{Setting, Version};
+use crate::config::ClusterMove;
 use crate::tls::SharedKey;
 
 /// Time limit for a handshake, and for a call.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum bytes of a call.
-const MAX_CALL: usize = 8 << 10;
+const MAX_CALL: usize = 64 << 10;
 
 /// Request to another member. The reply is an `Answer`, unless noted.
 #[derive(Clone, Serialize, Deserialize)]
@@ -45,6 +46,7 @@ pub(super) enum Call {
     KillDatabase(String),
     ReconnectDatabase(String),
     InvalidateCache,
+    Move(Box<ClusterMove>),
 }
 
 impl Call {

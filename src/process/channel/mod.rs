@@ -3,6 +3,7 @@
 //!
 //! The election supplies the list of members. Each member asks each other one for its status; no statement waits for that.
 
+mod cluster_move;
 mod commands;
 mod link;
 mod peers;
@@ -21,6 +22,7 @@ use tokio::task::{LocalSet, spawn_local};
 
 use crate::admin::Instance;
 use crate::cluster::shared_settings::SharedSettings;
+use crate::config::ClusterMove;
 use crate::shm::{Segment, UsageKey};
 use crate::supervisor::{Answer, ChildCommand, ChildContext, FromSupervisor, NO_RESTART, Request};
 use crate::sys::async_fd::watch;
@@ -49,6 +51,8 @@ struct Channel {
     /// Connections of the other members, as last written to shared memory.
     usage: RefCell<Option<BTreeMap<UsageKey, u32>>>,
     settings: RefCell<SharedSettings>,
+    /// The latest move that another member has reported.
+    latest_move: RefCell<Box<ClusterMove>>,
     /// Held while settings are adopted, so that these do not count as changes of this member.
     adoption: Mutex<()>,
     /// Receivers of the supervisor's answers, in the order of the requests.
@@ -100,6 +104,7 @@ impl Channel {
             busy_until: Cell::default(),
             usage: RefCell::default(),
             settings: RefCell::new(SharedSettings::new(settings::in_force(&context))),
+            latest_move: RefCell::default(),
             adoption: Mutex::default(),
             answers: RefCell::default(),
             cancels: RefCell::default(),
@@ -139,8 +144,9 @@ impl Channel {
             self.follow_member_list();
             self.publish();
             let has_met_all = self.has_met_all();
+            let has_followed = self.synchronize_move().await;
             self.synchronize_settings().await;
-            if has_met_all {
+            if has_met_all && has_followed {
                 self.segment.end_joining();
             }
             tokio::time::sleep(INTERVAL).await;

@@ -14,6 +14,7 @@ use super::link::{Call, Link};
 use super::{Channel, INTERVAL};
 use crate::admin::{self, Instance};
 use crate::cluster::shared_settings::Entries;
+use crate::config::ClusterMove;
 use crate::log::{Level, Line};
 use crate::shm::{Admission, LimitShare, MAX_MEMBERS, PeerView, SessionStatus, UsageKey};
 use crate::sys::{clock, process, signals};
@@ -48,6 +49,8 @@ pub(super) struct Status {
     usage: BTreeMap<UsageKey, u32>,
     /// Empty if nothing has changed since the last call on this connection.
     pub(super) settings: Entries,
+    /// Also sent only after a change.
+    pub(super) cluster_move: Option<Box<ClusterMove>>,
 }
 
 /// Tables and catalogs that have changed since the last call on this connection.
@@ -208,11 +211,11 @@ impl Channel {
             let asked_at = clock::monotonic_micros();
             self.ask_for_changes(&mut link).await?;
             self.on_status(member, link.call(&Call::Status).await?, asked_at);
-            for _ in 1..calls {
+            for _ in (1..calls).take_while(|_| !self.segment.is_moving()) {
                 sleep(INTERVAL / calls).await;
                 self.ask_for_changes(&mut link).await?;
             }
-            sleep(INTERVAL / calls).await;
+            sleep(self.segment.lease_interval(INTERVAL / calls)).await;
         }
     }
 
@@ -227,6 +230,11 @@ impl Channel {
 
     fn on_status(&self, member: &Instance, mut status: Status, asked_at: u64) {
         self.settings.borrow_mut().merge(std::mem::take(&mut status.settings));
+        if let Some(record) =
+            status.cluster_move.take().filter(|it| it.version() > self.latest_move.borrow().version())
+        {
+            self.latest_move.replace(record);
+        }
         let mut peers = self.peers.borrow_mut();
         let Some(peer) = peers.get_mut(member.name.as_str()) else { return };
         if peer.failure.take().is_some() || peer.row.is_none() {
@@ -278,6 +286,7 @@ impl Channel {
             lost: peers.iter().filter(|(_, peer)| peer.is_lost()).map(|(name, _)| name.clone()).collect(),
             usage,
             settings: Entries::new(),
+            cluster_move: None,
         }
     }
 

@@ -16,6 +16,7 @@ use super::sessions::SessionList;
 use super::{Channel, INTERVAL};
 use crate::admin::{DatabaseChange, Instance};
 use crate::cluster::failover;
+use crate::ipc::message::MoveRequest;
 use crate::process::watchdog::listen_for_members;
 use crate::shm::NodeStatus;
 use crate::supervisor::{Answer, Request, Ticket};
@@ -75,12 +76,15 @@ impl Channel {
     }
 
     async fn serve(&self, mut link: Link) -> io::Result<()> {
-        let (mut markers, mut revision) = (Vec::new(), 0);
+        let (mut markers, mut revision, mut sent_move) = (Vec::new(), 0, Default::default());
         loop {
             match link.next_call().await? {
                 Call::Status => {
                     let mut status = self.status();
                     status.settings = self.settings.borrow().entries_since(&mut revision);
+                    status.cluster_move = Some(&self.context.borrow().config.cluster_move)
+                        .filter(|it| std::mem::replace(&mut sent_move, it.version()) != it.version())
+                        .cloned();
                     link.send(&status).await?;
                 }
                 Call::Changes => {
@@ -122,6 +126,7 @@ impl Channel {
             Call::ReconnectDatabase(database) => {
                 Request::ChangeDatabase { database, change: DatabaseChange::Reconnect }
             }
+            Call::Move(record) => Request::Move(MoveRequest::Adopt(record)),
             Call::InvalidateCache => Request::InvalidateCache,
             Call::Status | Call::Changes | Call::Sessions => {
                 return Answer::Refused("not a command".to_owned());

@@ -12,7 +12,7 @@ pub(super) fn in_force(ChildContext { segment, config, .. }: &ChildContext) -> I
         .blocked_statements()
         .map(|row| (Setting::Blocked(row.fingerprint), row.reason.to_string()))
         .collect();
-    let mut switches = vec![(Setting::Pause, segment.pause().is_some())];
+    let mut switches = vec![(Setting::Pause, segment.is_paused_by_operator())];
     for hold in segment.database_holds() {
         switches.push((Setting::PausedDatabase(hold.database.to_string()), hold.is_paused));
         switches.push((Setting::DisabledDatabase(hold.database.to_string()), hold.is_disabled));

@@ -180,7 +180,7 @@ impl WatchdogProcess {
 
     fn run(&mut self) -> io::Result<()> {
         loop {
-            self.net.wait(Some(TICK))?;
+            self.net.wait(Some(self.context.segment.lease_interval(TICK)))?;
             let now = Instant::now();
             // Before any packet: the leader's statuses are compared with them, and other members ask for them.
             self.update_node_statuses();

@@ -48,7 +48,7 @@ pub(super) fn run(context: ChildContext) -> io::Result<()> {
     while election.process_commands() {
         election.advance();
         let fds = [election.signals.as_fd(), election.context.supervisor.as_fd(), election.requests.as_fd()];
-        if poll::readable(fds, Some(TICK))?[2] {
+        if poll::readable(fds, Some(election.context.segment.lease_interval(TICK)))?[2] {
             election.requests.drain();
         }
     }

@@ -145,6 +145,8 @@ impl Worker {
                     ChildCommand::CheckNodes
                     | ChildCommand::AcceptPrimary(_)
                     | ChildCommand::StopRecording
+                    | ChildCommand::StartMove(_)
+                    | ChildCommand::CancelMove
                     | ChildCommand::Propose(_)
                     | ChildCommand::Share(..)
                     | ChildCommand::SetWatchdogMembership(_)

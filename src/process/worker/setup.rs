@@ -100,7 +100,12 @@ impl Worker {
     ///
     /// The content of invalid files stays as it was; the supervisor logs the error.
     pub(super) fn reload(&mut self) {
+        let known_switch = self.context.config.cluster_move.last_switch();
         self.context.reload();
+        let record = &self.context.config.cluster_move;
+        if known_switch < self.context.segment.last_switch().min(record.last_switch()) {
+            self.sessions.on_cluster_moved(&mut self.net, &record.changed_types);
+        }
         self.commands.reload(&self.context.config);
         let (context, shared) = (&self.context, &mut self.sessions.shared);
         shared.set_config(context.config.clone());

@@ -36,7 +36,8 @@ impl Login {
         if ctx.config.has_database_table() && ctx.config.database_row.is_none() {
             return ctx.fatal("3D000", &format!("no such database: {}", ctx.client.key().database));
         }
-        if ctx.shared.view.is_database_paused(&ctx.client.key().database) {
+        // In a move, the old primary would report that it is read-only.
+        if ctx.shared.view.is_moving || ctx.shared.view.is_database_paused(&ctx.client.key().database) {
             ctx.client.begin_wait(WaitFor::Resume);
             return;
         }

@@ -16,7 +16,8 @@ use crate::session::limits::{IGNORED_CANCEL, Overdue};
 use crate::session::listeners::Notification;
 use crate::session::requests::Requests;
 use crate::session::servers::{LostConnection, Servers};
-use crate::session::state::{Aborted, ServerState};
+use crate::session::state::{Aborted, LastCommit, ServerState};
+use crate::session::statements::has_user_type_parameters;
 use crate::session::transaction::{fail_transaction, roll_back_aborted};
 use crate::session::worker::WorkerState;
 use crate::types::{NodeId, PoolSlot};
@@ -64,6 +65,19 @@ impl Routed {
     /// True if the session knows something about a former primary.
     pub(crate) fn is_outdated(&self, view: &ClusterView) -> bool {
         self.state.writes().has_outdated_position(view)
+    }
+
+    /// True if a prepared statement has the OID of a user-defined type among its parameters.
+    pub(crate) fn has_user_type_parameters(&self) -> bool {
+        let statements = self.state.prepared().statements();
+        statements.names().filter_map(|name| statements.get(name)).any(|it| has_user_type_parameters(it))
+    }
+
+    /// Forgets a WAL position of the old cluster.
+    pub(crate) fn forget_commit_position(&mut self) {
+        if self.state.writes().last_commit() != LastCommit::None {
+            self.state.writes_mut().note_unknown_commit();
+        }
     }
 
     pub(crate) fn on_event(&mut self, ctx: &mut Ctx<'_>, event: SessionEvent) {

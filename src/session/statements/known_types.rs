@@ -364,6 +364,16 @@ fn hash_columns(kind: u8, body: &[u8], has_equal_oids: bool) -> Option<u64> {
     Some(FixedState::default().hash_one(columns))
 }
 
+/// True if the client has sent or received a user-defined OID for a parameter.
+pub(crate) fn has_user_type_parameters(prepared: &Prepared) -> bool {
+    let parse = prepared.message().and_then(|message| frontend::parse(frame::body(message)).ok());
+    prepared
+        .types()
+        .and_then(KnownTypes::parameters)
+        .or(parse.map(|it| it.types_raw))
+        .is_some_and(has_user_types)
+}
+
 /// True if a ParameterDescription has a type with a user-defined OID.
 fn has_user_types(body: &[u8]) -> bool {
     let (types, _) = body.get(2..).unwrap_or_default().as_chunks::<4>();

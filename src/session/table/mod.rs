@@ -132,6 +132,12 @@ impl SessionTable {
         self.update_cluster_view(wire);
     }
 
+    /// Forgets the old cluster of a move. `changed_types`: databases in which types have other OIDs.
+    pub fn on_cluster_moved(&mut self, wire: &mut dyn Transport, changed_types: &[String]) {
+        self.pool.forget_logins();
+        self.run_steps(wire, |_, _| true, |session, ctx| session.on_cluster_moved(ctx, changed_types));
+    }
+
     /// Updates time and cluster state before events are handled; returns whether the state has changed.
     pub fn refresh_cluster_view(&mut self, wire: &mut dyn Transport, now: Instant) -> bool {
         self.shared.now = now;

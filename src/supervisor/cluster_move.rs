@@ -1,0 +1,135 @@
+//! Stores the stages of a move to another cluster, and puts them in force on this member.
+
+use std::time::{Duration, Instant};
+
+use super::event_loop::Supervisor;
+use super::reply_queue::Outcome;
+use super::upgrade::{ServiceOwner, UPGRADE_IN_PROGRESS};
+use crate::admin::{MoveOptions, MoveReport};
+use crate::cluster::failover::{Input, NodeStates};
+use crate::config::{ClusterMove, MoveStage, write_move};
+use crate::ipc::message::{Answer, ChildCommand, MOVE_PROCESS, MoveRequest, Request};
+use crate::shm::{NodeStatus, QueryHold};
+use crate::watchdog::lease::Statement;
+
+const IN_PROGRESS: &str = "another move or check is in progress";
+
+impl Supervisor {
+    pub(super) fn handle_move_request(&mut self, request: MoveRequest) -> Outcome {
+        let result = match request {
+            MoveRequest::Start(options) => self.start_move(options),
+            MoveRequest::Cancel => self.send_to_move_process(ChildCommand::CancelMove),
+            MoveRequest::Adopt(record) => self.store_move(&record).and_then(|()| self.confirm_move(&record)),
+            MoveRequest::Share(_) if self.segment.has_channel() => {
+                return self.share_new(Request::Move(request));
+            }
+            MoveRequest::Share(_) => Ok(Answer::Done),
+        };
+        Outcome::Answered(result.unwrap_or_else(Answer::Refused))
+    }
+
+    fn start_move(&mut self, options: MoveOptions) -> Result<Answer, String> {
+        if self.config.cluster_move_target.is_empty() {
+            return Err("set cluster_move_target to the servers of the new cluster, and reload".to_owned());
+        }
+        if self.segment.has_move_command() || self.segment.is_moving() {
+            return Err(IN_PROGRESS.to_owned());
+        }
+        MoveReport::default()
+            .store(&self.config)
+            .map_err(|error| format!("could not write to work_dir: {error}"))?;
+        self.segment.set_move_command(true);
+        self.send_to_move_process(ChildCommand::StartMove(options))
+            .inspect_err(|_| self.segment.set_move_command(false))
+    }
+
+    fn send_to_move_process(&mut self, command: ChildCommand) -> Result<Answer, String> {
+        let is_sent = self.send_to_process(MOVE_PROCESS, command);
+        is_sent.then_some(Answer::Done).ok_or_else(|| "the move process does not run".to_owned())
+    }
+
+    fn store_move(&mut self, record: &ClusterMove) -> Result<(), String> {
+        if record.stage == MoveStage::Planned || record.version() <= self.config.cluster_move.version() {
+            return Ok(());
+        }
+        let mut config = self.config.clone();
+        let has_new_nodes = config.apply_move(record);
+        if has_new_nodes {
+            self.segment.set_last_switch(record.last_switch());
+            self.follow_move();
+        }
+        write_move(&config)
+            .map_err(|error| format!("could not write {}: {error}", config.move_path().display()))?;
+        self.config = config;
+        if has_new_nodes {
+            self.switch_nodes(record);
+        }
+        if self.stopping.is_none() {
+            self.processes.grow(&self.config, Instant::now());
+        }
+        self.follow_move();
+        Ok(())
+    }
+
+    fn switch_nodes(&mut self, record: &ClusterMove) {
+        self.reload_failover();
+        let attached =
+            self.config.backends().into_iter().map(|it| (it.id, NodeStatus::Waiting, "moved".to_owned()));
+        // A member that follows later may have missed a failover.
+        let primary = (record.stage == MoveStage::Switched).then_some(record.primary);
+        let hold = if primary.is_some() { QueryHold::Nothing } else { QueryHold::Writes };
+        self.step_manager(Input::Import(NodeStates { nodes: attached.collect(), primary, hold }));
+        self.reset_adaptive_state();
+        // The children take the new nodes even if the configuration file has an error.
+        self.reload();
+    }
+
+    /// Tells whether this member is ready for the stage after that of the record.
+    fn confirm_move(&self, record: &ClusterMove) -> Result<Answer, String> {
+        let refusal = match record.stage {
+            MoveStage::Switched if !self.uses_new_cluster() => return Ok(Answer::Draining),
+            stage if stage > MoveStage::Paused => return Ok(Answer::Done),
+            _ if self.service_owner != ServiceOwner::Current || self.predecessor.is_some() => {
+                UPGRADE_IN_PROGRESS
+            }
+            _ if self.failover.manager.is_busy() => "a failover or failback is in progress",
+            _ if self.config.move_nodes() != record.old || self.segment.primary() != Some(record.primary) => {
+                "the nodes or the primary are not those that the move began with"
+            }
+            _ if record.new.iter().any(|node| node.id >= self.segment.sizes().nodes) => {
+                "the new cluster has too many nodes: add some of them later"
+            }
+            _ if record.version() < self.config.cluster_move.version() => "another member has ended the move",
+            MoveStage::Paused => return Ok(self.confirm_pause(None)),
+            _ if self.segment.is_moving() => IN_PROGRESS,
+            _ => return Ok(Answer::Done),
+        };
+        Err(refusal.to_owned())
+    }
+
+    /// True if the new primary is known. A lease for the old one would end during a commit.
+    fn uses_new_cluster(&self) -> bool {
+        let segment = &self.segment;
+        let has_lease = |node| {
+            let backed = Statement::from_words(segment.own_view()).backed;
+            backed.is_some_and(|it| it.system_id == segment.node(node).probe.system_id)
+                && segment.has_write_lease(Some(node))
+        };
+        !segment.is_switch_unchecked()
+            && segment.primary().is_some_and(|node| !self.config.needs_write_lease() || has_lease(node))
+    }
+
+    /// The end of the replication check's round wakes no process.
+    pub(super) fn next_move_check(&self) -> Option<Instant> {
+        self.segment.is_moving().then(|| Instant::now() + Duration::from_millis(50))
+    }
+
+    /// Starts or ends the pause of a move; called once per loop.
+    pub(super) fn follow_move(&mut self) {
+        let is_moving = self.config.cluster_move.holds_sessions() || self.segment.is_switch_unchecked();
+        if is_moving != self.segment.is_moving() {
+            self.segment.set_moving(is_moving);
+            self.update_pause("move to another cluster");
+        }
+    }
+}
