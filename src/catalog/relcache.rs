@@ -195,6 +195,11 @@ impl RelCache {
         RelCache { declared, ..RelCache::new(size, expire, segment, config.enable_shared_relcache) }
     }
 
+    /// As above, but it exchanges no answers with other workers.
+    pub fn unshared(config: &Config, segment: Segment) -> RelCache {
+        RelCache { shared: false, ..RelCache::configured(config, segment) }
+    }
+
     /// Creates an empty, unshared cache, for a session that sees uncommitted catalog changes.
     pub fn new_private(&self) -> RelCache {
         RelCache {

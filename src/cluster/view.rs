@@ -20,6 +20,8 @@ pub struct ClusterView {
     pub nodes: Vec<NodeView>,
     /// The primary, if it is known and usable.
     pub primary: Option<NodeId>,
+    /// The same, also in the view of a read-only session, whose `primary` is its standby.
+    pub actual_primary: Option<NodeId>,
     /// The usable node with the lowest ID.
     pub main: Option<NodeId>,
     /// Usable nodes that acknowledge no packets; reads avoid them. Empty if that applies to all usable nodes.
@@ -107,6 +109,7 @@ impl ClusterView {
         let suspects = find_suspects(segment, &nodes);
         ClusterView {
             primary,
+            actual_primary: primary,
             main,
             suspects,
             nodes,

@@ -26,6 +26,7 @@ pub(super) fn check_all(builder: &mut ConfigBuilder, own: Result<Option<usize>, 
         check_discovery(config).map(|text| error_at(builder.place("backend_discovery"), text.to_owned())),
     );
     errors.extend(super::databases::check(builder));
+    errors.extend(super::read_only::check(builder));
     errors.extend(check_etcd(builder));
     errors.extend(check_etcd_tls(builder));
     if config.use_watchdog {

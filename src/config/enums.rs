@@ -78,7 +78,8 @@ words! {
     IoMethod { Auto = "auto", IoUring = "io_uring", Epoll = "epoll" }
     /// `pool_mode`: when a session releases a server connection. `session`: at its end; `reads`: after each
     /// transaction unless it has written there; `transaction`: after each transaction.
-    PoolMode { Session = "session", Reads = "reads", Transaction = "transaction" }
+    /// `statement`: the same, and transaction blocks are refused.
+    PoolMode { Session = "session", Reads = "reads", Transaction = "transaction", Statement = "statement" }
     /// `failover_session_policy`: sessions continue without the failed backend, or end as with pgpool-II.
     FailoverSessionPolicy { Keep = "keep", Disconnect = "disconnect" }
     /// `notification_loss_policy`: how a client learns that it may have missed notifications: a warning and an empty

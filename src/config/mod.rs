@@ -22,6 +22,7 @@ mod password_command;
 mod pattern;
 mod pattern_list;
 mod profile;
+mod read_only;
 mod reload;
 pub mod render;
 mod require_auth;
@@ -249,7 +250,7 @@ impl Config {
     pub fn batches_inserts(&self) -> bool {
         self.insert_batches
             && self.batches_reads()
-            && self.pool_mode == PoolMode::Transaction
+            && self.pool_mode.shares_after_writes()
             && self.failover_session_policy != FailoverSessionPolicy::Disconnect
             && !self.pgpool_quirks
     }
@@ -287,6 +288,13 @@ impl Config {
     pub fn has_pcp(&self) -> bool {
         let ways = [&self.pcp_listen_addresses, &self.pcp_socket_dir];
         ways.iter().any(|ways| ways.iter().any(|way| !way.is_empty()))
+    }
+}
+
+impl PoolMode {
+    /// True if sessions also release the connections on which they have written.
+    pub fn shares_after_writes(self) -> bool {
+        matches!(self, PoolMode::Transaction | PoolMode::Statement)
     }
 }
 

@@ -81,6 +81,10 @@ parameters! {
             "TCP/IP addresses to listen on for clients; '*' means all, '' none.";
         port: i64 = port(9999), Init,
             "Port for client connections, over TCP/IP and on the Unix-domain sockets.";
+        read_only_port: i64 = int(0, 0, 65_535), Init,
+            "Further port for clients, whose statements all run on standbys; 0 means none (pgbalancer only).";
+        read_only_fallback: bool = switch(false), Reload,
+            "Lets the primary serve read-only endpoints while no standby is usable (pgbalancer only).";
         unix_socket_directories: Vec<String> = list("/tmp", ',').was(&["socket_dir"]), Init,
             "Directories of the Unix-domain sockets for clients.";
         unix_socket_group: String = text(""), Init,
@@ -221,11 +225,11 @@ parameters! {
         max_db_client_connections_list: String = checked("", lists::check_limits), Reload,
             "Limits for individual databases: database:limit, comma-separated (pgbalancer only).";
         max_user_connections: i64 = int(0, 0, INT_MAX), Reload,
-            "Server connections per user and backend; clients, if pool_mode = session (pgbalancer only).";
+            "Server connections per user and backend; clients, if they never queue (pgbalancer only).";
         max_user_connections_list: String = checked("", lists::check_limits), Reload,
             "Limits for individual users: user:limit, comma-separated (pgbalancer only).";
         max_db_connections: i64 = int(0, 0, INT_MAX), Reload,
-            "Server connections per database and backend; clients, if pool_mode = session (pgbalancer only).";
+            "Server connections per database and backend; clients, if they never queue (pgbalancer only).";
         max_db_connections_list: String = checked("", lists::check_limits), Reload,
             "Limits for individual databases: database:limit, comma-separated (pgbalancer only).";
         query_timeout: String = checked("0", timeouts::check).public(), Reload,

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use super::server_limits::{IdleFilter, Limit};
 use super::{Checkout, CheckoutRequest, Key, LoginNeed, Phase, Pool, ServerConn};
-use crate::config::{Config, OTHER_DATABASES, PerNode, limit_in_list};
+use crate::config::{Config, OTHER_DATABASES, PerNode, PoolMode, limit_in_list};
 use crate::net::Transport;
 use crate::shm::{LimitShare, PoolRow, Segment, UsageKey, usage_key};
 use crate::types::{NodeId, PoolSlot};
@@ -48,6 +48,8 @@ pub struct PoolSizes {
     pub min: u64,
     /// Further ones, if a client has waited for `reserve_timeout`.
     pub reserve: u64,
+    /// The sizes are for `pool_mode = session`.
+    pub is_per_session: bool,
 }
 
 /// Number of connections to a node.
@@ -75,10 +77,13 @@ impl Budget {
         let size = |limit: i64| limit.unsigned_abs();
         let sizes = |row: Option<usize>| {
             let of = |own: &PerNode<i64>, common| size(*row.and_then(|row| own.own(row)).unwrap_or(&common));
+            let mode = row.and_then(|row| config.database_pool_mode.own(row)).unwrap_or(&config.pool_mode);
             PoolSizes {
                 max: of(&config.database_pool_size, config.default_pool_size),
                 min: of(&config.database_min_pool_size, config.min_pool_size),
                 reserve: of(&config.database_reserve_pool_size, config.reserve_pool_size),
+                // Replicated sessions need all nodes at once, and would wait for each other.
+                is_per_session: *mode == PoolMode::Session && !config.backend_clustering_mode.replicates(),
             }
         };
         let rows = config.database_name.own_values();
@@ -221,7 +226,7 @@ impl Pool {
         request: CheckoutRequest<'_>,
         is_brief: bool,
     ) -> Option<Limit> {
-        let (segment, worker) = self.shared_rows.filter(|_| self.settings.shares(key))?;
+        let (segment, worker) = self.shared_rows.filter(|_| self.settings.has_queue(key))?;
         self.publish_rows(&segment, worker);
         let usage = Usage::count(&segment, &self.settings.budget, node, key);
         let server = segment.node(node).probe.connections;
@@ -283,7 +288,7 @@ impl Pool {
         else {
             return false;
         };
-        min_size > 0 && self.settings.shares(key) && {
+        min_size > 0 && self.settings.has_queue(key) && {
             self.publish_rows(&segment, worker);
             Usage::count(&segment, &self.settings.budget, node, key).pool <= min_size
         }
@@ -336,7 +341,7 @@ impl Pool {
         };
         let mut pools: BTreeMap<_, Vec<PoolSlot>> = BTreeMap::new();
         for (slot, connection) in
-            self.slots().filter(|(_, it)| !it.usage.is_exempt && self.settings.shares(&it.key))
+            self.slots().filter(|(_, it)| !it.usage.is_exempt && self.settings.has_queue(&it.key))
         {
             let is_in_use = !matches!(connection.phase, Phase::Idle);
             pools.entry((is_in_use, connection.node, Rc::clone(&connection.key))).or_default().push(slot);
@@ -352,7 +357,10 @@ impl Pool {
                 if self.settings.budget.exceeded(node, &key, usage, None, Duration::MAX).is_none() {
                     break;
                 }
-                if is_in_use {
+                if is_in_use && !self.settings.shares(&key) {
+                    // They are counted again at the end of their sessions.
+                    break;
+                } else if is_in_use {
                     // It is unknown which ones will be released first.
                     self.get(slot).into_iter().for_each(|connection| connection.attempt.is_outdated = true);
                 } else {
@@ -361,6 +369,30 @@ impl Pool {
                 }
             }
         }
+    }
+
+    /// Closes the connection of an ended session if the limits were lowered, or gives it to a waiting session of any
+    /// worker. Returns false if it stays in the pool.
+    pub(super) fn pass_on_after_session(
+        &mut self,
+        wire: &mut dyn Transport,
+        slot: PoolSlot,
+        now: Instant,
+    ) -> bool {
+        let (Some(connection), Some((segment, worker))) = (self.peek(slot), self.shared_rows) else {
+            return false;
+        };
+        let (node, key) = (connection.node, Rc::clone(&connection.key));
+        if self.settings.shares(&key) || !self.settings.has_queue(&key) || connection.pending_cancels > 0 {
+            return false;
+        }
+        self.publish_rows(&segment, worker);
+        let usage = Usage::count(&segment, &self.settings.budget, node, &key);
+        if self.settings.budget.exceeded(node, &key, usage, None, Duration::MAX).is_some() {
+            self.close_connection(wire, slot);
+            return true;
+        }
+        self.hand_over(wire, slot, now)
     }
 
     /// Marks the oldest connection for replacement if it is older than `life`; returns whether there is one. Called once
@@ -395,7 +427,7 @@ mod tests {
         assert_eq!(exceeded(&none, Some(6), seconds(0)), None);
         assert_eq!(exceeded(&none, Some(5), seconds(0)), Some(Limit::Server));
         let pool = Budget {
-            other_sizes: PoolSizes { max: 2, min: 0, reserve: 1 },
+            other_sizes: PoolSizes { max: 2, reserve: 1, ..PoolSizes::default() },
             reserve_timeout: seconds(5),
             ..Budget::default()
         };

@@ -365,6 +365,12 @@ impl Settings {
         key.target.shares_connections.unwrap_or(self.transaction_pooling)
     }
 
+    /// True if the limits for server connections apply to these sessions, which wait for a free connection.
+    pub fn has_queue(&self, key: &Key) -> bool {
+        let sizes = self.budget.sizes(&key.database);
+        self.shares(key) || sizes.is_per_session && sizes.max > 0
+    }
+
     /// Returns how many short statements may run in any case. `need_processors`: they wait for those of local servers.
     fn fewest_places(&self, need_processors: bool) -> usize {
         let concurrency = if self.concurrency == 0 { usize::MAX } else { self.concurrency };
@@ -721,7 +727,7 @@ impl Pool {
         if let Some((segment, _)) = self.shared_rows {
             segment.for_each_connection(node, |_, row| {
                 is_found |= row.backend_pid != 0
-                    && (self.settings.shares(key) || row.session_plus_1 == 0)
+                    && (self.settings.has_queue(key) || row.session_plus_1 == 0)
                     && filter.matches_row(row);
             });
         }

@@ -336,10 +336,9 @@ impl Pool {
         self.on_login_failed(&backend, &failure);
         if let FailureKind::TooManyConnections(Some(limit)) = failure.kind {
             // Replication connections have a limit of their own (max_wal_senders).
-            match self.settings.shares(&backend.key) && !backend.key.is_replication() {
+            match self.settings.has_queue(&backend.key) && !backend.key.is_replication() {
                 true => self.full_servers.record_limit(backend.node, &backend.key, limit),
-                // Without transaction pooling, sessions keep their connections until they end: no point in
-                // waiting.
+                // Without a queue, the client gets the error of the server.
                 false => failure.kind = FailureKind::Permanent,
             }
         }

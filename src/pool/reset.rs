@@ -42,7 +42,9 @@ impl Pool {
                 // A connection that only supplied the startup parameters needs no reset query.
                 backend.phase = Phase::Resetting(if backend.is_clean { usize::MAX } else { 0 });
                 wire.resume(backend.conn);
-                self.send_next_reset_query(wire, slot);
+                if !self.pass_on_after_session(wire, slot, now) {
+                    self.send_next_reset_query(wire, slot);
+                }
             }
             // Already being reset; the session that waited for it has ended.
             Phase::Resetting(_) => {}

@@ -154,11 +154,9 @@ impl From<&Config> for RouteConfig {
             ),
             quirks: config.pgpool_quirks,
             has_commit_readers: config.has_commit_readers,
-            plan_variant: config.database_row.map_or(0, |row| {
-                u64::from(*config.database_read_only.get(row)) << 63
-                    | (config.pool_mode as u64) << 60
-                    | (config.read_after_write as u64) << 57
-            }),
+            plan_variant: config
+                .database_row
+                .map_or(0, |_| (config.pool_mode as u64) << 60 | (config.read_after_write as u64) << 57),
             read_after_write: config.read_after_write,
             monotonic_reads: config.monotonic_reads
                 && config.backend_clustering_mode == Mode::StreamingReplication,

@@ -100,6 +100,7 @@ impl Session {
     /// True if a change of the cluster state affects the session.
     pub(super) fn is_affected_by_cluster(&self, client: &Client, shared: &WorkerState) -> bool {
         self.is_waiting_for_cluster(client)
+            || client.is_read_only()
             || self.servers().is_some_and(|servers| servers.has_unusable_node(shared))
             || match &self.kind {
                 SessionKind::Routed(session) => session.is_outdated(&shared.view),
@@ -131,6 +132,21 @@ impl Session {
         ctx.fatal_with("57P01", text, Some(detail), Some("Connect again."));
     }
 
+    /// True if a read-only session loses nothing if it continues on another node.
+    pub(super) fn can_move(&self) -> bool {
+        match &self.kind {
+            SessionKind::Routed(session) => session.can_move(),
+            kind => matches!(kind, SessionKind::Login(_)),
+        }
+    }
+
+    /// Lets a read-only session continue on another node if it must, or if it `may_move` to a better one.
+    pub(super) fn update_home(&mut self, ctx: &mut Ctx<'_>, may_move: bool) {
+        if ctx.update_home(may_move) {
+            self.on_cluster_changed(ctx);
+        }
+    }
+
     /// Continues without a node that has become suspect, if that is harmless.
     pub(super) fn leave_suspect_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
         let can_leave = match &mut self.kind {
@@ -145,6 +161,7 @@ impl Session {
 
     /// Handles timeouts, and retries what the session waits for. Called once a second.
     pub(super) fn tick(&mut self, ctx: &mut Ctx<'_>, now: Instant) {
+        self.update_home(ctx, false);
         if let Some((code, text)) = self.login().and_then(|login| login.timeout_error(now)) {
             ctx.fatal(code, text);
         } else if let Some((text, detail)) =

@@ -10,6 +10,9 @@ use crate::wire::frame::FrameError;
 /// Error if no node can run the statement.
 pub(crate) const NO_NODE_AVAILABLE: &str = "no backend node can serve this statement now";
 
+/// The same for a read-only session.
+pub(crate) const NO_STANDBY: &str = "no standby is usable for the read-only endpoint";
+
 /// Result of handling a client message: the number of consumed bytes.
 pub(crate) type Step = Result<usize, Halt>;
 

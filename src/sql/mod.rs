@@ -18,6 +18,7 @@ mod parse_cache;
 mod plan_cache;
 mod prepared_text;
 mod quote;
+mod read_only;
 mod redact;
 mod statement;
 #[cfg(test)]
@@ -36,6 +37,7 @@ pub use parse_cache::ParseCache;
 pub use plan_cache::{CachedPlan, CachedRoute, PlanCache, WriteKind};
 pub use prepared_text::{inner_of_prepare, with_arguments};
 pub use quote::quote_literal;
+pub use read_only::READ_ONLY_SETTING;
 pub use redact::{comments, without_literals};
 pub use statement::{
     Advisory, AffectedResults, BeginOptions, Isolation, Kind, Name, ParseOutcome, ParsedQuery, SetConfig,

@@ -75,7 +75,7 @@ struct Opening<'a> {
 
 impl Opening<'_> {
     fn open_all(&mut self, config: &Config) -> Result<(), ListenError> {
-        self.open_listeners(&ListenerConfig {
+        let clients = ListenerConfig {
             purpose: ListenerPurpose::Clients,
             directories: &config.unix_socket_directories,
             addresses: &config.listen_addresses,
@@ -84,7 +84,11 @@ impl Opening<'_> {
             backlog: backlog(config),
             mode: mode(config.unix_socket_permissions),
             group: group("unix_socket_group", &config.unix_socket_group)?,
-        })?;
+        };
+        self.open_listeners(&clients)?;
+        if config.read_only_port != 0 {
+            self.open_listeners(&ListenerConfig { port: config.read_only_port, ..clients })?;
+        }
         if self.listeners.is_empty() {
             return Err(ListenError::Nothing);
         }

@@ -28,6 +28,16 @@ pub enum ListenerKind {
     Unix(PathBuf),
 }
 
+impl ListenerKind {
+    /// True if the address has this port, or the name of the file ends with it.
+    pub fn has_port(&self, port: i64) -> bool {
+        match self {
+            ListenerKind::Tcp(address) => i64::from(address.port()) == port,
+            ListenerKind::Unix(path) => path.extension().is_some_and(|end| *end == *port.to_string()),
+        }
+    }
+}
+
 /// Listens on a TCP address. The kernel limits the backlog to `net.core.somaxconn`.
 ///
 /// # Errors

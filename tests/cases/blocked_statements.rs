@@ -8,7 +8,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 fn start(mode: &str) -> Balancer {
-    let conf = Conf::of(shared()).weights([1, 0, 0]).set("pool_mode", mode);
+    let conf = Conf::of(shared()).weights([1, 0, 0]).set("pool_mode", mode).set("default_pool_size", "20");
     Balancer::start(conf.set("num_init_children", "2").set("sessions_per_child", "10"))
 }
 

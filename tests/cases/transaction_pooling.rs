@@ -26,7 +26,7 @@ fn clients(target: &ConnectTarget, count: usize) -> Vec<Client> {
 fn clients_that_take_turns_need_one_connection() {
     let database = shared().database("turns");
     for (mode, connections) in [("session", 9), ("reads", 1), ("transaction", 1)] {
-        let balancer = Balancer::start(sharing(mode));
+        let balancer = Balancer::start(sharing(mode).set("default_pool_size", "9"));
         let mut clients = clients(&balancer.target(&database), 9);
         for round in 0..3 {
             let pids: BTreeSet<String> = clients.iter_mut().map(pid).collect();

@@ -169,6 +169,8 @@ const NEW: &[(&str, &[&str])] = &[
             "function_state_list",
             "pool_concurrency",
             "read_batch_size",
+            "read_only_port",
+            "read_only_fallback",
             "pcp_socket_group",
             "pcp_socket_permissions",
             "pcp_node_info_format",

@@ -55,6 +55,11 @@ pub(crate) fn psql(server: &ConnectTarget) -> Command {
     command
 }
 
+/// Returns a pg_dump command.
+pub(crate) fn pg_dump(server: &ConnectTarget) -> Command {
+    client("pg_dump", server)
+}
+
 /// Returns a pgbench command. Its tables are created with `Cluster::prepare` or `-i`.
 pub(crate) fn pgbench(server: &ConnectTarget) -> Command {
     client("pgbench", server)

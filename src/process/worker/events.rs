@@ -172,7 +172,7 @@ impl Worker {
         }
         while self.has_room() {
             match self.net.accept(listener) {
-                Ok(Some((socket, peer))) => self.add_client(socket, peer),
+                Ok(Some((socket, peer))) => self.add_client(socket, peer, listener),
                 Ok(None) => return,
                 Err(e) => {
                     crate::log!(Warning, "could not accept a client: {}", e);
@@ -187,7 +187,7 @@ impl Worker {
         }
     }
 
-    fn add_client(&mut self, socket: Socket, peer: Peer) {
+    fn add_client(&mut self, socket: Socket, peer: Peer, listener: usize) {
         let Some(slot) = self.sessions.reserve_slot() else { return };
         match self.net.add(socket, Owner::Client(slot)) {
             Ok(client) => {
@@ -196,8 +196,11 @@ impl Worker {
                 self.row.client_connections += 1;
                 self.write_row();
                 let shared = &self.sessions.shared;
-                let client =
+                let mut client =
                     Client::new(slot, client, peer, shared.segment.next_session_number(), shared.now);
+                if self.read_only_listeners.get(listener) == Some(&true) {
+                    client.note_read_only_port();
+                }
                 let session = Session::new(deadline, self.needs_reserved_connections(0));
                 self.sessions.add(client, session);
                 self.with_session(slot, Session::on_accepted);

@@ -60,6 +60,8 @@ struct Worker {
     /// Includes the current configuration.
     context: ChildContext,
     sessions: SessionTable,
+    /// For each listening socket, whether it belongs to `read_only_port`.
+    read_only_listeners: Vec<bool>,
     /// Host names for `log_hostname`.
     names: ReverseResolver,
     /// Threads for `auth_query`.

@@ -40,6 +40,8 @@ impl Worker {
     #[inline(never)]
     pub(super) fn new(mut context: ChildContext) -> io::Result<Box<Worker>> {
         let signals = Signals::new()?;
+        let read_only_listeners =
+            context.listeners.iter().map(|it| it.kind.has_port(context.config.read_only_port)).collect();
         let mut net = open_net(&mut context)?;
         net.watch(&signals, SIGNALS)?;
         net.watch(&context.supervisor, SUPERVISOR)?;
@@ -75,6 +77,7 @@ impl Worker {
             signals,
             timer: Timer { ticker, next_tick: now + TICK, queue_interval: None, next_limit_check: None },
             sessions: SessionTable::new(places, pool, shared),
+            read_only_listeners,
             names,
             auth_queries,
             external_auth: ExternalLookups::new(waker.clone()),

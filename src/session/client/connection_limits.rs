@@ -35,7 +35,7 @@ impl Client {
                 config.max_db_client_connections,
             ),
         ];
-        if !config.shares_connections() {
+        if !ctx.pool.settings.has_queue(key) {
             // Each client has its own server connection.
             let of_servers = [
                 user(

@@ -106,7 +106,7 @@ impl Ctx<'_> {
         let class = query.statements.first().map_or(CounterClass::Other, statement_class);
         let counter = match class {
             CounterClass::Select => {
-                if self.shared.view.primary == Some(node) {
+                if self.shared.view.actual_primary == Some(node) {
                     self.shared.segment.count_primary_read(self.shared.worker, rule);
                 }
                 &counters.select
@@ -178,6 +178,7 @@ impl Ctx<'_> {
         // LOG and not WARNING: the client does not need this message, as its statement goes to another node.
         if matches!(failure.kind, FailureKind::Unreachable | FailureKind::Unavailable) {
             self.client.record_unreachable(self.shared, node);
+            self.leave_unreachable_home(node);
         }
         if failure.kind == FailureKind::Unreachable {
             if !self.client.should_report(self.shared.now, node) {

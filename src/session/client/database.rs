@@ -18,10 +18,8 @@ impl Ctx<'_> {
     /// Gives a new session the configuration for the name that it asks for; returns what the name stands for.
     pub(crate) fn select_database(&mut self, name: &str) -> DatabaseTarget {
         let row = self.config.find_database(name).filter(|_| !is_console(&self.config, name));
-        let target = self.config.database_target(row, name);
-        if let Some(row) = row {
-            self.use_database_row(row);
-        }
+        let target = self.client.database_target(&self.config, row, name);
+        self.use_database_row(row, target.is_read_only);
         target
     }
 
@@ -54,12 +52,20 @@ impl Client {
         let needs_row = config.has_database_table() && !key.database.is_empty() && !is_in_console;
         let row = config.find_database(&key.database).filter(|_| needs_row);
         self.is_outdated =
-            needs_row && row.is_none() || config.database_target(row, &key.database) != key.target;
+            needs_row && row.is_none() || self.database_target(config, row, &key.database) != key.target;
         shared.ends_sessions |= self.is_outdated;
         if !self.is_outdated {
             self.reload_config(shared, row);
+            self.update_view(shared);
             self.load_server_password(shared);
         }
+    }
+
+    /// Returns what a name stands for on the port of this client. The name is empty before the startup packet.
+    fn database_target(&self, config: &Config, row: Option<usize>, name: &str) -> DatabaseTarget {
+        let mut target = config.database_target(row, name);
+        target.is_read_only |= self.has_read_only_port && !name.is_empty() && !is_console(config, name);
+        target
     }
 
     /// True if a reload has removed the database of the session, or changed what it stands for.

@@ -8,6 +8,7 @@ mod context;
 mod counters;
 mod credentials;
 mod database;
+mod endpoint;
 mod identity;
 mod idle_timeout;
 mod input;
@@ -50,6 +51,7 @@ pub struct Client {
     stage: Option<Stage>,
     login_need: LoginNeed,
     is_outdated: bool,
+    has_read_only_port: bool,
     /// Set as soon as the session is to end.
     ending: Option<Box<Ending>>,
     input: Input,
@@ -80,6 +82,7 @@ impl Client {
             stage: None,
             login_need: LoginNeed::None,
             is_outdated: false,
+            has_read_only_port: false,
             ending: None,
             input: Input::new(now),
             cluster_wait: None,

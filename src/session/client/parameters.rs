@@ -5,6 +5,7 @@ use std::rc::Rc;
 
 use super::Client;
 use super::context::Ctx;
+use super::endpoint::Endpoint;
 use crate::config::{Config, SessionOverrides, SetError, log_levels};
 use crate::log::{self, Levels};
 use crate::session::worker::{ActiveConfig, WorkerState};
@@ -17,6 +18,8 @@ pub(crate) struct SessionConfig {
     active: ActiveConfig,
     /// Log levels for this client; during its steps, those of the others.
     levels: Option<Levels>,
+    /// Set if the session uses only some nodes.
+    pub(super) endpoint: Option<Box<Endpoint>>,
 }
 
 impl SessionConfig {
@@ -33,7 +36,7 @@ impl SessionConfig {
             let levels = log_levels(&config);
             (ActiveConfig::new(Rc::new(config)), Some(levels))
         };
-        Some(Box::new(SessionConfig { overrides, of_database, active, levels }))
+        Some(Box::new(SessionConfig { overrides, of_database, active, levels, endpoint: None }))
     }
 }
 
@@ -44,9 +47,18 @@ impl Client {
         self.config.as_ref().map_or(&shared.common, |session_config| &session_config.active)
     }
 
-    /// Exchanges the log levels of the session with the common ones, before and after each of its steps.
+    /// Exchanges the log levels and the view of the session with the common ones, before and after each of its steps.
+    /// Returns true if the session is read-only, and should move to another node.
     #[inline]
-    pub fn exchange_log_levels(&mut self) {
+    pub(crate) fn exchange_environment(&mut self, shared: &mut WorkerState) -> bool {
+        let Some(own) = &mut self.config else { return false };
+        log::exchange_levels(&mut own.levels);
+        let Some(endpoint) = &mut own.endpoint else { return false };
+        endpoint.exchange(shared);
+        endpoint.has_better_home()
+    }
+
+    fn exchange_log_levels(&mut self) {
         if let Some(session_config) = &mut self.config {
             log::exchange_levels(&mut session_config.levels);
         }
@@ -54,9 +66,16 @@ impl Client {
 
     /// Applies the reloaded configuration with this row of the table of databases.
     pub(super) fn reload_config(&mut self, shared: &mut WorkerState, row: Option<usize>) {
-        let overrides = self.config.take().map(|own| own.overrides).unwrap_or_default();
-        let of_database = row.map(|row| shared.row_config(row));
-        self.config = SessionConfig::new(overrides, of_database, &shared.common.config);
+        let overrides = self.config.as_ref().map(|own| own.overrides.clone()).unwrap_or_default();
+        let of_database = shared.row_config(row, self.is_read_only());
+        self.set_config(SessionConfig::new(overrides, of_database, &shared.common.config));
+    }
+
+    /// Replaces the configuration, and keeps the nodes of the session.
+    fn set_config(&mut self, config: Option<Box<SessionConfig>>) {
+        if let (Some(old), Some(new)) = (std::mem::replace(&mut self.config, config), &mut self.config) {
+            new.endpoint = old.endpoint;
+        }
     }
 
     /// True if the session has set a parameter.
@@ -86,8 +105,8 @@ impl Ctx<'_> {
     }
 
     /// Gives a new session the configuration of this row of the table of databases.
-    pub(super) fn use_database_row(&mut self, row: usize) {
-        let of_database = Some(self.shared.row_config(row));
+    pub(super) fn use_database_row(&mut self, row: Option<usize>, is_read_only: bool) {
+        let of_database = self.shared.row_config(row, is_read_only);
         self.replace_session_config(SessionConfig::new(
             SessionOverrides::default(),
             of_database,
@@ -103,7 +122,7 @@ impl Ctx<'_> {
     /// Lets the rest of the step use another configuration; `None`: the common one.
     fn replace_session_config(&mut self, config: Option<Box<SessionConfig>>) {
         self.client.exchange_log_levels();
-        self.client.config = config;
+        self.client.set_config(config);
         self.client.exchange_log_levels();
         ActiveConfig { config: self.config, routes: self.routes } = self.client.config(self.shared).clone();
     }

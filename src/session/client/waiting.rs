@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use super::Client;
 use super::close::Ending;
 use super::context::Ctx;
-use crate::session::halt::{ClusterChange, Halt, NO_NODE_AVAILABLE, WaitFor};
+use crate::session::halt::{ClusterChange, Halt, NO_NODE_AVAILABLE, NO_STANDBY, WaitFor};
 use crate::shm::WaitRow;
 use crate::sys::clock;
 use crate::types::NodeId;
@@ -137,6 +137,7 @@ impl Ctx<'_> {
 
     pub(crate) fn wait_timeout_message(&self, awaited: ClusterChange) -> String {
         let what = match awaited {
+            ClusterChange::Primary if self.client.is_read_only() => NO_STANDBY.to_owned(),
             ClusterChange::Primary if self.shared.view.lacks_lease => {
                 "no primary with a lease for writes".to_owned()
             }

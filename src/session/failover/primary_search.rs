@@ -77,6 +77,7 @@ impl Failover {
     ) -> Result<(), Halt> {
         if ctx.shared.observed.verified_primary() == Some(node)
             || ctx.shared.view.writer() != Some(node)
+            || ctx.client.is_read_only()
             || requests.batch_node().is_some()
             || state.transaction().is_some_and(|tx| tx.depends_on(node))
         {

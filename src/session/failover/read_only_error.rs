@@ -66,6 +66,9 @@ impl Failover {
             // The client knows the old types: it must prepare the statement again.
             return false;
         }
+        if ctx.client.is_read_only() {
+            return false;
+        }
         let can_retry = requests.can_retry_request();
         let write_node = state.write_node(ctx);
         // Without a write node, this one was the primary when it got the statement, or the statement needs the next one.

@@ -69,7 +69,7 @@ impl Failover {
     ) -> Result<(), Halt> {
         self.resolve_read_only_error(ctx, requests, state, servers)?;
         self.check_terminated_node(ctx, requests, state, servers)?;
-        if !requests.must_confirm_read() {
+        if !requests.must_confirm_read() || ctx.client.is_read_only() {
             return Ok(());
         }
         let prepared = match query.single().map(|statement| &statement.kind) {

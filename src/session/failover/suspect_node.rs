@@ -28,7 +28,9 @@ pub(crate) fn prepare_to_leave(
 
     let may_leave = (count == 0 || requests.can_replay_all())
         && can_continue_without(state, servers, link, backend)
-        && (!link.was_primary() || can_leave_primary(ctx, requests, state, servers, router, link, count));
+        && (!link.was_primary()
+            || ctx.client.is_read_only()
+            || can_leave_primary(ctx, requests, state, servers, router, link, count));
     if !may_leave {
         return false;
     }

@@ -45,7 +45,8 @@ pub(crate) fn check_cancelled_commit(
     slot: PoolSlot,
     bytes: &[u8],
 ) -> CancelledCommit {
-    let is_primary = servers.links().iter().any(|link| link.pool_slot() == slot && link.was_primary());
+    let is_primary = !ctx.client.is_read_only()
+        && servers.links().iter().any(|link| link.pool_slot() == slot && link.was_primary());
     let is_for_client = ctx.pool.peek(slot).is_some_and(|backend| backend.internal_query().is_none());
     let Some((kind, body, rest)) = split_message(bytes).filter(|_| is_primary && is_for_client) else {
         return CancelledCommit::Unaffected;

@@ -10,7 +10,7 @@ use super::Login;
 use crate::cluster::view::NodeView;
 use crate::pool::{Failure, FailureKind, IdleFilter, Limit, LoginNeed};
 use crate::session::client::{Ctx, Ending};
-use crate::session::halt::WaitFor;
+use crate::session::halt::{NO_STANDBY, WaitFor};
 use crate::session::servers::Attach;
 use crate::session::worker::WorkerTask;
 use crate::shm::{CountedFailure, QueryHold};
@@ -103,20 +103,20 @@ impl Login {
 
     /// Makes room on a server at its connection limit, or rejects the client if pgbalancer does not fill the limit.
     fn on_first_server_full(&mut self, ctx: &mut Ctx<'_>, node: NodeId, limit: Limit, error: Option<&[u8]>) {
-        let (key, now, shares) =
-            (Rc::clone(ctx.client.key()), ctx.shared.now, ctx.config.shares_connections());
+        let (key, now, has_queue) =
+            (Rc::clone(ctx.client.key()), ctx.shared.now, ctx.pool.settings.has_queue(ctx.client.key()));
         if ctx.pool.make_room(ctx.wire, limit, node, &key) {
             self.filled_limit_at = Some(now);
             return ctx.client.wake();
         }
         // A shared pool may have closed its only connection a moment ago.
-        if ctx.pool.may_get_room(limit, node, &key) || shares && self.filled_limit_at.is_none() {
+        if ctx.pool.may_get_room(limit, node, &key) || has_queue && self.filled_limit_at.is_none() {
             self.filled_limit_at = Some(now);
         }
         let expects_room = self.filled_limit_at.is_some_and(|at| now < at + EXIT_TIME);
         if expects_room && self.can_wait_for_room(ctx) {
             ctx.client.require_login(LoginNeed::WithConnection);
-            return match shares {
+            return match has_queue {
                 true => self.servers.queue_for_connection(ctx, node),
                 false => ctx
                     .shared
@@ -126,7 +126,7 @@ impl Login {
         }
         match (limit, error) {
             // The other limits may be meant to withdraw access, which a standby learns later.
-            (Limit::Server, _) if shares => self.try_next_server(ctx, node),
+            (Limit::Server, _) if has_queue => self.try_next_server(ctx, node),
             (_, Some(error)) => ctx.client.end(Ending::Message(error.to_vec())),
             (Limit::User, None) => {
                 ctx.fatal("53300", &format!("too many connections for role \"{}\"", key.user))
@@ -168,16 +168,19 @@ impl Login {
         if ctx.shared.view.nodes.iter().any(|node| ctx.pool.is_at_limit(node.id, ctx.client.key())) {
             return ctx.fatal("53300", "Sorry, too many clients already");
         }
+        if ctx.client.is_read_only() {
+            return ctx.fatal("57P03", NO_STANDBY);
+        }
         let text = "all backend nodes are down, pgpool requires at least one valid node";
         let hint = "repair the backend nodes and restart pgpool";
         ctx.fatal_with("57P03", text, None, Some(hint));
     }
 
-    /// True if the session shares server connections and a node will be there for its statements: then it needs
+    /// True if the session queues for server connections and a node will be there for its statements: then it needs
     /// no connection of its own to start.
     pub(super) fn can_start_without_server(&self, ctx: &Ctx<'_>) -> bool {
-        let (config, view) = (&ctx.config, &ctx.shared.view);
-        config.shares_connections()
+        let view = &ctx.shared.view;
+        ctx.pool.settings.has_queue(ctx.client.key())
             && ctx.client.key().is_poolable(true)
             && ctx.client.sent_password().is_none()
             && view.primary.is_some_and(|node| self.servers.is_node_usable(ctx.shared, node))

@@ -12,6 +12,7 @@ use crate::session::client::{Ctx, Stage, is_console, log_cancel_request};
 use crate::session::halt::{Halt, Step};
 use crate::session::worker::WorkerTask;
 use crate::shm::{QueryHold, SessionStatus};
+use crate::sql::READ_ONLY_SETTING;
 use crate::tls::{self, Acceptor, TlsInfo};
 use crate::wire::backend::{self, TxStatus};
 use crate::wire::frame;
@@ -163,11 +164,17 @@ impl Login {
                 startup.database = PHYSICAL_REPLICATION.to_owned();
             }
         }
-        options.sort();
         let minor = startup.minor();
         let target = ctx.select_database(&startup.database);
+        if target.is_read_only {
+            // The primary may step in, and a standby may be promoted.
+            options.retain(|(name, _)| !name.eq_ignore_ascii_case(READ_ONLY_SETTING));
+            options.push((READ_ONLY_SETTING.to_owned(), "on".to_owned()));
+        }
+        options.sort();
         let key = Rc::new(Key { user: startup.user, database: startup.database, target, options });
         ctx.client.identify(ctx.pool.known.keys.share(key), startup.application_name.map(Rc::from), minor);
+        ctx.enter_endpoint();
         ctx.set_log_identity();
         ctx.write_row(SessionStatus::Connecting, None);
         ctx.set_status(SessionStatus::Connecting);
@@ -203,12 +210,20 @@ impl Login {
             parameters.set(b"application_name", name.as_bytes());
         }
         let (view, node) = (&ctx.shared.view, login.node);
-        if view.primary != Some(node)
+        if ctx.client.is_read_only() && parameters.get("in_hot_standby").is_some() {
+            // The known login may be that of another node.
+            parameters
+                .set(b"in_hot_standby", if view.primary == view.actual_primary { b"off" } else { b"on" });
+        } else if view.primary != Some(node)
             && (view.primary.is_some() || view.hold == QueryHold::Writes)
             && parameters.get("in_hot_standby").is_some()
         {
             // Drivers that look for a primary must accept the connection: their writes will reach it.
             parameters.set(b"in_hot_standby", b"off");
+        }
+        if !ctx.config.shares_connections() && self.can_start_without_server(ctx) {
+            // As in pgbouncer, a session takes its place in the pool with its first statement.
+            self.servers.release_login_servers(ctx);
         }
         let pid = self.process_id_at_start(ctx);
         let mut out = Vec::new();

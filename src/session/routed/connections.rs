@@ -47,7 +47,7 @@ impl Routed {
             .servers
             .links()
             .iter()
-            .find(|link| link.has_lost_primary_role(ctx.shared))
+            .find(|link| link.has_lost_primary_role(ctx.shared) && !ctx.client.is_read_only())
             .map(|link| (link.node(), link.pin(&self.state).is_some()));
         if let Some((node, is_pinned)) = former_primary {
             let is_busy = self.servers.is_busy_on(ctx, &self.requests, &self.state, node);

@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use super::Routed;
 use crate::cache::Batch;
-use crate::config::ReadAfterWrite;
+use crate::config::{PoolMode, ReadAfterWrite};
 use crate::session::client::{Ctx, MAX_SHORT_MESSAGE, logs_messages};
 use crate::session::halt::{Halt, Step};
 use crate::session::prepared::PrepareSource;
@@ -63,6 +63,7 @@ impl Routed {
     /// Opens a transaction that no server knows of yet; returns whether that is possible now.
     fn defer_begin(&mut self, ctx: &mut Ctx<'_>, query: &ParsedQuery, options: BeginOptions) -> bool {
         let may_begin = self.state.transaction().is_none()
+            && ctx.config.pool_mode != PoolMode::Statement
             && !self.servers.must_wait_to_begin(ctx, &self.requests, &self.state);
         let Some(write_node) = self.state.write_node(ctx).filter(|_| may_begin) else { return false };
         self.servers.join_shared_pool(ctx, &self.requests, &self.state);

@@ -46,6 +46,12 @@ impl Routed {
             && (!self.servers.has_open_transaction(&self.state) || self.state.is_aborted())
     }
 
+    /// True if the session is idle, and has no state that only its servers have.
+    pub(crate) fn can_move(&self) -> bool {
+        let mut links = self.servers.links().iter();
+        self.is_idle() && !links.any(|link| link.pin(&self.state).is_some() || link.cleanup().is_unchecked())
+    }
+
     /// True if the client has all its responses, and knows of no transaction.
     pub(crate) fn is_between_transactions(&self) -> bool {
         self.requests.is_all_answered()

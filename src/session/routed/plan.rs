@@ -15,7 +15,7 @@ use crate::session::servers::{Attach, wait_to_begin};
 use crate::session::state::{ServerState, starts_with_transaction_end};
 use crate::session::statements::{is_prepare_outstanding, reject_parameter_count, reserve_name};
 use crate::session::transaction::{report_earlier_reads, wait_for_exclusive_database, would_leave_snapshot};
-use crate::sql::{CachedRoute, Kind, ParsedQuery, quote_ident};
+use crate::sql::{CachedRoute, Kind, ParsedQuery, Statement, quote_ident};
 use crate::types::NodeId;
 
 /// How a statement runs.
@@ -195,6 +195,10 @@ impl Routed {
             return Err(wait_to_begin(ctx, &self.requests));
         }
         if !is_plain {
+            if ctx.client.is_read_only() && query.statements.iter().any(Statement::may_bypass_read_only) {
+                self.drain(ctx)?;
+                return Err(Halt::reject("25006", "cannot execute this statement on a read-only endpoint"));
+            }
             wait_for_exclusive_database(ctx, &mut self.requests, &self.state, &self.servers, query)?;
         }
         if !is_plain || self.channels.used().is_some() {

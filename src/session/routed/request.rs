@@ -4,6 +4,7 @@ use std::rc::Rc;
 
 use super::Routed;
 use super::plan::Plan;
+use crate::config::PoolMode;
 use crate::pool::OutstandingRequest;
 use crate::session::client::Ctx;
 use crate::session::code::note_code;
@@ -124,6 +125,10 @@ impl Routed {
                     status,
                     &request,
                 );
+            if !is_unchanged && status != TxStatus::Idle && ctx.config.pool_mode == PoolMode::Statement {
+                // The text of pgbouncer.
+                ctx.fatal("08P01", "transaction blocks not allowed in statement pooling mode");
+            }
             if !is_unchanged && self.requests.is_all_answered() {
                 // A waiting message may begin a transaction, in which the session cannot change its pool.
                 self.servers.join_shared_pool(ctx, &self.requests, &self.state);

@@ -63,7 +63,7 @@ impl Router {
         };
         let row = vec![
             node.map_or_else(String::new, number),
-            explanation.target(),
+            if ctx.client.is_read_only() { "read-only endpoint".to_owned() } else { explanation.target() },
             explanation.route.reason.to_string(),
             explanation.route.reason.rule().to_owned(),
             candidates,

@@ -143,6 +143,11 @@ impl Router {
             Target::Primary | Target::AllSessionNodes => {
                 write_node.or(ctx.shared.view.main.filter(|_| is_transaction_end(query)))
             }
+            Target::Node(node)
+                if ctx.client.is_read_only() && ctx.shared.view.actual_primary == Some(*node) =>
+            {
+                write_node
+            }
             Target::Node(node) => Some(*node),
             Target::Standby => {
                 let class = ctx.shared.class(query, text);

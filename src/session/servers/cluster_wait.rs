@@ -55,7 +55,7 @@ pub(crate) fn wait_for(ctx: &mut Ctx<'_>, requests: &Requests, awaited: ClusterC
     }
     let text = ctx.wait_timeout_message(awaited);
     crate::log!(Log, "could not run statement: {}", text);
-    match requests.must_confirm_read() {
+    match requests.must_confirm_read() && !ctx.client.is_read_only() {
         true => Halt::reject("08007", format!("{text}; whether it took effect before is not known")),
         false => Halt::reject("57P03", text),
     }

@@ -87,7 +87,7 @@ pub(super) fn must_keep(
     state: &ServerState,
     link: &AttachedServer,
 ) -> bool {
-    ctx.routes.mode.replicates()
+    !ctx.config.shares_connections()
         || is_in_use(requests, state, link)
         || link.was_primary && !may_share(ctx, requests, state)
         || !ctx.client.key().is_poolable(true)

@@ -11,7 +11,6 @@ use std::time::Instant;
 use super::ServerState;
 use super::late::LateTransaction;
 use super::pinned::Pin;
-use crate::config::PoolMode;
 use crate::route::{Mode, RouteConfig, WriteKind};
 use crate::session::client::Ctx;
 use crate::session::halt::{ErrorReply, Halt};
@@ -393,7 +392,7 @@ impl ServerState {
     /// Rejects lastval() and currval() if other sessions may have used the connection that knows their result.
     pub(crate) fn check_last_value(&self, ctx: &Ctx<'_>, requests: &Requests) -> Result<(), Halt> {
         let config = &ctx.config;
-        if config.pool_mode != PoolMode::Transaction || !config.shares_connections() {
+        if !config.pool_mode.shares_after_writes() || !config.shares_connections() {
             return Ok(());
         }
         let has_written =

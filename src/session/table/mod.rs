@@ -154,6 +154,9 @@ impl SessionTable {
     fn update_cluster_view(&mut self, wire: &mut dyn Transport) {
         let view = ClusterView::snapshot(&self.shared.segment, &self.shared.common.config);
         let before = std::mem::replace(&mut self.shared.view, view);
+        for it in self.slots.iter_mut().flatten().filter(|it| it.client.own_view().is_some()) {
+            it.client.update_view(&mut self.shared);
+        }
         let view = &self.shared.view;
 
         self.pool.drop_idle(wire, |backend| !view.is_usable(backend.node));
@@ -227,16 +230,16 @@ impl SessionTable {
         if !self.pool.settings.budget.has_minimum() {
             return;
         }
-        let view = &self.shared.view;
         let balances = self.shared.common.routes.load_balance;
-        let is_used = |node: &&NodeView| view.writer() == Some(node.id) || balances && node.shares_reads();
         let mut seen = HashSet::new();
         for Occupant { client, session } in self.slots.iter().flatten().map(Box::as_ref) {
-            let key = client.key();
+            let (key, view) = (client.key(), client.own_view().unwrap_or(&self.shared.view));
+            let is_used =
+                |node: &&NodeView| view.writer() == Some(node.id) || balances && node.shares_reads();
             if session.servers().is_some_and(Servers::has_shared_pool)
                 && key.is_poolable(true)
                 && !view.is_paused(&key.database)
-                && seen.insert((&key.user, &key.database))
+                && seen.insert((&key.user, &key.database, view.primary))
             {
                 let request = client.checkout_request(Duration::ZERO);
                 for node in view.nodes.iter().filter(is_used) {
@@ -264,6 +267,7 @@ impl SessionTable {
     pub fn tick(&mut self, wire: &mut dyn Transport, now: Instant) {
         self.pool.tick(wire, now);
         self.shared.relations.expire(now);
+        self.shared.standby_relations.expire(now);
         if self.pool.roles.take_change() {
             self.run_steps(wire, |_, _| true, |session, ctx| session.on_event(ctx, SessionEvent::Reload));
         }
@@ -503,7 +507,7 @@ impl SessionTable {
         let Some(place) = self.slots.get_mut(slot.index()) else { return };
         let Some(Occupant { client, session }) = place.as_deref_mut() else { return };
         client.exchange_log_identity();
-        client.exchange_log_levels();
+        client.exchange_environment(&mut self.shared);
         let mut ctx = Ctx::new(client, wire, &mut self.pool, &mut self.shared);
         let done = catch_unwind(AssertUnwindSafe(|| session.step(&mut ctx, step)));
         ctx.client.exchange_log_identity();
@@ -513,7 +517,7 @@ impl SessionTable {
                 ctx.send_notices(notices, session.is_mid_message(&ctx));
             }
         }
-        client.exchange_log_levels();
+        let has_better_home = client.exchange_environment(&mut self.shared);
         if done.is_err() {
             let client = client.conn();
             self.close_after_panic(wire, slot, client);
@@ -521,7 +525,14 @@ impl SessionTable {
             *place = None;
             self.free_slots.push(slot);
             self.ended_slots.push(slot);
+        } else if has_better_home && session.can_move() {
+            self.move_to_better_home(wire, slot);
         }
+    }
+
+    #[cold]
+    fn move_to_better_home(&mut self, wire: &mut dyn Transport, slot: SessionSlot) {
+        self.run_step(wire, slot, |session, ctx| session.update_home(ctx, true));
     }
 
     /// Ends this percentage of all sessions, each as soon as it is between transactions.

@@ -20,7 +20,7 @@ use crate::pgclient::auth_query::AuthQueryCache;
 use crate::route::adaptive::{Candidate, Outcome, RunningStatement, StatementClass};
 use crate::route::{self, RouteConfig};
 use crate::session::listeners::Listeners;
-use crate::shm::{Segment, SnapshotLock};
+use crate::shm::{NodeStatus, Segment, SnapshotLock};
 use crate::sql::{self, ParsedQuery};
 use crate::sys::clock;
 use crate::tls::Acceptor;
@@ -43,8 +43,8 @@ pub struct WorkerState {
     pub worker: usize,
     /// Configuration of all sessions without parameters of their own.
     pub common: ActiveConfig,
-    /// Configurations of the rows in the table of databases that sessions have used.
-    row_configs: BTreeMap<usize, ActiveConfig>,
+    /// Configurations of the rows in the table of databases that sessions have used; true: read-only ones.
+    row_configs: BTreeMap<(Option<usize>, bool), ActiveConfig>,
     pub segment: Segment,
     /// Group lock that separates snapshots and commits of `snapshot_isolation`.
     pub snapshot_lock: SnapshotLock,
@@ -53,6 +53,8 @@ pub struct WorkerState {
     pub generation: u64,
     pub parsed_queries: sql::ParseCache,
     pub relations: RelCache,
+    /// Takes its place for read-only sessions: the answers of their standbys may be too old for other sessions.
+    pub standby_relations: RelCache,
     pub observed: ObservedNodes,
     pub position_queries: PositionQueries,
     pinned_sessions: PinnedSessions,
@@ -151,6 +153,7 @@ impl WorkerState {
             snapshot_lock: SnapshotLock::new(segment, worker),
             parsed_queries: sql::ParseCache::new(PARSE_CACHE_SIZE),
             relations: RelCache::configured(&config, segment),
+            standby_relations: RelCache::unshared(&config, segment),
             observed: ObservedNodes::default(),
             position_queries: PositionQueries::default(),
             pinned_sessions: PinnedSessions::default(),
@@ -176,14 +179,20 @@ impl WorkerState {
 
     /// Replaces the configuration after a reload.
     pub fn set_config(&mut self, config: Config) {
+        self.standby_relations = RelCache::unshared(&config, self.segment);
         self.common = ActiveConfig::new(Rc::new(config));
         self.row_configs.clear();
     }
 
-    /// Returns the configuration of a row in the table of databases.
-    pub(crate) fn row_config(&mut self, row: usize) -> ActiveConfig {
-        let derive = || ActiveConfig::new(Rc::new(self.common.config.for_database_row(row)));
-        self.row_configs.entry(row).or_insert_with(derive).clone()
+    /// Returns the configuration of a row in the table of databases, or of a read-only endpoint; `None`: the common one.
+    pub(crate) fn row_config(&mut self, row: Option<usize>, is_read_only: bool) -> Option<ActiveConfig> {
+        let common = &*self.common.config;
+        let derive = || {
+            let config = row.map_or_else(|| common.clone(), |row| common.for_database_row(row));
+            ActiveConfig::new(Rc::new(if is_read_only { config.into_read_only() } else { config }))
+        };
+        (row.is_some() || is_read_only)
+            .then(|| self.row_configs.entry((row, is_read_only)).or_insert_with(derive).clone())
     }
 
     /// Returns the result that `micros` had this long ago.
@@ -214,6 +223,11 @@ impl WorkerState {
     /// Returns why a node is not in use any more.
     pub(crate) fn why_unusable(&self, node: NodeId) -> String {
         match self.segment.node(node).reason.as_str() {
+            _ if self.view.node(node).is_some_and(|node| node.is_removed)
+                && self.segment.node(node).status != NodeStatus::Unused =>
+            {
+                "the read-only session has left the node"
+            }
             _ if self.view.is_removed(node) => "the node was removed from the configuration",
             _ if self.view.lacks_lease && self.segment.node(node).status.is_used() => NO_LEASE,
             "" => "the node is down or detached",

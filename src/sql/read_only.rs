@@ -1,0 +1,29 @@
+//! Statements that a read-only session must not send. The server rejects all other writes itself.
+
+use super::{Kind, SetConfig, Statement, is_false};
+
+/// Setting that makes the connections of such a session read-only on a primary, too.
+pub const READ_ONLY_SETTING: &str = "default_transaction_read_only";
+
+impl Statement {
+    /// True if it asks for write access, or may have effects although its transaction is read-only.
+    pub fn may_bypass_read_only(&self) -> bool {
+        let allows_writes = |name: &str, value: Option<&str>| {
+            name.eq_ignore_ascii_case(READ_ONLY_SETTING) && value.is_some_and(is_false)
+                || name.eq_ignore_ascii_case("transaction_read_only") && value.is_none_or(is_false)
+        };
+        match &self.kind {
+            Kind::Begin(options) | Kind::SetTransaction { options, .. } => options.read_only == Some(false),
+            Kind::Set { name, value, .. } => allows_writes(name, value.as_deref()),
+            Kind::Reset { name } => allows_writes(name, None),
+            Kind::Ddl | Kind::Vacuum | Kind::Listen(_) | Kind::Notify => true,
+            Kind::PrepareTransaction | Kind::CommitPrepared | Kind::RollbackPrepared => true,
+            _ => self.run_statement().set_config.iter().any(|call| match call {
+                SetConfig::Known { name, value, .. } => allows_writes(name, Some(value)),
+                SetConfig::Unknown { name, .. } => {
+                    name.as_ref().is_some_and(|name| allows_writes(name, Some("off")))
+                }
+            }),
+        }
+    }
+}
