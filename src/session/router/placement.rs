@@ -143,12 +143,7 @@ impl Router {
             Target::Primary | Target::AllSessionNodes => {
                 write_node.or(ctx.shared.view.main.filter(|_| is_transaction_end(query)))
             }
-            Target::Node(node)
-                if ctx.client.is_read_only() && ctx.shared.view.actual_primary == Some(*node) =>
-            {
-                write_node
-            }
-            Target::Node(node) => Some(*node),
+            Target::Node(node) => Some(*node).filter(|node| may_use(ctx, *node)).or(write_node),
             Target::Standby => {
                 let class = ctx.shared.class(query, text);
                 self.standby_node(ctx, state, servers, class).or(write_node)
@@ -299,6 +294,11 @@ pub(super) fn balanced_rule(requests: &Requests, earlier: u8) -> u8 {
 /// Lets a statement that a standby has rejected go to standbys again, if the catalog has changed.
 fn clear_outdated_rejection(ctx: &Ctx<'_>, query: &ParsedQuery) {
     query.plans.expire_refusal(|| ctx.shared.relations.epoch(ctx.client.key().dbname()));
+}
+
+/// False for the primary in a read-only session.
+fn may_use(ctx: &Ctx<'_>, node: NodeId) -> bool {
+    !ctx.client.is_read_only() || ctx.shared.view.actual_primary != Some(node)
 }
 
 fn is_transaction_end(query: &ParsedQuery) -> bool {
