@@ -357,6 +357,8 @@ impl Client {
             let (kind, body) = next(self)?;
             match kind {
                 b'D' => rows.push(row(&body)?),
+                // The socket may stay open: a program that the session has started can inherit it.
+                b'E' if backend::error(&body)?.is_fatal() => return Err(ClientError::Closed),
                 b'E' => refused = Some(server_error(&body)?),
                 b'Z' => return refused.map_or(Ok(rows), Err),
                 b'T' | b'C' | b'I' => (),
@@ -376,6 +378,10 @@ impl Client {
             if let Some((kind, body)) = self.buffered()? {
                 match kind {
                     b'S' => self.note_parameter(&body)?,
+                    // In an immediate shutdown, this warning is the last message.
+                    b'N' if matches!(backend::error(&body)?.code, b"57P01" | b"57P02") => {
+                        return Err(ClientError::Closed);
+                    }
                     b'N' | b'A' => (),
                     _ => return Ok((kind, body)),
                 }
@@ -522,6 +528,21 @@ mod tests {
             assert_eq!(refused.to_string(), "ERROR: no (42501)");
             assert_eq!(client.rows("SELECT 1", LIMIT).unwrap(), [[Some("x".to_owned()), None]]);
         });
+    }
+
+    #[test]
+    fn last_message_of_a_server_ends_the_query_on_an_open_socket() {
+        let notice =
+            |severity| Notice { severity, code: "57P01", message: "shutdown", detail: None, hint: None };
+        let (mut fast, mut immediate) = (Vec::new(), Vec::new());
+        backend::put_error(&mut fast, &notice("FATAL"));
+        backend::put_notice(&mut immediate, &notice("WARNING"));
+        for answer in [fast, immediate] {
+            with_server(vec![welcome(), answer], |target| {
+                let mut client = Client::connect(target, None, LIMIT).unwrap().without_own_settings();
+                assert!(matches!(client.rows("SELECT 1", LIMIT), Err(ClientError::Closed)));
+            });
+        }
     }
 
     #[test]

@@ -28,8 +28,6 @@ const IS_SUPERUSER: &str = "SELECT rolsuper FROM pg_catalog.pg_roles WHERE rolna
 /// Written by PostgreSQL when it starts as a standby, and removed by a promotion.
 const MARK: &str = ": >standby.signal";
 const UNMARK: &str = "rm -f standby.signal";
-/// SQLSTATE with which a server that stops ends its sessions.
-const ADMIN_SHUTDOWN: &str = "57P01";
 
 impl ServerControl {
     /// Checks whether `demote` is possible, and writes the dirty pages of both servers.
@@ -162,7 +160,6 @@ fn restart_itself(client: &mut Client, mode: &str) -> Result<(), ClientError> {
     match run_on_server(client, &restart_line(&bin, &data, mode)) {
         // The server may stop before it answers.
         Err(ClientError::Closed | ClientError::Io(_)) => Ok(()),
-        Err(ClientError::Server { code, .. }) if code == ADMIN_SHUTDOWN => Ok(()),
         other => other,
     }
 }
