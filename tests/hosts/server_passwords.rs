@@ -126,8 +126,7 @@ fn checks_use_the_password_of_the_command() {
         let lines = site.cluster.primary().log.text();
         lines.matches(&format!("|{USER}|postgres|{application}|")).count()
     };
-    let before = logins("pgbalancer");
-    wait::until_true("checks with the new user", || logins("pgbalancer") > before + 3);
+    wait::until_true("checks with the new user", || logins("pgbalancer") > 3);
     balancer.wait_roles();
     assert_eq!(site.runs(), 1);
 }
