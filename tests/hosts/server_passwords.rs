@@ -124,9 +124,9 @@ fn checks_use_the_password_of_the_command() {
     balancer.reload();
     let logins = |application: &str| {
         let lines = site.cluster.primary().log.text();
-        lines.matches(&format!("|{USER}|postgres|{application}|")).count()
+        lines.matches(&format!("|{USER}|postgres|{application}")).count()
     };
-    wait::until_true("checks with the new user", || logins("pgbalancer") > 3);
+    wait::until_true("checks with the new user", || logins("pgbalancer check ") > 3);
     balancer.wait_roles();
     assert_eq!(site.runs(), 1);
 }
