@@ -154,3 +154,27 @@ pub(super) const CACHE: &[&str] = &[
     "free_cache_entries_size",
     "fragment_cache_entries_size",
 ];
+
+/// `SHOW pool_statements`; not in pgpool-II.
+pub(super) const STATEMENTS: &[&str] = &[
+    "fingerprint",
+    "database",
+    "username",
+    "calls",
+    "errors",
+    "rows",
+    "total_ms",
+    "mean_ms",
+    "p50_ms",
+    "p95_ms",
+    "p99_ms",
+    "wait_ms",
+    "nodes",
+    "cache_hits",
+    "batched",
+    "pins",
+    "primary_reason",
+    "pin_cause",
+    "batch_obstacle",
+    "statement",
+];

@@ -21,6 +21,7 @@ mod processes;
 mod replication;
 mod route;
 mod sessions;
+mod statements;
 mod traffic;
 mod waiting;
 mod watchdog;
@@ -54,6 +55,7 @@ pub use route::{RouteReport, RouteRequest, ServerAnswers, StateBefore, route};
 pub use sessions::{
     SessionId, SessionReport, find_session, pinned_sessions, sessions, sessions_in, state_text,
 };
+pub use statements::{MainCause, NodeCalls, StatementReport, statements};
 pub use traffic::{Latency, NodeLatency, TrafficReport, TrafficRow, traffic};
 pub use waiting::{WaitReport, waiting_clients};
 pub use watchdog::{WatchdogReport, watchdog};
@@ -70,6 +72,7 @@ pub enum Request {
     ShowNodes,
     ShowProcesses,
     ShowPools,
+    ShowStatements,
     ShowSessions,
     ShowTraffic,
     ShowBlockedStatements,
@@ -215,6 +218,9 @@ pub fn handle(request: Request, context: &Context<'_>) -> Result<Reply, AdminErr
         Request::ShowPools => {
             table(columns::POOLS, pools(context).map(|pool| pool.values(context)).collect())
         }
+        Request::ShowStatements => {
+            table(columns::STATEMENTS, rows(statements(context), StatementReport::values))
+        }
         Request::ShowSessions => table(columns::SESSIONS, rows(sessions(context), SessionReport::values)),
         Request::ShowTraffic => table(columns::TRAFFIC, rows(traffic(context).traffic, TrafficRow::values)),
         Request::ShowBlockedStatements => {
@@ -313,6 +319,7 @@ pub(crate) mod tests {
             workers: 2,
             sessions_per_worker,
             pools_per_worker: 2,
+            statements: 1,
             nodes: 2,
             adaptive_words: Model::words_needed(2, 2),
             ..Sizes::default()

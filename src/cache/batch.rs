@@ -16,6 +16,8 @@ pub struct Batch<'a> {
     pub bind: &'a [u8],
     /// The batch contains a Describe of the portal.
     pub describes: bool,
+    /// Of the Execute; 0 means none.
+    pub row_limit: i32,
     /// Total length of the messages in bytes.
     pub length: usize,
 }
@@ -75,7 +77,7 @@ impl<'a> Batch<'a> {
             return None;
         }
         let (parse, length) = (parse.map(|(_, whole)| whole), bytes.len() - rest.len());
-        Some(Batch { parse, portal, statement, bind, describes, length })
+        Some(Batch { parse, portal, statement, bind, describes, row_limit, length })
     }
 
     /// Parses the Parse message, if there is one.

@@ -378,6 +378,8 @@ parameters! {
             "Logs the start and exit of PCP processes.";
         log_min_duration_statement: Option<Duration> = millis(-1, -1, INT_MAX).never(-1), Superuser,
             "Logs statements that run at least this long; 0 logs all, -1 none (pgbalancer only).";
+        max_tracked_statements: i64 = int(1000, 0, 10_000), Init,
+            "Rows of each worker for SHOW POOL_STATEMENTS; 0 turns the statistics off (pgbalancer only).";
         log_statement: bool = switch(false), Superuser,
             "Logs all SQL statements.";
         log_per_node_statement: bool = switch(false), Superuser,

@@ -21,6 +21,11 @@ static REPORTS: &[(&str, Request, &str)] = &[
     ("pool_ai", Request::ShowAdaptive, "Adaptive load balancing data of each node (pgbalancer only)."),
     ("pool_cache", Request::ShowCache, "Query cache statistics."),
     (
+        "pool_statements",
+        Request::ShowStatements,
+        "Calls, time and routing of each statement (pgbalancer only).",
+    ),
+    (
         "pool_traffic",
         Request::ShowTraffic,
         "Statements, errors and duration by user, database and node (pgbalancer only).",

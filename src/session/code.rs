@@ -27,6 +27,7 @@ use crate::types::NodeId;
 const CLEANING_SQL: &str = "RESET SESSION AUTHORIZATION; RESET ROLE; RESET ALL";
 
 /// Records the code of statements that are being sent. An error does not undo all that it leaves.
+/// Returns false if the statement is known to leave no state.
 pub(crate) fn note_code(
     ctx: &mut Ctx<'_>,
     requests: &Requests,
@@ -35,18 +36,18 @@ pub(crate) fn note_code(
     node: NodeId,
     query: &ParsedQuery,
     write: WriteKind,
-) {
+) -> bool {
     let mut is_catalog_old = state.begin_code(requests, query);
     if !ctx.routes.follows_state {
         if write == WriteKind::AnyTable {
             state.temp_tables_mut().mark_uncertain();
         }
-        return;
+        return write == WriteKind::AnyTable;
     }
     let request = requests.request_number();
 
     if !is_catalog_old && state.is_stateless(ctx, query) {
-        return;
+        return false;
     }
     for statement in &query.statements {
         is_catalog_old |= changes_definitions(statement);
@@ -63,6 +64,7 @@ pub(crate) fn note_code(
         }
         note_left_state(ctx, state, servers, node, request, &states, write);
     }
+    true
 }
 
 fn look_up_later(ctx: &Ctx<'_>, state: &mut ServerState, servers: &mut Servers, object: UsedObject) {

@@ -42,6 +42,8 @@ pub enum CountedFailure {
     QueryWaitTimeout,
     /// A statement was rejected because an operator has blocked it.
     BlockedStatement,
+    /// A client has got an error from pgbalancer, and not from a server.
+    OwnError,
 }
 
 impl CountedFailure {
@@ -104,6 +106,11 @@ row! {
 }
 
 impl Segment {
+    /// Number of errors that pgbalancer itself has sent to clients.
+    pub fn own_errors(&self) -> u64 {
+        self.failures(CountedFailure::OwnError)
+    }
+
     /// Returns why no standby is promoted, while there is no primary.
     pub fn refusal(&self) -> Option<RefusalRow> {
         Some(self.read::<RefusalRow>(self.layout.refusal())).filter(|row| !row.reason.as_str().is_empty())
@@ -168,7 +175,7 @@ mod tests {
         assert_eq!((counted, segment.failures(CountedFailure::Pcp)), (vec![CountedFailure::Pcp], 2));
         let shown =
             [&CountedFailure::SCRIPTS[..], &CountedFailure::LOGINS, &CountedFailure::TIMEOUTS].concat();
-        let shown = [shown, vec![CountedFailure::BlockedStatement]].concat();
+        let shown = [shown, vec![CountedFailure::BlockedStatement, CountedFailure::OwnError]].concat();
         assert!(shown.into_iter().eq(CountedFailure::iter()));
         assert_eq!(CountedFailure::FollowPrimaryCommand.name(), "follow_primary_command");
     }

@@ -43,6 +43,7 @@
 //! traffic   × workers                   rows used, times of copies,               that worker
 //!                                       latency × nodes, (cell TrafficKey,
 //!                                       totals, counts × nodes, copies) × ROWS
+//! tracked   × workers × statements      see `statement_table`                     that worker
 //! learned                               see `route::adaptive::layout`             any worker
 //! results                               counters, index, ring; see `result_store` any worker
 //! ```
@@ -68,6 +69,7 @@ use super::rows::{
 };
 use super::seqlock::{self, size};
 use super::statement_stats;
+use super::statement_table::ROW_WORDS;
 use super::watchdog::{MAX_MEMBERS, MemberRow, WatchdogRow};
 
 /// Number of rows of each kind.
@@ -85,6 +87,9 @@ pub struct Sizes {
     pub catalog_entries: usize,
     /// Slots for write times of tables; tables with the same hash share a slot.
     pub tables: usize,
+    /// Rows of one worker for statistics by statement.
+    #[serde(default)]
+    pub statements: usize,
     /// Words for the statistics of adaptive load balancing.
     pub adaptive_words: usize,
     /// Slots of the query cache's index, and words of its ring; the cache is off if `result_words` is 0.
@@ -228,6 +233,7 @@ pub(super) struct Layout {
     gate: usize,
     rules: usize,
     traffic: usize,
+    tracked: usize,
     learned: usize,
     results: usize,
     /// Words of the whole segment.
@@ -255,7 +261,10 @@ impl Layout {
         let rows = table(0, traffic_row(sizes.nodes)?, &[statement_stats::ROWS])?;
         let of_worker =
             table(TRAFFIC_HEAD, statement_stats::LATENCY_CLASSES, &[sizes.nodes])?.checked_add(rows)?;
-        let learned = table(traffic, of_worker, &[sizes.workers])?.checked_next_multiple_of(CACHE_LINE)?;
+        let tracked = table(traffic, of_worker, &[sizes.workers])?;
+        let learned =
+            table(tracked, ROW_WORDS.checked_add(sizes.nodes)?, &[sizes.workers, sizes.statements])?
+                .checked_next_multiple_of(CACHE_LINE)?;
         let results = learned.checked_add(sizes.adaptive_words)?.checked_next_multiple_of(CACHE_LINE)?;
         let kept = match sizes.result_words {
             0 if sizes.results_in_memcached => CACHE_LINE,
@@ -276,6 +285,7 @@ impl Layout {
             gate,
             rules,
             traffic,
+            tracked,
             learned,
             results,
             total,
@@ -407,6 +417,13 @@ impl Layout {
     pub(super) fn snapshot_lock(&self, worker: usize) -> Option<Range<usize>> {
         let start = self.gate + worker * GATE_WORDS;
         (worker < self.sizes.workers).then_some(start..start + GATE_WORDS)
+    }
+
+    /// Statistics of a statement.
+    pub(super) fn statement(&self, worker: usize, row: usize) -> Option<Range<usize>> {
+        let Sizes { workers, statements, nodes, .. } = self.sizes;
+        let start = self.tracked + (worker * statements + row) * (ROW_WORDS + nodes);
+        (worker < workers && row < statements).then_some(start..start + ROW_WORDS + nodes)
     }
 
     /// Counts of a worker by routing rule and by obstacle.
@@ -626,6 +643,7 @@ mod tests {
             adaptive_words: 16,
             result_slots: 5,
             result_words: 24,
+            statements: 2,
             results_in_memcached: false,
         };
         let layout = Layout::new(sizes).unwrap();
@@ -687,6 +705,7 @@ mod tests {
         for worker in 0..sizes.workers {
             mark(layout.snapshot_lock(worker).unwrap());
             mark(layout.routing_counts(worker).unwrap());
+            (0..sizes.statements).for_each(|row| mark(layout.statement(worker, row).unwrap()));
             let used = layout.traffic_used(worker).unwrap();
             mark(used..used + 1);
             for copy in 0..statement_stats::COPIES {

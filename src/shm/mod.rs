@@ -34,6 +34,7 @@ mod seqlock;
 mod server_passwords;
 mod snapshot_lock;
 mod statement_stats;
+mod statement_table;
 mod watchdog;
 
 pub use auth_throttle::{MAX_PENDING_FAILURES, throttled_address};
@@ -65,5 +66,8 @@ pub use snapshot_lock::{LockMode, SnapshotLock};
 pub use statement_stats::{
     LATENCY_BOUNDS, LATENCY_CLASSES, OTHERS, SessionCount, SessionTotals, Traffic, TrafficCounts, UserTotals,
     latency_class,
+};
+pub use statement_table::{
+    MAX_STATEMENT_TEXT, StatementCount, StatementDetails, StatementLabel, StatementSlot, StatementTotals,
 };
 pub use watchdog::{MAX_MEMBERS, MemberRow, MemberState, Membership, WatchdogRow};

@@ -1,13 +1,13 @@
 //! Reasons for which a session keeps a server connection between its transactions.
 #![forbid(unsafe_code)]
 
-use strum::{EnumIter, IntoStaticStr};
+use strum::{EnumCount, EnumIter, IntoStaticStr};
 
 use super::encoding::code;
 
 code! {
     /// Why a session is pinned. Reports and metrics use the name in snake case.
-    #[derive(EnumIter, IntoStaticStr)]
+    #[derive(EnumCount, EnumIter, IntoStaticStr)]
     #[strum(serialize_all = "snake_case")]
     pub enum PinCause {
         /// The session is not pinned.

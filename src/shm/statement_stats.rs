@@ -296,7 +296,7 @@ impl Segment {
 
 /// Adds without a locked instruction, since there is only one writer.
 #[inline]
-fn add(count: &AtomicU64, more: u64) {
+pub(super) fn add(count: &AtomicU64, more: u64) {
     count.store(count.load(Ordering::Relaxed).wrapping_add(more), Ordering::Relaxed);
 }
 

@@ -7,7 +7,7 @@
 use memchr::{memchr, memchr2};
 
 /// Maximum number of bytes that are hashed.
-const MAX_HASHED_BYTES: usize = 4096;
+pub(super) const MAX_HASHED_BYTES: usize = 4096;
 /// Replaces a literal or a parameter.
 const LITERAL: u8 = b'?';
 /// Multiplier of the hash: 2^64 divided by the golden ratio.

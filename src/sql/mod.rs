@@ -38,7 +38,7 @@ pub use plan_cache::{CachedPlan, CachedRoute, PlanCache, WriteKind};
 pub use prepared_text::{inner_of_prepare, with_arguments};
 pub use quote::quote_literal;
 pub use read_only::READ_ONLY_SETTING;
-pub use redact::{comments, without_literals};
+pub use redact::{comments, shorten, summary, without_literals};
 pub use statement::{
     Advisory, AffectedResults, BeginOptions, Isolation, Kind, Name, ParseOutcome, ParsedQuery, SetConfig,
     Statement, is_false,

@@ -1,5 +1,7 @@
-//! Comments of a text, and the text without its literals, for traces.
+//! Comments of a text, and the text without its literals, for traces and statistics.
 
+use super::ParseOutcome;
+use super::fingerprint::MAX_HASHED_BYTES;
 use super::tokens::token_end;
 
 /// Returns the tokens of a text. If a quote or comment is not closed, the last one is the rest of the text.
@@ -31,8 +33,9 @@ pub fn without_literals(text: &str) -> String {
     let mut is_number = false;
     for token in tokens(text) {
         let is_digit = token.starts_with(|letter: char| letter.is_ascii_digit());
-        // Exponents and fractions belong to a number. Parameters such as `$1` stay.
-        let continues = is_number && (is_digit || token == "." || token.starts_with(['e', 'E']));
+        // Exponents, fractions and other bases belong to a number. Parameters such as `$1` stay.
+        let continues = is_number
+            && (is_digit || token == "." || token.starts_with(['e', 'E', 'x', 'X', 'o', 'O', 'b', 'B', '_']));
         let is_parameter =
             is_digit && result.ends_with(|letter: char| letter == '$' || letter.is_ascii_digit());
         match token {
@@ -43,8 +46,36 @@ pub fn without_literals(text: &str) -> String {
             _ => result.push_str(token),
         }
         is_number = continues || (is_digit && !is_parameter);
+        // Settings and the encoding decide whether this quote ends the string, so the rest may be part of it.
+        if is_string(token) && !token.starts_with('$') && token.contains("\\'") {
+            break;
+        }
     }
     result.trim().to_owned()
+}
+
+/// Returns a text without literals in one line of at most `max` bytes.
+pub fn summary(text: &[u8], parse: ParseOutcome, max: usize) -> String {
+    let text = without_literals(&String::from_utf8_lossy(text.get(..MAX_HASHED_BYTES).unwrap_or(text)));
+    let mut words: Vec<&str> = text.split_ascii_whitespace().collect();
+    if parse == ParseOutcome::Failed {
+        // Literals may have wrong quotes.
+        words.truncate(1);
+        words.push("... (not parsed)");
+    }
+    shorten(&words.join(" "), max)
+}
+
+/// Cuts a text to `max` bytes in its middle, since tables and conditions follow long lists of columns.
+pub fn shorten(text: &str, max: usize) -> String {
+    const GAP: &str = " ... ";
+    if text.len() <= max {
+        return text.to_owned();
+    }
+    let half = max.saturating_sub(GAP.len()) / 2;
+    let (start, _) = text.split_at(text.floor_char_boundary(half));
+    let (_, end) = text.split_at(text.ceil_char_boundary(text.len() - half));
+    [start, GAP, end].concat()
 }
 
 /// True for a string, also for one that is not closed.
@@ -71,6 +102,8 @@ mod tests {
             ("/* a */ ALTER ROLE \"x 1\" PASSWORD E'a\\'b' -- end", "ALTER ROLE \"x 1\" PASSWORD ?"),
             ("SELECT $$secret$$, $t$ $$ $t$, 7", "SELECT ?, ?, ?"),
             ("INSERT INTO t VALUES ('secret", "INSERT INTO t VALUES (?"),
+            ("SELECT 0xCAFE, 1_234, 0b11", "SELECT ?, ?, ?"),
+            ("SELECT 'a\\' secret', 'secret'", "SELECT ?"),
             ("SELECT $$secret", "SELECT ?"),
             ("SELECT 1) 'secret'", "SELECT ?) ?"),
             ("SELECT \"x 'secret'", "SELECT ?"),
@@ -78,6 +111,18 @@ mod tests {
         ] {
             assert_eq!(without_literals(text), expected, "{text}");
         }
+    }
+
+    #[test]
+    fn summary_is_one_short_line() {
+        assert_eq!(
+            summary("SELECT\n éé, b, c FROM t".as_bytes(), ParseOutcome::Ok, 21),
+            "SELECT  ... c FROM t"
+        );
+        assert_eq!(
+            summary(b"ALTER ROLE a PASSWORD secret", ParseOutcome::Failed, 99),
+            "ALTER ... (not parsed)"
+        );
     }
 
     #[test]

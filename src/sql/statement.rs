@@ -98,10 +98,13 @@ impl ParsedQuery {
     }
 
     /// Returns the fingerprint of `text`, which must be the parsed text; it is calculated once.
+    #[inline]
     pub fn fingerprint(&self, text: &[u8]) -> Fingerprint {
-        let known = self.fingerprint.get().unwrap_or_else(|| fingerprint(text));
-        self.fingerprint.set(Some(known));
-        known
+        self.fingerprint.get().unwrap_or_else(|| {
+            let new = fingerprint(text);
+            self.fingerprint.set(Some(new));
+            new
+        })
     }
 
     /// True for a read that may be sent together with others, and whose executions were short.

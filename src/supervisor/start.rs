@@ -314,6 +314,7 @@ fn sizes(config: &Config) -> Sizes {
         pools_per_worker: count(config.max_pool).saturating_mul(sessions_per_worker),
         nodes,
         tables: count(config.track_table_mutation_table_size),
+        statements: usize::try_from(config.max_tracked_statements).unwrap_or(0),
         catalog_entries: if config.enable_shared_relcache { shared_answers(config) } else { 0 },
         adaptive_words: Model::words_needed(workers, nodes),
         result_slots: if keeps_results { count(config.memqcache_max_num_cache) } else { 0 },

@@ -513,6 +513,25 @@ pub fn put_no_data(out: &mut Vec<u8>) {
     write::frame(out, b'n', |_| ());
 }
 
+/// Returns the number of rows at the end of the body of a CommandComplete; 0 if it has none.
+#[inline]
+pub fn tag_rows(body: &[u8]) -> u64 {
+    let digits = body.iter().rev().skip(1).take_while(|byte| byte.is_ascii_digit());
+    let add = |(sum, unit): (u64, u64), digit: &u8| {
+        (sum.wrapping_add(unit.wrapping_mul(u64::from(digit - b'0'))), unit.wrapping_mul(10))
+    };
+    digits.fold((0, 1), add).0
+}
+
+/// Returns the number of rows that the complete response to one statement has returned or changed.
+pub fn response_rows(response: &[u8]) -> u64 {
+    super::frame::messages(response).fold(0, |rows, (header, message)| match header.kind {
+        b'D' => rows + 1,
+        b'C' if rows == 0 => tag_rows(message),
+        _ => rows,
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

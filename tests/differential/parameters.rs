@@ -236,6 +236,7 @@ const NEW: &[(&str, &[&str])] = &[
             "login_cache_ttl",
             "max_db_connections*",
             "log_min_duration_statement",
+            "max_tracked_statements",
             "pgpool_quirks",
             "log_format",
             "load_balance_algorithm",

@@ -91,6 +91,7 @@ fn set_up() -> Segment {
         nodes: 4,
         catalog_entries: 64,
         tables: 16,
+        statements: 8,
         adaptive_words: 16,
         ..Sizes::default()
     })

@@ -7,6 +7,7 @@ use strum::IntoEnumIterator;
 
 use super::metrics::MetricsData;
 use super::prometheus_text::Page;
+use super::statements::{EarlierTimes, statement_metrics};
 use crate::admin::{self, TrafficRow};
 use crate::route;
 use crate::shm::{CountedFailure, OTHERS, ObstacleEffect, PinCause};
@@ -21,6 +22,7 @@ pub struct MetricsHistory {
     /// counter must not decrease.
     users: RefCell<BTreeSet<(String, String)>>,
     pages: Cell<u64>,
+    statements: RefCell<EarlierTimes>,
 }
 
 impl MetricsHistory {
@@ -47,6 +49,7 @@ impl MetricsHistory {
 pub(super) fn alert_metrics(page: &mut Page, data: &MetricsData<'_>, history: &MetricsHistory) {
     waiting(page, data);
     pins(page, data);
+    statement_metrics(page, data.context, &mut history.statements.borrow_mut());
     config_files(page, data);
     failures(page, data);
     faults(page, data);

@@ -10,7 +10,7 @@ use super::activity::{self, ServerActivity};
 use super::error::ApiError;
 use super::event::EventList;
 use super::request::{MatchedEndpoint, Method};
-use super::{ReportContext, history, members, metrics, report};
+use super::{ReportContext, history, members, metrics, report, statements};
 use super::{blocked_statements, body, cluster_move};
 use crate::admin::{Command, MoveOptions, MoveReport, RouteReport, TrafficReport};
 use crate::api::json::{self, request_schema, schema};
@@ -262,6 +262,15 @@ pub static ENDPOINTS: &[Endpoint] = &[
         activity::locks,
         activity::Locks
     ),
+    Endpoint {
+        query: &[QueryParameter { name: "limit", about: "Return at most this many.", schema: schema::<u64> }],
+        ..report!(
+            "/api/v1/statements",
+            "Statistics by fingerprint, database and user.",
+            statements::statements,
+            statements::Statements
+        )
+    },
     report!(
         "/api/v1/traffic",
         "Number and duration of statements by node, user and database.",

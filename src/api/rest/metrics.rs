@@ -402,6 +402,8 @@ mod tests {
         segment.set_session(0, 0, &session);
         segment.count_failure(CountedFailure::OnlineRecovery);
         segment.count_primary_read(1, 1);
+        let label = crate::shm::StatementLabel { fingerprint: 1, ..Default::default() };
+        segment.statement_slot(0, 0).unwrap().assign(&label, "SELECT ?");
         let files =
             ConfigFilesRow { pending_restart: 2, certificate_end: Some(9), ..ConfigFilesRow::default() };
         segment.set_config_files(&files);

@@ -25,6 +25,7 @@ mod prometheus_text;
 mod reference_page;
 mod report;
 mod request;
+mod statements;
 
 pub use action::{
     IdentityResult, LoginBody, LoginResult, ReloadResult, accepted_result, parse_body, parse_route_request,

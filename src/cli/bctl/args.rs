@@ -126,7 +126,7 @@ pub(super) enum Command {
         #[arg(long, value_name = "PID")]
         backend_pid: Option<u32>,
     },
-    /// Show blocked statements, or block a statement in an emergency
+    /// Show expensive or blocked statements, or block one in an emergency
     Statements {
         #[command(subcommand)]
         command: Option<Statements>,
@@ -385,8 +385,32 @@ pub(super) enum Sessions {
     Terminate { id: String },
 }
 
+#[derive(Debug, Args)]
+pub(super) struct TopStatements {
+    /// Column to sort by
+    #[arg(long, value_enum, default_value = "time")]
+    pub(super) sort: StatementOrder,
+    /// Number of statements
+    #[arg(long, default_value_t = 20)]
+    pub(super) limit: usize,
+    /// Print the totals once and exit
+    #[arg(long)]
+    pub(super) once: bool,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(super) enum StatementOrder {
+    Time,
+    Calls,
+    Wait,
+    Errors,
+    Rows,
+}
+
 #[derive(Debug, Subcommand)]
 pub(super) enum Statements {
+    /// Show the statements with the highest load, refreshed at a terminal; q quits
+    Top(TopStatements),
     /// List the blocked statements
     Blocked,
     /// Reject a statement, also with other literals, until the next start

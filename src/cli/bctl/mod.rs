@@ -120,6 +120,7 @@ fn run_command(command: Command, settings: &Settings, out: Output, joined: bool)
             Some(Sessions::List) | None => report::sessions(&mut api()?, out, backend_pid)?,
         },
         Command::Statements { command } => match command {
+            Some(Statements::Top(options)) => top::statements::run(&mut api()?, out, &options)?,
             Some(Statements::Block { statement, reason }) => {
                 action::block(&mut api()?, out, &statement, &reason)?;
             }

@@ -8,6 +8,7 @@ use thin_vec::ThinVec;
 use super::Client;
 use super::context::Ctx;
 use super::protocol_log::ProtocolLogState;
+use super::statistics::Statistics;
 use crate::config::{Config, LogBackendMessages};
 use crate::log;
 use crate::route::adaptive::Choice;
@@ -34,6 +35,7 @@ pub(crate) struct Activity {
     pub(super) last_statement: Vec<u8>,
     /// Counters in shared memory for the session's user and database.
     pub(super) counts: TrafficCounts,
+    pub(super) statistics: Statistics,
     /// Time since which the next statement waits for a server.
     pub(super) wait_start: Option<Instant>,
     /// How the node for the next statement was chosen.

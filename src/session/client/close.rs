@@ -50,6 +50,7 @@ impl Ctx<'_> {
     pub(crate) fn fatal_with(&mut self, code: &str, message: &str, detail: Option<&str>, hint: Option<&str>) {
         let mut out = Vec::new();
         backend::put_error(&mut out, &Notice { severity: "FATAL", code, message, detail, hint });
+        self.count_own_error();
         log_fatal(message, detail, hint);
         self.client.end(Ending::Message(out));
     }
@@ -62,6 +63,7 @@ impl Ctx<'_> {
         let mut bytes = Vec::new();
         let notice = Notice { severity: "FATAL", code, message, detail: None, hint: None };
         backend::put_error(&mut bytes, &notice);
+        self.count_own_error();
         log_fatal(message, None, None);
         self.client.end(Ending::DelayedMessage(bytes));
     }

@@ -3,6 +3,7 @@
 use std::rc::Rc;
 
 use super::activity::log_internal;
+use super::statistics::Statistics;
 use super::{Client, Stage};
 use crate::config::Config;
 use crate::net::{HIGH_WATER, Transport};
@@ -108,6 +109,7 @@ impl Ctx<'_> {
         (client.stage, client.cluster_wait) = (Some(stage), None);
         client.activity.counts =
             shared.segment.traffic_counts(shared.worker, client.user(), &client.key().database);
+        client.activity.statistics = Statistics::new(client);
         client.count(SessionCount::Logins, 1);
         client.count(SessionCount::ServerAssignments, servers as u64);
         self.write_row(SessionStatus::Idle, node);

@@ -88,7 +88,9 @@ impl Client {
     #[inline]
     pub(crate) fn count_wait(&mut self, now: Instant) {
         if let Some(start) = self.activity.wait_start.take() {
-            self.count(SessionCount::WaitMicros, clock::micros(now.saturating_duration_since(start)));
+            let micros = clock::micros(now.saturating_duration_since(start));
+            self.count(SessionCount::WaitMicros, micros);
+            self.activity.statistics.wait_micros += micros;
         }
     }
 

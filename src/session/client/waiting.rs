@@ -176,6 +176,7 @@ impl Ctx<'_> {
             Halt::Reject(error) => {
                 let mut out = Vec::new();
                 error.put(&mut out);
+                self.count_own_error();
                 self.client.end(Ending::Message(out));
             }
             Halt::Close(error) => {

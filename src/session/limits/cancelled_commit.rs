@@ -78,6 +78,7 @@ pub(crate) fn report_cancelled_commit(
     crate::log!(Log, "backend {}: {}", node, message);
     cache.stop_recording();
     let notice = Notice { severity: "ERROR", code: "08007", message, detail: Some(detail), hint: None };
+    ctx.count_own_error();
     ctx.send_to_client(|out| backend::put_error(out, &notice));
     let end = servers
         .backend(ctx.pool, node)

@@ -192,6 +192,7 @@ impl Replicated {
 
     /// Answers messages that end in this way with an error.
     pub(super) fn reject_replicated(&mut self, ctx: &mut Ctx<'_>, end: RequestEnd, error_reply: ErrorReply) {
+        ctx.count_own_error();
         self.discard_batch();
         if self.in_internal_transaction {
             // Earlier parts of the batch have been executed.

@@ -112,6 +112,8 @@ impl Replicated {
         self.requests.begin(Source::Final);
         self.requests.close(&OutstandingRequest::Query);
         self.request = Some(Box::new(ReplicatedRequest {
+            started: ctx.shared.now,
+            rows: Vec::new(),
             messages: messages.as_slice().into(),
             end,
             executed: executed.clone(),

@@ -14,12 +14,30 @@ use crate::session::client::{Ctx, Ending, log_internal};
 use crate::session::worker::WorkerTask;
 use crate::shm::SessionStatus;
 use crate::sql::Kind;
+use crate::sys::clock;
 use crate::types::NodeId;
 use crate::wire::backend::{self, TxStatus};
 use crate::wire::frontend;
 
 /// Name of internal statements and portals. The unnamed ones belong to the client.
 const INTERNAL_NAME: &[u8] = b"pgbalancer";
+
+/// Counts the statements of a request up to the first failed one. They share its time, on the node that has answered.
+fn count_calls(ctx: &mut Ctx<'_>, request: &ReplicatedRequest, rule: u8) {
+    let ReplicatedRequest { executed, rows, response_node: node, .. } = request;
+    let count = executed.len().min(rows.len() + 1);
+    let micros = clock::micros(ctx.shared.now.saturating_duration_since(request.started));
+    for (at, statement) in executed.iter().take(count).enumerate() {
+        let Some(mut call) = ctx.begin_call(&statement.query, &statement.text, Some((*node, rule))) else {
+            return;
+        };
+        match rows.get(at).filter(|_| request.plan.error.is_none() || at + 1 < count) {
+            Some(rows) => call.add_rows(*rows),
+            None => call.fail(),
+        }
+        call.end(Some((*node, micros / count as u64)));
+    }
+}
 
 impl Replicated {
     /// Returns the nodes of the current request, its main node first.
@@ -325,6 +343,7 @@ impl Replicated {
     /// Completes the request and reports its result to the client.
     fn finish_replicated_request(&mut self, ctx: &mut Ctx<'_>) {
         let Some(request) = self.request.take() else { return };
+        count_calls(ctx, &request, self.router.rule());
         let ReplicatedRequest { deferred_response: mut response, end, plan, executed, response_node, .. } =
             *request;
         let ReplicationPlan { error, transaction_failed, targets, in_internal_transaction, must_end, .. } =

@@ -26,6 +26,7 @@ mod volatile_values;
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::rc::Rc;
+use std::time::Instant;
 
 use crate::cluster::view::ClusterView;
 use crate::pool::NameMap;
@@ -167,6 +168,9 @@ struct NodeProgress {
 
 /// A request of the client in progress.
 struct ReplicatedRequest {
+    started: Instant,
+    /// Rows of each completed statement.
+    rows: Vec<u64>,
     messages: Rc<[u8]>,
     end: RequestEnd,
     executed: Vec<ReplicatedStatement>,

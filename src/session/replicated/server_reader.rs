@@ -121,6 +121,9 @@ impl Replicated {
         let defers_all = request.plan.phase == PlanPhase::ClientEndMain;
         let Some(run) = request.working_nodes.iter_mut().find(|run| run.node == node) else { return };
         record_message(run, header.kind, frame, body);
+        if is_forwarded && matches!(header.kind, b'C' | b's' | b'I') {
+            request.rows.push(backend::tag_rows(body));
+        }
         match header.kind {
             b'G' if run.awaited_replies.front() == Some(&AwaitedReply::Client) => {
                 run.awaits_copy_data = true;

@@ -199,10 +199,11 @@ impl Requests {
         self.queue.back().filter(|_| self.is_open).map_or(0, |request| request.statement_count)
     }
 
-    /// True if only one request is in the queue, and its response needs no attention unless it reports something.
+    /// True if only one statement is in the queue, and its response needs no attention unless it reports something.
     #[inline]
     pub(crate) fn expects_plain_response(&self) -> bool {
         self.queue.len() == 1
+            && self.queue.front().is_some_and(|request| request.running.is_single())
             && self.batch_node.is_none()
             && !(self.has_effects()
                 || self.query_failed()
@@ -360,6 +361,9 @@ impl Requests {
         lost: Option<NodeId>,
         replayed: Option<usize>,
     ) -> Vec<u8> {
+        if replayed != Some(0) {
+            self.count_abandoned(shared.now);
+        }
         let messages = self.take_messages(replayed);
         self.first_number = self.request_number();
         self.queue.drain(..).for_each(|request| request.running.discard(shared, lost));

@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 
 use super::Requests;
 use crate::route::adaptive::{Outcome, RunningStatement};
-use crate::session::client::Ctx;
+use crate::session::client::{Call, Ctx};
 use crate::session::on_demand::OnDemand;
 use crate::session::prepared::Prepared;
 use crate::session::worker::{WorkerState, discard_measurement, end_measurement};
-use crate::shm::SessionCount;
-use crate::sql::ParsedQuery;
+use crate::shm::{SessionCount, StatementCount};
+use crate::sql::{Kind, ParsedQuery};
 use crate::sys::clock;
 use crate::trace::Span;
 use crate::types::NodeId;
@@ -54,6 +54,12 @@ impl RunningStatements {
         Some(first)
     }
 
+    /// True if there is at most one.
+    #[inline]
+    pub(super) fn is_single(&self) -> bool {
+        self.later.used().is_none_or(|later| later.is_empty())
+    }
+
     /// Removes statements that will not end. `lost`: node that was lost.
     pub(super) fn discard(mut self, shared: &WorkerState, lost: Option<NodeId>) {
         while let Some(Running { node, ticket, .. }) = self.pop_first() {
@@ -75,6 +81,10 @@ pub(crate) struct Running {
     /// For adaptive load balancing.
     ticket: Option<Box<RunningStatement>>,
     span: Option<Box<Span>>,
+    /// For the statistics by statement.
+    call: Option<Call>,
+    /// Maximum number of rows of an Execute.
+    row_limit: u32,
 }
 
 share_default!(VecDeque<Running>);
@@ -88,6 +98,12 @@ pub(crate) enum StatementKind {
 }
 
 impl StatementKind {
+    /// True for a statement that takes next to no time.
+    fn is_instant(&self) -> bool {
+        let kind = self.query().and_then(ParsedQuery::single).map(|statement| &statement.kind);
+        matches!(kind, Some(Kind::Begin(_) | Kind::Savepoint(_) | Kind::Set { .. }))
+    }
+
     fn query(&self) -> Option<&ParsedQuery> {
         match self {
             StatementKind::Simple(query) => Some(query),
@@ -136,7 +152,45 @@ impl Requests {
             .and_then(|tracer| tracer.begin(text, ctx.client.user(), &key.database, rule));
         let class = kind.query().map(|query| ctx.shared.class(query, text)).unwrap_or_default();
         let ticket = ctx.client.begin_measurement(ctx.shared, node, class).map(Box::new);
-        self.add_running(ctx, Running { node, sent, kind, ticket, span, is_batched: false });
+        let call = kind.query().and_then(|query| ctx.begin_call(query, text, Some((node, rule))));
+        self.add_running(
+            ctx,
+            Running { node, sent, kind, ticket, span, call, row_limit: 0, is_batched: false },
+        );
+    }
+
+    /// Records the row limit of the Execute that was added last, and whether its portal has run before.
+    pub(crate) fn note_portal(&mut self, max_rows: i32, has_run: bool) {
+        let Some(RunningStatements { first, later }) = self.queue.back_mut().map(|it| &mut it.running) else {
+            return;
+        };
+        if let Some(running) = later.used_mut().and_then(|later| later.back_mut()).or(first.as_mut()) {
+            running.row_limit = u32::try_from(max_rows).unwrap_or(0);
+            running.call.iter_mut().filter(|_| has_run).for_each(Call::mark_continued);
+        }
+    }
+
+    #[inline(always)]
+    fn first_running(&mut self) -> Option<&mut Running> {
+        self.queue.front_mut()?.running.first.as_mut()
+    }
+
+    /// Counts rows of the running statement. `None`: it has reached its row limit.
+    #[inline(always)]
+    pub(crate) fn count_rows(&mut self, rows: Option<u64>) {
+        if let Some(Running { call: Some(call), row_limit, .. }) = self.first_running() {
+            call.add_rows(rows.unwrap_or(u64::from(*row_limit)));
+        }
+    }
+
+    /// Counts the running statement as failed, since its answer will not come.
+    pub(super) fn count_abandoned(&mut self, now: Instant) {
+        let micros =
+            self.running_since().map_or(0, |since| clock::micros(now.saturating_duration_since(since)));
+        if let Some(Running { call: Some(call), node, .. }) = self.first_running() {
+            call.fail();
+            call.end(Some((*node, micros)));
+        }
     }
 
     /// Adds a statement for which the server of a batch has needed this time.
@@ -146,9 +200,14 @@ impl Requests {
         node: NodeId,
         kind: StatementKind,
         duration: Duration,
+        call: Option<Call>,
     ) {
         let sent = ctx.shared.now.checked_sub(duration).unwrap_or(ctx.shared.now);
-        self.add_running(ctx, Running { node, sent, kind, ticket: None, span: None, is_batched: true });
+        call.iter().for_each(|call| call.add(StatementCount::Batched, 1));
+        self.add_running(
+            ctx,
+            Running { node, sent, kind, ticket: None, span: None, call, row_limit: 0, is_batched: true },
+        );
     }
 
     #[inline(always)]
@@ -171,10 +230,9 @@ impl Requests {
     pub(crate) fn fail_statement(&mut self, ctx: &mut Ctx<'_>, node: NodeId, code: &[u8]) {
         ctx.client.counts().count_failure(node);
         self.timing.failed = Some(Outcome::of_sqlstate(code));
-        if let Some(span) =
-            self.queue.front_mut().and_then(|request| request.running.first.as_mut()?.span.as_mut())
-        {
-            span.set_error(code);
+        if let Some(running) = self.first_running() {
+            running.span.iter_mut().for_each(|span| span.set_error(code));
+            running.call.iter_mut().for_each(Call::fail);
         }
         self.on_execute_done(ctx);
         self.exclude_current_request();
@@ -186,7 +244,11 @@ impl Requests {
         if matches!(request.running.first, Some(Running { kind: StatementKind::Execute(_), .. }))
             && let Some(running) = request.running.pop_first()
         {
-            self.end_statement(ctx, &running);
+            // A server sends the answers of a request together. The time is not that of a BEGIN which drivers put first.
+            let is_prelude =
+                request.running.first.is_some() && !self.query_failed() && running.kind.is_instant();
+            let end = if is_prelude { self.start_of(&running) } else { ctx.shared.now };
+            self.end_statement(ctx, &running, end);
         }
     }
 
@@ -195,20 +257,27 @@ impl Requests {
     pub(super) fn end_statements(&mut self, ctx: &mut Ctx<'_>) {
         while let Some(running) = self.queue.front_mut().and_then(|request| request.running.pop_first()) {
             if !self.query_failed() || matches!(running.kind, StatementKind::Simple(_)) {
-                self.end_statement(ctx, &running);
+                self.end_statement(ctx, &running, ctx.shared.now);
             } else if let Some(ticket) = running.ticket {
                 discard_measurement(ctx.shared, *ticket);
             }
         }
     }
 
-    fn end_statement(&mut self, ctx: &mut Ctx<'_>, running: &Running) {
+    #[inline]
+    fn start_of(&self, running: &Running) -> Instant {
+        self.timing.last_end.map_or(running.sent, |ended| ended.max(running.sent))
+    }
+
+    fn end_statement(&mut self, ctx: &mut Ctx<'_>, running: &Running, end: Instant) {
         let shared = &*ctx.shared;
-        let begun = self.timing.last_end.map_or(running.sent, |ended| ended.max(running.sent));
-        let duration = shared.now.saturating_duration_since(begun);
-        self.timing.last_end = Some(shared.now);
+        let duration = end.saturating_duration_since(self.start_of(running));
+        self.timing.last_end = Some(end);
         let micros = clock::micros(duration);
         ctx.client.counts().count_statement(running.node, micros);
+        if let Some(call) = &running.call {
+            call.end(Some((running.node, micros)));
+        }
         if let Some(span) = &running.span {
             shared.tracer.iter().for_each(|tracer| tracer.end(span, running.node, duration));
         }

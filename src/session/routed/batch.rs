@@ -16,7 +16,7 @@ use crate::session::prepared::Prepared;
 use crate::session::requests::StatementKind;
 use crate::session::router::{Placement, obstacle_of_session, obstacle_of_statement};
 use crate::session::statements::put_with_shared_name;
-use crate::shm::{BatchObstacle, ObstacleEffect, SessionCount, SessionStatus};
+use crate::shm::{BatchObstacle, ObstacleEffect, SessionCount, SessionStatus, StatementCount};
 use crate::sql::ParsedQuery;
 use crate::types::{NodeId, PoolSlot, SessionSlot};
 use crate::wire::backend::{self, TxStatus};
@@ -112,11 +112,11 @@ impl Routed {
         } else {
             BatchObstacle::NoPartner
         };
-        ctx.shared.segment.count_obstacle(
-            ctx.shared.worker,
-            ObstacleEffect::Unbatched,
-            obstacle.unwrap_or(otherwise),
-        );
+        let obstacle = obstacle.unwrap_or(otherwise);
+        ctx.shared.segment.count_obstacle(ctx.shared.worker, ObstacleEffect::Unbatched, obstacle);
+        if let Some(statement) = ctx.tracked_statement(query, text) {
+            statement.slot().add(StatementCount::Obstacle(obstacle), 1);
+        }
     }
 
     /// True if the statement may run in a batch. `text`: that of a simple query.
@@ -272,9 +272,12 @@ impl Routed {
         };
         self.begin_request(ctx, None);
         self.begin_statement(ctx, Plan { node, write: member.write, is_plain: true }, &member.query, text);
-        self.requests.time_batched(ctx, node, kind, duration);
+        let call = ctx.begin_call(&member.query, text, Some((node, self.router.rule())));
+        self.requests.time_batched(ctx, node, kind, duration, call);
+        self.requests.count_rows(Some(answer.map_or(0, backend::response_rows)));
         self.close_request(ctx, None, OutstandingRequest::Query);
         if let Err((code, _)) = answer {
+            ctx.count_own_error();
             self.requests.note_error(node);
             self.requests.fail_statement(ctx, node, code.as_bytes());
         }

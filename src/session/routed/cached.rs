@@ -7,8 +7,9 @@ use crate::session::cache::{Lookup, query_tables_of_parse};
 use crate::session::client::Ctx;
 use crate::session::halt::Halt;
 use crate::session::prepared::PrepareSource;
+use crate::shm::StatementCount;
 use crate::sql::{ParsedQuery, has_time_keyword};
-use crate::wire::backend::TxStatus;
+use crate::wire::backend::{TxStatus, response_rows};
 use crate::wire::{frame, frontend};
 
 impl Routed {
@@ -99,6 +100,11 @@ impl Routed {
                 self.router.begin_read(ctx, None, query, text);
                 self.close_request(ctx, None, OutstandingRequest::Query);
                 self.finish_request(ctx, None, TxStatus::Idle);
+                if let Some(mut call) = ctx.begin_call(query, text, None) {
+                    call.add(StatementCount::CacheHits, 1);
+                    call.add_rows(response_rows(&answer));
+                    call.end(None);
+                }
                 ctx.send(&answer);
                 return Ok(Some(answer));
             }

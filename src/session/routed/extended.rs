@@ -70,9 +70,9 @@ impl Routed {
         }
         if self.state.transaction().is_some() {
             // A later batch of the transaction may execute the portal again.
-            self.state
-                .prepared_mut()
-                .bind(batch.portal, Portal::new(Some(node), Some(Rc::clone(&prepared)), write, None));
+            let portal = Portal::new(Some(node), Some(Rc::clone(&prepared)), write, None);
+            portal.note_execute();
+            self.state.prepared_mut().bind(batch.portal, portal);
         }
         self.begin_request(ctx, Some(node));
         self.begin_statement(ctx, plan, prepared.query(), prepared.text());
@@ -83,6 +83,9 @@ impl Routed {
             prepared.text(),
             self.router.rule(),
         );
+        if batch.row_limit != 0 {
+            self.requests.note_portal(batch.row_limit, false);
+        }
         self.requests.note_sent(messages);
         self.servers.send_to(ctx, node, if renamed.is_empty() { messages } else { &renamed });
         self.close_request(ctx, Some(node), OutstandingRequest::Sync { is_internal: false });
@@ -305,7 +308,8 @@ impl Routed {
             return self.console_execute(ctx, portal, execute.max_rows, whole.len());
         }
         let node = self.node_for_portal(ctx, portal)?;
-        let known = self.state.prepared().portals().get(portal).cloned();
+        let known = self.state.prepared().portals().get(portal);
+        let (has_run, known) = (known.is_some_and(Portal::note_execute), known.cloned());
         if let Some(portal) = &known
             && let Some(prepared) = portal.prepared()
         {
@@ -323,6 +327,7 @@ impl Routed {
         let prepared = known.and_then(|portal| portal.prepared().cloned());
         let text = prepared.as_ref().map_or(&[][..], |prepared| prepared.text());
         self.requests.time(ctx, node, StatementKind::Execute(prepared.clone()), text, self.router.rule());
+        self.requests.note_portal(execute.max_rows, has_run);
         self.requests.note_batch_message();
         self.servers.send_to_node(ctx, &mut self.requests, node, whole);
         Ok(whole.len())

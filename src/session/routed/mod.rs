@@ -178,6 +178,7 @@ impl Routed {
         if !matches!(header.kind, b'Q' | b'F') {
             self.drain(ctx)?;
         }
+        self.count_rejected(ctx, rest);
         reject_message(ctx, &mut self.requests, &mut self.state, &mut self.servers, header.kind, *error);
         Ok(ctx.client.skip_or_stream(header, rest, None))
     }
@@ -199,6 +200,11 @@ impl Routed {
         if self.servers.is_inserting() {
             self.interruption = Some(Box::new(error));
             return;
+        }
+        if ctx.client.is_blocked() {
+            let input = ctx.client.take_input();
+            self.count_rejected(ctx, &input);
+            ctx.client.put_back(input, 0);
         }
         let Some((kind, received)) = ctx.client.drop_waiting_message() else { return };
         self.commands.abandon_command();

@@ -6,15 +6,17 @@ use super::Routed;
 use super::plan::Plan;
 use crate::config::PoolMode;
 use crate::pool::OutstandingRequest;
+use crate::route::WriteKind;
 use crate::session::client::Ctx;
 use crate::session::code::note_code;
 use crate::session::requests::{PendingEffect, Source};
 use crate::session::state::changes_session;
 use crate::session::transaction::{apply_request, note_used_cursors};
 use crate::shm::SessionStatus;
-use crate::sql::ParsedQuery;
+use crate::sql::{Kind, ParsedQuery, Statement};
 use crate::types::NodeId;
 use crate::wire::backend::TxStatus;
+use crate::wire::{frame, frontend};
 
 impl Routed {
     /// Begins a request. `node`: the one that gets the client's messages, if any.
@@ -51,6 +53,11 @@ impl Routed {
         if ctx.client.has_waited() {
             self.count_unbatched(ctx, query, text);
         }
+        if write > WriteKind::SessionState && ctx.config.pool_mode == PoolMode::Reads {
+            // The pin is counted at once, so the statement needs its row.
+            ctx.tracked_statement(query, text);
+            ctx.note_pin_source(query.fingerprint(text).key, false, false);
+        }
         self.servers.mark_written(ctx, &self.requests, &self.state, node, write);
         self.requests.add_statement(query, write);
         self.router.begin_read(ctx, Some(node), query, text);
@@ -75,7 +82,12 @@ impl Routed {
         if ctx.shared.cache.is_some() {
             self.cache.note_cached_statement(ctx, &mut self.state, node, executed_query);
         }
-        note_code(ctx, &self.requests, &mut self.state, &mut self.servers, node, executed_query, write);
+        let runs_code =
+            note_code(ctx, &self.requests, &mut self.state, &mut self.servers, node, executed_query, write);
+        let is_evident = !query.is_parsed() || executed_query.statements.iter().any(shows_state);
+        if is_evident || runs_code && !query.statements.iter().all(|one| one.kind.ends_transaction()) {
+            ctx.note_pin_source(query.fingerprint(text).key, is_evident, self.state.transaction().is_some());
+        }
         if !Rc::ptr_eq(executed_query, query) {
             // The arguments of EXECUTE.
             note_code(ctx, &self.requests, &mut self.state, &mut self.servers, node, query, write);
@@ -90,6 +102,27 @@ impl Routed {
         if changes_session(query) {
             let charge = ctx.client.charge(size_of::<PendingEffect>() + text.len());
             self.requests.add_effect(query, text, replaced.is_some(), charge);
+        }
+    }
+
+    /// Counts a failed call for the message at the start of `input`, if its statement is known.
+    pub(super) fn count_rejected(&self, ctx: &mut Ctx<'_>, input: &[u8]) {
+        let Some((header, message)) = frame::messages(input).next() else { return };
+        let body = frame::body(message);
+        let mut parsed = |text| Some((ctx.shared.parsed_queries.find(text)?, text));
+        let statement = match header.kind {
+            b'Q' => frontend::query(body).ok().and_then(parsed),
+            b'P' => frontend::parse(body).ok().and_then(|parse| parsed(parse.text)),
+            b'B' => frontend::bind_head(body)
+                .ok()
+                .flatten()
+                .and_then(|head| self.state.prepared().statements().get(head.statement))
+                .map(|prepared| (Rc::clone(prepared.query()), &**prepared.text())),
+            _ => None,
+        };
+        if let Some(mut call) = statement.and_then(|(query, text)| ctx.begin_call(&query, text, None)) {
+            call.fail();
+            call.end(None);
         }
     }
 
@@ -151,4 +184,11 @@ impl Routed {
         }
         ctx.update_status(self.state.status());
     }
+}
+
+/// True if the text of a statement shows that it leaves state on its server connection.
+fn shows_state(statement: &Statement) -> bool {
+    !statement.creates_temp.is_empty()
+        || statement.advisory.acquired > 0
+        || matches!(statement.kind, Kind::Listen(_) | Kind::Declare { hold: true, .. } | Kind::Prepare { .. })
 }

@@ -55,11 +55,12 @@ impl Routed {
             return false;
         }
         let status = self.state.server_status();
-        let Some(response) =
+        let Some((response, rows)) =
             ctx.pool.get(slot).and_then(|backend| take_plain_response(backend, bytes, status))
         else {
             return false;
         };
+        self.requests.count_rows(rows);
         self.finish_request(ctx, Some(node), status);
         match response.split_last().filter(|_| self.state.late().is_some()) {
             // The last byte is the status.
@@ -147,7 +148,10 @@ impl Routed {
                 }
             }
             b'C' if internal_query.is_none() => self.on_command_complete(ctx, body),
-            b'I' | b's' if internal_query.is_none() => self.requests.complete_statement(ctx, b""),
+            b'I' | b's' if internal_query.is_none() => {
+                self.requests.count_rows((header.kind == b'I').then_some(0));
+                self.requests.complete_statement(ctx, b"");
+            }
             b'D' if internal_query == Some(InternalQuery::CatalogQuery) => {
                 on_internal_message(backend, header.kind, body);
             }
@@ -166,6 +170,7 @@ impl Routed {
 
     /// Counts a completed statement, and records what its command tag tells.
     fn on_command_complete(&mut self, ctx: &mut Ctx<'_>, tag: &[u8]) {
+        self.requests.count_rows(Some(backend::tag_rows(tag)));
         self.requests.complete_statement(ctx, tag);
         if tag == b"DROP DATABASE\0" {
             self.requests.on_database_dropped(ctx);
@@ -380,8 +385,13 @@ fn is_before_simple_query(backend: &ServerConn) -> bool {
 }
 
 /// Returns the client's part of a plain response that answers all that the connection has got, and records that.
+/// Also returns its rows; `None`: it has reached the row limit.
 #[inline(always)]
-fn take_plain_response<'a>(backend: &mut ServerConn, bytes: &'a [u8], status: TxStatus) -> Option<&'a [u8]> {
+fn take_plain_response<'a>(
+    backend: &mut ServerConn,
+    bytes: &'a [u8],
+    status: TxStatus,
+) -> Option<(&'a [u8], Option<u64>)> {
     let has_begun = matches!(backend.outstanding.front()?, OutstandingRequest::Begin);
     let bytes = if has_begun { bytes.strip_prefix(backend::BEGIN_RESPONSE)? } else { bytes };
     let is_from_client = |request: &OutstandingRequest| {
@@ -392,29 +402,35 @@ fn take_plain_response<'a>(backend: &mut ServerConn, bytes: &'a [u8], status: Tx
                     | OutstandingRequest::Describe { statement: None, is_internal: false }
             )
     };
+    let mut rows = Some(0);
     let is_plain = backend.stream.is_between_messages()
         && backend.results.shutdown_notice.is_none()
         && backend.outstanding.iter().skip(usize::from(has_begun)).all(is_from_client)
-        && is_plain_answer(bytes, status);
+        && is_plain_answer(bytes, status, &mut rows);
     if !is_plain {
         return None;
     }
     while backend.outstanding.pop_front().is_some() {}
     backend.tx = status;
-    Some(bytes)
+    Some((bytes, rows))
 }
 
-/// True if these are complete result messages followed by ReadyForQuery with this status.
+/// True if these are complete result messages followed by ReadyForQuery with this status. Counts their rows.
 #[inline(always)]
-fn is_plain_answer(bytes: &[u8], status: TxStatus) -> bool {
+fn is_plain_answer(bytes: &[u8], status: TxStatus, rows: &mut Option<u64>) -> bool {
     let Some((mut rest, end)) = bytes.split_last_chunk() else { return false };
     if status == TxStatus::Failed || *end != [b'Z', 0, 0, 0, 5, status.byte()] {
         return false;
     }
     while let Ok(Some(header)) = frame::header(rest)
         && matches!(header.kind, b'1' | b'2' | b'n' | b'T' | b'D' | b'C' | b's')
-        && let Some(behind) = rest.get(header.length..)
+        && let Some((message, behind)) = rest.split_at_checked(header.length)
     {
+        match header.kind {
+            b'C' => *rows = rows.map(|rows| rows.wrapping_add(backend::tag_rows(frame::body(message)))),
+            b's' => *rows = None,
+            _ => {}
+        }
         rest = behind;
     }
     rest.is_empty()

@@ -132,6 +132,7 @@ impl Router {
         if let Some(question) = question {
             return Placement::QueryCatalog(question);
         }
+        describe_route(ctx, query, text, &route);
         self.rule = if route.reason == Reason::Read {
             balanced_rule(requests, earlier_rule)
         } else {
@@ -288,6 +289,17 @@ pub(super) fn balanced_rule(requests: &Requests, earlier: u8) -> u8 {
         // That was the Parse message of this read.
         Some(_) if requests.running_since().is_none() => earlier,
         Some(_) => 0,
+    }
+}
+
+/// Tells the statistics what in a read needs the primary.
+fn describe_route(ctx: &mut Ctx<'_>, query: &ParsedQuery, text: &[u8], route: &Route) {
+    if route.target == Target::Primary
+        && !matches!(route.reason, Reason::Session(_))
+        && query.single().is_some_and(|statement| matches!(statement.kind, Kind::Select | Kind::Execute(_)))
+        && let Some(statement) = ctx.tracked_statement(query, text)
+    {
+        statement.describe_route(&route.reason);
     }
 }
 

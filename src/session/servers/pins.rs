@@ -22,6 +22,9 @@ impl Servers {
     #[inline(never)]
     pub(super) fn show_pin(&mut self, ctx: &Ctx<'_>, state: &ServerState) {
         let (pin_cause, detail) = self.pin_cause(ctx, state).unwrap_or_default();
+        if pin_cause != self.shown_pin {
+            ctx.count_pin(pin_cause, &detail);
+        }
         // Only state has a detail, which can change while the cause stays.
         let has_detail = pin_cause != PinCause::None && state.pinned().used().is_some();
         if std::mem::replace(&mut self.shown_pin, pin_cause) == pin_cause && !has_detail {

@@ -1,6 +1,7 @@
 //! The registry of prepared statements and portals. It includes those that pgbalancer answers itself, since all
 //! share their names, and those of replicated sessions.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::rc::Rc;
 
@@ -46,6 +47,7 @@ pub(crate) struct Portal {
     /// Process ID in the parameters, if the statement signals a process.
     signaled_pid: Option<i32>,
     console: Option<Box<ConsolePortal>>,
+    has_run: Cell<bool>,
 }
 
 /// The portal of a console command.
@@ -307,6 +309,11 @@ impl PreparedStatements {
 }
 
 impl Portal {
+    /// Records an Execute; returns whether there was one before.
+    pub(crate) fn note_execute(&self) -> bool {
+        self.has_run.replace(true)
+    }
+
     pub(crate) fn signaled_pid(&self) -> Option<i32> {
         self.signaled_pid
     }
@@ -330,7 +337,7 @@ impl Portal {
         write: WriteKind,
         signaled_pid: Option<i32>,
     ) -> Portal {
-        Portal { node, prepared, write, signaled_pid, console: None }
+        Portal { node, prepared, write, signaled_pid, ..Portal::default() }
     }
 
     /// Creates the portal of a console command.

@@ -151,6 +151,7 @@ impl SessionFixture {
             nodes: 2,
             catalog_entries: 16,
             tables: 16,
+            statements: 8,
             adaptive_words: Model::words_needed(1, 2),
             ..Sizes::default()
         };

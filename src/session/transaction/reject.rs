@@ -17,6 +17,7 @@ pub(crate) fn reject_query(
     refusal: ErrorReply,
 ) {
     requests.end_response();
+    ctx.count_own_error();
     fail_transaction(ctx, state, servers);
     let status = state.status();
     ctx.send_to_client(|out| {
@@ -34,6 +35,7 @@ pub(crate) fn reject_until_sync(
     refusal: ErrorReply,
 ) {
     requests.end_response();
+    ctx.count_own_error();
     fail_transaction(ctx, state, servers);
     ctx.send_to_client(|out| refusal.put(out));
     requests.begin_skipping();

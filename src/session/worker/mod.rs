@@ -5,6 +5,7 @@ mod observed;
 mod pinned_sessions;
 mod position_queries;
 mod tasks;
+mod tracked_statements;
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -30,10 +31,12 @@ use limit_schedule::LimitSchedule;
 use observed::ObservedNodes;
 use pinned_sessions::PinnedSessions;
 use position_queries::PositionQueries;
+use tracked_statements::TrackedStatements;
 
 pub(super) use observed::Move;
 pub(super) use position_queries::WaitingRead;
 pub use tasks::{CancelTarget, UserLookup, WorkerTask};
+pub(super) use tracked_statements::{TrackedStatement, statement_owner};
 
 /// Number of texts in the parse cache of a worker.
 const PARSE_CACHE_SIZE: usize = 4096;
@@ -52,6 +55,8 @@ pub struct WorkerState {
     /// Generation of the cluster state in `view`.
     pub generation: u64,
     pub parsed_queries: sql::ParseCache,
+    /// Statements with statistics, unless these are off.
+    pub statements: Option<TrackedStatements>,
     pub relations: RelCache,
     /// Takes its place for read-only sessions: the answers of their standbys may be too old for other sessions.
     pub standby_relations: RelCache,
@@ -152,6 +157,7 @@ impl WorkerState {
             segment,
             snapshot_lock: SnapshotLock::new(segment, worker),
             parsed_queries: sql::ParseCache::new(PARSE_CACHE_SIZE),
+            statements: TrackedStatements::load(&segment, worker, now),
             relations: RelCache::configured(&config, segment),
             standby_relations: RelCache::unshared(&config, segment),
             observed: ObservedNodes::default(),

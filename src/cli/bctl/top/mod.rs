@@ -2,6 +2,7 @@
 
 mod draw;
 mod screen;
+pub(super) mod statements;
 
 use std::time::Duration;
 
@@ -34,20 +35,29 @@ pub(super) fn run(api: &mut Api<'_>, out: Output, once: bool) -> Result<(), Fail
         print(&out.colorize(&draw::render(&api.settings.server.to_string(), &snapshot)));
         return Ok(());
     }
+    refresh(api, out, |api| Ok(draw::render(&api.settings.server.to_string(), &take_snapshot(api)?)))
+}
+
+/// Shows the text of `render` anew until the user quits.
+fn refresh(
+    api: &mut Api<'_>,
+    out: Output,
+    mut render: impl FnMut(&mut Api<'_>) -> Result<String, Failure>,
+) -> Result<(), Failure> {
     // Errors of the first request are printed before the terminal mode changes.
-    let mut snapshot = Ok::<Snapshot, Failure>(take_snapshot(api)?);
+    let mut rendered = Ok::<String, Failure>(render(api)?);
     let screen = Screen::open()?;
     loop {
         let server = api.settings.server.to_string();
-        let text = match &snapshot {
-            Ok(snapshot) => draw::render(&server, snapshot),
+        let text = match rendered {
+            Ok(text) => text,
             Err(failure) => format!("{server}: {}\n", super::format::escape_control(&failure.text())),
         };
         let (rows, columns) = screen.size();
         screen.draw(&out.colorize(&draw::truncate(&text, rows, columns)));
         match screen.wait(REFRESH_INTERVAL)? {
             Key::Quit => return Ok(()),
-            Key::None => snapshot = take_snapshot(api),
+            Key::None => rendered = render(api),
         }
     }
 }

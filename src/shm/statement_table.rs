@@ -1,0 +1,262 @@
+//! Statistics by fingerprint, database and user.
+//!
+//! Each worker has its own rows, so a count is a load and a store; readers sum up. Rows are used in order, and the first
+//! one is for all statements without a row. They belong to the worker slot, so a new worker continues the counts.
+#![forbid(unsafe_code)]
+
+use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering, fence};
+
+use strum::EnumCount;
+
+use super::encoding::row;
+use super::seqlock::{self, size};
+use super::statement_stats::add;
+use super::{BatchObstacle, FixedStr, PinCause, RULES, Segment};
+use crate::types::NodeId;
+
+/// Maximum length of a statement's text in bytes.
+pub const MAX_STATEMENT_TEXT: usize = 1000;
+
+/// Classes of durations: four for each power of two, up to nine minutes.
+const CLASSES: usize = 96;
+/// Width of the lowest classes in microseconds.
+const RESOLUTION: u64 = 16;
+
+const CLASSES_AT: usize = 7;
+const RULES_AT: usize = CLASSES_AT + CLASSES;
+const PINS_AT: usize = RULES_AT + RULES;
+const OBSTACLES_AT: usize = PINS_AT + PinCause::COUNT;
+const NODES_AT: usize = OBSTACLES_AT + BatchObstacle::COUNT;
+
+const LABEL: Range<usize> = 0..size::<StatementLabel>();
+const TEXT: Range<usize> = LABEL.end..LABEL.end + size::<FixedStr<MAX_STATEMENT_TEXT>>();
+const DETAILS: Range<usize> = TEXT.end..TEXT.end + size::<StatementDetails>();
+/// Words of a row, without the one for each node.
+pub(super) const ROW_WORDS: usize = DETAILS.end + NODES_AT;
+
+row! {
+    /// Identity of a row.
+    pub struct StatementLabel {
+        /// 0 in the first row, and in free ones.
+        pub fingerprint: u64,
+        pub user: FixedStr<64>,
+        pub database: FixedStr<64>,
+        /// The statement is a SELECT.
+        pub is_read: bool,
+    }
+}
+
+row! {
+    /// The last routing rule and pin cause of a statement, with texts that name the function or table.
+    pub struct StatementDetails {
+        pub rule: u32,
+        pub of_rule: FixedStr<160>,
+        pub pin: PinCause,
+        pub of_pin: FixedStr<96>,
+    }
+}
+
+/// A counter of a row.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StatementCount {
+    /// Executions, including failed and rejected ones, and cache hits.
+    Calls,
+    /// Returned or changed rows.
+    Rows,
+    /// Time on servers.
+    Micros,
+    /// Time before a server has got the statement.
+    WaitMicros,
+    Errors,
+    CacheHits,
+    /// Calls in read and insert batches.
+    Batched,
+    /// Calls in the class of this duration in microseconds.
+    Duration(u64),
+    /// Calls that the rule with this number has sent to the primary.
+    Rule(usize),
+    Pin(PinCause),
+    Obstacle(BatchObstacle),
+    /// Calls on this node.
+    Node(NodeId),
+}
+
+impl StatementCount {
+    #[inline(always)]
+    fn place(self) -> usize {
+        match self {
+            StatementCount::Calls => 0,
+            StatementCount::Rows => 1,
+            StatementCount::Micros => 2,
+            StatementCount::WaitMicros => 3,
+            StatementCount::Errors => 4,
+            StatementCount::CacheHits => 5,
+            StatementCount::Batched => 6,
+            StatementCount::Duration(micros) => {
+                let steps = micros / RESOLUTION;
+                let shift = (steps | 4).ilog2() - 2;
+                CLASSES_AT + (shift as usize * 4 + (steps >> shift) as usize).min(CLASSES - 1)
+            }
+            StatementCount::Rule(rule) => RULES_AT + rule,
+            StatementCount::Pin(cause) => PINS_AT + cause as usize,
+            StatementCount::Obstacle(obstacle) => OBSTACLES_AT + obstacle as usize,
+            StatementCount::Node(node) => NODES_AT + node,
+        }
+    }
+}
+
+/// Returns the shortest duration of a class in microseconds.
+fn class_start(class: usize) -> f64 {
+    let shift = (class / 4).saturating_sub(1);
+    (((class - shift * 4) as u64 * RESOLUTION) << shift) as f64
+}
+
+/// A row in shared memory. Only its worker changes it.
+#[derive(Clone, Copy, Debug)]
+pub struct StatementSlot {
+    cells: &'static [AtomicU64; DETAILS.end],
+    counts: &'static [AtomicU64],
+}
+
+impl StatementSlot {
+    /// Adds to a counter.
+    #[inline(always)]
+    pub fn add(&self, count: StatementCount, more: u64) {
+        if let Some(word) = self.counts.get(count.place()) {
+            add(word, more);
+        }
+    }
+
+    /// Returns a counter.
+    pub fn get(&self, count: StatementCount) -> u64 {
+        self.counts.get(count.place()).map_or(0, |word| word.load(Ordering::Relaxed))
+    }
+
+    /// Returns the label; that of a free row if its writer has died.
+    pub fn label(&self) -> StatementLabel {
+        seqlock::read(&self.cells[LABEL]).unwrap_or_default()
+    }
+
+    /// Returns the text of the statement.
+    pub fn text(&self) -> FixedStr<MAX_STATEMENT_TEXT> {
+        seqlock::read(&self.cells[TEXT]).unwrap_or_default()
+    }
+
+    /// Returns the details.
+    pub fn details(&self) -> StatementDetails {
+        seqlock::read(&self.cells[DETAILS]).unwrap_or_default()
+    }
+
+    /// Replaces the details.
+    pub fn set_details(&self, details: &StatementDetails) {
+        seqlock::write(&self.cells[DETAILS], details);
+    }
+
+    /// Gives a free row to a statement.
+    pub fn assign(&self, label: &StatementLabel, text: &str) {
+        seqlock::write_text(&self.cells[TEXT], text.as_bytes());
+        self.set_details(&StatementDetails::default());
+        seqlock::write(&self.cells[LABEL], label);
+    }
+
+    /// Frees the row, and moves its counts to another one.
+    pub fn move_to(&self, other: &StatementSlot) {
+        seqlock::write(&self.cells[LABEL], &StatementLabel::default());
+        for (from, to) in self.counts.iter().zip(other.counts) {
+            let count = from.load(Ordering::Relaxed);
+            if count != 0 {
+                from.store(0, Ordering::Relaxed);
+                add(to, count);
+            }
+        }
+    }
+
+    /// Returns all counters.
+    pub fn totals(&self) -> StatementTotals {
+        StatementTotals(self.counts.iter().map(|word| word.load(Ordering::Relaxed)).collect())
+    }
+
+    /// Returns the result of `read`; `None` if the row has changed its statement meanwhile.
+    pub fn read_unchanged<T>(&self, read: impl FnOnce() -> T) -> Option<T> {
+        let before = seqlock::version(self.cells);
+        let value = read();
+        fence(Ordering::Acquire);
+        (seqlock::version(self.cells) == before).then_some(value)
+    }
+}
+
+/// A copy of the counters of a row, or their sums over several rows.
+#[derive(Clone, Debug, Default)]
+pub struct StatementTotals(Vec<u64>);
+
+impl StatementTotals {
+    /// Returns a counter.
+    pub fn get(&self, count: StatementCount) -> u64 {
+        self.0.get(count.place()).copied().unwrap_or(0)
+    }
+
+    /// Adds the counters of another row.
+    pub fn add(&mut self, other: &StatementTotals) {
+        self.0.resize(other.0.len(), 0);
+        self.0.iter_mut().zip(&other.0).for_each(|(sum, count)| *sum = sum.wrapping_add(*count));
+    }
+
+    /// Number of calls that have a duration.
+    pub fn timed_calls(&self) -> u64 {
+        self.classes().iter().sum()
+    }
+
+    /// Estimates the duration in microseconds that this share of the calls has not exceeded.
+    pub fn percentile(&self, share: f64) -> Option<f64> {
+        let mut rank = self.timed_calls() as f64 * share;
+        for (class, count) in self.classes().iter().map(|count| *count as f64).enumerate() {
+            if count > 0.0 && rank <= count {
+                return Some(
+                    class_start(class) + (class_start(class + 1) - class_start(class)) * rank / count,
+                );
+            }
+            rank -= count;
+        }
+        None
+    }
+
+    fn classes(&self) -> &[u64] {
+        self.0.get(CLASSES_AT..RULES_AT).unwrap_or_default()
+    }
+}
+
+impl Segment {
+    /// Returns a row of a worker; `None` after the last one.
+    pub fn statement_slot(&self, worker: usize, row: usize) -> Option<StatementSlot> {
+        let (cells, counts) = self.cell(self.layout.statement(worker, row)).split_first_chunk()?;
+        Some(StatementSlot { cells, counts })
+    }
+
+    /// Returns the rows that a worker has ever used.
+    pub fn statement_slots(&self, worker: usize) -> impl Iterator<Item = StatementSlot> + '_ {
+        (0..self.sizes.statements).map_while(move |row| {
+            self.statement_slot(worker, row).filter(|slot| seqlock::version(slot.cells) != 0)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shm::Sizes;
+
+    #[test]
+    fn percentiles_are_within_a_quarter() {
+        for micros in [70, 127, 128, 999, 200_000, 400_000_000] {
+            let segment = Segment::create(Sizes { workers: 1, statements: 1, ..Sizes::default() }).unwrap();
+            let slot = segment.statement_slot(0, 0).unwrap();
+            assert_eq!(slot.totals().percentile(0.5), None);
+            for (micros, calls) in [(0, 90), (micros, 9), (u64::MAX, 1)] {
+                slot.add(StatementCount::Duration(micros), calls);
+            }
+            let [median, high] = [0.5, 0.95].map(|share| slot.totals().percentile(share).unwrap());
+            assert!(median < 16.0 && (high / micros as f64 - 1.0).abs() < 0.25, "{micros}: {median} {high}");
+        }
+    }
+}
