@@ -204,6 +204,7 @@ pub(super) fn wait_reason(status: SessionStatus) -> Option<&'static str> {
         SessionStatus::AwaitingPrimary => Some("primary"),
         SessionStatus::AwaitingConnection => Some("connection"),
         SessionStatus::Paused => Some("pause"),
+        SessionStatus::AwaitingPermit => Some("rule"),
         SessionStatus::Idle | SessionStatus::IdleInTransaction => Some("client"),
         SessionStatus::WaitForConnection | SessionStatus::Connecting | SessionStatus::ExecuteCommand => None,
     }

@@ -116,6 +116,10 @@ pub(super) const SESSIONS: &[&str] = &[
     "load_balance_node",
 ];
 
+/// `SHOW pool_rules`; not in pgpool-II.
+pub(super) const RULES: &[&str] =
+    &["name", "conditions", "actions", "matched", "queued", "running", "waiting", "expires", "reason"];
+
 /// `SHOW pool_blocked_statements`; not in pgpool-II.
 pub(super) const BLOCKED_STATEMENTS: &[&str] = &["fingerprint", "reason", "blocked_time"];
 

@@ -6,7 +6,6 @@
 
 mod activity;
 mod adaptive;
-mod blocked_statements;
 mod cache;
 mod cluster_move;
 mod columns;
@@ -21,6 +20,7 @@ mod processes;
 mod replication;
 mod route;
 mod sessions;
+mod statement_rules;
 mod statements;
 mod traffic;
 mod waiting;
@@ -35,7 +35,6 @@ pub use activity::{
     SessionActivity, SessionServer, SessionSnapshot, locks, session_activity, session_snapshots,
 };
 pub use adaptive::{AdaptiveReport, NodeScore, adaptive_report, scores_text};
-pub use blocked_statements::{BlockReport, StatementFingerprint, blocked_statements};
 pub use cache::{CacheReport, cache};
 pub use cluster_move::{Difference, MoveOptions, MoveReport};
 pub use health::{HealthReport, health};
@@ -54,6 +53,10 @@ pub use replication::{LagCause, REPLICATION_SQL, ReplicationReport, ServerReplic
 pub use route::{RouteReport, RouteRequest, ServerAnswers, StateBefore, route};
 pub use sessions::{
     SessionId, SessionReport, find_session, pinned_sessions, sessions, sessions_in, state_text,
+};
+pub use statement_rules::{
+    RuleDefinition, RuleReport, RuleRoute, StatementFingerprint, blocked_statements, describe_rule,
+    statement_rules,
 };
 pub use statements::{MainCause, NodeCalls, StatementReport, statements};
 pub use traffic::{Latency, NodeLatency, TrafficReport, TrafficRow, traffic};
@@ -76,6 +79,7 @@ pub enum Request {
     ShowSessions,
     ShowTraffic,
     ShowBlockedStatements,
+    ShowRules,
     ShowCache,
     ShowVersion,
     ShowStatus,
@@ -131,8 +135,10 @@ pub enum AdminError {
     InvalidWeight(String),
     #[error("no statement was given: name its fingerprint, or the statement itself")]
     NoStatement,
-    #[error("the reason must have at most {} characters", crate::shm::MAX_BLOCK_REASON)]
+    #[error("the reason must have at most {} characters", crate::shm::MAX_RULE_REASON)]
     LongReason,
+    #[error("invalid rule: {0}")]
+    InvalidRule(&'static str),
     #[error("nothing is paused")]
     NotPaused,
     /// The pause is in effect, but running transactions have not ended in time.
@@ -223,8 +229,9 @@ pub fn handle(request: Request, context: &Context<'_>) -> Result<Reply, AdminErr
         }
         Request::ShowSessions => table(columns::SESSIONS, rows(sessions(context), SessionReport::values)),
         Request::ShowTraffic => table(columns::TRAFFIC, rows(traffic(context).traffic, TrafficRow::values)),
+        Request::ShowRules => table(columns::RULES, rows(statement_rules(context), RuleReport::values)),
         Request::ShowBlockedStatements => {
-            table(columns::BLOCKED_STATEMENTS, rows(blocked_statements(context), BlockReport::values))
+            table(columns::BLOCKED_STATEMENTS, rows(blocked_statements(context), RuleReport::block_values))
         }
         Request::ShowCache => table(columns::CACHE, vec![cache(context).values()]),
         Request::ShowVersion => table(columns::VERSION, vec![vec![identity::pool_version()]]),

@@ -6,8 +6,10 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::blocked_statements::check_reason;
-use super::{AdminError, Context, MoveOptions, SessionId, StatementFingerprint, find_session};
+use super::{
+    AdminError, Context, MoveOptions, RuleDefinition, SessionId, StatementFingerprint, describe_rule,
+    find_session,
+};
 use crate::config::{Backend, ClusteringMode};
 use crate::recovery::{self, NodeStatuses};
 use crate::shm::NodeStatus;
@@ -48,10 +50,14 @@ pub enum Command {
     Resume,
     /// Pause, close or clear a database.
     ChangeDatabase { database: String, change: DatabaseChange },
-    /// Reject all statements with this fingerprint, until the next start.
+    /// Reject all statements with this fingerprint.
     BlockStatement { fingerprint: StatementFingerprint, reason: String },
     /// Allow a blocked statement again.
     UnblockStatement { fingerprint: StatementFingerprint },
+    /// Add a rule for statements, or replace the one with its name.
+    SetRule(Box<RuleDefinition>),
+    /// Remove the rule with this name.
+    DropRule(String),
     /// Change the weight of a node, until the next start or a reload that changes it.
     SetWeight { node: NodeId, weight: Weight },
     /// Reset adaptive load balancing.
@@ -143,6 +149,8 @@ impl Command {
             Command::ChangeDatabase { change, .. } => change.tag(),
             Command::BlockStatement { .. } => "BLOCK",
             Command::UnblockStatement { .. } => "UNBLOCK",
+            Command::SetRule(_) => "RULE",
+            Command::DropRule(_) => "DROP RULE",
             Command::SetWeight { .. } => "WEIGHT",
             Command::ResetAdaptive => "AI",
             Command::Move(_) | Command::CancelMove => "MOVE",
@@ -232,6 +240,8 @@ impl fmt::Display for Command {
                 write!(f, "block statement {fingerprint} \"{}\"", reason.escape_debug())
             }
             Command::UnblockStatement { fingerprint } => write!(f, "unblock statement {fingerprint}"),
+            Command::SetRule(rule) => write!(f, "set {}", describe_rule(&rule.to_rule(0))),
+            Command::DropRule(name) => write!(f, "drop rule {name:?}"),
             Command::SetWeight { node, weight } => write!(f, "weight of node {node} {}", weight.value()),
             Command::ResetAdaptive => f.write_str("reset adaptive load balancing"),
             Command::Move(options) => write!(f, "start a move{}", with(options.check, " (check only)")),
@@ -317,7 +327,10 @@ pub fn find_node(context: &Context<'_>, number: i64) -> Result<Backend, AdminErr
 /// The reason why it is not possible.
 pub fn check(command: &Command, context: &Context<'_>) -> Result<(), AdminError> {
     match *command {
-        Command::BlockStatement { ref reason, .. } => check_reason(reason),
+        Command::BlockStatement { fingerprint, ref reason } => {
+            RuleDefinition::block(fingerprint, reason).check(false)
+        }
+        Command::SetRule(ref rule) => rule.check(context.config.backend_clustering_mode.replicates()),
         Command::Attach { node } | Command::AcceptLoss { node } => find(context, node).map(drop),
         Command::Detach { node, .. } | Command::ForceDetach { node } => {
             let backend = find(context, node)?;
@@ -360,6 +373,7 @@ pub fn check(command: &Command, context: &Context<'_>) -> Result<(), AdminError>
         | Command::Resume
         | Command::ChangeDatabase { .. }
         | Command::UnblockStatement { .. }
+        | Command::DropRule(_)
         | Command::ResetAdaptive
         | Command::Move(_)
         | Command::CancelMove

@@ -116,6 +116,7 @@ pub fn state_text(status: SessionStatus) -> &'static str {
         SessionStatus::ExecuteCommand
         | SessionStatus::AwaitingPrimary
         | SessionStatus::AwaitingConnection
+        | SessionStatus::AwaitingPermit
         | SessionStatus::Paused => "active",
     }
 }

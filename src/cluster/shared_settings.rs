@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 const MAX_ENTRIES: usize = 1024;
 
 /// Maximum bytes of the name and value of an entry.
-const MAX_TEXT: usize = 512;
+const MAX_TEXT: usize = 2048;
 
 /// A setting. Nodes have the name of `Config::shared_node_names`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -17,8 +17,8 @@ pub enum Setting {
     Detached(String),
     /// The value is the weight.
     Weight(String),
-    /// Fingerprint of a statement; the value is the reason.
-    Blocked(u64),
+    /// Name of a rule for statements; the value is the rule as JSON.
+    Rule(String),
     PausedDatabase(String),
     DisabledDatabase(String),
 }
@@ -80,9 +80,10 @@ impl SharedSettings {
     pub fn merge(&mut self, entries: Entries) {
         for (setting, version) in entries.into_iter().take(MAX_ENTRIES) {
             let name = match &setting {
-                Setting::Pause | Setting::Blocked(_) => "",
+                Setting::Pause => "",
                 Setting::Detached(name)
                 | Setting::Weight(name)
+                | Setting::Rule(name)
                 | Setting::PausedDatabase(name)
                 | Setting::DisabledDatabase(name) => name,
             };
@@ -139,7 +140,7 @@ mod tests {
     use super::*;
 
     fn blocked() -> InForce {
-        InForce::from([(Setting::Blocked(1), "slow".to_owned())])
+        InForce::from([(Setting::Rule("a".into()), "slow".to_owned())])
     }
 
     fn tell(from: &SharedSettings, to: &mut SharedSettings) {
@@ -166,12 +167,17 @@ mod tests {
     fn entries_of_other_members_are_limited() {
         let mut settings = SharedSettings::new(blocked());
         let undone = |time| Version { time, value: None };
-        settings
-            .merge(vec![(Setting::Pause, undone(u64::MAX)), (Setting::Weight("x".repeat(600)), undone(1))]);
+        settings.merge(vec![
+            (Setting::Pause, undone(u64::MAX)),
+            (Setting::Weight("x".repeat(MAX_TEXT + 1)), undone(1)),
+        ]);
         assert!(settings.pending().is_empty());
-        settings.merge((2..2000).map(|number| (Setting::Blocked(number), undone(number))).collect());
+        settings.merge(
+            (2..2000).map(|number: u64| (Setting::Rule(number.to_string()), undone(number))).collect(),
+        );
         assert!(
-            settings.versions.len() == MAX_ENTRIES && settings.versions.contains_key(&Setting::Blocked(1))
+            settings.versions.len() == MAX_ENTRIES
+                && settings.versions.contains_key(&Setting::Rule("a".into()))
         );
     }
 }

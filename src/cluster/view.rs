@@ -3,7 +3,7 @@
 //! Routing depends only on this snapshot and never reads shared memory, so that decisions are reproducible.
 
 use crate::config::Config;
-use crate::shm::{BlockedStatement, DatabaseHold, FixedStr, NodeStatus, PgRole, QueryHold, Segment};
+use crate::shm::{DatabaseHold, FixedStr, NodeStatus, PgRole, QueryHold, Segment};
 use crate::types::NodeId;
 
 /// Maximum number of retries if the state changes while it is copied.
@@ -38,8 +38,6 @@ pub struct ClusterView {
     pub is_moving: bool,
     /// Databases that operators have paused or closed for new clients.
     pub held_databases: Vec<DatabaseHold>,
-    /// Statements that operators have blocked.
-    pub blocked_statements: Vec<BlockedStatement>,
 }
 
 impl ClusterView {
@@ -105,7 +103,6 @@ impl ClusterView {
         let is_moving = segment.is_moving() || config.cluster_move.last_switch() < segment.last_switch();
         let (paused, is_leased) = (is_moving || segment.pause().is_some(), needs_lease && !lacks_lease);
         let held_databases = segment.database_holds().collect();
-        let blocked_statements = segment.blocked_statements().collect();
         let suspects = find_suspects(segment, &nodes);
         ClusterView {
             primary,
@@ -119,7 +116,6 @@ impl ClusterView {
             paused,
             is_moving,
             held_databases,
-            blocked_statements,
         }
     }
 

@@ -19,6 +19,12 @@ impl Timeout {
         Timeout(NonZeroU32::new(millis))
     }
 
+    /// Returns the limit that ends first.
+    #[must_use]
+    pub fn shorter(self, other: Timeout) -> Timeout {
+        Timeout(self.0.into_iter().chain(other.0).min())
+    }
+
     /// Returns the time, or `None` without a limit.
     #[inline]
     pub fn get(self) -> Option<Duration> {

@@ -1,5 +1,7 @@
 //! Parser of the console: the tables of `SHOW pool_*` and `PGPOOL *`, and their help.
 
+use serde_json::{Map, Value};
+
 use super::result::ConsoleResult;
 use super::tokens::{is_end, single_identifier, split_identifier, split_quoted, split_word};
 use crate::admin::{AdminError, Command, Request, SessionId, StatementFingerprint, Weight};
@@ -35,6 +37,7 @@ static REPORTS: &[(&str, Request, &str)] = &[
         Request::ShowBlockedStatements,
         "Statements that are blocked by PGPOOL BLOCK (pgbalancer only).",
     ),
+    ("pool_rules", Request::ShowRules, "Rules of PGPOOL RULE, with their counts (pgbalancer only)."),
     ("pool_health_check_stats", Request::ShowHealthCheckStats, "Health check statistics of each node."),
 ];
 
@@ -93,6 +96,18 @@ static COMMANDS: &[(&str, &str, CommandParser, &str)] = &[
         "PGPOOL UNBLOCK 'statement'",
         parse_unblock,
         "Allows a blocked statement again; superusers only (pgbalancer only).",
+    ),
+    (
+        "rule",
+        "PGPOOL RULE 'name' option 'value'",
+        parse_rule,
+        "Rejects, queues, routes or limits matching statements; superusers only (pgbalancer only).",
+    ),
+    (
+        "drop",
+        "PGPOOL DROP RULE 'name'",
+        parse_drop_rule,
+        "Removes a rule; superusers only (pgbalancer only).",
     ),
     (
         "weight",
@@ -205,6 +220,31 @@ fn parse_unblock(rest: &[u8]) -> Option<ConsoleCommand> {
         Ok(fingerprint) => ConsoleCommand::Command(Command::UnblockStatement { fingerprint }),
         Err(error) => ConsoleCommand::Invalid(error.to_string()),
     })
+}
+
+/// Parses a name and the fields of a `RuleDefinition`. Each has a quoted text, a number, or no value.
+fn parse_rule(rest: &[u8]) -> Option<ConsoleCommand> {
+    let (name, mut rest) = split_argument(rest)?;
+    let mut fields = Map::from_iter([("name".to_owned(), Value::from(name))]);
+    while !is_end(rest) {
+        let (field, after) = split_identifier(rest)?;
+        let text = split_argument(after).map(|(text, rest)| (text.into(), rest));
+        let number =
+            split_identifier(after).and_then(|(word, rest)| Some((word.parse::<u64>().ok()?.into(), rest)));
+        let value;
+        (value, rest) = text.or(number).unwrap_or((Value::Bool(true), after));
+        fields.insert(field, value);
+    }
+    Some(match serde_json::from_value(fields.into()) {
+        Ok(rule) => ConsoleCommand::Command(Command::SetRule(rule)),
+        Err(error) => ConsoleCommand::Invalid(format!("invalid rule: {error}")),
+    })
+}
+
+fn parse_drop_rule(rest: &[u8]) -> Option<ConsoleCommand> {
+    let (_, rest) = split_identifier(rest).filter(|(word, _)| word == "rule")?;
+    let (name, rest) = split_argument(rest)?;
+    without_arguments(rest, Command::DropRule(name))
 }
 
 fn parse_cache_delete(rest: &[u8]) -> Option<ConsoleCommand> {

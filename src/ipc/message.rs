@@ -7,13 +7,13 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 pub use crate::admin::StopMode;
-use crate::admin::{DatabaseChange, MoveOptions, ReloadReport, SessionId, StatementFingerprint, Weight};
+use crate::admin::{DatabaseChange, MoveOptions, ReloadReport, SessionId, Weight};
 use crate::cluster::failover;
 use crate::cluster::probe::succession::Record;
 use crate::cluster::shared_settings::{Setting, Version};
 use crate::config::ClusterMove;
 use crate::pool::{IdleFilter, YieldRequest};
-use crate::shm::EventNote;
+use crate::shm::{EventNote, StatementRule};
 use crate::sys::socket::{receive_packet, send_packet};
 use crate::types::NodeId;
 use crate::watchdog::ClusterCommand;
@@ -84,15 +84,10 @@ pub enum Request {
         /// What to do.
         change: DatabaseChange,
     },
-    /// Block a statement, for this reason.
-    BlockStatement {
-        /// The statement.
-        fingerprint: StatementFingerprint,
-        /// Reason for the clients.
-        reason: String,
-    },
-    /// Allow a blocked statement again.
-    UnblockStatement(StatementFingerprint),
+    /// Add or replace a rule for statements.
+    SetRule(Box<StatementRule>),
+    /// Remove the rule with this name.
+    DropRule(String),
     /// Change the load-balancing weight of a node.
     SetWeight {
         /// The node.

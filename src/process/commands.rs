@@ -7,11 +7,12 @@ use std::collections::VecDeque;
 use std::io;
 use std::time::{Duration, Instant};
 
-use crate::admin::{self, Actor, AdminError, Command, ReloadReport};
+use crate::admin::{self, Actor, AdminError, Command, ReloadReport, RuleDefinition};
 use crate::cluster::failover;
 use crate::config::Config;
 use crate::ipc::message::MoveRequest;
 use crate::supervisor::{Answer, Request, ToSupervisor};
+use crate::sys::clock;
 
 /// Time limit for the supervisor's answer, in addition to the time that it waits for transactions.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -154,9 +155,11 @@ fn request(command: &Command) -> Option<Request> {
             Request::ChangeDatabase { database: database.clone(), change }
         }
         Command::BlockStatement { fingerprint, ref reason } => {
-            Request::BlockStatement { fingerprint, reason: reason.clone() }
+            set_rule(&RuleDefinition::block(fingerprint, reason))
         }
-        Command::UnblockStatement { fingerprint } => Request::UnblockStatement(fingerprint),
+        Command::UnblockStatement { fingerprint } => Request::DropRule(fingerprint.to_string()),
+        Command::SetRule(ref rule) => set_rule(rule),
+        Command::DropRule(ref name) => Request::DropRule(name.clone()),
         Command::SetWeight { node, weight } => Request::SetWeight { node, weight },
         Command::ResetAdaptive => Request::ResetAdaptive,
         Command::Move(ref options) => Request::Move(MoveRequest::Start(options.clone())),
@@ -166,6 +169,10 @@ fn request(command: &Command) -> Option<Request> {
         Command::InvalidateCache => Request::InvalidateCache,
         Command::Recover { .. } => return None,
     })
+}
+
+fn set_rule(rule: &RuleDefinition) -> Request {
+    Request::SetRule(Box::new(rule.to_rule(clock::unix_seconds())))
 }
 
 #[cfg(test)]

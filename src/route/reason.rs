@@ -165,6 +165,9 @@ pub enum Reason {
     /// The load balance node has not replayed the writes that the read must see (`read_after_write`).
     #[strum(to_string = "the load balance node has not replayed earlier writes")]
     NotReplayed,
+    /// A rule for statements demands the primary or a standby.
+    #[strum(to_string = "a rule of an operator chooses the node")]
+    OperatorRule,
     /// A rule for all reads of the session. Must be the last variant: these rules are numbered from here on.
     #[strum(to_string = "{0}")]
     Session(SessionRule),

@@ -48,6 +48,8 @@ pub(crate) enum WaitFor {
     Position,
     /// A connection that is being opened, or that another session will return.
     Connection,
+    /// Its turn under a rule with `max_concurrent`.
+    Permit,
     /// The end of the insert batch that has its statement.
     InsertBatch,
     /// The end of a cancel request, which could hit the next statement.
@@ -104,6 +106,7 @@ impl WaitFor {
             WaitFor::Cluster
                 | WaitFor::ConnectionLimit
                 | WaitFor::Position
+                | WaitFor::Permit
                 | WaitFor::UserLookup
                 | WaitFor::Resume
                 | WaitFor::Database
@@ -115,6 +118,7 @@ impl WaitFor {
         match self {
             WaitFor::Connection | WaitFor::ConnectionLimit => Some(SessionStatus::AwaitingConnection),
             WaitFor::Cluster | WaitFor::Database => Some(SessionStatus::AwaitingPrimary),
+            WaitFor::Permit => Some(SessionStatus::AwaitingPermit),
             WaitFor::Resume => Some(SessionStatus::Paused),
             _ => None,
         }

@@ -123,6 +123,11 @@ impl Session {
             {
                 session.return_spare_connections(ctx);
             }
+            if ctx.shared.rules.is_limited(ctx.client.slot())
+                && let SessionKind::Routed(session) = &self.kind
+            {
+                session.release_unused_permits(ctx);
+            }
             if ctx.shared.ends_sessions {
                 self.end_if_unwanted(ctx);
             }
@@ -237,6 +242,7 @@ impl Session {
         self.with_servers(|servers, _| servers.stop_waiting_for_connection(ctx.pool, ctx.client.slot()));
         self.handler_mut().into_iter().for_each(|session| session.end(ctx));
         ctx.shared.position_queries.withdraw(ctx.client.slot());
+        ctx.shared.rules.release(ctx.client.slot());
         self.kind = SessionKind::Closed;
         ctx.close(is_mid_message);
     }

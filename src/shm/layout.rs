@@ -26,7 +26,8 @@
 //! watchdog                              cell WatchdogRow                          watchdog
 //! members   × MAX_MEMBERS               cell MemberRow                            watchdog
 //! holds     × HOLDS                     cell DatabaseHold                         supervisor
-//! blocked   × BLOCKED_STATEMENTS        cell BlockedStatement                     supervisor
+//! limits    × STATEMENT_RULES           cell StatementRule                        supervisor
+//! permits   × STATEMENT_RULES × workers rule ID, each RuleCount                   that worker
 //! passwords × PASSWORDS                 owner, claim, cell with a text            process with the claim
 //! channel                               see `peers`                               channel; markers: any process
 //! nodes     × nodes                     status, weight, cell NodeState            supervisor
@@ -56,7 +57,6 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use super::blocked_statements::BlockedStatement;
 use super::counters::COUNTERS;
 use super::database_holds::DatabaseHold;
 use super::encoding::ShmEncode;
@@ -68,6 +68,7 @@ use super::rows::{
     Ring, SessionRow, StatementRow, TrafficKey, WaitRow, WorkerRow,
 };
 use super::seqlock::{self, size};
+use super::statement_rules::{self, StatementRule};
 use super::statement_stats;
 use super::statement_table::ROW_WORDS;
 use super::watchdog::{MAX_MEMBERS, MemberRow, WatchdogRow};
@@ -181,10 +182,10 @@ const MEMBERS_AT: usize = WATCHDOG_AT + size::<WatchdogRow>();
 const HOLDS_AT: usize = MEMBERS_AT + MAX_MEMBERS * size::<MemberRow>();
 /// Maximum number of paused or disabled databases.
 pub(super) const HOLDS: usize = 64;
-const BLOCKED_AT: usize = HOLDS_AT + HOLDS * size::<DatabaseHold>();
-/// Statements that can be blocked at the same time.
-pub(super) const BLOCKED_STATEMENTS: usize = 64;
-const PASSWORDS_AT: usize = BLOCKED_AT + BLOCKED_STATEMENTS * size::<BlockedStatement>();
+const STATEMENT_RULES_AT: usize = HOLDS_AT + HOLDS * size::<DatabaseHold>();
+/// Maximum number of rules for statements.
+pub(super) const STATEMENT_RULES: usize = 64;
+const PASSWORDS_AT: usize = STATEMENT_RULES_AT + STATEMENT_RULES * size::<StatementRule>();
 /// Logins whose passwords `backend_password_command` prints.
 pub(super) const PASSWORDS: usize = 256;
 /// Words of a result: version, length, 8 KiB of text.
@@ -231,6 +232,7 @@ pub(super) struct Layout {
     replayed: usize,
     tables: usize,
     gate: usize,
+    permits: usize,
     rules: usize,
     traffic: usize,
     tracked: usize,
@@ -256,7 +258,8 @@ impl Layout {
         let replayed = table(answers, size::<CatalogRow>(), &[sizes.catalog_entries])?;
         let tables = table(replayed, REPLAYED_WORDS, &[sizes.nodes])?;
         let gate = table(tables, TRIPLE, &[sizes.tables.checked_add(1)?])?;
-        let rules = table(gate, GATE_WORDS, &[sizes.workers])?;
+        let permits = table(gate, GATE_WORDS, &[sizes.workers])?;
+        let rules = table(permits, statement_rules::COUNT_WORDS, &[STATEMENT_RULES, sizes.workers])?;
         let traffic = table(rules, ROUTING_WORDS, &[sizes.workers])?;
         let rows = table(0, traffic_row(sizes.nodes)?, &[statement_stats::ROWS])?;
         let of_worker =
@@ -283,6 +286,7 @@ impl Layout {
             replayed,
             tables,
             gate,
+            permits,
             rules,
             traffic,
             tracked,
@@ -349,10 +353,17 @@ impl Layout {
         cell::<DatabaseHold>(HOLDS_AT + index * size::<DatabaseHold>())
     }
 
-    /// A blocked statement.
-    pub(super) fn blocked_statement(&self, index: usize) -> Option<Range<usize>> {
-        (index < BLOCKED_STATEMENTS).then_some(())?;
-        cell::<BlockedStatement>(BLOCKED_AT + index * size::<BlockedStatement>())
+    /// Counts of a worker for the rule in this row.
+    pub(super) fn rule_counts(&self, worker: usize, row: usize) -> Option<Range<usize>> {
+        (worker < self.sizes.workers && row < STATEMENT_RULES).then_some(())?;
+        let start = self.permits + (row * self.sizes.workers + worker) * statement_rules::COUNT_WORDS;
+        Some(start..start + statement_rules::COUNT_WORDS)
+    }
+
+    /// A rule for statements.
+    pub(super) fn statement_rule(&self, index: usize) -> Option<Range<usize>> {
+        (index < STATEMENT_RULES).then_some(())?;
+        cell::<StatementRule>(STATEMENT_RULES_AT + index * size::<StatementRule>())
     }
 
     /// Hash of the login that has this password slot.
@@ -677,7 +688,7 @@ mod tests {
         mark(layout.watchdog().unwrap());
         (0..MAX_MEMBERS).for_each(|id| mark(layout.member(id).unwrap()));
         (0..HOLDS).for_each(|index| mark(layout.database_hold(index).unwrap()));
-        (0..BLOCKED_STATEMENTS).for_each(|index| mark(layout.blocked_statement(index).unwrap()));
+        (0..STATEMENT_RULES).for_each(|index| mark(layout.statement_rule(index).unwrap()));
         for slot in 0..PASSWORDS {
             let owner = layout.password_owner(slot).unwrap();
             mark(owner..owner + 1);
@@ -704,6 +715,7 @@ mod tests {
         }
         for worker in 0..sizes.workers {
             mark(layout.snapshot_lock(worker).unwrap());
+            (0..STATEMENT_RULES).for_each(|row| mark(layout.rule_counts(worker, row).unwrap()));
             mark(layout.routing_counts(worker).unwrap());
             (0..sizes.statements).for_each(|row| mark(layout.statement(worker, row).unwrap()));
             let used = layout.traffic_used(worker).unwrap();

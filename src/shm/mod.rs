@@ -6,7 +6,6 @@
 
 mod auth_throttle;
 mod batch_obstacle;
-mod blocked_statements;
 mod catalog_cache;
 mod cluster_move;
 mod commit_log;
@@ -33,13 +32,13 @@ mod segment;
 mod seqlock;
 mod server_passwords;
 mod snapshot_lock;
+mod statement_rules;
 mod statement_stats;
 mod statement_table;
 mod watchdog;
 
 pub use auth_throttle::{MAX_PENDING_FAILURES, throttled_address};
 pub use batch_obstacle::{BatchObstacle, ObstacleEffect};
-pub use blocked_statements::{BlockedStatement, MAX_BLOCK_REASON};
 pub use catalog_cache::CatalogKey;
 pub use commit_log::WrittenTable;
 pub use counters::{NodeCounters, Totals};
@@ -63,6 +62,7 @@ pub use rows::{
 pub use segment::Segment;
 pub use server_passwords::PasswordSlot;
 pub use snapshot_lock::{LockMode, SnapshotLock};
+pub use statement_rules::{MAX_RULE_REASON, RuleCount, StatementRule};
 pub use statement_stats::{
     LATENCY_BOUNDS, LATENCY_CLASSES, OTHERS, SessionCount, SessionTotals, Traffic, TrafficCounts, UserTotals,
     latency_class,

@@ -153,6 +153,8 @@ code! {
         AwaitingConnection = 6,
         /// A statement waits for the end of a pause.
         Paused = 7,
+        /// A statement waits in the queue of a rule.
+        AwaitingPermit = 8,
     }
 }
 
@@ -173,7 +175,10 @@ impl SessionStatus {
     pub fn is_waiting(self) -> bool {
         matches!(
             self,
-            SessionStatus::AwaitingPrimary | SessionStatus::AwaitingConnection | SessionStatus::Paused
+            SessionStatus::AwaitingPrimary
+                | SessionStatus::AwaitingConnection
+                | SessionStatus::AwaitingPermit
+                | SessionStatus::Paused
         )
     }
 
@@ -186,6 +191,7 @@ impl SessionStatus {
             SessionStatus::Idle
             | SessionStatus::AwaitingPrimary
             | SessionStatus::AwaitingConnection
+            | SessionStatus::AwaitingPermit
             | SessionStatus::Paused => "Idle",
             SessionStatus::IdleInTransaction => "Idle in transaction",
             SessionStatus::ExecuteCommand => "Execute command",

@@ -182,6 +182,7 @@ impl Supervisor {
             self.check_pauses();
             self.check_forwarded_requests();
             self.check_shared_commands();
+            self.expire_rules();
             self.retry_replies();
         }
     }
@@ -235,6 +236,7 @@ impl Supervisor {
             self.pause.due(),
             self.next_move_check(),
             self.shared_commands.due(),
+            self.next_rule_expiry(),
             self.forwarded.next_timeout(),
             self.adaptive_state.due(),
             self.next_watchdog_ping,
@@ -475,8 +477,8 @@ impl Supervisor {
             Request::Move(request) => return self.handle_move_request(request),
             Request::Resume => self.resume(),
             Request::ChangeDatabase { .. }
-            | Request::BlockStatement { .. }
-            | Request::UnblockStatement(_)
+            | Request::SetRule(_)
+            | Request::DropRule(_)
             | Request::SetWeight { .. } => match self.service_owner {
                 ServiceOwner::Current => self.apply_to_all_programs(request),
                 _ => Answer::Refused(UPGRADE_IN_PROGRESS.to_owned()),
@@ -525,10 +527,8 @@ impl Supervisor {
             Request::CancelOnOtherNodes(pid) => self.broadcast(&ChildCommand::CancelOnOtherNodes(pid)),
             Request::DatabaseDropped(name) => self.broadcast(&ChildCommand::EndDatabaseSessions(name)),
             Request::ChangeDatabase { database, change } => self.change_database(&database, change),
-            Request::BlockStatement { fingerprint, reason } => {
-                self.block_statement(fingerprint, Some(&reason))
-            }
-            Request::UnblockStatement(fingerprint) => self.block_statement(fingerprint, None),
+            Request::SetRule(rule) => self.set_rule(&rule),
+            Request::DropRule(name) => self.drop_rule(&name),
             Request::SetWeight { node, weight } => self.set_weight(node, weight),
             _ => Answer::Refused("the request concerns only one program".to_owned()),
         };

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use super::event_loop::Supervisor;
 use super::reply_queue::Outcome;
 use super::upgrade::{ServiceOwner, UPGRADE_IN_PROGRESS};
-use crate::admin::{self, DatabaseChange, StatementFingerprint, Weight};
+use crate::admin::{self, DatabaseChange, Weight};
 use crate::cluster::failover::{self, DETACHED, Input, NodeStates, Ticket};
 use crate::cluster::shared_settings::{Setting, Version};
 use crate::ipc::message::{Answer, CHANNEL, ChildCommand, Request};
@@ -61,8 +61,8 @@ impl Supervisor {
             Request::Pause
             | Request::Resume
             | Request::ChangeDatabase { .. }
-            | Request::BlockStatement { .. }
-            | Request::UnblockStatement(_)
+            | Request::SetRule(_)
+            | Request::DropRule(_)
             | Request::SetWeight { .. }
             | Request::InvalidateCache => self.handle(request.clone(), pid),
             _ => return self.handle(request, pid),
@@ -132,15 +132,14 @@ impl Supervisor {
             (Setting::DisabledDatabase(name), _) => {
                 change(name, DatabaseChange::Disable, DatabaseChange::Enable)
             }
-            (Setting::Blocked(number), Some(reason)) => {
-                Request::BlockStatement { fingerprint: StatementFingerprint(number), reason }
+            (Setting::Rule(_), Some(json)) => match serde_json::from_str(&json) {
+                Ok(rule) => Request::SetRule(rule),
+                Err(error) => return Answer::Refused(format!("could not read the rule: {error}")),
+            },
+            (Setting::Rule(name), None) if self.segment.statement_rule(&name).is_none() => {
+                return Answer::Done;
             }
-            (Setting::Blocked(number), None) => {
-                if self.segment.blocked_statements().all(|row| row.fingerprint != number) {
-                    return Answer::Done;
-                }
-                Request::UnblockStatement(StatementFingerprint(number))
-            }
+            (Setting::Rule(name), None) => Request::DropRule(name),
             (Setting::Detached(name), _) => {
                 return self.with_node(&name, is_set, |own, node| own.adopt_detached(node, is_set, time));
             }

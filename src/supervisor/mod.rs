@@ -4,7 +4,6 @@
 //! passes in; children talk to it through `ipc::message`.
 
 mod adaptive_state;
-mod blocked_statements;
 mod cluster_move;
 mod config_files;
 mod database_holds;
@@ -29,6 +28,7 @@ mod server_task;
 mod shutdown;
 mod spare_workers;
 mod start;
+mod statement_rules;
 mod status_file;
 mod upgrade;
 mod watchdog_requests;

@@ -4,7 +4,6 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use super::blocked_statements;
 use super::event_loop::Supervisor;
 use super::listen;
 use super::log_collector::Collector;
@@ -13,6 +12,7 @@ use super::pidfile::{PidFile, PidFileState};
 use super::process_table::{ProcessTable, Role};
 use super::reload::log_password_notes;
 use super::scram_salts;
+use super::statement_rules;
 use super::status_file::StatusFile;
 use super::upgrade::{InheritedFds, Predecessor, Program, ServiceOwner, SharedMemory};
 use crate::auth::hba;
@@ -148,7 +148,7 @@ fn prepare(
     if config.has_channel() {
         segment.expect_members();
     }
-    blocked_statements::restore(&segment, &status_file.sibling_path(blocked_statements::NAME));
+    statement_rules::restore(&segment, &status_file.sibling_path(statement_rules::NAME));
     let listeners = listen::open(&config, inheritance.as_mut().map(|inheritance| &mut inheritance.listeners))
         .map_err(|error| Failure { text: error.to_string(), exit: exit::FATAL })?;
     // In an upgrade the new program is detached already, and writes the pid file when it serves clients.

@@ -84,6 +84,7 @@ mod session_state;
 mod shared_statements;
 mod show;
 mod small_pool;
+mod statement_rules;
 mod statement_statistics;
 mod time_limits;
 mod tls;

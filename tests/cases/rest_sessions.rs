@@ -21,7 +21,7 @@ fn sessions(balancer: &Balancer, filter: &str) -> Vec<Value> {
 }
 
 /// Waits until a session of this client has a wait reason, and returns it.
-fn waiting(balancer: &Balancer, client: &Client, reason: &str) -> Value {
+pub(super) fn waiting(balancer: &Balancer, client: &Client, reason: &str) -> Value {
     let address = format!("127.0.0.1:{}", client.local_port());
     wait::until(&format!("a session that waits for {reason}"), wait::LIMIT, || {
         let mut all = sessions(balancer, "").into_iter();
@@ -29,7 +29,7 @@ fn waiting(balancer: &Balancer, client: &Client, reason: &str) -> Value {
     })
 }
 
-fn bctl(balancer: &Balancer, words: &[&str]) -> tools::CommandOutput {
+pub(super) fn bctl(balancer: &Balancer, words: &[&str]) -> tools::CommandOutput {
     let port = balancer.rest_port().to_string();
     let home = tempfile::tempdir().unwrap();
     let mut command = std::process::Command::new(own_tool("bctl"));

@@ -5,3 +5,4 @@ mod fault_sequences;
 mod leases;
 mod noisy_client;
 mod rest_schema;
+mod statement_flood;

@@ -11,7 +11,7 @@ use crate::admin::{
     self, AdminError, Command, MAX_WEIGHT, ReloadReport, RouteRequest, StatementFingerprint, StopMode, Weight,
 };
 use crate::config::Config;
-use crate::shm::MAX_BLOCK_REASON;
+use crate::shm::MAX_RULE_REASON;
 use crate::types::NodeId;
 
 /// Result of an action.
@@ -122,7 +122,7 @@ pub(super) struct BlockBody {
     #[schemars(pattern(r"\S"))]
     pub statement: String,
     /// Reason, which clients get with the error.
-    #[schemars(length(max = MAX_BLOCK_REASON))]
+    #[schemars(length(max = MAX_RULE_REASON))]
     pub reason: Option<String>,
 }
 
@@ -133,6 +133,14 @@ pub(super) struct UnblockBody {
     /// Its fingerprint, or the statement itself.
     #[schemars(pattern(r"\S"))]
     pub statement: String,
+}
+
+/// Rule to remove.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct DropRuleBody {
+    /// Its name.
+    pub name: String,
 }
 
 /// Options of stop.
@@ -213,6 +221,14 @@ pub(super) fn block(_: &ReportContext<'_>, _: &MatchedEndpoint, body: &[u8]) -> 
 pub(super) fn unblock(_: &ReportContext<'_>, _: &MatchedEndpoint, body: &[u8]) -> CommandResult {
     let UnblockBody { statement } = parse_body(body)?;
     Ok(Command::UnblockStatement { fingerprint: StatementFingerprint::read(&statement)? })
+}
+
+pub(super) fn set_rule(_: &ReportContext<'_>, _: &MatchedEndpoint, body: &[u8]) -> CommandResult {
+    Ok(Command::SetRule(parse_body(body)?))
+}
+
+pub(super) fn drop_rule(_: &ReportContext<'_>, _: &MatchedEndpoint, body: &[u8]) -> CommandResult {
+    Ok(Command::DropRule(parse_body::<DropRuleBody>(body)?.name))
 }
 
 pub(super) fn pause(_: &ReportContext<'_>, _: &MatchedEndpoint, _: &[u8]) -> CommandResult {
@@ -305,6 +321,8 @@ pub fn success_result(command: &Command) -> ActionResult {
         Command::ChangeDatabase { database, .. } => format!("State of database \"{database}\" changed"),
         Command::BlockStatement { fingerprint, .. } => format!("Statement {fingerprint} blocked"),
         Command::UnblockStatement { fingerprint } => format!("Statement {fingerprint} unblocked"),
+        Command::SetRule(rule) => format!("Rule {} set", rule.name()),
+        Command::DropRule(name) => format!("Rule {name} dropped"),
         Command::SetWeight { weight, .. } => format!("Node weight set to {}", weight.value()),
         Command::Move(_) => return accepted_result(command),
         Command::CancelMove => "The move is undone unless it has switched".to_owned(),

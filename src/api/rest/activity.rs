@@ -56,7 +56,8 @@ pub(super) struct Session {
     /// Seconds in the current state.
     pub duration: Option<f64>,
     /// What the session waits for. lock: a lock on the server; connection: a server connection; primary: a new
-    /// primary, or the end of a switchover; pause: the end of a pause; client: the next statement.
+    /// primary, or the end of a switchover; rule: its turn under a rule;
+    /// pause: the end of a pause; client: the next statement.
     pub wait: Option<&'static str>,
     /// Process IDs on `backend_node` that hold the lock.
     pub blocked_by: Vec<i32>,

@@ -52,6 +52,7 @@ pub(super) fn alert_metrics(page: &mut Page, data: &MetricsData<'_>, history: &M
     statement_metrics(page, data.context, &mut history.statements.borrow_mut());
     config_files(page, data);
     failures(page, data);
+    statement_rules(page, data);
     faults(page, data);
     page.node_metric(
         "backend_replication_lag_unknown",
@@ -166,6 +167,22 @@ fn config_files(page: &mut Page, data: &MetricsData<'_>) {
         let about = "End of the certificate in ssl_cert, or of its issuer if that is earlier.";
         page.metric("certificate_expiry_timestamp_seconds", "gauge", about, end);
     }
+}
+
+fn statement_rules(page: &mut Page, data: &MetricsData<'_>) {
+    let rules = admin::statement_rules(data.context);
+    let mut metric = |name: &str, kind, about: &str, value: fn(&admin::RuleReport) -> u64| {
+        page.family(name, kind, about);
+        for rule in &rules {
+            page.sample(name, &[("rule", rule.name.as_str())], value(rule));
+        }
+    };
+    metric("rule_matched_total", "counter", "Statements that have matched a rule.", |rule| rule.matched);
+    metric("rule_queued_total", "counter", "Statements that a rule has queued.", |rule| rule.queued);
+    metric("rule_running", "gauge", "Statements that count towards the limit of a rule.", |rule| {
+        rule.running
+    });
+    metric("rule_waiting", "gauge", "Statements in the queue of a rule.", |rule| rule.waiting);
 }
 
 fn failures(page: &mut Page, data: &MetricsData<'_>) {

@@ -11,7 +11,7 @@ use super::error::ApiError;
 use super::event::EventList;
 use super::request::{MatchedEndpoint, Method};
 use super::{ReportContext, history, members, metrics, report, statements};
-use super::{blocked_statements, body, cluster_move};
+use super::{body, cluster_move, statement_rules};
 use crate::admin::{Command, MoveOptions, MoveReport, RouteReport, TrafficReport};
 use crate::api::json::{self, request_schema, schema};
 use crate::config::ParamDescription;
@@ -280,8 +280,14 @@ pub static ENDPOINTS: &[Endpoint] = &[
     report!(
         "/api/v1/statements/blocked",
         "Statements that operators have blocked.",
-        blocked_statements::blocked_statements,
-        blocked_statements::BlockedStatements
+        statement_rules::blocked_statements,
+        statement_rules::BlockedStatements
+    ),
+    report!(
+        "/api/v1/statements/rules",
+        "Rules for statements.",
+        statement_rules::rules,
+        statement_rules::StatementRules
     ),
     server_report!(
         "/api/v1/replication",
@@ -427,12 +433,16 @@ pub static ENDPOINTS: &[Endpoint] = &[
         .with_placeholder("id", name_schema, COMMAND_ERRORS),
     Endpoint::post(
         "/api/v1/statements/block",
-        "Rejects all statements that differ from this one only in literals and white space, until the next start.",
+        "Rejects all statements that differ from this one only in literals and white space.",
         action::block,
     )
     .with_body(request_schema::<BlockBody>),
     Endpoint::post("/api/v1/statements/unblock", "Allows a blocked statement again.", action::unblock)
         .with_body(request_schema::<UnblockBody>),
+    Endpoint::post("/api/v1/statements/rules", "Adds a rule, or replaces the one with its name.", action::set_rule)
+        .with_body(request_schema::<crate::admin::RuleDefinition>),
+    Endpoint::post("/api/v1/statements/rules/drop", "Removes a rule.", action::drop_rule)
+        .with_body(request_schema::<action::DropRuleBody>),
     Endpoint::post(
         "/api/v1/control/pause",
         "Holds new transactions. Returns when all running ones have ended, or after 10 s (accepted).",

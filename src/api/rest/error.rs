@@ -82,6 +82,7 @@ impl From<AdminError> for ApiError {
             | AdminError::NoCache
             | AdminError::NoWatchdog
             | AdminError::NotPaused
+            | AdminError::InvalidRule(_)
             | AdminError::Draining
             | AdminError::PauseInTransaction
             | AdminError::Refused(_) => 409,

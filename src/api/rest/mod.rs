@@ -8,7 +8,6 @@ mod action;
 mod activity;
 mod alert_metrics;
 pub mod authorization;
-mod blocked_statements;
 mod body;
 mod cluster_move;
 mod dashboard;
@@ -25,6 +24,7 @@ mod prometheus_text;
 mod reference_page;
 mod report;
 mod request;
+mod statement_rules;
 mod statements;
 
 pub use action::{

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::{Number, Value, json};
 
 use super::api::{self, Api};
-use super::args::Mode;
+use super::args::{Mode, Rules};
 use super::client::{self, ResponseTimeout};
 use super::confirm::{WithoutTerminal, confirm, needs_confirmation};
 use super::failure::Failure;
@@ -14,6 +14,7 @@ use super::format;
 use super::output::Output;
 use super::progress::Progress;
 use super::settings::Settings;
+use super::{columns, report};
 use crate::admin::ReloadReport;
 use crate::sys::clock;
 
@@ -178,6 +179,17 @@ pub(super) fn cancel(api: &mut Api<'_>, out: Output, id: &str) -> Result<(), Fai
 pub(super) fn block(api: &mut Api<'_>, out: Output, statement: &str, reason: &str) -> Result<(), Failure> {
     let body = json!({ "statement": statement, "reason": reason });
     post_action(api, out, "/statements/block", Some(&body), "Statement blocked")
+}
+
+pub(super) fn rules(api: &mut Api<'_>, out: Output, command: Option<Rules>) -> Result<(), Failure> {
+    let (path, body, done) = match command {
+        Some(Rules::Set(rule)) => ("/statements/rules", json!(rule), format!("Rule {} set", rule.name())),
+        Some(Rules::Drop { name }) => {
+            ("/statements/rules/drop", json!({ "name": name }), format!("Rule {name} dropped"))
+        }
+        Some(Rules::List) | None => return report::list(api, out, &columns::RULES),
+    };
+    post_action(api, out, path, Some(&body), &done)
 }
 
 pub(super) fn unblock(api: &mut Api<'_>, out: Output, statement: &str) -> Result<(), Failure> {

@@ -131,6 +131,11 @@ pub(super) enum Command {
         #[command(subcommand)]
         command: Option<Statements>,
     },
+    /// Show or change the rules that limit statements
+    Rules {
+        #[command(subcommand)]
+        command: Option<Rules>,
+    },
     /// Show sessions that wait for locks on the servers, and the sessions that block them
     Locks,
     /// Show or clear the query cache
@@ -413,7 +418,7 @@ pub(super) enum Statements {
     Top(TopStatements),
     /// List the blocked statements
     Blocked,
-    /// Reject a statement, also with other literals, until the next start
+    /// Reject a statement, also with other literals
     Block {
         /// Its fingerprint, as in `sessions`, or the statement itself
         statement: String,
@@ -426,6 +431,16 @@ pub(super) enum Statements {
         /// Its fingerprint, or the statement itself
         statement: String,
     },
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Rules {
+    /// List the rules with their counts
+    List,
+    /// Add a rule, or replace the one with its name
+    Set(Box<crate::admin::RuleDefinition>),
+    /// Remove a rule
+    Drop { name: String },
 }
 
 #[derive(Debug, Subcommand)]

@@ -199,6 +199,29 @@ const BLOCKED_STATEMENT: &[Field] = &[
     field("Blocked", "blocked_at", Kind::Time),
 ];
 
+pub(super) const RULES: List = List {
+    path: "/statements/rules",
+    key: "rules",
+    heading: "Rules:",
+    singular: "Rule",
+    plural: "rules",
+    columns: RULE,
+    lines: RULE,
+    widths: &[],
+};
+
+const RULE: &[Field] = &[
+    plain("Name", "name"),
+    plain("Conditions", "conditions"),
+    plain("Actions", "actions"),
+    plain("Matched", "matched"),
+    plain("Queued", "queued"),
+    plain("Running", "running"),
+    plain("Waiting", "waiting"),
+    plain("Reason", "reason"),
+    field("Expires", "expires_at", Kind::Time),
+];
+
 pub(super) const LOCKS: List = List {
     path: "/locks",
     key: "locks",

@@ -119,6 +119,7 @@ fn run_command(command: Command, settings: &Settings, out: Output, joined: bool)
             Some(Sessions::Terminate { id }) => action::terminate(&mut api()?, out, &id)?,
             Some(Sessions::List) | None => report::sessions(&mut api()?, out, backend_pid)?,
         },
+        Command::Rules { command } => action::rules(&mut api()?, out, command)?,
         Command::Statements { command } => match command {
             Some(Statements::Top(options)) => top::statements::run(&mut api()?, out, &options)?,
             Some(Statements::Block { statement, reason }) => {

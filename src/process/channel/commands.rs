@@ -32,9 +32,8 @@ impl Channel {
             }
             Request::Move(MoveRequest::Share(record)) => return self.share_move(record).await,
             Request::Pause | Request::Resume => (Some(Setting::Pause), None),
-            Request::BlockStatement { fingerprint, .. } | Request::UnblockStatement(fingerprint) => {
-                (Some(Setting::Blocked(fingerprint.0)), None)
-            }
+            Request::SetRule(rule) => (Some(Setting::Rule(rule.name.to_string())), None),
+            Request::DropRule(name) => (Some(Setting::Rule(name)), None),
             Request::SetWeight { node, .. } => (name(node).map(Setting::Weight), None),
             Request::Failover(Attach { node }) => {
                 (name(node).map(Setting::Detached), name(node).map(Call::Attach))

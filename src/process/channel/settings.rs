@@ -9,8 +9,8 @@ use crate::sys::clock;
 /// Returns the settings in shared memory.
 pub(super) fn in_force(ChildContext { segment, config, .. }: &ChildContext) -> InForce {
     let mut values: InForce = segment
-        .blocked_statements()
-        .map(|row| (Setting::Blocked(row.fingerprint), row.reason.to_string()))
+        .statement_rules()
+        .map(|rule| (Setting::Rule(rule.name.to_string()), rule.to_json()))
         .collect();
     let mut switches = vec![(Setting::Pause, segment.is_paused_by_operator())];
     for hold in segment.database_holds() {

@@ -22,7 +22,8 @@ pub(super) struct CancelConn {
     tls: Option<NodeId>,
     /// Server connection to cancel; not reused for other sessions until this request has ended.
     backend: PoolSlot,
-    backend_conn: ConnId,
+    /// `None` if it was closed with its session.
+    backend_conn: Option<ConnId>,
     /// Slot of the session that uses it.
     session: Option<SessionSlot>,
     ticket: Ticket,
@@ -84,17 +85,17 @@ impl Worker {
             self.cancels.connections.push(None);
             self.cancels.connections.len() - 1
         });
-        let Some(owner) = self.sessions.pool.get(backend) else { return };
+        let mut owner = self.sessions.pool.get(backend).filter(|owner| owner.pid == pid);
         match self.net.connect(&address, Owner::Cancel(slot as u32)) {
             Ok(conn) => {
-                owner.pending_cancels += 1;
+                owner.iter_mut().for_each(|owner| owner.pending_cancels += 1);
                 // Unlike pgpool-II, without the key: readers of the log could cancel with it.
                 Line::new(Level::Log, "forwarding cancel request to backend")
                     .detail(format!("canceling backend pid:{pid}"))
                     .emit();
-                let (packet, backend_conn) = (cancel_packet(pid, &key), owner.conn);
+                let (packet, backend_conn) = (cancel_packet(pid, &key), owner.as_ref().map(|it| it.conn));
                 let deadline = self.sessions.shared.now + CANCEL_TIME;
-                let session = owner.session();
+                let session = owner.and_then(|it| it.session());
                 if let Some(place) = self.cancels.connections.get_mut(slot) {
                     *place = Some(CancelConn {
                         conn,
@@ -176,7 +177,7 @@ impl Worker {
             return;
         };
         if let Some(backend) =
-            self.sessions.pool.get(cancel.backend).filter(|b| b.conn == cancel.backend_conn)
+            self.sessions.pool.get(cancel.backend).filter(|b| Some(b.conn) == cancel.backend_conn)
         {
             backend.pending_cancels = backend.pending_cancels.saturating_sub(1);
         }

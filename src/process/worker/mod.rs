@@ -315,7 +315,9 @@ impl Worker {
             }
             Signal::Interrupt | Signal::Quit => return Some(self.stop_now()),
             Signal::Hangup => self.reload(),
-            Signal::Child | Signal::User1 | Signal::User2 => {}
+            // `signals::WAKE`.
+            Signal::Child => self.sessions.shared.rules.request_check(),
+            Signal::User1 | Signal::User2 => {}
         }
         None
     }

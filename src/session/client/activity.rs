@@ -143,6 +143,7 @@ impl Ctx<'_> {
                 SessionStatus::ExecuteCommand => return self.client.show_command(),
                 SessionStatus::AwaitingPrimary
                 | SessionStatus::AwaitingConnection
+                | SessionStatus::AwaitingPermit
                 | SessionStatus::Paused => "waiting",
             };
             sys::title::set_end(self.client.activity.title_length, state);

@@ -1,7 +1,6 @@
 //! The client of a session: its socket, input, identity and activity, and what it waits for. All kinds of sessions have one.
 
 mod activity;
-mod blocked_statements;
 mod close;
 mod connection_limits;
 mod context;

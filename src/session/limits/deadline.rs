@@ -10,6 +10,8 @@ use crate::shm::CountedFailure;
 pub(crate) enum TimeLimit {
     /// `query_timeout`.
     Query,
+    /// That of a rule for statements.
+    Rule,
     /// `transaction_timeout`.
     Transaction,
     /// `idle_transaction_timeout`.
@@ -20,7 +22,7 @@ impl TimeLimit {
     /// Returns the SQLSTATE and the text for a statement that exceeds the limit, as PostgreSQL has them.
     pub(super) fn error(self) -> (&'static str, &'static str) {
         match self {
-            TimeLimit::Query => ("57014", "canceling statement due to statement timeout"),
+            TimeLimit::Query | TimeLimit::Rule => ("57014", "canceling statement due to statement timeout"),
             TimeLimit::Transaction => ("25P04", "terminating transaction due to transaction timeout"),
             TimeLimit::IdleTransaction => {
                 ("25P03", "terminating transaction due to idle-in-transaction timeout")
@@ -32,6 +34,7 @@ impl TimeLimit {
     pub(super) fn parameter(self) -> &'static str {
         match self {
             TimeLimit::Query => "query_timeout",
+            TimeLimit::Rule => "a rule for statements",
             TimeLimit::Transaction => "transaction_timeout",
             TimeLimit::IdleTransaction => "idle_transaction_timeout",
         }
@@ -40,7 +43,7 @@ impl TimeLimit {
     /// Returns the counter for metrics.
     pub(super) fn counter(self) -> CountedFailure {
         match self {
-            TimeLimit::Query => CountedFailure::QueryTimeout,
+            TimeLimit::Query | TimeLimit::Rule => CountedFailure::QueryTimeout,
             TimeLimit::Transaction => CountedFailure::TransactionTimeout,
             TimeLimit::IdleTransaction => CountedFailure::IdleTransactionTimeout,
         }

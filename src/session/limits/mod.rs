@@ -83,9 +83,11 @@ pub(crate) enum Overdue {
 }
 
 impl TimeLimits {
-    fn set(&mut self, timeouts: Timeouts, now: Instant) {
-        self.timeouts = timeouts;
-        let limits = [timeouts.query, timeouts.transaction, timeouts.idle_transaction];
+    /// Begins or ends the tracking of times, as the limits of the session and of rules need it.
+    fn update_progress(&mut self, ctx: &Ctx<'_>) {
+        let (timeouts, now) = (self.timeouts, ctx.shared.now);
+        let of_rules = ctx.shared.rules.timeout(ctx.client.slot());
+        let limits = [timeouts.query, timeouts.transaction, timeouts.idle_transaction, of_rules];
         let shortest = limits.into_iter().filter_map(|timeout| timeout.get()).min();
         match (shortest, &mut self.progress) {
             (None, progress) => *progress = None,
@@ -128,13 +130,12 @@ impl TimeLimits {
 
     /// Determines the time limits: at the login, and when configuration or roles have changed.
     pub(crate) fn load_timeouts(&mut self, ctx: &mut Ctx<'_>) {
-        let (shared, roles) = (&mut *ctx.shared, &ctx.pool.roles);
         let key = ctx.client.key();
-        let timeouts = ctx.config.timeouts(ctx.client.user(), roles.of(&key.user), &key.database);
-        self.set(timeouts, shared.now);
+        self.timeouts = ctx.config.timeouts(ctx.client.user(), ctx.pool.roles.of(&key.user), &key.database);
+        self.update_progress(ctx);
         // A new session is idle.
         if self.is_limited() && ctx.client.is_active() {
-            shared.limit_schedule.check_at(shared.now);
+            ctx.shared.limit_schedule.check_at(ctx.shared.now);
         }
     }
 
@@ -147,6 +148,15 @@ impl TimeLimits {
     /// Records that the client has sent something.
     pub(crate) fn start_time_limits(&mut self, ctx: &mut Ctx<'_>, requests: &Requests, status: TxStatus) {
         if requests.is_all_answered() && ctx.client.input().is_empty() {
+            self.restart_request_time(ctx.shared, status);
+        }
+        self.schedule_check(ctx.shared);
+    }
+
+    /// Records that a rule has given the next statement a time limit.
+    pub(crate) fn start_rule_limit(&mut self, ctx: &mut Ctx<'_>, requests: &Requests, status: TxStatus) {
+        self.update_progress(ctx);
+        if requests.is_all_answered() {
             self.restart_request_time(ctx.shared, status);
         }
         self.schedule_check(ctx.shared);
@@ -172,6 +182,7 @@ impl TimeLimits {
         status: TxStatus,
     ) -> Option<Overdue> {
         let now = ctx.shared.now;
+        self.update_progress(ctx);
         let occupation = self.occupation(ctx, requests, state, servers, status);
         if occupation.statement.is_none() && !ctx.client.input().is_empty() {
             // The message waits, for example for a server connection: its time has not begun.
@@ -181,7 +192,12 @@ impl TimeLimits {
             // Another limit begins as soon as the statement ends or begins, without a message of the client.
             self.schedule_check(ctx.shared);
         }
-        let (end, limit) = occupation.first_deadline(&self.timeouts)?;
+        let of_rules = occupation.statement.zip(ctx.shared.rules.timeout(ctx.client.slot()).get());
+        let ends = [
+            occupation.first_deadline(&self.timeouts),
+            of_rules.map(|(start, limit)| (start + limit, TimeLimit::Rule)),
+        ];
+        let (end, limit) = ends.into_iter().flatten().min_by_key(|(end, _)| *end)?;
         ctx.shared.limit_schedule.check_at(if end > now { end } else { now + RECHECK_INTERVAL });
         match (occupation.statement, requests.batch_node()) {
             _ if end > now => None,

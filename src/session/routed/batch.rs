@@ -95,7 +95,9 @@ pub(crate) struct BatchBuilder {
 impl Routed {
     /// Returns why the session must run this statement alone now, whatever its tables and functions are.
     fn obstacle_of_session(&self, ctx: &Ctx<'_>, query: &ParsedQuery) -> Option<BatchObstacle> {
-        let is_special = self.channels.used().is_some() || self.requests.is_replaying();
+        let is_special = self.channels.used().is_some()
+            || self.requests.is_replaying()
+            || ctx.shared.rules.is_limited(ctx.client.slot());
         obstacle_of_session(ctx, &self.state, query).or(is_special.then_some(BatchObstacle::Session))
     }
 

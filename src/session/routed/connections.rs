@@ -7,7 +7,7 @@ use crate::session::code::{ask_server_later, check_left_state};
 use crate::session::failover::{
     has_transaction_moved_from, lost_state, on_transaction_lost, prepare_to_leave,
 };
-use crate::session::halt::ErrorReply;
+use crate::session::halt::{ErrorReply, WaitFor};
 use crate::session::handler::Handler;
 use crate::session::servers::{AttachedServer, LostConnection, is_in_use};
 use crate::types::NodeId;
@@ -36,7 +36,8 @@ impl Routed {
         {
             self.update_shared_pooling(ctx);
             if !ctx.client.is_closed() && !self.channels.is_awaiting_notifications() {
-                self.servers.return_connections(ctx, &self.requests, &self.state, self.servers.is_queued());
+                let is_queued = self.servers.is_queued() || ctx.client.wait() == Some(WaitFor::Permit);
+                self.servers.return_connections(ctx, &self.requests, &self.state, is_queued);
             }
         }
     }

@@ -36,11 +36,14 @@ impl Routed {
         let is_plain = options == BeginOptions::default();
         let is_wanted = (can_begin_late(ctx, &self.state, &self.servers, options) || is_plain && saves_work)
             && !logs_messages(&ctx.config);
-        let can_defer = (is_wanted || is_plain && self.channels.used().is_some())
+        // A statement must be able to wait for a permit without a connection.
+        let may_queue =
+            ctx.shared.rules.all().iter().any(|rule| rule.max_concurrent > 0 && !rule.only_counts);
+        let can_defer = (is_wanted || may_queue || is_plain && self.channels.used().is_some())
             && self.requests.is_all_answered()
             && !self.requests.is_replaying()
             && !ctx.routes.quirks
-            && !ctx.is_blocked_statement(query, text);
+            && !self.state.is_blocked(ctx, query, text);
         if !can_defer || !self.defer_begin(ctx, query, options) {
             return false;
         }

@@ -19,7 +19,7 @@ use crate::session::servers::{LostConnection, Servers};
 use crate::session::state::{Aborted, LastCommit, ServerState};
 use crate::session::statements::has_user_type_parameters;
 use crate::session::transaction::{fail_transaction, roll_back_aborted};
-use crate::session::worker::WorkerState;
+use crate::session::worker::{WorkerState, WorkerTask};
 use crate::types::{NodeId, PoolSlot};
 use crate::wire::backend::TxStatus;
 
@@ -253,6 +253,11 @@ impl Handler for Routed {
         self.channels.leave_channels(ctx);
         if !self.requests.is_all_answered() {
             self.cache.mark_writes_uncertain(ctx);
+            if ctx.shared.rules.is_limited(ctx.client.slot()) && !self.requests.has_unanswered_write() {
+                // The read would continue on its server, outside of the limits.
+                let targets = self.servers.cancel_targets(ctx, &self.requests);
+                ctx.shared.tasks.push(WorkerTask::CancelStatements { client: None, targets });
+            }
         }
         if let Some(node) = self.state.transaction().and_then(|tx| tx.write_node()) {
             ctx.count_transaction(node, false);

@@ -307,6 +307,13 @@ impl Routed {
         if self.state.prepared_mut().console_portal(portal).is_some() {
             return self.console_execute(ctx, portal, execute.max_rows, whole.len());
         }
+        if !ctx.shared.rules.all().is_empty()
+            && let Some(prepared) =
+                self.state.prepared().portals().get(portal).and_then(|it| it.prepared().cloned())
+        {
+            // The portal may be from an earlier request.
+            self.apply_rules(ctx, prepared.query(), prepared.text())?;
+        }
         let node = self.node_for_portal(ctx, portal)?;
         let known = self.state.prepared().portals().get(portal);
         let (has_run, known) = (known.is_some_and(Portal::note_execute), known.cloned());

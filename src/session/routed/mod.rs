@@ -16,6 +16,7 @@ mod reader;
 mod request;
 mod responses;
 mod simple;
+mod statement_rules;
 mod updatable_portal;
 
 use crate::pool::OutstandingRequest;
@@ -180,6 +181,8 @@ impl Routed {
         }
         self.count_rejected(ctx, rest);
         reject_message(ctx, &mut self.requests, &mut self.state, &mut self.servers, header.kind, *error);
+        ctx.shared.rules.release(ctx.client.slot());
+        ctx.hide_wait(self.state.status());
         Ok(ctx.client.skip_or_stream(header, rest, None))
     }
 
@@ -208,6 +211,7 @@ impl Routed {
         }
         let Some((kind, received)) = ctx.client.drop_waiting_message() else { return };
         self.commands.abandon_command();
+        ctx.shared.rules.release(ctx.client.slot());
         self.servers.end_connection_wait();
         self.on_consumed(ctx, received);
         reject_message(ctx, &mut self.requests, &mut self.state, &mut self.servers, kind, error);

@@ -187,13 +187,10 @@ impl Routed {
         if query.calls_lastval {
             self.state.check_last_value(ctx, &self.requests)?;
         }
-        if ctx.is_blocked_statement(query, text) {
-            self.drain(ctx)?;
-            return Err(ctx.reject_blocked_statement(query, text));
-        }
         if self.servers.must_wait_to_begin(ctx, &self.requests, &self.state) {
             return Err(wait_to_begin(ctx, &self.requests));
         }
+        self.apply_rules(ctx, query, text)?;
         if !is_plain {
             if ctx.client.is_read_only() && query.statements.iter().any(Statement::may_bypass_read_only) {
                 self.drain(ctx)?;

@@ -60,6 +60,7 @@ impl Routed {
         }
         self.servers.mark_written(ctx, &self.requests, &self.state, node, write);
         self.requests.add_statement(query, write);
+        self.state.count_matches(ctx, query, text);
         self.router.begin_read(ctx, Some(node), query, text);
         ctx.count_statement(node, query, self.router.rule());
         ctx.set_last_statement(text);
@@ -140,6 +141,7 @@ impl Routed {
     pub(super) fn finish_request(&mut self, ctx: &mut Ctx<'_>, node: Option<NodeId>, status: TxStatus) {
         let Some(mut request) = self.requests.finish(ctx) else { return };
         self.router.end_reads(ctx, &self.requests);
+        ctx.shared.rules.release(ctx.client.slot());
         if let Some(writes) = request.take_writes() {
             self.state.writes_mut().keep_for_next_transaction(&writes);
         }

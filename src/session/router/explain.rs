@@ -5,7 +5,7 @@ use super::{Router, can_begin_late, obstacle_of_session, obstacle_of_statement};
 use crate::admin::{self, NodeScore};
 use crate::console::{self, ConsoleResult};
 use crate::route::adaptive::StatementClass;
-use crate::route::{self, NodeView, Target};
+use crate::route::{self, NodeView, Reason, Target};
 use crate::session::client::Ctx;
 use crate::session::halt::Halt;
 use crate::session::requests::Requests;
@@ -30,13 +30,14 @@ impl Router {
             with_routing_input(ctx, state, servers, self.session_node, |view, cluster, routes, catalog| {
                 route::explain(&query, text, view, cluster, routes, catalog)
             });
-        let explanation = explained.map_err(Halt::ask_first)?;
+        let mut explanation = explained.map_err(Halt::ask_first)?;
         if let Some(question) =
             state.question_before(ctx, requests, &query).filter(|_| state.failed_on().is_none())
         {
             return Err(question.into());
         }
         let (write_node, class) = (state.write_node(ctx), ctx.shared.class(&query, text));
+        (self.demanded_route, self.rule) = (state.route_of_rules(ctx, &query, text), 0);
         let node = match &explanation.route.target {
             Target::LoadBalanceNode => {
                 self.up_to_date_node(ctx, requests, state, servers, explanation.route.required_commit, class)?
@@ -48,6 +49,9 @@ impl Router {
             Target::Standby => self.standby_node(ctx, state, servers, class),
             Target::Primary | Target::AllSessionNodes => write_node,
         };
+        if self.rule == Reason::OperatorRule.rule_number() {
+            explanation.route.reason = Reason::OperatorRule;
+        }
         self.forget_placement();
         let number = |node: NodeId| node.to_string();
         let candidates = explanation.candidates.iter().copied().map(number).collect::<Vec<_>>().join(", ");

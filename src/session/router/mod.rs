@@ -11,12 +11,14 @@ mod strict_reads;
 
 use std::time::Duration;
 
+use crate::admin::RuleRoute;
 use crate::cluster::view::NodeView;
 use crate::log;
 use crate::route::adaptive::StatementClass;
 use crate::route::{self, Preference, Reason};
 use crate::session::client::Ctx;
 use crate::session::on_demand::OnDemand;
+use crate::session::requests::Requests;
 use crate::session::servers::Servers;
 use crate::session::state::ServerState;
 use crate::session::worker::WorkerState;
@@ -54,6 +56,8 @@ pub(crate) struct Router {
     has_turn: bool,
     /// Its standby was behind. If it returned there later, it would wait for a connection twice.
     stays_on_primary: bool,
+    /// Nodes that rules of operators demand for it.
+    demanded_route: Option<RuleRoute>,
     arrival: OnDemand<Option<Arrival>>,
     reads: OnDemand<ReadHistory>,
     lsn_wait: LsnWait,
@@ -137,6 +141,47 @@ impl Router {
             line.detail(format!("selected backend id is {node}")).emit();
         }
         servers.is_node_usable(ctx.shared, node).then_some(node)
+    }
+
+    /// Sets the nodes for the next read.
+    #[inline]
+    pub(crate) fn demand_route(&mut self, route: Option<RuleRoute>) {
+        self.demanded_route = route;
+    }
+
+    /// Returns the node for a read with a demanded route, unless the read must stay on the `usual` one.
+    #[cold]
+    fn demanded_node(
+        &mut self,
+        ctx: &Ctx<'_>,
+        requests: &Requests,
+        state: &ServerState,
+        servers: &Servers,
+        usual: Option<NodeId>,
+    ) -> Option<NodeId> {
+        let write_node = state.write_node(ctx);
+        let node = match self.demanded_route? {
+            _ if servers.has_snapshot_on(state, usual) => None,
+            RuleRoute::Primary => write_node,
+            RuleRoute::Standby if usual != write_node => usual,
+            RuleRoute::Standby
+                if requests.batch_node().or(state.transaction_read_node(&ctx.routes)).is_some() =>
+            {
+                None
+            }
+            RuleRoute::Standby => {
+                let is_allowed = |node: &NodeView| {
+                    Some(node.id) != write_node && servers.is_node_responsive(ctx.shared, node.id)
+                };
+                let standbys = || route::candidates(&ctx.shared.view, &ctx.routes, &is_allowed);
+                // A retry must choose the same one.
+                standbys()
+                    .nth((ctx.client.number() as usize).checked_rem(standbys().count())?)
+                    .map(|it| it.node)
+            }
+        }?;
+        self.rule = Reason::OperatorRule.rule_number();
+        Some(node)
     }
 
     /// Returns the node for WAIT FOR LSN. Later reads go there, too, unless they go to the primary.

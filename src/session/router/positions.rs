@@ -75,6 +75,9 @@ impl Router {
         let write_node = state.write_node(ctx);
         let mut node =
             requests.batch_node().or_else(|| self.read_node(ctx, state, servers, class)).or(write_node);
+        let demanded =
+            self.demanded_route.and_then(|_| self.demanded_node(ctx, requests, state, servers, node));
+        node = demanded.or(node);
         let is_monotonic = ctx.routes.monotonic_reads;
         if ctx.routes.read_after_write == ReadAfterWrite::Off && !is_monotonic
             || servers.has_snapshot_on(state, node)
@@ -84,6 +87,7 @@ impl Router {
         self.end_reads(ctx, requests);
         let is_monotonic = is_monotonic && !self.is_monotonic_by_arrival(ctx, node);
         if is_monotonic
+            && demanded.is_none()
             && requests.batch_node().is_none()
             && state.transaction_read_node(&ctx.routes).is_none()
         {

@@ -17,7 +17,7 @@ use crate::types::{NodeId, PoolSlot, SessionSlot};
 
 /// SQLSTATE of a statement that has waited too long for a server connection. Class 53: insufficient resources; the
 /// standard leaves subclasses from I to Z to implementations.
-const WAITED_TOO_LONG: &str = "53Q01";
+pub(crate) const WAITED_TOO_LONG: &str = "53Q01";
 /// Time for which reads that must not wait avoid a node without a free connection.
 const AVOID_FULL_NODE: Duration = Duration::from_millis(20);
 

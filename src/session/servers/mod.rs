@@ -30,6 +30,7 @@ use transaction_pooling::SharedPooling;
 
 pub(super) use attach::{Attach, put_closes, put_internal_close};
 pub(super) use cluster_wait::{wait_for, wait_to_begin};
+pub(super) use connection_queue::WAITED_TOO_LONG;
 pub(super) use copy::begin_copy_in;
 pub(super) use internal::{end_internal_query, on_internal_message};
 pub(super) use link::{AttachedServer, Cleanup};

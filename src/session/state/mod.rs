@@ -12,6 +12,7 @@ mod name_set;
 mod pinned;
 mod registry;
 mod reported_settings;
+mod statement_rules;
 mod temp_tables;
 mod transaction;
 mod transaction_reads;

@@ -154,6 +154,7 @@ impl SessionTable {
     fn update_cluster_view(&mut self, wire: &mut dyn Transport) {
         let view = ClusterView::snapshot(&self.shared.segment, &self.shared.common.config);
         let before = std::mem::replace(&mut self.shared.view, view);
+        self.shared.rules.reload();
         for it in self.slots.iter_mut().flatten().filter(|it| it.client.own_view().is_some()) {
             it.client.update_view(&mut self.shared);
         }
@@ -272,6 +273,7 @@ impl SessionTable {
             self.run_steps(wire, |_, _| true, |session, ctx| session.on_event(ctx, SessionEvent::Reload));
         }
         self.shared.snapshot_lock.tick();
+        self.shared.rules.request_check();
         self.tick_listeners(wire);
         self.limit_unfinished_logins(wire);
         self.shared.segment.copy_totals(self.shared.worker, self.shared.micros());
@@ -398,6 +400,7 @@ impl SessionTable {
             && self.ended_slots.is_empty()
             && self.pool.has_no_updates()
             && self.shared.snapshot_lock.is_unused()
+            && !self.shared.rules.must_check()
             && !self.shared.position_queries.has_ended()
     }
 
@@ -407,7 +410,11 @@ impl SessionTable {
         loop {
             self.end_position_waits(wire);
             let outcomes = self.pool.take_outcomes();
-            let admitted = self.shared.snapshot_lock.next_granted();
+            let WorkerState { snapshot_lock, rules, tasks, .. } = &mut self.shared;
+            // Outcomes first: a retry of a session must not overtake those that were taken for it.
+            let admitted = snapshot_lock
+                .next_granted()
+                .or_else(|| outcomes.is_empty().then(|| rules.next_granted(tasks))?);
             if outcomes.is_empty() && admitted.is_none() {
                 break;
             }
@@ -583,6 +590,7 @@ impl SessionTable {
             it.session.routed().into_iter().for_each(|session| session.abandon_requests(&self.shared));
         }
         self.shared.snapshot_lock.release(slot);
+        self.shared.rules.release(slot);
         self.shared.position_queries.withdraw(slot);
         self.shared.listeners.remove_session(&mut self.pool, wire, slot);
         // The old cancel key must not affect the next session in this slot.

@@ -4,6 +4,7 @@ mod limit_schedule;
 mod observed;
 mod pinned_sessions;
 mod position_queries;
+mod rule_queues;
 mod tasks;
 mod tracked_statements;
 
@@ -31,6 +32,7 @@ use limit_schedule::LimitSchedule;
 use observed::ObservedNodes;
 use pinned_sessions::PinnedSessions;
 use position_queries::PositionQueries;
+use rule_queues::RuleQueues;
 use tracked_statements::TrackedStatements;
 
 pub(super) use observed::Move;
@@ -52,6 +54,8 @@ pub struct WorkerState {
     /// Group lock that separates snapshots and commits of `snapshot_isolation`.
     pub snapshot_lock: SnapshotLock,
     pub view: ClusterView,
+    /// Rules of operators for statements.
+    pub rules: RuleQueues,
     /// Generation of the cluster state in `view`.
     pub generation: u64,
     pub parsed_queries: sql::ParseCache,
@@ -156,6 +160,7 @@ impl WorkerState {
             view: ClusterView::snapshot(&segment, &config),
             segment,
             snapshot_lock: SnapshotLock::new(segment, worker),
+            rules: RuleQueues::new(segment, worker),
             parsed_queries: sql::ParseCache::new(PARSE_CACHE_SIZE),
             statements: TrackedStatements::load(&segment, worker, now),
             relations: RelCache::configured(&config, segment),

@@ -1,4 +1,4 @@
-//! Report on blocked statements.
+//! Reports on rules and blocked statements.
 
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -6,7 +6,18 @@ use serde::Serialize;
 use super::ReportContext;
 use super::error::ApiError;
 use super::request::MatchedEndpoint;
-use crate::admin::{self, BlockReport};
+use crate::admin::{self, RuleReport};
+
+/// Rules for statements.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct StatementRules {
+    /// List of rules.
+    pub rules: Vec<RuleReport>,
+}
+
+pub(super) fn rules(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<StatementRules, ApiError> {
+    Ok(StatementRules { rules: admin::statement_rules(&view.admin) })
+}
 
 /// Blocked statement.
 #[derive(Serialize, JsonSchema)]
@@ -30,10 +41,10 @@ pub(super) fn blocked_statements(
     view: &ReportContext<'_>,
     _: &MatchedEndpoint,
 ) -> Result<BlockedStatements, ApiError> {
-    let row = |BlockReport { fingerprint, reason, blocked_at }| BlockedStatement {
-        fingerprint: fingerprint.to_string(),
-        reason,
-        blocked_at,
+    let row = |rule: RuleReport| BlockedStatement {
+        fingerprint: rule.name,
+        reason: rule.reason,
+        blocked_at: rule.created_at,
     };
     Ok(BlockedStatements {
         statements: admin::blocked_statements(&view.admin).into_iter().map(row).collect(),

@@ -1,0 +1,346 @@
+//! Rules of operators for statements, and the fingerprints that identify statements.
+
+use std::fmt;
+use std::num::NonZeroU32;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{AdminError, Context, time_text};
+use crate::shm::{FixedStr, MAX_RULE_REASON, RuleCount, StatementRule};
+use crate::sql;
+
+/// Identifies all statements that differ only in literals, parameters, comments, white space and case.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StatementFingerprint(pub u64);
+
+/// Number of hexadecimal digits in the text of a fingerprint.
+const DIGITS: usize = 16;
+
+impl fmt::Display for StatementFingerprint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:0DIGITS$x}", self.0)
+    }
+}
+
+impl StatementFingerprint {
+    /// Returns the fingerprint that the text shows, or else that of the text as a statement.
+    ///
+    /// # Errors
+    /// The text is empty.
+    pub fn read(text: &str) -> Result<StatementFingerprint, AdminError> {
+        let text = text.trim();
+        let is_number = text.len() == DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        match u64::from_str_radix(text, 16).ok().filter(|_| is_number) {
+            Some(number) => Ok(StatementFingerprint(number)),
+            None if text.is_empty() => Err(AdminError::NoStatement),
+            None => Ok(StatementFingerprint::of(text)),
+        }
+    }
+
+    /// Returns the fingerprint of a statement.
+    pub fn of(statement: &str) -> StatementFingerprint {
+        StatementFingerprint(sql::fingerprint(statement.as_bytes()).key)
+    }
+}
+
+/// Nodes for the reads that match a rule.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema, clap::ValueEnum,
+)]
+#[serde(rename_all = "lowercase")]
+pub enum RuleRoute {
+    Primary,
+    Standby,
+}
+
+impl RuleRoute {
+    /// Returns the route that a rule demands.
+    pub fn of(rule: &StatementRule) -> Option<RuleRoute> {
+        rule.uses_primary.then_some(RuleRoute::Primary).or(rule.uses_standby.then_some(RuleRoute::Standby))
+    }
+}
+
+/// Rule for the statements that meet all its conditions.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema, clap::Args)]
+#[serde(default, deny_unknown_fields)]
+pub struct RuleDefinition {
+    /// Name of the rule; by default, the values of its conditions.
+    pub name: Option<String>,
+    /// Condition: a fingerprint, or the statement itself.
+    #[arg(long)]
+    pub statement: Option<String>,
+    /// Condition: the user of the client.
+    #[arg(long = "client-user", id = "client_user", value_name = "USER")]
+    pub user: Option<String>,
+    /// Condition: the database, as the client names it.
+    #[arg(long)]
+    pub database: Option<String>,
+    /// Condition: the application name.
+    #[arg(long)]
+    pub application: Option<String>,
+    /// Condition: a tag of sqlcommenter, as key=value.
+    #[arg(long)]
+    pub tag: Option<String>,
+    /// Reject the statements.
+    #[arg(long)]
+    pub reject: bool,
+    /// Run at most this many at once on each member, and queue the rest.
+    #[arg(long, value_name = "N")]
+    #[schemars(range(max = u32::MAX))]
+    pub max_concurrent: Option<NonZeroU32>,
+    /// Nodes for reads.
+    #[arg(long)]
+    pub route: Option<RuleRoute>,
+    /// Cancel a statement after this time.
+    #[arg(long, value_name = "N")]
+    #[schemars(range(max = u32::MAX))]
+    pub timeout_ms: Option<NonZeroU32>,
+    /// Only count the statements.
+    #[arg(long)]
+    pub count_only: bool,
+    /// Remove the rule after this time.
+    #[arg(long, value_name = "N")]
+    #[schemars(range(max = u32::MAX))]
+    pub expires_in_seconds: Option<NonZeroU32>,
+    /// Reason, which rejected clients get.
+    #[arg(long)]
+    #[schemars(length(max = MAX_RULE_REASON))]
+    pub reason: Option<String>,
+}
+
+impl RuleDefinition {
+    /// Returns the rule that blocks a statement. Its name is the fingerprint.
+    pub fn block(fingerprint: StatementFingerprint, reason: &str) -> RuleDefinition {
+        let (statement, reason) = (Some(fingerprint.to_string()), Some(reason.to_owned()));
+        RuleDefinition { statement, reason, reject: true, ..RuleDefinition::default() }
+    }
+
+    fn fingerprint(&self) -> Option<StatementFingerprint> {
+        StatementFingerprint::read(self.statement.as_ref()?).ok()
+    }
+
+    /// Returns the given name, or the default.
+    pub fn name(&self) -> String {
+        let fingerprint = self.fingerprint().map(|it| it.to_string());
+        let values = [&fingerprint, &self.user, &self.database, &self.application, &self.tag];
+        self.name
+            .clone()
+            .unwrap_or_else(|| values.into_iter().flatten().cloned().collect::<Vec<_>>().join("/"))
+    }
+
+    /// Returns the rule as it is stored at this time (Unix seconds).
+    pub fn to_rule(&self, now: u64) -> StatementRule {
+        fn stored<const N: usize>(text: Option<&str>) -> FixedStr<N> {
+            // A NUL would end the text in the protocol, and a line break would forge lines of the log.
+            text.unwrap_or_default().replace(char::is_control, " ").as_str().into()
+        }
+        let number = |value: Option<NonZeroU32>| value.map_or(0, |value| u64::from(value.get()));
+        StatementRule {
+            id: 0,
+            name: stored(Some(&self.name())),
+            fingerprint: self.fingerprint().map_or(0, |it| it.0),
+            user: stored(self.user.as_deref()),
+            database: stored(self.database.as_deref()),
+            application: stored(self.application.as_deref()),
+            tag: stored(self.tag.as_deref()),
+            reason: stored(self.reason.as_deref()),
+
+            rejects: self.reject,
+            max_concurrent: number(self.max_concurrent),
+            uses_primary: self.route == Some(RuleRoute::Primary),
+            uses_standby: self.route == Some(RuleRoute::Standby),
+            timeout_ms: number(self.timeout_ms),
+            only_counts: self.count_only,
+            created_at: now,
+            expires_at: self.expires_in_seconds.map_or(0, |seconds| now + u64::from(seconds.get())),
+        }
+    }
+
+    /// Checks that the stored rule does what the definition says. `replicates`: sessions send writes to all nodes.
+    pub(super) fn check(&self, replicates: bool) -> Result<(), AdminError> {
+        check_reason(self.reason.as_deref().unwrap_or_default())?;
+        let rule = self.to_rule(0);
+        let stored =
+            [text_of(&rule.user), text_of(&rule.database), text_of(&rule.application), text_of(&rule.tag)];
+        let limits = self.max_concurrent.is_some() || self.route.is_some() || self.timeout_ms.is_some();
+        Err(AdminError::InvalidRule(match () {
+            () if self.statement.is_some() && rule.fingerprint == 0 => "its statement is empty",
+            () if stored.each_ref() != [&self.user, &self.database, &self.application, &self.tag] => {
+                "a condition is empty, too long, or has control characters"
+            }
+            () if conditions(&rule).is_empty() => "it needs a statement, user, database, application or tag",
+            () if text_of(&rule.name) != Some(self.name()) => "it needs a name of 1 to 64 bytes",
+            () if self.tag.as_ref().is_some_and(|tag| !tag.contains('=')) => "a tag has the form key=value",
+            () if actions(&rule).is_empty() => {
+                "it needs reject, max_concurrent, route, timeout_ms or count_only"
+            }
+            () if limits && replicates => "in this backend_clustering_mode, rules can only reject and count",
+            () => return Ok(()),
+        }))
+    }
+}
+
+fn check_reason(reason: &str) -> Result<(), AdminError> {
+    if reason.chars().count() <= MAX_RULE_REASON { Ok(()) } else { Err(AdminError::LongReason) }
+}
+
+fn text_of<const N: usize>(text: &FixedStr<N>) -> Option<String> {
+    (!text.is_empty()).then(|| text.to_string())
+}
+
+fn number_of(number: u64) -> Option<u64> {
+    (number != 0).then_some(number)
+}
+
+fn fingerprint_of(rule: &StatementRule) -> Option<String> {
+    number_of(rule.fingerprint).map(|number| StatementFingerprint(number).to_string())
+}
+
+fn conditions(rule: &StatementRule) -> String {
+    let all = [
+        ("statement", fingerprint_of(rule)),
+        ("user", text_of(&rule.user)),
+        ("database", text_of(&rule.database)),
+        ("application", text_of(&rule.application)),
+        ("tag", text_of(&rule.tag)),
+    ];
+    all.into_iter()
+        .filter_map(|(name, value)| Some(format!("{name} {}", value?)))
+        .collect::<Vec<_>>()
+        .join(", ")
+}
+
+fn actions(rule: &StatementRule) -> String {
+    let all = [
+        (rule.rejects, "reject"),
+        (rule.max_concurrent > 0, &format!("at most {} at once", rule.max_concurrent)),
+        (rule.uses_primary, "on the primary"),
+        (rule.uses_standby, "on standbys"),
+        (rule.timeout_ms > 0, &format!("time limit {} ms", rule.timeout_ms)),
+        (rule.only_counts, "only counting"),
+    ];
+    all.into_iter().filter_map(|(is_set, text)| is_set.then_some(text)).collect::<Vec<_>>().join(", ")
+}
+
+/// Returns a rule as the log shows it.
+pub fn describe_rule(rule: &StatementRule) -> String {
+    format!("rule {:?} for {} ({})", rule.name, conditions(rule), actions(rule))
+}
+
+/// Rule for statements, with the counts of this member.
+#[derive(Serialize, JsonSchema)]
+pub struct RuleReport {
+    /// Name of the rule.
+    pub name: String,
+    /// Condition: the statement.
+    pub fingerprint: Option<String>,
+    /// Condition: the user.
+    pub user: Option<String>,
+    /// Condition: the database.
+    pub database: Option<String>,
+    /// Condition: the application.
+    pub application: Option<String>,
+    /// Condition: the tag.
+    pub tag: Option<String>,
+    /// All conditions in words.
+    pub conditions: String,
+    /// Statements are rejected.
+    pub reject: bool,
+    /// Statements that may run at once.
+    pub max_concurrent: Option<u64>,
+    /// Nodes for reads.
+    pub route: Option<RuleRoute>,
+    /// Time limit.
+    pub timeout_ms: Option<u64>,
+    /// The actions are not applied.
+    pub count_only: bool,
+    /// All actions in words.
+    pub actions: String,
+    /// Reason, which rejected clients get.
+    pub reason: String,
+    /// Time of the command (unix seconds).
+    pub created_at: u64,
+    /// End of the rule (unix seconds).
+    pub expires_at: Option<u64>,
+    /// Statements that were executed or rejected.
+    pub matched: u64,
+    /// Statements that had to wait.
+    pub queued: u64,
+    /// Statements that count towards `max_concurrent` now.
+    pub running: u64,
+    /// Statements in the queue now.
+    pub waiting: u64,
+}
+
+/// Returns the rules.
+pub fn statement_rules(Context { segment, .. }: &Context<'_>) -> Vec<RuleReport> {
+    let report = |rule: StatementRule| RuleReport {
+        name: rule.name.to_string(),
+        fingerprint: fingerprint_of(&rule),
+        user: text_of(&rule.user),
+        database: text_of(&rule.database),
+        application: text_of(&rule.application),
+        tag: text_of(&rule.tag),
+        conditions: conditions(&rule),
+        reject: rule.rejects,
+        max_concurrent: number_of(rule.max_concurrent),
+        route: RuleRoute::of(&rule),
+        timeout_ms: number_of(rule.timeout_ms),
+        count_only: rule.only_counts,
+        actions: actions(&rule),
+        reason: rule.reason.to_string(),
+        created_at: rule.created_at,
+        expires_at: number_of(rule.expires_at),
+        matched: segment.rule_total(rule.id, RuleCount::Matched),
+        queued: segment.rule_total(rule.id, RuleCount::Queued),
+        running: segment.rule_total(rule.id, RuleCount::Running),
+        waiting: segment.rule_total(rule.id, RuleCount::Waiting),
+    };
+    segment.statement_rules().map(report).collect()
+}
+
+/// Returns the rules that reject a statement and have its fingerprint as their name.
+pub fn blocked_statements(context: &Context<'_>) -> Vec<RuleReport> {
+    let mut rules = statement_rules(context);
+    rules.retain(|rule| rule.reject && !rule.count_only && rule.fingerprint.as_ref() == Some(&rule.name));
+    rules
+}
+
+impl RuleReport {
+    /// Returns the row of `SHOW pool_rules`.
+    pub(super) fn values(self) -> Vec<String> {
+        let mut row = vec![self.name, self.conditions, self.actions];
+        row.extend([self.matched, self.queued, self.running, self.waiting].map(|count| count.to_string()));
+        row.extend([self.expires_at.map(time_text).unwrap_or_default(), self.reason]);
+        row
+    }
+
+    /// Returns the row of `SHOW pool_blocked_statements`.
+    pub(super) fn block_values(self) -> Vec<String> {
+        vec![self.name, self.reason, time_text(self.created_at)]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn statement_and_its_fingerprint_are_equivalent() {
+        let of = |text: &str| StatementFingerprint::read(text).unwrap();
+        let fingerprint = of("SELECT * FROM t WHERE a = 1");
+        assert_eq!(of("select * from t  where a = $1 -- x"), fingerprint);
+        assert_eq!(of(&format!(" {fingerprint} ")), fingerprint);
+        assert_ne!(of("SELECT * FROM u WHERE a = 1"), fingerprint);
+        assert_ne!(of(&fingerprint.to_string()[1..]), fingerprint);
+        assert_eq!(StatementFingerprint::read(" "), Err(AdminError::NoStatement));
+        assert_eq!(StatementFingerprint(0x1f).to_string(), "000000000000001f");
+    }
+
+    #[test]
+    fn long_reasons_are_refused() {
+        assert!(check_reason("").is_ok() && check_reason(&"ü".repeat(MAX_RULE_REASON)).is_ok());
+        assert_eq!(check_reason(&"x".repeat(MAX_RULE_REASON + 1)), Err(AdminError::LongReason));
+    }
+}

@@ -1,0 +1,93 @@
+//! Finds the rules of operators that match a statement of the session.
+
+use super::ServerState;
+use crate::admin::RuleRoute;
+use crate::session::client::Ctx;
+use crate::session::halt::Halt;
+use crate::shm::{CountedFailure, FixedStr, RuleCount, StatementRule};
+use crate::sql::{self, Kind, ParsedQuery, Statement};
+
+/// SQLSTATE of a blocked statement: of the class "operator intervention", and not used by PostgreSQL.
+const BLOCKED_STATEMENT: &str = "57B01";
+
+impl ServerState {
+    /// Returns the rules whose actions apply to the statement.
+    pub(crate) fn rules_for<'a>(
+        &self,
+        ctx: &'a Ctx<'_>,
+        query: &ParsedQuery,
+        text: &[u8],
+    ) -> impl Iterator<Item = &'a StatementRule> {
+        ctx.shared
+            .rules
+            .all()
+            .iter()
+            .filter(move |rule| !rule.only_counts && self.matches(ctx, rule, query, text))
+    }
+
+    /// Returns the nodes that rules demand for a read. The primary wins, since it can serve all.
+    pub(crate) fn route_of_rules(
+        &self,
+        ctx: &Ctx<'_>,
+        query: &ParsedQuery,
+        text: &[u8],
+    ) -> Option<RuleRoute> {
+        self.rules_for(ctx, query, text).filter_map(RuleRoute::of).min()
+    }
+
+    /// True if a rule rejects the statement.
+    #[inline]
+    pub(crate) fn is_blocked(&self, ctx: &Ctx<'_>, query: &ParsedQuery, text: &[u8]) -> bool {
+        self.rules_for(ctx, query, text).any(|rule| rule.rejects)
+    }
+
+    /// Returns the error for a blocked statement, and counts it.
+    pub(crate) fn reject_blocked(&self, ctx: &Ctx<'_>, query: &ParsedQuery, text: &[u8]) -> Halt {
+        self.count_matches(ctx, query, text);
+        let text = match self.rules_for(ctx, query, text).find(|rule| rule.rejects && !rule.reason.is_empty())
+        {
+            Some(rule) => format!("this statement is blocked by an operator: {}", rule.reason),
+            None => "this statement is blocked by an operator".to_owned(),
+        };
+        ctx.shared.segment.count_failure(CountedFailure::BlockedStatement);
+        crate::log!(Log, "{text}");
+        Halt::reject(BLOCKED_STATEMENT, text)
+    }
+
+    /// Counts a statement that is executed or rejected.
+    #[inline]
+    pub(crate) fn count_matches(&self, ctx: &Ctx<'_>, query: &ParsedQuery, text: &[u8]) {
+        for rule in ctx.shared.rules.all().iter().filter(|rule| self.matches(ctx, rule, query, text)) {
+            ctx.shared.rules.count(rule.id, RuleCount::Matched, 1);
+        }
+    }
+
+    #[cold]
+    fn matches(&self, ctx: &Ctx<'_>, rule: &StatementRule, query: &ParsedQuery, text: &[u8]) -> bool {
+        let is = |wanted: &FixedStr<64>, name: &[u8]| wanted.is_empty() || wanted.as_str().as_bytes() == name;
+        // A session must be able to release its locks.
+        let is_exempt = |it: &Statement| it.kind.ends_transaction() || matches!(it.kind, Kind::Begin(_));
+        let is_statement = match rule.fingerprint {
+            0 => !query.single().is_some_and(is_exempt),
+            fingerprint => fingerprint == query.fingerprint(text).key,
+        };
+        is_statement
+            && is(&rule.user, ctx.client.user().as_bytes())
+            && is(&rule.database, ctx.client.key().database.as_bytes())
+            && is(&rule.application, self.parameters().get("application_name").unwrap_or_default())
+            && rule.tag.as_str().split_once('=').is_none_or(|(key, value)| has_tag(text, key, value))
+    }
+}
+
+/// True if a comment has `key='value'`. sqlcommenter encodes the value as in a URL.
+fn has_tag(text: &[u8], key: &str, value: &str) -> bool {
+    let decode = |text: &str| {
+        percent_encoding::percent_decode_str(text.trim().trim_matches('\'')).collect::<Vec<u8>>()
+    };
+    let is_it = |(name, found): (&str, &str)| name.trim() == key && decode(found) == decode(value);
+    memchr::memmem::find(text, key.as_bytes()).is_some()
+        && sql::comments(&String::from_utf8_lossy(text)).iter().any(|comment| {
+            let pairs = comment.get(2..).unwrap_or_default().trim_end_matches("*/").split(',');
+            pairs.filter_map(|pair| pair.split_once('=')).any(is_it)
+        })
+}

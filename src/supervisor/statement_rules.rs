@@ -1,0 +1,101 @@
+//! Puts rules for statements in force in all workers, also after the next start, until they expire.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use super::event_loop::Supervisor;
+use super::status_file::StatusFile;
+use super::upgrade::ServiceOwner;
+use crate::admin::{RuleDefinition, StatementFingerprint, describe_rule};
+use crate::ipc::message::Answer;
+use crate::shm::{Segment, StatementRule};
+use crate::sys::{clock, file};
+
+/// Name of the file in `work_dir` with one rule in each line.
+pub(super) const NAME: &str = "pgbalancer_blocked_statements";
+
+/// Maximum number of bytes that are read, more than all rules need.
+const MAX_BYTES: u64 = 256 * 1024;
+
+/// Puts the rules of the file in force.
+pub(super) fn restore(segment: &Segment, path: &Path) {
+    let mut text = String::new();
+    match File::open(path).and_then(|file| file.take(MAX_BYTES).read_to_string(&mut text)) {
+        Ok(_) => {}
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return,
+        Err(error) => {
+            crate::log!(Warning, "could not read {}, so no statement has a rule: {error}", path.display());
+            return;
+        }
+    }
+    for line in text.lines() {
+        match serde_json::from_str(line).ok().or_else(|| parse_block(line)) {
+            Some(rule) if time_left(&rule) == Some(Duration::ZERO) => {}
+            Some(rule) if segment.set_statement_rule(&rule) => {
+                crate::log!(Log, "restored {}", describe_rule(&rule));
+            }
+            _ => crate::log!(Warning, "ignored a line of {}: {line:?}", path.display()),
+        }
+    }
+}
+
+/// Parses a line of earlier versions: fingerprint, time and reason.
+fn parse_block(line: &str) -> Option<StatementRule> {
+    let (fingerprint, rest) = line.split_once(' ')?;
+    let (time, reason) = rest.split_once(' ')?;
+    let fingerprint = u64::from_str_radix(fingerprint, 16).ok().filter(|number| *number != 0)?;
+    Some(RuleDefinition::block(StatementFingerprint(fingerprint), reason).to_rule(time.parse().ok()?))
+}
+
+fn time_left(rule: &StatementRule) -> Option<Duration> {
+    let now = Duration::from_millis(clock::unix_millis());
+    (rule.expires_at != 0).then(|| Duration::from_secs(rule.expires_at).saturating_sub(now))
+}
+
+impl Supervisor {
+    /// Adds or replaces a rule.
+    pub(super) fn set_rule(&self, rule: &StatementRule) -> Answer {
+        self.change_rules(|segment| segment.set_statement_rule(rule), "there are too many rules")
+    }
+
+    /// Removes a rule.
+    pub(super) fn drop_rule(&self, name: &str) -> Answer {
+        let refusal = "there is no such rule, or the statement is not blocked";
+        self.change_rules(|segment| segment.drop_statement_rule(name), refusal)
+    }
+
+    /// Time at which the next rule expires.
+    pub(super) fn next_rule_expiry(&self) -> Option<Instant> {
+        Instant::now().checked_add(self.segment.statement_rules().filter_map(|rule| time_left(&rule)).min()?)
+    }
+
+    /// Removes the rules that have expired; called once per loop.
+    pub(super) fn expire_rules(&self) {
+        for rule in self.segment.statement_rules().filter(|rule| time_left(rule) == Some(Duration::ZERO)) {
+            crate::log!(Log, "rule {:?} has expired", rule.name);
+            self.drop_rule(rule.name.as_str());
+        }
+    }
+
+    fn change_rules(&self, change: impl FnOnce(&Segment) -> bool, refusal: &str) -> Answer {
+        let mut last_generation = self.segment.generation();
+        if !change(&self.segment) {
+            return Answer::Refused(refusal.to_owned());
+        }
+        self.announce_cluster_changes(&mut last_generation);
+        let text: String = self.segment.statement_rules().map(|rule| rule.to_json() + "\n").collect();
+        let path = StatusFile::new(&self.config, &self.launch).sibling_path(NAME);
+        if self.service_owner == ServiceOwner::Current
+            && let Err(error) = file::replace_durably(&path, text.as_bytes(), 0o600)
+        {
+            crate::log!(
+                Warning,
+                "could not write {}, so the next start has the old rules: {error}",
+                path.display()
+            );
+        }
+        Answer::Done
+    }
+}
