@@ -100,3 +100,13 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations: {summary: '5% of the statements on node {{ $labels.node_id }} take longer than {{ $value | humanizeDuration }}'}
+      - alert: PgbalancerOwnErrors
+        expr: increase(pgbalancer_own_errors_total[5m]) > 30
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: 'pgbalancer on {{ $labels.instance }} has itself returned {{ $value | humanize }} errors in 5 minutes'}
+      - alert: PgbalancerRuleQueue
+        expr: pgbalancer_rule_waiting > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations: {summary: '{{ $value }} clients of {{ $labels.instance }} wait because of the rule {{ $labels.rule }}'}

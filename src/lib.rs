@@ -101,6 +101,9 @@ pub mod api;
 pub mod supervisor;
 
 #[forbid(unsafe_code)]
+pub mod doctor;
+
+#[forbid(unsafe_code)]
 pub mod process;
 
 #[forbid(unsafe_code)]

@@ -64,6 +64,7 @@ serves() {
     local conf=$SYSTEM/etc/pgbalancer/pgbalancer.conf load old sum
     check 'the package is installed' inside sh -c "$1"
     check 'it has the licences of the libraries' has_notices
+    check 'it has the files for Prometheus and Grafana' ls "$SYSTEM"/usr/share/pgbalancer/{alert-rules.yml,grafana-dashboard.json}
     PORT=$(free_port)
     REST=$(free_port)
     sed -i "s/^backend_hostname0 = .*/backend_hostname0 = '127.0.0.1'\nbackend_port0 = $PRIMARY/

@@ -6,8 +6,8 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use super::doctor;
 use crate::config::{self, Config, log_settings};
+use crate::doctor;
 use crate::identity;
 use crate::log::{Level, Line, Settings};
 use crate::supervisor::{self, Launch, PidFile, StopMode, UPGRADE_PATIENCE};

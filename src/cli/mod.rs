@@ -4,7 +4,6 @@ mod arguments;
 mod bctl;
 mod container;
 mod control;
-mod doctor;
 mod encode;
 mod getopt;
 mod init;

@@ -132,6 +132,11 @@ impl Budget {
         ]
     }
 
+    /// Returns the lowest limit for the connections of a pool to a node, for a client that has not waited.
+    pub fn lowest_limit(&self, node: NodeId, user: &str, database: &str) -> Option<u64> {
+        self.limits(node, user, database, Duration::ZERO).into_iter().filter(|limit| *limit > 0).min()
+    }
+
     /// Counts the connections of this instance for the other members: all, and those under each limit.
     pub fn count_for_members(&self, segment: &Segment) -> (u64, BTreeMap<UsageKey, u32>) {
         let (share, mut total, mut counts) = (segment.limit_share(), 0, BTreeMap::<_, u32>::new());

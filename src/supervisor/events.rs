@@ -4,7 +4,7 @@ use super::event_loop::Supervisor;
 use super::process_table::{NO_RESTART, RESTART};
 use crate::admin::status_text;
 use crate::route;
-use crate::shm::{EventKind, EventRow, NodeStatus, Ring};
+use crate::shm::{EventKind, EventRow, FailoverReason, NodeStatus, Ring};
 use crate::sys::clock;
 use crate::sys::process::{Ending, ProcessId};
 use crate::types::NodeId;
@@ -100,7 +100,10 @@ impl Supervisor {
             return;
         }
         let why = primary.map(|node| self.segment.node(node).probe.why);
-        let why = why.as_ref().map_or("the primary is lost", |why| why.as_str());
+        let is_planned = self.failover.manager.failover_reason() == FailoverReason::Operator
+            && before.is_some_and(|node| !self.segment.node(node).status.is_used());
+        let absence = if is_planned { "requested by an operator" } else { "the primary is lost" };
+        let why = why.as_ref().map_or(absence, |why| why.as_str());
         self.note_failover_start(primary);
         self.segment.note_event(EventKind::Primary, primary, &text(before), &text(primary), why);
         let Some(now) = primary else { return };

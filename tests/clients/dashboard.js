@@ -8,7 +8,7 @@ const { chromium } = require('playwright-core');
 
 const { DASHBOARD_URL: URL, SCREENSHOTS } = process.env;
 const AXE = fs.readFileSync(require.resolve('axe-core/axe.min.js'), 'utf8');
-const PAGES = ['cluster', 'sessions', 'routing', 'history', 'settings'];
+const PAGES = ['cluster', 'statements', 'pools', 'sessions', 'routing', 'history', 'settings'];
 const DESKTOP = { width: 1240, height: 860 };
 const PHONE = { width: 390, height: 844 };
 const LIMIT = 20_000;
@@ -29,11 +29,11 @@ const see = (page, pattern) => page.getByText(pattern).first().waitFor({ timeout
 
 const press = (page, name) => page.getByRole('button', { name, exact: true }).first().click();
 
-async function shoot(page, name) {
+async function shoot(page, name, fullPage = false) {
   // Neither focus nor pointer mark an element.
   await page.evaluate(() => document.activeElement.blur());
   await page.mouse.move(0, 0);
-  await page.screenshot({ path: path.join(SCREENSHOTS, `${name}.png`) });
+  await page.screenshot({ path: path.join(SCREENSHOTS, `${name}.png`), fullPage });
 }
 
 async function open(page, name) {
@@ -62,7 +62,7 @@ async function readOnlyUserSeesNoActions(page) {
   await logIn(page, 'ann', 'pencil');
   for (const name of PAGES) {
     await open(page, name);
-    const actions = page.getByRole('button', { name: /detach|attach|pause|switch|weight|cancel|terminate|reload/i });
+    const actions = page.getByRole('button', { name: /detach|attach|pause|switch|weight|cancel|terminate|reload|^limit$|remove/i });
     check((await actions.count()) === 0, `${name} has actions for a read-only user`);
     if (name === 'cluster') {
       await press(page, 'Node 1');
@@ -97,7 +97,6 @@ async function laggingStandbyIsExplained(page) {
   await ask('pause the replay');
   await see(page, /Node 1 is .* behind\. Replay is paused on this node\./);
   await page.locator('.events li').first().waitFor({ timeout: LIMIT });
-  await shoot(page, 'cluster');
   await press(page, 'Node 1');
   await see(page, /Replay is paused on this node\./);
   await shoot(page, 'node');
@@ -201,6 +200,137 @@ async function faultsAreNeverShownAsGood(page) {
   await page.unrouteAll({ behavior: 'ignoreErrors' });
 }
 
+async function confirm(page, button) {
+  await press(page.getByRole('dialog'), button);
+  await page.locator('.result.good').waitFor();
+  await press(page, 'Close');
+}
+
+async function operatorLogsIn(page) {
+  await page.goto(URL);
+  await logIn(page, 'bob', 'pencil');
+  await page.locator('.summary').waitFor();
+}
+
+const firstStatement = (page) => page.locator('.statements tbody tr').first();
+
+async function floodIsExplained(page) {
+  await see(page.locator('.summary.warn'), /\d+ clients wait for a connection/);
+  await see(page, /\d+ % of the reads use the primary: .*forecast.*declare it STABLE/);
+  await page.getByRole('link', { name: 'Show pools' }).click();
+  const pool = page.locator('.pool').filter({ hasText: '@shop' });
+  await see(pool, /\d+ waiting, longest/);
+  // Used, pinned, idle and allowed.
+  await pool.getByRole('row', { name: /^0 primary [1-9] 1 0 5$/ }).waitFor();
+  await shoot(page, 'pools');
+  await pool.getByRole('link', { name: 'Sessions' }).click();
+  const waiting = page.locator('.stuck').filter({ hasText: 'forecast' });
+  await waiting.getByRole('button', { name: /\d+ sessions/ }).click();
+  await waiting.getByRole('button', { name: /^Terminate/ }).nth(1).waitFor();
+  await open(page, 'cluster');
+}
+
+async function fullPoolKeepsItsSize(page) {
+  await open(page, 'pools');
+  await page.getByRole('row', { name: '0 primary 4 1 0 5' }).waitFor();
+  await open(page, 'cluster');
+}
+
+async function firstStatementIsLimited(page) {
+  await see(firstStatement(page).filter({ hasText: 'forecast' }), /^\d{2,3} %$/);
+  await shoot(page, 'cluster', true);
+  await press(firstStatement(page), 'Limit');
+  await see(page.getByRole('dialog'), 'forecast');
+  await shoot(page, 'limit');
+  await confirm(page, 'Apply rule');
+  await page.getByRole('link', { name: 'All statements and rules' }).click();
+  await see(page.getByRole('region', { name: 'Rules' }), /· 2 running · 1\d waiting/);
+}
+
+async function statementsAreExplainedAndSorted(page) {
+  await open(page, 'pools');
+  await see(page, /1\d queued by rules/);
+  await see(page, 'No client waits for a connection');
+  await open(page, 'statements');
+  await page.getByRole('button', { name: /forecast/ }).click();
+  await see(page, /% on node 0/);
+  await shoot(page, 'statements', true);
+  await checkAccessibility(page, 'details of a statement');
+  await press(page, 'Calls');
+  await see(firstStatement(page), /^SELECT count FROM stock/i);
+  await press(page, 'Remove');
+  await confirm(page, 'Remove rule');
+  await page.getByRole('region', { name: 'Rules' }).waitFor({ state: 'detached' });
+}
+
+async function greenNeedsAllReports(page) {
+  await page.locator('.summary.good').waitFor();
+  await page.route('**/api/v1/pools/usage', (route) => route.abort());
+  await page.locator('.summary.off').waitFor();
+  await page.unrouteAll();
+  await ask('change the configuration');
+  await open(page, 'settings');
+  await press(page, 'Reload the configuration');
+  await confirm(page, 'Reload');
+  await open(page, 'cluster');
+  await see(page.locator('.summary.warn'), 'The setup has 1 problem');
+}
+
+async function onlyOperatorsSeeFindings(page) {
+  await open(page, 'cluster');
+  const problems = page.getByRole('region', { name: 'Problems' });
+  await see(problems, /max_pool in the file is not in force.*restart pgbalancer/);
+  for (const [user, text] of [['ann', 'Log in as an operator'], ['bob', 'Solution']]) {
+    await press(page, 'Log out');
+    await logIn(page, user, 'pencil');
+    await see(problems, text);
+  }
+}
+
+async function ownErrorsAreCounted(page) {
+  await press(page.getByRole('row', { name: /max.*stock/ }), 'Limit');
+  await page.getByLabel('Reject it').check();
+  await checkAccessibility(page, 'new rule');
+  await confirm(page, 'Apply rule');
+  await ask('run the statement');
+  await see(page, /Clients get errors: 0\.\d+ per second/);
+}
+
+async function eachChangeOfThePrimaryIsOneEvent(page) {
+  await press(page, 'Node 1');
+  await press(page, 'Switch over');
+  await see(page, 'Switch over to node 1?');
+  await confirm(page, 'Switch over');
+  await open(page, 'history');
+  const events = page.locator('.events li');
+  await see(events.first(), 'Switchover from node 0 to node 1');
+  await ask('kill node 1');
+  await see(events.first(), /Failover from node 1 to node [02]/);
+  await see(events.nth(1), 'Switchover from node 0 to node 1');
+  for (const steps of await page.getByText('Steps').all()) await steps.click();
+  await see(events.first(), 'Node 1 is down');
+  const planned = await events.nth(1).textContent();
+  check(!/is lost|is down|in recovery/.test(planned), planned);
+  await shoot(page, 'failover');
+}
+
+const SCENARIOS = {
+  operation: [
+    readOnlyUserSeesNoActions,
+    laggingStandbyIsExplained,
+    blockingSessionIsTerminated,
+    routeIsExplained,
+    configurationIsReloaded,
+    nodeIsDetachedAndAttached,
+    failureIsSeenAndFoundLater,
+    pagesAreAccessible,
+    faultsAreNeverShownAsGood,
+  ],
+  incident: [operatorLogsIn, floodIsExplained, firstStatementIsLimited, statementsAreExplainedAndSorted],
+  application: [operatorLogsIn, fullPoolKeepsItsSize, firstStatementIsLimited],
+  changes: [operatorLogsIn, greenNeedsAllReports, onlyOperatorsSeeFindings, ownErrorsAreCounted, eachChangeOfThePrimaryIsOneEvent],
+};
+
 async function main() {
   const directories = process.env.PATH.split(':');
   const program = directories.map((dir) => path.join(dir, 'chromium')).find((file) => fs.existsSync(file));
@@ -215,23 +345,12 @@ async function main() {
   page.on('console', (message) => {
     if (message.type() === 'error' && !message.text().startsWith('Failed to load resource')) faults.push(message.text());
   });
-  const tests = [
-    readOnlyUserSeesNoActions,
-    laggingStandbyIsExplained,
-    blockingSessionIsTerminated,
-    routeIsExplained,
-    configurationIsReloaded,
-    nodeIsDetachedAndAttached,
-    failureIsSeenAndFoundLater,
-    pagesAreAccessible,
-    faultsAreNeverShownAsGood,
-  ];
-  for (const test of tests) {
+  for (const test of SCENARIOS[process.argv[2]]) {
     const start = Date.now();
     try {
       await test(page);
     } catch (error) {
-      await shoot(page, 'failure');
+      await shoot(page, `failure-${process.argv[2]}`, true);
       throw new Error(`${test.name}: ${error.message}`);
     }
     console.error(`${test.name}: ${((Date.now() - start) / 1000).toFixed(1)} s`);

@@ -106,6 +106,7 @@ fn real_fault_triggers_each_alert() {
     alerts.expect(&["CertificateExpires"]);
     alerts.expect_only(&["CertificateExpires"]);
     cause_client_alerts(&mut alerts, &target);
+    cause_rule_alerts(&mut alerts, &fixture.balancer);
     cause_configuration_alerts(&mut alerts, &mut fixture.balancer);
     cause_replication_alerts(&mut alerts, &cluster);
     check_dashboard(&alerts.prometheus);
@@ -144,6 +145,28 @@ fn cause_client_alerts(alerts: &mut Alerts, target: &ConnectTarget) {
     let others: Vec<Client> = (0..8).map(|_| Client::connect(target)).collect();
     alerts.expect(&["ManyClients"]);
     others.into_iter().for_each(Client::terminate);
+}
+
+fn cause_rule_alerts(alerts: &mut Alerts, balancer: &Balancer) {
+    const SQL: &str = "SELECT pg_advisory_xact_lock(1)";
+    let set_rule = |action: &str| {
+        let body = format!(r#"{{"statement": "{SQL}", {action}}}"#);
+        rest::post(balancer, "/api/v1/statements/rules", &body).success_json();
+    };
+    let [mut holder, mut others @ ..] = [(); 3].map(|()| Client::connect(&balancer.target("postgres")));
+    set_rule(r#""reject": true"#);
+    (0..35).for_each(|_| assert!(holder.query(SQL).error().is_some()));
+    alerts.expect(&["OwnErrors"]);
+    set_rule(r#""max_concurrent": 1"#);
+    holder.query("SELECT pg_advisory_lock(1)").succeeded();
+    for client in &mut others {
+        client.simple(SQL).send();
+    }
+    alerts.expect(&["RuleQueue"]);
+    holder.query("SELECT pg_advisory_unlock(1)").succeeded();
+    for client in &mut others {
+        client.read_until_ready().succeeded();
+    }
 }
 
 fn cause_configuration_alerts(alerts: &mut Alerts, balancer: &mut Balancer) {

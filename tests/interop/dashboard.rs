@@ -79,12 +79,13 @@ impl Drop for Load {
     }
 }
 
-fn start_load(balancer: &Balancer, dir: &Path) -> Load {
-    let script = dir.join("load.sql");
-    std::fs::write(&script, LOAD).unwrap();
+fn start_load(balancer: &Balancer, sql: &str, options: &str) -> Load {
     let mut command = tools::pgbench(&balancer.target("shop"));
-    command.args(["-n", "-c", "4", "-R", "100", "-T", "600", "-f"]).arg(script);
-    Load(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
+    command.args(["-n", "-T", "600", "-f", "-"]).args(options.split(' '));
+    let mut child =
+        command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+    child.stdin.take().unwrap().write_all(sql.as_bytes()).unwrap();
+    Load(child)
 }
 
 /// Directory of the screenshots: that of the documentation if they are to be replaced.
@@ -97,19 +98,27 @@ fn screenshots() -> PathBuf {
     dir
 }
 
-fn browser(balancer: &Balancer) -> Child {
+/// Runs a list of tests in the browser, and makes the changes that they ask for.
+fn browse(port: u16, scenario: &str, mut change: impl FnMut(&str)) {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/clients/dashboard.js");
     let mut command = Command::new("node");
     command
         .arg(script)
+        .arg(scenario)
         .env("NODE_PATH", web().join("node_modules"))
-        .env("DASHBOARD_URL", format!("http://localhost:{}/", balancer.rest_port()))
+        .env("DASHBOARD_URL", format!("http://localhost:{port}/"))
         .env("SCREENSHOTS", screenshots());
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("node: run scripts/need interop")
+    command.stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut browser = command.spawn().expect("node: run scripts/need interop");
+    let mut replies = browser.stdin.take().unwrap();
+    for line in BufReader::new(browser.stdout.take().unwrap()).lines() {
+        change(&line.unwrap());
+        writeln!(replies, "done").unwrap();
+    }
+    assert!(browser.wait().unwrap().success(), "see {}", screenshots().display());
 }
 
-#[test]
-fn dashboard_answers_questions_and_changes_the_cluster() {
+fn start_shop(adapt: fn(Conf) -> Conf) -> (Cluster, Balancer) {
     let cluster = Cluster::private();
     cluster.on_primary("postgres", "CREATE DATABASE shop");
     cluster.prepare(
@@ -123,34 +132,89 @@ fn dashboard_answers_questions_and_changes_the_cluster() {
         .set("statement_level_load_balance", "on")
         .set("health_check_period", "1");
     let users = format!("ann:viewer:{SCRAM}\nbob:operator:{SCRAM}\n");
-    let mut balancer = Balancer::start_with(conf, &[pcp::CONF, ("users", &users)]);
+    let balancer = Balancer::start_with(adapt(conf), &[pcp::CONF, ("users", &users)]);
+    for secret in ["users", "pcp.conf", "pgbalancer.conf"] {
+        run(Command::new("chmod").arg("600").arg(balancer.conf_path().with_file_name(secret))).succeeded();
+    }
     balancer.wait_roles();
-    let dir = tempfile::tempdir().unwrap();
-    let _load = start_load(&balancer, dir.path());
+    (cluster, balancer)
+}
+
+#[test]
+fn dashboard_answers_questions_and_changes_the_cluster() {
+    let (cluster, mut balancer) = start_shop(|conf| conf);
+    let _load = start_load(&balancer, LOAD, "-c 4 -R 100");
     let [mut first, mut second] = [(); 2].map(|()| Client::connect(&balancer.target("shop")));
     first.query("BEGIN").succeeded();
     first.query("UPDATE stock SET count = 0 WHERE item = 17").succeeded();
     second.simple("UPDATE stock SET count = count - 1 WHERE item = 17").send();
 
-    let mut browser = browser(&balancer);
-    let mut replies = browser.stdin.take().unwrap();
-    for change in BufReader::new(browser.stdout.take().unwrap()).lines() {
-        match change.unwrap().as_str() {
-            "pause the replay" => drop(cluster.on_node(1, "postgres", "SELECT pg_wal_replay_pause()")),
-            "resume the replay" => drop(cluster.on_node(1, "postgres", "SELECT pg_wal_replay_resume()")),
-            "change the configuration" => {
-                balancer.rewrite(|conf| conf.set("log_connections", "on").set("max_pool", "7"));
-            }
-            "kill node 2" => cluster.nodes[2].kill(),
-            "promote node 1" => cluster.nodes[1].promote(),
-            "freeze the servers" => cluster.nodes[..2].iter().for_each(|node| node.freeze()),
-            "resume the servers" => cluster.nodes[..2].iter().for_each(|node| node.resume()),
-            other => panic!("{other}"),
+    browse(balancer.rest_port(), "operation", |change| match change {
+        "pause the replay" => drop(cluster.on_node(1, "postgres", "SELECT pg_wal_replay_pause()")),
+        "resume the replay" => drop(cluster.on_node(1, "postgres", "SELECT pg_wal_replay_resume()")),
+        "change the configuration" => {
+            balancer.rewrite(|conf| conf.set("log_connections", "on").set("max_pool", "7"));
         }
-        writeln!(replies, "done").unwrap();
-    }
-    assert!(browser.wait().unwrap().success(), "see {}", screenshots().display());
+        "kill node 2" => cluster.nodes[2].kill(),
+        "promote node 1" => cluster.nodes[1].promote(),
+        "freeze the servers" => cluster.nodes[..2].iter().for_each(|node| node.freeze()),
+        "resume the servers" => cluster.nodes[..2].iter().for_each(|node| node.resume()),
+        other => panic!("{other}"),
+    });
     // The dashboard has terminated the session that blocked this one.
     second.read_until_ready().succeeded();
     wait::until_true("the blocking session to end", || balancer.log_contains("terminate session"));
+}
+
+/// Floods the pool with a slow statement, beside the normal load and a pinned session.
+fn plant_incident(cluster: &Cluster, balancer: &Balancer) -> ([Load; 2], Client) {
+    cluster.prepare(
+        "shop",
+        "CREATE FUNCTION forecast(int) RETURNS int LANGUAGE sql AS 'SELECT $1 FROM pg_catalog.pg_sleep(0.3)'",
+    );
+    let mut pinned = Client::connect(&balancer.target("shop"));
+    pinned.query("CREATE TEMP TABLE cart (item int)").succeeded();
+    let slow = "SELECT item, forecast(count) FROM stock WHERE item = 42";
+    ([start_load(balancer, LOAD, "-c 4 -R 20"), start_load(balancer, slow, "-c 20")], pinned)
+}
+
+#[test]
+fn dashboard_finds_and_limits_the_statement_that_hurts() {
+    let (cluster, balancer) = start_shop(|conf| conf);
+    let _incident = plant_incident(&cluster, &balancer);
+    browse(balancer.rest_port(), "incident", |change| panic!("{change}"));
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn dashboard_finds_the_statement_among_those_of_django() {
+        let (cluster, balancer) = start_shop(|conf| conf);
+        let mut django = tools::application(&balancer.target("shop"), "django_site.py");
+        let mut django = Load(django.stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap());
+        let is_migrated = "SELECT to_regclass('django_session') IS NOT NULL";
+        wait::until_true("the migrations", || cluster.on_node(0, "shop", is_migrated) == "t");
+        let incident = plant_incident(&cluster, &balancer);
+        browse(balancer.rest_port(), "application", |change| panic!("{change}"));
+        drop(incident);
+        assert!(django.0.wait().unwrap().success());
+    }
+
+    #[test]
+    fn dashboard_shows_findings_own_errors_and_failovers() {
+        let (cluster, mut balancer) = start_shop(|conf| conf.set("failover_by_sql", "on"));
+        let mut client = Client::connect(&balancer.target("shop"));
+        client.query("SELECT max(item) FROM stock").succeeded();
+        browse(balancer.rest_port(), "changes", |change| match change {
+            "change the configuration" => balancer.rewrite(|conf| conf.set("max_pool", "7")),
+            "run the statement" => assert!(client.query("SELECT max(item) FROM stock").error().is_some()),
+            "kill node 1" => {
+                cluster.wait_streaming(1, 2);
+                crate::hosts::failover::wait_statuses(&balancer, ["up", "up", "up"]);
+                cluster.nodes[1].kill();
+            }
+            other => panic!("{other}"),
+        });
+    }
 }

@@ -1,6 +1,6 @@
 // Actions that change something: each asks for confirmation, and shows its result.
 import type { ComponentChildren } from 'preact'
-import { useEffect, useRef, useState } from 'preact/hooks'
+import { useEffect, useLayoutEffect, useRef, useState } from 'preact/hooks'
 import type { ActionResult } from './api'
 
 export interface Action {
@@ -47,11 +47,12 @@ export function ActionDialog() {
   const [progress, setProgress] = useState<Progress>({ step: 'ask' })
   useEffect(() => {
     open = (next) => {
-      setAction(next)
+      setAction({ ...next })
       setProgress({ step: 'ask' })
-      dialog.current?.showModal()
     }
   }, [])
+  // After the form is rendered, so that its first field gets the focus.
+  useLayoutEffect(() => action && dialog.current?.showModal(), [action])
   const run = async (event: SubmitEvent) => {
     event.preventDefault()
     if (action === undefined) return
@@ -68,7 +69,7 @@ export function ActionDialog() {
   const close = () => dialog.current?.close()
   return (
     <dialog ref={dialog} aria-labelledby="action-title">
-      <form onSubmit={run}>
+      <form onSubmit={run} key={action}>
         <h2 id="action-title">{action?.title}</h2>
         {progress.step !== 'done' && (
           <>

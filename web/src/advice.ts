@@ -1,4 +1,6 @@
 // What to change so that a standby can serve a read, by routing rule. doc/why-primary.md has all details.
+import type { Cause, Statement } from './api'
+import { percent, plural, sum } from './format'
 
 export const ADVICE: Record<string, string> = {
   read: 'The primary gets a share of the reads, too. Set its weight to 0 to change that.',
@@ -21,4 +23,42 @@ export const ADVICE: Record<string, string> = {
   primary_pattern: 'Change primary_routing_query_pattern_list.',
   delay_over: 'Raise delay_threshold, or find out why the standby lags.',
   only_node: 'Repair and attach the other nodes.',
+}
+
+/** Smaller shares of the calls are not worth a change. */
+const MIN_SHARE = 0.05
+
+export interface Advice {
+  text: string
+  remedy: string
+  /** Words that find the statements. */
+  filter: string
+}
+
+export function causeText({ name, detail }: Cause): string {
+  // The detail of a pin may be only the name of a setting or function.
+  return detail.includes(' ') ? detail : `${name.replaceAll('_', ' ')} ${detail}`.trim()
+}
+
+/** Adds up equal causes. The most frequent one comes first. */
+function totals(causes: (Cause | null)[]): Cause[] {
+  const found = new Map<string, Cause>()
+  for (const cause of causes.filter((cause) => cause !== null)) {
+    found.set(causeText(cause), { ...cause, calls: cause.calls + (found.get(causeText(cause))?.calls ?? 0) })
+  }
+  return [...found.values()].sort((one, other) => other.calls - one.calls)
+}
+
+/** Returns the changes that would move the most reads to standbys, and free the most connections. */
+export function adviceFor(statements: Statement[], hasStandbys: boolean): Advice[] {
+  const reads = statements.filter((one) => one.is_read)
+  const count = sum(reads, (one) => one.calls)
+  const advice = (cause: Cause, text: string, remedy = '') => ({ text: `${text}: ${causeText(cause)}.`, remedy, filter: causeText(cause) })
+  const routes = totals(reads.map((one) => one.route))
+    .filter(({ name, calls }) => hasStandbys && name !== 'read' && name in ADVICE && calls >= count * MIN_SHARE)
+    .map((cause) => advice(cause, `${percent(cause.calls / count)} of the reads use the primary`, ADVICE[cause.name]))
+  const pins = totals(statements.map((one) => one.pin)).map((cause) =>
+    advice(cause, `${plural(cause.calls, 'call')} pinned a session`, 'Other clients cannot use its connection. Keep such state within one transaction.'),
+  )
+  return [...routes.slice(0, 3), ...pins.slice(0, 2)]
 }

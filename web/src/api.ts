@@ -57,6 +57,9 @@ export interface History {
   last: number
   at: number[]
   clients: number[]
+  waiting: number[]
+  own_errors: number[]
+  busiest: { statement: string; calls: number; load: number }[][]
   primary: (number | null)[]
   nodes: NodeHistory[]
 }
@@ -69,6 +72,73 @@ export interface Event {
   old: string
   new: string
   reason: string
+}
+
+export interface Cause {
+  name: string
+  detail: string
+  calls: number
+}
+
+export interface Statement {
+  fingerprint: string | null
+  database: string
+  user: string
+  text: string
+  calls: number
+  errors: number
+  rows: number
+  total_ms: number
+  p50_ms: number | null
+  p95_ms: number | null
+  p99_ms: number | null
+  wait_ms: number
+  cache_hits: number
+  batched: number
+  nodes: { node: number; calls: number }[]
+  is_read: boolean
+  route: Cause | null
+  pin: Cause | null
+  obstacle: Cause | null
+}
+
+export interface Rule {
+  name: string
+  fingerprint: string | null
+  user: string | null
+  database: string | null
+  count_only: boolean
+  reason: string
+  expires_at: number | null
+  conditions: string
+  actions: string
+  matched: number
+  running: number
+  waiting: number
+}
+
+export interface NodeUsage {
+  node: number
+  used: number
+  pinned: number
+  idle: number
+  allowed: number | null
+}
+
+export interface Pool {
+  database: string
+  user: string
+  mode: string
+  clients: number
+  waiting: number
+  queued: number
+  longest_wait_seconds: number
+  nodes: NodeUsage[]
+}
+
+export interface Findings {
+  count: number | null
+  problems: { nodes: number[]; problem: string; solution: string }[]
 }
 
 export interface Member {
@@ -92,6 +162,8 @@ export interface Session {
   statement: string | null
   duration: number | null
   wait: string | null
+  fingerprint: string | null
+  pinned_by: string | null
   blocked_by: number[]
 }
 

@@ -1,8 +1,9 @@
-// Line chart with one line for each node, drawn by uPlot.
+// Line chart, drawn by uPlot.
 import { useEffect, useRef, useState } from 'preact/hooks'
 import uPlot from 'uplot'
-import type { Event, History, NodeHistory } from './api'
-import { clock, tone } from './format'
+import type { Event } from './api'
+import { failuresOf } from './events'
+import { clock, duration } from './format'
 import { useTheme } from './theme'
 
 /** Colours of the nodes, by number. They differ in brightness, too. */
@@ -14,16 +15,34 @@ const COLORS = {
 /** All charts show the cursor at the same time. */
 const CURSOR = 'time'
 
-interface ChartProps {
-  title: string
-  history: History
-  events: Event[]
-  values: (node: NodeHistory) => (number | null)[]
-  format: (value: number) => string
-  onSelect: (time: number) => void
+/** Labels of the time axis. A small chart has room only for its ends. */
+const CLOCK_TIMES: uPlot.Axis = { space: 75, values: (_, times, __, ___, step) => times.map((time) => clock(time).slice(0, step < 60 ? 8 : 5)) }
+const ENDS: uPlot.Axis = { gap: 10, splits: (_, __, min, max) => [min, max], values: (_, [min = 0, max = 0]) => [`${duration(max - min)} ago`, 'now'] }
+
+export interface Line {
+  /** Selects the colour. */
+  id: number
+  label: string
+  values: (number | null)[]
 }
 
-export function Chart({ title, history, events, values, format, onSelect }: ChartProps) {
+interface ChartProps {
+  title: string
+  times: number[]
+  lines: Line[]
+  format: (value: number) => string
+  isSmall?: boolean
+  events?: Event[]
+  onSelect?: (time: number) => void
+}
+
+/** Returns the lines of a chart that has only one. */
+export function line(values: (number | null)[]): Line[] {
+  return [{ id: 0, label: '', values }]
+}
+
+export function Chart({ title, times, lines, format, isSmall, events = [], onSelect }: ChartProps) {
+  const height = isSmall ? 110 : 170
   const frame = useRef<HTMLDivElement>(null)
   const plot = useRef<uPlot | undefined>(undefined)
   const latest = useRef({ events, onSelect })
@@ -31,8 +50,8 @@ export function Chart({ title, history, events, values, format, onSelect }: Char
   const [index, setIndex] = useState<number | null>(null)
   const theme = useTheme() === 'dark' ? 'dark' : 'light'
   const color = (id: number) => COLORS[theme][id % COLORS[theme].length] as string
-  const data = [history.at, ...history.nodes.map(values)] as uPlot.AlignedData
-  const ids = history.nodes.map((node) => node.node)
+  const data = [times, ...lines.map((one) => one.values)] as uPlot.AlignedData
+  const ids = lines.map((one) => one.id)
 
   useEffect(() => {
     const element = frame.current
@@ -44,15 +63,19 @@ export function Chart({ title, history, events, values, format, onSelect }: Char
     const chart = new uPlot(
       {
         width: element.clientWidth,
-        height: 170,
+        height,
+        padding: [8, 24, 0, 0],
         legend: { show: false },
         cursor: { sync: { key: CURSOR }, drag: { setScale: false, x: false, y: false }, y: false },
-        scales: { y: { range: (_, __, max) => [0, max > 0 ? max * 1.1 : 1] } },
+        scales: {
+          x: { range: (_, min, max) => [Math.min(min, max - 10), max] },
+          y: { range: (_, __, max) => [0, max > 0 ? max * 1.1 : 1] },
+        },
         axes: [
-          { ...axis, size: 32, space: 75, values: (_, times, __, ___, step) => times.map((time) => clock(time).slice(0, step < 60 ? 8 : 5)) },
-          { ...axis, size: 62, values: (_, numbers) => numbers.map(format) },
+          { ...axis, size: 32, ...(isSmall ? ENDS : CLOCK_TIMES) },
+          { ...axis, size: 62, space: 24, values: (_, numbers) => numbers.map(format) },
         ],
-        series: [{}, ...ids.map((id) => ({ label: `Node ${id}`, stroke: color(id), width: 1.75, points: { show: false } }))],
+        series: [{}, ...ids.map((id) => ({ stroke: color(id), width: 1.75, points: { show: false } }))],
         hooks: {
           setCursor: [(chart) => setIndex(chart.cursor.idx ?? null)],
           drawClear: [(chart) => markEvents(chart, latest.current.events, style.outlineColor)],
@@ -63,10 +86,10 @@ export function Chart({ title, history, events, values, format, onSelect }: Char
     )
     const select = () => {
       const at = chart.cursor.left === undefined ? -1 : chart.posToVal(chart.cursor.left, 'x')
-      if (at > 0) latest.current.onSelect(at)
+      if (at > 0) latest.current.onSelect?.(at)
     }
     chart.over.addEventListener('click', select)
-    const observer = new ResizeObserver(() => chart.setSize({ width: element.clientWidth, height: 170 }))
+    const observer = new ResizeObserver(() => chart.setSize({ width: element.clientWidth, height }))
     observer.observe(element)
     plot.current = chart
     return () => {
@@ -74,27 +97,27 @@ export function Chart({ title, history, events, values, format, onSelect }: Char
       chart.destroy()
     }
   }, [theme, ids.join()])
-  useEffect(() => plot.current?.setData(data), [history, events.length])
+  useEffect(() => plot.current?.setData(data), [times.at(-1), events.length])
 
-  const at = index ?? history.at.length - 1
-  const shown = history.nodes.map((node) => ({ id: node.node, value: values(node)[at] ?? null }))
-  const text = shown.map(({ id, value }) => `node ${id} ${value === null ? 'unknown' : format(value)}`).join(', ')
+  const at = index ?? times.length - 1
+  const shown = lines.map((one) => ({ ...one, value: one.values[at] ?? null }))
+  const text = shown.map(({ label, value }) => `${label} ${value === null ? 'unknown' : format(value)}`).join(', ')
   return (
     <figure class="chart">
       <figcaption>
         <h2>{title}</h2>
         <ul>
-          {shown.map(({ id, value }) => (
+          {shown.map(({ id, label, value }) => (
             <li key={id}>
               <svg viewBox="0 0 10 10" width="10" height="10" aria-hidden="true">
                 <circle cx="5" cy="5" r="5" fill={color(id)} />
               </svg>
-              Node {id} <b>{value === null ? '–' : format(value)}</b>
+              {label} <b>{value === null ? '–' : format(value)}</b>
             </li>
           ))}
         </ul>
       </figcaption>
-      <div ref={frame} class="plot" role="img" aria-label={`${title} during the last hour; now ${text}`} />
+      <div ref={frame} class="plot" role="img" aria-label={`${title}; now ${text}`} />
     </figure>
   )
 }
@@ -105,7 +128,7 @@ function markEvents(chart: uPlot, events: Event[], color: string) {
   ctx.save()
   ctx.strokeStyle = color
   ctx.lineWidth = devicePixelRatio
-  for (const event of events.filter((event) => tone(event) === 'bad')) {
+  for (const event of failuresOf(events)) {
     const x = chart.valToPos(event.at, 'x', true)
     if (x < bbox.left || x > bbox.left + bbox.width) continue
     ctx.beginPath()

@@ -1,65 +1,49 @@
-// First page: the state of the cluster in one sentence, as a diagram, and its latest events.
+// First page: the state of the cluster in one sentence, its load, its nodes, and its latest events.
 import { useState } from 'preact/hooks'
 import { ActionButton } from './action'
-import { type Event, type History, type Lock, type Member, type Node, post, type Standby, type Status, type Watchdog } from './api'
+import { type Event, type Findings, type History, type Member, type Node, post, type Standby, type Status, type Watchdog } from './api'
 import { Diagram } from './diagram'
-import { EventList } from './events'
+import { entriesOf, EventList } from './events'
 import { duration, number, plural, time } from './format'
+import { Headline } from './headline'
 import { usePolled } from './live'
 import { NodeDialog } from './node'
-import { summary } from './state'
-
-/** Shorter waits for a lock, in seconds, are normal. */
-const LONG_WAIT = 5
+import { Busiest, Problems, Tiles } from './overview'
 
 interface ClusterPageProps {
   status: Status
   nodes: Node[]
+  /** The last request for status or nodes has failed. */
+  isStale: boolean
   history?: History
   events: Event[]
   mayChange: boolean
   onChange: () => void
 }
 
-export function ClusterPage({ status, nodes, history, events, mayChange, onChange }: ClusterPageProps) {
+export function ClusterPage({ status, nodes, isStale, history, events, mayChange, onChange }: ClusterPageProps) {
   const [selected, select] = useState<number>()
   // The server asks all nodes for this report.
   const replication = usePolled<{ standbys: Standby[] }>('replication', 5)
   const standbys = replication.data?.standbys ?? []
-  const locks = usePolled<{ locks: Lock[] }>('locks', 5)
-  const blocked = locks.data?.locks.filter((lock) => lock.depth > 0 && (lock.duration ?? 0) > LONG_WAIT).length ?? 0
-  const { tone, title, details } = summary(nodes, standbys)
-  const refusal = status.failover_refusal
+  const doctor = usePolled<Findings>('doctor', 2)
+  const watchdog = usePolled<Watchdog>('watchdog/info', 5)
+  const members = usePolled<{ members: Member[] }>('members', 5)
   const node = nodes.find((one) => one.id === selected)
-  const rate = history?.nodes.reduce((sum, one) => sum + (one.statements.at(-1) ?? 0), 0)
   return (
     <>
-      <section class={`summary ${tone}`}>
-        <h1 aria-live="polite">{title}</h1>
-        {refusal && <p>No standby is promoted: {refusal.reason}.</p>}
-        {refusal?.command && (
-          <p>
-            To accept the loss, run <code>{refusal.command}</code>
-          </p>
-        )}
-        {details.map((text) => (
-          <p>{text}</p>
-        ))}
-        {blocked > 0 && (
-          <p>
-            <a href="#/sessions">{plural(blocked, 'session')} blocked</a> by another one.
-          </p>
-        )}
-      </section>
+      <Headline {...{ status, nodes, isStale, history, replication, doctor, watchdog, members }} />
+      {history && <Tiles history={history} events={events} />}
+      <Busiest history={history} hasStandbys={nodes.some((one) => one.role === 'standby')} mayChange={mayChange} />
+      <Problems findings={doctor.data} />
       <div class="bar">
+        <h2>Nodes</h2>
         <p>
-          {number(status.connections)} of {plural(status.max_connections, 'client')}
-          {rate !== undefined && ` · ${number(rate)} statements/s`} · running for {duration(status.uptime)}
+          {number(status.connections)} of {plural(status.max_connections, 'client')} · running for {duration(status.uptime)}
         </p>
         {mayChange && !status.paused && (
           <ActionButton
-            label="Pause"
-            description="Pause new transactions"
+            label="Pause new transactions"
             action={{
               title: 'Pause new transactions?',
               about: 'Running transactions end normally. New ones wait until you resume them; no client is disconnected.',
@@ -74,13 +58,13 @@ export function ClusterPage({ status, nodes, history, events, mayChange, onChang
       <section aria-label="Nodes">
         <Diagram nodes={nodes} standbys={standbys} history={history} onSelect={select} />
       </section>
-      <Members />
+      <Members data={watchdog.data} members={members.data?.members ?? []} />
       <section>
         <div class="bar">
           <h2>Latest events</h2>
           <a href="#/history">All events</a>
         </div>
-        <EventList events={events.slice(0, 5)} />
+        <EventList entries={entriesOf(events).slice(0, 5)} />
       </section>
       {node !== undefined && (
         <NodeDialog
@@ -107,9 +91,7 @@ function MemberLoad({ member }: { member?: Member }) {
 }
 
 /** Members of the watchdog, if there is one. */
-function Members() {
-  const { data } = usePolled<Watchdog>('watchdog/info', 5)
-  const members = usePolled<{ members: Member[] }>('members', 5).data?.members ?? []
+function Members({ data, members }: { data?: Watchdog; members: Member[] }) {
   if (data === undefined || data.status === 'off') return null
   return (
     <section>

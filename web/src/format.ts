@@ -41,6 +41,14 @@ export function percent(share: number): string {
   return `${Math.round(share * 100)} %`
 }
 
+export function millis(value: number | null): string {
+  return value === null ? '–' : duration(value / 1000)
+}
+
+export function sum<T>(items: T[], value: (item: T) => number | null | undefined): number {
+  return items.reduce((total, item) => total + (value(item) ?? 0), 0)
+}
+
 export function plural(count: number, word: string): string {
   return `${count.toLocaleString('en-US')} ${word}${count === 1 ? '' : 's'}`
 }
@@ -52,14 +60,15 @@ export function lag(node: Node): string | undefined {
   return size === null ? undefined : bytes(size)
 }
 
-/** True if an operator has attached or detached a node. */
-function isByOperator(event: Event): boolean {
-  return event.kind === 'node_status' && ['attached', 'detached'].includes(event.reason)
+/** True if an operator has caused the event. */
+export function isByOperator(event: Event): boolean {
+  return /^(attached|detached|switchover to node \d+|requested by an operator)$/.test(event.reason)
 }
 
 /** Explanation of an event, unless its sentence contains it. */
 export function reason(event: Event): string {
-  return isByOperator(event) ? '' : event.reason
+  // The reason of a role tells only how it was detected.
+  return isByOperator(event) || ['primary', 'failover_end'].includes(event.kind) ? '' : event.reason
 }
 
 /** What has happened, as a sentence. The reason is a second one. */
@@ -67,22 +76,16 @@ export function sentence(event: Event): string {
   const node = `Node ${event.node}`
   switch (event.kind) {
     case 'node_status':
-      if (isByOperator(event)) return `${node} is ${event.reason}`
+      if (isByOperator(event)) return `${node} is ${event.new === 'down' ? 'detached' : 'attached'}`
       return event.new === 'waiting' ? `${node} is up` : `${node} is ${event.new}`
     case 'primary':
-      return event.new === 'none' ? `The primary, node ${event.old}, is lost` : `Node ${event.new} is the primary`
-    case 'role':
-      return `${node} is now a ${event.new}`
-    case 'failover_start':
-      return `Failover starts: node ${event.old} is no longer the primary`
+      return event.new === 'none' ? 'Writes wait for a primary' : `Node ${event.new} is the primary`
     case 'failover_refused':
       return 'No standby is promoted'
-    case 'failover':
-      return `Node ${event.new} has replaced node ${event.old} as the primary`
     case 'failover_end':
       return 'Failover is complete'
     case 'promotion':
-      return `${node} is being promoted`
+      return `An operator asks to promote node ${event.node}`
     case 'replication':
       return event.new === 'following' ? `${node} follows the primary again` : `${node} does not follow the primary`
     case 'recovery':
@@ -111,7 +114,7 @@ export function sentence(event: Event): string {
 /** False if another event says the same. */
 export function isListed({ kind, old, new: now }: Event): boolean {
   const isFirstUse = kind === 'node_status' && old === 'waiting' && now === 'up'
-  return kind !== 'failback' && !(kind === 'role' && now === 'primary') && !isFirstUse
+  return !['failback', 'role', 'failover'].includes(kind) && !isFirstUse
 }
 
 /** Importance of an event: selects its colour. */

@@ -1,9 +1,9 @@
 // What happened, and when: charts of the last hour, and all recorded events.
 import { useState } from 'preact/hooks'
-import type { Event, History, Node } from './api'
+import type { Event, History, Node, NodeHistory } from './api'
 import { Chart } from './chart'
-import { EventList } from './events'
-import { bytes, clock, duration, number, plural } from './format'
+import { entriesOf, EventList } from './events'
+import { bytes, clock, duration, millis, number, plural } from './format'
 import { toneOf } from './state'
 
 /** Events this many seconds before and after the selected time are shown. */
@@ -18,8 +18,11 @@ interface HistoryPageProps {
 
 export function HistoryPage({ nodes, history, events }: HistoryPageProps) {
   const [selected, select] = useState<number>()
-  const near = selected === undefined ? events : events.filter((event) => Math.abs(event.at - selected) <= AROUND)
-  const charts = { events, onSelect: select }
+  const isNear = (event: Event) => selected === undefined || Math.abs(event.at - selected) <= AROUND
+  const near = entriesOf(events).filter(({ event, steps }) => [event, ...steps].some(isNear))
+  const byNode = (values: (node: NodeHistory) => (number | null)[]) =>
+    history?.nodes.map((node) => ({ id: node.node, label: `Node ${node.node}`, values: values(node) })) ?? []
+  const charts = { times: history?.at ?? [], events, onSelect: select }
   const hasStandbys = nodes.some((node) => node.role === 'standby')
   return (
     <>
@@ -44,20 +47,20 @@ export function HistoryPage({ nodes, history, events }: HistoryPageProps) {
       <section>
         <h2 id="events">{selected === undefined ? 'Events' : `${plural(near.length, 'event')} within 5 minutes of ${clock(selected)}`}</h2>
         <div class="scroll" tabIndex={0} role="region" aria-labelledby="events">
-          <EventList events={near} />
+          <EventList entries={near} />
         </div>
       </section>
       {history !== undefined && history.at.length > 1 ? (
         <div class="charts">
-          <Chart title="Statements per second" history={history} values={(node) => node.statements} format={number} {...charts} />
-          <Chart title="Latency" history={history} values={(node) => node.latency_ms} format={(value) => duration(value / 1000)} {...charts} />
+          <Chart title="Statements per second" lines={byNode((node) => node.statements)} format={number} {...charts} />
+          <Chart title="Latency" lines={byNode((node) => node.latency_ms)} format={millis} {...charts} />
           {hasStandbys &&
             (isTimed(history) ? (
-              <Chart title="Replication delay" key="s" history={history} values={(node) => node.lag_seconds} format={duration} {...charts} />
+              <Chart title="Replication delay" key="s" lines={byNode((node) => node.lag_seconds)} format={duration} {...charts} />
             ) : (
-              <Chart title="Replication delay" key="b" history={history} values={(node) => node.lag_bytes} format={bytes} {...charts} />
+              <Chart title="Replication delay" key="b" lines={byNode((node) => node.lag_bytes)} format={bytes} {...charts} />
             ))}
-          <Chart title="Errors per second" history={history} values={(node) => node.errors} format={number} {...charts} />
+          <Chart title="Errors per second" lines={[...byNode((node) => node.errors), { id: 9, label: 'pgbalancer', values: history.own_errors }]} format={number} {...charts} />
         </div>
       ) : (
         <p class="empty">The first measurements follow in a few seconds.</p>

@@ -91,7 +91,7 @@ export function useHistory(): History | undefined {
       known.current = known.current && next.last > since ? joined(known.current, next) : next
       setHistory(known.current)
     },
-    5,
+    2,
     'history',
   )
   return history
@@ -120,6 +120,9 @@ function joined(old: History, next: History): History {
     last: next.last,
     at: join(old.at, next.at),
     clients: join(old.clients, next.clients),
+    waiting: join(old.waiting, next.waiting),
+    own_errors: join(old.own_errors, next.own_errors),
+    busiest: join(old.busiest, next.busiest),
     primary: join(old.primary, next.primary),
     nodes,
   }

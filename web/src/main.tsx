@@ -7,14 +7,16 @@ import { ClusterPage } from './cluster'
 import { HistoryPage } from './history'
 import { useEvents, useHistory, usePolled } from './live'
 import { LoginForm } from './login'
+import { PoolsPage } from './pools'
 import { RoutingPage } from './routing'
 import { SessionsPage } from './sessions'
 import { SettingsPage } from './settings'
+import { StatementsPage } from './statements'
 import { ThemeButton } from './theme'
 import 'uplot/dist/uPlot.min.css'
 import './style.css'
 
-const PAGES = { cluster: 'Cluster', sessions: 'Sessions', routing: 'Routing', history: 'History', settings: 'Settings' }
+const PAGES = { cluster: 'Cluster', statements: 'Statements', pools: 'Pools', sessions: 'Sessions', routing: 'Routing', history: 'History', settings: 'Settings' }
 
 type PageName = keyof typeof PAGES
 
@@ -107,6 +109,7 @@ function Dashboard({ identity, onLogOut, onLogIn }: DashboardProps) {
         {page === 'cluster' && status.data && nodes.data && (
           <ClusterPage
             status={status.data}
+            isStale={(status.error ?? nodes.error) !== undefined}
             nodes={known}
             history={history}
             events={events}
@@ -117,7 +120,9 @@ function Dashboard({ identity, onLogOut, onLogIn }: DashboardProps) {
             }}
           />
         )}
-        {page === 'sessions' && <SessionsPage nodes={known} mayChange={identity.may_change} />}
+        {page === 'statements' && <StatementsPage history={history} query={query} mayChange={identity.may_change} />}
+        {page === 'pools' && <PoolsPage nodes={known} />}
+        {page === 'sessions' && <SessionsPage nodes={known} query={query} mayChange={identity.may_change} />}
         {page === 'routing' && <RoutingPage nodes={known} query={query} />}
         {page === 'history' && <HistoryPage nodes={known} history={history} events={events} query={query} />}
         {page === 'settings' && <SettingsPage status={status.data} mayChange={identity.may_change} />}
@@ -133,7 +138,7 @@ function PauseBanner({ mayChange, onDone }: { mayChange: boolean; onDone: () => 
       <p>New transactions are paused: clients wait until an operator resumes them.</p>
       {mayChange && (
         <ActionButton
-          label="Resume"
+          label="Resume transactions"
           action={{
             title: 'Resume transactions?',
             about: 'Waiting clients continue at once.',

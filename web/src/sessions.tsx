@@ -11,6 +11,7 @@ const FIRST_ROWS = 100
 const WAITS: Record<string, string> = {
   lock: 'waits for a lock',
   connection: 'waits for a server connection',
+  rule: 'waits because of a rule',
   primary: 'waits for a primary',
   pause: 'waits for the end of the pause',
 }
@@ -26,15 +27,31 @@ function compare(one: Session, other: Session): number {
   return rank(one) - rank(other) || (other.duration ?? 0) - (one.duration ?? 0) || one.connected_at - other.connected_at
 }
 
+/** Joins sessions that differ only in their ports, durations and literals. The order stays. */
+function grouped(sessions: Session[]): [string, Session[]][] {
+  const groups = new Map<string, Session[]>()
+  for (const session of sessions) {
+    const { user, database, application, member, state, wait, blocked_by, pinned_by, fingerprint, statement } = session
+    const key = JSON.stringify([user, database, application, hostOf(session), member, state, wait, blocked_by, pinned_by, fingerprint ?? statement])
+    if (!groups.has(key)) groups.set(key, [])
+    groups.get(key)?.push(session)
+  }
+  return [...groups]
+}
+
+const hostOf = (session: Session) => session.client.replace(/:\d+$/, '')
+
 interface SessionsPageProps {
+  query: URLSearchParams
   nodes: Node[]
   mayChange: boolean
 }
 
-export function SessionsPage({ nodes, mayChange }: SessionsPageProps) {
+export function SessionsPage({ query, nodes, mayChange }: SessionsPageProps) {
   const sessions = usePolled<{ sessions: Session[]; unreachable?: string[] }>('sessions', 5)
   const locks = usePolled<{ locks: Lock[] }>('locks', 5)
-  const [filter, setFilter] = useState('')
+  const [filter, setFilter] = useState(query.get('filter') ?? '')
+  const [opened, open] = useState<string>()
   const [isComplete, setComplete] = useState(false)
   const all = sessions.data?.sessions
   if (all === undefined) return <p class="empty">{sessions.error ?? 'Loading …'}</p>
@@ -49,7 +66,8 @@ export function SessionsPage({ nodes, mayChange }: SessionsPageProps) {
     return words.every((word) => text.includes(word))
   }
   const wanted = all.filter(isWanted).sort(compare)
-  const shown = isComplete ? wanted : wanted.slice(0, FIRST_ROWS)
+  const groups = grouped(wanted)
+  const shown = isComplete ? groups : groups.slice(0, FIRST_ROWS)
   const isHidden = !mayChange && all.every((session) => session.statement === null)
   const blocked = all.filter((session) => session.blocked_by.length > 0).length
   return (
@@ -85,13 +103,17 @@ export function SessionsPage({ nodes, mayChange }: SessionsPageProps) {
           </tr>
         </thead>
         <tbody>
-          {shown.map((session) => (
-            <SessionRow key={session.id} session={session} mayChange={mayChange} onChange={refresh} hosts={nodes} />
-          ))}
+          {shown.flatMap(([key, equal]) => {
+            const shared = { mayChange, onChange: refresh, hosts: nodes }
+            const rows = equal.map((session) => <SessionRow key={session.id} session={session} {...shared} />)
+            if (equal.length === 1) return rows
+            const group = { size: equal.length, isOpen: opened === key, toggle: () => open(opened === key ? undefined : key) }
+            return [<SessionRow key={key} session={equal[0] as Session} group={group} {...shared} />, ...(group.isOpen ? rows : [])]
+          })}
         </tbody>
       </table>
       {wanted.length === 0 && <p class="empty">No sessions.</p>}
-      {shown.length < wanted.length && (
+      {shown.length < groups.length && (
         <button type="button" onClick={() => setComplete(true)}>
           Show all {plural(wanted.length, 'session')}
         </button>
@@ -102,28 +124,36 @@ export function SessionsPage({ nodes, mayChange }: SessionsPageProps) {
 
 interface SessionRowProps {
   session: Session
+  /** Set if the row stands for several equal sessions. */
+  group?: { size: number; isOpen: boolean; toggle: () => void }
   hosts: Node[]
   mayChange: boolean
   onChange: () => void
 }
 
-function SessionRow({ session, hosts, mayChange, onChange }: SessionRowProps) {
+function SessionRow({ session, group, hosts, mayChange, onChange }: SessionRowProps) {
   const isStuck = session.wait !== null && session.wait in WAITS
-  const server = session.servers[0]
+  const server = group ? undefined : session.servers[0]
   const host = hosts.find((node) => node.id === server?.node)
   const route = new URLSearchParams({ sql: session.statement ?? '', user: session.user, database: session.database })
   return (
     <tr class={isStuck ? 'stuck' : undefined}>
       <td>
-        {session.user}@{session.database}
-        <small>{[session.application, session.client, session.member && `member ${session.member}`].filter(Boolean).join(' · ')}</small>
+        {session.user}@{session.database}{' '}
+        {group && (
+          <button type="button" class="state" aria-expanded={group.isOpen} onClick={group.toggle}>
+            {plural(group.size, 'session')}
+          </button>
+        )}
+        <small>{[session.application, group ? hostOf(session) : session.client, session.member && `member ${session.member}`].filter(Boolean).join(' · ')}</small>
       </td>
       <td>
         {isStuck ? WAITS[session.wait as string] : session.state}
         <small>
-          {session.duration !== null && `for ${duration(session.duration)}`}
+          {session.duration !== null && `${group ? 'up to' : 'for'} ${duration(session.duration)}`}
           {session.blocked_by.length > 0 && `, held by process ${session.blocked_by.join(', ')}`}
         </small>
+        {session.pinned_by && <small class="pin">pinned: {session.pinned_by}</small>}
       </td>
       <td class="statement">
         {session.statement !== null && session.statement !== '' && (
@@ -144,7 +174,7 @@ function SessionRow({ session, hosts, mayChange, onChange }: SessionRowProps) {
       </td>
       {mayChange && (
         <td class="actions">
-          <SessionActions id={session.id} user={session.user} isActive={session.state === 'active'} onChange={onChange} />
+          {!group && <SessionActions id={session.id} user={session.user} isActive={session.state === 'active'} onChange={onChange} />}
         </td>
       )}
     </tr>

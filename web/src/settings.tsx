@@ -33,8 +33,7 @@ export function SettingsPage({ status, mayChange }: SettingsPageProps) {
         )}
         {mayChange && (
           <ActionButton
-            label="Reload"
-            description="Reload the configuration"
+            label="Reload the configuration"
             action={{
               title: 'Reload the configuration?',
               about: 'Changed values take effect at once, except for those that need a restart. No client is disconnected.',

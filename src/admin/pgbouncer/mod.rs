@@ -7,9 +7,11 @@ mod pools;
 mod settings;
 mod stats;
 mod table;
+mod usage;
 
 pub use connections::{find_client, has_servers};
 pub use table::{Column, ColumnType, Row};
+pub use usage::{PoolUsageReport, pool_usage};
 
 use super::{Context, is_paused};
 use crate::identity;

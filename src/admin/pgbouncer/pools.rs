@@ -8,21 +8,25 @@ use super::connections::{clients, servers};
 use super::table::{NULL, Row, row};
 use crate::config::{OTHER_DATABASES, limit_in_list};
 use crate::pool::Budget;
-use crate::shm::OTHERS;
+use crate::shm::{OTHERS, SessionStatus};
 
 /// Connections of a user to a database.
 #[derive(Clone, Copy, Debug, Default)]
-struct Pool {
+pub(super) struct Pool {
     active_clients: u64,
-    waiting_clients: u64,
+    pub(super) waiting_clients: u64,
     active_servers: u64,
     idle_servers: u64,
     /// Longest current wait of a client, in microseconds.
     max_wait: u64,
+    /// The waiting clients that are in the queue of a rule.
+    pub(super) queued_clients: u64,
+    /// Longest wait of the others.
+    pub(super) max_server_wait: u64,
 }
 
 impl Pool {
-    fn clients(&self) -> u64 {
+    pub(super) fn clients(&self) -> u64 {
         self.active_clients + self.waiting_clients
     }
 
@@ -40,7 +44,7 @@ impl Pool {
 }
 
 /// Returns the connections by database and user; users without connections are listed until the next start.
-fn pools(context: &Context<'_>) -> BTreeMap<(String, String), Pool> {
+pub(super) fn pools(context: &Context<'_>) -> BTreeMap<(String, String), Pool> {
     let segment = context.segment;
     let mut pools: BTreeMap<(String, String), Pool> = BTreeMap::new();
     let of_client = |database: &str, user: &str| {
@@ -60,6 +64,10 @@ fn pools(context: &Context<'_>) -> BTreeMap<(String, String), Pool> {
             Some(micros) => {
                 pool.waiting_clients += 1;
                 pool.max_wait = pool.max_wait.max(micros);
+                match client.row.status {
+                    SessionStatus::AwaitingPermit => pool.queued_clients += 1,
+                    _ => pool.max_server_wait = pool.max_server_wait.max(micros),
+                }
             }
             None => pool.active_clients += 1,
         }

@@ -61,6 +61,8 @@ pub enum Handler {
     Identity,
     /// Return the values in the configuration file that are not in force.
     PendingChanges,
+    /// Return the findings of `bctl doctor`.
+    Doctor,
     /// Return events.
     Events,
 }
@@ -246,6 +248,12 @@ pub static ENDPOINTS: &[Endpoint] = &[
         report::pools,
         body::Pools
     ),
+    report!(
+        "/api/v1/pools/usage",
+        "Clients and server connections by database and user.",
+        report::pool_usage,
+        crate::admin::pgbouncer::PoolUsageReport
+    ),
     report!("/api/v1/pools/stats", "Usage of the connection pools.", report::pool_stats, body::PoolStats)
         .with_aliases(&["/api/pool-stats", "/api/v1/pool-stats"]),
     Endpoint {
@@ -317,6 +325,15 @@ pub static ENDPOINTS: &[Endpoint] = &[
         Content::Json(schema::<body::PendingChanges>),
         Handler::PendingChanges,
     ),
+    Endpoint {
+        error_statuses: &[503],
+        ..Endpoint::get(
+            "/api/v1/doctor",
+            "Last findings of `bctl doctor`. Starts a new check if they are old.",
+            Content::Json(schema::<super::Findings>),
+            Handler::Doctor,
+        )
+    },
     report!("/api/v1/version", "Versions.", report::version, body::Versions),
     report!("/api/v1/ai-stats", "State of adaptive load balancing.", report::adaptive, body::Adaptive)
         .with_aliases(&["/api/ai-stats", "/api/v1/ai/stats"]),

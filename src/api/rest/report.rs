@@ -8,6 +8,7 @@ use super::body::{
 };
 use super::error::ApiError;
 use super::request::MatchedEndpoint;
+use crate::admin::pgbouncer::PoolUsageReport;
 use crate::admin::{
     self, AdminError, HealthReport, NodeFault, NodeReport, PoolReport, Role, TrafficReport, WatchdogReport,
     pg_status_text, status_text,
@@ -45,6 +46,10 @@ pub(super) fn status(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<St
         started_at: overview.started_at,
         failover_refusal: view.admin.segment.refusal().map(refusal_of),
     })
+}
+
+pub(super) fn pool_usage(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<PoolUsageReport> {
+    Ok(admin::pgbouncer::pool_usage(&view.admin))
 }
 
 fn refusal_of(row: RefusalRow) -> FailoverRefusal {

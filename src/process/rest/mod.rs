@@ -11,6 +11,7 @@ mod events;
 mod login;
 mod reply;
 mod route;
+mod self_check;
 mod serve;
 mod servers;
 mod statement_rate;
@@ -48,6 +49,7 @@ use crate::tls::{Acceptor, SharedKey, TlsError};
 use commands::Requester;
 use connection_limit::ConnectionLimit;
 use login::AuthFile;
+use self_check::SelfCheck;
 use servers::RecentActivity;
 use statement_rate::StatementRate;
 
@@ -113,6 +115,7 @@ struct Server {
     server_queries: Semaphore,
     parsers: ParserPool,
     activity: Mutex<RecentActivity>,
+    self_check: RefCell<SelfCheck>,
     long_bodies: Semaphore,
     commands: RefCell<PendingCommands<Requester>>,
     recovering: RefCell<OnlineRecovery<()>>,
@@ -151,6 +154,7 @@ impl Server {
             server_queries: Semaphore::new(MAX_SERVER_QUERIES),
             parsers: ParserPool::default(),
             activity: Mutex::default(),
+            self_check: RefCell::default(),
             long_bodies: Semaphore::new(MAX_LONG_BODIES),
             commands: RefCell::new(PendingCommands::new(config)),
             recovering: RefCell::new(OnlineRecovery::new(RecoveryOwner::Rest)?),

@@ -123,6 +123,11 @@ impl Server {
                 }
                 Ok(reply::uncached(200, JSON, json::text(&changes)))
             }
+            Handler::Doctor => {
+                let findings = self.self_check.borrow_mut().report(&self.context.borrow(), is_operator);
+                let failure = |error| ApiError::new(503, format!("could not start the check: {error}"));
+                Ok(reply::uncached(200, JSON, json::text(&findings.map_err(failure)?)))
+            }
             Handler::Login => self.login(origin, &self.read(body).await?).await,
             Handler::Command(command) => {
                 let body = self.read(body).await?;

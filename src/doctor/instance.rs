@@ -15,23 +15,26 @@ use crate::types::NodeId;
 
 /// Parts of the REST API's responses, with facts that one query of the servers cannot show.
 #[derive(Debug, Default, Deserialize)]
-pub(in crate::cli) struct LiveReports {
-    pub(in crate::cli) nodes: Vec<LiveNode>,
-    pub(in crate::cli) refusal: Option<LiveRefusal>,
-    pub(in crate::cli) pending: Vec<LiveChange>,
+pub(crate) struct LiveReports {
+    pub(crate) nodes: Vec<LiveNode>,
+    pub(crate) refusal: Option<LiveRefusal>,
+    pub(crate) pending: Vec<LiveChange>,
     /// Set if the instance is known to use the checked file.
-    pub(in crate::cli) work_dir: Option<PathBuf>,
+    pub(crate) work_dir: Option<PathBuf>,
+    /// The instance checks itself, so no user can enter a passphrase.
+    #[serde(skip)]
+    pub(crate) is_unattended: bool,
 }
 
 /// A value in the file that is not in force.
 #[derive(Debug, Deserialize)]
-pub(in crate::cli) struct LiveChange {
-    name: String,
-    needs_restart: bool,
+pub(crate) struct LiveChange {
+    pub(crate) name: String,
+    pub(crate) needs_restart: bool,
 }
 
 #[derive(Debug, Deserialize)]
-pub(in crate::cli) struct LiveNode {
+pub(crate) struct LiveNode {
     id: NodeId,
     host: String,
     port: u16,
@@ -39,9 +42,9 @@ pub(in crate::cli) struct LiveNode {
 }
 
 #[derive(Debug, Deserialize)]
-pub(in crate::cli) struct LiveRefusal {
-    pub(super) reason: String,
-    pub(super) candidate: Option<NodeId>,
+pub(crate) struct LiveRefusal {
+    pub(crate) reason: String,
+    pub(crate) candidate: Option<NodeId>,
 }
 
 /// State of the pgbalancer that uses the configuration; empty if it has never run.

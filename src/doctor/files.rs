@@ -10,15 +10,19 @@ use crate::supervisor::{self, Launch};
 use crate::tls;
 
 /// Returns the problems of all files that the configuration names.
-pub(super) fn problems(launch: &Launch, loaded: &Loaded) -> Vec<Problem> {
+pub(super) fn problems(launch: &Launch, loaded: &Loaded, is_unattended: bool) -> Vec<Problem> {
     let config = &loaded.config;
     let scripts = supervisor::check_script_files(launch, config).into_iter();
     let mut problems: Vec<Problem> = scripts.map(|text| script(launch, text)).collect();
     let unusable = supervisor::check_files(launch, loaded);
     let is_usable = unusable.iter().all(|problem| problem.is_harmless);
     problems.extend(unusable.into_iter().map(|problem| Problem::new(problem.text, problem.fix)));
+    let may_load_key = !is_unattended || config.ssl_passphrase_command.is_empty();
     // An unusable file is reported only once.
-    if is_usable && let Err(text) = supervisor::check(launch, config) {
+    if is_usable
+        && may_load_key
+        && let Err(text) = supervisor::check(launch, config)
+    {
         let fix = match text.contains("has group or world access") {
             true => format!("chmod 600 {}", config.path(&config.ssl_key).display()),
             false => format!(

@@ -1,7 +1,7 @@
 //! `bctl doctor` and `pgbalancer -t --connect`: checks the configuration, its files and all servers, without a
 //! running pgbalancer. Each problem comes with the command or line that solves it.
 //!
-//! [`server`] logs in and collects facts; the other modules judge them without I/O on the network.
+//! `server` logs in and collects facts; the other modules judge them without I/O on the network.
 
 mod files;
 mod hardening;
@@ -18,7 +18,7 @@ use crate::config::{self, Backend, Config};
 use crate::supervisor::Launch;
 use crate::types::NodeId;
 use instance::Instance;
-pub(super) use instance::LiveReports;
+pub(crate) use instance::{LiveChange, LiveRefusal, LiveReports};
 use logins::Accounts;
 use server::ServerFacts;
 
@@ -27,12 +27,12 @@ const CATCH_UP_TIME: Duration = Duration::from_secs(2);
 
 /// A problem with its solution.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Problem {
+pub(crate) struct Problem {
     /// Nodes that have the problem; none if it does not concern a single server.
-    pub(super) nodes: Vec<NodeId>,
-    pub(super) text: String,
+    pub(crate) nodes: Vec<NodeId>,
+    pub(crate) text: String,
     /// Command or line that solves it.
-    pub(super) fix: String,
+    pub(crate) fix: String,
 }
 
 impl Problem {
@@ -45,7 +45,7 @@ impl Problem {
     }
 
     /// Returns the problem as text: one line, and another one with the solution.
-    pub(super) fn describe(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         let nodes: Vec<String> = self.nodes.iter().map(ToString::to_string).collect();
         let place = match nodes.as_slice() {
             [] => String::new(),
@@ -57,17 +57,17 @@ impl Problem {
 }
 
 /// Result of all checks.
-pub(super) struct Diagnosis {
-    pub(super) problems: Vec<Problem>,
+pub(crate) struct Diagnosis {
+    pub(crate) problems: Vec<Problem>,
     /// Number of servers that answered.
-    pub(super) servers: usize,
+    pub(crate) servers: usize,
     /// Number of successful logins.
-    pub(super) logins: usize,
+    pub(crate) logins: usize,
 }
 
 impl Diagnosis {
     /// Returns all problems as text, or a line that there are none.
-    pub(super) fn describe(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         match self.problems.len() {
             0 => format!("no problems found: {} servers answered, {} logins\n", self.servers, self.logins),
             _ => self.problems.iter().map(Problem::describe).collect(),
@@ -76,7 +76,7 @@ impl Diagnosis {
 }
 
 /// Runs all checks. The servers are checked in parallel, each with a time limit.
-pub(super) fn diagnose(launch: &Launch, live: LiveReports, checks_hardening: bool) -> Diagnosis {
+pub(crate) fn diagnose(launch: &Launch, live: LiveReports, checks_hardening: bool) -> Diagnosis {
     let path = launch.config_path.display();
     let loaded = match config::load(&launch.config_path) {
         Ok(loaded) if launch.config_path.exists() => loaded,
@@ -91,7 +91,7 @@ pub(super) fn diagnose(launch: &Launch, live: LiveReports, checks_hardening: boo
             return Diagnosis { problems: problems.collect(), servers: 0, logins: 0 };
         }
     };
-    let mut problems = files::problems(launch, &loaded);
+    let mut problems = files::problems(launch, &loaded, live.is_unattended);
     let config = &loaded.config;
     problems.extend(settings::problems(launch, config));
     // Before the servers are queried, so that the record is not newer than their answers.

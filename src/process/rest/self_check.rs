@@ -1,0 +1,96 @@
+//! Runs the checks of `bctl doctor` in a thread. They log in as each user, so requests share their result.
+
+use std::ffi::OsStr;
+use std::io;
+use std::path::Path;
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use crate::api::rest::{Finding, Findings, PendingChanges};
+use crate::config;
+use crate::doctor::{self, LiveChange, LiveRefusal, LiveReports, Problem};
+use crate::shm::Ring;
+use crate::supervisor::{ChildContext, Launch, Program};
+
+/// Time between checks without problems and events.
+const INTERVAL: Duration = Duration::from_secs(300);
+
+/// Time between checks while there are problems.
+const INTERVAL_WITH_PROBLEMS: Duration = Duration::from_secs(60);
+
+/// Time between checks if there was an event, such as a reload or a failover.
+const INTERVAL_AFTER_EVENT: Duration = Duration::from_secs(5);
+
+/// Time for which a result that is due is still shown, until the next one replaces it.
+const GRACE: Duration = Duration::from_secs(30);
+
+/// The last check, and the running one.
+#[derive(Default)]
+pub(super) struct SelfCheck {
+    /// Start of the last check.
+    started: Option<Instant>,
+    /// Number of the last event at that time.
+    last_event: u64,
+    running: Option<JoinHandle<Vec<Finding>>>,
+    found: Option<Vec<Finding>>,
+}
+
+impl SelfCheck {
+    /// Returns the last result, and starts a check if one is due.
+    pub(super) fn report(&mut self, context: &ChildContext, is_operator: bool) -> io::Result<Findings> {
+        if let Some(thread) = self.running.take_if(|thread| thread.is_finished()) {
+            self.found = thread.join().ok();
+        }
+        let last_event = context.segment.events_since(Ring::Events, self.last_event).last;
+        let interval = match self.found.as_deref() {
+            _ if last_event != self.last_event => INTERVAL_AFTER_EVENT,
+            Some([]) => INTERVAL,
+            _ => INTERVAL_WITH_PROBLEMS,
+        };
+        let age = self.started.map_or(Duration::MAX, |at| at.elapsed());
+        if age > interval + GRACE {
+            self.found = None;
+        }
+        if age >= interval && self.running.is_none() {
+            self.running = Some(start(context)?);
+            (self.started, self.last_event) = (Some(Instant::now()), last_event);
+        }
+        Ok(Findings {
+            count: self.found.as_ref().map(Vec::len),
+            problems: self.found.clone().filter(|_| is_operator).unwrap_or_default(),
+        })
+    }
+}
+
+fn start(context: &ChildContext) -> io::Result<JoinHandle<Vec<Finding>>> {
+    let launch = Launch {
+        config_path: context.config_path.clone(),
+        hba_path: context.files.hba.clone(),
+        pcp_path: context.files.pcp.clone(),
+        key_path: Some(context.files.key.clone()),
+        // Relative paths begin at the working directory of this process.
+        foreground: true,
+        is_container: false,
+        debug: false,
+        discard_status: false,
+        program: Program::new(OsStr::new("")),
+        notifier: Default::default(),
+    };
+    let changes = PendingChanges::from(config::pending_changes(&context.config, &context.config_path, false));
+    let pending = changes.parameters.into_iter();
+    let live = LiveReports {
+        // The report on the nodes has their faults.
+        nodes: Vec::new(),
+        refusal: context.segment.refusal().map(|row| LiveRefusal {
+            reason: row.reason.to_string(),
+            candidate: row.candidate.and_then(|node| node.try_into().ok()),
+        }),
+        pending: pending.map(|it| LiveChange { name: it.name, needs_restart: it.needs_restart }).collect(),
+        work_dir: context.files.primary_record.parent().map(Path::to_owned),
+        is_unattended: true,
+    };
+    thread::Builder::new().spawn(move || {
+        let finding = |Problem { nodes, text, fix }| Finding { nodes, problem: text, solution: fix };
+        doctor::diagnose(&launch, live, false).problems.into_iter().map(finding).collect()
+    })
+}

@@ -1,0 +1,76 @@
+// Parts of the first page that show the pooler: charts, the busiest statements, advice and findings.
+import { adviceFor } from './advice'
+import type { Event, Findings, History, NodeHistory, Rule, Statement } from './api'
+import { Chart, line } from './chart'
+import { millis, number, sum } from './format'
+import { usePolled } from './live'
+import { rowsOf, StatementTable } from './statements'
+
+/** Returns the sum over all nodes for each measurement. */
+function total(history: History, value: (node: NodeHistory, at: number) => number | null | undefined): number[] {
+  return history.at.map((_, at) => sum(history.nodes, (node) => value(node, at)))
+}
+
+export const rateOf = (history: History) => total(history, (node, at) => node.statements[at])
+
+/** Errors per second of the servers and of pgbalancer itself. */
+export const errorsOf = (history: History) => total(history, (node, at) => node.errors[at]).map((rate, at) => rate + (history.own_errors[at] ?? 0))
+
+export function Tiles({ history, events }: { history: History; events: Event[] }) {
+  const measured = total(history, (node, at) => (node.latency_ms[at] === null ? 0 : node.statements[at]))
+  const time = total(history, (node, at) => (node.latency_ms[at] ?? 0) * (node.statements[at] ?? 0))
+  const latency = measured.map((count, at) => (count > 0 ? (time[at] ?? 0) / count : null))
+  const chart = { times: history.at, events, isSmall: true }
+  return (
+    <div class="tiles">
+      <Chart title="Statements/s" lines={line(rateOf(history))} format={number} {...chart} />
+      <Chart title="Mean latency" lines={line(latency)} format={millis} {...chart} />
+      <Chart title="Errors/s" lines={line(errorsOf(history))} format={number} {...chart} />
+      <Chart title="Waiting clients" lines={line(history.waiting)} format={number} {...chart} />
+    </div>
+  )
+}
+
+export function Busiest({ history, hasStandbys, mayChange }: { history?: History; hasStandbys: boolean; mayChange: boolean }) {
+  const statements = usePolled<{ statements: Statement[] }>('statements', 5).data?.statements ?? []
+  const rules = usePolled<{ rules: Rule[] }>('statements/rules', 5)
+  if (statements.length === 0) return null
+  return (
+    <section aria-label="Busiest statements">
+      <div class="bar">
+        <h2>Busiest statements</h2>
+        {!mayChange && <p>Log in as an operator to limit one.</p>}
+        <a href="#/statements">All statements and rules</a>
+      </div>
+      <StatementTable rows={rowsOf(statements, history).slice(0, 3)} history={history} rules={rules.data?.rules ?? []} mayChange={mayChange} onDone={rules.refresh} />
+      {adviceFor(statements, hasStandbys).map(({ text, remedy, filter }) => (
+        <div class="card answer note">
+          <p>
+            {text}
+            <small>{remedy}</small>
+          </p>
+          <a href={`#/statements?${new URLSearchParams({ filter })}`}>Show statements</a>
+        </div>
+      ))}
+    </section>
+  )
+}
+
+export function Problems({ findings }: { findings?: Findings }) {
+  if (!findings?.count) return null
+  return (
+    <section class="card notes" aria-label="Problems">
+      <h2>Problems that bctl doctor finds</h2>
+      {findings.problems.length === 0 && <p class="hint">Log in as an operator to see them.</p>}
+      {findings.problems.map(({ nodes, problem, solution }) => (
+        <p>
+          {nodes.length > 0 && `Node ${nodes.join(', ')}: `}
+          {problem}
+          <small>
+            Solution: <code>{solution}</code>
+          </small>
+        </p>
+      ))}
+    </section>
+  )
+}

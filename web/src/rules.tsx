@@ -1,0 +1,115 @@
+// Rules for statements: the form that creates one, and the list.
+import { useState } from 'preact/hooks'
+import { ActionButton } from './action'
+import { type ActionResult, post, type Rule, type Statement } from './api'
+import { number, time } from './format'
+
+interface Effect {
+  label: string
+  /** Label and default of its number. */
+  amount?: [string, number]
+  body: (amount: number) => object
+}
+
+const EFFECTS: Effect[] = [
+  { label: 'Run only a few at once; the others wait', amount: ['At most at once', 2], body: (max_concurrent) => ({ max_concurrent }) },
+  { label: 'Cancel it after a time', amount: ['Milliseconds', 1000], body: (timeout_ms) => ({ timeout_ms }) },
+  { label: 'Use only standbys', body: () => ({ route: 'standby' }) },
+  { label: 'Use only the primary', body: () => ({ route: 'primary' }) },
+  { label: 'Reject it with an error', body: () => ({ reject: true }) },
+]
+
+function RuleFields({ text }: { text: string }) {
+  const [chosen, choose] = useState(0)
+  const amount = EFFECTS[chosen]?.amount
+  return (
+    <>
+      <code class="quote">{text}</code>
+      <div role="radiogroup" aria-label="Effect">
+        {EFFECTS.map(({ label }, at) => (
+          <label class="check">
+            <input type="radio" name="effect" value={at} checked={at === chosen} onChange={() => choose(at)} />
+            {label}
+          </label>
+        ))}
+      </div>
+      <div class="pair">
+        <label>
+          Ends
+          <select name="seconds">
+            <option value="3600">in 1 hour</option>
+            <option value="86400">in 1 day</option>
+            <option value="">when it is removed</option>
+          </select>
+        </label>
+        {amount && (
+          <label key={chosen}>
+            {amount[0]}
+            <input type="number" name="amount" min="1" required defaultValue={amount[1]} />
+          </label>
+        )}
+      </div>
+      <label class="check">
+        <input type="checkbox" name="count" />
+        Try it first: only count the matching calls
+      </label>
+    </>
+  )
+}
+
+export function LimitButton({ statement, rules, onDone }: { statement: Statement; rules: Rule[]; onDone: () => void }) {
+  const old = rules.find((rule) => rule.name === statement.fingerprint)
+  const run = (fields: FormData) =>
+    post<ActionResult>('statements/rules', {
+      statement: statement.fingerprint,
+      ...EFFECTS[Number(fields.get('effect'))]?.body(Number(fields.get('amount'))),
+      count_only: fields.has('count'),
+      expires_in_seconds: Number(fields.get('seconds')) || undefined,
+    })
+  const about = `The rule applies to all users and databases, whatever the values are.${old ? ` It replaces the rule "${old.actions}".` : ''}`
+  const fields = <RuleFields text={statement.text} />
+  return <ActionButton label="Limit" action={{ title: 'Limit this statement', about, button: 'Apply rule', fields, run, onDone }} />
+}
+
+export function RuleBadge({ rule }: { rule: Rule }) {
+  return <span class={rule.count_only ? 'state' : 'state warn'}>{rule.count_only ? `only counts: ${rule.actions}` : rule.actions}</span>
+}
+
+interface RuleListProps {
+  rules: Rule[]
+  statements: Statement[]
+  mayChange: boolean
+  onDone: () => void
+}
+
+export function RuleList({ rules, statements, mayChange, onDone }: RuleListProps) {
+  if (rules.length === 0) return null
+  return (
+    <section class="card notes" aria-label="Rules">
+      <h2>Rules</h2>
+      {rules.map((rule) => (
+        <div class="note" key={rule.name}>
+          <div class="statement">
+            <code>{(rule.fingerprint && statements.find((one) => one.fingerprint === rule.fingerprint)?.text) || rule.name}</code>
+            <small>
+              <RuleBadge rule={rule} /> {number(rule.matched)} matched · {rule.running} running · {rule.waiting} waiting ·{' '}
+              {[rule.expires_at && `ends ${time(rule.expires_at)}`, rule.conditions, rule.reason].filter(Boolean).join(' · ')}
+            </small>
+          </div>
+          {mayChange && (
+            <ActionButton
+              label="Remove"
+              action={{
+                title: 'Remove this rule?',
+                about: `"${rule.actions}" no longer applies to ${rule.conditions}.`,
+                button: 'Remove rule',
+                run: () => post('statements/rules/drop', { name: rule.name }),
+                onDone,
+              }}
+            />
+          )}
+        </div>
+      ))}
+    </section>
+  )
+}

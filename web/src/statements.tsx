@@ -1,0 +1,217 @@
+// Statements by fingerprint: which one loads the cluster, and the button that limits it.
+import { Fragment } from 'preact'
+import { useRef, useState } from 'preact/hooks'
+import { ADVICE, causeText } from './advice'
+import type { Cause, History, Rule, Statement } from './api'
+import { Chart, line } from './chart'
+import { millis, number, percent, plural, sum } from './format'
+import { usePolled } from './live'
+import { LimitButton, RuleBadge, RuleList } from './rules'
+
+const FIRST_ROWS = 50
+
+/** Longer texts may not fit into their row. */
+const SHORT_TEXT = 60
+
+/** Shortens a long list of columns, which would hide the table and the conditions. */
+const abridged = (text: string) => text.replace(/(?<=^SELECT ).*?(?= FROM )/is, (list) => (list.length > SHORT_TEXT ? `${list.slice(0, 30)}…` : list))
+
+/** Number of measurements that contain statements, and of those that count as the present. */
+const KEPT = 180
+const RECENT = 3
+
+export interface Row extends Statement {
+  key: string
+  /** Share of the recent time on the servers; undefined if it was not among the busiest statements. */
+  share?: number
+}
+
+/** Title, value and format of each column. */
+const COLUMNS: [string, (row: Row) => number | null | undefined, (value: number) => string][] = [
+  ['Load now', (row) => row.share, percent],
+  ['Total time', (row) => row.total_ms, millis],
+  ['Calls', (row) => row.calls, number],
+  ['p99', (row) => row.p99_ms, millis],
+  ['Waited', (row) => row.wait_ms, millis],
+  ['Errors', (row) => row.errors, number],
+]
+
+/** Returns the statements with their share of the load, the busiest first. */
+export function rowsOf(statements: Statement[], history: History | undefined): Row[] {
+  const recent = history?.busiest.slice(-RECENT).flat() ?? []
+  const total = sum(recent, (one) => one.load)
+  const rows = statements.map((statement) => {
+    const key = `${statement.fingerprint ?? ''} ${statement.user}@${statement.database}`
+    const own = recent.filter((one) => one.statement === key)
+    return { ...statement, key, share: own.length > 0 && total > 0 ? sum(own, (one) => one.load) / total : undefined }
+  })
+  return rows.sort((one, other) => (other.share ?? -1) - (one.share ?? -1))
+}
+
+function seriesOf(row: Row, history: History | undefined, field: 'load' | 'calls'): number[] {
+  return history?.busiest.slice(-KEPT).map((all) => all.find((one) => one.statement === row.key)?.[field] ?? 0) ?? []
+}
+
+function matches(row: Row, filter: string): boolean {
+  const causes = [row.route, row.pin].map((cause) => cause && causeText(cause))
+  return [row.key, row.text, ...causes].join(' ').toLowerCase().includes(filter.trim().toLowerCase())
+}
+
+export function StatementsPage({ history, query, mayChange }: { history?: History; query: URLSearchParams; mayChange: boolean }) {
+  const { data, error } = usePolled<{ statements: Statement[] }>('statements', 5)
+  const polled = usePolled<{ rules: Rule[] }>('statements/rules', 2)
+  const [filter, setFilter] = useState(query.get('filter') ?? '')
+  if (data === undefined) return <p class="empty">{error ?? 'Loading …'}</p>
+  const rows = rowsOf(data.statements, history).filter((row) => matches(row, filter))
+  const shared = { rules: polled.data?.rules ?? [], mayChange, onDone: polled.refresh }
+  return (
+    <>
+      <h1>Which statement loads the cluster?</h1>
+      {polled.error && <p class="banner bad">The rules are unknown: {polled.error}</p>}
+      <RuleList statements={data.statements} {...shared} />
+      <div class="bar">
+        <input type="search" placeholder="Text, user, database …" aria-label="Filter statements" value={filter} onInput={(event) => setFilter(event.currentTarget.value)} />
+        <p>
+          {plural(rows.length, 'statement')}
+          {!mayChange && ' · log in as an operator to limit one'}
+        </p>
+      </div>
+      <StatementTable rows={rows} history={history} {...shared} />
+      <p class="hint">
+        Load compares the 20 busiest statements of the last 15 s. Other figures count since the start. A call counts when it ends:{' '}
+        <a href="#/sessions">Sessions</a> shows the running ones.
+      </p>
+    </>
+  )
+}
+
+interface StatementTableProps {
+  rows: Row[]
+  history?: History
+  rules: Rule[]
+  mayChange: boolean
+  onDone: () => void
+}
+
+export function StatementTable({ rows, history, rules, mayChange, onDone }: StatementTableProps) {
+  const [column, sortBy] = useState(0)
+  const [opened, open] = useState<string>()
+  const [isComplete, setComplete] = useState(false)
+  // Rows keep their places under the pointer, so that a click hits the intended one.
+  const body = useRef<HTMLTableSectionElement>(null)
+  const places = useRef(new Map<string, number>())
+  const isHeld = matchMedia('(hover: hover)').matches && body.current?.querySelector('.actions:hover')
+  const rank = (row: Row) => (isHeld ? (places.current.get(row.key) ?? rows.length) : -(COLUMNS[column]?.[1](row) ?? -1))
+  const shown = rows.toSorted((one, other) => rank(one) - rank(other)).slice(0, isComplete ? undefined : FIRST_ROWS)
+  places.current = new Map(shown.map((row, at) => [row.key, at]))
+  const peak = Math.max(0.001, ...(history?.busiest.slice(-KEPT).map((all) => all[0]?.load ?? 0) ?? []))
+  const kind = (at: number) => (at === column ? 'number sorted' : 'number wide')
+  if (rows.length === 0) return <p class="empty">No statements.</p>
+  return (
+    <div class="card list">
+      <table class="statements">
+        <thead>
+          <tr>
+            <th scope="col">Statement</th>
+            <th scope="col" class="wide">
+              History
+            </th>
+            {COLUMNS.map(([title], at) => (
+              <th scope="col" class={kind(at)} aria-sort={at === column ? 'descending' : undefined}>
+                <button type="button" class="text" onClick={() => sortBy(at)}>
+                  {title}
+                </button>
+              </th>
+            ))}
+            <td />
+          </tr>
+        </thead>
+        <tbody ref={body}>
+          {shown.map((row) => (
+            <Fragment key={row.key}>
+              <tr>
+                <td class="statement">
+                  <button type="button" class="text" aria-expanded={opened === row.key} onClick={() => open(opened === row.key ? undefined : row.key)}>
+                    <code>{abridged(row.text) || row.fingerprint}</code>
+                  </button>
+                  <Origin row={row} rules={rules} />
+                </td>
+                <td class="wide">
+                  <Sparkline values={seriesOf(row, history, 'load')} peak={peak} />
+                </td>
+                {COLUMNS.map(([, value, format], at) => (
+                  <td class={kind(at)}>{value(row) == null ? '–' : format(value(row) as number)}</td>
+                ))}
+                <td class="actions">{mayChange && row.fingerprint && <LimitButton statement={row} rules={rules} onDone={onDone} />}</td>
+              </tr>
+              {opened === row.key && <Details row={row} history={history} />}
+            </Fragment>
+          ))}
+        </tbody>
+      </table>
+      {shown.length < rows.length && (
+        <button type="button" onClick={() => setComplete(true)}>
+          Show all {plural(rows.length, 'statement')}
+        </button>
+      )}
+    </div>
+  )
+}
+
+function Origin({ row, rules }: { row: Row; rules: Rule[] }) {
+  if (row.fingerprint === null) return <small>the sum of all rare statements</small>
+  const applies = (rule: Rule) => rule.fingerprint === row.fingerprint && (rule.user ?? row.user) === row.user && (rule.database ?? row.database) === row.database
+  return (
+    <small>
+      {row.user}@{row.database} {rules.filter(applies).map((rule) => <RuleBadge rule={rule} />)}
+    </small>
+  )
+}
+
+/** All rows have the same `peak`, so that their areas can be compared. */
+function Sparkline({ values, peak }: { values: number[]; peak: number }) {
+  const steps = values.map((value) => `V${(1 - value / peak).toFixed(2)}h1`).join('')
+  return (
+    <svg class="spark" viewBox={`0 0 ${values.length} 1`} preserveAspectRatio="none" aria-hidden="true">
+      <path d={`M0 1${steps}V1z`} />
+    </svg>
+  )
+}
+
+function Details({ row, history }: { row: Row; history?: History }) {
+  const share = (calls: number) => percent(calls / Math.max(1, row.calls))
+  const because = (cause: Cause | null) => cause && `${share(cause.calls)} of the calls: ${causeText(cause)}.`
+  const facts = {
+    Duration: `median ${millis(row.p50_ms)} · p95 ${millis(row.p95_ms)} · p99 ${millis(row.p99_ms)}`,
+    Calls: `${number(row.calls)} with ${plural(row.rows, 'row')} · ${share(row.cache_hits)} from the cache · ${share(row.batched)} in batches`,
+    Nodes: row.nodes.map(({ node, calls }) => `${share(calls)} on node ${node}`).join(' · '),
+    'On primary': row.is_read && row.route && `${because(row.route)} ${ADVICE[row.route.name] ?? ''}`,
+    Pins: because(row.pin),
+    'Not batched': because(row.obstacle),
+    Fingerprint: row.fingerprint,
+  }
+  const chart = { times: history?.at.slice(-KEPT) ?? [], format: number, isSmall: true }
+  return (
+    <tr>
+      <td colSpan={COLUMNS.length + 3}>
+        <section class="details">
+          {row.text.length > SHORT_TEXT && <code class="quote">{row.text}</code>}
+          <div class="tiles">
+            <Chart title="Calls per second" lines={line(seriesOf(row, history, 'calls'))} {...chart} />
+            <Chart title="Busy connections" lines={line(seriesOf(row, history, 'load'))} {...chart} />
+          </div>
+          <dl class="facts">
+            {Object.entries(facts)
+              .filter(([, text]) => text)
+              .map(([name, text]) => (
+                <div>
+                  <dt>{name}</dt>
+                  <dd>{text}</dd>
+                </div>
+              ))}
+          </dl>
+        </section>
+      </td>
+    </tr>
+  )
+}
