@@ -48,8 +48,10 @@ impl Replicated {
         if let Some(node) = self.nodes_to_detach.first().copied() {
             return Err(self.servers.wait_for_node(ctx, &self.requests, node));
         }
-        if let Some(blocked) = executed.iter().find(|it| self.state.is_blocked(ctx, &it.query, &it.text)) {
-            return Err(self.state.reject_blocked(ctx, &blocked.query, &blocked.text));
+        if let Some(blocked) =
+            executed.iter().find(|it| self.state.rules(ctx, &it.query, &it.text).is_blocked())
+        {
+            return Err(self.state.rules(ctx, &blocked.query, &blocked.text).reject());
         }
         let queries: Vec<&ParsedQuery> = executed.iter().map(|statement| &*statement.query).collect();
         let begin_error =
@@ -93,7 +95,7 @@ impl Replicated {
             !self.can_run_unchanged(ctx) && queries.iter().any(|query| may_write_unknown_values(query));
         self.plan_snapshot(&mut plan, &queries, read_node, end.is_partial());
         self.create_replicated_request(ctx, batch, end, plan, read_node);
-        executed.iter().for_each(|it| self.state.count_matches(ctx, &it.query, &it.text));
+        executed.iter().for_each(|it| self.state.rules(ctx, &it.query, &it.text).count());
         Ok(())
     }
 

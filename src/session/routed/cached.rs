@@ -90,7 +90,7 @@ impl Routed {
     ) -> Result<Option<Vec<u8>>, Halt> {
         self.cache.stop_recording();
         if self.servers.must_wait_to_begin(ctx, &self.requests, &self.state)
-            || self.state.is_blocked(ctx, query, text)
+            || self.state.rules(ctx, query, text).is_blocked()
             || batch.is_some_and(|(batch, _)| has_time_keyword(batch.bind_parameters()))
         {
             return Ok(None);

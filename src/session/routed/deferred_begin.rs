@@ -43,7 +43,7 @@ impl Routed {
             && self.requests.is_all_answered()
             && !self.requests.is_replaying()
             && !ctx.routes.quirks
-            && !self.state.is_blocked(ctx, query, text);
+            && !self.state.rules(ctx, query, text).is_blocked();
         if !can_defer || !self.defer_begin(ctx, query, options) {
             return false;
         }

@@ -38,14 +38,14 @@ impl Routed {
     ) -> Result<(), Halt> {
         let (mut is_blocked, mut timeout, mut limits) =
             (false, Timeout::default(), SmallVec::<[u64; 4]>::new());
-        for rule in self.state.rules_for(ctx, query, text) {
+        for rule in self.state.rules(ctx, query, text).in_force() {
             is_blocked |= rule.rejects;
             timeout = timeout.shorter(Timeout::from_millis(rule.timeout_ms.try_into().unwrap_or(u32::MAX)));
             limits.extend((rule.max_concurrent > 0).then_some(rule.id));
         }
         if is_blocked {
             self.drain(ctx)?;
-            return Err(self.state.reject_blocked(ctx, query, text));
+            return Err(self.state.rules(ctx, query, text).reject());
         }
         let slot = ctx.client.slot();
         let is_limited = timeout.get().is_some() || !limits.is_empty() || ctx.shared.rules.is_limited(slot);
@@ -67,7 +67,7 @@ impl Routed {
             ctx.shared.rules.add_timeout(slot, timeout);
             self.limits.start_rule_limit(ctx, &self.requests, self.state.status());
         }
-        self.router.demand_route(self.state.route_of_rules(ctx, query, text));
+        self.router.demand_route(self.state.rules(ctx, query, text).route());
         Ok(())
     }
 

@@ -37,7 +37,7 @@ impl Router {
             return Err(question.into());
         }
         let (write_node, class) = (state.write_node(ctx), ctx.shared.class(&query, text));
-        (self.demanded_route, self.rule) = (state.route_of_rules(ctx, &query, text), 0);
+        (self.demanded_route, self.rule) = (state.rules(ctx, &query, text).route(), 0);
         let node = match &explanation.route.target {
             Target::LoadBalanceNode => {
                 self.up_to_date_node(ctx, requests, state, servers, explanation.route.required_commit, class)?

@@ -2,68 +2,78 @@
 
 use super::ServerState;
 use crate::admin::RuleRoute;
-use crate::session::client::Ctx;
+use crate::session::client::{Client, Ctx};
 use crate::session::halt::Halt;
+use crate::session::worker::WorkerState;
 use crate::shm::{CountedFailure, FixedStr, RuleCount, StatementRule};
 use crate::sql::{self, Kind, ParsedQuery, Statement};
 
 /// SQLSTATE of a blocked statement: of the class "operator intervention", and not used by PostgreSQL.
 const BLOCKED_STATEMENT: &str = "57B01";
 
+/// A statement that is compared with the rules.
+#[derive(Clone, Copy)]
+pub(crate) struct RuleMatcher<'a> {
+    state: &'a ServerState,
+    client: &'a Client,
+    shared: &'a WorkerState,
+    query: &'a ParsedQuery,
+    text: &'a [u8],
+}
+
 impl ServerState {
-    /// Returns the rules whose actions apply to the statement.
-    pub(crate) fn rules_for<'a>(
-        &self,
+    /// Compares a statement with the rules.
+    #[inline(always)]
+    pub(crate) fn rules<'a>(
+        &'a self,
         ctx: &'a Ctx<'_>,
-        query: &ParsedQuery,
-        text: &[u8],
-    ) -> impl Iterator<Item = &'a StatementRule> {
-        ctx.shared
-            .rules
-            .all()
-            .iter()
-            .filter(move |rule| !rule.only_counts && self.matches(ctx, rule, query, text))
+        query: &'a ParsedQuery,
+        text: &'a [u8],
+    ) -> RuleMatcher<'a> {
+        RuleMatcher { state: self, client: ctx.client, shared: ctx.shared, query, text }
+    }
+}
+
+impl<'a> RuleMatcher<'a> {
+    /// Returns the rules whose actions apply to the statement.
+    pub(crate) fn in_force(self) -> impl Iterator<Item = &'a StatementRule> {
+        self.shared.rules.all().iter().filter(move |rule| !rule.only_counts && self.matches(rule))
     }
 
     /// Returns the nodes that rules demand for a read. The primary wins, since it can serve all.
-    pub(crate) fn route_of_rules(
-        &self,
-        ctx: &Ctx<'_>,
-        query: &ParsedQuery,
-        text: &[u8],
-    ) -> Option<RuleRoute> {
-        self.rules_for(ctx, query, text).filter_map(RuleRoute::of).min()
+    pub(crate) fn route(self) -> Option<RuleRoute> {
+        self.in_force().filter_map(RuleRoute::of).min()
     }
 
     /// True if a rule rejects the statement.
     #[inline]
-    pub(crate) fn is_blocked(&self, ctx: &Ctx<'_>, query: &ParsedQuery, text: &[u8]) -> bool {
-        self.rules_for(ctx, query, text).any(|rule| rule.rejects)
+    pub(crate) fn is_blocked(self) -> bool {
+        self.in_force().any(|rule| rule.rejects)
     }
 
     /// Returns the error for a blocked statement, and counts it.
-    pub(crate) fn reject_blocked(&self, ctx: &Ctx<'_>, query: &ParsedQuery, text: &[u8]) -> Halt {
-        self.count_matches(ctx, query, text);
-        let text = match self.rules_for(ctx, query, text).find(|rule| rule.rejects && !rule.reason.is_empty())
-        {
+    pub(crate) fn reject(self) -> Halt {
+        self.count();
+        let text = match self.in_force().find(|rule| rule.rejects && !rule.reason.is_empty()) {
             Some(rule) => format!("this statement is blocked by an operator: {}", rule.reason),
             None => "this statement is blocked by an operator".to_owned(),
         };
-        ctx.shared.segment.count_failure(CountedFailure::BlockedStatement);
+        self.shared.segment.count_failure(CountedFailure::BlockedStatement);
         crate::log!(Log, "{text}");
         Halt::reject(BLOCKED_STATEMENT, text)
     }
 
     /// Counts a statement that is executed or rejected.
     #[inline]
-    pub(crate) fn count_matches(&self, ctx: &Ctx<'_>, query: &ParsedQuery, text: &[u8]) {
-        for rule in ctx.shared.rules.all().iter().filter(|rule| self.matches(ctx, rule, query, text)) {
-            ctx.shared.rules.count(rule.id, RuleCount::Matched, 1);
+    pub(crate) fn count(self) {
+        for rule in self.shared.rules.all().iter().filter(|rule| self.matches(rule)) {
+            self.shared.rules.count(rule.id, RuleCount::Matched, 1);
         }
     }
 
     #[cold]
-    fn matches(&self, ctx: &Ctx<'_>, rule: &StatementRule, query: &ParsedQuery, text: &[u8]) -> bool {
+    fn matches(self, rule: &StatementRule) -> bool {
+        let RuleMatcher { state, client, query, text, .. } = self;
         let is = |wanted: &FixedStr<64>, name: &[u8]| wanted.is_empty() || wanted.as_str().as_bytes() == name;
         // A session must be able to release its locks.
         let is_exempt = |it: &Statement| it.kind.ends_transaction() || matches!(it.kind, Kind::Begin(_));
@@ -72,9 +82,9 @@ impl ServerState {
             fingerprint => fingerprint == query.fingerprint(text).key,
         };
         is_statement
-            && is(&rule.user, ctx.client.user().as_bytes())
-            && is(&rule.database, ctx.client.key().database.as_bytes())
-            && is(&rule.application, self.parameters().get("application_name").unwrap_or_default())
+            && is(&rule.user, client.user().as_bytes())
+            && is(&rule.database, client.key().database.as_bytes())
+            && is(&rule.application, state.parameters().get("application_name").unwrap_or_default())
             && rule.tag.as_str().split_once('=').is_none_or(|(key, value)| has_tag(text, key, value))
     }
 }
