@@ -1,9 +1,10 @@
 //! The console database `pgbouncer`: columns, types, tags and errors are those of a real pgbouncer.
 
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use crate::harness::balancer::Conf;
 use crate::harness::message::{Message, Reply};
+use crate::harness::pgbouncer::Pgbouncer;
 use crate::harness::{Balancer, Client, Cluster, ConnectTarget, ports, shared, tools, wait};
 
 const HBA: &str = "local all all trust\nhost all all all trust\n";
@@ -19,48 +20,13 @@ pub(super) fn console(balancer: &Balancer, user: &str) -> Client {
     Client::connect(&balancer.target("pgbouncer").with_user(user))
 }
 
-/// A real pgbouncer, killed when dropped.
-struct Pgbouncer {
-    child: Child,
-    port: u16,
-    _dir: tempfile::TempDir,
-}
-
-impl Pgbouncer {
-    fn start(cluster: &Cluster) -> Pgbouncer {
-        let (dir, port) = (tempfile::tempdir().unwrap(), ports::free());
-        let path = dir.path().join("pgbouncer.ini");
-        let server = cluster.primary().port;
-        let text = format!(
-            "[databases]\n* = host=127.0.0.1 port={server}\n[pgbouncer]\nlisten_addr = 127.0.0.1\n\
-             listen_port = {port}\nunix_socket_dir =\nauth_type = any\nadmin_users = boss\nstats_users = stats\n\
-             ignore_startup_parameters = extra_float_digits\n"
-        );
-        std::fs::write(&path, text).unwrap();
-        // pgbouncer refuses to run as root.
-        std::os::unix::fs::chown(dir.path(), Some(65_534), None).unwrap_or(());
-        let mut command = Command::new("/usr/sbin/pgbouncer");
-        if nix::unistd::Uid::effective().is_root() {
-            command.arg("-u").arg("nobody");
-        }
-        let child = command.arg(&path).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
-        crate::harness::tier::require_interop();
-        let child = child.expect("pgbouncer; run scripts/need interop");
-        wait::until_true("pgbouncer to listen", || std::net::TcpStream::connect(("127.0.0.1", port)).is_ok());
-        Pgbouncer { child, port, _dir: dir }
-    }
-
-    fn console(&self) -> Client {
-        let (host, user, database) = ("127.0.0.1".to_owned(), "boss".to_owned(), "pgbouncer".to_owned());
-        Client::connect(&ConnectTarget { host, port: self.port, user, database })
-    }
-}
-
-impl Drop for Pgbouncer {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
+fn start_pgbouncer() -> Pgbouncer {
+    let text = format!(
+        "[databases]\n* = host=127.0.0.1 port={}\n[pgbouncer]\nauth_type = any\nadmin_users = boss\n\
+         stats_users = stats\nignore_startup_parameters = extra_float_digits",
+        shared().primary().port
+    );
+    Pgbouncer::start("/usr/sbin/pgbouncer".as_ref(), &text, &[])
 }
 
 /// Returns the columns with their types.
@@ -284,7 +250,7 @@ mod interop {
 
     #[test]
     fn reports_have_columns_of_pgbouncer() {
-        let (bouncer, balancer) = (Pgbouncer::start(shared()), start(|conf| conf));
+        let (bouncer, balancer) = (start_pgbouncer(), start(|conf| conf));
         let (mut theirs, mut ours) = (bouncer.console(), console(&balancer, "boss"));
         for name in ["client_encoding", "DateStyle", "is_superuser", "standard_conforming_strings"] {
             assert_eq!(ours.parameters.get(name), theirs.parameters.get(name), "{name}");
@@ -325,7 +291,7 @@ mod interop {
 
     #[test]
     fn commands_are_answered_as_by_pgbouncer() {
-        let (bouncer, balancer) = (Pgbouncer::start(shared()), start(|conf| conf));
+        let (bouncer, balancer) = (start_pgbouncer(), start(|conf| conf));
         let (mut theirs, mut ours) = (bouncer.console(), console(&balancer, "boss"));
         for command in [
             "SHOW HELP",
@@ -349,7 +315,7 @@ mod interop {
 
     #[test]
     fn exporter_finds_all_metrics_of_pgbouncer() {
-        let (bouncer, balancer) = (Pgbouncer::start(shared()), start(|conf| conf));
+        let (bouncer, balancer) = (start_pgbouncer(), start(|conf| conf));
         let target = balancer.target("pgbouncer").with_user("stats");
         let theirs = exported_metrics(&ConnectTarget { port: bouncer.port, ..target.clone() });
         let ours = exported_metrics(&target);

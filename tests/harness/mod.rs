@@ -24,6 +24,7 @@ pub(crate) mod node_log;
 pub(crate) mod pam;
 pub(crate) mod patroni;
 pub(crate) mod pcp;
+pub(crate) mod pgbouncer;
 pub(crate) mod ports;
 pub(crate) mod process;
 pub(crate) mod prometheus;

@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 
 use nix::sys::signal::{Signal, kill};
@@ -114,6 +114,16 @@ impl Running {
         cluster.on_primary("postgres", &format!("ALTER ROLE postgres PASSWORD '{CLIENT_PASSWORD}'"));
         grant(cluster);
         site.init(PASSWORD, &arguments).succeeded();
+        site.start()
+    }
+
+    /// Runs `--migrate`, and starts the program with the files in this subdirectory of the result.
+    pub(crate) fn after_migration(source: &Path, subdirectory: &str) -> Running {
+        let site = Site::new();
+        let (mut command, result) = (process::as_server_user(&site.program), site.dir.path().join("result"));
+        tools::run(command.arg("-f").arg(result.join("pgbalancer.conf")).arg("--migrate").arg(source))
+            .succeeded();
+        std::fs::rename(result.join(subdirectory), site.path("")).unwrap();
         site.start()
     }
 
@@ -348,15 +358,13 @@ fn init_asks_for_the_promoter_and_checks_it() {
 
 #[test]
 fn only_server_of_pgbouncer_is_used_after_its_restart() {
-    let (cluster, site) = (Cluster::without_standbys(), Site::new());
-    let (ini, port) = (site.dir.path().join("pgbouncer.ini"), cluster.primary().port);
+    let (cluster, dir) = (Cluster::without_standbys(), process::server_dir("ini"));
+    let (ini, port) = (dir.path().join("pgbouncer.ini"), cluster.primary().port);
     let text = format!(
-        "[databases]\n* = host=127.0.0.1 port={port}\n[pgbouncer]\nlisten_addr = 127.0.0.1\nauth_type = trust"
+        "[databases]\n* = host=127.0.0.1 port={port} user=postgres\n[pgbouncer]\nlisten_addr = 127.0.0.1\nauth_type = any"
     );
     process::write(&ini, text);
-    let mut command = process::as_server_user(&site.program);
-    tools::run(command.arg("-f").arg(site.path("pgbalancer.conf")).arg("--migrate").arg(ini)).succeeded();
-    let running = site.start();
+    let running = Running::after_migration(&ini, "");
     Client::connect(&running.target).query("CREATE TABLE t ()").succeeded();
     cluster.primary().stop();
     assert_eq!(running.try_sql("SELECT count(*) FROM t"), None);

@@ -10,6 +10,7 @@ mod init_script;
 pub(crate) mod leases;
 mod member_channel;
 mod memcached;
+mod migration;
 mod mqtt;
 mod newer_syntax;
 mod pcp;

@@ -14,11 +14,13 @@ mod ident;
 mod ldap_url;
 mod method;
 mod rule;
+mod text;
 mod token;
 
 pub use address::Interface;
 pub use ident::Map;
 pub use method::{DnLookup, Ldap, Method, Pam, Scope, Servers};
+pub use text::{RuleText, quote, split_rules};
 
 /// Origin of a client connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -29,7 +29,7 @@ pub(super) enum User {
     Name(String),
 }
 
-type Include<'a> = &'a mut dyn FnMut(&str) -> io::Result<String>;
+pub(super) type Include<'a> = &'a mut dyn FnMut(&str) -> io::Result<String>;
 
 /// Fields of a line, taken from the front.
 struct Fields<'a> {
@@ -70,7 +70,7 @@ pub(super) fn parse(line: u32, fields: &[Field], include: Include<'_>) -> Result
     Ok(Rule { line, method, connection, databases, users })
 }
 
-fn list<T>(
+pub(super) fn list<T>(
     field: &Field,
     include: Include<'_>,
     read: fn(&Token) -> Result<T, String>,

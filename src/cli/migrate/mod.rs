@@ -1,20 +1,24 @@
 //! `pgbalancer --migrate`: converts the configuration of pgpool-II, pgbouncer or PgCat.
 //!
 //! The file of pgpool-II is printed with current names. The others also have users and passwords: with `-f` all
-//! files are written, otherwise only pgbalancer.conf is printed.
+//! files are written, otherwise only pgbalancer.conf is printed. The result never admits more clients than the source.
 
+mod access;
+mod databases;
 mod ini;
 mod output;
 mod pgbouncer;
 mod pgcat;
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, Write};
 use std::path::Path;
 
 use super::control;
 use super::init::write_files;
-use crate::config;
+use crate::auth::hba;
+use crate::config::{self, Config};
 use crate::supervisor::Launch;
 use crate::types::exit;
 use output::Converted;
@@ -31,7 +35,7 @@ impl Source {
     fn of(text: &str) -> Source {
         let has_section = |name: &str| text.lines().any(|line| line.trim().starts_with(name));
         match () {
-            () if has_section("[pgbouncer]") => Source::Pgbouncer,
+            () if has_section("[pgbouncer]") || has_section("[databases]") => Source::Pgbouncer,
             () if has_section("[general]") || has_section("[pools.") => Source::PgCat,
             () => Source::PgPool,
         }
@@ -46,15 +50,39 @@ pub(super) fn run(path: &Path, target: Option<&Launch>) -> u8 {
         Source::Pgbouncer => pgbouncer::convert(&text, path, &|path| fs::read_to_string(path)),
         Source::PgCat => pgcat::convert(&text),
     };
-    let converted = match converted.and_then(|converted| check(converted, path)) {
-        Ok(converted) => converted,
+    let clusters = match converted.and_then(|clusters| check(clusters, path)) {
+        Ok(clusters) => clusters,
         Err(text) => {
-            eprintln!("{text}\nnothing was written");
+            eprintln!("{text}\nnothing was written: change or remove these settings in a copy of the file");
             return exit::FATAL;
         }
     };
-    converted.notes.iter().for_each(|note| eprintln!("{note}"));
-    let Some(launch) = target else { return print(&converted) };
+    let notes: BTreeSet<_> = clusters.iter().flat_map(|converted| &converted.notes).collect();
+    notes.iter().for_each(|note| eprintln!("{note}"));
+    match (clusters.as_slice(), target) {
+        ([converted], None) => print(converted),
+        ([converted], Some(launch)) => write(converted, launch),
+        (_, Some(launch)) => {
+            let codes =
+                (1..).zip(&clusters).map(|(number, it)| write(it, &launch_of_cluster(launch, number)));
+            codes.max().unwrap_or(exit::OK)
+        }
+        (_, None) => {
+            eprintln!("the file has several clusters: use -f NEW_FILE to write a configuration for each");
+            exit::USAGE
+        }
+    }
+}
+
+/// Returns the paths in the subdirectory for one of several clusters.
+fn launch_of_cluster(launch: &Launch, number: usize) -> Launch {
+    let directory = launch.config_path.with_file_name(format!("cluster{number}"));
+    let [config_path, hba_path, pcp_path] = [&launch.config_path, &launch.hba_path, &launch.pcp_path]
+        .map(|path| directory.join(path.file_name().unwrap_or_default()));
+    Launch { config_path, hba_path, pcp_path, ..launch.clone() }
+}
+
+fn write(converted: &Converted, launch: &Launch) -> u8 {
     let files = [
         ("pool_passwd", converted.passwords.as_str()),
         ("pool_hba.conf", converted.hba.as_str()),
@@ -69,20 +97,50 @@ pub(super) fn run(path: &Path, target: Option<&Launch>) -> u8 {
     }
 }
 
-/// Adds a head line and the profile, and notes the values that pgbalancer does not accept.
-fn check(mut converted: Converted, path: &Path) -> Result<Converted, String> {
+/// Completes the configurations, or returns all their errors.
+fn check(mut clusters: Vec<Converted>, path: &Path) -> Result<Vec<Converted>, String> {
+    let has_several = clusters.len() > 1;
+    for (number, converted) in (1..).zip(&mut clusters) {
+        let Some(config) = complete(converted, path).filter(|_| has_several) else { continue };
+        converted.section("Each cluster has its own ports");
+        converted.set_port("pcp_port", config.pcp_port);
+        if !converted.config.contains("\nrest_api_port =") {
+            converted.set_port("rest_api_port", config.rest_api_port);
+        }
+        let names: Vec<_> = config.database_name.own_values().map(|(_, name)| name.as_str()).collect();
+        converted.note(
+            format_args!("cluster{number}"),
+            format_args!("port {} serves {}", config.port, names.join(", ")),
+        );
+    }
+    let errors: BTreeSet<_> =
+        clusters.iter().flat_map(|it| &it.errors).map(|text| format!("error: {text}")).collect();
+    match () {
+        () if clusters.is_empty() => Err("error: the file has no database".to_owned()),
+        () if errors.is_empty() => Ok(clusters),
+        () => Err(Vec::from_iter(errors).join("\n")),
+    }
+}
+
+/// Adds a head line and the profile, and reports the values that pgbalancer does not accept.
+fn complete(converted: &mut Converted, path: &Path) -> Option<Config> {
     converted.config.insert_str(
         0,
         &format!("# Converted from {} by pgbalancer --migrate\nprofile = recommended\n", path.display()),
     );
+    let rules = hba::parse(&converted.hba, "pool_hba.conf", &mut |_| Err(io::ErrorKind::NotFound.into()));
+    converted.errors.extend(rules.err().iter().flatten().map(ToString::to_string));
     let read = |_: &Path| Err(io::ErrorKind::NotFound.into());
     match config::parse_text(&converted.config, Path::new("pgbalancer.conf"), &read) {
         Ok(loaded) => {
             let notes = loaded.notes.iter().filter(|note| note.place.is_some());
             converted.notes.extend(notes.map(ToString::to_string));
-            Ok(converted)
+            Some(loaded.config)
         }
-        Err(rejected) => Err(rejected.lines().collect::<Vec<_>>().join("\n")),
+        Err(rejected) => {
+            converted.errors.extend(rejected.lines());
+            None
+        }
     }
 }
 
@@ -108,15 +166,16 @@ mod tests {
                 Ok("\"pgbouncer\" \"lookup\"\n\"app\" \"secret\"\n".to_owned())
             }
             Some("/etc/pgbouncer/hba.conf") => {
-                Ok("local all all peer\nhost all all 10.0.0.0/8 scram-sha-256\n".to_owned())
+                Ok("hostnossl all all all md5\nhost \"all\",b app,eve 10.0.0.0 255.0.0.0 trust".to_owned())
             }
+            Some("/etc/pgbouncer/odd.conf") => Ok("local all all peer\nhost all all samenet md5".to_owned()),
             _ => Err(io::ErrorKind::NotFound.into()),
         }
     }
 
-    fn bouncer(text: &str) -> Converted {
+    fn bouncer(text: &str) -> Result<Vec<Converted>, String> {
         let path = Path::new("/etc/pgbouncer/pgbouncer.ini");
-        pgbouncer::convert(text, path, &read).and_then(|converted| check(converted, path)).unwrap()
+        pgbouncer::convert(text, path, &read).and_then(|converted| check(converted, path))
     }
 
     fn assert_lines(text: &str, lines: &[&str]) {
@@ -127,11 +186,11 @@ mod tests {
 
     #[test]
     fn pgbouncer_settings_are_converted() {
-        let converted = bouncer(
+        let clusters = bouncer(
             "[databases]
             shop = host=db1 port=5433
-            stock = host=db1 port=5433 dbname=stock pool_size=7
-            old = host=db9 dbname=archive max_db_client_connections=3
+            stock = host=db1 port=5433 dbname=stock pool_size=7 max_db_client_connections=3
+            old = host=db9 dbname=archive user=ann password=AES
             [users]
             app = max_user_client_connections=9 query_timeout=5.5
             [pgbouncer]
@@ -139,7 +198,7 @@ mod tests {
             auth_type = scram-sha-256
             auth_file = userlist.txt
             auth_user = pgbouncer
-            admin_users = admin, ann
+            admin_users = app, ann
             pool_mode = transaction
             max_client_conn = 1000
             query_wait_timeout = 30
@@ -149,20 +208,23 @@ mod tests {
             client_tls_sslmode = require
             client_tls_cert_file = /etc/tls/cert.pem
             client_tls_key_file = /etc/tls/key.pem
-            unheard_of = 1",
-        );
+            disable_pqexec = 0",
+        )
+        .unwrap();
+        let converted = &clusters[0];
         let expected = [
             "backend_hostname0 = 'db1'",
             "backend_port0 = 5433",
             "backend_sslmode0 = prefer",
-            "max_db_client_connections_list = 'old:3'",
+            "max_db_client_connections_list = 'stock:3'",
+            "database_pool_size1 = '7'",
             "max_user_client_connections_list = 'app:9'",
             "listen_addresses = '*'",
             "port = 6432",
             "num_init_children = 2",
             "sessions_per_child = 501",
             "auth_user = 'pgbouncer'",
-            "pgbouncer_admin_users = 'admin, ann'",
+            "pgbouncer_admin_users = 'app'",
             "pool_mode = transaction",
             "failover_wait_timeout = 30s",
             "query_wait_timeout = '30'",
@@ -176,28 +238,54 @@ mod tests {
         assert_lines(&converted.config, &expected);
         assert_eq!(converted.hba, "local all all scram-sha-256\nhostssl all all all scram-sha-256\n");
         assert_eq!(*converted.passwords, "pgbouncer:TEXTlookup\napp:TEXTsecret\n");
-        let notes = converted.notes.join("\n");
-        for part in [
-            "database old: the server db9:5432",
-            "database old, dbname: clients must use the name \"archive\"",
-            "database stock, pool_size: add \"stock:7\" to max_db_connections_list",
-            "unheard_of = 1: unknown setting",
-            "auth_query: runs in the database postgres",
-        ] {
-            assert!(notes.contains(part), "{part} is missing in\n{notes}");
-        }
-        assert_eq!(converted.notes.len(), 5, "{notes}");
+        let expected =
+            ["port = 6433", "pcp_port = 9899", "database_password0 = 'TEXTAES'", "auth_dbname = 'archive'"];
+        assert_lines(&clusters[1].config, &expected);
+        assert_lines(&clusters[1].notes.join("\n"), &["cluster2: port 6433 serves old"]);
     }
 
     #[test]
-    fn pgbouncer_rules_for_clients_are_copied() {
-        let converted = bouncer("[databases]\n* =\n[pgbouncer]\nauth_type = hba\nauth_hba_file = hba.conf");
-        assert_eq!(converted.hba, "# local all all peer\nhost all all 10.0.0.0/8 scram-sha-256\n");
-        assert_lines(
-            &converted.config,
-            &["backend_hostname0 = '/var/run/postgresql'", "sessions_per_child = 101"],
-        );
-        assert!(converted.notes.iter().any(|note| note.contains("hba.conf:1: ")), "{:?}", converted.notes);
+    fn pgbouncer_rules_keep_their_conditions() {
+        for (settings, expected) in [
+            (
+                "hba\nauth_hba_file = hba.conf\nclient_tls_sslmode = require",
+                "hostssl 'all',b 'app' 10.0.0.0 255.0.0.0 trust\nhostssl 'all',b 'app','eve' 10.0.0.0 255.0.0.0 reject\n",
+            ),
+            ("cert", "hostssl all 'app','pgbouncer' all cert\nhostssl all all all reject\n"),
+            ("pam", "local all all pam pamservice=pgbouncer\nhost all all all pam pamservice=pgbouncer\n"),
+        ] {
+            let text = format!(
+                "[databases]\nb =\n[pgbouncer]\nauth_file = userlist.txt\nauth_type = {settings}
+                client_tls_cert_file = c\nclient_tls_key_file = k"
+            );
+            assert_eq!(bouncer(&text).unwrap()[0].hba.replace('"', "'"), expected);
+        }
+    }
+
+    #[test]
+    fn pgbouncer_settings_without_counterpart_are_errors() {
+        for (databases, settings, expected) in [
+            ("", "", "no database"),
+            ("a = timezone=UTC", "", "database a, timezone"),
+            ("a = pool_size=many", "", "database_pool_size0"),
+            ("* = max_db_connections=1", "", "move it"),
+            ("a =", "unheard_of = 1", "unknown setting"),
+            ("a =", "disable_pqexec = 1", "disable_pqexec"),
+            ("a =", "auth_file = none", "auth_file = none"),
+            ("a =", "client_tls_sslmode = verify-ca", "requires a certificate"),
+            ("a =", "auth_type = hba\nauth_hba_file = odd.conf", "odd.conf:1"),
+            ("a =", "auth_type = hba\nauth_hba_file = odd.conf", "odd.conf:2"),
+            ("a = auth_user=x\nb =", "auth_type = hba\nauth_hba_file = hba.conf", "or for none"),
+            ("a = auth_user=x\nb = auth_user=y", "", "the same values"),
+            ("a = user=x", "auth_type = trust\nauth_user = y", "does not run auth_query"),
+            ("* =", "auth_user = y\nauth_query = SELECT * FROM s.f($1)", "set one auth_dbname"),
+            ("* =\nb = host=far", "auth_user = y\nauth_dbname = b", "the same server"),
+            ("a =", "[users]\nann = pool_mode=statement", "user ann, pool_mode"),
+        ] {
+            let text = format!("[databases]\n{databases}\n[pgbouncer]\n{settings}");
+            let error = bouncer(&text).err().unwrap_or_default();
+            assert!(error.contains(expected), "{text}: {error}");
+        }
     }
 
     #[test]
@@ -222,11 +310,16 @@ mod tests {
             [pools.shop.shards.0]
             servers = [['db1', 5432, 'primary'], ['db2', 5432, 'replica']]
             database = 'shop'
-            [pools.far.shards.0]
+            [pools.view]
+            users.0 = { username = 'ann', password = 'own', server_username = 'reader', statement_timeout = 50 }
+            shards.0 = { servers = [['db2', 5432, 'replica']], database = 'shop' }
+            [pools.west.shards.0]
             servers = [['db9', 5432, 'primary']]
             database = 'far'";
         assert_eq!(Source::of(text), Source::PgCat);
-        let converted = check(pgcat::convert(text).unwrap(), Path::new("pgcat.toml")).unwrap();
+        let convert = |text: &str| check(pgcat::convert(text).unwrap(), Path::new("pgcat.toml"));
+        let clusters = convert(text).unwrap();
+        let converted = &clusters[0];
         let expected = [
             "backend_hostname1 = 'db2'",
             "backend_weight0 = 0",
@@ -234,16 +327,26 @@ mod tests {
             "listen_addresses = '*'",
             "connect_timeout = 2s",
             "load_balance_mode = on",
+            "database_pool_size0 = '9'",
+            "database_dbname1 = 'shop'",
+            "database_user1 = 'reader'",
+            "database_read_only1 = on",
             "profile = recommended",
             "pgbouncer_admin_users = 'admin'",
         ];
         assert_lines(&converted.config, &expected);
-        assert_eq!(*converted.passwords, "admin:TEXTtop\napp:TEXTsecret\n");
-        let notes = converted.notes.join("\n");
-        for part in
-            ["pool far: it has other servers", "CONNECTION LIMIT 9", "idle_in_transaction_session_timeout"]
-        {
-            assert!(notes.contains(part), "{part} is missing in\n{notes}");
+        assert_eq!(*converted.passwords, "admin:TEXTtop\napp:TEXTsecret\nann:TEXTown\n");
+        let rules = converted.hba.replace('"', "");
+        let rules: Vec<_> = rules.lines().filter_map(|line| line.strip_prefix("host ")).collect();
+        assert_eq!(rules, ["pgbouncer admin all md5", "shop app all md5", "view ann all md5"]);
+        assert_lines(&clusters[1].config, &["backend_hostname0 = 'db9'", "rest_api_port = 9931"]);
+        for (more, expected) in [
+            ("[plugins.table_access]", "[plugins]"),
+            ("[pools.shop.shards.1]", "no sharding"),
+            ("[pools.shop.users.1]\nusername = 'ann'\npassword = 'other'", "only one password"),
+            ("[pools.shop.users.1]\nusername = 'eve'\nserver_username = 'x'", "server login"),
+        ] {
+            assert!(convert(&format!("{text}\n{more}")).err().unwrap().contains(expected), "{more}");
         }
         assert!(pgcat::convert("[general").is_err());
     }

@@ -1,10 +1,10 @@
-//! Converted configuration: text of the files, and notes on settings without a counterpart.
+//! Converted configuration: text of the files, notes and errors.
 
 use std::fmt::{Display, Write};
 
 use zeroize::Zeroizing;
 
-/// Result of a conversion.
+/// Result of a conversion for one cluster.
 #[derive(Default)]
 pub(super) struct Converted {
     /// pgbalancer.conf.
@@ -15,9 +15,38 @@ pub(super) struct Converted {
     pub(super) passwords: Zeroizing<String>,
     /// What remains to be done by hand, one line each.
     pub(super) notes: Vec<String>,
+    /// Settings that cannot be expressed. With one of them, nothing is written.
+    pub(super) errors: Vec<String>,
+    /// Number of the cluster, from 0.
+    cluster: usize,
 }
 
 impl Converted {
+    pub(super) fn for_cluster(cluster: usize) -> Converted {
+        Converted { cluster, ..Converted::default() }
+    }
+
+    /// Adds a port. Each further cluster gets the next one.
+    pub(super) fn set_port(&mut self, name: &str, first: impl Display) {
+        match first.to_string().parse::<u16>() {
+            Ok(port) => self.set(name, usize::from(port) + self.cluster),
+            Err(_) => self.error(name, format_args!("{first} is not a port")),
+        }
+    }
+
+    /// Adds a rule for all clients to pool_hba.conf.
+    pub(super) fn add_rule(&mut self, database: &str, user: &str, method: &str) {
+        let _ = writeln!(self.hba, "local {database} {user} {method}\nhost {database} {user} all {method}");
+    }
+
+    /// Adds the fixed server user of a row in the table of databases.
+    pub(super) fn set_server_user(&mut self, row: usize, user: &str, password: Option<&str>) {
+        self.set_text(&format!("database_user{row}"), user);
+        if let Some(password) = password {
+            self.set_text(&format!("database_password{row}"), &stored(password));
+        }
+    }
+
     /// Starts a section with a comment.
     pub(super) fn section(&mut self, title: &str) {
         let _ = writeln!(self.config, "\n# {title}");
@@ -35,34 +64,48 @@ impl Converted {
         match (is_plain('\''), is_plain('"')) {
             (true, _) => self.set(name, format_args!("'{value}'")),
             (false, true) => self.set(name, format_args!("\"{value}\"")),
-            (false, false) => self.notes.push(format!("{name}: the value contains both kinds of quotes")),
+            (false, false) => {
+                self.error(name, "the value contains both kinds of quotes, or ends with a backslash")
+            }
         }
     }
 
-    /// Notes a setting that was not converted.
+    /// Reports a setting without which clients would get other rights, limits or results.
+    pub(super) fn error(&mut self, setting: impl Display, text: impl Display) {
+        self.errors.push(format!("{setting}: {text}"));
+    }
+
+    /// Notes a setting that concerns only the operator.
     pub(super) fn note(&mut self, setting: impl Display, text: impl Display) {
         self.notes.push(format!("{setting}: {text}"));
     }
 
     /// Adds a user with a password, MD5 hash or SCRAM verifier.
     pub(super) fn add_user(&mut self, user: &str, password: &str) {
-        let is_hash = password.starts_with("SCRAM-SHA-256$") || is_md5(password);
+        let line = Zeroizing::new(format!("{user}:{}", *stored(password)));
         let is_storable = !user.is_empty()
-            && !user.contains([':', '\n'])
-            && !password.contains('\n')
-            && (is_hash || password.matches(':').count() != 2);
-        let is_known = self.passwords.lines().any(|line| line.split(':').next() == Some(user));
-        match () {
-            () if is_known || password.is_empty() => {}
-            () if !is_storable => {
-                self.note(format_args!("user {user}"), "pool_passwd cannot store this login")
-            }
-            () => {
-                let prefix = if is_hash { "" } else { "TEXT" };
-                let _ = writeln!(self.passwords, "{user}:{prefix}{password}");
-            }
+            && !user.contains(':')
+            && !user.starts_with('#')
+            && !line.contains('\n')
+            && (is_hash(password) || password.matches(':').count() != 2);
+        let known = self.passwords.lines().find(|line| line.split(':').next() == Some(user));
+        match known.map(|known| known == *line) {
+            _ if password.is_empty() => {}
+            Some(true) => {}
+            Some(false) => self.error(format_args!("user {user}"), "a user can have only one password"),
+            None if is_storable => self.passwords.extend([line.as_str(), "\n"]),
+            None => self.error(format_args!("user {user}"), "pool_passwd cannot store this login"),
         }
     }
+}
+
+/// Returns a password in the format of pool_passwd.
+fn stored(password: &str) -> Zeroizing<String> {
+    Zeroizing::new(format!("{}{password}", if is_hash(password) { "" } else { "TEXT" }))
+}
+
+fn is_hash(password: &str) -> bool {
+    password.starts_with("SCRAM-SHA-256$") || is_md5(password)
 }
 
 fn is_md5(password: &str) -> bool {
@@ -81,7 +124,7 @@ mod tests {
         out.set_text("a", "x y");
         out.set_text("b", "it's");
         out.set_text("c", "'\"");
-        assert_eq!((out.config.as_str(), out.notes.len()), ("a = 'x y'\nb = \"it's\"\n", 1));
+        assert_eq!((out.config.as_str(), out.errors.len()), ("a = 'x y'\nb = \"it's\"\n", 1));
         let md5 = format!("md5{}", "a".repeat(32));
         for (user, password) in
             [("ann", "x"), ("ann", "y"), ("bob", &md5), ("c:d", "x"), ("eve", "a:b:c"), ("fay", "")]
@@ -89,6 +132,6 @@ mod tests {
             out.add_user(user, password);
         }
         assert_eq!(*out.passwords, format!("ann:TEXTx\nbob:{md5}\n"));
-        assert_eq!(out.notes.len(), 3);
+        assert_eq!(out.errors.len(), 4);
     }
 }

@@ -1,10 +1,12 @@
 //! Converts pgcat.toml.
 
-use std::fmt::Write;
+use std::collections::BTreeSet;
 
 use toml::{Table, Value};
 
 use super::output::Converted;
+use crate::admin::pgbouncer::CONSOLE;
+use crate::auth::hba::quote;
 
 /// How a setting of the section `general` is converted.
 enum Rule {
@@ -16,7 +18,7 @@ enum Rule {
     Together,
     /// No counterpart needed.
     Needless,
-    /// No counterpart, and the reason or replacement.
+    /// No counterpart and no effect on clients, and the reason or replacement.
     Missing(&'static str),
 }
 
@@ -37,17 +39,14 @@ static GENERAL: &[(&str, Rule)] = {
         ("healthcheck_delay", Needless),
         ("healthcheck_timeout", Millis("health_check_timeout")),
         ("host", Together),
-        (
-            "idle_client_in_transaction_timeout",
-            Missing("set idle_in_transaction_session_timeout in PostgreSQL"),
-        ),
+        ("idle_client_in_transaction_timeout", Millis("idle_transaction_timeout")),
         ("idle_timeout", Millis("connection_life_time")),
         ("log_client_connections", Same("log_connections")),
         ("log_client_disconnections", Same("log_disconnections")),
         ("port", Together),
         ("prepared_statements_cache_size", Needless),
         ("prometheus_exporter_port", Together),
-        ("server_lifetime", Missing("no counterpart; idle_timeout has one")),
+        ("server_lifetime", Millis("server_lifetime")),
         ("server_round_robin", Needless),
         ("server_tls", Together),
         ("shutdown_timeout", Needless),
@@ -65,6 +64,9 @@ static GENERAL: &[(&str, Rule)] = {
 
 /// Settings of a pool that are converted, or that pgbalancer does not need.
 const OF_POOL: &[&str] = &[
+    "auth_query",
+    "auth_query_password",
+    "auth_query_user",
     "cleanup_server_connections",
     "default_role",
     "load_balancing_mode",
@@ -74,9 +76,27 @@ const OF_POOL: &[&str] = &[
     "query_parser_enabled",
     "query_parser_max_length",
     "query_parser_read_write_splitting",
+    "sharding_function",
     "shards",
     "users",
 ];
+
+/// Settings of a user that are converted, or that pgbalancer does not need.
+const OF_USER: &[&str] = &[
+    "auth_type",
+    "min_pool_size",
+    "password",
+    "pool_mode",
+    "pool_size",
+    "server_lifetime",
+    "server_password",
+    "server_username",
+    "statement_timeout",
+    "username",
+];
+
+/// A pool with its name.
+type Pool<'a> = (&'a str, &'a Table);
 
 /// A server with its role.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -86,28 +106,48 @@ struct Server {
     is_primary: bool,
 }
 
-/// Converts the text of a file.
-pub(super) fn convert(text: &str) -> Result<Converted, String> {
+/// Converts the text of a file to one configuration for each cluster.
+pub(super) fn convert(text: &str) -> Result<Vec<Converted>, String> {
     let file: Table = text.parse().map_err(|error: toml::de::Error| error.to_string())?;
-    let mut out = Converted::default();
     let empty = Table::new();
     let general = table(&file, "general").unwrap_or(&empty);
-    let mut pools: Vec<(&str, &Table)> = table(&file, "pools")
+    let pools: Vec<Pool<'_>> = table(&file, "pools")
         .into_iter()
         .flatten()
         .filter_map(|(name, pool)| Some((name.as_str(), pool.as_table()?)))
         .collect();
-    // The others belong to the cluster of the largest pool if they have a server of it.
-    pools.sort_by_key(|(_, pool)| std::cmp::Reverse(pool_servers(pool).len()));
-    servers(general, &pools, &mut out);
-    clients(general, &mut out);
-    logins(general, &pools, &mut out);
-    pooling(&pools, &mut out);
-    other_settings(general, &mut out);
-    for name in file.keys().filter(|name| !matches!(name.as_str(), "general" | "pools")) {
-        out.note(format_args!("[{name}]"), "no counterpart");
+    let convert_cluster = |(number, pools): (usize, Vec<Pool<'_>>)| {
+        let mut out = Converted::for_cluster(number);
+        servers(general, &pools, &mut out);
+        clients(general, &mut out);
+        logins(general, &pools, &mut out);
+        pooling(&pools, &mut out);
+        other_settings(general, &mut out);
+        for name in file.keys().filter(|name| !matches!(name.as_str(), "general" | "pools")) {
+            out.error(format_args!("[{name}]"), "no counterpart");
+        }
+        out
+    };
+    Ok(divide(pools).into_iter().enumerate().map(convert_cluster).collect())
+}
+
+/// Divides pools into clusters. Pools with a common server belong to the same one.
+fn divide(pools: Vec<Pool<'_>>) -> Vec<Vec<Pool<'_>>> {
+    let mut clusters: Vec<Vec<Pool<'_>>> = Vec::new();
+    for pool in pools {
+        let own = pool_servers(pool.1);
+        let related = clusters.extract_if(.., |cluster| {
+            cluster.iter().flat_map(|(_, pool)| pool_servers(pool)).any(|server| own.contains(&server))
+        });
+        let merged = related.flatten().chain([pool]).collect();
+        clusters.push(merged);
     }
-    Ok(out)
+    clusters
+}
+
+/// Returns the users or shards of a pool.
+fn members<'a>(pool: &'a Table, key: &str) -> Vec<&'a Table> {
+    table(pool, key).into_iter().flat_map(Table::values).filter_map(Value::as_table).collect()
 }
 
 fn table<'a>(of: &'a Table, key: &str) -> Option<&'a Table> {
@@ -140,33 +180,20 @@ fn pool_servers(pool: &Table) -> Vec<Server> {
         let is_primary = role.as_str()?.eq_ignore_ascii_case("primary");
         Some(Server { host: host.as_str()?.to_owned(), port: port.as_integer()?, is_primary })
     };
-    let shards = table(pool, "shards").into_iter().flat_map(Table::values).filter_map(Value::as_table);
+    let shards = members(pool, "shards").into_iter();
     shards.filter_map(|shard| shard.get("servers")?.as_array()).flatten().filter_map(server).collect()
 }
 
-/// Writes the servers of the first pool, and those of the others if they belong to the same cluster.
-fn servers(general: &Table, pools: &[(&str, &Table)], out: &mut Converted) {
+fn servers(general: &Table, pools: &[Pool<'_>], out: &mut Converted) {
     out.section("Servers of [pools]; pgbalancer finds the primary");
     let mut known: Vec<Server> = Vec::new();
-    for (name, pool) in pools {
-        let servers = pool_servers(pool);
-        if table(pool, "shards").is_some_and(|shards| shards.len() > 1) {
-            out.note(format_args!("pool {name}"), "pgbalancer has no sharding: start one for each shard");
+    for server in pools.iter().flat_map(|(_, pool)| pool_servers(pool)) {
+        if !known.iter().any(|one| (&one.host, one.port) == (&server.host, server.port)) {
+            known.push(server);
         }
-        let is_same = known.is_empty() || servers.iter().any(|server| known.contains(server));
-        if !is_same {
-            out.note(format_args!("pool {name}"), "it has other servers: start another pgbalancer for them");
-            continue;
-        }
-        for server in servers {
-            if !known.iter().any(|one| (&one.host, one.port) == (&server.host, server.port)) {
-                known.push(server);
-            }
-        }
-        pool_options(name, pool, out);
     }
     if known.is_empty() {
-        out.note("[pools]", "there is no server: set backend_hostname0 and backend_port0");
+        out.error("[pools]", "a pool has no server");
     }
     let reads_on_primary = pools.iter().any(|(_, pool)| is_on(pool, "primary_reads_enabled"));
     let has_standby = known.iter().any(|server| !server.is_primary);
@@ -184,104 +211,134 @@ fn servers(general: &Table, pools: &[(&str, &Table)], out: &mut Converted) {
     }
 }
 
-/// Notes the options of a pool that are not converted.
-fn pool_options(name: &str, pool: &Table, out: &mut Converted) {
-    for key in pool.keys().filter(|key| !OF_POOL.contains(&key.as_str())) {
-        out.note(format_args!("pool {name}, {key}"), "no counterpart for a single pool");
+/// Writes a pool as a row in the table of databases.
+fn database_row(row: usize, (name, pool): Pool<'_>, out: &mut Converted) {
+    let (users, place) = (members(pool, "users"), format!("pool {name}"));
+    let of_users = users.iter().flat_map(|user| user.keys()).filter(|key| !OF_USER.contains(&key.as_str()));
+    for key in pool.keys().filter(|key| !OF_POOL.contains(&key.as_str())).chain(of_users) {
+        out.error(format_args!("{place}, {key}"), "no counterpart for a single pool");
     }
-    for shard in table(pool, "shards").into_iter().flat_map(Table::values).filter_map(Value::as_table) {
-        if let Some(database) = text(shard, "database").filter(|database| *database != name) {
-            out.note(format_args!("pool {name}"), format_args!("clients must use the name \"{database}\""));
+    out.set_text(&format!("database_name{row}"), name);
+    match members(pool, "shards").as_slice() {
+        [shard] if shard.contains_key("mirrors") => out.error(&place, "pgbalancer has no mirrors"),
+        [shard] => out.set_text(&format!("database_dbname{row}"), text(shard, "database").unwrap_or(name)),
+        _ => out.error(&place, "pgbalancer has no sharding: write one pool for each shard"),
+    }
+    let prefers_standbys = text(pool, "default_role") == Some("replica") && !splits_reads(pool);
+    if prefers_standbys || pool_servers(pool).iter().all(|server| !server.is_primary) {
+        out.set(&format!("database_read_only{row}"), "on");
+    }
+    let treatments: BTreeSet<_> = users
+        .iter()
+        .map(|user| {
+            let mode = text(user, "pool_mode").or(text(pool, "pool_mode")).unwrap_or("transaction");
+            (mode.to_ascii_lowercase(), server_login(user))
+        })
+        .collect();
+    if treatments.len() > 1 {
+        out.error(&place, "its users differ in pool_mode or in their server login: write one pool for each");
+    } else if let Some((mode, login)) = treatments.first() {
+        out.set(&format!("database_pool_mode{row}"), mode);
+        login.iter().for_each(|(user, password)| out.set_server_user(row, user, *password));
+    }
+    for (key, parameter, unit) in
+        [("pool_size", "pool_size", ""), ("statement_timeout", "query_timeout", "ms")]
+    {
+        let limits = users.iter().filter_map(|user| user.get(key)?.as_integer());
+        let limits: BTreeSet<_> = limits.collect();
+        if let Some(lowest) = limits.range(1..).next() {
+            out.set_text(&format!("database_{parameter}{row}"), &format!("{lowest}{unit}"));
         }
-        if shard.contains_key("mirrors") {
-            out.note(format_args!("pool {name}, mirrors"), "no counterpart");
+        if limits.len() > 1 {
+            out.note(format_args!("{place}, {key}"), "the lowest limit applies to all users");
         }
     }
+}
+
+/// Returns user and password for the servers, unless they are those of the client.
+fn server_login(user: &Table) -> Option<(&str, Option<&str>)> {
+    let own = (text(user, "username")?, text(user, "password"));
+    let login = (text(user, "server_username").unwrap_or(own.0), text(user, "server_password").or(own.1));
+    (login != own).then_some(login)
+}
+
+fn splits_reads(pool: &Table) -> bool {
+    is_on(pool, "query_parser_enabled") && is_on(pool, "query_parser_read_write_splitting")
 }
 
 fn clients(general: &Table, out: &mut Converted) {
     out.section("Clients");
     let host = text(general, "host").unwrap_or("0.0.0.0");
     out.set_text("listen_addresses", if host == "0.0.0.0" { "*" } else { host });
-    out.set("port", general.get("port").and_then(Value::as_integer).unwrap_or(6432));
+    out.set_port("port", general.get("port").and_then(Value::as_integer).unwrap_or(6432));
     out.set("num_init_children", general.get("worker_threads").and_then(Value::as_integer).unwrap_or(4));
     if general.contains_key("tls_certificate") {
         out.set("ssl", "on");
     }
     if is_on(general, "enable_prometheus_exporter") {
-        out.set_text("rest_api_listen_addresses", "*");
-        out.set(
+        out.note(
+            "enable_prometheus_exporter",
+            "for other hosts set rest_api_listen_addresses, which also opens the REST API",
+        );
+        out.set_port(
             "rest_api_port",
             general.get("prometheus_exporter_port").and_then(Value::as_integer).unwrap_or(9930),
         );
     }
 }
 
-fn logins(general: &Table, pools: &[(&str, &Table)], out: &mut Converted) {
+fn logins(general: &Table, pools: &[Pool<'_>], out: &mut Converted) {
     out.section("Authentication: pool_hba.conf and pool_passwd");
-    let _ = writeln!(out.hba, "local all all md5\nhost all all all md5");
-    let login = |of: &Table, user: &str, password: &str| {
-        Some((text(of, user)?.to_owned(), text(of, password).unwrap_or_default().to_owned()))
-    };
-    if let Some((user, password)) = login(general, "admin_username", "admin_password") {
-        out.add_user(&user, &password);
-        out.set_text("pgbouncer_admin_users", &user);
+    if let Some(user) = text(general, "admin_username") {
+        out.add_user(user, text(general, "admin_password").unwrap_or_default());
+        out.add_rule(CONSOLE, &quote(user), "md5");
+        out.set_text("pgbouncer_admin_users", user);
     }
-    let mut sources = std::iter::once(general).chain(pools.iter().map(|(_, pool)| *pool));
-    let with_query = sources.find(|of| of.contains_key("auth_query"));
-    let mut checker = None;
-    if let Some(of) = with_query
-        && let Some((user, password)) = login(of, "auth_query_user", "auth_query_password")
-    {
-        out.add_user(&user, &password);
-        out.set_text("auth_user", &user);
-        out.set_text("auth_query", text(of, "auth_query").unwrap_or_default());
-        checker = Some(user);
-    } else {
-        out.set_text("auth_query", "");
-    }
-    for (pool, users) in pools.iter().filter_map(|(name, pool)| Some((name, table(pool, "users")?))) {
-        for user in users.values().filter_map(Value::as_table) {
-            let Some((name, password)) = login(user, "username", "password") else { continue };
-            out.add_user(&name, &password);
-            if text(user, "server_username").is_some_and(|server| server != name) {
-                out.note(
-                    format_args!("user {name}, server_username"),
-                    "clients log in to the server as themselves",
-                );
+    let (mut checker, mut lookups, mut looked_up) = (None, BTreeSet::new(), Vec::new());
+    for (database, pool) in pools {
+        for user in members(pool, "users") {
+            let Some(name) = text(user, "username") else { continue };
+            let is_trusted =
+                text(user, "auth_type").is_some_and(|method| method.eq_ignore_ascii_case("trust"));
+            out.add_rule(&quote(database), &quote(name), if is_trusted { "trust" } else { "md5" });
+            if let Some(password) = text(user, "password") {
+                out.add_user(name, password);
+                checker = checker.or(server_login(user).is_none().then_some(name));
+            } else if !is_trusted {
+                let keys = ["auth_query", "auth_query_user", "auth_query_password"];
+                lookups.insert(keys.map(|key| text(pool, key).or(text(general, key))));
+                looked_up.push(name);
             }
-            if let Some(size) = user.get("pool_size") {
-                let text = format!("pool {pool}: use ALTER ROLE \"{name}\" CONNECTION LIMIT {}", shown(size));
-                out.note(format_args!("user {name}, pool_size"), text);
-            }
-            if user.contains_key("statement_timeout") {
-                let text = format!("use ALTER ROLE \"{name}\" SET statement_timeout");
-                out.note(format_args!("user {name}, statement_timeout"), text);
-            }
-            checker.get_or_insert(name);
         }
     }
+    for name in looked_up {
+        if out.passwords.lines().any(|line| line.split(':').next() == Some(name)) {
+            out.error(format_args!("user {name}"), "give it a password in all pools or in none");
+        }
+    }
+    match *Vec::from_iter(lookups) {
+        [] => out.set_text("auth_query", ""),
+        [[Some(query), Some(user), password]] => {
+            out.add_user(user, password.unwrap_or_default());
+            out.set_text("auth_user", user);
+            // PgCat inserts the name into the text.
+            out.set_text("auth_query", &query.replace("'$1'", "$1"));
+            out.note("auth_query", "runs in the database postgres (auth_dbname)");
+            checker = Some(user);
+        }
+        _ => out.error("auth_query", "all users without a password need the same query and auth_query_user"),
+    }
     if let Some(user) = checker {
-        out.set_text("sr_check_user", &user);
+        out.set_text("sr_check_user", user);
         out.note(format_args!("sr_check_user = {user}"), "grant pg_monitor to this user");
     }
 }
 
-fn pooling(pools: &[(&str, &Table)], out: &mut Converted) {
+fn pooling(pools: &[Pool<'_>], out: &mut Converted) {
     out.section("Connection pooling and load balancing");
-    let first = |key: &str| pools.iter().find_map(|(_, pool)| text(pool, key));
-    out.set("pool_mode", first("pool_mode").unwrap_or("transaction"));
-    let splits = |pool: &Table| {
-        is_on(pool, "query_parser_enabled") && is_on(pool, "query_parser_read_write_splitting")
-    };
-    let is_balanced = pools.iter().any(|(_, pool)| splits(pool));
+    let is_balanced = pools.iter().any(|(_, pool)| splits_reads(pool));
     out.set("load_balance_mode", if is_balanced { "on" } else { "off" });
-    if !is_balanced && first("default_role").is_some_and(|role| role == "replica") {
-        out.note(
-            "default_role = replica",
-            "all statements go to the primary: set load_balance_mode = on for reads",
-        );
-    }
+    pools.iter().enumerate().for_each(|(row, pool)| database_row(row, *pool, out));
 }
 
 fn other_settings(general: &Table, out: &mut Converted) {
@@ -298,7 +355,7 @@ fn other_settings(general: &Table, out: &mut Converted) {
             (Some(Rule::Together | Rule::Needless), _) => {}
             (Some(Rule::Missing(hint)), value) => out.note(format_args!("{key} = {}", shown(value)), hint),
             (Some(Rule::Millis(_)) | None, value) => {
-                out.note(format_args!("{key} = {}", shown(value)), "unknown setting or value");
+                out.error(format_args!("{key} = {}", shown(value)), "unknown setting or value");
             }
         }
     }

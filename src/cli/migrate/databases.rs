@@ -1,0 +1,59 @@
+//! The section `databases` of pgbouncer.ini, divided by server.
+
+use std::collections::BTreeMap;
+
+use super::ini::{Ini, parse_options};
+use crate::admin::pgbouncer::CONSOLE;
+
+/// Directory of the servers' sockets in Debian and Red Hat.
+const SOCKET_DIRECTORY: &str = "/var/run/postgresql";
+
+/// A line of the section.
+pub(super) struct Database<'a> {
+    pub(super) name: &'a str,
+    pub(super) options: BTreeMap<String, String>,
+    /// Hosts and port.
+    pub(super) server: (String, String),
+}
+
+impl Database<'_> {
+    /// Returns an option unless it is empty.
+    pub(super) fn option(&self, key: &str) -> Option<&str> {
+        self.options.get(key).map(String::as_str).filter(|value| !value.is_empty())
+    }
+}
+
+/// The part of the file for one configuration.
+pub(super) struct Cluster<'a> {
+    pub(super) server: &'a (String, String),
+    pub(super) databases: Vec<&'a Database<'a>>,
+    /// Databases on other servers.
+    pub(super) foreign: Vec<&'a Database<'a>>,
+}
+
+/// Returns all databases. The last line for a name counts.
+pub(super) fn parse(ini: &Ini) -> Vec<Database<'_>> {
+    // Without a host pgbouncer uses the directory of its own socket.
+    let sockets = ini.get("unix_socket_dir").filter(|dir| !dir.is_empty()).unwrap_or(SOCKET_DIRECTORY);
+    let mut databases: Vec<Database<'_>> = Vec::new();
+    for (name, text) in ini.section("databases").filter(|(name, _)| *name != CONSOLE) {
+        let mut options: BTreeMap<_, _> = parse_options(text).into_iter().collect();
+        let mut take = |key: &str, default: &str| options.remove(key).unwrap_or_else(|| default.to_owned());
+        let server = (take("host", sockets), take("port", "5432"));
+        databases.retain(|database| database.name != name);
+        databases.push(Database { name, options, server });
+    }
+    databases
+}
+
+/// Returns one cluster for each server, in the order of the file.
+pub(super) fn divide<'a>(all: &'a [Database<'a>]) -> Vec<Cluster<'a>> {
+    let mut clusters: Vec<Cluster<'_>> = Vec::new();
+    for Database { server, .. } in all {
+        if clusters.iter().all(|cluster| cluster.server != server) {
+            let (databases, foreign) = all.iter().partition(|database| database.server == *server);
+            clusters.push(Cluster { server, databases, foreign });
+        }
+    }
+    clusters
+}

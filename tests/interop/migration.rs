@@ -1,0 +1,120 @@
+//! After `--migrate`, each login has the same result as through the newest pgbouncer.
+
+use std::collections::BTreeSet;
+
+use crate::harness::pgbouncer::Pgbouncer;
+use crate::harness::{shared, tools};
+use crate::hosts::init::Running;
+
+/// The servers also have the roles `postgres`, `bob` and `password_user`, but not `guest`.
+const USERS: &str = r#""alice" "outdated"
+"alice" "alice_secret"
+"md5_user" "md5_user_secret"
+"scram_user" "scram_user_secret"
+"#;
+
+const RULES: &str = r#"host a alice 127.0.0.1/32 reject
+host a,"all" all 127.0.0.0/8 trust
+host b @names 127.0.0.1/32 password
+host all md5_user,postgres 0.0.0.0/0 md5
+"#;
+
+/// Compares the logins of tests/clients/logins.py. `SERVER` and `OTHER` stand for two addresses.
+/// Returns those that only pgbouncer accepts.
+fn lost_logins(databases: &str, settings: &str, users: &str) -> Vec<String> {
+    let address = |host: &str| format!("host={host} port={}", shared().primary().port);
+    let text = format!(
+        "[databases]\n{databases}\n[pgbouncer]\nauth_file = users\n{settings}\nauth_hba_file = ./rules"
+    );
+    let text = text.replace("SERVER", &address("127.0.0.1")).replace("OTHER", &address("127.1"));
+    let files = [("users", users), ("rules", RULES), ("names", "alice\npassword_user\n")];
+    let bouncer = Pgbouncer::start(&tools::installed("peers/bin/pgbouncer"), &text, &files);
+    let directories: &[_] = if databases.contains("OTHER") { &["cluster1", "cluster2"] } else { &[""] };
+    let migrated: Vec<_> = directories.iter().map(|it| Running::after_migration(&bouncer.ini, it)).collect();
+    let accepted = |ports: Vec<u16>| -> BTreeSet<String> {
+        let mut command = tools::python(&migrated[0].target, "logins.py");
+        let ran = tools::run(command.args(ports.iter().map(u16::to_string))).succeeded();
+        ran.out.lines().map(str::to_owned).collect()
+    };
+    let before = accepted(vec![bouncer.port]);
+    let after = accepted(migrated.iter().map(|it| it.target.port).collect());
+    assert!(!after.is_empty() && after.is_subset(&before), "before: {before:#?}\nafter: {after:#?}");
+    before.difference(&after).cloned().collect()
+}
+
+fn assert_same_logins(databases: &str, settings: &str, users: &str) {
+    assert_eq!(lost_logins(databases, settings, users), [""; 0]);
+}
+
+const ALIASES: &str = "a = SERVER dbname=postgres\nb = SERVER dbname=template1 user=bob";
+
+#[test]
+fn trust_admits_only_known_users() {
+    let users = format!("{USERS}\"bob\" \"\"\n");
+    assert_same_logins(ALIASES, "auth_type = trust\nadmin_users = alice, guest", &users);
+}
+
+#[test]
+fn unlisted_databases_stay_closed() {
+    let databases = "postgres = SERVER pool_size=1\na = SERVER dbname=postgres\na = SERVER dbname=template1";
+    assert_same_logins(databases, "auth_type = md5\nstats_users = md5_user", USERS);
+}
+
+#[test]
+fn forced_users_keep_their_passwords() {
+    let databases = "a = SERVER dbname=postgres user=password_user password=password_user_secret
+        b = SERVER dbname=postgres user=scram_user pool_mode=session connect_query='SELECT ''a'''";
+    let users = format!("{USERS}\"guest\" \"guest_secret\"\n");
+    assert_same_logins(databases, "auth_type = scram-sha-256\npool_mode = transaction", &users);
+}
+
+#[test]
+fn wildcard_keeps_its_database_and_user() {
+    let databases = "* = SERVER dbname=postgres user=bob\ntemplate1 = SERVER";
+    assert_same_logins(databases, "pool_mode = statement", USERS);
+}
+
+#[test]
+fn plain_passwords_are_not_left_to_the_server() {
+    assert_same_logins(ALIASES, "auth_type = plain", USERS);
+}
+
+#[test]
+fn any_needs_a_forced_user() {
+    let lost = lost_logins(ALIASES, "auth_type = any\nadmin_users = alice", "");
+    // pgbouncer opens its console to all users.
+    assert!(lost.iter().all(|it| it.starts_with("pgbouncer ") && !it.contains("alice")), "{lost:#?}");
+}
+
+#[test]
+fn rules_apply_only_to_known_users() {
+    assert_same_logins(&format!("{ALIASES}\n* = SERVER dbname=postgres"), "auth_type = hba", USERS);
+}
+
+#[test]
+fn auth_query_runs_in_an_alias() {
+    let settings = "auth_user = postgres\nauth_dbname = a\nadmin_users = md5_user
+        auth_query = SELECT usename, passwd FROM pg_shadow WHERE usename = $1 AND usename <> 'password_user'";
+    assert_same_logins(ALIASES, settings, "\"postgres\" \"\"\n");
+}
+
+#[test]
+fn auth_user_of_one_database_opens_no_other() {
+    let databases = "all = SERVER dbname=postgres auth_user=postgres\n* = SERVER dbname=template1";
+    let users = "\"postgres\" \"postgres_secret\"\n\"password_user\" \"\"\n";
+    assert_same_logins(databases, "admin_users = md5_user", users);
+}
+
+#[test]
+fn each_server_gets_only_its_names() {
+    assert_same_logins(&format!("{ALIASES}\n* = OTHER dbname=postgres user=alice"), "", USERS);
+}
+
+#[test]
+fn unknown_admin_stays_out_of_the_console() {
+    assert_same_logins(
+        "a = SERVER dbname=postgres user=bob",
+        "auth_type = trust\nadmin_users = postgres",
+        "\"guest\" \"\"\n",
+    );
+}
