@@ -116,8 +116,9 @@ impl<'a> Access<'a> {
 
     /// Writes the users that can log in to the console. Returns false if there are none.
     fn write_console_users(&self, out: &mut Converted) -> bool {
+        // `trust` and `cert` run no `auth_query`, and a rule may have these methods.
         let knows_others = matches!(self.auth_type(), "any" | "pam" | "ldap")
-            || self.auth_type() != "trust"
+            || !matches!(self.auth_type(), "trust" | "cert" | "hba")
                 && self.common("auth_user").and(self.common("auth_dbname")).is_some();
         let mut has_users = false;
         for key in ["admin_users", "stats_users"] {

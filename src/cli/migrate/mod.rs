@@ -237,7 +237,7 @@ mod tests {
         ];
         assert_lines(&converted.config, &expected);
         assert_eq!(converted.hba, "local all all scram-sha-256\nhostssl all all all scram-sha-256\n");
-        assert_eq!(*converted.passwords, "pgbouncer:TEXTlookup\napp:TEXTsecret\n");
+        assert_eq!(*converted.passwords, "app:TEXTsecret\npgbouncer:TEXTlookup\n");
         let expected =
             ["port = 6433", "pcp_port = 9899", "database_password0 = 'TEXTAES'", "auth_dbname = 'archive'"];
         assert_lines(&clusters[1].config, &expected);
@@ -271,6 +271,7 @@ mod tests {
             ("* = max_db_connections=1", "", "move it"),
             ("a =", "unheard_of = 1", "unknown setting"),
             ("a =", "disable_pqexec = 1", "disable_pqexec"),
+            ("a =", "server_tls_protocols = tlsv1.3", "server_tls_protocols"),
             ("a =", "auth_file = none", "auth_file = none"),
             ("a =", "client_tls_sslmode = verify-ca", "requires a certificate"),
             ("a =", "auth_type = hba\nauth_hba_file = odd.conf", "odd.conf:1"),

@@ -23,7 +23,7 @@ enum Rule {
     Needless,
     /// No counterpart and no effect on clients, and the reason or replacement.
     Missing(&'static str),
-    /// No counterpart: an error with this text, unless the setting is off.
+    /// No counterpart: an error with this text, unless the setting is off or has its default.
     Refused(&'static str),
 }
 
@@ -107,9 +107,9 @@ static RULES: &[(&str, Rule)] = {
         ("server_tls13_ciphers", Refused("no counterpart")),
         ("server_tls_ca_file", Together),
         ("server_tls_cert_file", Refused("pgbalancer sends no client certificate to servers")),
-        ("server_tls_ciphers", Needless),
+        ("server_tls_ciphers", Refused("set ssl_ciphers in PostgreSQL")),
         ("server_tls_key_file", Refused("pgbalancer sends no client certificate to servers")),
-        ("server_tls_protocols", Needless),
+        ("server_tls_protocols", Refused("set ssl_min_protocol_version in PostgreSQL")),
         ("server_tls_sslmode", Together),
         ("service_name", Needless),
         ("so_reuseport", Needless),
@@ -335,7 +335,9 @@ fn other_settings(ini: &Ini, out: &mut Converted) {
                 Some((text, None)) => out.error(format_args!("{key} = {text}"), "is not a time in seconds"),
                 None => {}
             },
-            (Rule::Refused(hint), Some(value)) if !matches!(value, "" | "0") => out.error(key, hint),
+            (Rule::Refused(hint), Some(value)) if !matches!(value, "" | "0" | "default" | "secure") => {
+                out.error(key, hint)
+            }
             (Rule::Missing(hint), Some(value)) => out.note(format_args!("{key} = {value}"), hint),
             _ => {}
         }
