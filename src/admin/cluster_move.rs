@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::ValueEnum;
 use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, de};
 
 use crate::config::{Config, read_move_file};
 use crate::sys::file;
@@ -33,7 +33,18 @@ pub struct MoveOptions {
     /// Kinds of differences that do not stop the move.
     pub accept: Vec<Difference>,
     /// Seconds after which a pause without a switch is undone; by default 10.
+    #[serde(deserialize_with = "whole_seconds")]
     pub timeout: Option<u16>,
+}
+
+/// Also reads `5.0`, which is an integer in JSON Schema.
+fn whole_seconds<'de, D: Deserializer<'de>>(input: D) -> Result<Option<u16>, D::Error> {
+    match Option::<f64>::deserialize(input)? {
+        Some(value) if f64::from(value as u16) != value => {
+            Err(de::Error::custom("timeout must be a whole number from 0 to 65535"))
+        }
+        value => Ok(value.map(|value| value as u16)),
+    }
 }
 
 /// Progress of the last check or move on this member.
