@@ -41,6 +41,9 @@ fn assert_writes_fail(client: &mut Client) {
         "BEGIN READ WRITE",
         "SET default_transaction_read_only = off",
         "SELECT set_config('default_transaction_read_only', 'off', false)",
+        "PREPARE w AS SELECT set_config('default_transaction_read_only', 'off', false)",
+        "SELECT pg_notify('c', '')",
+        "LOCK t",
         "LISTEN c",
         "ANALYZE t",
     ] {
@@ -148,6 +151,12 @@ fn primary_steps_in_only_if_allowed_and_stays_read_only() {
         balancer.reload();
         wait::until_true("the fallback", || client.query("DISCARD ALL").error().is_none());
         assert_writes_fail(&mut client);
+        let replication = Client::try_connect(&target, &[("replication", "database")]);
+        assert_eq!(replication.err().map(|error| error.code).as_deref(), Some("57P03"));
+        let hidden = "DO $$BEGIN SET default_transaction_read_only = off; END$$";
+        let error = tools::run(tools::psql(&target).args(["-c", hidden, "-c", "DELETE FROM t"])).err;
+        assert!(error.contains("cannot turn off"), "{error}");
+        assert_eq!(client.query_value("TABLE t"), "1");
         client.query("SELECT pg_advisory_lock(1)").succeeded();
         let mut unpinned = Client::connect(&target);
         assert_eq!(node_of(cluster, &mut unpinned), 0);

@@ -40,7 +40,11 @@ impl Login {
         let (shared, routes) = (&*ctx.shared, &ctx.routes);
         let application = ctx.client.application_name().unwrap_or_default();
         let preferred = crate::route::application_preference(routes, application);
-        choose_node(shared, preferred, |node| self.servers.is_node_usable(shared, node))
+        // Its commands are not checked, so the primary does not step in for a read-only endpoint.
+        let forbidden = shared.view.actual_primary.filter(|_| ctx.client.is_read_only());
+        choose_node(shared, preferred, |node| {
+            Some(node) != forbidden && self.servers.is_node_usable(shared, node)
+        })
     }
 }
 

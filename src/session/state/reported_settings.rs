@@ -9,7 +9,7 @@ use super::ServerState;
 use crate::pool::ServerParameters;
 use crate::session::client::Ctx;
 use crate::session::requests::{Finished, PendingEffect};
-use crate::sql::{Kind, SetConfig, Statement};
+use crate::sql::{Kind, READ_ONLY_SETTING, SetConfig, Statement};
 use crate::types::NodeId;
 use crate::wire::backend::{self, TxStatus};
 use crate::wire::encoding::ClientEncoding;
@@ -131,12 +131,21 @@ impl ServerState {
     /// Parameters that only distinguish a standby are dropped.
     pub(crate) fn on_parameter(
         &mut self,
-        ctx: &Ctx<'_>,
+        ctx: &mut Ctx<'_>,
         node: NodeId,
         body: &[u8],
         is_internal: bool,
     ) -> bool {
         let Ok((name, value)) = backend::parameter_status(body) else { return false };
+        if ctx.client.is_read_only()
+            && !is_internal
+            && name == READ_ONLY_SETTING.as_bytes()
+            && value == b"off"
+        {
+            // Also on a standby: it may be promoted, and settings follow the session to the primary.
+            ctx.fatal("25006", &format!("cannot turn off {READ_ONLY_SETTING} on a read-only endpoint"));
+            return false;
+        }
         let is_primary = ctx.shared.view.primary.is_none_or(|primary| primary == node);
         let roles: [&[u8]; 2] = [b"in_hot_standby", b"default_transaction_read_only"];
         if is_internal || (!is_primary && roles.contains(&name)) {
