@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::harness::pgbouncer::Pgbouncer;
-use crate::harness::{shared, tools};
+use crate::harness::{Client, shared, tools};
 use crate::hosts::init::Running;
 
 /// The servers also have the roles `postgres`, `bob` and `password_user`, but not `guest`.
@@ -22,11 +22,13 @@ host all md5_user,postgres 0.0.0.0/0 md5
 /// Compares the logins of tests/clients/logins.py. `SERVER` and `OTHER` stand for two addresses.
 /// Returns those that only pgbouncer accepts.
 fn lost_logins(databases: &str, settings: &str, users: &str) -> Vec<String> {
+    let sockets =
+        Client::connect(&shared().target(0, "postgres")).query_value("SHOW unix_socket_directories");
     let address = |host: &str| format!("host={host} port={}", shared().primary().port);
     let text = format!(
         "[databases]\n{databases}\n[pgbouncer]\nauth_file = users\n{settings}\nauth_hba_file = ./rules"
     );
-    let text = text.replace("SERVER", &address("127.0.0.1")).replace("OTHER", &address("127.1"));
+    let text = text.replace("SERVER", &address("127.0.0.1")).replace("OTHER", &address(&sockets));
     let files = [("users", users), ("rules", RULES), ("names", "alice\npassword_user\n")];
     let bouncer = Pgbouncer::start(&tools::installed("peers/bin/pgbouncer"), &text, &files);
     let directories: &[_] = if databases.contains("OTHER") { &["cluster1", "cluster2"] } else { &[""] };
