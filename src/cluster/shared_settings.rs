@@ -43,7 +43,7 @@ pub type InForce = BTreeMap<Setting, String>;
 pub struct SharedSettings {
     versions: BTreeMap<Setting, Version>,
     in_force: InForce,
-    /// Settings whose last change is not in force here yet.
+    /// Settings with a change that is not applied here yet.
     pending: BTreeSet<Setting>,
     revision: u64,
 }

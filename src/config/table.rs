@@ -27,7 +27,7 @@ macro_rules! parameters {
             pub base_dir: PathBuf,
             /// Number of this watchdog member.
             pub own_member: usize,
-            /// Row of the table of databases whose values have replaced the common ones.
+            /// Row in the table of databases that overrides the common values.
             pub database_row: Option<usize>,
             /// The sessions of some row must see the commits of this one (`read_after_write = global`).
             pub has_commit_readers: bool,

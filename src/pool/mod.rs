@@ -367,8 +367,8 @@ impl Settings {
 
     /// True if the limits for server connections apply to these sessions, which wait for a free connection.
     pub fn has_queue(&self, key: &Key) -> bool {
-        let sizes = self.budget.sizes(&key.database);
-        self.shares(key) || sizes.is_per_session && sizes.max > 0
+        self.shares(key)
+            || matches!(self.budget.sizes(&key.database), PoolSizes { is_per_session: true, max: 1.., .. })
     }
 
     /// Returns how many short statements may run in any case. `need_processors`: they wait for those of local servers.

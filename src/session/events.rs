@@ -47,7 +47,7 @@ impl Session {
         let is_login = matches!(self.kind, SessionKind::Login(_));
         let reason = if self.is_drained(ctx.client, ctx.shared.drained_percent) {
             "pgbalancer is shutting down"
-        } else if ctx.client.is_outdated() && (is_login || self.is_drained(ctx.client, 100)) {
+        } else if ctx.client.is_outdated() && (is_login || self.is_between_transactions(ctx.client)) {
             "the configuration of its database has changed"
         } else {
             return;
@@ -55,12 +55,16 @@ impl Session {
         ctx.fatal("57P01", &format!("terminating connection between transactions because {reason}"));
     }
 
-    /// True if the session is among this percentage of all sessions, and its client has no transaction and awaits nothing.
+    /// True if the session is among this percentage of all sessions, and between transactions.
     #[cold]
     pub(super) fn is_drained(&self, client: &Client, percent: u8) -> bool {
         // The factor spreads consecutive numbers evenly.
-        client.number().wrapping_mul(61) % 100 < u64::from(percent)
-            && client.input().is_empty()
+        client.number().wrapping_mul(61) % 100 < u64::from(percent) && self.is_between_transactions(client)
+    }
+
+    /// True if the client has no transaction and awaits nothing.
+    fn is_between_transactions(&self, client: &Client) -> bool {
+        client.input().is_empty()
             && !client.is_blocked()
             && match &self.kind {
                 SessionKind::Routed(session) => session.is_between_transactions(),

@@ -157,7 +157,7 @@ impl Channel {
         self.find_expired(&mut peers);
     }
 
-    /// Marks the members whose write leases have ended. Without leases, only the list of members ends the wait for one.
+    /// Marks the members with expired write leases. Without leases, only the list of members ends the wait for one.
     fn find_expired(&self, peers: &mut BTreeMap<String, Peer>) {
         let has_lease =
             self.context.borrow().config.needs_write_lease() && self.segment.write_lease().is_valid();

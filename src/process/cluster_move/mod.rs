@@ -34,7 +34,7 @@ struct Mover {
     command: Option<MoveOptions>,
     is_cancelled: bool,
     is_stopping: bool,
-    /// The move whose lock another process has, and since when.
+    /// ID of a move that another process has locked, and the time when that was first seen.
     locked_since: Option<(u64, Instant)>,
 }
 

@@ -158,7 +158,10 @@ impl Routed {
         let is_forced = ctx.config.debug_batches
             && self.may_join_batch(ctx, query, text)
             && self.servers.force_batch(ctx, &self.requests, &self.state, node);
-        if is_forced || self.servers.queue_plain_statement(ctx, &self.state, node, query) {
+        if is_forced {
+            return Err(WaitFor::Connection.into());
+        }
+        if self.servers.queue_plain_statement(ctx, &self.state, node, query) {
             self.offer_for_batch(ctx, query, text);
             return Err(WaitFor::Connection.into());
         }
