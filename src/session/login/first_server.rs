@@ -4,7 +4,7 @@
 //! session of all workers logs in again, and the others wait for its result.
 
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::Login;
 use crate::cluster::view::NodeView;
@@ -16,10 +16,41 @@ use crate::session::worker::WorkerTask;
 use crate::shm::{CountedFailure, QueryHold};
 use crate::types::{NodeId, PoolSlot};
 
-/// Time in which a server notices that a connection was closed.
+/// Time in which a server usually notices that a connection was closed.
 const EXIT_TIME: Duration = Duration::from_millis(500);
 /// Time for which a client waits for room on a server, even with a shorter `failover_wait_timeout`.
 const MIN_WAIT_FOR_ROOM: Duration = Duration::from_secs(3);
+
+/// Whether a server at its connection limit will have room for a new client.
+#[derive(Clone, Copy, Default)]
+pub(super) enum Room {
+    #[default]
+    Unknown,
+    /// A connection that pgbalancer can close counts towards the limit.
+    Taken,
+    /// Until then, the server may still count a connection that was closed.
+    Expected(Instant),
+}
+
+impl Room {
+    /// Records a refusal; returns whether a later attempt may succeed.
+    fn on_refusal(&mut self, is_taken: bool, has_queue: bool, now: Instant) -> bool {
+        let until = match *self {
+            _ if is_taken => {
+                *self = Room::Taken;
+                return true;
+            }
+            // It is unknown when it was closed, and a busy server is slow to end its process.
+            Room::Taken => now + MIN_WAIT_FOR_ROOM,
+            // A shared pool may have closed its only connection a moment ago.
+            Room::Unknown if has_queue => now + EXIT_TIME,
+            Room::Unknown => now,
+            Room::Expected(until) => until,
+        };
+        *self = Room::Expected(until);
+        now < until
+    }
+}
 
 impl Login {
     /// Returns the node for a new client: the primary, or else any other node.
@@ -106,15 +137,11 @@ impl Login {
         let (key, now, has_queue) =
             (Rc::clone(ctx.client.key()), ctx.shared.now, ctx.pool.settings.has_queue(ctx.client.key()));
         if ctx.pool.make_room(ctx.wire, limit, node, &key) {
-            self.filled_limit_at = Some(now);
+            self.room = Room::Taken;
             return ctx.client.wake();
         }
-        // A shared pool may have closed its only connection a moment ago.
-        if ctx.pool.may_get_room(limit, node, &key) || has_queue && self.filled_limit_at.is_none() {
-            self.filled_limit_at = Some(now);
-        }
-        let expects_room = self.filled_limit_at.is_some_and(|at| now < at + EXIT_TIME);
-        if expects_room && self.can_wait_for_room(ctx) {
+        let is_taken = ctx.pool.may_get_room(limit, node, &key);
+        if self.room.on_refusal(is_taken, has_queue, now) && self.can_wait_for_room(ctx) {
             ctx.client.require_login(LoginNeed::WithConnection);
             return match has_queue {
                 true => self.servers.queue_for_connection(ctx, node),
@@ -231,5 +258,19 @@ impl Login {
             let text = format!("failed to authenticate with backend {node}");
             ctx.fatal_with("28000", &text, Some(&failure.text), None);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wait_for_room_begins_when_the_own_connection_is_gone() {
+        let (mut room, start) = (Room::default(), Instant::now());
+        let refusals = [(true, 0), (false, 5), (false, 6), (false, 8)];
+        let waits =
+            refusals.map(|(is_taken, at)| room.on_refusal(is_taken, true, start + Duration::from_secs(at)));
+        assert_eq!(waits, [true, true, true, false]);
     }
 }

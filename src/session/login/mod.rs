@@ -53,8 +53,8 @@ pub(crate) struct Login {
     /// Password or verifier from `auth_query`, until the client is authenticated.
     auth_query_secret: Option<Rc<Secret>>,
 
-    /// When connections of pgbalancer were last found to fill a limit of the server.
-    filled_limit_at: Option<Instant>,
+    /// Whether a full server will have room.
+    room: first_server::Room,
 }
 
 #[derive(Default)]
