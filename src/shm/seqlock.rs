@@ -1,13 +1,16 @@
-//! Seqlock cells: one writer, any number of readers, and no reader waits for a dead writer.
+//! Seqlock cells: one writer, any number of readers, and a dead writer blocks nobody.
 //!
 //! A cell is a version word followed by the words of the value. The version is odd during a write, and stays
-//! odd if the writer dies in it. A reader gives up after a limited number of attempts; the next write, or the
+//! odd if the writer dies in it. A reader gives up after a limited time; the next write, or the
 //! process that reaped the writer, repairs the cell. Each word is atomic.
 #![forbid(unsafe_code)]
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::hint;
 use std::sync::atomic::{AtomicU64, Ordering, fence};
 use std::thread;
+use std::time::Duration;
 
 use super::encoding::{ShmEncode, Source};
 
@@ -18,10 +21,17 @@ const MAX_WORDS: usize = 128;
 /// than needed.
 const FEW_WORDS: usize = 32;
 
-/// Attempts of a reader. A write takes well under a microsecond unless the writer is preempted; yielding lets
-/// it run again.
+/// Attempts of a reader. A write takes well under a microsecond unless the writer is preempted. Yielding does not
+/// help if the writer waits for another processor, so the reader sleeps at last.
 const SPINS: u32 = 64;
-const YIELDS: u32 = 256;
+const YIELDS: u32 = 64;
+const SLEEPS: u32 = 2500;
+const SLEEP_TIME: Duration = Duration::from_micros(200);
+
+thread_local! {
+    /// Versions that this thread has waited for in vain, by the address of their cell. It waits for each only once.
+    static ABANDONED: RefCell<BTreeMap<usize, u64>> = const { RefCell::new(BTreeMap::new()) };
+}
 
 /// Size of a cell of `T` in words.
 pub(super) const fn size<T: ShmEncode>() -> usize {
@@ -156,7 +166,7 @@ fn copy_consistently(
     copy_words: impl Fn(&[AtomicU64], &mut [u64]),
 ) -> bool {
     let Some((version, words)) = cell.split_first() else { return false };
-    for attempt in 0..SPINS + YIELDS {
+    for attempt in 0.. {
         let before = version.load(Ordering::Acquire);
         if before % 2 == 0 {
             copy_words(words, copy);
@@ -165,9 +175,29 @@ fn copy_consistently(
                 return true;
             }
         }
-        if attempt < SPINS { hint::spin_loop() } else { thread::yield_now() }
+        if !wait_for_writer(cell.as_ptr().addr(), before, attempt) {
+            break;
+        }
     }
     false
+}
+
+/// Waits before the next attempt to read a cell; returns false if its writer counts as dead.
+#[cold]
+fn wait_for_writer(address: usize, version: u64, attempt: u32) -> bool {
+    if attempt < SPINS {
+        hint::spin_loop();
+    } else if ABANDONED.with_borrow(|all| all.get(&address) == Some(&version)) {
+        return false;
+    } else if attempt < SPINS + YIELDS {
+        thread::yield_now();
+    } else if attempt < SPINS + YIELDS + SLEEPS {
+        thread::sleep(SLEEP_TIME);
+    } else {
+        ABANDONED.with_borrow_mut(|all| all.insert(address, version));
+        return false;
+    }
+    true
 }
 
 /// True if a write is in progress, or the writer died during it.
@@ -189,7 +219,6 @@ mod tests {
     use crate::sys::signals::Number;
     use nix::sys::wait::waitpid;
     use nix::unistd::Pid;
-    use std::time::Duration;
 
     type Row = SessionRow;
 
@@ -200,6 +229,20 @@ mod tests {
     fn row(n: u64) -> Row {
         let text = n.to_string();
         Row { user: text.as_str().into(), database: text.as_str().into(), connected_at: n, ..Row::default() }
+    }
+
+    #[test]
+    fn reader_waits_for_a_preempted_writer() {
+        let cell = cell();
+        write(&cell, &row(1));
+        thread::scope(|scope| {
+            let mut reader = None;
+            write_with(&cell, |_| {
+                reader = Some(scope.spawn(|| read::<Row>(&cell)));
+                thread::sleep(Duration::from_millis(20));
+            });
+            assert_eq!(reader.unwrap().join().unwrap(), Some(row(1)));
+        });
     }
 
     #[test]

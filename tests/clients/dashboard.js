@@ -221,18 +221,12 @@ async function floodIsExplained(page) {
   const pool = page.locator('.pool').filter({ hasText: '@shop' });
   await see(pool, /\d+ waiting, longest/);
   // Used, pinned, idle and allowed.
-  await pool.getByRole('row', { name: /^0 primary [1-9] 1 0 5$/ }).waitFor();
+  await pool.getByRole('row', { name: '0 primary 4 1 0 5' }).waitFor();
   await shoot(page, 'pools');
   await pool.getByRole('link', { name: 'Sessions' }).click();
   const waiting = page.locator('.stuck').filter({ hasText: 'forecast' });
   await waiting.getByRole('button', { name: /\d+ sessions/ }).click();
   await waiting.getByRole('button', { name: /^Terminate/ }).nth(1).waitFor();
-  await open(page, 'cluster');
-}
-
-async function fullPoolKeepsItsSize(page) {
-  await open(page, 'pools');
-  await page.getByRole('row', { name: '0 primary 4 1 0 5' }).waitFor();
   await open(page, 'cluster');
 }
 
@@ -327,7 +321,7 @@ const SCENARIOS = {
     faultsAreNeverShownAsGood,
   ],
   incident: [operatorLogsIn, floodIsExplained, firstStatementIsLimited, statementsAreExplainedAndSorted],
-  application: [operatorLogsIn, fullPoolKeepsItsSize, firstStatementIsLimited],
+  application: [operatorLogsIn, firstStatementIsLimited],
   changes: [operatorLogsIn, greenNeedsAllReports, onlyOperatorsSeeFindings, ownErrorsAreCounted, eachChangeOfThePrimaryIsOneEvent],
 };
 
