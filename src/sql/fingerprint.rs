@@ -28,7 +28,7 @@ pub fn fingerprint(text: &[u8]) -> Fingerprint {
     let mut out = NormalizedHasher::default();
     let mut rest = text;
     while let Some((&byte, behind)) = rest.split_first() {
-        let follows_word = || text.iter().nth_back(rest.len()).is_some_and(|before| is_word(*before));
+        let before = || text.iter().nth_back(rest.len()).copied().unwrap_or(b' ');
         rest = match KIND[usize::from(byte)] {
             Kind::Word => {
                 let end = behind.iter().position(|b| !is_word(*b)).map_or(rest.len(), |at| at + 1);
@@ -77,10 +77,12 @@ pub fn fingerprint(text: &[u8]) -> Fingerprint {
             Kind::Other => match (byte, behind.first()) {
                 (b'-', Some(b'-')) => slice_from(behind, memchr2(b'\n', b'\r', behind)),
                 (b'/', Some(b'*')) => after_comment(behind.get(1..).unwrap_or_default()),
-                (b'.', Some(digit)) if digit.is_ascii_digit() && !follows_word() => {
+                (b'.', Some(digit)) if digit.is_ascii_digit() && !is_word(before()) => {
                     out.literal();
                     after_number(behind)
                 }
+                // The sign of a number.
+                (b'-', Some(digit)) if digit.is_ascii_digit() && !ends_operand(before()) => behind,
                 (b';', _) if behind.trim_ascii().is_empty() => &[],
                 _ => {
                     out.sign(byte);
@@ -123,6 +125,10 @@ static KIND: [Kind; 256] = {
 
 fn is_word(byte: u8) -> bool {
     matches!(KIND[usize::from(byte)], Kind::Word | Kind::Digit | Kind::Dollar)
+}
+
+fn ends_operand(byte: u8) -> bool {
+    is_word(byte) || matches!(byte, b')' | b']' | b'"' | b'\'')
 }
 
 /// Returns the text after a number, with its digits, letters and signs.
@@ -315,6 +321,8 @@ mod tests {
             ("SELECT 'a'", "SELECT $tag$b $ $tg$ c$tag$"),
             ("SELECT 'a'", "SELECT $$b'c$$"),
             ("SELECT 1.5e-7, x", "SELECT .5, x"),
+            ("SELECT -1, a + -2, b IN (3,-4)", "SELECT 1, a + 2, b IN (3)"),
+            ("SELECT a-1, f()-2", "SELECT a - 1, f() - -2"),
             ("SELECT 0x1F", "SELECT 1_000"),
             ("SELECT 1", "SELECT 2;  "),
             ("SELECT 1", "/* a /* b */ c */ SELECT 1 -- d"),

@@ -228,11 +228,8 @@ mod long {
             tools::run(tools::pgbench(&balancer.target("postgres")).args(load)).succeeded();
         }
         for start in ["SELECT abalance", "UPDATE pgbench_accounts", "INSERT INTO pgbench_history"] {
-            // Negative literals have another fingerprint.
-            let mut rows = all(&balancer);
-            rows.retain(|row| row["text"].as_str().unwrap().starts_with(start));
-            for column in ["calls", "rows"] {
-                let own: u64 = rows.iter().filter_map(|row| row[column].as_u64()).sum();
+            let [calls, _, rows] = counts(&balancer, start);
+            for (column, own) in [("calls", calls), ("rows", rows)] {
                 let sql = format!(
                     "SELECT coalesce(sum({column}), 0) FROM pg_stat_statements WHERE query ^@ '{start}'"
                 );
