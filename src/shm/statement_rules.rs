@@ -18,7 +18,7 @@ pub const MAX_RULE_REASON: usize = 100;
 const REASON_SIZE: usize = 4 * MAX_RULE_REASON;
 
 /// Words of one worker for one rule: the ID of the rule, and each `RuleCount`.
-pub(super) const COUNT_WORDS: usize = 6;
+pub(super) const COUNT_WORDS: usize = 7;
 
 row! {
     /// A rule for the statements that meet all its conditions. Zero and empty fields are not set.
@@ -71,6 +71,8 @@ pub enum RuleCount {
     Waiting,
     /// Ticket of the first waiting statement, or 0.
     FirstTicket,
+    /// Time in microseconds at which a statement has last begun within the limit.
+    LastStart,
 }
 
 fn row_of(id: u64) -> usize {

@@ -99,3 +99,14 @@ impl Supervisor {
         Answer::Done
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn block_of_an_earlier_version_becomes_a_rule() {
+        let rule = parse_block("00000000000000ff 1700000000 too slow").unwrap();
+        assert_eq!((rule.fingerprint, rule.rejects, rule.reason.as_str()), (255, true, "too slow"));
+    }
+}

@@ -12,8 +12,8 @@ use crate::session::servers::{WAITED_TOO_LONG, is_in_use};
 use crate::shm::CountedFailure;
 use crate::sql::ParsedQuery;
 
-/// Microseconds after which a session that keeps a connection exceeds `max_concurrent`. The running statements may wait for its
-/// locks or its connection, and no server can detect that deadlock.
+/// Microseconds without progress after which a session that keeps a connection exceeds `max_concurrent`. The running statements
+/// may wait for its locks or its connection, and no server can detect that deadlock.
 const DEADLOCK_TIMEOUT: u64 = 1_000_000;
 
 impl Routed {

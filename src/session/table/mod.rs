@@ -410,11 +410,12 @@ impl SessionTable {
         loop {
             self.end_position_waits(wire);
             let outcomes = self.pool.take_outcomes();
-            let WorkerState { snapshot_lock, rules, tasks, .. } = &mut self.shared;
+            let shared = &mut self.shared;
             // Outcomes first: a retry of a session must not overtake those that were taken for it.
-            let admitted = snapshot_lock
-                .next_granted()
-                .or_else(|| outcomes.is_empty().then(|| rules.next_granted(tasks))?);
+            let admitted = shared.snapshot_lock.next_granted().or_else(|| {
+                let now = (outcomes.is_empty() && shared.rules.must_check()).then(|| shared.micros())?;
+                shared.rules.next_granted(&mut shared.tasks, now)
+            });
             if outcomes.is_empty() && admitted.is_none() {
                 break;
             }

@@ -104,7 +104,8 @@ impl RuleQueues {
 
     /// Takes a permit, or queues the session and returns how long it has waited. Times are in microseconds.
     ///
-    /// With a `max_wait` the session queues as if it had come that much earlier, and exceeds the limit after that time.
+    /// With a `max_wait` the session queues as if it had come that much earlier, and exceeds the limit if the queue stands
+    /// still for that time.
     pub(crate) fn acquire(
         &mut self,
         session: SessionSlot,
@@ -119,11 +120,11 @@ impl RuleQueues {
         let (since, is_queued) = (claim.since.unwrap_or(now), claim.awaited.is_some());
         let (waited, ticket) =
             (now.saturating_sub(since), since.saturating_sub(max_wait.unwrap_or(0)).max(1));
-        let is_overdue = max_wait.is_some_and(|limit| waited >= limit);
+        let is_overdue = max_wait.is_some_and(|limit| since.max(self.last_start(id)) + limit <= now);
         if is_overdue {
             self.count(id, RuleCount::Running, 1);
         }
-        if is_overdue || self.first(id).is_none() && self.reserve(id, ticket) {
+        if is_overdue || self.first(id).is_none() && self.reserve(id, ticket, now) {
             self.grant(session, id);
             return Ok(());
         }
@@ -173,12 +174,10 @@ impl RuleQueues {
     }
 
     /// Returns a waiting session that has got its permit. After the last one, wakes the workers that are next.
-    pub(crate) fn next_granted(&mut self, tasks: &mut Vec<WorkerTask>) -> Option<SessionSlot> {
-        if !self.must_check {
-            return None;
-        }
+    pub(crate) fn next_granted(&mut self, tasks: &mut Vec<WorkerTask>, now: u64) -> Option<SessionSlot> {
         let firsts: Vec<_> = self.queues.keys().filter_map(|id| Some((*id, self.first(*id)?))).collect();
-        if let Some((id, (_, slot))) = firsts.into_iter().find(|(id, (ticket, _))| self.reserve(*id, *ticket))
+        if let Some((id, (_, slot))) =
+            firsts.into_iter().find(|(id, (ticket, _))| self.reserve(*id, *ticket, now))
         {
             self.grant(SessionSlot(slot), id);
             return Some(SessionSlot(slot));
@@ -195,7 +194,7 @@ impl RuleQueues {
     }
 
     /// Counts one more running statement, if that leaves a permit for each worker with a lower ticket.
-    fn reserve(&mut self, id: u64, ticket: u64) -> bool {
+    fn reserve(&mut self, id: u64, ticket: u64, now: u64) -> bool {
         let limit = self.rule(id).map_or(0, |rule| rule.max_concurrent);
         let ahead = self.first_tickets(id).filter(|other| *other < (ticket, self.worker)).count() as u64;
         if self.segment.rule_total(id, RuleCount::Running) + ahead >= limit {
@@ -204,7 +203,9 @@ impl RuleQueues {
         self.count(id, RuleCount::Running, 1);
         // Another worker may have done the same meanwhile.
         let is_within = self.segment.rule_total(id, RuleCount::Running) <= limit;
-        if !is_within {
+        if is_within {
+            self.segment.set_rule_count(self.worker, id, RuleCount::LastStart, now);
+        } else {
             self.count(id, RuleCount::Running, -1);
             (self.must_check, self.must_wake) = (true, true);
         }
@@ -232,6 +233,11 @@ impl RuleQueues {
         }
     }
 
+    fn last_start(&self, id: u64) -> u64 {
+        let workers = 0..self.segment.sizes().workers;
+        workers.map(|worker| self.segment.rule_count(worker, id, RuleCount::LastStart)).max().unwrap_or(0)
+    }
+
     fn first(&self, id: u64) -> Option<(u64, u32)> {
         self.queues.get(&id)?.first().copied()
     }
@@ -257,8 +263,22 @@ mod tests {
         let (id, slot, mut tasks) = (one.all()[0].id, SessionSlot(0), Vec::new());
         assert!(one.acquire(slot, id, 1, None).is_ok() && other.acquire(slot, id, 2, None).is_err());
         one.release(slot);
-        assert!(one.acquire(slot, id, 3, None).is_err() && one.next_granted(&mut tasks).is_none());
+        assert!(one.acquire(slot, id, 3, None).is_err() && one.next_granted(&mut tasks, 3).is_none());
         assert!(matches!(tasks[..], [WorkerTask::Wake(1)]));
-        assert_eq!(other.next_granted(&mut tasks), Some(slot));
+        assert_eq!(other.next_granted(&mut tasks, 3), Some(slot));
+    }
+
+    #[test]
+    fn transaction_exceeds_the_limit_only_at_a_standstill() {
+        let segment = Segment::create(Sizes { workers: 1, nodes: 1, ..Sizes::default() }).unwrap();
+        segment.set_statement_rule(&StatementRule { max_concurrent: 1, ..Default::default() });
+        let mut queues = RuleQueues::new(segment, 0);
+        let id = queues.all()[0].id;
+        let runs =
+            |queues: &mut RuleQueues, slot, now| queues.acquire(SessionSlot(slot), id, now, Some(10)).is_ok();
+        assert_eq!([0, 1, 2].map(|slot| runs(&mut queues, slot, 20)), [true, false, false]);
+        queues.release(SessionSlot(0));
+        assert_eq!(queues.next_granted(&mut Vec::new(), 28), Some(SessionSlot(1)));
+        assert_eq!([37, 38].map(|now| runs(&mut queues, 2, now)), [false, true]);
     }
 }
