@@ -110,10 +110,16 @@ pub struct RuleDefinition {
 }
 
 impl RuleDefinition {
-    /// Returns the rule that blocks a statement. Its name is the fingerprint.
+    /// Returns the rule that blocks a statement.
     pub fn block(fingerprint: StatementFingerprint, reason: &str) -> RuleDefinition {
         let (statement, reason) = (Some(fingerprint.to_string()), Some(reason.to_owned()));
-        RuleDefinition { statement, reason, reject: true, ..RuleDefinition::default() }
+        RuleDefinition {
+            name: Some(block_name(fingerprint)),
+            statement,
+            reason,
+            reject: true,
+            ..RuleDefinition::default()
+        }
     }
 
     fn fingerprint(&self) -> Option<StatementFingerprint> {
@@ -179,6 +185,11 @@ impl RuleDefinition {
             () => return Ok(()),
         }))
     }
+}
+
+/// A block has a name of its own, so that it replaces no other rule for its statement.
+fn block_name(fingerprint: impl std::fmt::Display) -> String {
+    format!("block-{fingerprint}")
 }
 
 fn check_reason(reason: &str) -> Result<(), AdminError> {
@@ -273,8 +284,9 @@ pub struct RuleReport {
     pub waiting: u64,
 }
 
-/// Returns the rules.
-pub fn statement_rules(Context { segment, .. }: &Context<'_>) -> Vec<RuleReport> {
+/// Returns the rules, except for those of other users that the request may not see.
+pub fn statement_rules(context: &Context<'_>) -> Vec<RuleReport> {
+    let segment = context.segment;
     let report = |rule: StatementRule| RuleReport {
         name: rule.name.to_string(),
         fingerprint: fingerprint_of(&rule),
@@ -297,13 +309,21 @@ pub fn statement_rules(Context { segment, .. }: &Context<'_>) -> Vec<RuleReport>
         running: segment.rule_total(rule.id, RuleCount::Running),
         waiting: segment.rule_total(rule.id, RuleCount::Waiting),
     };
-    segment.statement_rules().map(report).collect()
+    segment
+        .statement_rules()
+        .filter(|rule| rule.user.is_empty() || context.may_see(rule.user.as_str()))
+        .map(report)
+        .collect()
 }
 
-/// Returns the rules that reject a statement and have its fingerprint as their name.
+/// Returns the rules that are blocks.
 pub fn blocked_statements(context: &Context<'_>) -> Vec<RuleReport> {
     let mut rules = statement_rules(context);
-    rules.retain(|rule| rule.reject && !rule.count_only && rule.fingerprint.as_ref() == Some(&rule.name));
+    rules.retain(|rule| {
+        rule.reject
+            && !rule.count_only
+            && rule.fingerprint.as_ref().is_some_and(|it| block_name(it) == rule.name)
+    });
     rules
 }
 
@@ -318,7 +338,7 @@ impl RuleReport {
 
     /// Returns the row of `SHOW pool_blocked_statements`.
     pub(super) fn block_values(self) -> Vec<String> {
-        vec![self.name, self.reason, time_text(self.created_at)]
+        vec![self.fingerprint.unwrap_or_default(), self.reason, time_text(self.created_at)]
     }
 }
 

@@ -47,6 +47,8 @@ pub enum OutstandingRequest {
     Describe { statement: Option<(Box<[u8]>, u64)>, is_internal: bool },
     /// A message of the client that the server will reject, because the types of its statement have changed.
     ChangedTypes,
+    /// An internal message that fails a batch; holds the body of the error for the client.
+    Rejection(Rc<[u8]>),
     /// A CopyDone or CopyFail that was sent before the server had requested COPY data.
     CopyEnd,
     /// A Sync; `quiet` if it is internal.

@@ -157,7 +157,9 @@ fn request(command: &Command) -> Option<Request> {
         Command::BlockStatement { fingerprint, ref reason } => {
             set_rule(&RuleDefinition::block(fingerprint, reason))
         }
-        Command::UnblockStatement { fingerprint } => Request::DropRule(fingerprint.to_string()),
+        Command::UnblockStatement { fingerprint } => {
+            Request::DropRule(RuleDefinition::block(fingerprint, "").name())
+        }
         Command::SetRule(ref rule) => set_rule(rule),
         Command::DropRule(ref name) => Request::DropRule(name.clone()),
         Command::SetWeight { node, weight } => Request::SetWeight { node, weight },

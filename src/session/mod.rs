@@ -243,6 +243,7 @@ impl Session {
         self.handler_mut().into_iter().for_each(|session| session.end(ctx));
         ctx.shared.position_queries.withdraw(ctx.client.slot());
         ctx.shared.rules.release(ctx.client.slot());
+        ctx.shared.rules.end_exemption(ctx.client.slot());
         self.kind = SessionKind::Closed;
         ctx.close(is_mid_message);
     }

@@ -25,7 +25,7 @@ row! {
     #[derive(Serialize, Deserialize)]
     #[serde(default)]
     pub struct StatementRule {
-        /// Unique in this segment, and kept if the rule is replaced. Its remainder is the number of the row.
+        /// Unique in this segment, and kept while name and conditions stay. Its remainder is the number of the row.
         #[serde(skip)]
         pub id: u64,
         pub name: FixedStr<64>,
@@ -98,7 +98,13 @@ impl Segment {
     pub fn set_statement_rule(&self, rule: &StatementRule) -> bool {
         let is_free = |id: &u64| self.read::<StatementRule>(self.layout.statement_rule(row_of(*id))).id == 0;
         let mut new_ids = ((self.generation() + 1) * STATEMENT_RULES as u64..).take(STATEMENT_RULES);
-        let known = self.statement_rule(rule.name.as_str()).map(|known| known.id);
+        let conditions = |it: &StatementRule| (it.fingerprint, it.user, it.database, it.application, it.tag);
+        let known = self.statement_rule(rule.name.as_str()).and_then(|known| {
+            match conditions(&known) == conditions(rule) {
+                true => Some(known.id),
+                false => new_ids.nth(row_of(known.id)),
+            }
+        });
         let Some(id) = known.or_else(|| new_ids.find(is_free)) else { return false };
         self.write(self.layout.statement_rule(row_of(id)), &StatementRule { id, ..*rule });
         self.increment_generation();

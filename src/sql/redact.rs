@@ -39,7 +39,7 @@ pub fn without_literals(text: &str) -> String {
         let is_parameter =
             is_digit && result.ends_with(|letter: char| letter == '$' || letter.is_ascii_digit());
         match token {
-            _ if is_comment(token) => {}
+            _ if is_comment(token) => result.push(' '),
             _ if continues => {}
             _ if is_parameter => result.push_str(token),
             _ if is_digit || is_string(token) => result.push('?'),
@@ -57,11 +57,18 @@ pub fn without_literals(text: &str) -> String {
 /// Returns a text without literals in one line of at most `max` bytes.
 pub fn summary(text: &[u8], parse: ParseOutcome, max: usize) -> String {
     let text = without_literals(&String::from_utf8_lossy(text.get(..MAX_HASHED_BYTES).unwrap_or(text)));
+    let command = text.split(|letter: char| !letter.is_ascii_alphabetic()).next().unwrap_or_default();
     let mut words: Vec<&str> = text.split_ascii_whitespace().collect();
     if parse == ParseOutcome::Failed {
         // Literals may have wrong quotes.
-        words.truncate(1);
-        words.push("... (not parsed)");
+        words = vec![command, "... (not parsed)"];
+    } else if command.eq_ignore_ascii_case("set")
+        && let Some(at) = words.iter().position(|word| word.contains('=') || word.eq_ignore_ascii_case("to"))
+        && !text.trim_end_matches(';').ends_with('?')
+    {
+        // The value of a setting needs no quotes.
+        let name = words.drain(at..).next().and_then(|word| word.split_once('=')).map(|(name, _)| name);
+        words.extend(name.filter(|name| !name.is_empty()).into_iter().chain(["= ?"]));
     }
     shorten(&words.join(" "), max)
 }
@@ -115,6 +122,10 @@ mod tests {
 
     #[test]
     fn summary_is_one_short_line() {
+        for text in ["SET a=secret", "SET a = secret", "SET/**/a TO \"secret\""] {
+            assert_eq!(summary(text.as_bytes(), ParseOutcome::Ok, 99), "SET a = ?");
+        }
+        assert_eq!(summary(b"a://u:secret@h", ParseOutcome::Failed, 99), "a ... (not parsed)");
         assert_eq!(
             summary("SELECT\n éé, b, c FROM t".as_bytes(), ParseOutcome::Ok, 21),
             "SELECT  ... c FROM t"

@@ -25,6 +25,7 @@ fn metrics_page_is_valid_for_prometheus() {
     let mut client = Client::connect(&balancer.target("postgres"));
     client.query("SELECT 1").succeeded();
     client.query("SELECT 1/0").error().unwrap();
+    client.query("PGPOOL RULE 'r' USER 'nobody' MAX_CONCURRENT 1").succeeded();
     post(&balancer, "/api/v1/nodes/2/detach", "").success_json();
     wait::until_true("a health check", || {
         page(&balancer).sum("pgbalancer_health_check_duration_seconds_count") > 0.0

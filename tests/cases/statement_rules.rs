@@ -111,10 +111,50 @@ fn queue_does_not_deadlock_with_locks_of_a_transaction() {
     let (mut holder, mut blocked) = (setup.lock(), setup.update());
     setup.wait_counts(1, 0);
     holder.query(UPDATE).succeeded();
+    holder.query(UPDATE).succeeded();
     assert_eq!(setup.count("queued"), Some(1));
     holder.query("COMMIT").succeeded();
     blocked.read_until_ready().succeeded();
     setup.wait_counts(0, 0);
+}
+
+#[test]
+fn rejected_statement_rolls_back_its_pipeline() {
+    let setup = Setup::new("rule_pipeline", &[]);
+    setup.rule("STATEMENT 'SELECT 1 AS a' REJECT");
+    let mut client = setup.connect();
+    for (second, code) in [(UPDATE, "57B01"), ("SELECT 1 / 0", "22012"), ("BEGIN", "57B01")] {
+        for sql in [UPDATE, second, "SELECT 1 AS a", UPDATE] {
+            client.parse("", sql).bind("", "", &[]).execute("", 0);
+        }
+        client.sync().send();
+        assert_eq!(client.read_until_ready().error_code(), code);
+        client.query("COMMIT").succeeded();
+        assert_eq!(client.query_value("SELECT n FROM t FOR UPDATE"), "0", "{second}");
+    }
+}
+
+#[test]
+fn block_keeps_other_rules_and_new_conditions_reset_counts() {
+    let setup = Setup::new("rule_names", &[]);
+    let send = |path: &str, more: &str| {
+        post(
+            &setup.balancer,
+            &format!("/api/v1/statements/{path}"),
+            &format!(r#"{{"statement": "{UPDATE}"{more}}}"#),
+        )
+        .success_json()
+    };
+    setup.limit(1);
+    setup.connect().query(UPDATE).succeeded();
+    assert_eq!(setup.count("matched"), Some(1));
+    setup.rule("USER 'nobody' REJECT");
+    assert_eq!(setup.count("matched"), Some(0));
+    setup.connect().query("PGPOOL DROP RULE 'r'").succeeded();
+    send("rules", r#", "max_concurrent": 2"#);
+    send("block", "");
+    send("unblock", "");
+    assert_eq!(setup.count("max_concurrent"), Some(2));
 }
 
 #[test]

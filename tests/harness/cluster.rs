@@ -156,7 +156,8 @@ impl Cluster {
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
         let name = format!("{topic}_{}_{number}", std::process::id());
         self.primary().assert_running();
-        self.on_primary("postgres", &format!("CREATE DATABASE {name}"));
+        // Other tests may be connected to template1, which cannot be copied then.
+        self.on_primary("postgres", &format!("CREATE DATABASE {name} TEMPLATE template0"));
         if self.private.is_none() {
             databases::drop_at_end(self.target(0, &name));
         }

@@ -446,7 +446,7 @@ fn pairs(direct: &Cluster, cluster: &Arc<Cluster>) -> Vec<Pair> {
     let start = |(at, conf)| {
         let database = format!("sequences{at}");
         for cluster in [direct, cluster] {
-            cluster.prepare("postgres", &format!("CREATE DATABASE {database}"));
+            cluster.prepare("postgres", &format!("CREATE DATABASE {database} TEMPLATE template0"));
             cluster.prepare(&database, SETUP);
             cluster.prepare(&database, EVENTS);
         }

@@ -42,7 +42,7 @@ pub(super) fn blocked_statements(
     _: &MatchedEndpoint,
 ) -> Result<BlockedStatements, ApiError> {
     let row = |rule: RuleReport| BlockedStatement {
-        fingerprint: rule.name,
+        fingerprint: rule.fingerprint.unwrap_or_default(),
         reason: rule.reason,
         blocked_at: rule.created_at,
     };

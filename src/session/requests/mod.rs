@@ -199,6 +199,12 @@ impl Requests {
         self.queue.back().filter(|_| self.is_open).map_or(0, |request| request.statement_count)
     }
 
+    /// Returns the node of the open batch, if a Sync may commit something.
+    pub(crate) fn uncommitted_batch(&self) -> Option<NodeId> {
+        self.batch_node
+            .filter(|_| !self.own_sync_sent() && (self.has_unanswered_write() || self.has_effects()))
+    }
+
     /// True if only one statement is in the queue, and its response needs no attention unless it reports something.
     #[inline]
     pub(crate) fn expects_plain_response(&self) -> bool {

@@ -176,8 +176,16 @@ impl Routed {
             }
         }
         let Halt::Reject(error) = halt else { return Err(halt) };
-        if !matches!(header.kind, b'Q' | b'F') {
-            self.drain(ctx)?;
+        match (self.requests.uncommitted_batch(), !matches!(header.kind, b'Q' | b'F')) {
+            (Some(node), true) => {
+                self.count_rejected(ctx, rest);
+                ctx.count_own_error();
+                self.servers.fail_batch(ctx, &mut self.requests, node, &error);
+                // The message is skipped then, with the rest of the batch.
+                return Err(WaitFor::Responses.into());
+            }
+            (None, false) => {}
+            _ => self.drain(ctx)?,
         }
         self.count_rejected(ctx, rest);
         reject_message(ctx, &mut self.requests, &mut self.state, &mut self.servers, header.kind, *error);

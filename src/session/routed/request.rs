@@ -175,6 +175,7 @@ impl Routed {
             }
         }
         if status == TxStatus::Idle {
+            ctx.shared.rules.end_exemption(ctx.client.slot());
             // Without a COMMIT, the commit happens right before ReadyForQuery, not at CommandComplete.
             self.cache.announce_writes(ctx, &self.state, true);
             self.state.writes_mut().clear_announced_writes(&self.requests);

@@ -262,17 +262,19 @@ impl Routed {
         let Some(backend) = ctx.pool.get(slot) else { return ResponseAction::Drop };
         let has_changed_types =
             fields.code == b"26000" && backend.outstanding.front() == Some(&OutstandingRequest::ChangedTypes);
+        let rejection = match backend.outstanding.front() {
+            Some(OutstandingRequest::Rejection(body)) if fields.code == b"26000" => Some(body.clone()),
+            _ => None,
+        };
         if has_changed_types {
             fields = CHANGED_TYPES;
-        } else if fields.code == b"26000" || fields.routine == CHANGED_TYPES.routine {
+        } else if fields.code == b"26000" && rejection.is_none() || fields.routine == CHANGED_TYPES.routine {
             // A function may have removed all statements. After a change of a collation, a new statement has the old name.
             close_shared(backend, 0);
         }
         let own_error = match !has_changed_types && internal_query.is_none() {
-            true => self
-                .state
-                .prepared()
-                .error_of_failed_prepare(&self.requests, node, &fields)
+            true => rejection
+                .or_else(|| self.state.prepared().error_of_failed_prepare(&self.requests, node, &fields))
                 .or_else(|| self.limits.time_limit_error(&fields)),
             false => None,
         };
@@ -319,10 +321,8 @@ impl Routed {
             return ResponseAction::Drop;
         }
         // The server skips everything between the error and the Sync.
-        let mut skipped = Vec::new();
-        while let Some(request) = backend.outstanding.pop_front_if(|expect| !expect.ends_with_ready()) {
-            skipped.push(request);
-        }
+        let skipped: Vec<_> =
+            std::iter::from_fn(|| backend.outstanding.pop_front_if(|it| !it.ends_with_ready())).collect();
         self.state.prepared_mut().revert_skipped(Some(backend), skipped);
         self.requests.note_error(node);
         if will_be_retried {

@@ -44,7 +44,9 @@ impl Routed {
             limits.extend((rule.max_concurrent > 0).then_some(rule.id));
         }
         if is_blocked {
-            self.drain(ctx)?;
+            if self.requests.uncommitted_batch().is_none() {
+                self.drain(ctx)?;
+            }
             return Err(self.state.rules(ctx, query, text).reject());
         }
         let slot = ctx.client.slot();

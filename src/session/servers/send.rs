@@ -5,10 +5,10 @@ use crate::log;
 use crate::net::HIGH_WATER;
 use crate::pool::{InternalQuery, OutstandingRequest, ServerConn};
 use crate::session::client::Ctx;
-use crate::session::halt::{Halt, Step, WaitFor};
+use crate::session::halt::{ErrorReply, Halt, Step, WaitFor};
 use crate::session::requests::Requests;
 use crate::types::{NodeId, PoolSlot};
-use crate::wire::frame::Header;
+use crate::wire::frame::{self, Header};
 use crate::wire::frontend;
 
 /// Raises an error on any server; the savepoints of the transaction are kept.
@@ -131,6 +131,23 @@ impl Servers {
         let mut out = Vec::new();
         frontend::put_sync(&mut out);
         self.send_to_node(ctx, requests, node, &out);
+    }
+
+    /// Ends the batch with this error, so that the server rolls it back. The client gets an earlier error instead, if there is one.
+    pub(crate) fn fail_batch(
+        &self,
+        ctx: &mut Ctx<'_>,
+        requests: &mut Requests,
+        node: NodeId,
+        error: &ErrorReply,
+    ) {
+        let mut message = Vec::new();
+        error.put(&mut message);
+        self.send_own(ctx, node, |backend, out| {
+            frontend::put_describe(out, b'S', b"refused_by_pgbalancer");
+            backend.outstanding.push_back(OutstandingRequest::Rejection(frame::body(&message).into()));
+        });
+        self.end_batch(ctx, requests, node);
     }
 
     /// True if the client must get responses before a Terminate ends the session. PostgreSQL reads that

@@ -21,6 +21,8 @@ pub struct RuleQueues {
     claims: BTreeMap<u32, Claim>,
     /// Tickets and session slots, by rule ID.
     queues: BTreeMap<u64, BTreeSet<(u64, u32)>>,
+    /// Sessions whose transaction has exceeded a limit. Its other statements do not wait again.
+    exempt: BTreeSet<u32>,
     /// A waiting statement of this worker may get a permit.
     must_check: bool,
     /// So may one of another worker.
@@ -41,9 +43,17 @@ struct Claim {
 
 impl RuleQueues {
     pub(super) fn new(segment: Segment, worker: usize) -> RuleQueues {
-        let (rules, claims, queues) = Default::default();
-        let mut all =
-            RuleQueues { segment, worker, rules, claims, queues, must_check: false, must_wake: false };
+        let (rules, claims, queues, exempt) = Default::default();
+        let mut all = RuleQueues {
+            segment,
+            worker,
+            rules,
+            claims,
+            queues,
+            exempt,
+            must_check: false,
+            must_wake: false,
+        };
         all.reload();
         all
     }
@@ -120,8 +130,11 @@ impl RuleQueues {
         let (since, is_queued) = (claim.since.unwrap_or(now), claim.awaited.is_some());
         let (waited, ticket) =
             (now.saturating_sub(since), since.saturating_sub(max_wait.unwrap_or(0)).max(1));
-        let is_overdue = max_wait.is_some_and(|limit| since.max(self.last_start(id)) + limit <= now);
+        let is_overdue = max_wait.is_some_and(|limit| {
+            self.exempt.contains(&session.0) || since.max(self.last_start(id)) + limit <= now
+        });
         if is_overdue {
+            self.exempt.insert(session.0);
             self.count(id, RuleCount::Running, 1);
         }
         if is_overdue || self.first(id).is_none() && self.reserve(id, ticket, now) {
@@ -150,6 +163,14 @@ impl RuleQueues {
     pub(crate) fn release(&mut self, session: SessionSlot) {
         if !self.claims.is_empty() {
             self.remove_claim(session);
+        }
+    }
+
+    /// Applies the limits to the session again, after its transaction.
+    #[inline]
+    pub(crate) fn end_exemption(&mut self, session: SessionSlot) {
+        if !self.exempt.is_empty() {
+            self.exempt.remove(&session.0);
         }
     }
 
