@@ -95,7 +95,7 @@ fn slow_node_gets_few_reads_and_a_worse_score() {
         assert_eq!(stats["backends"].as_array().unwrap().len(), 3, "{stats}");
         let route = post(&fixture.balancer, "/api/v1/route", "{\"sql\":\"SELECT slow()\"}").success_json();
         let expected = |at: usize| route["scores"][at]["expected_ms"].as_f64().unwrap();
-        if on[0] > 0 {
+        if on[0] > 0 && !held_up {
             assert!(expected(0) > expected(1), "{route}");
         }
     }

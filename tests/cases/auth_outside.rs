@@ -223,7 +223,7 @@ mod interop {
         shared().on_primary("postgres", "DROP ROLE IF EXISTS \"star*user\"");
         // A reused cluster may still have the role.
         shared().on_primary("postgres", "DROP ROLE IF EXISTS \"star*user\"");
-        shared().on_primary("postgres", "CREATE ROLE \"star*user\" LOGIN");
+        shared().prepare("postgres", "CREATE ROLE \"star*user\" LOGIN");
         let balancer = start(&hba, "");
         assert_accepted(&balancer, "alice", "alice_secret");
         // With backend_use_passwd the LDAP password is also used for the backends.

@@ -83,7 +83,7 @@ fn failed_auth_query_refuses_login_and_is_logged() {
 fn auth_query_results_are_cached_until_they_expire() {
     // A reused cluster may still have the role.
     shared().on_primary("postgres", "DROP ROLE IF EXISTS asked_for");
-    shared().on_primary("postgres", "CREATE ROLE asked_for LOGIN PASSWORD 'old'");
+    shared().prepare("postgres", "CREATE ROLE asked_for LOGIN PASSWORD 'old'");
     let balancer = start(|conf| conf.set("auth_query_cache_expiry", "1").set("num_init_children", "1"));
     let target = balancer.target("postgres").with_user("asked_for");
     log_in(&target, "old").succeeded();

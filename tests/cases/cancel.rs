@@ -51,11 +51,15 @@ fn a_cancel_reaches_a_read_on_a_standby() {
 fn a_wrong_key_cancels_nothing() {
     directly_and_proxied("wrong_key", |target| {
         let mut client = Client::connect(target);
-        client.simple("SELECT pg_sleep(1)").send();
-        wait_until_asleep(shared(), 0, target);
+        let mut holder = Client::connect(&shared().target(0, &target.database));
+        holder.query("SELECT pg_advisory_lock(1)").succeeded();
+        // The sleep gives a wrongly forwarded request time to arrive.
+        let sql = "DO $$ BEGIN RAISE NOTICE 'runs'; PERFORM pg_advisory_xact_lock(1), pg_sleep(0.5); END $$";
+        client.simple(sql).send().read_until('N');
         let wrong: Vec<u8> = client.key.iter().map(|byte| byte ^ 0x55).collect();
         client.cancel_with(&wrong);
         client.cancel_with(&[]);
+        holder.terminate();
         client.read_until_ready().succeeded();
     });
 }

@@ -165,9 +165,17 @@ fn workers_take_turns_if_there_are_too_few_connections() {
     let balancer = start(|conf| conf.set("default_pool_size", "1"));
     let target = balancer.target(&database);
     let mut clients = clients(&target, 6);
-    let workers: std::collections::BTreeSet<i32> =
+    let mut workers: std::collections::BTreeSet<i32> =
         clients.iter().map(|client| balancer.worker_of(client)).collect();
-    assert_eq!(workers.len(), 2);
+    wait::until_equal(2, || {
+        // A worker that is delayed gets no clients.
+        if workers.len() < 2 {
+            let more = [(); 2].map(|()| Client::connect(&target));
+            workers.extend(more.iter().map(|client| balancer.worker_of(client)));
+            clients.extend(more);
+        }
+        workers.len()
+    });
     for _ in 0..3 {
         send_all(&mut clients, "SELECT 1");
         for client in &mut clients {

@@ -40,10 +40,13 @@ fn names(statement: &Statement) -> usize {
 }
 
 fn check(text: &str) -> ParsedQuery {
-    let began = Instant::now();
+    // Time in which other processes run does not count.
+    let cpu_time = || Duration::from(nix::time::ClockId::CLOCK_PROCESS_CPUTIME_ID.now().unwrap());
+    let began = cpu_time();
     pgbalancer::sql::allow_long_texts();
     let found = parse_query(text);
-    assert!(began.elapsed() < Duration::from_secs(2), "{:?} for {text}", began.elapsed());
+    let took = cpu_time().saturating_sub(began);
+    assert!(took < Duration::from_secs(2), "{took:?} for {text}");
     for statement in &found.statements {
         // At most 1000 names are recorded, written ones twice, and in addition all names in a list of DROP.
         assert!(names(statement) <= 2100 + text.matches(',').count(), "{} names in {text}", names(statement));

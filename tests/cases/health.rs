@@ -281,7 +281,7 @@ mod hosts {
         let _silent = namespace::capture_dns_queries();
         let cluster = Cluster::private();
         let conf = conf(&cluster).set("backend_hostname2", "'somewhere.example'").weights([1, 1, 0]);
-        let balancer = Balancer::start_unready(conf.set("health_check_timeout", "1"));
+        let balancer = Balancer::start_unready(conf.set("health_check_timeout2", "1"));
         wait_status(&balancer, 2, "down");
         balancer.wait_log("health check failed on node 2 (timeout:1)");
         balancer.wait_log("DETAIL:  could not resolve host \"somewhere.example\": no answer in time");

@@ -25,6 +25,14 @@ fn workers(balancer: &Balancer) -> Vec<i32> {
     balancer.children().into_iter().filter(is_worker).filter(|pid| !title(*pid).contains("PCP")).collect()
 }
 
+/// Waits until this number of workers have started and are idle, and returns them.
+fn wait_workers(balancer: &Balancer, count: usize) -> Vec<i32> {
+    wait::until("idle workers", wait::LIMIT, || {
+        let pids = workers(balancer);
+        (pids.len() == count && pids.iter().all(|pid| process::is_sleeping(*pid))).then_some(pids)
+    })
+}
+
 #[test]
 fn reserved_connections_apply_within_one_worker() {
     let conf = Conf::drop_in(shared()).set("num_init_children", "1").set("sessions_per_child", "3");
@@ -81,6 +89,7 @@ fn child_life_time_keeps_unused_workers() {
 fn burst_of_clients_is_spread_evenly_over_workers() {
     let conf = Conf::drop_in(shared()).weights([1, 0, 0]).set("num_init_children", "3");
     let balancer = Balancer::start(conf.set("sessions_per_child", "100"));
+    wait_workers(&balancer, 3);
     let target = balancer.target("postgres");
     let connect = || (0..11).map(|_| Client::connect(&target)).collect::<Vec<_>>();
     let clients: Vec<Client> = std::thread::scope(|scope| {
@@ -98,8 +107,9 @@ fn stuck_worker_gets_no_new_clients() {
     let conf = Conf::drop_in(shared()).weights([1, 0, 0]).set("num_init_children", "2");
     let balancer = Balancer::start(conf.set("sessions_per_child", "100"));
     let target = balancer.target("postgres");
+    let idle = wait_workers(&balancer, 2);
     let first = Client::connect(&target);
-    let (busy, idle) = (balancer.worker_of(&first), workers(&balancer));
+    let busy = balancer.worker_of(&first);
     let stuck = *idle.iter().find(|pid| **pid != busy).unwrap();
     process::stop(stuck);
     let start = Instant::now();
@@ -136,7 +146,8 @@ fn dynamic_mode_starts_workers_on_demand() {
     let balancer = dynamic("12");
     let target = balancer.target("postgres");
     let workers = || all_workers(&balancer);
-    assert_eq!(workers(), 2);
+    // Other children count as workers until they have set their titles.
+    wait::until_equal(2, || all_workers(&balancer));
     // Faster than the cycle of two seconds: each client needs a worker, and only two exist.
     let mut clients: Vec<Client> = (0..12).map(|_| Client::connect(&target)).collect();
     assert!(clients.iter_mut().all(|client| client.query_value("SELECT 1") == "1"));
@@ -169,7 +180,7 @@ fn serialize_accept_does_not_change_worker_wakeups() {
     for value in ["on", "off"] {
         let conf = Conf::drop_in(shared()).set("num_init_children", "8").set("child_life_time", "0");
         let balancer = Balancer::start(conf.set("serialize_accept", value));
-        let workers = workers(&balancer);
+        let workers = wait_workers(&balancer, 8);
         let rest = || {
             wait::until_true("the workers to rest", || workers.iter().all(|pid| process::is_sleeping(*pid)));
         };

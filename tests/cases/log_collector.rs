@@ -209,6 +209,8 @@ fn killed_logger_is_replaced_and_the_log_continues() {
         work.join().unwrap();
         assert!(killed.len() > 1);
     });
+    // Records are lost until the last logger has emptied the pipe.
+    wait::until_true("an idle logger", || process::is_sleeping(logger(&balancer)));
     let mut client = Client::connect(&balancer.target("postgres"));
     client.query("SELECT 'the last'").succeeded();
     wait_collected(&balancer, "statement: SELECT 'the last'\n");

@@ -73,7 +73,8 @@ fn pause_waits_for_transactions_and_blocks_new_ones() {
 fn pause_outlives_worker_and_rejects_after_pause_timeout() {
     let cluster = shared();
     let database = cluster.database("pause_worker");
-    let balancer = start(|conf| conf.set("num_init_children", "4"));
+    // The operator must not be in the worker that is killed.
+    let balancer = start(|conf| conf.set("num_init_children", "4").set("sessions_per_child", "1"));
     let target = balancer.target(&database);
     let mut operator = Client::connect(&target);
     let victim = Client::connect(&target);
@@ -116,17 +117,24 @@ fn pause_that_times_out_is_reported_and_stays_in_force() {
 
 #[test]
 fn forgotten_pause_ends_by_itself() {
-    let balancer = start(|conf| conf.set("max_pause_duration", "2").set("rest_api_enabled", "on"));
+    let mut balancer = start(|conf| conf.set("rest_api_enabled", "on"));
     let target = balancer.target("postgres");
     let mut operator = Client::connect(&target);
     operator.query("PGPOOL PAUSE").succeeded();
-    let mut waits = blocked_client(&target, "SELECT 1");
     assert!(rest::get(&balancer, "/readyz").error_message(503).starts_with("paused: "));
     let metrics = rest::get(&balancer, "/metrics").body;
     assert!(metrics.contains("\npgbalancer_paused 1\n"));
+    operator.query("PGPOOL RESUME").succeeded();
+
+    // The short limit could have expired before the requests above.
+    balancer.rewrite(|conf| conf.set("max_pause_duration", "2"));
+    balancer.reload();
+    balancer.wait_log("changed: max_pause_duration");
+    operator.query("PGPOOL PAUSE").succeeded();
+    let mut waits = blocked_client(&target, "SELECT 1");
     assert_eq!(waits.read_until_ready().value().as_deref(), Some("1"));
     balancer.wait_log("the pause has ended after 2 s (max_pause_duration)");
-    assert_eq!(rest::get(&balancer, "/readyz").status, 200);
+    wait::until_equal(200, || rest::get(&balancer, "/readyz").status);
 }
 
 #[test]

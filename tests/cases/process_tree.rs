@@ -51,8 +51,11 @@ fn process_titles_show_the_current_state() {
     wait::until_equal(format!("{who} idle in transaction"), title);
     client.query("COMMIT").succeeded();
     wait::until_equal(format!("{who} idle"), title);
-    client.simple("/* a comment */ copy (SELECT pg_sleep(1)) TO STDOUT").send();
+    let mut holder = Client::connect(&shared().target(0, &database));
+    holder.query("SELECT pg_advisory_lock(1)").succeeded();
+    client.simple("/* a comment */ copy (SELECT pg_advisory_xact_lock(1)) TO STDOUT").send();
     wait::until_equal(format!("{who} COPY"), title);
+    holder.terminate();
     client.read_until_ready().succeeded();
 }
 

@@ -153,6 +153,10 @@ fn dml_adaptive_global_routes_written_tables_to_primary() {
             .set("disable_load_balance_on_write", "'dml_adaptive_global'")
             .set("track_table_mutation_cold_start_duration", "0")
             .set("track_table_mutation_max_staleness", "1500")
+            // With an unknown delay, that limit applies. Without any delay, writes count only for 100 ms.
+            .set("backend_flag0", "'ALWAYS_PRIMARY'")
+            .set("sr_check_user", "'nobody'")
+            .set("sr_check_period", "0")
             .set("num_init_children", "2")
     });
     fixture.cluster.prepare(&fixture.database, "CREATE TABLE other (n int)");

@@ -74,11 +74,15 @@ fn reports_and_dumps_cause_no_statement_on_the_primary() {
             .set("database_read_only0", "on")
             .set("database_name1", "'*'"),
     );
+    let targets = [ConnectTarget { port, ..by_port.target(&database) }, by_name.target("reports")];
+    for target in &targets {
+        wait::until("a known standby", wait::LIMIT, || Client::try_connect(target, &[]).ok()).terminate();
+    }
     tools::run(
         tools::psql(&ConnectTarget { port, ..by_port.unix_target(&database) }).args(["-c", REPORT[1]]),
     )
     .succeeded();
-    for target in [ConnectTarget { port, ..by_port.target(&database) }, by_name.target("reports")] {
+    for target in targets {
         let mut client = Client::connect(&target);
         REPORT.iter().for_each(|sql| drop(client.query(sql).succeeded()));
         assert_writes_fail(&mut client);
@@ -114,7 +118,9 @@ fn reads_follow_the_nodes_of_their_database() {
             .set("database_nodes0", "'2'")
     });
     let cluster = fixture.cluster;
-    let mut clients = [fixture.client(), Client::connect(&ConnectTarget { port, ..fixture.target() })];
+    let read_only = ConnectTarget { port, ..fixture.target() };
+    let reader = wait::until("a known standby", wait::LIMIT, || Client::try_connect(&read_only, &[]).ok());
+    let mut clients = [fixture.client(), reader];
     let nodes = |client: &mut Client| (0..10).map(|_| node_of(cluster, client)).collect::<BTreeSet<_>>();
     clients[0].query("INSERT INTO t VALUES (2)").succeeded();
     clients.iter_mut().for_each(|client| assert_eq!(nodes(client), [2].into()));

@@ -382,10 +382,21 @@ fn pgpool_quirks_restore_the_routing_of_pgpool() {
     ]);
 }
 
+/// Returns clients of different workers, which cannot use the server processes of each other.
+fn separate_clients(fixture: &Fixture) -> (Client, Client) {
+    let first = fixture.client();
+    let worker = fixture.balancer.worker_of(&first);
+    let second = wait::until("a client of another worker", wait::LIMIT, || {
+        let client = fixture.client();
+        (fixture.balancer.worker_of(&client) != worker).then_some(client)
+    });
+    (first, second)
+}
+
 #[test]
 fn pg_terminate_backend_runs_on_the_node_of_the_process() {
     let fixture = Fixture::new("terminate", reads_on_node_1);
-    let (mut victim, mut other) = (fixture.client(), fixture.client());
+    let (mut victim, mut other) = separate_clients(&fixture);
     victim.query("SELECT n FROM t").succeeded();
     let process = format!("SELECT pid FROM pg_stat_activity WHERE datname = '{}'", fixture.database);
     let pid = fixture.cluster.on_node(1, "postgres", &process);
@@ -400,7 +411,7 @@ fn pg_terminate_backend_runs_on_the_node_of_the_process() {
 #[test]
 fn process_signals_reach_the_node_of_each_number() {
     let fixture = Fixture::new("signals", reads_on_node_1);
-    let (mut client, mut idle) = (fixture.client(), fixture.client());
+    let (mut client, mut idle) = separate_clients(&fixture);
     idle.query("SELECT n FROM t").succeeded();
     idle.query("INSERT INTO t VALUES (2)").succeeded();
     let pid_query = |node: usize| {

@@ -26,6 +26,8 @@ fn reports_match_the_state_of_the_cluster() {
     let balancer = start(|conf| conf);
     let mut client = Client::connect(&balancer.target("postgres"));
     client.query_value("SELECT 1");
+    // The session that has waited for the roles may still be counted.
+    wait::until_equal(json!(1), || get(&balancer, "/api/status").success_json()["connections"].clone());
     let status = get(&balancer, "/api/v1/status").success_json();
     assert_eq!(status["status"], "running");
     assert_eq!((&status["nodes"], &status["healthy_nodes"]), (&json!(3), &json!(3)), "{status}");

@@ -65,6 +65,9 @@ fn pool_nodes_shows_role_status_weight_and_reads() {
         client.query("SELECT n FROM t").succeeded();
     }
     client.query("INSERT INTO t VALUES (1)").succeeded();
+    wait::until_true("the first check of each node", || {
+        client.query("SHOW POOL_NODES").column("pg_role") == ["primary", "standby", "standby"]
+    });
     let nodes = client.query("SHOW POOL_NODES").succeeded();
     assert_eq!(nodes.column("node_id"), ["0", "1", "2"]);
     assert_eq!(nodes.column("hostname"), ["127.0.0.1"; 3]);

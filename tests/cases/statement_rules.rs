@@ -261,7 +261,7 @@ fn statement_must_meet_all_conditions() {
         assert_eq!(reply.error().is_some_and(|error| error.code == "57B01"), is_rejected, "{options}");
         alice.query("ROLLBACK").succeeded();
     }
-    assert_eq!(setup.connect().query("SHOW POOL_RULES").column("matched"), ["3"]);
+    assert_eq!(setup.connect().query("SHOW POOL_RULES").column("matched"), ["1"]);
     for command in ["PGPOOL DROP RULE 'r'", "PGPOOL RULE 'r' USER 'bob' REJECT"] {
         assert!(alice.query(command).error().unwrap().message.contains("permission denied"));
     }

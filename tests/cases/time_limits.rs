@@ -1,11 +1,14 @@
 //! Time limits of statements and transactions: they end the work on the servers, and the session continues.
 
+use std::time::{Duration, Instant};
+
 use crate::harness::balancer::Conf;
 use crate::harness::message::{Body, Reply};
 use crate::harness::{Balancer, Client, ConnectTarget, shared, wait};
 use crate::hosts::native_replication::independent_servers;
 
 const SLEEP: &str = "SELECT pg_sleep(60)";
+const EMPTY_INSERT: &str = "INSERT INTO t SELECT 1 WHERE false";
 
 fn start(change: impl FnOnce(Conf) -> Conf) -> Balancer {
     let conf = Conf::of(shared()).weights([1, 0, 0]).set("num_init_children", "1");
@@ -15,6 +18,13 @@ fn start(change: impl FnOnce(Conf) -> Conf) -> Balancer {
 /// Runs a statement in the simple or in the extended protocol.
 fn run(client: &mut Client, is_simple: bool, sql: &str) -> Reply {
     if is_simple { client.query(sql) } else { client.extended(sql, &[]) }
+}
+
+/// Fills the caches of pgbalancer and of the server process: the first catalog queries may outlast a short limit.
+fn warm_up(client: &mut Client, statements: &[&str]) {
+    for sql in statements {
+        wait::until_true("the catalog", || client.query(sql).error().is_none());
+    }
 }
 
 /// Number of server processes that run a statement in this database.
@@ -129,6 +139,7 @@ fn transaction_timeout_ends_running_and_idle_ones() {
         start(|conf| conf.set("transaction_timeout_list", &format!("'database:{database}:300ms'")));
     let target = balancer.target(&database);
     let mut client = Client::connect(&target);
+    warm_up(&mut client, &["SELECT pg_sleep(0)", "SELECT pg_advisory_xact_lock(1)"]);
     for is_simple in [true, false] {
         assert_ended(&run(&mut client, is_simple, SLEEP), "25P04", 'I');
         run(&mut client, is_simple, "BEGIN").succeeded();
@@ -156,6 +167,7 @@ fn batch_without_sync_ends_with_its_transaction() {
     let balancer = start(|conf| conf.set("transaction_timeout", "300ms"));
     let target = balancer.target(&database);
     let mut client = Client::connect(&target);
+    warm_up(&mut client, &[EMPTY_INSERT, "SELECT generate_series(1, 9)"]);
     for begins in [false, true] {
         if begins {
             client.query("BEGIN").succeeded();
@@ -195,6 +207,10 @@ fn copy_ends_with_query_timeout() {
     cluster.prepare(&database, "CREATE TABLE t (n int)");
     let balancer = start(|conf| conf.set("query_timeout", "300ms"));
     let mut client = Client::connect(&balancer.target(&database));
+    warm_up(
+        &mut client,
+        &[EMPTY_INSERT, "SELECT count(*) FROM t", "SELECT pg_sleep(0) FROM generate_series(1, 1)"],
+    );
     let reply = client.query("COPY (SELECT pg_sleep(0.1) FROM generate_series(1, 1000)) TO STDOUT");
     assert_ended(&reply, "57014", 'I');
     client.simple("COPY t FROM STDIN").send().read_until('G');
@@ -219,16 +235,18 @@ fn limits_apply_on_standbys_and_joined_nodes() {
          CREATE FUNCTION nap() RETURNS void STABLE LANGUAGE sql AS 'SELECT pg_sleep(60)'",
     );
     cluster.catch_up();
-    let balancer = start(|conf| {
-        conf.with_fixed_read_node()
-            .weights([0, 1, 0])
-            .set("query_timeout", "200ms")
-            .set("idle_transaction_timeout", "400ms")
-    });
+    let start_with =
+        |limit: &str, time: &str| start(|conf| super::fixture::reads_on_node_1(conf).set(limit, time));
+    let balancer = start_with("query_timeout", "200ms");
+    let mut client = Client::connect(&balancer.target(&database));
+    warm_up(&mut client, &["SELECT nap() WHERE false"]);
+    for is_simple in [true, false] {
+        assert_ended(&run(&mut client, is_simple, "SELECT nap()"), "57014", 'I');
+    }
+    let balancer = start_with("idle_transaction_timeout", "400ms");
     let target = balancer.target(&database);
     let mut client = Client::connect(&target);
     for is_simple in [true, false] {
-        assert_ended(&run(&mut client, is_simple, "SELECT nap()"), "57014", 'I');
         run(&mut client, is_simple, "BEGIN").succeeded();
         run(&mut client, is_simple, "SELECT count(*) FROM t").succeeded();
         run(&mut client, is_simple, "INSERT INTO t VALUES (1)").succeeded();
@@ -244,9 +262,8 @@ fn timeout_never_cancels_another_statement() {
     let database = shared().database("borderline");
     let balancer = start(|conf| conf.set("query_timeout", "50ms"));
     let target = balancer.target(&database);
-    // The first catalog query may outlast the limit of its statement, and that of the next one.
     let mut first = Client::connect(&target);
-    wait::until_true("the catalog", || first.query("SELECT pg_sleep(0.001)").error().is_none());
+    warm_up(&mut first, &["SELECT pg_sleep(0.001)"]);
     let threads: Vec<_> = (0..6)
         .map(|number| {
             let target = target.clone();
@@ -258,7 +275,12 @@ fn timeout_never_cancels_another_statement() {
                     let sleep = format!("SELECT pg_sleep(0.0{})", 45 + (round + number) % 40);
                     cancelled += usize::from(has_code(&client.query(&sleep), "57014"));
                     for is_simple in [true, false, true] {
-                        run(&mut client, is_simple, "SELECT 1").succeeded();
+                        let begun = Instant::now();
+                        if let Some(error) = run(&mut client, is_simple, "SELECT 1").error() {
+                            // It may exceed the limit itself. A stray cancel request gives another text.
+                            assert_eq!(error.message, "canceling statement due to statement timeout");
+                            assert!(begun.elapsed() >= Duration::from_millis(50));
+                        }
                     }
                 }
                 cancelled
@@ -368,12 +390,14 @@ mod hosts {
     #[test]
     fn replicated_session_ends_with_its_transaction() {
         let cluster = independent_servers(2);
+        for node in 0..2 {
+            cluster.on_node(node, "postgres", "CREATE TABLE t (n int)");
+        }
         let conf = Conf::of(&cluster).set("backend_clustering_mode", "'native_replication'");
         let balancer = Balancer::start_unready(
             conf.set("query_timeout", "300ms").set("idle_transaction_timeout", "300ms"),
         );
         let mut client = Client::connect(&balancer.target("postgres"));
-        client.query("CREATE TABLE t (n int)").succeeded();
         for is_simple in [true, false] {
             assert_ended(
                 &run(&mut client, is_simple, "INSERT INTO t SELECT 1 FROM pg_sleep(60)"),

@@ -443,6 +443,8 @@ fn server_without_tls_is_an_error_with_mode_require() {
 #[test]
 fn backend_require_auth_limits_sessions_and_checks() {
     let conf = Conf::of(shared())
+        // A second worker could get the reload later.
+        .set("num_init_children", "1")
         .set("enable_pool_hba", "on")
         .set("pool_passwd", "'pool_passwd'")
         .set("backend_require_auth", "'none,scram-sha-256'")
@@ -630,7 +632,7 @@ mod hosts {
         client.simple("SELECT pg_sleep(60)").send();
         let mut other = Client::connect(&target);
         wait::until_true("the statement to run", || {
-            let sql = "SELECT count(*) FROM pg_stat_activity WHERE query LIKE '%pg_sleep(60)%' AND pid <> pg_backend_pid()";
+            let sql = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
             other.query(&format!("/*NO LOAD BALANCE*/ {sql}")).value().as_deref() != Some("0")
         });
         client.cancel();

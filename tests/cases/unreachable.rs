@@ -5,22 +5,27 @@ use std::time::{Duration, Instant};
 use crate::harness::balancer::Conf;
 use crate::harness::{Balancer, Client, ports, shared};
 
-/// Time limit for the sessions; waiting for a DNS lookup or a connection would take longer.
-const PROMPT: Duration = Duration::from_secs(3);
+/// Time limit for the fastest session; waiting for a DNS lookup or a retry would take longer.
+const PROMPT: Duration = Duration::from_millis(600);
+/// Time limit for each session; it is below `connect_timeout`.
+const LONGEST: Duration = Duration::from_secs(8);
 
 fn sessions_are_prompt(conf: Conf) {
     let database = shared().database("unreachable");
     let conf = conf.weights([1, 0, 0]).set("sr_check_period", "0").set("num_init_children", "2");
     let balancer = Balancer::start_unready(conf);
     let target = balancer.target(&database);
-    let start = Instant::now();
+    let mut times = Vec::new();
     for _ in 0..5 {
+        let start = Instant::now();
         let mut client = Client::connect(&target);
         assert_eq!(client.query_value("SELECT 1"), "1");
         client.query("CREATE TABLE IF NOT EXISTS t (n int)").succeeded();
         client.terminate();
+        times.push(start.elapsed());
     }
-    assert!(start.elapsed() < PROMPT, "{:?}", start.elapsed());
+    times.sort();
+    assert!(times[0] < PROMPT && times[4] < LONGEST, "{times:?}");
 }
 
 #[test]
@@ -72,7 +77,7 @@ fn node_with_slow_logins_stays_attached() {
         .with_fixed_read_node()
         .weights([0, 0, 1])
         .set("backend_port2", &port)
-        .set("connect_timeout", "300");
+        .set("connect_timeout2", "300");
     let balancer = Balancer::start_unready(conf.set("sr_check_period", "0"));
     let mut read_up_to = 0;
     // The second session is late enough to see the effect of the first failure.

@@ -40,6 +40,19 @@ impl UpgradeFixture {
         self.balancer.target("postgres")
     }
 
+    /// Returns a session of the program in service. For a moment, the old one accepts clients as well.
+    fn connect_to_new(&self, connect: impl Fn() -> Client) -> Client {
+        wait::until("a session of the new program", wait::LIMIT, || {
+            let client = connect();
+            let inode = process::socket_inode(self.balancer.port, client.local_port())?;
+            if process::children(self.pid()).into_iter().any(|pid| process::has_socket(pid, &inode)) {
+                return Some(client);
+            }
+            client.terminate();
+            None
+        })
+    }
+
     /// Runs `--upgrade` and returns the pid of the new supervisor.
     pub(crate) fn upgrade(&self) -> i32 {
         let old = self.pid();
@@ -295,6 +308,8 @@ fn watchdog_messages_continue_after_an_upgrade() {
     // A main process that is stopped sends no watchdog messages.
     let new = Pid::from_raw(new);
     kill(new, Signal::SIGSTOP).unwrap();
+    UnixDatagram::unbound().unwrap().send_to(b"stopped", &path).unwrap();
+    wait_heard("stopped");
     while told.recv_timeout(Duration::from_millis(10)).is_ok() {}
     assert!(told.recv_timeout(Duration::from_secs(1)).is_err(), "watchdog message of a stopped process");
     kill(new, Signal::SIGCONT).unwrap();
@@ -306,7 +321,8 @@ fn watchdog_messages_continue_after_an_upgrade() {
 fn pcp_tools_reach_only_the_new_program() {
     let fixture = UpgradeFixture { balancer: Balancer::start_with(conf(), &[pcp::CONF]) };
     let is_pcp = |pid: &i32| process::title(*pid).ends_with("PCP: wait for connection request");
-    let old = fixture.balancer.children().into_iter().find(is_pcp).expect("the PCP process");
+    let old =
+        wait::until("the PCP process", wait::LIMIT, || fixture.balancer.children().into_iter().find(is_pcp));
     let mut session = Client::connect(&fixture.target());
     assert_eq!(session.query_value("SELECT 1"), "1");
     let new = fixture.upgrade();
@@ -392,10 +408,10 @@ fn old_sessions_are_reported_cancelled_and_terminated() {
     first.query("BEGIN; SELECT 1").succeeded();
     fixture.upgrade();
     // A session of the program in the middle, which passes commands on.
-    let mut third = connect("third");
+    let mut third = fixture.connect_to_new(|| connect("third"));
     assert_eq!(third.query_value("SELECT 1"), "1");
     fixture.upgrade();
-    let mut new = connect("new");
+    let mut new = fixture.connect_to_new(|| connect("new"));
     let sessions = |client: &mut Client| {
         let rows = client.query("SHOW POOL_SESSIONS").succeeded();
         rows.column("application_name").into_iter().zip(rows.column("session_id")).collect::<Vec<_>>()
@@ -435,7 +451,7 @@ fn commands_of_operators_reach_old_sessions() {
     let mut old = Client::connect(&fixture.balancer.target(&database));
     fixture.upgrade();
     fixture.balancer.wait_log("has taken over");
-    let mut operator = Client::connect(&fixture.target());
+    let mut operator = fixture.connect_to_new(|| Client::connect(&fixture.target()));
     let mut error = || old.query("SELECT 1 + 1").error().map(|error| error.code);
     operator.query("PGPOOL BLOCK 'SELECT 1 + 1' 'too slow'").succeeded();
     wait::until_equal(Some("57B01".to_owned()), &mut error);
@@ -461,7 +477,7 @@ fn old_connections_leave_the_pool_to_the_new_program() {
     let pid = old.query_value("SELECT pg_backend_pid()");
     fixture.upgrade();
     fixture.balancer.wait_log("has taken over");
-    let mut new = Client::connect(&target);
+    let mut new = fixture.connect_to_new(|| Client::connect(&target));
     let count = format!("SELECT count(*) FROM pg_stat_activity WHERE pid = {pid}");
     assert_eq!(new.query_value(&count), "1");
     old.query("COMMIT").succeeded();

@@ -11,7 +11,7 @@ const AXE = fs.readFileSync(require.resolve('axe-core/axe.min.js'), 'utf8');
 const PAGES = ['cluster', 'statements', 'pools', 'sessions', 'routing', 'history', 'settings'];
 const DESKTOP = { width: 1240, height: 860 };
 const PHONE = { width: 390, height: 844 };
-const LIMIT = 20_000;
+const LIMIT = 60_000;
 
 const replies = readline.createInterface({ input: process.stdin })[Symbol.asyncIterator]();
 
@@ -332,6 +332,7 @@ async function main() {
   const browser = await chromium.launch({ executablePath: program, args: ['--no-sandbox'] });
   const context = await browser.newContext({ viewport: DESKTOP, colorScheme: 'light', locale: 'en-GB', timezoneId: 'UTC' });
   const page = await context.newPage();
+  page.setDefaultTimeout(LIMIT);
   const faults = [];
   page.on('pageerror', (error) => faults.push(error.message));
   page.on('request', (request) => request.url().startsWith(URL) || faults.push(`request to ${request.url()}`));

@@ -17,13 +17,15 @@ use crate::harness::tools::{self, run};
 use crate::harness::{Balancer, Client, Cluster, ports, process, recovery, shared, wait};
 
 /// Parts of the output that differ between runs or programs, and what replaces them, in this order.
-static VARYING: LazyLock<[(Regex, &str); 5]> = LazyLock::new(|| {
+static VARYING: LazyLock<[(Regex, &str); 6]> = LazyLock::new(|| {
     [
         (r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d", "TIME"),
         // Duration of health checks.
         (r"(Duration +: |TIME( \d+){5} [\d.]+ \d+ )[\d. ]+", "${1}LASTS "),
         // Errors of pgpool-II also contain a position in its source.
         (r#"tos="E", len=\d+"#, r#"tos="E""#),
+        // The length of a list of process IDs depends on their digits.
+        (r#"tos="n", len=\d+"#, r#"tos="n""#),
         // 1 (waiting): up without connections yet; 2: up with connections.
         (r"(?m)^(\S+ \d+|Status +:) 1( \S+ waiting|$)", "$1 2$2"),
         ("waiting", "up"),
@@ -256,7 +258,9 @@ impl Side {
 fn wait_until_equal(line: &str, say: impl Fn() -> [String; 2]) -> [String; 2] {
     let end = Instant::now() + SOON;
     let mut output = say();
-    while output[0] != output[1] && line.starts_with("pcp_node_info") && Instant::now() < end {
+    // A worker ends its session some time after the client has left.
+    let may_change = line.starts_with("pcp_node_info") || line.starts_with("pcp_proc_info");
+    while output[0] != output[1] && may_change && Instant::now() < end {
         output = say();
     }
     output
@@ -572,11 +576,13 @@ fn pcp_proc_info_of_a_process_equals_that_of_pgpool() {
         side.session(1);
     }
     for options in ["-P PID", "PID", "--process-id=PID -v", "PID -a"] {
-        let output = sides.each_ref().map(|side| {
-            let pids = pcp::debian_tool(&side.balancer, "pcp_proc_count").succeeded().out;
-            let pid = pids.split_whitespace().last().unwrap().to_owned();
-            let line = format!("pcp_proc_info {}", options.replace("PID", &pid));
-            side.tool(&line)
+        let output = wait_until_equal("pcp_proc_info", || {
+            sides.each_ref().map(|side| {
+                let pids = pcp::debian_tool(&side.balancer, "pcp_proc_count").succeeded().out;
+                let pid = pids.split_whitespace().last().unwrap().to_owned();
+                let line = format!("pcp_proc_info {}", options.replace("PID", &pid));
+                side.tool(&line)
+            })
         });
         assert_eq!(output[0], output[1], "{options}");
         assert!(output[1].contains(&database), "{options}: {}", output[1]);
@@ -649,7 +655,10 @@ fn own_pcp_watchdog_info_prints_the_same() {
     let debians = Path::new("/usr/sbin");
     wait::until_true("a leader", || output(debians, "").1.contains(" LEADER "));
     for line in ["", "-v", "0", "-v 1", "-n 3", "-d", "-n -1", "--watchdog-id=0 --verbose"] {
-        wait::until_equal(output(debians, line), || output(own.as_path(), line));
+        // The state still changes after the election.
+        wait::until_equal(None, || {
+            Some([output(debians, line), output(own.as_path(), line)]).filter(|[their, our]| their != our)
+        });
     }
 }
 
@@ -672,8 +681,11 @@ fn pcp_pool_status_equals_show_pool_status() {
             &format!("Name [{number:3}]:\t{item}\nValue:      \t{value}\nDescription:\t{description}\n\n");
     }
     assert!(expected.lines().count() > 600);
+    // Other tests change the delay at any time.
+    let delay = Regex::new(r"(standby_delay\d+\n[Vv]alue:[ \t]+)\d*").unwrap();
     for (found, expected) in [(plain, expected), (verbose, expected_verbose)] {
-        let found = found.succeeded().out;
+        let [found, expected] =
+            [found.succeeded().out, expected].map(|text| delay.replace_all(&text, "${1}N").into_owned());
         let other = found.lines().zip(expected.lines()).find(|(found, expected)| found != expected);
         assert_eq!(other, None);
         assert_eq!(found.len(), expected.len());

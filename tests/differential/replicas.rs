@@ -65,7 +65,12 @@ fn nodes_of_each(program: Program, mode: &str) -> Vec<(String, Vec<usize>)> {
     }
     client.terminate();
     let logs: Vec<String> = cluster.nodes.iter().map(|node| node.log.text()).collect();
-    let seen = |number: &str| (0..logs.len()).filter(|node| logs[*node].contains(number)).collect();
+    // The digits may also occur in the process ID of the line prefix, or within a port.
+    let has_number = |log: &str, number: &str| {
+        let messages = log.lines().filter_map(|line| line.splitn(6, '|').last());
+        messages.flat_map(|text| text.split(|c: char| !c.is_ascii_digit())).any(|it| it == number)
+    };
+    let seen = |number: &str| (0..logs.len()).filter(|node| has_number(&logs[*node], number)).collect();
     (9001..=9016)
         .map(|number: u32| number.to_string())
         .map(|number| (number.clone(), seen(&number)))

@@ -449,10 +449,11 @@ impl Balancer {
 
     /// Returns the worker process that serves this client.
     pub(crate) fn worker_of(&self, client: &Client) -> i32 {
-        let inode = process::socket_inode(self.port, client.local_port())
-            .expect("the program's end of the connection");
-        let owner = self.children().into_iter().find(|pid| process::has_socket(*pid, &inode));
-        owner.expect("a child process that holds the connection")
+        // The kernel's list can skip sockets while others are opened and closed.
+        wait::until("a child process that holds the connection", wait::LIMIT, || {
+            let inode = process::socket_inode(self.port, client.local_port())?;
+            self.children().into_iter().find(|pid| process::has_socket(*pid, &inode))
+        })
     }
 
     pub(crate) fn signal(&self, signal: Signal) {

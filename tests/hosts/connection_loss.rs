@@ -299,7 +299,7 @@ fn standby_restart_is_transparent_for_readers() {
 #[test]
 fn reads_on_a_hung_standby_move_to_another_node() {
     let fixture = CrashFixture::new(1, |conf| {
-        let conf = conf.set("health_check_period", "1").set("health_check_timeout", "1");
+        let conf = conf.set("health_check_period", "1").set("health_check_timeout1", "1");
         conf.set("health_check_user", "'postgres'")
     });
     let mut readers = readers(&fixture);

@@ -175,6 +175,7 @@ fn writer_of_an_aurora_cluster_is_followed() {
     let mut client = Client::connect(&balancer.target("postgres"));
     client.query("CREATE TABLE t (a int)").succeeded();
     let mut new = Client::connect(&servers[1]);
+    wait::until_true("the table", || new.query_value("SELECT to_regclass('t') IS NOT NULL") == "t");
     new.query("SELECT pg_promote()").succeeded();
     new.query(
         "UPDATE instances SET session_id = CASE server_id WHEN '32' THEN 'MASTER_SESSION_ID' ELSE 'c' END",

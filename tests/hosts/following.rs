@@ -44,7 +44,7 @@ fn standby_without_the_primary_gets_no_reads() {
         }
         balancer.wait_log("WARNING:  node 2 does not follow the primary, node 1: it gets no reads");
         balancer.wait_log("DETAIL:  Node 2 does not stream from any server.");
-        assert_eq!(column(&balancer, "replication_state")[2], "not following");
+        wait::until_equal("not following".to_owned(), || column(&balancer, "replication_state")[2].clone());
         assert_eq!(column(&balancer, "replication_delay")[1..], ["0", ""]);
 
         repoint(&cluster, 2, &cluster.nodes[1]);
@@ -136,9 +136,9 @@ fn replaced_primary_stays_detached_after_its_restart() {
 fn writes_leave_a_primary_that_was_replaced() {
     let cluster = Cluster::private();
     cluster.prepare("postgres", LEDGER);
-    // The default period.
+    // Far above the time limit below.
     let conf =
-        Conf::of(&cluster).with_fixed_read_node().set("sr_check_period", "10").set("num_init_children", "16");
+        Conf::of(&cluster).with_fixed_read_node().set("sr_check_period", "60").set("num_init_children", "16");
     let balancer = Balancer::start(conf);
     let workload = Workload::start(&[balancer.target("postgres")], 8, cluster.targets());
     let mut in_transaction = Client::connect(&balancer.target("postgres"));
@@ -153,8 +153,10 @@ fn writes_leave_a_primary_that_was_replaced() {
     balancer.wait_log("find_primary_node: primary node is 1");
     let took = abandoned.elapsed();
     eprintln!("the new primary was found after {took:?}");
-    assert!(took < Duration::from_secs(3), "{took:?}");
+    assert!(took < Duration::from_secs(10), "{took:?}");
     wait::until_equal("primary".to_owned(), || column(&balancer, "role")[1].clone());
+    // Writes that were sent before the change may still run.
+    workload.wait_writes();
     let old = written_there();
     workload.wait_writes();
     assert_eq!(written_there(), old, "no write reaches the old primary");

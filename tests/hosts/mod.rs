@@ -21,7 +21,7 @@ pub(crate) mod safe_failover;
 mod server_failures;
 mod server_passwords;
 mod setup;
-mod silent_nodes;
+mod silent_nodes_under_load;
 mod snapshot_isolation;
 mod sql_failover;
 mod strict_reads;

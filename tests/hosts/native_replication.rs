@@ -438,7 +438,11 @@ fn disconnecting_clients_leave_all_nodes_equal() {
     for node in 0..3 {
         wait::until_equal("0".to_owned(), || cluster.on_node(node, "postgres", busy));
     }
-    assert_equal_on_nodes(&cluster, &[0, 1, 2], &checksum_query("t"));
+    // A worker may begin its last write only now.
+    wait::until_equal(None, || {
+        let sums = [0, 1, 2].map(|node| cluster.on_node(node, "postgres", &checksum_query("t")));
+        (sums[0] != sums[1] || sums[0] != sums[2]).then_some(sums)
+    });
 }
 
 #[track_caller]
@@ -457,6 +461,8 @@ fn terminated_server_process_ends_only_its_session() {
     let terminate =
         "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE application_name = 'victim'";
     for (number, nodes) in [&[0][..], &[1], &[0, 1]].into_iter().enumerate() {
+        let victims = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'victim'";
+        wait::until_equal("0".to_owned(), || cluster.on_node(nodes[0], "postgres", victims));
         let options = [("application_name", "victim")];
         let mut idle = Client::try_connect(&target, &options).unwrap();
         let mut writing = Client::try_connect(&target, &options).unwrap();
@@ -473,8 +479,9 @@ fn terminated_server_process_ends_only_its_session() {
         assert_no_node_is_down(&mut next);
     }
     let mut patient = Client::connect(&target);
-    patient.query("SET idle_session_timeout = 100").succeeded();
-    assert_eq!(patient.read().unwrap().report().code, "57P05");
+    // The time may end on one node before the other one has answered.
+    patient.simple("SET idle_session_timeout = 100").send();
+    assert_eq!(patient.read_until('E').error_code(), "57P05");
     let mut next = Client::connect(&target);
     next.query("INSERT INTO t VALUES (3)").succeeded();
     assert_no_node_is_down(&mut next);

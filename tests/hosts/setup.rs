@@ -154,8 +154,7 @@ fn a_streaming_cluster_is_built_started_and_stopped() {
     wait::until_equal("primary standby standby".to_owned(), || {
         client.query("SHOW POOL_NODES").succeeded().column("role").join(" ")
     });
-    let states = client.query("SHOW POOL_NODES").succeeded().column("replication_state");
-    assert_eq!(states, ["", "streaming", "streaming"]);
+    wait::until_equal(" streaming streaming".to_owned(), || nodes(&mut client, "replication_state"));
     client.query("CREATE TABLE t (a int)").succeeded();
     client.query("INSERT INTO t VALUES (1)").succeeded();
     built.wait_on_all_servers("SELECT count(*) FROM t", "1");

@@ -96,7 +96,7 @@ fn standby_with_the_most_wal_is_promoted() {
 fn slow_and_hung_promotion_is_awaited() {
     let cluster = Cluster::private();
     cluster.prepare("postgres", "CREATE TABLE t (n int)");
-    let balancer = start(without_scripts(&cluster).set("health_check_timeout", "1"));
+    let balancer = start(without_scripts(&cluster).set("health_check_timeout1", "1"));
     let mut reader = Client::connect(&cluster.target(1, "postgres"));
     reader.query("BEGIN").succeeded();
     reader.query("SELECT count(*) FROM t").succeeded();

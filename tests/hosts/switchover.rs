@@ -26,7 +26,7 @@ fn assert_unchanged(balancer: &Balancer, cluster: &Cluster) {
     wait_statuses(balancer, ["up", "up", "up"]);
     assert_eq!(nodes(balancer, "role"), ["primary", "standby", "standby"]);
     assert_eq!((0..3).map(|id| in_recovery(cluster, id)).collect::<Vec<_>>(), ["f", "t", "t"]);
-    assert_eq!(get(balancer, "/readyz").status, 200);
+    wait::until_equal(200, || get(balancer, "/readyz").status);
 }
 
 fn in_recovery(cluster: &Cluster, node: usize) -> String {

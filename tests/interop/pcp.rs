@@ -109,7 +109,9 @@ fn all_ways_to_stop() {
         assert_eq!(ran.out, "pcp_stop_pgpool -- Command Successful\n", "{line}");
         if waits {
             assert_eq!(client.query_value("SELECT 2"), "2", "{line}: it waits for its clients");
-            assert!(TcpStream::connect(("127.0.0.1", balancer.pcp_port())).is_err(), "{line}");
+            wait::until_true("the PCP port to close", || {
+                TcpStream::connect(("127.0.0.1", balancer.pcp_port())).is_err()
+            });
             client.terminate();
         }
         assert!(balancer.exit().success(), "{line}");

@@ -5,7 +5,7 @@
 use super::auth_matrix::{AuthFixture, check_server_logins};
 use crate::harness::balancer::Conf;
 use crate::harness::tools;
-use crate::harness::{Balancer, Client, Cluster};
+use crate::harness::{Balancer, Client, Cluster, wait};
 
 const SETUP: &str = "
     CREATE TABLE t (n int); INSERT INTO t VALUES (1); CREATE UNLOGGED TABLE unlogged (n int);
@@ -46,7 +46,11 @@ fn a_primary_and_a_standby_of_each_version_are_served() {
 
         let mut client = Client::connect(&balancer.target("postgres"));
         assert!(client.query_value("SHOW server_version").starts_with(&format!("{version}.")));
-        let nodes = client.query("SHOW POOL_NODES").succeeded();
+        let nodes = wait::until("the replication check", wait::LIMIT, || {
+            let nodes = client.query("SHOW POOL_NODES").succeeded();
+            (nodes.column("replication_state")[1] == "streaming" && nodes.column("role")[0] == "primary")
+                .then_some(nodes)
+        });
         assert_eq!(nodes.column("role"), ["primary", "standby"], "{version}");
         assert_eq!(nodes.column("replication_state"), ["", "streaming"], "{version}");
         for (sql, node) in READS {
