@@ -7,13 +7,14 @@ from loads import MODES
 
 TARGETS = ["earlier", "sample-file"]
 LOADS = ["simple", "extended", "prepared", "tpcb"]
-CLIENTS = 4
+# With several clients, the result depends on how many events arrive together.
+CLIENTS = 1
 # Transactions per client of two runs. Their difference includes neither the start nor the logins.
-RUNS = [300, 2300]
+RUNS = [300, 4300]
 
 
 def count(servers, targets, name, mode, transactions):
-    """Returns the instructions of the busiest process, which is the worker; None without the program."""
+    """Returns the instructions of the worker; None without the program."""
     launcher = ["valgrind", "-q", "--tool=callgrind", f"--callgrind-out-file={servers.directory}/callgrind.%p"]
     with targets.running(name, CLIENTS, servers.ports[:2], launcher) as (ports, _):
         if not ports:
@@ -22,7 +23,9 @@ def count(servers, targets, name, mode, transactions):
         subprocess.run([f"{servers.bin}/pgbench", *servers.at(ports[0]), "-n", "-c", str(CLIENTS), "-t", str(transactions),
                         *MODES[mode], "bench"], check=True, capture_output=True)
     files = list(servers.directory.glob("callgrind.*"))
-    totals = [int(total) for file in files for total in re.findall(r"(?m)^totals: (\d+)", file.read_text())]
+    # In a short run, the start of another process costs more than all work of the worker.
+    workers = [text for file in files if "pgbalancer::session::" in (text := file.read_text())]
+    totals = [int(total) for text in workers for total in re.findall(r"(?m)^totals: (\d+)", text)]
     for file in files:
         file.unlink()
     return max(totals)
@@ -44,7 +47,7 @@ def measure(servers, targets):
 
 
 def table(found):
-    lines = [f"\n### instructions per transaction, {CLIENTS} clients\n", "| load | pgbalancer | earlier | ratio |", "|---|---|---|---|"]
+    lines = [f"\n### instructions per transaction, {CLIENTS} client\n", "| load | pgbalancer | earlier | ratio |", "|---|---|---|---|"]
     for mode, cells in found.items():
         earlier, own = (cells.get(name) for name in TARGETS)
         lines.append(f"| {mode} | {own:.0f} | " + (f"{earlier:.0f} | {own / earlier:.3f} |" if earlier else "– | – |"))
