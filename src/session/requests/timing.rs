@@ -212,7 +212,9 @@ impl Requests {
 
     #[inline(always)]
     fn add_running(&mut self, ctx: &mut Ctx<'_>, running: Running) {
-        ctx.client.count_wait(ctx.shared.now);
+        if running.call.is_none() {
+            ctx.client.count_wait(ctx.shared.now);
+        }
         if let Some(request) = self.queue.back_mut() {
             request.running.push(running);
         }

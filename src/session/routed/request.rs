@@ -60,7 +60,9 @@ impl Routed {
         }
         self.servers.mark_written(ctx, &self.requests, &self.state, node, write);
         self.requests.add_statement(query, write);
-        self.state.rules(ctx, query, text).count();
+        if !ctx.shared.rules.all().is_empty() {
+            self.state.rules(ctx, query, text).count();
+        }
         self.router.begin_read(ctx, Some(node), query, text);
         ctx.count_statement(node, query, self.router.rule());
         ctx.set_last_statement(text);
