@@ -114,6 +114,7 @@ pub(super) const SESSIONS: &[&str] = &[
     "status",
     "client_connection_time",
     "load_balance_node",
+    "system_user",
 ];
 
 /// `SHOW pool_rules`; not in pgpool-II.

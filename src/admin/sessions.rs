@@ -51,6 +51,9 @@ pub struct SessionReport {
     /// PID of its worker.
     pub pid: ProcessId,
     pub user: FixedStr<64>,
+    /// Method and identity of a single sign-on, or empty. Older members do not send it.
+    #[serde(default)]
+    pub system_user: FixedStr<96>,
     pub database: FixedStr<64>,
     /// `application_name` in the startup message.
     pub application: FixedStr<64>,
@@ -93,6 +96,7 @@ pub(super) fn report_of(pid: ProcessId, place: u32, row: &SessionRow) -> Session
         id: SessionId { pid, place, number: row.number },
         pid,
         user: row.user,
+        system_user: row.system_user,
         database: row.database,
         application: row.application,
         client: match row.client_port {
@@ -139,6 +143,7 @@ impl SessionReport {
             self.state.to_owned(),
             time_text(self.connected_at),
             self.node.map_or_else(String::new, |node| node.to_string()),
+            self.system_user.to_string(),
         ]
     }
 }
@@ -191,6 +196,7 @@ mod tests {
         let expected = SessionReport {
             pin_cause: PinCause::None,
             pin_detail: FixedStr::default(),
+            system_user: FixedStr::default(),
             id,
             pid: 11,
             user: "ann".into(),

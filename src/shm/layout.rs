@@ -206,7 +206,7 @@ const TRAFFIC_HEAD: usize = 1 + statement_stats::COPIES;
 /// Words of a CPU cache line.
 const CACHE_LINE: usize = 8;
 /// Words of a compact `SessionRow` that lie next to the other rows; only long names need more.
-const SESSION_HEAD: usize = 24;
+const SESSION_HEAD: usize = 25;
 const SESSION: usize = 2 + SESSION_HEAD + size::<StatementRow>();
 const SESSION_REST: usize = seqlock::compact_size::<SessionRow>() - SESSION_HEAD;
 const RARE: usize = SESSION_REST + size::<WaitRow>();

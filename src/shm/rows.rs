@@ -647,6 +647,8 @@ row! {
         /// Why it keeps a server connection, and the setting or code that has caused it.
         pub pin_cause: super::PinCause,
         pub pin_detail: FixedStr<96>,
+        /// Method and identity of a single sign-on.
+        pub system_user: FixedStr<96>,
         /// See [`database_id`].
         pub database_id: u64,
     }

@@ -53,17 +53,17 @@ pub(super) fn write<T: ShmEncode>(cell: &[AtomicU64], value: &T) {
 
 /// Size of a compact cell of `T` in words, if no word is zero.
 pub(super) const fn compact_size<T: ShmEncode>() -> usize {
-    assert!(T::WORDS <= u64::BITS as usize);
-    2 + T::WORDS
+    assert!(T::WORDS <= u128::BITS as usize);
+    3 + T::WORDS
 }
 
 /// Writes a value without its zero words, so that short texts need few. A bitmap tells which words are present.
 /// The cell has two parts; most values do not touch the second one.
 pub(super) fn write_compact<T: ShmEncode>([cell, rest]: [&[AtomicU64]; 2], value: &T) {
     write_with(cell, |words| {
-        let Some((present, words)) = words.split_first() else { return };
+        let Some(([low, high], words)) = words.split_first_chunk() else { return };
         let mut slots = words.iter().chain(rest);
-        let (mut bits, mut bit) = (0, 1_u64);
+        let (mut bits, mut bit) = (0, 1_u128);
         value.put(&mut |word| {
             if word != 0
                 && let Some(slot) = slots.next()
@@ -73,7 +73,8 @@ pub(super) fn write_compact<T: ShmEncode>([cell, rest]: [&[AtomicU64]; 2], value
             }
             bit = bit.rotate_left(1);
         });
-        present.store(bits, Ordering::Relaxed);
+        low.store(bits as u64, Ordering::Relaxed);
+        high.store((bits >> u64::BITS) as u64, Ordering::Relaxed);
     });
 }
 
@@ -127,8 +128,9 @@ pub(super) fn read<T: ShmEncode>(cell: &[AtomicU64]) -> Option<T> {
 /// As `read`, for a cell of `write_compact`.
 pub(super) fn read_compact<T: ShmEncode>([cell, rest]: [&[AtomicU64]; 2]) -> Option<T> {
     read_over::<T, MAX_WORDS>(cell, |words, copy| {
-        let Some((present, words)) = words.split_first() else { return };
-        let (bits, mut slots) = (present.load(Ordering::Relaxed), words.iter().chain(rest));
+        let Some(([low, high], words)) = words.split_first_chunk() else { return };
+        let [low, high] = [low, high].map(|half| u128::from(half.load(Ordering::Relaxed)));
+        let (bits, mut slots) = (high << u64::BITS | low, words.iter().chain(rest));
         for (at, to) in copy.iter_mut().enumerate() {
             let slot = (bits >> at & 1 == 1).then(|| slots.next()).flatten();
             *to = slot.map_or(0, |from| from.load(Ordering::Relaxed));

@@ -31,6 +31,9 @@ pub(super) struct Session {
     pub pid: i32,
     /// User name.
     pub user: String,
+    /// Method and identity of a single sign-on, such as oauth:alice; only for such sessions.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub system_user: Option<String>,
     /// Database name.
     pub database: String,
     /// Its application_name.
@@ -171,6 +174,7 @@ fn session(found: SessionActivity, shows_statements: bool) -> Session {
         member,
         pid: session.pid,
         user: session.user.to_string(),
+        system_user: (!session.system_user.is_empty()).then(|| session.system_user.to_string()),
         database: session.database.to_string(),
         application: session.application.to_string(),
         client: session.client,

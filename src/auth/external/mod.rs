@@ -6,7 +6,7 @@
 #[cfg(feature = "ldap")]
 mod ldap;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, ToSocketAddrs};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -17,11 +17,10 @@ use super::password::Password;
 use crate::net::Waker;
 use crate::sys::names::host_name;
 
-/// Maximum number of threads per lane.
-/// A hung LDAP server can block only these, not the host name lookups.
+/// Maximum number of threads per service.
 const MAX_THREADS: usize = 16;
 
-/// Maximum number of requests per lane that wait for a thread.
+/// Maximum number of requests per service that wait for a thread.
 const MAX_WAITING: usize = 1024;
 
 /// Stack size of a thread in bytes; enough for PAM modules and TLS.
@@ -49,6 +48,24 @@ pub enum LookupRequest {
     },
 }
 
+/// What answers a request. Each service has its own threads, so that a hung one delays no other.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Service {
+    Dns,
+    Pam,
+    Ldap,
+}
+
+impl LookupRequest {
+    fn service(&self) -> Service {
+        match self {
+            LookupRequest::Host(_) => Service::Dns,
+            LookupRequest::Pam { .. } => Service::Pam,
+            LookupRequest::Ldap { .. } => Service::Ldap,
+        }
+    }
+}
+
 /// Result of a lookup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LookupResult {
@@ -60,7 +77,7 @@ pub enum LookupResult {
     Failed(String),
 }
 
-/// Requests of one kind: host names or passwords.
+/// Requests to one service.
 #[derive(Default)]
 struct LookupQueue {
     running: usize,
@@ -70,11 +87,10 @@ struct LookupQueue {
 /// Lookups of this process.
 pub struct ExternalLookups {
     waker: Waker,
-    sender: Sender<(bool, Requester, LookupResult)>,
-    receiver: Receiver<(bool, Requester, LookupResult)>,
+    sender: Sender<(Service, Requester, LookupResult)>,
+    receiver: Receiver<(Service, Requester, LookupResult)>,
     lookup: fn(LookupRequest) -> LookupResult,
-    names: LookupQueue,
-    passwords: LookupQueue,
+    queues: BTreeMap<Service, LookupQueue>,
 }
 
 impl ExternalLookups {
@@ -85,14 +101,7 @@ impl ExternalLookups {
 
     fn with(waker: Waker, lookup: fn(LookupRequest) -> LookupResult) -> Self {
         let (sender, receiver) = channel();
-        Self {
-            waker,
-            sender,
-            receiver,
-            lookup,
-            names: LookupQueue::default(),
-            passwords: LookupQueue::default(),
-        }
+        Self { waker, sender, receiver, lookup, queues: BTreeMap::new() }
     }
 
     /// Starts or queues a lookup; [`ExternalLookups::collect`] returns its result.
@@ -100,10 +109,9 @@ impl ExternalLookups {
     /// # Errors
     /// Too many requests are waiting, or no thread could be started.
     pub fn submit(&mut self, requester: Requester, request: LookupRequest) -> Result<(), String> {
-        let is_name = matches!(request, LookupRequest::Host(_));
-        let queue = self.queue(is_name);
+        let queue = self.queue(&request.service());
         if queue.running < MAX_THREADS {
-            return self.start(is_name, requester, request);
+            return self.start(requester, request);
         }
         if queue.waiting.len() >= MAX_WAITING {
             return Err(format!("{MAX_WAITING} other clients are already waiting"));
@@ -116,16 +124,16 @@ impl ExternalLookups {
     /// Then starts waiting requests, except those of sessions that have ended (`is_there` returns false).
     pub fn collect(&mut self, is_connected: impl Fn(Requester) -> bool) -> Vec<(Requester, LookupResult)> {
         let mut found = Vec::new();
-        while let Ok((is_name, requester, answer)) = self.receiver.try_recv() {
-            self.queue(is_name).running -= 1;
+        while let Ok((service, requester, answer)) = self.receiver.try_recv() {
+            self.queue(&service).running -= 1;
             found.push((requester, answer));
         }
-        for is_name in [true, false] {
-            while self.queue(is_name).running < MAX_THREADS
-                && let Some((requester, request)) = self.queue(is_name).waiting.pop_front()
+        for service in self.queues.keys().cloned().collect::<Vec<_>>() {
+            while self.queue(&service).running < MAX_THREADS
+                && let Some((requester, request)) = self.queue(&service).waiting.pop_front()
             {
                 if is_connected(requester)
-                    && let Err(text) = self.start(is_name, requester, request)
+                    && let Err(text) = self.start(requester, request)
                 {
                     found.push((requester, LookupResult::Failed(text)));
                 }
@@ -134,20 +142,21 @@ impl ExternalLookups {
         found
     }
 
-    fn queue(&mut self, is_name: bool) -> &mut LookupQueue {
-        if is_name { &mut self.names } else { &mut self.passwords }
+    fn queue(&mut self, service: &Service) -> &mut LookupQueue {
+        self.queues.entry(service.clone()).or_default()
     }
 
-    fn start(&mut self, is_name: bool, requester: Requester, request: LookupRequest) -> Result<(), String> {
-        let lookup = self.lookup;
+    fn start(&mut self, requester: Requester, request: LookupRequest) -> Result<(), String> {
+        let (lookup, service) = (self.lookup, request.service());
         let started = self.waker.spawn("outside", STACK_SIZE, &self.sender, move || {
+            let service = request.service();
             let answer = catch_unwind(AssertUnwindSafe(|| lookup(request)));
             let answer =
                 answer.unwrap_or_else(|_| LookupResult::Failed("the lookup thread has panicked".into()));
-            (is_name, requester, answer)
+            (service, requester, answer)
         });
         started.map_err(|e| format!("could not start a thread: {e}"))?;
-        self.queue(is_name).running += 1;
+        self.queue(&service).running += 1;
         Ok(())
     }
 }
@@ -261,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn hung_ldap_server_does_not_block_name_lookups() {
+    fn hung_ldap_server_does_not_block_other_services() {
         let mut outside = ExternalLookups::with(Waker::new().unwrap(), slow);
         let held = DAM.lock().unwrap();
         let all = MAX_THREADS + MAX_WAITING;
@@ -272,11 +281,13 @@ mod tests {
         let ip = IpAddr::from([10, 0, 0, 1]);
         outside.submit((7, 7), LookupRequest::Host(ip)).unwrap();
         assert_eq!(collect(&mut outside, 1), [((7, 7), LookupResult::Host(Some("10.0.0.1".into())))]);
+        outside.submit((8, 8), pam("ann")).unwrap();
+        assert_eq!(collect(&mut outside, 1), [((8, 8), LookupResult::Checked(Err("ann".into())))]);
         drop(held);
         assert!(
             collect(&mut outside, all).iter().all(|(_, answer)| *answer == LookupResult::Checked(Ok(())))
         );
-        assert_eq!((outside.passwords.running, outside.names.running), (0, 0));
+        assert!(outside.queues.values().all(|queue| queue.running == 0));
     }
 
     #[test]
@@ -286,11 +297,11 @@ mod tests {
         for slot in 0..MAX_THREADS {
             outside.submit((slot as u32, 1), ldap()).unwrap();
         }
-        outside.submit((2000, 1), pam("gone")).unwrap();
-        outside.submit((1999, 1), pam("there")).unwrap();
+        outside.submit((2000, 1), ldap()).unwrap();
+        outside.submit((1999, 1), ldap()).unwrap();
         drop(held);
         let found = collect(&mut outside, MAX_THREADS + 1);
-        assert!(found.contains(&((1999, 1), LookupResult::Checked(Err("there".into())))));
+        assert!(found.contains(&((1999, 1), LookupResult::Checked(Ok(())))));
         assert!(found.iter().all(|((slot, _), _)| *slot != 2000));
     }
 

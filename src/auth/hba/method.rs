@@ -176,7 +176,10 @@ pub(super) fn parse<'a>(
     })
 }
 
-fn load_map(name: &str, include: &mut dyn FnMut(&str) -> io::Result<String>) -> Result<Map, String> {
+pub(super) fn load_map(
+    name: &str,
+    include: &mut dyn FnMut(&str) -> io::Result<String>,
+) -> Result<Map, String> {
     let text = include(ident::FILE).map_err(|e| format!("could not open file \"{}\": {e}", ident::FILE))?;
     Map::parse(&text, name)
 }
@@ -319,7 +322,7 @@ fn domain_of(name: &str) -> Option<String> {
 }
 
 /// Parses a flag. PostgreSQL reads any value but 1 as 0; here a typing error must not disable TLS.
-fn parse_flag(key: &str, value: &str) -> Result<bool, String> {
+pub(super) fn parse_flag(key: &str, value: &str) -> Result<bool, String> {
     match value {
         "1" => Ok(true),
         "0" => Ok(false),

@@ -145,6 +145,7 @@ const SESSION: &[Field] = &[
     plain("Member", "member"),
     plain("PID", "pid"),
     plain("User", "user"),
+    plain("System User", "system_user"),
     plain("Database", "database"),
     plain("Application", "application"),
     plain("Client", "client"),

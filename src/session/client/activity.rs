@@ -224,6 +224,7 @@ impl Ctx<'_> {
         let mut row = SessionRow {
             status,
             user: self.client.user().into(),
+            system_user: self.client.credentials.system_user.as_deref().unwrap_or_default().into(),
             database_id: self.client.key().database_id(),
             database: self.client.key().database.as_str().into(),
             application: self.client.application_name().unwrap_or_default().into(),

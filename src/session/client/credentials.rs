@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::Client;
+use super::{Client, Ctx};
 use crate::auth::pool_passwd::Secret;
 use crate::pool::{CheckoutRequest, ClientPassword, Holder, LoginNeed};
 
@@ -15,9 +15,24 @@ pub(super) struct Credentials {
     proved_secret: Option<Rc<Secret>>,
     /// Name of the client, if its key has `database_user`.
     pub(super) own_user: Option<Box<str>>,
+    /// Method and identity of a single sign-on, as `system_user` of PostgreSQL.
+    pub(super) system_user: Option<Box<str>>,
 }
 
 share_default!(Credentials);
+
+impl Ctx<'_> {
+    /// Records the person or service behind the role. It is always logged, because the servers see only the role.
+    pub(crate) fn set_system_user(&mut self, method: &str, identity: &str) {
+        let (identity, client) = (identity.replace(char::is_control, "?"), &mut *self.client);
+        let (user, database, origin) = (client.user(), &client.key().database, client.origin());
+        crate::log!(
+            Log,
+            "connection authenticated: identity={identity:?} method={method} user={user:?} database={database:?} {origin}"
+        );
+        client.credentials.system_user = Some(format!("{method}:{identity}").into());
+    }
+}
 
 impl Client {
     /// Returns the cleartext password of the client, if the servers get it.

@@ -96,7 +96,12 @@ impl Login {
         }
     }
 
-    fn start_external_check(&mut self, ctx: &mut Ctx<'_>, check: ExternalCheck, request: LookupRequest) {
+    pub(super) fn start_external_check(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        check: ExternalCheck,
+        request: LookupRequest,
+    ) {
         self.phase = LoginPhase::AwaitingExternalCheck { check: Box::new(check) };
         ctx.shared.tasks.push(WorkerTask::RunExternalCheck {
             client: ctx.client.slot(),
@@ -289,7 +294,7 @@ impl Login {
     }
 
     /// Tells the client that it is authenticated, and gets it a server connection.
-    fn accept(&mut self, ctx: &mut Ctx<'_>) {
+    pub(super) fn accept(&mut self, ctx: &mut Ctx<'_>) {
         if self.is_throttled(ctx) {
             return self.reject_throttled(ctx);
         }
@@ -391,7 +396,7 @@ impl Login {
     }
 
     /// Rejects the client; the reason is only logged.
-    fn reject_authentication(&self, ctx: &mut Ctx<'_>, code: &str, text: &str, why: &str) {
+    pub(super) fn reject_authentication(&self, ctx: &mut Ctx<'_>, code: &str, text: &str, why: &str) {
         crate::log::Line::new(crate::log::Level::Log, text).detail(why).emit();
         if self.is_throttled(ctx) {
             return self.reject_throttled(ctx);
@@ -403,13 +408,13 @@ impl Login {
     /// True if there are too many failed logins from the client's address.
     /// The response must then not reveal whether the password is correct. Tested before a local check and
     /// after an external one, since many attempts may run at the same time.
-    fn is_throttled(&self, ctx: &Ctx<'_>) -> bool {
+    pub(super) fn is_throttled(&self, ctx: &Ctx<'_>) -> bool {
         let (shared, from) = (&ctx.shared, ctx.client.peer().ip());
         let delay = ctx.config.auth_failure_delay();
         delay > 0 && shared.segment.is_throttled(from, delay, shared.micros())
     }
 
-    fn reject_throttled(&self, ctx: &mut Ctx<'_>) {
+    pub(super) fn reject_throttled(&self, ctx: &mut Ctx<'_>) {
         ctx.shared.segment.count_failure(CountedFailure::Client);
         ctx.fatal("53300", TOO_MANY_FAILED_LOGINS);
     }
