@@ -1,4 +1,4 @@
-//! Real clients: psql, pgbench, psycopg and node-postgres.
+//! Real clients: psql, pgbench, psycopg, pgjdbc and node-postgres.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
@@ -86,6 +86,15 @@ pub(crate) fn node(server: &ConnectTarget, script: &str) -> Command {
     let mut command = Command::new("node");
     command.arg(script_path(script)).env("NODE_PATH", installed("node/node_modules"));
     with_environment(command, server)
+}
+
+/// Returns a command that logs in with pgjdbc, and prints the role. Further arguments are further URLs.
+pub(crate) fn jdbc(url: &str) -> Command {
+    tier::require_interop();
+    let mut command = Command::new("java");
+    command.args(["-XX:TieredStopAtLevel=1", "-cp", "/usr/share/java/postgresql.jar"]);
+    command.arg(script_path("LogIn.java")).arg(url).stdin(Stdio::null());
+    command
 }
 
 /// Returns a command for a script of tests/clients/applications, which is ended after five minutes.
