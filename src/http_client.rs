@@ -1,7 +1,7 @@
 //! Settings of all HTTP clients, and a client for JSON. Requests block: only for threads and tools.
 
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -57,8 +57,12 @@ impl HttpClient {
         ca_file: Option<&Path>,
         identity: Option<ClientCert>,
     ) -> Result<HttpClient, String> {
-        let config = configure(root_certificates(ca_file)?, identity).timeout_global(Some(limit));
-        Ok(HttpClient(config.build().new_agent()))
+        Ok(HttpClient::trusting(limit, root_certificates(ca_file)?, identity))
+    }
+
+    /// As `new`, with certificates that are loaded already.
+    pub(crate) fn trusting(limit: Duration, trusted: RootCerts, identity: Option<ClientCert>) -> HttpClient {
+        HttpClient(configure(trusted, identity).timeout_global(Some(limit)).build().new_agent())
     }
 
     /// Sends a GET request.
@@ -67,6 +71,29 @@ impl HttpClient {
     /// There is no usable answer in time.
     pub(crate) fn get<T: DeserializeOwned>(&self, url: &str) -> Result<T, String> {
         Ok(read(url, self.0.get(url).call())?)
+    }
+
+    /// As `get`; also returns the time on the server's clock, if the response tells it.
+    pub(crate) fn get_dated<T: DeserializeOwned>(
+        &self,
+        url: &str,
+    ) -> Result<(T, Option<SystemTime>), String> {
+        let response = self.0.get(url).call();
+        let header = |name: &str| response.as_ref().ok()?.headers().get(name)?.to_str().ok();
+        // The date of a cached response may be old.
+        let date = header("Date").filter(|_| header("Age").is_none());
+        let time = date.and_then(|date| httpdate::parse_http_date(date).ok());
+        Ok((read(url, response)?, time))
+    }
+
+    /// As `post`, with the fields of a form.
+    pub(crate) fn post_form<T: DeserializeOwned>(
+        &self,
+        url: &str,
+        token: &str,
+        fields: &[(&str, &str)],
+    ) -> Result<T, HttpError> {
+        read(url, self.0.post(url).header("Authorization", token).send_form(fields.iter().copied()))
     }
 
     /// Sends a GET request, with `token` as its Authorization header.
@@ -150,14 +177,19 @@ pub(crate) fn client_certificate(cert: &Path, key: &Path) -> Result<ClientCert, 
 
 fn read_certificates(path: &Path) -> Result<Vec<Certificate<'static>>, String> {
     let text = std::fs::read(path).map_err(|error| format!("{}: {error}", path.display()))?;
-    let certificates = parse_pem(&text).filter_map(|item| match item {
+    parse_certificates(&text).map_err(|error| format!("{}: {error}", path.display()))
+}
+
+/// Returns the certificates in a PEM text, which must have at least one.
+pub(crate) fn parse_certificates(text: &[u8]) -> Result<Vec<Certificate<'static>>, String> {
+    let certificates = parse_pem(text).filter_map(|item| match item {
         Ok(PemItem::Certificate(certificate)) => Some(Ok(certificate)),
         Ok(_) => None,
-        Err(error) => Some(Err(format!("{}: {error}", path.display()))),
+        Err(error) => Some(Err(error.to_string())),
     });
     let certificates = certificates.collect::<Result<Vec<_>, _>>()?;
     match certificates.is_empty() {
-        true => Err(format!("{}: contains no certificate", path.display())),
+        true => Err("contains no certificate".to_owned()),
         false => Ok(certificates),
     }
 }

@@ -8,12 +8,15 @@ use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
 use super::md5;
+use super::oauth::sasl;
 use super::password::Password;
 use super::pool_passwd::Secret;
 use super::scram::{
     self, MECHANISM, MECHANISM_PLUS, ProvedKeys, SaltedKeys, ScramError, ServerExchange, ServerProof,
 };
 use crate::wire::{ParseError, backend, frontend};
+
+const INVALID_MECHANISM: &str = "client selected an invalid SASL authentication mechanism";
 
 /// Authentication method for a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,8 +37,10 @@ pub enum Outcome {
     Continue,
     /// The client is authenticated; AuthenticationOk was appended.
     Accepted,
-    /// The client sent this non-empty password, which the caller must check; nothing was appended.
+    /// The client sent this non-empty password or token, which the caller must check; nothing was appended.
     PasswordReceived(Password),
+    /// The client has learned where to get a token, and will connect again.
+    DiscoveryDone,
     /// Authentication failed. `log` is the reason for the log; the client must not see it.
     Rejected { log: String },
     /// Protocol violation: the client is disconnected with this error, which does not depend on the user.
@@ -91,13 +96,19 @@ enum State {
     ScramFirst(ServerExchange),
     ScramFinal(ServerProof),
     Clear,
+    /// OAUTHBEARER was offered. `is_selected`: the client has selected it, but sent no data yet.
+    Bearer {
+        discovery_answer: String,
+        is_selected: bool,
+    },
+    DiscoverySent,
     Done,
 }
 
 impl ClientLogin {
     /// Returns the maximum length of the client's next message. A cleartext password may be a token.
     pub fn max_message_length(&self) -> usize {
-        if matches!(self.state, State::Clear) { 16 << 10 } else { 2 << 10 }
+        if matches!(self.state, State::Clear | State::Bearer { .. }) { 16 << 10 } else { 2 << 10 }
     }
 
     /// Starts the exchange and appends the authentication request to `out`.
@@ -144,6 +155,16 @@ impl ClientLogin {
         (Self { state, failure_reason, keys: None }, outcome)
     }
 
+    /// Starts an exchange by OAUTHBEARER. A client without a token gets `discovery_answer`.
+    pub fn start_oauth(discovery_answer: String, out: &mut Vec<u8>) -> Self {
+        backend::put_auth_sasl(out, &[sasl::MECHANISM]);
+        Self {
+            state: State::Bearer { discovery_answer, is_selected: false },
+            failure_reason: None,
+            keys: None,
+        }
+    }
+
     /// Takes the keys that an accepted client revealed, if it was authenticated by a SCRAM verifier.
     pub fn take_keys(&mut self) -> Option<ProvedKeys> {
         self.keys.take()
@@ -179,9 +200,7 @@ impl ClientLogin {
                 let initial = frontend::sasl_initial(body)?;
                 let is_plus = initial.mechanism == MECHANISM_PLUS.as_bytes() && exchange.can_bind();
                 if !is_plus && initial.mechanism != MECHANISM.as_bytes() {
-                    return Err(ResponseError::protocol_violation(
-                        "client selected an invalid SASL authentication mechanism",
-                    ));
+                    return Err(ResponseError::protocol_violation(INVALID_MECHANISM));
                 }
                 let first = initial.response.ok_or_else(|| {
                     ResponseError::protocol_violation("client sent no initial SASL response")
@@ -205,7 +224,30 @@ impl ClientLogin {
                 }
                 return Ok(Outcome::PasswordReceived(Password::new(sent.to_owned().into())));
             }
-            State::Done => {
+            State::Bearer { discovery_answer, is_selected: false } => {
+                let initial = frontend::sasl_initial(body)?;
+                if initial.mechanism != sasl::MECHANISM.as_bytes() {
+                    return Err(ResponseError::protocol_violation(INVALID_MECHANISM));
+                }
+                self.state = State::Bearer { discovery_answer, is_selected: true };
+                if let Some(message) = initial.response {
+                    return self.handle_response(message, out, keys);
+                }
+                backend::put_auth_sasl_continue(out, b"");
+                return Ok(Outcome::Continue);
+            }
+            State::Bearer { discovery_answer, is_selected: true } => {
+                let malformed = || ResponseError::protocol_violation("malformed OAUTHBEARER message");
+                let token = sasl::parse_token(body).ok_or_else(malformed)?;
+                if !token.is_empty() {
+                    return Ok(Outcome::PasswordReceived(Password::new(token.to_owned().into())));
+                }
+                backend::put_auth_sasl_continue(out, discovery_answer.as_bytes());
+                self.state = State::DiscoverySent;
+                return Ok(Outcome::Continue);
+            }
+            State::DiscoverySent if body == sasl::SEPARATOR.as_bytes() => return Ok(Outcome::DiscoveryDone),
+            State::DiscoverySent | State::Done => {
                 return Err(ResponseError::protocol_violation("client sent an unexpected password message"));
             }
         }

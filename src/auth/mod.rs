@@ -1,5 +1,5 @@
 //! Client authentication, and logins to servers.
-//! Except for `external`, these modules perform no I/O on connections: message bytes and random bytes in,
+//! Except for `external` and `oauth`, these modules perform no I/O on connections: message bytes and random bytes in,
 //! message bytes out. Passwords are wiped when dropped and never appear in Debug output. The session and the
 //! blocking client (`pgclient`) drive these state machines.
 
@@ -7,6 +7,7 @@ pub mod client_login;
 pub mod external;
 pub mod hba;
 pub mod md5;
+pub mod oauth;
 pub mod password;
 pub mod pcp_conf;
 pub mod pool_key;

@@ -12,7 +12,7 @@ use zeroize::Zeroizing;
 use super::pool_passwd::Secret;
 use super::scram::derive_process_key;
 use crate::config::PasswordCommand;
-use crate::shm::{PasswordSlot, Segment};
+use crate::shm::{ResultSlot, Segment};
 use crate::sys::clock::monotonic_micros;
 use crate::sys::command::{self, CommandResult};
 use crate::sys::random;
@@ -128,7 +128,7 @@ impl PasswordRequest {
         loop {
             let now = monotonic_micros();
             // Before the record is read, so that no other process can add a result in between.
-            let may_run = segment.claim_password(slot, now, now + CLAIM);
+            let may_run = segment.claim_result(slot, now, now + CLAIM);
             let mut record = Record::load(segment, slot).unwrap_or_default();
             let password = record.valid_password(self.lifetime, now).filter(is_new).map(|found| found.secret);
             let known = password.map(Ok).or_else(|| Some(record.result_since(since)?.map(Secret::Plain)));
@@ -141,7 +141,7 @@ impl PasswordRequest {
                 })
             });
             if may_run {
-                segment.release_password(slot);
+                segment.release_result(slot);
             }
             match result {
                 Some(result) => return result,
@@ -171,11 +171,11 @@ impl PasswordRequest {
     }
 
     /// Returns the slot of the results; `None` if they cannot be shared.
-    fn slot(&self) -> Option<PasswordSlot> {
+    fn slot(&self) -> Option<ResultSlot> {
         let PasswordRequest { command, lifetime, host, port, user } = self;
         let text = format!("\0login\0{host}\0{port}\0{user}\0{}\0{command}", lifetime.as_secs());
         let hash = *derive_process_key(text.as_bytes())?.first_chunk()?;
-        Some(SHARED.get()?.password_slot(u64::from_ne_bytes(hash)))
+        Some(SHARED.get()?.result_slot(u64::from_ne_bytes(hash)))
     }
 }
 
@@ -221,17 +221,17 @@ impl Record {
         }
     }
 
-    fn load(segment: Segment, slot: PasswordSlot) -> Option<Record> {
-        let stored = segment.find_password(slot);
+    fn load(segment: Segment, slot: ResultSlot) -> Option<Record> {
+        let stored = segment.find_result(slot);
         let (nonce, encrypted) = stored.split_first_chunk::<NONCE>()?;
         Record::decode(&encrypt(encrypted, nonce)?)
     }
 
-    fn store(&self, segment: Segment, slot: PasswordSlot) {
+    fn store(&self, segment: Segment, slot: ResultSlot) {
         let mut nonce = [0; NONCE];
         random::fill(&mut nonce);
         let encrypted = encrypt(&self.encode(), &nonce).unwrap_or_default();
-        segment.store_password(slot, &[&nonce, encrypted.as_slice()].concat());
+        segment.store_result(slot, &[&nonce, encrypted.as_slice()].concat());
     }
 
     fn encode(&self) -> Zeroizing<Vec<u8>> {

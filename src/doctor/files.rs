@@ -69,7 +69,7 @@ fn has_passwords(config: &Config) -> bool {
 }
 
 /// Returns a problem if every user of this host may read or change a file with secrets.
-fn open_secret(path: &Path) -> Option<Problem> {
+pub(super) fn open_secret(path: &Path) -> Option<Problem> {
     let mode = fs::metadata(path).ok()?.permissions().mode();
     // Packages install examples, which contain only comments.
     let has_entries = |text: Vec<u8>| {

@@ -1,12 +1,13 @@
 //! `bctl doctor` and `pgbalancer -t --connect`: checks the configuration, its files and all servers, without a
 //! running pgbalancer. Each problem comes with the command or line that solves it.
 //!
-//! `server` logs in and collects facts; the other modules judge them without I/O on the network.
+//! `server` logs in and collects facts; `logins` and `replication` judge them without I/O on the network.
 
 mod files;
 mod hardening;
 mod instance;
 mod logins;
+mod oauth;
 mod replication;
 mod server;
 mod settings;
@@ -101,6 +102,7 @@ pub(crate) fn diagnose(launch: &Launch, live: LiveReports, checks_hardening: boo
     problems.extend(server::problems(launch, config, &facts));
     problems.extend(logins::problems(launch, config, &facts));
     problems.extend(replication::problems(launch, config, &facts, &instance));
+    problems.extend(oauth::problems(launch, config));
     if checks_hardening {
         problems.extend(hardening::problems(launch, config));
     }

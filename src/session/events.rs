@@ -41,7 +41,7 @@ impl Session {
         }
     }
 
-    /// Ends a drained or outdated session, if it is between transactions.
+    /// Ends a drained, outdated or expired session, if it is between transactions.
     #[cold]
     pub(super) fn end_if_unwanted(&self, ctx: &mut Ctx<'_>) {
         let is_login = matches!(self.kind, SessionKind::Login(_));
@@ -49,6 +49,10 @@ impl Session {
             "pgbalancer is shutting down"
         } else if ctx.client.is_outdated() && (is_login || self.is_between_transactions(ctx.client)) {
             "the configuration of its database has changed"
+        } else if ctx.client.has_expired(ctx.shared.clock.unix_now)
+            && (matches!(self.kind, SessionKind::Walsender(_)) || self.is_between_transactions(ctx.client))
+        {
+            "its token has expired"
         } else {
             return;
         };
@@ -165,6 +169,8 @@ impl Session {
 
     /// Handles timeouts, and retries what the session waits for. Called once a second.
     pub(super) fn tick(&mut self, ctx: &mut Ctx<'_>, now: Instant) {
+        ctx.shared.ends_sessions |=
+            ctx.client.is_outdated() || ctx.client.has_expired(ctx.shared.clock.unix_now);
         self.update_home(ctx, false);
         if let Some((code, text)) = self.login().and_then(|login| login.timeout_error(now)) {
             ctx.fatal(code, text);

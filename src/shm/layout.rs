@@ -28,7 +28,7 @@
 //! holds     × HOLDS                     cell DatabaseHold                         supervisor
 //! limits    × STATEMENT_RULES           cell StatementRule                        supervisor
 //! permits   × STATEMENT_RULES × workers rule ID, each RuleCount                   that worker
-//! passwords × PASSWORDS                 owner, claim, cell with a text            process with the claim
+//! fetched   × SHARED_RESULTS            owner, claim, cell with a text            process with the claim
 //! channel                               see `peers`                               channel; markers: any process
 //! nodes     × nodes                     status, weight, cell NodeState            supervisor
 //!                                       cell Probe                                replication check
@@ -185,13 +185,13 @@ pub(super) const HOLDS: usize = 64;
 const STATEMENT_RULES_AT: usize = HOLDS_AT + HOLDS * size::<DatabaseHold>();
 /// Maximum number of rules for statements.
 pub(super) const STATEMENT_RULES: usize = 64;
-const PASSWORDS_AT: usize = STATEMENT_RULES_AT + STATEMENT_RULES * size::<StatementRule>();
-/// Logins whose passwords `backend_password_command` prints.
-pub(super) const PASSWORDS: usize = 256;
-/// Words of a result: version, length, 8 KiB of text.
-const PASSWORD_CELL: usize = 2 + 1024;
-const PASSWORD: usize = 2 + PASSWORD_CELL;
-pub(super) const CHANNEL_AT: usize = PASSWORDS_AT + PASSWORDS * PASSWORD;
+const SHARED_RESULTS_AT: usize = STATEMENT_RULES_AT + STATEMENT_RULES * size::<StatementRule>();
+/// Logins whose passwords `backend_password_command` prints, and OAuth providers.
+pub(super) const SHARED_RESULTS: usize = 256;
+/// Words of a result: version, length, 16 KiB of text.
+pub(super) const SHARED_RESULT_CELL: usize = 2 + 2048;
+const SHARED_RESULT: usize = 2 + SHARED_RESULT_CELL;
+pub(super) const CHANNEL_AT: usize = SHARED_RESULTS_AT + SHARED_RESULTS * SHARED_RESULT;
 const HEAD: usize = super::peers::END;
 const NODE: usize = 2 + size::<NodeState>() + size::<Probe>() + size::<HealthRow>() + 2;
 const WORKER: usize = 3 + size::<WorkerRow>();
@@ -366,20 +366,20 @@ impl Layout {
         cell::<StatementRule>(STATEMENT_RULES_AT + index * size::<StatementRule>())
     }
 
-    /// Hash of the login that has this password slot.
-    pub(super) fn password_owner(&self, slot: usize) -> Option<usize> {
-        (slot < PASSWORDS).then_some(PASSWORDS_AT + slot * PASSWORD)
+    /// Hash of the login or provider that has this slot.
+    pub(super) fn result_owner(&self, slot: usize) -> Option<usize> {
+        (slot < SHARED_RESULTS).then_some(SHARED_RESULTS_AT + slot * SHARED_RESULT)
     }
 
-    /// Time until which a process runs the command for this slot.
-    pub(super) fn password_claim(&self, slot: usize) -> Option<usize> {
-        Some(self.password_owner(slot)? + 1)
+    /// Time until which a process fetches the result for this slot.
+    pub(super) fn result_claim(&self, slot: usize) -> Option<usize> {
+        Some(self.result_owner(slot)? + 1)
     }
 
-    /// Result of the command.
-    pub(super) fn password(&self, slot: usize) -> Option<Range<usize>> {
-        let start = self.password_claim(slot)? + 1;
-        Some(start..start + PASSWORD_CELL)
+    /// The fetched result.
+    pub(super) fn shared_result(&self, slot: usize) -> Option<Range<usize>> {
+        let start = self.result_claim(slot)? + 1;
+        Some(start..start + SHARED_RESULT_CELL)
     }
 
     /// The last online recovery.
@@ -689,12 +689,12 @@ mod tests {
         (0..MAX_MEMBERS).for_each(|id| mark(layout.member(id).unwrap()));
         (0..HOLDS).for_each(|index| mark(layout.database_hold(index).unwrap()));
         (0..STATEMENT_RULES).for_each(|index| mark(layout.statement_rule(index).unwrap()));
-        for slot in 0..PASSWORDS {
-            let owner = layout.password_owner(slot).unwrap();
+        for slot in 0..SHARED_RESULTS {
+            let owner = layout.result_owner(slot).unwrap();
             mark(owner..owner + 1);
-            let claim = layout.password_claim(slot).unwrap();
+            let claim = layout.result_claim(slot).unwrap();
             mark(claim..claim + 1);
-            mark(layout.password(slot).unwrap());
+            mark(layout.shared_result(slot).unwrap());
         }
         for node in 0..sizes.nodes {
             let replayed = layout.replayed(node).unwrap();

@@ -30,7 +30,7 @@ mod rows;
 mod scram_keys;
 mod segment;
 mod seqlock;
-mod server_passwords;
+mod shared_results;
 mod snapshot_lock;
 mod statement_rules;
 mod statement_stats;
@@ -60,7 +60,7 @@ pub use rows::{
     SessionRow, SessionStatus, Standing, WaitRow, WorkerRow, database_id,
 };
 pub use segment::Segment;
-pub use server_passwords::PasswordSlot;
+pub use shared_results::ResultSlot;
 pub use snapshot_lock::{LockMode, SnapshotLock};
 pub use statement_rules::{MAX_RULE_REASON, RuleCount, StatementRule};
 pub use statement_stats::{

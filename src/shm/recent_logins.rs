@@ -16,11 +16,16 @@ const WAYS: usize = 4;
 const CLAIM: usize = 2 * WAYS;
 /// Word with the time of the last wrong password of the users that belong to the set.
 const MISMATCH: usize = CLAIM + 1;
+/// Word with the time until which failed introspections of tokens count.
+const INTROSPECTION: usize = MISMATCH + 1;
 /// Size of a set in words.
-pub(super) const SET_WORDS: usize = MISMATCH + 1;
+pub(super) const SET_WORDS: usize = INTROSPECTION + 1;
 
 /// Time after which other sessions no longer wait for a login.
 const CLAIM_MICROS: u64 = 1_000_000;
+
+/// The failed introspections that are allowed for this time may happen at once.
+const INTROSPECTION_BURST_MICROS: u64 = 20_000_000;
 
 /// Hash of all that a server checks at a login. Clients cannot predict it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -83,6 +88,20 @@ impl Segment {
     /// Returns when that has last happened, or a later time; 0: never.
     pub fn password_mismatch_at(&self, user: &str) -> u64 {
         self.load(self.layout.login_word(self.keyed_hash(user), MISMATCH))
+    }
+
+    /// Counts a failed introspection for an address or provider, which may have one per `interval` on average.
+    pub fn record_failed_introspection(&self, source: impl Hash, interval: u64, now: u64) {
+        if let Some(until) = self.word(self.layout.login_word(self.keyed_hash(source), INTROSPECTION)) {
+            until.fetch_max(now, Ordering::AcqRel);
+            until.fetch_add(interval, Ordering::AcqRel);
+        }
+    }
+
+    /// True unless the address or provider has had too many failed introspections.
+    pub fn may_introspect(&self, source: impl Hash, now: u64) -> bool {
+        self.load(self.layout.login_word(self.keyed_hash(source), INTROSPECTION))
+            < now + INTROSPECTION_BURST_MICROS
     }
 
     fn login_entry(&self, set: LoginId, way: usize) -> (LoginId, u64) {

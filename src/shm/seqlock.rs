@@ -151,9 +151,7 @@ fn read_over<T: ShmEncode, const ROOM: usize>(
 pub(super) fn read_text(cell: &[AtomicU64]) -> Option<Vec<u8>> {
     let mut copy = vec![0; cell.len().checked_sub(1)?];
     let (length, words) = copy_consistently(cell, &mut copy, copy_all).then(|| copy.split_first())??;
-    let mut text: Vec<u8> = words.iter().flat_map(|word| word.to_le_bytes()).collect();
-    text.truncate(usize::try_from(*length).ok()?);
-    Some(text)
+    Some(words.iter().flat_map(|word| word.to_le_bytes()).take(usize::try_from(*length).ok()?).collect())
 }
 
 fn copy_all(words: &[AtomicU64], copy: &mut [u64]) {
@@ -255,7 +253,7 @@ mod tests {
     #[test]
     fn compact_row_uses_the_second_part_only_for_long_texts() {
         let words = |count: usize| (0..count).map(|_| AtomicU64::new(0)).collect::<Vec<_>>();
-        let (head, rest) = (words(24), words(compact_size::<Row>() - 24));
+        let (head, rest) = (words(25), words(compact_size::<Row>() - 25));
         assert_eq!(read_compact([&head, &rest]), Some(Row::default()));
         let long = "x".repeat(64);
         let texts = |text: &str| Row {

@@ -21,6 +21,7 @@ pub(crate) mod name_server;
 pub(crate) mod namespace;
 pub(crate) mod network;
 pub(crate) mod node_log;
+pub(crate) mod oidc;
 pub(crate) mod pam;
 pub(crate) mod patroni;
 pub(crate) mod pcp;

@@ -13,6 +13,7 @@ mod memcached;
 mod migration;
 mod mqtt;
 mod newer_syntax;
+mod oauth;
 mod pcp;
 mod random_sequences;
 mod rollout;

@@ -3,6 +3,7 @@
 mod applications;
 mod fault_sequences;
 mod leases;
+mod login_cost;
 mod noisy_client;
 mod rest_schema;
 mod statement_flood;

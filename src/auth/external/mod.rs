@@ -1,4 +1,4 @@
-//! Blocking lookups for logins: reverse DNS, LDAP and PAM.
+//! Blocking lookups for logins: reverse DNS, OAuth providers, LDAP and PAM.
 //! They run in threads, so that a slow or hung service never blocks an event loop. Threads and waiting
 //! requests are limited, because any client that connects can cause a lookup. Each worker has one
 //! [`ExternalLookups`].
@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 
 use super::hba;
+use super::oauth::{TokenCheck, Verdict};
 use super::password::Password;
 use crate::net::Waker;
 use crate::sys::names::host_name;
@@ -34,6 +35,7 @@ pub type Requester = (u32, u64);
 pub enum LookupRequest {
     /// Looks up the host name of this address.
     Host(IpAddr),
+    Token(Box<TokenCheck>),
     Pam {
         options: Arc<hba::Pam>,
         user: String,
@@ -52,6 +54,8 @@ pub enum LookupRequest {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Service {
     Dns,
+    /// The OAuth provider with this issuer.
+    Provider(String),
     Pam,
     Ldap,
 }
@@ -60,6 +64,7 @@ impl LookupRequest {
     fn service(&self) -> Service {
         match self {
             LookupRequest::Host(_) => Service::Dns,
+            LookupRequest::Token(check) => Service::Provider(check.issuer().to_owned()),
             LookupRequest::Pam { .. } => Service::Pam,
             LookupRequest::Ldap { .. } => Service::Ldap,
         }
@@ -71,6 +76,7 @@ impl LookupRequest {
 pub enum LookupResult {
     /// The host name, if there is one that resolves back to the address.
     Host(Option<String>),
+    Token(Verdict),
     /// The password was accepted, or the reason for the log why not.
     Checked(Result<(), String>),
     /// The lookup could not be made, for this reason.
@@ -165,6 +171,7 @@ impl ExternalLookups {
 fn perform_lookup(request: LookupRequest) -> LookupResult {
     match request {
         LookupRequest::Host(ip) => LookupResult::Host(verified_name(ip)),
+        LookupRequest::Token(check) => LookupResult::Token(check.run()),
         LookupRequest::Pam { options, user, password, from } => {
             LookupResult::Checked(ask_pam(&options, &user, &password, from))
         }
@@ -219,6 +226,7 @@ mod tests {
     fn slow(question: LookupRequest) -> LookupResult {
         match question {
             LookupRequest::Host(ip) => LookupResult::Host(Some(ip.to_string())),
+            LookupRequest::Token(_) => perform_lookup(question),
             LookupRequest::Pam { user, .. } => {
                 assert_ne!(user, "panic");
                 LookupResult::Checked(Err(user))

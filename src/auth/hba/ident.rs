@@ -1,6 +1,6 @@
-//! pool_ident.conf: maps certificate names to user names, in the format of PostgreSQL's pg_ident.conf.
+//! pool_ident.conf: maps external identities to user names, in the format of PostgreSQL's pg_ident.conf.
 //! Each line is `MAP SYSTEM-NAME USER`. A system name that begins with `/` is a regular expression, and `\1`
-//! in the user name stands for its first capture group.
+//! in the user name stands for its first capture group. After `group:`, the system name is that of a group.
 
 use regex::{Regex, RegexBuilder};
 
@@ -22,6 +22,7 @@ pub struct Map {
 
 #[derive(Debug, Clone)]
 struct Line {
+    is_group: bool,
     system: System,
     user: String,
 }
@@ -43,10 +44,10 @@ impl System {
 
 impl PartialEq for Map {
     fn eq(&self, other: &Map) -> bool {
-        let texts = |map: &Map| -> Vec<(bool, String, String)> {
+        let texts = |map: &Map| -> Vec<(bool, bool, String, String)> {
             let text = |line: &Line| {
                 let is_name = matches!(line.system, System::Name(_));
-                (is_name, line.system.text().to_owned(), line.user.clone())
+                (line.is_group, is_name, line.system.text().to_owned(), line.user.clone())
             };
             map.lines.iter().map(text).collect()
         };
@@ -70,6 +71,8 @@ impl Map {
             let [map, system, user] = words[..] else {
                 return Err(wrong("expected MAP SYSTEM-NAME USER".to_owned()));
             };
+            let group = system.strip_prefix("group:");
+            let system = group.unwrap_or(system);
             let system = match system.strip_prefix('/') {
                 None => System::Name(system.to_owned()),
                 Some(pattern) => {
@@ -82,7 +85,7 @@ impl Map {
                 return Err(wrong(format!("\"{user}\" refers to a missing capture group")));
             }
             if map == name {
-                lines.push(Line { system, user: user.to_owned() });
+                lines.push(Line { is_group: group.is_some(), system, user: user.to_owned() });
             }
         }
         if lines.is_empty() {
@@ -93,7 +96,16 @@ impl Map {
 
     /// True if the map lets `system_name` log in as `user`.
     pub fn allows(&self, system_name: &str, user: &str) -> bool {
-        self.lines.iter().any(|line| match &line.system {
+        self.has_line(false, system_name, user)
+    }
+
+    /// True if the map lets the members of `group` log in as `user`.
+    pub fn allows_group(&self, group: &str, user: &str) -> bool {
+        self.has_line(true, group, user)
+    }
+
+    fn has_line(&self, is_group: bool, system_name: &str, user: &str) -> bool {
+        self.lines.iter().filter(|line| line.is_group == is_group).any(|line| match &line.system {
             System::Name(name) => name == system_name && line.user == user,
             System::Pattern(pattern) => pattern.captures(system_name).is_some_and(|found| {
                 let group = found.get(1).map_or("", |group| group.as_str());

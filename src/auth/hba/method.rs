@@ -8,6 +8,7 @@ use zeroize::Zeroizing;
 
 use super::ident::{self, Map};
 use super::ldap_url;
+use super::oauth::{self, OAuth};
 use super::token::{Field, Token};
 
 /// Authentication method of a rule.
@@ -21,6 +22,8 @@ pub enum Method {
     Password,
     /// Client certificate: its name must equal the user name, or be mapped to it by this map.
     Cert(Option<Arc<Map>>),
+    /// Access token of an OpenID provider.
+    OAuth(Arc<OAuth>),
     /// Cleartext password, checked by PAM.
     Pam(Arc<Pam>),
     /// Cleartext password, checked by an LDAP server.
@@ -37,6 +40,7 @@ impl Method {
             Self::ScramSha256 => "scram-sha-256",
             Self::Password => "password",
             Self::Cert(_) => "cert",
+            Self::OAuth(_) => "oauth",
             Self::Pam(_) => "pam",
             Self::Ldap(_) => "ldap",
         }
@@ -143,6 +147,10 @@ pub(super) fn parse<'a>(
     include: &mut dyn FnMut(&str) -> io::Result<String>,
 ) -> Result<Method, String> {
     let name = token.text.as_str();
+    if name == "oauth" {
+        let options = options.flatten().map(split_option).collect::<Result<_, _>>()?;
+        return Ok(Method::OAuth(Arc::new(oauth::parse(options, include)?)));
+    }
     let known = ["trust", "reject", "md5", "scram-sha-256", "password", "cert", "pam", "ldap"];
     if !known.contains(&name) {
         return Err(format!("invalid authentication method \"{name}\""));
@@ -155,10 +163,7 @@ pub(super) fn parse<'a>(
     }
     let mut found = Options::default();
     for option in options.flatten() {
-        let (key, value) = option
-            .text
-            .split_once('=')
-            .ok_or_else(|| format!("authentication option not in name=value format: {}", option.text))?;
+        let (key, value) = split_option(option)?;
         found.take(name, key, value)?;
     }
     Ok(match name {
@@ -174,6 +179,13 @@ pub(super) fn parse<'a>(
         })),
         _ => Method::Ldap(Arc::new(found.ldap()?)),
     })
+}
+
+fn split_option(option: &Token) -> Result<(&str, &str), String> {
+    option
+        .text
+        .split_once('=')
+        .ok_or_else(|| format!("authentication option not in name=value format: {}", option.text))
 }
 
 pub(super) fn load_map(

@@ -13,6 +13,7 @@ mod address;
 mod ident;
 mod ldap_url;
 mod method;
+mod oauth;
 mod rule;
 mod text;
 mod token;
@@ -20,6 +21,7 @@ mod token;
 pub use address::Interface;
 pub use ident::Map;
 pub use method::{DnLookup, Ldap, Method, Pam, Scope, Servers};
+pub use oauth::OAuth;
 pub use text::{RuleText, quote, split_rules};
 
 /// Origin of a client connection.
@@ -84,6 +86,13 @@ pub struct Rule {
     connection: rule::Connection,
     databases: Vec<rule::Database>,
     users: Vec<rule::User>,
+}
+
+impl Rule {
+    /// True if the rule is for Unix sockets.
+    pub fn is_local(&self) -> bool {
+        self.connection == rule::Connection::Local
+    }
 }
 
 /// The rules of a file, in order.

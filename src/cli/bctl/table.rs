@@ -18,9 +18,10 @@ const PADDING: u16 = 2;
 
 /// Formats objects as rows. `least` are the minimum column widths.
 pub(super) fn of_objects(objects: &[Value], fields: &[Field], min_widths: &[u16]) -> String {
-    // A single instance has no members.
-    let has_members = objects.iter().any(|object| object.get("member").is_some());
-    let fields: Vec<&Field> = fields.iter().filter(|field| has_members || field.key != "member").collect();
+    // Most setups have neither members nor single sign-on.
+    let is_present = |key: &str| objects.iter().any(|object| object.get(key).is_some());
+    let is_shown = |field: &&Field| !["member", "system_user"].contains(&field.key) || is_present(field.key);
+    let fields: Vec<&Field> = fields.iter().filter(is_shown).collect();
     let rows = objects.iter().map(|object| {
         fields.iter().map(|field| field.value_in(object).unwrap_or_else(|| "-".to_owned())).collect()
     });

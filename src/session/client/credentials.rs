@@ -17,6 +17,8 @@ pub(super) struct Credentials {
     pub(super) own_user: Option<Box<str>>,
     /// Method and identity of a single sign-on, as `system_user` of PostgreSQL.
     pub(super) system_user: Option<Box<str>>,
+    /// Time from which the session ends between transactions (Unix seconds).
+    expiry: Option<u64>,
 }
 
 share_default!(Credentials);
@@ -35,6 +37,15 @@ impl Ctx<'_> {
 }
 
 impl Client {
+    pub(crate) fn set_expiry(&mut self, expiry: Option<u64>) {
+        self.credentials.expiry = expiry;
+    }
+
+    /// True if the session must end because its token has expired.
+    pub(crate) fn has_expired(&self, unix_now: u64) -> bool {
+        self.credentials.used().and_then(|it| it.expiry).is_some_and(|expiry| expiry <= unix_now)
+    }
+
     /// Returns the cleartext password of the client, if the servers get it.
     #[inline]
     pub(crate) fn sent_password(&self) -> Option<&ClientPassword> {

@@ -31,6 +31,7 @@ const TOO_MANY_FAILED_LOGINS: &str = "too many failed logins from this address, 
 pub(crate) enum PasswordChecker {
     /// pool_passwd or `auth_query`; for cleartext passwords of unknown users, the server.
     Internal,
+    OAuth(Arc<hba::OAuth>),
     Pam(Arc<hba::Pam>),
     Ldap(Arc<hba::Ldap>),
 }
@@ -39,6 +40,8 @@ pub(crate) enum PasswordChecker {
 pub(crate) enum ExternalCheck {
     /// The client's host name.
     HostName,
+    /// The client's OAuth token.
+    Token,
     /// The client's password. `kept`: the password to use for the servers if it is correct.
     Password { method: &'static str, server_password: Option<ClientPassword> },
 }
@@ -75,6 +78,7 @@ impl Login {
         };
         match method {
             Method::Trust => self.start_authentication(ctx, AuthMethod::Trust, PasswordChecker::Internal),
+            Method::OAuth(options) => self.request_token(ctx, options),
             Method::Reject => self.reject_by_hba(ctx, "pool_hba.conf rejects connection"),
             Method::Md5 => self.find_user_secret(ctx, AuthMethod::Md5),
             Method::ScramSha256 => self.find_user_secret(ctx, AuthMethod::Scram),
@@ -125,6 +129,7 @@ impl Login {
                 self.verified_host = Some(name);
                 self.apply_hba(ctx);
             }
+            (ExternalCheck::Token, LookupResult::Token(verdict)) => self.on_token_checked(ctx, verdict),
             (ExternalCheck::Password { server_password: kept, .. }, LookupResult::Checked(Ok(()))) => {
                 ctx.client.keep_password(kept);
                 self.accept(ctx);
@@ -137,7 +142,7 @@ impl Login {
                 crate::log::Line::new(crate::log::Level::Log, TOO_MANY_WAITING).detail(&why).emit();
                 ctx.fatal("53300", TOO_MANY_WAITING);
             }
-            (_, LookupResult::Host(_) | LookupResult::Checked(_)) => {
+            _ => {
                 self.reject_authentication(
                     ctx,
                     "XX000",
@@ -196,6 +201,17 @@ impl Login {
             &mut out,
         );
         ctx.send(&out);
+        self.begin_exchange(ctx, login, checker, outcome);
+    }
+
+    /// Continues after the authentication request was sent.
+    pub(super) fn begin_exchange(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        login: ClientLogin,
+        checker: PasswordChecker,
+        outcome: Outcome,
+    ) {
         self.asked_at = Some(ctx.shared.now);
         self.phase = LoginPhase::Authenticating { login: Box::new(login), checker };
         self.on_login_outcome(ctx, outcome);
@@ -240,6 +256,7 @@ impl Login {
             Outcome::Continue => {}
             Outcome::Accepted => self.enter_database(ctx),
             Outcome::PasswordReceived(password) => self.check_cleartext_password(ctx, password),
+            Outcome::DiscoveryDone => super::oauth::end_discovery(ctx),
             Outcome::Rejected { log } => self.reject_password(ctx, &log),
             Outcome::ProtocolViolation { sqlstate, text } => ctx.fatal(sqlstate, &text),
         }
@@ -277,6 +294,7 @@ impl Login {
                 self.phase = LoginPhase::AwaitingServer { is_authenticated: false };
                 self.attach_first_server(ctx);
             }
+            PasswordChecker::OAuth(options) => self.check_token(ctx, options, password),
             PasswordChecker::Pam(options) => {
                 let check = ExternalCheck::Password {
                     method: "PAM",

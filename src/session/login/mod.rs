@@ -2,6 +2,7 @@
 
 mod authentication;
 mod first_server;
+mod oauth;
 mod proxy_protocol;
 mod replication;
 mod startup;

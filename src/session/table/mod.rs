@@ -277,6 +277,8 @@ impl SessionTable {
         self.tick_listeners(wire);
         self.limit_unfinished_logins(wire);
         self.shared.segment.copy_totals(self.shared.worker, self.shared.micros());
+        // Each session that must end sets it again.
+        self.shared.ends_sessions = self.shared.drained_percent > 0;
         self.run_steps(wire, |_, _| true, |session, ctx| session.tick(ctx, now));
     }
 

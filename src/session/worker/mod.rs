@@ -77,7 +77,7 @@ pub struct WorkerState {
     pub tracer: Option<Tracer>,
     /// Percentage of the sessions that end as soon as they are between transactions.
     pub drained_percent: u8,
-    /// Some sessions may have to end between transactions: drained or outdated ones.
+    /// Some sessions may have to end between transactions: drained, outdated or expired ones.
     pub ends_sessions: bool,
     /// Time of the current event.
     pub now: Instant,

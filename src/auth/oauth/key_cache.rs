@@ -1,0 +1,145 @@
+//! Keys of a provider in shared memory. One thread of all workers fetches them when a login needs that.
+//!
+//! All times are microseconds of CLOCK_MONOTONIC.
+
+use std::thread;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::provider::{Metadata, Provider, TIMEOUT};
+use crate::shm::{ResultSlot, Segment};
+use crate::sys::clock::monotonic_micros;
+
+const SECOND: u64 = 1_000_000;
+/// Minimum pause between two attempts, since any client can send a token with an unknown key.
+const MIN_INTERVAL: u64 = SECOND;
+/// Time after which the next login fetches the keys. Other logins wait for it only after twice this time.
+const REFRESH_INTERVAL: u64 = 300 * SECOND;
+/// Time for which keys are used if all later attempts fail.
+const MAX_AGE: u64 = 24 * 3600 * SECOND;
+/// Time after which the process that makes an attempt counts as dead. An attempt has two requests.
+const CLAIM: u64 = (2 * TIMEOUT.as_secs() + 5) * SECOND;
+/// Interval for checking whether another thread has fetched the keys.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Maximum length of a shared error in bytes.
+const MAX_ERROR: usize = 400;
+
+/// The last metadata, and the last attempt to fetch it.
+#[derive(Default, Serialize, Deserialize)]
+struct Record {
+    /// If all slots are taken, another provider may have written the record.
+    provider: u64,
+    metadata: Metadata,
+    /// Start of the attempt that has got the metadata.
+    fetched_at: u64,
+    /// End of the last attempt.
+    attempted_at: u64,
+    error: Option<String>,
+}
+
+impl Record {
+    /// True if a login may use the metadata without another attempt.
+    fn is_recent(&self, now: u64, is_being_fetched: bool) -> bool {
+        let interval = if is_being_fetched { 2 * REFRESH_INTERVAL } else { REFRESH_INTERVAL };
+        now < self.attempted_at + interval && now < self.fetched_at + MAX_AGE
+    }
+}
+
+/// Access to the record of one provider.
+pub(super) struct KeyCache<'a> {
+    provider: &'a Provider,
+    segment: Segment,
+    slot: ResultSlot,
+}
+
+impl KeyCache<'_> {
+    pub(super) fn new(provider: &Provider, segment: Segment) -> KeyCache<'_> {
+        KeyCache { provider, segment, slot: segment.result_slot(provider.id) }
+    }
+
+    /// Returns the metadata unless it must be fetched.
+    pub(super) fn find_recent(&self, now: u64) -> Option<Metadata> {
+        self.load().filter(|record| self.is_recent(record, now)).map(|record| record.metadata)
+    }
+
+    /// Blocks until `find` succeeds. `None`: it also fails with metadata that was fetched after `since`.
+    pub(super) fn search<T>(
+        &self,
+        since: u64,
+        find: impl Fn(&Metadata) -> Option<T>,
+    ) -> Result<Option<T>, String> {
+        let mut searched = None;
+        loop {
+            let now = monotonic_micros();
+            if let Some(record) = self.load().filter(|record| searched != Some(record.attempted_at)) {
+                searched = Some(record.attempted_at);
+                let found = self.is_recent(&record, now).then(|| find(&record.metadata)).flatten();
+                if found.is_some() || record.fetched_at >= since {
+                    return Ok(found);
+                }
+                if let Some(error) = record.error.filter(|_| record.attempted_at >= since) {
+                    return Err(error);
+                }
+            }
+            let is_due = searched.is_none_or(|attempted_at| now >= attempted_at + MIN_INTERVAL);
+            if is_due && self.segment.claim_result(self.slot, now, now + CLAIM) {
+                // Another attempt may have ended just before the claim.
+                let record = self.load();
+                if record.as_ref().is_none_or(|record| searched == Some(record.attempted_at)) {
+                    self.refresh(record.unwrap_or_default(), now);
+                }
+                self.segment.release_result(self.slot);
+            } else {
+                thread::sleep(POLL_INTERVAL);
+            }
+        }
+    }
+
+    fn refresh(&self, mut record: Record, now: u64) {
+        match self.provider.fetch() {
+            Ok((metadata, _)) => (record.metadata, record.fetched_at, record.error) = (metadata, now, None),
+            Err(error) => {
+                let mut error = error.replace(char::is_control, " ");
+                error.truncate(error.floor_char_boundary(MAX_ERROR));
+                crate::log!(
+                    Warning,
+                    "could not get the keys of OAuth provider {}: {error}",
+                    self.provider.issuer()
+                );
+                record.error = Some(error);
+            }
+        }
+        (record.provider, record.attempted_at) = (self.provider.id, monotonic_micros());
+        self.segment.store_result(self.slot, &serde_json::to_vec(&record).unwrap_or_default());
+    }
+
+    fn is_recent(&self, record: &Record, now: u64) -> bool {
+        record.is_recent(now, self.segment.is_result_claimed(self.slot, now))
+    }
+
+    fn load(&self) -> Option<Record> {
+        let record: Record = serde_json::from_slice(&self.segment.find_result(self.slot)).ok()?;
+        (record.provider == self.provider.id).then_some(record)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn old_keys_are_used_only_after_a_recent_attempt() {
+        for (attempted_at, now, is_being_fetched, is_recent) in [
+            (0, REFRESH_INTERVAL - 1, false, true),
+            (0, REFRESH_INTERVAL, false, false),
+            (0, REFRESH_INTERVAL, true, true),
+            (0, 2 * REFRESH_INTERVAL, true, false),
+            (MAX_AGE - 1, MAX_AGE - 1, false, true),
+            (MAX_AGE - 1, MAX_AGE, true, false),
+        ] {
+            let record = Record { attempted_at, ..Record::default() };
+            assert_eq!(record.is_recent(now, is_being_fetched), is_recent, "{attempted_at} {now}");
+        }
+    }
+}
