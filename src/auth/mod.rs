@@ -1,10 +1,11 @@
 //! Client authentication, and logins to servers.
-//! Except for `external` and `oauth`, these modules perform no I/O on connections: message bytes and random bytes in,
+//! Except for `external`, `gss` and `oauth`, these modules perform no I/O on connections: message bytes and random bytes in,
 //! message bytes out. Passwords are wiped when dropped and never appear in Debug output. The session and the
 //! blocking client (`pgclient`) drive these state machines.
 
 pub mod client_login;
 pub mod external;
+pub mod gss;
 pub mod hba;
 pub mod md5;
 pub mod oauth;

@@ -5,6 +5,7 @@
 use thiserror::Error;
 
 use super::client_login::AuthMethod;
+use super::gss::{SILENT_KDC, SentTicket, TicketRequest};
 use super::md5;
 use super::pool_passwd::Secret;
 use super::scram::{Binding, ClientExchange, ClientProof, MECHANISM, MECHANISM_PLUS, SaltedKeys, ScramError};
@@ -20,6 +21,15 @@ pub enum RequestedAuth {
     Password,
     Md5,
     Scram,
+    /// The ticket or certificate of pgbalancer, which proves nothing about a client.
+    OwnIdentity,
+}
+
+impl RequestedAuth {
+    /// True if the server has checked the password of the user.
+    pub fn checks_password(self) -> bool {
+        matches!(self, Self::Password | Self::Md5 | Self::Scram)
+    }
 }
 
 /// Method for the client, if the server requested this one from pgbalancer.
@@ -28,9 +38,8 @@ impl From<RequestedAuth> for AuthMethod {
         match kind {
             RequestedAuth::Trust => Self::Trust,
             RequestedAuth::Md5 => Self::Md5,
-            // The login needed the plain password, so the client can be checked without sending it in
-            // cleartext.
-            RequestedAuth::Password | RequestedAuth::Scram => Self::Scram,
+            // pool_passwd must have the password, so the client need not send it in cleartext.
+            RequestedAuth::Password | RequestedAuth::Scram | RequestedAuth::OwnIdentity => Self::Scram,
         }
     }
 }
@@ -58,6 +67,8 @@ pub enum LoginError {
     /// There is no password from `backend_password_command`, for this reason.
     #[error("{0}")]
     Command(String),
+    #[error("could not log in to the backend with Kerberos: {0}")]
+    Kerberos(String),
     #[error("backend asks for authentication method {0}, which is not supported")]
     Unsupported(i32),
     #[error("backend asks for authentication method \"{0}\", which backend_require_auth does not allow")]
@@ -70,6 +81,13 @@ pub enum LoginError {
     Scram(#[from] ScramError),
 }
 
+impl LoginError {
+    /// Returns the error of a login whose time is over while it waits for a ticket.
+    pub fn ticket_timeout() -> LoginError {
+        LoginError::Kerberos(SILENT_KDC.to_owned())
+    }
+}
+
 /// A login to one server.
 pub struct ServerLogin {
     user: String,
@@ -79,16 +97,19 @@ pub struct ServerLogin {
     end_point: Option<Vec<u8>>,
     requested_auth: RequestedAuth,
     require_auth: RequireAuth,
+    ticket: Option<TicketRequest>,
     state: State,
 }
 
 enum State {
     /// No authentication request received yet.
     Start,
-    /// Password sent, or SCRAM completed: only AuthenticationOk may follow.
+    /// Password sent, or SCRAM or Kerberos completed: only AuthenticationOk may follow.
     Answered,
     ScramFirst(ClientExchange),
     ScramFinal(ClientProof),
+    AwaitingTicket,
+    TicketSent(SentTicket),
     Done,
     Over,
 }
@@ -104,6 +125,7 @@ impl ServerLogin {
             end_point: None,
             requested_auth: RequestedAuth::Trust,
             require_auth: RequireAuth::default(),
+            ticket: None,
             state: State::Start,
         }
     }
@@ -118,6 +140,43 @@ impl ServerLogin {
     pub fn with_require_auth(mut self, require_auth: RequireAuth) -> Self {
         self.require_auth = require_auth;
         self
+    }
+
+    /// Sets the ticket for a server that asks for Kerberos.
+    pub fn with_ticket(mut self, ticket: Option<TicketRequest>) -> Self {
+        self.ticket = ticket;
+        self
+    }
+
+    /// Tells whether the server may have got `backend_sslcert`. Its method `cert` looks like `trust`.
+    pub fn with_certificate(mut self, is_sent: bool) -> Self {
+        if is_sent {
+            self.requested_auth = RequestedAuth::OwnIdentity;
+        }
+        self
+    }
+
+    /// True if the login waits for the KDC. [`ServerLogin::send_ticket`] continues it.
+    pub fn is_awaiting_ticket(&self) -> bool {
+        matches!(self.state, State::AwaitingTicket)
+    }
+
+    /// Appends the ticket to `out`, if the login waits for it and it has arrived.
+    ///
+    /// # Errors
+    /// There is no keytab, or the KDC gives no ticket.
+    pub fn send_ticket(&mut self, out: &mut Vec<u8>) -> Result<(), LoginError> {
+        if !self.is_awaiting_ticket() {
+            return Ok(());
+        }
+        let request = self.ticket.as_ref().ok_or_else(|| "backend_krb_keyfile is not set".to_owned());
+        if let Some((sent, token)) =
+            request.and_then(TicketRequest::try_start).map_err(LoginError::Kerberos)?
+        {
+            frontend::put_sasl_response(out, &token);
+            self.state = State::TicketSent(sent);
+        }
+        Ok(())
     }
 
     /// True if the server has completed the authentication.
@@ -145,8 +204,7 @@ impl ServerLogin {
             self.check_method(&message)?;
         }
         self.state = match (state, message) {
-            // AuthenticationOk during SCRAM comes from a server that has not proved that it knows the
-            // password.
+            // AuthenticationOk during SCRAM or Kerberos comes from a server that has not proved its identity.
             (State::Start | State::Answered, Authentication::Ok) => State::Done,
             (State::Start, Authentication::CleartextPassword) => self.password(out)?,
             (State::Start, Authentication::Md5 { salt }) => self.md5(salt, out)?,
@@ -160,9 +218,18 @@ impl ServerLogin {
                 proof.server_final(data)?;
                 State::Answered
             }
+            (State::Start, Authentication::Gss) => {
+                self.requested_auth = RequestedAuth::OwnIdentity;
+                State::AwaitingTicket
+            }
+            (State::TicketSent(sent), Authentication::GssContinue(reply)) => {
+                sent.finish(reply).map_err(LoginError::Kerberos)?;
+                State::Answered
+            }
             (_, Authentication::Unsupported(code)) => return Err(LoginError::Unsupported(code)),
             _ => return Err(LoginError::OutOfOrder),
         };
+        self.send_ticket(out)?;
         Ok(if self.is_done() { Step::Done } else { Step::Continue })
     }
 
@@ -172,6 +239,7 @@ impl ServerLogin {
             Authentication::Ok => "none",
             Authentication::CleartextPassword => "password",
             Authentication::Md5 { .. } => "md5",
+            Authentication::Gss => "gss",
             Authentication::Sasl(_) => "scram-sha-256",
             _ => return Ok(()),
         };
@@ -356,7 +424,8 @@ mod tests {
             "backend asks for scram-sha-256 authentication, but pool_passwd has an md5 hash for user \"ann\""
         );
         assert!(text("AESx", Authentication::Md5 { salt: [0; 4] }).contains("unable to decrypt password"));
-        assert!(text("pw", Authentication::Unsupported(7)).contains("method 7"));
+        assert!(text("pw", Authentication::Unsupported(9)).contains("method 9"));
+        assert!(text("pw", Authentication::Gss).ends_with("backend_krb_keyfile is not set"));
         assert!(text("pw", Authentication::Sasl(vec!["X".into()])).ends_with("supported: X"));
     }
 

@@ -8,6 +8,7 @@ mod discovered;
 mod election;
 mod enums;
 pub mod field;
+mod kerberos;
 mod legacy_mode;
 mod lexer;
 mod lists;
@@ -48,6 +49,7 @@ pub use databases::{DatabaseTarget, MAX_DATABASES, OTHER_DATABASES};
 pub use discovered::{DiscoveredNode, read_nodes, write_nodes};
 pub use enums::*;
 pub use field::PerNode;
+pub use kerberos::KerberosLogin;
 pub use lists::{
     FunctionState, Redirect, RedirectTo, Relationship, is_in_networks, limit_in_list, parse_function_states,
     parse_redirects, parse_relationships,
@@ -173,6 +175,8 @@ pub struct Backend {
     pub tls: Option<ServerTlsConfig>,
     /// Prints the passwords of some users; `None` if there is no command.
     pub password_command: Option<PasswordCommand>,
+    /// For a server that asks for a Kerberos ticket.
+    pub kerberos: Option<KerberosLogin>,
     /// Authentication methods that the server may ask for.
     pub require_auth: RequireAuth,
 }
@@ -212,6 +216,7 @@ impl Config {
             always_primary: has("ALWAYS_PRIMARY"),
             tls: self.server_tls(id),
             password_command: self.password_command(id),
+            kerberos: self.kerberos_login(),
             require_auth: self.require_auth(),
         })
     }

@@ -2,7 +2,7 @@
 
 use super::Config;
 
-/// Names of libpq. pgbalancer cannot log in with the last three.
+/// Names of libpq. pgbalancer cannot log in with the last two.
 const METHODS: [&str; 7] = ["none", "password", "md5", "scram-sha-256", "gss", "sspi", "oauth"];
 
 /// Methods that a server may ask for; by default all.

@@ -129,6 +129,10 @@ parameters! {
             "libpq's sslmode for the backend; auto: prefer, with ssl_* only if ssl is on (pgbalancer only).";
         backend_sslrootcert: String = text(""), Reload,
             "CA certificates for verify-ca and verify-full; '' uses ssl_ca_cert (pgbalancer only).";
+        backend_sslcert: String = text(""), Reload,
+            "Client certificate for logins to servers; '' uses ssl_cert (pgbalancer only).";
+        backend_sslkey: String = text(""), Reload,
+            "Private key of backend_sslcert; '' if that file contains it (pgbalancer only).";
         backend_require_auth: String = checked("", require_auth::check), Reload,
             "Methods that servers may ask for, as require_auth of libpq; '' allows all (pgbalancer only).";
         backend_clustering_mode: ClusteringMode =
@@ -307,6 +311,12 @@ parameters! {
             "User that runs auth_query; its password must be in pool_passwd (pgbalancer only).";
         auth_query: String = text("").recommended_as(AUTH_QUERY), Reload,
             "Query for name and password of user $1 if not in pool_passwd; needs pool_hba (pgbalancer only).";
+        krb_server_keyfile: String = text("krb5.keytab"), Reload,
+            "Keytab that checks the Kerberos tickets of clients, for the method gss (pgbalancer only).";
+        backend_krb_keyfile: String = text(""), Reload,
+            "Keytab whose first principal logs in to servers that ask for Kerberos (pgbalancer only).";
+        backend_krbsrvname: String = text("postgres"), Reload,
+            "Kerberos service name of the servers, as krbsrvname of libpq (pgbalancer only).";
         backend_password_command: PerNode<String> = text("").all_or_each(), Reload,
             "Command that prints expiring passwords for logins to the backend (pgbalancer only).";
         backend_password_users: Vec<String> = list("", ','), Reload,

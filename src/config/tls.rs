@@ -27,6 +27,7 @@ impl Config {
             ca_cert: file(&self.ssl_ca_cert),
             ca_cert_dir: file(&self.ssl_ca_cert_dir),
             server_ca_cert: PathBuf::new(),
+            has_login_certificate: false,
             crl: file(&self.ssl_crl_file),
             dh_params: file(&self.ssl_dh_params_file),
             ciphers: self.ssl_ciphers.clone(),
@@ -45,18 +46,26 @@ impl Config {
 
     /// Returns the TLS settings for a server with this `backend_sslmode`.
     pub fn tls_with_mode(&self, mode: BackendSslmode) -> Option<ServerTlsConfig> {
-        let mode = match mode {
-            BackendSslmode::Auto if self.ssl => SslMode::Prefer,
+        let mut settings = match mode {
             // With `ssl = off`, a file of pgpool-II may name certificates that do not exist.
-            BackendSslmode::Auto => return Some(ServerTlsConfig::unverified(SslMode::Prefer)),
+            BackendSslmode::Auto if !self.ssl => ServerTlsConfig::unverified(SslMode::Prefer).settings,
+            _ => self.tls(),
+        };
+        let mode = match mode {
             BackendSslmode::Disable => return None,
             BackendSslmode::Allow => SslMode::Allow,
-            BackendSslmode::Prefer => SslMode::Prefer,
+            BackendSslmode::Auto | BackendSslmode::Prefer => SslMode::Prefer,
             BackendSslmode::Require => SslMode::Require,
             BackendSslmode::VerifyCa => SslMode::VerifyCa,
             BackendSslmode::VerifyFull => SslMode::VerifyFull,
         };
-        let mut settings = self.tls();
+        if !self.backend_sslcert.is_empty() {
+            let key =
+                if self.backend_sslkey.is_empty() { &self.backend_sslcert } else { &self.backend_sslkey };
+            (settings.cert, settings.key) = (self.path(&self.backend_sslcert), self.path(key));
+            settings.passphrase_command.clone_from(&self.ssl_passphrase_command);
+            settings.has_login_certificate = true;
+        }
         if mode >= SslMode::VerifyCa && !self.backend_sslrootcert.is_empty() {
             settings.server_ca_cert = self.path(&self.backend_sslrootcert);
         }

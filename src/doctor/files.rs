@@ -23,9 +23,12 @@ pub(super) fn problems(launch: &Launch, loaded: &Loaded, is_unattended: bool) ->
         && may_load_key
         && let Err(text) = supervisor::check(launch, config)
     {
-        let fix = match text.contains("has group or world access") {
-            true => format!("chmod 600 {}", config.path(&config.ssl_key).display()),
-            false => format!(
+        let fix = match text
+            .split_once(": has group or world access")
+            .and_then(|(start, _)| start.split_once(": "))
+        {
+            Some((_, key)) => format!("chmod 600 {key}"),
+            None => format!(
                 "correct the file or parameter, then: pgbalancer -f {} -t",
                 launch.config_path.display()
             ),
@@ -88,8 +91,11 @@ pub(super) fn open_secret(path: &Path) -> Option<Problem> {
 fn certificates(config: &Config) -> Vec<Problem> {
     let used = |name: &str, is_used: bool| (is_used && !name.is_empty()).then(|| config.path(name));
     let has_tls = config.ssl || config.rest_api_ssl;
-    let files: [(&str, Option<PathBuf>); 2] =
-        [("ssl_cert", used(&config.ssl_cert, has_tls)), ("ssl_ca_cert", used(&config.ssl_ca_cert, has_tls))];
+    let files = [
+        ("ssl_cert", used(&config.ssl_cert, has_tls)),
+        ("ssl_ca_cert", used(&config.ssl_ca_cert, has_tls)),
+        ("backend_sslcert", used(&config.backend_sslcert, true)),
+    ];
     let problem = |(name, path): (&str, Option<PathBuf>)| {
         let path = path?;
         // A file that cannot be read is reported by the check of the TLS settings.

@@ -6,6 +6,7 @@
 mod files;
 mod hardening;
 mod instance;
+mod kerberos;
 mod logins;
 mod oauth;
 mod replication;
@@ -103,6 +104,7 @@ pub(crate) fn diagnose(launch: &Launch, live: LiveReports, checks_hardening: boo
     problems.extend(logins::problems(launch, config, &facts));
     problems.extend(replication::problems(launch, config, &facts, &instance));
     problems.extend(oauth::problems(launch, config));
+    problems.extend(kerberos::problems(launch, config));
     if checks_hardening {
         problems.extend(hardening::problems(launch, config));
     }

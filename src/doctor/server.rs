@@ -40,7 +40,7 @@ impl From<ClientError> for LoginFailure {
         match error {
             ClientError::Server { code, text } => LoginFailure::Server { code, text },
             ClientError::Login(LoginError::Scram(error)) => LoginFailure::Connection(error.to_string()),
-            ClientError::Login(error @ LoginError::Forbidden(_)) => {
+            ClientError::Login(error @ (LoginError::Forbidden(_) | LoginError::Kerberos(_))) => {
                 LoginFailure::Connection(error.to_string())
             }
             ClientError::Login(error) => LoginFailure::Secret(error.to_string()),

@@ -10,11 +10,12 @@ use thiserror::Error;
 
 use super::settings::{SEARCH_PATH, own_settings};
 use super::stream::{Stream, remaining};
+use crate::auth::gss::TicketRequest;
 use crate::auth::pool_passwd::Secret;
 use crate::auth::scram::{self, SaltedKeys};
 use crate::auth::server_login::{LoginError, ServerLogin, Step};
 use crate::auth::server_password::{self, PasswordRequest};
-use crate::config::{Backend, PasswordCommand, RequireAuth};
+use crate::config::{Backend, KerberosLogin, PasswordCommand, RequireAuth};
 use crate::sys::shortage;
 use crate::tls::{INVALID_AUTHORIZATION, ServerTlsConfig, SslMode, Validity};
 use crate::wire::backend;
@@ -23,6 +24,9 @@ use crate::wire::{PROTOCOL_3_0, ParseError, frontend};
 
 /// Maximum size of a message in bytes; the results of all queries used here are far smaller.
 const MAX_MESSAGE: usize = 1 << 20;
+
+/// Interval for checking whether a Kerberos ticket has arrived.
+const TICKET_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Server address and login parameters.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,6 +41,8 @@ pub struct Target {
     pub tls: Option<ServerTlsConfig>,
     /// Prints the passwords of some users, which are then used instead of others.
     pub password_command: Option<PasswordCommand>,
+    /// For a server that asks for a Kerberos ticket.
+    pub kerberos: Option<KerberosLogin>,
     /// Authentication methods that the server may ask for.
     pub require_auth: RequireAuth,
 }
@@ -52,6 +58,7 @@ impl Target {
             application_name: "pgbalancer",
             tls: backend.tls.clone(),
             password_command: backend.password_command.clone(),
+            kerberos: backend.kerberos.clone(),
             require_auth: backend.require_auth,
         }
     }
@@ -259,6 +266,7 @@ impl Client {
         self.send(&out, deadline)?;
         let mut login = ServerLogin::new(&target.user, secret, nonce()?)
             .with_channel_binding(self.stream.end_point())
+            .with_ticket(target.kerberos.as_ref().map(|login| TicketRequest::new(login, &target.host)))
             .with_require_auth(target.require_auth);
         let mut keys = SaltedKeys::default();
         let mut logged_in = false;
@@ -270,6 +278,7 @@ impl Client {
                     logged_in =
                         login.on_authentication(backend::authentication(&body)?, &mut out, &mut keys)?
                             == Step::Done;
+                    wait_for_ticket(&mut login, &mut out, deadline)?;
                     self.send(&out, deadline)?;
                 }
                 b'E' => return Err(server_error(&body)?),
@@ -430,6 +439,19 @@ impl Drop for Client {
     }
 }
 
+/// Leaves half of the remaining time to the server, so that a slow KDC does not make it look dead.
+fn wait_for_ticket(login: &mut ServerLogin, out: &mut Vec<u8>, deadline: Instant) -> Result<(), LoginError> {
+    let started = Instant::now();
+    while login.is_awaiting_ticket() {
+        if started.elapsed() >= deadline.saturating_duration_since(started) / 2 {
+            return Err(LoginError::ticket_timeout());
+        }
+        std::thread::sleep(TICKET_POLL_INTERVAL);
+        login.send_ticket(out)?;
+    }
+    Ok(())
+}
+
 fn nonce() -> Result<String, ClientError> {
     let mut filled = Ok(());
     let nonce = scram::nonce(&mut |bytes| filled = getrandom::fill(bytes));
@@ -487,6 +509,7 @@ mod tests {
             application_name: "test",
             tls: None,
             password_command: None,
+            kerberos: None,
             require_auth: Default::default(),
         }
     }

@@ -2,10 +2,8 @@
 
 use super::roles::ROLES_SQL;
 use super::{Failure, FailureKind, ServerParameters};
-use crate::auth::pool_passwd::Secret;
 use crate::auth::scram::{SaltedKeys, ScramError};
-use crate::auth::server_login::{self, LoginError, RequestedAuth};
-use crate::config::RequireAuth;
+use crate::auth::server_login::{LoginError, RequestedAuth, ServerLogin};
 use crate::sql::Isolation;
 use crate::wire::{backend, frame, frame::Header, frontend};
 
@@ -19,7 +17,7 @@ pub enum Progress {
 
 /// A login in progress.
 pub struct Login {
-    auth: server_login::ServerLogin,
+    pub(super) auth: ServerLogin,
     /// Process id of the server process, as in BackendKeyData.
     pub pid: i32,
     pub cancel_key: Vec<u8>,
@@ -47,8 +45,7 @@ impl Login {
         database: &str,
         application_name: Option<&str>,
         options: &[(String, String)],
-        secret: Option<&Secret>,
-        nonce: String,
+        auth: ServerLogin,
         out: &mut Vec<u8>,
     ) -> Login {
         let mut packet = vec![("user", user), ("database", database)];
@@ -56,7 +53,7 @@ impl Login {
         packet.extend(application_name.map(|name| ("application_name", name)));
         frontend::put_startup(out, crate::wire::PROTOCOL_3_0, &packet);
         Login {
-            auth: server_login::ServerLogin::new(user, secret, nonce),
+            auth,
             pid: 0,
             cancel_key: Vec::new(),
             parameters: ServerParameters::default(),
@@ -67,18 +64,6 @@ impl Login {
             connect_query: None,
             outstanding_queries: 0,
         }
-    }
-
-    /// Sets the hash of the server's certificate, for SCRAM channel binding.
-    pub fn with_channel_binding(mut self, end_point: Option<Vec<u8>>) -> Login {
-        self.auth = self.auth.with_channel_binding(end_point);
-        self
-    }
-
-    /// Limits the methods that the server may ask for.
-    pub fn with_require_auth(mut self, require_auth: RequireAuth) -> Login {
-        self.auth = self.auth.with_require_auth(require_auth);
-        self
     }
 
     /// Runs this query first. Its error fails the login, because the query may restrict the session.
@@ -191,7 +176,8 @@ impl Login {
 #[test]
 fn server_must_complete_the_authentication() {
     let (mut out, ready) = (Vec::new(), b"Z\0\0\0\x05I");
-    let mut login = Login::start("ann", "shop", None, &[], None, String::new(), &mut out);
+    let mut login =
+        Login::start("ann", "shop", None, &[], ServerLogin::new("ann", None, String::new()), &mut out);
     let header = crate::wire::frame::header(ready).unwrap().unwrap();
     assert!(login.on_message(header, ready, &mut out, &mut SaltedKeys::new()).is_err());
 }

@@ -49,8 +49,8 @@ use shared::SharedPools;
 
 use crate::auth::pool_passwd::{PoolPasswd, Secret};
 use crate::auth::scram::SaltedKeys;
-use crate::auth::server_login::RequestedAuth;
-use crate::config::{Config, DatabaseTarget, PasswordCommand, RequireAuth};
+use crate::auth::server_login::{LoginError, RequestedAuth};
+use crate::config::{Config, DatabaseTarget, KerberosLogin, PasswordCommand, RequireAuth};
 use crate::net::{Resolver, Transport};
 use crate::shm::{Segment, database_id};
 use crate::sys::host;
@@ -140,6 +140,8 @@ pub struct NodeAddress {
     pub connect_timeout: Duration,
     /// Prints the passwords of some users.
     pub password_command: Option<PasswordCommand>,
+    /// For a server that asks for a Kerberos ticket.
+    pub kerberos: Option<KerberosLogin>,
     /// Authentication methods that the server may ask for.
     pub require_auth: RequireAuth,
 }
@@ -344,6 +346,7 @@ impl Settings {
             port: backend.port,
             connect_timeout: config.connect_timeout.get(backend.id).unwrap_or(NO_CONNECT_TIMEOUT),
             password_command: backend.password_command,
+            kerberos: backend.kerberos,
             require_auth: backend.require_auth,
         });
         Settings {
@@ -577,6 +580,13 @@ impl Pool {
                         self.fail_connection(wire, slot, Failure::stale("reset timed out".to_string()))
                     }
                     Phase::Resolving | Phase::Connecting(_) => self.on_connect_timeout(wire, slot, now),
+                    Phase::Login(ref login) if login.auth.is_awaiting_ticket() => {
+                        self.fail_connection(
+                            wire,
+                            slot,
+                            Failure::permanent(LoginError::ticket_timeout().to_string()),
+                        );
+                    }
                     Phase::RequestingTls | Phase::TlsHandshake | Phase::Login(_) => {
                         self.fail_connection(wire, slot, Failure::login_timeout());
                     }

@@ -9,7 +9,9 @@ use super::{
     Checkout, CheckoutRequest, ClientPassword, Failure, FailureKind, Key, LoginNeed, Outcome, Phase, Pool,
     ServerConn,
 };
+use crate::auth::gss::TicketRequest;
 use crate::auth::pool_passwd::Secret;
+use crate::auth::server_login::ServerLogin;
 use crate::net::{Address, Owner, Resolved, Transport};
 use crate::sys::shortage;
 use crate::types::{NodeId, PoolSlot};
@@ -96,13 +98,14 @@ impl Pool {
         Checkout::Failed(failure)
     }
 
-    /// Continues with the connections that waited for a name lookup. Returns the nodes that have moved.
+    /// Continues with the connections that waited for another thread. Returns the nodes that have moved.
     pub fn on_resolved(&mut self, wire: &mut dyn Transport, now: Instant) -> Vec<NodeId> {
         self.on_passwords(wire, now);
         let hosts = self.resolver.collect(now);
         let moved = hosts.iter().flat_map(|host| self.replace_old_addresses(wire, host, now)).collect();
         for slot in (0..self.connections.len() as u32).map(PoolSlot) {
             self.retry_resolving(wire, slot, now);
+            self.send_ticket(wire, slot);
         }
         moved
     }
@@ -222,33 +225,40 @@ impl Pool {
             return self.fail_connection(wire, slot, failure);
         }
         let nonce = (self.make_nonce)();
-        let node = self.peek(slot).and_then(|backend| self.node_address(backend.node));
-        let Some(require_auth) = node.map(|node| node.require_auth) else {
+        let has_certificate =
+            self.tls_connector(slot).is_some_and(|connector| connector.has_login_certificate);
+        let Some(backend) = self.peek(slot) else { return };
+        let Some(node) = self.node_address(backend.node) else {
             return self.fail_connection(wire, slot, Failure::stale("the node was removed".to_owned()));
         };
-        let Some(backend) = self.connections.get_mut(slot.index()).and_then(Option::as_mut) else { return };
-        let mut out = Vec::new();
-        let secret = backend.login.scram_keys.clone();
-        let login = Login::start(
-            &backend.key.user,
-            backend.key.dbname(),
-            backend.login.application_name.as_deref(),
-            &backend.key.options,
-            (backend.login.command_password.as_ref())
-                .or(secret.as_deref())
-                .or(backend.login.client_password.as_ref())
-                .or_else(|| self.passwords.get(&backend.key.user)),
-            nonce,
-            &mut out,
-        );
-        let end_point = backend.login.tls_info.as_ref().and_then(|secured| secured.end_point.clone());
-        let login = login
-            .with_channel_binding(end_point)
-            .with_require_auth(require_auth)
-            .with_connect_query(backend.key.connect_query())
+        let (key, tls) = (&backend.key, backend.login.tls_info.as_ref());
+        let secret = (backend.login.command_password.as_ref())
+            .or(backend.login.scram_keys.as_deref())
+            .or(backend.login.client_password.as_ref())
+            .or_else(|| self.passwords.get(&key.user));
+        let auth = ServerLogin::new(&key.user, secret, nonce)
+            .with_channel_binding(tls.and_then(|secured| secured.end_point.clone()))
+            .with_certificate(has_certificate && tls.is_some())
+            .with_ticket(node.kerberos.as_ref().map(|login| TicketRequest::new(login, &node.host)))
+            .with_require_auth(node.require_auth);
+        let (application, mut out) = (backend.login.application_name.as_deref(), Vec::new());
+        let login = Login::start(&key.user, key.dbname(), application, &key.options, auth, &mut out)
+            .with_connect_query(key.connect_query())
             .with_roles(self.roles.are_needed);
+        let Some(backend) = self.get(slot) else { return };
         backend.phase = Phase::Login(Box::new(login));
         wire.send(backend.conn, &out);
+    }
+
+    /// Continues a login that waits for a Kerberos ticket.
+    fn send_ticket(&mut self, wire: &mut dyn Transport, slot: PoolSlot) {
+        let Some(ServerConn { phase: Phase::Login(login), conn, .. }) = self.get(slot) else { return };
+        let mut out = Vec::new();
+        if let Err(error) = login.auth.send_ticket(&mut out) {
+            self.fail_connection(wire, slot, Failure::permanent(error.to_string()));
+        } else if !out.is_empty() {
+            wire.send(*conn, &out);
+        }
     }
 
     /// Handles data on a connection that is not checked out.

@@ -72,6 +72,7 @@ fn address(node: NodeId, host: &str, processors: Option<usize>) -> NodeAddress {
         processors,
         connect_timeout,
         password_command: None,
+        kerberos: None,
         require_auth: Default::default(),
     }
 }

@@ -116,6 +116,7 @@ mod tests {
             always_primary: false,
             tls: None,
             password_command: None,
+            kerberos: None,
             require_auth: Default::default(),
         }
     }

@@ -162,6 +162,7 @@ fn backend(id: NodeId, hostname: &str, port: u16) -> Backend {
         always_primary: false,
         tls: None,
         password_command: None,
+        kerberos: None,
         require_auth: Default::default(),
     }
 }

@@ -146,6 +146,8 @@ pub fn check_files(launch: &Launch, loaded: &Loaded) -> Vec<FileProblem> {
         ("ssl_cert", &config.ssl_cert, secure),
         ("ssl_key", &config.ssl_key, secure),
         ("ssl_ca_cert", &config.ssl_ca_cert, verifies),
+        ("backend_sslcert", &config.backend_sslcert, verifies),
+        ("backend_sslkey", &config.backend_sslkey, verifies),
         ("ssl_crl_file", &config.ssl_crl_file, verifies),
         ("backend_discovery_ca_file", &config.backend_discovery_ca_file, config.has_external_manager()),
         ("rest_api_auth_file", &config.rest_api_auth_file, config.rest_api_enabled),
@@ -160,6 +162,11 @@ pub fn check_files(launch: &Launch, loaded: &Loaded) -> Vec<FileProblem> {
     }
     problems.extend(check_passwords(launch, loaded, &user));
     problems
+}
+
+/// Returns the problem if the user of the service cannot read the file of this parameter.
+pub fn check_readable(launch: &Launch, config: &Config, parameter: &str, path: &Path) -> Option<FileProblem> {
+    ServiceUser::find(launch, config).find_problem(path, READ).map(|problem| problem.of(parameter))
 }
 
 fn work_dir_problem(user: &ServiceUser, path: &Path) -> Option<FileProblem> {

@@ -41,7 +41,7 @@ pub(crate) use crate::ipc::message::socket_pair;
 pub use crate::ipc::message::{
     Answer, ChildCommand, FromSupervisor, Request, StopMode, Ticket, ToSupervisor,
 };
-pub use config_files::{FileProblem, check_files};
+pub use config_files::{FileProblem, check_files, check_readable};
 pub use pidfile::PidFile;
 pub use process_table::{NO_RESTART, RESTART, Role};
 pub use script_files::check_script_files;

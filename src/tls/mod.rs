@@ -32,6 +32,8 @@ pub struct Settings {
     pub ca_cert_dir: PathBuf,
     /// `backend_sslrootcert`: replaces the other authorities and their CRL towards a server.
     pub server_ca_cert: PathBuf,
+    /// `cert` and `key` are `backend_sslcert` and `backend_sslkey`.
+    pub has_login_certificate: bool,
     pub crl: PathBuf,
     pub dh_params: PathBuf,
     pub ciphers: String,
@@ -183,6 +185,8 @@ pub struct Connector {
     pub mode: SslMode,
     /// See [`ServerTlsConfig::is_handshake_optional`].
     pub is_handshake_optional: bool,
+    /// Servers get `backend_sslcert`.
+    pub has_login_certificate: bool,
 }
 
 impl Connector {
@@ -199,6 +203,7 @@ impl Connector {
             context: context::client(&wanted.settings)?,
             mode: wanted.mode,
             is_handshake_optional: wanted.is_handshake_optional(),
+            has_login_certificate: wanted.settings.has_login_certificate,
         })
     }
 
@@ -212,6 +217,7 @@ impl Connector {
             context: self.context.clone(),
             mode: wanted.mode,
             is_handshake_optional: wanted.is_handshake_optional(),
+            has_login_certificate: wanted.settings.has_login_certificate,
         })
     }
 

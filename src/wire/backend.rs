@@ -35,11 +35,13 @@ pub enum Authentication<'a> {
     Md5 {
         salt: [u8; 4],
     },
+    Gss,
+    GssContinue(&'a [u8]),
     /// Names of the mechanisms offered.
     Sasl(Vec<String>),
     SaslContinue(&'a [u8]),
     SaslFinal(&'a [u8]),
-    /// Code of an unsupported method (Kerberos, GSSAPI, SSPI).
+    /// Code of an unsupported method, such as SSPI.
     Unsupported(i32),
 }
 
@@ -189,6 +191,8 @@ pub fn authentication(body: &[u8]) -> Result<Authentication<'_>, ParseError> {
         0 => Authentication::Ok,
         3 => Authentication::CleartextPassword,
         5 => Authentication::Md5 { salt: reader.salt()? },
+        7 => Authentication::Gss,
+        8 => return Ok(Authentication::GssContinue(reader.rest())),
         10 => Authentication::Sasl(mechanisms(&mut reader)?),
         11 => return Ok(Authentication::SaslContinue(reader.rest())),
         12 => return Ok(Authentication::SaslFinal(reader.rest())),
@@ -328,6 +332,16 @@ pub fn put_auth_cleartext(out: &mut Vec<u8>) {
 /// Appends AuthenticationMD5Password.
 pub fn put_auth_md5(out: &mut Vec<u8>, salt: [u8; 4]) {
     put_auth(out, 5, |out| out.extend_from_slice(&salt));
+}
+
+/// Appends AuthenticationGSS.
+pub fn put_auth_gss(out: &mut Vec<u8>) {
+    put_auth(out, 7, |_| {});
+}
+
+/// Appends AuthenticationGSSContinue.
+pub fn put_auth_gss_continue(out: &mut Vec<u8>, token: &[u8]) {
+    put_auth(out, 8, |out| out.extend_from_slice(token));
 }
 
 /// Appends AuthenticationSASL with a list of mechanisms.
@@ -587,7 +601,7 @@ mod tests {
             Ok(Authentication::SaslFinal(b"v=1"))
         );
         assert_eq!(authentication(&[0, 0, 0, 3]), Ok(Authentication::CleartextPassword));
-        assert_eq!(authentication(&[0, 0, 0, 7]), Ok(Authentication::Unsupported(7)));
+        assert_eq!(authentication(&[0, 0, 0, 9]), Ok(Authentication::Unsupported(9)));
         assert!(authentication(&[0, 0, 0, 5, 1, 2]).is_err());
     }
 

@@ -378,7 +378,7 @@ pub fn put_sasl_initial(out: &mut Vec<u8>, mechanism: &str, response: &[u8]) {
     });
 }
 
-/// Appends a SASLResponse message.
+/// Appends a SASLResponse message. GSSResponse has the same format.
 pub fn put_sasl_response(out: &mut Vec<u8>, data: &[u8]) {
     write::frame(out, b'p', |out| out.extend_from_slice(data));
 }

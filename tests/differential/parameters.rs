@@ -177,6 +177,8 @@ const NEW: &[(&str, &[&str])] = &[
             "io_method",
             "backend_ssl*",
             "backend_require_auth",
+            "backend_krb*",
+            "krb_server_keyfile",
             "backend_discovery*",
             "ssl_min_protocol_version",
             "ssl_max_protocol_version",

@@ -11,6 +11,7 @@ pub(crate) mod history;
 pub(crate) mod http;
 pub(crate) mod insert_partner;
 pub(crate) mod instances;
+pub(crate) mod kdc;
 mod kubernetes;
 pub(crate) mod load;
 pub(crate) mod members;

@@ -108,6 +108,7 @@ fn ask(server: &ConnectTarget, kept: &mut Option<Client>, sql: &str) -> Option<S
         application_name: "watch",
         tls: None,
         password_command: None,
+        kerberos: None,
         require_auth: Default::default(),
     };
     let mut client =

@@ -72,6 +72,13 @@ pub(crate) fn python(server: &ConnectTarget, script: &str) -> Command {
     with_environment(command, server)
 }
 
+/// As `python`, with the Python that has gssapi and asyncpg.
+pub(crate) fn python_with_gssapi(server: &ConnectTarget, script: &str) -> Command {
+    let mut command = Command::new("/usr/bin/python3");
+    command.arg(script_path(script)).env("PYTHONPATH", installed("asyncpg"));
+    with_environment(command, server)
+}
+
 /// Returns a command that runs a program on a terminal and types `typed` at the password prompt.
 pub(crate) fn at_terminal(typed: &str, program: &Command) -> Command {
     let mut command = Command::new(installed("venv/bin/python"));

@@ -218,6 +218,7 @@ fn long_recovery_stage_reports_progress() {
         application_name: "test",
         tls: None,
         password_command: None,
+        kerberos: None,
         require_auth: Default::default(),
     };
     let mut client =

@@ -7,6 +7,7 @@ mod dashboard;
 mod etcd_access;
 mod etcd_election;
 mod init_script;
+mod kerberos;
 pub(crate) mod leases;
 mod member_channel;
 mod memcached;

@@ -12,9 +12,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 
-use super::hba;
 use super::oauth::{TokenCheck, Verdict};
 use super::password::Password;
+use super::{gss, hba};
 use crate::net::Waker;
 use crate::sys::names::host_name;
 
@@ -36,6 +36,7 @@ pub enum LookupRequest {
     /// Looks up the host name of this address.
     Host(IpAddr),
     Token(Box<TokenCheck>),
+    Gss(gss::ClientToken),
     Pam {
         options: Arc<hba::Pam>,
         user: String,
@@ -56,6 +57,7 @@ enum Service {
     Dns,
     /// The OAuth provider with this issuer.
     Provider(String),
+    Gss,
     Pam,
     Ldap,
 }
@@ -65,6 +67,7 @@ impl LookupRequest {
         match self {
             LookupRequest::Host(_) => Service::Dns,
             LookupRequest::Token(check) => Service::Provider(check.issuer().to_owned()),
+            LookupRequest::Gss(_) => Service::Gss,
             LookupRequest::Pam { .. } => Service::Pam,
             LookupRequest::Ldap { .. } => Service::Ldap,
         }
@@ -77,6 +80,8 @@ pub enum LookupResult {
     /// The host name, if there is one that resolves back to the address.
     Host(Option<String>),
     Token(Verdict),
+    /// The Kerberos token is valid, or the reason for the log why not.
+    Gss(Result<gss::Progress, String>),
     /// The password was accepted, or the reason for the log why not.
     Checked(Result<(), String>),
     /// The lookup could not be made, for this reason.
@@ -172,6 +177,7 @@ fn perform_lookup(request: LookupRequest) -> LookupResult {
     match request {
         LookupRequest::Host(ip) => LookupResult::Host(verified_name(ip)),
         LookupRequest::Token(check) => LookupResult::Token(check.run()),
+        LookupRequest::Gss(token) => LookupResult::Gss(token.check()),
         LookupRequest::Pam { options, user, password, from } => {
             LookupResult::Checked(ask_pam(&options, &user, &password, from))
         }
@@ -226,7 +232,7 @@ mod tests {
     fn slow(question: LookupRequest) -> LookupResult {
         match question {
             LookupRequest::Host(ip) => LookupResult::Host(Some(ip.to_string())),
-            LookupRequest::Token(_) => perform_lookup(question),
+            LookupRequest::Token(_) | LookupRequest::Gss(_) => perform_lookup(question),
             LookupRequest::Pam { user, .. } => {
                 assert_ne!(user, "panic");
                 LookupResult::Checked(Err(user))

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use zeroize::Zeroizing;
 
+use super::gss::Gss;
 use super::ident::{self, Map};
 use super::ldap_url;
 use super::oauth::{self, OAuth};
@@ -24,6 +25,8 @@ pub enum Method {
     Cert(Option<Arc<Map>>),
     /// Access token of an OpenID provider.
     OAuth(Arc<OAuth>),
+    /// Kerberos ticket.
+    Gss(Arc<Gss>),
     /// Cleartext password, checked by PAM.
     Pam(Arc<Pam>),
     /// Cleartext password, checked by an LDAP server.
@@ -41,6 +44,7 @@ impl Method {
             Self::Password => "password",
             Self::Cert(_) => "cert",
             Self::OAuth(_) => "oauth",
+            Self::Gss(_) => "gss",
             Self::Pam(_) => "pam",
             Self::Ldap(_) => "ldap",
         }
@@ -122,6 +126,8 @@ impl fmt::Debug for Ldap {
 #[derive(Default)]
 struct Options {
     map: Option<String>,
+    include_realm: Option<bool>,
+    realm: Option<String>,
     service: Option<String>,
     use_hostname: bool,
     servers: Vec<String>,
@@ -151,11 +157,14 @@ pub(super) fn parse<'a>(
         let options = options.flatten().map(split_option).collect::<Result<_, _>>()?;
         return Ok(Method::OAuth(Arc::new(oauth::parse(options, include)?)));
     }
-    let known = ["trust", "reject", "md5", "scram-sha-256", "password", "cert", "pam", "ldap"];
+    let known = ["trust", "reject", "md5", "scram-sha-256", "password", "cert", "gss", "pam", "ldap"];
     if !known.contains(&name) {
         return Err(format!("invalid authentication method \"{name}\""));
     }
-    if name == "pam" && !cfg!(feature = "pam") || name == "ldap" && !cfg!(feature = "ldap") {
+    if name == "gss" && !cfg!(feature = "gss")
+        || name == "pam" && !cfg!(feature = "pam")
+        || name == "ldap" && !cfg!(feature = "ldap")
+    {
         return Err(format!("invalid authentication method \"{name}\": not supported by this build"));
     }
     if name == "cert" && !tls {
@@ -166,13 +175,19 @@ pub(super) fn parse<'a>(
         let (key, value) = split_option(option)?;
         found.take(name, key, value)?;
     }
+    let map = found.map.as_ref().map(|name| load_map(name, include)).transpose()?;
     Ok(match name {
         "trust" => Method::Trust,
         "reject" => Method::Reject,
         "md5" => Method::Md5,
         "scram-sha-256" => Method::ScramSha256,
         "password" => Method::Password,
-        "cert" => Method::Cert(found.map.map(|name| load_map(&name, include)).transpose()?.map(Arc::new)),
+        "cert" => Method::Cert(map.map(Arc::new)),
+        "gss" => Method::Gss(Arc::new(Gss {
+            include_realm: found.include_realm.unwrap_or(true),
+            realm: found.realm,
+            map,
+        })),
         "pam" => Method::Pam(Arc::new(Pam {
             service: found.service.unwrap_or_else(|| "pgpool".to_owned()),
             use_hostname: found.use_hostname,
@@ -199,7 +214,8 @@ pub(super) fn load_map(
 impl Options {
     fn take(&mut self, method: &str, key: &str, value: &str) -> Result<(), String> {
         let owner = match key {
-            "map" => "cert",
+            "map" if method != "gss" => "cert",
+            "map" | "include_realm" | "krb_realm" => "gss",
             "pamservice" | "pam_use_hostname" => "pam",
             "ldapurl"
             | "ldaptls"
@@ -224,6 +240,8 @@ impl Options {
         let text = || Some(value.to_owned());
         match key {
             "map" => self.map = text(),
+            "include_realm" => self.include_realm = Some(parse_flag(key, value)?),
+            "krb_realm" => self.realm = text(),
             "pamservice" if value.is_empty() => return Err("pamservice must not be empty".to_owned()),
             "pamservice" => self.service = text(),
             "pam_use_hostname" => self.use_hostname = parse_flag(key, value)?,

@@ -10,6 +10,7 @@ use std::path::Path;
 use thiserror::Error;
 
 mod address;
+mod gss;
 mod ident;
 mod ldap_url;
 mod method;
@@ -19,6 +20,7 @@ mod text;
 mod token;
 
 pub use address::Interface;
+pub use gss::Gss;
 pub use ident::Map;
 pub use method::{DnLookup, Ldap, Method, Pam, Scope, Servers};
 pub use oauth::OAuth;

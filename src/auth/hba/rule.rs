@@ -67,6 +67,9 @@ pub(super) fn parse(line: u32, fields: &[Field], include: Include<'_>) -> Result
         _ => Connection::Host { tls, address: address(&mut fields)? },
     };
     let method = method::parse(fields.one("method")?, fields.rest, tls == Some(true), include)?;
+    if connection == Connection::Local && matches!(method, method::Method::Gss(_)) {
+        return Err("gssapi authentication is not supported on local sockets".to_owned());
+    }
     Ok(Rule { line, method, connection, databases, users })
 }
 

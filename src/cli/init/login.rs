@@ -78,6 +78,7 @@ impl Login {
                 application_name: "pgbalancer init",
                 tls,
                 password_command: None,
+                kerberos: None,
                 require_auth: self.trust.require_auth(),
             };
             Client::connect(&target, secret.as_ref(), TIME_LIMIT)

@@ -208,6 +208,7 @@ mod tests {
             client_tls_sslmode = require
             client_tls_cert_file = /etc/tls/cert.pem
             client_tls_key_file = /etc/tls/key.pem
+            server_tls_cert_file = /etc/tls/own.pem
             disable_pqexec = 0",
         )
         .unwrap();
@@ -216,6 +217,7 @@ mod tests {
             "backend_hostname0 = 'db1'",
             "backend_port0 = 5433",
             "backend_sslmode0 = prefer",
+            "backend_sslcert = '/etc/tls/own.pem'",
             "max_db_client_connections_list = 'stock:3'",
             "database_pool_size1 = '7'",
             "max_user_client_connections_list = 'app:9'",

@@ -101,6 +101,7 @@ mod tests {
             always_primary: false,
             tls: None,
             password_command: None,
+            kerberos: None,
             require_auth: Default::default(),
         };
         let mut round = Round::new((0..3).map(backend).collect(), now);

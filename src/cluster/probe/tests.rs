@@ -26,6 +26,7 @@ pub(super) fn node(id: NodeId, reply: Reply) -> CheckedNode {
         always_primary: false,
         tls: None,
         password_command: None,
+        kerberos: None,
         require_auth: Default::default(),
     };
     CheckedNode { backend, status: NodeStatus::Up, reply }

@@ -208,6 +208,7 @@ fn aurora_source(config: &Config, passwords: &PoolPasswd) -> Result<Source, Stri
         application_name: "pgbalancer",
         tls: tls.clone(),
         password_command: password_command.clone(),
+        kerberos: config.kerberos_login(),
         require_auth: config.require_auth(),
     };
     let known = backends.iter().map(|backend| target(&backend.hostname, backend.port));

@@ -100,6 +100,7 @@ fn start_queries(context: &ChildContext, tasks: &BackgroundTasks<LivenessEvent>)
             application_name: "pgbalancer",
             tls: Some(ServerTlsConfig::unverified(SslMode::Prefer)),
             password_command: None,
+            kerberos: None,
             require_auth: config.require_auth().cleartext_rule(),
         };
         let checker = MemberChecker::new(member.id, target, secret.clone(), config);

@@ -11,6 +11,7 @@ use super::memcached::Memcached;
 use super::resumption::Resumptions;
 use super::{RESOLVER, SIGNALS, SUPERVISOR, TICK, TICKER, Timer, Worker};
 use crate::auth::external::ExternalLookups;
+use crate::auth::gss;
 use crate::auth::hba::{self, Hba};
 use crate::auth::scram::{self, SaltedKeys};
 use crate::cache::QueryCache;
@@ -58,6 +59,7 @@ impl Worker {
             Box::new(|| scram::nonce(&mut sys::random::fill)),
         );
         pool.password_fetcher = Some(PasswordFetcher::new(waker.clone()));
+        gss::wake_for_tickets(waker.clone());
         pool.unix_now = shared.clock.unix_now;
         pool.shared_rows = Some((context.segment, context.index));
         pool.salted_keys = SaltedKeys::shared(context.segment);

@@ -7,6 +7,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
+use super::gss::GssLogin;
 use super::{Login, LoginPhase};
 use crate::auth::client_login::{AuthMethod, ClientLogin, Outcome, check_password, simulate_password_check};
 use crate::auth::external::{LookupRequest, LookupResult};
@@ -42,6 +43,8 @@ pub(crate) enum ExternalCheck {
     HostName,
     /// The client's OAuth token.
     Token,
+    /// The client's Kerberos token.
+    Gss(GssLogin),
     /// The client's password. `kept`: the password to use for the servers if it is correct.
     Password { method: &'static str, server_password: Option<ClientPassword> },
 }
@@ -84,6 +87,7 @@ impl Login {
             Method::ScramSha256 => self.find_user_secret(ctx, AuthMethod::Scram),
             Method::Password => self.find_user_secret(ctx, AuthMethod::Clear),
             Method::Cert(map) => self.check_certificate(ctx, map.as_deref()),
+            Method::Gss(options) => self.start_gss(ctx, options),
             Method::Pam(options) => {
                 self.start_authentication(ctx, AuthMethod::Clear, PasswordChecker::Pam(options))
             }
@@ -125,6 +129,7 @@ impl Login {
             return;
         };
         match (*check, answer) {
+            (ExternalCheck::Gss(login), LookupResult::Gss(result)) => self.on_gss_result(ctx, login, result),
             (ExternalCheck::HostName, LookupResult::Host(name)) => {
                 self.verified_host = Some(name);
                 self.apply_hba(ctx);
@@ -223,16 +228,8 @@ impl Login {
 
     #[inline(never)]
     pub(super) fn password_message(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
-        if header.kind == b'p'
-            && matches!(&self.phase, LoginPhase::Authenticating { login, .. } if header.length > login.max_message_length())
-        {
-            return Err(Halt::violation("password response is too long"));
-        }
-        if header.kind != b'p' {
-            let text = format!("expected password response, got message type {}", header.kind);
-            return Err(Halt::violation(text));
-        }
-        let body = rest.get(5..header.length).ok_or(Halt::Incomplete)?;
+        let LoginPhase::Authenticating { login, .. } = &self.phase else { return Err(Halt::Incomplete) };
+        let body = response_body(header, rest, login.max_message_length())?;
         if self.is_throttled(ctx) {
             self.reject_throttled(ctx);
             return Err(Halt::Incomplete);
@@ -352,14 +349,14 @@ impl Login {
         // A server that gets the password itself decides, as with pgpool-II: it may ask LDAP or PAM.
         let decides = ctx.shared.auth.hba.is_none() && requested_auth == RequestedAuth::Password;
         if let Some(why) = self.password_error.take().filter(|_| !decides) {
-            let but = if requested_auth == RequestedAuth::Trust {
-                ""
-            } else {
+            let but = if requested_auth.checks_password() {
                 ", but the server accepts it: pool_passwd is outdated"
+            } else {
+                ""
             };
             return self.reject_password(ctx, &format!("{why}{but}"));
         }
-        if requested_auth == RequestedAuth::Trust {
+        if !requested_auth.checks_password() {
             // The password has not been checked at all.
             return self
                 .reject_password(ctx, "the user is not in pool_passwd, and the server requires no password");
@@ -384,7 +381,7 @@ impl Login {
         let known = shared.auth.passwords.get(&ctx.client.key().user);
         waits
             && match requested_auth {
-                RequestedAuth::Trust => false,
+                RequestedAuth::Trust | RequestedAuth::OwnIdentity => false,
                 RequestedAuth::Password => !matches!(known, Some(Secret::Plain(_))),
                 RequestedAuth::Md5 | RequestedAuth::Scram => {
                     known.is_none() && ctx.config.allow_clear_text_frontend_auth
@@ -446,6 +443,15 @@ impl Login {
         let hint = "see pgpool log for details";
         ctx.shared.segment.count_failure(CountedFailure::Client);
         ctx.fatal_with("28000", "client authentication failed", Some(&why), Some(hint));
+    }
+}
+
+/// Returns the body of the client's response to an authentication request.
+pub(super) fn response_body(header: Header, rest: &[u8], max_length: usize) -> Result<&[u8], Halt> {
+    match header.kind {
+        b'p' if header.length > max_length => Err(Halt::violation("password response is too long")),
+        b'p' => rest.get(5..header.length).ok_or(Halt::Incomplete),
+        kind => Err(Halt::violation(format!("expected password response, got message type {kind}"))),
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod authentication;
 mod first_server;
+mod gss;
 mod oauth;
 mod proxy_protocol;
 mod replication;
@@ -74,6 +75,8 @@ enum LoginPhase {
         method: AuthMethod,
         lookup: Option<Arc<UserLookup>>,
     },
+    /// The client must send a Kerberos token.
+    AwaitingGssToken(gss::GssLogin),
     /// Exchanges authentication messages with the client.
     Authenticating {
         login: Box<ClientLogin>,
@@ -99,6 +102,7 @@ impl Login {
         match self.phase {
             LoginPhase::AwaitingProxyHeader => self.proxy_header(ctx, rest),
             LoginPhase::AwaitingStartup => self.first_packet(ctx, rest),
+            LoginPhase::AwaitingGssToken(ref login) => self.gss_message(ctx, login.clone(), rest),
             LoginPhase::Authenticating { .. } => {
                 self.password_message(ctx, frame::header(rest)?.ok_or(Halt::Incomplete)?, rest)
             }
@@ -131,7 +135,7 @@ impl Login {
     pub(crate) fn awaits_client_since(&self, client: &Client) -> Option<Instant> {
         match self.phase {
             LoginPhase::AwaitingProxyHeader | LoginPhase::AwaitingStartup => Some(client.started()),
-            LoginPhase::Authenticating { .. } => self.asked_at,
+            LoginPhase::Authenticating { .. } | LoginPhase::AwaitingGssToken(_) => self.asked_at,
             _ => None,
         }
     }

@@ -115,6 +115,7 @@ impl SessionFixture {
             port: 5001,
             connect_timeout: Duration::from_secs(9),
             password_command: None,
+            kerberos: None,
             require_auth: Default::default(),
         };
         let settings = Settings {
