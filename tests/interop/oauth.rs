@@ -240,11 +240,15 @@ fn claims_decide_the_role_and_people_share_its_pool() {
 #[test]
 fn role_that_becomes_nologin_is_refused_despite_its_pool() {
     let mut provider = Provider::start();
-    let balancer = provider.start_balancer(conf().set("login_cache_ttl", "1"), "local all all OAUTH");
+    let conf = conf().set("login_cache_ttl", "1").set("num_init_children", "1");
+    let balancer = provider.start_balancer(conf, "local all all OAUTH");
     let role = format!("leaver_{}", std::process::id());
     let token = provider.issue(json!({ "claims": { "sub": role } }));
     shared().prepare("postgres", &format!("CREATE ROLE {role} LOGIN"));
-    assert_eq!(log_in(&balancer, &role, &token), "ok");
+    let mut earlier = Bearer::start(&balancer, &role, &token);
+    earlier.reply().succeeded();
+    // Leaves a connection to the primary in the pool.
+    earlier.query("SELECT pg_backend_pid()").succeeded();
     shared().prepare("postgres", &format!("ALTER ROLE {role} NOLOGIN"));
     let error =
         wait::until("the refusal", wait::LIMIT, || Bearer::start(&balancer, &role, &token).reply().error());
