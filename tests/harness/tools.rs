@@ -1,4 +1,4 @@
-//! Real clients: psql, pgbench, psycopg and node-postgres.
+//! Real clients: psql, pgbench, psycopg, pgjdbc and node-postgres.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
@@ -72,6 +72,13 @@ pub(crate) fn python(server: &ConnectTarget, script: &str) -> Command {
     with_environment(command, server)
 }
 
+/// As `python`, with the Python that has gssapi and asyncpg.
+pub(crate) fn python_with_gssapi(server: &ConnectTarget, script: &str) -> Command {
+    let mut command = Command::new("/usr/bin/python3");
+    command.arg(script_path(script)).env("PYTHONPATH", installed("asyncpg"));
+    with_environment(command, server)
+}
+
 /// Returns a command that runs a program on a terminal and types `typed` at the password prompt.
 pub(crate) fn at_terminal(typed: &str, program: &Command) -> Command {
     let mut command = Command::new(installed("venv/bin/python"));
@@ -86,6 +93,15 @@ pub(crate) fn node(server: &ConnectTarget, script: &str) -> Command {
     let mut command = Command::new("node");
     command.arg(script_path(script)).env("NODE_PATH", installed("node/node_modules"));
     with_environment(command, server)
+}
+
+/// Returns a command that logs in with pgjdbc, and prints the role. Further arguments are further URLs.
+pub(crate) fn jdbc(url: &str) -> Command {
+    tier::require_interop();
+    let mut command = Command::new("java");
+    command.args(["-XX:TieredStopAtLevel=1", "-cp", "/usr/share/java/postgresql.jar"]);
+    command.arg(script_path("LogIn.java")).arg(url).stdin(Stdio::null());
+    command
 }
 
 /// Returns a command for a script of tests/clients/applications, which is ended after five minutes.

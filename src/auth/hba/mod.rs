@@ -10,16 +10,20 @@ use std::path::Path;
 use thiserror::Error;
 
 mod address;
+mod gss;
 mod ident;
 mod ldap_url;
 mod method;
+mod oauth;
 mod rule;
 mod text;
 mod token;
 
 pub use address::Interface;
+pub use gss::Gss;
 pub use ident::Map;
 pub use method::{DnLookup, Ldap, Method, Pam, Scope, Servers};
+pub use oauth::OAuth;
 pub use text::{RuleText, quote, split_rules};
 
 /// Origin of a client connection.
@@ -84,6 +88,13 @@ pub struct Rule {
     connection: rule::Connection,
     databases: Vec<rule::Database>,
     users: Vec<rule::User>,
+}
+
+impl Rule {
+    /// True if the rule is for Unix sockets.
+    pub fn is_local(&self) -> bool {
+        self.connection == rule::Connection::Local
+    }
 }
 
 /// The rules of a file, in order.

@@ -7,6 +7,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
+use super::gss::GssLogin;
 use super::{Login, LoginPhase};
 use crate::auth::client_login::{AuthMethod, ClientLogin, Outcome, check_password, simulate_password_check};
 use crate::auth::external::{LookupRequest, LookupResult};
@@ -31,6 +32,7 @@ const TOO_MANY_FAILED_LOGINS: &str = "too many failed logins from this address, 
 pub(crate) enum PasswordChecker {
     /// pool_passwd or `auth_query`; for cleartext passwords of unknown users, the server.
     Internal,
+    OAuth(Arc<hba::OAuth>),
     Pam(Arc<hba::Pam>),
     Ldap(Arc<hba::Ldap>),
 }
@@ -39,6 +41,10 @@ pub(crate) enum PasswordChecker {
 pub(crate) enum ExternalCheck {
     /// The client's host name.
     HostName,
+    /// The client's OAuth token.
+    Token,
+    /// The client's Kerberos token.
+    Gss(GssLogin),
     /// The client's password. `kept`: the password to use for the servers if it is correct.
     Password { method: &'static str, server_password: Option<ClientPassword> },
 }
@@ -75,11 +81,13 @@ impl Login {
         };
         match method {
             Method::Trust => self.start_authentication(ctx, AuthMethod::Trust, PasswordChecker::Internal),
+            Method::OAuth(options) => self.request_token(ctx, options),
             Method::Reject => self.reject_by_hba(ctx, "pool_hba.conf rejects connection"),
             Method::Md5 => self.find_user_secret(ctx, AuthMethod::Md5),
             Method::ScramSha256 => self.find_user_secret(ctx, AuthMethod::Scram),
             Method::Password => self.find_user_secret(ctx, AuthMethod::Clear),
             Method::Cert(map) => self.check_certificate(ctx, map.as_deref()),
+            Method::Gss(options) => self.start_gss(ctx, options),
             Method::Pam(options) => {
                 self.start_authentication(ctx, AuthMethod::Clear, PasswordChecker::Pam(options))
             }
@@ -96,7 +104,12 @@ impl Login {
         }
     }
 
-    fn start_external_check(&mut self, ctx: &mut Ctx<'_>, check: ExternalCheck, request: LookupRequest) {
+    pub(super) fn start_external_check(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        check: ExternalCheck,
+        request: LookupRequest,
+    ) {
         self.phase = LoginPhase::AwaitingExternalCheck { check: Box::new(check) };
         ctx.shared.tasks.push(WorkerTask::RunExternalCheck {
             client: ctx.client.slot(),
@@ -116,10 +129,12 @@ impl Login {
             return;
         };
         match (*check, answer) {
+            (ExternalCheck::Gss(login), LookupResult::Gss(result)) => self.on_gss_result(ctx, login, result),
             (ExternalCheck::HostName, LookupResult::Host(name)) => {
                 self.verified_host = Some(name);
                 self.apply_hba(ctx);
             }
+            (ExternalCheck::Token, LookupResult::Token(verdict)) => self.on_token_checked(ctx, verdict),
             (ExternalCheck::Password { server_password: kept, .. }, LookupResult::Checked(Ok(()))) => {
                 ctx.client.keep_password(kept);
                 self.accept(ctx);
@@ -132,7 +147,7 @@ impl Login {
                 crate::log::Line::new(crate::log::Level::Log, TOO_MANY_WAITING).detail(&why).emit();
                 ctx.fatal("53300", TOO_MANY_WAITING);
             }
-            (_, LookupResult::Host(_) | LookupResult::Checked(_)) => {
+            _ => {
                 self.reject_authentication(
                     ctx,
                     "XX000",
@@ -191,6 +206,17 @@ impl Login {
             &mut out,
         );
         ctx.send(&out);
+        self.begin_exchange(ctx, login, checker, outcome);
+    }
+
+    /// Continues after the authentication request was sent.
+    pub(super) fn begin_exchange(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        login: ClientLogin,
+        checker: PasswordChecker,
+        outcome: Outcome,
+    ) {
         self.asked_at = Some(ctx.shared.now);
         self.phase = LoginPhase::Authenticating { login: Box::new(login), checker };
         self.on_login_outcome(ctx, outcome);
@@ -202,16 +228,8 @@ impl Login {
 
     #[inline(never)]
     pub(super) fn password_message(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
-        if header.kind == b'p'
-            && matches!(&self.phase, LoginPhase::Authenticating { login, .. } if header.length > login.max_message_length())
-        {
-            return Err(Halt::violation("password response is too long"));
-        }
-        if header.kind != b'p' {
-            let text = format!("expected password response, got message type {}", header.kind);
-            return Err(Halt::violation(text));
-        }
-        let body = rest.get(5..header.length).ok_or(Halt::Incomplete)?;
+        let LoginPhase::Authenticating { login, .. } = &self.phase else { return Err(Halt::Incomplete) };
+        let body = response_body(header, rest, login.max_message_length())?;
         if self.is_throttled(ctx) {
             self.reject_throttled(ctx);
             return Err(Halt::Incomplete);
@@ -235,6 +253,7 @@ impl Login {
             Outcome::Continue => {}
             Outcome::Accepted => self.enter_database(ctx),
             Outcome::PasswordReceived(password) => self.check_cleartext_password(ctx, password),
+            Outcome::DiscoveryDone => super::oauth::end_discovery(ctx),
             Outcome::Rejected { log } => self.reject_password(ctx, &log),
             Outcome::ProtocolViolation { sqlstate, text } => ctx.fatal(sqlstate, &text),
         }
@@ -272,6 +291,7 @@ impl Login {
                 self.phase = LoginPhase::AwaitingServer { is_authenticated: false };
                 self.attach_first_server(ctx);
             }
+            PasswordChecker::OAuth(options) => self.check_token(ctx, options, password),
             PasswordChecker::Pam(options) => {
                 let check = ExternalCheck::Password {
                     method: "PAM",
@@ -289,7 +309,7 @@ impl Login {
     }
 
     /// Tells the client that it is authenticated, and gets it a server connection.
-    fn accept(&mut self, ctx: &mut Ctx<'_>) {
+    pub(super) fn accept(&mut self, ctx: &mut Ctx<'_>) {
         if self.is_throttled(ctx) {
             return self.reject_throttled(ctx);
         }
@@ -329,14 +349,14 @@ impl Login {
         // A server that gets the password itself decides, as with pgpool-II: it may ask LDAP or PAM.
         let decides = ctx.shared.auth.hba.is_none() && requested_auth == RequestedAuth::Password;
         if let Some(why) = self.password_error.take().filter(|_| !decides) {
-            let but = if requested_auth == RequestedAuth::Trust {
-                ""
-            } else {
+            let but = if requested_auth.checks_password() {
                 ", but the server accepts it: pool_passwd is outdated"
+            } else {
+                ""
             };
             return self.reject_password(ctx, &format!("{why}{but}"));
         }
-        if requested_auth == RequestedAuth::Trust {
+        if !requested_auth.checks_password() {
             // The password has not been checked at all.
             return self
                 .reject_password(ctx, "the user is not in pool_passwd, and the server requires no password");
@@ -361,7 +381,7 @@ impl Login {
         let known = shared.auth.passwords.get(&ctx.client.key().user);
         waits
             && match requested_auth {
-                RequestedAuth::Trust => false,
+                RequestedAuth::Trust | RequestedAuth::OwnIdentity => false,
                 RequestedAuth::Password => !matches!(known, Some(Secret::Plain(_))),
                 RequestedAuth::Md5 | RequestedAuth::Scram => {
                     known.is_none() && ctx.config.allow_clear_text_frontend_auth
@@ -391,7 +411,7 @@ impl Login {
     }
 
     /// Rejects the client; the reason is only logged.
-    fn reject_authentication(&self, ctx: &mut Ctx<'_>, code: &str, text: &str, why: &str) {
+    pub(super) fn reject_authentication(&self, ctx: &mut Ctx<'_>, code: &str, text: &str, why: &str) {
         crate::log::Line::new(crate::log::Level::Log, text).detail(why).emit();
         if self.is_throttled(ctx) {
             return self.reject_throttled(ctx);
@@ -403,13 +423,13 @@ impl Login {
     /// True if there are too many failed logins from the client's address.
     /// The response must then not reveal whether the password is correct. Tested before a local check and
     /// after an external one, since many attempts may run at the same time.
-    fn is_throttled(&self, ctx: &Ctx<'_>) -> bool {
+    pub(super) fn is_throttled(&self, ctx: &Ctx<'_>) -> bool {
         let (shared, from) = (&ctx.shared, ctx.client.peer().ip());
         let delay = ctx.config.auth_failure_delay();
         delay > 0 && shared.segment.is_throttled(from, delay, shared.micros())
     }
 
-    fn reject_throttled(&self, ctx: &mut Ctx<'_>) {
+    pub(super) fn reject_throttled(&self, ctx: &mut Ctx<'_>) {
         ctx.shared.segment.count_failure(CountedFailure::Client);
         ctx.fatal("53300", TOO_MANY_FAILED_LOGINS);
     }
@@ -423,6 +443,15 @@ impl Login {
         let hint = "see pgpool log for details";
         ctx.shared.segment.count_failure(CountedFailure::Client);
         ctx.fatal_with("28000", "client authentication failed", Some(&why), Some(hint));
+    }
+}
+
+/// Returns the body of the client's response to an authentication request.
+pub(super) fn response_body(header: Header, rest: &[u8], max_length: usize) -> Result<&[u8], Halt> {
+    match header.kind {
+        b'p' if header.length > max_length => Err(Halt::violation("password response is too long")),
+        b'p' => rest.get(5..header.length).ok_or(Halt::Incomplete),
+        kind => Err(Halt::violation(format!("expected password response, got message type {kind}"))),
     }
 }
 
