@@ -167,7 +167,7 @@ pub enum Reason {
     NotReplayed,
     /// A rule for statements demands the primary or a standby.
     #[strum(to_string = "a rule of an operator chooses the node")]
-    OperatorRule,
+    OperatorRoute,
     /// A rule for all reads of the session. Must be the last variant: these rules are numbered from here on.
     #[strum(to_string = "{0}")]
     Session(SessionRule),

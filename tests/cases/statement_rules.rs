@@ -232,7 +232,7 @@ fn route_moves_only_reads() {
             replies.map(|reply| reply.value().unwrap() == primary)
         });
         wait::until_true("the reason", || {
-            client.query(&format!("PGPOOL EXPLAIN ROUTE {tagged}")).column("rule") == ["operator_rule"]
+            client.query(&format!("PGPOOL EXPLAIN ROUTE {tagged}")).column("rule") == ["operator_route"]
         });
         client.query("BEGIN").succeeded();
         client.query(&format!("{UPDATE} /*a='b'*/")).succeeded();

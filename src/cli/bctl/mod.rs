@@ -120,14 +120,7 @@ fn run_command(command: Command, settings: &Settings, out: Output, joined: bool)
             Some(Sessions::List) | None => report::sessions(&mut api()?, out, backend_pid)?,
         },
         Command::Rules { command } => action::rules(&mut api()?, out, command)?,
-        Command::Statements { command } => match command {
-            Some(Statements::Top(options)) => top::statements::run(&mut api()?, out, &options)?,
-            Some(Statements::Block { statement, reason }) => {
-                action::block(&mut api()?, out, &statement, &reason)?;
-            }
-            Some(Statements::Unblock { statement }) => action::unblock(&mut api()?, out, &statement)?,
-            Some(Statements::Blocked) | None => report::list(&mut api()?, out, &columns::BLOCKED)?,
-        },
+        Command::Statements { command } => statements(command, &mut api()?, out)?,
         Command::Cluster { command } => return cluster::run(&mut api()?, out, command),
         Command::Members => report::list(&mut api()?, out, &columns::INSTANCES)?,
         Command::Locks => report::locks(&mut api()?, out)?,
@@ -169,6 +162,15 @@ fn run_command(command: Command, settings: &Settings, out: Output, joined: bool)
         Command::Mqtt { command } => run_mqtt_command(command, settings, out)?,
     }
     Ok(true)
+}
+
+fn statements(command: Option<Statements>, api: &mut Api, out: Output) -> Result<(), Failure> {
+    match command {
+        Some(Statements::Top(options)) => top::statements::run(api, out, &options),
+        Some(Statements::Block { statement, reason }) => action::block(api, out, &statement, &reason),
+        Some(Statements::Unblock { statement }) => action::unblock(api, out, &statement),
+        Some(Statements::Blocked) | None => report::list(api, out, &columns::BLOCKED),
+    }
 }
 
 fn run_mqtt_command(command: Option<Mqtt>, settings: &Settings, out: Output) -> Result<(), Failure> {

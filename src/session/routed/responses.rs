@@ -134,11 +134,8 @@ impl Routed {
                 return ResponseAction::ReportApplicationName;
             }
             b'S' => {
-                return if self.state.on_parameter(ctx, node, body, internal_query.is_some()) {
-                    ResponseAction::Forward
-                } else {
-                    ResponseAction::Drop
-                };
+                let is_for_client = self.state.on_parameter(ctx, node, body, internal_query.is_some());
+                return if is_for_client { ResponseAction::Forward } else { ResponseAction::Drop };
             }
             b'A' => return self.on_notification(ctx, slot, body),
             b'N' if internal_query.is_none() => {

@@ -49,8 +49,8 @@ impl Router {
             Target::Standby => self.standby_node(ctx, state, servers, class),
             Target::Primary | Target::AllSessionNodes => write_node,
         };
-        if self.rule == Reason::OperatorRule.rule_number() {
-            explanation.route.reason = Reason::OperatorRule;
+        if self.rule == Reason::OperatorRoute.rule_number() {
+            explanation.route.reason = Reason::OperatorRoute;
         }
         self.forget_placement();
         let number = |node: NodeId| node.to_string();

@@ -180,7 +180,7 @@ impl Router {
                     .map(|it| it.node)
             }
         }?;
-        self.rule = Reason::OperatorRule.rule_number();
+        self.rule = Reason::OperatorRoute.rule_number();
         Some(node)
     }
 
