@@ -153,6 +153,7 @@ export interface Session {
   id: string
   member?: string
   user: string
+  system_user: string | null
   database: string
   application: string
   client: string

@@ -31,8 +31,8 @@ function compare(one: Session, other: Session): number {
 function grouped(sessions: Session[]): [string, Session[]][] {
   const groups = new Map<string, Session[]>()
   for (const session of sessions) {
-    const { user, database, application, member, state, wait, blocked_by, pinned_by, fingerprint, statement } = session
-    const key = JSON.stringify([user, database, application, hostOf(session), member, state, wait, blocked_by, pinned_by, fingerprint ?? statement])
+    const { user, system_user, database, application, member, state, wait, blocked_by, pinned_by, fingerprint, statement } = session
+    const key = JSON.stringify([user, system_user, database, application, hostOf(session), member, state, wait, blocked_by, pinned_by, fingerprint ?? statement])
     if (!groups.has(key)) groups.set(key, [])
     groups.get(key)?.push(session)
   }
@@ -61,8 +61,8 @@ export function SessionsPage({ query, nodes, mayChange }: SessionsPageProps) {
   }
   const words = filter.toLowerCase().split(/\s+/).filter(Boolean)
   const isWanted = (session: Session) => {
-    const { user, database, application, client, state, statement, member } = session
-    const text = [user, database, application, client, state, statement, member].join(' ').toLowerCase()
+    const { user, system_user, database, application, client, state, statement, member } = session
+    const text = [user, system_user, database, application, client, state, statement, member].join(' ').toLowerCase()
     return words.every((word) => text.includes(word))
   }
   const wanted = all.filter(isWanted).sort(compare)
@@ -145,7 +145,7 @@ function SessionRow({ session, group, hosts, mayChange, onChange }: SessionRowPr
             {plural(group.size, 'session')}
           </button>
         )}
-        <small>{[session.application, group ? hostOf(session) : session.client, session.member && `member ${session.member}`].filter(Boolean).join(' · ')}</small>
+        <small>{[session.system_user, session.application, group ? hostOf(session) : session.client, session.member && `member ${session.member}`].filter(Boolean).join(' · ')}</small>
       </td>
       <td>
         {isStuck ? WAITS[session.wait as string] : session.state}
