@@ -50,7 +50,13 @@ impl Session {
         } else if ctx.client.is_outdated() && (is_login || self.is_between_transactions(ctx.client)) {
             "the configuration of its database has changed"
         } else if ctx.client.has_expired(ctx.shared.clock.unix_now)
-            && (matches!(self.kind, SessionKind::Walsender(_)) || self.is_between_transactions(ctx.client))
+            && match &self.kind {
+                SessionKind::Walsender(_) => true,
+                SessionKind::Routed(session) if ctx.client.wait() == Some(WaitFor::Responses) => {
+                    session.is_between_transactions()
+                }
+                _ => self.is_between_transactions(ctx.client),
+            }
         {
             "its token has expired"
         } else {

@@ -363,7 +363,8 @@ fn expired_token_ends_its_sessions_between_transactions() {
         assert!(session.reply().error().unwrap().message.ends_with("its token has expired"));
     }
     in_transaction.query("SELECT 1").succeeded();
-    assert_eq!(in_transaction.query("COMMIT").tags(), ["COMMIT"]);
+    in_transaction.0.write_all(b"Q\0\0\0\x0bCOMMIT\0Q\0\0\0\x0aBEGIN\0").unwrap();
+    assert_eq!(in_transaction.reply().tags(), ["COMMIT"]);
     assert_eq!(in_transaction.result(), "57P01");
     unlimited.query("SELECT 1").succeeded();
 }

@@ -227,6 +227,15 @@ impl Routed {
         ctx.client.wake();
     }
 
+    /// True if the token has expired, and the next request may begin a transaction. A client that pipelines is never idle.
+    #[cold]
+    fn must_hold_expired(&self, ctx: &Ctx<'_>) -> bool {
+        ctx.client.has_expired(ctx.shared.clock.unix_now)
+            && self.requests.batch_node().is_none()
+            && !self.requests.is_replaying()
+            && (self.requests.outstanding() > 0 || self.is_between_transactions())
+    }
+
     #[inline(always)]
     fn dispatch_message(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
         if header.length > MAX_SHORT_MESSAGE
@@ -269,6 +278,9 @@ impl Routed {
                     "unexpected message type during COPY from stdin",
                 );
                 Ok(ctx.client.skip_or_stream(header, rest, None))
+            }
+            b'Q' | b'F' | b'P' | b'B' if ctx.shared.ends_sessions && self.must_hold_expired(ctx) => {
+                Err(WaitFor::Responses.into())
             }
             b'Q' | b'F' | b'P' | b'B' | b'D' | b'E' | b'C'
                 if self.state.late().is_some()
