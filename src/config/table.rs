@@ -130,7 +130,7 @@ parameters! {
         backend_sslrootcert: String = text(""), Reload,
             "CA certificates for verify-ca and verify-full; '' uses ssl_ca_cert (pgbalancer only).";
         backend_sslcert: String = text(""), Reload,
-            "Client certificate for logins to servers; '' uses ssl_cert (pgbalancer only).";
+            "Client certificate for logins to servers; '' sends none (pgbalancer only).";
         backend_sslkey: String = text(""), Reload,
             "Private key of backend_sslcert; '' if that file contains it (pgbalancer only).";
         backend_require_auth: String = checked("", require_auth::check), Reload,

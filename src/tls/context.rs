@@ -122,10 +122,11 @@ fn server_builder(
 
 pub(super) fn client(settings: &Settings) -> Result<SslContext, TlsError> {
     let mut builder = base(settings, SslMethod::tls_client())?;
-    if !settings.cert.as_os_str().is_empty() && !settings.key.as_os_str().is_empty() {
+    // A server that accepted `ssl_cert` as a login would look as if it trusted every client.
+    if settings.has_login_certificate {
         own_certificate(&mut builder, settings).map_err(|error| match error.parameter {
-            "ssl_cert" if settings.has_login_certificate => TlsError::new("backend_sslcert", error.text),
-            "ssl_key" if settings.has_login_certificate => TlsError::new("backend_sslkey", error.text),
+            "ssl_cert" => TlsError::new("backend_sslcert", error.text),
+            "ssl_key" => TlsError::new("backend_sslkey", error.text),
             _ => error,
         })?;
     }

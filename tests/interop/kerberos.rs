@@ -232,6 +232,12 @@ fn own_ticket_and_certificate_admit_no_unchecked_client() {
     cluster.on_primary("postgres", &format!("ALTER SYSTEM SET ssl_ca_file = {}", quoted(&authority.cert())));
     authority.secure(&cluster);
     let pair = authority.sign("own", "balancer", "DNS:client");
+    let for_clients = conf(&kdc, &cluster)
+        .set("enable_pool_hba", "off")
+        .set("ssl", "on")
+        .set("ssl_cert", &quoted(&pair.cert))
+        .set("ssl_key", &quoted(&pair.key));
+    assert!(!log_in(&start(&kdc, for_clients, TRUST), "bob").ok);
     let conf = conf(&kdc, &cluster)
         .set("backend_sslcert", &quoted(&pair.cert))
         .set("backend_sslkey", &quoted(&pair.key))

@@ -69,6 +69,8 @@ impl AuthFixture {
             .set("ssl", "on")
             .set("ssl_cert", &quoted(&self.pair.cert))
             .set("ssl_key", &quoted(&self.pair.key))
+            .set("backend_sslcert", &quoted(&self.pair.cert))
+            .set("backend_sslkey", &quoted(&self.pair.key))
             .set("ssl_ca_cert", &quoted(&self.authority.cert()));
         let (rules, key) = (self.pool_hba(), KEY);
         let files = [("pool_hba.conf", &*rules), ("pool_passwd", &*self.pool_passwd), (".pgpoolkey", key)];
