@@ -31,7 +31,7 @@ impl Setup {
         let conf = common
             .iter()
             .chain(parameters)
-            .fold(Conf::of(shared()), |conf, (name, value)| conf.set(name, *value));
+            .fold(Conf::of(shared()), |conf, (name, value)| conf.set(name, value));
         Setup { balancer: Balancer::start(conf), database }
     }
 

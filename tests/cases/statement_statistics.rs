@@ -241,7 +241,7 @@ mod long {
                 } else {
                     0
                 };
-                println!("{start}: {own} {column}, {sum} on the servers, {repeated} repeated");
+                eprintln!("{start}: {own} {column}, {sum} on the servers, {repeated} repeated");
                 assert!(own > 0 && (own..=own + repeated).contains(&sum));
             }
         }
@@ -262,7 +262,7 @@ mod long {
         };
         // The parse cache is full after some thousand texts.
         let (before, after) = (memory_after(0..100), memory_after(100..10_000));
-        println!("{before} KiB became {after} KiB");
+        eprintln!("{before} KiB became {after} KiB");
         assert!(after <= before + 512 && all(&balancer).len() <= 1000);
         assert!(counts(&balancer, "(others)")[0] >= 999_000);
     }

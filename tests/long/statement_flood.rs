@@ -43,7 +43,9 @@ fn limit_restores_the_latency_of_other_clients() {
         calls.store(0, Relaxed);
         let (limited, calls) = (p99(&mut other), calls.load(Relaxed));
         has_ended.store(true, Relaxed);
-        println!("p99: normal {normal:?}, flooded {flooded:?}, limited {limited:?}; {calls} slow statements");
+        eprintln!(
+            "p99: normal {normal:?}, flooded {flooded:?}, limited {limited:?}; {calls} slow statements"
+        );
         assert!(flooded > 2 * normal && limited <= 2 * normal && (45..=64).contains(&calls));
     });
 }
