@@ -98,7 +98,7 @@ BEGIN
     archived := archive_dir || '/' || pg_walfile_name(location);
     LOOP
         SELECT file.size INTO size FROM pg_stat_file(archived, true) AS file;
-        EXIT WHEN size > 0 AND size % (1024 * 1024) = 0;
+        EXIT WHEN size = pg_size_bytes(current_setting('wal_segment_size'));
         PERFORM pg_sleep(0.2);
     END LOOP;
     RETURN location;

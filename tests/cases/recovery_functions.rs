@@ -164,7 +164,8 @@ mod interop {
             let mut client = Client::connect(&target);
             arguments_arrive(&cluster, &mut client, dir.path());
 
-            let archive = format!("ALTER SYSTEM SET archive_command = 'cp %p {}/%f'", dir.path().display());
+            let slow_copy = format!("(head -c 1M; sleep 0.5; cat) <%p >{}/%f", dir.path().display());
+            let archive = format!("ALTER SYSTEM SET archive_command = '{slow_copy}'");
             client.query("ALTER SYSTEM SET archive_mode = on").succeeded();
             client.query(&archive).succeeded();
             drop(client);
@@ -175,7 +176,7 @@ mod interop {
             let place = client.query_value(&switch);
             let file = client.query_value(&format!("SELECT pg_walfile_name('{place}')"));
             let size = std::fs::metadata(dir.path().join(&file)).unwrap().len();
-            assert_eq!(size % (1 << 20), 0, "{file}");
+            assert_eq!(size, 16 << 20, "{file}");
 
             let before = client.query_value("SELECT pg_conf_load_time()");
             assert_eq!(client.query_value("SELECT pgpool_pgctl('reload', '')"), "t");
