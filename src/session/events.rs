@@ -49,15 +49,7 @@ impl Session {
             "pgbalancer is shutting down"
         } else if ctx.client.is_outdated() && (is_login || self.is_between_transactions(ctx.client)) {
             "the configuration of its database has changed"
-        } else if ctx.client.has_expired(ctx.shared.clock.unix_now)
-            && match &self.kind {
-                SessionKind::Walsender(_) => true,
-                SessionKind::Routed(session) if ctx.client.wait() == Some(WaitFor::Responses) => {
-                    session.is_between_transactions()
-                }
-                _ => self.is_between_transactions(ctx.client),
-            }
-        {
+        } else if self.is_expired(ctx) {
             "its token has expired"
         } else {
             return;
@@ -74,14 +66,23 @@ impl Session {
 
     /// True if the client has no transaction and awaits nothing.
     fn is_between_transactions(&self, client: &Client) -> bool {
-        client.input().is_empty()
-            && !client.is_blocked()
-            && match &self.kind {
-                SessionKind::Routed(session) => session.is_between_transactions(),
-                SessionKind::Replicated(session) => session.is_idle(),
-                SessionKind::Console(_) => true,
-                SessionKind::Login(_) | SessionKind::Walsender(_) | SessionKind::Closed => false,
-            }
+        client.input().is_empty() && !client.is_blocked() && self.has_no_transaction()
+    }
+
+    /// True if the session must end because of its token. Further input does not delay that.
+    #[cold]
+    pub(super) fn is_expired(&self, ctx: &Ctx<'_>) -> bool {
+        ctx.client.has_expired(ctx.shared.clock.unix_now)
+            && (matches!(self.kind, SessionKind::Walsender(_)) || self.has_no_transaction())
+    }
+
+    fn has_no_transaction(&self) -> bool {
+        match &self.kind {
+            SessionKind::Routed(session) => session.is_between_transactions(),
+            SessionKind::Replicated(session) => session.is_idle(),
+            SessionKind::Console(_) => true,
+            SessionKind::Login(_) | SessionKind::Walsender(_) | SessionKind::Closed => false,
+        }
     }
 
     pub(super) fn is_all_answered(&self) -> bool {

@@ -201,6 +201,9 @@ impl Session {
     fn consume(&mut self, ctx: &mut Ctx<'_>, bytes: &[u8]) -> usize {
         let (mut at, mut started) = (0, None);
         while at < bytes.len() && !ctx.client.is_closed() {
+            if ctx.shared.ends_sessions && self.is_expired(ctx) {
+                break;
+            }
             let rest = bytes.get(at..).unwrap_or_default();
             let step = match &mut self.kind {
                 _ if ctx.is_client_backlogged() => Err(WaitFor::Output.into()),

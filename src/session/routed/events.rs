@@ -58,6 +58,7 @@ impl Routed {
             && self.state.status() == TxStatus::Idle
             && !self.requests.skip_to_sync()
             && !self.channels.is_ready_held()
+            && !self.servers.is_inserting()
     }
 
     /// True if the session is limited, and not idle outside a transaction.

@@ -233,7 +233,7 @@ impl Routed {
         ctx.client.has_expired(ctx.shared.clock.unix_now)
             && self.requests.batch_node().is_none()
             && !self.requests.is_replaying()
-            && (self.requests.outstanding() > 0 || self.is_between_transactions())
+            && self.requests.outstanding() > 0
     }
 
     #[inline(always)]
