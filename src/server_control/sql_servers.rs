@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use super::servers::{ChangeError, Servers};
 use super::{LIMIT, ServerControl, constant, value};
+use crate::auth::server_login::LoginError;
 use crate::cluster::probe::query::query_node_with_history;
 use crate::cluster::probe::succession::Change;
 use crate::cluster::probe::{Answer, CheckedNode, Reply};
@@ -19,6 +20,9 @@ use crate::types::NodeId;
 /// Limits for an observation. A silent host delays a failover by the first one, and a hung server by the second.
 const OBSERVATION_LIMITS: Limits =
     Limits { connect: Duration::from_millis(400), whole: Duration::from_secs(2) };
+
+/// Time for the first Kerberos tickets: each task is a new process, and the library tries one KDC after the other.
+const KDC_LIMIT: Duration = Duration::from_secs(20);
 
 const CONNINFO: &str = "SELECT pg_catalog.current_setting('primary_conninfo')";
 const SLOT: &str = "SELECT pg_catalog.current_setting('primary_slot_name')";
@@ -41,10 +45,23 @@ impl<'a> SqlServers<'a> {
         SqlServers { control, clients: Mutex::default(), started: Instant::now() }
     }
 
+    fn connect(&self, node: NodeId) -> Result<Client, ClientError> {
+        loop {
+            let result = self.control.connect_within(node, OBSERVATION_LIMITS);
+            if let Err(ClientError::Login(error @ LoginError::Kerberos(_))) = &result {
+                if *error == LoginError::ticket_timeout() && self.started.elapsed() < KDC_LIMIT {
+                    continue;
+                }
+                self.control.say(&format!("node {node}: {error}"));
+            }
+            return result;
+        }
+    }
+
     fn query(&self, node: NodeId) -> Result<Answer, ClientError> {
         let kept = self.clients.lock().ok().and_then(|mut clients| clients.remove(&node));
         let is_kept = kept.is_some();
-        let mut client = kept.map_or_else(|| self.control.connect_within(node, OBSERVATION_LIMITS), Ok)?;
+        let mut client = kept.map_or_else(|| self.connect(node), Ok)?;
         let answer = match query_node_with_history(&mut client, OBSERVATION_LIMITS.whole) {
             // The server may have restarted.
             Err(error) if is_kept && !error.is_timeout() => return self.query(node),

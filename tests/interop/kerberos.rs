@@ -1,13 +1,14 @@
 //! Kerberos logins of clients, and logins to servers with the ticket or certificate of pgbalancer.
 
 use std::io::{Read, Write};
-use std::net::TcpListener;
+use std::net::{TcpListener, UdpSocket};
 use std::path::Path;
 use std::process::Command;
 
 use crate::harness::balancer::{Conf, Program};
 use crate::harness::certs::Authority;
 use crate::harness::client::PROTOCOL_3_0;
+use crate::harness::cluster::Node;
 use crate::harness::kdc::{Kdc, SERVICE};
 use crate::harness::message::Body;
 use crate::harness::tools::{self, CommandOutput};
@@ -53,8 +54,12 @@ fn start(kdc: &Kdc, conf: Conf, rules: &str) -> Balancer {
 /// Starts a server that admits alice and scram_user only by pgbalancer's ticket, and bob by its certificate.
 fn start_server(kdc: &Kdc) -> Cluster {
     let cluster = Cluster::without_standbys();
-    let node = cluster.primary();
-    let rules = "local all all trust\nhost all postgres all trust\nhostssl all bob all cert map=own\n\
+    require_ticket(kdc, cluster.primary());
+    cluster
+}
+
+fn require_ticket(kdc: &Kdc, node: &Node) {
+    let rules = "local all all trust\nhost all,replication postgres all trust\nhostssl all bob all cert map=own\n\
                  host all,replication all all gss map=own\n";
     process::write(&node.data().join("pg_hba.conf"), rules);
     process::write(
@@ -62,7 +67,6 @@ fn start_server(kdc: &Kdc) -> Cluster {
         "own balancer@TEST alice\nown balancer@TEST scram_user\nown balancer bob\n",
     );
     node.restart_with(&format!("krb_server_keyfile = {}\n", quoted(&kdc.path("service"))));
-    cluster
 }
 
 fn target(balancer: &Balancer, role: &str) -> ConnectTarget {
@@ -292,6 +296,30 @@ fn silent_kdc_fails_only_logins_that_need_it() {
     kdc.kill();
     wait::until_true("the error of the library", || {
         log_in(&balancer, "alice").err.contains("Cannot contact any KDC")
+    });
+}
+
+#[test]
+fn slow_kdc_does_not_prevent_a_promotion() {
+    let (kdc, cluster) = (Kdc::start(), Cluster::private());
+    cluster.prepare("postgres", "ALTER ROLE alice SUPERUSER");
+    let mut conf = conf(&kdc, &cluster).set("failover_by_sql", "on").set("recovery_user", "alice");
+    for node in &cluster.nodes {
+        require_ticket(&kdc, node);
+        conf = conf.set(&format!("backend_hostname{}", node.id), "localhost");
+    }
+    // The library waits a second for the first KDC, in each of its requests.
+    let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let realm =
+        std::fs::read_to_string(kdc.path("krb5.conf")).unwrap().replace("udp_preference_limit = 1", "");
+    let first = format!("TEST = {{\nkdc = {}", silent.local_addr().unwrap());
+    process::write(&kdc.path("krb5.conf"), realm.replace("TEST = {", &first));
+    let balancer =
+        start(&kdc, conf.set("health_check_user", "postgres").set("health_check_period", "1"), TRUST);
+    balancer.wait_roles();
+    cluster.primary().stop();
+    wait::until("a promotion", wait::LIMIT * 3, || {
+        (1..3).find(|node| cluster.on_node(*node, "postgres", "SELECT pg_is_in_recovery()") == "f")
     });
 }
 
