@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::Problem;
 use super::files::open_secret;
 use crate::auth::gss;
-use crate::auth::hba::{self, Method};
+use crate::auth::hba::{Hba, Method};
 use crate::config::Config;
 use crate::supervisor::{self, Launch};
 
@@ -15,10 +15,8 @@ const KDC_TIMEOUT: Duration = Duration::from_secs(15);
 /// Seconds by which the clocks may differ. By default, Kerberos fails at 300.
 const MAX_CLOCK_OFFSET: u32 = 60;
 
-pub(super) fn problems(launch: &Launch, config: &Config) -> Vec<Problem> {
-    let has_rule = config.enable_pool_hba
-        && hba::load(&launch.hba_path)
-            .is_ok_and(|hba| hba.rules().iter().any(|rule| matches!(rule.method, Method::Gss(_))));
+pub(super) fn problems(launch: &Launch, config: &Config, hba: &Hba) -> Vec<Problem> {
+    let has_rule = hba.rules().iter().any(|rule| matches!(rule.method, Method::Gss(_)));
     let keytabs = [
         has_rule.then(|| ("krb_server_keyfile", config.server_keytab())),
         config.kerberos_login().map(|login| ("backend_krb_keyfile", login.keytab)),

@@ -226,6 +226,13 @@ fn problem(
         // Such a password is compared with that of the client; the client's login gives the rest.
         LoginFailure::Secret(_) if account.is_verifier() => return None,
         LoginFailure::Secret(text) => (format!("there is no usable password for {of}: {text}"), store),
+        LoginFailure::Kerberos(text) => (
+            format!("{of} cannot log in with Kerberos: {text}"),
+            format!(
+                "check backend_krb_keyfile in {conf}; backend_hostname{} must be the host of the server's principal",
+                backend.id
+            ),
+        ),
         LoginFailure::Connection(text) => (
             format!("{of} cannot log in: {text}"),
             format!(

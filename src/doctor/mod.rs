@@ -12,6 +12,7 @@ mod oauth;
 mod replication;
 mod server;
 mod settings;
+mod single_sign_on;
 
 use std::thread;
 use std::time::Duration;
@@ -103,8 +104,7 @@ pub(crate) fn diagnose(launch: &Launch, live: LiveReports, checks_hardening: boo
     problems.extend(server::problems(launch, config, &facts));
     problems.extend(logins::problems(launch, config, &facts));
     problems.extend(replication::problems(launch, config, &facts, &instance));
-    problems.extend(oauth::problems(launch, config));
-    problems.extend(kerberos::problems(launch, config));
+    problems.extend(single_sign_on::problems(launch, config));
     if checks_hardening {
         problems.extend(hardening::problems(launch, config));
     }

@@ -2,14 +2,13 @@
 
 use super::Problem;
 use super::files::open_secret;
-use crate::auth::hba::{self, Method};
+use crate::auth::hba::{Hba, Method};
 use crate::auth::oauth::{MAX_CLOCK_SKEW, Provider};
 use crate::config::Config;
 use crate::supervisor::Launch;
 
-/// Asks each provider once. The check of the files reports an unusable pool_hba.conf.
-pub(super) fn problems(launch: &Launch, config: &Config) -> Vec<Problem> {
-    let hba = hba::load(&launch.hba_path).ok().filter(|_| config.enable_pool_hba).unwrap_or_default();
+/// Asks each provider once.
+pub(super) fn problems(launch: &Launch, config: &Config, hba: &Hba) -> Vec<Problem> {
     let (mut problems, mut examined) = (Vec::new(), Vec::new());
     for rule in hba.rules() {
         let Method::OAuth(options) = &rule.method else { continue };

@@ -31,6 +31,8 @@ pub(super) enum LoginFailure {
     Server { code: String, text: String },
     /// The configuration has no password, or not one that the server accepts.
     Secret(String),
+    /// There is no ticket, or the server rejects it.
+    Kerberos(String),
     /// The connection failed, or TLS.
     Connection(String),
 }
@@ -40,7 +42,8 @@ impl From<ClientError> for LoginFailure {
         match error {
             ClientError::Server { code, text } => LoginFailure::Server { code, text },
             ClientError::Login(LoginError::Scram(error)) => LoginFailure::Connection(error.to_string()),
-            ClientError::Login(error @ (LoginError::Forbidden(_) | LoginError::Kerberos(_))) => {
+            ClientError::Login(LoginError::Kerberos(text)) => LoginFailure::Kerberos(text),
+            ClientError::Login(error @ LoginError::Forbidden(_)) => {
                 LoginFailure::Connection(error.to_string())
             }
             ClientError::Login(error) => LoginFailure::Secret(error.to_string()),

@@ -203,6 +203,21 @@ mod tests {
         errors[0].to_string()
     }
 
+    #[test]
+    fn rule_covers_only_narrower_ones() {
+        for (first, second, covers) in [
+            ("host all all all", "hostssl shop ann 10.0.0.0/8", true),
+            ("hostssl all all all", "host all all all", false),
+            ("host all ann all", "host all ann,bob all", false),
+            ("host all all all", "host replication all all", false),
+            ("host all all 10.0.0.0/8", "host all all all", false),
+            ("host all all all", "local all all", false),
+        ] {
+            let hba = read(&format!("{first} md5\n{second} md5")).unwrap();
+            assert_eq!(hba.rules[0].covers(&hba.rules[1]), covers, "{first}, {second}");
+        }
+    }
+
     /// A client without TLS and without a host name lookup.
     fn client<'a>(peer: Peer, user: &'a str, database: &'a str) -> Client<'a> {
         let interfaces = &|| {

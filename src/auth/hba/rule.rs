@@ -206,6 +206,22 @@ impl Rule {
             _ => Some(false),
         }
     }
+
+    /// True if this rule surely matches every client of the other one.
+    pub fn covers(&self, other: &Rule) -> bool {
+        let covers_database = |database: &Database| {
+            let is_replication = matches!(database, Database::Name(name) if name == "replication");
+            self.databases.contains(database) || (self.databases.contains(&Database::All) && !is_replication)
+        };
+        other.databases.iter().all(covers_database)
+            && other.users.iter().all(|user| self.users.contains(user) || self.users.contains(&User::All))
+            && match (&self.connection, &other.connection) {
+                (Connection::Host { tls, address }, Connection::Host { tls: other_tls, address: other }) => {
+                    (tls.is_none() || tls == other_tls) && (*address == Address::All || address == other)
+                }
+                (own, other) => own == other,
+            }
+    }
 }
 
 #[cfg(test)]
