@@ -324,15 +324,15 @@ fn failing_provider_affects_only_logins_that_need_it() {
     assert_eq!(log_in(&balancer, "alice", &signed), "ok");
 
     provider.ask("fault", "hang");
-    // So many that the last one waits longer than the other logins may take.
     let mut waiting: Vec<_> = (0..80).map(|_| Bearer::start(&balancer, "alice", &opaque)).collect();
     wait::until_true("all threads to wait", || provider.requests(INTROSPECTION_PATH) >= 16);
     assert_eq!(log_in(&balancer, "alice", &signed), "ok");
     assert_eq!(log_in(&balancer, "scram_user", &of_other), "ok");
-    assert!(provider.requests(INTROSPECTION_PATH) < 80);
-    waiting.drain(..79);
+    assert!(!balancer.log_contains("earlier introspections"));
+    assert_eq!(waiting[79].result(), "57P03");
+    assert!(provider.requests(INTROSPECTION_PATH) < 80, "the rest has waited too long");
     provider.ask("fault", "error");
-    assert_eq!(waiting[0].result(), "57P03");
+    assert_eq!(log_in(&balancer, "alice", &opaque), "57P03");
     balancer.wait_log("HTTP status 500");
     assert_not_logged(&balancer, &opaque);
 
@@ -355,6 +355,7 @@ fn expired_token_ends_its_sessions_between_transactions() {
             ["alice", "scram_user", "alice", "alice database pgbouncer", "postgres replication database"];
         let mut all = kinds.map(|startup| Bearer::start(&balancer, startup, &token));
         let _ = all[0].0.write_all(b"Q\0\0\0\x0aBEGIN\0");
+        let _ = all[3].0.write_all(b"Q");
         let is_ready = [0, 0, 1, 2, 3, 4].iter().all(|at| all[*at].result() == "ok");
         (is_ready && unix_seconds() < expiry).then_some(all)
     });
@@ -379,6 +380,7 @@ fn doctor_checks_provider_keys_and_clock() {
         ("", format!("{method} {INTROSPECTION} client_id=nobody"), Some("refuses client_id or its secret")),
         ("", method.replace("127.0.0.1", "localhost"), Some("names another issuer")),
         ("", method.replace("ca_file", "#"), Some("certificate verify failed")),
+        ("", format!("md5\nlocal all alice {method}"), Some("pool_hba.conf:2 never applies")),
         ("error", method.clone(), Some("500")),
         ("keys", method.clone(), Some("publishes no key")),
         ("clock", method.clone(), Some("differ by 3")),
@@ -387,7 +389,8 @@ fn doctor_checks_provider_keys_and_clock() {
         process::write(&balancer.dir.path().join("pool_hba.conf"), format!("local all all {method}\n"));
         let mut bctl = Command::new(tools::own_tool("bctl"));
         let report = tools::run(bctl.args(["doctor", "--file"]).arg(balancer.conf_path())).out;
-        let found = report.lines().find(|line| line.contains("OAuth provider"));
+        let found =
+            report.lines().find(|line| line.contains("OAuth provider") || line.contains("never applies"));
         assert_eq!(found.is_some(), problem.is_some(), "{report}");
         assert!(found.unwrap_or_default().contains(problem.unwrap_or_default()), "{report}");
     }

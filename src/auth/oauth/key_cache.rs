@@ -2,12 +2,14 @@
 //!
 //! All times are microseconds of CLOCK_MONOTONIC.
 
+use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::provider::{Metadata, Provider, TIMEOUT};
+use super::provider::{Metadata, TIMEOUT};
+use crate::auth::hba::OAuth;
 use crate::shm::{ResultSlot, Segment};
 use crate::sys::clock::monotonic_micros;
 
@@ -16,6 +18,8 @@ const SECOND: u64 = 1_000_000;
 const MIN_INTERVAL: u64 = SECOND;
 /// Time after which the next login fetches the keys. Other logins wait for it only after twice this time.
 const REFRESH_INTERVAL: u64 = 300 * SECOND;
+/// Time for which a login waits for new keys, if the old ones would do.
+const REFRESH_WAIT: u64 = 2 * SECOND;
 /// Time for which keys are used if all later attempts fail.
 const MAX_AGE: u64 = 24 * 3600 * SECOND;
 /// Time after which the process that makes an attempt counts as dead. An attempt has two requests.
@@ -47,15 +51,16 @@ impl Record {
 }
 
 /// Access to the record of one provider.
-pub(super) struct KeyCache<'a> {
-    provider: &'a Provider,
+#[derive(Clone)]
+pub(super) struct KeyCache {
+    options: Arc<OAuth>,
     segment: Segment,
     slot: ResultSlot,
 }
 
-impl KeyCache<'_> {
-    pub(super) fn new(provider: &Provider, segment: Segment) -> KeyCache<'_> {
-        KeyCache { provider, segment, slot: segment.result_slot(provider.id) }
+impl KeyCache {
+    pub(super) fn new(options: Arc<OAuth>, segment: Segment) -> KeyCache {
+        KeyCache { slot: segment.result_slot(options.provider.id), options, segment }
     }
 
     /// Returns the metadata unless it must be fetched.
@@ -69,13 +74,13 @@ impl KeyCache<'_> {
         since: u64,
         find: impl Fn(&Metadata) -> Option<T>,
     ) -> Result<Option<T>, String> {
-        let mut searched = None;
+        let (mut searched, mut found) = (None, None);
         loop {
             let now = monotonic_micros();
             if let Some(record) = self.load().filter(|record| searched != Some(record.attempted_at)) {
                 searched = Some(record.attempted_at);
-                let found = self.is_recent(&record, now).then(|| find(&record.metadata)).flatten();
-                if found.is_some() || record.fetched_at >= since {
+                found = (now < record.fetched_at + MAX_AGE).then(|| find(&record.metadata)).flatten();
+                if (found.is_some() && self.is_recent(&record, now)) || record.fetched_at >= since {
                     return Ok(found);
                 }
                 if let Some(error) = record.error.filter(|_| record.attempted_at >= since) {
@@ -84,20 +89,33 @@ impl KeyCache<'_> {
             }
             let is_due = searched.is_none_or(|attempted_at| now >= attempted_at + MIN_INTERVAL);
             if is_due && self.segment.claim_result(self.slot, now, now + CLAIM) {
-                // Another attempt may have ended just before the claim.
-                let record = self.load();
-                if record.as_ref().is_none_or(|record| searched == Some(record.attempted_at)) {
-                    self.refresh(record.unwrap_or_default(), now);
-                }
-                self.segment.release_result(self.slot);
-            } else {
-                thread::sleep(POLL_INTERVAL);
+                self.start_refresh(searched, now)?;
             }
+            if found.is_some() && now >= since + REFRESH_WAIT {
+                return Ok(found);
+            }
+            thread::sleep(POLL_INTERVAL);
         }
     }
 
+    /// Makes the claimed attempt in a thread, unless another one has ended since that of `attempted_at`.
+    fn start_refresh(&self, attempted_at: Option<u64>, now: u64) -> Result<(), String> {
+        let cache = self.clone();
+        let started = thread::Builder::new().name("oauth".into()).spawn(move || {
+            let record = cache.load();
+            if record.as_ref().is_none_or(|record| attempted_at == Some(record.attempted_at)) {
+                cache.refresh(record.unwrap_or_default(), now);
+            }
+            cache.segment.release_result(cache.slot);
+        });
+        started.map(drop).map_err(|error| {
+            self.segment.release_result(self.slot);
+            format!("could not start a thread: {error}")
+        })
+    }
+
     fn refresh(&self, mut record: Record, now: u64) {
-        match self.provider.fetch() {
+        match self.options.provider.fetch() {
             Ok((metadata, _)) => (record.metadata, record.fetched_at, record.error) = (metadata, now, None),
             Err(error) => {
                 let mut error = error.replace(char::is_control, " ");
@@ -105,12 +123,12 @@ impl KeyCache<'_> {
                 crate::log!(
                     Warning,
                     "could not get the keys of OAuth provider {}: {error}",
-                    self.provider.issuer()
+                    self.options.provider.issuer()
                 );
                 record.error = Some(error);
             }
         }
-        (record.provider, record.attempted_at) = (self.provider.id, monotonic_micros());
+        (record.provider, record.attempted_at) = (self.options.provider.id, monotonic_micros());
         self.segment.store_result(self.slot, &serde_json::to_vec(&record).unwrap_or_default());
     }
 
@@ -120,13 +138,32 @@ impl KeyCache<'_> {
 
     fn load(&self) -> Option<Record> {
         let record: Record = serde_json::from_slice(&self.segment.find_result(self.slot)).ok()?;
-        (record.provider == self.provider.id).then_some(record)
+        (record.provider == self.options.provider.id).then_some(record)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::net::TcpListener;
+
     use super::*;
+    use crate::auth::hba::{self, Method};
+    use crate::shm::Sizes;
+
+    #[test]
+    fn old_keys_serve_while_the_provider_hangs() {
+        let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+        let rule =
+            format!("local all all oauth issuer=https://{} scope=a audience=b", silent.local_addr().unwrap());
+        let hba = hba::parse(&rule, "hba", &mut |_| Ok(String::new())).unwrap();
+        let Method::OAuth(options) = &hba.rules()[0].method else { panic!("another method") };
+        let cache = KeyCache::new(Arc::clone(options), Segment::create(Sizes::default()).unwrap());
+        let now = monotonic_micros();
+        let record = Record { provider: options.provider.id, fetched_at: now - 1, ..Record::default() };
+        cache.segment.store_result(cache.slot, &serde_json::to_vec(&record).unwrap());
+        assert_eq!(cache.search(now, |_| Some(())), Ok(Some(())));
+        assert_eq!(cache.load().unwrap().error, None, "has waited for the end of the attempt");
+    }
 
     #[test]
     fn old_keys_are_used_only_after_a_recent_attempt() {

@@ -27,6 +27,8 @@ pub use provider::Provider;
 const ADDRESS_INTERVAL: u64 = 1_000_000;
 /// As above, for all clients of a provider.
 const PROVIDER_INTERVAL: u64 = 20_000;
+/// Microseconds for which an introspection may wait for a thread. Lets the queue behind a hung provider fail at once.
+const MAX_QUEUE_TIME: u64 = 10_000_000;
 
 /// Owner of an accepted token.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -118,6 +120,9 @@ impl TokenCheck {
 
     /// Asks the provider. Failures are counted here, because the client need not wait for the result.
     fn introspect(&self) -> Verdict {
+        if monotonic_micros() > self.received_at + MAX_QUEUE_TIME {
+            return Err(Refusal::Unavailable("earlier introspections have taken too long".to_owned()));
+        }
         let (provider, segment) = (&self.options.provider, self.segment);
         let endpoint =
             self.cache().search(self.received_at, |metadata| metadata.introspection_endpoint.clone());
@@ -145,7 +150,7 @@ impl TokenCheck {
         claims::check(&self.options, claims, source, &self.user, unix_seconds()).map_err(Refusal::Invalid)
     }
 
-    fn cache(&self) -> KeyCache<'_> {
-        KeyCache::new(&self.options.provider, self.segment)
+    fn cache(&self) -> KeyCache {
+        KeyCache::new(Arc::clone(&self.options), self.segment)
     }
 }
