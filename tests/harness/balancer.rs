@@ -320,8 +320,10 @@ impl Balancer {
 
     /// Returns a command that runs the program with this configuration and other arguments, e.g. `reload`.
     pub(crate) fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = process::as_server_user(&self.program_path());
-        command.arg("-f").arg(self.conf_path()).args(arguments);
+        // Linux divides the CPU time between Unix sessions, and each process of PostgreSQL has its own. In that of
+        // the tests, the program would stall for seconds.
+        let mut command = process::as_server_user("setsid".as_ref());
+        command.arg(self.program_path()).arg("-f").arg(self.conf_path()).args(arguments);
         // Relative file names must not find files of the project.
         command.current_dir(self.dir.path()).stdin(Stdio::null());
         if !nix::unistd::Uid::effective().is_root() {
