@@ -1,7 +1,9 @@
 //! Settings of all HTTP clients, and a client for JSON. Requests block: only for threads and tools.
 
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::path::Path;
-use std::time::{Duration, SystemTime};
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant, SystemTime};
 
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -16,6 +18,13 @@ const MAX_RESPONSE_SIZE: u64 = 4 << 20;
 
 /// Number of characters of an error response that are reported.
 const MAX_ERROR_LENGTH: usize = 200;
+
+/// Time after which a client is created again, so that it gets new authorities of the system.
+const MAX_CLIENT_AGE: Duration = Duration::from_secs(60);
+
+/// The last result of [`HttpClient::new`], with the hash of its settings and the time of its creation.
+/// Leases and discovery ask every second, and a new TLS context parses all certificates of the system.
+static LAST_CLIENT: Mutex<Option<(u64, Instant, HttpClient)>> = Mutex::new(None);
 
 /// Returns the settings of every HTTP client. The caller adds its time limits, and checks the status of responses.
 pub(crate) fn configure(trusted: RootCerts, identity: Option<ClientCert>) -> ConfigBuilder<AgentScope> {
@@ -44,6 +53,7 @@ impl From<HttpError> for String {
 }
 
 /// HTTP client for JSON, with limits for time and size.
+#[derive(Clone)]
 pub(crate) struct HttpClient(Agent);
 
 impl HttpClient {
@@ -57,7 +67,14 @@ impl HttpClient {
         ca_file: Option<&Path>,
         identity: Option<ClientCert>,
     ) -> Result<HttpClient, String> {
-        Ok(HttpClient::trusting(limit, root_certificates(ca_file)?, identity))
+        let trusted = root_certificates(ca_file)?;
+        let settings = BuildHasherDefault::<DefaultHasher>::new().hash_one((limit, &trusted, &identity));
+        let mut last = LAST_CLIENT.lock().unwrap_or_else(PoisonError::into_inner);
+        last.take_if(|(known, created, _)| *known != settings || created.elapsed() >= MAX_CLIENT_AGE);
+        let (.., client) = last.get_or_insert_with(|| {
+            (settings, Instant::now(), HttpClient::trusting(limit, trusted, identity))
+        });
+        Ok(client.clone())
     }
 
     /// As `new`, with certificates that are loaded already.
@@ -191,5 +208,18 @@ pub(crate) fn parse_certificates(text: &[u8]) -> Result<Vec<Certificate<'static>
     match certificates.is_empty() {
         true => Err("contains no certificate".to_owned()),
         false => Ok(certificates),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn client_is_reused_until_its_settings_change() {
+        let [first, same, other] =
+            [1, 1, 2].map(|limit| HttpClient::new(Duration::from_secs(limit), None, None).unwrap());
+        assert!(std::ptr::eq(first.0.config(), same.0.config()));
+        assert!(!std::ptr::eq(first.0.config(), other.0.config()));
     }
 }
