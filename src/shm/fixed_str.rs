@@ -87,9 +87,12 @@ impl<const N: usize> ShmEncode for FixedStr<N> {
     fn take(from: &mut Source<'_>) -> Self {
         let length = usize::try_from(from.next()).unwrap_or(N).min(N);
         let mut bytes = [0; N];
-        for chunk in bytes.chunks_mut(8) {
-            let word = from.next().to_le_bytes();
-            chunk.iter_mut().zip(word).for_each(|(to, from)| *to = from);
+        let (words, rest) = bytes.as_chunks_mut::<8>();
+        for word in words {
+            *word = from.next().to_le_bytes();
+        }
+        if !rest.is_empty() {
+            rest.iter_mut().zip(from.next().to_le_bytes()).for_each(|(to, from)| *to = from);
         }
         FixedStr { length, bytes }
     }

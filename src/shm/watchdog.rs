@@ -5,6 +5,7 @@
 use super::encoding::{code, row};
 use super::fixed_str::FixedStr;
 use super::segment::Segment;
+use super::seqlock;
 use crate::types::MAX_NODES;
 
 /// Maximum number of members in a watchdog cluster.
@@ -192,7 +193,9 @@ impl Segment {
 
     /// Returns a member by number.
     pub fn member(&self, id: usize) -> MemberRow {
-        self.read(self.layout.member(id))
+        let place = self.layout.member(id);
+        // Lists of members are read often, and most rows were never written.
+        if seqlock::version(self.cell(place.clone())) == 0 { MemberRow::default() } else { self.read(place) }
     }
 
     /// Returns all members with their numbers.
