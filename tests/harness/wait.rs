@@ -7,7 +7,9 @@ pub(crate) const LIMIT: Duration = Duration::from_secs(30);
 
 /// Sleeps before the next check of a wait that has lasted for `waited`.
 fn pause(waited: Duration) {
-    std::thread::sleep((waited / 4).clamp(Duration::from_millis(1), Duration::from_millis(10)));
+    // Many checks start a process, so long waits check less often.
+    let longest = (waited / 20).clamp(Duration::from_millis(10), Duration::from_millis(100));
+    std::thread::sleep((waited / 4).clamp(Duration::from_millis(1), longest));
 }
 
 /// Calls `probe` until it returns a value; fails the test after `limit`.
