@@ -88,6 +88,7 @@ pub struct RuleDefinition {
     /// Run at most this many at once on each member, and queue the rest.
     #[arg(long, value_name = "N")]
     #[schemars(range(max = u32::MAX))]
+    #[serde(deserialize_with = "whole_number")]
     pub max_concurrent: Option<NonZeroU32>,
     /// Nodes for reads.
     #[arg(long)]
@@ -95,6 +96,7 @@ pub struct RuleDefinition {
     /// Cancel a statement after this time.
     #[arg(long, value_name = "N")]
     #[schemars(range(max = u32::MAX))]
+    #[serde(deserialize_with = "whole_number")]
     pub timeout_ms: Option<NonZeroU32>,
     /// Only count the statements.
     #[arg(long)]
@@ -102,11 +104,19 @@ pub struct RuleDefinition {
     /// Remove the rule after this time.
     #[arg(long, value_name = "N")]
     #[schemars(range(max = u32::MAX))]
+    #[serde(deserialize_with = "whole_number")]
     pub expires_in_seconds: Option<NonZeroU32>,
     /// Reason, which rejected clients get.
     #[arg(long)]
     #[schemars(length(max = MAX_RULE_REASON))]
     pub reason: Option<String>,
+}
+
+/// Also accepts 5.0, which is an integer in JSON Schema.
+fn whole_number<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<NonZeroU32>, D::Error> {
+    let Some(number) = Option::<f64>::deserialize(from)? else { return Ok(None) };
+    let invalid = |_| serde::de::Error::custom(format!("{number} is not an integer from 1 to {}", u32::MAX));
+    number.to_string().parse().map(Some).map_err(invalid)
 }
 
 impl RuleDefinition {
