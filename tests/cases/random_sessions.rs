@@ -854,7 +854,7 @@ pub(crate) fn compare(
             direct.is_closed = true;
             break;
         }
-        if expected != got {
+        if expected != got && !has_other_position(step, &expected, &got) {
             return (done, Some(difference(&expected, &got)));
         }
         between(direct.state);
@@ -879,6 +879,16 @@ fn is_earlier_error(step: &Step, expected: &[String], got: &[String]) -> bool {
     let is_rest_equal = |at: usize| [&expected[..at], &expected[at + 2..]].concat() == got;
     format!("{step:?}").contains("EXECUTE")
         && (0..expected.len()).filter(is_error_after_bind).any(is_rest_equal)
+}
+
+/// True if only the position of a missing table differs: a statement is prepared again without the text around its PREPARE.
+fn has_other_position(step: &Step, expected: &[String], got: &[String]) -> bool {
+    let without_position = |word: &String| {
+        let is_missing = word.starts_with("E VERROR C42P01");
+        word.trim_end_matches(|last: char| is_missing && last.is_ascii_digit()).to_owned()
+    };
+    format!("{step:?}").contains("EXECUTE")
+        && expected.iter().map(without_position).eq(got.iter().map(without_position))
 }
 
 /// Describes the responses without their equal beginning and end.
