@@ -82,7 +82,7 @@ pub enum LoginError {
 }
 
 impl LoginError {
-    /// Returns the error of a login whose time is over while it waits for a ticket.
+    /// Returns the error for a timeout during the wait for a ticket.
     pub fn ticket_timeout() -> LoginError {
         LoginError::Kerberos(SILENT_KDC.to_owned())
     }

@@ -186,7 +186,7 @@ const STATEMENT_RULES_AT: usize = HOLDS_AT + HOLDS * size::<DatabaseHold>();
 /// Maximum number of rules for statements.
 pub(super) const STATEMENT_RULES: usize = 64;
 const SHARED_RESULTS_AT: usize = STATEMENT_RULES_AT + STATEMENT_RULES * size::<StatementRule>();
-/// Logins whose passwords `backend_password_command` prints, and OAuth providers.
+/// Logins that use `backend_password_command`, and OAuth providers.
 pub(super) const SHARED_RESULTS: usize = 256;
 /// Words of a result: version, length, 16 KiB of text.
 pub(super) const SHARED_RESULT_CELL: usize = 2 + 2048;

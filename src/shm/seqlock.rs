@@ -1,4 +1,4 @@
-//! Seqlock cells: one writer, any number of readers, and a dead writer blocks nobody.
+//! Seqlock cells: one writer, any number of readers, and a dead writer blocks no reader for long.
 //!
 //! A cell is a version word followed by the words of the value. The version is odd during a write, and stays
 //! odd if the writer dies in it. A reader gives up after a limited time; the next write, or the

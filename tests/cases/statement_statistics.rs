@@ -39,7 +39,7 @@ fn all(balancer: &Balancer) -> Vec<Value> {
     report(balancer)["statements"].as_array().unwrap().clone()
 }
 
-/// Returns the row whose text begins in this way.
+/// Returns the row with this prefix in its text.
 #[track_caller]
 fn row(balancer: &Balancer, start: &str) -> Value {
     let all = all(balancer);

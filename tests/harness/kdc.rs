@@ -20,7 +20,7 @@ impl Kdc {
         Kdc::start_with(&[])
     }
 
-    /// Starts a KDC whose clock is two days behind.
+    /// Starts a KDC with its clock two days behind.
     pub(crate) fn start_in_the_past() -> Kdc {
         Kdc::start_with(&[("LD_PRELOAD", "/usr/$LIB/faketime/libfaketime.so.1"), ("FAKETIME", "-2d")])
     }

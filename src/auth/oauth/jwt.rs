@@ -44,7 +44,7 @@ enum Algorithm {
     Ed25519,
 }
 
-/// A token whose signature is not verified yet.
+/// A token with an unverified signature.
 pub(super) struct Jwt<'a> {
     header: Value,
     algorithm: Algorithm,

@@ -35,7 +35,7 @@ impl ServerState {
 }
 
 impl<'a> RuleMatcher<'a> {
-    /// Returns the rules whose actions apply to the statement.
+    /// Returns the matching rules, except those that only count.
     pub(crate) fn in_force(self) -> impl Iterator<Item = &'a StatementRule> {
         self.shared.rules.all().iter().filter(move |rule| !rule.only_counts && self.matches(rule))
     }

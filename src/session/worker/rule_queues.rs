@@ -21,7 +21,7 @@ pub struct RuleQueues {
     claims: BTreeMap<u32, Claim>,
     /// Tickets and session slots, by rule ID.
     queues: BTreeMap<u64, BTreeSet<(u64, u32)>>,
-    /// Sessions whose transaction has exceeded a limit. Its other statements do not wait again.
+    /// Sessions with a transaction that has exceeded a limit. Its other statements do not wait again.
     exempt: BTreeSet<u32>,
     /// A waiting statement of this worker may get a permit.
     must_check: bool,
