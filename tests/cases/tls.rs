@@ -8,15 +8,12 @@ use openssl::ssl::{SslConnector, SslMethod, SslVerifyMode, SslVersion};
 
 use crate::harness::balancer::{Conf, Program};
 use crate::harness::certs::{Authority, CertifiedKey};
+use crate::harness::process::quoted;
 use crate::harness::recording_proxy::RecordingProxy;
 use crate::harness::tools::{self, CommandOutput};
 use crate::harness::{Balancer, Client, Cluster, process, shared, wait};
 
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
-
-fn quoted(path: &std::path::Path) -> String {
-    format!("'{}'", path.display())
-}
 
 fn with_tls(conf: Conf, pair: &CertifiedKey) -> Conf {
     conf.set("ssl", "on").set("ssl_cert", &quoted(&pair.cert)).set("ssl_key", &quoted(&pair.key))

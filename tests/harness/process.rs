@@ -57,6 +57,11 @@ pub(crate) fn write(path: &Path, text: impl AsRef<[u8]>) {
     give_to_server_user(path);
 }
 
+/// Returns a path as a value for a configuration file.
+pub(crate) fn quoted(path: &Path) -> String {
+    format!("'{}'", path.display())
+}
+
 /// Writes an executable file.
 pub(crate) fn write_script(path: &Path, text: impl AsRef<[u8]>) {
     write(path, text);

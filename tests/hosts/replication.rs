@@ -1,13 +1,13 @@
 //! Replication connections: pg_receivewal, pg_basebackup and pg_recvlogical through the program, with real
 //! servers.
 
-use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use super::failover::{conf, start, wait_statuses};
 use crate::harness::balancer::Conf;
 use crate::harness::certs::Authority;
 use crate::harness::pcp::tool;
+use crate::harness::process::quoted;
 use crate::harness::process::{self, as_server_user};
 use crate::harness::tools::{self, CommandOutput};
 use crate::harness::{Balancer, Client, Cluster, ConnectTarget, ports, rest, shared, wait};
@@ -282,7 +282,6 @@ fn replication_works_over_tls_on_both_sides() {
     let cluster = Cluster::without_standbys();
     let authority = Authority::new();
     let pair = authority.sign("server", "localhost", "DNS:localhost,IP:127.0.0.1");
-    let quoted = |path: &Path| format!("'{}'", path.display());
     for (name, value) in
         [("ssl", "on".to_owned()), ("ssl_cert_file", quoted(&pair.cert)), ("ssl_key_file", quoted(&pair.key))]
     {

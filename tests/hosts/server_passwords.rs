@@ -1,13 +1,14 @@
 //! Server passwords that expire (`backend_password_command`), with real servers.
 
 use std::io::ErrorKind;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::harness::balancer::Conf;
 use crate::harness::certs::Authority;
 use crate::harness::load::{self, Load, WorkError};
+use crate::harness::process::quoted;
 use crate::harness::{Balancer, Client, Cluster, process, wait};
 
 /// Server user whose password changes. Clients log in to the program without a password.
@@ -19,10 +20,6 @@ struct Site {
     authority: Authority,
     dir: tempfile::TempDir,
     rotations: AtomicU32,
-}
-
-fn quoted(path: &Path) -> String {
-    format!("'{}'", path.display())
 }
 
 impl Site {

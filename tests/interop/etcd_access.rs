@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use crate::harness::balancer::{Conf, Program};
 use crate::harness::certs::{Authority, CertifiedKey};
 use crate::harness::patroni::spawn_etcd_with_tls;
+use crate::harness::process::quoted;
 use crate::harness::{Balancer, ports, process, rest, shared, tools, wait};
 
 struct Etcd {
@@ -71,7 +72,6 @@ fn etcd_gets_the_client_certificate_and_the_password() {
     let root = json!({ "name": "root", "password": "first" });
     etcd.post("auth/user/add", "", &root);
     etcd.post("auth/user/grant", "", &json!({ "user": "root", "role": "root" }));
-    let quoted = |path: &Path| format!("'{}'", path.display());
     let conf = Conf::default()
         .set("num_init_children", "1")
         .set("sr_check_user", "'postgres'")

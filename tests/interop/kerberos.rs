@@ -2,7 +2,6 @@
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, UdpSocket};
-use std::path::Path;
 use std::process::Command;
 
 use crate::harness::balancer::{Conf, Program};
@@ -11,6 +10,7 @@ use crate::harness::client::PROTOCOL_3_0;
 use crate::harness::cluster::Node;
 use crate::harness::kdc::{Kdc, SERVICE};
 use crate::harness::message::Body;
+use crate::harness::process::quoted;
 use crate::harness::tools::{self, CommandOutput};
 use crate::harness::{Balancer, Client, Cluster, ConnectTarget, process, shared, wait};
 
@@ -22,10 +22,6 @@ const REFUSED: &str = "GSSAPI authentication failed for user";
 /// Runs a command that can write only to the directory `$0`.
 const READ_ONLY_ROOT: &str = r#"mount --bind "$0" "$0" && mount --bind -o ro /var/tmp /var/tmp &&
     mount -o remount,bind,ro / && exec "$@""#;
-
-fn quoted(path: &Path) -> String {
-    format!("'{}'", path.display())
-}
 
 fn conf(kdc: &Kdc, cluster: &Cluster) -> Conf {
     Conf::of(cluster)

@@ -11,6 +11,7 @@ use crate::harness::balancer::{Conf, Program};
 use crate::harness::certs::{Authority, CertifiedKey};
 use crate::harness::cluster::Node;
 use crate::harness::pam::Service;
+use crate::harness::process::quoted;
 use crate::harness::slapd::Slapd;
 use crate::harness::{Balancer, Client, Cluster, process};
 
@@ -59,7 +60,6 @@ impl AuthFixture {
     }
 
     pub(super) fn start(&self, program: Program, cache: &str) -> Balancer {
-        let quoted = |path: &Path| format!("'{}'", path.display());
         let conf = Conf::of(&self.cluster)
             .set("num_init_children", "8")
             .set("max_pool", "2")

@@ -11,6 +11,7 @@ use nix::sys::signal::Signal;
 use super::{BTreeSet, bctl, conf, mqtt, numbers, output, wait_connected};
 use crate::harness::certs::Authority;
 use crate::harness::mosquitto::{Mosquitto, Subscriber};
+use crate::harness::process::quoted;
 use crate::harness::rest::post;
 use crate::harness::{Balancer, Client, process, tools, wait};
 
@@ -207,7 +208,6 @@ fn tls_with_client_and_server_certificates() {
 /// `files`: the broker's authority, another authority, the client certificate and its key.
 fn tls(broker: &Mosquitto, all: &Subscriber, version: &str, files: [&Path; 4]) {
     let [authority, other, cert, key] = files;
-    let quoted = |path: &Path| format!("'{}'", path.display());
     let mut balancer = Balancer::start(
         conf(broker)
             .set("mqtt_version", version)
