@@ -1,5 +1,7 @@
 //! Types and constants that all modules share: exit codes, node ids and slots.
 
+use std::sync::atomic::{AtomicU64, Ordering};
+
 /// Exit codes of the program, the same as pgpool-II's, because scripts and unit files test them.
 pub mod exit {
     /// Success, or a requested shutdown.
@@ -15,6 +17,26 @@ pub type NodeId = usize;
 
 /// Largest number of nodes in a configuration; pgpool-II's MAX_NUM_BACKENDS.
 pub const MAX_NODES: usize = 128;
+
+/// Identifies the routing rules of an endpoint within one process. A cached plan is valid only in its scope.
+///
+/// The scope does not identify the database: one endpoint may serve many.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct RoutingScope(u64);
+
+impl RoutingScope {
+    /// Returns a scope that differs from all earlier ones.
+    pub fn unique() -> RoutingScope {
+        static NEXT: AtomicU64 = AtomicU64::new(1);
+        RoutingScope(NEXT.fetch_add(1, Ordering::Relaxed))
+    }
+
+    /// Returns the scope as a small number.
+    #[inline]
+    pub fn number(self) -> u64 {
+        self.0
+    }
+}
 
 /// Place of a session in the table of its process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -134,7 +134,7 @@ mod tests {
         for (node, diverged, writer) in [(0, false, Some(0)), (1, false, None), (0, true, None)] {
             segment.set_write_lease(WriteLease { node, until: u64::MAX });
             segment.set_probe(0, Probe { diverged, ..Probe::default() });
-            assert_eq!(ClusterView::snapshot(&segment, &config).writer(), writer);
+            assert_eq!(ClusterView::snapshot(&segment, &config).default_node(), writer);
         }
         segment.set_probe(0, Probe::default());
         segment.set_write_lease(WriteLease::default());

@@ -159,7 +159,7 @@ pub fn route(
             let node = balance.map(|node| node_for_read(&cluster, &config, node).0);
             let has_positions = answers.has_positions;
             let commit = explained.route.required_commit;
-            match node.filter(|node| Some(*node) != cluster.writer()) {
+            match node.filter(|node| Some(*node) != cluster.default_node()) {
                 Some(standby) if config.read_after_write == ReadAfterWrite::Global => {
                     up_to_date_node(context.segment, &cluster, standby, commit, has_positions)?
                 }
@@ -171,7 +171,7 @@ pub fn route(
             let nodes = balance.into_iter().chain(cluster.nodes.iter().map(|node| node.id));
             nodes.into_iter().find(|node| Some(*node) != cluster.primary && cluster.is_usable(*node))
         }
-        Target::Primary | Target::AllSessionNodes | Target::Prepared(_) => cluster.writer(),
+        Target::Primary | Target::AllSessionNodes | Target::Prepared(_) => cluster.default_node(),
     };
     let assumed = request.is_default_database.then(|| format!("the database is {}", request.database));
     Ok(RouteReport {
@@ -197,7 +197,7 @@ fn up_to_date_node(
     let (known, lsn) = segment.known_position();
     match () {
         () if commit <= has || (commit <= known && replayed >= lsn) => Ok(Some(standby)),
-        () if has_positions => Ok(cluster.writer()),
+        () if has_positions => Ok(cluster.default_node()),
         () if commit > known => Err(vec![Question::InsertLsn]),
         () => Err(vec![Question::ReplayLsn(standby, lsn)]),
     }

@@ -20,8 +20,8 @@ pub struct ClusterView {
     pub nodes: Vec<NodeView>,
     /// The primary, if it is known and usable.
     pub primary: Option<NodeId>,
-    /// The same, also in the view of a read-only session, whose `primary` is its standby.
-    pub actual_primary: Option<NodeId>,
+    /// The only usable node in the view of a read-only session. `None` in all other views.
+    pub home: Option<NodeId>,
     /// The usable node with the lowest ID.
     pub main: Option<NodeId>,
     /// Usable nodes that acknowledge no packets; reads avoid them. Empty if that applies to all usable nodes.
@@ -41,10 +41,10 @@ pub struct ClusterView {
 }
 
 impl ClusterView {
-    /// True if the primary is the only usable node.
-    pub fn is_primary_alone(&self) -> bool {
+    /// True if the primary, or the home of a read-only session, is the only usable node.
+    pub fn is_default_node_alone(&self) -> bool {
         let mut usable = self.nodes.iter().filter(|node| node.usable);
-        usable.next().is_some_and(|node| Some(node.id) == self.primary) && usable.next().is_none()
+        usable.next().is_some_and(|node| usable.next().is_none() && Some(node.id) == self.primary_or_home())
     }
 
     /// Copies the current state. It must be consistent: a half-finished failover could misdirect a write.
@@ -106,7 +106,7 @@ impl ClusterView {
         let suspects = find_suspects(segment, &nodes);
         ClusterView {
             primary,
-            actual_primary: primary,
+            home: None,
             main,
             suspects,
             nodes,
@@ -146,19 +146,26 @@ impl ClusterView {
 
     /// Returns the node with this ID.
     pub fn node(&self, id: NodeId) -> Option<&NodeView> {
-        self.nodes.iter().find(|node| node.id == id)
+        // Usually the IDs have no gaps.
+        let at_index = self.nodes.get(id).filter(|node| node.id == id);
+        at_index.or_else(|| self.nodes.iter().find(|node| node.id == id))
     }
 
-    /// Returns the target of writes: the primary, or the main node if there is none.
-    /// `None` while a primary is searched.
-    pub fn writer(&self) -> Option<NodeId> {
+    /// Returns the default node, unless it only stands in for an unknown primary.
+    pub fn primary_or_home(&self) -> Option<NodeId> {
+        self.primary.or(self.home)
+    }
+
+    /// Returns the node for all statements that are not load balanced: the primary, or else the main node. The main node
+    /// of a read-only session is its home. `None` while a primary or a home is searched.
+    pub fn default_node(&self) -> Option<NodeId> {
         self.primary.or(self.main.filter(|_| self.hold != QueryHold::Writes))
     }
 
     /// True if another node is the primary instead of this one, or may become it at any time.
     /// Without leases, a primary that a reload has removed may finish its transactions.
     pub fn has_replaced(&self, id: NodeId) -> bool {
-        self.primary
+        self.primary_or_home()
             .map_or(self.lacks_lease, |primary| primary != id && (self.is_leased || !self.is_removed(id)))
     }
 

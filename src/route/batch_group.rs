@@ -55,7 +55,7 @@ impl RoutingInput<'_> {
     pub(super) fn questions_for_batch(&self, statement: &Statement) -> Option<Vec<Question>> {
         let may_share = self.config.batches_reads
             && statement.kind == Kind::Select
-            && (!self.config.load_balance || self.cluster.is_primary_alone())
+            && (!self.config.load_balance || self.cluster.is_default_node_alone())
             && !self.session().history.in_transaction
             && !self.session().history.unknown_setting;
         if !may_share {

@@ -8,6 +8,7 @@ pub(super) use crate::config::CheckTempTable as CheckTemp;
 use crate::config::{self, Config};
 pub use crate::config::{ClusteringMode as Mode, DisableLoadBalanceOnWrite as OnWrite, ReadAfterWrite};
 use crate::sys::clock;
+use crate::types::RoutingScope;
 
 /// Parameters of routing. `Default` has pgpool-II's defaults, with load balancing on.
 #[derive(Clone, Debug)]
@@ -62,8 +63,8 @@ pub struct RouteConfig {
     pub follows_state: bool,
     /// Sessions with another name for the database may need the numbers of the commits.
     pub has_commit_readers: bool,
-    /// High bits that keep cached plans apart, for names of one database with different rules.
-    pub plan_variant: u64,
+    /// Keeps the cached plans of these rules apart from those of other rules.
+    pub scope: RoutingScope,
 }
 
 /// How long writes are remembered (`track_table_mutation_*`), in microseconds.
@@ -154,9 +155,7 @@ impl From<&Config> for RouteConfig {
             ),
             quirks: config.pgpool_quirks,
             has_commit_readers: config.has_commit_readers,
-            plan_variant: config
-                .database_row
-                .map_or(0, |_| (config.pool_mode as u64) << 60 | (config.read_after_write as u64) << 57),
+            scope: RoutingScope::unique(),
             read_after_write: config.read_after_write,
             monotonic_reads: config.monotonic_reads
                 && config.backend_clustering_mode == Mode::StreamingReplication,
@@ -232,7 +231,7 @@ impl Default for RouteConfig {
             read_after_write: ReadAfterWrite::Off,
             monotonic_reads: false,
             has_commit_readers: false,
-            plan_variant: 0,
+            scope: RoutingScope::default(),
             batches_reads: false,
             batches_inserts: false,
             late_transactions: false,

@@ -27,15 +27,16 @@ pub fn choose_balance_node(
         return cluster.main;
     }
     if !config.load_balance {
-        return cluster.writer();
+        return cluster.default_node();
     }
     let random = random.clamp(0.0, 1.0);
     let draw = &mut |random: f64, is_allowed: &dyn Fn(&NodeView) -> bool| {
         draw(random, &|node| is_allowed(node) && !cluster.is_suspect(node.id))
     };
     let preferred = preference.and_then(|preference| draw_preferred(cluster, preference, random, draw));
-    let fallback =
-        || cluster.main.map(|main| cluster.writer().filter(|_| cluster.is_suspect(main)).unwrap_or(main));
+    let fallback = || {
+        cluster.main.map(|main| cluster.default_node().filter(|_| cluster.is_suspect(main)).unwrap_or(main))
+    };
     preferred.or_else(|| draw(random, &|_| true)).or_else(fallback)
 }
 
@@ -109,7 +110,7 @@ fn draw_preferred(
         (false, (random - weight) / (1.0 - weight))
     };
     let usable = |id: NodeId| cluster.node(id).is_some_and(|node| node.usable);
-    let writer = cluster.writer().filter(|id| usable(*id));
+    let writer = cluster.default_node().filter(|id| usable(*id));
     let node = match to {
         RedirectTo::Node(id) => {
             Some(id).filter(|id| usable(*id) && (Some(*id) == writer || !cluster.is_suspect(*id)))?
@@ -170,7 +171,7 @@ pub fn candidates<'a>(
 /// Returns the node for a read: the load balance node, unless it is unusable or lags too far behind.
 #[inline(always)]
 pub fn node_for_read(cluster: &ClusterView, config: &RouteConfig, balance_node: NodeId) -> (NodeId, Reason) {
-    let fallback = cluster.writer().unwrap_or(balance_node);
+    let fallback = cluster.default_node().unwrap_or(balance_node);
     if config.mode == Mode::Raw {
         return (cluster.main.unwrap_or(balance_node), Reason::RawMode);
     }

@@ -99,7 +99,7 @@ impl RoutingInput<'_> {
     pub(super) fn unknown_functions(&self, statement: &Statement) -> Vec<Question> {
         let mut checks = StatementChecks::default();
         let (session, config) = (self.session(), self.config);
-        let may_balance = config.load_balance && !config.quirks && !self.cluster.is_primary_alone();
+        let may_balance = config.load_balance && !config.quirks && !self.cluster.is_default_node_alone();
         if may_balance && !session.history.unknown_setting && !session.history.tx_failed {
             self.check_functions(statement, None, &mut checks);
         }

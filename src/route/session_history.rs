@@ -80,7 +80,7 @@ impl SessionHistory {
         let has_written = self.tx_wrote.is_write();
         let rule = match config.on_write {
             _ if !config.load_balance => SessionRule::LoadBalanceOff,
-            _ if cluster.is_primary_alone() => SessionRule::OnlyNode,
+            _ if cluster.is_default_node_alone() => SessionRule::OnlyNode,
             OnWrite::Always if self.session_wrote => SessionRule::SessionWrote,
             _ if self.unknown_setting => SessionRule::UnknownSetting,
             _ if self.tx_primary_only => SessionRule::TransactionOnPrimary,

@@ -93,7 +93,7 @@ pub(crate) fn query_catalog(
     let slot = match attached {
         Attach::Ready(slot) => slot,
         Attach::Wait(reason) => return reason.into(),
-        Attach::Failed if Some(node) == ctx.shared.view.writer() => {
+        Attach::Failed if Some(node) == ctx.view.default_node() => {
             return servers.wait_for_node(ctx, requests, node);
         }
         Attach::Failed => {
@@ -178,20 +178,18 @@ fn catalog_node(
             !matches!(question, Question::Temporary | Question::InsertLsn | Question::Settings(_))
                 && !state.has_private_catalog()
         })
-        .filter(|node| servers.is_node_responsive(ctx.shared, *node));
+        .filter(|node| servers.is_node_responsive(ctx, *node));
     // Only the primary has temporary objects.
     let may_use_standby =
         matches!(question, Question::Function(_) | Question::Relation(_)) && state.is_default_state(ctx);
-    let is_skipped = |node: &NodeId| may_use_standby && ctx.shared.view.is_suspect(*node);
-    let preferred_node = load_balance_node.or(state.transaction().and_then(|tx| tx.write_node())).or(ctx
-        .shared
-        .view
-        .writer()
-        .filter(|node| !is_skipped(node)));
+    let is_skipped = |node: &NodeId| may_use_standby && ctx.view.is_suspect(*node);
+    let preferred_node = load_balance_node
+        .or(state.transaction().and_then(|tx| tx.write_node()))
+        .or(ctx.view.default_node().filter(|node| !is_skipped(node)));
     // Without a primary, any other node has the same catalog.
     preferred_node.or_else(|| {
-        let mut nodes = ctx.shared.view.nodes.iter().map(|node| node.id);
-        nodes.find(|node| servers.is_node_responsive(ctx.shared, *node)).or(ctx.shared.view.writer())
+        let mut nodes = ctx.view.nodes.iter().map(|node| node.id);
+        nodes.find(|node| servers.is_node_responsive(ctx, *node)).or(ctx.view.default_node())
     })
 }
 

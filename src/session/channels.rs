@@ -408,7 +408,7 @@ pub(crate) fn open_listener(ctx: &mut Ctx<'_>, state: &ServerState) {
     };
     let version = state.parameters().major_version().unwrap_or(0);
     let key = listener_key(ctx.client.key(), version);
-    let writer = ctx.shared.view.writer();
+    let writer = ctx.view.default_node();
     let checkout = writer.map(|node| ctx.pool.checkout(ctx.wire, &key, node, request, ctx.shared.now));
     let Some(entry) = ctx.shared.listeners.get(id) else { return };
     match checkout {

@@ -215,7 +215,7 @@ impl Console {
     /// True if PAUSE must wait until the database has no server connections. This is checked every second.
     fn must_wait_for_servers(&mut self, ctx: &Ctx<'_>, operation: &Operation) -> bool {
         let Operation::Change(DatabaseChange::Pause, database) = operation else { return false };
-        let has_servers = ctx.shared.view.is_database_paused(database)
+        let has_servers = ctx.view.is_database_paused(database)
             && pgbouncer::has_servers(&self.caller(ctx).admin_context(ctx), database);
         self.is_draining = has_servers;
         has_servers
@@ -223,7 +223,7 @@ impl Console {
 
     /// Returns the command for the supervisor, or the error for the client.
     fn find_command(&self, ctx: &Ctx<'_>, operation: &Operation) -> Result<Command, String> {
-        let view = &ctx.shared.view;
+        let view = &ctx.view;
         Ok(match operation {
             Operation::Pause => Command::Pause,
             Operation::Resume if ctx.shared.segment.pause().is_none() => {

@@ -116,10 +116,10 @@ impl Session {
     pub(super) fn is_affected_by_cluster(&self, client: &Client, shared: &WorkerState) -> bool {
         self.is_waiting_for_cluster(client)
             || client.is_read_only()
-            || self.servers().is_some_and(|servers| servers.has_unusable_node(shared))
+            || self.servers().is_some_and(|servers| servers.has_unusable_node(&shared.cluster))
             || match &self.kind {
-                SessionKind::Routed(session) => session.is_outdated(&shared.view),
-                SessionKind::Replicated(session) => session.find_new_node(&shared.view).is_some(),
+                SessionKind::Routed(session) => session.is_outdated(&shared.cluster),
+                SessionKind::Replicated(session) => session.find_new_node(&shared.cluster).is_some(),
                 _ => false,
             }
     }

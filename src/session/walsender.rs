@@ -149,12 +149,12 @@ impl Walsender {
     /// Ends the session if its node is not in use any more, or is no longer the primary.
     fn check_walsender_node(&self, ctx: &mut Ctx<'_>) {
         let Some(link) = self.servers.links().first() else { return };
-        let (node, shared) = (link.node(), &*ctx.shared);
+        let node = link.node();
 
         let cause = match () {
-            () if link.has_lost_primary_role(shared) => "another node is the primary now".to_owned(),
-            () if shared.view.is_usable(node) => return,
-            () => shared.why_unusable(node),
+            () if link.has_lost_primary_role(&ctx.view) => "another node is the primary now".to_owned(),
+            () if ctx.view.is_usable(node) => return,
+            () => ctx.why_unusable(node),
         };
         let text = format!("terminating replication connection to backend {node}: {cause}");
         ctx.fatal("57P01", &text);

@@ -114,7 +114,7 @@ fn nodes(context: &ChildContext, question: &Question) -> Vec<NodeId> {
         return vec![*node];
     }
     let cluster = ClusterView::snapshot(&context.segment, &context.config);
-    let mut nodes: Vec<NodeId> = cluster.writer().into_iter().collect();
+    let mut nodes: Vec<NodeId> = cluster.default_node().into_iter().collect();
     nodes.extend(cluster.nodes.iter().filter(|node| node.usable).map(|node| node.id));
     nodes.dedup();
     nodes

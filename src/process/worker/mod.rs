@@ -213,7 +213,7 @@ impl Worker {
             let watchdog = shared.segment.watchdog();
             (watchdog.knows_nodes || is_late && watchdog.alive == 0) && !shared.segment.is_joining()
         };
-        (is_late || shared.view.primary.is_some())
+        (is_late || shared.cluster.primary.is_some())
             && (!shared.common.config.use_watchdog || waited >= LEADER_WAIT_TIMEOUT || follows_leader())
     }
 

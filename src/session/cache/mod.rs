@@ -107,7 +107,7 @@ impl ResultCache {
         text: &[u8],
         batch: Option<(&Batch<'_>, &[u8])>,
     ) -> Result<Lookup, Halt> {
-        let Some(cache) = &ctx.shared.cache.clone() else { return Ok(Lookup::NotCacheable) };
+        let Some(cache) = &ctx.query_cache().cloned() else { return Ok(Lookup::NotCacheable) };
         self.pending_entry = None;
         query_written_tables(ctx, requests, state, query)?;
         if ctx.routes.read_after_write == ReadAfterWrite::Strict
@@ -181,9 +181,9 @@ impl ResultCache {
 
     /// Records the next response, to store it after a miss.
     pub(crate) fn begin_recording(&mut self, ctx: &Ctx<'_>, key: Key, table_slots: Vec<u64>) {
-        let Some(cache) = &ctx.shared.cache else { return };
-        let (view, segment) = (&ctx.shared.view, &ctx.shared.segment);
-        let writer = view.writer();
+        let Some(cache) = ctx.query_cache() else { return };
+        let (view, segment) = (&ctx.view, &ctx.shared.segment);
+        let writer = view.default_node();
         // Replicated nodes have all commits before their clients learn of them.
         let has_all = |node| Some(node) == writer || ctx.routes.mode.replicates();
         let commit = |node| if has_all(node) { segment.commits() } else { segment.replayed(node).1 };
@@ -232,7 +232,7 @@ impl ResultCache {
         state: &mut ServerState,
         query: &ParsedQuery,
     ) {
-        if ctx.shared.cache.is_some()
+        if ctx.query_cache().is_some()
             && self.with_custom_settings(ctx, state, |custom, catalog| custom.note(query, catalog))
         {
             self.settings = None;
@@ -247,7 +247,7 @@ impl ResultCache {
         node: NodeId,
         query: &ParsedQuery,
     ) {
-        let Some(cache) = ctx.shared.cache.clone() else { return };
+        let Some(cache) = ctx.query_cache().cloned() else { return };
         self.note_custom_settings(ctx, state, query);
         let invalidation = state.with_catalog(ctx, |catalog| find_invalidated(query, catalog).0);
         let only_reads = matches!(&invalidation, Invalidation::Tables(tables) if tables.is_empty());
@@ -332,7 +332,7 @@ impl ResultCacheState {
         let Some(entry) = self.pending_entry.take() else { return };
         let commit = entry.commits.iter().find(|(node, _)| Some(*node) == entry.node);
         let same_primary = entry.primary == ctx.shared.segment.primary();
-        if let (Some(answer), Some((_, commit)), Some(cache)) = (answer, commit, &ctx.shared.cache)
+        if let (Some(answer), Some((_, commit)), Some(cache)) = (answer, commit, ctx.query_cache())
             && same_primary
             && cache.is_available()
         {
@@ -388,7 +388,7 @@ fn cached_database(login: &crate::pool::Key) -> Cow<'_, str> {
 
 /// Removes the cached results of a statement for this user and database (`PGPOOL SET CACHE DELETE`).
 pub(crate) fn delete_cached_query(ctx: &mut Ctx<'_>, text: &str) -> Result<&'static str, AdminError> {
-    let cache = ctx.shared.cache.clone().ok_or(AdminError::NoCache)?;
+    let cache = ctx.query_cache().cloned().ok_or(AdminError::NoCache)?;
     // memcached does not tell whether it had a result.
     let text = match cache.forget(&ctx.client.key().user, &cached_database(ctx.client.key()), text.as_bytes())
     {

@@ -5,11 +5,12 @@ use std::rc::Rc;
 use super::activity::log_internal;
 use super::statistics::Statistics;
 use super::{Client, Stage};
+use crate::cluster::view::ClusterView;
 use crate::config::Config;
 use crate::net::{HIGH_WATER, Transport};
 use crate::pool::{InternalQuery, Pool};
 use crate::route::RouteConfig;
-use crate::session::worker::{ActiveConfig, WorkerState};
+use crate::session::worker::{Endpoint, WorkerState};
 use crate::shm::{LoginId, SessionCount, SessionStatus};
 use crate::types::{NodeId, PoolSlot};
 use crate::wire::backend::{self, TxStatus};
@@ -23,6 +24,8 @@ pub struct Ctx<'a> {
     /// Configuration of the session: that of its database, with its own parameters (`PGPOOL SET`).
     pub config: Rc<Config>,
     pub routes: Rc<RouteConfig>,
+    /// The cluster as the endpoint of the session may use it.
+    pub view: Rc<ClusterView>,
 }
 
 impl Ctx<'_> {
@@ -67,7 +70,7 @@ impl Ctx<'_> {
     /// Returns the state of the catalog and the rules for which cached plans are valid.
     #[inline(always)]
     pub(crate) fn catalog_state(&mut self) -> Option<u64> {
-        Some(self.shared.relations.state(self.client.key().dbname())? | self.routes.plan_variant)
+        Some(self.shared.relations.state(self.client.key().dbname())? | self.routing_scope().number() << 40)
     }
 
     /// Returns the environment for a step of this client's session.
@@ -78,8 +81,9 @@ impl Ctx<'_> {
         pool: &'a mut Pool,
         shared: &'a mut WorkerState,
     ) -> Ctx<'a> {
-        let ActiveConfig { config, routes } = client.config(shared).clone();
-        Ctx { client, wire, pool, shared, config, routes }
+        let Endpoint { config, routes, .. } = client.endpoint(shared).clone();
+        let view = Rc::clone(client.view(shared));
+        Ctx { client, wire, pool, shared, config, routes, view }
     }
 
     /// Sends bytes to the client, unless its session ends.

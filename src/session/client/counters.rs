@@ -108,7 +108,7 @@ impl Ctx<'_> {
         let class = query.statements.first().map_or(CounterClass::Other, statement_class);
         let counter = match class {
             CounterClass::Select => {
-                if self.shared.view.actual_primary == Some(node) {
+                if self.shared.cluster.primary == Some(node) {
                     self.shared.segment.count_primary_read(self.shared.worker, rule);
                 }
                 &counters.select

@@ -75,7 +75,7 @@ impl Client {
 
     /// Replaces the credentials of the client with those of `database_user`.
     fn load_server_password(&mut self, shared: &WorkerState) {
-        let config = &self.config(shared).config;
+        let config = &self.endpoint(shared).config;
         let Some(row) = config.database_row.filter(|_| self.credentials.own_user.is_some()) else { return };
         let (user, password) = (&self.key().user, config.database_password.get(row));
         // The user itself may have given a SCRAM proof, which pool_passwd cannot replace.

@@ -1,31 +1,26 @@
 //! Sessions that use only some nodes: read-only ones, and those of a database with `database_nodesN`.
 //!
-//! During its steps, such a session has its own view of the cluster in `WorkerState::view`. A read-only session sees one
-//! usable node, its home, in the role of the primary. So statements, logins and internal queries all go there.
+//! Such a session has its own view of the cluster, which its steps find in `Ctx::view`. A read-only session sees one
+//! usable node, its home. That is its default node, so statements, logins and internal queries all go there.
 
-use std::mem::swap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use super::{Client, Ctx};
 use crate::cache::QueryCache;
-use crate::cluster::view::{ClusterView, NodeView};
+use crate::cluster::view::{ClusterView, NO_LEASE, NodeView};
 use crate::config::Config;
 use crate::route::{self, Reason};
-use crate::session::worker::{ActiveConfig, WorkerState};
+use crate::session::worker::{Endpoint, NodePolicy, WorkerState};
 use crate::shm::{PgRole, QueryHold};
-use crate::types::NodeId;
+use crate::types::{NodeId, RoutingScope};
 
 /// Time for which a node is the last choice after a failed attempt to connect.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 
-/// The nodes of a session.
-#[derive(Default)]
-pub(super) struct Endpoint {
-    /// The view of the session; during its steps, that of the others.
-    view: ClusterView,
-    /// The same for the query cache, which read-only sessions do not use.
-    cache: Option<Rc<QueryCache>>,
+/// The nodes of a session whose endpoint does not use all of them.
+pub(super) struct OwnNodes {
+    view: Rc<ClusterView>,
     /// Set for a read-only session.
     home: Option<Home>,
 }
@@ -55,13 +50,14 @@ struct Drawbacks {
 
 impl Home {
     /// Chooses the node. `may_move`: also if the session could continue on its present one.
-    fn choose(&mut self, cluster: &ClusterView, shared: &WorkerState, active: &ActiveConfig, may_move: bool) {
+    fn choose(&mut self, shared: &WorkerState, endpoint: &Endpoint, may_move: bool) {
+        let cluster = &*shared.cluster;
         self.failed.retain(|(_, until)| shared.now < *until);
         let is_allowed = |node: &NodeView| match shared.segment.node(node.id).probe.pg_role {
-            _ if node.is_primary => active.config.read_only_fallback,
+            _ if node.is_primary => endpoint.config.read_only_fallback,
             // A node of unknown role may be the primary. But one failed check must not end transactions.
             PgRole::Unknown if self.node != Some(node.id) => false,
-            role => role != PgRole::Primary && active.config.may_read_on(node.id),
+            role => role != PgRole::Primary && endpoint.config.may_read_on(node.id),
         };
         let rate = |node: &NodeView| {
             (node.usable && is_allowed(node)).then(|| Drawbacks {
@@ -69,7 +65,7 @@ impl Home {
                     || self.failed.iter().any(|(id, _)| *id == node.id),
                 is_primary: node.is_primary,
                 is_lagging: !self.needs_first_node
-                    && route::node_for_read(cluster, &active.routes, node.id).1 != Reason::BalanceNode,
+                    && route::node_for_read(cluster, &endpoint.routes, node.id).1 != Reason::BalanceNode,
                 has_no_weight: !node.shares_reads(),
             })
         };
@@ -90,8 +86,9 @@ impl Home {
 
 /// Returns the view of a read-only session with this home.
 fn view_with_home(cluster: &ClusterView, home: Option<NodeId>) -> ClusterView {
+    let primary = cluster.primary.filter(|primary| Some(*primary) == home);
     let mut view =
-        ClusterView { primary: home, main: home, is_leased: false, lacks_lease: false, ..cluster.clone() };
+        ClusterView { primary, home, main: home, is_leased: false, lacks_lease: false, ..cluster.clone() };
     view.suspects.clear();
     view.hold = match cluster.hold {
         _ if home.is_none() => QueryHold::Writes,
@@ -102,7 +99,7 @@ fn view_with_home(cluster: &ClusterView, home: Option<NodeId>) -> ClusterView {
         let is_home = Some(node.id) == home;
         // As on a removed node, a transaction may finish on a former home that still runs.
         node.is_removed |= !is_home && (node.usable || node.detached_by_operator);
-        (node.usable, node.is_primary) = (is_home, is_home);
+        node.usable = is_home;
     }
     view
 }
@@ -121,27 +118,13 @@ fn view_with_listed_nodes(cluster: &ClusterView, config: &Config) -> ClusterView
     view
 }
 
-impl Endpoint {
-    /// Exchanges what the session sees with what the others see.
-    #[inline(never)]
-    pub(super) fn exchange(&mut self, shared: &mut WorkerState) {
-        swap(&mut self.view, &mut shared.view);
-        if self.home.is_some() {
-            swap(&mut self.cache, &mut shared.cache);
-            swap(&mut shared.relations, &mut shared.standby_relations);
-        }
-    }
-
+impl OwnNodes {
     pub(super) fn has_better_home(&self) -> bool {
         self.home.as_ref().is_some_and(|home| home.has_better_node)
     }
 }
 
 impl Client {
-    fn endpoint(&mut self) -> Option<&mut Endpoint> {
-        self.config.as_mut()?.endpoint.as_deref_mut()
-    }
-
     /// Records that the client has connected to `read_only_port`.
     pub fn note_read_only_port(&mut self) {
         self.has_read_only_port = true;
@@ -152,30 +135,37 @@ impl Client {
         self.key().target.is_read_only
     }
 
-    /// Returns the view of the session between its steps, unless that is the common one.
-    pub(crate) fn own_view(&self) -> Option<&ClusterView> {
-        self.config.as_ref()?.endpoint.as_ref().map(|endpoint| &endpoint.view)
+    /// Returns the cluster as the endpoint of the session may use it.
+    #[inline]
+    pub(crate) fn view<'a>(&'a self, shared: &'a WorkerState) -> &'a Rc<ClusterView> {
+        let nodes = self.config.as_ref().and_then(|own| own.nodes.as_ref());
+        nodes.map_or(&shared.cluster, |nodes| &nodes.view)
     }
 
-    /// Derives the view of the session from the common one and from its configuration, between its steps.
+    /// Derives the view of the session from the state of the cluster and from its endpoint.
     pub(crate) fn update_view(&mut self, shared: &mut WorkerState) {
-        let (active, is_read_only) = (self.config(shared).clone(), self.is_read_only());
+        let Some(own) = &mut self.config else { return };
+        let home = own.nodes.take().and_then(|nodes| nodes.home);
+        let endpoint = self.endpoint(shared);
+        let (view, home) = match endpoint.nodes {
+            NodePolicy::AllReaders => return,
+            NodePolicy::ListedReaders => (view_with_listed_nodes(&shared.cluster, &endpoint.config), None),
+            NodePolicy::ReadOnly => {
+                let mut home = home.unwrap_or_else(|| self.new_home(shared));
+                home.choose(shared, self.endpoint(shared), false);
+                (view_with_home(&shared.cluster, home.node), Some(home))
+            }
+        };
+        if let Some(own) = &mut self.config {
+            own.nodes = Some(Box::new(OwnNodes { view: Rc::new(view), home }));
+        }
+    }
+
+    fn new_home(&self, shared: &mut WorkerState) -> Home {
         // The jobs of pg_dump share a snapshot, and pg_basebackup streams WAL on a second connection.
         let needs_first_node = self.application_name() == Some("pg_dump") || self.key().is_replication();
-        let Some(own) = &mut self.config else { return };
-        if !is_read_only {
-            let view =
-                active.config.has_node_list().then(|| view_with_listed_nodes(&shared.view, &active.config));
-            own.endpoint = view.map(|view| Box::new(Endpoint { view, ..Endpoint::default() }));
-            return;
-        }
-        let endpoint = own.endpoint.get_or_insert_default();
-        let home = endpoint.home.get_or_insert_with(|| {
-            let random = if needs_first_node { 0.0 } else { shared.random.uniform() };
-            Home { needs_first_node, random, ..Home::default() }
-        });
-        home.choose(&shared.view, shared, &active, false);
-        endpoint.view = view_with_home(&shared.view, home.node);
+        let random = if needs_first_node { 0.0 } else { shared.random.uniform() };
+        Home { needs_first_node, random, ..Home::default() }
     }
 }
 
@@ -183,28 +173,52 @@ impl Ctx<'_> {
     /// Gives a new session its view of the cluster.
     pub(crate) fn enter_endpoint(&mut self) {
         self.client.update_view(self.shared);
-        self.client.endpoint().into_iter().for_each(|endpoint| endpoint.exchange(self.shared));
+        self.view = Rc::clone(self.client.view(self.shared));
+    }
+
+    /// Returns the scope of the cached plans that the session may use.
+    #[inline]
+    pub(crate) fn routing_scope(&self) -> RoutingScope {
+        self.routes.scope
+    }
+
+    /// Returns the query cache, if it is enabled. Read-only endpoints do not use it.
+    #[inline]
+    pub(crate) fn query_cache(&self) -> Option<&Rc<QueryCache>> {
+        self.shared.cache.as_ref().filter(|_| !self.client.is_read_only())
     }
 
     /// Checks the home of a read-only session; returns whether it has changed. `may_move`: the session has nothing there.
     pub(crate) fn update_home(&mut self, may_move: bool) -> bool {
-        let Some(Endpoint { view: cluster, home: Some(home), .. }) = self.client.endpoint() else {
-            return false;
-        };
-        let active = ActiveConfig { config: Rc::clone(&self.config), routes: Rc::clone(&self.routes) };
-        home.choose(cluster, self.shared, &active, may_move);
-        let has_changed = home.node != self.shared.view.primary;
+        let Some(own) = self.client.config.as_deref_mut() else { return false };
+        let Some(OwnNodes { view, home: Some(home) }) = own.nodes.as_deref_mut() else { return false };
+        home.choose(self.shared, &own.active, may_move);
+        let has_changed = home.node != view.home;
         if has_changed {
-            self.shared.view = view_with_home(cluster, home.node);
+            *view = Rc::new(view_with_home(&self.shared.cluster, home.node));
+            self.view = Rc::clone(view);
         }
         has_changed
     }
 
     /// Lets a read-only session leave a node to which it gets no connection.
     pub(super) fn leave_unreachable_home(&mut self, node: NodeId) {
-        let home = self.client.endpoint().and_then(|endpoint| endpoint.home.as_mut());
+        let home = self.client.config.as_mut().and_then(|own| own.nodes.as_mut()?.home.as_mut());
         let Some(home) = home.filter(|home| home.node == Some(node)) else { return };
         home.failed.push((node, self.shared.now + RETRY_AFTER));
         self.update_home(true);
+    }
+
+    /// Returns why the session does not use a node any more.
+    pub(crate) fn why_unusable(&self, node: NodeId) -> String {
+        let row = self.shared.segment.node(node);
+        match row.reason.as_str() {
+            _ if self.shared.cluster.is_removed(node) => "the node was removed from the configuration",
+            _ if self.view.is_removed(node) => "the read-only session has left the node",
+            _ if self.view.lacks_lease && row.status.is_used() => NO_LEASE,
+            "" => "the node is down or detached",
+            reason => reason,
+        }
+        .to_owned()
     }
 }

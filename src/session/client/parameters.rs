@@ -5,76 +5,75 @@ use std::rc::Rc;
 
 use super::Client;
 use super::context::Ctx;
-use super::endpoint::Endpoint;
-use crate::config::{Config, SessionOverrides, SetError, log_levels};
+use super::endpoint::OwnNodes;
+use crate::config::{SessionOverrides, SetError, log_levels};
 use crate::log::{self, Levels};
-use crate::session::worker::{ActiveConfig, WorkerState};
+use crate::session::worker::{Endpoint, WorkerState};
 
 /// The parameters that a session has set, and the resulting configuration.
 pub(crate) struct SessionConfig {
     overrides: SessionOverrides,
-    /// Configuration of its row in the table of databases.
-    of_database: Option<ActiveConfig>,
-    active: ActiveConfig,
+    /// Endpoint of its row in the table of databases.
+    of_database: Option<Endpoint>,
+    /// The endpoint with the overrides.
+    pub(super) active: Endpoint,
     /// Log levels for this client; during its steps, those of the others.
     levels: Option<Levels>,
     /// Set if the session uses only some nodes.
-    pub(super) endpoint: Option<Box<Endpoint>>,
+    pub(super) nodes: Option<Box<OwnNodes>>,
 }
 
 impl SessionConfig {
     /// Returns `None` if the common configuration applies.
     fn new(
         overrides: SessionOverrides,
-        of_database: Option<ActiveConfig>,
-        common: &Config,
+        of_database: Option<Endpoint>,
+        common: &Endpoint,
     ) -> Option<Box<SessionConfig>> {
         let (active, levels) = if overrides.is_empty() {
             (of_database.clone()?, None)
         } else {
-            let config = overrides.apply_to(of_database.as_ref().map_or(common, |base| &base.config));
+            let base = of_database.as_ref().unwrap_or(common);
+            let config = overrides.apply_to(&base.config);
             let levels = log_levels(&config);
-            (ActiveConfig::new(Rc::new(config)), Some(levels))
+            (Endpoint::new(Rc::new(config), base.nodes), Some(levels))
         };
-        Some(Box::new(SessionConfig { overrides, of_database, active, levels, endpoint: None }))
+        Some(Box::new(SessionConfig { overrides, of_database, active, levels, nodes: None }))
     }
 }
 
 impl Client {
-    /// Returns the configuration of the session.
+    /// Returns the endpoint of the session.
     #[inline]
-    pub(super) fn config<'a>(&'a self, shared: &'a WorkerState) -> &'a ActiveConfig {
+    pub(super) fn endpoint<'a>(&'a self, shared: &'a WorkerState) -> &'a Endpoint {
         self.config.as_ref().map_or(&shared.common, |session_config| &session_config.active)
     }
 
-    /// Exchanges the log levels and the view of the session with the common ones, before and after each of its steps.
-    /// Returns true if the session is read-only, and should move to another node.
+    /// Exchanges the log levels of the session with the common ones, before and after each of its steps.
     #[inline]
-    pub(crate) fn exchange_environment(&mut self, shared: &mut WorkerState) -> bool {
-        let Some(own) = &mut self.config else { return false };
-        log::exchange_levels(&mut own.levels);
-        let Some(endpoint) = &mut own.endpoint else { return false };
-        endpoint.exchange(shared);
-        endpoint.has_better_home()
-    }
-
-    fn exchange_log_levels(&mut self) {
+    pub(crate) fn exchange_log_levels(&mut self) {
         if let Some(session_config) = &mut self.config {
             log::exchange_levels(&mut session_config.levels);
         }
     }
 
+    /// True if the session is read-only, and should move to another node.
+    #[inline]
+    pub(crate) fn has_better_home(&self) -> bool {
+        self.config.as_ref().and_then(|own| own.nodes.as_deref()).is_some_and(OwnNodes::has_better_home)
+    }
+
     /// Applies the reloaded configuration with this row of the table of databases.
     pub(super) fn reload_config(&mut self, shared: &mut WorkerState, row: Option<usize>) {
         let overrides = self.config.as_ref().map(|own| own.overrides.clone()).unwrap_or_default();
-        let of_database = shared.row_config(row, self.is_read_only());
-        self.set_config(SessionConfig::new(overrides, of_database, &shared.common.config));
+        let of_database = shared.endpoint(row, self.is_read_only());
+        self.set_config(SessionConfig::new(overrides, of_database, &shared.common));
     }
 
     /// Replaces the configuration, and keeps the nodes of the session.
     fn set_config(&mut self, config: Option<Box<SessionConfig>>) {
         if let (Some(old), Some(new)) = (std::mem::replace(&mut self.config, config), &mut self.config) {
-            new.endpoint = old.endpoint;
+            new.nodes = old.nodes;
         }
     }
 
@@ -106,17 +105,17 @@ impl Ctx<'_> {
 
     /// Gives a new session the configuration of this row of the table of databases.
     pub(super) fn use_database_row(&mut self, row: Option<usize>, is_read_only: bool) {
-        let of_database = self.shared.row_config(row, is_read_only);
+        let of_database = self.shared.endpoint(row, is_read_only);
         self.replace_session_config(SessionConfig::new(
             SessionOverrides::default(),
             of_database,
-            &self.config,
+            &self.shared.common,
         ));
     }
 
     fn replace_overrides(&mut self, overrides: SessionOverrides) {
         let of_database = self.client.config.as_ref().and_then(|own| own.of_database.clone());
-        self.replace_session_config(SessionConfig::new(overrides, of_database, &self.shared.common.config));
+        self.replace_session_config(SessionConfig::new(overrides, of_database, &self.shared.common));
     }
 
     /// Lets the rest of the step use another configuration; `None`: the common one.
@@ -124,6 +123,6 @@ impl Ctx<'_> {
         self.client.exchange_log_levels();
         self.client.set_config(config);
         self.client.exchange_log_levels();
-        ActiveConfig { config: self.config, routes: self.routes } = self.client.config(self.shared).clone();
+        Endpoint { config: self.config, routes: self.routes, .. } = self.client.endpoint(self.shared).clone();
     }
 }

@@ -123,8 +123,7 @@ impl Ctx<'_> {
         if *waited != 0 {
             statement.slot().add(StatementCount::WaitMicros, std::mem::take(waited));
         }
-        let rule =
-            route.filter(|(node, _)| self.shared.view.actual_primary == Some(*node)).map(|(_, rule)| rule);
+        let rule = route.filter(|(node, _)| self.shared.cluster.primary == Some(*node)).map(|(_, rule)| rule);
         Some(Call { statement, rows: 0, rule, has_failed: false, is_continued: false })
     }
 

@@ -126,7 +126,7 @@ impl Ctx<'_> {
     /// Returns whether the session may wait for the cluster until this time limit.
     pub(crate) fn can_wait_for(&mut self, limit: Duration) -> bool {
         // A pause does not count: its servers may be restarting.
-        let waiting = self.client.cluster_wait.as_ref().filter(|_| !self.shared.view.paused);
+        let waiting = self.client.cluster_wait.as_ref().filter(|_| !self.view.paused);
         let since = waiting.map_or(self.shared.now, |waiting| waiting.since);
         if since + limit <= self.shared.now {
             return false;
@@ -138,7 +138,7 @@ impl Ctx<'_> {
     pub(crate) fn wait_timeout_message(&self, awaited: ClusterChange) -> String {
         let what = match awaited {
             ClusterChange::Primary if self.client.is_read_only() => NO_STANDBY.to_owned(),
-            ClusterChange::Primary if self.shared.view.lacks_lease => {
+            ClusterChange::Primary if self.view.lacks_lease => {
                 "no primary with a lease for writes".to_owned()
             }
             ClusterChange::Primary => "no primary".to_owned(),

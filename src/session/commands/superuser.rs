@@ -84,15 +84,15 @@ impl Commands {
 }
 
 fn superuser_id(ctx: &Ctx<'_>) -> LoginId {
-    ctx.shared.segment.superuser_id(ctx.shared.view.writer(), &ctx.client.key().user)
+    ctx.shared.segment.superuser_id(ctx.view.default_node(), &ctx.client.key().user)
 }
 
 fn start_superuser_check(ctx: &mut Ctx<'_>, command: &ConsoleCommand) -> Arc<SuperuserCheck> {
-    let (view, key) = (&ctx.shared.view, ctx.client.key());
+    let (view, key) = (&ctx.view, ctx.client.key());
     let mut backends = ctx.config.backends();
     // A detached node may have old roles. It counts only if there is no other, so that an operator can attach one.
     backends.retain(|it| view.is_usable(it.id) || view.main.is_none());
-    backends.sort_by_key(|it| (view.is_suspect(it.id), view.writer() != Some(it.id)));
+    backends.sort_by_key(|it| (view.is_suspect(it.id), view.default_node() != Some(it.id)));
     let check = Arc::new(SuperuserCheck {
         targets: backends.iter().map(|backend| Target::of(backend, &key.user, key.dbname())).collect(),
         secret: ctx.pool.secret_for(&key.user, ctx.client.checkout_request(Duration::ZERO)).cloned(),

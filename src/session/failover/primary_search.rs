@@ -57,10 +57,7 @@ impl Failover {
             _ => None,
         };
         self.primary_search.note(ctx.shared.generation, node, in_recovery);
-        if in_recovery == Some(false)
-            && ctx.shared.view.primary != Some(node)
-            && are_roles_unknown(ctx.shared)
-        {
+        if in_recovery == Some(false) && ctx.view.primary != Some(node) && are_roles_unknown(ctx.shared) {
             ctx.shared.tasks.push(WorkerTask::ReportPrimary(node));
         }
     }
@@ -76,7 +73,7 @@ impl Failover {
         node: NodeId,
     ) -> Result<(), Halt> {
         if ctx.shared.observed.verified_primary() == Some(node)
-            || ctx.shared.view.writer() != Some(node)
+            || ctx.view.default_node() != Some(node)
             || ctx.client.is_read_only()
             || requests.batch_node().is_some()
             || state.transaction().is_some_and(|tx| tx.depends_on(node))
@@ -127,9 +124,9 @@ impl Failover {
     fn next_node_to_query(&self, ctx: &Ctx<'_>, servers: &Servers) -> Option<NodeId> {
         let shared = &*ctx.shared;
         let mut others =
-            shared.view.nodes.iter().map(|node| node.id).filter(|id| Some(*id) != shared.view.writer());
+            ctx.view.nodes.iter().map(|node| node.id).filter(|id| Some(*id) != ctx.view.default_node());
         others.find(|id| {
-            servers.is_node_usable(shared, *id) && self.primary_search.role(shared.generation, *id).is_none()
+            servers.is_node_usable(ctx, *id) && self.primary_search.role(shared.generation, *id).is_none()
         })
     }
 }
@@ -137,6 +134,10 @@ impl Failover {
 /// True if the replication check knows the role of no node, since it has no login or its login fails.
 fn are_roles_unknown(shared: &WorkerState) -> bool {
     shared.common.config.backend_clustering_mode == ClusteringMode::StreamingReplication
-        && shared.view.nodes.iter().all(|node| shared.segment.node(node.id).probe.pg_role == PgRole::Unknown)
+        && shared
+            .cluster
+            .nodes
+            .iter()
+            .all(|node| shared.segment.node(node.id).probe.pg_role == PgRole::Unknown)
         && !shared.common.config.backends().iter().any(|backend| backend.always_primary)
 }

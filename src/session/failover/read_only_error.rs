@@ -72,7 +72,7 @@ impl Failover {
         let can_retry = requests.can_retry_request();
         let write_node = state.write_node(ctx);
         // Without a write node, this one was the primary when it got the statement, or the statement needs the next one.
-        if ctx.shared.view.primary == Some(node) || write_node.is_none() {
+        if ctx.view.primary_or_home() == Some(node) || write_node.is_none() {
             return read_only
                 && self.retry_primary_read_only_error(ctx, requests, state, node, body, can_retry);
         }
@@ -187,7 +187,7 @@ impl Failover {
             return Ok(());
         };
         let (node, in_recovery) = (*node, *in_recovery);
-        if ctx.shared.view.primary.is_some_and(|primary| primary != node) {
+        if ctx.view.primary_or_home().is_some_and(|primary| primary != node) {
             self.read_only_error = None;
             return Ok(());
         }

@@ -101,7 +101,7 @@ impl Failover {
         let Some(node) = self.replay.as_ref().and_then(|replay| replay.terminated_node) else {
             return Ok(());
         };
-        if !ctx.shared.view.is_usable(node) {
+        if !ctx.view.is_usable(node) {
             self.clear_terminated_node(node);
             return Ok(());
         }

@@ -55,10 +55,11 @@ impl Room {
 impl Login {
     /// Returns the node for a new client: the primary, or else any other node.
     pub(super) fn first_node(&self, ctx: &Ctx<'_>) -> Option<NodeId> {
-        let view = &ctx.shared.view;
-        let wanted = view.primary.into_iter().chain(view.main).chain(view.nodes.iter().map(|n| n.id));
+        let view = &ctx.view;
+        let wanted =
+            view.primary_or_home().into_iter().chain(view.main).chain(view.nodes.iter().map(|n| n.id));
         wanted
-            .filter(|node| self.servers.is_node_usable(ctx.shared, *node))
+            .filter(|node| self.servers.is_node_usable(ctx, *node))
             .min_by_key(|node| view.is_suspect(*node))
     }
 
@@ -68,7 +69,7 @@ impl Login {
             return ctx.fatal("3D000", &format!("no such database: {}", ctx.client.key().database));
         }
         // In a move, the old primary would report that it is read-only.
-        if ctx.shared.view.is_moving || ctx.shared.view.is_database_paused(&ctx.client.key().database) {
+        if ctx.view.is_moving || ctx.view.is_database_paused(&ctx.client.key().database) {
             ctx.client.begin_wait(WaitFor::Resume);
             return;
         }
@@ -96,7 +97,7 @@ impl Login {
             // The other login may wait for a suspect node.
             _ if needs_no_connection
                 && self.servers.links().is_empty()
-                && ctx.shared.view.suspects.is_empty()
+                && ctx.view.suspects.is_empty()
                 && ctx.pool.wait_for_login(&key, ctx.client.slot()) =>
             {
                 return self.servers.queue_behind_login();
@@ -180,7 +181,7 @@ impl Login {
 
     /// Lets a client without a usable node wait, if one is expected.
     pub(super) fn can_wait_for_first_node(&mut self, ctx: &mut Ctx<'_>) -> bool {
-        let view = &ctx.shared.view;
+        let view = &ctx.view;
         let may_change = |node: &NodeView| node.usable && !ctx.shared.is_exempt_from_failover(node.id);
         let may_come = view.hold == QueryHold::Writes || view.nodes.iter().any(may_change);
         self.servers.forget_avoided_nodes();
@@ -192,7 +193,7 @@ impl Login {
         if self.can_wait_for_first_node(ctx) {
             return;
         }
-        if ctx.shared.view.nodes.iter().any(|node| ctx.pool.is_at_limit(node.id, ctx.client.key())) {
+        if ctx.view.nodes.iter().any(|node| ctx.pool.is_at_limit(node.id, ctx.client.key())) {
             return ctx.fatal("53300", "Sorry, too many clients already");
         }
         if ctx.client.is_read_only() {
@@ -206,17 +207,17 @@ impl Login {
     /// True if the session queues for server connections and a node will be there for its statements: then it needs
     /// no connection of its own to start.
     pub(super) fn can_start_without_server(&self, ctx: &Ctx<'_>) -> bool {
-        let view = &ctx.shared.view;
+        let view = &ctx.view;
         ctx.pool.settings.has_queue(ctx.client.key())
             && ctx.client.key().is_poolable(true)
             && ctx.client.sent_password().is_none()
-            && view.primary.is_some_and(|node| self.servers.is_node_usable(ctx.shared, node))
+            && view.primary_or_home().is_some_and(|node| self.servers.is_node_usable(ctx, node))
     }
 
     /// True if the database may have been dropped since the last login, and the primary can tell that now.
     fn must_verify_database(&self, ctx: &Ctx<'_>) -> bool {
-        let view = &ctx.shared.view;
-        let primary = view.primary.filter(|node| !view.paused && !view.is_suspect(*node));
+        let view = &ctx.view;
+        let primary = view.primary_or_home().filter(|node| !view.paused && !view.is_suspect(*node));
         primary.is_some_and(|node| !ctx.pool.is_connected_to(node, ctx.client.key()))
     }
 

@@ -1,10 +1,10 @@
 //! Chooses and connects the server of a replication connection.
 
 use super::Login;
+use crate::cluster::view::ClusterView;
 use crate::config::RedirectTo;
 use crate::session::client::Ctx;
 use crate::session::servers::Attach;
-use crate::session::worker::WorkerState;
 use crate::types::NodeId;
 
 impl Login {
@@ -41,9 +41,9 @@ impl Login {
         let application = ctx.client.application_name().unwrap_or_default();
         let preferred = crate::route::application_preference(routes, application);
         // Its commands are not checked, so the primary does not step in for a read-only endpoint.
-        let forbidden = shared.view.actual_primary.filter(|_| ctx.client.is_read_only());
-        choose_node(shared, preferred, |node| {
-            Some(node) != forbidden && self.servers.is_node_usable(shared, node)
+        let forbidden = shared.cluster.primary.filter(|_| ctx.client.is_read_only());
+        choose_node(&ctx.view, preferred, |node| {
+            Some(node) != forbidden && self.servers.is_node_usable(ctx, node)
         })
     }
 }
@@ -52,15 +52,15 @@ impl Login {
 ///
 /// Of several standbys, the first is taken: pg_basebackup opens two connections, which need the same node.
 fn choose_node(
-    shared: &WorkerState,
+    view: &ClusterView,
     preferred: Option<RedirectTo>,
     is_usable: impl Fn(NodeId) -> bool,
 ) -> Option<NodeId> {
-    let writer = shared.view.writer();
+    let writer = view.default_node();
     let preferred = match preferred {
         Some(RedirectTo::Node(node)) => Some(node),
         Some(RedirectTo::Standby) => {
-            let mut standbys = shared.view.nodes.iter().map(|node| node.id).filter(|id| Some(*id) != writer);
+            let mut standbys = view.nodes.iter().map(|node| node.id).filter(|id| Some(*id) != writer);
             standbys.find(|node| is_usable(*node))
         }
         Some(RedirectTo::Primary) | None => None,

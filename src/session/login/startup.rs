@@ -141,7 +141,7 @@ impl Login {
             ctx.fatal("53300", "Sorry, too many clients already");
             return;
         }
-        if ctx.shared.view.hold_of(&startup.database).is_some_and(|hold| hold.is_disabled) {
+        if ctx.view.hold_of(&startup.database).is_some_and(|hold| hold.is_disabled) {
             let text = format!("database does not allow connections: {}", startup.database);
             return ctx.fatal("08P01", &text);
         }
@@ -209,11 +209,10 @@ impl Login {
             let name = ctx.client.application_name().unwrap_or_default();
             parameters.set(b"application_name", name.as_bytes());
         }
-        let (view, node) = (&ctx.shared.view, login.node);
+        let (view, node) = (&ctx.view, login.node);
         if ctx.client.is_read_only() && parameters.get("in_hot_standby").is_some() {
             // The known login may be that of another node.
-            parameters
-                .set(b"in_hot_standby", if view.primary == view.actual_primary { b"off" } else { b"on" });
+            parameters.set(b"in_hot_standby", if view.primary.is_some() { b"off" } else { b"on" });
         } else if view.primary != Some(node)
             && (view.primary.is_some() || view.hold == QueryHold::Writes)
             && parameters.get("in_hot_standby").is_some()

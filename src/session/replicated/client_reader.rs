@@ -137,7 +137,7 @@ impl Replicated {
 
     /// Answers a simple query from the query cache, if possible.
     fn replicated_query_from_cache(&mut self, ctx: &mut Ctx<'_>, text: &[u8]) -> Result<bool, Halt> {
-        if ctx.shared.cache.is_none()
+        if ctx.query_cache().is_none()
             || self.status != TxStatus::Idle
             || self.servers.must_wait_to_begin(ctx, &self.requests, &self.state)
         {

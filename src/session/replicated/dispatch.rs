@@ -20,7 +20,7 @@ impl Replicated {
     /// True if the session uses only one node, so that nothing can differ.
     pub(super) fn has_single_replica(&self, ctx: &Ctx<'_>) -> bool {
         match self.nodes.len() {
-            0 => ctx.shared.view.nodes.iter().filter(|node| node.usable).count() == 1,
+            0 => ctx.view.nodes.iter().filter(|node| node.usable).count() == 1,
             count => count == 1,
         }
     }
@@ -154,7 +154,7 @@ impl Replicated {
                 return Ok(None);
             }
         }
-        let main = self.nodes.first().copied().or(ctx.shared.view.main);
+        let main = self.nodes.first().copied().or(ctx.view.main);
         let forces_main_node = executed.iter().any(|statement| statement.text.starts_with(NO_LOAD_BALANCE));
         if forces_main_node || !ctx.config.load_balance_mode {
             return Ok(main);
@@ -186,7 +186,7 @@ impl Replicated {
         read_node: Option<NodeId>,
     ) -> Result<(), Halt> {
         if self.nodes.is_empty() && read_node.is_none() {
-            let usable = ctx.shared.view.nodes.iter().filter(|node| node.usable).map(|node| node.id);
+            let usable = ctx.view.nodes.iter().filter(|node| node.usable).map(|node| node.id);
             let nodes: Vec<NodeId> = usable.collect();
             if nodes.is_empty() {
                 return Err(wait_for(ctx, &self.requests, ClusterChange::Primary));

@@ -218,7 +218,7 @@ impl Handler for Replicated {
     }
 
     fn on_cluster_changed(&mut self, ctx: &mut Ctx<'_>) {
-        match self.find_new_node(&ctx.shared.view) {
+        match self.find_new_node(&ctx.view) {
             Some(node) => ctx.fatal(
                 "57P01",
                 &format!("backend {node} was attached, but lacks the state of this session: reconnect"),

@@ -50,7 +50,7 @@ impl Replicated {
 
     /// Forgets lost nodes that have been detached.
     pub(super) fn remove_detached_nodes(&mut self, ctx: &Ctx<'_>) {
-        self.nodes_to_detach.retain(|node| ctx.shared.view.is_usable(*node));
+        self.nodes_to_detach.retain(|node| ctx.view.is_usable(*node));
     }
 
     /// Handles a disconnected client. Returns true if a request must be completed first, because the nodes
@@ -77,7 +77,7 @@ impl Replicated {
         for text in &texts {
             ctx.log_statement(text);
         }
-        if ctx.shared.cache.is_some() {
+        if ctx.query_cache().is_some() {
             self.note_cached_request(ctx);
         }
         ctx.set_last_statement(texts.first().map_or(b"", |text| text));

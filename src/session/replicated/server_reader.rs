@@ -263,7 +263,7 @@ impl Replicated {
         self.nodes.retain(|other| *other != node);
         self.snapshot_isolation.on_node_lost(node);
         // One session must not detach the last node. If it has failed, new sessions cannot connect to it.
-        if was_replica && ctx.shared.view.is_usable(node) && !self.nodes.is_empty() {
+        if was_replica && ctx.view.is_usable(node) && !self.nodes.is_empty() {
             self.nodes_to_detach.push(node);
             let (reason, cause) = (reason.to_owned(), Cause::Session);
             ctx.shared.tasks.push(WorkerTask::Unreachable { node, reason, cause });

@@ -48,11 +48,11 @@ impl Routed {
             .servers
             .links()
             .iter()
-            .find(|link| link.has_lost_primary_role(ctx.shared) && !ctx.client.is_read_only())
+            .find(|link| link.has_lost_primary_role(&ctx.view) && !ctx.client.is_read_only())
             .map(|link| (link.node(), link.pin(&self.state).is_some()));
         if let Some((node, is_pinned)) = former_primary {
             let is_busy = self.servers.is_busy_on(ctx, &self.requests, &self.state, node);
-            let view = &ctx.shared.view;
+            let view = &ctx.view;
             // With leases, no commit of a former primary may be confirmed.
             let must_fail = self.state.transaction().is_some() || view.is_leased || view.lacks_lease;
             if is_pinned || is_busy && must_fail {
@@ -114,7 +114,7 @@ impl Routed {
         if !self.handle_connection_loss(ctx, lost) {
             return;
         }
-        if waits && Some(node) == ctx.shared.view.writer() {
+        if waits && Some(node) == ctx.view.default_node() {
             // The waiting statement needs this node, and would fail in the same way forever.
             let message = format!("could not apply the session state to backend {node}: {reason}");
             self.reject_waiting_message(ctx, ErrorReply::Local("08006", message));

@@ -30,7 +30,7 @@ impl Routed {
     ) -> bool {
         // Otherwise its first statement is likely to need the primary anyway, for a catalog query or a WAL position.
         let saves_work = self.requests.request_number() > 0
-            && ctx.shared.cache.is_none()
+            && ctx.query_cache().is_none()
             && ctx.routes.read_after_write != ReadAfterWrite::Global
             && plan_state(ctx, &self.state).is_some();
         let is_plain = options == BeginOptions::default();

@@ -244,7 +244,7 @@ impl Handler for Routed {
     }
 
     fn on_cluster_changed(&mut self, ctx: &mut Ctx<'_>) {
-        if self.state.writes().has_outdated_position(&ctx.shared.view) {
+        if self.state.writes().has_outdated_position(&ctx.view) {
             self.state.writes_mut().note_unknown_commit();
         }
         self.drop_unused_nodes(ctx);

@@ -37,7 +37,7 @@ impl Routed {
     pub(super) fn whole_batch(&mut self, ctx: &mut Ctx<'_>, rest: &[u8]) -> Result<Option<usize>, Halt> {
         let may_skip_messages = self.requests.is_all_answered()
             && ctx.routes.is_decided_by_catalog()
-            && ctx.shared.cache.is_none()
+            && ctx.query_cache().is_none()
             && !logs_messages(&ctx.config);
         let Some((batch, prepared)) =
             may_skip_messages.then(|| self.state.prepared().known_batch(rest)).flatten()
@@ -109,7 +109,7 @@ impl Routed {
         if let Some(command) = crate::console::parse_console_command(parse.text) {
             return self.console_parse(ctx, &parse, command, header.length);
         }
-        if ctx.shared.cache.is_some()
+        if ctx.query_cache().is_some()
             && let Some(length) = self.batch_from_cache(ctx, rest)?
         {
             return Ok(length);
@@ -199,7 +199,7 @@ impl Routed {
         {
             return self.console_bind(ctx, portal, prepared, command, header.length, rest);
         }
-        if ctx.shared.cache.is_some()
+        if ctx.query_cache().is_some()
             && let Some(length) = self.batch_from_cache(ctx, rest)?
         {
             return Ok(length);
@@ -481,7 +481,7 @@ impl Routed {
     /// Attaches `node` and moves the batch to it. `None`: the current node of the batch, or the primary.
     pub(super) fn set_batch_node(&mut self, ctx: &mut Ctx<'_>, node: Option<NodeId>) -> Result<NodeId, Halt> {
         let write_node = self.state.transaction().and_then(|tx| tx.failed_on().or(tx.write_node()));
-        let Some(node) = node.or(write_node).or(ctx.shared.view.writer()) else {
+        let Some(node) = node.or(write_node).or(ctx.view.default_node()) else {
             return Err(self.servers.wait_for_any_node(ctx, &mut self.requests));
         };
         if self.requests.batch_node() == Some(node) {

@@ -76,7 +76,7 @@ impl Routed {
         self.admit_statement(ctx, query, text, cached.is_some())?;
         let may_wait = self.router.begin_lsn_wait() && self.state.transaction().is_none();
         // Each iteration excludes one unreachable node.
-        for _ in 0..ctx.shared.view.nodes.len() + 1 {
+        for _ in 0..ctx.view.nodes.len() + 1 {
             let placement = match cached {
                 Some(route) => self.router.follow_cached_route(
                     ctx,
@@ -137,7 +137,7 @@ impl Routed {
             match self.servers.attach_node(ctx, &self.requests, &mut self.state, node) {
                 Attach::Ready(_) => return self.prepare_node(ctx, plan, query, messages).map(|()| plan),
                 Attach::Wait(reason) => return Err(reason.into()),
-                Attach::Failed if Some(node) == ctx.shared.view.writer() => {
+                Attach::Failed if Some(node) == ctx.view.default_node() => {
                     return Err(self.servers.wait_for_node(ctx, &self.requests, node));
                 }
                 Attach::Failed => self.router.read_elsewhere(ctx, &mut self.state, &mut self.servers, node),
@@ -220,8 +220,8 @@ impl Routed {
             self.servers.drain(ctx, &mut self.requests, Some(plan.node))?;
         }
         let begins = || query.statements.iter().any(|statement| matches!(statement.kind, Kind::Begin(_)));
-        let lacks_primary = ctx.shared.view.primary.is_none()
-            && is_strict_read(ctx, &self.state, &self.servers, query, plan.node);
+        let lacks_primary =
+            ctx.view.primary.is_none() && is_strict_read(ctx, &self.state, &self.servers, query, plan.node);
         if lacks_primary || plan.write >= WriteKind::NamedTables || !plan.is_plain && begins() {
             self.failover.verify_primary(ctx, &self.requests, &self.state, &self.servers, plan.node)?;
         }

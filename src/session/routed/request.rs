@@ -40,7 +40,7 @@ impl Routed {
         text: &[u8],
     ) {
         let Plan { node, write, is_plain } = plan;
-        if !is_plain || ctx.shared.cache.is_some() {
+        if !is_plain || ctx.query_cache().is_some() {
             self.note_effects(ctx, plan, query, text);
         } else if write.is_write() && ctx.routes.must_track_tables() {
             self.state.note_write(ctx, &mut self.requests, write, query, false);
@@ -82,7 +82,7 @@ impl Routed {
             let has_snapshot_elsewhere = self.servers.has_snapshot_elsewhere(ctx, &self.state);
             self.state.note_write(ctx, &mut self.requests, write, executed_query, has_snapshot_elsewhere);
         }
-        if ctx.shared.cache.is_some() {
+        if ctx.query_cache().is_some() {
             self.cache.note_cached_statement(ctx, &mut self.state, node, executed_query);
         }
         let runs_code =

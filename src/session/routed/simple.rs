@@ -37,7 +37,7 @@ impl Routed {
             return Ok(header.length);
         }
         let query = ctx.parse(text, self.state.gucs().encoding())?;
-        if ctx.shared.cache.is_some() && self.answer_from_cache(ctx, &query, text, None)?.is_some() {
+        if ctx.query_cache().is_some() && self.answer_from_cache(ctx, &query, text, None)?.is_some() {
             return Ok(header.length);
         }
         if let Some(options) = deferrable_begin(&query)

@@ -67,9 +67,7 @@ pub(crate) fn cached_route(
     let cached = query.plans.route(plan_state(ctx, state)?).filter(|_| !requests.has_effects())?;
     let route = match cached {
         CachedRoute::Primary { write, .. } if write.is_write() => cached,
-        _ if let Some(reason) =
-            state.history(&ctx.routes).reason_for_primary(&ctx.shared.view, &ctx.routes) =>
-        {
+        _ if let Some(reason) = state.history(&ctx.routes).reason_for_primary(&ctx.view, &ctx.routes) => {
             CachedRoute::Primary { write: WriteKind::No, rule: reason.rule_number() }
         }
         CachedRoute::AnyNode { .. } => cached,

@@ -96,7 +96,7 @@ fn scores_text(ctx: &Ctx<'_>, nodes: &[NodeId], class: StatementClass) -> String
         return String::new();
     };
     let may = |node: &NodeView| nodes.contains(&node.id);
-    let candidates: Vec<_> = route::candidates(&shared.view, &ctx.routes, &may).collect();
+    let candidates: Vec<_> = route::candidates(&ctx.view, &ctx.routes, &may).collect();
     let scores = model.scores(&ctx.routes.adaptive, &candidates, class, shared.micros());
     admin::scores_text(&scores.into_iter().map(NodeScore::from).collect::<Vec<_>>())
 }

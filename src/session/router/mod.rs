@@ -105,7 +105,7 @@ impl Router {
         if let Some(node) = state.transaction_read_node(&ctx.routes) {
             // Without it, the write node must serve the read: another standby may lag behind.
             let is_available =
-                servers.has_snapshot_on(state, Some(node)) || servers.is_node_responsive(ctx.shared, node);
+                servers.has_snapshot_on(state, Some(node)) || servers.is_node_responsive(ctx, node);
             return is_available.then_some(node);
         }
 
@@ -115,13 +115,13 @@ impl Router {
         };
         let preference = self.redirect_preference.as_deref().copied();
         let may_keep = |node| {
-            servers.is_node_usable(ctx.shared, node)
-                && route::may_keep_balance_node(&ctx.shared.view, &ctx.routes, preference, node)
+            servers.is_node_usable(ctx, node)
+                && route::may_keep_balance_node(&ctx.view, &ctx.routes, preference, node)
         };
         if !known.is_some_and(may_keep) {
             let drawn = self
                 .choose_load_balance_node(ctx, servers, class)
-                .filter(|node| servers.is_node_usable(ctx.shared, *node));
+                .filter(|node| servers.is_node_usable(ctx, *node));
             self.session_node = drawn;
             if ctx.routes.statement_level {
                 self.statement_node = drawn;
@@ -131,7 +131,7 @@ impl Router {
         }
         let load_balance_node = self.session_node?;
         let (node, reason): (NodeId, Reason) =
-            route::node_for_read(&ctx.shared.view, &ctx.routes, load_balance_node);
+            route::node_for_read(&ctx.view, &ctx.routes, load_balance_node);
         self.rule = reason.rule_number();
         if node != load_balance_node {
             log_obstacle(&reason);
@@ -140,7 +140,7 @@ impl Router {
             let line = log::Line::new(log::Level::Debug1, "selecting load balance node");
             line.detail(format!("selected backend id is {node}")).emit();
         }
-        servers.is_node_usable(ctx.shared, node).then_some(node)
+        servers.is_node_usable(ctx, node).then_some(node)
     }
 
     /// Sets the nodes for the next read.
@@ -170,10 +170,9 @@ impl Router {
                 None
             }
             RuleRoute::Standby => {
-                let is_allowed = |node: &NodeView| {
-                    Some(node.id) != write_node && servers.is_node_responsive(ctx.shared, node.id)
-                };
-                let standbys = || route::candidates(&ctx.shared.view, &ctx.routes, &is_allowed);
+                let is_allowed =
+                    |node: &NodeView| Some(node.id) != write_node && servers.is_node_responsive(ctx, node.id);
+                let standbys = || route::candidates(&ctx.view, &ctx.routes, &is_allowed);
                 // A retry must choose the same one.
                 standbys()
                     .nth((ctx.client.number() as usize).checked_rem(standbys().count())?)
@@ -193,10 +192,9 @@ impl Router {
         class: StatementClass,
     ) -> Option<NodeId> {
         let read_node = self.read_node(ctx, state, servers, class);
-        let shared = &*ctx.shared;
-        let nodes = read_node.into_iter().chain(shared.view.nodes.iter().map(|node| node.id));
-        let mut standbys = nodes.filter(|node| Some(*node) != shared.view.primary);
-        standbys.find(|node| servers.is_node_responsive(shared, *node))
+        let nodes = read_node.into_iter().chain(ctx.view.nodes.iter().map(|node| node.id));
+        let mut standbys = nodes.filter(|node| Some(*node) != ctx.view.primary);
+        standbys.find(|node| servers.is_node_responsive(ctx, *node))
     }
 
     /// Chooses a load balance node for a statement of this class.
@@ -215,10 +213,11 @@ impl Router {
             .then(|| route::adaptive_model(&shared.segment))
             .flatten();
         let Some(model) = model else {
-            return route::choose_by_weight(&shared.view, &shared.common.routes, preference, number);
+            return route::choose_by_weight(&ctx.view, &shared.common.routes, preference, number);
         };
         let (micros, mut choice) = (shared.micros(), None);
-        let WorkerState { view, common, random, scratch, now, .. } = shared;
+        let view = &*ctx.view;
+        let WorkerState { common, random, scratch, now, .. } = shared;
         let (routes, scratch) = (&*common.routes, scratch.candidates_mut());
 
         let draw = &mut |_: f64, is_allowed: &dyn Fn(&NodeView) -> bool| {

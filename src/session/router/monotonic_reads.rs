@@ -105,17 +105,17 @@ impl Router {
         if self.reads.used().is_some_and(|reads| reads.home == Some(drawn)) {
             return Ok(drawn);
         }
-        let (shared, preference) = (&*ctx.shared, self.redirect_preference.as_deref().copied());
+        let preference = self.redirect_preference.as_deref().copied();
         let home = self.reads.home.filter(|home| {
             *home != drawn
                 && ctx.routes.statement_level
-                && servers.is_node_responsive(shared, *home)
-                && route::may_keep_balance_node(&shared.view, &ctx.routes, preference, *home)
-                && route::node_for_read(&shared.view, &ctx.routes, *home).0 == *home
+                && servers.is_node_responsive(ctx, *home)
+                && route::may_keep_balance_node(&ctx.view, &ctx.routes, preference, *home)
+                && route::node_for_read(&ctx.view, &ctx.routes, *home).0 == *home
         });
         if let Some(home) = home {
             // A move to the primary needs a way back: with lagging standbys, all busy sessions would end there.
-            let standby = if shared.view.primary == Some(drawn) { home } else { drawn };
+            let standby = if ctx.view.primary == Some(drawn) { home } else { drawn };
             if !self.has_commit(ctx, state, servers, standby, self.reads.commit, Some(Move::Balance))? {
                 (self.session_node, self.statement_node) = (Some(home), Some(home));
                 return Ok(home);

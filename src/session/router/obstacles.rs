@@ -17,7 +17,7 @@ pub(crate) fn obstacle_of_session(
 ) -> Option<BatchObstacle> {
     if !ctx.routes.batches_reads
         || ctx.shared.tracer.is_some()
-        || ctx.shared.cache.is_some()
+        || ctx.query_cache().is_some()
         || logs_messages(&ctx.config)
     {
         return Some(BatchObstacle::Configuration);

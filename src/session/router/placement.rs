@@ -142,7 +142,7 @@ impl Router {
         let node = match &route.target {
             // Without a transaction, COMMIT and ROLLBACK give the same result on every node.
             Target::Primary | Target::AllSessionNodes => {
-                write_node.or(ctx.shared.view.main.filter(|_| is_transaction_end(query)))
+                write_node.or(ctx.view.main.filter(|_| is_transaction_end(query)))
             }
             Target::Node(node) => Some(*node).filter(|node| may_use(ctx, *node)).or(write_node),
             Target::Standby => {
@@ -194,7 +194,7 @@ impl Router {
         let write_node = state.write_node(ctx);
         let attached = servers.links().iter().map(|link| link.node());
         let attached = attached
-            .filter(|node| servers.is_node_responsive(ctx.shared, *node))
+            .filter(|node| servers.is_node_responsive(ctx, *node))
             .max_by_key(|node| Some(*node) == write_node);
         let node = requests
             .batch_node()
@@ -310,7 +310,7 @@ fn clear_outdated_rejection(ctx: &Ctx<'_>, query: &ParsedQuery) {
 
 /// False for the primary in a read-only session.
 fn may_use(ctx: &Ctx<'_>, node: NodeId) -> bool {
-    !ctx.client.is_read_only() || ctx.shared.view.actual_primary != Some(node)
+    !ctx.client.is_read_only() || ctx.shared.cluster.primary != Some(node)
 }
 
 fn is_transaction_end(query: &ParsedQuery) -> bool {

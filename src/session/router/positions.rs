@@ -42,7 +42,7 @@ impl Router {
                 self.has_asked_primary = true;
                 shared.segment.record_primary_position(commits, lsn);
                 shared.position_queries.record(commits, lsn);
-                state.writes_mut().note_primary_position(shared.view.primary, lsn);
+                state.writes_mut().note_primary_position(ctx.view.primary, lsn);
             }
             (Question::ReplayLsn(node, needed), Some(lsn)) => {
                 shared.segment.note_replayed(*node, lsn);
@@ -100,7 +100,7 @@ impl Router {
             && match (ctx.routes.read_after_write, state.writes().last_commit()) {
                 (ReadAfterWrite::Off, _) | (ReadAfterWrite::Session, LastCommit::None) => true,
                 (ReadAfterWrite::Session, LastCommit::UpTo(primary, lsn))
-                    if ctx.shared.view.primary == Some(primary) =>
+                    if ctx.view.primary == Some(primary) =>
                 {
                     self.has_position(ctx, state, servers, standby, Some(lsn))?
                 }
@@ -131,9 +131,9 @@ impl Router {
         let result = self.has_position(ctx, state, servers, standby, (commit <= known).then_some(lsn));
         let (Err(question), Some(purpose)) = (&result, purpose) else { return result };
         // A read that has another node must not wait for a connection to this one.
-        let asked = ctx.shared.view.primary.filter(|_| *question == Question::InsertLsn).unwrap_or(standby);
+        let asked = ctx.view.primary.filter(|_| *question == Question::InsertLsn).unwrap_or(standby);
 
-        let is_available = servers.is_node_responsive(ctx.shared, asked) && !servers.is_exhausted(ctx, asked);
+        let is_available = servers.is_node_responsive(ctx, asked) && !servers.is_exhausted(ctx, asked);
         self.has_turn = self.has_turn
             || is_available && ctx.shared.observed.move_turns_mut().take(purpose, ctx.shared.now);
         if self.has_turn { result } else { Ok(false) }
@@ -152,8 +152,8 @@ impl Router {
         let Some(needed) = needed else {
             let may_ask = !self.positions_queried
                 && !self.has_asked_primary
-                && shared.view.primary.is_some()
-                && state.write_node(ctx) == shared.view.primary;
+                && ctx.view.primary.is_some()
+                && state.write_node(ctx) == ctx.view.primary;
             return if may_ask { Err(Question::InsertLsn) } else { Ok(false) };
         };
         let (replayed, _) = shared.segment.replayed(standby);
@@ -188,7 +188,7 @@ impl Router {
         if self.positions_queried {
             return None;
         }
-        let primary = ctx.shared.view.primary?;
+        let primary = ctx.view.primary?;
         let standby = self.read_node(ctx, state, servers, class).filter(|node| *node != primary)?;
         let segment = &ctx.shared.segment;
         let (replayed, commit) = segment.replayed(standby);

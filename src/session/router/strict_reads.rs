@@ -71,7 +71,7 @@ impl Router {
     fn node_for_shared_query(&self, ctx: &Ctx<'_>, question: &Question) -> Option<NodeId> {
         self.arrival.used()?.as_ref().filter(|arrival| ctx.shared.now < arrival.at + SHARING_TIME)?;
         match question {
-            Question::InsertLsn => ctx.shared.view.primary,
+            Question::InsertLsn => ctx.view.primary,
             Question::ReplayLsn(node, _) => Some(*node),
             _ => None,
         }

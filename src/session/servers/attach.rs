@@ -267,7 +267,7 @@ impl Servers {
         failure: &Failure,
     ) -> Option<ErrorReply> {
         let message = format!("failed to connect to backend {node}: {}", failure.text);
-        if Some(node) != ctx.shared.view.writer() {
+        if Some(node) != ctx.view.default_node() {
             // Reads can go to other nodes.
             self.avoid_node(ctx, node);
             ctx.client.wake();

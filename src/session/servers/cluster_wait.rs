@@ -34,7 +34,7 @@ impl Servers {
     /// True if new statements must wait because of a pause or a switchover.
     /// Open transactions and batches continue.
     pub(crate) fn must_wait_to_begin(&self, ctx: &Ctx<'_>, requests: &Requests, state: &ServerState) -> bool {
-        let view = &ctx.shared.view;
+        let view = &ctx.view;
         (view.is_paused(&ctx.client.key().database) || view.hold == QueryHold::Transactions)
             && !self.has_open_transaction(state)
             && requests.batch_node().is_none()
@@ -63,7 +63,7 @@ pub(crate) fn wait_for(ctx: &mut Ctx<'_>, requests: &Requests, awaited: ClusterC
 
 /// Lets the message at the head of the input wait for the end of a pause or switchover.
 pub(crate) fn wait_to_begin(ctx: &mut Ctx<'_>, requests: &Requests) -> Halt {
-    if !ctx.shared.view.is_paused(&ctx.client.key().database) {
+    if !ctx.view.is_paused(&ctx.client.key().database) {
         return wait_for(ctx, requests, ClusterChange::Switchover);
     }
     if requests.outstanding() > 0 {

@@ -23,7 +23,7 @@ impl Servers {
     /// True if the standby supports WAIT FOR LSN and has not been far behind recently.
     pub(crate) fn can_wait_for_lsn(&self, ctx: &mut Ctx<'_>, node: NodeId) -> bool {
         let shared = &*ctx.shared;
-        let mut nodes = shared.view.nodes.iter();
+        let mut nodes = ctx.view.nodes.iter();
         let delay = nodes.find(|known| known.id == node).and_then(|known| known.lag_micros);
         delay.is_none_or(|delay| delay < MAX_DELAY)
             && !shared.observed.lagging_standbys().has_timed_out(node, shared.now)

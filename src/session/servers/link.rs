@@ -2,10 +2,10 @@
 
 use std::borrow::Cow;
 
+use crate::cluster::view::ClusterView;
 use crate::pool::{InternalQuery, ServerConn};
 use crate::session::client::Ctx;
 use crate::session::state::{GucVersion, ServerState, Transaction};
-use crate::session::worker::WorkerState;
 use crate::shm::PinCause;
 use crate::types::{NodeId, PoolSlot};
 
@@ -149,8 +149,8 @@ impl AttachedServer {
 
     /// True if the node was the primary of this session and another one is now.
     /// New writes there would be lost, and the new primary lacks the session state that the node has.
-    pub(crate) fn has_lost_primary_role(&self, shared: &WorkerState) -> bool {
-        self.was_primary && shared.view.has_replaced(self.node)
+    pub(crate) fn has_lost_primary_role(&self, view: &ClusterView) -> bool {
+        self.was_primary && view.has_replaced(self.node)
     }
 
     /// Returns the state that only this connection has, if there is any.

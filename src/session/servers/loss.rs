@@ -6,12 +6,13 @@ use super::Servers;
 use super::link::AttachedServer;
 use super::transaction_pooling::can_reset;
 use crate::cluster::failover::Cause;
+use crate::cluster::view::ClusterView;
 use crate::config::FailoverSessionPolicy;
 use crate::pool::{FatalError, InternalQuery, OutstandingRequest, Pool, ServerConn};
 use crate::session::client::{Ctx, Ending};
 use crate::session::requests::Requests;
 use crate::session::state::ServerState;
-use crate::session::worker::{WorkerState, WorkerTask};
+use crate::session::worker::WorkerTask;
 use crate::types::{NodeId, PoolSlot};
 use crate::wire::{backend, frame};
 
@@ -155,8 +156,8 @@ impl Servers {
     }
 
     /// True if a connection leads to a node that is not in use any more, or to a former primary.
-    pub(crate) fn has_unusable_node(&self, shared: &WorkerState) -> bool {
-        self.links.iter().any(|link| !shared.view.is_usable(link.node) || link.has_lost_primary_role(shared))
+    pub(crate) fn has_unusable_node(&self, view: &ClusterView) -> bool {
+        self.links.iter().any(|link| !view.is_usable(link.node) || link.has_lost_primary_role(view))
     }
 
     /// Closes the next connection to a node that is not in use any more.
@@ -168,23 +169,18 @@ impl Servers {
         requests: &Requests,
         state: &ServerState,
     ) -> Option<LostConnection> {
-        let gone: Vec<NodeId> = self
-            .links
-            .iter()
-            .map(|link| link.node)
-            .filter(|node| !ctx.shared.view.is_usable(*node))
-            .collect();
+        let gone: Vec<NodeId> =
+            self.links.iter().map(|link| link.node).filter(|node| !ctx.view.is_usable(*node)).collect();
         for node in gone {
             let (is_removed, is_busy) =
-                (ctx.shared.view.is_removed(node), self.is_busy_on(ctx, requests, state, node));
-            let is_detached_by_operator =
-                ctx.shared.view.node(node).is_some_and(|node| node.detached_by_operator);
+                (ctx.view.is_removed(node), self.is_busy_on(ctx, requests, state, node));
+            let is_detached_by_operator = ctx.view.node(node).is_some_and(|node| node.detached_by_operator);
             let link = self.attached_server(node).filter(|_| !ctx.client.is_closed())?;
             // Not for the primary: commits there would be lost if another node takes its place.
             if is_busy && (is_removed || is_detached_by_operator && (!link.was_primary || link.is_detached)) {
                 link.is_detached = true;
             } else {
-                return self.close_server(ctx, node, &ctx.shared.why_unusable(node), is_removed);
+                return self.close_server(ctx, node, &ctx.why_unusable(node), is_removed);
             }
         }
         None
@@ -244,7 +240,7 @@ impl Servers {
 
 fn report_shutdown(ctx: &mut Ctx<'_>, node: NodeId, lost: &LostConnection) {
     let is_shutdown = matches!(lost.code(), "57P01" | "57P02");
-    if is_shutdown && ctx.config.failover_on_backend_shutdown && ctx.shared.view.is_usable(node) {
+    if is_shutdown && ctx.config.failover_on_backend_shutdown && ctx.view.is_usable(node) {
         let reason = lost.text().to_owned();
         ctx.shared.tasks.push(WorkerTask::Unreachable { node, reason, cause: Cause::Shutdown });
     }

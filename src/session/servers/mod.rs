@@ -23,7 +23,7 @@ use crate::route::Question;
 use crate::session::client::Ctx;
 use crate::session::requests::Requests;
 use crate::session::state::{ServerState, Transaction};
-use crate::session::worker::{CancelTarget, WorkerState};
+use crate::session::worker::CancelTarget;
 use crate::shm::PinCause;
 use crate::types::{NodeId, PoolSlot};
 use transaction_pooling::SharedPooling;
@@ -92,13 +92,13 @@ impl Servers {
     }
 
     /// True if the node may serve reads of this session now.
-    pub(crate) fn is_node_usable(&self, shared: &WorkerState, node: NodeId) -> bool {
-        shared.view.is_usable(node) && !self.is_avoided(shared.now, node)
+    pub(crate) fn is_node_usable(&self, ctx: &Ctx<'_>, node: NodeId) -> bool {
+        ctx.view.is_usable(node) && !self.is_avoided(ctx.shared.now, node)
     }
 
     /// As above, and the node is not suspect.
-    pub(crate) fn is_node_responsive(&self, shared: &WorkerState, node: NodeId) -> bool {
-        self.is_node_usable(shared, node) && !shared.view.is_suspect(node)
+    pub(crate) fn is_node_responsive(&self, ctx: &Ctx<'_>, node: NodeId) -> bool {
+        self.is_node_usable(ctx, node) && !ctx.view.is_suspect(node)
     }
 
     /// True if the session has a connection to the node.

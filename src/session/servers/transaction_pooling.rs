@@ -227,7 +227,7 @@ impl Servers {
     fn release_unpinned(&mut self, ctx: &mut Ctx<'_>, requests: &Requests, state: &ServerState) {
         let Some((_, shared_pool)) = &self.shared_pooling.shared_pool else { return };
         let settings = state.gucs();
-        let primary = ctx.shared.view.primary;
+        let primary = ctx.view.primary_or_home();
         let mut at = 0;
         while let Some(link) = self.links.get(at) {
             let is_releasable = |backend: &&mut ServerConn| {

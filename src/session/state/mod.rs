@@ -452,7 +452,8 @@ impl ServerState {
 
         let read_node = self.transaction_read_node(&ctx.routes).or(balance_node);
         let routes = &*ctx.routes;
-        let WorkerState { relations, view: cluster, now, segment, .. } = &mut *ctx.shared;
+        let cluster = &*ctx.view;
+        let WorkerState { relations, now, segment, .. } = &mut *ctx.shared;
         let writes = SharedWrites { segment, database: ctx.client.key().dbname(), routes, view: cluster };
         let tx = self.transaction.as_ref();
         let view = SessionView {

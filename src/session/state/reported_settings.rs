@@ -146,7 +146,7 @@ impl ServerState {
             ctx.fatal("25006", &format!("cannot turn off {READ_ONLY_SETTING} on a read-only endpoint"));
             return false;
         }
-        let is_primary = ctx.shared.view.primary.is_none_or(|primary| primary == node);
+        let is_primary = ctx.view.primary_or_home().is_none_or(|primary| primary == node);
         let roles: [&[u8]; 2] = [b"in_hot_standby", b"default_transaction_read_only"];
         if is_internal || (!is_primary && roles.contains(&name)) {
             return false;

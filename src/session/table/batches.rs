@@ -103,7 +103,7 @@ impl SessionTable {
     ) {
         let Some(connection) = self.pool.get(pool_slot) else { return };
         connection.statements.remove(b"");
-        if is_clean && connection.can_release_shared() && self.shared.view.is_usable(connection.node) {
+        if is_clean && connection.can_release_shared() && self.shared.cluster.is_usable(connection.node) {
             self.pool.release_batch(wire, pool_slot, read_time, self.shared.now);
         } else {
             self.pool.close_connection(wire, pool_slot);

@@ -202,7 +202,7 @@ impl SessionTable {
 
     /// Gives up the batches on a former primary: the next one may lack their commits.
     pub(super) fn close_misplaced_insert_batches(&mut self, wire: &mut dyn Transport) {
-        let view = &self.shared.view;
+        let view = &self.shared.cluster;
         let is_writable = |node| (view.is_usable(node) || view.is_removed(node)) && !view.has_replaced(node);
         let is_misplaced = |batch: &mut InsertBatch| !is_writable(batch.node);
         for batch in self.insert_batches.extract_if(.., is_misplaced).collect::<Vec<_>>() {

@@ -102,7 +102,7 @@ impl SessionTable {
 
     /// Opens the closed connections that sessions need.
     fn open_listeners(&mut self, wire: &mut dyn Transport) {
-        for slot in self.shared.listeners.sessions_to_open(&self.shared.view, self.shared.now) {
+        for slot in self.shared.listeners.sessions_to_open(&self.shared.cluster, self.shared.now) {
             self.run_step(wire, slot, |session, ctx| session.on_listener_event(ctx, ListenerEvent::Open));
         }
         self.shared.listeners.send(&self.pool, wire);
@@ -128,7 +128,7 @@ impl SessionTable {
         self.replace_unusable_listeners(wire);
         self.shared.listeners.close_unused(&mut self.pool, wire);
         self.open_listeners(wire);
-        self.shared.listeners.exclude_pauses(&self.shared.view, self.shared.now);
+        self.shared.listeners.exclude_pauses(&self.shared.cluster, self.shared.now);
         let since = self.shared.now.checked_sub(self.shared.common.config.failover_wait_timeout);
         for slot in
             since.map(|since| self.shared.listeners.sessions_without_connection(since)).unwrap_or_default()
@@ -144,12 +144,12 @@ impl SessionTable {
     fn replace_unusable_listeners(&mut self, wire: &mut dyn Transport) {
         // An open transaction may wait for its LISTEN.
         let is_paused = |listener: &Listener| {
-            self.shared.view.is_database_paused(listener.database()) && !listener.is_busy()
+            self.shared.cluster.is_database_paused(listener.database()) && !listener.is_busy()
         };
         for id in self.shared.listeners.find(is_paused) {
             self.replace_listener(wire, id, "the database is paused");
         }
-        let (pool, writer) = (&self.pool, self.shared.view.writer());
+        let (pool, writer) = (&self.pool, self.shared.cluster.default_node());
         let is_unusable = |listener: &Listener| match listener.connection() {
             Connection::Open { pool_slot, node, .. } => {
                 writer.is_some_and(|writer| writer != node)

@@ -13,6 +13,7 @@ mod unfinished_logins;
 
 use std::collections::HashSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use crate::cluster::view::{ClusterView, NodeView};
@@ -153,12 +154,12 @@ impl SessionTable {
     /// Reads the cluster state, closes unusable idle connections, and notifies the sessions concerned.
     fn update_cluster_view(&mut self, wire: &mut dyn Transport) {
         let view = ClusterView::snapshot(&self.shared.segment, &self.shared.common.config);
-        let before = std::mem::replace(&mut self.shared.view, view);
+        let before = std::mem::replace(&mut self.shared.cluster, Rc::new(view));
         self.shared.rules.reload();
-        for it in self.slots.iter_mut().flatten().filter(|it| it.client.own_view().is_some()) {
+        for it in self.slots.iter_mut().flatten() {
             it.client.update_view(&mut self.shared);
         }
-        let view = &self.shared.view;
+        let view = &self.shared.cluster;
 
         self.pool.drop_idle(wire, |backend| !view.is_usable(backend.node));
         self.pool.follow_limit_share(wire, self.shared.segment.limit_share());
@@ -168,7 +169,8 @@ impl SessionTable {
             |table, it| it.session.is_affected_by_cluster(&it.client, &table.shared),
             Session::on_cluster_changed,
         );
-        for node in self.shared.view.suspects.clone().into_iter().filter(|node| !before.is_suspect(*node)) {
+        for node in self.shared.cluster.suspects.clone().into_iter().filter(|node| !before.is_suspect(*node))
+        {
             self.run_steps(
                 wire,
                 |_, it| it.session.servers().is_some_and(|servers| servers.is_attached_to(node)),
@@ -181,18 +183,18 @@ impl SessionTable {
     /// True if the next `refresh_cluster_view` may end a pause.
     #[inline]
     pub fn may_have_resumed(&self) -> bool {
-        let WorkerState { view, segment, generation, .. } = &self.shared;
+        let WorkerState { cluster: view, segment, generation, .. } = &self.shared;
         (view.paused || !view.held_databases.is_empty()) && segment.generation() != *generation
     }
 
     /// True if no transaction may begin now.
     pub fn must_quiesce(&self) -> bool {
-        self.shared.view.paused || self.shared.view.hold == QueryHold::Transactions
+        self.shared.cluster.paused || self.shared.cluster.hold == QueryHold::Transactions
     }
 
     /// During a switchover or pause, reports when all transactions that began before it have ended.
     pub fn report_quiesced(&self) {
-        let (segment, worker, view) = (&self.shared.segment, self.shared.worker, &self.shared.view);
+        let (segment, worker, view) = (&self.shared.segment, self.shared.worker, &self.shared.cluster);
         if !self.must_quiesce() {
             return;
         }
@@ -234,13 +236,13 @@ impl SessionTable {
         let balances = self.shared.common.routes.load_balance;
         let mut seen = HashSet::new();
         for Occupant { client, session } in self.slots.iter().flatten().map(Box::as_ref) {
-            let (key, view) = (client.key(), client.own_view().unwrap_or(&self.shared.view));
+            let (key, view) = (client.key(), client.view(&self.shared));
             let is_used =
-                |node: &&NodeView| view.writer() == Some(node.id) || balances && node.shares_reads();
+                |node: &&NodeView| view.default_node() == Some(node.id) || balances && node.shares_reads();
             if session.servers().is_some_and(Servers::has_shared_pool)
                 && key.is_poolable(true)
                 && !view.is_paused(&key.database)
-                && seen.insert((&key.user, &key.database, view.primary))
+                && seen.insert((&key.user, &key.database, view.home))
             {
                 let request = client.checkout_request(Duration::ZERO);
                 for node in view.nodes.iter().filter(is_used) {
@@ -268,7 +270,6 @@ impl SessionTable {
     pub fn tick(&mut self, wire: &mut dyn Transport, now: Instant) {
         self.pool.tick(wire, now);
         self.shared.relations.expire(now);
-        self.shared.standby_relations.expire(now);
         if self.pool.roles.take_change() {
             self.run_steps(wire, |_, _| true, |session, ctx| session.on_event(ctx, SessionEvent::Reload));
         }
@@ -313,9 +314,9 @@ impl SessionTable {
     /// Handles received bytes.
     pub fn on_received(&mut self, wire: &mut dyn Transport, id: ConnId, owner: Owner, bytes: &[u8]) {
         // The bytes may confirm a commit. Without the lease, their connection is closed first.
-        if self.shared.view.is_leased
+        if self.shared.cluster.is_leased
             && matches!(owner, Owner::Backend(_))
-            && !self.shared.segment.has_write_lease(self.shared.view.primary)
+            && !self.shared.segment.has_write_lease(self.shared.cluster.primary)
         {
             self.update_cluster_view(wire);
         }
@@ -517,7 +518,7 @@ impl SessionTable {
         let Some(place) = self.slots.get_mut(slot.index()) else { return };
         let Some(Occupant { client, session }) = place.as_deref_mut() else { return };
         client.exchange_log_identity();
-        client.exchange_environment(&mut self.shared);
+        client.exchange_log_levels();
         let mut ctx = Ctx::new(client, wire, &mut self.pool, &mut self.shared);
         let done = catch_unwind(AssertUnwindSafe(|| session.step(&mut ctx, step)));
         ctx.client.exchange_log_identity();
@@ -527,7 +528,7 @@ impl SessionTable {
                 ctx.send_notices(notices, session.is_mid_message(&ctx));
             }
         }
-        let has_better_home = client.exchange_environment(&mut self.shared);
+        client.exchange_log_levels();
         if done.is_err() {
             let client = client.conn();
             self.close_after_panic(wire, slot, client);
@@ -535,7 +536,7 @@ impl SessionTable {
             *place = None;
             self.free_slots.push(slot);
             self.ended_slots.push(slot);
-        } else if has_better_home && session.can_move() {
+        } else if client.has_better_home() && session.can_move() {
             self.move_to_better_home(wire, slot);
         }
     }

@@ -163,7 +163,7 @@ impl SessionFixture {
         let now = Instant::now();
         let mut shared = WorkerState::new(0, segment, Rc::new(config), now, 1);
         shared.relations = RelCache::new(64, None, segment, true);
-        (shared.view, shared.generation) = (view, 0);
+        (shared.cluster, shared.generation) = (Rc::new(view), 0);
         let pool = Pool::new(
             settings,
             Rc::default(),
@@ -324,7 +324,7 @@ impl SessionFixture {
     /// Changes the cluster state, as the supervisor does.
     pub(super) fn change_cluster(&mut self, change: impl FnOnce(&mut ClusterView)) {
         self.shared.generation += 1;
-        let view = &mut self.shared.view;
+        let view = Rc::make_mut(&mut self.shared.cluster);
         change(view);
         view.main = view.nodes.iter().find(|node| node.usable).map(|node| node.id);
         if self.session.is_affected_by_cluster(&self.client, &self.shared) {

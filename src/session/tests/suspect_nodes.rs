@@ -10,7 +10,7 @@ use crate::wire::backend::{self, Notice, TxStatus};
 const READ: &str = "SELECT 1";
 
 fn suspect(fixture: &mut SessionFixture, node: NodeId) {
-    fixture.shared.view.suspects = vec![node];
+    std::rc::Rc::make_mut(&mut fixture.shared.cluster).suspects = vec![node];
     fixture.step(|session, ctx| session.leave_suspect_node(ctx, node));
     fixture.change_cluster(|_| {});
 }

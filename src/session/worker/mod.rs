@@ -1,5 +1,6 @@
 //! The state that all sessions of a worker share, and their requests to the worker.
 
+mod endpoint;
 mod limit_schedule;
 mod observed;
 mod pinned_sessions;
@@ -16,13 +17,13 @@ use crate::auth::hba::Hba;
 use crate::auth::pool_passwd::PoolPasswd;
 use crate::cache::QueryCache;
 use crate::catalog::relcache::RelCache;
-use crate::cluster::view::{ClusterView, NO_LEASE};
+use crate::cluster::view::ClusterView;
 use crate::config::Config;
 use crate::pgclient::auth_query::AuthQueryCache;
+use crate::route;
 use crate::route::adaptive::{Candidate, Outcome, RunningStatement, StatementClass};
-use crate::route::{self, RouteConfig};
 use crate::session::listeners::Listeners;
-use crate::shm::{NodeStatus, Segment, SnapshotLock};
+use crate::shm::{Segment, SnapshotLock};
 use crate::sql::{self, ParsedQuery};
 use crate::sys::clock;
 use crate::tls::Acceptor;
@@ -35,6 +36,7 @@ use position_queries::PositionQueries;
 use rule_queues::RuleQueues;
 use tracked_statements::TrackedStatements;
 
+pub(super) use endpoint::{Endpoint, NodePolicy};
 pub(super) use observed::Move;
 pub(super) use position_queries::WaitingRead;
 pub use tasks::{CancelTarget, UserLookup, WorkerTask};
@@ -46,31 +48,30 @@ const PARSE_CACHE_SIZE: usize = 4096;
 /// State shared by the sessions of one worker.
 pub struct WorkerState {
     pub worker: usize,
-    /// Configuration of all sessions without parameters of their own.
-    pub common: ActiveConfig,
-    /// Configurations of the rows in the table of databases that sessions have used; true: read-only ones.
-    row_configs: BTreeMap<(Option<usize>, bool), ActiveConfig>,
+    /// Endpoint of all sessions without parameters of their own.
+    pub common: Endpoint,
+    /// Endpoints of the rows in the table of databases that sessions have used; true: read-only ones.
+    endpoints: BTreeMap<(Option<usize>, bool), Endpoint>,
     pub segment: Segment,
     /// Group lock that separates snapshots and commits of `snapshot_isolation`.
     pub snapshot_lock: SnapshotLock,
-    pub view: ClusterView,
+    /// State of the whole cluster. A session chooses its nodes from `Ctx::view`.
+    pub cluster: Rc<ClusterView>,
     /// Rules of operators for statements.
     pub rules: RuleQueues,
-    /// Generation of the cluster state in `view`.
+    /// Generation of the cluster state in `cluster`.
     pub generation: u64,
     pub parsed_queries: sql::ParseCache,
     /// Statements with statistics, unless these are off.
     pub statements: Option<TrackedStatements>,
     pub relations: RelCache,
-    /// Takes its place for read-only sessions: the answers of their standbys may be too old for other sessions.
-    pub standby_relations: RelCache,
     pub observed: ObservedNodes,
     pub position_queries: PositionQueries,
     pinned_sessions: PinnedSessions,
     /// Connections that listen for several sessions.
     pub listeners: Listeners,
 
-    /// The query cache, if enabled.
+    /// The query cache, if enabled. Sessions use `Ctx::query_cache`.
     pub cache: Option<Rc<QueryCache>>,
     pub auth: LoginRules,
     /// Traces statements, if `otlp_endpoint` is set.
@@ -90,13 +91,6 @@ pub struct WorkerState {
     /// Tasks for the worker, done after the current event.
     pub tasks: Vec<WorkerTask>,
     pub scratch: Scratch,
-}
-
-/// A configuration, and the routing rules that follow from it.
-#[derive(Clone)]
-pub struct ActiveConfig {
-    pub config: Rc<Config>,
-    pub routes: Rc<RouteConfig>,
 }
 
 /// Relates the clock of the events to others.
@@ -143,13 +137,6 @@ pub struct LoginRules {
 /// Pseudo-random numbers for choosing nodes (xorshift64*, Vigna 2014); never for secrets.
 pub struct Random(u64);
 
-impl ActiveConfig {
-    /// Derives the routing rules.
-    pub fn new(config: Rc<Config>) -> ActiveConfig {
-        ActiveConfig { routes: Rc::new(RouteConfig::from(&*config)), config }
-    }
-}
-
 impl WorkerState {
     /// Returns the state of a worker without login rules, query cache and traces. `seed`: for random numbers.
     pub fn new(worker: usize, segment: Segment, config: Rc<Config>, now: Instant, seed: u64) -> WorkerState {
@@ -157,14 +144,13 @@ impl WorkerState {
             worker,
             // Read before the state, which may change in between.
             generation: segment.generation(),
-            view: ClusterView::snapshot(&segment, &config),
+            cluster: Rc::new(ClusterView::snapshot(&segment, &config)),
             segment,
             snapshot_lock: SnapshotLock::new(segment, worker),
             rules: RuleQueues::new(segment, worker),
             parsed_queries: sql::ParseCache::new(PARSE_CACHE_SIZE),
             statements: TrackedStatements::load(&segment, worker, now),
             relations: RelCache::configured(&config, segment),
-            standby_relations: RelCache::unshared(&config, segment),
             observed: ObservedNodes::default(),
             position_queries: PositionQueries::default(),
             pinned_sessions: PinnedSessions::default(),
@@ -175,7 +161,7 @@ impl WorkerState {
             tracer: None,
             drained_percent: 0,
             ends_sessions: false,
-            row_configs: BTreeMap::new(),
+            endpoints: BTreeMap::new(),
             now,
             // In shared memory, 0 means never.
             clock: WorkerClock { unix_now: 0, origin: now, origin_micros: 1 },
@@ -184,26 +170,21 @@ impl WorkerState {
             limit_schedule: LimitSchedule::default(),
             tasks: Vec::new(),
             scratch: Scratch::default(),
-            common: ActiveConfig::new(config),
+            common: Endpoint::new(config, NodePolicy::AllReaders),
         }
     }
 
     /// Replaces the configuration after a reload.
     pub fn set_config(&mut self, config: Config) {
-        self.standby_relations = RelCache::unshared(&config, self.segment);
-        self.common = ActiveConfig::new(Rc::new(config));
-        self.row_configs.clear();
+        self.common = Endpoint::new(Rc::new(config), NodePolicy::AllReaders);
+        self.endpoints.clear();
     }
 
-    /// Returns the configuration of a row in the table of databases, or of a read-only endpoint; `None`: the common one.
-    pub(crate) fn row_config(&mut self, row: Option<usize>, is_read_only: bool) -> Option<ActiveConfig> {
-        let common = &*self.common.config;
-        let derive = || {
-            let config = row.map_or_else(|| common.clone(), |row| common.for_database_row(row));
-            ActiveConfig::new(Rc::new(if is_read_only { config.into_read_only() } else { config }))
-        };
+    /// Returns the endpoint for a row in the table of databases, or for `read_only_port`; `None`: the common one.
+    pub(crate) fn endpoint(&mut self, row: Option<usize>, is_read_only: bool) -> Option<Endpoint> {
+        let derive = || self.common.derive(row, is_read_only);
         (row.is_some() || is_read_only)
-            .then(|| self.row_configs.entry((row, is_read_only)).or_insert_with(derive).clone())
+            .then(|| self.endpoints.entry((row, is_read_only)).or_insert_with(derive).clone())
     }
 
     /// Returns the result that `micros` had this long ago.
@@ -229,22 +210,6 @@ impl WorkerState {
         } else {
             StatementClass::UNKNOWN
         }
-    }
-
-    /// Returns why a node is not in use any more.
-    pub(crate) fn why_unusable(&self, node: NodeId) -> String {
-        match self.segment.node(node).reason.as_str() {
-            _ if self.view.node(node).is_some_and(|node| node.is_removed)
-                && self.segment.node(node).status != NodeStatus::Unused =>
-            {
-                "the read-only session has left the node"
-            }
-            _ if self.view.is_removed(node) => "the node was removed from the configuration",
-            _ if self.view.lacks_lease && self.segment.node(node).status.is_used() => NO_LEASE,
-            "" => "the node is down or detached",
-            reason => reason,
-        }
-        .to_owned()
     }
 }
 

@@ -118,7 +118,7 @@ impl WaitingRead {
     pub(crate) fn wait_again(self, shared: &mut WorkerState) -> Option<SessionSlot> {
         let WaitingRead { session, standby, .. } = self;
         let node = match shared.position_queries.position_after(self.commit) {
-            None => shared.view.primary,
+            None => shared.cluster.primary,
             Some(lsn) if shared.segment.replayed(standby).0 >= lsn => None,
             Some(_) => Some(standby).filter(|_| !shared.observed.lagging_standbys().has(standby, shared.now)),
         };

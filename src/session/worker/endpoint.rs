@@ -1,0 +1,43 @@
+//! Endpoints: what a port and a database name stand for. A session gets its endpoint at login and at each reload.
+
+use std::rc::Rc;
+
+use crate::config::Config;
+use crate::route::RouteConfig;
+
+/// The configuration of a group of sessions, with the routing rules and the nodes that follow from it.
+#[derive(Clone)]
+pub struct Endpoint {
+    pub config: Rc<Config>,
+    /// Has the routing scope of the endpoint.
+    pub routes: Rc<RouteConfig>,
+    pub nodes: NodePolicy,
+}
+
+/// The nodes that the sessions of an endpoint use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NodePolicy {
+    /// The primary writes, and all nodes share the reads.
+    AllReaders,
+    /// The primary writes, and the nodes of `database_nodesN` share the reads.
+    ListedReaders,
+    /// One standby runs all statements of a session.
+    ReadOnly,
+}
+
+impl Endpoint {
+    /// Creates an endpoint with a new routing scope.
+    pub fn new(config: Rc<Config>, nodes: NodePolicy) -> Endpoint {
+        Endpoint { routes: Rc::new(RouteConfig::from(&*config)), config, nodes }
+    }
+
+    /// Derives the endpoint for a row of the table of databases, or for `read_only_port`, from the common one.
+    pub(super) fn derive(&self, row: Option<usize>, is_read_only: bool) -> Endpoint {
+        let config = row.map_or_else(|| Config::clone(&self.config), |row| self.config.for_database_row(row));
+        if is_read_only {
+            return Endpoint::new(Rc::new(config.into_read_only()), NodePolicy::ReadOnly);
+        }
+        let nodes = if config.has_node_list() { NodePolicy::ListedReaders } else { NodePolicy::AllReaders };
+        Endpoint::new(Rc::new(config), nodes)
+    }
+}
