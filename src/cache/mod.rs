@@ -25,7 +25,7 @@ pub use signed_entry::EntryName;
 
 use crate::catalog::relcache;
 use crate::config::{Config, MemqcacheMethod};
-use crate::shm::{ResultCounter, ResultStore, Segment, WrittenTable};
+use crate::shm::{ResultCounter, ResultStore, Segment, TableKey, Written};
 use crate::sys::clock;
 use signed_entry::EntrySigner;
 
@@ -93,18 +93,14 @@ impl QueryCache {
         !self.results.is_suspended()
     }
 
-    /// Returns the hash slots of these tables of a database.
-    pub fn table_slots<'a>(&self, database: &str, tables: impl Iterator<Item = &'a str>) -> Vec<u64> {
-        let mut slots: Vec<u64> =
-            tables.map(|table| self.segment.table_place(Some((database, table)))).collect();
-        slots.sort_unstable();
-        slots.dedup();
-        slots
+    /// Returns the slots in the commit log for a result that reads these tables of a database.
+    pub fn table_slots<'a>(&self, database: &str, tables: impl Iterator<Item = TableKey<'a>>) -> Vec<u64> {
+        self.segment.places_of_read(database, tables)
     }
 
-    /// Returns the cached result, unless it is outdated.
-    pub fn find(&self, key: &Key, now: u64) -> Option<Vec<u8>> {
-        self.results.find(key.hash(), |bytes| self.read_current(key, bytes, now))
+    /// Returns the cached result, unless it is outdated or lacks `required_commit`.
+    pub fn find(&self, key: &Key, now: u64, required_commit: u64) -> Option<Vec<u8>> {
+        self.results.find(key.hash(), |bytes| self.read_current(key, bytes, now, required_commit))
     }
 
     /// Returns the name of the result in memcached; `None` if results are in shared memory.
@@ -113,22 +109,23 @@ impl QueryCache {
     }
 
     /// Returns the result in a memcached entry, if its signature is valid and it is up to date.
-    pub fn read_signed(&self, key: &Key, signed: &[u8], now: u64) -> Option<Vec<u8>> {
-        self.read_current(key, self.signer.as_ref()?.verify(signed)?, now)
+    pub fn read_signed(&self, key: &Key, signed: &[u8], now: u64, required_commit: u64) -> Option<Vec<u8>> {
+        self.read_current(key, self.signer.as_ref()?.verify(signed)?, now, required_commit)
     }
 
     /// Returns the result if `bytes` is an entry for `key` and up to date.
-    fn read_current(&self, key: &Key, bytes: &[u8], now: u64) -> Option<Vec<u8>> {
+    fn read_current(&self, key: &Key, bytes: &[u8], now: u64, required_commit: u64) -> Option<Vec<u8>> {
         let entry = Entry::read(bytes).filter(|kept| kept.key == key.bytes())?;
         let DataVersion { commit, queried_at } = entry.version;
         let is_young = self.expire.is_none_or(|expire| now.saturating_sub(queried_at) < expire);
-        let slots = entry.table_slots.iter().filter(|_| self.invalidates_on_write);
-        let slots = slots.map(|place| u64::from_ne_bytes(*place));
+        let slots = entry.table_slots.iter().map(|place| u64::from_ne_bytes(*place));
+        let slots = slots.filter(|place| self.invalidates_on_write || !Segment::is_table_place(*place));
         let statement = self
             .signer
             .as_ref()
             .map(|_| self.segment.table_place(statement_pseudo_table(&key.statement_id())));
-        let is_current = self.segment.is_current(slots.chain(statement), commit, queried_at);
+        let is_current =
+            commit >= required_commit && self.segment.is_current(slots.chain(statement), commit, queried_at);
         (is_young && is_current && self.segment.knows_writes_of_members(now)).then(|| entry.result.to_vec())
     }
 
@@ -178,8 +175,8 @@ fn configured_max_result_size(config: &Config) -> usize {
 }
 
 /// Returns the pseudo-table of a statement; the empty database name excludes collisions.
-fn statement_pseudo_table(name: &str) -> WrittenTable<'_> {
-    Some(("", name))
+fn statement_pseudo_table(name: &str) -> Written<'_> {
+    Written::Table("", name)
 }
 
 /// Binary format of a cache entry.
@@ -236,26 +233,26 @@ mod tests {
     fn result_is_served_until_one_of_its_tables_is_written() {
         let cache = cache(|_| {});
         let places = cache.table_slots("d", ["a", "b", "a"].into_iter());
-        assert_eq!(places.len(), 2);
+        assert_eq!(places.len(), 3, "two tables and their database");
         let moment = DataVersion { commit: cache.segment.commits(), queried_at: 10 };
         assert!(cache.store(&key("q"), moment, &places, b"answer"));
-        assert_eq!(cache.find(&key("q"), 11).unwrap(), b"answer");
-        assert_eq!(cache.find(&key("other"), 11), None);
-        cache.segment.note_commit(&[Some(("d", "c")), Some(("other", "a"))]);
-        assert!(cache.find(&key("q"), 11).is_some());
-        cache.segment.note_commit(&[Some(("d", "b"))]);
-        assert_eq!(cache.find(&key("q"), 11), None);
+        assert_eq!(cache.find(&key("q"), 11, 0).unwrap(), b"answer");
+        assert_eq!(cache.find(&key("other"), 11, 0), None);
+        cache.segment.note_commit(&[Written::Table("d", "c"), Written::Table("other", "a")]);
+        assert!(cache.find(&key("q"), 11, 0).is_some());
+        cache.segment.note_commit(&[Written::Table("d", "b")]);
+        assert_eq!(cache.find(&key("q"), 11, 0), None);
         // Read before that commit, stored after it.
         assert!(cache.store(&key("q"), moment, &places, b"late"));
-        assert_eq!(cache.find(&key("q"), 11), None);
+        assert_eq!(cache.find(&key("q"), 11, 0), None);
     }
 
     #[test]
     fn result_expires_after_memqcache_expire() {
         let cache = cache(|config| config.memqcache_expire = Some(std::time::Duration::from_secs(2)));
         cache.store(&key("q"), DataVersion { commit: 1, queried_at: 10 }, &[], b"answer");
-        assert!(cache.find(&key("q"), 1_999_999).is_some());
-        assert_eq!(cache.find(&key("q"), 2_000_010), None);
+        assert!(cache.find(&key("q"), 1_999_999, 0).is_some());
+        assert_eq!(cache.find(&key("q"), 2_000_010, 0), None);
     }
 
     #[test]
@@ -263,10 +260,10 @@ mod tests {
         let cache = cache(|config| config.memqcache_auto_cache_invalidation = false);
         let places = cache.table_slots("d", ["a"].into_iter());
         cache.store(&key("q"), DataVersion { commit: 1, queried_at: 10 }, &places, b"answer");
-        cache.segment.note_commit(&[Some(("d", "a"))]);
-        assert!(cache.find(&key("q"), 11).is_some());
-        cache.segment.note_commit(&[None]);
-        assert_eq!(cache.find(&key("q"), 11), None);
+        cache.segment.note_commit(&[Written::Table("d", "a")]);
+        assert!(cache.find(&key("q"), 11, 0).is_some());
+        cache.segment.note_commit(&[Written::Database("d")]);
+        assert_eq!(cache.find(&key("q"), 11, 0), None);
     }
 
     #[test]
@@ -286,7 +283,7 @@ mod tests {
         ];
         assert!(keys.iter().all(|key| cache.store(key, moment, &[], b"answer")));
         assert_eq!(cache.forget("u", "d", b"q"), Some(2));
-        assert_eq!(keys.map(|key| cache.find(&key, 2).is_some()), [false, false, true]);
+        assert_eq!(keys.map(|key| cache.find(&key, 2, 0).is_some()), [false, false, true]);
     }
 
     fn remote(change: impl FnOnce(&mut Config)) -> QueryCache {
@@ -302,16 +299,16 @@ mod tests {
         let places = cache.table_slots("d", ["a"].into_iter());
         let moment = DataVersion { commit: cache.segment.commits(), queried_at: 10 };
         let sealed = cache.sign_entry(&key("q"), moment, &places, b"answer").unwrap();
-        assert_eq!(cache.read_signed(&key("q"), &sealed, 11).unwrap(), b"answer");
-        assert_eq!(cache.read_signed(&key("r"), &sealed, 11), None, "entry of another statement");
+        assert_eq!(cache.read_signed(&key("q"), &sealed, 11, 0).unwrap(), b"answer");
+        assert_eq!(cache.read_signed(&key("r"), &sealed, 11, 0), None, "entry of another statement");
         assert_eq!(
-            other.read_signed(&key("q"), &sealed, 11),
+            other.read_signed(&key("q"), &sealed, 11, 0),
             None,
             "entry of an instance that tracks other writes"
         );
         assert_ne!(cache.name(&key("q")), other.name(&key("q")));
-        cache.segment.note_commit(&[Some(("d", "a"))]);
-        assert_eq!(cache.read_signed(&key("q"), &sealed, 11), None);
+        cache.segment.note_commit(&[Written::Table("d", "a")]);
+        assert_eq!(cache.read_signed(&key("q"), &sealed, 11, 0), None);
     }
 
     #[test]
@@ -320,7 +317,7 @@ mod tests {
         let moment = DataVersion { commit: cache.segment.commits(), queried_at: 10 };
         let keys = [Key::of_query("u", "d", b"x", b"q"), Key::of_query("u", "d", b"y", b"q"), key("r")];
         let sealed = keys.each_ref().map(|key| cache.sign_entry(key, moment, &[], b"answer").unwrap());
-        let are_there = || [0, 1, 2].map(|at| cache.read_signed(&keys[at], &sealed[at], 11).is_some());
+        let are_there = || [0, 1, 2].map(|at| cache.read_signed(&keys[at], &sealed[at], 11, 0).is_some());
         assert_eq!(are_there(), [true; 3]);
         assert_eq!(cache.forget("u", "d", b"q"), None);
         assert_eq!(are_there(), [false, false, true]);

@@ -38,6 +38,17 @@ pub mod kinds {
         kind == ObjectType::OBJECT_DATABASE
     }
 
+    /// True if all databases share the objects of this type.
+    pub fn is_shared(kind: ObjectType::Type) -> bool {
+        matches!(
+            kind,
+            ObjectType::OBJECT_ROLE
+                | ObjectType::OBJECT_DATABASE
+                | ObjectType::OBJECT_TABLESPACE
+                | ObjectType::OBJECT_PARAMETER_ACL
+        )
+    }
+
     /// True if a temporary relation is dropped at the end of the transaction that creates it.
     pub fn is_dropped_at_commit(action: OnCommitAction::Type) -> bool {
         action == OnCommitAction::ONCOMMIT_DROP

@@ -12,7 +12,7 @@ pub trait RecentWrites {
     fn last_commit(&self, table: &Name) -> u64;
     /// Newest commit that may have changed anything: DDL, or writes to unknown tables.
     fn last_unnamed_commit(&self) -> u64;
-    /// Newest commit of the cluster.
+    /// Newest commit of the database.
     fn newest_commit(&self) -> u64;
 }
 

@@ -1,7 +1,7 @@
 //! Recent writes of all sessions, read from shared memory.
 
 use super::{ClusterView, RecentWrites, RouteConfig};
-use crate::shm::{Segment, WrittenTable};
+use crate::shm::{Segment, Written};
 use crate::sql::Name;
 use crate::sys::clock;
 
@@ -14,8 +14,8 @@ pub struct SharedWrites<'a> {
 }
 
 impl SharedWrites<'_> {
-    fn table<'a>(&'a self, name: &'a Name) -> WrittenTable<'a> {
-        Some((self.database, &name.name))
+    fn table<'a>(&'a self, name: &'a Name) -> Written<'a> {
+        Written::Table(self.database, &name.name)
     }
 
     /// Returns the delay of the slowest standby; `None` if the delay of one is unknown.
@@ -29,19 +29,25 @@ impl RecentWrites for SharedWrites<'_> {
     fn written_recently(&self, table: Option<&Name>) -> bool {
         let (now, memory) = (clock::monotonic_micros(), self.routes.mutation_tracking);
         let is_cold = now.saturating_sub(self.segment.started_micros()) < memory.cold_start_micros;
-        let at = self.segment.written_at(table.and_then(|name| self.table(name)));
+        let at = match table {
+            Some(name) => self.segment.written_at(self.table(name)),
+            None => self
+                .segment
+                .written_at(Written::Database(self.database))
+                .max(self.segment.written_at(Written::AllDatabases)),
+        };
         is_cold || (at > 0 && now.saturating_sub(at) < memory.ttl_micros(self.lag()))
     }
 
     fn last_commit(&self, table: &Name) -> u64 {
-        self.segment.last_commit(self.table(table)).max(self.segment.last_commit(None))
+        self.segment.last_commit(self.table(table)).max(self.last_unnamed_commit())
     }
 
     fn last_unnamed_commit(&self) -> u64 {
-        self.segment.last_commit(None)
+        self.segment.last_commit_in(&[self.segment.table_place(Written::Database(self.database))])
     }
 
     fn newest_commit(&self) -> u64 {
-        self.segment.last_write()
+        self.segment.newest_commit(self.database)
     }
 }

@@ -209,8 +209,7 @@ impl Channels {
             if out.is_empty() {
                 return;
             }
-            // client_idle_limit counts from the last notification: the client waits for the next one.
-            ctx.client.note_activity(ctx.shared.now);
+            ctx.note_notification();
             ctx.forward(&out);
             out.clear();
         }

@@ -15,6 +15,7 @@ use crate::session::requests::Requests;
 use crate::session::servers::{LostConnection, Servers};
 use crate::session::state::ServerState;
 use crate::shm::SessionStatus;
+use crate::shm::Written;
 use crate::sys::clock;
 use crate::types::{NodeId, PoolSlot};
 use crate::wire::Piece;
@@ -130,8 +131,8 @@ impl Walsender {
     fn announce_unknown_write(&self, ctx: &Ctx<'_>) {
         let segment = &ctx.shared.segment;
         segment.invalidate_catalog(ctx.client.key().dbname());
-        segment.note_written(None, clock::monotonic_micros());
-        segment.note_commit(&[None]);
+        segment.note_written(Written::AllDatabases, clock::monotonic_micros());
+        segment.note_commit(&[Written::AllDatabases]);
     }
 
     /// Ends the session, since the server has closed the connection.

@@ -1,13 +1,39 @@
-//! Last write and commit of each table, and what the standbys have replayed: prevents stale reads.
+//! The commit log: tells whether a standby or a cached result has the writes that a read must see.
 //!
-//! By time: the last write of each table (`dml_adaptive_global`). By commit: each commit gets a number before
-//! its client is told of it, and each table has the number of its last commit. The primary is asked for its
-//! LSN from time to time; all commits up to the number read before the query lie at or before that LSN, and a
-//! standby that has replayed it has them. Words are read and raised one by one, in an order that can only
-//! make a standby look older; the reasons are given at each place.
+//! # Commit numbers
+//!
+//! Asking the primary for its WAL position at each commit would cost a round trip. Instead, each commit gets a number before its
+//! client is told of it. From time to time, a process reads the last number and then asks the primary for its position. All
+//! commits up to that number lie before this position, so a standby that has replayed the position has them all.
+//!
+//! # Slots
+//!
+//! A slot has the number of the last commit that has raised it. A read needs the highest number in its slots.
+//!
+//! | Slot | Raised by | Needed by |
+//! |---|---|---|
+//! | a table | writes to the table | reads of the table |
+//! | a database | DDL, and writes to unknown tables | all reads in the database |
+//! | newest commit of a database | all writes in the database | reads of unknown tables, and snapshots |
+//! | all databases (slot 0) | writes that may reach other databases | all reads |
+//!
+//! A read that may reach other databases needs [`Segment::last_write`]. A slot also has the time of its last write, for
+//! `dml_adaptive_global`, and the time until which an abandoned statement may still write, for the query cache.
+//!
+//! # Example
+//!
+//! 1. A standby has all commits up to 6. Commit 7 writes `orders` in the database `shop`, and commit 8 is DDL in `blog`.
+//! 2. A read of `items` in `shop` needs neither commit, and runs on the standby.
+//! 3. A read of `orders` needs commit 7. Its session takes number 9, and the primary answers with position 500.
+//! 4. If the standby has replayed position 500, it has all commits up to 9. Otherwise the primary serves the read.
+//!
+//! # Why it is safe
+//!
+//! Slots are chosen by a hash, and only rise. So a collision makes a read need a newer commit, never an older one. Words are read
+//! and raised one by one, in an order that can only make a standby look older; the reasons are given at each place.
 #![forbid(unsafe_code)]
 
-use std::hash::BuildHasher;
+use std::hash::{BuildHasher, Hash};
 use std::sync::atomic::Ordering;
 
 use foldhash::fast::FixedState;
@@ -27,14 +53,43 @@ const EPOCH: usize = 3;
 const GOAL_LSN: usize = 4;
 const GOAL_COMMIT: usize = 5;
 
-/// Database and table; `None`: any table of any database.
-pub type WrittenTable<'a> = Option<(&'a str, &'a str)>;
+/// Number of slots of each kind for databases. With 1,000 databases, each shares its slots with one other on average.
+const DATABASE_PLACES: usize = 1024;
+
+/// The slots before this one are slot 0, those of the databases, and those of their newest commits.
+pub(super) const FIRST_TABLE_PLACE: usize = 1 + 2 * DATABASE_PLACES;
+
+/// Identifies a table in its database. The schema is ignored, since `search_path` may resolve a name to any schema.
+pub type TableKey<'a> = &'a str;
+
+/// The data that a write may have changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Written<'a> {
+    /// One table of the database with this name.
+    Table(&'a str, TableKey<'a>),
+    /// Any table or definition of the database with this name.
+    Database(&'a str),
+    /// Anything in any database.
+    AllDatabases,
+}
+
+fn hash_below(value: impl Hash, count: usize) -> usize {
+    (FixedState::default().hash_one(value) % count as u64) as usize
+}
+
+fn database_place(database: &str) -> usize {
+    1 + hash_below(database, DATABASE_PLACES)
+}
+
+fn newest_commit_place(database: &str) -> usize {
+    database_place(database) + DATABASE_PLACES
+}
 
 impl Segment {
     /// Counts everything committed before the start as commit 1, to any table.
     pub(super) fn init_commit_log(&self) {
         self.store(Some(layout::STARTED_MICROS), clock::monotonic_micros());
-        self.note_commit(&[None]);
+        self.note_commit(&[Written::AllDatabases]);
     }
 
     /// Start time of the program (CLOCK_MONOTONIC in microseconds).
@@ -43,18 +98,22 @@ impl Segment {
     }
 
     /// Records the time of a write to a table.
-    pub fn note_written(&self, table: WrittenTable<'_>, now_micros: u64) {
+    pub fn note_written(&self, table: Written<'_>, now_micros: u64) {
         self.store_max(self.layout.written(self.place(table)), now_micros);
     }
 
     /// Time of the last write to a table, or to one that shares its slot; 0: never.
-    pub fn written_at(&self, table: WrittenTable<'_>) -> u64 {
+    pub fn written_at(&self, table: Written<'_>) -> u64 {
         self.load(self.layout.written(self.place(table)))
     }
 
     /// Records a commit with writes to these tables. Must be called before the client is told of it.
-    pub fn note_commit(&self, tables: &[WrittenTable<'_>]) {
-        let places = tables.iter().map(|table| self.place(*table));
+    pub fn note_commit(&self, tables: &[Written<'_>]) {
+        let newest = tables.iter().filter_map(|written| match written {
+            Written::Table(database, _) | Written::Database(database) => Some(newest_commit_place(database)),
+            Written::AllDatabases => None,
+        });
+        let places = tables.iter().map(|table| self.place(*table)).chain(newest);
         self.note_commit_in(places.inspect(|place| self.mark_change(Change::Commit(*place))));
     }
 
@@ -71,7 +130,7 @@ impl Segment {
         self.word(Some(layout::COMMITS)).map_or(0, |commits| commits.fetch_add(1, Ordering::AcqRel) + 1)
     }
 
-    /// Number of the last commit with writes.
+    /// Number of the last commit with writes, in any database.
     pub fn last_write(&self) -> u64 {
         self.load(Some(layout::LAST_WRITE))
     }
@@ -82,26 +141,50 @@ impl Segment {
     }
 
     /// Number of the last commit with writes to a table, or to one that shares its slot.
-    pub fn last_commit(&self, table: WrittenTable<'_>) -> u64 {
+    pub fn last_commit(&self, table: Written<'_>) -> u64 {
         self.load(self.layout.written(self.place(table)).map(|at| at + 1))
     }
 
-    /// Number of the last commit with writes to a table in these slots, or to any table.
+    /// Number of the last commit in these slots, or in the slot for all databases.
     pub fn last_commit_in(&self, places: &[u64]) -> u64 {
         let commit = |place: u64| {
             let place = usize::try_from(place).ok();
             self.load(place.and_then(|place| self.layout.written(place)).map(|at| at + 1))
         };
-        places.iter().copied().chain([0]).map(commit).max().unwrap_or(0)
+        places.iter().fold(commit(0), |last, place| last.max(commit(*place)))
+    }
+
+    /// Number of the last commit that may have changed anything in a database.
+    pub fn newest_commit(&self, database: &str) -> u64 {
+        self.last_commit_in(&[newest_commit_place(database) as u64])
+    }
+
+    /// Returns the slots that a read of these tables depends on, for `last_commit_in` and `is_current`.
+    pub fn places_of_read<'a>(&self, database: &str, tables: impl Iterator<Item = TableKey<'a>>) -> Vec<u64> {
+        let mut places = vec![database_place(database) as u64];
+        places.extend(tables.map(|table| self.table_place(Written::Table(database, table))));
+        places.sort_unstable();
+        places.dedup();
+        places
+    }
+
+    /// Returns the slots that a read of unknown tables of a database depends on, for `last_commit_in`.
+    pub fn places_of_unknown_read(database: &str) -> Vec<u64> {
+        vec![newest_commit_place(database) as u64]
+    }
+
+    /// True if the slot stands for single tables, and not for whole databases.
+    pub fn is_table_place(place: u64) -> bool {
+        place >= FIRST_TABLE_PLACE as u64
     }
 
     /// Slot of a table, for callers that keep many of them.
-    pub fn table_place(&self, table: WrittenTable<'_>) -> u64 {
+    pub fn table_place(&self, table: Written<'_>) -> u64 {
         self.place(table) as u64
     }
 
     /// Records that a statement with writes to these tables was abandoned and may still take effect.
-    pub fn mark_uncertain(&self, tables: &[WrittenTable<'_>], now_micros: u64) {
+    pub fn mark_uncertain(&self, tables: &[Written<'_>], now_micros: u64) {
         for place in tables.iter().map(|table| self.place(*table)) {
             self.mark_change(Change::Abandoned(place, self.mark_place_uncertain(place, now_micros)));
         }
@@ -222,14 +305,18 @@ impl Segment {
         }
     }
 
-    /// Slot of a table. The schema is ignored, since `search_path` may resolve a name to any schema.
+    /// Returns the slot for a write.
     ///
-    /// The database only shifts the slots. So the same tables share a slot in every database, and a copy of a
+    /// The database only shifts the slots of tables. So the same tables share a slot in every database, and a copy of a
     /// database under another name behaves like the original.
-    fn place(&self, table: WrittenTable<'_>) -> usize {
-        let (Some((database, table)), count @ 1..) = (table, self.sizes().tables as u64) else { return 0 };
-        let slot = |name: &str| FixedState::default().hash_one(name) % count;
-        usize::try_from((slot(database) + slot(table)) % count).map_or(0, |place| place + 1)
+    fn place(&self, written: Written<'_>) -> usize {
+        match (written, self.sizes().tables) {
+            (Written::AllDatabases, _) => 0,
+            (Written::Database(database), _) | (Written::Table(database, _), 0) => database_place(database),
+            (Written::Table(database, table), count) => {
+                FIRST_TABLE_PLACE + (hash_below(database, count) + hash_below(table, count)) % count
+            }
+        }
     }
 }
 
@@ -242,21 +329,22 @@ mod tests {
         Segment::create(Sizes { nodes: 2, tables, ..Sizes::default() }).unwrap()
     }
 
-    const A: WrittenTable<'_> = Some(("db", "a"));
-    const B: WrittenTable<'_> = Some(("db", "b"));
+    const A: Written<'_> = Written::Table("db", "a");
+    const B: Written<'_> = Written::Table("db", "b");
 
     #[test]
     fn last_write_and_commit_are_kept_per_table() {
         let segment = segment(1000);
         segment.note_written(A, 7);
         segment.note_written(A, 5);
-        let times = [A, B, Some(("other", "a")), None].map(|table| segment.written_at(table));
+        let times = [A, B, Written::Table("other", "a"), Written::AllDatabases]
+            .map(|table| segment.written_at(table));
         assert_eq!(times, [7, 0, 0, 0]);
         let first = segment.commits();
-        assert_eq!((first, segment.last_commit(None), segment.last_commit(A)), (1, 1, 0));
-        segment.note_commit(&[A, None]);
+        assert_eq!((first, segment.last_commit(Written::AllDatabases), segment.last_commit(A)), (1, 1, 0));
+        segment.note_commit(&[A, Written::AllDatabases]);
         segment.note_commit(&[B]);
-        assert_eq!([A, B, None].map(|table| segment.last_commit(table)), [2, 3, 2]);
+        assert_eq!([A, B, Written::AllDatabases].map(|table| segment.last_commit(table)), [2, 3, 2]);
         assert_eq!(segment.commits(), 3);
     }
 
@@ -275,9 +363,26 @@ mod tests {
         let over = ABANDONED_MICROS + 20;
         assert!(!is_current(segment.commits(), over) && is_current(segment.commits(), over + 1));
         let commit = segment.commits();
-        segment.note_commit(&[None]);
+        segment.note_commit(&[Written::AllDatabases]);
         assert!(!is_current(commit, 30), "any table");
         assert!(!segment.is_current([5000].into_iter(), u64::MAX, u64::MAX), "no such place");
+    }
+
+    #[test]
+    fn write_counts_only_for_the_databases_that_it_reaches() {
+        let segment = segment(1000);
+        let needed = |database| {
+            let places = segment.places_of_read(database, ["b"].into_iter());
+            [segment.last_commit_in(&places), segment.newest_commit(database)]
+        };
+        for (written, expected) in [
+            (A, [[1, 2], [1, 1]]),
+            (Written::Database("db"), [[3, 3], [1, 1]]),
+            (Written::AllDatabases, [[4, 4], [4, 4]]),
+        ] {
+            segment.note_commit(&[written]);
+            assert_eq!(["db", "other"].map(needed), expected, "{written:?}");
+        }
     }
 
     #[test]
@@ -285,7 +390,8 @@ mod tests {
         let segment = segment(2048);
         for number in 0..20_000 {
             let database = format!("db_{number}");
-            let [first, second] = ["t", "other"].map(|table| segment.table_place(Some((&database, table))));
+            let [first, second] =
+                ["t", "other"].map(|table| segment.table_place(Written::Table(&database, table)));
             assert_ne!(first, second, "{database}");
         }
     }
@@ -294,7 +400,7 @@ mod tests {
     fn tables_share_one_slot_without_configured_slots() {
         let segment = segment(0);
         segment.note_written(A, 7);
-        assert_eq!((segment.written_at(B), segment.written_at(None)), (7, 7));
+        assert_eq!((segment.written_at(B), segment.written_at(Written::Database("db"))), (7, 7));
     }
 
     #[test]

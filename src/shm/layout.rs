@@ -12,7 +12,7 @@
 //!                                       catalog epochs                            any worker that runs DDL
 //! answers   × answers                   cell CatalogRow                           any (`seqlock::try_write`)
 //! replayed  × nodes                     LSN, commit, primary, epoch, goal         any process
-//! tables    × (tables + 1)              write time, commit, uncertain until       any process
+//! tables    × slots of the commit log   write time, commit, uncertain until       any process
 //! gate      × workers                   turns held, turns awaited                 that worker
 //! rules     × workers                   counts by rule and by obstacle            that worker
 //! events    × rings × EVENTS            cell EventRow                             supervisor
@@ -57,6 +57,7 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
+use super::commit_log::FIRST_TABLE_PLACE;
 use super::counters::COUNTERS;
 use super::database_holds::DatabaseHold;
 use super::encoding::ShmEncode;
@@ -257,7 +258,7 @@ impl Layout {
         let answers = table(counters, COUNTER_WORDS, &[sizes.workers, sizes.nodes])?;
         let replayed = table(answers, size::<CatalogRow>(), &[sizes.catalog_entries])?;
         let tables = table(replayed, REPLAYED_WORDS, &[sizes.nodes])?;
-        let gate = table(tables, TRIPLE, &[sizes.tables.checked_add(1)?])?;
+        let gate = table(tables, TRIPLE, &[sizes.tables.checked_add(FIRST_TABLE_PLACE)?])?;
         let permits = table(gate, GATE_WORDS, &[sizes.workers])?;
         let rules = table(permits, statement_rules::COUNT_WORDS, &[STATEMENT_RULES, sizes.workers])?;
         let traffic = table(rules, ROUTING_WORDS, &[sizes.workers])?;
@@ -417,11 +418,11 @@ impl Layout {
         (node < self.sizes.nodes).then(|| self.replayed + node * REPLAYED_WORDS)
     }
 
-    /// Last write time of a table; slot 0 is for all tables.
+    /// Last write time in a slot of the commit log.
     ///
     /// Followed by its last commit and by the time until which an abandoned statement may still write it.
     pub(super) fn written(&self, table: usize) -> Option<usize> {
-        (table <= self.sizes.tables).then(|| self.tables + table * TRIPLE)
+        (table < FIRST_TABLE_PLACE + self.sizes.tables).then(|| self.tables + table * TRIPLE)
     }
 
     /// Turns of the snapshot lock that a worker's sessions hold or wait for.
@@ -700,7 +701,7 @@ mod tests {
             let replayed = layout.replayed(node).unwrap();
             mark(replayed..replayed + REPLAYED_WORDS);
         }
-        for table in 0..=sizes.tables {
+        for table in 0..FIRST_TABLE_PLACE + sizes.tables {
             let written = layout.written(table).unwrap();
             mark(written..written + TRIPLE);
         }
@@ -784,7 +785,10 @@ mod tests {
         assert_eq!(layout.session(0, 1), None);
         assert_eq!(layout.pool(0, 0, 1), None);
         assert_eq!(layout.counters(1, 0), None);
-        assert_eq!((layout.catalog_entry(1), layout.written(1), layout.replayed(1)), (None, None, None));
+        assert_eq!(
+            (layout.catalog_entry(1), layout.written(FIRST_TABLE_PLACE), layout.replayed(1)),
+            (None, None, None)
+        );
         let huge = Sizes {
             workers: usize::MAX,
             sessions_per_worker: 2,

@@ -40,7 +40,7 @@ mod watchdog;
 pub use auth_throttle::{MAX_PENDING_FAILURES, throttled_address};
 pub use batch_obstacle::{BatchObstacle, ObstacleEffect};
 pub use catalog_cache::CatalogKey;
-pub use commit_log::WrittenTable;
+pub use commit_log::{TableKey, Written};
 pub use counters::{NodeCounters, Totals};
 pub use database_holds::DatabaseHold;
 pub use events::{RecordedEvents, RecoveryOwner};

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use foldhash::fast::FixedState;
 
+use super::commit_log::FIRST_TABLE_PLACE;
 use super::encoding::row;
 use super::layout::{self, EPOCHS};
 use super::segment::Segment;
@@ -17,10 +18,12 @@ use crate::sys::{clock, random};
 /// Age in microseconds from which the last answer of a member says nothing about it.
 const ANSWER_LIFETIME: u64 = 2_000_000;
 
-/// Groups of table slots. Group 0 is slot 0, which stands for all tables.
-const TABLE_GROUPS: usize = 2049;
+/// Groups that the slots of tables are divided into.
+const GROUPS_OF_TABLES: usize = 2048;
+/// Groups of slots of the commit log. Each slot before those of the tables is a group of its own.
+const GROUPS: usize = FIRST_TABLE_PLACE + GROUPS_OF_TABLES;
 /// Change markers: for each group a count of commits and the end of abandoned writes, then a count for each catalog epoch.
-const MARKERS: usize = 2 * TABLE_GROUPS + EPOCHS;
+const MARKERS: usize = 2 * GROUPS + EPOCHS;
 /// Words with a [`UsageKey`] and its count.
 const USAGE_SLOTS: usize = 8192;
 
@@ -107,7 +110,7 @@ pub(super) enum Change {
 }
 
 fn group_of(place: usize) -> usize {
-    place.checked_sub(1).map_or(0, |place| 1 + place % (TABLE_GROUPS - 1))
+    place.checked_sub(FIRST_TABLE_PLACE).map_or(place, |table| FIRST_TABLE_PLACE + table % GROUPS_OF_TABLES)
 }
 
 fn peer_cell(index: usize) -> Option<Range<usize>> {
@@ -219,9 +222,9 @@ impl Segment {
         match change {
             Change::Commit(place) => marker(group_of(place)).map(count),
             Change::Abandoned(place, until) => {
-                marker(TABLE_GROUPS + group_of(place)).map(|word| word.fetch_max(until, Ordering::AcqRel))
+                marker(GROUPS + group_of(place)).map(|word| word.fetch_max(until, Ordering::AcqRel))
             }
-            Change::Catalog(place) => marker(2 * TABLE_GROUPS + place).map(count),
+            Change::Catalog(place) => marker(2 * GROUPS + place).map(count),
         };
     }
 
@@ -236,7 +239,7 @@ impl Segment {
         let (now, mut changed) = (clock::monotonic_micros(), Vec::new());
         for (index, (word, seen)) in self.markers().iter().zip(seen).enumerate() {
             let value = word.load(Ordering::Acquire);
-            if value != *seen && (index / TABLE_GROUPS != 1 || value > now) {
+            if value != *seen && (index / GROUPS != 1 || value > now) {
                 changed.push(index);
             }
             *seen = value;
@@ -247,10 +250,11 @@ impl Segment {
     /// Invalidates the results and catalogs that another member has changed. Marks nothing, so no change returns there.
     pub fn apply_changes(&self, markers: &[usize]) {
         for marker in markers.iter().take(MARKERS) {
-            let group = marker % TABLE_GROUPS;
-            let last = if group == 0 { 0 } else { self.sizes().tables };
-            let places = (group..=last).step_by(TABLE_GROUPS - 1);
-            match marker / TABLE_GROUPS {
+            let group = marker % GROUPS;
+            let end =
+                if group < FIRST_TABLE_PLACE { group + 1 } else { FIRST_TABLE_PLACE + self.sizes().tables };
+            let places = (group..end).step_by(GROUPS_OF_TABLES);
+            match marker / GROUPS {
                 0 => self.note_commit_in(places),
                 1 => places.for_each(|place| _ = self.mark_place_uncertain(place, clock::monotonic_micros())),
                 _ => self.raise_epoch(group),
@@ -268,7 +272,7 @@ impl Segment {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shm::Sizes;
+    use crate::shm::{Sizes, Written};
 
     #[test]
     fn shares_add_up_to_the_limit() {
@@ -285,7 +289,7 @@ mod tests {
         let segment = Segment::create(Sizes { tables: 8, ..Sizes::default() }).unwrap();
         segment.expect_members();
         for stays in [false, true] {
-            let (commit, place) = (segment.commits(), segment.table_place(Some(("db", "t"))));
+            let (commit, place) = (segment.commits(), segment.table_place(Written::Table("db", "t")));
             segment.set_writes_known_until(u64::MAX);
             assert_eq!(segment.is_current([place].into_iter(), commit, clock::monotonic_micros()), stays);
         }
@@ -296,7 +300,7 @@ mod tests {
         let [one, other] =
             [(); 2].map(|()| Segment::create(Sizes { tables: 9000, ..Sizes::default() }).unwrap());
         [one, other].iter().for_each(Segment::expect_members);
-        let tables = ["written", "abandoned", "other"].map(|name| Some(("db", name)));
+        let tables = ["written", "abandoned", "other"].map(|name| Written::Table("db", name));
         let (commit, now, mut seen) = (other.commits(), clock::monotonic_micros(), Vec::new());
         one.note_commit(&tables[..1]);
         one.mark_uncertain(&tables[1..2], now);
@@ -304,6 +308,10 @@ mod tests {
         other.apply_changes(&one.take_changes(&mut seen));
         let is_current = |table| other.is_current([other.table_place(table)].into_iter(), commit, now);
         assert_eq!(tables.map(is_current), [false, false, true]);
+        assert_eq!(["db", "quiet"].map(|name| other.newest_commit(name) > commit), [true, false]);
+        one.note_commit(&[Written::Database("db")]);
+        other.apply_changes(&one.take_changes(&mut seen));
+        assert_eq!(["db", "quiet"].map(Written::Database).map(is_current), [false, true]);
         assert_eq!(other.catalog_epoch(Segment::catalog_place("db")), 1);
         other.apply_changes(&[MARKERS, usize::MAX]);
         assert!(one.take_changes(&mut seen).is_empty() && other.take_changes(&mut Vec::new()).is_empty());

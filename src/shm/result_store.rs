@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering, fence};
 
 use foldhash::quality::FixedState;
 
+use super::commit_log::Written;
 use super::segment::Segment;
 use crate::sys::random;
 
@@ -92,7 +93,7 @@ impl Segment {
         if self.results().is_some() {
             // Changes that have bypassed this program may also decide which results may be cached.
             self.invalidate_catalogs();
-            self.note_commit(&[None]);
+            self.note_commit(&[Written::AllDatabases]);
         }
     }
 

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering, fence};
 use nix::sys::mman::{MapFlags, ProtFlags, mmap, mmap_anonymous};
 use subtle::ConstantTimeEq;
 
+use super::commit_log::Written;
 use super::counters::{NodeCounters, Totals};
 use super::encoding::ShmEncode;
 use super::layout::{self, Layout, Sizes};
@@ -407,7 +408,7 @@ impl Segment {
         let at_work = |slot: usize| self.session_status(worker, slot) == SessionStatus::ExecuteCommand;
         if (0..self.sessions_used(worker)).any(at_work) {
             // The outcome of the statements that it was running is unknown.
-            self.mark_uncertain(&[None], clock::monotonic_micros());
+            self.mark_uncertain(&[Written::AllDatabases], clock::monotonic_micros());
         }
         for slot in 0..self.sessions_used(worker) {
             self.set_session(worker, slot, &SessionRow::default());

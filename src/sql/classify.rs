@@ -6,12 +6,19 @@ use super::code::{Code, StateChange};
 use super::collect::{TooDeep, collect, is_role_setting, is_temp, qualified_name, relation_name};
 use super::insert_defaults::quote_ident;
 use super::newer_syntax::NULL_SETTING;
+use super::other_databases::{affects_other_databases, may_change_shared_objects};
 use super::statement::{AffectedResults, BeginOptions, Isolation, Kind, Name, Statement, is_false};
 use crate::ffi::pg_parse::kinds::{self, DiscardMode, TransactionStmtKind, VariableSetKind};
 use crate::ffi::pg_parse::{self, ConstValue, Node, NodeList, nodes};
 
 /// Returns the properties of one statement.
 pub(super) fn statement(node: Node<'_>) -> Result<Statement, TooDeep> {
+    let mut found = statement_by_kind(node)?;
+    found.affects_other_databases |= affects_other_databases(node, &found);
+    Ok(found)
+}
+
+fn statement_by_kind(node: Node<'_>) -> Result<Statement, TooDeep> {
     match node {
         Node::SelectStmt(_) => query(node, Kind::Select),
         Node::InsertStmt(_) => query(node, Kind::Insert),
@@ -119,13 +126,16 @@ fn utility_statement(node: Node<'_>) -> Statement {
         }
         Node::DoStmt(s) => {
             let body = s.args().iter().find(|option| option.defname() == Some("as"));
-            let body = body.and_then(|option| constant(option.arg()));
-            let mut code = Code::scan(&body.unwrap_or_default());
+            let body = body.and_then(|option| constant(option.arg())).unwrap_or_default();
+            let mut code = Code::scan(&body);
             let language = s.args().iter().find(|option| option.defname() == Some("language"));
             if language.and_then(|option| constant(option.arg())).is_some_and(|name| &*name != "plpgsql") {
                 code.add(StateChange::Unknown);
             }
-            Statement::with_code(Kind::Do, code)
+            Statement {
+                affects_other_databases: may_change_shared_objects(&body),
+                ..Statement::with_code(Kind::Do, code)
+            }
         }
         Node::LoadStmt(_) => Statement::with_code(Kind::Other, Code::with_change(StateChange::Process)),
         node => Statement::new(simple_kind(node)),

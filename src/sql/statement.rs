@@ -197,6 +197,8 @@ pub struct Statement {
     pub exclusive_database: Option<Box<str>>,
     /// The statement ends these sessions itself: DROP DATABASE WITH (FORCE).
     pub is_forced: bool,
+    /// It may change objects that all databases share, such as roles.
+    pub affects_other_databases: bool,
     /// For DDL and TRUNCATE: queries whose results may change.
     pub affects: AffectedResults,
     /// Code that it runs besides `functions` and `relations`, such as the body of DO.
@@ -293,6 +295,7 @@ impl Statement {
             executes: None,
             exclusive_database: None,
             is_forced: false,
+            affects_other_databases: false,
             affects: AffectedResults::Any,
             code: None,
         }

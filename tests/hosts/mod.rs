@@ -17,6 +17,7 @@ mod read_batches_under_load;
 mod recovery;
 mod remembered_nodes;
 mod replication;
+mod required_commits;
 pub(crate) mod safe_failover;
 mod server_failures;
 mod server_passwords;

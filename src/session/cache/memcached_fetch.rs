@@ -22,11 +22,12 @@ impl ResultCache {
         key: &Key,
     ) -> Result<Option<Vec<u8>>, Halt> {
         let now = ctx.shared.micros();
-        let Some(name) = cache.name(key) else { return Ok(cache.find(key, now)) };
+        let notified = ctx.client.notified_commit();
+        let Some(name) = cache.name(key) else { return Ok(cache.find(key, now, notified)) };
         match self.fetch.take().filter(|fetch| fetch.name == name) {
             // Checked only now, to include commits since the request was sent.
             Some(Fetch { response: Some(value), .. }) => {
-                return Ok(value.and_then(|sealed| cache.read_signed(key, &sealed, now)));
+                return Ok(value.and_then(|sealed| cache.read_signed(key, &sealed, now, notified)));
             }
             Some(_) => {}
             None => {

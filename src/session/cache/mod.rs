@@ -259,6 +259,9 @@ impl ResultCache {
                 self.tables_to_invalidate.add(&tables)
             }
             Invalidation::Tables(_) => {}
+            Invalidation::All if query.may_affect_other_databases() => {
+                self.tables_to_invalidate.add_other_databases()
+            }
             Invalidation::All => self.tables_to_invalidate.add_any(),
         }
         // A recording covers the result of one statement.

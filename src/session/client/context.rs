@@ -61,6 +61,14 @@ impl Ctx<'_> {
         self.send_to_client(|out| backend::put_ready(out, status));
     }
 
+    /// Records that the client gets a notification, so that its later reads see the commit that has sent it.
+    pub(crate) fn note_notification(&mut self) {
+        // That commit may have no number: the sender may bypass pgbalancer, or still wait for its answer.
+        self.client.notified_commit = self.shared.segment.next_commit_number();
+        // client_idle_limit counts from the last notification: the client waits for the next one.
+        self.client.note_activity(self.shared.now);
+    }
+
     /// True if a server has accepted this login within `login_cache_ttl`.
     pub(crate) fn is_recent_login(&self, id: LoginId) -> bool {
         let oldest = self.shared.micros_before(self.config.login_cache_ttl);

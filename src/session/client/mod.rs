@@ -60,6 +60,7 @@ pub struct Client {
     cluster_wait: Option<Box<FailoverWait>>,
     /// Set if the configuration is not the common one.
     config: Option<Box<SessionConfig>>,
+    notified_commit: u64,
     memory: MemoryAccount,
     activity: Activity,
     identity: ClientIdentity,
@@ -88,6 +89,7 @@ impl Client {
             input: Input::new(now),
             cluster_wait: None,
             config: None,
+            notified_commit: 0,
             memory: MemoryAccount::default(),
             activity: Activity::default(),
             identity: ClientIdentity { number, ..ClientIdentity::new(peer, now) },
@@ -101,6 +103,12 @@ impl Client {
 
     pub(crate) fn slot(&self) -> SessionSlot {
         self.slot
+    }
+
+    /// Returns a commit number that covers the senders of all notifications that the client has received; 0 without any.
+    #[inline]
+    pub(crate) fn notified_commit(&self) -> u64 {
+        self.notified_commit
     }
 
     /// True if the session has ended, or will at the end of this step.

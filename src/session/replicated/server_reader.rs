@@ -175,7 +175,7 @@ impl Replicated {
                 }
             }
             b'A' if is_main => {
-                ctx.client.note_activity(ctx.shared.now);
+                ctx.note_notification();
                 out.extend_from_slice(frame);
             }
             b'A' => {}

@@ -181,13 +181,12 @@ impl Routed {
     }
 
     fn on_notification(&self, ctx: &mut Ctx<'_>, slot: PoolSlot, body: &[u8]) -> ResponseAction {
-        let Some(backend) = ctx.pool.peek(slot) else { return ResponseAction::Drop };
+        let Some(pid) = ctx.pool.peek(slot).map(|backend| backend.pid) else { return ResponseAction::Drop };
         if is_on_shared_channel(&self.state, body) {
             return ResponseAction::Drop;
         }
-        // client_idle_limit counts from the last notification: the client waits for the next one.
-        ctx.client.note_activity(ctx.shared.now);
-        match ctx.client.notification_sender(backend.pid, body) {
+        ctx.note_notification();
+        match ctx.client.notification_sender(pid, body) {
             Some(sender) => ResponseAction::ReplaceSender(sender),
             None => ResponseAction::Forward,
         }

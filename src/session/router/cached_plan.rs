@@ -12,8 +12,8 @@ use crate::session::requests::Requests;
 use crate::session::servers::Servers;
 use crate::session::state::{ServerState, changes_session};
 use crate::session::statements::lists_prepared_statements;
-use crate::shm::BatchObstacle;
-use crate::sql::{CachedPlan, CachedRoute, Kind, Name, ParsedQuery, Statement};
+use crate::shm::{BatchObstacle, Segment};
+use crate::sql::{CachedPlan, CachedRoute, Kind, ParsedQuery, Statement};
 
 impl Router {
     /// Chooses the node for a statement with a cached route.
@@ -115,8 +115,10 @@ pub(super) fn cache_plan(
     let group = with_routing_input(ctx, state, servers, None, |view, cluster, routes, catalog| {
         if matches!(route, CachedRoute::AnyNode { .. }) {
             let tables = route::tables_read(query, text, view, cluster, routes, catalog);
-            let slot = |name: &Name| segment.table_place(Some((key.dbname(), &name.name)));
-            query.plans.store_tables(tables.map(|tables| tables.iter().map(slot).collect()));
+            query.plans.store_tables(Some(match tables {
+                Some(tables) => segment.places_of_read(key.dbname(), tables.iter().map(|name| &*name.name)),
+                None => Segment::places_of_unknown_read(key.dbname()),
+            }));
         }
         route::batch_group(query, text, view, cluster, routes, catalog)
     });

@@ -97,20 +97,55 @@ impl Router {
         let seen = if is_monotonic { self.reads.required_commit(&ctx.shared.segment, standby) } else { 0 };
         let is_current = (seen == 0
             || self.has_commit(ctx, state, servers, standby, seen, Some(Move::Return))?)
-            && match (ctx.routes.read_after_write, state.writes().last_commit()) {
-                (ReadAfterWrite::Off, _) | (ReadAfterWrite::Session, LastCommit::None) => true,
-                (ReadAfterWrite::Session, LastCommit::UpTo(primary, lsn))
-                    if ctx.view.primary == Some(primary) =>
-                {
-                    self.has_position(ctx, state, servers, standby, Some(lsn))?
-                }
-                (ReadAfterWrite::Session, _) => self.has_position(ctx, state, servers, standby, None)?,
-                (ReadAfterWrite::Strict, _) => self.has_earlier_commits(ctx, state, servers, standby)?,
-                (ReadAfterWrite::Global, _) => {
-                    self.has_commit(ctx, state, servers, standby, required_commit, None)?
+            && match ctx.routes.read_after_write {
+                ReadAfterWrite::Off => true,
+                ReadAfterWrite::Session => self.has_commits_of_session(ctx, state, servers, standby)?,
+                ReadAfterWrite::Strict => self.has_earlier_commits(ctx, state, servers, standby)?,
+                ReadAfterWrite::Global => {
+                    let written = if state.keeps_snapshot() {
+                        self.commit_for_snapshot(ctx, state, required_commit)
+                    } else {
+                        required_commit
+                    };
+                    let commit = written.max(ctx.client.notified_commit());
+                    self.has_commit(ctx, state, servers, standby, commit, None)?
                 }
             };
         Ok(if is_current { node } else { self.read_on(write_node) })
+    }
+
+    /// Returns the commit that a new snapshot must have. Later statements may read any table with it, also in a pipeline
+    /// without BEGIN.
+    #[cold]
+    fn commit_for_snapshot(&self, ctx: &Ctx<'_>, state: &ServerState, required_commit: u64) -> u64 {
+        let newest = ctx.shared.segment.newest_commit(ctx.client.key().dbname()).max(required_commit);
+        let is_retry = self.has_asked_primary || self.positions_queried;
+        state.transaction().map_or(newest, |tx| tx.fix_snapshot_commit(newest, is_retry))
+    }
+
+    /// True if the standby is known to have the commits that the session has made, and those that have notified it.
+    #[inline]
+    fn has_commits_of_session(
+        &self,
+        ctx: &Ctx<'_>,
+        state: &ServerState,
+        servers: &Servers,
+        standby: NodeId,
+    ) -> Result<bool, Question> {
+        let (segment, notified) = (&ctx.shared.segment, ctx.client.notified_commit());
+        let lacks_notified = notified > 0 && notified > segment.replayed(standby).1;
+        let mut needed = match state.writes().last_commit() {
+            LastCommit::None if !lacks_notified => return Ok(true),
+            LastCommit::None => Some(0),
+            LastCommit::UpTo(primary, lsn) if ctx.view.primary == Some(primary) => Some(lsn),
+            LastCommit::UpTo(..) | LastCommit::Unknown => None,
+        };
+        if lacks_notified {
+            // One position must cover both: a read with WAIT FOR LSN is not checked again.
+            let (known, lsn) = segment.known_position();
+            needed = if notified <= known { needed.map(|own| own.max(lsn)) } else { None };
+        }
+        self.has_position(ctx, state, servers, standby, needed)
     }
 
     /// True if the standby is known to have a commit. A query for a move must wait for its turn.
@@ -192,7 +227,7 @@ impl Router {
         let standby = self.read_node(ctx, state, servers, class).filter(|node| *node != primary)?;
         let segment = &ctx.shared.segment;
         let (replayed, commit) = segment.replayed(standby);
-        let required = segment.last_commit_in(table_slots);
+        let required = segment.last_commit_in(table_slots).max(ctx.client.notified_commit());
         if required <= commit {
             return None;
         }

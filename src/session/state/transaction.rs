@@ -6,6 +6,7 @@
 //! reads on a standby is never opened on the primary.
 
 use std::borrow::Cow;
+use std::cell::Cell;
 use std::time::Instant;
 
 use super::ServerState;
@@ -37,6 +38,8 @@ pub(crate) struct Transaction {
     pub(super) failed_on: Option<NodeId>,
     /// Node that serves the next read, unless only the primary can; see `transaction_reads`.
     pub(super) last_read_node: Option<NodeId>,
+    /// Commit that its snapshot must have; 0 until its first read is routed.
+    snapshot_commit: Cell<u64>,
     started: Instant,
     /// Set after the loss of its server connection, or after a time limit.
     aborted: Option<Box<Aborted>>,
@@ -93,6 +96,7 @@ impl Transaction {
             has_late_reads: false,
             failed_on: None,
             last_read_node: None,
+            snapshot_commit: Cell::new(0),
             started,
             aborted: None,
         }
@@ -113,6 +117,15 @@ impl Transaction {
     /// True if it has read, and this node may not know that.
     pub(crate) fn has_read_elsewhere(&self, node: NodeId) -> bool {
         self.last_read_node.map_or(self.has_late_reads, |read| read != node)
+    }
+
+    /// Returns the commit that its snapshot must have: the `newest` one at the arrival of its first read. `is_retry`: the read
+    /// has waited for a WAL position. Commits during a wait do not count, or no standby of a busy database would ever qualify.
+    pub(crate) fn fix_snapshot_commit(&self, newest: u64, is_retry: bool) -> u64 {
+        if self.snapshot_commit.get() == 0 || !is_retry && self.last_read_node.is_none() {
+            self.snapshot_commit.set(newest);
+        }
+        self.snapshot_commit.get()
     }
 
     /// True if it was begun as READ ONLY.

@@ -6,7 +6,7 @@ use crate::route::{OnWrite, RouteConfig, WriteKind, changes_definitions, tables_
 use crate::session::client::Ctx;
 use crate::session::on_demand::OnDemand;
 use crate::session::requests::{Requests, WriteSet};
-use crate::shm::WrittenTable;
+use crate::shm::Written;
 use crate::sql::{Name, ParsedQuery};
 use crate::sys::clock;
 use crate::types::NodeId;
@@ -44,6 +44,8 @@ pub(crate) struct UnannouncedWrites {
     any_table: bool,
     /// Definitions change, so that reads of other tables are affected, too.
     definitions: bool,
+    /// Reads in other databases are affected, too. Implies `any_table`.
+    other_databases: bool,
 }
 
 /// WAL position of the session's last commit.
@@ -67,18 +69,27 @@ impl UnannouncedWrites {
 
     pub(crate) fn clear(&mut self) {
         self.tables.clear();
-        (self.any_table, self.definitions) = (false, false);
+        self.any_table = false;
+        self.definitions = false;
+        self.other_databases = false;
     }
 
-    /// Records that any table may be written.
+    /// Records that any table of the database may be written.
     pub(crate) fn add_any(&mut self) {
         self.any_table = true;
     }
 
+    /// Records that anything in any database may be written.
+    pub(crate) fn add_other_databases(&mut self) {
+        self.any_table = true;
+        self.other_databases = true;
+    }
+
     /// Returns the tables in the form that shared memory uses.
-    pub(crate) fn written<'a>(&'a self, database: &'a str) -> Vec<WrittenTable<'a>> {
-        let tables = self.tables.iter().map(|name| Some((database, &*name.name)));
-        tables.chain(self.any_table.then_some(None)).collect()
+    pub(crate) fn written<'a>(&'a self, database: &'a str) -> Vec<Written<'a>> {
+        let tables = self.tables.iter().map(|name| Written::Table(database, &name.name));
+        let unnamed = if self.other_databases { Written::AllDatabases } else { Written::Database(database) };
+        tables.chain(self.any_table.then_some(unnamed)).collect()
     }
 
     pub(crate) fn add(&mut self, tables: &[Name]) {
@@ -110,14 +121,15 @@ impl WriteTracker {
 
     #[inline(never)]
     pub(crate) fn announce_commit(&self, ctx: &Ctx<'_>) {
-        let mut written = self.unfinished.unannounced.written(ctx.client.key().dbname());
+        let database = ctx.client.key().dbname();
+        let mut written = self.unfinished.unannounced.written(database);
         let (segment, routes) = (&ctx.shared.segment, &ctx.routes);
         if routes.on_write == OnWrite::DmlAdaptiveGlobal {
             let now = clock::monotonic_micros();
             written.iter().for_each(|table| segment.note_written(*table, now));
         }
         if routes.must_announce_commits() {
-            written.extend(self.unfinished.unannounced.definitions.then_some(None));
+            written.extend(self.unfinished.unannounced.definitions.then_some(Written::Database(database)));
             segment.note_commit(&written);
         }
     }
@@ -195,6 +207,9 @@ impl ServerState {
                 self.writes.unfinished.unannounced.definitions |=
                     query.statements.iter().any(changes_definitions);
                 self.writes.unfinished.unannounced.add(&tables);
+                if query.may_affect_other_databases() {
+                    self.writes.unfinished.unannounced.add_other_databases();
+                }
             }
         }
         match &mut self.transaction {

@@ -7,6 +7,7 @@ use super::fixture::{PRIMARY, SessionFixture, complete, query};
 use crate::cache::{EntryName, QueryCache};
 use crate::session::SessionEvent;
 use crate::session::WorkerTask;
+use crate::shm::Written;
 use crate::shm::{Segment, Sizes};
 use crate::wire::backend::{self, TxStatus};
 
@@ -81,7 +82,7 @@ fn cached_result_is_served_without_a_server() {
 fn commit_during_the_request_invalidates_the_result() {
     let (mut fixture, name, value) = run_and_store();
     fixture.client_sends(&query(READ));
-    fixture.shared.segment.note_commit(&[None]);
+    fixture.shared.segment.note_commit(&[Written::AllDatabases]);
     deliver_value(&mut fixture, &name, Some(&value));
     assert_eq!(fixture.sent_to(PRIMARY), ["Q SELECT 1"]);
 }
