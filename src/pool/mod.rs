@@ -6,6 +6,7 @@
 mod budget;
 mod claims;
 mod holder;
+mod kept_statements;
 mod known_logins;
 mod known_values;
 mod login;
@@ -31,6 +32,7 @@ use std::time::{Duration, Instant};
 pub use budget::{Budget, PoolSizes};
 pub use claims::YieldRequest;
 pub use holder::{Holder, ListenerId};
+pub use kept_statements::shared_name;
 pub use known_logins::{KnownLogin, LoginNeed};
 pub use known_values::Known;
 pub use name_map::NameMap;
@@ -41,6 +43,7 @@ pub use server_conn::{FatalError, InternalQuery, OutstandingRequest, Phase, Serv
 pub use shared::{SharedCheckout, SharedPool, SharedPoolHandle, SharedPoolKey};
 
 use claims::Claims;
+use kept_statements::CatalogChanges;
 use known_logins::KnownLogins;
 use server_limits::FullServers;
 pub use server_limits::{IdleFilter, Limit};
@@ -411,6 +414,7 @@ pub struct Pool {
     pub password_fetcher: Option<PasswordFetcher>,
     connections: Vec<Option<ServerConn>>,
     free: Vec<PoolSlot>,
+    catalog_changes: CatalogChanges,
     resolver: Resolver,
     /// Salted SCRAM keys, for client logins and server logins.
     pub salted_keys: SaltedKeys,
@@ -451,6 +455,7 @@ impl Pool {
             password_fetcher: None,
             connections: Vec::new(),
             free: Vec::new(),
+            catalog_changes: CatalogChanges::new(),
             resolver,
             salted_keys: SaltedKeys::new(),
             roles: UserRoles::default(),

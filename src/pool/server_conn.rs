@@ -130,6 +130,8 @@ pub struct ServerConn {
     pub is_clean: bool,
     /// Checked out from its shared pool, which has removed it from its idle list.
     pub is_from_shared_pool: bool,
+    /// The catalog has changed since its checkout: its statements are dropped at its release.
+    pub(super) has_outdated_statements: bool,
     pub stream: ResponseReader,
     pub outstanding: VecDeque<OutstandingRequest>,
     /// Statements that exist on the server but no longer in the session; closed before the next use.
@@ -277,6 +279,7 @@ impl ServerConn {
             tx: TxStatus::Idle,
             is_clean: true,
             is_from_shared_pool: false,
+            has_outdated_statements: false,
             stream: ResponseReader::default(),
             outstanding: VecDeque::new(),
             statements_to_close: Vec::new(),

@@ -286,7 +286,7 @@ impl Pool {
         if connection.holder.take_if(|to| *to == Holder::Session(session)).is_some()
             && matches!(connection.phase, Phase::CheckedOut)
         {
-            connection.phase = Phase::Idle;
+            connection.set_idle();
             if let Some(shared_pool) = &connection.shared_pool {
                 shared_pool.with_queue(connection.node, |queue| {
                     queue.remove_busy(slot);
@@ -357,7 +357,7 @@ impl Pool {
             return self.close_connection(wire, slot);
         }
         backend.holder = None;
-        backend.phase = Phase::Idle;
+        backend.set_idle();
         backend.usage.idle_since = now;
         backend.usage.released_at = unix_now;
         backend.row.is_changed = true;

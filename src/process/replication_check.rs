@@ -327,15 +327,17 @@ impl Check {
     }
 
     /// Records the position up to which a standby must have replayed for its results to enter the query
-    /// cache, or for sessions to move there. Written after the rows of the standbys, which reach this position only by
-    /// the next round.
+    /// cache, for sessions to move there, or for shared connections to renew their statements. Written after the rows of the
+    /// standbys, which reach this position only by the next round.
     fn learn_position(&self, nodes: &[CheckedNode], primary: Option<NodeId>) {
         let (segment, (commits, looked_up)) = (&self.context.segment, self.commits);
+        let config = &self.context.config;
+        let may_share_connections = config.shares_connections() || config.has_database_table();
         // An answer to a query of an earlier round may be older than those commits.
         if let Some(node) = nodes.iter().find(|node| Some(node.backend.id) == primary)
             && let Reply::Answered(answer) = &node.reply
             && let Some(inserted) = answer.inserted.filter(|_| answer.asked_at >= looked_up)
-            && (segment.results().is_some() || self.context.config.monotonic_reads)
+            && (segment.results().is_some() || config.monotonic_reads || may_share_connections)
             && segment.primary() == primary
         {
             segment.record_primary_position(commits, inserted);

@@ -43,3 +43,41 @@ fn statement_can_be_prepared_again_for_a_new_collation() {
     clients[0].bind("", "a", &[]).execute("", 0).sync().send().read_until_ready();
     prepare_and_run(&mut clients, "b", "TABLE t").succeeded();
 }
+
+#[test]
+fn statement_prepared_after_ddl_uses_the_new_object() {
+    let (_balancer, target) = start("shared_renewal");
+    // The schema with the name of the user precedes public in search_path.
+    shared().prepare(
+        &target.database,
+        "CREATE SCHEMA postgres AUTHORIZATION alice;
+         CREATE FUNCTION public.f(numeric) RETURNS text IMMUTABLE LANGUAGE sql AS $$SELECT 'a'$$",
+    );
+    let mut clients = [(); 2].map(|()| Client::connect(&target));
+    for (sql, ddl) in [
+        ("SELECT v FROM t", "CREATE TABLE postgres.t AS SELECT 'b'::text AS v"),
+        (
+            "SELECT f(1)",
+            "CREATE FUNCTION postgres.f(int) RETURNS text IMMUTABLE LANGUAGE sql AS $$SELECT 'b'$$",
+        ),
+    ] {
+        assert_eq!(prepare_and_run(&mut clients, &format!("old {sql}"), sql).value().unwrap(), "a");
+        // Another user has its own pool: the connection that runs DDL is reset anyway.
+        let mut migration = Client::connect(&target.with_user("alice"));
+        migration.query(ddl).succeeded();
+        assert_eq!(prepare_and_run(&mut clients, &format!("new {sql}"), sql).value().unwrap(), "b", "{ddl}");
+    }
+}
+
+#[test]
+fn statement_prepared_after_ddl_has_new_parameter_types() {
+    let (_balancer, target) = start("shared_parameters");
+    let [mut client, mut other] = [(); 2].map(|()| Client::connect(&target));
+    for (kind, stored) in [("real", "1.2345679e+06"), ("numeric", "1234567.89")] {
+        other.query(&format!("ALTER TABLE t ALTER v TYPE {kind} USING 0")).succeeded();
+        client.parse(kind, "UPDATE t SET v = $1").sync().send().read_until_ready().succeeded();
+        other.query("TABLE t").succeeded();
+        client.bind("", kind, &["1234567.89"]).execute("", 0).sync().send().read_until_ready().succeeded();
+        assert_eq!(other.query_value("TABLE t"), stored);
+    }
+}

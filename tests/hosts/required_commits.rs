@@ -142,3 +142,21 @@ fn listener_sees_the_commit_that_has_notified_it() {
         }
     }
 }
+
+#[test]
+fn kept_statement_is_renewed_when_its_standby_replays_ddl() {
+    let cluster = start_cluster();
+    cluster.prepare("postgres", "CREATE SCHEMA postgres");
+    let balancer = start(Conf::of(&cluster).set("read_after_write", "off").set("num_init_children", "1"));
+    let [mut client, mut other] = [(); 2].map(|()| Client::connect(&balancer.target("postgres")));
+    pause_current_standby(&cluster, &mut client);
+    other.query("CREATE TABLE postgres.written AS SELECT 7 AS n").succeeded();
+    client.parse("a", READ).describe('S', "a").sync().send().read_until_ready().succeeded();
+    let mut run = || {
+        other.query(READ).succeeded();
+        client.bind("", "a", &[]).execute("", 0).sync().send().read_until_ready().value().unwrap()
+    };
+    assert_eq!(run(), "0");
+    cluster.on_node(1, "postgres", "SELECT pg_wal_replay_resume()");
+    wait::until_equal("7".to_owned(), run);
+}

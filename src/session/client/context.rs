@@ -50,6 +50,17 @@ impl Ctx<'_> {
         self.wire.send(conn, &out);
     }
 
+    /// Lets shared connections drop the statements that they have prepared before a change of the catalog.
+    pub(crate) fn renew_kept_statements(&mut self) {
+        if self.config.shares_connections() {
+            self.pool.renew_statements(
+                &self.shared.segment,
+                &self.shared.cluster,
+                self.client.key().dbname(),
+            );
+        }
+    }
+
     /// Sends messages of pgbalancer to the client.
     pub(crate) fn send_to_client(&mut self, put: impl FnOnce(&mut Vec<u8>)) {
         let mut out = Vec::new();

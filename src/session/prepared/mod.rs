@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::sync::LazyLock;
 
 use crate::console::ConsoleCommand;
+use crate::pool::shared_name;
 use crate::session::client::{Charge, Client};
 use crate::sql::{ParsedQuery, has_time_keyword};
 use crate::types::NodeId;
@@ -237,13 +238,4 @@ impl KnownTypes {
 pub(crate) fn hash(value: &impl std::hash::Hash) -> u64 {
     static KEYS: LazyLock<RandomState> = LazyLock::new(RandomState::new);
     KEYS.hash_one(value)
-}
-
-/// Returns the name under which servers have the statement with this content id.
-pub(crate) fn shared_name(id: u64) -> [u8; 27] {
-    let mut name = *b"pgbalancer_0000000000000000";
-    for (at, letter) in name.iter_mut().rev().take(16).enumerate() {
-        *letter = b'a' + (id >> (4 * at) & 15) as u8;
-    }
-    name
 }

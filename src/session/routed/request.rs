@@ -166,6 +166,10 @@ impl Routed {
                 // The text of pgbouncer.
                 ctx.fatal("08P01", "transaction blocks not allowed in statement pooling mode");
             }
+            if !is_unchanged && status == TxStatus::Idle && self.state.prepared().used().is_some() {
+                // The transaction may have prepared statements after its own DDL.
+                ctx.renew_kept_statements();
+            }
             if !is_unchanged && self.requests.is_all_answered() {
                 // A waiting message may begin a transaction, in which the session cannot change its pool.
                 self.servers.join_shared_pool(ctx, &self.requests, &self.state);

@@ -13,7 +13,7 @@ use crate::session::channels::is_on_shared_channel;
 use crate::session::client::Ctx;
 use crate::session::router::is_failed_wait;
 use crate::session::servers::{begin_copy_in, end_internal_query, on_internal_message};
-use crate::session::statements::{CHANGED_TYPES, close_shared, on_statement_closed};
+use crate::session::statements::{CHANGED_TYPES, on_statement_closed};
 use crate::types::{NodeId, PoolSlot};
 use crate::wire::backend::{self, TxStatus};
 use crate::wire::frame::{self, Header};
@@ -266,7 +266,7 @@ impl Routed {
             fields = CHANGED_TYPES;
         } else if fields.code == b"26000" && rejection.is_none() || fields.routine == CHANGED_TYPES.routine {
             // A function may have removed all statements. After a change of a collation, a new statement has the old name.
-            close_shared(backend, 0);
+            backend.close_shared(0);
         }
         let own_error = match !has_changed_types && internal_query.is_none() {
             true => rejection

@@ -365,6 +365,7 @@ impl ServerState {
         text: Rc<[u8]>,
         source: PrepareSource,
     ) -> Prepared {
+        ctx.renew_kept_statements();
         let literal_settings = self.settings_of_literals(&text);
         let source = match requests.batch_node() {
             Some(node) if literal_settings.is_some() && self.may_literals_change(requests) => {

@@ -33,7 +33,7 @@ pub(super) use messages::{
     close_unnamed_statement, prepare_for_description, reject_parameter_count, reserve_name, send_parse,
     use_on_node,
 };
-pub(super) use shared::{close_shared, put_with_shared_name};
+pub(super) use shared::put_with_shared_name;
 pub(super) use view::lists_prepared_statements;
 
 /// What a session knows about the copies of its statements on the nodes.
@@ -226,7 +226,7 @@ pub(crate) fn note_prepared(
             forget_statement(ctx, state, servers, node, &state.gucs().encoding().name(name));
         }
         Kind::Deallocate(None) | Kind::DiscardAll => {
-            servers.backend(ctx.pool, node).into_iter().for_each(|backend| close_shared(backend, 0));
+            servers.backend(ctx.pool, node).into_iter().for_each(|backend| backend.close_shared(0));
             // SQL commands do not affect the unnamed statement.
             for name in state.prepared().statements().names().map(<[u8]>::to_vec).collect::<Vec<_>>() {
                 forget_statement(ctx, state, servers, node, &name);

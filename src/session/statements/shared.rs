@@ -6,9 +6,9 @@ use std::rc::Rc;
 
 use super::StatementCopies;
 use crate::cache::Batch;
-use crate::pool::ServerConn;
+use crate::pool::{ServerConn, shared_name};
 use crate::session::client::Ctx;
-use crate::session::prepared::{Prepared, shared_name};
+use crate::session::prepared::Prepared;
 use crate::session::servers::Servers;
 use crate::session::state::ServerState;
 use crate::types::NodeId;
@@ -47,16 +47,7 @@ impl StatementCopies {
         }
         self.last_shared = None;
         backend.shared_statements.put(copy.id(), ());
-        close_shared(backend, MAX_SHARED);
-    }
-}
-
-/// Schedules shared statements to be closed, until this many are left.
-pub(crate) fn close_shared(backend: &mut ServerConn, kept: usize) {
-    while backend.shared_statements.len() > kept
-        && let Some((id, ())) = backend.shared_statements.pop_lru()
-    {
-        backend.statements_to_close.push(shared_name(id).into());
+        backend.close_shared(MAX_SHARED);
     }
 }
 

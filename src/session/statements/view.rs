@@ -29,7 +29,7 @@ impl StatementCopies {
         }
         if servers.backend(ctx.pool, node).is_some_and(|it| !it.shared_statements.is_empty()) {
             servers.send_own(ctx, node, |backend, out| {
-                super::shared::close_shared(backend, 0);
+                backend.close_shared(0);
                 put_closes(backend, out);
             });
         }

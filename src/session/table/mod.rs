@@ -268,6 +268,7 @@ impl SessionTable {
 
     /// Handles timeouts and retries waiting sessions. Called once a second.
     pub fn tick(&mut self, wire: &mut dyn Transport, now: Instant) {
+        self.pool.renew_all_statements(&self.shared.segment, &self.shared.cluster);
         self.pool.tick(wire, now);
         self.shared.relations.expire(now);
         if self.pool.roles.take_change() {

@@ -1,0 +1,104 @@
+//! Prepared statements that shared connections keep for later sessions, and their renewal after catalog changes.
+//!
+//! PostgreSQL does not analyse a statement again when a table appears earlier in `search_path`, or a better overload of a
+//! function. A client that prepares the text after such a change must not get the older statement of a connection. So the
+//! connections drop their statements when the catalog epoch changes, and sessions prepare them again when they need them.
+//!
+//! The epoch is checked when a client prepares a statement or ends a transaction, and once a second. Executions check nothing.
+
+use std::collections::BTreeMap;
+
+use super::{Phase, Pool, ServerConn};
+use crate::cluster::view::ClusterView;
+use crate::shm::Segment;
+use crate::types::NodeId;
+
+/// The last catalog changes that a worker has noticed, by `Segment::catalog_place`.
+pub(super) type CatalogChanges = BTreeMap<usize, CatalogChange>;
+
+/// A catalog change for which the connections have dropped their statements.
+#[derive(Default)]
+pub(super) struct CatalogChange {
+    epoch: u64,
+    /// A commit number that covers the change.
+    commit: u64,
+    /// Standbys that may still prepare statements with the old catalog. Their connections drop them again after the replay.
+    lagging: Vec<NodeId>,
+}
+
+impl Pool {
+    /// Drops the kept statements of a database if its catalog has changed.
+    pub fn renew_statements(&mut self, segment: &Segment, cluster: &ClusterView, dbname: &str) {
+        self.renew_statements_at(segment, cluster, Segment::catalog_place(dbname));
+    }
+
+    /// Drops the kept statements of all databases whose catalog has changed. Called once a second.
+    pub fn renew_all_statements(&mut self, segment: &Segment, cluster: &ClusterView) {
+        let places: Vec<usize> = self.catalog_changes.keys().copied().collect();
+        for place in places {
+            self.renew_statements_at(segment, cluster, place);
+        }
+    }
+
+    fn renew_statements_at(&mut self, segment: &Segment, cluster: &ClusterView, place: usize) {
+        let change = self.catalog_changes.entry(place).or_default();
+        let epoch = segment.catalog_epoch(place);
+        let is_new = change.epoch != epoch;
+        if is_new {
+            let lagging = cluster.nodes.iter().filter(|node| !node.is_primary).map(|node| node.id).collect();
+            *change = CatalogChange { epoch, commit: segment.next_commit_number(), lagging };
+        }
+        let has_change =
+            |node: &mut NodeId| cluster.primary == Some(*node) || segment.replayed(*node).1 >= change.commit;
+        let caught_up: Vec<NodeId> = change.lagging.extract_if(.., has_change).collect();
+        if !is_new && caught_up.is_empty() {
+            return;
+        }
+        for connection in self.connections.iter_mut().flatten() {
+            if (is_new || caught_up.contains(&connection.node))
+                && Segment::catalog_place(connection.key.dbname()) == place
+            {
+                connection.drop_kept_statements();
+            }
+        }
+    }
+}
+
+impl ServerConn {
+    /// Schedules shared statements to be closed, until this many are left.
+    pub fn close_shared(&mut self, kept: usize) {
+        while self.shared_statements.len() > kept
+            && let Some((id, ())) = self.shared_statements.pop_lru()
+        {
+            self.statements_to_close.push(shared_name(id).into());
+        }
+    }
+
+    /// Makes a shared connection available to other sessions.
+    #[inline]
+    pub(super) fn set_idle(&mut self) {
+        self.phase = Phase::Idle;
+        if self.has_outdated_statements {
+            self.drop_kept_statements();
+        }
+    }
+
+    /// Schedules the statements to be closed. A session keeps its own ones until it releases the connection.
+    #[cold]
+    fn drop_kept_statements(&mut self) {
+        self.close_shared(0);
+        self.has_outdated_statements = matches!(self.phase, Phase::CheckedOut);
+        if !self.has_outdated_statements {
+            self.statements_to_close.extend(self.statements.take_unless(|_, _| false));
+        }
+    }
+}
+
+/// Returns the name under which servers have the statement with this content id.
+pub fn shared_name(id: u64) -> [u8; 27] {
+    let mut name = *b"pgbalancer_0000000000000000";
+    for (at, letter) in name.iter_mut().rev().take(16).enumerate() {
+        *letter = b'a' + (id >> (4 * at) & 15) as u8;
+    }
+    name
+}
