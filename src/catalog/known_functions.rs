@@ -5,7 +5,7 @@
 use crate::sql::StateChange;
 
 /// Libraries that leave no state, apart from the functions in `by_name`. Without the version in their file names.
-const STATELESS_LIBRARIES: &str = "_int amcheck autoinc bloom btree_gin btree_gist citext cube dblink dict_int dict_xsyn \
+pub(super) const STATELESS_LIBRARIES: &str = "_int amcheck autoinc bloom btree_gin btree_gist citext cube dblink dict_int dict_xsyn \
     earthdistance fuzzystrmatch h3 hll hstore insert_username ip4r isn lo ltree moddatetime orafce pageinspect pg_bigm \
     pg_buffercache pg_cron pg_freespacemap pg_prewarm pg_stat_statements pg_trgm pg_uuidv7 pg_visibility pg_walinspect \
     pgcrypto pgrowlocks pgstattuple pgxml postgis postgis_raster postgis_sfcgal postgis_topology postgres_fdw refint rum \
@@ -16,10 +16,10 @@ const WITH_PROCESS_STATE: &str = "setseed pg_backup_start pg_start_backup pg_rep
     dblink_connect dblink_connect_u isn_weak hll_set_defaults hll_set_max_sparse hll_set_output_version http_set_curlopt \
     set_user set_user_u set_session_auth pgv_set pgv_insert hypopg_create_index hypopg_hide_index";
 
-/// The same for orafce, where the names alone are too common.
+/// The same for orafce, where the names alone are too common. All state of `dbms_sql` begins with `open_cursor`.
 const ORAFCE_WITH_STATE: &str = "seed initialize set_nonbizday unset_nonbizday default_holidays use_easter unuse_easter \
     use_great_friday unuse_great_friday include_start noinclude_start set_nls_sort setsubst enable disable serveroutput \
-    put put_line pack_message receive_message register fopen";
+    put put_line new_line pack_message receive_message register fopen open_cursor";
 
 /// Functions that run SQL from their arguments.
 const WITH_DYNAMIC_SQL: &str = "query_to_xml query_to_xml_and_xmlschema ts_stat ts_rewrite crosstab crosstab2 crosstab3 \
@@ -43,7 +43,7 @@ pub const VALUE_GENERATORS: [&str; 11] = [
 /// Prefixes of the built-in functions that tell about the transaction or the server process.
 pub const SYSTEM_PREFIXES: [&str; 2] = ["pg_", "txid_"];
 
-fn is_in(list: &str, name: &str) -> bool {
+pub(super) fn is_in(list: &str, name: &str) -> bool {
     list.split(' ').any(|item| item == name)
 }
 
@@ -81,6 +81,7 @@ mod tests {
             ("st_generatepoints", "$libdir/postgis-3", false, None),
             ("isn_weak", "$libdir/isn", true, Some(StateChange::Process)),
             ("seed", "orafce", true, Some(StateChange::Process)),
+            ("open_cursor", "$libdir/orafce", false, Some(StateChange::Process)),
             ("seed", "own.so", true, None),
             ("seed", "own.so", false, Some(StateChange::Unknown)),
         ] {

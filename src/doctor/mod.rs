@@ -3,6 +3,7 @@
 //!
 //! `server` logs in and collects facts; `logins` and `replication` judge them without I/O on the network.
 
+mod extensions;
 mod files;
 mod hardening;
 mod instance;
@@ -60,8 +61,11 @@ impl Problem {
 }
 
 /// Result of all checks.
+#[derive(Default)]
 pub(crate) struct Diagnosis {
     pub(crate) problems: Vec<Problem>,
+    /// Findings that need not be problems. They do not affect the exit code.
+    pub(crate) notes: Vec<String>,
     /// Number of servers that answered.
     pub(crate) servers: usize,
     /// Number of successful logins.
@@ -69,12 +73,18 @@ pub(crate) struct Diagnosis {
 }
 
 impl Diagnosis {
-    /// Returns all problems as text, or a line that there are none.
+    /// Returns all problems as text, or a line that there are none, and then the notes.
     pub(crate) fn describe(&self) -> String {
-        match self.problems.len() {
+        let problems = match self.problems.len() {
             0 => format!("no problems found: {} servers answered, {} logins\n", self.servers, self.logins),
             _ => self.problems.iter().map(Problem::describe).collect(),
-        }
+        };
+        problems + &self.describe_notes()
+    }
+
+    /// Returns one line for each note.
+    pub(crate) fn describe_notes(&self) -> String {
+        self.notes.iter().flat_map(|note| ["note: ", note, "\n"]).collect()
     }
 }
 
@@ -86,21 +96,23 @@ pub(crate) fn diagnose(launch: &Launch, live: LiveReports, checks_hardening: boo
         Ok(_) => {
             let text = format!("configuration file {path} does not exist");
             let problem = Problem::new(text, "name it with -f FILE (bctl doctor --file FILE)");
-            return Diagnosis { problems: vec![problem], servers: 0, logins: 0 };
+            return Diagnosis { problems: vec![problem], ..Diagnosis::default() };
         }
         Err(rejected) => {
             let fix = format!("correct the line in {path}");
             let problems = rejected.errors.iter().map(|error| Problem::new(error.to_string(), fix.clone()));
-            return Diagnosis { problems: problems.collect(), servers: 0, logins: 0 };
+            return Diagnosis { problems: problems.collect(), ..Diagnosis::default() };
         }
     };
-    let mut problems = files::problems(launch, &loaded, live.is_unattended);
+    let is_unattended = live.is_unattended;
+    let mut problems = files::problems(launch, &loaded, is_unattended);
     let config = &loaded.config;
     problems.extend(settings::problems(launch, config));
     // Before the servers are queried, so that the record is not newer than their answers.
     let (instance, found) = Instance::read(launch, config, live);
     problems.extend(found);
-    let facts = examine_cluster(config, &Accounts::read(launch, config));
+    let accounts = Accounts::read(launch, config);
+    let facts = examine_cluster(config, &accounts);
     problems.extend(server::problems(launch, config, &facts));
     problems.extend(logins::problems(launch, config, &facts));
     problems.extend(replication::problems(launch, config, &facts, &instance));
@@ -110,6 +122,8 @@ pub(crate) fn diagnose(launch: &Launch, live: LiveReports, checks_hardening: boo
     }
     Diagnosis {
         problems: merge(problems),
+        // A periodic check must not log in to every database.
+        notes: if is_unattended { Vec::new() } else { extensions::notes(config, &accounts, &facts) },
         servers: facts.iter().filter(|facts| facts.failure.is_none()).count(),
         logins: facts.iter().map(|facts| facts.successful_logins()).sum(),
     }

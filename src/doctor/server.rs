@@ -70,6 +70,8 @@ pub(super) struct ServerFacts {
     pub(super) failure: Option<String>,
     pub(super) successful_accounts: Vec<String>,
     pub(super) failed_logins: Vec<(Account, LoginFailure)>,
+    /// Databases that accept connections, without templates.
+    pub(super) databases: Vec<String>,
     /// Role and replication state.
     pub(super) answer: Option<Answer>,
     /// Roles that the configuration names; empty if they are unknown.
@@ -121,7 +123,8 @@ pub(super) fn examine(config: &Config, backend: &Backend, accounts: &Accounts) -
                     let names: Vec<&str> =
                         accounts.of_node(backend.id).map(|account| account.user.as_str()).collect();
                     facts.read(&mut client, &names);
-                    databases.extend(other_databases(&mut client));
+                    facts.databases = other_databases(&mut client);
+                    databases.extend_from_slice(&facts.databases);
                 }
                 if account.source == "auth_user" {
                     let answer = query_secret(&mut client, &config.auth_query, &account.user);

@@ -49,6 +49,24 @@ fn expect((code, problems): (i32, Vec<(String, String)>), text: &str, solution: 
 }
 
 #[test]
+fn unknown_extensions_and_closed_databases_are_named() {
+    let cluster = crate::harness::shared();
+    let [open, closed] = ["doctor_open", "doctor_closed"].map(|topic| cluster.database(topic));
+    for extension in ["tsm_system_rows", "hstore", "intarray", "intagg"] {
+        cluster.prepare(&open, &format!("CREATE EXTENSION {extension}"));
+    }
+    cluster.prepare(&closed, &format!("REVOKE CONNECT ON DATABASE {closed} FROM PUBLIC"));
+    let conf = Conf::drop_in(cluster).set("sr_check_user", "alice").set("health_check_user", "alice");
+    let balancer = Balancer::prepare(Program::under_test(), conf);
+    let output = Command::new(own_tool("bctl")).args(["doctor", "--file"]).arg(balancer.conf_path()).output();
+    let text = String::from_utf8(output.unwrap().stdout).unwrap();
+    for (database, expected) in [(open, "extension \"tsm_system_rows\""), (closed, "are unknown")] {
+        let notes: Vec<&str> = text.lines().filter(|line| line.contains(&database)).collect();
+        assert!(matches!(notes[..], [note] if note.contains(expected)), "{text}");
+    }
+}
+
+#[test]
 fn old_or_failing_auth_query_is_found() {
     let cluster = crate::harness::shared();
     let conf = || Conf::drop_in(cluster).with_data_directories(cluster).set("auth_user", "'postgres'");

@@ -108,8 +108,12 @@ pub(super) fn run(
                 .iter()
                 .map(|one| json!({ "nodes": one.nodes, "problem": one.text, "solution": one.fix }))
                 .collect();
-            let result =
-                json!({ "problems": listed, "servers": diagnosis.servers, "logins": diagnosis.logins });
+            let result = json!({
+                "problems": listed,
+                "notes": diagnosis.notes,
+                "servers": diagnosis.servers,
+                "logins": diagnosis.logins,
+            });
             out.print_json(&result.to_string());
         }
         Format::Table if !problems.is_empty() => {
@@ -121,9 +125,14 @@ pub(super) fn run(
                 problems.iter().map(row).collect(),
                 &[],
             ));
+            print_lines(&diagnosis.describe_notes());
         }
         _ if out.quiet && problems.is_empty() => {}
-        _ => diagnosis.describe().lines().for_each(|line| print(&format!("{}\n", escape_control(line)))),
+        _ => print_lines(&diagnosis.describe()),
     }
     Ok(problems.is_empty())
+}
+
+fn print_lines(text: &str) {
+    text.lines().for_each(|line| print(&format!("{}\n", escape_control(line))));
 }
