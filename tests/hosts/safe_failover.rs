@@ -193,8 +193,9 @@ fn loss_beyond_the_limit_waits_for_the_old_primary() {
     wait::hold(Duration::from_secs(4));
     trial.site.cluster.nodes[0].kill();
     trial.assert_refusal("the loss exceeds");
-    trial.site.heal();
+    // The sockets of the killed server may still deliver the missing WAL, which would allow a promotion.
     trial.site.cluster.nodes[0].start();
+    trial.site.heal();
     wait::until_true("the standbys", || {
         trial.ask(0, "SELECT count(*) FROM pg_stat_replication").unwrap() == "2"
     });
