@@ -122,7 +122,7 @@ fn changed_pool_passwd_takes_effect_after_reload() {
 /// Without enable_pool_hba the backends authenticate, so their `trust` also applies to clients.
 #[test]
 fn without_pool_hba_a_trusted_user_needs_no_password() {
-    let balancer = Balancer::start(Conf::of(shared()));
+    let balancer = Balancer::start(Conf::of(shared()).without_pool_hba());
     for user in ["alice", "bob", "postgres"] {
         let ran = log_in(&balancer.target("postgres").with_user(user), "").succeeded();
         assert_eq!(ran.out, format!("{user}|{user}\n"));
@@ -131,7 +131,7 @@ fn without_pool_hba_a_trusted_user_needs_no_password() {
 
 #[test]
 fn without_pool_hba_pool_passwd_serves_backend_logins() {
-    let conf = Conf::of(shared()).set("pool_passwd", "'pool_passwd'");
+    let conf = Conf::of(shared()).without_pool_hba().set("pool_passwd", "'pool_passwd'");
     let balancer = Balancer::start_with(conf, &[("pool_passwd", &pool_passwd())]);
     for user in ["md5_user", "scram_user", "password_user"] {
         let target = balancer.target("postgres").with_user(user);
@@ -143,7 +143,10 @@ fn without_pool_hba_pool_passwd_serves_backend_logins() {
 
 #[test]
 fn unusable_pool_passwd_entry_fails_login_not_worker() {
-    let conf = Conf::of(shared()).set("pool_passwd", "'pool_passwd'").set("num_init_children", "1");
+    let conf = Conf::of(shared())
+        .without_pool_hba()
+        .set("pool_passwd", "'pool_passwd'")
+        .set("num_init_children", "1");
     let passwd = format!("scram_user:{}\n", md5_of("scram_user"));
     let balancer = Balancer::start_with(conf, &[("pool_passwd", &passwd)]);
     assert!(!log_in(&balancer.target("postgres").with_user("scram_user"), "scram_user_secret").ok);
@@ -248,7 +251,10 @@ fn scram_verifier_alone_suffices_for_backend_login() {
 
 #[test]
 fn verifier_without_pool_hba_is_reported_as_unusable() {
-    let conf = Conf::of(shared()).set("pool_passwd", "'pool_passwd'").set("num_init_children", "1");
+    let conf = Conf::of(shared())
+        .without_pool_hba()
+        .set("pool_passwd", "'pool_passwd'")
+        .set("num_init_children", "1");
     let passwd = format!("scram_user:{}\n", verifier("scram_user"));
     let balancer = Balancer::start_with(conf, &[("pool_passwd", &passwd)]);
     let ran = log_in(&balancer.target("postgres").with_user("scram_user"), "scram_user_secret");

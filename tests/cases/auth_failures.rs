@@ -130,7 +130,8 @@ fn unknown_user_gets_same_replies_as_wrong_password() {
         ("password", "RE", &all, &["one_text", "one_form", "one_hash"]),
     ] {
         let rules = format!("host all postgres all trust\nhost all all all {method}\n");
-        let balancer = start(Conf::of(shared()).set("num_init_children", "2"), &rules, passwd);
+        let balancer =
+            start(Conf::of(shared()).without_auth_query().set("num_init_children", "2"), &rules, passwd);
         let unknown = failed_login(&balancer.target("postgres").with_user("nobody_x"));
         assert_eq!(unknown.iter().map(|(kind, _)| kind).collect::<String>(), steps);
         let last = unknown.last().unwrap();

@@ -62,7 +62,10 @@ fn clear_password_is_checked_by_pool_passwd_or_backend() {
 #[test]
 fn unknown_user_may_be_asked_for_clear_text_password() {
     let start = |allowed: &str| {
-        let conf = Conf::of(shared()).set("pool_passwd", "'pool_passwd'").set("num_init_children", "1");
+        let conf = Conf::of(shared())
+            .without_pool_hba()
+            .set("pool_passwd", "'pool_passwd'")
+            .set("num_init_children", "1");
         let conf = conf.set("allow_clear_text_frontend_auth", allowed);
         Balancer::start_with(conf, &[("pool_passwd", "")])
     };

@@ -48,7 +48,8 @@ fn other_names_need_the_wildcard() {
 
 #[test]
 fn fixed_user_needs_the_password_of_the_client() {
-    let conf = with_names(Conf::of(shared()), "postgres").set("pool_passwd", "pool_passwd");
+    let conf =
+        with_names(Conf::of(shared()).without_auth_query(), "postgres").set("pool_passwd", "pool_passwd");
     let conf = conf.set("database_user0", "scram_user").set("database_password0", "scram_user_secret");
     let conf = conf.set("database_user1", "md5_user").set("auth_failure_delay", "0");
     for method in ["", "password", "scram-sha-256"] {

@@ -181,7 +181,7 @@ fn node_added_by_reload_gets_a_health_check_process() {
 #[test]
 fn backend_down_request_file_detaches_a_node() {
     let conf = conf(shared()).set("health_check_test", "on").set("health_check_max_retries", "1");
-    let balancer = Balancer::start(conf);
+    let balancer = Balancer::start(conf.set("auto_failback", "off"));
     wait_counted(&balancer, "success_count", 1, 2);
     let request = balancer.dir.path().join("backend_down_request");
     process::write(&request, "2\tup\n1\tdown\n");

@@ -90,7 +90,7 @@ fn only_listed_users_may_use_the_console() {
 
 #[test]
 fn password_is_checked_without_pool_hba() {
-    let conf = Conf::of(shared()).set("pgbouncer_admin_users", "'boss'");
+    let conf = Conf::of(shared()).without_pool_hba().set("pgbouncer_admin_users", "'boss'");
     let balancer = Balancer::start_with(conf, &[("pool_passwd", "boss:TEXTbosspw\n")]);
     let target = balancer.target("pgbouncer").with_user("boss");
     let log_in = |password: &str| {

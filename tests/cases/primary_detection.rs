@@ -27,7 +27,7 @@ fn always_primary_flag_overrides_the_detected_role() {
 
 #[test]
 fn standby_is_identified_by_its_application_name() {
-    let conf = Conf::of(shared()).set("backend_application_name2", "'node2'");
+    let conf = Conf::of(shared()).unset("backend_application_name1");
     let balancer = Balancer::start(conf);
     let names = ["replication_state", "replication_sync_state"];
     wait::until_equal([["", "", "streaming"], ["", "", "async"]].map(|row| row.map(str::to_owned)), || {

@@ -459,7 +459,7 @@ fn workers_killed_while_storing_leave_no_invalid_results() {
 fn standby_results_are_cached_again_after_each_write() {
     let database = shared().database("cache_after_write");
     shared().prepare(&database, "CREATE TABLE t (n int)");
-    let conf = cached(Conf::of(shared())).weights([0, 1, 0]).set("sr_check_user", "''");
+    let conf = cached(Conf::of(shared()).without_auth_query()).weights([0, 1, 0]).set("sr_check_user", "''");
     let balancer = Balancer::start_unready(conf.set("backend_flag0", "'ALWAYS_PRIMARY'"));
     let mut client = Client::connect(&balancer.target(&database));
     for _ in 0..3 {

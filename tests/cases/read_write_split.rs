@@ -492,6 +492,8 @@ mod hosts {
     fn standby_without_name_is_read_if_it_lacks_nothing() {
         let cluster = Cluster::private_with_standbys(None, 1);
         let conf = Conf::of(&cluster)
+            .unset("backend_application_name0")
+            .unset("backend_application_name1")
             .with_fixed_read_node()
             .set("backend_weight0", "0")
             .set("delay_threshold_by_time", "1000");

@@ -10,11 +10,18 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use pgbalancer::pgclient::auth_query::DIRECT_QUERY;
 
 use super::client::Client;
 use super::cluster::{Cluster, ConnectTarget, Node};
 use super::network::Host;
 use super::{ports, process, shared, tier, wait};
+
+/// pool_hba.conf of `Conf::of`, unless a test has its own. Roles with a password need it, as on the servers.
+const POOL_HBA: &str = "local all all trust
+host all md5_user,scram_user,password_user all md5
+host all,replication all all trust
+";
 
 /// Lines of a configuration file. Setting a name again replaces its value.
 #[derive(Clone, Default)]
@@ -30,20 +37,20 @@ impl Conf {
             return Conf::drop_in(cluster);
         }
         Conf::drop_in(cluster)
+            .with_application_names(cluster)
             .set("profile", "recommended")
+            .unset("health_check_period")
+            // As `pgbalancer init` writes it for a superuser.
+            .set("auth_query", &format!("'{DIRECT_QUERY}'"))
             .set("num_init_children", "2")
             .set("sessions_per_child", "100")
             .set("default_pool_size", "5")
-            // These need files, ports and credentials, which only their own tests provide.
-            .set("enable_pool_hba", "off")
-            .set("auth_query", "''")
+            // The API needs credentials, which only its own tests provide.
             .set("rest_api_enabled", "off")
             .set("rest_api_trust_local", "on")
-            // A test decides when nodes leave and return, also on a busy machine.
-            .set("delay_threshold_by_time", "0")
+            // The servers share the processors with all other tests.
             .set("health_check_timeout", "20")
             .set("connect_timeout", "10000")
-            .set("auto_failback", "off")
     }
 
     /// Creates a configuration with the defaults of pgpool-II: one session per worker, with connections of its own.
@@ -87,6 +94,32 @@ impl Conf {
         self
     }
 
+    /// Gives a parameter the default of the profile.
+    pub(crate) fn unset(mut self, name: &str) -> Conf {
+        self.values.remove(name);
+        self
+    }
+
+    /// Leaves the authentication of clients to the servers.
+    pub(crate) fn without_pool_hba(self) -> Conf {
+        self.set("enable_pool_hba", "off").without_auth_query()
+    }
+
+    /// Takes passwords from pool_passwd only.
+    pub(crate) fn without_auth_query(self) -> Conf {
+        self.set("auth_query", "''")
+    }
+
+    /// Leaves it to sessions and operators to notice a failed node.
+    pub(crate) fn without_health_checks(self) -> Conf {
+        self.set("health_check_period", "0")
+    }
+
+    fn with_application_names(self, cluster: &Cluster) -> Conf {
+        let ids = cluster.nodes.iter().map(|node| node.id);
+        ids.fold(self, |conf, id| conf.set(&format!("backend_application_name{id}"), &format!("'node{id}'")))
+    }
+
     /// Removes all parameters of a node.
     pub(crate) fn without_node(mut self, id: usize) -> Conf {
         let id = id.to_string();
@@ -96,9 +129,8 @@ impl Conf {
 
     /// Sets the application name and the data directory of each node, for `auto_failback` and scripts.
     pub(crate) fn with_data_directories(self, cluster: &Cluster) -> Conf {
-        cluster.nodes.iter().fold(self, |conf, node| {
-            conf.set(&format!("backend_application_name{}", node.id), &format!("'node{}'", node.id))
-                .set(&format!("backend_data_directory{}", node.id), &format!("'{}'", node.data().display()))
+        cluster.nodes.iter().fold(self.with_application_names(cluster), |conf, node| {
+            conf.set(&format!("backend_data_directory{}", node.id), &format!("'{}'", node.data().display()))
         })
     }
 
@@ -259,6 +291,9 @@ impl Balancer {
             tier::require_interop();
         }
         let dir = process::server_dir("balancer");
+        if conf.values.contains_key("profile") {
+            process::write(&dir.path().join("pool_hba.conf"), POOL_HBA);
+        }
         for (name, text) in files {
             process::write(&dir.path().join(name), text);
         }

@@ -187,6 +187,7 @@ fn streaming_standby_is_reattached_by_auto_failback() {
     let cluster = Cluster::private();
     let scripts = Scripts::new();
     let conf = conf(&cluster)
+        .set("auto_failback", "off")
         .set("failover_command", &scripts.command("failover", ALL_PLACEHOLDERS, "exit 7"))
         .set("failback_command", &scripts.command("failback", ALL_PLACEHOLDERS, ""))
         .set("auto_failback_interval", "1");
@@ -341,7 +342,7 @@ fn late_primary_is_used_after_the_search_has_ended() {
 #[test]
 fn status_file_keeps_nodes_detached_after_restart() {
     let cluster = Cluster::private();
-    let mut balancer = start(conf(&cluster));
+    let mut balancer = start(conf(&cluster).set("auto_failback", "off"));
     let path = balancer.dir.path().join("pgpool_status");
     let name = path.display().to_string();
     balancer.wait_log(&format!("Backend status file {name} does not exist"));

@@ -45,7 +45,7 @@ fn standby_without_the_primary_gets_no_reads() {
         balancer.wait_log("WARNING:  node 2 does not follow the primary, node 1: it gets no reads");
         balancer.wait_log("DETAIL:  Node 2 does not stream from any server.");
         wait::until_equal("not following".to_owned(), || column(&balancer, "replication_state")[2].clone());
-        assert_eq!(column(&balancer, "replication_delay")[1..], ["0", ""]);
+        assert_eq!(column(&balancer, "replication_delay")[1..], ["0.000000 second", ""]);
 
         repoint(&cluster, 2, &cluster.nodes[1]);
         balancer.wait_log("node 2 follows the primary, node 1, again");
@@ -173,7 +173,11 @@ fn dead_standby_is_detached_without_a_health_check() {
     let cluster = Cluster::private();
     let (scripts, script) = promote_script(&cluster, "echo \"$@\" >>\"$(dirname \"$0\")/runs\"");
     let command = format!("'{} %d %P'", script.display());
-    let conf = Conf::of(&cluster).with_fixed_read_node().weights([1, 0, 0]).set("failover_command", &command);
+    let conf = Conf::of(&cluster)
+        .without_health_checks()
+        .with_fixed_read_node()
+        .weights([1, 0, 0])
+        .set("failover_command", &command);
     let balancer = Balancer::start(conf);
     cluster.nodes[2].kill();
     let runs = || std::fs::read_to_string(scripts.path().join("runs")).unwrap_or_default();

@@ -48,6 +48,8 @@ fn node_is_detached_by_majority_and_leader_runs_scripts() {
     let scripts = process::server_dir("scripts");
     let notes = scripts.path().join("notes");
     let conf = Conf::of(&cluster)
+        // The node only pretends to fail, so it would return.
+        .set("auto_failback", "off")
         .set("health_check_period", "1")
         .set("health_check_user", "'postgres'")
         .set("health_check_test", "on")

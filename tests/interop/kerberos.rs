@@ -241,7 +241,8 @@ fn own_ticket_and_certificate_admit_no_unchecked_client() {
     let conf = conf(&kdc, &cluster)
         .set("backend_sslcert", &quoted(&pair.cert))
         .set("backend_sslkey", &quoted(&pair.key))
-        .set("sr_check_user", "bob");
+        .set("sr_check_user", "bob")
+        .without_auth_query();
     for uses_rules in ["on", "off"] {
         let balancer =
             start(&kdc, conf.clone().set("enable_pool_hba", uses_rules), "host all all all password\n");

@@ -61,6 +61,7 @@ impl AuthFixture {
 
     pub(super) fn start(&self, program: Program, cache: &str) -> Balancer {
         let conf = Conf::of(&self.cluster)
+            .without_auth_query()
             .set("num_init_children", "8")
             .set("max_pool", "2")
             .set("connection_cache", cache)
