@@ -19,6 +19,7 @@ import api
 import applications
 import balance
 import builds
+import catalog
 import failover
 import instructions
 import peers
@@ -34,7 +35,7 @@ from targets import ABOUT, ABOUT_POOLING, ROUTING, Targets
 BULK_TARGETS = ["direct", "relay", "pgbouncer", "pgpool", "drop-in", "sample-epoll", "sample-uring"]
 IDLE = [(name, count) for name in (*pooling.POOLERS, "sample-epoll-4", "sample-uring-4") for count in (1000, 10000)]
 PARTS = ["peers", *applications.PARTS, "queries", *pooling.PLANS, "bulk", "memory", "instructions", "builds", "routing",
-         "failover", "api", "balance", "workers"]
+         "failover", "api", "balance", "workers", "catalog"]
 
 
 def arguments():
@@ -56,6 +57,7 @@ def arguments():
     parser.add_argument("--seconds", type=int, default=5, help="duration of a measurement")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--megabytes", type=int, default=1000, help="size of a bulk transfer")
+    parser.add_argument("--tenants", type=int, default=1000, help="number of tenant schemas in the part catalog")
     parser.add_argument("--quick", action="store_true", help="8 and 32 clients, -S only, 3 seconds, 200 MB")
     parser.add_argument("--results", type=pathlib.Path, help="JSON file to which the results are added")
     found = parser.parse_args()
@@ -221,6 +223,11 @@ def more_workers(options, servers, targets, _names, results):
     print(report.workers_table(results["workers"]), flush=True)
 
 
+def catalog_costs(options, _servers, targets, _names, results):
+    results["catalog"] = catalog.measure(options, targets)
+    print(catalog.table(results["catalog"], options.tenants), flush=True)
+
+
 def main():
     options = arguments()
     os.environ["PATH"] += ":/usr/sbin"
@@ -234,7 +241,7 @@ def main():
         targets.build_floor()
         parts = {"queries": queries, "bulk": bulks, "memory": memories, "routing": routing, "failover": failovers,
                  "instructions": instruction_counts, "builds": two_builds, "api": apis, "balance": balances,
-                 "workers": more_workers, "peers": other_poolers}
+                 "workers": more_workers, "peers": other_poolers, "catalog": catalog_costs}
         parts |= {part: functools.partial(pooling_part, part) for part in pooling.PLANS}
         parts |= {part: functools.partial(applications_part, part) for part in applications.PARTS}
         for part in options.parts.split(","):

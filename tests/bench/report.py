@@ -2,6 +2,7 @@
 import statistics
 
 import api
+import catalog
 import workers
 from failover import EVENTS
 
@@ -185,6 +186,8 @@ def reached(results):
         rows.append(("a second worker with limited workers, queries a second to one", "≥ 1.0", f"{value:.2f}", value >= 1))
     if "api" in results:
         rows += api_reached(results["api"])
+    if "catalog" in results:
+        rows += catalog.reached(results["catalog"])
     if not rows:
         return ""
     lines = ["\n## Targets\n", "| what | target | measured | reached |", "|---|---|---|---|"]

@@ -15,8 +15,8 @@ CREATE TABLE :tenant.items (
 CREATE TABLE :tenant.audit_log (id bigserial, action name, at timestamptz DEFAULT now());
 CREATE VIEW :tenant.open_orders AS SELECT id, customer FROM :tenant.orders WHERE state = 'open';
 
-CREATE FUNCTION :tenant.audit() RETURNS trigger LANGUAGE plpgsql AS
-    $$BEGIN INSERT INTO :tenant.audit_log (action) VALUES (TG_OP); RETURN NULL; END$$;
+CREATE FUNCTION :tenant.audit() RETURNS trigger LANGUAGE plpgsql SET search_path = :tenant AS
+    $$BEGIN INSERT INTO audit_log (action) VALUES (TG_OP); RETURN NULL; END$$;
 CREATE TRIGGER audit AFTER INSERT OR UPDATE OR DELETE ON :tenant.orders FOR EACH ROW EXECUTE FUNCTION :tenant.audit();
 CREATE TRIGGER updated_at BEFORE INSERT OR UPDATE ON :tenant.customers FOR EACH ROW EXECUTE FUNCTION set_updated_at();
 
