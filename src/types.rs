@@ -30,12 +30,6 @@ impl RoutingScope {
         static NEXT: AtomicU64 = AtomicU64::new(1);
         RoutingScope(NEXT.fetch_add(1, Ordering::Relaxed))
     }
-
-    /// Returns the scope as a small number.
-    #[inline]
-    pub fn number(self) -> u64 {
-        self.0
-    }
 }
 
 /// Place of a session in the table of its process.

@@ -50,7 +50,7 @@ pub use processes::{
     pool_totals, pools, process_workers, worker_pids, workers,
 };
 pub use replication::{LagCause, REPLICATION_SQL, ReplicationReport, ServerReplication, replication};
-pub use route::{RouteReport, RouteRequest, ServerAnswers, StateBefore, route};
+pub use route::{RouteReport, RouteRequest, ServerAnswers, route};
 pub use sessions::{
     SessionId, SessionReport, find_session, pinned_sessions, sessions, sessions_in, state_text,
 };

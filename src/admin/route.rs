@@ -1,16 +1,13 @@
-//! Explains where a statement of a new session would go, with the rules and the catalog cache of the workers.
-
-use std::time::Instant;
+//! Explains where a statement of a new session would go, with the rules of the workers.
 
 use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::Context;
 use super::adaptive::NodeScore;
-use crate::catalog::relcache::{LongAnswer, RelCache};
 use crate::cluster::probe::parse_last_record_end;
 use crate::route::{
-    self, ClusterView, Question, ReadAfterWrite, RouteConfig, SessionView, SharedWrites, Target,
+    self, ClusterView, Effects, Question, ReadAfterWrite, RouteConfig, SessionView, SharedWrites, Target,
     choose_balance_node, node_for_read,
 };
 use crate::shm::Segment;
@@ -52,78 +49,38 @@ pub struct RouteReport {
     pub assumed: Vec<String>,
 }
 
-/// Answers of servers to the questions of [`route`] about one statement.
+/// WAL positions that servers have told for [`route`] about one statement.
+#[derive(Default)]
 pub struct ServerAnswers {
-    relations: RelCache,
-    /// WAL positions were queried, and are not queried again.
+    /// They are not queried again.
     has_positions: bool,
 }
 
-/// State of the catalog or the commits before a question was sent.
-#[derive(Debug, Clone, Copy)]
-pub struct StateBefore(u64);
-
 impl ServerAnswers {
-    /// Creates a set of answers that contains those which the workers share.
-    pub fn new(context: &Context<'_>) -> ServerAnswers {
-        ServerAnswers {
-            relations: RelCache::configured(context.config, *context.segment),
-            has_positions: false,
-        }
-    }
-
-    /// Returns the query for a question, and the state to pass to [`ServerAnswers::add`].
-    pub fn query(&self, segment: &Segment, database: &str, question: &Question) -> (String, StateBefore) {
-        let state = match question {
-            Question::InsertLsn => segment.commits(),
-            _ => self.relations.epoch(database),
-        };
-        (self.relations.question_sql(question), StateBefore(state))
-    }
-
-    /// Adds an answer that a parser process has read.
-    pub fn add_long(
-        &mut self,
-        database: &str,
-        question: &Question,
-        answer: Option<LongAnswer>,
-        before: StateBefore,
-    ) {
-        self.relations.put_long(database, question, answer, before.0, Instant::now());
-    }
-
-    /// Adds the answer to a question. An empty answer stands for a failed query; it selects the primary.
-    pub fn add(
-        &mut self,
-        segment: &Segment,
-        database: &str,
-        question: &Question,
-        answer: &str,
-        before: StateBefore,
-    ) {
+    /// Adds the answer to a question. `commits`: the last commit number before it was sent. An empty answer stands for a
+    /// failed query; it selects the primary.
+    pub fn add(&mut self, segment: &Segment, question: &Question, answer: &str, commits: u64) {
         match (question, parse_last_record_end(answer)) {
-            (Question::InsertLsn, Some(lsn)) => segment.record_primary_position(before.0, lsn),
-            (Question::ReplayLsn(node, _), Some(lsn)) => {
-                segment.note_replayed(*node, lsn);
-                self.has_positions = true;
-            }
-            (Question::InsertLsn | Question::ReplayLsn(..), None) => self.has_positions = true,
-            _ => drop(self.relations.put(database, question, answer.as_bytes(), before.0, Instant::now())),
+            (Question::InsertLsn, Some(lsn)) => return segment.record_primary_position(commits, lsn),
+            (Question::ReplayLsn(node, _), Some(lsn)) => segment.note_replayed(*node, lsn),
+            _ => {}
         }
+        self.has_positions = true;
     }
 }
 
 /// Routes the statement for a new session; `draw` in 0..1 chooses the load balance node.
 ///
 /// # Errors
-/// A server must answer these questions first. Add the answers, and call the function again.
+/// A server must answer this question first. Add the answer, and call the function again.
 pub fn route(
     context: &Context<'_>,
     request: &RouteRequest,
     query: &ParsedQuery,
+    effects: &Effects,
     draw: f64,
-    answers: &mut ServerAnswers,
-) -> Result<RouteReport, Vec<Question>> {
+    answers: &ServerAnswers,
+) -> Result<RouteReport, Question> {
     let config = RouteConfig::from(&context.config.for_database(&request.database));
     let dbname = context.config.real_database(&request.database);
     let cluster = ClusterView::snapshot(context.segment, context.config);
@@ -152,8 +109,8 @@ pub fn route(
         node_of_process: &|pid| context.segment.node_of_process(pid),
         ..SessionView::idle()
     };
-    let catalog = answers.relations.catalog(&dbname, Instant::now());
-    let explained = route::explain(query, text, &session, &cluster, &config, &catalog)?;
+
+    let explained = route::explain(query, text, &session, &cluster, &config, effects)?;
     let node = match &explained.route.target {
         Target::LoadBalanceNode => {
             let node = balance.map(|node| node_for_read(&cluster, &config, node).0);
@@ -192,14 +149,14 @@ fn up_to_date_node(
     standby: NodeId,
     commit: u64,
     has_positions: bool,
-) -> Result<Option<NodeId>, Vec<Question>> {
+) -> Result<Option<NodeId>, Question> {
     let (replayed, has) = segment.replayed(standby);
     let (known, lsn) = segment.known_position();
     match () {
         () if commit <= has || (commit <= known && replayed >= lsn) => Ok(Some(standby)),
         () if has_positions => Ok(cluster.default_node()),
-        () if commit > known => Err(vec![Question::InsertLsn]),
-        () => Err(vec![Question::ReplayLsn(standby, lsn)]),
+        () if commit > known => Err(Question::InsertLsn),
+        () => Err(Question::ReplayLsn(standby, lsn)),
     }
 }
 
@@ -207,35 +164,36 @@ fn up_to_date_node(
 mod tests {
     use super::super::tests::{config, context, segment};
     use super::*;
+    use crate::catalog::sketch::Sketch;
 
-    /// Routes a statement; the catalog answers each question with `answer`.
-    fn of(conf: &str, sql: &str, user: &str, draw: f64, answer: &str) -> RouteReport {
+    fn of(conf: &str, sql: &str, user: &str, draw: f64) -> RouteReport {
         let (segment, config) = (segment(1), config(conf));
         let context = context(&segment, &config);
         let request = RouteRequest { sql: sql.to_owned(), user: user.to_owned(), ..RouteRequest::default() };
-        let mut answers = ServerAnswers::new(&context);
-        for _ in 0..5 {
-            let questions = match route(&context, &request, &crate::sql::parse_query(sql), draw, &mut answers)
-            {
-                Ok(report) => return report,
-                Err(questions) => questions,
-            };
-            for question in questions {
-                let (query, before) = answers.query(&segment, "", &question);
-                assert!(query.starts_with("SELECT") || query.starts_with("WITH"), "{query}");
-                answers.add(&segment, "", &question, answer, before);
-            }
-        }
-        panic!("{sql} was not routed");
+        let catalog = Sketch::default()
+            .tables("t")
+            .unlogged_tables("u")
+            .functions("f", 'v', "")
+            .functions("g", 's', "");
+        let query = crate::sql::parse_query(sql);
+        route(
+            &context,
+            &request,
+            &query,
+            &catalog.effects(&query, &Default::default()),
+            draw,
+            &ServerAnswers::default(),
+        )
+        .unwrap()
     }
 
     #[test]
     fn reads_are_balanced_and_writes_go_to_primary() {
-        assert_eq!(of("", "SELECT * FROM t", "", 0.1, "|").node, Some(0));
-        let read = of("", "SELECT * FROM t", "", 0.9, "|");
+        assert_eq!(of("", "SELECT * FROM t", "", 0.1).node, Some(0));
+        let read = of("", "SELECT * FROM t", "", 0.9);
         assert_eq!((read.node, read.candidates.len()), (Some(1), 2));
         for write in ["INSERT INTO t VALUES (1)", "SELECT f()", "SELECT 1 FOR UPDATE", "nonsense"] {
-            let write = of("", write, "", 0.9, "2");
+            let write = of("", write, "", 0.9);
             assert_eq!(write.node, Some(0), "{write:?}");
             assert!(!write.rule.is_empty() && !write.reason.is_empty(), "{write:?}");
         }
@@ -243,15 +201,14 @@ mod tests {
 
     #[test]
     fn catalog_decides_about_functions_and_tables() {
-        assert_eq!(of("", "SELECT f()", "", 0.9, "0").node, Some(1));
-        assert_eq!(of("", "SELECT * FROM t", "", 0.9, "u|").node, Some(0));
-        assert_eq!(of("", "SELECT * FROM t", "", 0.9, "").node, Some(0), "the query failed");
+        assert_eq!(of("", "SELECT g()", "", 0.9).node, Some(1));
+        assert_eq!(of("", "SELECT * FROM u", "", 0.9).node, Some(0));
     }
 
     #[test]
     fn user_redirect_preference_applies() {
         let conf = "user_redirect_preference_list = 'ann:primary'";
-        assert_eq!(of(conf, "SELECT 1", "ann", 0.9, "").node, Some(0));
-        assert_eq!(of(conf, "SELECT 1", "bob", 0.9, "").node, Some(1));
+        assert_eq!(of(conf, "SELECT 1", "ann", 0.9).node, Some(0));
+        assert_eq!(of(conf, "SELECT 1", "bob", 0.9).node, Some(1));
     }
 }

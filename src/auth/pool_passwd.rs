@@ -15,7 +15,7 @@ use super::scram::{ProvedKeys, Verifier};
 use crate::log;
 
 /// A user's password, in the form in which it is known.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Secret {
     /// `md5` and 32 digits; works for MD5 authentication only.
     Md5(Zeroizing<String>),

@@ -23,11 +23,13 @@ pub use policy::{Cacheability, Invalidation, TableLists, check_cacheable, find_i
 pub use recording::{Recording, RecordingState};
 pub use signed_entry::EntryName;
 
-use crate::catalog::relcache;
 use crate::config::{Config, MemqcacheMethod};
-use crate::shm::{ResultCounter, ResultStore, Segment, TableKey, Written};
+use crate::shm::{ResultCounter, ResultStore, Segment, TableId, Written};
 use crate::sys::clock;
 use signed_entry::EntrySigner;
+
+/// Lifetime of results if no parameter sets one: writes may bypass pgbalancer.
+const DEFAULT_LIFETIME: std::time::Duration = std::time::Duration::from_secs(60);
 
 /// Maximum bytes of a memcached entry besides the result, mostly the statement text and its parameters.
 const MAX_ENTRY_OVERHEAD: usize = 64 * 1024;
@@ -41,7 +43,7 @@ pub struct QueryCache {
     /// Maximum bytes of a result.
     max_result_size: usize,
     /// Microseconds until a result expires.
-    expire: Option<u64>,
+    expire: u64,
     /// Writes invalidate results (`memqcache_auto_cache_invalidation`).
     pub invalidates_on_write: bool,
     /// Signs entries for memcached; `None` if results are in shared memory.
@@ -68,7 +70,9 @@ impl QueryCache {
             results,
             max_result_size: configured_max_result_size(config),
             // Privileges and policies may change without pgbalancer, so no result is valid for ever.
-            expire: config.memqcache_expire.or(relcache::lifetime(config)).map(clock::micros),
+            expire: clock::micros(
+                config.memqcache_expire.or(config.relcache_expire).unwrap_or(DEFAULT_LIFETIME),
+            ),
             invalidates_on_write: config.memqcache_auto_cache_invalidation,
             signer: is_remote.then(|| EntrySigner::new(&results.secret())),
         })
@@ -93,11 +97,6 @@ impl QueryCache {
         !self.results.is_suspended()
     }
 
-    /// Returns the slots in the commit log for a result that reads these tables of a database.
-    pub fn table_slots<'a>(&self, database: &str, tables: impl Iterator<Item = TableKey<'a>>) -> Vec<u64> {
-        self.segment.places_of_read(database, tables)
-    }
-
     /// Returns the cached result, unless it is outdated or lacks `required_commit`.
     pub fn find(&self, key: &Key, now: u64, required_commit: u64) -> Option<Vec<u8>> {
         self.results.find(key.hash(), |bytes| self.read_current(key, bytes, now, required_commit))
@@ -117,7 +116,7 @@ impl QueryCache {
     fn read_current(&self, key: &Key, bytes: &[u8], now: u64, required_commit: u64) -> Option<Vec<u8>> {
         let entry = Entry::read(bytes).filter(|kept| kept.key == key.bytes())?;
         let DataVersion { commit, queried_at } = entry.version;
-        let is_young = self.expire.is_none_or(|expire| now.saturating_sub(queried_at) < expire);
+        let is_young = now.saturating_sub(queried_at) < self.expire;
         let slots = entry.table_slots.iter().map(|place| u64::from_ne_bytes(*place));
         let slots = slots.filter(|place| self.invalidates_on_write || !Segment::is_table_place(*place));
         let statement = self
@@ -176,7 +175,7 @@ fn configured_max_result_size(config: &Config) -> usize {
 
 /// Returns the pseudo-table of a statement; the empty database name excludes collisions.
 fn statement_pseudo_table(name: &str) -> Written<'_> {
-    Written::Table("", name)
+    Written::Table("", TableId::new("", name))
 }
 
 /// Binary format of a cache entry.
@@ -232,15 +231,20 @@ mod tests {
     #[test]
     fn result_is_served_until_one_of_its_tables_is_written() {
         let cache = cache(|_| {});
-        let places = cache.table_slots("d", ["a", "b", "a"].into_iter());
+        let places = cache
+            .segment
+            .places_of_read("d", ["a", "b", "a"].into_iter().map(|name| TableId::new("s", name)));
         assert_eq!(places.len(), 3, "two tables and their database");
         let moment = DataVersion { commit: cache.segment.commits(), queried_at: 10 };
         assert!(cache.store(&key("q"), moment, &places, b"answer"));
         assert_eq!(cache.find(&key("q"), 11, 0).unwrap(), b"answer");
         assert_eq!(cache.find(&key("other"), 11, 0), None);
-        cache.segment.note_commit(&[Written::Table("d", "c"), Written::Table("other", "a")]);
+        cache.segment.note_commit(&[
+            Written::Table("d", TableId::new("s", "c")),
+            Written::Table("other", TableId::new("s", "a")),
+        ]);
         assert!(cache.find(&key("q"), 11, 0).is_some());
-        cache.segment.note_commit(&[Written::Table("d", "b")]);
+        cache.segment.note_commit(&[Written::Table("d", TableId::new("s", "b"))]);
         assert_eq!(cache.find(&key("q"), 11, 0), None);
         // Read before that commit, stored after it.
         assert!(cache.store(&key("q"), moment, &places, b"late"));
@@ -258,9 +262,9 @@ mod tests {
     #[test]
     fn without_invalidation_only_global_changes_outdate_results() {
         let cache = cache(|config| config.memqcache_auto_cache_invalidation = false);
-        let places = cache.table_slots("d", ["a"].into_iter());
+        let places = cache.segment.places_of_read("d", ["a"].into_iter().map(|name| TableId::new("s", name)));
         cache.store(&key("q"), DataVersion { commit: 1, queried_at: 10 }, &places, b"answer");
-        cache.segment.note_commit(&[Written::Table("d", "a")]);
+        cache.segment.note_commit(&[Written::Table("d", TableId::new("s", "a"))]);
         assert!(cache.find(&key("q"), 11, 0).is_some());
         cache.segment.note_commit(&[Written::Database("d")]);
         assert_eq!(cache.find(&key("q"), 11, 0), None);
@@ -296,7 +300,7 @@ mod tests {
     #[test]
     fn memcached_entries_are_validated_locally() {
         let (cache, other) = (remote(|_| {}), remote(|_| {}));
-        let places = cache.table_slots("d", ["a"].into_iter());
+        let places = cache.segment.places_of_read("d", ["a"].into_iter().map(|name| TableId::new("s", name)));
         let moment = DataVersion { commit: cache.segment.commits(), queried_at: 10 };
         let sealed = cache.sign_entry(&key("q"), moment, &places, b"answer").unwrap();
         assert_eq!(cache.read_signed(&key("q"), &sealed, 11, 0).unwrap(), b"answer");
@@ -307,7 +311,7 @@ mod tests {
             "entry of an instance that tracks other writes"
         );
         assert_ne!(cache.name(&key("q")), other.name(&key("q")));
-        cache.segment.note_commit(&[Written::Table("d", "a")]);
+        cache.segment.note_commit(&[Written::Table("d", TableId::new("s", "a"))]);
         assert_eq!(cache.read_signed(&key("q"), &sealed, 11, 0), None);
     }
 

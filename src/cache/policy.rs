@@ -1,11 +1,12 @@
 //! Decides whether a result may be cached and what a statement invalidates.
 //! In case of doubt, nothing is cached and everything is invalidated.
 
-use std::rc::Rc;
-
-use crate::catalog::relcache::{Catalog, Question, Relation, Volatility};
+use crate::catalog::Effects;
+use crate::catalog::effects::{Call, UsedRelation, Via};
+use crate::catalog::model::{RelationKind, Volatility};
 use crate::config::{Config, PatternList};
-use crate::sql::{AffectedResults, Kind, Name, ParseOutcome, ParsedQuery, Statement};
+use crate::shm::TableId;
+use crate::sql::{AffectedResults, Kind, Name, ParsedQuery, Statement};
 
 /// Comments at the start of a query: never cache, or cache despite functions, views and time dependence.
 const NO_CACHE_COMMENT: &[u8] = b"/*NO QUERY CACHE*/";
@@ -37,9 +38,6 @@ const SETTINGS_DEPENDENT_FUNCTIONS: [&str; 22] = [
     "to_jsonb",
 ];
 
-/// Maximum number of relations checked for one statement, including those of its views.
-const MAX_RELATIONS: usize = 100;
-
 /// `cache_safe_memqcache_table_list` and `cache_unsafe_memqcache_table_list`.
 #[derive(Clone, Debug, Default)]
 pub struct TableLists {
@@ -61,19 +59,17 @@ impl TableLists {
 /// Whether a result may be cached.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Cacheability {
-    /// Yes, until one of these tables is written.
-    Cacheable(Vec<Name>),
+    /// Yes, until one of its tables is written.
+    Cacheable,
     /// No, for this reason.
     NotCacheable(&'static str),
-    /// Unknown until the catalog has been queried.
-    NeedsCatalog(Question),
 }
 
 /// Results that a statement invalidates when it takes effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Invalidation {
     /// Results read from these tables.
-    Tables(Vec<Name>),
+    Tables(Vec<TableId>),
     /// All results.
     All,
 }
@@ -83,7 +79,7 @@ pub fn check_cacheable(
     query: &ParsedQuery,
     text: &[u8],
     lists: &TableLists,
-    catalog: &dyn Catalog,
+    effects: &Effects,
 ) -> Cacheability {
     let Some(statement) = query.single().filter(|statement| statement.kind == Kind::Select) else {
         return Cacheability::NotCacheable("it is not a single SELECT");
@@ -101,85 +97,46 @@ pub fn check_cacheable(
     if statement.time_dependent && !forced {
         return Cacheability::NotCacheable("it depends on the time, on random values or on the session");
     }
-    let mut check = CacheabilityCheck { lists, catalog, forced, tables: Vec::new(), views: Vec::new() };
-    match check.check_with_views(statement) {
-        Ok(()) => Cacheability::Cacheable(check.tables),
-        Err(other) => other,
-    }
+    let mut reasons =
+        effects.relations.iter().filter_map(|relation| relation_obstacle(relation, lists, forced));
+    Cacheability::NotCacheable(match reasons.next() {
+        _ if effects.lacks_facts => "its tables and functions are not known now",
+        Some(reason) => reason,
+        None if effects.is_time_dependent && !forced || effects.row_locks.is_some() => {
+            "a view depends on more than tables"
+        }
+        None if !forced && !effects.calls.iter().all(is_deterministic) => "a function is not immutable",
+        None => return Cacheability::Cacheable,
+    })
 }
 
-/// Checks the relations and functions of a statement and of its views.
-struct CacheabilityCheck<'a> {
-    lists: &'a TableLists,
-    catalog: &'a dyn Catalog,
-    forced: bool,
-    tables: Vec<Name>,
-    views: Vec<Rc<ParsedQuery>>,
+/// Returns why a result from this relation must not be cached.
+fn relation_obstacle(relation: &UsedRelation, lists: &TableLists, forced: bool) -> Option<&'static str> {
+    let is_safe = forced || is_listed(&lists.safe_tables, &relation.name);
+    Some(match relation.kind {
+        _ if is_listed(&lists.unsafe_tables, &relation.name) => {
+            "a table is listed in cache_unsafe_memqcache_table_list"
+        }
+        RelationKind::Catalog => "it reads a system catalog",
+        kind if relation.has_row_security || kind == RelationKind::Foreign => {
+            "a table has row-level security or is a foreign table"
+        }
+        RelationKind::Sequence => "it reads a sequence",
+        RelationKind::Temporary => "it reads a temporary table",
+        RelationKind::Missing => "a table does not exist",
+        _ if relation.is_unlogged && !is_safe => "a table is unlogged",
+        RelationKind::View if !is_safe => "it reads a view",
+        _ => return None,
+    })
 }
 
-impl CacheabilityCheck<'_> {
-    fn check_with_views(&mut self, statement: &Statement) -> Result<(), Cacheability> {
-        self.check_statement(statement)?;
-        let mut at = 0;
-        while let Some(view) = self.views.get(at).cloned() {
-            at += 1;
-            if view.parse != ParseOutcome::Ok || self.tables.len() > MAX_RELATIONS {
-                return Err(Cacheability::NotCacheable("a view could not be parsed"));
-            }
-            for inner in &view.statements {
-                if (inner.time_dependent && !self.forced) || inner.row_locks || inner.modifies {
-                    return Err(Cacheability::NotCacheable("a view depends on more than tables"));
-                }
-                self.check_statement(inner)?;
-            }
+/// True if the result depends only on arguments and settings. That holds for the built-in operators and casts.
+fn is_deterministic(call: &Call) -> bool {
+    match call.volatility {
+        Volatility::StableBuiltin => {
+            call.via == Via::Code || SETTINGS_DEPENDENT_FUNCTIONS.contains(&&*call.name.name)
         }
-        Ok(())
-    }
-
-    fn check_statement(&mut self, statement: &Statement) -> Result<(), Cacheability> {
-        for name in &statement.relations {
-            if !self.tables.contains(name) {
-                self.check_relation(name)?;
-                self.tables.push(name.clone());
-            }
-        }
-        let functions = statement.functions.iter().filter(|_| !self.forced);
-        functions.into_iter().try_for_each(|name| self.check_function(name))
-    }
-
-    fn check_relation(&mut self, name: &Name) -> Result<(), Cacheability> {
-        if is_listed(&self.lists.unsafe_tables, name) {
-            return Err(Cacheability::NotCacheable("a table is listed in cache_unsafe_memqcache_table_list"));
-        }
-        let known = self.catalog.relation(name);
-        let Some(Relation { unlogged, catalog, sequence, role_dependent, views, .. }) = known else {
-            return Err(Cacheability::NeedsCatalog(Question::Relation(name.clone())));
-        };
-        let is_safe = self.forced || is_listed(&self.lists.safe_tables, name);
-        let why = match () {
-            () if catalog || matches!(name.schema.as_deref(), Some("pg_catalog" | "information_schema")) => {
-                "it reads a system catalog"
-            }
-            () if role_dependent => "a table has row-level security or is a foreign table",
-            () if sequence => "it reads a sequence",
-            () if name.in_temp_schema() => "it reads a temporary table",
-            () if unlogged && !is_safe => "a table is unlogged",
-            () if views.is_some() && !is_safe => "it reads a view",
-            () => {
-                self.views.extend(views);
-                return Ok(());
-            }
-        };
-        Err(Cacheability::NotCacheable(why))
-    }
-
-    fn check_function(&self, name: &Name) -> Result<(), Cacheability> {
-        match self.catalog.function(name) {
-            None => Err(Cacheability::NeedsCatalog(Question::Function(name.clone()))),
-            Some(Volatility::Immutable) => Ok(()),
-            Some(Volatility::StableBuiltin) if SETTINGS_DEPENDENT_FUNCTIONS.contains(&&*name.name) => Ok(()),
-            Some(_) => Err(Cacheability::NotCacheable("a function is not immutable")),
-        }
+        volatility => volatility == Volatility::Immutable,
     }
 }
 
@@ -189,131 +146,67 @@ fn is_listed(list: &PatternList, name: &Name) -> bool {
         && (list.matches(&name.name) || (name.schema.is_some() && list.matches(&name.to_string())))
 }
 
-/// Returns what a query invalidates, and the catalog query that could narrow it down.
-pub fn find_invalidated(query: &ParsedQuery, catalog: &dyn Catalog) -> (Invalidation, Option<Question>) {
-    match query.parse {
-        ParseOutcome::Ok => {}
-        ParseOutcome::Empty => return (Invalidation::Tables(Vec::new()), None),
-        _ => return (Invalidation::All, None),
+/// Returns what a query invalidates.
+pub fn find_invalidated(query: &ParsedQuery, effects: &Effects) -> Invalidation {
+    if query.is_parsed() && query.statements.iter().all(|it| it.affects == AffectedResults::None) {
+        Invalidation::Tables(Vec::new())
+    } else if query.is_parsed() && !effects.writes_any && query.statements.iter().all(has_known_writes) {
+        Invalidation::Tables(effects.written.clone())
+    } else {
+        Invalidation::All
     }
-    let mut tables = Vec::new();
-    for statement in &query.statements {
-        match written_tables(statement, catalog) {
-            Ok(names) => tables.extend(names.iter().cloned()),
-            Err(question) => return (Invalidation::All, question),
-        }
-    }
-    (Invalidation::Tables(tables), None)
 }
 
-/// Returns the tables that a statement writes. Error: it may write any table, unless the answer to this
-/// question rules that out.
-fn written_tables<'s>(
-    statement: &'s Statement,
-    catalog: &dyn Catalog,
-) -> Result<&'s [Name], Option<Question>> {
-    use Kind::{
-        Begin, Checkpoint, CloseCursor, Commit, CopyFrom, CopyTo, Ddl, Deallocate, Declare, Delete, Discard,
-        DiscardAll, Explain, Fetch, Insert, Listen, Lock, Merge, Notify, Prepare, PrepareTransaction,
-        Release, Reset, ResetAll, Rollback, RollbackTo, Savepoint, Select, Set, SetConstraints,
-        SetTransaction, Show, Truncate, Unlisten, Update, Vacuum, WaitForLsn,
-    };
-    match &statement.kind {
-        Select | CopyTo { .. } | Insert | Update | Delete | Merge | CopyFrom | Ddl | Truncate => {
-            match statement.affects {
-                AffectedResults::None => return Ok(&[]),
-                AffectedResults::Any if matches!(statement.kind, Ddl | Truncate) => return Err(None),
-                AffectedResults::Any | AffectedResults::OfWritten | AffectedResults::OfNamed => {}
-            }
-            for name in &statement.functions {
-                match catalog.function(name) {
-                    None => return Err(Some(Question::Function(name.clone()))),
-                    Some(Volatility::Volatile | Volatility::Unreadable) => {
-                        return Err(None);
-                    }
-                    Some(_) => {}
-                }
-            }
-            let writes_elsewhere = statement.affects != AffectedResults::OfNamed;
-            for name in statement.written.iter().filter(|_| writes_elsewhere) {
-                match catalog.relation(name) {
-                    None => return Err(Some(Question::Relation(name.clone()))),
-                    Some(relation) if relation.writes_elsewhere => return Err(None),
-                    Some(_) => {}
-                }
-            }
-            Ok(&statement.written)
-        }
-        // The writes of a cursor's query are attributed to its DECLARE.
-        Declare { inner, .. } | Explain { analyze: true, inner } => written_tables(inner, catalog),
-        Explain { analyze: false, .. } | Prepare { .. } | Fetch(_) | CloseCursor(_) | Deallocate(_) => {
-            Ok(&[])
-        }
-        Begin(_) | Commit { .. } | Rollback { .. } | Savepoint(_) | Release(_) | RollbackTo(_) => Ok(&[]),
-        Set { .. } | Reset { .. } | ResetAll | SetTransaction { .. } | SetConstraints | Show(_) => Ok(&[]),
-        DiscardAll | Discard | Listen(_) | Unlisten(_) | Notify | Lock { .. } | Vacuum => Ok(&[]),
-        Checkpoint | WaitForLsn { .. } => Ok(&[]),
-        // COMMIT PREPARED invalidates everything.
-        PrepareTransaction => Ok(&[]),
-        _ => Err(None),
+/// True if the effects of the statement name all tables that it may change.
+fn has_known_writes(statement: &Statement) -> bool {
+    let statement = statement.run_statement();
+    match statement.kind {
+        Kind::Ddl => statement.affects != AffectedResults::Any,
+        Kind::Do
+        | Kind::Execute(_)
+        | Kind::CommitPrepared
+        | Kind::RollbackPrepared
+        | Kind::Other
+        | Kind::Unknown => false,
+        _ => true,
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sql::parse_query;
+    use crate::catalog::sketch::Sketch;
+    use crate::sql::{Events, parse_query};
 
-    /// Catalog that derives properties from names.
-    struct Names;
-
-    impl Catalog for Names {
-        fn left_state(
-            &self,
-            _: crate::sql::Access,
-            _: &Name,
-        ) -> Option<Vec<crate::catalog::left_state::LeftState>> {
-            Some(Vec::new())
-        }
-
-        fn function(&self, function: &Name) -> Option<Volatility> {
-            Some(match &*function.name {
-                "lower" | "count" | "sum" => Volatility::Immutable,
-                "now" | "to_char" | "extract" => Volatility::StableBuiltin,
-                "reader" => Volatility::StableUserDefined,
-                "random" | "nextval" => Volatility::VolatileBuiltin,
-                "unheard" => return None,
-                _ => Volatility::Volatile,
-            })
-        }
-
-        fn relation(&self, relation: &Name) -> Option<Relation> {
-            let is = |name: &str| &*relation.name == name;
-            (!is("unknown")).then(|| Relation {
-                has_insert_code: false,
-                may_hide_calls: false,
-                unlogged: is("unlogged"),
-                catalog: is("pg_class"),
-                sequence: is("numbers"),
-                writes_elsewhere: is("watched"),
-                role_dependent: is("guarded"),
-                views: match &*relation.name {
-                    "seen" => Some(Rc::new(parse_query("SELECT a FROM t JOIN u USING (a);"))),
-                    "secret" => Some(Rc::new(parse_query("SELECT a FROM guarded;"))),
-                    "clock" => Some(Rc::new(parse_query("SELECT now() FROM t;"))),
-                    _ => None,
-                },
-            })
-        }
+    fn effects(query: &ParsedQuery) -> Effects {
+        Sketch::default()
+            .builtins("lower count sum", 'i')
+            .builtins("now to_char extract", 's')
+            .builtins("random nextval", 'v')
+            .functions("reader", 's', "")
+            .functions("writer p", 'v', "EXECUTE q")
+            .tables("t u u2 m s.t s.u2 pg_catalog.pg_class")
+            .tables("watched")
+            .trigger(Events::ROWS | Events::TRUNCATE, "SELECT writer()")
+            .tables("audited")
+            .trigger(Events::UPDATE, "INSERT INTO u VALUES (1)")
+            .unlogged_tables("unlogged s.unlogged")
+            .sequences("numbers")
+            .guarded_table("guarded", "true")
+            .view("seen", "SELECT a FROM t JOIN u USING (a)")
+            .view("secret", "SELECT a FROM guarded")
+            .view("clock", "SELECT now() FROM t")
+            .effects(query, &Default::default())
     }
 
     fn describe_cacheability(text: &str, lists: &TableLists) -> String {
-        match check_cacheable(&parse_query(text), text.as_bytes(), lists, &Names) {
-            Cacheability::Cacheable(tables) => {
-                tables.iter().map(Name::to_string).collect::<Vec<_>>().join(" ")
+        let query = parse_query(text);
+        let effects = effects(&query);
+        match check_cacheable(&query, text.as_bytes(), lists, &effects) {
+            Cacheability::Cacheable => {
+                effects.relations.iter().map(|it| it.name.to_string()).collect::<Vec<_>>().join(" ")
             }
             Cacheability::NotCacheable(_) => "never".to_owned(),
-            Cacheability::NeedsCatalog(question) => format!("{question:?}"),
         }
     }
 
@@ -351,8 +244,8 @@ mod tests {
             ("/*FORCE QUERY CACHE*/ SELECT now(), a FROM seen", "seen t u"),
             ("/*FORCE QUERY CACHE*/ SELECT a FROM guarded", "never"),
             ("/*FORCE QUERY CACHE*/ SELECT a FROM secret", "never"),
-            ("SELECT a FROM unknown", "Relation(Name { schema: None, name: \"unknown\" })"),
-            ("SELECT unheard()", "Function(Name { schema: None, name: \"unheard\" })"),
+            ("SELECT a FROM unknown", "never"),
+            ("SELECT unheard()", "never"),
         ];
         for (text, expected) in cases {
             assert_eq!(describe_cacheability(text, &TableLists::default()), expected, "{text}");
@@ -401,10 +294,11 @@ mod tests {
             ("EXPLAIN UPDATE t SET a = 1", Some("")),
             ("EXPLAIN ANALYZE UPDATE t SET a = 1", Some("t")),
             ("TRUNCATE t", Some("t")),
-            ("TRUNCATE t CASCADE", None),
+            ("UPDATE audited SET a = 1", Some("audited u")),
+            ("DELETE FROM audited", Some("audited")),
             ("TRUNCATE watched", None),
-            ("DROP TABLE t", Some("t")),
-            ("CREATE TEMP TABLE x (a int)", Some("x")),
+            ("DROP TABLE u", Some("u")),
+            ("CREATE TEMP TABLE x (a int)", Some("")),
             ("CREATE TABLE unknown AS SELECT writer()", None),
             ("CREATE INDEX ON t (a)", Some("")),
             ("COMMENT ON TABLE t IS 'x'", Some("")),
@@ -428,18 +322,14 @@ mod tests {
             ("UPDATE t SET a = 1; TRUNCATE u", Some("t u")),
         ];
         for (text, expected) in cases {
-            let tables = match find_invalidated(&parse_query(text), &Names).0 {
-                Invalidation::Tables(tables) => {
-                    let mut names: Vec<String> = tables.iter().map(Name::to_string).collect();
-                    names.sort();
-                    Some(names.join(" "))
-                }
-                Invalidation::All => None,
-            };
-            assert_eq!(tables.as_deref(), expected, "{text}");
+            let expected = expected.map_or(Invalidation::All, |names| {
+                let mut tables: Vec<TableId> =
+                    names.split_whitespace().map(|name| TableId::new("public", name)).collect();
+                tables.sort_unstable();
+                Invalidation::Tables(tables)
+            });
+            let query = parse_query(text);
+            assert_eq!(find_invalidated(&query, &effects(&query)), expected, "{text}");
         }
-        let asks = |text| find_invalidated(&parse_query(text), &Names).1;
-        assert_eq!(asks("DELETE FROM unknown"), Some(Question::Relation(Name::new(None, "unknown"))));
-        assert_eq!(asks("SELECT unheard()"), Some(Question::Function(Name::new(None, "unheard"))));
     }
 }

@@ -1,6 +1,6 @@
-//! The extensions whose effects on a session pgbalancer knows.
+//! The extensions with known effects on a session.
 //!
-//! An extension whose functions are all in SQL or PL/pgSQL needs no entry, because pgbalancer reads their source.
+//! An extension with only SQL and PL/pgSQL functions needs no entry, because pgbalancer reads their source.
 
 use super::known_functions::{STATELESS_LIBRARIES, is_in};
 

@@ -2,8 +2,6 @@
 //!
 //! A server cannot list custom settings, nor the state of libraries.
 
-use super::left_state::{decode_hex, qualified};
-
 /// Rows of a kind and a name. All temporary objects depend on their schema; 2615 is the catalog of schemas.
 const OBJECTS: &str = "SELECT 'lock', '' FROM pg_catalog.pg_lock_status()
     WHERE locktype = 'advisory' AND pid = pg_catalog.pg_backend_pid()
@@ -61,4 +59,24 @@ impl FoundState {
         }
         Some(found)
     }
+}
+
+/// Returns SQL in one line, with operators that do not depend on `search_path`.
+fn qualified(sql: &str) -> String {
+    let lines = sql.lines().map(str::trim);
+    let qualify = |word: &str| match word {
+        "=" | "<>" | "~" => format!("OPERATOR(pg_catalog.{word})"),
+        _ => word.to_owned(),
+    };
+    lines.flat_map(|line| line.split(' ')).map(qualify).collect::<Vec<_>>().join(" ")
+}
+
+/// Decodes the result of `encode(…, 'hex')`.
+pub(super) fn decode_hex(text: &str) -> Option<Vec<u8>> {
+    let digit = |byte: u8| char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
+    let byte = |digits: &[u8]| match digits {
+        [high, low] => Some((digit(*high)? << 4) | digit(*low)?),
+        _ => None,
+    };
+    text.as_bytes().chunks(2).map(byte).collect()
 }

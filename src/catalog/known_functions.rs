@@ -43,6 +43,27 @@ pub const VALUE_GENERATORS: [&str; 11] = [
 /// Prefixes of the built-in functions that tell about the transaction or the server process.
 pub const SYSTEM_PREFIXES: [&str; 2] = ["pg_", "txid_"];
 
+/// Libraries among `STATELESS_LIBRARIES` that read or write tables by themselves.
+const WITH_TABLE_ACCESS: &str =
+    "dblink lo orafce pg_cron pgxml postgis_topology postgres_fdw refint tablefunc timescaledb";
+
+/// True if the functions in this file (`pg_proc.probin`) may use tables.
+pub(super) fn may_use_tables(file: &str) -> bool {
+    !is_in(STATELESS_LIBRARIES, library_name(file)) || is_in(WITH_TABLE_ACCESS, library_name(file))
+}
+
+/// True for the functions of PostgreSQL that use sequences or large objects, or that send a notification.
+pub(super) fn needs_primary(name: &str) -> bool {
+    is_in("nextval currval lastval setval pg_sequence_last_value pg_get_sequence_data pg_notify", name)
+        || name.starts_with("lo_")
+}
+
+/// Returns the name of a library without its folder and its version.
+fn library_name(file: &str) -> &str {
+    let file = file.rsplit('/').next().unwrap_or(file);
+    file.split(['-', '.']).next().unwrap_or(file)
+}
+
 pub(super) fn is_in(list: &str, name: &str) -> bool {
     list.split(' ').any(|item| item == name)
 }
@@ -60,8 +81,7 @@ pub(super) fn by_name(name: &str) -> Option<StateChange> {
 
 /// Returns the change by a function in C. `file`: its library, as in `pg_proc.probin`.
 pub(super) fn in_library(name: &str, file: &str, is_immutable: bool) -> Option<StateChange> {
-    let file = file.rsplit('/').next().unwrap_or(file);
-    let library = file.split(['-', '.']).next().unwrap_or(file);
+    let library = library_name(file);
     if library == "orafce" && is_in(ORAFCE_WITH_STATE, name) {
         return Some(StateChange::Process);
     }

@@ -1,7 +1,74 @@
-//! What the system catalog says about relations and functions, cached for routing.
+//! The model of the system catalog: what statements read, write and leave behind.
+//!
+//! # Problem
+//!
+//! `DELETE FROM members` may cascade, fire triggers, and change what the policy of another table lets a tenant see.
+//! Routing, `read_after_write`, the query cache, batches, pins and replay all need to know that. They must learn it
+//! without using the connection, the snapshot or the time limits of a client, and without waiting for a table lock.
+//!
+//! # Parts
+//!
+//! | Module | Runs in | Task |
+//! |---|---|---|
+//! | [`loader`] | catalog process | reads the rows of the catalogs that have changed, as [`definition`]s |
+//! | [`assemble`] | catalog process | joins them to a [`model`] of one database, by OID |
+//! | [`store`] | all | keeps the models in shared memory |
+//! | [`effects`] | worker | a pure function: statement × [`scope`] × model → [`Effects`] |
+//! | [`freshness`] | worker | decides whether a model may be used, and asks for checks |
+//! | [`plans`] | worker | keeps effects and route for each text and scope |
+//!
+//! # When a model may be used
+//!
+//! DDL that passes through pgbalancer raises the *epoch* of its database after the commit, and before its client gets
+//! ReadyForQuery. It also marks the names that it may have changed, as a [`NameMask`]. A check reads the epoch first,
+//! and takes its snapshot afterwards. So a model with epoch *n* contains all DDL up to *n*. The effects of a statement
+//! have the mask of all names that were looked up for them. They hold while none of these has a newer mark.
+//!
+//! Other DDL is found by checks. A worker asks for one when it uses a model that is a second old, so a database that is
+//! not used causes no work. After another second, statements wait for that check.
+//!
+//! | Time | Event |
+//! |---|---|
+//! | 0 ms | The model has epoch 7. `ALTER TABLE a.orders …` commits: epoch 8, with a mark on `a.orders`. |
+//! | 1 ms | A read of `b.orders` has no marked name, and runs at once. |
+//! | 2 ms | A read of `a.orders` asks for epoch 8, and waits. |
+//! | 3 ms | More DDL: epoch 9. |
+//! | 5 ms | The model has epoch 8. The read runs: it arrived before 9 was acknowledged, so it does not wait again. |
+//!
+//! A statement that gets no facts in time is *unknown code*: it runs alone on the primary, counts as a write to all
+//! tables of its database, and its connection is examined afterwards. That is slower, but never wrong.
+//!
+//! # What is remembered
+//!
+//! | Data | Key | Ends | If there is no room |
+//! |---|---|---|---|
+//! | model | name of the database on the servers | replaced after a check | the one checked longest ago is dropped |
+//! | built-in objects | major version | with the catalog process | statements are unknown code |
+//! | plan | text, database, role, `search_path`, endpoint | with other effects, or with its text | the older half is dropped |
 
+pub mod assemble;
+mod batch_limit;
+mod default_paths;
+pub mod definition;
+pub mod effects;
 pub mod extensions;
 pub mod found_state;
+pub mod freshness;
 pub mod known_functions;
-pub mod left_state;
-pub mod relcache;
+pub mod loader;
+pub mod model;
+mod node_tree;
+pub mod plans;
+pub mod question;
+pub mod request;
+pub mod scope;
+pub mod sketch;
+mod sources;
+pub mod store;
+#[cfg(test)]
+mod tests;
+mod walk;
+
+pub use effects::Effects;
+
+pub use crate::shm::NameMask;

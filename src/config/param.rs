@@ -170,7 +170,7 @@ pub enum Group {
     /// Addresses of the watchdog members.
     WatchdogNodes,
     Heartbeat,
-    /// Query cache and relation cache.
+    /// Query cache and catalog.
     Cache,
     /// Adaptive load balancing.
     Adaptive,
@@ -201,7 +201,7 @@ impl Group {
             Group::Watchdog => "Watchdog",
             Group::WatchdogNodes => "Watchdog members",
             Group::Heartbeat => "Heartbeat",
-            Group::Cache => "Query cache and relation cache",
+            Group::Cache => "Query cache and catalog",
             Group::Adaptive => "Adaptive load balancing",
             Group::Rest => "REST API",
             Group::Mqtt => "MQTT events",

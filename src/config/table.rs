@@ -724,7 +724,7 @@ parameters! {
         memqcache_max_num_cache: i64 = int(1_000_000, 0, INT_MAX), Init,
             "Maximum number of cached results (shmem).";
         memqcache_expire: Option<Duration> = seconds(0, 0, INT_MAX), Init,
-            "Lifetime of a cached result; 0 uses that of the relation cache (relcache_expire).";
+            "Lifetime of a cached result; 0 uses relcache_expire, or else 60 s.";
         memqcache_auto_cache_invalidation: bool = switch(true), Reload,
             "Discards cached results when one of their tables is written.";
         memqcache_maxcache: i64 = bytes(409_600, 0, INT_MAX), Init,
@@ -738,13 +738,13 @@ parameters! {
         cache_unsafe_memqcache_table_list: Vec<String> = patterns(',').was(&["black_memqcache_table_list"]), Reload,
             "Tables and views whose results are never cached (regular expressions).";
         relcache_expire: Option<Duration> = seconds(0, 0, i64::MAX), Init,
-            "Lifetime of relation cache entries; 0: no limit, but 60 s with shared connections or query cache.";
+            "Default of memqcache_expire. The model of the catalog needs no lifetime: it is checked every second.";
         relcache_size: i64 = int(256, 0, INT_MAX), Init,
-            "Number of relation cache entries of each worker.";
+            "Has no effect: the model of a database has all its objects.";
         enable_shared_relcache: bool = switch(true), Init,
-            "Shares the relation cache among the workers.";
+            "Has no effect: all workers share the models of the catalogs.";
         relcache_query_target: RelcacheQueryTarget = words("primary", RelcacheQueryTarget::WORDS), Reload,
-            "Node that catalog lookups are sent to.";
+            "Has no effect: catalogs are read from the primary, or from a standby while that fails.";
     }
     Adaptive {
         ai_load_balancing: bool =

@@ -8,6 +8,7 @@ use zeroize::Zeroizing;
 
 use super::message::ToSupervisor;
 use crate::auth::hba::Hba;
+use crate::catalog::request::CatalogSocket;
 use crate::config::{self, Config, TlsContexts};
 use crate::net;
 use crate::shm::Segment;
@@ -29,6 +30,8 @@ pub struct ChildContext {
     pub listeners: Vec<Listener>,
     /// Connection to the supervisor.
     pub supervisor: ToSupervisor,
+    /// Sends requests to the catalog process; in that process, receives them.
+    pub catalog: CatalogSocket,
     /// Other configuration files.
     pub files: Files,
     /// Input of the log collector; `None` in other processes.

@@ -25,6 +25,9 @@ pub const CHANNEL: &str = "member_channel";
 /// Name of the move process in the table of roles.
 pub const MOVE_PROCESS: &str = "cluster_move";
 
+/// Name of the process that loads the models of the catalogs.
+pub const CATALOG_PROCESS: &str = "catalog";
+
 /// Requests of a child.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {

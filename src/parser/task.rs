@@ -2,7 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::catalog::relcache::LongAnswer;
 use crate::sql::{
     self, Columns, CopyAdditions, Name, NotReplicable, ParseOutcome, ParsedQuery, Statement, VolatileCalls,
 };
@@ -17,8 +16,6 @@ pub enum Task {
     Parse,
     /// Classifies any number of statements: a replicated session cannot run unknown ones.
     ParseAll,
-    /// Reads the views and the code in the answer to a catalog query.
-    Catalog,
     /// [`sql::star_source`].
     StarSource,
     /// [`Columns::expand_defaults`].
@@ -35,7 +32,6 @@ pub enum Task {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Answer {
     Parse(ParseOutcome, Vec<Statement>),
-    Catalog(Option<LongAnswer>),
     StarSource(Option<Name>),
     ExpandDefaults(Result<Option<String>, NotReplicable>),
     ReplaceCalls(Result<(Option<String>, VolatileCalls), NotReplicable>),
@@ -57,7 +53,6 @@ impl Task {
                 }
                 Answer::Parse(query.parse, query.statements)
             }
-            Task::Catalog => Answer::Catalog(LongAnswer::parse(text)),
             Task::StarSource => Answer::StarSource(sql::star_source(text)),
             Task::ExpandDefaults(columns, width) => {
                 Answer::ExpandDefaults(columns.expand_defaults(text, *width))
@@ -75,14 +70,6 @@ impl Answer {
         match self {
             Answer::Parse(outcome, statements) => ParsedQuery::new(*outcome, statements.clone()),
             _ => ParsedQuery::too_long(text),
-        }
-    }
-
-    /// Returns the result of [`Task::Catalog`]; `None` after a failure.
-    pub fn to_catalog_answer(&self) -> Option<LongAnswer> {
-        match self {
-            Answer::Catalog(answer) => answer.clone(),
-            _ => None,
         }
     }
 }

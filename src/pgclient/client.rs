@@ -22,7 +22,7 @@ use crate::wire::backend;
 use crate::wire::frame::{self, FrameError};
 use crate::wire::{PROTOCOL_3_0, ParseError, frontend};
 
-/// Maximum size of a message in bytes; the results of all queries used here are far smaller.
+/// Default for the maximum size of a message in bytes.
 const MAX_MESSAGE: usize = 1 << 20;
 
 /// Interval for checking whether a Kerberos ticket has arrived.
@@ -165,6 +165,8 @@ pub struct Client {
     version: String,
     /// `own_settings` must be applied before the next query.
     needs_settings: bool,
+    /// Maximum size of a message in bytes.
+    message_limit: usize,
 }
 
 impl Client {
@@ -207,8 +209,13 @@ impl Client {
                 Some(wanted) => stream.negotiate_tls(&target.host, wanted, again, deadline)?,
                 None => stream,
             };
-            let mut client =
-                Client { stream, input: Vec::new(), version: String::new(), needs_settings: true };
+            let mut client = Client {
+                stream,
+                input: Vec::new(),
+                version: String::new(),
+                needs_settings: true,
+                message_limit: MAX_MESSAGE,
+            };
             let logged_in = client.log_in(target, secret, deadline);
             Ok((client, logged_in))
         };
@@ -235,6 +242,12 @@ impl Client {
     /// Sends no settings before the first query. For a peer that is a proxy: a SET would wait for its primary.
     pub fn without_own_settings(mut self) -> Client {
         self.needs_settings = false;
+        self
+    }
+
+    /// Accepts rows of up to this many bytes.
+    pub fn with_message_limit(mut self, bytes: usize) -> Client {
+        self.message_limit = bytes;
         self
     }
 
@@ -299,6 +312,21 @@ impl Client {
         self.read_result(|client| client.message(deadline))
     }
 
+    /// As `rows`, but passes each row to `each` as it arrives.
+    ///
+    /// # Errors
+    /// As for `rows`; or `each` has failed, and the connection cannot be used any more.
+    pub fn for_each_row(
+        &mut self,
+        query: &str,
+        limit: Duration,
+        each: &mut dyn FnMut(Row) -> Result<(), ClientError>,
+    ) -> Result<(), ClientError> {
+        let deadline = Instant::now() + limit;
+        self.send_query(query, deadline)?;
+        self.read_rows(|client| client.message(deadline), each)
+    }
+
     /// As `rows`, but without a time limit; calls `still_waiting` whenever `interval` has passed.
     /// Only TCP keepalive ends it, if the server's host is unreachable.
     ///
@@ -358,18 +386,30 @@ impl Client {
     /// Collects the result of a query from the messages that `next` returns.
     fn read_result(
         &mut self,
-        mut next: impl FnMut(&mut Client) -> Result<(u8, Vec<u8>), ClientError>,
+        next: impl FnMut(&mut Client) -> Result<(u8, Vec<u8>), ClientError>,
     ) -> Result<Vec<Row>, ClientError> {
         let mut rows = Vec::new();
+        self.read_rows(next, &mut |row| {
+            rows.push(row);
+            Ok(())
+        })?;
+        Ok(rows)
+    }
+
+    fn read_rows(
+        &mut self,
+        mut next: impl FnMut(&mut Client) -> Result<(u8, Vec<u8>), ClientError>,
+        each: &mut dyn FnMut(Row) -> Result<(), ClientError>,
+    ) -> Result<(), ClientError> {
         let mut refused = None;
         loop {
             let (kind, body) = next(self)?;
             match kind {
-                b'D' => rows.push(row(&body)?),
+                b'D' => each(row(&body)?)?,
                 // The socket may stay open: a program that the session has started can inherit it.
                 b'E' if backend::error(&body)?.is_fatal() => return Err(ClientError::Closed),
                 b'E' => refused = Some(server_error(&body)?),
-                b'Z' => return refused.map_or(Ok(rows), Err),
+                b'Z' => return refused.map_or(Ok(()), Err),
                 b'T' | b'C' | b'I' => (),
                 other => return Err(ClientError::Unexpected(other)),
             }
@@ -410,7 +450,7 @@ impl Client {
 
     fn buffered(&mut self) -> Result<Option<(u8, Vec<u8>)>, ClientError> {
         let Some(header) = frame::header(&self.input)? else { return Ok(None) };
-        if header.length > MAX_MESSAGE {
+        if header.length > self.message_limit {
             return Err(ClientError::TooLong(header.kind));
         }
         if self.input.len() < header.length {

@@ -32,7 +32,7 @@ impl Pool {
         self.renew_statements_at(segment, cluster, Segment::catalog_place(dbname));
     }
 
-    /// Drops the kept statements of all databases whose catalog has changed. Called once a second.
+    /// Drops the kept statements of all databases with a changed catalog. Called once a second.
     pub fn renew_all_statements(&mut self, segment: &Segment, cluster: &ClusterView) {
         let places: Vec<usize> = self.catalog_changes.keys().copied().collect();
         for place in places {

@@ -14,6 +14,7 @@ use super::{
 };
 use crate::auth::pool_passwd::Secret;
 use crate::auth::server_login::RequestedAuth;
+use crate::catalog::scope::SessionPath;
 use crate::shm::{LoginId, Segment};
 use crate::sql::Isolation;
 use crate::types::{NodeId, SessionSlot};
@@ -47,6 +48,7 @@ pub struct KnownLogin {
     /// NoticeResponse messages, such as the warning that a password will expire.
     pub notices: Rc<[u8]>,
     pub default_isolation: Option<Isolation>,
+    pub path: Rc<SessionPath>,
 }
 
 /// Known logins by user, database and startup options.
@@ -101,6 +103,7 @@ impl ServerConn {
             parameters: self.login.parameters.clone(),
             notices: Rc::clone(&self.login.login_notices),
             default_isolation: self.login.default_isolation,
+            path: Rc::clone(&self.login.path),
         }
     }
 }

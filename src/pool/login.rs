@@ -1,9 +1,12 @@
 //! Startup of a server connection, from the startup packet to ReadyForQuery. No I/O: frames in, bytes out.
 
+use std::rc::Rc;
+
 use super::roles::ROLES_SQL;
-use super::{Failure, FailureKind, ServerParameters};
+use super::{Failure, FailureKind, Key, ServerParameters};
 use crate::auth::scram::{SaltedKeys, ScramError};
 use crate::auth::server_login::{LoginError, RequestedAuth, ServerLogin};
+use crate::catalog::scope::{LoginPath, SearchPath, SessionPath};
 use crate::sql::Isolation;
 use crate::wire::{backend, frame, frame::Header, frontend};
 
@@ -24,8 +27,9 @@ pub struct Login {
     pub parameters: ServerParameters,
     /// NoticeResponse messages.
     pub notices: Vec<u8>,
-    /// Default isolation level. The server does not report it, and it may be set for the role.
-    pub isolation: Option<Isolation>,
+    /// Answers to `DEFAULTS_SQL`; `None` if one is not UTF-8.
+    defaults: Vec<Option<Rc<str>>>,
+    is_physical: bool,
     /// Roles of the user; `None` if they are not queried.
     pub roles: Option<Vec<String>>,
     is_authenticated: bool,
@@ -35,7 +39,10 @@ pub struct Login {
     outstanding_queries: usize,
 }
 
-/// Queries the default isolation level. SHOW also works on a replication connection.
+/// Queries settings that the server does not report, and that may be set for the role. SHOW takes no snapshot.
+const DEFAULTS_SQL: &[u8] = b"SHOW default_transaction_isolation; SHOW search_path; SHOW role";
+
+/// The same for physical replication, which accepts only single commands.
 const ISOLATION_SQL: &[u8] = b"SHOW default_transaction_isolation";
 
 impl Login {
@@ -58,7 +65,10 @@ impl Login {
             cancel_key: Vec::new(),
             parameters: ServerParameters::default(),
             notices: Vec::new(),
-            isolation: None,
+            defaults: Vec::new(),
+            is_physical: options
+                .iter()
+                .any(|(name, value)| name == super::REPLICATION_OPTION && value != "database"),
             roles: None,
             is_authenticated: false,
             connect_query: None,
@@ -81,7 +91,7 @@ impl Login {
             return frontend::put_query(out, query.as_bytes());
         }
         self.outstanding_queries = 1 + usize::from(self.roles.is_some());
-        frontend::put_query(out, ISOLATION_SQL);
+        frontend::put_query(out, if self.is_physical { ISOLATION_SQL } else { DEFAULTS_SQL });
         if self.roles.is_some() {
             frontend::put_query(out, ROLES_SQL);
         }
@@ -96,6 +106,34 @@ impl Login {
     /// Returns the authentication method that the server requested.
     pub fn requested_auth(&self) -> RequestedAuth {
         self.auth.requested_auth()
+    }
+
+    /// Returns the default isolation level.
+    pub fn isolation(&self) -> Option<Isolation> {
+        Isolation::parse(self.defaults.first()?.as_deref()?)
+    }
+
+    /// Returns how the connection resolves names.
+    pub fn path(&self, key: &Key) -> Rc<SessionPath> {
+        let reported = self.parameters.get("session_authorization").unwrap_or(key.user.as_bytes());
+        let user = std::str::from_utf8(reported).ok().map(Rc::from);
+        let path = match self.defaults.as_slice() {
+            [_, setting, Some(role)] if &**role == "none" => {
+                SearchPath { setting: setting.clone(), role: user.clone() }
+            }
+            [_, setting, role] => SearchPath { setting: setting.clone(), role: role.clone() },
+            _ => SearchPath::default(),
+        };
+        let has_connect_query = key.connect_query().is_some();
+        SessionPath::new(
+            Rc::new(LoginPath {
+                dbname: key.dbname().to_owned(),
+                user,
+                path: path.clone(),
+                has_connect_query,
+            }),
+            path,
+        )
     }
 
     /// Handles one frame.
@@ -153,7 +191,7 @@ impl Login {
                 let value = row.first().copied().flatten().and_then(|value| std::str::from_utf8(value).ok());
                 match self.roles.as_mut().filter(|_| self.outstanding_queries == 1) {
                     Some(roles) => roles.extend(value.map(str::to_owned)),
-                    None => self.isolation = value.and_then(Isolation::parse),
+                    None => self.defaults.push(value.map(Rc::from)),
                 }
             }
             b'T' | b'C' if self.is_authenticated => {}

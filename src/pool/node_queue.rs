@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use crate::sql::ParsedQuery;
+use crate::catalog::plans::CachedPlan;
 use crate::types::{NodeId, PoolSlot, SessionSlot};
 
 /// Time after which a checkout no longer counts as a short statement.
@@ -55,7 +55,7 @@ pub(super) struct Waiter {
 /// A read or an insert that may be sent together with others.
 #[derive(Debug)]
 pub struct BatchOffer {
-    pub query: Rc<ParsedQuery>,
+    pub plan: Rc<CachedPlan>,
     /// It uses the simple query protocol.
     pub is_simple: bool,
     /// Startup name of its session.
@@ -87,16 +87,16 @@ pub(super) struct Successor {
 
 impl BatchOffer {
     fn may_join(&self, first: &BatchOffer) -> bool {
-        self.query.batch_limit.get() > 1
+        self.plan.batch_limit.get() > 1
             && self.is_simple == first.is_simple
             && self.application_name == first.application_name
-            && self.query.plans.batch_group() == first.query.plans.batch_group()
+            && self.plan.batch_group() == first.plan.batch_group()
     }
 }
 
 impl Waiter {
     fn has_short_read(&self) -> bool {
-        self.read.as_ref().is_some_and(|read| read.query.is_short_read())
+        self.read.as_ref().is_some_and(|read| read.plan.is_short_read())
     }
 }
 
@@ -194,7 +194,7 @@ impl NodeQueue {
         let first = self.waiting.remove(at)?;
         let mut others = Vec::new();
         if let Some(read) = &first.read {
-            let limit = limits.batch_size.min(read.query.batch_limit.get());
+            let limit = limits.batch_size.min(read.plan.batch_limit.get());
             self.waiting.retain(|waiter| {
                 let joins = others.len() + 1 < limit
                     && waiter.read.as_ref().is_some_and(|other| other.may_join(read));
@@ -211,30 +211,16 @@ impl NodeQueue {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sql::parse_query;
 
     const LIMITS: Limits = Limits { all: 4, reads: 1, reads_elsewhere: 0, batch_size: 3 };
 
-    /// Returns a query of a group that may run in batches of this size.
-    fn query(group: u64, batch_limit: i16) -> Rc<ParsedQuery> {
-        let query = parse_query("SELECT 1");
-        let route = crate::sql::CachedRoute::AnyNode { reads_time: false };
-        query.plans.store(crate::sql::CachedPlan {
-            catalog: 1,
-            route,
-            batch_group: Ok(std::num::NonZeroU64::new(group).unwrap()),
-        });
-        query.batch_limit.allow(batch_limit);
-        Rc::new(query)
-    }
-
     /// Returns a queue in which session n waits with the n-th read; `None`: with another statement.
-    fn queue(reads: &[Option<(&Rc<ParsedQuery>, bool)>], now: Instant) -> NodeQueue {
+    fn queue(reads: &[Option<(&Rc<CachedPlan>, bool)>], now: Instant) -> NodeQueue {
         let mut queue = NodeQueue::new(0);
         for (session, read) in (0..).zip(reads) {
             queue.add_waiter(SessionSlot(session), now);
             queue.waiting[session as usize].read = read.map(|(query, is_simple)| BatchOffer {
-                query: Rc::clone(query),
+                plan: Rc::clone(query),
                 is_simple,
                 application_name: None,
             });
@@ -252,7 +238,12 @@ mod tests {
 
     #[test]
     fn reads_of_the_same_relations_and_protocol_run_together() {
-        let (now, read, other, new) = (Instant::now(), query(1, 64), query(2, 64), query(1, 1));
+        let (now, read, other, new) = (
+            Instant::now(),
+            CachedPlan::batched_read(1, 64),
+            CachedPlan::batched_read(2, 64),
+            CachedPlan::batched_read(1, 1),
+        );
         let mut queue = queue(
             &[
                 Some((&read, true)),
@@ -278,7 +269,7 @@ mod tests {
 
     #[test]
     fn short_reads_wait_while_others_use_the_processors() {
-        let (now, read) = (Instant::now(), query(1, 64));
+        let (now, read) = (Instant::now(), CachedPlan::batched_read(1, 64));
         let mut queue = queue(&[Some((&read, true)), None, Some((&read, true))], now);
         queue.add_busy(PoolSlot(7), now, true);
         assert_eq!(queue.free_places(LIMITS, true, now), 0);

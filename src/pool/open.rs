@@ -310,11 +310,13 @@ impl Pool {
         let Some(backend) = self.connections.get_mut(slot.index()).and_then(Option::as_mut) else { return };
         let Phase::Login(login) = std::mem::replace(&mut backend.phase, Phase::CheckedOut) else { return };
         backend.login.auth_kind = login.requested_auth();
+        backend.login.default_isolation = login.isolation();
+        backend.login.path = login.path(&backend.key);
         backend.pid = login.pid;
         backend.login.cancel_key = login.cancel_key;
         backend.login.parameters = self.known.parameters.share(login.parameters);
         backend.login.login_notices = login.notices.into();
-        backend.login.default_isolation = login.isolation;
+
         if let Some(roles) = login.roles {
             self.roles.set(&backend.key.user, roles);
         }

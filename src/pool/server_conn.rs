@@ -9,6 +9,7 @@ use super::moved_servers::FailedAttempt;
 use super::{Holder, Key, LoginNeed, NameMap, ServerParameters, SharedPool};
 use crate::auth::pool_passwd::Secret;
 use crate::auth::server_login::RequestedAuth;
+use crate::catalog::scope::SessionPath;
 use crate::net::{Address, ConnId};
 use crate::shm::{LoginId, PoolRow};
 use crate::sql::Isolation;
@@ -196,6 +197,8 @@ pub struct ServerLogin {
     pub login_notices: Rc<[u8]>,
     /// `default_transaction_isolation` after the login.
     pub default_isolation: Option<Isolation>,
+    /// `search_path` and role after the login.
+    pub path: Rc<SessionPath>,
     /// application_name of the startup packet, to which DISCARD ALL resets it.
     pub application_name: Option<String>,
     /// Client's password that it was opened with, unless that came from `pool_passwd`.
@@ -299,6 +302,7 @@ impl ServerConn {
                 parameters: ServerParameters::default(),
                 login_notices: Rc::default(),
                 default_isolation: None,
+                path: Rc::default(),
                 application_name,
                 client_password: None,
                 has_unverified_password: false,

@@ -74,6 +74,11 @@ impl IdleFilter {
         }
     }
 
+    /// True unless it selects only connections to another database on the servers.
+    pub fn may_match_database(&self, dbname: &str) -> bool {
+        self.database_id.is_none_or(|id| id == database_id(dbname))
+    }
+
     /// True if there is no minimum idle time.
     pub(super) fn ignores_idle_time(&self) -> bool {
         self.idle.is_zero()

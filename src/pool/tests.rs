@@ -7,7 +7,6 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::*;
 use crate::net::{Address, ConnId, Owner, Waker};
-use crate::sql::parse_query;
 use crate::tls;
 use crate::wire::backend::{self, Notice, TxStatus};
 
@@ -450,21 +449,14 @@ fn short_reads_on_local_servers_share_the_processors() {
     for slot in slots {
         fixture.pool.release_shared(&mut fixture.wire, member, slot, fixture.now);
     }
-    let query = Rc::new(parse_query("SELECT 1"));
-    let route = crate::sql::CachedRoute::AnyNode { reads_time: false };
-    query.plans.store(crate::sql::CachedPlan {
-        catalog: 1,
-        route,
-        batch_group: Ok(std::num::NonZeroU64::new(1).unwrap()),
-    });
-    query.batch_limit.allow(64);
+    let plan = crate::catalog::plans::CachedPlan::batched_read(1, 64);
     let read = |fixture: &mut PoolFixture, node, session| {
         fixture.now += Duration::from_micros(1);
         let found = fixture.pool.checkout_shared(member, node, session, true, Some(fixture.now), fixture.now);
         if found == SharedCheckout::Wait {
             member.offer_for_batch(
                 session,
-                BatchOffer { query: Rc::clone(&query), is_simple: true, application_name: None },
+                BatchOffer { plan: Rc::clone(&plan), is_simple: true, application_name: None },
             );
         }
         found

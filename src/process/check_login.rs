@@ -25,3 +25,14 @@ pub(super) fn secret(passwords: &PoolPasswd, user: &str, parameter: &str) -> Opt
 pub(super) fn connect_limit(config: &Config, backend: &Backend) -> Duration {
     config.connect_timeout.get(backend.id).map_or(MAX_TIMEOUT, |limit| limit.min(MAX_TIMEOUT))
 }
+
+/// Returns the users of the checks with their passwords, each once.
+pub(super) fn check_users(config: &Config, passwords: &PoolPasswd) -> Vec<(String, Option<Secret>)> {
+    let mut users = vec![
+        (&config.sr_check_user, &config.sr_check_password),
+        (config.health_check_user.get(0), config.health_check_password.get(0)),
+    ];
+    users.retain(|(user, _)| !user.is_empty());
+    users.dedup_by_key(|(user, _)| *user);
+    users.into_iter().map(|(user, password)| (user.clone(), secret(passwords, user, password))).collect()
+}

@@ -1,6 +1,7 @@
 //! The child processes, one file or folder each, and the table from which the supervisor starts them.
 
 mod background_tasks;
+mod catalog;
 mod channel;
 mod check_login;
 mod cluster_move;
@@ -152,6 +153,17 @@ pub const CHILD_PROCESSES: &[Role] = &[
         outlives_supervisor: false,
         clear: |_, _| {},
         run: discovery::run,
+    },
+    Role {
+        process: crate::ipc::message::CATALOG_PROCESS,
+        label: "catalog",
+        title: "catalog process",
+        indexes: |_| vec![0],
+        listener_purpose: None,
+        is_logger: false,
+        outlives_supervisor: false,
+        clear: |segment, _| segment.clear_models(),
+        run: catalog::run,
     },
     Role {
         process: "sr_check_worker",

@@ -2,8 +2,8 @@
 
 use super::PatternList;
 use super::adaptive::{AdaptiveSettings, Algorithm};
-use super::dml_adaptive::Relationships;
 use super::redirect::Redirects;
+use crate::catalog::effects::Declarations;
 pub(super) use crate::config::CheckTempTable as CheckTemp;
 use crate::config::{self, Config};
 pub use crate::config::{ClusteringMode as Mode, DisableLoadBalanceOnWrite as OnWrite, ReadAfterWrite};
@@ -43,8 +43,8 @@ pub struct RouteConfig {
     pub primary_routing: PatternList,
     /// The redirect preference lists.
     pub redirects: RedirectLists,
-    /// `dml_adaptive_object_relationship_list`.
-    pub relationships: Relationships,
+    /// `function_state_list` and `dml_adaptive_object_relationship_list`.
+    pub declared: Declarations,
     /// `pgpool_quirks`.
     pub quirks: bool,
     /// `read_after_write`.
@@ -149,10 +149,7 @@ impl From<&Config> for RouteConfig {
                 write: patterns(&config.write_function_list),
             },
             primary_routing: patterns(&config.primary_routing_query_pattern_list),
-            relationships: Relationships::new(
-                &config::parse_relationships(&config.dml_adaptive_object_relationship_list)
-                    .unwrap_or_default(),
-            ),
+            declared: Declarations::of(config),
             quirks: config.pgpool_quirks,
             has_commit_readers: config.has_commit_readers,
             scope: RoutingScope::unique(),
@@ -226,7 +223,7 @@ impl Default for RouteConfig {
             functions: FunctionLists::default(),
             primary_routing: PatternList::default(),
             redirects: RedirectLists::default(),
-            relationships: Relationships::default(),
+            declared: Declarations::default(),
             quirks: false,
             read_after_write: ReadAfterWrite::Off,
             monotonic_reads: false,

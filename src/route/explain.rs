@@ -1,10 +1,11 @@
 //! Explains routing decisions, for `PGPOOL EXPLAIN ROUTE` and the rule table in the documentation.
 
 use super::{
-    Catalog, ClusterView, Decision, Question, Route, RouteConfig, SessionView, Target, Volatility, WriteKind,
-    decide,
+    ClusterView, Decision, Effects, Question, Route, RouteConfig, SessionView, Target, WriteKind, decide,
 };
-use crate::sql::{Kind, Name, ParsedQuery, Statement};
+use crate::catalog::effects::Via;
+use crate::catalog::model::Volatility;
+use crate::sql::{Name, ParsedQuery};
 use crate::types::NodeId;
 
 /// A routing decision with the data that it is based on.
@@ -14,27 +15,27 @@ pub struct Explanation {
     pub route: Route,
     /// Nodes that could serve a read: those that are usable and have a weight, in order of their numbers.
     pub candidates: Vec<NodeId>,
-    /// Relations that the statement names, including those inside views.
+    /// Relations that the statement reads or writes, also through views and code.
     pub relations: Vec<Name>,
-    /// Functions that the statement calls, including those inside views.
+    /// Functions that the statement calls, also through views and code; without a volatility if it lacks facts.
     pub functions: Vec<(Name, Option<Volatility>)>,
 }
 
-/// Explains where the statements of `text` go; `facts` is the parsed text.
+/// Explains where the statements of `text` go.
 ///
 /// # Errors
-/// The catalog must answer these questions first.
+/// The server must answer this question first.
 pub fn explain(
     query: &ParsedQuery,
     text: &[u8],
     session: &SessionView<'_>,
     cluster: &ClusterView,
     config: &RouteConfig,
-    catalog: &dyn Catalog,
-) -> Result<Explanation, Vec<Question>> {
-    let route = match decide(query, text, session, cluster, config, catalog) {
+    effects: &Effects,
+) -> Result<Explanation, Question> {
+    let route = match decide(query, text, session, cluster, config, effects) {
         Decision::Route(route) => route,
-        Decision::QueryCatalog(questions) => return Err(questions),
+        Decision::QueryCatalog(question) => return Err(question),
     };
     let candidates = cluster.nodes.iter().filter(|node| node.shares_reads());
     let mut explanation = Explanation {
@@ -43,36 +44,22 @@ pub fn explain(
         relations: Vec::new(),
         functions: Vec::new(),
     };
-    for statement in &query.statements {
-        explanation.add(statement, catalog);
+    for relation in &effects.relations {
+        if !explanation.relations.contains(&relation.name) {
+            explanation.relations.push(relation.name.clone());
+        }
+    }
+    for call in effects.calls.iter().filter(|call| call.via != Via::Code || !call.volatility.is_builtin()) {
+        if explanation.functions.iter().all(|(known, _)| *known != call.name) {
+            explanation
+                .functions
+                .push((call.name.clone(), (!effects.lacks_facts).then_some(call.volatility)));
+        }
     }
     Ok(explanation)
 }
 
 impl Explanation {
-    fn add(&mut self, statement: &Statement, catalog: &dyn Catalog) {
-        for name in &statement.functions {
-            if !self.functions.iter().any(|(known, _)| known == name) {
-                self.functions.push((name.clone(), catalog.function(name)));
-            }
-        }
-        for name in &statement.relations {
-            if self.relations.contains(name) {
-                continue;
-            }
-            self.relations.push(name.clone());
-            let views = catalog.relation(name).and_then(|relation| relation.views);
-            for inner in views.iter().flat_map(|query| &query.statements) {
-                self.add(inner, catalog);
-            }
-        }
-        if let Kind::Prepare { inner, .. } | Kind::Declare { inner, .. } | Kind::Explain { inner, .. } =
-            &statement.kind
-        {
-            self.add(inner, catalog);
-        }
-    }
-
     /// Describes what the statement counts as in the session's write tracking.
     pub fn write(&self) -> &'static str {
         match self.route.write {
@@ -106,9 +93,9 @@ impl Explanation {
             Some(Volatility::VolatileBuiltin | Volatility::Volatile) => {
                 format!("{name} (volatile)")
             }
-            Some(Volatility::Unreadable) => format!("{name} (unknown)"),
+
             Some(_) => format!("{name} (not volatile)"),
-            None => format!("{name} (not asked)"),
+            None => format!("{name} (unknown)"),
         };
         self.functions.iter().map(one).collect::<Vec<_>>().join(", ")
     }

@@ -4,19 +4,20 @@
 //! is only correct if no rule would decide otherwise there. So rules get the session from [`RoutingInput::session`],
 //! which keeps the decision out of the cache. The other methods return facts that the fast path checks itself.
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 
-use super::{Catalog, ClusterView, Reason, RouteConfig, SessionView, same_table};
-use crate::sql::Name;
+use super::{ClusterView, Effects, Reason, RouteConfig, SessionView, WriteKind};
+use crate::shm::TableId;
 
 /// Input of a routing decision.
 pub(super) struct RoutingInput<'a> {
     pub(super) text: &'a [u8],
     pub(super) cluster: &'a ClusterView,
     pub(super) config: &'a RouteConfig,
-    pub(super) catalog: &'a dyn Catalog,
+    pub(super) effects: &'a Effects,
     session: &'a SessionView<'a>,
     depends_on_session: Cell<bool>,
+    writing_function: OnceCell<Option<(Reason, WriteKind)>>,
 }
 
 impl<'a> RoutingInput<'a> {
@@ -25,9 +26,17 @@ impl<'a> RoutingInput<'a> {
         session: &'a SessionView<'a>,
         cluster: &'a ClusterView,
         config: &'a RouteConfig,
-        catalog: &'a dyn Catalog,
+        effects: &'a Effects,
     ) -> RoutingInput<'a> {
-        RoutingInput { text, cluster, config, catalog, session, depends_on_session: Cell::new(false) }
+        RoutingInput {
+            text,
+            cluster,
+            config,
+            effects,
+            session,
+            depends_on_session: Cell::new(false),
+            writing_function: OnceCell::new(),
+        }
     }
 
     /// Returns the session, and keeps the decision out of the cache. Check the statement first, so that other
@@ -37,7 +46,7 @@ impl<'a> RoutingInput<'a> {
         self.session
     }
 
-    /// Returns the commits of all sessions. A cached plan keeps the tables that were asked for, and asks again.
+    /// Returns the commits of all sessions. A cached plan asks again.
     pub(super) fn commits(&self) -> &dyn super::RecentWrites {
         self.session.recent_writes
     }
@@ -64,10 +73,9 @@ impl<'a> RoutingInput<'a> {
         self.session.time_from_write_node
     }
 
-    /// True if the open transaction has written the table. No transaction that tracks tables uses the cache.
-    pub(super) fn has_transaction_written(&self, name: &Name) -> bool {
-        let session = self.session;
-        session.history.in_transaction && session.written.iter().any(|written| same_table(written, name))
+    /// Returns the tables that the open transaction has written. No transaction that tracks tables uses the cache.
+    pub(super) fn written(&self) -> &[TableId] {
+        if self.session.history.in_transaction { self.session.written } else { &[] }
     }
 
     /// True if the session has a temporary relation. No session that may have one uses the cache.
@@ -75,9 +83,14 @@ impl<'a> RoutingInput<'a> {
         self.session.has_any_temp
     }
 
-    /// Returns whether the session has this temporary relation; `None`: unknown.
-    pub(super) fn has_temp(&self, name: &Name) -> Option<bool> {
-        (self.session.has_temp)(name)
+    /// True if a standby has refused the text. Its plan has no route then.
+    pub(super) fn is_refused(&self) -> bool {
+        self.session.is_refused
+    }
+
+    /// Returns the result of `find_writing_function`, which is the same for all statements of the text.
+    pub(super) fn writing_function(&self) -> Option<&(Reason, WriteKind)> {
+        self.writing_function.get_or_init(|| self.find_writing_function()).as_ref()
     }
 
     /// Returns whether the text mentions a temporary relation or type; `None`: unknown.

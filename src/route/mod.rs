@@ -1,13 +1,12 @@
 //! Routing rules: which node a statement goes to, and why.
 //!
-//! Pure functions of the parsed query, the session, the cluster and the configuration; every result has its
-//! [`Reason`]. Does no I/O: questions that only the catalog can answer are returned as [`Decision::QueryCatalog`].
+//! Pure functions of the parsed query, its effects, the session, the cluster and the configuration; every result has its
+//! [`Reason`]. Does no I/O: questions that only a server can answer are returned as [`Decision::QueryCatalog`].
 //! Called by `session`, and to explain a route.
 
 pub mod adaptive;
 mod batch_group;
 mod config;
-mod dml_adaptive;
 mod explain;
 mod input;
 mod node;
@@ -19,13 +18,11 @@ mod replay_safety;
 mod rules;
 mod session_history;
 mod shared_writes;
-mod tables_read;
 #[cfg(test)]
 mod tests;
 
 pub use batch_group::batch_group;
 pub use config::{FunctionLists, Mode, OnWrite, ReadAfterWrite, RouteConfig};
-pub use dml_adaptive::{NoRecentWrites, RecentWrites, changes_definitions, same_table, tables_written};
 pub use explain::{Explanation, explain};
 pub use node::{
     Draw, candidates, choose_balance_node, choose_by_weight, draw_by_weight, may_keep_balance_node,
@@ -36,17 +33,16 @@ pub use redirect::{Preference, application_preference, preference};
 pub use replay_safety::only_reads;
 pub use rules::decide;
 pub use session_history::{SessionHistory, SessionRule};
-pub use shared_writes::SharedWrites;
-pub use tables_read::tables_read;
+pub use shared_writes::{NoRecentWrites, RecentWrites, SharedWrites};
 
-pub use crate::catalog::left_state::LeftState;
-pub use crate::catalog::relcache::{Catalog, Question, Relation, Volatility};
+pub use crate::catalog::Effects;
+pub use crate::catalog::question::Question;
 pub use crate::cluster::view::{ClusterView, NodeView};
 pub use crate::config::{PatternError, PatternList};
 pub use crate::sql::WriteKind;
 
-use crate::shm::Segment;
-use crate::sql::{Kind, Name, Statement};
+use crate::shm::{Segment, TableId};
+use crate::sql::{Kind, Statement};
 use crate::types::NodeId;
 
 /// State of adaptive load balancing, shared by all workers; `None` if the segment has no room for it.
@@ -62,7 +58,7 @@ pub struct SessionView<'a> {
     /// What the session has done so far.
     pub history: SessionHistory,
     /// Tables that the transaction has written, if written tables are tracked.
-    pub written: &'a [Name],
+    pub written: &'a [TableId],
     /// Recent writes of all sessions.
     pub recent_writes: &'a dyn RecentWrites,
     /// The transaction is READ ONLY, and keeps the snapshot that it has taken on a standby.
@@ -73,10 +69,10 @@ pub struct SessionView<'a> {
     pub node_of_process: &'a dyn Fn(i32) -> Option<NodeId>,
     /// The session has a temporary relation.
     pub has_any_temp: bool,
+    /// A standby has refused the text.
+    pub is_refused: bool,
     /// True if a text mentions a temporary relation or type, perhaps in a literal; `None` if unknown.
     pub mentions_temp: &'a dyn Fn(&[u8]) -> Option<bool>,
-    /// True if the session has this temporary relation; `None` if some may not have been tracked.
-    pub has_temp: &'a dyn Fn(&Name) -> Option<bool>,
 }
 
 impl SessionView<'static> {
@@ -91,8 +87,8 @@ impl SessionView<'static> {
             time_from_write_node: false,
             node_of_process: &|_| None,
             has_any_temp: false,
+            is_refused: false,
             mentions_temp: &|_| Some(false),
-            has_temp: &|_| Some(false),
         }
     }
 }
@@ -102,8 +98,8 @@ impl SessionView<'static> {
 pub enum Decision {
     /// Send the statement to this target.
     Route(Route),
-    /// Ask the catalog all of these questions, then decide again.
-    QueryCatalog(Vec<Question>),
+    /// Ask the server this question about the session, then decide again.
+    QueryCatalog(Question),
 }
 
 /// Target of a statement, and the reason for it.

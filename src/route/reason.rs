@@ -168,6 +168,9 @@ pub enum Reason {
     /// A rule for statements demands the primary or a standby.
     #[strum(to_string = "a rule of an operator chooses the node")]
     OperatorRoute,
+    /// The model of the catalog is missing or outdated, or the transaction has changed the objects of the statement.
+    #[strum(to_string = "its tables and functions are not known now, so treated as a write")]
+    NoFacts,
     /// A rule for all reads of the session. Must be the last variant: these rules are numbered from here on.
     #[strum(to_string = "{0}")]
     Session(SessionRule),

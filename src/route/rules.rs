@@ -4,7 +4,7 @@
 
 use super::input::RoutingInput;
 use super::{
-    Catalog, ClusterView, Decision, Mode, Reason, Route, RouteConfig, SessionRule, SessionView, Target,
+    ClusterView, Decision, Effects, Mode, Reason, Route, RouteConfig, SessionRule, SessionView, Target,
     WriteKind,
 };
 use crate::sql::{BeginOptions, Isolation, Kind, ParseOutcome, ParsedQuery, Statement, is_false};
@@ -19,12 +19,12 @@ pub fn decide(
     session: &SessionView<'_>,
     cluster: &ClusterView,
     config: &RouteConfig,
-    catalog: &dyn Catalog,
+    effects: &Effects,
 ) -> Decision {
     if let Some(reason) = mode_reason(config.mode) {
         return route_to(Target::Primary, reason, WriteKind::AnyTable);
     }
-    let input = RoutingInput::new(text, session, cluster, config, catalog);
+    let input = RoutingInput::new(text, session, cluster, config, effects);
     let unparsed = match query.parse {
         ParseOutcome::Ok => None,
         // Any node can answer it.
@@ -41,7 +41,7 @@ pub fn decide(
     }
     let is_read =
         |kind: &Kind| matches!(kind, Kind::Select | Kind::CopyTo { .. } | Kind::Show(_) | Kind::Execute(_));
-    if query.plans.is_refused()
+    if input.is_refused()
         && let Some(statement) = query.single().filter(|statement| is_read(&statement.kind))
         && (statement.relations.is_empty() || !input.follows_snapshot())
     {
@@ -53,14 +53,7 @@ pub fn decide(
     {
         return route_to(Target::Node(node), Reason::ProcessOfNode(pid), WriteKind::No);
     }
-    if input.follows_snapshot() {
-        // Code that leaves session state must run on the primary.
-        let mut questions = Vec::new();
-        query.statements.iter().for_each(|one| drop(input.state_reason(one, &mut questions)));
-        if !questions.is_empty() {
-            return Decision::QueryCatalog(questions);
-        }
-    }
+
     match query.statements.as_slice() {
         [statement] => route_statement(statement, &input),
         several
@@ -95,10 +88,7 @@ fn route_statement(statement: &Statement, input: &RoutingInput<'_>) -> Decision 
         Kind::Execute(name) | Kind::Deallocate(Some(name)) => {
             route_to(Target::Prepared(name.clone()), Reason::Prepared, WriteKind::No)
         }
-        kind => match input.resolve_write_kind(statement) {
-            Ok(write) => route_non_read(kind, input, write),
-            Err(questions) => Decision::QueryCatalog(questions),
-        },
+        kind => route_non_read(kind, input, input.write_kind(statement)),
     }
 }
 

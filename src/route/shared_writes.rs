@@ -1,9 +1,29 @@
 //! Recent writes of all sessions, read from shared memory.
 
-use super::{ClusterView, RecentWrites, RouteConfig};
-use crate::shm::{Segment, Written};
-use crate::sql::Name;
+use super::{ClusterView, Effects, RouteConfig};
+use crate::shm::{Segment, TableId, Written};
 use crate::sys::clock;
+
+/// Recent writes of all sessions.
+pub trait RecentWrites {
+    /// True if a standby may miss a recent write to this table, or to unknown tables for `None`.
+    fn written_recently(&self, table: Option<TableId>) -> bool;
+    /// Newest commit that may have changed the result of a read with these effects.
+    fn required_commit(&self, effects: &Effects) -> u64;
+}
+
+/// No recent writes.
+pub struct NoRecentWrites;
+
+impl RecentWrites for NoRecentWrites {
+    fn written_recently(&self, _: Option<TableId>) -> bool {
+        false
+    }
+
+    fn required_commit(&self, _: &Effects) -> u64 {
+        0
+    }
+}
 
 /// Writes of all sessions, as input for routing.
 pub struct SharedWrites<'a> {
@@ -14,10 +34,6 @@ pub struct SharedWrites<'a> {
 }
 
 impl SharedWrites<'_> {
-    fn table<'a>(&'a self, name: &'a Name) -> Written<'a> {
-        Written::Table(self.database, &name.name)
-    }
-
     /// Returns the delay of the slowest standby; `None` if the delay of one is unknown.
     fn lag(&self) -> Option<u64> {
         let standbys = self.view.nodes.iter().filter(|node| node.usable && !node.is_primary);
@@ -26,11 +42,11 @@ impl SharedWrites<'_> {
 }
 
 impl RecentWrites for SharedWrites<'_> {
-    fn written_recently(&self, table: Option<&Name>) -> bool {
+    fn written_recently(&self, table: Option<TableId>) -> bool {
         let (now, memory) = (clock::monotonic_micros(), self.routes.mutation_tracking);
         let is_cold = now.saturating_sub(self.segment.started_micros()) < memory.cold_start_micros;
         let at = match table {
-            Some(name) => self.segment.written_at(self.table(name)),
+            Some(table) => self.segment.written_at(Written::Table(self.database, table)),
             None => self
                 .segment
                 .written_at(Written::Database(self.database))
@@ -39,15 +55,7 @@ impl RecentWrites for SharedWrites<'_> {
         is_cold || (at > 0 && now.saturating_sub(at) < memory.ttl_micros(self.lag()))
     }
 
-    fn last_commit(&self, table: &Name) -> u64 {
-        self.segment.last_commit(self.table(table)).max(self.last_unnamed_commit())
-    }
-
-    fn last_unnamed_commit(&self) -> u64 {
-        self.segment.last_commit_in(&[self.segment.table_place(Written::Database(self.database))])
-    }
-
-    fn newest_commit(&self) -> u64 {
-        self.segment.newest_commit(self.database)
+    fn required_commit(&self, effects: &Effects) -> u64 {
+        self.segment.last_commit_in(&effects.commit_places(self.segment, self.database))
     }
 }

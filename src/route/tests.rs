@@ -5,13 +5,12 @@
 //! statement counts as in write tracking: `s` no change of data, `w` writes the tables that it names, `W` may
 //! write any table. `after 5`: the node must have replayed commit 5.
 
-use std::rc::Rc;
-
 use super::config::CheckTemp;
-use super::dml_adaptive::Relationships;
 use super::*;
+use crate::catalog::effects::Declarations;
+use crate::catalog::sketch::Sketch;
 use crate::config::RedirectTo;
-use crate::sql::parse_query;
+use crate::sql::{Events, ParsedQuery, parse_query};
 
 fn choose(
     cluster: &ClusterView,
@@ -24,59 +23,44 @@ fn choose(
     })
 }
 
-/// Catalog in which names determine the properties; names beginning with `ask` are not known yet.
-struct TestCatalog;
-
-impl Catalog for TestCatalog {
-    fn left_state(&self, _: crate::sql::Access, _: &Name) -> Option<Vec<crate::route::LeftState>> {
-        Some(Vec::new())
-    }
-
-    fn function(&self, function: &Name) -> Option<Volatility> {
-        let begins = |words: &[&str]| words.iter().any(|begin| function.name.starts_with(begin));
-        if begins(&["ask"]) {
-            None
-        } else if begins(&["vol"]) {
-            Some(Volatility::Volatile)
-        } else if begins(&["nextval", "setval", "random"]) {
-            Some(Volatility::VolatileBuiltin)
-        } else if begins(&["reads"]) {
-            Some(Volatility::StableUserDefined)
-        } else {
-            Some(Volatility::StableBuiltin)
-        }
-    }
-
-    fn relation(&self, relation: &Name) -> Option<Relation> {
-        let name = &*relation.name;
-        let view = match name {
-            "view_plain" => "SELECT f(x) FROM t;",
-            "view_vol" => "SELECT vol() FROM t;",
-            "view_random" => "SELECT random();",
-            "view_unl" => "SELECT * FROM t, s.unlogged;",
-            "view_catalog" => "SELECT * FROM pg_class;",
-            "view_temp" => "SELECT * FROM temp;",
-            "view_lock" => "SELECT * FROM t FOR SHARE;",
-            "view_view" => "SELECT * FROM view_plain, view_unl;",
-            "view_self" => "SELECT * FROM view_self;",
-            "view_ask" => "SELECT ask() FROM ask_t;",
-            "view_broken" => "SELECT FROM FROM;",
-            _ => "",
-        };
-        let views = (!view.is_empty()).then(|| Rc::new(parse_query(view)));
-        let is = |begin| name.starts_with(begin);
-        let catalog = is("pg_") && relation.schema.is_none();
-        (!is("ask")).then(|| Relation {
-            unlogged: is("unl"),
-            catalog,
-            sequence: is("seq"),
-            may_hide_calls: is("hiding"),
-            has_insert_code: is("wide"),
-            role_dependent: is("guarded"),
-            writes_elsewhere: is("wide"),
-            views,
-        })
-    }
+/// Returns the effects of a text. One that mentions `ask` has no facts.
+fn effects(query: &ParsedQuery, text: &str, config: &RouteConfig) -> Effects {
+    let effects = Sketch::default()
+        .builtins(
+            "f g now count max lower current_setting statement_timestamp pg_relation_size pg_walfile_name",
+            's',
+        )
+        .builtins(
+            "txid_current txid_current_if_assigned pg_current_xact_id pg_terminate_backend pg_cancel_backend",
+            's',
+        )
+        .builtins("pg_my_temp_schema pg_backend_pid pg_listening_channels pg_stat_get_live_tuples", 's')
+        .builtins("nextval setval random", 'v')
+        .functions("my.txid_current my.pg_my_temp_schema my.pg_terminate_backend s.current_setting", 'i', "")
+        .functions("vol s.vol vol_known", 'v', "EXECUTE q")
+        .functions("reads", 's', "EXECUTE q")
+        .functions("reads_late", 's', "TABLE late")
+        .functions("reads_sequence", 's', "TABLE seq")
+        .functions("hides_write", 's', "SELECT vol()")
+        .tables("t u s.u one x.one s.two x.two late s.late orders pgbench_accounts s.pg_class")
+        .tables("pg_catalog.pg_class pg_catalog.pg_stat_activity pg_catalog.pg_settings")
+        .tables("wide")
+        .trigger(Events::ROWS | Events::TRUNCATE, "SELECT vol()")
+        .tables("wide_known")
+        .trigger(Events::ROWS, "SELECT vol()")
+        .unlogged_tables("unlogged s.unlogged")
+        .sequences("seq")
+        .guarded_table("guarded", "EXISTS (TABLE late)")
+        .view("view_plain", "SELECT f(x) FROM t")
+        .view("view_vol", "SELECT vol() FROM t")
+        .view("view_random", "SELECT random()")
+        .view("view_unl", "SELECT * FROM t, s.unlogged")
+        .view("view_catalog", "SELECT * FROM pg_class")
+        .view("view_lock", "SELECT * FROM t FOR SHARE")
+        .view("view_view", "SELECT * FROM view_plain, view_unl")
+        .view("view_self", "SELECT * FROM view_self")
+        .effects(query, &config.declared);
+    if text.contains("ask") { effects.without_facts() } else { effects }
 }
 
 /// Tables beginning with `late` were written recently, by commit 5 of 9.
@@ -85,20 +69,18 @@ struct TestWrites {
 }
 
 impl RecentWrites for TestWrites {
-    fn written_recently(&self, table: Option<&Name>) -> bool {
-        table.map_or(self.all, |table| table.name.starts_with("late"))
+    fn written_recently(&self, table: Option<TableId>) -> bool {
+        table.map_or(self.all, |table| {
+            ["public", "s"].iter().any(|schema| table == TableId::new(schema, "late"))
+        })
     }
 
-    fn last_commit(&self, table: &Name) -> u64 {
-        if table.name.starts_with("late") { 5 } else { 1 }
-    }
-
-    fn last_unnamed_commit(&self) -> u64 {
-        1
-    }
-
-    fn newest_commit(&self) -> u64 {
-        9
+    fn required_commit(&self, effects: &Effects) -> u64 {
+        match () {
+            () if effects.reads_any => 9,
+            () if effects.relations.iter().any(|it| self.written_recently(Some(it.table))) => 5,
+            () => 1,
+        }
     }
 }
 
@@ -129,7 +111,6 @@ fn idle<'a>() -> SessionView<'a> {
         load_balance_node: Some(1),
         recent_writes: &TestWrites { all: false },
         node_of_process: &|pid| (pid == 7).then_some(2),
-        has_temp: &|name| Some(*name.name == *"temp"),
         ..SessionView::idle()
     }
 }
@@ -155,14 +136,7 @@ fn wrote<'a>() -> SessionView<'a> {
 fn show(decision: Decision) -> String {
     let route = match decision {
         Decision::Route(route) => route,
-        Decision::QueryCatalog(questions) => {
-            let ask = |question: &Question| match question {
-                Question::Function(name) => format!("function {name}"),
-                Question::Relation(name) => format!("relation {name}"),
-                question => format!("{question:?}").to_lowercase(),
-            };
-            return format!("ask {}", questions.iter().map(ask).collect::<Vec<_>>().join(", "));
-        }
+        Decision::QueryCatalog(question) => return format!("ask {question:?}").to_lowercase(),
     };
     let target = match route.target {
         Target::Primary => "P".to_owned(),
@@ -186,7 +160,8 @@ fn show(decision: Decision) -> String {
 }
 
 fn route_in(text: &str, session: &SessionView<'_>, cluster: &ClusterView, config: &RouteConfig) -> String {
-    show(decide(&parse_query(text), text.as_bytes(), session, cluster, config, &TestCatalog))
+    let query = parse_query(text);
+    show(decide(&query, text.as_bytes(), session, cluster, config, &effects(&query, text, config)))
 }
 
 /// Checks all rows and reports all differences at once.
@@ -210,6 +185,7 @@ fn patterns(items: &[&str]) -> PatternList {
     PatternList::new(items).unwrap()
 }
 
+const NO_FACTS: &str = "P W | its tables and functions are not known now, so treated as a write";
 const READ: &str = "B | read";
 const LETTER: &str = "P w | does not begin like a read (allow_sql_comments is off)";
 const MODIFIES: &str = "P w | changes data inside a query";
@@ -311,8 +287,8 @@ fn relations_only_on_primary_forbid_balancing() {
             ("SELECT last_value FROM seq", "P | reads sequence seq"),
             ("SELECT * FROM t, s.unlogged", "P | reads unlogged table s.unlogged"),
             ("COPY unlogged TO STDOUT", "P | reads unlogged table unlogged"),
-            ("SELECT * FROM pg_class, temp, unlogged", "P | reads system catalog pg_class"),
-            ("SELECT * FROM unlogged, temp", "P | reads unlogged table unlogged"),
+            ("SELECT * FROM pg_class, unlogged", "P | reads system catalog pg_class"),
+            ("SELECT * FROM unlogged, pg_class", "P | reads unlogged table unlogged"),
         ],
     );
     check(
@@ -322,7 +298,7 @@ fn relations_only_on_primary_forbid_balancing() {
             ("SELECT * FROM temp", READ),
             ("SELECT * FROM unlogged", READ),
             // It may be a view.
-            ("SELECT * FROM ask", "ask relation ask"),
+            ("SELECT * FROM ask", NO_FACTS),
             ("SELECT * FROM pg_temp.x", "P | reads temporary table pg_temp.x"),
         ],
     );
@@ -338,11 +314,8 @@ fn views_are_checked_like_their_queries() {
         row("view_random", "P w | view view_random: function random is volatile"),
         row("view_unl", "P | view view_unl: reads unlogged table s.unlogged"),
         row("view_catalog", "P | view view_catalog: reads system catalog pg_class"),
-        row("view_temp", "P | view view_temp: reads temporary table temp"),
         row("view_lock", "P | view view_lock: locks rows"),
         row("view_view", "P | view view_unl: reads unlogged table s.unlogged"),
-        row("view_broken", "P | view view_broken: could not be parsed, so treated as a write"),
-        row("view_ask", "ask relation ask_t, function ask"),
         row("view_vol, view_unl", "P W | view view_unl: reads unlogged table s.unlogged"),
         (
             "COPY view_unl TO STDOUT".to_owned(),
@@ -365,15 +338,14 @@ fn views_are_checked_like_their_queries() {
 
 #[test]
 fn unknown_temporary_tables_are_looked_up() {
-    let unsure = || SessionView { has_temp: &|name| (*name.name == *"temp").then_some(true), ..idle() };
+    let unsure = || SessionView { mentions_temp: &|_| None, ..idle() };
     check(
         &unsure(),
         &RouteConfig::default(),
         &[
             ("TABLE temp", "P | reads temporary table temp"),
             ("TABLE t", "ask temporary"),
-            ("SELECT ask() FROM ask_t", "ask temporary, relation ask_t, function ask"),
-            ("SELECT 1", READ),
+            ("SELECT ask() FROM ask_t", NO_FACTS),
             ("TABLE pg_class", "P | reads system catalog pg_class"),
             ("TABLE pg_temp.x", "P | reads temporary table pg_temp.x"),
         ],
@@ -407,6 +379,8 @@ fn functions_by_volatility() {
             ("SELECT pg_catalog.txid_current()", "P w | function pg_catalog.txid_current fails on a standby"),
             ("SELECT pg_walfile_name('0/0')", "P w | function pg_walfile_name fails on a standby"),
             ("SELECT my.txid_current()", READ),
+            ("SELECT hides_write()", "P W | function hides_write fails on a standby"),
+            ("SELECT reads_sequence()", "P | reads sequence seq"),
             ("SELECT txid_current_if_assigned()", READ),
             ("SELECT lower('A'), now(), current_timestamp", READ),
             ("SELECT * FROM temp WHERE vol()", "P W | reads temporary table temp"),
@@ -469,15 +443,15 @@ fn functions_by_list() {
         &idle(),
         &with(|c| c.functions.write = patterns(&["nextval", "put_.*", "s\\.only"])),
         &[
-            ("SELECT nextval('s')", "P W | function nextval is in write_function_list"),
-            ("SELECT pg_catalog.nextval('s')", "P W | function pg_catalog.nextval is in write_function_list"),
+            ("SELECT nextval('s')", "P w | function nextval is in write_function_list"),
+            ("SELECT pg_catalog.nextval('s')", "P w | function pg_catalog.nextval is in write_function_list"),
             ("SELECT \"PUT_IT\"()", "P W | function PUT_IT is in write_function_list"),
             ("SELECT input_it()", READ),
             ("SELECT s.only()", "P W | function s.only is in write_function_list"),
             ("SELECT only_()", READ),
             ("SELECT r.only()", READ),
             ("SELECT vol()", READ),
-            ("SELECT ask()", READ),
+            ("SELECT ask()", NO_FACTS),
             ("SELECT txid_current()", "P w | function txid_current fails on a standby"),
         ],
     );
@@ -492,53 +466,24 @@ fn functions_by_list() {
             ("SELECT count(*) FROM t", READ),
             ("SELECT vol()", READ),
             ("SELECT get_and_set()", READ),
-            ("SELECT now()", "P W | function now is not in read_only_function_list"),
-            ("SELECT get_it(), ask()", "P W | function ask is not in read_only_function_list"),
+            ("SELECT now()", "P w | function now is not in read_only_function_list"),
+            ("SELECT get_it(), reads()", "P W | function reads is not in read_only_function_list"),
             ("SELECT 1", READ),
         ],
     );
 }
 
 #[test]
-fn catalog_questions_are_asked_together() {
+fn statement_without_facts_counts_as_a_write() {
     let rows = [
-        ("SELECT ask()", "ask function ask"),
-        ("SELECT s.ask(), ask2(ask())", "ask function s.ask, function ask2, function ask"),
-        ("SELECT * FROM ask_t", "ask relation ask_t"),
-        ("SELECT ask() FROM ask_t, t, s.ask_u", "ask relation ask_t, relation s.ask_u, function ask"),
-        ("COPY (SELECT ask()) TO STDOUT", "ask function ask"),
-        ("COPY ask_t TO STDOUT", "ask relation ask_t"),
-        ("PREPARE p AS SELECT ask()", PREPARE),
-        ("SELECT * FROM information_schema.ask", "P | reads system catalog information_schema.ask"),
-        // No questions if the target is clear already.
-        ("SELECT * FROM ask_t, temp", "P | reads temporary table temp"),
-        ("SELECT * FROM ask_t, unlogged", "P | reads unlogged table unlogged"),
-        ("SELECT ask(), vol()", "P W | function vol is volatile"),
-        ("SELECT vol() FROM ask_t", "P W | function vol is volatile"),
+        ("SELECT ask()", NO_FACTS),
+        ("SELECT * FROM ask_t, temp", NO_FACTS),
+        ("COPY ask_t TO STDOUT", NO_FACTS),
         ("SELECT ask() FOR UPDATE", "P W | locks rows"),
-        ("/*x*/ SELECT ask()", "P W | does not begin like a read (allow_sql_comments is off)"),
-        ("INSERT INTO ask_t VALUES (ask())", "P w | INSERT runs on the primary"),
-        // The target is clear, but later reads depend on whether the function writes.
-        ("SELECT ask() FROM temp", "ask function ask"),
     ];
     check(&idle(), &RouteConfig::default(), &rows);
     check(&in_tx(), &RouteConfig::default(), &rows);
-    check(
-        &idle(),
-        &with(|c| c.on_write = OnWrite::Off),
-        &[("SELECT ask() FROM temp", "P W | reads temporary table temp")],
-    );
-    check(
-        &wrote(),
-        &RouteConfig::default(),
-        // The function may change settings that later reads use.
-        &[("SELECT ask() FROM ask_t", "ask function ask")],
-    );
-    check(
-        &idle(),
-        &with(|c| c.load_balance = false),
-        &[("SELECT ask() FROM ask_t", "P | load_balance_mode is off")],
-    );
+    check(&wrote(), &RouteConfig::default(), &[("SELECT ask()", "P W | the transaction has written")]);
 }
 
 #[test]
@@ -685,7 +630,7 @@ fn multi_statements_and_unparsed_text_go_to_primary() {
     );
     let text = b"SELECT '\xe9'";
     let facts = crate::sql::ParseCache::new(1).get(text);
-    let decision = decide(&facts, text, &idle(), &cluster(), &RouteConfig::default(), &TestCatalog);
+    let decision = decide(&facts, text, &idle(), &cluster(), &RouteConfig::default(), &Effects::default());
     assert_eq!(show(decision), "P W | not UTF-8, so treated as a write");
 }
 
@@ -792,7 +737,7 @@ fn function_counts_as_a_write_after_earlier_writes() {
 
 #[test]
 fn dml_adaptive_reads_written_tables_on_primary() {
-    let written = [Name::new(None, "one"), Name::new(Some("s"), "two")];
+    let written = [TableId::new("public", "one"), TableId::new("s", "two")];
     let session = || SessionView { written: &written, ..wrote() };
     let config = || with(|c| c.on_write = OnWrite::DmlAdaptive);
     check(
@@ -801,8 +746,9 @@ fn dml_adaptive_reads_written_tables_on_primary() {
         &[
             ("SELECT * FROM t", READ),
             ("SELECT * FROM one", "P | the transaction has written table one"),
-            ("SELECT * FROM t, x.one", "P | the transaction has written table x.one"),
-            ("SELECT * FROM two", "P | the transaction has written table two"),
+            ("SELECT * FROM t, x.one", READ),
+            ("TABLE s.two", "P | the transaction has written table s.two"),
+            ("SELECT reads()", "P | the transaction has written"),
             ("SELECT * FROM x.two", READ),
             ("WITH one AS (SELECT 1) TABLE one", READ),
             ("SELECT (SELECT max(x) FROM one)", "P | the transaction has written table one"),
@@ -811,11 +757,11 @@ fn dml_adaptive_reads_written_tables_on_primary() {
             ("INSERT INTO t VALUES (vol())", "P W | INSERT runs on the primary"),
             ("INSERT INTO t VALUES (nextval('s'))", "P w | INSERT runs on the primary"),
             // Other tables that the function writes must be known for later reads.
-            ("INSERT INTO t VALUES (ask())", "ask function ask"),
-            // Tables with a trigger, a cascade or partitions.
+            ("INSERT INTO t VALUES (ask())", "P W | INSERT runs on the primary"),
+            // A table with a trigger that runs dynamic SQL.
             ("INSERT INTO wide VALUES (1)", "P W | INSERT runs on the primary"),
             ("TRUNCATE t, wide", "P W | TRUNCATE runs on the primary"),
-            ("UPDATE ask_t SET x = ask()", "ask function ask, relation ask_t"),
+            ("UPDATE ask_t SET x = ask()", "P W | UPDATE runs on the primary"),
             ("WITH c AS (DELETE FROM wide RETURNING *) TABLE c", "P W | changes data inside a query"),
             ("WITH c AS (DELETE FROM t RETURNING *) TABLE c", "P w | changes data inside a query"),
             ("DO 'x'", "P W | DO runs on the primary"),
@@ -828,9 +774,8 @@ fn dml_adaptive_reads_written_tables_on_primary() {
     };
     check(&opaque(), &config(), &[("SELECT * FROM t", "P | the transaction has written")]);
     check(&SessionView { written: &written, ..idle() }, &config(), &[("SELECT * FROM one", READ)]);
-    let relationships =
-        Relationships::new(&crate::config::parse_relationships("vol_known():one,wide_known:two").unwrap());
-    let known = with(|c| (c.on_write, c.relationships) = (OnWrite::DmlAdaptive, relationships));
+    let declared = Declarations::new("", "vol_known():one,wide_known:two");
+    let known = RouteConfig { on_write: OnWrite::DmlAdaptive, declared, ..RouteConfig::default() };
     check(
         &in_tx(),
         &known,
@@ -866,8 +811,15 @@ fn only_rules_that_read_the_session_keep_a_read_out_of_the_cache() {
     ] {
         for session in [idle(), in_tx()] {
             let text = "SELECT f() FROM t";
-            let decision =
-                decide(&parse_query(text), text.as_bytes(), &session, &cluster(), &config, &TestCatalog);
+            let query = parse_query(text);
+            let decision = decide(
+                &query,
+                text.as_bytes(),
+                &session,
+                &cluster(),
+                &config,
+                &effects(&query, text, &config),
+            );
             let Decision::Route(route) = decision else { panic!("{decision:?}") };
             assert_eq!((route.reason, route.depends_on_session), (Reason::Read, expected), "{config:?}");
         }
@@ -929,13 +881,16 @@ fn read_after_write_global_requires_commits() {
             ("SHOW work_mem", READ),
             ("TABLE t", "B after 1 | read"),
             ("SELECT * FROM t, late", "B after 5 | read"),
-            // A user's function may read any table.
+            ("SELECT reads_late()", "B after 5 | read"),
+            ("SELECT t.reads_late FROM t", "B after 5 | read"),
+            ("TABLE guarded", "B after 5 | read"),
+            // Dynamic SQL may read any table.
             ("SELECT reads()", "B after 9 | read"),
             ("TABLE view_plain", "B after 1 | read"),
         ],
     );
     check(&idle(), &RouteConfig::default(), &[("TABLE late", READ), ("SELECT reads()", READ)]);
-    // Functions in the lists, and views that are not checked, may read any table.
+    // The lists say what a function writes, not what it reads.
     let any = "B after 9 | read";
     let functions = |lists: FunctionLists| RouteConfig { functions: lists, ..config.clone() };
     let get = || patterns(&["get_.*"]);
@@ -946,7 +901,7 @@ fn read_after_write_global_requires_commits() {
     check(
         &idle(),
         &RouteConfig { quirks: true, ..config.clone() },
-        &[("TABLE view_plain", any), ("COPY (TABLE t) TO STDOUT", any)],
+        &[("TABLE guarded", "B after 5 | read"), ("COPY (TABLE late) TO STDOUT", "B after 5 | read")],
     );
 }
 
@@ -1039,7 +994,7 @@ fn clustering_modes_without_load_balancing() {
 }
 
 #[test]
-fn single_usable_primary_needs_no_catalog() {
+fn single_usable_primary_gets_all_reads() {
     let mut alone = cluster();
     alone.nodes[1].usable = false;
     alone.nodes[2].usable = false;
@@ -1300,7 +1255,8 @@ fn only_plain_reads_may_run_together() {
     let config = with(|config| config.batches_reads = true);
     let group = |text: &str| {
         let query = parse_query(text);
-        batch_group(&query, text.as_bytes(), &idle(), &cluster(), &config, &TestCatalog).ok()
+        batch_group(&query, text.as_bytes(), &idle(), &cluster(), &config, &effects(&query, text, &config))
+            .ok()
     };
     let plain = group("SELECT a FROM t WHERE b = 1");
     assert!(plain.is_some());
@@ -1314,8 +1270,8 @@ fn only_plain_reads_may_run_together() {
         "SELECT * FROM t WHERE a < CURRENT_DATE",
         "SELECT statement_timestamp() FROM t",
         "SELECT 1",
-        "SELECT * FROM hiding",
-        "SELECT (a).f FROM t",
+        "SELECT t.reads FROM t",
+        "SELECT (a).reads FROM t",
         "SELECT vol() FROM t",
         "SELECT reads(a) FROM t",
         "SELECT * FROM guarded",
@@ -1331,19 +1287,6 @@ fn only_plain_reads_may_run_together() {
     ] {
         assert_eq!(group(text), None, "{text}");
     }
-}
-
-#[test]
-fn single_node_asks_the_catalog_only_for_batches() {
-    let alone = ClusterView { nodes: vec![node(0, 1.0)], ..cluster() };
-    let config = with(|config| config.batches_reads = true);
-    let route =
-        |text: &str, session: &SessionView<'_>, config: &RouteConfig| route_in(text, session, &alone, config);
-    let only = "P | no other node is usable";
-    assert_eq!(route("SELECT * FROM ask_t", &idle(), &config), "ask relation ask_t");
-    assert_eq!(route("SELECT * FROM t", &idle(), &config), only);
-    assert_eq!(route("SELECT * FROM ask_t", &in_tx(), &config), only);
-    assert_eq!(route("SELECT * FROM ask_t", &idle(), &RouteConfig::default()), only);
 }
 
 #[test]

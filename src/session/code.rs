@@ -1,7 +1,7 @@
 //! State that functions, triggers, views and DO blocks leave on a server connection.
 //!
-//! 1. The catalog tells what the code of a statement may leave. It is asked before the statement if possible, and
-//!    otherwise after the transaction.
+//! 1. The catalog tells what the code of a statement may leave. A statement without facts is unknown code, and is
+//!    looked up again after the transaction: the model has its DDL then.
 //! 2. State that the code is known to leave pins the session at once (`pinned`).
 //! 3. After the transaction the server is asked what it has. That adds pins and removes them.
 //! 4. A connection that has run unknown code gets the settings of the session again before it is released.
@@ -10,17 +10,18 @@
 
 use std::rc::Rc;
 
+use crate::catalog::effects::LeftState;
 use crate::catalog::found_state::FoundState;
-use crate::catalog::left_state::{LeftState, LeftStates};
 use crate::pool::InternalQuery;
 use crate::route::{Question, WriteKind};
 use crate::session::catalog::send_catalog_query;
 use crate::session::client::Ctx;
+use crate::session::halt::WaitFor;
 use crate::session::requests::Requests;
 use crate::session::servers::{Attach, Cleanup, Servers, reason_not_to_share};
-use crate::session::state::{Pin, ServerState, StateCheck, UsedObject, changes_definitions, own_states};
+use crate::session::state::{Pin, ServerState, is_stateless, is_stateless_ddl, left_states};
 use crate::shm::PinCause;
-use crate::sql::{Access, ParsedQuery, StateChange};
+use crate::sql::{ParsedQuery, StateChange};
 use crate::types::NodeId;
 
 /// Removes what unknown code may have left, if the server has reported nothing. Unlike DISCARD ALL it keeps the plans.
@@ -34,10 +35,12 @@ pub(crate) fn note_code(
     state: &mut ServerState,
     servers: &mut Servers,
     node: NodeId,
-    query: &ParsedQuery,
+    query: &Rc<ParsedQuery>,
     write: WriteKind,
 ) -> bool {
-    let mut is_catalog_old = state.begin_code(requests, query);
+    let effects = &state.plan(ctx, query).effects;
+    let unresolved = (effects.lacks_facts && query.uses_objects()).then(|| state.name_scope(ctx, query));
+    state.note_own_changes(ctx, query, effects, state.write_node(ctx) == Some(node));
     if !ctx.routes.follows_state {
         if write == WriteKind::AnyTable {
             state.temp_tables_mut().mark_uncertain();
@@ -46,33 +49,21 @@ pub(crate) fn note_code(
     }
     let request = requests.request_number();
 
-    if !is_catalog_old && state.is_stateless(ctx, query) {
+    if is_stateless(query, effects) || is_stateless_ddl(ctx, state, query) {
         return false;
     }
-    for statement in &query.statements {
-        is_catalog_old |= changes_definitions(statement);
-        if statement.run_statement().advisory.acquired > 0 && ctx.config.shares_connections() {
-            // The count is wrong after a failed attempt or an error.
-            ask_server_later(state, servers, node, "");
-        }
-        let mut states = own_states(statement);
-        for (access, name) in statement.used_objects() {
-            match state.cached_state(ctx, access, name).filter(|it| !is_catalog_old && is_readable(it)) {
-                Some(known) => states.extend(known),
-                None => look_up_later(ctx, state, servers, UsedObject::new(node, access, name, request)),
-            }
-        }
-        note_left_state(ctx, state, servers, node, request, &states, write);
+    if ctx.config.shares_connections()
+        && query.statements.iter().any(|it| it.run_statement().advisory.acquired > 0)
+    {
+        // The count is wrong after a failed attempt or an error.
+        ask_server_later(state, servers, node, "");
     }
+    if let Some((scope, link)) = unresolved.zip(servers.attached_server(node)) {
+        link.note_unresolved_code(true);
+        state.check_mut().unresolved().add(query, scope, (node, request));
+    }
+    note_left_state(ctx, state, servers, node, request, &left_states(query, effects), write);
     true
-}
-
-fn look_up_later(ctx: &Ctx<'_>, state: &mut ServerState, servers: &mut Servers, object: UsedObject) {
-    let Some(link) = servers.attached_server(object.node()) else { return };
-    link.note_unresolved_code(true);
-    let Some(object) = state.check_mut().add(object) else { return };
-    let left = LeftState { change: StateChange::Unknown, source: object.name().name.clone() };
-    note_left_state(ctx, state, servers, object.node(), object.request(), &[left], WriteKind::AnyTable);
 }
 
 /// Has the server asked for its state after the transaction.
@@ -121,51 +112,18 @@ fn note_left_state(
     }
 }
 
-/// Applies what the catalog knows by now about code that the session has run.
-pub(crate) fn resolve_earlier_code(
+/// Applies what the catalog knows by now about code that the session has run without facts.
+fn resolve_earlier_code(
     ctx: &mut Ctx<'_>,
-    requests: &Requests,
     state: &mut ServerState,
     servers: &mut Servers,
-) {
-    // Outstanding DDL has not invalidated the cache yet.
-    while !requests.has_effects()
-        && let Some(object) = state.check_mut().used_mut().and_then(StateCheck::pop)
-    {
-        let Some(states) =
-            state.cached_state(ctx, object.access(), object.name()).filter(|it| is_readable(it))
-        else {
-            state.check_mut().add(object);
-            return;
-        };
-        note_left_state(ctx, state, servers, object.node(), object.request(), &states, WriteKind::AnyTable);
+) -> Result<(), WaitFor> {
+    while let Some((query, scope, (node, request))) = state.check_mut().unresolved().last() {
+        let plan = state.await_plan_in(ctx, &query, Some(&scope))?;
+        state.check_mut().unresolved().remove_last();
+        note_left_state(ctx, state, servers, node, request, &plan.effects.states, WriteKind::AnyTable);
     }
-}
-
-/// Applies an answer of the catalog, which the cache may have dropped at once.
-pub(crate) fn on_left_states(
-    ctx: &Ctx<'_>,
-    state: &mut ServerState,
-    servers: &mut Servers,
-    question: &Question,
-    states: &LeftStates,
-) {
-    state.count_lookup();
-    let Some(check) = state.check_mut().used_mut() else { return };
-    if !is_readable(states.after(Access::Read)) && check.may_repeat() {
-        return;
-    }
-    for object in check.take_answered(question) {
-        note_left_state(
-            ctx,
-            state,
-            servers,
-            object.node(),
-            object.request(),
-            states.after(object.access()),
-            WriteKind::AnyTable,
-        );
-    }
+    Ok(())
 }
 
 /// Replaces the pins on a node by the state that its server has reported.
@@ -234,7 +192,9 @@ pub(crate) fn check_left_state(
     if !can_check {
         return false;
     }
-    resolve_earlier_code(ctx, requests, state, servers);
+    if resolve_earlier_code(ctx, state, servers).is_err() {
+        return true;
+    }
     let links = servers.links().iter().filter(|link| link.cleanup() != Cleanup::default());
     let nodes: Vec<NodeId> = links.map(|link| link.node()).collect();
     if servers.catalog_query().is_some()
@@ -261,14 +221,13 @@ fn clean_up(
     if ctx.pool.peek(slot).is_some_and(|backend| !backend.has_all_responses()) {
         return true;
     }
-    let question = state.check().question_on(node);
-    link.note_unresolved_code(question.is_some());
+    link.note_unresolved_code(false);
     let has_settings = link.was_primary() && !state.gucs().has_newer_than(link.guc_version(), true);
     let of_server =
         Question::SessionState { node, with_settings: link.cleanup().must_reset() && has_settings };
 
-    if let Some(question) = question.or(link.cleanup().must_ask().then_some(of_server)) {
-        send_catalog_query(ctx, servers, node, slot, question, false);
+    if link.cleanup().must_ask() {
+        send_catalog_query(ctx, servers, node, slot, of_server, false);
         return true;
     }
     if link.cleanup().must_reset() && may_share && !link.has_written() && link.pin(state).is_none() {
@@ -291,8 +250,4 @@ fn clean_up(
     }
     servers.attached_server(node).into_iter().for_each(|link| link.note_restored());
     false
-}
-
-fn is_readable(states: &[LeftState]) -> bool {
-    states.iter().all(|state| state.change != StateChange::Unreadable)
 }

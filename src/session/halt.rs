@@ -42,7 +42,7 @@ pub(crate) enum WaitFor {
     Turn,
     /// Responses to earlier messages of the client.
     Responses,
-    /// The response to a query of pgbalancer: catalog, WAL position, settings or prepared statement.
+    /// The response to a query of pgbalancer: session state, WAL position, settings or prepared statement.
     InternalQuery,
     /// A WAL position that another session asks for.
     Position,
@@ -58,6 +58,8 @@ pub(crate) enum WaitFor {
     Listener,
     /// A parser process.
     Parser,
+    /// A current model of the catalog.
+    Catalog,
     Memcached,
     /// The result of an operator command.
     Supervisor,
@@ -140,11 +142,6 @@ impl Halt {
     /// Ends the session because of a protocol violation.
     pub(super) fn violation(message: impl ToString) -> Halt {
         Halt::close("08P01", message)
-    }
-
-    /// Asks the first of the questions that the router has.
-    pub(super) fn ask_first(questions: Vec<Question>) -> Halt {
-        questions.into_iter().next().map_or_else(|| ErrorReply::no_node_available().into(), Halt::from)
     }
 }
 

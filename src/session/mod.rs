@@ -141,6 +141,7 @@ impl Session {
     /// Handles bytes received from the client.
     fn on_client_data(&mut self, ctx: &mut Ctx<'_>, bytes: &[u8]) {
         ctx.client.note_activity(ctx.shared.now);
+        ctx.client.forget_catalog_wait();
         ctx.client.count(SessionCount::Received, bytes.len() as u64);
         match &mut self.kind {
             SessionKind::Routed(session) => session.before_input(ctx),

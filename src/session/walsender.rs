@@ -7,6 +7,7 @@
 
 use std::borrow::Cow;
 
+use crate::catalog::NameMask;
 use crate::pool::{Failure, FatalError, OutstandingRequest, ServerConn};
 use crate::session::client::{Ctx, Ending, Stage};
 use crate::session::halt::{Halt, Step, WaitFor};
@@ -130,7 +131,7 @@ impl Walsender {
     /// Tells all sessions that any table and definition may have changed, before the client learns of it.
     fn announce_unknown_write(&self, ctx: &Ctx<'_>) {
         let segment = &ctx.shared.segment;
-        segment.invalidate_catalog(ctx.client.key().dbname());
+        segment.invalidate_catalog(ctx.client.key().dbname(), NameMask::ALL);
         segment.note_written(Written::AllDatabases, clock::monotonic_micros());
         segment.note_commit(&[Written::AllDatabases]);
     }

@@ -38,6 +38,7 @@ use std::sync::atomic::Ordering;
 
 use foldhash::fast::FixedState;
 
+use super::catalog::TableId;
 use super::layout;
 use super::peers::Change;
 use super::segment::Segment;
@@ -59,14 +60,11 @@ const DATABASE_PLACES: usize = 1024;
 /// The slots before this one are slot 0, those of the databases, and those of their newest commits.
 pub(super) const FIRST_TABLE_PLACE: usize = 1 + 2 * DATABASE_PLACES;
 
-/// Identifies a table in its database. The schema is ignored, since `search_path` may resolve a name to any schema.
-pub type TableKey<'a> = &'a str;
-
 /// The data that a write may have changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Written<'a> {
     /// One table of the database with this name.
-    Table(&'a str, TableKey<'a>),
+    Table(&'a str, TableId),
     /// Any table or definition of the database with this name.
     Database(&'a str),
     /// Anything in any database.
@@ -160,7 +158,7 @@ impl Segment {
     }
 
     /// Returns the slots that a read of these tables depends on, for `last_commit_in` and `is_current`.
-    pub fn places_of_read<'a>(&self, database: &str, tables: impl Iterator<Item = TableKey<'a>>) -> Vec<u64> {
+    pub fn places_of_read(&self, database: &str, tables: impl Iterator<Item = TableId>) -> Vec<u64> {
         let mut places = vec![database_place(database) as u64];
         places.extend(tables.map(|table| self.table_place(Written::Table(database, table))));
         places.sort_unstable();
@@ -329,22 +327,30 @@ mod tests {
         Segment::create(Sizes { nodes: 2, tables, ..Sizes::default() }).unwrap()
     }
 
-    const A: Written<'_> = Written::Table("db", "a");
-    const B: Written<'_> = Written::Table("db", "b");
+    fn table(name: &str) -> Written<'static> {
+        Written::Table("db", TableId::new("s", name))
+    }
 
     #[test]
     fn last_write_and_commit_are_kept_per_table() {
         let segment = segment(1000);
-        segment.note_written(A, 7);
-        segment.note_written(A, 5);
-        let times = [A, B, Written::Table("other", "a"), Written::AllDatabases]
-            .map(|table| segment.written_at(table));
+        segment.note_written(table("a"), 7);
+        segment.note_written(table("a"), 5);
+        let times =
+            [table("a"), table("b"), Written::Table("other", TableId::new("s", "a")), Written::AllDatabases]
+                .map(|table| segment.written_at(table));
         assert_eq!(times, [7, 0, 0, 0]);
         let first = segment.commits();
-        assert_eq!((first, segment.last_commit(Written::AllDatabases), segment.last_commit(A)), (1, 1, 0));
-        segment.note_commit(&[A, Written::AllDatabases]);
-        segment.note_commit(&[B]);
-        assert_eq!([A, B, Written::AllDatabases].map(|table| segment.last_commit(table)), [2, 3, 2]);
+        assert_eq!(
+            (first, segment.last_commit(Written::AllDatabases), segment.last_commit(table("a"))),
+            (1, 1, 0)
+        );
+        segment.note_commit(&[table("a"), Written::AllDatabases]);
+        segment.note_commit(&[table("b")]);
+        assert_eq!(
+            [table("a"), table("b"), Written::AllDatabases].map(|table| segment.last_commit(table)),
+            [2, 3, 2]
+        );
         assert_eq!(segment.commits(), 3);
     }
 
@@ -352,14 +358,14 @@ mod tests {
     fn read_is_current_until_one_of_its_tables_is_written() {
         let segment = segment(1000);
         let is_current =
-            |commit, began| segment.is_current([segment.table_place(A)].into_iter(), commit, began);
+            |commit, began| segment.is_current([segment.table_place(table("a"))].into_iter(), commit, began);
         let commit = segment.commits();
         assert!(is_current(commit, 10) && !is_current(commit - 1, 10), "the start counts as a commit");
-        segment.note_commit(&[B]);
+        segment.note_commit(&[table("b")]);
         assert!(is_current(commit, 10));
-        segment.note_commit(&[A]);
+        segment.note_commit(&[table("a")]);
         assert!(!is_current(commit, 10) && is_current(segment.commits(), 10));
-        segment.mark_uncertain(&[A], 20);
+        segment.mark_uncertain(&[table("a")], 20);
         let over = ABANDONED_MICROS + 20;
         assert!(!is_current(segment.commits(), over) && is_current(segment.commits(), over + 1));
         let commit = segment.commits();
@@ -372,11 +378,12 @@ mod tests {
     fn write_counts_only_for_the_databases_that_it_reaches() {
         let segment = segment(1000);
         let needed = |database| {
-            let places = segment.places_of_read(database, ["b"].into_iter());
+            let places =
+                segment.places_of_read(database, ["b"].into_iter().map(|name| TableId::new("s", name)));
             [segment.last_commit_in(&places), segment.newest_commit(database)]
         };
         for (written, expected) in [
-            (A, [[1, 2], [1, 1]]),
+            (table("a"), [[1, 2], [1, 1]]),
             (Written::Database("db"), [[3, 3], [1, 1]]),
             (Written::AllDatabases, [[4, 4], [4, 4]]),
         ] {
@@ -390,8 +397,8 @@ mod tests {
         let segment = segment(2048);
         for number in 0..20_000 {
             let database = format!("db_{number}");
-            let [first, second] =
-                ["t", "other"].map(|table| segment.table_place(Written::Table(&database, table)));
+            let [first, second] = ["t", "other"]
+                .map(|table| segment.table_place(Written::Table(&database, TableId::new("s", table))));
             assert_ne!(first, second, "{database}");
         }
     }
@@ -399,14 +406,14 @@ mod tests {
     #[test]
     fn tables_share_one_slot_without_configured_slots() {
         let segment = segment(0);
-        segment.note_written(A, 7);
-        assert_eq!((segment.written_at(B), segment.written_at(Written::Database("db"))), (7, 7));
+        segment.note_written(table("a"), 7);
+        assert_eq!((segment.written_at(table("b")), segment.written_at(Written::Database("db"))), (7, 7));
     }
 
     #[test]
     fn node_has_commits_up_to_its_replayed_lsn() {
         let segment = segment(10);
-        segment.note_commit(&[A]);
+        segment.note_commit(&[table("a")]);
         segment.record_primary_position(2, 100);
         assert_eq!(segment.known_position(), (2, 100));
         segment.note_replayed(1, 99);

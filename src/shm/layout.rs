@@ -10,7 +10,9 @@
 //!                                       secret of the login throttle              once, at startup
 //!                                       newest turn of the snapshot lock          any worker
 //!                                       catalog epochs                            any worker that runs DDL
-//! answers   × answers                   cell CatalogRow                           any (`seqlock::try_write`)
+//! marks     × epochs × 64               epoch of the last DDL for some names      any (`fetch_max`)
+//! directory × catalog_entries           cell ModelRow                             catalog process
+//! models    × catalog_words             images of `catalog::model`                catalog process
 //! replayed  × nodes                     LSN, commit, primary, epoch, goal         any process
 //! tables    × slots of the commit log   write time, commit, uncertain until       any process
 //! gate      × workers                   turns held, turns awaited                 that worker
@@ -57,6 +59,7 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
+use super::catalog::MARKS;
 use super::commit_log::FIRST_TABLE_PLACE;
 use super::counters::COUNTERS;
 use super::database_holds::DatabaseHold;
@@ -65,7 +68,7 @@ use super::failures::{ConfigFilesRow, CountedFailure, RefusalRow};
 use super::recent_logins::SET_WORDS;
 use super::routing_stats::ROUTING_WORDS;
 use super::rows::{
-    CatalogRow, EventRow, FailoverReason, HealthRow, KeyRow, MqttRow, NodeState, PoolRow, Probe, RecoveryRow,
+    EventRow, FailoverReason, HealthRow, KeyRow, ModelRow, MqttRow, NodeState, PoolRow, Probe, RecoveryRow,
     Ring, SessionRow, StatementRow, TrafficKey, WaitRow, WorkerRow,
 };
 use super::seqlock::{self, size};
@@ -85,8 +88,11 @@ pub struct Sizes {
     pub pools_per_worker: usize,
     /// Backend nodes.
     pub nodes: usize,
-    /// Entries of the shared relation cache.
+    /// Databases with a model of their catalog.
     pub catalog_entries: usize,
+    /// Words for these models.
+    #[serde(default)]
+    pub catalog_words: usize,
     /// Slots for write times of tables; tables with the same hash share a slot.
     pub tables: usize,
     /// Rows of one worker for statistics by statement.
@@ -229,7 +235,7 @@ pub(super) struct Layout {
     rare: usize,
     pools: usize,
     counters: usize,
-    answers: usize,
+    marks: usize,
     replayed: usize,
     tables: usize,
     gate: usize,
@@ -255,8 +261,10 @@ impl Layout {
         let pools = table(rare, RARE, &[sizes.workers, sizes.sessions_per_worker])?;
         let counters =
             table(pools, size::<PoolRow>(), &[sizes.workers, sizes.pools_per_worker, sizes.nodes])?;
-        let answers = table(counters, COUNTER_WORDS, &[sizes.workers, sizes.nodes])?;
-        let replayed = table(answers, size::<CatalogRow>(), &[sizes.catalog_entries])?;
+        let marks = table(counters, COUNTER_WORDS, &[sizes.workers, sizes.nodes])?;
+        let directory = table(marks, MARKS, &[EPOCHS])?;
+        let models = table(directory, size::<ModelRow>(), &[sizes.catalog_entries])?;
+        let replayed = models.checked_add(sizes.catalog_words)?;
         let tables = table(replayed, REPLAYED_WORDS, &[sizes.nodes])?;
         let gate = table(tables, TRIPLE, &[sizes.tables.checked_add(FIRST_TABLE_PLACE)?])?;
         let permits = table(gate, GATE_WORDS, &[sizes.workers])?;
@@ -283,7 +291,7 @@ impl Layout {
             rare,
             pools,
             counters,
-            answers,
+            marks,
             replayed,
             tables,
             gate,
@@ -405,9 +413,18 @@ impl Layout {
         cell::<KeyRow>(KEYS_AT + index * size::<KeyRow>())
     }
 
+    /// Marks of the names that DDL has changed in the databases with this epoch.
+    pub(super) fn name_marks(&self, place: usize) -> Option<Range<usize>> {
+        (place < EPOCHS).then(|| self.marks + place * MARKS..self.marks + (place + 1) * MARKS)
+    }
+
+    pub(super) fn models(&self) -> Range<usize> {
+        self.replayed - self.sizes.catalog_words..self.replayed
+    }
+
     pub(super) fn catalog_entry(&self, index: usize) -> Option<Range<usize>> {
         (index < self.sizes.catalog_entries).then_some(())?;
-        cell::<CatalogRow>(self.answers + index * size::<CatalogRow>())
+        cell::<ModelRow>(self.marks + EPOCHS * MARKS + index * size::<ModelRow>())
     }
 
     /// LSN that a node has replayed.
@@ -651,6 +668,7 @@ mod tests {
             pools_per_worker: 4,
             nodes: 2,
             catalog_entries: 3,
+            catalog_words: 5,
             tables: 4,
             adaptive_words: 16,
             result_slots: 5,
@@ -705,6 +723,8 @@ mod tests {
             let written = layout.written(table).unwrap();
             mark(written..written + TRIPLE);
         }
+        (0..EPOCHS).for_each(|place| mark(layout.name_marks(place).unwrap()));
+        mark(layout.models());
         (0..sizes.catalog_entries).for_each(|index| mark(layout.catalog_entry(index).unwrap()));
         for node in 0..sizes.nodes {
             let status = layout.node_status(node).unwrap();

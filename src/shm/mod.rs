@@ -6,7 +6,7 @@
 
 mod auth_throttle;
 mod batch_obstacle;
-mod catalog_cache;
+mod catalog;
 mod cluster_move;
 mod commit_log;
 mod counters;
@@ -39,8 +39,8 @@ mod watchdog;
 
 pub use auth_throttle::{MAX_PENDING_FAILURES, throttled_address};
 pub use batch_obstacle::{BatchObstacle, ObstacleEffect};
-pub use catalog_cache::CatalogKey;
-pub use commit_log::{TableKey, Written};
+pub use catalog::{NameMask, TableId, stable_hash};
+pub use commit_log::Written;
 pub use counters::{NodeCounters, Totals};
 pub use database_holds::DatabaseHold;
 pub use events::{RecordedEvents, RecoveryOwner};
@@ -55,8 +55,8 @@ pub use recent_logins::LoginId;
 pub use result_store::{ResultCounter, ResultStore, ResultsUsage};
 pub use routing_stats::RULES;
 pub use rows::{
-    Admission, CancelKey, EVENT_VALUES, EventKind, EventNote, EventRow, FailoverReason, HealthRow, MqttRow,
-    NodeRow, NodeStatus, PgRole, PgStatus, PoolHead, PoolRow, Probe, QueryHold, RecoveryRow, Ring,
+    Admission, CancelKey, EVENT_VALUES, EventKind, EventNote, EventRow, FailoverReason, HealthRow, ModelRow,
+    MqttRow, NodeRow, NodeStatus, PgRole, PgStatus, PoolHead, PoolRow, Probe, QueryHold, RecoveryRow, Ring,
     SessionRow, SessionStatus, Standing, WaitRow, WorkerRow, database_id,
 };
 pub use segment::Segment;

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use foldhash::fast::FixedState;
 
+use super::catalog::NameMask;
 use super::commit_log::FIRST_TABLE_PLACE;
 use super::encoding::row;
 use super::layout::{self, EPOCHS};
@@ -257,7 +258,7 @@ impl Segment {
             match marker / GROUPS {
                 0 => self.note_commit_in(places),
                 1 => places.for_each(|place| _ = self.mark_place_uncertain(place, clock::monotonic_micros())),
-                _ => self.raise_epoch(group),
+                _ => drop(self.raise_epoch(group, NameMask::ALL)),
             }
         }
     }
@@ -272,6 +273,7 @@ impl Segment {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::shm::TableId;
     use crate::shm::{Sizes, Written};
 
     #[test]
@@ -289,7 +291,8 @@ mod tests {
         let segment = Segment::create(Sizes { tables: 8, ..Sizes::default() }).unwrap();
         segment.expect_members();
         for stays in [false, true] {
-            let (commit, place) = (segment.commits(), segment.table_place(Written::Table("db", "t")));
+            let (commit, place) =
+                (segment.commits(), segment.table_place(Written::Table("db", TableId::new("s", "t"))));
             segment.set_writes_known_until(u64::MAX);
             assert_eq!(segment.is_current([place].into_iter(), commit, clock::monotonic_micros()), stays);
         }
@@ -300,11 +303,12 @@ mod tests {
         let [one, other] =
             [(); 2].map(|()| Segment::create(Sizes { tables: 9000, ..Sizes::default() }).unwrap());
         [one, other].iter().for_each(Segment::expect_members);
-        let tables = ["written", "abandoned", "other"].map(|name| Written::Table("db", name));
+        let tables =
+            ["written", "abandoned", "other"].map(|name| Written::Table("db", TableId::new("s", name)));
         let (commit, now, mut seen) = (other.commits(), clock::monotonic_micros(), Vec::new());
         one.note_commit(&tables[..1]);
         one.mark_uncertain(&tables[1..2], now);
-        one.invalidate_catalog("db");
+        one.invalidate_catalog("db", NameMask::ALL);
         other.apply_changes(&one.take_changes(&mut seen));
         let is_current = |table| other.is_current([other.table_place(table)].into_iter(), commit, now);
         assert_eq!(tables.map(is_current), [false, false, true]);

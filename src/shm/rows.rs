@@ -7,25 +7,35 @@ use super::encoding::{ShmEncode, Source, code, row};
 use super::fixed_str::FixedStr;
 use super::statement_stats::LATENCY_CLASSES;
 
-/// Maximum length in bytes of a catalog answer in the shared relation cache.
-pub(super) const ANSWER: usize = 512;
-
 /// Maximum length in bytes of a statement that waits, as shown in reports.
 const WAITING_STATEMENT: usize = 200;
 
 row! {
-    /// An entry of the shared relation cache.
-    pub(super) struct CatalogRow {
-        /// First half of the hash of the catalog query.
-        pub question: u64,
-        /// Second half of it.
-        pub question_end: u64,
-        /// Catalog epoch of the database when the catalog was queried.
+    /// Place and age of the model of one database. Times are microseconds of CLOCK_MONOTONIC.
+    pub struct ModelRow {
+        /// Hash of the name of the database.
+        pub database: u64,
+        /// Differs between any two models; 0: there is none.
+        pub version: u64,
+        /// Hash of its definitions.
+        pub digest: u64,
+        /// Its words, and those of the built-in objects.
+        pub start: u32,
+        pub end: u32,
+        pub builtins_start: u32,
+        pub builtins_end: u32,
+        /// Catalog epoch at the start of the last successful check.
         pub epoch: u64,
-        /// Time of the query (Unix seconds).
-        pub at: u64,
-        /// Result of the query.
-        pub answer: FixedStr<ANSWER>,
+        /// Start of that check.
+        pub checked_at: u64,
+        /// Time after which the next check is due.
+        pub interval: u64,
+        /// End of the last failed check.
+        pub failed_at: u64,
+        /// It may lack DDL that the primary has.
+        pub is_from_standby: bool,
+        /// Only read-only endpoints have used the database, so the primary was not asked.
+        pub is_for_standbys: bool,
     }
 }
 

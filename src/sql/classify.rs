@@ -2,8 +2,9 @@
 //!
 //! Statements that are not listed here become `Kind::Ddl` or `Kind::Other`, which both count as writes.
 
-use super::code::{Code, StateChange};
+use super::code::{Code, Events, StateChange};
 use super::collect::{TooDeep, collect, is_role_setting, is_temp, qualified_name, relation_name};
+use super::defined_names::{defined_names, is_plain_ddl};
 use super::insert_defaults::quote_ident;
 use super::newer_syntax::NULL_SETTING;
 use super::other_databases::{affects_other_databases, may_change_shared_objects};
@@ -15,6 +16,11 @@ use crate::ffi::pg_parse::{self, ConstValue, Node, NodeList, nodes};
 pub(super) fn statement(node: Node<'_>) -> Result<Statement, TooDeep> {
     let mut found = statement_by_kind(node)?;
     found.affects_other_databases |= affects_other_databases(node, &found);
+    if found.changes_definitions() {
+        found.defines = defined_names(node, &found);
+        found.is_plain_ddl = is_plain_ddl(node);
+        found.attaches_code = matches!(node, Node::ViewStmt(_) | Node::CreateTrigStmt(_) | Node::RuleStmt(_));
+    }
     Ok(found)
 }
 
@@ -102,6 +108,7 @@ fn utility_statement(node: Node<'_>) -> Statement {
             found
         }
         Node::TruncateStmt(s) => Statement {
+            events: Events::TRUNCATE,
             affects: affected_by_removal(kinds::is_cascade(s.behavior)),
             ..statement_with_relations(Kind::Truncate, s.relations(), true)
         },
@@ -189,6 +196,7 @@ fn copy_statement(copy: &nodes::CopyStmt) -> Result<Statement, TooDeep> {
     if let Some(range) = copy.relation() {
         found.relations.push(relation_name(range));
         if copy.is_from {
+            found.events = Events::INSERT;
             found.written.push(relation_name(range));
         }
     }

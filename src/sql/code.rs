@@ -1,15 +1,38 @@
-//! Finds the session state that code may leave: the body of an SQL or PL/pgSQL function, or a DO block.
+//! Finds the objects that code uses, and the session state that it may leave:
+//! the body of an SQL or PL/pgSQL function, or a DO block.
 //!
 //! The grammar of PL/pgSQL is not available, so the words decide. Every branch counts, whether it runs or not. Calls are
-//! not followed here (`catalog::left_state`).
+//! not followed here (`catalog::effects`).
+
+use std::collections::BTreeSet;
+use std::ops::{BitOr, BitOrAssign};
 
 use serde::{Deserialize, Serialize};
 
 use super::statement::{Kind, Name, SetConfig, Statement, is_false};
 use super::tokens::token_end;
 
-/// Maximum number of states, and of names, in one piece of code. Each name may cost a catalog query.
+/// Number of states in one piece of code above which settings are not told apart.
 const MAX_ITEMS: usize = 64;
+
+/// Maximum number of names in one piece of code. With more, it is unknown code.
+const MAX_OBJECTS: usize = 4096;
+
+/// Words and literals that stand for the start time of the transaction.
+const TIME_WORDS: [&str; 9] = [
+    "current_date",
+    "current_time",
+    "current_timestamp",
+    "localtime",
+    "localtimestamp",
+    "'now'",
+    "'today'",
+    "'tomorrow'",
+    "'yesterday'",
+];
+
+/// Bytes to which the server shortens a name.
+const MAX_NAME: usize = 63;
 
 /// Maximum depth of `set_config` calls in each other; the arguments of each are searched.
 const MAX_NESTED_CALLS: usize = 8;
@@ -17,7 +40,7 @@ const MAX_NESTED_CALLS: usize = 8;
 /// Words after which a statement begins.
 const BEFORE_STATEMENT: [&str; 7] = ["", ";", "begin", "then", "else", "loop", "atomic"];
 
-/// Keywords that often precede a parenthesis. Others only cost a catalog query.
+/// Keywords that often precede a parenthesis. Others only cost a lookup.
 const NO_FUNCTIONS: [&str; 22] = [
     "all", "and", "any", "array", "as", "cast", "check", "coalesce", "conflict", "enum", "exists", "from",
     "if", "in", "key", "not", "on", "or", "select", "using", "values", "where",
@@ -40,14 +63,20 @@ pub enum StateChange {
     AnySetting,
     /// State that DISCARD ALL does not remove, such as a loaded library.
     Process,
-    /// The catalog could not be read.
-    Unreadable,
 }
 
 impl StateChange {
     /// True if the state must be expected, so that the code belongs on the primary.
     pub fn is_expected(&self) -> bool {
         *self > StateChange::Unknown
+    }
+
+    /// True if it may be that of `search_path` or of the role.
+    pub fn may_change_path(&self) -> bool {
+        match self {
+            StateChange::Setting(name) => name.is_empty() || is_path_setting(name),
+            change => *change == StateChange::AnySetting,
+        }
     }
 
     /// Returns the change by a call of `set_config`; `None` if it ends with the transaction.
@@ -63,12 +92,59 @@ impl StateChange {
     }
 }
 
-/// How a statement uses a function or a relation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+/// True if a setting decides what names without a schema mean.
+pub fn is_path_setting(name: &str) -> bool {
+    matches!(name, "search_path" | "role" | "session_authorization")
+}
+
+/// A set of kinds of writes, with the bits of `pg_trigger.tgtype`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Events(u8);
+
+impl Events {
+    pub const NONE: Events = Events(0);
+    pub const INSERT: Events = Events(4);
+    pub const DELETE: Events = Events(8);
+    pub const UPDATE: Events = Events(16);
+    pub const TRUNCATE: Events = Events(32);
+    /// INSERT, UPDATE and DELETE.
+    pub const ROWS: Events = Events(4 | 8 | 16);
+
+    /// Returns the events in a value of `tgtype`.
+    pub fn of_trigger(bits: u8) -> Events {
+        Events(bits & (Events::ROWS | Events::TRUNCATE).0)
+    }
+
+    pub fn intersects(self, other: Events) -> bool {
+        self.0 & other.0 != 0
+    }
+}
+
+impl BitOr for Events {
+    type Output = Events;
+
+    fn bitor(self, other: Events) -> Events {
+        Events(self.0 | other.0)
+    }
+}
+
+impl BitOrAssign for Events {
+    fn bitor_assign(&mut self, other: Events) {
+        self.0 |= other.0;
+    }
+}
+
+/// How a statement uses a name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Access {
     Call,
     Read,
-    Write,
+    Write(Events),
+    /// As `table.name`: a column, or a function that takes the row.
+    Field,
+    Operator,
+    /// As the target of a cast.
+    Type,
 }
 
 /// What a statement runs besides the functions and relations of its parse tree.
@@ -76,10 +152,16 @@ pub enum Access {
 pub struct Code {
     /// Changes by the code itself, each once.
     pub changes: Vec<StateChange>,
-    /// Functions and relations that it seems to use, without their schemas.
-    pub objects: Vec<(Access, Name)>,
-    /// It has CREATE, ALTER or DROP.
+    /// Words that may be names of objects.
+    pub objects: BTreeSet<(Access, Name)>,
+    /// It has DDL.
     pub changes_definitions: bool,
+    /// It changes a setting until the end of the transaction.
+    pub sets_locally: bool,
+    /// It may change `search_path` or the role, at least until the end of the transaction.
+    pub changes_path: bool,
+    /// It uses the start time of the transaction without calling a function.
+    pub reads_time: bool,
 }
 
 impl Code {
@@ -91,6 +173,14 @@ impl Code {
             code.read_literals(&tokens);
         }
         code
+    }
+
+    /// True if a literal in the text may begin with CREATE, ALTER or DROP.
+    pub fn has_ddl_literal(text: &[u8]) -> bool {
+        let is_ddl =
+            |word: &[u8]| [&b"create"[..], b"alter", b"drop"].iter().any(|it| word.eq_ignore_ascii_case(it));
+        let parts = text.split(|byte| matches!(byte, b'\'' | b'$')).skip(1).map(<[u8]>::trim_ascii);
+        parts.filter_map(|part| part.get(..part.iter().position(u8::is_ascii_whitespace)?)).any(is_ddl)
     }
 
     /// Returns code with only this change.
@@ -105,11 +195,29 @@ impl Code {
         Code {
             changes: inner.state_changes().chain(settings).chain(lock).collect(),
             objects: inner.used_objects().map(|(access, name)| (access, name.clone())).collect(),
-            changes_definitions: false,
+            ..Code::default()
         }
     }
 
-    pub(super) fn add(&mut self, change: StateChange) {
+    /// Adds all that other code does.
+    pub fn merge(&mut self, other: &Code) {
+        other.changes.iter().for_each(|change| self.add(change.clone()));
+        other.objects.iter().for_each(|(access, name)| self.add_object(*access, name.clone()));
+        self.changes_definitions |= other.changes_definitions;
+        self.sets_locally |= other.sets_locally;
+        self.changes_path |= other.changes_path;
+        self.reads_time |= other.reads_time;
+    }
+
+    /// Adds the change of a setting that ends with the transaction.
+    pub fn add_local(&mut self, change: &StateChange) {
+        self.sets_locally = true;
+        self.changes_path |= change.may_change_path();
+    }
+
+    /// Adds a change that outlasts the transaction.
+    pub fn add(&mut self, change: StateChange) {
+        self.changes_path |= change.may_change_path();
         let is_too_many = self.changes.len() >= MAX_ITEMS && matches!(change, StateChange::Setting(_));
         let change = if is_too_many { StateChange::AnySetting } else { change };
         if !self.changes.contains(&change) {
@@ -117,19 +225,19 @@ impl Code {
         }
     }
 
-    fn add_object(&mut self, access: Access, token: &str) {
-        if self.objects.len() < MAX_ITEMS && is_name(token) {
-            let object = (access, Name::new(None, token.trim_matches('"')));
-            if !self.objects.contains(&object) {
-                self.objects.push(object);
-            }
+    fn add_object(&mut self, access: Access, name: Name) {
+        if self.objects.len() < MAX_OBJECTS {
+            self.objects.insert((access, name));
+        } else {
+            self.add(StateChange::Unknown);
         }
     }
 
     /// Adds what the text does outside of its literals, and returns its tokens.
     fn read(&mut self, text: &str) -> Vec<String> {
         let (owned, is_complete) = tokenize(text);
-        if !is_complete {
+        // Names with Unicode escapes are not decoded.
+        if !is_complete || text.contains("U&\"") || text.contains("u&\"") {
             self.add(StateChange::Unknown);
         }
         let tokens: Vec<&str> = owned.iter().map(String::as_str).collect();
@@ -137,7 +245,9 @@ impl Code {
         let mut searched = 0;
         while let [token, after @ ..] = rest {
             let begins = BEFORE_STATEMENT.contains(&previous);
-            self.changes_definitions |= begins && matches!(*token, "create" | "alter" | "drop");
+            self.changes_definitions |=
+                begins && matches!(*token, "create" | "alter" | "drop" | "grant" | "revoke");
+            self.reads_time |= TIME_WORDS.iter().any(|word| token.eq_ignore_ascii_case(word));
             let change = match (token.trim_matches('"'), after) {
                 ("set_config", _) if searched > MAX_NESTED_CALLS * tokens.len() => {
                     Some(StateChange::AnySetting)
@@ -145,27 +255,96 @@ impl Code {
                 ("set_config", ["(", arguments @ ..]) => {
                     let arguments = split_arguments(arguments);
                     searched += arguments.iter().map(|argument| argument.len() + 1).sum::<usize>();
-                    change_of_set_config(&arguments)
+                    let change = change_of_set_config(&arguments);
+                    if is_local_call(&arguments) {
+                        self.add_local(&change);
+                        None
+                    } else {
+                        Some(change)
+                    }
+                }
+                ("set", ["local", name @ ..]) if begins => {
+                    self.add_local(&setting(name.strip_prefix(&["session"]).unwrap_or(name)));
+                    None
                 }
                 _ => change_of_words(rest).or_else(|| change_of_command(rest).filter(|_| begins)),
             };
             change.into_iter().for_each(|change| self.add(change));
-            self.note_objects(token, after);
+
             (previous, rest) = (token, after);
         }
+        tokens.split(|token| *token == ";").for_each(|statement| self.note_objects(statement));
+        self.note_declarations(&tokens);
+        self.note_operators(text);
         owned
     }
 
-    fn note_objects(&mut self, token: &str, after: &[&str]) {
-        let (access, name) = match (token, after) {
-            (_, ["(", ..]) if !NO_FUNCTIONS.contains(&token) => return self.add_object(Access::Call, token),
-            ("insert" | "merge" | "delete" | "truncate", ["into" | "from" | "table", name @ ..])
-            | ("update" | "truncate" | "copy", name) => (Access::Write, name),
-            ("from" | "join", name) => (Access::Read, name),
-            _ => return,
-        };
-        if let [_, ".", name, ..] | [name, ..] = name.strip_prefix(&["only"]).unwrap_or(name) {
-            self.add_object(access, name);
+    /// Adds the types of variables: the checks of a domain run at each assignment.
+    fn note_declarations(&mut self, tokens: &[&str]) {
+        let sections = tokens
+            .split(|token| *token == "declare")
+            .skip(1)
+            .filter_map(|block| block.split(|token| *token == "begin").next());
+        for declaration in sections.flat_map(|section| section.split(|token| *token == ";")) {
+            if let [_, "constant", rest @ ..] | [_, rest @ ..] = declaration
+                && let Some((name, _)) = split_name(rest)
+            {
+                self.add_object(Access::Type, name);
+            }
+        }
+    }
+
+    /// Adds the names in one statement.
+    fn note_objects(&mut self, mut rest: &[&str]) {
+        let is_upsert = rest.windows(2).any(|words| words == ["do", "update"]);
+        let insert = if is_upsert { Events::INSERT | Events::UPDATE } else { Events::INSERT };
+        // What a name after a comma or a parenthesis may be.
+        let mut list = None;
+        let mut before = ["", ""];
+        while let [token, after @ ..] = rest {
+            let access = match before {
+                ["insert", "into"] | [_, "copy"] => Some(Access::Write(insert)),
+                ["merge", "into"] => Some(Access::Write(Events::ROWS)),
+                ["delete", "from"] => Some(Access::Write(Events::DELETE)),
+                [_, "update"] => Some(Access::Write(Events::UPDATE)),
+                ["materialized", "view"] => Some(Access::Write(Events::NONE)),
+                ["truncate", "table"] | [_, "truncate"] => {
+                    Some(*list.insert(Access::Write(Events::TRUNCATE)))
+                }
+                [_, "from" | "join" | "using" | "table"] => Some(*list.insert(Access::Read)),
+                [_, "," | "("] => list,
+                [":", ":"] | [_, "as"] => Some(Access::Type),
+                [")", "."] => Some(Access::Call),
+                [_, "."] => Some(Access::Field),
+                _ => None,
+            };
+            let is_filler = matches!(*token, "only" | "concurrently")
+                || *token == "(" && matches!(access, Some(Access::Write(_)));
+            if let Some((name, behind)) = split_name(rest).filter(|_| !is_filler) {
+                let is_call = behind.first() == Some(&"(") && before[1] != "." && before[1] != "into";
+                match access {
+                    _ if is_call && NO_FUNCTIONS.contains(token) => {}
+                    Some(access @ Access::Write(_)) => self.add_object(access, name),
+                    _ if is_call => self.add_object(Access::Call, name),
+                    Some(access) => self.add_object(access, name),
+                    None => {}
+                }
+            }
+            if !is_filler {
+                before = [before[1], token];
+            }
+            rest = after;
+        }
+    }
+
+    /// Adds all runs of the characters of operators, also those in literals and comments.
+    fn note_operators(&mut self, text: &str) {
+        let runs: BTreeSet<&str> = text.split(|letter| !"+-*/<>=~!@#%^&|`?".contains(letter)).collect();
+        // A sign at the end usually belongs to the next number.
+        for name in runs.into_iter().flat_map(|run| [run, run.trim_end_matches(['+', '-'])]) {
+            if (1..=MAX_NAME).contains(&name.len()) {
+                self.add_object(Access::Operator, Name::new(None, name));
+            }
         }
     }
 
@@ -182,9 +361,9 @@ impl Code {
                     StateChange::AnySetting => is_executed,
                     _ => true,
                 };
-                inner.changes.into_iter().filter(is_meant).for_each(|change| self.add(change));
-                inner.objects.iter().for_each(|(access, name)| self.add_object(*access, &name.name));
-                self.changes_definitions |= inner.changes_definitions;
+                inner.changes.retain(is_meant);
+                inner.changes_path &= inner.sets_locally;
+                self.merge(&inner);
             }
             is_executed =
                 token == "execute" || (is_executed && matches!(&**token, "format" | "concat" | "("));
@@ -193,9 +372,35 @@ impl Code {
 }
 
 impl Statement {
-    /// True for a DO block that has CREATE, ALTER or DROP.
-    pub fn has_code_with_ddl(&self) -> bool {
-        self.code.as_ref().is_some_and(|code| code.changes_definitions)
+    /// True if it may change the catalog, by its own text.
+    pub fn changes_definitions(&self) -> bool {
+        let statement = self.run_statement();
+        match statement.kind {
+            Kind::Ddl | Kind::Unknown => true,
+            // SELECT INTO; other writes in a query also list their table as a relation.
+            Kind::Select => {
+                statement.modifies
+                    && (statement.events == Events::NONE
+                        || statement.written.iter().any(|name| !statement.relations.contains(name)))
+            }
+            _ => statement.code.as_ref().is_some_and(|code| code.changes_definitions),
+        }
+    }
+
+    /// True if its text may change `search_path` or the role, other than by a reset of all or by the end of a transaction.
+    pub fn changes_path(&self) -> bool {
+        let statement = self.run_statement();
+        let is_meant = |call: &SetConfig| match call {
+            SetConfig::Known { name, .. } | SetConfig::Unknown { name: Some(name), .. } => {
+                is_path_setting(name)
+            }
+            SetConfig::Unknown { .. } => true,
+        };
+        match &statement.kind {
+            Kind::Set { name, .. } | Kind::Reset { name } => is_path_setting(name),
+            Kind::Unknown => true,
+            _ => statement.set_config.iter().any(is_meant),
+        }
     }
 
     /// Returns the changes of state that the session cannot track exactly, without those of `used_objects`.
@@ -217,7 +422,7 @@ impl Statement {
         own.into_iter().chain(statement.code.iter().flat_map(|code| code.changes.iter().cloned()))
     }
 
-    /// Returns the functions and relations that may run code of which only the catalog knows.
+    /// Returns the names that may stand for code of which only the catalog knows.
     pub fn used_objects(&self) -> impl Iterator<Item = (Access, &Name)> {
         let statement = self.run_statement();
         // The parse tree tells what these calls do.
@@ -229,12 +434,16 @@ impl Statement {
         let calls = statement.functions.iter().filter(move |name| !is_tracked(name));
         let relations = statement.relations.iter().filter_map(|name| match name.schema.as_deref() {
             _ if matches!(statement.kind, Kind::Lock { .. }) => None,
-            _ if statement.written.contains(name) => Some((Access::Write, name)),
+            _ if statement.written.contains(name) => Some((Access::Write(statement.events), name)),
             Some("pg_catalog" | "information_schema") => None,
             _ => Some((Access::Read, name)),
         });
-        let of_code =
-            statement.code.iter().flat_map(|code| &code.objects).map(|(access, name)| (*access, name));
+        let of_code = statement
+            .code
+            .iter()
+            .flat_map(|code| &code.objects)
+            .chain(&statement.mentions)
+            .map(|(access, name)| (*access, name));
         calls.map(|name| (Access::Call, name)).chain(relations).chain(of_code)
     }
 }
@@ -260,6 +469,27 @@ fn tokenize(text: &str) -> (Vec<String>, bool) {
 fn is_name(token: &str) -> bool {
     token.starts_with(|first: char| first.is_alphabetic() || first == '_' || first == '"')
         && !token.ends_with('\'')
+}
+
+/// Splits a name, with its schema if it has one, from the start of the tokens.
+fn split_name<'a>(tokens: &'a [&'a str]) -> Option<(Name, &'a [&'a str])> {
+    let (schema, name, rest) = match tokens {
+        [_, ".", schema, ".", name, rest @ ..] | [schema, ".", name, rest @ ..] => {
+            (Some(*schema), *name, rest)
+        }
+        [name, rest @ ..] => (None, *name, rest),
+        [] => return None,
+    };
+    (is_name(tokens.first()?) && is_name(name))
+        .then(|| (Name::new(schema.map(identifier).as_deref(), &identifier(name)), rest))
+}
+
+/// Returns an identifier as the server reads it: in lower case unless it has quotes, and shortened if it is too long.
+pub fn identifier(text: &str) -> String {
+    let quoted = text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
+    let mut name = quoted.map_or_else(|| text.to_ascii_lowercase(), |name| name.replace("\"\"", "\""));
+    name.truncate(name.floor_char_boundary(MAX_NAME));
+    name
 }
 
 /// Returns the content of a string literal.
@@ -297,17 +527,19 @@ fn split_arguments<'a>(tokens: &'a [&'a str]) -> Vec<&'a [&'a str]> {
     arguments
 }
 
-fn change_of_set_config(arguments: &[&[&str]]) -> Option<StateChange> {
+/// True if `set_config` with these arguments certainly lasts only for the transaction.
+fn is_local_call(arguments: &[&[&str]]) -> bool {
     let is_true = |token: &str| token == "true" || literal(token).is_some_and(|text| !is_false(&text));
-    if matches!(arguments.get(2), Some([local] | [local, ":", ":", _]) if is_true(local)) {
-        return None;
-    }
+    matches!(arguments.get(2), Some([local] | [local, ":", ":", _]) if is_true(local))
+}
+
+fn change_of_set_config(arguments: &[&[&str]]) -> StateChange {
     let name = match arguments.first() {
         Some([name] | [name, ":", ":", _]) => literal(name),
         Some([prefix, "|", "|", ..]) => literal(prefix).filter(|it| it.contains('.')).map(|_| String::new()),
         _ => None,
     };
-    Some(name.map_or(StateChange::AnySetting, |name| StateChange::Setting(name.to_lowercase().into())))
+    name.map_or(StateChange::AnySetting, |name| StateChange::Setting(name.to_lowercase().into()))
 }
 
 /// Returns the change by the words at the start of `tokens`, anywhere in a statement.
@@ -396,7 +628,12 @@ mod tests {
     fn block_names_its_functions_and_relations() {
         let code =
             Code::scan("BEGIN IF (a) THEN PERFORM s.F(1) FROM v; UPDATE ONLY s.\"T\" SET a = 1; END IF; END");
-        let expected = [(Access::Call, "f"), (Access::Read, "v"), (Access::Write, "T")];
-        assert_eq!(code.objects, expected.map(|(access, name)| (access, Name::new(None, name))));
+        for (access, schema, name) in [
+            (Access::Call, Some("s"), "f"),
+            (Access::Read, None, "v"),
+            (Access::Write(Events::UPDATE), Some("s"), "T"),
+        ] {
+            assert!(code.objects.contains(&(access, Name::new(schema, name))), "{name}: {code:?}");
+        }
     }
 }

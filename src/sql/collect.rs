@@ -3,16 +3,17 @@
 //! The walk keeps its own list of nodes instead of recursion, so no text can exhaust the stack. Statements
 //! that are too deep or name too many objects are refused, and then count as writes.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 
 use super::classify::constant;
+use super::code::{Access, Events, is_path_setting};
 use super::statement::{Advisory, Name, SetConfig, Statement, is_false};
 use super::time_dependent::{is_time_dependent, is_transaction_time, is_transaction_time_function};
 use crate::ffi::pg_parse::{Node, NodeList, children, kinds, nodes};
 
 /// Maximum depth of nodes.
 const MAX_DEPTH: usize = 1000;
-/// Maximum number of relations, functions and CTEs in a statement: each may cost a catalog query.
+/// Maximum number of relations, functions and CTEs in a statement.
 const MAX_NAMES: usize = 1000;
 
 /// Error: the statement is too deep or names too many objects.
@@ -24,6 +25,9 @@ pub(super) fn collect(root: Node<'_>, statement: &mut Statement) -> Result<(), T
     let mut walk = Walk::new(statement);
     walk.push(root, Place { depth: 0, scope: None });
     walk.run()?;
+    if certain_settings(root) < walk.found.set_config.len() {
+        walk.found.set_config.iter_mut().for_each(distrust_path);
+    }
     if let Node::InsertStmt(insert) = root {
         let has_values =
             matches!(insert.select_stmt(), Node::SelectStmt(rows) if !rows.values_lists().is_empty());
@@ -32,6 +36,30 @@ pub(super) fn collect(root: Node<'_>, statement: &mut Statement) -> Result<(), T
             && insert.on_conflict_clause().is_none();
     }
     Ok(())
+}
+
+/// Counts the calls of `set_config` that certainly run: those that are the columns of a SELECT with one row.
+fn certain_settings(root: Node<'_>) -> usize {
+    let Node::SelectStmt(select) = root else { return 0 };
+    let limits = [select.where_clause(), select.having_clause(), select.limit_count()];
+    if !select.from_clause().is_empty() || limits.iter().any(|it| !matches!(it, Node::None)) {
+        return 0;
+    }
+    let is_call = |value: &Node<'_>| matches!(value, Node::FuncCall(call) if qualified_name(call.funcname()).is_some_and(|it| &*it.name == "set_config"));
+    select.target_list().iter().map(|target| target.val()).filter(is_call).count()
+}
+
+/// Makes the value of the search path or of the role unknown, for a call that may not run.
+fn distrust_path(call: &mut SetConfig) {
+    if let SetConfig::Known { name, local, .. } = call
+        && is_path_setting(name)
+    {
+        *call = SetConfig::Unknown {
+            may_set_role: &**name != "search_path",
+            name: Some(name.clone()),
+            local: *local,
+        };
+    }
 }
 
 /// Returns the name of a relation in the parse tree.
@@ -61,7 +89,7 @@ fn set_config(args: &NodeList) -> SetConfig {
 }
 
 /// True if the value of the parameter tells a standby from the primary.
-pub(super) fn is_role_setting(name: &str) -> bool {
+pub fn is_role_setting(name: &str) -> bool {
     ["transaction_read_only", "in_hot_standby"].iter().any(|setting| name.eq_ignore_ascii_case(setting))
 }
 
@@ -113,6 +141,8 @@ struct Walk<'a, 's> {
     /// CTEs found so far, each with the index of the one that was visible before it.
     ctes: Vec<(Option<usize>, &'a str)>,
     seen: Seen,
+    /// Operators, types and columns, with their schemas.
+    mentions: BTreeSet<(Access, Option<&'a str>, &'a str)>,
     /// Number of SELECTs found so far, and true if one may return another number of rows than one.
     selects: usize,
     rows_unknown: bool,
@@ -139,6 +169,7 @@ impl<'a, 's> Walk<'a, 's> {
             todo: Vec::new(),
             ctes: Vec::new(),
             seen,
+            mentions: BTreeSet::new(),
             selects: 0,
             rows_unknown: false,
             pid: Node::None,
@@ -155,8 +186,12 @@ impl<'a, 's> Walk<'a, 's> {
             if place.depth > MAX_DEPTH || self.names() > MAX_NAMES {
                 return Err(TooDeep);
             }
+            self.note_mentions(node);
             self.visit(node, place);
         }
+        self.found
+            .mentions
+            .extend(self.mentions.iter().map(|(access, schema, name)| (*access, Name::new(*schema, name))));
         if self.signals_pid {
             self.signal(self.pid);
         }
@@ -196,9 +231,45 @@ impl<'a, 's> Walk<'a, 's> {
             node => {
                 self.found.time_dependent |= is_time_dependent(node);
                 self.found.reads_transaction_time |= is_transaction_time(node);
-                self.found.selects_field |= matches!(node, Node::A_Indirection(it) if it.indirection().iter().any(|part| part.as_str().is_some()));
+
                 self.queue_children(node, place, None);
             }
+        }
+    }
+
+    /// Records the names in a node that may stand for functions.
+    fn note_mentions(&mut self, node: Node<'a>) {
+        match node {
+            // `t.f` may be `f(t)`.
+            Node::ColumnRef(column) if column.fields().len() > 1 => self.mention(
+                Access::Field,
+                column.fields().iter().next_back().and_then(Node::as_str).into_iter(),
+            ),
+            Node::A_Indirection(fields) => {
+                self.mentions.extend(
+                    fields
+                        .indirection()
+                        .iter()
+                        .filter_map(Node::as_str)
+                        .map(|name| (Access::Call, None, name)),
+                );
+            }
+            Node::A_Expr(expression) => {
+                self.mention(Access::Operator, expression.name().iter().filter_map(Node::as_str))
+            }
+            Node::SubLink(link) => {
+                self.mention(Access::Operator, link.oper_name().iter().filter_map(Node::as_str))
+            }
+            Node::TypeName(name) => {
+                self.mention(Access::Type, name.names().iter().filter_map(|part| part.sval()))
+            }
+            _ => {}
+        }
+    }
+
+    fn mention(&mut self, access: Access, mut parts: impl DoubleEndedIterator<Item = &'a str>) {
+        if let Some(name) = parts.next_back() {
+            self.mentions.insert((access, parts.next_back(), name));
         }
     }
 
@@ -231,6 +302,17 @@ impl<'a, 's> Walk<'a, 's> {
         with: Option<&'a nodes::WithClause>,
         place: Place,
     ) {
+        self.found.events |= match node {
+            Node::InsertStmt(insert)
+                if insert.on_conflict_clause().is_some_and(|it| !it.target_list().is_empty()) =>
+            {
+                Events::INSERT | Events::UPDATE
+            }
+            Node::InsertStmt(_) => Events::INSERT,
+            Node::UpdateStmt(_) => Events::UPDATE,
+            Node::DeleteStmt(_) => Events::DELETE,
+            _ => Events::ROWS,
+        };
         self.found.modifies = true;
         if let Some(range) = target {
             let name = relation_name(range);

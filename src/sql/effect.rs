@@ -60,6 +60,27 @@ impl StatementEffect {
     }
 }
 
+/// What a statement writes, as far as the routing of later reads depends on it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum WriteKind {
+    /// Nothing.
+    #[default]
+    No,
+    /// Counts as a write by pgpool-II's rules, but changes no data: SET, SAVEPOINT …
+    SessionState,
+    /// Writes only the tables that it names.
+    NamedTables,
+    /// May have written or created anything.
+    AnyTable,
+}
+
+impl WriteKind {
+    /// True if the statement counts as a write at all.
+    pub fn is_write(self) -> bool {
+        self != WriteKind::No
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::super::parse_query;

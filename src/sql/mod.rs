@@ -4,11 +4,11 @@
 //! catalogs, sessions or nodes. [`Cache`] keeps the results of repeated texts. Called by `route` and
 //! `session`.
 
-mod batch_limit;
 mod classify;
 mod code;
 mod collect;
 mod copy_defaults;
+mod defined_names;
 mod effect;
 mod fingerprint;
 mod insert_defaults;
@@ -16,7 +16,6 @@ mod newer_syntax;
 mod normalize;
 mod other_databases;
 mod parse_cache;
-mod plan_cache;
 mod prepared_text;
 mod quote;
 mod read_only;
@@ -29,23 +28,23 @@ mod tokens;
 mod unparsed;
 mod volatile_calls;
 
-pub use code::{Access, Code, StateChange};
+pub use code::{Access, Code, Events, StateChange, identifier, is_path_setting};
+pub use collect::is_role_setting;
 pub use copy_defaults::{AddedValue, CopyAdditions, RowFormat};
-pub use effect::StatementEffect;
+pub use effect::{StatementEffect, WriteKind};
 pub use fingerprint::{Fingerprint, fingerprint, skip_to_command};
 pub use insert_defaults::{Columns, quote_ident, star_source};
 pub use other_databases::may_change_shared_objects;
 pub use parse_cache::ParseCache;
-pub use plan_cache::{CachedPlan, CachedRoute, PlanCache, WriteKind};
 pub use prepared_text::{inner_of_prepare, with_arguments};
 pub use quote::quote_literal;
 pub use read_only::READ_ONLY_SETTING;
 pub use redact::{comments, shorten, summary, without_literals};
 pub use statement::{
     Advisory, AffectedResults, BeginOptions, Isolation, Kind, Name, ParseOutcome, ParsedQuery, SetConfig,
-    Statement, is_false,
+    Statement, WeakQueryId, is_false,
 };
-pub use time_dependent::has_time_keyword;
+pub use time_dependent::{has_time_keyword, is_transaction_time_function};
 pub use unparsed::{split_statements, statement_ranges};
 pub use volatile_calls::{NotReplicable, SEPARATOR, VolatileCalls, random_oid, replace_volatile_calls};
 

@@ -4,21 +4,20 @@
 
 use std::cell::Cell;
 use std::fmt;
+use std::rc::{Rc, Weak};
 
 use serde::{Deserialize, Serialize};
 
-use super::batch_limit::BatchLimit;
-use super::code::Code;
+use super::code::{Access, Code, Events};
 use super::effect::StatementEffect;
 use super::fingerprint::{Fingerprint, fingerprint};
 use super::insert_defaults::quote_ident;
-use super::plan_cache::PlanCache;
 use super::unparsed::unparsed_statement;
 
 /// Bytes of a text too long to be parsed that are searched for words.
 const MAX_START: usize = 4096;
 
-/// Parse result of one text, with decisions that are cached along with it.
+/// Parse result of one text.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ParsedQuery {
     /// Result of the parser; the first error if a statement could not be parsed.
@@ -28,7 +27,8 @@ pub struct ParsedQuery {
     pub statements: Vec<Statement>,
     /// Effect of the statements together.
     pub effect: StatementEffect,
-    pub plans: PlanCache,
+    /// Its address is the ID.
+    identity: Rc<()>,
     /// Calls lastval() or currval(), which depend on the server connection used before.
     pub calls_lastval: bool,
     /// Reads the start time of the transaction, which differs between nodes.
@@ -38,8 +38,6 @@ pub struct ParsedQuery {
     /// The log has the text as one that could not be parsed.
     pub is_logged: Cell<bool>,
 
-    /// Size of the batches in which it may run.
-    pub batch_limit: BatchLimit,
     fingerprint: Cell<Option<Fingerprint>>,
 }
 
@@ -53,11 +51,10 @@ impl ParsedQuery {
             calls_lastval: statements.iter().any(|statement| statement.functions.iter().any(of_session)),
             reads_transaction_time: statements.iter().any(|statement| statement.reads_transaction_time),
             statements,
-            plans: PlanCache::default(),
+            identity: Rc::default(),
             is_updatable_portal: Cell::new(false),
             is_logged: Cell::new(false),
 
-            batch_limit: BatchLimit::default(),
             fingerprint: Cell::new(None),
         }
     }
@@ -84,10 +81,26 @@ impl ParsedQuery {
         !self.statements.iter().flat_map(|statement| &statement.functions).any(reads_arguments)
     }
 
+    /// Returns a number that no other result has while this one or its [`WeakQueryId`] exists.
+    #[inline]
+    pub fn id(&self) -> usize {
+        Rc::as_ptr(&self.identity).addr()
+    }
+
+    pub fn weak_id(&self) -> WeakQueryId {
+        WeakQueryId(Rc::downgrade(&self.identity))
+    }
+
+    /// True if a statement reads, writes or calls an object. DDL usually only defines one.
+    pub fn uses_objects(&self) -> bool {
+        self.statements.iter().any(|statement| statement.used_objects().next().is_some())
+    }
+
     /// Estimates its memory in bytes.
     pub fn memory(&self) -> usize {
         let of_statement = |one: &Statement| {
-            size_of::<Statement>() + (one.relations.len() + one.functions.len()) * Name::MEMORY
+            size_of::<Statement>()
+                + (one.relations.len() + one.functions.len() + one.mentions.len()) * Name::MEMORY
         };
         size_of::<ParsedQuery>() + self.statements.iter().map(of_statement).sum::<usize>()
     }
@@ -107,21 +120,10 @@ impl ParsedQuery {
         })
     }
 
-    /// True for a read that may be sent together with others, and whose executions were short.
-    pub fn is_short_read(&self) -> bool {
-        self.batch_limit.get() > 1 && self.plans.batch_group().is_some() && !self.is_insert()
-    }
-
     /// True for a single INSERT.
     #[inline]
     pub fn is_insert(&self) -> bool {
         self.single().is_some_and(|statement| matches!(statement.kind, Kind::Insert))
-    }
-
-    /// True for a statement that may be sent together with others once its executions are known to be short.
-    #[inline]
-    pub fn awaits_batches(&self) -> bool {
-        self.plans.batch_group().is_some() && self.batch_limit.get() <= 1
     }
 
     /// Returns the statement if the text holds exactly one.
@@ -130,6 +132,17 @@ impl ParsedQuery {
             [statement] => Some(statement),
             _ => None,
         }
+    }
+}
+
+/// Reserves the ID of a parse result without keeping its memory.
+#[derive(Debug)]
+pub struct WeakQueryId(Weak<()>);
+
+impl WeakQueryId {
+    /// True if the result still exists.
+    pub fn is_alive(&self) -> bool {
+        self.0.strong_count() > 0
     }
 }
 
@@ -161,6 +174,16 @@ pub struct Statement {
     pub written: Vec<Name>,
     /// Functions called anywhere in the statement, each once.
     pub functions: Vec<Name>,
+    /// Operators, types and columns, each once: the catalog tells whether functions are behind them.
+    pub mentions: Vec<(Access, Name)>,
+    /// The kinds of its writes.
+    pub events: Events,
+    /// For DDL: the only relations that it may redefine; `None`: it may change any object.
+    pub defines: Option<Vec<Name>>,
+    /// Creates a view, a trigger or a rule.
+    pub attaches_code: bool,
+    /// DDL for a table that evaluates no expression, so that only an event trigger could leave session state.
+    pub is_plain_ddl: bool,
     /// FOR UPDATE, FOR SHARE etc., at any depth.
     pub row_locks: bool,
     /// Contains INSERT, UPDATE, DELETE or MERGE at any depth, or SELECT INTO.
@@ -185,8 +208,6 @@ pub struct Statement {
     pub time_dependent: bool,
     /// Calls now(), CURRENT_TIMESTAMP etc., which return the start time of the transaction.
     pub reads_transaction_time: bool,
-    /// Has `(value).name`, which may call any function.
-    pub selects_field: bool,
     /// Number of arguments of EXECUTE.
     pub arguments: u16,
     /// Name of the cursor in WHERE CURRENT OF.
@@ -277,6 +298,11 @@ impl Statement {
             relations: Vec::new(),
             written: Vec::new(),
             functions: Vec::new(),
+            mentions: Vec::new(),
+            events: Events::NONE,
+            defines: None,
+            attaches_code: false,
+            is_plain_ddl: false,
             row_locks: false,
             modifies: false,
             inserts_values: false,
@@ -289,7 +315,6 @@ impl Statement {
             signaled: SignaledProcesses::default(),
             time_dependent: false,
             reads_transaction_time: false,
-            selects_field: false,
             arguments: 0,
             current_of: None,
             executes: None,
@@ -326,7 +351,7 @@ impl Statement {
 }
 
 /// Name of a relation or function as written, folded to lower case by the grammar unless quoted.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Name {
     /// The schema, if one was written.
     pub schema: Option<Box<str>>,
@@ -532,36 +557,4 @@ pub fn is_false(text: &str) -> bool {
     let text = text.to_ascii_lowercase();
     let begins = |word: &str, least: usize| text.len() >= least && word.starts_with(&text);
     text == "0" || begins("false", 1) || begins("no", 1) || begins("off", 2)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn batch_group_belongs_to_the_catalog_state_of_the_routes() {
-        let query = ParsedQuery::new(ParseOutcome::Ok, Vec::new());
-        use crate::sql::{CachedPlan, CachedRoute};
-        let (read, bound) = (
-            CachedRoute::AnyNode { reads_time: false },
-            CachedRoute::Primary { write: crate::sql::WriteKind::No, rule: 1 },
-        );
-        let group = std::num::NonZeroU64::new(7);
-        query.plans.store(CachedPlan { catalog: 1, route: read, batch_group: Ok(group.unwrap()) });
-        query.plans.store(CachedPlan {
-            catalog: 1,
-            route: bound,
-            batch_group: Err(crate::shm::BatchObstacle::Table),
-        });
-        assert_eq!((query.plans.route(1), query.plans.batch_group()), (Some(read), group));
-        query.plans.store(CachedPlan {
-            catalog: 2,
-            route: bound,
-            batch_group: Err(crate::shm::BatchObstacle::Table),
-        });
-        assert_eq!(
-            (query.plans.route(1), query.plans.route(2), query.plans.batch_group()),
-            (None, Some(bound), None)
-        );
-    }
 }

@@ -43,7 +43,7 @@ pub(super) fn is_transaction_time(node: Node<'_>) -> bool {
 }
 
 /// True if a function of PostgreSQL returns the start time of the transaction, or compares with it.
-pub(super) fn is_transaction_time_function(name: &str) -> bool {
+pub fn is_transaction_time_function(name: &str) -> bool {
     matches!(name, "now" | "transaction_timestamp" | "age")
 }
 

@@ -24,9 +24,11 @@ use super::spare_workers::SpareChildren;
 use super::start::Launch;
 use super::upgrade::{Predecessor, ServiceOwner, SharedMemory, Successor, UPGRADE_IN_PROGRESS};
 use super::watchdog_requests::FIRST_FORWARDED_TICKET;
+use crate::catalog::request::CatalogSocket;
 use crate::cluster::failover::{self, Input, Ticket};
 use crate::config::Config;
 use crate::ipc::child_context::{AccessConfig, ChildContext, Files, Listener, TokenSeed};
+use crate::ipc::message::CATALOG_PROCESS;
 use crate::ipc::message::{
     Answer, ChildCommand, FromSupervisor, Received, Request, StopMode, ToSupervisor, receive, send_to_child,
 };
@@ -90,6 +92,8 @@ pub(super) struct Supervisor {
     pub(super) last_logged_event: u64,
     /// Signs tokens if the configuration has no secret. Equal in all children, also in restarted ones.
     pub(super) token_seed: TokenSeed,
+    /// The end for requests to the catalog process, and the end of that process.
+    catalog_sockets: Vec<CatalogSocket>,
     pub(super) ticket_keys: TicketKeys,
     pub(super) access_config: AccessConfig,
     /// Deadline of the start message; `None` once it is logged.
@@ -105,8 +109,9 @@ impl Supervisor {
         listeners: Vec<Listener>,
         pid_file: PidFile,
         processes: ProcessTable,
-    ) -> Supervisor {
-        Supervisor {
+    ) -> io::Result<Supervisor> {
+        Ok(Supervisor {
+            catalog_sockets: CatalogSocket::pair()?.into(),
             failover: Failover::new(&config, launch, &segment),
             adaptive_state: AdaptiveStateFile::new(&config),
             config,
@@ -137,7 +142,7 @@ impl Supervisor {
             ticket_keys: TicketKeys::new(&mut random::fill),
             access_config: AccessConfig::default(),
             start_deadline: Some(Instant::now() + START_MESSAGE_TIMEOUT),
-        }
+        })
     }
 
     /// Runs until everything has stopped; returns the exit code.
@@ -337,6 +342,10 @@ impl Supervisor {
         let Some((role, index)) = self.processes.slots.get(place).map(|slot| (slot.role, slot.index)) else {
             return 0;
         };
+        let Some(catalog) = self.catalog_sockets.get(usize::from(role.process == CATALOG_PROCESS)).cloned()
+        else {
+            return 0;
+        };
         self.forget_children();
         self.listeners.retain(|listener| Some(listener.purpose) == role.listener_purpose);
         crate::log::set_process(role.process);
@@ -358,6 +367,7 @@ impl Supervisor {
             segment: self.segment,
             listeners: std::mem::take(&mut self.listeners),
             supervisor: ToSupervisor::new(theirs),
+            catalog,
             files: self.files.clone(),
             log_source,
             token_seed: self.token_seed.clone(),
@@ -371,6 +381,7 @@ impl Supervisor {
     /// sockets are open there.
     pub(super) fn forget_children(&mut self) {
         self.processes.forget();
+        self.catalog_sockets.clear();
         self.signals = None;
         self.predecessor = None;
         self.successor = None;
@@ -522,7 +533,10 @@ impl Supervisor {
     /// Executes a request that concerns all sessions, also those of the programs before an upgrade.
     pub(super) fn apply_to_all_programs(&mut self, request: Request) -> Answer {
         let answer = match request.clone() {
-            Request::CloseIdle(filter) => self.broadcast(&ChildCommand::CloseIdle(filter)),
+            Request::CloseIdle(filter) => {
+                self.send_to_process(CATALOG_PROCESS, ChildCommand::CloseIdle(filter.clone()));
+                self.broadcast(&ChildCommand::CloseIdle(filter))
+            }
             Request::YieldConnections(request) => self.broadcast(&ChildCommand::YieldConnections(request)),
             Request::CancelOnOtherNodes(pid) => self.broadcast(&ChildCommand::CancelOnOtherNodes(pid)),
             Request::DatabaseDropped(name) => self.broadcast(&ChildCommand::EndDatabaseSessions(name)),

@@ -17,6 +17,7 @@ use super::status_file::StatusFile;
 use super::upgrade::{InheritedFds, Predecessor, Program, ServiceOwner, SharedMemory};
 use crate::auth::hba;
 use crate::auth::{pool_key, scram, server_password};
+use crate::catalog::store;
 use crate::cluster::probe::succession::Record;
 use crate::config::{self, Config, IoMethod, MemqcacheMethod, MoveStage};
 use crate::ipc::child_context::AccessConfig;
@@ -81,9 +82,6 @@ struct Failure {
     text: String,
     exit: u8,
 }
-
-/// Upper limit for catalog lookups in shared memory: 9 MB if all are used.
-const MAX_SHARED_ANSWERS: usize = 16_384;
 
 /// Starts the children of these roles and runs until shutdown. Returns the exit code.
 pub fn start(launch: &Launch, roles: &'static [Role]) -> u8 {
@@ -165,7 +163,8 @@ fn prepare(
     // Before the first fork, so that no signal to a new child is lost.
     signals::block().map_err(|error| fatal("could not block signals", error))?;
     let processes = ProcessTable::new(roles, &config, Instant::now());
-    let mut supervisor = Supervisor::new(config, launch, files, segment, listeners, pid_file, processes);
+    let mut supervisor = Supervisor::new(config, launch, files, segment, listeners, pid_file, processes)
+        .map_err(|error| fatal("could not create a socket", error))?;
     if let Some(inheritance) = inheritance.take() {
         supervisor.predecessor = Some(Predecessor::new(inheritance));
         supervisor.service_owner = ServiceOwner::Old;
@@ -315,17 +314,13 @@ fn sizes(config: &Config) -> Sizes {
         nodes,
         tables: count(config.track_table_mutation_table_size),
         statements: usize::try_from(config.max_tracked_statements).unwrap_or(0),
-        catalog_entries: if config.enable_shared_relcache { shared_answers(config) } else { 0 },
+        catalog_entries: store::MAX_DATABASES,
+        catalog_words: store::MODEL_WORDS,
         adaptive_words: Model::words_needed(workers, nodes),
         result_slots: if keeps_results { count(config.memqcache_max_num_cache) } else { 0 },
         result_words: if keeps_results { count(config.memqcache_total_size / 8) } else { 0 },
         results_in_memcached: keeps(MemqcacheMethod::Memcached),
     }
-}
-
-/// Room for `relcache_size` lookups of both kinds in a few databases.
-fn shared_answers(config: &Config) -> usize {
-    usize::try_from(config.relcache_size).unwrap_or(0).clamp(1, MAX_SHARED_ANSWERS / 8) * 8
 }
 
 /// Writes panics to the log, because standard error may not be visible.

@@ -7,16 +7,14 @@ use std::hint::black_box;
 use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
-use pgbalancer::catalog::relcache::RelCache;
+use pgbalancer::catalog::sketch::Sketch;
 use pgbalancer::cluster::view::{ClusterView, NodeView};
 use pgbalancer::route::adaptive::{
     AdaptiveSettings, Candidate, ChoiceReason, Model, Outcome, StatementClass,
 };
 use pgbalancer::route::{
-    Catalog, Decision, Question, RouteConfig, SessionView, choose_balance_node, decide, draw_by_weight,
-    node_for_read,
+    RouteConfig, SessionView, choose_balance_node, decide, draw_by_weight, node_for_read,
 };
-use pgbalancer::shm::{Segment, Sizes};
 use pgbalancer::sql::{ParseCache, fingerprint, parse_query};
 
 const ROUNDS: usize = 300;
@@ -74,9 +72,7 @@ fn main() {
         ..ClusterView::default()
     };
     let config = RouteConfig { delay_threshold: 1000, ..RouteConfig::default() };
-    let segment = Segment::create(Sizes { nodes: 3, ..Sizes::default() }).expect("shared memory");
-    let mut relations = RelCache::new(1000, None, segment, false);
-    let now = Instant::now();
+    let catalog = Sketch::default().tables("pgbench_accounts orders customers order_items products shipments addresses countries categories refunds").builtins("sum count max now lower", 's');
     let mut cache = ParseCache::new(1000);
     println!("| statement | first parse, ns | repeated: cache lookup and routing, ns |");
     println!("|---|---|---|");
@@ -88,31 +84,12 @@ fn main() {
     ];
     for (name, text) in statements {
         let session = SessionView { load_balance_node: Some(1), ..SessionView::idle() };
-        // Fill the relation cache, so that no catalog query is needed later.
-        loop {
-            let decision = {
-                let catalog = relations.catalog("bench", now);
-                decide(
-                    &parse_query(text),
-                    text.as_bytes(),
-                    &session,
-                    &cluster,
-                    &config,
-                    &catalog as &dyn Catalog,
-                )
-            };
-            let Decision::QueryCatalog(questions) = decision else { break };
-            for question in questions {
-                let answer: &[u8] = if matches!(question, Question::Function(_)) { b"0" } else { b"|" };
-                let epoch = relations.epoch("bench");
-                relations.put("bench", &question, answer, epoch, now);
-            }
-        }
+        let effects = catalog.effects(&parse_query(text), &config.declared);
         let parsed = measure(|| drop(black_box(parse_query(black_box(text)))));
         let routed = measure(|| {
             let found = cache.get(black_box(text.as_bytes()));
-            let catalog = relations.catalog("bench", now);
-            let decision = decide(&found, text.as_bytes(), &session, &cluster, &config, &catalog);
+
+            let decision = decide(&found, text.as_bytes(), &session, &cluster, &config, &effects);
             black_box((&decision, node_for_read(&cluster, &config, 1)));
         });
         println!("| {name} | {} | {} |", parsed.as_nanos(), routed.as_nanos());

@@ -3,7 +3,7 @@
 use crate::harness::balancer::Conf;
 use crate::harness::message::Body;
 use crate::harness::tools::{self, CommandOutput};
-use crate::harness::{Balancer, Client, ConnectTarget, shared, wait};
+use crate::harness::{Balancer, Client, ConnectTarget, POOL_ACTIVITY, shared, wait};
 
 const QUERY: &str = "'SELECT rolname, rolpassword FROM pg_authid WHERE rolname = $1;'";
 
@@ -40,7 +40,7 @@ fn min_pool_size_uses_the_proof_of_a_client() {
     let mut psql =
         psql.env("PGPASSWORD", "scram_user_secret").stdin(std::process::Stdio::piped()).spawn().unwrap();
     let sql = format!(
-        "SELECT count(*) FROM pg_stat_activity WHERE datname = '{database}' AND usename = 'scram_user'"
+        "SELECT count(*) FROM {POOL_ACTIVITY} WHERE datname = '{database}' AND usename = 'scram_user'"
     );
     wait::until_equal("3".to_owned(), || shared().on_primary("postgres", &sql));
     assert!(psql.wait().unwrap().success());

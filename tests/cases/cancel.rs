@@ -77,25 +77,23 @@ fn a_cancel_between_statements_harms_nothing() {
 }
 
 #[test]
-fn catalog_lookup_can_be_cancelled_and_repeated() {
+fn wait_for_the_catalog_can_be_cancelled() {
     let cluster = shared();
     let database = cluster.database("cancel_catalog");
     cluster.prepare(&database, "CREATE TABLE t (n int)");
     let balancer = Balancer::start(Conf::of(cluster).with_fixed_read_node().weights([0, 1, 0]));
     let mut client = Client::connect(&balancer.target(&database));
-    // Opens the connection for the catalog query; with pg_class locked, a new one could not be opened.
-    client.query("DELETE FROM t").succeeded();
+
     let mut locker = Client::connect(&cluster.target(0, &database));
     locker.query("BEGIN").succeeded();
-    locker.query("LOCK TABLE pg_catalog.pg_class IN ACCESS EXCLUSIVE MODE").succeeded();
+    locker.query("LOCK TABLE pg_catalog.pg_policy, t IN ACCESS EXCLUSIVE MODE").succeeded();
     client.simple("SELECT inet_server_port() FROM (SELECT count(n) FROM t) x").send();
     let waits = format!(
         "SELECT count(*) FROM pg_stat_activity WHERE datname = '{database}' AND wait_event_type = 'Lock'"
     );
-    wait::until_true("the lookup to block", || cluster.on_node(0, "postgres", &waits) == "1");
+    wait::until_true("the lookup to block", || cluster.on_node(0, "postgres", &waits) != "0");
     client.cancel();
     assert_eq!(client.read_until_ready().error_code(), "57014");
     locker.query("ROLLBACK").succeeded();
-    let port = client.query_value("SELECT inet_server_port() FROM (SELECT count(n) FROM t) x");
-    assert_eq!(port, cluster.nodes[1].port.to_string());
+    assert_eq!(client.query_value("SELECT count(n) FROM t"), "0");
 }

@@ -136,23 +136,22 @@ fn ddl_of_one_session_is_known_to_all_workers() {
 }
 
 #[test]
-fn catalog_lookups_are_shared_between_workers() {
-    for (shared, questions) in [("on", 2), ("off", 4)] {
-        let fixture = Fixture::new("shared_answers", |conf| {
-            two_workers(conf).set("enable_shared_relcache", shared).set("log_per_node_statement", "on")
-        });
-        let (mut one, mut two) = (fixture.client(), fixture.client());
-        for client in [&mut one, &mut two] {
-            client.query("SELECT abs(n) FROM t").succeeded();
-        }
-        let asked = || {
-            let log = fixture.balancer.log();
-            log.lines()
-                .filter(|line| line.contains("pg_proc about") || line.contains("pg_class about"))
-                .count()
-        };
-        wait::until_equal(questions, asked);
+fn workers_share_one_model_whatever_the_relcache_parameters_say() {
+    let fixture = Fixture::new("shared_model", |conf| {
+        two_workers(conf)
+            .set("enable_shared_relcache", "off")
+            .set("relcache_size", "0")
+            .set("relcache_query_target", "load_balance_node")
+            .set("log_min_messages", "debug1")
+    });
+    let since = fixture.log_positions();
+    for client in &mut [fixture.client(), fixture.client()] {
+        client.query("SELECT abs(n) FROM t").succeeded();
     }
+    assert_eq!(fixture.nodes_that_ran("SELECT abs(n) FROM t", &since), STANDBY);
+    fixture
+        .balancer
+        .wait_log(&format!("loaded the catalog of database \"{}\" from backend 0", fixture.database));
 }
 
 #[test]
@@ -167,39 +166,18 @@ fn catalog_lookup_leaves_jit_as_the_client_has_set_it() {
 }
 
 #[test]
-fn relcache_query_target_selects_the_queried_node() {
-    for (target, node) in [("primary", 0), ("load_balance_node", 1)] {
-        let fixture = Fixture::new("query_target", |conf| {
-            reads_on_node_1(conf).set("relcache_query_target", target).set("log_per_node_statement", "on")
-        });
-        let mut client = fixture.client();
-        client.query("SELECT abs(n) FROM t").succeeded();
-        let log = fixture.balancer.log();
-        let of: Vec<&str> = log
-            .lines()
-            .filter(|line| line.contains("/* pgbalancer */ pg_catalog.pg_proc about \"abs\""))
-            .collect();
-        assert_eq!(of.len(), 1, "{log}");
-        assert!(of[0].contains(&format!("DB node id: {node} ")), "{of:?}");
-    }
-}
-
-#[test]
-fn catalog_lookup_delays_only_its_own_session() {
+fn locked_catalog_fails_no_statement() {
     let fixture = Fixture::new("slow_catalog", |conf| {
         reads_on_node_1(conf).set("num_init_children", "1").set("sessions_per_child", "4")
     });
     let (mut one, mut two) = (fixture.client(), fixture.client());
     let mut lock = Client::connect(&fixture.cluster.target(0, &fixture.database));
-    lock.query("BEGIN; LOCK TABLE pg_inherits IN ACCESS EXCLUSIVE MODE").succeeded();
+    lock.query("BEGIN; LOCK TABLE pg_policy IN ACCESS EXCLUSIVE MODE").succeeded();
     one.simple("SELECT n FROM t").send();
-    wait::until_true("the catalog query to wait for the lock", || {
-        let waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND query LIKE '%pg_inherits%'";
-        fixture.cluster.on_node(0, "postgres", waiting) == "1"
-    });
-    for _ in 0..3 {
-        assert_eq!(two.query_value("SELECT 1"), "1");
-    }
-    lock.query("ROLLBACK").succeeded();
+    assert_eq!(two.query_value("SELECT 1"), "1");
     assert_eq!(one.read_until_ready().value().as_deref(), Some("1"));
+    let mut reason = || one.query("PGPOOL EXPLAIN ROUTE SELECT n FROM t").column("rule");
+    assert_eq!(reason(), ["no_facts"]);
+    lock.query("ROLLBACK").succeeded();
+    wait::until_true("the model", || reason() == ["read"]);
 }

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use crate::harness::balancer::Conf;
 use crate::harness::message::Body;
-use crate::harness::{Balancer, Client, ConnectTarget, shared, wait};
+use crate::harness::{Balancer, Client, ConnectTarget, POOL_ACTIVITY, shared, wait};
 
 /// Number of server processes that still work for this database.
 fn active_server_processes(database: &str) -> String {
     let sql =
-        format!("SELECT count(*) FROM pg_stat_activity WHERE datname = '{database}' AND state <> 'idle'");
+        format!("SELECT count(*) FROM {POOL_ACTIVITY} WHERE datname = '{database}' AND state <> 'idle'");
     shared().on_primary("postgres", &sql)
 }
 

@@ -7,7 +7,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use crate::harness::balancer::Conf;
-use crate::harness::{Balancer, Client, Cluster, ConnectTarget, shared, tools, wait};
+use crate::harness::{Balancer, Client, Cluster, ConnectTarget, POOL_ACTIVITY, shared, tools, wait};
 
 /// Two workers with transaction pooling, all on the primary.
 fn start(change: impl FnOnce(Conf) -> Conf) -> Balancer {
@@ -21,7 +21,7 @@ fn start(change: impl FnOnce(Conf) -> Conf) -> Balancer {
 
 /// Number of server connections to the database on the primary.
 fn connections(cluster: &Cluster, database: &str) -> usize {
-    let sql = format!("SELECT count(*) FROM pg_stat_activity WHERE datname = '{database}'");
+    let sql = format!("SELECT count(*) FROM {POOL_ACTIVITY} WHERE datname = '{database}'");
     cluster.on_primary("postgres", &sql).parse().unwrap()
 }
 
@@ -262,7 +262,7 @@ fn minimum_is_opened_on_each_used_node_after_a_login() {
     let database = shared().database("minimum");
     let balancer = start(|conf| conf.weights([0, 1, 0]).set("min_pool_size", "3"));
     let _client = Client::connect(&balancer.target(&database));
-    let sql = format!("SELECT count(*) FROM pg_stat_activity WHERE datname = '{database}'");
+    let sql = format!("SELECT count(*) FROM {POOL_ACTIVITY} WHERE datname = '{database}'");
     wait::until_equal(["3", "3", "0"].map(String::from), || {
         [0, 1, 2].map(|node| shared().on_node(node, "postgres", &sql))
     });

@@ -107,7 +107,7 @@ fn explain_route_shows_node_rule_and_reason() {
     assert_eq!(all.column("functions"), ["abs (not volatile), f (volatile)"]);
     assert_eq!(
         (all.column("target"), all.column("counts_as_write")),
-        (vec!["primary".into()], vec!["anything".into()])
+        (vec!["primary".into()], vec!["yes".into()])
     );
     // The explained statements have not run, and the state of the session counts.
     client.query("BEGIN").succeeded();

@@ -2,7 +2,7 @@
 
 use super::pgbouncer_console::console;
 use crate::harness::balancer::Conf;
-use crate::harness::{Balancer, Client, shared, tools, wait};
+use crate::harness::{Balancer, Client, POOL_ACTIVITY, shared, tools, wait};
 
 const WHO: &str = "SELECT current_user || ' ' || current_database()";
 
@@ -119,7 +119,7 @@ fn each_name_has_its_pool_mode_size_and_limits() {
 fn minimum_size_of_a_name_is_opened() {
     let (balancer, database) = start("table_minimum", &[("database_min_pool_size0", "3")]);
     let _client = connect(&balancer, "a");
-    let sql = format!("SELECT count(usename) FROM pg_stat_activity WHERE datname = '{database}'");
+    let sql = format!("SELECT count(usename) FROM {POOL_ACTIVITY} WHERE datname = '{database}'");
     wait::until_equal("3".to_owned(), || shared().on_primary("postgres", &sql));
 }
 

@@ -2,7 +2,7 @@
 
 use crate::harness::balancer::Conf;
 use crate::harness::message::Reply;
-use crate::harness::{Balancer, Client, ConnectTarget, shared, wait};
+use crate::harness::{Balancer, Client, ConnectTarget, POOL_ACTIVITY, shared, wait};
 
 const READ: &str = "SELECT v FROM t WHERE n = 1";
 const FAILING_READ: &str = "SELECT v / (n - 1) FROM t WHERE n = 1";
@@ -30,7 +30,7 @@ fn run(client: &mut Client, is_simple: bool, sql: &str) -> Reply {
 
 fn server_transactions(target: &ConnectTarget) -> String {
     let sql = format!(
-        "SELECT count(*) FROM pg_stat_activity WHERE datname = '{}' AND state LIKE 'idle in%'",
+        "SELECT count(*) FROM {POOL_ACTIVITY} WHERE datname = '{}' AND state LIKE 'idle in%'",
         target.database
     );
     shared().on_node(0, "postgres", &sql)

@@ -9,7 +9,7 @@ use crate::harness::balancer::{Conf, Program};
 use crate::harness::client::PROTOCOL_3_0;
 use crate::harness::message::Report;
 use crate::harness::process::{self, is_alive, title};
-use crate::harness::{Balancer, Client, shared, wait};
+use crate::harness::{Balancer, Client, POOL_ACTIVITY, shared, wait};
 
 /// Runs the check with pgbalancer and with Debian's pgpool-II, both with the same configuration.
 fn with_pgpool_as_well(conf: &Conf, check: impl Fn(&Balancer)) {
@@ -310,7 +310,7 @@ mod interop {
             let database = cluster.database("age");
             let mut client = Client::connect(&balancer.target(&database));
             assert_eq!(client.query_value("SELECT 1"), "1");
-            let count = format!("SELECT count(*) FROM pg_stat_activity WHERE datname = '{database}'");
+            let count = format!("SELECT count(*) FROM {POOL_ACTIVITY} WHERE datname = '{database}'");
             assert_eq!(cluster.on_primary("postgres", &count), "1");
             client.terminate();
             wait::until_true("no connection", || cluster.on_primary("postgres", &count) == "0");

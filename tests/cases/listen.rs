@@ -2,7 +2,7 @@
 
 use crate::harness::balancer::Conf;
 use crate::harness::message::Message;
-use crate::harness::{Balancer, Client, Cluster, ConnectTarget, shared, tools, wait};
+use crate::harness::{Balancer, Client, Cluster, ConnectTarget, POOL_ACTIVITY, shared, tools, wait};
 use crate::hosts::failover::{conf, start};
 
 /// One worker with many sessions, all on the primary.
@@ -31,7 +31,7 @@ fn next_notification(client: &mut Client) -> String {
 
 /// Processes on the primary that match a condition.
 fn count_processes(database: &str, condition: &str) -> usize {
-    let sql = format!("SELECT count(*) FROM pg_stat_activity WHERE datname = '{database}' AND {condition}");
+    let sql = format!("SELECT count(*) FROM {POOL_ACTIVITY} WHERE datname = '{database}' AND {condition}");
     shared().on_primary("postgres", &sql).parse().unwrap()
 }
 

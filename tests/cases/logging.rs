@@ -39,13 +39,7 @@ fn log_per_node_statement_names_node_and_backend() {
     let pid = line.split("DB node id: 1 backend pid: ").nth(1).and_then(|rest| rest.split(' ').next());
     assert!(pid.is_some_and(is_number), "{line}");
     // Scripts that search for statements of clients must not find the catalog queries.
-    let internal: Vec<&str> = log.lines().filter(|line| line.contains("pg_catalog.")).collect();
-    assert!(
-        internal
-            .iter()
-            .any(|line| line.ends_with("statement: /* pgbalancer */ pg_catalog.pg_class about \"t\""))
-    );
-    assert!(internal.iter().all(|line| line.len() < 200 && !line.contains("SELECT")), "{internal:?}");
+    assert!(!log.contains("pg_catalog."), "{log}");
 
     client.extended("SELECT n + $1 FROM t", &["1"]).succeeded();
     for step in ["Parse", "Bind", "Execute"] {

@@ -17,6 +17,7 @@ mod blocked_statements;
 mod cancel;
 mod catalog;
 mod catalog_locks;
+mod catalog_model;
 mod changed_types;
 mod client_disconnects;
 mod clients;

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use crate::harness::balancer::Conf;
 use crate::harness::message::Reply;
-use crate::harness::{Balancer, Client, ConnectTarget, shared, wait};
+use crate::harness::{Balancer, Client, ConnectTarget, POOL_ACTIVITY, shared, wait};
 
 pub(super) fn start(change: impl FnOnce(Conf) -> Conf) -> Balancer {
     Balancer::start(change(Conf::of(shared()).weights([1, 0, 0])))
@@ -104,7 +104,7 @@ fn pgpool_terminate_ends_the_session_and_retires_its_id() {
     wait_state(&mut asker, "sleeper", "active");
     let id = session_column(&mut asker, "sleeper", "session_id");
     let asleep =
-        format!("SELECT count(*) FROM pg_stat_activity WHERE datname = '{database}' AND state = 'active'");
+        format!("SELECT count(*) FROM {POOL_ACTIVITY} WHERE datname = '{database}' AND state = 'active'");
     wait::until_equal("1".to_owned(), || cluster.on_node(0, "postgres", &asleep));
     assert_eq!(asker.query(&format!("PGPOOL TERMINATE '{id}'")).succeeded().tags(), ["TERMINATE"]);
     let last = sleeper.read_until('E').error().unwrap();

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::harness::balancer::Conf;
-use crate::harness::{Balancer, Client, ConnectTarget, shared, wait};
+use crate::harness::{Balancer, Client, ConnectTarget, POOL_ACTIVITY, shared, wait};
 
 /// One worker for one session at a time, so that each session gets the connection of the previous one.
 fn one_worker() -> Conf {
@@ -158,7 +158,7 @@ fn full_pool_closes_the_longest_idle_connection() {
     assert_eq!(pid(0), zero);
     assert_ne!(pid(1), one);
     let names = databases.join("','");
-    let count = format!("SELECT count(*) FROM pg_stat_activity WHERE datname IN ('{names}')");
+    let count = format!("SELECT count(*) FROM {POOL_ACTIVITY} WHERE datname IN ('{names}')");
     wait::until_true("two connections to be left", || cluster.on_primary("postgres", &count) == "2");
 }
 
@@ -169,7 +169,7 @@ fn without_connection_cache_each_session_has_a_new_connection() {
     let balancer = Balancer::start(one_worker().set("connection_cache", "off"));
     let target = balancer.target(&database);
     assert_ne!(backend_pid(&target), backend_pid(&target));
-    let count = format!("SELECT count(*) FROM pg_stat_activity WHERE datname = '{database}'");
+    let count = format!("SELECT count(*) FROM {POOL_ACTIVITY} WHERE datname = '{database}'");
     wait::until_true("no connection to be left", || cluster.on_primary("postgres", &count) == "0");
 }
 
@@ -194,7 +194,7 @@ fn a_connection_opens_when_a_session_first_needs_its_node() {
     let database = cluster.database("lazy");
     cluster.prepare(&database, "CREATE TABLE t (n int)");
     let balancer = Balancer::start(Conf::drop_in(cluster).weights([0, 1, 0]));
-    let count = format!("SELECT count(*) FROM pg_stat_activity WHERE datname = '{database}'");
+    let count = format!("SELECT count(*) FROM {POOL_ACTIVITY} WHERE datname = '{database}'");
     let connections = || [0, 1, 2].map(|node| cluster.on_node(node, "postgres", &count));
     let mut client = Client::connect(&balancer.target(&database));
     client.query("SELECT * FROM t").succeeded();

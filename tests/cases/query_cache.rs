@@ -102,9 +102,7 @@ fn a_result_is_served_until_its_table_is_written() {
         Fixture::new("cache", |conf| cached(conf).with_statement_log().set("log_min_messages", "debug1"));
     let (mut one, mut two) = (fixture.client(), fixture.client());
     assert!(is_cached(&mut one, "SELECT n FROM t"));
-    for cache in ["relation cache", "SELECT results"] {
-        fixture.balancer.wait_log(&format!("DEBUG:  committing {cache} to cache storage\n"));
-    }
+    fixture.balancer.wait_log("DEBUG:  committing SELECT results to cache storage\n");
     assert_eq!(
         (two.query_value("SELECT n FROM t").as_str(), cache_hits(&mut one)),
         ("1", 2),

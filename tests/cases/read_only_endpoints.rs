@@ -101,7 +101,10 @@ fn reports_and_dumps_cause_no_statement_on_the_primary() {
     }
     assert_eq!(cluster.primary().log.statements(since, &database), [""; 0]);
     for balancer in [by_port, by_name] {
-        Client::connect(&balancer.target(&database)).query("DELETE FROM u").succeeded();
+        let mut client = Client::connect(&balancer.target(&database));
+        let explained = client.query("PGPOOL EXPLAIN ROUTE DELETE FROM u");
+        assert_eq!(explained.column("leaves_state"), [""], "the model is that of the primary now");
+        client.query("DELETE FROM u").succeeded();
     }
     assert!(cluster.primary().log.statements(since, &database).contains(&"DELETE FROM u".to_owned()));
 }

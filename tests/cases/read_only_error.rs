@@ -4,10 +4,11 @@ use super::fixture::{Fixture, STANDBY, reads_on_node_1};
 use crate::harness::Client;
 use crate::harness::message::Reply;
 
-/// A function that is declared STABLE but calls nextval().
+/// A function that is declared STABLE but calls nextval() through code without a source.
 const WRITING_STABLE_FUNCTION: &str =
-    "CREATE SEQUENCE s; CREATE FUNCTION liar(n int) RETURNS bigint STABLE LANGUAGE sql
-    AS 'SELECT nextval(''s'')'; CREATE TABLE later (n int); INSERT INTO later VALUES (1)";
+    "CREATE SEQUENCE s; CREATE FUNCTION hidden(regclass) RETURNS bigint STABLE STRICT LANGUAGE internal AS 'nextval_oid';
+    CREATE FUNCTION liar(n int) RETURNS bigint STABLE LANGUAGE sql
+    AS 'SELECT hidden(''s'')'; CREATE TABLE later (n int); INSERT INTO later VALUES (1)";
 
 fn start_fixture(topic: &str) -> Fixture {
     let fixture = Fixture::new(topic, reads_on_node_1);
@@ -71,7 +72,7 @@ fn rejected_reads_are_remembered_until_the_catalog_changes() {
     fixture.cluster.catch_up();
     client.query("SELECT n FROM later").succeeded();
     client.query("SELECT n FROM later").succeeded();
-    assert_eq!(refusals(), 2);
+    assert!(refusals() <= 2, "unless a check of the catalog came first, one read finds it out");
     client.query("DROP TABLE later; CREATE TABLE later (n int)").succeeded();
     fixture.cluster.catch_up();
     let since = fixture.log_positions();

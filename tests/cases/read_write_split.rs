@@ -3,7 +3,7 @@
 use super::fixture::{BOTH, Fixture, PRIMARY, STANDBY, reads_on_node_1};
 use crate::harness::balancer::Conf;
 use crate::harness::rest::post;
-use crate::harness::{Balancer, Client, Cluster, shared, wait};
+use crate::harness::{Balancer, Client, Cluster, POOL_ACTIVITY, shared, wait};
 
 #[test]
 fn each_statement_goes_where_it_can_run() {
@@ -398,7 +398,7 @@ fn pg_terminate_backend_runs_on_the_node_of_the_process() {
     let fixture = Fixture::new("terminate", reads_on_node_1);
     let (mut victim, mut other) = separate_clients(&fixture);
     victim.query("SELECT n FROM t").succeeded();
-    let process = format!("SELECT pid FROM pg_stat_activity WHERE datname = '{}'", fixture.database);
+    let process = format!("SELECT pid FROM {POOL_ACTIVITY} WHERE datname = '{}'", fixture.database);
     let pid = fixture.cluster.on_node(1, "postgres", &process);
     assert_eq!(other.query_value(&format!("SELECT pg_terminate_backend({pid})")), "t");
     // The session continues. A statement in progress may fail, and the next read uses another server process.

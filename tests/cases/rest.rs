@@ -474,10 +474,8 @@ fn route_endpoint_needs_a_login_only_for_the_catalog() {
     };
     ask("INSERT INTO t VALUES (1)", "").success_json();
     let error = ask("SELECT * FROM t", "").error_message(503);
-    assert!(
-        error.contains("role \"no_such_role\" does not exist") && error.contains("set sr_check_user"),
-        "{error}"
-    );
+    assert!(error.contains("set sr_check_user"), "{error}");
+    balancer.wait_log("role \"no_such_role\" does not exist");
     assert_eq!(ask("SELECT * FROM t", "postgres").success_json()["reason"], "read");
 }
 

@@ -255,7 +255,7 @@ fn reads_follow_the_state_of_libraries() {
 
 #[test]
 fn trigger_of_a_direct_migration_is_noticed() {
-    let fixture = start("", |conf| conf.set("relcache_expire", "1").set("read_after_write", "session"));
+    let fixture = start("", |conf| conf.set("read_after_write", "session"));
     let mut client = fixture.client();
     let mut insert = || {
         client.query("INSERT INTO t VALUES (1)").succeeded();

@@ -81,3 +81,18 @@ fn statement_prepared_after_ddl_has_new_parameter_types() {
         assert_eq!(other.query_value("TABLE t"), stored);
     }
 }
+
+#[test]
+fn renewal_during_unknown_code_leaves_the_connection_to_others() {
+    let (_balancer, target) = start("shared_renewal");
+    let [mut client, mut other] = [(); 2].map(|()| Client::connect(&target));
+    client.parse("s", "UPDATE t SET v = $1").sync().send().read_until_ready().succeeded();
+    for _ in 0..2 {
+        other.query("TABLE t").succeeded();
+        client.bind("", "s", &["b"]).execute("", 0).sync().send().read_until_ready().succeeded();
+    }
+    other.query("CREATE TABLE u ()").succeeded();
+    // Connections drop their statements once a second.
+    other.query("DO 'BEGIN PERFORM pg_sleep(1.5); END'").succeeded();
+    assert_eq!(client.query_value("TABLE t"), "b");
+}

@@ -4,11 +4,10 @@ use std::time::{Duration, Instant};
 
 use crate::harness::balancer::Conf;
 use crate::harness::message::{Body, Reply};
-use crate::harness::{Balancer, Client, ConnectTarget, shared, wait};
+use crate::harness::{Balancer, Client, ConnectTarget, POOL_ACTIVITY, shared, wait};
 use crate::hosts::native_replication::independent_servers;
 
 const SLEEP: &str = "SELECT pg_sleep(60)";
-const EMPTY_INSERT: &str = "INSERT INTO t SELECT 1 WHERE false";
 
 fn start(change: impl FnOnce(Conf) -> Conf) -> Balancer {
     let conf = Conf::of(shared()).weights([1, 0, 0]).set("num_init_children", "1");
@@ -20,17 +19,10 @@ fn run(client: &mut Client, is_simple: bool, sql: &str) -> Reply {
     if is_simple { client.query(sql) } else { client.extended(sql, &[]) }
 }
 
-/// Fills the caches of pgbalancer and of the server process: the first catalog queries may outlast a short limit.
-fn warm_up(client: &mut Client, statements: &[&str]) {
-    for sql in statements {
-        wait::until_true("the catalog", || client.query(sql).error().is_none());
-    }
-}
-
 /// Number of server processes that run a statement in this database.
 fn active(target: &ConnectTarget, node: usize) -> String {
     let sql = format!(
-        "SELECT count(*) FROM pg_stat_activity WHERE datname = '{}' AND state <> 'idle'",
+        "SELECT count(*) FROM {POOL_ACTIVITY} WHERE datname = '{}' AND state <> 'idle'",
         target.database
     );
     shared().on_node(node, "postgres", &sql)
@@ -139,7 +131,6 @@ fn transaction_timeout_ends_running_and_idle_ones() {
         start(|conf| conf.set("transaction_timeout_list", &format!("'database:{database}:300ms'")));
     let target = balancer.target(&database);
     let mut client = Client::connect(&target);
-    warm_up(&mut client, &["SELECT pg_sleep(0)", "SELECT pg_advisory_xact_lock(1)"]);
     for is_simple in [true, false] {
         assert_ended(&run(&mut client, is_simple, SLEEP), "25P04", 'I');
         run(&mut client, is_simple, "BEGIN").succeeded();
@@ -167,7 +158,6 @@ fn batch_without_sync_ends_with_its_transaction() {
     let balancer = start(|conf| conf.set("transaction_timeout", "300ms"));
     let target = balancer.target(&database);
     let mut client = Client::connect(&target);
-    warm_up(&mut client, &[EMPTY_INSERT, "SELECT generate_series(1, 9)"]);
     for begins in [false, true] {
         if begins {
             client.query("BEGIN").succeeded();
@@ -207,10 +197,6 @@ fn copy_ends_with_query_timeout() {
     cluster.prepare(&database, "CREATE TABLE t (n int)");
     let balancer = start(|conf| conf.set("query_timeout", "300ms"));
     let mut client = Client::connect(&balancer.target(&database));
-    warm_up(
-        &mut client,
-        &[EMPTY_INSERT, "SELECT count(*) FROM t", "SELECT pg_sleep(0) FROM generate_series(1, 1)"],
-    );
     let reply = client.query("COPY (SELECT pg_sleep(0.1) FROM generate_series(1, 1000)) TO STDOUT");
     assert_ended(&reply, "57014", 'I');
     client.simple("COPY t FROM STDIN").send().read_until('G');
@@ -239,7 +225,6 @@ fn limits_apply_on_standbys_and_joined_nodes() {
         |limit: &str, time: &str| start(|conf| super::fixture::reads_on_node_1(conf).set(limit, time));
     let balancer = start_with("query_timeout", "200ms");
     let mut client = Client::connect(&balancer.target(&database));
-    warm_up(&mut client, &["SELECT nap() WHERE false"]);
     for is_simple in [true, false] {
         assert_ended(&run(&mut client, is_simple, "SELECT nap()"), "57014", 'I');
     }
@@ -262,8 +247,6 @@ fn timeout_never_cancels_another_statement() {
     let database = shared().database("borderline");
     let balancer = start(|conf| conf.set("query_timeout", "50ms"));
     let target = balancer.target(&database);
-    let mut first = Client::connect(&target);
-    warm_up(&mut first, &["SELECT pg_sleep(0.001)"]);
     let threads: Vec<_> = (0..6)
         .map(|number| {
             let target = target.clone();

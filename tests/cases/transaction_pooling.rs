@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::harness::balancer::Conf;
-use crate::harness::{Balancer, Client, ConnectTarget, shared, wait};
+use crate::harness::{Balancer, Client, ConnectTarget, POOL_ACTIVITY, shared, wait};
 
 /// One worker with many sessions, all on the primary.
 fn sharing(mode: &str) -> Conf {
@@ -284,7 +284,7 @@ fn long_statements_do_not_block_other_sessions() {
     assert!(long.iter().all(|client| !client.has_unread_data()));
     // A server ignores a cancel request that arrives before the statement.
     let active =
-        format!("SELECT count(*) FROM pg_stat_activity WHERE datname = '{database}' AND state = 'active'");
+        format!("SELECT count(*) FROM {POOL_ACTIVITY} WHERE datname = '{database}' AND state = 'active'");
     wait::until_equal(3, || {
         let count =
             |id| Client::connect(&shared().target(id, "postgres")).query_value(&active).parse::<u32>();

@@ -4,15 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::rc::Rc;
 use std::sync::LazyLock;
 
+use pgbalancer::catalog::sketch::Sketch;
 use pgbalancer::cluster::view::{ClusterView, NodeView};
-use pgbalancer::route::{
-    Catalog, Explanation, Relation, RouteConfig, SessionHistory, SessionView, Target, Volatility, WriteKind,
-    explain,
-};
-use pgbalancer::sql::{Name, parse_query};
+use pgbalancer::route::{Explanation, RouteConfig, SessionHistory, SessionView, Target, WriteKind, explain};
+use pgbalancer::shm::TableId;
+use pgbalancer::sql::parse_query;
 
 use super::{PGPOOL, node_and_statement};
 use crate::harness::balancer::{Conf, Program};
@@ -45,68 +43,13 @@ const SCHEMA: &str = "
     CREATE EXTENSION postgres_fdw; CREATE SERVER nowhere FOREIGN DATA WRAPPER postgres_fdw OPTIONS (port '1');
     CREATE USER MAPPING FOR PUBLIC SERVER nowhere; CREATE FOREIGN TABLE far (n int) SERVER nowhere";
 
-/// The schema as a catalog for the routing rules.
-struct Described;
-
-impl Catalog for Described {
-    fn left_state(&self, _: pgbalancer::sql::Access, _: &Name) -> Option<Vec<pgbalancer::route::LeftState>> {
-        Some(Vec::new())
-    }
-
-    fn function(&self, function: &Name) -> Option<Volatility> {
-        Some(match (function.schema.as_deref(), &*function.name) {
-            (None | Some("other"), "writer")
-            | (None, "put_it" | "input_it" | "get_it" | "no_such_function")
-            | (Some("nosuch"), _) => Volatility::Volatile,
-            (None | Some("other"), "reader") => Volatility::StableUserDefined,
-            (
-                None | Some("pg_catalog"),
-                "nextval"
-                | "currval"
-                | "setval"
-                | "lastval"
-                | "random"
-                | "clock_timestamp"
-                | "timeofday"
-                | "gen_random_uuid"
-                | "pg_advisory_lock"
-                | "pg_advisory_xact_lock"
-                | "pg_try_advisory_lock"
-                | "pg_notify"
-                | "set_config"
-                | "pg_sleep"
-                | "pg_is_in_recovery"
-                | "pg_last_wal_replay_lsn"
-                | "pg_current_wal_lsn"
-                | "lo_create"
-                | "pg_relation_size",
-            ) => Volatility::VolatileBuiltin,
-            _ => Volatility::StableBuiltin,
-        })
-    }
-
-    fn relation(&self, relation: &Name) -> Option<Relation> {
-        let name = &*relation.name;
-        let view = match name {
-            "v" => " SELECT t.n FROM t;",
-            "v_unlogged" => " SELECT unlogged.n FROM unlogged;",
-            "v_view" => " SELECT v.n FROM v, v_unlogged;",
-            "v_writer" => " SELECT writer() AS n;",
-            "v_random" => " SELECT random() AS n;",
-            "v_catalog" => " SELECT count(*) AS n FROM pg_class;",
-            _ => "",
-        };
-        Some(Relation {
-            has_insert_code: false,
-            may_hide_calls: false,
-            unlogged: matches!(name, "unlogged" | "mixed"),
-            catalog: name.starts_with("pg_") && name != "pg_mine",
-            sequence: name == "s",
-            role_dependent: false,
-            writes_elsewhere: false,
-            views: (!view.is_empty()).then(|| Rc::new(parse_query(view))),
-        })
-    }
+/// Returns the schema as a catalog for the routing rules.
+fn described() -> Sketch {
+    Sketch::default().tables("t u other.t pg_mine mv parts parts_1 far").tables("pg_catalog.pg_class pg_catalog.pg_stat_activity pg_catalog.pg_am").tables("pg_catalog.pg_database pg_catalog.pg_namespace pg_catalog.pg_type").unlogged_tables("unlogged mixed mixed_1").sequences("s")
+.builtins("nextval currval setval lastval random clock_timestamp timeofday gen_random_uuid pg_notify set_config", 'v').builtins("pg_advisory_lock pg_advisory_xact_lock pg_try_advisory_lock pg_sleep pg_is_in_recovery", 'v').builtins("pg_last_wal_replay_lsn pg_current_wal_lsn lo_create pg_relation_size", 'v')
+.builtins("abs array_agg count current_setting date generate_series jsonb_build_object lower max now rank", 's').builtins("upper pg_backend_pid pg_current_snapshot pg_current_xact_id pg_export_snapshot pg_walfile_name", 's').builtins("statement_timestamp txid_current txid_current_if_assigned", 's')
+.functions("imm", 'i', "SELECT 1").functions("reader other.reader", 's', "SELECT 1").functions("put_it input_it get_it", 'v', "SELECT 1").functions("writer other.writer proc", 'v', "INSERT INTO t VALUES (3)")
+.view("v", "TABLE t").view("v_unlogged", "TABLE unlogged").view("v_view", "SELECT v.n FROM v, v_unlogged").view("v_writer", "SELECT writer()").view("v_random", "SELECT random()").view("v_catalog", "SELECT count(*) FROM pg_class")
 }
 
 /// State of a session before the statement of a row: as SQL, and as input of the routing rules.
@@ -116,7 +59,7 @@ struct State {
     view: SessionView<'static>,
 }
 
-static WRITTEN: LazyLock<Vec<Name>> = LazyLock::new(|| vec![Name::new(None, "t")]);
+static WRITTEN: LazyLock<Vec<TableId>> = LazyLock::new(|| vec![TableId::new("public", "t")]);
 
 fn idle() -> SessionView<'static> {
     SessionView { load_balance_node: Some(1), ..SessionView::idle() }
@@ -143,7 +86,6 @@ fn states() -> Vec<State> {
             SessionView {
                 history: SessionHistory { session_wrote: true, ..idle().history },
                 mentions_temp: &|text| Some(text.windows(4).any(|part| part == b"temp")),
-                has_temp: &|name| Some(&*name.name == "temp"),
                 ..idle()
             },
         ),
@@ -283,8 +225,16 @@ fn explained(row: &Row, states: &[State]) -> Explanation {
     };
     let view = &state(states, row).view;
     let config = RouteConfig::from(&loaded.config);
-    explain(&parse_query(&row.statement), row.statement.as_bytes(), view, &cluster, &config, &Described)
-        .unwrap()
+    let query = parse_query(&row.statement);
+    explain(
+        &query,
+        row.statement.as_bytes(),
+        view,
+        &cluster,
+        &config,
+        &described().effects(&query, &config.declared),
+    )
+    .unwrap()
 }
 
 fn place(target: &Target) -> &'static str {

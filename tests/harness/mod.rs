@@ -46,3 +46,7 @@ pub(crate) mod wait;
 pub(crate) use balancer::Balancer;
 pub(crate) use client::Client;
 pub(crate) use cluster::{Cluster, ConnectTarget, shared};
+
+/// The rows of `pg_stat_activity` apart from those of the catalog process, which count for no pool.
+pub(crate) const POOL_ACTIVITY: &str =
+    "(SELECT * FROM pg_stat_activity WHERE application_name <> 'pgbalancer catalog') activity";

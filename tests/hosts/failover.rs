@@ -373,7 +373,7 @@ fn upgrade_hands_over_node_statuses() {
     let cluster = Cluster::private();
     let scripts = Scripts::new();
     let command = scripts.command("failover", "%d %m %P", "");
-    let mut balancer = start(conf(&cluster).set("failover_command", &command));
+    let mut balancer = start(conf(&cluster).set("auto_failback", "off").set("failover_command", &command));
     let mut old = Client::connect(&balancer.target("postgres"));
     cluster.nodes[1].kill();
     wait_statuses(&balancer, ["up", "down", "up"]);

@@ -10,7 +10,7 @@ use crate::harness::pcp::tool;
 use crate::harness::process::quoted;
 use crate::harness::process::{self, as_server_user};
 use crate::harness::tools::{self, CommandOutput};
-use crate::harness::{Balancer, Client, Cluster, ConnectTarget, ports, rest, shared, wait};
+use crate::harness::{Balancer, Client, Cluster, ConnectTarget, POOL_ACTIVITY, ports, rest, shared, wait};
 
 /// Returns a command for a replication tool, which writes files as the ordinary user.
 fn replication_tool(program: &str, target: &ConnectTarget, arguments: &[&str]) -> Command {
@@ -170,7 +170,7 @@ fn replication_connection_runs_sql_and_can_be_cancelled() {
     assert_eq!(client.read_until_ready().error_code(), "57014");
     assert_eq!(client.query_value("SELECT repeat('x', 1000000)").len(), 1_000_000);
     // The server connection ends with the client.
-    let sql = format!("SELECT count(*) FROM pg_stat_activity WHERE datname = '{database}'");
+    let sql = format!("SELECT count(*) FROM {POOL_ACTIVITY} WHERE datname = '{database}'");
     client.terminate();
     wait::until_equal("0".to_owned(), || cluster.on_primary("postgres", &sql));
 }

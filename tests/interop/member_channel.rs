@@ -14,7 +14,7 @@ use crate::cases::upgrade::UpgradeFixture;
 use crate::harness::balancer::Conf;
 use crate::harness::history::{LEDGER, Workload};
 use crate::harness::instances::{Instances, System};
-use crate::harness::{Balancer, Client, Cluster, pcp, process, rest, shared, tools, wait};
+use crate::harness::{Balancer, Client, Cluster, POOL_ACTIVITY, pcp, process, rest, shared, tools, wait};
 
 fn conf(cluster: &Cluster) -> Conf {
     Conf::of(cluster).set("default_pool_size", "6")
@@ -71,7 +71,7 @@ fn silence(all: &mut [Balancer], id: usize) -> TcpListener {
 
 fn count_processes(database: &str, condition: &str) -> u32 {
     let sql = format!(
-        "SELECT count(*) FROM pg_stat_activity WHERE datname = '{database}' AND backend_type = 'client backend' AND {condition}"
+        "SELECT count(*) FROM {POOL_ACTIVITY} WHERE datname = '{database}' AND backend_type = 'client backend' AND {condition}"
     );
     shared().on_primary("postgres", &sql).parse().unwrap()
 }

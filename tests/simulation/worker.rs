@@ -4,7 +4,7 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use pgbalancer::catalog::relcache::RelCache;
+use pgbalancer::catalog::sketch::Sketch;
 use pgbalancer::config::{self, Config};
 use pgbalancer::net::{ConnId, Owner, Peer, Resolver, Waker};
 use pgbalancer::pool::{Holder, Phase, Pool, ServerConn, Settings, YieldRequest};
@@ -47,8 +47,7 @@ impl Worker {
         slots: usize,
         now: Instant,
     ) -> Worker {
-        let mut shared = WorkerState::new(number, segment, Rc::clone(config), now, seed);
-        shared.relations = RelCache::new(64, None, segment, true);
+        let shared = WorkerState::new(number, segment, Rc::clone(config), now, seed);
         let resolver = Resolver::new(Waker::new().expect("a waker"));
         let nonce = Box::new(|| "nonce".to_owned());
         let mut pool = Pool::new(Settings::from_config(config), Rc::default(), resolver, nonce);
@@ -171,8 +170,17 @@ impl Worker {
     /// Ends a turn of the event loop.
     fn finish_turn(&mut self, network: &mut Network) -> Vec<WorkerTask> {
         // The network is too slow for reads to be short.
-        self.sessions.shared.parsed_queries.get(BATCHED_READ).batch_limit.allow(64);
-        let tasks = self.sessions.process_pending(&mut Sockets { network, worker: self.number });
+        let read = self.sessions.shared.parsed_queries.get(BATCHED_READ);
+        self.sessions.shared.plans.plans_of(&read).for_each(|plan| plan.batch_limit.allow(64));
+        let sockets = &mut Sockets { network, worker: self.number };
+        let mut tasks = self.sessions.process_pending(sockets);
+        while let Some(at) = tasks.iter().position(|task| matches!(task, WorkerTask::CheckCatalog(_)))
+            && let WorkerTask::CheckCatalog(request) = tasks.remove(at)
+        {
+            catalog().install(self.sessions.shared.segment, &request.dbname, u64::MAX);
+            self.sessions.wake_catalog_waiters(sockets);
+            tasks.extend(self.sessions.process_pending(sockets));
+        }
         self.sessions.take_ended();
         self.sessions.report_quiesced();
         if self.sessions.pool.queue_interval().is_some() {
@@ -180,4 +188,13 @@ impl Worker {
         }
         tasks
     }
+}
+
+/// Returns the objects that the simulated clients use.
+fn catalog() -> Sketch {
+    Sketch::default()
+        .tables("ledger numbers wide huge")
+        .functions("book", 'v', "INSERT INTO ledger VALUES ($1)")
+        .builtins("pg_listening_channels", 's')
+        .builtins("pg_sleep pg_advisory_lock pg_advisory_unlock set_config", 'v')
 }

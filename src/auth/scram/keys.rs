@@ -69,7 +69,7 @@ impl ClientKeys {
 /// SCRAM verifier, as a server stores it in `pg_authid`.
 /// Cannot be used to log in, but ServerKey allows impersonating the server. So it is wiped when dropped, and
 /// hidden from Debug output.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Verifier {
     pub(super) iterations: u32,
     pub(super) salt: Vec<u8>,
@@ -125,7 +125,7 @@ impl fmt::Debug for Verifier {
 /// Keys that a client revealed by proving a verifier.
 /// They suffice to log in as that user to any server that has the same verifier, and reveal no more than the
 /// client has sent.
-#[derive(Clone)]
+#[derive(Clone, serde::Serialize, serde::Deserialize)]
 pub struct ProvedKeys {
     pub(super) salt: Vec<u8>,
     pub(super) iterations: u32,

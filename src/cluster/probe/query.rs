@@ -6,7 +6,7 @@ use super::succession::{Fork, parse_history};
 use super::{
     Answer, ConnectionCount, Lsn, Replica, Upstream, parse_last_record_end, parse_lsn, parse_timeline,
 };
-use crate::catalog::relcache::INSERT_POSITION_SQL;
+use crate::catalog::question::INSERT_POSITION_SQL;
 use crate::pgclient::client::{Client, ClientError, Row};
 use crate::pgclient::conninfo::Source;
 use crate::sys::clock;

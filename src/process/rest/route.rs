@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use hyper::Response;
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::Server;
 use super::reply::{self, JSON, ResponseBody};
@@ -15,14 +15,20 @@ use crate::admin::{self, ServerAnswers};
 use crate::api::json;
 use crate::api::rest::{ApiError, parse_route_request};
 use crate::auth::pool_passwd::Secret;
-use crate::catalog::relcache::LongAnswer;
+use crate::catalog::effects::{Declarations, Effects};
+use crate::catalog::freshness::{Freshness, Moment, PendingChecks};
+use crate::catalog::question::question_sql;
+use crate::catalog::request::CheckRequest;
+use crate::catalog::scope::NameScope;
+use crate::catalog::store::read_model;
 use crate::cluster::view::ClusterView;
 use crate::parser::{Answer, Job, Requester, Task};
 use crate::pgclient::client::{Client, ClientError, Target};
-use crate::route::Question;
-use crate::sql::can_parse;
+use crate::route::{Question, Reason};
+use crate::shm::Segment;
+use crate::sql::{ParsedQuery, can_parse};
 use crate::supervisor::ChildContext;
-use crate::sys::random;
+use crate::sys::{clock, random};
 use crate::types::NodeId;
 
 /// Time limit for a login or query.
@@ -31,39 +37,91 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit for all queries of a decision.
 const ROUTE_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// Interval for checking whether the catalog process has stored a model.
+const MODEL_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+const NO_CATALOG: &str = "could not query the catalog: the log has the reason; set sr_check_user to a user that may connect to this database";
+
 impl Server {
     /// Returns the routing decision for the statement in the body.
     pub(super) async fn route(&self, body: &[u8]) -> Result<Response<ResponseBody>, ApiError> {
         let request = parse_route_request(body, &self.context.borrow().config)?;
         let (draw, deadline) = (random_fraction(), Instant::now() + ROUTE_TIMEOUT);
-        let mut answers = ServerAnswers::new(&admin_context(&self.context.borrow()));
+        let mut answers = ServerAnswers::default();
         let dbname = self.context.borrow().config.real_database(&request.database);
         let mut connection = None;
         let text = request.sql.as_bytes();
         let query = self.run_parser_task(Task::Parse, text).await?.to_query(text);
+        let effects = self.effects(&query, &dbname, &request.user).await?;
         loop {
-            let report =
-                admin::route(&admin_context(&self.context.borrow()), &request, &query, draw, &mut answers);
-            let questions = match report {
+            let report = admin::route(
+                &admin_context(&self.context.borrow()),
+                &request,
+                &query,
+                &effects,
+                draw,
+                &answers,
+            );
+            let question = match report {
+                // A session might have a login that this request lacks.
+                Ok(report) if report.rule == Reason::NoFacts.rule() => {
+                    return Err(ApiError::new(503, NO_CATALOG));
+                }
                 Ok(report) => return Ok(reply::uncached(200, JSON, json::text(&report))),
-                Err(questions) => questions,
+                Err(question) => question,
             };
-            for question in questions {
-                if Instant::now() > deadline {
-                    return Err(ApiError::new(503, "the servers did not answer all catalog queries in time"));
-                }
-                let segment = self.context.borrow().segment;
-                let (sql, before) = answers.query(&segment, &dbname, &question);
-                let logins = self.logins(&request.user, &dbname, &question);
-                let (next, answer) = self.query_server(connection.take(), logins, sql).await?;
-                connection = Some(next);
-                if LongAnswer::is_long(&answer) {
-                    let answer = self.run_parser_task(Task::Catalog, answer.as_bytes()).await?;
-                    answers.add_long(&dbname, &question, answer.to_catalog_answer(), before);
-                } else {
-                    answers.add(&segment, &dbname, &question, &answer, before);
-                }
+            if Instant::now() > deadline {
+                return Err(ApiError::new(503, "the servers did not answer in time"));
             }
+            let segment = self.context.borrow().segment;
+            let (sql, commits) = (question_sql(&question), segment.commits());
+            let logins = self.logins(&request.user, &dbname, &question);
+            let (next, answer) = self.query_server(connection.take(), logins, sql).await?;
+            connection = Some(next);
+            answers.add(&segment, &question, &answer, commits);
+        }
+    }
+
+    /// Returns the effects of a text. Without a session, a name stands for its objects in all schemas.
+    async fn effects(&self, query: &ParsedQuery, dbname: &str, user: &str) -> Result<Effects, ApiError> {
+        let segment = self.context.borrow().segment;
+        let declared = Declarations::of(&self.context.borrow().config);
+        let arrival = Moment {
+            epoch: segment.catalog_epoch(Segment::catalog_place(dbname)),
+            time: clock::monotonic_micros(),
+        };
+        let mut checks = PendingChecks::default();
+        loop {
+            let (effects, row) = read_model(&segment, dbname, |model| {
+                Effects::of(query, &NameScope::default(), model, &declared)
+            });
+            let now = clock::monotonic_micros();
+            let (Freshness::Doubtful(moment) | Freshness::Outdated(moment)) =
+                Freshness::of(&row, &effects, true, arrival, now)
+            else {
+                return Ok(effects);
+            };
+            let status = checks.demand(&row, moment, now);
+            if status.since.is_none() || now > arrival.time + clock::micros(ROUTE_TIMEOUT) {
+                return Ok(effects.without_facts());
+            }
+            if status.must_send {
+                let context = self.context.borrow();
+                let (user, secret) = users(&context, user).pop().unwrap_or_default();
+                let request = CheckRequest {
+                    dbname: dbname.to_owned(),
+                    moment,
+                    worker: None,
+                    is_read_only: false,
+                    user,
+                    secret,
+                };
+                context
+                    .catalog
+                    .send(&request)
+                    .map_err(|error| ApiError::new(503, format!("could not ask for the catalog: {error}")))?;
+            }
+            sleep(MODEL_POLL_INTERVAL).await;
         }
     }
 
@@ -126,9 +184,6 @@ fn query(
     logins: &[Login],
     sql: &str,
 ) -> Result<((NodeId, Client), String), ApiError> {
-    // Views are printed as for an ordinary session. The names in the query are resolved before, with the fixed path.
-    let sql =
-        &format!("SELECT ({sql}) FROM pg_catalog.set_config('search_path', 'pg_catalog, public', true)");
     let mut reason =
         "neither sr_check_user nor health_check_user is set, and the request names no user".to_owned();
     let is_suitable = |(node, _): &(NodeId, Client)| logins.iter().any(|login| login.node == *node);
@@ -155,7 +210,7 @@ fn query(
     Err(ApiError::new(
         503,
         format!(
-            "could not query the catalog: {reason}; set sr_check_user to a user that may connect to this database"
+            "could not query a WAL position: {reason}; set sr_check_user to a user that may connect to this database"
         ),
     ))
 }

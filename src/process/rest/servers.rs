@@ -11,7 +11,6 @@ use crate::admin::{
     ACTIVITY_SETTINGS_SQL, ACTIVITY_SQL, MemberSessions, REPLICATION_SQL, ServerProcess, ServerReplication,
 };
 use crate::auth::pool_passwd::Secret;
-use crate::config::Config;
 use crate::pgclient::client::{Client, ClientError, Target};
 use crate::process::{channel, check_login};
 use crate::supervisor::ChildContext;
@@ -43,20 +42,11 @@ pub(super) struct Login {
 /// Returns the users of the checks, and another user unless it is empty.
 pub(super) fn users(context: &ChildContext, other: &str) -> Vec<(String, Option<Secret>)> {
     let (config, passwords) = (&context.config, check_login::load_passwords(context));
-    let mut logins: Vec<(String, Option<Secret>)> = Vec::new();
-    for (user, password) in check_users(config).into_iter().chain([(other, "")]) {
-        if !user.is_empty() && logins.iter().all(|(known, _)| known != user) {
-            logins.push((user.to_owned(), check_login::secret(&passwords, user, password)));
-        }
+    let mut logins = check_login::check_users(config, &passwords);
+    if !other.is_empty() && logins.iter().all(|(known, _)| known != other) {
+        logins.push((other.to_owned(), check_login::secret(&passwords, other, "")));
     }
     logins
-}
-
-fn check_users(config: &Config) -> [(&str, &str); 2] {
-    [
-        (&config.sr_check_user, &config.sr_check_password),
-        (config.health_check_user.get(0), config.health_check_password.get(0)),
-    ]
 }
 
 impl Server {

@@ -316,7 +316,10 @@ impl Worker {
             Signal::Interrupt | Signal::Quit => return Some(self.stop_now()),
             Signal::Hangup => self.reload(),
             // `signals::WAKE`.
-            Signal::Child => self.sessions.shared.rules.request_check(),
+            Signal::Child => {
+                self.sessions.shared.rules.request_check();
+                self.sessions.wake_catalog_waiters(&mut self.net);
+            }
             Signal::User1 | Signal::User2 => {}
         }
         None
@@ -348,6 +351,12 @@ impl Worker {
             }
             WorkerTask::FindHostName { client, ip } => self.find_host_name(client, ip),
             WorkerTask::RunAuthQuery(lookup) => self.auth_queries.start(&self.sessions.shared, &lookup),
+            WorkerTask::CheckCatalog(request) => {
+                // The request is repeated while statements need it.
+                if let Err(error) = self.context.catalog.send(&request) {
+                    crate::log!(Debug1, "could not ask for a check of the catalog: {error}");
+                }
+            }
             WorkerTask::CheckSuperuser(check) => self.auth_queries.check_superuser(&check),
             WorkerTask::SendErrorLater { client, from, bytes } => {
                 self.refuse_later(DelayedError { client, bytes }, from)

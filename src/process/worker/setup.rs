@@ -15,7 +15,6 @@ use crate::auth::gss;
 use crate::auth::hba::{self, Hba};
 use crate::auth::scram::{self, SaltedKeys};
 use crate::cache::QueryCache;
-use crate::catalog::relcache::RelCache;
 use crate::config::IoMethod;
 use crate::log::{Level, Line};
 use crate::net::{Method, Net, Resolver, ReverseResolver};
@@ -117,7 +116,6 @@ impl Worker {
         shared.auth.passwords = Rc::new(check_login::load_passwords(context));
         shared.auth.auth_query_cache = Default::default();
         self.auth_queries.reload();
-        shared.relations = RelCache::configured(&context.config, context.segment);
         shared.cache = QueryCache::new(&context.config, context.segment).map(Rc::new);
         // The thread of the old one sends its queue and ends.
         shared.tracer = tracer(context);

@@ -16,18 +16,17 @@ use crate::cache::{
     RecordingState, check_cacheable, find_invalidated,
 };
 use crate::log;
-use crate::route::{Catalog, Question, ReadAfterWrite};
+use crate::route::{Question, ReadAfterWrite};
 use crate::session::client::Ctx;
 use crate::session::halt::Halt;
 use crate::session::on_demand::OnDemand;
 use crate::session::requests::Requests;
-use crate::session::state::{ServerState, UnannouncedWrites};
+use crate::session::state::{ServerState, UnannouncedWrites, UnresolvedCode, may_leave_database};
 use crate::session::worker::WorkerTask;
 use crate::shm::PinCause;
 use crate::sql::ParsedQuery;
 use crate::types::NodeId;
 use crate::wire::backend::{self, TxStatus};
-use crate::wire::frontend;
 use memcached_fetch::Fetch;
 
 /// Query cache state of a session.
@@ -40,6 +39,8 @@ pub(crate) struct ResultCacheState {
     /// Settings that results depend on, and the number of the newest SET when they were queried.
     settings: Option<(u64, Rc<[u8]>)>,
     custom_settings: CustomSettings,
+    /// Texts with custom settings that are not known yet.
+    unresolved: UnresolvedCode<()>,
     /// Outstanding request to memcached.
     fetch: Option<Fetch>,
 }
@@ -109,28 +110,28 @@ impl ResultCache {
     ) -> Result<Lookup, Halt> {
         let Some(cache) = &ctx.query_cache().cloned() else { return Ok(Lookup::NotCacheable) };
         self.pending_entry = None;
-        query_written_tables(ctx, requests, state, query)?;
+        let plan = state.await_plan(ctx, query)?;
         if ctx.routes.read_after_write == ReadAfterWrite::Strict
             || !self.can_use_cache(requests, state, cache)
         {
             return Ok(Lookup::NotCacheable);
         }
-        let tables =
-            match state.with_catalog(ctx, |catalog| check_cacheable(query, text, &cache.lists, catalog)) {
-                Cacheability::Cacheable(tables) => tables,
-                Cacheability::NeedsCatalog(question) => return Err(question.into()),
-                Cacheability::NotCacheable(why) => {
-                    crate::log!(Debug1, "result is not cached: {}", why);
-                    return Ok(Lookup::NotCacheable);
-                }
-            };
+        if let Cacheability::NotCacheable(why) = check_cacheable(query, text, &cache.lists, &plan.effects) {
+            crate::log!(Debug1, "result is not cached: {}", why);
+            return Ok(Lookup::NotCacheable);
+        }
         match state.temp_tables().is_mentioned(text) {
             Some(true) => return Ok(Lookup::NotCacheable),
             Some(false) => {}
             None => return Err(Halt::from(Question::Temporary)),
         }
-        if let Some(question) = self.with_custom_settings(ctx, state, CustomSettings::resolve) {
-            return Err(question.into());
+        while let Some((earlier, scope, ())) = self.unresolved.last() {
+            let effects = &state.await_plan_in(ctx, &earlier, Some(&scope))?.effects;
+            if effects.lacks_facts {
+                return Ok(Lookup::NotCacheable);
+            }
+            self.custom_settings.note_code(effects);
+            self.unresolved.remove_last();
         }
         if !self.custom_settings.is_complete() {
             return Ok(Lookup::NotCacheable);
@@ -153,8 +154,7 @@ impl ResultCache {
         let answer = self.find_result(ctx, cache, &key)?;
         cache.count_lookup(answer.is_some());
         let Some(mut answer) = answer else {
-            let table_slots =
-                cache.table_slots(ctx.client.key().dbname(), tables.iter().map(|name| &*name.name));
+            let table_slots = plan.effects.commit_places(&ctx.shared.segment, ctx.client.key().dbname());
             return Ok(Lookup::Miss(key, table_slots));
         };
 
@@ -214,27 +214,24 @@ impl ResultCache {
         self.settings = Some((state.gucs().newest(), settings.into()));
     }
 
-    fn with_custom_settings<T>(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        state: &mut ServerState,
-        callback: impl FnOnce(&mut CustomSettings, &dyn Catalog) -> T,
-    ) -> T {
-        let relations = state.relations(&mut ctx.shared.relations);
-        let catalog = relations.catalog(ctx.client.key().dbname(), ctx.shared.now);
-        callback(&mut self.custom_settings, &catalog)
-    }
-
     /// Records the custom settings that a query may change.
     pub(crate) fn note_custom_settings(
         &mut self,
         ctx: &mut Ctx<'_>,
-        state: &mut ServerState,
-        query: &ParsedQuery,
+        state: &ServerState,
+        query: &Rc<ParsedQuery>,
     ) {
-        if ctx.query_cache().is_some()
-            && self.with_custom_settings(ctx, state, |custom, catalog| custom.note(query, catalog))
-        {
+        if ctx.query_cache().is_none() {
+            return;
+        }
+        let mut is_changed = self.custom_settings.note(query);
+        if query.uses_objects() {
+            let effects = &state.plan(ctx, query).effects;
+            let is_postponed =
+                effects.lacks_facts && self.unresolved.add(query, state.name_scope(ctx, query), ());
+            is_changed |= is_postponed || self.custom_settings.note_code(effects);
+        }
+        if is_changed {
             self.settings = None;
         }
     }
@@ -245,21 +242,22 @@ impl ResultCache {
         ctx: &mut Ctx<'_>,
         state: &mut ServerState,
         node: NodeId,
-        query: &ParsedQuery,
+        query: &Rc<ParsedQuery>,
     ) {
         let Some(cache) = ctx.query_cache().cloned() else { return };
         self.note_custom_settings(ctx, state, query);
-        let invalidation = state.with_catalog(ctx, |catalog| find_invalidated(query, catalog).0);
+        let plan = state.plan(ctx, query);
+        let invalidation = find_invalidated(query, &plan.effects);
         let only_reads = matches!(&invalidation, Invalidation::Tables(tables) if tables.is_empty());
         if invalidation == Invalidation::All {
             self.settings = None;
         }
         match invalidation {
             Invalidation::Tables(tables) if cache.invalidates_on_write => {
-                self.tables_to_invalidate.add(&tables)
+                self.tables_to_invalidate.add(&tables, &plan)
             }
             Invalidation::Tables(_) => {}
-            Invalidation::All if query.may_affect_other_databases() => {
+            Invalidation::All if may_leave_database(query, &plan.effects) => {
                 self.tables_to_invalidate.add_other_databases()
             }
             Invalidation::All => self.tables_to_invalidate.add_any(),
@@ -275,7 +273,7 @@ impl ResultCache {
     /// Invalidates the results that a commit affects, before the client is told of the commit.
     #[inline(never)]
     fn invalidate_cached_results(&self, ctx: &Ctx<'_>) {
-        ctx.shared.segment.note_commit(&self.tables_to_invalidate.written(ctx.client.key().dbname()));
+        ctx.shared.segment.note_commit(&self.tables_to_invalidate.written(ctx));
     }
 
     /// Invalidates the results that a replicated request affects. The settings may have changed, too.
@@ -295,10 +293,7 @@ impl ResultCache {
     /// Marks the written tables as uncertain: running statements are abandoned and may still take effect.
     pub(crate) fn mark_writes_uncertain(&self, ctx: &Ctx<'_>) {
         if self.has_tables_to_invalidate() {
-            ctx.shared.segment.mark_uncertain(
-                &self.tables_to_invalidate.written(ctx.client.key().dbname()),
-                ctx.shared.micros(),
-            );
+            ctx.shared.segment.mark_uncertain(&self.tables_to_invalidate.written(ctx), ctx.shared.micros());
         }
     }
 
@@ -348,36 +343,6 @@ impl ResultCacheState {
             let value = cache.sign_entry(&entry.key, moment, &entry.table_slots, &answer);
             ctx.shared.tasks.extend(value.map(|value| WorkerTask::StoreCachedResult { name, value }));
         }
-    }
-}
-
-/// Queries the catalog for the tables that a statement writes when it is prepared: Execute needs them.
-pub(crate) fn query_tables_of_parse(
-    ctx: &mut Ctx<'_>,
-    requests: &Requests,
-    state: &mut ServerState,
-    bytes: &[u8],
-) -> Result<(), Halt> {
-    let Ok(Some(header)) = crate::wire::frame::header(bytes) else { return Ok(()) };
-    let body = bytes.get(5..header.length).filter(|_| header.kind == b'P').unwrap_or_default();
-    let Ok(parse) = frontend::parse(body) else { return Ok(()) };
-    let query = ctx.parse(parse.text, state.encoding_of_next_text(requests))?;
-    query_written_tables(ctx, requests, state, &query)
-}
-
-/// Queries the catalog for tables that a statement writes without naming them, if that is possible now.
-fn query_written_tables(
-    ctx: &mut Ctx<'_>,
-    requests: &Requests,
-    state: &mut ServerState,
-    query: &ParsedQuery,
-) -> Result<(), Halt> {
-    if requests.outstanding() > 0 || requests.batch_node().is_some() || state.failed_on().is_some() {
-        return Ok(());
-    }
-    match state.with_catalog(ctx, |catalog| find_invalidated(query, catalog).1) {
-        Some(question) => Err(question.into()),
-        None => Ok(()),
     }
 }
 

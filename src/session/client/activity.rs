@@ -40,8 +40,6 @@ pub(crate) struct Activity {
     pub(super) wait_start: Option<Instant>,
     /// How the node for the next statement was chosen.
     pub(super) choice: Option<Choice>,
-    /// Length of the process title before the status, if the process serves one session only.
-    title_length: usize,
     /// Client identity for the log prefix; owned by the log while the session runs.
     log_identity: Option<Rc<log::Client>>,
     /// Log records for the client, held back while a server message is incomplete.
@@ -57,7 +55,10 @@ impl Client {
         let word = text.iter().take_while(|byte| byte.is_ascii_alphabetic());
         let length = shown.iter_mut().zip(word).map(|(to, byte)| *to = byte.to_ascii_uppercase()).count();
         let command = shown.get(..length).and_then(|word| std::str::from_utf8(word).ok()).unwrap_or_default();
-        sys::title::set_end(self.activity.title_length, if command.is_empty() { "active" } else { command });
+        sys::title::set_end(
+            self.identity.title_length.into(),
+            if command.is_empty() { "active" } else { command },
+        );
     }
 
     pub(crate) fn log_error(&self, node: NodeId, pid: i32, fields: &ErrorFields<'_>, simple: bool) {
@@ -86,7 +87,7 @@ impl Client {
     pub fn log_connection(&mut self, config: &Config, name: Option<String>) {
         self.identity.awaits_host_name = false;
         if let Some(name) = name {
-            self.identity.host_name = Some(name.into());
+            self.identity.host_name.replace_with(Some(name));
         }
         if config.log_connections {
             log::Line::new(log::Level::Log, "new connection received")
@@ -134,7 +135,7 @@ impl Ctx<'_> {
     pub(crate) fn set_status(&self, status: SessionStatus) {
         let (segment, worker, slot) = (self.shared.segment, self.shared.worker, self.client.slot().index());
         segment.set_session_status(worker, slot, status);
-        if self.client.activity.title_length > 0 {
+        if self.client.identity.title_length > 0 {
             let state = match status {
                 SessionStatus::WaitForConnection => return sys::title::set("wait for connection request"),
                 SessionStatus::Connecting => "authentication",
@@ -146,7 +147,7 @@ impl Ctx<'_> {
                 | SessionStatus::AwaitingPermit
                 | SessionStatus::Paused => "waiting",
             };
-            sys::title::set_end(self.client.activity.title_length, state);
+            sys::title::set_end(self.client.identity.title_length.into(), state);
         }
     }
 
@@ -172,7 +173,7 @@ impl Ctx<'_> {
         if self.config.sessions_per_child == 1 {
             let title = format!("{user} {database} {} ", self.client.client_address());
             sys::title::set(&title);
-            self.client.activity.title_length = title.len();
+            self.client.identity.title_length = u16::try_from(title.len()).unwrap_or(u16::MAX);
         }
         let application = self.client.application_name().unwrap_or_default().to_string();
         let client = Rc::new(log::Client { application, user, database, host });

@@ -11,7 +11,7 @@ use crate::net::{HIGH_WATER, Transport};
 use crate::pool::{InternalQuery, Pool};
 use crate::route::RouteConfig;
 use crate::session::worker::{Endpoint, WorkerState};
-use crate::shm::{LoginId, SessionCount, SessionStatus};
+use crate::shm::{LoginId, Segment, SessionCount, SessionStatus};
 use crate::types::{NodeId, PoolSlot};
 use crate::wire::backend::{self, TxStatus};
 
@@ -86,10 +86,9 @@ impl Ctx<'_> {
         self.shared.segment.login_accepted_at(id).is_some_and(|at| at > oldest)
     }
 
-    /// Returns the state of the catalog and the rules for which cached plans are valid.
-    #[inline(always)]
-    pub(crate) fn catalog_state(&mut self) -> Option<u64> {
-        Some(self.shared.relations.state(self.client.key().dbname())? | self.routing_scope().number() << 40)
+    /// Returns the catalog epoch of the session's database.
+    pub(crate) fn catalog_epoch(&self) -> u64 {
+        self.shared.segment.catalog_epoch(Segment::catalog_place(self.client.key().dbname()))
     }
 
     /// Returns the environment for a step of this client's session.

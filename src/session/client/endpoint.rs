@@ -18,7 +18,7 @@ use crate::types::{NodeId, RoutingScope};
 /// Time for which a node is the last choice after a failed attempt to connect.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 
-/// The nodes of a session whose endpoint does not use all of them.
+/// The nodes of a session, if its endpoint does not use all of them.
 pub(super) struct OwnNodes {
     view: Rc<ClusterView>,
     /// Set for a read-only session.

@@ -10,6 +10,7 @@ use smallvec::{SmallVec, smallvec};
 use super::{Client, Ctx, Stage};
 use crate::net::Peer;
 use crate::pool::Key;
+use crate::session::on_demand::OnDemand;
 use crate::session::worker::WorkerTask;
 use crate::shm::Admission;
 use crate::sys::random;
@@ -23,7 +24,9 @@ pub(crate) struct ClientIdentity {
     pub(super) number: u64,
     pub(super) peer: Peer,
     /// Host name of the client, if it was looked up.
-    pub(super) host_name: Option<Box<str>>,
+    pub(super) host_name: OnDemand<String>,
+    /// Length of the process title before the status, if the process serves one session only.
+    pub(super) title_length: u16,
     /// A reverse DNS lookup is running, and the connection is not logged yet.
     pub(super) awaits_host_name: bool,
     pub(super) started: Instant,
@@ -67,7 +70,7 @@ impl Client {
 
     /// Returns the host name or address of the client.
     pub(super) fn host(&self) -> Cow<'_, str> {
-        self.identity.host_name.as_deref().map_or_else(|| self.identity.peer.host().into(), Cow::Borrowed)
+        self.identity.host_name.used().map_or_else(|| self.identity.peer.host().into(), Cow::from)
     }
 
     /// True if a cancel request with this process ID and key targets the session.
@@ -169,7 +172,8 @@ impl ClientIdentity {
             key: Rc::new(Key::new("", "")),
             number: 0,
             peer,
-            host_name: None,
+            host_name: OnDemand::default(),
+            title_length: 0,
             awaits_host_name: false,
             started: now,
             application_name: None,

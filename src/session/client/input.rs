@@ -28,6 +28,8 @@ pub(crate) struct Input {
     pub(super) wait: Option<WaitFor>,
     /// That is retried at the end of this step.
     pub(super) is_woken: bool,
+    /// A message has waited for the catalog, and nothing was received since.
+    pub(super) has_awaited_catalog: bool,
     /// Jobs of parser processes for that message.
     pub(super) parser_jobs: ThinVec<ParserJob>,
     /// The client will send nothing more, but may still read responses.
@@ -168,6 +170,7 @@ impl Input {
             bytes: Vec::new(),
             wait: None,
             is_woken: false,
+            has_awaited_catalog: false,
             parser_jobs: ThinVec::new(),
             has_ended: false,
             streaming,

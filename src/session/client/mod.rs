@@ -18,11 +18,14 @@ mod protocol_log;
 mod statistics;
 mod waiting;
 
+use std::rc::Rc;
 use std::time::Instant;
 
+use crate::catalog::plans::CachedPlan;
 use crate::net::{ConnId, Peer};
 use crate::pool::LoginNeed;
 use crate::session::on_demand::OnDemand;
+use crate::sql::ParsedQuery;
 use crate::types::SessionSlot;
 use activity::Activity;
 use credentials::Credentials;
@@ -56,6 +59,8 @@ pub struct Client {
     /// Set as soon as the session is to end.
     ending: Option<Box<Ending>>,
     input: Input,
+    /// Plan of the text that was looked up last.
+    last_plan: Option<Rc<CachedPlan>>,
     /// Since when the message at the head of the input waits for the cluster.
     cluster_wait: Option<Box<FailoverWait>>,
     /// Set if the configuration is not the common one.
@@ -87,6 +92,7 @@ impl Client {
             has_read_only_port: false,
             ending: None,
             input: Input::new(now),
+            last_plan: None,
             cluster_wait: None,
             config: None,
             notified_commit: 0,
@@ -115,6 +121,22 @@ impl Client {
     #[inline]
     pub(crate) fn is_closed(&self) -> bool {
         self.ending.is_some()
+    }
+
+    #[inline(always)]
+    pub(crate) fn last_plan(&self) -> Option<&Rc<CachedPlan>> {
+        self.last_plan.as_ref()
+    }
+
+    #[inline(always)]
+    pub(crate) fn set_last_plan(&mut self, plan: &Rc<CachedPlan>) {
+        self.last_plan = Some(Rc::clone(plan));
+    }
+
+    /// Returns the plan by which this text was routed, unless another text was routed since.
+    #[inline(always)]
+    pub(crate) fn plan_of(&self, query: &ParsedQuery) -> Option<&Rc<CachedPlan>> {
+        self.last_plan().filter(|plan| plan.key().query == query.id())
     }
 
     /// True if the client may send SQL.

@@ -61,6 +61,28 @@ impl Client {
         (self.input.wait, self.input.is_woken) = (None, false);
     }
 
+    /// True if the buffered input has waited for the catalog.
+    pub(crate) fn has_awaited_catalog(&self) -> bool {
+        self.input.has_awaited_catalog
+    }
+
+    pub(crate) fn begin_catalog_wait(&mut self) {
+        self.input.has_awaited_catalog = true;
+    }
+
+    /// Lets the next statement require all changes of the catalog up to now.
+    #[inline(always)]
+    pub(crate) fn forget_catalog_wait(&mut self) {
+        self.input.has_awaited_catalog = false;
+    }
+
+    /// Retries a statement that waits for the catalog, or the examination of a connection after a transaction.
+    pub(crate) fn on_catalog_checked(&mut self) {
+        if matches!(self.wait(), None | Some(WaitFor::Catalog | WaitFor::Cluster | WaitFor::InternalQuery)) {
+            self.wake();
+        }
+    }
+
     /// True if a thread asks a server about the user.
     pub fn awaits_user_check(&self) -> bool {
         matches!(self.wait(), Some(WaitFor::UserLookup | WaitFor::SuperuserCheck))

@@ -113,9 +113,7 @@ impl Failover {
         }
         match self.next_node_to_query(ctx, servers) {
             // The statement waits in any case.
-            Some(node) => {
-                drop(query_catalog(ctx, requests, state, servers, Question::InRecovery(node), None))
-            }
+            Some(node) => drop(query_catalog(ctx, requests, state, servers, Question::InRecovery(node))),
             // A node may be promoted later: start again with the next retry.
             None => self.primary_search.replace_with(None),
         }

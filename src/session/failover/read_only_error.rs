@@ -81,7 +81,7 @@ impl Failover {
             return false;
         }
         if let Some(query) = requests.last_query() {
-            query.plans.note_refusal(ctx.shared.relations.epoch(ctx.client.key().dbname()));
+            state.plan(ctx, query).note_refusal(&ctx.shared.segment);
         }
         // The primary does not have the snapshot of a READ ONLY transaction, so a table might have other rows there.
         let reads_table = |query: &ParsedQuery| query.statements.iter().any(|one| !one.relations.is_empty());
@@ -192,7 +192,7 @@ impl Failover {
             return Ok(());
         }
         let halt = match in_recovery {
-            None => query_catalog(ctx, requests, state, servers, Question::InRecovery(node), None),
+            None => query_catalog(ctx, requests, state, servers, Question::InRecovery(node)),
             Some(true) => wait_for(ctx, requests, ClusterChange::Primary),
             Some(false) => ErrorReply::no_node_available().into(),
         };

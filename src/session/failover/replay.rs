@@ -2,7 +2,7 @@
 //! which the client has received no row, and only once.
 //!
 //! Requests that were routed to a standby only read. For requests to the primary the catalog must confirm
-//! that; it is queried when the statement is routed again, so this costs nothing while no server fails.
+//! that when the statement is routed again.
 
 use std::rc::Rc;
 
@@ -12,7 +12,7 @@ use crate::route;
 use crate::session::client::Ctx;
 use crate::session::halt::Halt;
 use crate::session::requests::Requests;
-use crate::session::router::with_routing_input;
+use crate::session::router::apply_rule;
 use crate::session::servers::{Attach, LostConnection, Servers};
 use crate::session::state::ServerState;
 use crate::sql::{Kind, ParsedQuery};
@@ -80,13 +80,16 @@ impl Failover {
         };
         let (query, text) =
             prepared.as_ref().map_or((query, text), |known| (&**known.query(), &**known.text()));
-        let reads = with_routing_input(ctx, state, servers, None, |view, cluster, routes, catalog| {
-            route::only_reads(query, text, view, cluster, routes, catalog)
-        });
-        match reads {
-            Ok(true) => Ok(()),
-            Ok(false) => Err(self.reject_replay("08007", "whether it took effect is not known")),
-            Err(questions) => Err(Halt::ask_first(questions)),
+        let plan = state.await_plan(ctx, query);
+        if ctx.view.default_node().is_none() && !plan.as_ref().is_ok_and(|plan| !plan.effects.lacks_facts) {
+            // The next primary can tell.
+            return Err(servers.wait_for_any_node(ctx, requests));
+        }
+        plan?;
+        if apply_rule(ctx, state, servers, None, (query, text), route::only_reads) {
+            Ok(())
+        } else {
+            Err(self.reject_replay("08007", "whether it took effect is not known"))
         }
     }
 

@@ -4,7 +4,7 @@
 //! requests are replayed, and no state is lost. Otherwise it waits for the node or for its failure.
 
 use crate::pool::ServerConn;
-use crate::route::{Question, Reason};
+use crate::route::Reason;
 use crate::session::client::Ctx;
 use crate::session::requests::Requests;
 use crate::session::router::Router;
@@ -82,13 +82,11 @@ fn can_leave_primary(
         || state.prepared().has_uncopyable_statement()
         || state.writes().in_session() && !servers.has_shared_pool() && !link.opening();
     let may_use_standby = match (count, servers.catalog_query()) {
-        (0, Some((question, ..))) => matches!(question, Question::Function(_) | Question::Relation(_)),
+        (0, Some(_)) => false,
         (0, None) => ctx.client.is_blocked() && requests.is_all_answered(),
         _ => {
-            let catalog = ctx.catalog_state();
-            let last_query = requests.last_query();
-            router.rule() == Reason::BalanceNode.rule_number()
-                || last_query.zip(catalog).is_some_and(|(query, catalog)| query.plans.is_balanced(catalog))
+            let plan = requests.last_query().and_then(|query| ctx.client.plan_of(query));
+            router.rule() == Reason::BalanceNode.rule_number() || plan.is_some_and(|plan| plan.is_balanced())
         }
     };
     may_use_standby && !has_state

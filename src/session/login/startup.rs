@@ -232,7 +232,7 @@ impl Login {
         ctx.client.put_new_cancel_key(&mut out, pid);
         out.extend_from_slice(&login.notices);
         backend::put_ready(&mut out, TxStatus::Idle);
-        self.state.start(ctx.pool.known.parameters.share(parameters), login.default_isolation);
+        self.state.start(ctx.pool.known.parameters.share(parameters), login.default_isolation, &login.path);
         ctx.send(&out);
         self.complete(ctx, Stage::Sql);
     }

@@ -5,7 +5,7 @@ use super::{Replicated, RequestEnd};
 use crate::config::ClusteringMode;
 use crate::pool::{Failure, InternalQuery};
 use crate::route::Question;
-use crate::session::catalog::{CatalogAnswer, on_catalog_result, query_catalog, take_long_catalog_answer};
+use crate::session::catalog::{CatalogAnswer, on_catalog_result, query_catalog};
 use crate::session::client::{Client, Ctx, Stage, memory_exceeded};
 use crate::session::halt::{ErrorReply, Halt, Step, WaitFor};
 use crate::session::handler::{Handler, SessionEvent};
@@ -70,14 +70,9 @@ impl Replicated {
     /// Sends the question, if that is the reason to stop.
     pub(super) fn ask(&mut self, ctx: &mut Ctx<'_>, halt: Halt) -> Halt {
         match halt {
-            Halt::Ask(question) => query_catalog(
-                ctx,
-                &mut self.requests,
-                &mut self.state,
-                &mut self.servers,
-                *question,
-                self.router.session_node(),
-            ),
+            Halt::Ask(question) => {
+                query_catalog(ctx, &mut self.requests, &mut self.state, &mut self.servers, *question)
+            }
             other => other,
         }
     }
@@ -161,10 +156,7 @@ impl Replicated {
                     self.reject_waiting_message(ctx, error);
                 }
             }
-            SessionEvent::Resumed => {
-                take_long_catalog_answer(ctx, &mut self.state, &mut self.servers);
-                ctx.client.wake();
-            }
+            SessionEvent::Resumed => ctx.client.wake(),
         }
     }
 

@@ -8,9 +8,11 @@ use super::compare::NodeResponse;
 use super::plan::{MismatchPolicy, PlanError, PlanPhase, PlanStep, ReplicationPlan, TargetNodes};
 use super::statement::ReplicatedStatement;
 use super::{AwaitedReply, NodeProgress, Replicated, ReplicatedRequest, RequestEnd};
+use crate::catalog::{Effects, NameMask};
 use crate::cluster::failover::Cause;
 use crate::pool::OutstandingRequest;
 use crate::session::client::{Ctx, Ending, log_internal};
+use crate::session::state::RequestOutcome;
 use crate::session::worker::WorkerTask;
 use crate::shm::SessionStatus;
 use crate::sql::Kind;
@@ -370,17 +372,23 @@ impl Replicated {
                 self.portals.clear();
             }
         }
-        let changes_catalog = |kind: &Kind| matches!(kind, Kind::Ddl | Kind::Do | Kind::Call);
-        let changes = executed
-            .iter()
-            .flat_map(|statement| &statement.query.statements)
-            .any(|one| changes_catalog(&one.kind));
-        self.has_changed_catalog |= changes;
-        if changes || (has_ended && self.has_changed_catalog) {
-            // The session sees the change at once, other sessions after the commit.
-            ctx.shared.relations.invalidate(ctx.client.key().dbname());
+        for query in executed.iter().map(|statement| &statement.query) {
+            // They may run DDL that their words do not show.
+            if query.statements.iter().any(|it| matches!(it.kind, Kind::Do | Kind::Call)) {
+                self.state.note_ddl(NameMask::ALL);
+            } else if query.statements.iter().any(|it| it.changes_definitions()) {
+                self.table_cache = None;
+                self.state.note_own_changes(ctx, query, &Effects::default(), false);
+            }
         }
-        self.has_changed_catalog &= !has_ended;
+        if self.state.has_own_changes() {
+            let has_committed = matches!(targets, TargetNodes::EndTransaction(_));
+            self.state.publish_own_changes(
+                ctx,
+                RequestOutcome::of(is_outside_transaction, has_committed),
+                true,
+            );
+        }
         if matches!(targets, TargetNodes::EndTransaction(_)) || is_outside_transaction {
             self.reset_snapshot_isolation();
         }

@@ -84,8 +84,6 @@ pub(crate) struct Replicated {
     /// `None` until a table is written.
     table_cache: Option<Box<TableCache>>,
     snapshot_isolation: SnapshotIsolation,
-    /// The client's transaction has changed the catalog.
-    has_changed_catalog: bool,
     /// The client has disconnected; the request in progress is completed before the session ends.
     client_disconnected: bool,
 }

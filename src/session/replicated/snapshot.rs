@@ -140,26 +140,16 @@ impl Replicated {
 
     /// Records that the transaction has taken its snapshot.
     pub(super) fn record_snapshot(&mut self, ctx: &Ctx<'_>) {
-        self.snapshot_isolation.snapshot_epoch = Some(ctx.shared.relations.epoch(ctx.client.key().dbname()));
-    }
-
-    /// Uses a private catalog cache if the catalog has changed since the snapshot. Catalog queries in the
-    /// transaction see the state of the snapshot, which is wrong for other sessions.
-    pub(super) fn use_snapshot_catalog(&mut self, ctx: &Ctx<'_>) {
-        let relations = &ctx.shared.relations;
-        let is_old = |snapshot: u64| snapshot != relations.epoch(ctx.client.key().dbname());
-        if self.snapshot_isolation.snapshot_epoch.is_some_and(is_old) && !self.state.has_private_catalog() {
-            self.state.use_private_catalog(relations);
-        }
+        self.snapshot_isolation.snapshot_epoch = Some(ctx.catalog_epoch());
     }
 
     /// Resets the snapshot state at the end of a transaction, also before a chained one.
     pub(super) fn reset_snapshot_isolation(&mut self) {
-        let is_enabled = self.snapshot_isolation.is_enabled;
-        self.snapshot_isolation = SnapshotIsolation::new(is_enabled);
-        if self.state.drop_private_catalog() {
-            self.table_cache = None;
+        // Columns that were queried with an old snapshot are wrong for later transactions.
+        if let Some(epoch) = self.snapshot_isolation.snapshot_epoch {
+            self.table_cache.take_if(|tables| tables.epoch != epoch);
         }
+        self.snapshot_isolation = SnapshotIsolation::new(self.snapshot_isolation.is_enabled);
     }
 
     /// True if the step needs no snapshot lock or has acquired it.

@@ -10,7 +10,7 @@ use crate::parser::{Answer, Task};
 use crate::route::{self, Question};
 use crate::session::client::Ctx;
 use crate::session::halt::{Halt, WaitFor};
-use crate::session::router::with_routing_input;
+use crate::session::router::apply_rule;
 use crate::sql::{
     self, Columns, CopyAdditions, Kind, Name, NotReplicable, ParseOutcome, ParsedQuery, Statement,
     VolatileCalls,
@@ -229,7 +229,6 @@ impl Replicated {
     }
 
     fn table_columns(&mut self, ctx: &mut Ctx<'_>, table: &Name) -> Result<Rc<Columns>, Halt> {
-        self.use_snapshot_catalog(ctx);
         self.refresh_table_cache(ctx);
         match self.table_cache.as_ref().and_then(|tables| tables.columns.get(table)) {
             Some(columns) => Ok(Rc::clone(columns)),
@@ -239,7 +238,7 @@ impl Replicated {
 
     /// Clears the cached table properties if the catalog has changed.
     pub(super) fn refresh_table_cache(&mut self, ctx: &Ctx<'_>) {
-        let epoch = ctx.shared.relations.epoch(ctx.client.key().dbname());
+        let epoch = ctx.catalog_epoch();
         let is_current = |tables: &TableCache| tables.epoch == epoch && tables.columns.len() <= MAX_TABLES;
         if !self.table_cache.as_ref().is_some_and(|tables| is_current(tables)) {
             self.table_cache = Some(Box::new(TableCache { epoch, ..TableCache::default() }));
@@ -252,17 +251,15 @@ impl Replicated {
         ctx: &mut Ctx<'_>,
         statement: &ReplicatedStatement,
     ) -> Result<bool, Halt> {
-        self.use_snapshot_catalog(ctx);
-        let reads = with_routing_input(
+        self.state.await_facts(ctx, &self.requests, &statement.query)?;
+        Ok(apply_rule(
             ctx,
-            &mut self.state,
+            &self.state,
             &self.servers,
             None,
-            |view, cluster, routes, catalog| {
-                route::only_reads(&statement.query, &statement.text, view, cluster, routes, catalog)
-            },
-        );
-        reads.map_err(|questions| self.ask(ctx, Halt::ask_first(questions)))
+            (&statement.query, &statement.text),
+            route::only_reads,
+        ))
     }
 }
 

@@ -19,7 +19,8 @@ use crate::pool::OutstandingRequest;
 use crate::route::{RouteConfig, WriteKind};
 use crate::session::client::Ctx;
 use crate::session::worker::WorkerState;
-use crate::sql::{Name, ParsedQuery};
+use crate::shm::TableId;
+use crate::sql::ParsedQuery;
 use crate::types::NodeId;
 use replay_buffer::{ReplayBuffer, ReplayEntry};
 use timing::{RunningStatements, Timing};
@@ -228,7 +229,7 @@ impl Requests {
     }
 
     /// Adds writes to the open request, in which a transaction may begin.
-    pub(crate) fn add_writes(&mut self, write: WriteKind, tables: Vec<Name>) {
+    pub(crate) fn add_writes(&mut self, write: WriteKind, tables: Vec<TableId>) {
         if let Some(request) = self.queue.back_mut() {
             request.writes.get_or_insert_default().add(write, tables);
         }

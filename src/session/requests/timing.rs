@@ -290,14 +290,14 @@ impl Requests {
             Some(ticket) => end_measurement(shared, ticket, micros, failed.unwrap_or(Outcome::Ok)),
             None => {}
         }
-        if let Some(query) =
-            running.kind.query().filter(|query| !running.is_batched && query.awaits_batches())
+        if let Some(query) = running.kind.query().filter(|_| !running.is_batched)
+            && let Some(plan) = ctx.client.plan_of(query).filter(|plan| plan.awaits_batches())
         {
             match (query.is_insert(), failed) {
-                (false, _) => query.batch_limit.note(1, duration),
+                (false, _) => plan.batch_limit.note(1, duration),
                 // Its time is mostly that of the commit, which a batch saves.
-                (true, None) => query.batch_limit.note(1, Duration::ZERO),
-                (true, Some(_)) => query.batch_limit.exclude(),
+                (true, None) => plan.batch_limit.note(1, Duration::ZERO),
+                (true, Some(_)) => plan.batch_limit.exclude(),
             }
         }
         if ctx.config.log_min_duration_statement.is_some_and(|limit| duration >= limit) {

@@ -1,7 +1,7 @@
 //! What a request or a transaction has written.
 
 use crate::route::WriteKind;
-use crate::sql::Name;
+use crate::shm::TableId;
 
 /// Maximum number of tables that are tracked by name in a transaction.
 const MAX_TABLES: usize = 1000;
@@ -11,11 +11,11 @@ const MAX_TABLES: usize = 1000;
 pub(crate) struct WriteSet {
     pub(super) kind: WriteKind,
     /// Written tables, if the configuration requires them to be tracked.
-    pub(super) tables: Vec<Name>,
+    pub(super) tables: Vec<TableId>,
 }
 
 impl WriteSet {
-    pub(crate) fn tables(&self) -> &[Name] {
+    pub(crate) fn tables(&self) -> &[TableId] {
         &self.tables
     }
 
@@ -23,7 +23,7 @@ impl WriteSet {
         self.kind
     }
 
-    pub(crate) fn add(&mut self, write: WriteKind, tables: Vec<Name>) {
+    pub(crate) fn add(&mut self, write: WriteKind, tables: Vec<TableId>) {
         self.kind = self.kind.max(write);
         self.tables.extend(tables);
         self.tables.sort_unstable();

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::Routed;
 use super::plan::Plan;
+use crate::catalog::plans::CachedPlan;
 use crate::pool::{BatchOffer, OutstandingRequest};
 use crate::route::WriteKind;
 use crate::route::adaptive::RunningStatement;
@@ -37,6 +38,7 @@ pub(crate) struct Member {
     /// Tells whether the session still waits for this answer.
     number: u64,
     query: Rc<ParsedQuery>,
+    plan: Rc<CachedPlan>,
     /// The statement, unless it is a simple query.
     prepared: Option<Rc<Prepared>>,
     /// Length of the request in the session's input.
@@ -61,6 +63,10 @@ impl Member {
 
     pub(crate) fn measurement(&self) -> Option<RunningStatement> {
         self.measurement
+    }
+
+    pub(crate) fn plan(&self) -> &CachedPlan {
+        &self.plan
     }
 
     pub(crate) fn query(&self) -> &Rc<ParsedQuery> {
@@ -106,8 +112,8 @@ impl Routed {
     pub(super) fn count_unbatched(&mut self, ctx: &mut Ctx<'_>, query: &ParsedQuery, text: &[u8]) {
         let obstacle = self
             .obstacle_of_session(ctx, query)
-            .or_else(|| obstacle_of_statement(ctx, &mut self.state, &self.servers, query, text));
-        let otherwise = if query.awaits_batches() {
+            .or_else(|| obstacle_of_statement(ctx, &self.state, &self.servers, query, text));
+        let otherwise = if ctx.client.plan_of(query).is_some_and(|plan| plan.awaits_batches()) {
             BatchObstacle::History
         } else if self.requests.unanswered_messages() > 0 {
             BatchObstacle::Protocol
@@ -123,7 +129,7 @@ impl Routed {
 
     /// True if the statement may run in a batch. `text`: that of a simple query.
     pub(super) fn may_join_batch(&self, ctx: &Ctx<'_>, query: &ParsedQuery, text: Option<&[u8]>) -> bool {
-        query.plans.batch_group().is_some()
+        ctx.client.plan_of(query).is_some_and(|plan| plan.batch_group().is_ok())
             && self.obstacle_of_session(ctx, query).is_none()
             // Settings decide what a backslash means: it could hide the end of the text.
             && text.is_none_or(|text| memchr::memchr(b'\\', text).is_none())
@@ -131,9 +137,11 @@ impl Routed {
 
     /// Allows the statement that waits for a connection to be sent together with others.
     pub(super) fn offer_for_batch(&self, ctx: &Ctx<'_>, query: &Rc<ParsedQuery>, text: Option<&[u8]>) {
-        if self.may_join_batch(ctx, query, text) {
+        if self.may_join_batch(ctx, query, text)
+            && let Some(plan) = ctx.client.last_plan()
+        {
             let read = BatchOffer {
-                query: Rc::clone(query),
+                plan: Rc::clone(plan),
                 is_simple: text.is_some(),
                 application_name: ctx.client.shared_application_name(),
             };
@@ -180,7 +188,7 @@ impl Routed {
             }
             class = ctx.shared.class(&query, text);
             write = self.check_target(ctx, batch, &query, text)?;
-            batch.admit(&query, header.length, true)?;
+            batch.admit(ctx, &query, header.length, true)?;
             batch.add_text(text);
             (statement, length, form) = (None, header.length, Form::Simple);
         } else {
@@ -190,7 +198,7 @@ impl Routed {
             }
             class = ctx.shared.class(prepared.query(), prepared.text());
             write = self.check_target(ctx, batch, prepared.query(), prepared.text())?;
-            batch.admit(prepared.query(), request.length, false)?;
+            batch.admit(ctx, prepared.query(), request.length, false)?;
             // All but the Sync, which has no body.
             let messages = input.get(..request.length.checked_sub(frame::HEADER_LENGTH)?)?;
             let connection = ctx.pool.get(batch.pool_slot)?;
@@ -215,6 +223,7 @@ impl Routed {
         Some(Member {
             session: ctx.client.slot(),
             number,
+            plan: Rc::clone(ctx.client.last_plan()?),
             query,
             prepared: statement,
             length,
@@ -327,8 +336,13 @@ impl Routed {
 
 impl BatchBuilder {
     /// Prepares for a request of this length; `None`: it does not fit the others.
-    fn admit(&mut self, query: &ParsedQuery, length: usize, is_simple: bool) -> Option<()> {
-        let group = query.plans.batch_group().filter(|_| length <= MAX_INSERT || !query.is_insert())?;
+    fn admit(&mut self, ctx: &Ctx<'_>, query: &ParsedQuery, length: usize, is_simple: bool) -> Option<()> {
+        let group = ctx
+            .client
+            .plan_of(query)?
+            .batch_group()
+            .ok()
+            .filter(|_| length <= MAX_INSERT || !query.is_insert())?;
         if self.group.is_none() && query.is_insert() {
             for text in BEGIN_INSERTS {
                 if is_simple {

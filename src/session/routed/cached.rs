@@ -3,7 +3,7 @@
 use super::Routed;
 use crate::cache::Batch;
 use crate::pool::OutstandingRequest;
-use crate::session::cache::{Lookup, query_tables_of_parse};
+use crate::session::cache::Lookup;
 use crate::session::client::Ctx;
 use crate::session::halt::Halt;
 use crate::session::prepared::PrepareSource;
@@ -29,7 +29,7 @@ impl Routed {
         }
         let batch = Batch::read(bytes).filter(|batch| frontend::bind(batch.bind).is_ok());
         let Some((batch, parse)) = batch.and_then(|batch| Some((batch, batch.parsed().ok()?))) else {
-            return query_tables_of_parse(ctx, &self.requests, &mut self.state, bytes).map(|()| None);
+            return Ok(None);
         };
         let known = self.state.prepared().statements().get(batch.statement).cloned();
         let answered = match (parse, known) {

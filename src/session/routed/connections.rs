@@ -38,6 +38,9 @@ impl Routed {
             if !ctx.client.is_closed() && !self.channels.is_awaiting_notifications() {
                 let is_queued = self.servers.is_queued() || ctx.client.wait() == Some(WaitFor::Permit);
                 self.servers.return_connections(ctx, &self.requests, &self.state, is_queued);
+                if self.requests.is_all_answered() && !ctx.client.is_streaming() {
+                    self.servers.flush_closes(ctx);
+                }
             }
         }
     }

@@ -11,7 +11,7 @@ use crate::config::{PoolMode, ReadAfterWrite};
 use crate::session::client::{Ctx, MAX_SHORT_MESSAGE, logs_messages};
 use crate::session::halt::{Halt, Step};
 use crate::session::prepared::PrepareSource;
-use crate::session::router::{can_begin_late, plan_state};
+use crate::session::router::{can_begin_late, shares_routes};
 use crate::session::transaction::start_transaction;
 use crate::sql::{BeginOptions, Isolation, Kind, ParsedQuery, skip_to_command};
 use crate::wire::backend;
@@ -32,7 +32,7 @@ impl Routed {
         let saves_work = self.requests.request_number() > 0
             && ctx.query_cache().is_none()
             && ctx.routes.read_after_write != ReadAfterWrite::Global
-            && plan_state(ctx, &self.state).is_some();
+            && shares_routes(ctx, &self.state);
         let is_plain = options == BeginOptions::default();
         let is_wanted = (can_begin_late(ctx, &self.state, &self.servers, options) || is_plain && saves_work)
             && !logs_messages(&ctx.config);

@@ -7,10 +7,10 @@ use super::reader::has_completed_statement;
 use crate::cluster::view::ClusterView;
 use crate::pool::Failure;
 use crate::route::Question;
-use crate::session::catalog::{CatalogAnswer, take_long_catalog_answer};
+use crate::session::catalog::CatalogAnswer;
 use crate::session::channels::{on_listener_unavailable, open_listener};
 use crate::session::client::{Client, Ctx};
-use crate::session::code::{on_found_state, on_left_states};
+use crate::session::code::on_found_state;
 use crate::session::handler::{Handler, SessionEvent};
 use crate::session::limits::{IGNORED_CANCEL, Overdue};
 use crate::session::listeners::Notification;
@@ -108,11 +108,7 @@ impl Routed {
                     Ok(()) => {}
                 }
             }
-            SessionEvent::Resumed => {
-                let answer = take_long_catalog_answer(ctx, &mut self.state, &mut self.servers);
-                self.on_answer(ctx, answer);
-                self.wake_or_release(ctx);
-            }
+            SessionEvent::Resumed => self.wake_or_release(ctx),
         }
     }
 
@@ -142,9 +138,6 @@ impl Routed {
     /// Passes the answer of a server to the part that has asked.
     pub(super) fn on_answer(&mut self, ctx: &mut Ctx<'_>, answer: Option<CatalogAnswer>) {
         match answer {
-            Some(CatalogAnswer::LeftStates(question, left)) => {
-                on_left_states(ctx, &mut self.state, &mut self.servers, &question, &left)
-            }
             Some(CatalogAnswer::Value(Question::SessionState { node, .. }, value, _)) => {
                 on_found_state(ctx, &mut self.state, &mut self.servers, node, &value)
             }

@@ -7,14 +7,15 @@ use std::rc::Rc;
 
 use super::Routed;
 use crate::cache::Batch;
-use crate::route::{Question, WriteKind};
+use crate::catalog::plans::CachedRoute;
+use crate::route::WriteKind;
 use crate::session::client::{Ctx, MAX_STATEMENT_LENGTH};
 use crate::session::halt::{Halt, WaitFor};
-use crate::session::router::{Placement, obstacle_of_statement};
+use crate::session::router::obstacle_of_statement;
 use crate::session::servers::{Attach, wait_to_begin};
 use crate::session::transaction::{fail_transaction, start_transaction};
 use crate::shm::{BatchObstacle, ObstacleEffect};
-use crate::sql::{CachedRoute, Kind, ParsedQuery};
+use crate::sql::{Kind, ParsedQuery};
 use crate::wire::backend::TxStatus;
 use crate::wire::frame::{self, Header};
 use crate::wire::frontend;
@@ -53,7 +54,7 @@ impl Routed {
             let query = query.map_or_else(|| ctx.parse(text, self.state.gucs().encoding()), Ok)?;
             let has_failed = self.state.status() == TxStatus::Failed;
             match query.single().map(|statement| &statement.kind) {
-                // Its catalog queries must wait, too.
+                // Its check of the catalog must wait, too.
                 Some(Kind::Select)
                     if !has_failed && self.servers.must_wait_to_begin(ctx, &self.requests, &self.state) =>
                 {
@@ -78,7 +79,7 @@ impl Routed {
                 _ if has_failed => obstacle = BatchObstacle::Transaction,
                 Some(Kind::Insert) => obstacle = BatchObstacle::Write,
                 _ => {
-                    obstacle = obstacle_of_statement(ctx, &mut self.state, &self.servers, &query, text)
+                    obstacle = obstacle_of_statement(ctx, &self.state, &self.servers, &query, text)
                         .unwrap_or(BatchObstacle::Session)
                 }
             }
@@ -96,30 +97,20 @@ impl Routed {
         ctx: &mut Ctx<'_>,
         query: &ParsedQuery,
         text: &[u8],
-    ) -> Result<bool, Question> {
+    ) -> Result<bool, WaitFor> {
         let mut route = self.cached_route(ctx, query);
         if route.is_none() {
-            // Routing stores the plan.
-            let placement = self.router.route_statement(
-                ctx,
-                &self.requests,
-                &mut self.state,
-                &mut self.servers,
-                query,
-                text,
-            );
-            if let Placement::QueryCatalog(question @ (Question::Function(_) | Question::Relation(_))) =
-                placement
-            {
-                return Err(question);
-            }
+            self.state.await_facts(ctx, &self.requests, query)?;
+            // Routing stores the route.
+            self.router.route_statement(ctx, &self.requests, &mut self.state, &mut self.servers, query, text);
+
             route = self.cached_route(ctx, query);
         }
         let only_reads = matches!(
             route,
             Some(CachedRoute::AnyNode { .. } | CachedRoute::Primary { write: WriteKind::No, .. })
         );
-        Ok(only_reads && query.plans.batch_group().is_some())
+        Ok(only_reads && ctx.client.plan_of(query).is_some_and(|plan| plan.batch_group().is_ok()))
     }
 
     fn end_late(&mut self, ctx: &mut Ctx<'_>, query: &ParsedQuery, commits: bool) {

@@ -168,7 +168,6 @@ impl Routed {
                 &mut self.state,
                 &mut self.servers,
                 (*question).clone(),
-                self.router.session_node(),
             );
             self.router.offer_position_query(ctx, &question, &halt);
             if matches!(halt, Halt::Wait(reason) if reason.is_polled()) {

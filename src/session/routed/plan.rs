@@ -6,6 +6,7 @@
 use std::rc::Rc;
 
 use super::Routed;
+use crate::catalog::plans::CachedRoute;
 use crate::pool::InternalQuery;
 use crate::route::{Question, WriteKind};
 use crate::session::client::Ctx;
@@ -15,7 +16,7 @@ use crate::session::servers::{Attach, wait_to_begin};
 use crate::session::state::{ServerState, starts_with_transaction_end};
 use crate::session::statements::{is_prepare_outstanding, reject_parameter_count, reserve_name};
 use crate::session::transaction::{report_earlier_reads, wait_for_exclusive_database, would_leave_snapshot};
-use crate::sql::{CachedRoute, Kind, ParsedQuery, Statement, quote_ident};
+use crate::sql::{Kind, ParsedQuery, Statement, quote_ident};
 use crate::types::NodeId;
 
 /// How a statement runs.
@@ -192,6 +193,9 @@ impl Routed {
         }
         if self.servers.must_wait_to_begin(ctx, &self.requests, &self.state) {
             return Err(wait_to_begin(ctx, &self.requests));
+        }
+        if !is_plain {
+            self.state.await_facts(ctx, &self.requests, query)?;
         }
         self.apply_rules(ctx, query, text)?;
         if !is_plain {

@@ -4,16 +4,17 @@ use std::rc::Rc;
 
 use super::Routed;
 use super::plan::Plan;
+use crate::catalog::{Effects, NameMask};
 use crate::config::PoolMode;
 use crate::pool::OutstandingRequest;
 use crate::route::WriteKind;
 use crate::session::client::Ctx;
 use crate::session::code::note_code;
 use crate::session::requests::{PendingEffect, Source};
-use crate::session::state::changes_session;
+use crate::session::state::{RequestOutcome, changes_session};
 use crate::session::transaction::{apply_request, note_used_cursors};
 use crate::shm::SessionStatus;
-use crate::sql::{Kind, ParsedQuery, Statement};
+use crate::sql::{Code, Kind, ParsedQuery, Statement, StatementEffect};
 use crate::types::NodeId;
 use crate::wire::backend::TxStatus;
 use crate::wire::{frame, frontend};
@@ -53,12 +54,17 @@ impl Routed {
         if ctx.client.has_waited() {
             self.count_unbatched(ctx, query, text);
         }
-        if write > WriteKind::SessionState && ctx.config.pool_mode == PoolMode::Reads {
+        if write > WriteKind::SessionState
+            && ctx.config.pool_mode == PoolMode::Reads
+            && !is_read_without_facts(ctx, query)
+        {
             // The pin is counted at once, so the statement needs its row.
             ctx.tracked_statement(query, text);
             ctx.note_pin_source(query.fingerprint(text).key, false, false);
         }
-        self.servers.mark_written(ctx, &self.requests, &self.state, node, write);
+        if is_plain || !is_read_without_facts(ctx, query) {
+            self.servers.mark_written(ctx, &self.requests, &self.state, node, write);
+        }
         self.requests.add_statement(query, write);
         if !ctx.shared.rules.all().is_empty() {
             self.state.rules(ctx, query, text).count();
@@ -78,6 +84,8 @@ impl Routed {
         let replaced = self.state.replace_executes(&self.requests, query);
         let executed_query =
             executed.as_ref().map(|known| known.query()).or(replaced.as_ref()).unwrap_or(query);
+        // The plan by which it was routed may be that of an earlier message.
+        let known = self.state.plan(ctx, executed_query);
         if write.is_write() {
             let has_snapshot_elsewhere = self.servers.has_snapshot_elsewhere(ctx, &self.state);
             self.state.note_write(ctx, &mut self.requests, write, executed_query, has_snapshot_elsewhere);
@@ -87,6 +95,9 @@ impl Routed {
         }
         let runs_code =
             note_code(ctx, &self.requests, &mut self.state, &mut self.servers, node, executed_query, write);
+        if known.expect_ddl() || passes_ddl(executed_query, &known.effects, text) {
+            self.state.note_ddl(NameMask::ALL);
+        }
         let is_evident = !query.is_parsed() || executed_query.statements.iter().any(shows_state);
         if is_evident || runs_code && !query.statements.iter().all(|one| one.kind.ends_transaction()) {
             ctx.note_pin_source(query.fingerprint(text).key, is_evident, self.state.transaction().is_some());
@@ -94,7 +105,7 @@ impl Routed {
         if !Rc::ptr_eq(executed_query, query) {
             // The arguments of EXECUTE.
             note_code(ctx, &self.requests, &mut self.state, &mut self.servers, node, query, write);
-            self.cache.note_custom_settings(ctx, &mut self.state, query);
+            self.cache.note_custom_settings(ctx, &self.state, query);
         }
         note_used_cursors(ctx, &mut self.state, &self.servers, node, query);
         let executed = executed.filter(|known| changes_session(known.query()));
@@ -162,6 +173,14 @@ impl Routed {
                     status,
                     &request,
                 );
+            if self.state.has_own_changes() {
+                let (is_idle, is_last) = (status == TxStatus::Idle, self.requests.is_all_answered());
+                self.state.publish_own_changes(
+                    ctx,
+                    RequestOutcome::of(is_idle, request.has_commit_tag()),
+                    is_last,
+                );
+            }
             if !is_unchanged && status != TxStatus::Idle && ctx.config.pool_mode == PoolMode::Statement {
                 // The text of pgbouncer.
                 ctx.fatal("08P01", "transaction blocks not allowed in statement pooling mode");
@@ -200,4 +219,19 @@ fn shows_state(statement: &Statement) -> bool {
     !statement.creates_temp.is_empty()
         || statement.advisory.acquired > 0
         || matches!(statement.kind, Kind::Listen(_) | Kind::Declare { hold: true, .. } | Kind::Prepare { .. })
+}
+
+/// True if a text counts as a write only because no current model was available.
+fn is_read_without_facts(ctx: &Ctx<'_>, query: &ParsedQuery) -> bool {
+    query.effect == StatementEffect::Reads
+        && ctx
+            .client
+            .plan_of(query)
+            .is_some_and(|plan| plan.effects.lacks_facts && plan.effects.written.is_empty())
+}
+
+/// True for a call such as `SELECT for_all_tenants('ALTER TABLE …')`, which gives DDL to code with dynamic SQL.
+fn passes_ddl(query: &ParsedQuery, effects: &Effects, text: &[u8]) -> bool {
+    let is_call = |it: &Statement| matches!(it.kind, Kind::Call | Kind::Select) && !it.functions.is_empty();
+    effects.writes_any && query.statements.iter().any(is_call) && Code::has_ddl_literal(text)
 }

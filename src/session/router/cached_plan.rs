@@ -3,17 +3,19 @@
 use std::rc::Rc;
 
 use super::Router;
-use super::placement::{Placement, balanced_rule, with_routing_input};
+use super::placement::{Placement, apply_rule, balanced_rule};
+use crate::catalog::Effects;
+use crate::catalog::plans::CachedRoute;
 use crate::config::ReadAfterWrite;
 use crate::log;
 use crate::route::{self, OnWrite, Reason, Route, Target, WriteKind};
 use crate::session::client::Ctx;
 use crate::session::requests::Requests;
 use crate::session::servers::Servers;
-use crate::session::state::{ServerState, changes_session};
+use crate::session::state::{ServerState, changes_session, is_stateless};
 use crate::session::statements::lists_prepared_statements;
-use crate::shm::{BatchObstacle, Segment};
-use crate::sql::{CachedPlan, CachedRoute, Kind, ParsedQuery, Statement};
+use crate::shm::BatchObstacle;
+use crate::sql::{Kind, ParsedQuery, Statement};
 
 impl Router {
     /// Chooses the node for a statement with a cached route.
@@ -46,13 +48,16 @@ impl Router {
     }
 }
 
-/// Returns the state of the catalog by which plans are cached; `None` if the routes of this session depend on more.
+/// True if the session gets the routes of all others with its search path.
 #[inline(always)]
-pub(crate) fn plan_state(ctx: &mut Ctx<'_>, state: &ServerState) -> Option<u64> {
-    let is_shared = ctx.routes.is_decided_by_catalog()
-        && state.is_default_state(ctx)
-        && !log::enabled(log::Level::Debug1);
-    if is_shared { ctx.catalog_state() } else { None }
+pub(crate) fn shares_routes(ctx: &Ctx<'_>, state: &ServerState) -> bool {
+    ctx.routes.is_decided_by_catalog() && state.is_default_state(ctx) && !log::enabled(log::Level::Debug1)
+}
+
+/// True if the session need not track what the code of a text does, apart from its writes.
+pub(super) fn has_plain_code(ctx: &Ctx<'_>, query: &ParsedQuery, effects: &Effects) -> bool {
+    !(effects.lacks_facts || effects.has_missing_name || effects.sets_locally || effects.changes_definitions)
+        && (!ctx.routes.follows_state || is_stateless(query, effects))
 }
 
 /// Returns the route of a plain statement for this session, if it follows from its cached plan.
@@ -64,7 +69,10 @@ pub(crate) fn cached_route(
     servers: &Servers,
     query: &ParsedQuery,
 ) -> Option<CachedRoute> {
-    let cached = query.plans.route(plan_state(ctx, state)?).filter(|_| !requests.has_effects())?;
+    if !shares_routes(ctx, state) || requests.has_effects() {
+        return None;
+    }
+    let cached = state.cached_plan(ctx, query)?.route()?;
     let route = match cached {
         CachedRoute::Primary { write, .. } if write.is_write() => cached,
         _ if let Some(reason) = state.history(&ctx.routes).reason_for_primary(&ctx.view, &ctx.routes) => {
@@ -85,17 +93,22 @@ pub(crate) fn cached_route(
     (!needs_rules && tx.failed_on().is_none() && ctx.routes.on_write == OnWrite::Transaction).then_some(route)
 }
 
-/// Stores the plan of a plain statement for all sessions.
-pub(super) fn cache_plan(
+/// Stores the route of a plain statement in the plan by which it was just found.
+pub(super) fn cache_route(
     ctx: &mut Ctx<'_>,
-    state: &mut ServerState,
+    state: &ServerState,
     servers: &Servers,
-    query: &ParsedQuery,
-    text: &[u8],
+    (query, text): (&ParsedQuery, &[u8]),
     route: &Route,
-    catalog_state: u64,
 ) {
-    if query.plans.is_balanced(catalog_state) || changes_session(query) || !state.is_stateless(ctx, query) {
+    // A read stays balanced although one session had to send it to the primary.
+    let Some(plan) = ctx.client.plan_of(query).filter(|plan| !plan.is_balanced()).map(Rc::clone) else {
+        return;
+    };
+    if changes_session(query)
+        || !has_plain_code(ctx, query, &plan.effects)
+        || plan.is_refused(&ctx.shared.segment)
+    {
         return;
     }
     let reads_time = query.reads_transaction_time || route.may_read_time;
@@ -111,27 +124,14 @@ pub(super) fn cache_plan(
     } else {
         return;
     };
-    let (segment, key) = (ctx.shared.segment, Rc::clone(ctx.client.key()));
-    let group = with_routing_input(ctx, state, servers, None, |view, cluster, routes, catalog| {
-        if matches!(route, CachedRoute::AnyNode { .. }) {
-            let tables = route::tables_read(query, text, view, cluster, routes, catalog);
-            query.plans.store_tables(Some(match tables {
-                Some(tables) => segment.places_of_read(key.dbname(), tables.iter().map(|name| &*name.name)),
-                None => Segment::places_of_unknown_read(key.dbname()),
-            }));
-        }
-        route::batch_group(query, text, view, cluster, routes, catalog)
-    });
-    // An insert into a partitioned table, for example. Only the conditions of batches tell that it runs no unknown code.
-    if group.is_err() && matches!(route, CachedRoute::Primary { write: WriteKind::AnyTable, .. }) {
-        return;
-    }
-    let batch_group = if route == (CachedRoute::AnyNode { reads_time: true }) {
-        Err(BatchObstacle::TransactionTime)
-    } else {
-        group
+    let batch_group = match route {
+        CachedRoute::AnyNode { reads_time: true } => Err(BatchObstacle::TransactionTime),
+        _ => apply_rule(ctx, state, servers, None, (query, text), route::batch_group),
     };
-    query.plans.store(CachedPlan { catalog: catalog_state, route, batch_group });
+    // DDL in another worker may have outdated the plan meanwhile.
+    if ctx.client.last_plan().is_some_and(|last| Rc::ptr_eq(last, &plan)) {
+        plan.set_route(route, batch_group);
+    }
 }
 
 /// True if any other session may send the statement to its write node as well.
@@ -143,7 +143,7 @@ fn is_plain_primary_query(state: &ServerState, query: &ParsedQuery, route: &Rout
             && matches!(statement.kind, Kind::Select | Kind::Insert | Kind::Update | Kind::Delete)
     };
     route.target == Target::Primary
-            && (matches!(route.write, WriteKind::No | WriteKind::NamedTables) || query.is_insert())
+            && matches!(route.write, WriteKind::No | WriteKind::NamedTables)
             // After an opaque write, routing does not tell any more whether a statement writes.
             && state.transaction().is_none_or(|tx| tx.writes().kind() != WriteKind::AnyTable)
             && query.single().is_some_and(is_plain)
@@ -157,9 +157,8 @@ fn required_commit(ctx: &Ctx<'_>, query: &ParsedQuery) -> u64 {
         return 0;
     }
     let segment = &ctx.shared.segment;
-    query
-        .plans
-        .tables()
-        .as_ref()
-        .map_or_else(|| segment.last_write(), |tables| segment.last_commit_in(tables))
+    ctx.client.plan_of(query).map_or_else(
+        || segment.last_write(),
+        |plan| plan.required_commit(segment, || ctx.client.key().dbname()),
+    )
 }

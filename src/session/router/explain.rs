@@ -1,6 +1,6 @@
 //! `PGPOOL EXPLAIN ROUTE`.
 
-use super::placement::with_routing_input;
+use super::placement::apply_rule;
 use super::{Router, can_begin_late, obstacle_of_session, obstacle_of_statement};
 use crate::admin::{self, NodeScore};
 use crate::console::{self, ConsoleResult};
@@ -10,7 +10,7 @@ use crate::session::client::Ctx;
 use crate::session::halt::Halt;
 use crate::session::requests::Requests;
 use crate::session::servers::Servers;
-use crate::session::state::ServerState;
+use crate::session::state::{ServerState, describe_left_state};
 use crate::shm::BatchObstacle;
 use crate::sql::BeginOptions;
 use crate::types::NodeId;
@@ -26,16 +26,9 @@ impl Router {
         text: &[u8],
     ) -> Result<ConsoleResult, Halt> {
         let query = ctx.parse(text, state.gucs().encoding())?;
-        let explained =
-            with_routing_input(ctx, state, servers, self.session_node, |view, cluster, routes, catalog| {
-                route::explain(&query, text, view, cluster, routes, catalog)
-            });
-        let mut explanation = explained.map_err(Halt::ask_first)?;
-        if let Some(question) =
-            state.question_before(ctx, requests, &query).filter(|_| state.failed_on().is_none())
-        {
-            return Err(question.into());
-        }
+        state.await_facts(ctx, requests, &query)?;
+        let mut explanation =
+            apply_rule(ctx, state, servers, self.session_node, (&query, text), route::explain)?;
         let (write_node, class) = (state.write_node(ctx), ctx.shared.class(&query, text));
         (self.demanded_route, self.rule) = (state.rules(ctx, &query, text).route(), 0);
         let node = match &explanation.route.target {
@@ -76,7 +69,7 @@ impl Router {
             explanation.write().to_owned(),
             scores_text(ctx, &explanation.candidates, class),
             if no_batch.is_none() { "yes" } else { "no" }.to_owned(),
-            state.describe_left_state(ctx, &query),
+            describe_left_state(&query, &state.plan(ctx, &query).effects),
             servers
                 .pin_cause(ctx, state)
                 .and_then(|(cause, detail)| cause.describe(&detail))

@@ -8,7 +8,7 @@ use std::num::NonZeroU64;
 
 use super::Router;
 use crate::cache::Batch;
-use crate::catalog::relcache::wait_for_lsn_sql;
+use crate::catalog::question::wait_for_lsn_sql;
 use crate::pool::OutstandingRequest;
 use crate::route::ReadAfterWrite;
 use crate::session::client::Ctx;

@@ -27,10 +27,10 @@ use lsn_wait::LsnWait;
 use monotonic_reads::ReadHistory;
 use strict_reads::Arrival;
 
-pub(super) use cached_plan::{cached_route, plan_state};
+pub(super) use cached_plan::{cached_route, shares_routes};
 pub(super) use lsn_wait::is_failed_wait;
 pub(super) use obstacles::{can_begin_late, obstacle_of_session, obstacle_of_statement};
-pub(super) use placement::{Placement, with_routing_input};
+pub(super) use placement::{Placement, apply_rule};
 pub(super) use strict_reads::is_strict_read;
 
 /// Attempts to choose that node by the rules of load balancing.

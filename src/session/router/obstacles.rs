@@ -1,7 +1,7 @@
 //! What keeps a statement out of batches and late transactions.
 
-use super::cached_plan::plan_state;
-use super::placement::with_routing_input;
+use super::cached_plan::{has_plain_code, shares_routes};
+use super::placement::apply_rule;
 use crate::route::{self, OnWrite};
 use crate::session::client::{Ctx, logs_messages};
 use crate::session::servers::Servers;
@@ -32,25 +32,24 @@ pub(crate) fn obstacle_of_session(
 /// Returns why a statement that was routed can share no server transaction with those of other sessions.
 pub(crate) fn obstacle_of_statement(
     ctx: &mut Ctx<'_>,
-    state: &mut ServerState,
+    state: &ServerState,
     servers: &Servers,
     query: &ParsedQuery,
     text: &[u8],
 ) -> Option<BatchObstacle> {
-    let Some(catalog_state) = plan_state(ctx, state) else {
+    if !shares_routes(ctx, state) {
         return Some(if state.is_default_state(ctx) {
             BatchObstacle::Configuration
         } else {
             BatchObstacle::Session
         });
-    };
-    if let Some(plan) = query.plans.plan(catalog_state) {
-        return plan.batch_group.err();
     }
-    let group = with_routing_input(ctx, state, servers, None, |view, cluster, routes, catalog| {
-        route::batch_group(query, text, view, cluster, routes, catalog)
-    });
-    group.err().or_else(|| (!state.is_stateless(ctx, query)).then_some(BatchObstacle::Function))
+    let plan = state.plan(ctx, query);
+    if plan.route().is_some() {
+        return plan.batch_group().err();
+    }
+    let group = apply_rule(ctx, state, servers, None, (query, text), route::batch_group);
+    group.err().or_else(|| (!has_plain_code(ctx, query, &plan.effects)).then_some(BatchObstacle::Function))
 }
 
 /// True if a transaction with these options may begin late. A pinned connection could deliver notifications within it.
@@ -70,6 +69,6 @@ pub(crate) fn can_begin_late(
         && ctx.routes.on_write != OnWrite::TransTransaction
         && !["idle_in_transaction_session_timeout", "transaction_timeout"].iter().any(is_set)
         && state.allows_late_transaction(options)
-        && plan_state(ctx, state).is_some()
+        && shares_routes(ctx, state)
         && !servers.links().iter().any(|link| link.is_pinned(state))
 }

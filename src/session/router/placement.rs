@@ -1,15 +1,14 @@
 //! Chooses the node for a statement: `route::rules`, adapted to the open transaction and batch.
 
-use super::cached_plan::{cache_plan, plan_state};
+use super::cached_plan::{cache_route, shares_routes};
 use super::{Router, log_obstacle};
 use crate::cluster::view::ClusterView;
 use crate::log;
 use crate::route::adaptive::StatementClass;
 use crate::route::{
-    self, Catalog, Decision, Question, Reason, Route, RouteConfig, SessionView, Target, WriteKind,
+    self, Decision, Effects, Question, Reason, Route, RouteConfig, SessionView, Target, WriteKind,
 };
 use crate::session::client::Ctx;
-use crate::session::code::resolve_earlier_code;
 use crate::session::requests::Requests;
 use crate::session::servers::Servers;
 use crate::session::state::ServerState;
@@ -101,8 +100,7 @@ impl Router {
         if let Some(placement) = self.place_by_state(ctx, requests, state, servers, query, text) {
             return placement;
         }
-        resolve_earlier_code(ctx, requests, state, servers);
-        clear_outdated_rejection(ctx, query);
+
         let decision = self.decide_executed(ctx, requests, state, servers, query, text);
         let route = match decision {
             Decision::Route(route) if state.is_unknown_statement(&route.target) => {
@@ -115,23 +113,15 @@ impl Router {
             {
                 return Placement::Node {
                     node: requests.batch_node().unwrap_or_default(),
-                    write: WriteKind::AnyTable,
+                    write: WriteKind::No,
                 };
             }
-            Decision::QueryCatalog(questions) => {
-                return questions.into_iter().next().map_or(Placement::NoNode, Placement::QueryCatalog);
-            }
+            Decision::QueryCatalog(question) => return Placement::QueryCatalog(question),
         };
         if route.reason == Reason::Empty && ctx.config.shares_connections() {
             return self.place_empty_query(ctx, requests, state, servers);
         }
-        let question = match route.target {
-            Target::LoadBalanceNode | Target::Standby => state.question_about_earlier_code(requests),
-            _ => state.question_before(ctx, requests, query),
-        };
-        if let Some(question) = question {
-            return Placement::QueryCatalog(question);
-        }
+
         describe_route(ctx, query, text, &route);
         self.rule = if route.reason == Reason::Read {
             balanced_rule(requests, earlier_rule)
@@ -220,7 +210,7 @@ impl Router {
                 state.prepared().statements().get(&state.gucs().encoding().name(name)).cloned()
         {
             // Resolved only once: prepared statements may execute each other.
-            clear_outdated_rejection(ctx, prepared.query());
+
             decision = self.decide(ctx, state, servers, prepared.query(), prepared.text());
             let write_node = state.write_node(ctx);
             if let Decision::Route(route) = &mut decision
@@ -250,7 +240,8 @@ impl Router {
             executed.as_ref().map_or((query, text), |executed| (&**executed.query(), &**executed.text()));
         match self.decide(ctx, state, servers, query, text) {
             Decision::Route(route) => route.write,
-            Decision::QueryCatalog(_) => WriteKind::AnyTable,
+            // Only reads depend on the temporary tables.
+            Decision::QueryCatalog(_) => WriteKind::No,
         }
     }
 
@@ -262,14 +253,11 @@ impl Router {
         query: &ParsedQuery,
         text: &[u8],
     ) -> Decision {
-        // Read before the decision, since the catalog may change meanwhile.
-        let catalog_state = plan_state(ctx, state);
-        let decision =
-            with_routing_input(ctx, state, servers, self.session_node, |view, cluster, routes, catalog| {
-                route::decide(query, text, view, cluster, routes, catalog)
-            });
-        if let (Some(catalog_state), Decision::Route(route)) = (catalog_state, &decision) {
-            cache_plan(ctx, state, servers, query, text, route, catalog_state);
+        let decision = apply_rule(ctx, state, servers, self.session_node, (query, text), route::decide);
+        if let Decision::Route(route) = &decision
+            && shares_routes(ctx, state)
+        {
+            cache_route(ctx, state, servers, (query, text), route);
         }
         if let Decision::Route(route) = &decision
             && log::enabled(log::Level::Debug1)
@@ -303,11 +291,6 @@ fn describe_route(ctx: &mut Ctx<'_>, query: &ParsedQuery, text: &[u8], route: &R
     }
 }
 
-/// Lets a statement that a standby has rejected go to standbys again, if the catalog has changed.
-fn clear_outdated_rejection(ctx: &Ctx<'_>, query: &ParsedQuery) {
-    query.plans.expire_refusal(|| ctx.shared.relations.epoch(ctx.client.key().dbname()));
-}
-
 /// False for the primary in a read-only session.
 fn may_use(ctx: &Ctx<'_>, node: NodeId) -> bool {
     !ctx.client.is_read_only() || ctx.shared.cluster.primary != Some(node)
@@ -321,14 +304,21 @@ fn is_deallocate(query: &ParsedQuery) -> bool {
     query.single().is_some_and(|statement| matches!(statement.kind, Kind::Deallocate(_)))
 }
 
-/// Calls `callback` with everything that routing depends on.
-pub(crate) fn with_routing_input<T>(
+/// Calls a function of `route` with a text and everything that its routing depends on.
+pub(crate) fn apply_rule<T>(
     ctx: &mut Ctx<'_>,
-    state: &mut ServerState,
+    state: &ServerState,
     servers: &Servers,
     balance_node: Option<NodeId>,
-    callback: impl FnOnce(&SessionView<'_>, &ClusterView, &RouteConfig, &dyn Catalog) -> T,
+    (query, text): (&ParsedQuery, &[u8]),
+    rule: fn(&ParsedQuery, &[u8], &SessionView<'_>, &ClusterView, &RouteConfig, &Effects) -> T,
 ) -> T {
     let has_snapshot_elsewhere = servers.has_snapshot_elsewhere(ctx, state);
-    state.with_session_view(ctx, balance_node, has_snapshot_elsewhere, callback)
+    state.with_session_view(
+        ctx,
+        query,
+        balance_node,
+        has_snapshot_elsewhere,
+        |session, cluster, routes, effects| rule(query, text, session, cluster, routes, effects),
+    )
 }

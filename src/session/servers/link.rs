@@ -49,7 +49,7 @@ pub(crate) enum Written {
 /// What must happen to a server connection before another session may use it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Cleanup {
-    /// It has run code that the catalog was not asked about.
+    /// It has run code for which no current model was available.
     pub(super) must_look_up: bool,
     /// The server must tell which state it has.
     must_ask: bool,
@@ -202,7 +202,7 @@ impl AttachedServer {
         (self.listens, self.lists_channels) = (false, false);
     }
 
-    /// Records whether it has run code that the catalog was not asked about.
+    /// Records whether it has run code for which no current model was available.
     pub(crate) fn note_unresolved_code(&mut self, is_unresolved: bool) {
         self.cleanup.must_look_up = is_unresolved;
     }

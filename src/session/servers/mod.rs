@@ -12,12 +12,10 @@ mod send;
 mod spare_connections;
 mod transaction_pooling;
 
-use std::sync::Arc;
 use std::time::Instant;
 
 use thin_vec::ThinVec;
 
-use crate::parser::Job;
 use crate::pool::{Pool, ServerConn};
 use crate::route::Question;
 use crate::session::client::Ctx;
@@ -55,7 +53,7 @@ pub(crate) struct Servers {
 }
 
 /// Running catalog query, the catalog epoch or number of commits when it was sent, and the job that reads a long answer.
-pub(crate) type CatalogQuery = (Question, u64, Option<Arc<Job>>);
+pub(crate) type CatalogQuery = (Question, u64);
 
 impl Servers {
     pub(crate) fn shutting_down_node(&self) -> Option<NodeId> {

@@ -6,10 +6,11 @@
 use super::Servers;
 use super::link::AttachedServer;
 use super::transaction_pooling::may_share;
-use crate::pool::ServerConn;
+use crate::pool::{OutstandingRequest, ServerConn};
 use crate::session::client::Ctx;
 use crate::session::requests::Requests;
 use crate::session::state::ServerState;
+use crate::wire::frontend;
 
 impl Servers {
     /// True if nothing runs on the connection, and it can serve further statements.
@@ -40,6 +41,21 @@ impl Servers {
             .any(|link| !must_keep(ctx, requests, state, link) && ctx.pool.is_awaited(link.node))
         {
             self.return_connections(ctx, requests, state, true);
+        }
+    }
+
+    /// Asks for the responses to internal Close messages that no statement has followed. A server holds them back, and
+    /// the connection cannot be released without them.
+    pub(crate) fn flush_closes(&self, ctx: &mut Ctx<'_>) {
+        for link in &self.links {
+            self.send_own(ctx, link.node, |backend, out| {
+                if matches!(
+                    backend.outstanding.back(),
+                    Some(OutstandingRequest::Close { is_internal: true, .. })
+                ) {
+                    frontend::put_flush(out);
+                }
+            });
         }
     }
 

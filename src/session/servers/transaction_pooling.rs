@@ -54,7 +54,8 @@ impl Servers {
     ) -> Option<PoolSlot> {
         let now = ctx.shared.now;
         let since = may_wait.then(|| self.shared_pooling.waiting_since.unwrap_or(now));
-        let is_short_read = state.transaction().is_none() && query.is_some_and(ParsedQuery::is_short_read);
+        let is_short_read = state.transaction().is_none()
+            && query.and_then(|query| ctx.client.plan_of(query)).is_some_and(|plan| plan.is_short_read());
         let (_, shared_pool) = self.shared_pooling.shared_pool.as_ref()?;
         let checkout =
             ctx.pool.checkout_shared(shared_pool, node, ctx.client.slot(), is_short_read, since, now);

@@ -1,25 +1,25 @@
 //! What the catalog tells about the state that the code of a statement leaves; see `session::code`.
 
+use std::rc::Rc;
+
 use super::ServerState;
 use super::pinned::Pin;
-use crate::catalog::left_state::LeftState;
-use crate::route::{Catalog, Question};
-use crate::session::client::Ctx;
-use crate::session::requests::Requests;
-use crate::sql::{Access, Kind, Name, ParsedQuery, StateChange, Statement};
+use crate::catalog::Effects;
+use crate::catalog::effects::LeftState;
+use crate::catalog::scope::NameScope;
+use crate::sql::{Kind, ParsedQuery, StateChange, Statement};
 use crate::types::NodeId;
 
-/// Catalog queries before one statement. A small cache or frequent DDL may drop the answers again.
-const MAX_LOOKUPS: u8 = 16;
 /// Attempts of a query after the transaction. A late cancel request or `statement_timeout` may end one.
 const MAX_ATTEMPTS: u8 = 3;
-/// Functions and relations of one transaction that wait for the catalog. Further ones count as unknown code.
-const MAX_UNRESOLVED: usize = 1000;
+
+/// Texts that wait for a model. Further ones stay unknown code.
+const MAX_UNRESOLVED: usize = 100;
 
 /// Work after the transaction. It exists only while there is some.
 #[derive(Debug, Default)]
 pub(crate) struct StateCheck {
-    unresolved: Vec<UsedObject>,
+    unresolved: UnresolvedCode<(NodeId, u64)>,
     /// Last code that may have left state.
     source: Box<str>,
     failures: u8,
@@ -27,13 +27,28 @@ pub(crate) struct StateCheck {
 
 share_default!(StateCheck);
 
-#[derive(Debug)]
-pub(crate) struct UsedObject {
-    node: NodeId,
-    access: Access,
-    name: Name,
-    /// Number of the last request that has used it.
-    request: u64,
+/// Texts that have run without facts, usually after DDL of their own transaction, each with its scope and a `T`.
+#[derive(Debug, Default)]
+pub(crate) struct UnresolvedCode<T>(Vec<(Rc<ParsedQuery>, NameScope, T)>);
+
+impl<T: Clone> UnresolvedCode<T> {
+    /// Keeps a text; returns false if there are too many.
+    pub(crate) fn add(&mut self, query: &Rc<ParsedQuery>, scope: NameScope, value: T) -> bool {
+        self.0.retain(|(known, known_scope, _)| !Rc::ptr_eq(known, query) || *known_scope != scope);
+        let has_room = self.0.len() < MAX_UNRESOLVED;
+        if has_room {
+            self.0.push((Rc::clone(query), scope, value));
+        }
+        has_room
+    }
+
+    pub(crate) fn last(&self) -> Option<(Rc<ParsedQuery>, NameScope, T)> {
+        self.0.last().cloned()
+    }
+
+    pub(crate) fn remove_last(&mut self) {
+        self.0.pop();
+    }
 }
 
 impl StateCheck {
@@ -47,30 +62,9 @@ impl StateCheck {
         self.failures < MAX_ATTEMPTS
     }
 
-    /// Keeps an object until the catalog has answered. Returns it if there are too many.
-    pub(crate) fn add(&mut self, object: UsedObject) -> Option<UsedObject> {
-        self.unresolved
-            .retain(|it| (it.node, it.access, &it.name) != (object.node, object.access, &object.name));
-        if self.unresolved.len() >= MAX_UNRESOLVED {
-            return Some(object);
-        }
-        self.unresolved.push(object);
-        None
-    }
-
-    /// Removes the object that was added last.
-    pub(crate) fn pop(&mut self) -> Option<UsedObject> {
-        self.unresolved.pop()
-    }
-
-    /// Removes the objects that this question is about.
-    pub(crate) fn take_answered(&mut self, question: &Question) -> Vec<UsedObject> {
-        self.unresolved.extract_if(.., |object| object.question() == *question).collect()
-    }
-
-    /// Returns the next question about code that this node has run.
-    pub(crate) fn question_on(&self, node: NodeId) -> Option<Question> {
-        self.unresolved.iter().rfind(|object| object.node == node).map(UsedObject::question)
+    /// Returns the texts without facts, each with its node and the number of its last request.
+    pub(crate) fn unresolved(&mut self) -> &mut UnresolvedCode<(NodeId, u64)> {
+        &mut self.unresolved
     }
 
     /// Records the last code that may have left state, unless it has no name.
@@ -82,93 +76,6 @@ impl StateCheck {
 }
 
 impl ServerState {
-    /// Returns what an object leaves, as the transaction sees the catalog; `None` if that must be queried first.
-    pub(crate) fn cached_state(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        access: Access,
-        name: &Name,
-    ) -> Option<Vec<LeftState>> {
-        let is_temporary = name.schema.is_none() && self.temp_tables.has(name) == Some(true);
-        if access != Access::Call && (is_temporary || name.in_temp_schema()) {
-            // The catalog queries leave such relations out. Their DDL has marked the connection for a reset.
-            return Some(Vec::new());
-        }
-        let relations = self.relations(&mut ctx.shared.relations);
-        relations.catalog(ctx.client.key().dbname(), ctx.shared.now).left_state(access, name)
-    }
-
-    /// True if the statements certainly leave no state, or if that does not matter.
-    pub(crate) fn is_stateless(&mut self, ctx: &mut Ctx<'_>, query: &ParsedQuery) -> bool {
-        if !ctx.routes.follows_state {
-            return true;
-        }
-        let relations = self.relations(&mut ctx.shared.relations);
-        let state = relations.state(ctx.client.key().dbname());
-        if query.plans.is_stateless(state) {
-            return true;
-        }
-        let catalog = relations.catalog(ctx.client.key().dbname(), ctx.shared.now);
-        let is_stateless = query.statements.iter().all(|one| {
-            one.advisory.acquired == 0
-                && one.state_changes().next().is_none()
-                && one
-                    .used_objects()
-                    .all(|(access, name)| catalog.left_state(access, name) == Some(Vec::new()))
-        });
-        query.plans.set_stateless(state.filter(|_| is_stateless));
-        is_stateless
-    }
-
-    /// Returns what to ask the catalog before a statement, so that its connection can be released without a delay.
-    pub(crate) fn question_before(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        requests: &Requests,
-        query: &ParsedQuery,
-    ) -> Option<Question> {
-        // In a transaction the query takes the snapshot, which the first of several statements may not expect.
-        let can_ask = requests.is_all_answered()
-            && (self.transaction.is_none() || query.single().is_some())
-            && !self.has_private_catalog()
-            && self.lookups < MAX_LOOKUPS;
-        if !can_ask || self.is_stateless(ctx, query) || query.statements.iter().any(changes_definitions) {
-            return None;
-        }
-        let mut objects = query.statements.iter().flat_map(Statement::used_objects);
-        let (access, name) =
-            objects.find(|(access, name)| self.cached_state(ctx, *access, name).is_none())?;
-        Some(Question::about(access, name))
-    }
-
-    /// Describes the state that the code of the statements may leave, for `PGPOOL EXPLAIN ROUTE`.
-    pub(crate) fn describe_left_state(&mut self, ctx: &mut Ctx<'_>, query: &ParsedQuery) -> String {
-        self.lookups = 0;
-        let mut texts = Vec::new();
-        for statement in &query.statements {
-            let mut states = own_states(statement);
-            for (access, name) in statement.used_objects() {
-                match self.cached_state(ctx, access, name) {
-                    Some(known) => states.extend(known),
-                    None => texts.push(format!("not asked ({name})")),
-                }
-            }
-            texts.extend(states.iter().filter_map(|LeftState { change, source }| match change {
-                StateChange::Unknown if source.is_empty() => Some("unknown".to_owned()),
-                StateChange::Unknown => Some(format!("unknown ({source})")),
-                _ => Pin::after(change, NodeId::default(), source)?.describe(),
-            }));
-        }
-        texts.join(", ")
-    }
-
-    /// Returns the next question about code that the session has run: a read on another node needs the answer.
-    pub(crate) fn question_about_earlier_code(&self, requests: &Requests) -> Option<Question> {
-        let object = self.check.used()?.unresolved.last()?;
-        let can_ask = requests.batch_node().is_none() && self.failed_on().is_none();
-        can_ask.then(|| Question::about(object.access, &object.name))
-    }
-
     pub(crate) fn add_pin(&mut self, pin: Option<Pin>) {
         if let Some(pin) = pin {
             self.pinned.add(pin);
@@ -177,57 +84,40 @@ impl ServerState {
 
     /// Forgets the code that a lost connection has run.
     pub(crate) fn forget_code_on(&mut self, node: NodeId) {
-        self.check.used_mut().into_iter().for_each(|check| check.unresolved.retain(|it| it.node != node));
-        self.pinned.used_mut().into_iter().for_each(|pinned| pinned.set_found(node, &[], ""));
-    }
-
-    /// Counts a catalog query before the next statement.
-    pub(crate) fn count_lookup(&mut self) {
-        self.lookups = self.lookups.saturating_add(1);
-    }
-
-    /// Records that statements are being sent. Returns whether outstanding DDL may have outdated the cached catalog.
-    pub(crate) fn begin_code(&mut self, requests: &Requests, query: &ParsedQuery) -> bool {
-        let is_catalog_old = self.has_pending_ddl && requests.has_effects();
-        (self.lookups, self.has_pending_ddl) =
-            (0, is_catalog_old || query.statements.iter().any(changes_definitions));
-        is_catalog_old
+        if let Some(check) = self.check.used_mut() {
+            check.unresolved.0.retain(|(.., (it, _))| *it != node);
+        }
+        if let Some(pinned) = self.pinned.used_mut() {
+            pinned.set_found(node, &[], "");
+        }
     }
 }
 
-impl UsedObject {
-    pub(crate) fn access(&self) -> Access {
-        self.access
+/// Returns the state that the text of the statements shows, and then that of their code.
+pub(crate) fn left_states(query: &ParsedQuery, effects: &Effects) -> Vec<LeftState> {
+    let mut states = Vec::new();
+    for statement in &query.statements {
+        let source = if statement.kind == Kind::Do { "DO block" } else { "" };
+        states.extend(statement.state_changes().map(|change| LeftState { change, source: source.into() }));
     }
-
-    pub(crate) fn request(&self) -> u64 {
-        self.request
-    }
-
-    pub(crate) fn name(&self) -> &Name {
-        &self.name
-    }
-
-    pub(crate) fn node(&self) -> NodeId {
-        self.node
-    }
-
-    pub(crate) fn new(node: NodeId, access: Access, name: &Name, request: u64) -> UsedObject {
-        UsedObject { node, access, name: name.clone(), request }
-    }
-
-    fn question(&self) -> Question {
-        Question::about(self.access, &self.name)
-    }
+    states.extend_from_slice(&effects.states);
+    states
 }
 
-/// True if the cached catalog may be wrong for later statements.
-pub(crate) fn changes_definitions(statement: &Statement) -> bool {
-    matches!(statement.kind, Kind::Ddl | Kind::Unknown) || statement.has_code_with_ddl()
+/// True if the statements certainly leave no state on their connection.
+pub(crate) fn is_stateless(query: &ParsedQuery, effects: &Effects) -> bool {
+    let is_plain = |it: &Statement| it.advisory.acquired == 0 && it.state_changes().next().is_none();
+    effects.states.is_empty() && query.statements.iter().all(is_plain)
 }
 
-/// Returns the state that the text of a statement shows.
-pub(crate) fn own_states(statement: &Statement) -> Vec<LeftState> {
-    let source = if statement.kind == Kind::Do { "DO block" } else { "" };
-    statement.state_changes().map(|change| LeftState { change, source: source.into() }).collect()
+/// Describes the state that the code of the statements may leave, for `PGPOOL EXPLAIN ROUTE`.
+pub(crate) fn describe_left_state(query: &ParsedQuery, effects: &Effects) -> String {
+    let describe = |LeftState { change, source }: LeftState| match change {
+        StateChange::Unknown if source.is_empty() => Some("unknown".to_owned()),
+        StateChange::Unknown => Some(format!("unknown ({source})")),
+        _ => Pin::after(&change, NodeId::default(), &source)?.describe(),
+    };
+    let mut texts: Vec<String> = left_states(query, effects).into_iter().filter_map(describe).collect();
+    texts.dedup();
+    texts.join(", ")
 }

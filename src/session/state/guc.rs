@@ -7,7 +7,8 @@ use std::rc::Rc;
 
 use thin_vec::ThinVec;
 
-use crate::sql::{BeginOptions, Isolation, Kind, Statement};
+use crate::catalog::scope::{SearchPath, SessionPath};
+use crate::sql::{BeginOptions, Isolation, Kind, Statement, is_path_setting};
 use crate::wire::encoding::ClientEncoding;
 
 /// Number of entries above which further custom settings are not tracked. Each change searches all entries.
@@ -26,6 +27,8 @@ pub(super) struct Entry {
     primary_only: bool,
     /// It gives the setting a value, and does not reset it.
     has_value: bool,
+    /// That value, if names depend on the setting.
+    path_value: Option<Rc<str>>,
 }
 
 /// True if these settings leave the named one with a value.
@@ -68,6 +71,8 @@ pub(crate) struct GucTracker {
     /// `client_encoding` at BEGIN; `None` outside of a transaction.
     encoding_at_begin: Option<ClientEncoding>,
     pub(super) entries: ThinVec<Entry>,
+    /// The search path that follows from the login and the entries.
+    pub(super) path: Rc<SessionPath>,
     last: u64,
     /// `last` at BEGIN: later entries belong to the transaction.
     begin: u64,
@@ -129,7 +134,7 @@ impl GucTracker {
         }
         let serializable = || value.and_then(Isolation::parse) == Some(Isolation::Serializable);
         let primary_only = name == "default_transaction_isolation" && serializable();
-        self.add(name, local, primary_only, value.is_some(), sql);
+        self.add(name, local, primary_only, value, sql);
     }
 
     /// Records SET SESSION CHARACTERISTICS.
@@ -147,7 +152,7 @@ impl GucTracker {
         }
     }
 
-    fn add(&mut self, name: &str, local: bool, primary_only: bool, has_value: bool, sql: &str) {
+    fn add(&mut self, name: &str, local: bool, primary_only: bool, value: Option<&str>, sql: &str) {
         // A new session user ends SET ROLE.
         let is_replaced = |other: &str| other == name || (name, other) == ("session_authorization", "role");
         // SET LOCAL hides the previous value, but does not replace it.
@@ -159,8 +164,45 @@ impl GucTracker {
             sql: sql.into(),
             local,
             primary_only,
-            has_value,
+            has_value: value.is_some(),
+            path_value: value.filter(|_| is_path_setting(name)).map(Rc::from),
         });
+        self.update_path();
+    }
+
+    /// True if a reset or the end of a transaction may change the search path.
+    pub(super) fn may_restore_path(&self) -> bool {
+        self.path.login.has_connect_query
+            || self.entries.iter().any(|entry| is_path_setting(&entry.name) || &*entry.name == "reset all")
+    }
+
+    /// Derives the search path after a change of the entries.
+    pub(super) fn update_path(&mut self) {
+        let login = &self.path.login;
+        let after_reset = |value: &Option<Rc<str>>| value.clone().filter(|_| !login.has_connect_query);
+        // The versions of PostgreSQL differ in whether a default role returns with the session user.
+        let has_default_role = login.path.role != login.user;
+        let SearchPath { mut setting, mut role } = login.path.clone();
+        let mut user = login.user.clone();
+        for Entry { name, path_value: value, .. } in &self.entries {
+            if matches!(&**name, "search_path" | "reset all" | "discard all") {
+                setting = value.clone().or_else(|| after_reset(&login.path.setting));
+            }
+            match (&**name, value.as_deref()) {
+                ("role", None) if has_default_role => role = after_reset(&login.path.role),
+                ("role", None | Some("none")) => role = user.clone(),
+                ("role", _) => role = value.clone(),
+                ("session_authorization" | "discard all", _) => {
+                    user = value.clone().or_else(|| after_reset(&login.user));
+                    role = user.clone().filter(|_| !has_default_role);
+                }
+                _ => {}
+            }
+        }
+        let path = SearchPath { setting, role };
+        if path != self.path.path {
+            self.path = SessionPath::new(Rc::clone(login), path);
+        }
     }
 
     /// Returns the encoding after outstanding statements. It is unknown if only the server can tell it.
@@ -276,7 +318,10 @@ impl GucTracker {
     /// Records the end of the transaction, after a rollback was applied.
     pub(super) fn end(&mut self) {
         self.encoding_at_begin = None;
-        self.entries.retain(|entry| !entry.local);
+        if self.entries.iter().any(|entry| entry.local) {
+            self.entries.retain(|entry| !entry.local);
+            self.update_path();
+        }
     }
 }
 

@@ -10,6 +10,7 @@ mod guc;
 mod late;
 mod name_set;
 mod pinned;
+mod plans;
 mod registry;
 mod reported_settings;
 mod statement_rules;
@@ -23,33 +24,35 @@ use std::rc::Rc;
 use thin_vec::ThinVec;
 
 use crate::catalog::found_state::FoundState;
-use crate::catalog::relcache::RelCache;
+use crate::catalog::scope::SessionPath;
 use crate::cluster::view::ClusterView;
 use crate::pool::ServerParameters;
-use crate::route::{Catalog, RouteConfig, SessionHistory, SessionView, SharedWrites, WriteKind};
+use crate::route::{Effects, RouteConfig, SessionHistory, SessionView, SharedWrites, WriteKind};
 use crate::session::client::Ctx;
 use crate::session::on_demand::OnDemand;
 use crate::session::prepared::{LiteralSettings, may_change_setting, may_have_literals};
 use crate::session::requests::Requests;
-use crate::session::worker::WorkerState;
 use crate::shm::PinCause;
 use crate::sql::{Isolation, Kind, Name, ParseOutcome, ParsedQuery, Statement};
 use crate::types::NodeId;
 use crate::wire::encoding::ClientEncoding;
+use code::StateCheck;
 use guc::{Entry, has_value};
 use pinned::PinnedObjects;
+use plans::OwnChanges;
 use registry::PreparedStatements;
 use reported_settings::ReportedSettings;
 use temp_tables::TempTables;
 use writes::WriteTracker;
 
-pub(super) use code::{StateCheck, UsedObject, changes_definitions, own_states};
+pub(super) use code::{UnresolvedCode, describe_left_state, is_stateless, left_states};
 pub(super) use guc::{GucTracker, GucVersion};
 pub(super) use pinned::{Pin, PinnedState};
+pub(super) use plans::{RequestOutcome, is_stateless_ddl};
 pub(super) use registry::{ConsolePortal, Portal};
 pub(super) use transaction::{Aborted, Transaction, starts_with_transaction_end};
 pub(super) use transaction_reads::{exports_snapshot, is_read};
-pub(super) use writes::{LastCommit, UnannouncedWrites};
+pub(super) use writes::{LastCommit, UnannouncedWrites, may_leave_database};
 
 /// Settings, temporary tables and other state that the session has on its servers.
 #[derive(Default)]
@@ -58,8 +61,7 @@ pub(crate) struct ServerState {
     late: Option<Box<late::LateTransaction>>,
     prepared: OnDemand<PreparedStatements>,
     writes: WriteTracker,
-    /// Catalog cache since the transaction has changed the catalog, which other sessions do not see yet.
-    private_catalog: Option<Box<RelCache>>,
+    own_changes: OnDemand<OwnChanges>,
     /// A READ ONLY transaction has failed because its snapshot was on a standby.
     avoids_standby_snapshots: bool,
 
@@ -67,10 +69,6 @@ pub(crate) struct ServerState {
     is_serializable: bool,
     /// `default_transaction_isolation` is REPEATABLE READ or SERIALIZABLE.
     is_repeatable_read: bool,
-    /// Catalog queries since the last statement.
-    lookups: u8,
-    /// The outstanding requests may contain DDL.
-    has_pending_ddl: bool,
 
     check: OnDemand<StateCheck>,
     gucs: GucTracker,
@@ -220,6 +218,7 @@ impl ServerState {
     fn restore(&mut self, at: usize) {
         let Some(savepoint) = self.savepoints.get(at) else { return };
         self.gucs.entries.clone_from(&savepoint.settings);
+        self.gucs.update_path();
         self.temp_tables.replace_with(savepoint.temp_tables.clone());
         if let Some(pinned) = self.pinned.used_mut() {
             pinned.objects = savepoint.pinned.clone().unwrap_or_default();
@@ -370,32 +369,18 @@ impl ServerState {
     }
 
     /// Records what the client has received at its login.
-    pub(crate) fn start(&mut self, parameters: ServerParameters, isolation: Option<Isolation>) {
+    pub(crate) fn start(
+        &mut self,
+        parameters: ServerParameters,
+        isolation: Option<Isolation>,
+        path: &Rc<SessionPath>,
+    ) {
+        self.gucs.path = Rc::clone(path);
         if let Some(name) = parameters.get("client_encoding") {
             self.gucs.encoding = ClientEncoding::named(name);
         }
         (self.parameters, self.initial_isolation) = (parameters, isolation);
         self.set_default_isolation(isolation);
-    }
-
-    /// Returns the relation cache that shows the catalog as the session sees it.
-    pub(crate) fn relations<'a>(&'a mut self, shared: &'a mut RelCache) -> &'a mut RelCache {
-        self.private_catalog.as_deref_mut().unwrap_or(shared)
-    }
-
-    /// True if the transaction sees another catalog than other sessions.
-    pub(crate) fn has_private_catalog(&self) -> bool {
-        self.private_catalog.is_some()
-    }
-
-    /// Begins an empty relation cache for the transaction.
-    pub(crate) fn use_private_catalog(&mut self, shared: &RelCache) {
-        self.private_catalog = Some(Box::new(shared.new_private()));
-    }
-
-    /// Returns to the common relation cache; returns whether there was another one.
-    pub(crate) fn drop_private_catalog(&mut self) -> bool {
-        self.private_catalog.take().is_some()
     }
 
     /// True if the routing input has nothing special about the session, except for an open transaction.
@@ -406,7 +391,7 @@ impl ServerState {
             && !self.has_unknown_setting()
             && self.check.used().is_none()
             && !self.is_serializable
-            && !self.has_private_catalog()
+            && self.own_changes.used().is_none_or(OwnChanges::keeps_names)
             && self.temp_tables.is_certainly_empty()
     }
 
@@ -422,38 +407,31 @@ impl ServerState {
             tx_wrote: tx.map_or(WriteKind::No, |tx| tx.writes.kind()),
             any_tx_wrote: self.writes.in_earlier_transaction,
             session_wrote: self.writes.in_session,
-            unknown_setting: self.has_unknown_setting() || tx.is_some_and(|tx| tx.has_unknown_setting),
+            unknown_setting: self.has_unknown_setting()
+                || self.own_changes.used().is_some_and(|own| own.has_local_setting)
+                || tx.is_some_and(|tx| tx.has_unknown_setting),
             serializable: tx.map_or(is_serializable, |tx| tx.is_serializable(is_serializable)),
             snapshot_on_write_node: self.needs_snapshot_on_write_node(routes),
         }
     }
 
-    /// Calls `callback` with the catalog as the session sees it.
-    pub(crate) fn with_catalog<T>(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        callback: impl FnOnce(&dyn Catalog) -> T,
-    ) -> T {
-        callback(
-            &self.relations(&mut ctx.shared.relations).catalog(ctx.client.key().dbname(), ctx.shared.now),
-        )
-    }
-
-    /// Calls `callback` with the session as the routing rules see it.
+    /// Calls `callback` with the session and the effects of a text, as the routing rules see them.
     pub(crate) fn with_session_view<T>(
-        &mut self,
+        &self,
         ctx: &mut Ctx<'_>,
+        query: &ParsedQuery,
         balance_node: Option<NodeId>,
         has_snapshot_elsewhere: bool,
-        callback: impl FnOnce(&SessionView<'_>, &ClusterView, &RouteConfig, &dyn Catalog) -> T,
+        callback: impl FnOnce(&SessionView<'_>, &ClusterView, &RouteConfig, &Effects) -> T,
     ) -> T {
+        let plan = self.plan(ctx, query);
         let is_writable = self.is_in_writable_transaction(&ctx.routes);
         let history = self.history(&ctx.routes);
 
         let read_node = self.transaction_read_node(&ctx.routes).or(balance_node);
         let routes = &*ctx.routes;
         let cluster = &*ctx.view;
-        let WorkerState { relations, now, segment, .. } = &mut *ctx.shared;
+        let segment = &ctx.shared.segment;
         let writes = SharedWrites { segment, database: ctx.client.key().dbname(), routes, view: cluster };
         let tx = self.transaction.as_ref();
         let view = SessionView {
@@ -466,11 +444,9 @@ impl ServerState {
             node_of_process: &|pid| segment.node_of_process(pid),
             has_any_temp: self.temp_tables.is_any(),
             mentions_temp: &|text| self.temp_tables.is_mentioned(text),
-            has_temp: &|name: &Name| self.temp_tables.has(name),
+            is_refused: plan.is_refused(segment),
         };
-        let relations = self.private_catalog.as_deref_mut().unwrap_or(relations);
-        let catalog = relations.catalog(ctx.client.key().dbname(), *now);
-        callback(&view, cluster, routes, &catalog)
+        callback(&view, cluster, routes, &plan.effects)
     }
 }
 
@@ -483,7 +459,7 @@ pub(crate) fn changes_session(query: &ParsedQuery) -> bool {
                 || !statement.set_config.is_empty()
                 || !statement.signaled.is_none()
                 || PinnedState::is_changed_by(statement)
-                || statement.has_code_with_ddl()
+                || statement.changes_definitions()
                 || matches!(
                     statement.kind,
                     Kind::Ddl

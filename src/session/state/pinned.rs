@@ -5,7 +5,7 @@
 
 use super::name_set::NameSet;
 use crate::shm::PinCause;
-use crate::sql::{Advisory, Kind, StateChange, Statement};
+use crate::sql::{Advisory, Kind, StateChange, Statement, is_path_setting};
 use crate::types::NodeId;
 
 /// Number of pins above which settings are not told apart.
@@ -46,7 +46,7 @@ impl Pin {
             StateChange::Objects => pin(PinCause::SessionObject),
             StateChange::Lock => pin(PinCause::AdvisoryLock),
             StateChange::Setting(name) => Pin { setting: name.clone(), ..pin(PinCause::Setting) },
-            StateChange::AnySetting | StateChange::Unreadable => pin(PinCause::UnknownState),
+            StateChange::AnySetting => pin(PinCause::UnknownState),
             StateChange::Process => pin(PinCause::ProcessState),
         })
     }
@@ -194,6 +194,14 @@ impl PinnedState {
     /// True if reads need the connection that has the state.
     pub(super) fn has_hidden_state(&self) -> bool {
         self.pins.iter().any(Pin::is_hidden)
+    }
+
+    /// True if only a server knows `search_path` or the role.
+    pub(super) fn may_hide_path(&self) -> bool {
+        self.pins.iter().any(|pin| match pin.cause {
+            PinCause::Setting => pin.setting.is_empty() || is_path_setting(&pin.setting),
+            cause => cause == PinCause::UnknownState,
+        })
     }
 
     /// True if any node has a pin with this cause.

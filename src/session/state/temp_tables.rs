@@ -6,7 +6,9 @@
 use std::rc::Rc;
 
 use super::name_set::NameSet;
-use crate::sql::{AffectedResults, Kind, Name, Statement};
+use crate::catalog::NameMask;
+use crate::catalog::scope::SearchPath;
+use crate::sql::{AffectedResults, Kind, Name, ParsedQuery, Statement};
 
 /// Maximum product of the number of names and the length of a text. Beyond it, the text is assumed to contain one.
 const MAX_SEARCHED_BYTES: usize = 16 << 20;
@@ -17,6 +19,8 @@ pub(crate) struct TempTables {
     names: NameSet,
     /// There may be others.
     is_uncertain: bool,
+    /// The session has created a view, a trigger or a rule while it had one.
+    has_code: bool,
     /// Relations with ON COMMIT DROP.
     dropped_at_commit: NameSet,
 }
@@ -24,6 +28,22 @@ pub(crate) struct TempTables {
 share_default!(TempTables);
 
 impl TempTables {
+    /// True if the name certainly means a temporary relation.
+    pub(super) fn is_temporary(&self, name: &Name) -> bool {
+        name.in_temp_schema() || name.schema.is_none() && self.has(name) == Some(true)
+    }
+
+    /// Returns the names that the DDL of a text may change for other sessions, too.
+    pub(super) fn changed_names(&self, query: &ParsedQuery, path: &SearchPath) -> NameMask {
+        let is_private = |it: &Statement| {
+            !it.creates_temp.is_empty()
+                || !it.written.is_empty() && it.written.iter().all(|name| self.is_temporary(name))
+        };
+        let statements = query.statements.iter().map(Statement::run_statement);
+        let ddl = statements.filter(|it| it.changes_definitions() && !is_private(it));
+        ddl.fold(NameMask::NONE, |names, statement| names | path.changed_by(statement))
+    }
+
     /// Returns whether a temporary relation has this name; `None`: unknown.
     pub(super) fn has(&self, name: &Name) -> Option<bool> {
         let is_one = self.is_listed(name);
@@ -65,6 +85,16 @@ impl TempTables {
         self.names.names().any(|name| !self.dropped_at_commit.contains(name))
     }
 
+    /// True if a write to one of the listed names may reach a permanent table.
+    pub(super) fn may_have_code(&self) -> bool {
+        self.has_code || self.is_uncertain
+    }
+
+    /// True if there may be a view or a trigger, which a function could use, too.
+    pub(super) fn has_code(&self) -> bool {
+        self.has_code && self.is_any()
+    }
+
     /// True if there is certainly none.
     pub(super) fn is_certainly_empty(&self) -> bool {
         !self.is_any() && !self.is_uncertain
@@ -78,6 +108,7 @@ impl TempTables {
                 self.dropped_at_commit.insert(&name.name);
             }
         }
+        self.has_code |= statement.attaches_code && self.is_any();
         // An index on a temporary table is temporary, too, and its name may not be part of the statement.
         let makes_another = statement.creates_temp.is_empty() && statement.drops.is_empty();
         // So is a view that reads one.

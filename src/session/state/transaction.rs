@@ -16,7 +16,7 @@ use crate::route::{Mode, RouteConfig, WriteKind};
 use crate::session::client::Ctx;
 use crate::session::halt::{ErrorReply, Halt};
 use crate::session::requests::{Requests, WriteSet};
-use crate::sql::{BeginOptions, Isolation, Kind, Name, ParsedQuery, StateChange, Statement};
+use crate::sql::{BeginOptions, Isolation, Kind, ParsedQuery, StateChange};
 use crate::types::NodeId;
 use crate::wire::backend::TxStatus;
 
@@ -345,19 +345,6 @@ impl ServerState {
         self.is_repeatable_read = is_repeatable_read || (self.is_repeatable_read && may_return);
     }
 
-    /// Invalidates cached catalog data after DDL.
-    pub(crate) fn invalidate_catalog(&mut self, ctx: &Ctx<'_>, statement: &Statement) {
-        let is_own = |name: &Name| name.in_temp_schema() || self.temp_tables.has(name) == Some(true);
-        let all_own = |names: &[Name]| !names.is_empty() && names.iter().all(is_own);
-        if !statement.creates_temp.is_empty() || all_own(&statement.drops) || all_own(&statement.written) {
-            return;
-        }
-        ctx.shared.relations.invalidate(ctx.client.key().dbname());
-        if self.transaction.is_some() {
-            self.use_private_catalog(&ctx.shared.relations);
-        }
-    }
-
     /// Keeps the session, or its transaction, on the only connection that has a setting.
     pub(crate) fn note_untracked_setting(&mut self, node: NodeId, name: &str, local: bool) {
         if !local {
@@ -448,10 +435,7 @@ impl ServerState {
         if committed && tx.writes.kind() >= WriteKind::NamedTables {
             self.writes.note_unknown_commit();
         }
-        if self.drop_private_catalog() {
-            // Now other sessions see the changes, or they are rolled back.
-            ctx.shared.relations.invalidate(ctx.client.key().dbname());
-        }
+
         if tx.aborted.is_some() {
             self.restore_parameters(ctx);
         }

@@ -1,13 +1,15 @@
 //! The writes of a session that later reads must see, in this session and in others.
 
 use super::ServerState;
+use crate::catalog::Effects;
+use crate::catalog::plans::{Basis, CachedPlan};
 use crate::cluster::view::ClusterView;
-use crate::route::{OnWrite, RouteConfig, WriteKind, changes_definitions, tables_written};
+use crate::route::{OnWrite, RouteConfig, WriteKind};
 use crate::session::client::Ctx;
 use crate::session::on_demand::OnDemand;
 use crate::session::requests::{Requests, WriteSet};
-use crate::shm::Written;
-use crate::sql::{Name, ParsedQuery};
+use crate::shm::{TableId, Written};
+use crate::sql::{ParsedQuery, Statement};
 use crate::sys::clock;
 use crate::types::NodeId;
 
@@ -39,7 +41,9 @@ share_default!(UnfinishedWrites);
 /// Written tables that other sessions must be told of before the client learns of the commit.
 #[derive(Debug, Default)]
 pub(crate) struct UnannouncedWrites {
-    tables: Vec<Name>,
+    tables: Vec<TableId>,
+    /// The definitions by which the tables were found.
+    basis: Option<Basis>,
     /// There may be others.
     any_table: bool,
     /// Definitions change, so that reads of other tables are affected, too.
@@ -69,6 +73,7 @@ impl UnannouncedWrites {
 
     pub(crate) fn clear(&mut self) {
         self.tables.clear();
+        self.basis = None;
         self.any_table = false;
         self.definitions = false;
         self.other_databases = false;
@@ -86,16 +91,24 @@ impl UnannouncedWrites {
     }
 
     /// Returns the tables in the form that shared memory uses.
-    pub(crate) fn written<'a>(&'a self, database: &'a str) -> Vec<Written<'a>> {
-        let tables = self.tables.iter().map(|name| Written::Table(database, &name.name));
+    pub(crate) fn written<'a>(&'a self, ctx: &'a Ctx<'_>) -> Vec<Written<'a>> {
+        let database = ctx.client.key().dbname();
+        // A statement may have waited for the lock of DDL, and then have run a new trigger.
+        let any_table =
+            self.any_table || self.basis.is_some_and(|basis| basis.has_changed(&ctx.shared.segment));
+        let tables = self.tables.iter().map(|table| Written::Table(database, *table));
         let unnamed = if self.other_databases { Written::AllDatabases } else { Written::Database(database) };
-        tables.chain(self.any_table.then_some(unnamed)).collect()
+        tables.chain(any_table.then_some(unnamed)).collect()
     }
 
-    pub(crate) fn add(&mut self, tables: &[Name]) {
+    /// Adds the tables that a text writes according to its plan.
+    pub(crate) fn add(&mut self, tables: &[TableId], plan: &CachedPlan) {
+        if !tables.is_empty() && !plan.effects.relations.is_empty() {
+            self.basis = Some(self.basis.map_or(plan.basis(), |basis| basis.join(plan.basis())));
+        }
         for table in tables {
             if !self.any_table && !self.tables.contains(table) {
-                self.tables.push(table.clone());
+                self.tables.push(*table);
             }
         }
         if self.tables.len() > MAX_ANNOUNCED_TABLES {
@@ -122,7 +135,7 @@ impl WriteTracker {
     #[inline(never)]
     pub(crate) fn announce_commit(&self, ctx: &Ctx<'_>) {
         let database = ctx.client.key().dbname();
-        let mut written = self.unfinished.unannounced.written(database);
+        let mut written = self.unfinished.unannounced.written(ctx);
         let (segment, routes) = (&ctx.shared.segment, &ctx.routes);
         if routes.on_write == OnWrite::DmlAdaptiveGlobal {
             let now = clock::monotonic_micros();
@@ -185,9 +198,9 @@ impl ServerState {
     /// Records a write that is being sent.
     pub(crate) fn note_write(
         &mut self,
-        ctx: &Ctx<'_>,
+        ctx: &mut Ctx<'_>,
         requests: &mut Requests,
-        write: WriteKind,
+        mut write: WriteKind,
         query: &ParsedQuery,
         has_snapshot_elsewhere: bool,
     ) {
@@ -197,18 +210,23 @@ impl ServerState {
             return;
         }
         self.note_plain_write(write);
-        let routes = &ctx.routes;
         let mut tables = Vec::new();
-        if routes.must_track_tables() && write >= WriteKind::NamedTables {
-            tables =
-                query.statements.iter().flat_map(|statement| tables_written(statement, routes)).collect();
-            if must_announce_tables(routes) {
-                self.writes.unfinished.unannounced.any_table |= write == WriteKind::AnyTable;
-                self.writes.unfinished.unannounced.definitions |=
-                    query.statements.iter().any(changes_definitions);
-                self.writes.unfinished.unannounced.add(&tables);
-                if query.may_affect_other_databases() {
-                    self.writes.unfinished.unannounced.add_other_databases();
+        if ctx.routes.must_track_tables() && write >= WriteKind::NamedTables {
+            let plan = ctx.client.plan_of(query).cloned().unwrap_or_else(|| self.plan(ctx, query));
+            if plan.effects.writes_any && query.uses_objects() {
+                write = WriteKind::AnyTable;
+            }
+            tables.clone_from(&plan.effects.written);
+            if must_announce_tables(&ctx.routes) {
+                // Temporary relations belong to one session, which reads them on the primary.
+                let is_shared_ddl =
+                    |it: &Statement| it.changes_definitions() && it.run_statement().creates_temp.is_empty();
+                let unannounced = &mut self.writes.unfinished.unannounced;
+                unannounced.any_table |= write == WriteKind::AnyTable;
+                unannounced.definitions |= query.statements.iter().any(is_shared_ddl);
+                unannounced.add(&tables, &plan);
+                if may_leave_database(query, &plan.effects) {
+                    unannounced.add_other_databases();
                 }
             }
         }
@@ -223,4 +241,10 @@ impl ServerState {
 /// True if other sessions must be told which tables are written.
 fn must_announce_tables(routes: &RouteConfig) -> bool {
     routes.on_write == OnWrite::DmlAdaptiveGlobal || routes.must_announce_commits()
+}
+
+/// True if a text or its code may write outside of its database.
+pub(crate) fn may_leave_database(query: &ParsedQuery, effects: &Effects) -> bool {
+    query.may_affect_other_databases()
+        || effects.writes_any && effects.may_leave_database && query.uses_objects()
 }

@@ -112,8 +112,8 @@ impl SessionTable {
         let (size, duration) =
             (batch.members.len() as u32, self.shared.now.saturating_duration_since(batch.sent));
         match failed {
-            Some(member) => member.query().batch_limit.exclude(),
-            None => batch.members.iter().for_each(|member| member.query().batch_limit.note(size, duration)),
+            Some(member) => member.plan().batch_limit.exclude(),
+            None => batch.members.iter().for_each(|member| member.plan().batch_limit.note(size, duration)),
         }
         let commits = batch.phase == Phase::Inserting
             && status == TxStatus::InTransaction

@@ -125,6 +125,13 @@ impl SessionTable {
         self.sessions().map(|it| &it.client).filter(|client| predicate(client)).map(Client::slot).collect()
     }
 
+    /// Retries the sessions that wait for a model of the catalog.
+    pub fn wake_catalog_waiters(&mut self, wire: &mut dyn Transport) {
+        for slot in std::mem::take(&mut self.shared.catalog_waiters) {
+            self.run_step(wire, slot, |_, ctx| ctx.client.on_catalog_checked());
+        }
+    }
+
     /// Applies a reloaded configuration.
     pub fn on_reload(&mut self, wire: &mut dyn Transport) {
         self.slots.iter_mut().flatten().for_each(|it| it.client.on_reload(&mut self.shared));
@@ -270,7 +277,8 @@ impl SessionTable {
     pub fn tick(&mut self, wire: &mut dyn Transport, now: Instant) {
         self.pool.renew_all_statements(&self.shared.segment, &self.shared.cluster);
         self.pool.tick(wire, now);
-        self.shared.relations.expire(now);
+        self.shared.catalog_checks.expire(self.shared.micros());
+        self.wake_catalog_waiters(wire);
         if self.pool.roles.take_change() {
             self.run_steps(wire, |_, _| true, |session, ctx| session.on_event(ctx, SessionEvent::Reload));
         }

@@ -138,9 +138,9 @@ impl SessionTable {
 
     fn deliver(&mut self, wire: &mut dyn Transport, node: NodeId, member: Member, answer: &[u8], pace: Pace) {
         if answer.len() >= LONG_ANSWER {
-            member.query().batch_limit.exclude();
+            member.plan().batch_limit.exclude();
         } else {
-            member.query().batch_limit.note(pace.count, pace.total);
+            member.plan().batch_limit.note(pace.count, pace.total);
         }
         let duration = pace.total / pace.count.max(1);
         if let Some(measurement) = member.measurement() {
@@ -161,7 +161,7 @@ impl SessionTable {
             Obstacle::SlowRead => 1,
             Obstacle::Notice => batch.members.len(),
         };
-        batch.members.iter().take(suspects).for_each(|member| member.query().batch_limit.exclude());
+        batch.members.iter().take(suspects).for_each(|member| member.plan().batch_limit.exclude());
         let repeated = self.shared.segment.counters(self.shared.worker, batch.node).repeated_reads;
         repeated.fetch_add(batch.members.len() as u64, Relaxed);
         for (at, member) in std::mem::take(&mut batch.members).into_iter().enumerate() {

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use crate::catalog::relcache::{Question, RelCache};
+use crate::catalog::sketch::Sketch;
 use crate::cluster::view::{ClusterView, NodeView};
 use crate::config;
 use crate::net::{Address, ConnId, Owner, Peer, Resolver, Transport, Waker};
@@ -13,8 +13,7 @@ use crate::pool::{NodeAddress, Outcome, Phase, Pool, Settings};
 use crate::route::adaptive::Model;
 use crate::session::state::ServerState;
 use crate::session::{Client, Ctx, LostConnection, Session, WorkerState, WorkerTask};
-use crate::shm::{PgRole, Probe, QueryHold, Segment, Sizes};
-use crate::sql::{Access, Name};
+use crate::shm::{NameMask, PgRole, Probe, QueryHold, Segment, Sizes};
 use crate::types::{NodeId, PoolSlot, SessionSlot};
 use crate::wire::backend::BEGIN_RESPONSE;
 use crate::wire::backend::{self, TxStatus};
@@ -150,7 +149,8 @@ impl SessionFixture {
             sessions_per_worker: 1,
             pools_per_worker: 4,
             nodes: 2,
-            catalog_entries: 16,
+            catalog_entries: 1,
+            catalog_words: 10_000,
             tables: 16,
             statements: 8,
             adaptive_words: Model::words_needed(1, 2),
@@ -162,7 +162,6 @@ impl SessionFixture {
         }
         let now = Instant::now();
         let mut shared = WorkerState::new(0, segment, Rc::new(config), now, 1);
-        shared.relations = RelCache::new(64, None, segment, true);
         (shared.cluster, shared.generation) = (Rc::new(view), 0);
         let pool = Pool::new(
             settings,
@@ -172,33 +171,29 @@ impl SessionFixture {
         );
         let (client, session) =
             (Client::new(SessionSlot(0), CLIENT, Peer::Local, 0, now), Session::new(None, false));
-        let mut fixture = SessionFixture {
+        catalog().install(segment, "d", u64::MAX);
+        SessionFixture {
             wire: FakeTransport::default(),
             pool,
             shared,
             client,
             session,
             refusing_nodes: Vec::new(),
-        };
-        // The catalog is asked about all other objects.
-        fixture.cache_answer(Access::Read, "t", b"|");
-        for (function, volatility) in [
-            ("now", b"0"),
-            ("lag", b"4"),
-            ("pg_cancel_backend", b"1"),
-            ("pg_terminate_backend", b"1"),
-            ("p", b"2"),
-        ] {
-            fixture.cache_answer(Access::Call, function, volatility);
         }
-        fixture
     }
 
-    /// Stores an answer of the catalog.
-    pub(super) fn cache_answer(&mut self, access: Access, name: &str, answer: &[u8]) {
-        let (question, epoch) =
-            (Question::about(access, &Name::new(None, name)), self.shared.relations.epoch("d"));
-        self.shared.relations.put("d", &question, answer, epoch, self.shared.now);
+    /// Lets another session run DDL, so that statements wait for `set_catalog`.
+    pub(super) fn outdate_catalog(&mut self) {
+        catalog().install(self.shared.segment, "d", 0);
+        self.shared.segment.invalidate_catalog("d", NameMask::ALL);
+        // Until then, plans trust the model that was valid for all epochs.
+        self.shared.now += Duration::from_secs(1);
+    }
+
+    /// Ends a check of the catalog with this model.
+    pub(super) fn set_catalog(&mut self, catalog: &Sketch) {
+        catalog.install(self.shared.segment, "d", u64::MAX);
+        self.step(|_, ctx| ctx.client.on_catalog_checked());
     }
 
     /// Runs a step of the session and opens the requested connections.
@@ -402,17 +397,13 @@ impl SessionFixture {
         self.client_got();
     }
 
-    /// Answers that the functions are volatile. Returns the messages after the last question.
-    pub(super) fn answer_questions_about_functions(&mut self) -> Vec<String> {
-        loop {
-            let sent = self.sent_to(PRIMARY);
-            if !sent.first().is_some_and(|sent| sent.contains("pg_catalog.pg_proc")) {
-                return sent;
-            }
-            let mut answer = b"D\0\0\0\x0b\0\x01\0\0\0\x012".to_vec();
-            answer.extend(complete("SELECT 1", TxStatus::Idle));
-            self.node_sends(PRIMARY, &answer);
-        }
+    /// Answers the primary's query for the state of the connection: there is none.
+    pub(super) fn report_no_state(&mut self) {
+        assert!(self.sent_to(PRIMARY).concat().contains("pg_lock_status"));
+        let mut answer = Vec::new();
+        backend::put_data_row(&mut answer, &[Some(b"found ")]);
+        answer.extend(complete("SELECT 1", TxStatus::Idle));
+        self.node_sends(PRIMARY, &answer);
     }
 
     /// Cancels the current statement; returns the number of cancel requests to servers.
@@ -425,6 +416,17 @@ impl SessionFixture {
     pub(super) fn take_tasks(&mut self) -> Vec<WorkerTask> {
         std::mem::take(&mut self.shared.tasks)
     }
+}
+
+/// Returns the catalog of a new fixture.
+pub(super) fn catalog() -> Sketch {
+    Sketch::default()
+        .tables("a t u")
+        .builtins("lag lower", 'i')
+        .builtins("now", 's')
+        .builtins("pg_cancel_backend pg_terminate_backend set_config", 'v')
+        .builtins("pg_advisory_lock pg_advisory_unlock pg_advisory_unlock_all", 'v')
+        .functions("p enter_tenant", 'v', "")
 }
 
 /// Builds a Query message.

@@ -2,6 +2,7 @@
 
 mod cancelled_commit;
 mod catalog_locks;
+mod catalog_waits;
 mod connection_loss;
 mod fake_server;
 mod fast_path;
@@ -29,8 +30,6 @@ use crate::session::SessionEvent;
 use crate::wire::backend::BEGIN_RESPONSE;
 use fixture::{PRIMARY, STANDBY, SessionFixture, complete, error, query};
 
-use crate::route::Question;
-use crate::sql::Name;
 use crate::wire::backend::{
     TxStatus, put_bind_complete, put_close_complete, put_command_complete, put_parse_complete, put_ready,
 };
@@ -639,23 +638,19 @@ fn open_batch_on_primary_is_not_ended_by_catalog_query() {
 #[test]
 fn balanced_read_is_rerouted_when_conditions_change() {
     let mut fixture = SessionFixture::new("");
-    let table = Question::Relation(Name::new(None, "t"));
-    let set_relation = |fixture: &mut SessionFixture, answer: &[u8]| {
-        let epoch = fixture.shared.relations.epoch("d");
-        fixture.shared.relations.put("d", &table, answer, epoch, fixture.shared.now);
-    };
+
     let read = "SELECT x FROM t";
     let read_on_standby = |fixture: &mut SessionFixture| {
         (0..2).for_each(|_| fixture.run_query(read, STANDBY, "SELECT 0", TxStatus::Idle))
     };
-    set_relation(&mut fixture, b"|");
+
     read_on_standby(&mut fixture);
     // Another session has made the table unlogged.
-    fixture.shared.segment.invalidate_catalog("d");
-    set_relation(&mut fixture, b"u|");
+    fixture.outdate_catalog();
+    fixture.set_catalog(&crate::catalog::sketch::Sketch::default().unlogged_tables("t"));
     fixture.run_query(read, PRIMARY, "SELECT 0", TxStatus::Idle);
-    fixture.shared.segment.invalidate_catalog("d");
-    set_relation(&mut fixture, b"|");
+    fixture.outdate_catalog();
+    fixture.set_catalog(&fixture::catalog());
     read_on_standby(&mut fixture);
     fixture.run_query("BEGIN", PRIMARY, "BEGIN", TxStatus::InTransaction);
     fixture.run_query("INSERT INTO t VALUES (1)", PRIMARY, "INSERT 0 1", TxStatus::InTransaction);

@@ -233,20 +233,18 @@ fn cancel_request_reaches_a_batch_without_sync() {
 }
 
 #[test]
-fn cancel_ends_the_statement_but_not_its_catalog_query() {
+fn cancel_ends_a_statement_that_waits_for_the_catalog() {
     let mut fixture = SessionFixture::new("");
     fixture.client_got();
+    fixture.outdate_catalog();
     fixture.client_sends(&query("SELECT n FROM u"));
-    assert_eq!(fixture.sent_to(PRIMARY).len(), 1);
     assert_eq!(fixture.cancel(), 0);
     let reply = fixture.client_bytes();
     assert!(reply.windows(5).any(|code| code == b"57014") && reply.ends_with(b"Z\0\0\0\x05I"), "{reply:?}");
-    // The next statement uses the result of the catalog query, and is served.
+    // The next statement uses the result of the check, and is served.
     fixture.client_sends(&query("SELECT n FROM u"));
     assert!(fixture.sent_to(STANDBY).is_empty());
-    let mut answer = b"D\0\0\0\x0b\0\x01\0\0\0\x01|".to_vec();
-    answer.extend(complete("SELECT 1", TxStatus::Idle));
-    fixture.node_sends(PRIMARY, &answer);
+    fixture.set_catalog(&super::fixture::catalog());
     assert_eq!(fixture.sent_to(STANDBY), ["Q SELECT n FROM u"]);
     assert!(fixture.client_got().is_empty());
     // A running statement is canceled on its server.
@@ -257,9 +255,10 @@ fn cancel_ends_the_statement_but_not_its_catalog_query() {
 fn extended_statement_waiting_for_the_catalog_is_canceled() {
     let mut fixture = SessionFixture::new("");
     fixture.client_got();
+    fixture.outdate_catalog();
     fixture.client_sends(&parse_bind_execute("", "SELECT n FROM u"));
     assert_eq!(fixture.cancel(), 0);
-    fixture.node_sends(PRIMARY, &complete("SELECT 0", TxStatus::Idle));
+    fixture.set_catalog(&super::fixture::catalog());
     let reply = fixture.client_bytes();
     assert!(reply.windows(5).any(|code| code == b"57014") && reply.ends_with(b"Z\0\0\0\x05I"), "{reply:?}");
     assert!(fixture.sent_to(STANDBY).is_empty());

@@ -1,20 +1,16 @@
 //! Settings that functions change are repeated on other nodes if the server reports them.
 
-use super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, error, query};
+use super::fixture::{PRIMARY, STANDBY, SessionFixture, catalog, complete, error, query};
 use super::{extended_response, parse_bind_execute};
 use crate::wire::backend::{
     TxStatus, put_bind_complete, put_command_complete, put_data_row, put_parameter_status,
     put_parse_complete, put_ready,
 };
 
-/// Answers of the catalog: a function `f` with the source `SET a.b = 1`, and one in another language.
-const SETS: &[u8] = b"2#f,source,660153455420612e62203d2031";
-const UNKNOWN: &[u8] = b"2#f,other,6601";
-
 /// Runs `sql` on the primary, which reports a new `search_path`.
 fn change_search_path(fixture: &mut SessionFixture, sql: &str, tag: &str, value: &str, status: TxStatus) {
     fixture.client_sends(&query(sql));
-    fixture.answer_questions_about_functions();
+    fixture.sent_to(PRIMARY);
     let ready = b"Z\0\0\0\x05I".len();
     let mut answer = complete(tag, status);
     let end = answer.split_off(answer.len() - ready);
@@ -27,7 +23,7 @@ fn change_search_path(fixture: &mut SessionFixture, sql: &str, tag: &str, value:
 /// Sends a read. The function may have created temporary tables, so the primary is asked for them first.
 fn read(fixture: &mut SessionFixture) {
     fixture.client_sends(&query("SELECT 1"));
-    if !fixture.answer_questions_about_functions().is_empty() {
+    if !fixture.sent_to(PRIMARY).is_empty() {
         fixture.node_sends(PRIMARY, &complete("SELECT 0", TxStatus::Idle));
     }
 }
@@ -59,29 +55,15 @@ fn search_path_from_a_parameter_does_not_prevent_balancing() {
     assert_eq!(fixture.sent_to(STANDBY), [set]);
 }
 
-/// Sends a read after a function whose catalog query has failed; see `read_after_function`.
-fn read_after_unreadable_function(answers: [Option<&[u8]>; 2]) -> [Option<String>; 2] {
-    let mut fixture = SessionFixture::new("");
-    fixture.client_sends(&query("SELECT f()"));
-    fixture.sent_to(PRIMARY);
-    fixture.node_sends(PRIMARY, &error(TxStatus::Idle));
-    assert_eq!(fixture.sent_to(PRIMARY), ["Q SELECT f()"]);
-    fixture.node_sends(PRIMARY, &complete("SELECT 1", TxStatus::Idle));
-    read_after_function(&mut fixture, answers)
-}
-
-/// Sends a read, and returns the last message to each node. `answers`: to the questions about temporary tables and
-/// about the function; `None`: it fails.
-fn read_after_function(fixture: &mut SessionFixture, answers: [Option<&[u8]>; 2]) -> [Option<String>; 2] {
+/// Sends a read, and returns the last message to each node. `answer`: to the question about temporary tables;
+/// `None`: it fails.
+fn read_after_function(fixture: &mut SessionFixture, answer: Option<&[u8]>) -> [Option<String>; 2] {
     fixture.client_sends(&query("SELECT 1"));
     loop {
         let sent = fixture.sent_to(PRIMARY).pop();
-        let is_about = |text| sent.as_ref().is_some_and(|sent| sent.contains(text));
-        let answer = match () {
-            () if is_about("pg_my_temp_schema") => answers[0],
-            () if is_about("pg_proc") => answers[1],
-            () => return [sent, fixture.sent_to(STANDBY).pop()],
-        };
+        if sent.as_ref().is_none_or(|sent| !sent.contains("pg_my_temp_schema")) {
+            return [sent, fixture.sent_to(STANDBY).pop()];
+        }
         let mut response = Vec::new();
         match answer {
             Some(value) => {
@@ -95,25 +77,31 @@ fn read_after_function(fixture: &mut SessionFixture, answers: [Option<&[u8]>; 2]
 }
 
 #[test]
-fn read_after_failed_catalog_query_misses_no_setting() {
+fn function_of_own_ddl_is_looked_up_after_the_commit() {
     let read = Some("Q SELECT 1".to_owned());
-    let volatile = read_after_unreadable_function([Some(b" "), Some(b"2")]);
-    assert_eq!(volatile, [None, read.clone()]);
-    for changes_settings in [Some(SETS), None] {
-        assert_eq!(read_after_unreadable_function([Some(b" "), changes_settings]), [read.clone(), None]);
+    for (source, expected) in [("SET a.b = 1", [read.clone(), None]), ("SELECT 1", [None, read])] {
+        let mut fixture = SessionFixture::new("");
+        fixture.outdate_catalog();
+        fixture.run_query("ALTER FUNCTION g RENAME TO f; SELECT f()", PRIMARY, "SELECT 1", TxStatus::Idle);
+        fixture.set_catalog(&catalog().functions("f", 'v', source));
+        fixture.report_no_state();
+        assert_eq!(read_after_function(&mut fixture, Some(b" ")), expected, "{source}");
     }
 }
 
 #[test]
 fn read_after_failed_catalog_query_misses_no_temporary_table() {
     let read = Some("Q SELECT 1".to_owned());
-    assert_eq!(read_after_unreadable_function([None, Some(UNKNOWN)]), [read, None]);
+    let mut fixture = SessionFixture::new("");
+    fixture.run_query("SELECT f()", PRIMARY, "SELECT 1", TxStatus::Idle);
+    assert_eq!(read_after_function(&mut fixture, None), [read, None]);
 }
 
 #[test]
 fn function_called_after_failed_transaction_is_checked() {
     let mut fixture = SessionFixture::new("");
     let inside = TxStatus::InTransaction;
+    fixture.set_catalog(&catalog().functions("f", 'v', "SET a.b = 1"));
     // Then routing need not know what further statements write.
     for (sql, tag, status) in [
         ("BEGIN", "BEGIN", inside),
@@ -138,7 +126,7 @@ fn function_called_after_failed_transaction_is_checked() {
     fixture.sent_to(PRIMARY);
     fixture.node_sends(PRIMARY, &response);
     let read = Some("Q SELECT 1".to_owned());
-    assert_eq!(read_after_function(&mut fixture, [Some(b" "), Some(SETS)]), [read, None]);
+    assert_eq!(read_after_function(&mut fixture, Some(b" ")), [read, None]);
 }
 
 #[test]

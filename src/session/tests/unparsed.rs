@@ -37,7 +37,6 @@ fn settings_beside_newer_syntax_reach_the_standby() {
     let text = format!("SET ROLE r; {NEW}; SET search_path TO \"A b\", c");
     fixture.run_query(&text, PRIMARY, "SET", TxStatus::Idle);
     fixture.client_sends(&query("SELECT 1"));
-    fixture.answer_questions_about_functions();
     assert_eq!(fixture.sent_to(STANDBY), ["Q SET ROLE r", "Q SET search_path TO \"A b\", c"]);
 }
 

@@ -14,7 +14,7 @@ use crate::session::servers::Servers;
 use crate::session::state::{GucTracker, Pin, PinnedState, ServerState};
 use crate::session::statements::note_prepared;
 use crate::session::worker::WorkerTask;
-use crate::shm::PinCause;
+use crate::shm::{NameMask, PinCause};
 use crate::sql::{Isolation, Kind, ParseOutcome, SetConfig, StateChange, Statement};
 use crate::types::NodeId;
 use crate::wire::backend::TxStatus;
@@ -148,13 +148,14 @@ fn apply(
             state.close_portals();
             state.temp_tables_mut().replace_with(None);
         }
-        Kind::Ddl => state.invalidate_catalog(ctx, statement),
-        Kind::Do if statement.has_code_with_ddl() => state.invalidate_catalog(ctx, statement),
+        // Another database may get this name at once.
+        Kind::Ddl if let Some(database) = &statement.exclusive_database => {
+            ctx.shared.segment.invalidate_catalog(database, NameMask::ALL)
+        }
         Kind::Discard => state.temp_tables_mut().mark_uncertain(),
         Kind::Unknown => {
             state.add_pin(Some(Pin::new(PinCause::UnknownState, node, "unparsed statement")));
             state.temp_tables_mut().mark_uncertain();
-            state.invalidate_catalog(ctx, statement);
         }
         _ => {}
     }
@@ -213,7 +214,7 @@ fn apply_unknown_text(
         mark_begin(state, servers, Some(node));
     }
     state.add_pin(Some(Pin::new(PinCause::UnknownState, node, "unparsed statement")));
-    ctx.shared.relations.invalidate(ctx.client.key().dbname());
+    state.note_ddl(NameMask::ALL);
 }
 
 /// Records parameters set by `set_config`. A value that only the server knows cannot be restored on other

@@ -8,13 +8,14 @@ mod reject;
 
 use std::time::Instant;
 
+use crate::catalog::Effects;
+use crate::catalog::effects::LeftState;
 use crate::pool::InternalQuery;
-use crate::route::{Catalog, LeftState, Volatility};
 use crate::session::client::Ctx;
 use crate::session::requests::Requests;
 use crate::session::servers::Servers;
 use crate::session::state::{ServerState, exports_snapshot, is_read};
-use crate::sql::{Access, BeginOptions, Kind, Name, ParsedQuery, StateChange, Statement};
+use crate::sql::{BeginOptions, Kind, Name, ParsedQuery, StateChange, Statement};
 use crate::types::NodeId;
 
 pub(super) use aborted::{aborted_message, end_aborted, roll_back_aborted};
@@ -144,28 +145,25 @@ pub(crate) fn would_leave_snapshot(
         return false;
     }
     let executed = state.executed_statement(requests, query);
-    let statements = executed.as_ref().map_or(&query.statements, |executed| &executed.query().statements);
-    let catalog = ctx.shared.relations.catalog(ctx.client.key().dbname(), ctx.shared.now);
-    let mut within = statements.iter().take_while(|statement| !statement.kind.ends_transaction());
-    within.any(|statement| may_read_tables(statement.run_statement(), &catalog))
+    let query = executed.as_ref().map_or(query, |executed| executed.query());
+    let plan = state.plan(ctx, query);
+    let mut within = query.statements.iter().take_while(|statement| !statement.kind.ends_transaction());
+    within.any(|statement| may_read_tables(statement.run_statement(), &plan.effects))
 }
 
 /// True if a statement of a READ ONLY transaction may read other tables than catalogs. Writes do not count: the write node
 /// rejects them with PostgreSQL's own error. Nor do functions that change settings, which must run there.
-fn may_read_tables(statement: &Statement, catalog: &dyn Catalog) -> bool {
-    use Volatility::{StableUserDefined, StableWithoutTime, Volatile};
+fn may_read_tables(statement: &Statement, effects: &Effects) -> bool {
     let is_table = |name: &Name| !name.name.starts_with("pg_");
     let changes_setting =
         |state: &LeftState| matches!(state.change, StateChange::Setting(_) | StateChange::AnySetting);
-    let is_of_user = |name: &Name| {
-        matches!(catalog.function(name), Some(StableUserDefined | StableWithoutTime | Volatile))
-            && !catalog.left_state(Access::Call, name).iter().flatten().any(changes_setting)
-    };
+    let calls_user_code = !statement.functions.is_empty()
+        && effects.user_function().is_some()
+        && !effects.states.iter().any(changes_setting);
     let only_reads = is_read(&statement.kind) && !statement.modifies && !statement.row_locks;
     matches!(statement.kind, Kind::Do | Kind::Call)
         || exports_snapshot(statement)
-        || only_reads
-            && (statement.relations.iter().any(is_table) || statement.functions.iter().any(is_of_user))
+        || only_reads && (statement.relations.iter().any(is_table) || calls_user_code)
 }
 
 /// Returns the node on which to end a read-only transaction that the write node does not know of.

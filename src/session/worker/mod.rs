@@ -9,14 +9,15 @@ mod rule_queues;
 mod tasks;
 mod tracked_statements;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use crate::auth::hba::Hba;
 use crate::auth::pool_passwd::PoolPasswd;
 use crate::cache::QueryCache;
-use crate::catalog::relcache::RelCache;
+use crate::catalog::freshness::{Moment, PendingChecks};
+use crate::catalog::plans::PlanCache;
 use crate::cluster::view::ClusterView;
 use crate::config::Config;
 use crate::pgclient::auth_query::AuthQueryCache;
@@ -28,7 +29,7 @@ use crate::sql::{self, ParsedQuery};
 use crate::sys::clock;
 use crate::tls::Acceptor;
 use crate::trace::Tracer;
-use crate::types::NodeId;
+use crate::types::{NodeId, SessionSlot};
 use limit_schedule::LimitSchedule;
 use observed::ObservedNodes;
 use pinned_sessions::PinnedSessions;
@@ -64,7 +65,12 @@ pub struct WorkerState {
     pub parsed_queries: sql::ParseCache,
     /// Statements with statistics, unless these are off.
     pub statements: Option<TrackedStatements>,
-    pub relations: RelCache,
+    pub plans: PlanCache,
+    pub catalog_checks: PendingChecks,
+    /// Sessions that may wait for one of these checks.
+    pub catalog_waiters: BTreeSet<SessionSlot>,
+    /// When the last wait in each slot began. A model with all earlier changes is new enough for the input of that time.
+    pub catalog_arrivals: BTreeMap<SessionSlot, Moment>,
     pub observed: ObservedNodes,
     pub position_queries: PositionQueries,
     pinned_sessions: PinnedSessions,
@@ -150,7 +156,10 @@ impl WorkerState {
             rules: RuleQueues::new(segment, worker),
             parsed_queries: sql::ParseCache::new(PARSE_CACHE_SIZE),
             statements: TrackedStatements::load(&segment, worker, now),
-            relations: RelCache::configured(&config, segment),
+            plans: PlanCache::default(),
+            catalog_checks: PendingChecks::default(),
+            catalog_waiters: BTreeSet::new(),
+            catalog_arrivals: BTreeMap::new(),
             observed: ObservedNodes::default(),
             position_queries: PositionQueries::default(),
             pinned_sessions: PinnedSessions::default(),
@@ -178,6 +187,7 @@ impl WorkerState {
     pub fn set_config(&mut self, config: Config) {
         self.common = Endpoint::new(Rc::new(config), NodePolicy::AllReaders);
         self.endpoints.clear();
+        self.plans = PlanCache::default();
     }
 
     /// Returns the endpoint for a row in the table of databases, or for `read_only_port`; `None`: the common one.

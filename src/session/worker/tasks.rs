@@ -7,6 +7,7 @@ use crate::admin::{Actor, Command};
 use crate::auth::external::LookupRequest;
 use crate::auth::pool_passwd::Secret;
 use crate::cache::EntryName;
+use crate::catalog::request::CheckRequest;
 use crate::cluster::failover::Cause;
 use crate::net::{Address, ConnId};
 use crate::parser::{Job, Requester};
@@ -30,6 +31,8 @@ pub enum WorkerTask {
     FindHostName { client: SessionSlot, ip: IpAddr },
     /// Run `auth_query` for a new client.
     RunAuthQuery(Arc<UserLookup>),
+    /// Ask the catalog process for a check.
+    CheckCatalog(Box<CheckRequest>),
     /// Ask the servers whether the user of a session is a superuser.
     CheckSuperuser(Arc<SuperuserCheck>),
     /// Ask another thread (DNS, PAM, LDAP) on behalf of the session with this number in this slot.

@@ -373,20 +373,18 @@ impl ServerSession {
             // The space tells an empty list from a failed query.
             return Some(format!(" {}", self.temp.keys().map(hex).collect::<Vec<_>>().join(" ")));
         }
-        if text.starts_with("WITH RECURSIVE found") {
-            return Some("|".into());
-        }
-        if text.starts_with("SELECT CASE WHEN EXISTS") {
-            let kind = if text.contains("'book'") { "2" } else { "1" };
-            let is_harmless = text.contains("'pg_listening_channels'");
-            return Some(if is_harmless { "0" } else { kind }.into());
-        }
+
         if text.contains("wal_insert_lsn") || text.contains("wal_replay_lsn") {
             let position = storage.position();
             return Some(format!("{:X}/{:X}", position >> 32, position & 0xffff_ffff));
         }
-        if text == "SHOW default_transaction_isolation" {
-            return Some("read committed".into());
+        let defaults = [
+            ("default_transaction_isolation", "read committed"),
+            ("search_path", "public"),
+            ("role", "none"),
+        ];
+        if let Some((_, value)) = defaults.iter().find(|(name, _)| text.strip_prefix("SHOW ") == Some(name)) {
+            return Some((*value).into());
         }
         if text == "SELECT pg_catalog.pg_is_in_recovery()" {
             return Some(

@@ -3,7 +3,7 @@
 use super::super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, error, query};
 use super::super::{NO_MESSAGES, extended_response, parse_bind_execute};
 use super::*;
-use crate::catalog::relcache::Question;
+use crate::catalog::question::{Question, question_sql};
 use crate::pool::{Phase, ServerConn};
 use crate::wire::backend::TxStatus;
 
@@ -123,10 +123,7 @@ fn reads_after_an_unknown_commit_see_its_writes() {
     fixture.lose_connection(PRIMARY);
     assert_eq!(fixture.client_got(), ["E 08007", "Z I"]);
     fixture.client_sends(&query("SELECT 1"));
-    assert_eq!(
-        fixture.sent_to(PRIMARY),
-        [format!("Q {}", fixture.shared.relations.question_sql(&Question::InsertLsn))]
-    );
+    assert_eq!(fixture.sent_to(PRIMARY), [format!("Q {}", question_sql(&Question::InsertLsn))]);
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use super::super::fixture::{PRIMARY, STANDBY, SessionFixture, error, query};
 use super::super::{NO_MESSAGES, parse_bind_execute};
 use super::*;
+use crate::session::tests::fixture::catalog;
 use crate::wire::backend::TxStatus;
 
 #[test]
@@ -57,22 +58,25 @@ fn read_on_the_primary_is_replayed_on_a_standby() {
 /// Sends a call of a function. DDL of another session then invalidates what the catalog has said about it.
 fn call_function(fixture: &mut SessionFixture, form: &str) {
     let sql = "SELECT f()";
-    fixture.cache_answer(crate::sql::Access::Call, "f", b"2");
     fixture.client_sends(&if form == "simple" { query(sql) } else { parse_bind_execute("", sql) });
-    fixture.shared.relations.invalidate("d");
+    fixture.outdate_catalog();
 }
 
 #[test]
 fn function_call_is_replayed_only_if_it_is_read_only() {
-    for letter in *b"0312" {
+    for letter in ['i', 's', 'v'] {
         for form in ["simple", "extended"] {
             let mut fixture = session_reading_on(PRIMARY, form);
             call_function(&mut fixture, form);
             let first = fixture.sent_to(PRIMARY);
             let other = fail_over(&mut fixture, PRIMARY);
-            assert_eq!((fixture.sent_to(other).len(), fixture.client_got()), (1, vec![]), "catalog query");
-            fixture.node_sends(other, &catalog_response(letter));
-            if matches!(letter, b'0' | b'3') {
+            assert_eq!(
+                (fixture.sent_to(other).len(), fixture.client_got()),
+                (0, vec![]),
+                "waits for the catalog"
+            );
+            fixture.set_catalog(&catalog().functions("f", letter, ""));
+            if letter != 'v' {
                 assert_eq!((fixture.sent_to(other), fixture.client_got()), (first, vec![]), "{form}");
             } else {
                 assert_eq!(fixture.client_got(), ["E 08007", "Z I"], "{form} {letter}");
@@ -88,7 +92,7 @@ fn statement_after_a_failed_replay_is_described() {
     call_function(&mut fixture, "simple");
     fixture.node_sends(PRIMARY, b"T\0\0\0\x06\0\0");
     let other = fail_over(&mut fixture, PRIMARY);
-    fixture.node_sends(other, &catalog_response(b'2'));
+    fixture.set_catalog(&catalog().functions("f", 'v', ""));
     assert_eq!(fixture.client_got(), ["T", "E 08007", "Z I"]);
     fixture.client_sends(&query("SELECT 1"));
     fixture.node_sends(other, &read_response("simple", true));

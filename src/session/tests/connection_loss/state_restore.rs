@@ -2,7 +2,7 @@
 
 use super::super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, query};
 use super::super::{extended_response, parse_bind_execute};
-use crate::catalog::relcache::Question;
+use crate::catalog::question::{Question, question_sql};
 use crate::wire::backend::TxStatus;
 
 #[test]
@@ -41,10 +41,7 @@ fn wal_positions_of_the_old_primary_are_discarded() {
         answer
     };
     fixture.client_sends(&query("SELECT 1"));
-    assert_eq!(
-        fixture.sent_to(PRIMARY),
-        [format!("Q {}", fixture.shared.relations.question_sql(&Question::InsertLsn))]
-    );
+    assert_eq!(fixture.sent_to(PRIMARY), [format!("Q {}", question_sql(&Question::InsertLsn))]);
     fixture.node_sends(PRIMARY, &lsn(b"F/1000"));
     assert_eq!(fixture.sent_to(STANDBY), ["Q SELECT pg_catalog.pg_last_wal_replay_lsn()"]);
     fixture.node_sends(STANDBY, &lsn(b"F/1000"));
@@ -56,8 +53,5 @@ fn wal_positions_of_the_old_primary_are_discarded() {
     fixture.promote();
     fixture.change_cluster(|view| (view.primary, view.nodes[PRIMARY].usable) = (Some(PRIMARY), true));
     fixture.client_sends(&query("SELECT 2"));
-    assert_eq!(
-        fixture.sent_to(PRIMARY),
-        [format!("Q {}", fixture.shared.relations.question_sql(&Question::InsertLsn))]
-    );
+    assert_eq!(fixture.sent_to(PRIMARY), [format!("Q {}", question_sql(&Question::InsertLsn))]);
 }

@@ -1,0 +1,129 @@
+//! Rows of the system catalogs, reduced to what the model needs. Sources and stored trees are scanned already.
+
+use super::model::{Body, Oid};
+use crate::sql::Events;
+
+/// A row of a catalog. Its key is its OID, unless a variant names another one.
+#[derive(Clone, Debug)]
+pub enum Definition {
+    /// The current database.
+    Database {
+        owner: Oid,
+    },
+    Role {
+        name: String,
+        is_superuser: bool,
+        inherits: bool,
+    },
+    /// Key: the member. `is_final`: the grants tell about inheritance, as since PostgreSQL 16; otherwise the member does.
+    Memberships {
+        groups: Vec<Oid>,
+        is_final: bool,
+    },
+    /// A schema that is not temporary. `users`: roles with USAGE; 0 is PUBLIC.
+    Schema {
+        name: String,
+        users: Vec<Oid>,
+    },
+    Relation(RelationRow),
+    /// Key: the relation. `shape`: hash of names and types.
+    Columns {
+        types: Vec<Oid>,
+        shape: u64,
+    },
+    /// Key: the partition or child.
+    Parents(Vec<Oid>),
+    /// Code of a relation. No events: it runs for reads.
+    Attached {
+        relation: Oid,
+        kind: Attachment,
+        events: Events,
+        body: Box<Body>,
+    },
+    Function(Box<FunctionRow>),
+    /// Any type but arrays and row types. `base`: of a domain.
+    Type {
+        schema: Oid,
+        name: String,
+        base: Oid,
+        array: Oid,
+        default: Box<Body>,
+    },
+    DomainCheck {
+        domain: Oid,
+        body: Box<Body>,
+    },
+    Operator {
+        schema: Oid,
+        name: String,
+        function: Oid,
+    },
+    Cast {
+        types: [Oid; 2],
+        function: Oid,
+    },
+    EventTrigger,
+    /// A default of `search_path` that has been replaced.
+    FormerPath {
+        role: String,
+        setting: String,
+    },
+}
+
+/// How code belongs to a relation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Attachment {
+    /// A default, a check, or the immediate action of a foreign key.
+    Expression,
+    /// It applies only with row security.
+    Policy,
+    /// A trigger of users, a deferrable constraint, or a rule; also the one that defines a view.
+    Trigger,
+    InsteadTrigger,
+}
+
+/// A row of `pg_class`.
+#[derive(Clone, Debug, Default)]
+pub struct RelationRow {
+    pub schema: Oid,
+    pub name: String,
+    /// `relkind`.
+    pub kind: char,
+    pub is_unlogged: bool,
+    pub has_row_security: bool,
+    pub has_children: bool,
+    pub row_type: Oid,
+    /// Hash of owner and privileges.
+    pub privileges: u64,
+}
+
+/// A row of `pg_proc`.
+#[derive(Clone, Debug, Default)]
+pub struct FunctionRow {
+    pub schema: Oid,
+    pub name: String,
+    /// `provolatile`; `v` also if it returns a cursor.
+    pub volatility: char,
+    pub language: Language,
+    pub body: Body,
+    /// Type of the first argument if the others are optional, or else 0.
+    pub only_argument: Oid,
+    /// The owner if it is SECURITY DEFINER, or else 0.
+    pub definer: Oid,
+    /// Values of its SET clauses.
+    pub search_path: Option<String>,
+    pub role: Option<String>,
+}
+
+/// Language of a function.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Language {
+    /// A part of the server.
+    #[default]
+    Internal,
+    /// SQL or PL/pgSQL.
+    Readable,
+    /// With the file of its library.
+    C(String),
+    Other,
+}

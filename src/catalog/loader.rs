@@ -1,0 +1,303 @@
+//! Keeps the rows of one database's catalogs up to date, over a connection of its own. Blocks, so it runs in a thread.
+//!
+//! A check takes up to four steps, and ends as soon as one finds no change:
+//!
+//! 1. For a large catalog only: the statistics counters of the catalogs. They cost little, but lag by up to 10 s.
+//! 2. A fingerprint of each catalog: the sum of the `xmin` of its rows.
+//! 3. For each catalog with another fingerprint: the rows with higher keys, and if needed the `xmin` of all rows.
+//! 4. The rows that are new or have another `xmin`.
+//!
+//! Steps 2 to 4 share one snapshot.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use super::assemble::assemble;
+use super::default_paths::{self, DefaultPaths, Defaults};
+use super::definition::Definition;
+use super::model::{Image, Oid};
+use super::sources::{BUILTINS, Fields, Keys, MAX_TEXT, ROLE_CATALOGS, SOURCES, Source, row_count};
+use crate::auth::pool_passwd::Secret;
+use crate::pgclient::client::{Client, ClientError, Target};
+
+/// `application_name` of the connections.
+const APPLICATION_NAME: &str = "pgbalancer catalog";
+
+/// Time limit for the login, and for a query that reads no catalog.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Time limit for reading catalogs.
+const SCAN_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Time between two comparisons of the fingerprints, for each row. A row takes a server less than 1 µs, so they need less
+/// than 0.5% of a processor.
+const PAUSE_PER_ROW: Duration = Duration::from_micros(200);
+
+/// Rows up to which each check compares the fingerprints.
+const SMALL_CATALOG: u64 = 5000;
+
+/// Longest time for which the counters may show a change before the fingerprints are compared.
+const MAX_PAUSE: Duration = Duration::from_secs(10);
+
+/// Rows above which a catalog is not read: its model would not fit into the shared memory.
+const MAX_ROWS: u64 = 20_000_000;
+
+/// Changed rows of a catalog above which it is read again as a whole.
+const MAX_KEYS: usize = 2000;
+
+/// Rows of a catalog up to which reading all of them costs less than finding the changed ones.
+const FEW_ROWS: usize = 20;
+
+const HAS_LIMIT_SQL: &str = "SELECT NOT rolsuper AND (rolconnlimit >= 0 OR datconnlimit >= 0) \
+    FROM pg_roles, pg_database WHERE rolname = session_user AND datname = current_database()";
+
+const MALFORMED: ClientError = ClientError::Answer("a query for the catalog");
+
+/// The rows of a catalog by key, each with its version.
+type Rows = BTreeMap<Oid, (u128, Definition)>;
+
+/// A connection that is prepared for checks.
+pub struct Connection {
+    client: Client,
+    pub target: Target,
+    /// Its role or its database has a connection limit, so it may take the place of a client.
+    pub is_limited: bool,
+}
+
+impl Connection {
+    /// Logs in, and sets the limits of the queries.
+    ///
+    /// # Errors
+    /// The login or a query has failed.
+    pub fn open(target: &Target, secret: Option<&Secret>) -> Result<Connection, ClientError> {
+        let login = Target { application_name: APPLICATION_NAME, ..target.clone() };
+        // A row has up to two texts, with up to four bytes for a character.
+        let mut client = Client::connect(&login, secret, ANSWER_TIMEOUT)?.with_message_limit(9 * MAX_TEXT);
+        let mut ask =
+            |sql: &str| Fields(client.rows(sql, ANSWER_TIMEOUT)?.concat().iter()).flag().ok_or(MALFORMED);
+        // Only VACUUM FULL and the like lock a catalog. Texts in SQL_ASCII need not be valid UTF-8.
+        let has_roles = ask(&format!(
+            "SET statement_timeout = {timeout}; SET idle_in_transaction_session_timeout = {timeout}; \
+             SET lock_timeout = 1000; SET max_parallel_workers_per_gather = 0; SELECT {}, \
+             CASE getdatabaseencoding() WHEN 'SQL_ASCII' THEN set_config('client_encoding', 'SQL_ASCII', false) END",
+            ROLE_CATALOGS.map(|catalog| format!("has_table_privilege('{catalog}', 'SELECT')")).join(" AND "),
+            timeout = SCAN_TIMEOUT.as_millis(),
+        ))?;
+        let fingerprints = SOURCES.map(|source| {
+            if has_roles || !ROLE_CATALOGS.contains(&source.catalog) {
+                source.fingerprint_sql()
+            } else {
+                "0".to_owned()
+            }
+        });
+        let defaults_sql = if has_roles { default_paths::ROLES_SQL } else { "SELECT WHERE false" };
+        let limit_sql = if has_roles { HAS_LIMIT_SQL } else { "SELECT false" };
+        let is_limited = ask(&format!(
+            "PREPARE fingerprints AS SELECT {}; PREPARE defaults AS {defaults_sql}; {limit_sql}",
+            fingerprints.join(", ")
+        ))?;
+        Ok(Connection { client, target: target.clone(), is_limited })
+    }
+
+    /// Major version of the server.
+    pub fn major_version(&self) -> u32 {
+        self.client.major_version()
+    }
+
+    /// Returns the model of PostgreSQL's own objects.
+    ///
+    /// # Errors
+    /// A query has failed.
+    pub fn load_builtins(&mut self) -> Result<Image, ClientError> {
+        let all: Vec<Rows> =
+            BUILTINS.iter().map(|source| self.read(source, Keys::All)).collect::<Result<_, _>>()?;
+        Ok(assemble_rows(&all, &[]))
+    }
+
+    /// Returns the number of changed rows of all catalogs; `None` if the server does not count them.
+    fn counter(&mut self) -> Result<Option<u128>, ClientError> {
+        let catalogs: Vec<&str> = SOURCES.iter().map(|source| source.catalog).collect();
+        let sql = format!(
+            "SELECT sum(pg_stat_get_tuples_inserted(c) + pg_stat_get_tuples_updated(c) + pg_stat_get_tuples_deleted(c)) \
+             FROM unnest('{{pg_authid,{}}}'::regclass[]) c WHERE current_setting('track_counts')::bool AND NOT pg_is_in_recovery()",
+            catalogs.join(",")
+        );
+        Ok(Fields(self.client.rows(&sql, ANSWER_TIMEOUT)?.concat().iter()).number())
+    }
+
+    /// Begins a transaction, and returns the fingerprint of each source.
+    fn begin(&mut self) -> Result<Vec<u128>, ClientError> {
+        // A query of its own, so that a silent server is given up soon.
+        self.client.rows("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY", ANSWER_TIMEOUT)?;
+        let row = self.client.rows("EXECUTE fingerprints", SCAN_TIMEOUT)?.concat();
+        let mut fields = Fields(row.iter());
+        SOURCES.iter().map(|_| fields.number().ok_or(MALFORMED)).collect()
+    }
+
+    /// Returns the defaults of `search_path`.
+    fn default_paths(&mut self) -> Result<Defaults, ClientError> {
+        let mut defaults = Defaults::new();
+        self.client.for_each_row(
+            &format!("EXECUTE defaults; {}", default_paths::SERVER_SQL),
+            SCAN_TIMEOUT,
+            &mut |row| {
+                let mut fields = Fields(row.iter());
+                defaults.insert(fields.string().zip(fields.string()).ok_or(MALFORMED)?);
+                Ok(())
+            },
+        )?;
+        Ok(defaults)
+    }
+
+    fn read(&mut self, source: &Source, keys: Keys<'_>) -> Result<Rows, ClientError> {
+        self.collect(&source.rows_sql(keys, self.major_version()), |row| {
+            Some((row.number()?, (source.read)(row)?))
+        })
+    }
+
+    /// Returns the rows of a query by their first column.
+    fn collect<T>(
+        &mut self,
+        sql: &str,
+        read: impl Fn(&mut Fields<'_>) -> Option<T>,
+    ) -> Result<BTreeMap<Oid, T>, ClientError> {
+        let mut rows = BTreeMap::new();
+        self.client.for_each_row(sql, SCAN_TIMEOUT, &mut |row| {
+            let mut fields = Fields(row.iter());
+            rows.insert(fields.number().ok_or(MALFORMED)?, read(&mut fields).ok_or(MALFORMED)?);
+            Ok(())
+        })?;
+        Ok(rows)
+    }
+
+    /// Removes the rows that have changed or are gone, and reads the missing ones.
+    fn update(&mut self, source: &Source, rows: &mut Rows, fingerprint: u128) -> Result<(), ClientError> {
+        if let Some(last) = rows.keys().next_back().copied().filter(|_| rows.len() > FEW_ROWS) {
+            if row_count(fingerprint) > row_count(sum_of_versions(rows)) {
+                // New objects usually have the highest OIDs, and an index finds them.
+                rows.extend(self.read(source, Keys::Above(last))?);
+                if sum_of_versions(rows) == fingerprint {
+                    return Ok(());
+                }
+            }
+            let versions = self.collect(&source.versions_sql(), |row| row.number::<u128>())?;
+            rows.retain(|key, (version, _)| versions.get(key) == Some(version));
+            let missing: Vec<Oid> = versions.into_keys().filter(|key| !rows.contains_key(key)).collect();
+            match missing.len() {
+                0 => return Ok(()),
+                1..=MAX_KEYS => return self.read(source, Keys::These(&missing)).map(|new| rows.extend(new)),
+                _ => {}
+            }
+        }
+        *rows = self.read(source, Keys::All)?;
+        Ok(())
+    }
+}
+
+/// What is known of the catalogs of one database.
+#[derive(Default)]
+pub struct Loader {
+    /// By source. Empty after `forget_rows`.
+    rows: Vec<Rows>,
+    /// Host and port of the server that the rows are from.
+    origin: (String, u16),
+    last_scan: Option<Scan>,
+    default_paths: DefaultPaths,
+}
+
+/// A comparison of the fingerprints, after which the model was current.
+struct Scan {
+    at: Instant,
+    fingerprints: Vec<u128>,
+    /// The counter before it, if that was read.
+    counter: Option<u128>,
+}
+
+impl Loader {
+    /// Returns the new model, if the catalogs have changed since the last call. `is_expected`: DDL is known to have run.
+    ///
+    /// # Errors
+    /// A query has failed; the connection cannot be used any more.
+    pub fn check(
+        &mut self,
+        connection: &mut Connection,
+        is_expected: bool,
+    ) -> Result<Option<Image>, ClientError> {
+        let mut counter = None;
+        if let Some(last) =
+            self.last_scan.as_ref().filter(|last| total_rows(&last.fingerprints) > SMALL_CATALOG)
+        {
+            counter = connection.counter()?;
+            let pause = PAUSE_PER_ROW
+                .saturating_mul(u32::try_from(total_rows(&last.fingerprints)).unwrap_or(u32::MAX));
+            let is_quiet = counter.is_some() && counter == last.counter;
+            let pause = if is_quiet { (2 * pause).max(MAX_PAUSE) } else { pause.min(MAX_PAUSE) };
+            if !is_expected && last.at.elapsed() < pause {
+                return Ok(None);
+            }
+        }
+        let scan = Scan { at: Instant::now(), fingerprints: connection.begin()?, counter };
+        if self.default_paths.update(connection.default_paths()?) {
+            self.forget_model();
+        }
+        let has_changed = self.last_scan.as_ref().is_none_or(|last| last.fingerprints != scan.fingerprints);
+        if has_changed {
+            self.update(connection, &scan.fingerprints)?;
+        }
+        connection.client.rows("COMMIT", ANSWER_TIMEOUT)?;
+        self.last_scan = Some(scan);
+        Ok(has_changed.then(|| assemble_rows(&self.rows, &self.default_paths.rows())))
+    }
+
+    fn update(&mut self, connection: &mut Connection, fingerprints: &[u128]) -> Result<(), ClientError> {
+        if total_rows(fingerprints) > MAX_ROWS {
+            let text = format!("the catalog has more than {MAX_ROWS} rows");
+            return Err(ClientError::Server { code: "54000".to_owned(), text });
+        }
+        let origin = (connection.target.host.clone(), connection.target.port);
+        if self.origin != origin {
+            // Another server may use the same OID and `xmin` for something else.
+            self.origin = origin;
+            self.forget_rows();
+        }
+        self.rows.resize_with(SOURCES.len(), Rows::new);
+        for ((source, rows), fingerprint) in SOURCES.iter().zip(&mut self.rows).zip(fingerprints) {
+            if *fingerprint == 0 {
+                rows.clear();
+            } else if sum_of_versions(rows) != *fingerprint {
+                connection.update(source, rows, *fingerprint)?;
+            }
+            debug_assert_eq!(
+                sum_of_versions(rows),
+                *fingerprint,
+                "rows of {} differ within a snapshot",
+                source.catalog
+            );
+        }
+        Ok(())
+    }
+
+    /// Frees the memory of the rows. Checks stay cheap, but the next change needs all rows again.
+    pub fn forget_rows(&mut self) {
+        self.rows.clear();
+    }
+
+    /// Lets the next check return a model in any case.
+    pub fn forget_model(&mut self) {
+        self.last_scan = None;
+    }
+}
+
+fn sum_of_versions(rows: &Rows) -> u128 {
+    rows.values().map(|(version, _)| version).sum()
+}
+
+fn total_rows(fingerprints: &[u128]) -> u64 {
+    fingerprints.iter().map(|fingerprint| row_count(*fingerprint)).fold(0, u64::saturating_add)
+}
+
+fn assemble_rows(all: &[Rows], without_key: &[Definition]) -> Image {
+    assemble(
+        all.iter().flatten().map(|(key, (_, row))| (*key, row)).chain(without_key.iter().map(|row| (0, row))),
+    )
+}

@@ -1,0 +1,125 @@
+//! Reads the stored form of views, rules, policies and expressions (`pg_node_tree`).
+//!
+//! A node is `{NAME :field value …}`, and a backslash escapes the next character. The format is internal to PostgreSQL,
+//! but the fields used here are the same from version 12 to 19. It is the only source that needs no lock on the table
+//! and also names the built-in functions, which `pg_depend` omits.
+
+use super::model::{Body, Oid};
+use crate::sql::{Access, Events, StateChange, is_role_setting};
+
+/// OID of `set_config`.
+const SET_CONFIG: Oid = 2078;
+
+/// OIDs of `current_setting`.
+const CURRENT_SETTING: [Oid; 2] = [2077, 3294];
+
+/// OIDs of the types that accept the input `now` or `today`.
+const TIME_TYPES: [Oid; 5] = [1082, 1083, 1114, 1184, 1266];
+
+/// `SQLValueFunctionOp` of LOCALTIMESTAMP(n). The lower ones are times, too; the higher ones are names.
+const LAST_TIME_VALUE: u32 = 8;
+
+/// `RowExclusiveLock`, which the target of a write gets.
+const WRITE_LOCK: u32 = 3;
+
+/// A node that is still open.
+#[derive(Default)]
+struct Node<'a> {
+    name: &'a str,
+    /// The function or relation of the node.
+    object: Option<(Access, Oid)>,
+    /// The bytes of a constant.
+    value: Option<Vec<u8>>,
+    /// The values of the arguments of a function; `None` for those that are no constants.
+    arguments: Vec<Option<Vec<u8>>>,
+}
+
+/// Returns what a stored tree does. If it is malformed, it is unknown code.
+pub(super) fn scan(mut text: &str) -> Body {
+    let mut body = Body::default();
+    let mut open: Vec<Node<'_>> = Vec::new();
+    let mut previous = "";
+    while let Some(token) = next_token(&mut text) {
+        match (token, open.last_mut()) {
+            ("{", _) => {
+                open.push(Node { name: next_token(&mut text).unwrap_or_default(), ..Node::default() })
+            }
+            ("}", _) => {
+                let node = open.pop().unwrap_or_default();
+                end_node(&node, &mut body);
+                if let Some(call) = open.last_mut().filter(|parent| parent.name == "FUNCEXPR") {
+                    call.arguments.push(node.value);
+                }
+            }
+            ("[", Some(node)) if node.name == "CONST" => {
+                // The server prints bytes with or without a sign, as its `char` is.
+                let byte = || next_token(&mut text)?.parse::<i16>().ok().map(|byte| byte as u8);
+                node.value = Some(std::iter::from_fn(byte).collect());
+            }
+            ("true", _) if previous == ":hasForUpdate" => body.locks_rows = true,
+            (_, Some(node)) if let Ok(number) = token.parse() => {
+                read_number(node, previous, number, &mut body)
+            }
+            _ => {}
+        }
+        previous = token;
+    }
+    if !open.is_empty() {
+        body.code.add(StateChange::Unknown);
+    }
+    body
+}
+
+fn read_number(node: &mut Node<'_>, field: &str, number: u32, body: &mut Body) {
+    match (field, node.name, &mut node.object) {
+        (":op", "SQLVALUEFUNCTION", _) => {
+            body.is_time_dependent = true;
+            body.code.reads_time |= number <= LAST_TIME_VALUE;
+        }
+        _ if number == 0 => {}
+        (":funcid" | ":aggfnoid" | ":winfnoid", _, object) => *object = Some((Access::Call, number)),
+        (":opfuncid", _, object) => *object = Some((Access::Operator, number)),
+        // An explicit or an implicit cast.
+        (":funcformat", _, Some((access, _))) if number <= 2 => *access = Access::Operator,
+        (":relid", "RTE" | "RANGETBLENTRY", object) => *object = Some((Access::Read, number)),
+        (":rellockmode", _, Some((access, _))) if number == WRITE_LOCK => {
+            *access = Access::Write(Events::ROWS)
+        }
+        (":resulttype", "COERCETODOMAIN", object) => *object = Some((Access::Type, number)),
+        (":resulttype", "COERCEVIAIO", _) => body.is_time_dependent |= TIME_TYPES.contains(&number),
+        (":tsmhandler", ..) => body.is_time_dependent = true,
+        _ => {}
+    }
+}
+
+fn end_node(node: &Node<'_>, body: &mut Body) {
+    let argument = |at: usize| node.arguments.get(at)?.as_deref();
+    // A text begins with its length in four bytes.
+    let setting = || Some(std::str::from_utf8(argument(0)?.get(4..)?).ok()?.to_lowercase());
+    match node.object {
+        Some((Access::Call, SET_CONFIG)) => {
+            let is_local = argument(2).is_some_and(|bytes| bytes.iter().any(|byte| *byte != 0));
+            let change = setting().map_or(StateChange::AnySetting, |name| StateChange::Setting(name.into()));
+            if is_local { body.code.add_local(&change) } else { body.code.add(change) }
+        }
+        Some((Access::Call, oid)) if CURRENT_SETTING.contains(&oid) => {
+            body.reads_role_setting |= setting().is_none_or(|name| is_role_setting(&name));
+        }
+        _ => {}
+    }
+    body.objects.extend(node.object);
+}
+
+/// Removes the next token from the text: a bracket, or a word up to a blank or a bracket.
+fn next_token<'a>(text: &mut &'a str) -> Option<&'a str> {
+    let rest = text.trim_ascii_start();
+    let mut is_escaped = false;
+    let end = rest.bytes().position(|byte| {
+        let ends = !is_escaped && matches!(byte, b' ' | b'{' | b'}' | b'(' | b')');
+        is_escaped = !is_escaped && byte == b'\\';
+        ends
+    });
+    let (token, rest) = rest.split_at_checked(end.unwrap_or(rest.len()).max(1))?;
+    *text = rest;
+    Some(token)
+}

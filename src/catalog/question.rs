@@ -1,0 +1,121 @@
+//! Questions about a session or a node, which the model cannot answer. They run on a connection of the session.
+
+use super::found_state::{FoundState, decode_hex};
+use crate::sql::{Columns, Name, quote_literal};
+use crate::types::NodeId;
+
+/// A question that only a server can answer.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Question {
+    /// Temporary objects of this session.
+    Temporary,
+    /// WAL insert position of the primary.
+    InsertLsn,
+    /// WAL replay position of this node, which must reach the given one.
+    ReplayLsn(NodeId, u64),
+    /// True if this node is a standby.
+    InRecovery(NodeId),
+    /// Session settings that influence query results; part of the key of the query cache.
+    /// Includes the custom settings with these names.
+    Settings(Vec<Box<str>>),
+    /// Columns and defaults of this table, for native replication, which caches them itself.
+    Columns(Name),
+    /// State of the session's connection to this node.
+    SessionState { node: NodeId, with_settings: bool },
+}
+
+/// Insert position of the primary, and the sizes of a WAL segment and a WAL page in bytes.
+///
+/// Not the flush position: with `synchronous_commit = off` a commit may be visible before it is flushed.
+pub const INSERT_POSITION_SQL: &str = "pg_catalog.concat_ws(' ', pg_catalog.pg_current_wal_insert_lsn(), \
+    pg_catalog.pg_size_bytes(pg_catalog.current_setting('wal_segment_size')), pg_catalog.current_setting('wal_block_size'))";
+
+/// Returns the query for `question`: one row with one column, independent of `search_path`.
+pub fn question_sql(question: &Question) -> String {
+    match question {
+        Question::SessionState { with_settings, .. } => FoundState::sql(*with_settings),
+        Question::Temporary => TEMPORARY_SQL.to_owned(),
+        Question::InsertLsn => format!("SELECT {INSERT_POSITION_SQL}"),
+        Question::ReplayLsn(..) => "SELECT pg_catalog.pg_last_wal_replay_lsn()".to_owned(),
+        Question::InRecovery(_) => "SELECT pg_catalog.pg_is_in_recovery()".to_owned(),
+        Question::Settings(custom) => settings_sql(custom.iter().map(|name| &**name)),
+        Question::Columns(name) => {
+            Columns::columns_query(&format!("pg_catalog.to_regclass({})", quote_literal(&name.quoted())))
+        }
+    }
+}
+
+/// Describes the query for `question` in the log of statements (`log_per_node_statement`). The query itself
+/// would be found by scripts that search the log for statements of clients.
+pub fn describe_question(question: &Question) -> String {
+    let (source, name) = match question {
+        Question::Columns(name) => ("pg_attribute", Some(name)),
+        Question::Temporary => ("pg_my_temp_schema()", None),
+        Question::InsertLsn => ("pg_current_wal_insert_lsn()", None),
+        Question::ReplayLsn(..) => ("pg_last_wal_replay_lsn()", None),
+        Question::InRecovery(_) => ("pg_is_in_recovery()", None),
+        Question::SessionState { .. } => ("pg_lock_status()", None),
+        Question::Settings(_) => ("pg_settings", None),
+    };
+    let about = name.map(|name| format!(" about {}", name.quoted())).unwrap_or_default();
+    format!("/* pgbalancer */ pg_catalog.{source}{about}")
+}
+
+/// Returns the statement that waits until a standby of PostgreSQL 19 has replayed `lsn`.
+pub fn wait_for_lsn_sql(lsn: u64, options: &str) -> String {
+    let (high, low) = (lsn >> 32, lsn & u64::from(u32::MAX));
+    format!("WAIT FOR LSN '{high:X}/{low:X}' WITH ({options})")
+}
+
+/// Names of temporary relations, types and functions.
+/// They are in hexadecimal because they may contain any character. A table that a temporary table inherits
+/// from counts as temporary too.
+const TEMPORARY_SQL: &str = "WITH RECURSIVE found AS (SELECT oid FROM pg_catalog.pg_class \
+    WHERE relnamespace OPERATOR(pg_catalog.=) pg_catalog.pg_my_temp_schema() UNION SELECT inhparent FROM found \
+    JOIN pg_catalog.pg_inherits ON inhrelid OPERATOR(pg_catalog.=) found.oid) SELECT pg_catalog.concat(' ', \
+    (SELECT pg_catalog.string_agg(pg_catalog.encode(pg_catalog.convert_to(relname::pg_catalog.text, 'UTF8'), 'hex'), ' ') \
+    FROM (SELECT relname FROM found JOIN pg_catalog.pg_class c ON c.oid OPERATOR(pg_catalog.=) found.oid UNION SELECT typname \
+    FROM pg_catalog.pg_type WHERE typnamespace OPERATOR(pg_catalog.=) pg_catalog.pg_my_temp_schema() AND typelem \
+    OPERATOR(pg_catalog.=) 0 UNION SELECT proname FROM pg_catalog.pg_proc WHERE pronamespace OPERATOR(pg_catalog.=) \
+    pg_catalog.pg_my_temp_schema()) AS names))";
+
+/// Returns the query for the roles and settings that a result depends on.
+/// The settings control name lookup, parsing of literals, and output formats. Settings unknown to the server
+/// are null. `custom`: further settings, which are returned with their names.
+fn settings_sql<'a>(custom: impl IntoIterator<Item = &'a str>) -> String {
+    let settings = [
+        "search_path",
+        "client_encoding",
+        "DateStyle",
+        "IntervalStyle",
+        "TimeZone",
+        "timezone_abbreviations",
+        "extra_float_digits",
+        "bytea_output",
+        "xmlbinary",
+        "xmloption",
+        "lc_monetary",
+        "lc_numeric",
+        "lc_time",
+        "standard_conforming_strings",
+        "array_nulls",
+        "transform_null_equals",
+        "default_text_search_config",
+        "quote_all_identifiers",
+    ];
+    let mut settings = settings.map(|name| format!("pg_catalog.current_setting('{name}', true)")).join(", ");
+    settings.extend(
+        custom
+            .into_iter()
+            .map(quote_literal)
+            .map(|name| format!(", {name}, pg_catalog.current_setting({name}, true)")),
+    );
+    format!("SELECT (ARRAY[current_user, session_user, {settings}]::pg_catalog.text[])::pg_catalog.text")
+}
+
+/// Parses the answer to [`Question::Temporary`]; `None` if it is malformed.
+pub fn temporary(value: &[u8]) -> Option<Vec<Name>> {
+    let text = std::str::from_utf8(value).ok()?;
+    let name = |hex: &str| Some(Name::new(None, &String::from_utf8(decode_hex(hex)?).ok()?));
+    text.split_ascii_whitespace().map(name).collect()
+}

@@ -1,0 +1,354 @@
+//! The queries for the system catalogs, and how their rows are read. No I/O.
+//!
+//! They need no privileges. They call no function such as `pg_get_viewdef`, because those wait for locks on tables.
+//! Their connection has `search_path = pg_catalog`.
+
+use super::definition::{Attachment, Definition, FunctionRow, Language, RelationRow};
+use super::model::{Body, FIRST_USER_OID, Oid};
+use super::node_tree;
+use crate::shm::stable_hash;
+use crate::sql::{Access, Code, Events, StateChange, may_change_shared_objects};
+
+/// Characters of a source or a stored tree that are read. A longer one counts as unknown code.
+pub(super) const MAX_TEXT: usize = 4 << 20;
+
+/// Added to the version of each row, so that a sum of versions also counts the rows.
+const ROW: u64 = 1 << 40;
+
+/// The rows of one catalog that belong to the model.
+pub(super) struct Source {
+    pub(super) catalog: &'static str,
+    condition: &'static str,
+    /// Any other key than `oid` stands for several rows, and the columns are aggregates.
+    key: &'static str,
+    /// `{text}` ends the arguments of `left`; `{sqlbody}`, `{inherits}` and `{final}` depend on the version.
+    columns: &'static str,
+    pub(super) read: fn(&mut Fields<'_>) -> Option<Definition>,
+}
+
+/// Selects rows of a source.
+#[derive(Clone, Copy)]
+pub(super) enum Keys<'a> {
+    All,
+    Above(Oid),
+    These(&'a [Oid]),
+}
+
+impl Source {
+    const fn new(
+        catalog: &'static str,
+        condition: &'static str,
+        columns: &'static str,
+        read: fn(&mut Fields<'_>) -> Option<Definition>,
+    ) -> Source {
+        Source { catalog, condition, key: "oid", columns, read }
+    }
+
+    const fn grouped_by(self, key: &'static str) -> Source {
+        Source { key, ..self }
+    }
+
+    /// Returns an expression that changes with each update of a row.
+    fn version(&self) -> String {
+        match self.catalog {
+            // A view has no `xmin`.
+            "pg_roles" => format!("hashtext(concat(oid, rolname, rolsuper, rolinherit)) + {ROW}"),
+            _ => format!("xmin::text::int8 + {ROW}"),
+        }
+    }
+
+    /// Returns an expression for the sum of the versions of all rows.
+    pub(super) fn fingerprint_sql(&self) -> String {
+        format!(
+            "(SELECT coalesce(sum({}), 0) FROM {} WHERE {})",
+            self.version(),
+            self.catalog,
+            self.condition
+        )
+    }
+
+    /// Returns the query for the key and the version of all rows.
+    pub(super) fn versions_sql(&self) -> String {
+        self.sql("", "")
+    }
+
+    /// Returns the query for key, version and columns.
+    pub(super) fn rows_sql(&self, keys: Keys<'_>, major_version: u32) -> String {
+        let columns = self
+            .columns
+            .replace("{text}", &format!("::text, {MAX_TEXT}"))
+            .replace("{sqlbody}", if major_version >= 14 { "prosqlbody" } else { "NULL" })
+            .replace("{inherits}", if major_version >= 16 { "inherit_option" } else { "true" })
+            .replace("{final}", &(major_version >= 16).to_string());
+        let filter = match keys {
+            Keys::All => String::new(),
+            Keys::Above(last) => format!("AND {} > '{last}'", self.key),
+            Keys::These(keys) => {
+                let list: Vec<String> = keys.iter().map(Oid::to_string).collect();
+                format!("AND {} = ANY ('{{{}}}')", self.key, list.join(","))
+            }
+        };
+        self.sql(&format!(", {columns}"), &filter)
+    }
+
+    fn sql(&self, columns: &str, filter: &str) -> String {
+        let Source { catalog, condition, key, .. } = self;
+        let (sum, grouping) = if *key == "oid" { ("", "") } else { ("sum", "GROUP BY 1") };
+        let version = self.version();
+        format!(
+            "SELECT {key}, {sum}({version}){columns} FROM {catalog} c WHERE {condition} {filter} {grouping}"
+        )
+    }
+}
+
+/// Returns about how many rows a fingerprint stands for.
+pub(super) fn row_count(fingerprint: u128) -> u64 {
+    (fingerprint / u128::from(ROW)) as u64
+}
+
+const SCHEMAS: Source = Source::new(
+    "pg_namespace",
+    "nspname NOT LIKE 'pg\\_t%'",
+    "nspname, (SELECT string_agg(grantee::text, ' ') FROM aclexplode(coalesce(nspacl, acldefault('n', nspowner))) \
+     WHERE privilege_type = 'USAGE')",
+    |row| Some(Definition::Schema { name: row.string()?, users: row.oids()? }),
+);
+
+const RELATIONS: Source = Source::new(
+    "pg_class",
+    "oid >= 16384 AND relkind NOT IN ('i', 'I', 't') AND relpersistence <> 't'",
+    "relnamespace, relname, relkind, relpersistence = 'u', relrowsecurity, relhassubclass, reltype, \
+     hashtext(concat(relowner, relacl))",
+    relation,
+);
+
+const TYPES: Source = Source::new(
+    "pg_type",
+    "oid >= 16384 AND typtype <> 'c' AND typarray <> 0",
+    "typnamespace, typname, typbasetype, typarray, left(typdefaultbin{text})",
+    |row| {
+        let (schema, name) = (row.number()?, row.string()?);
+        Some(Definition::Type {
+            schema,
+            name,
+            base: row.number()?,
+            array: row.number()?,
+            default: row.tree()?,
+        })
+    },
+);
+
+/// The objects of PostgreSQL.
+pub(super) const BUILTINS: [Source; 4] = [
+    Source { condition: "nspname IN ('pg_catalog', 'information_schema')", ..SCHEMAS },
+    Source { condition: "oid < 16384 AND relkind IN ('r', 'v')", ..RELATIONS },
+    Source { condition: "oid < 16384 AND typtype <> 'c' AND typcategory <> 'A'", ..TYPES },
+    Source::new("pg_proc", "oid < 16384", "pronamespace, proname, provolatile", |row| {
+        let (schema, name, volatility) = (row.number()?, row.string()?, row.letter()?);
+        Some(Definition::Function(Box::new(FunctionRow {
+            schema,
+            name,
+            volatility,
+            ..FunctionRow::default()
+        })))
+    }),
+];
+
+/// The catalogs that tell which schemas a role may use. Shared servers often hide them, so the model works without.
+pub(super) const ROLE_CATALOGS: [&str; 4] =
+    ["pg_database", "pg_db_role_setting", "pg_roles", "pg_auth_members"];
+
+/// The objects of one database.
+pub(super) const SOURCES: [Source; 17] = [
+    Source::new("pg_database", "datname = current_database()", "datdba", |row| {
+        Some(Definition::Database { owner: row.number()? })
+    }),
+    Source::new("pg_roles", "true", "rolname, rolsuper, rolinherit", |row| {
+        Some(Definition::Role { name: row.string()?, is_superuser: row.flag()?, inherits: row.flag()? })
+    }),
+    Source::new("pg_auth_members", "true", "string_agg(roleid::text, ' ') FILTER (WHERE {inherits}), {final}", |row| {
+        Some(Definition::Memberships { groups: row.oids()?, is_final: row.flag()? })
+    })
+    .grouped_by("member"),
+    SCHEMAS,
+    RELATIONS,
+    TYPES,
+    Source::new(
+        "pg_attribute",
+        "attrelid >= 16384 AND attnum > 0",
+        "string_agg(atttypid::text, ' '), sum(hashtext(concat(attnum, attname, atttypid, atttypmod, attcollation, attacl)))",
+        |row| Some(Definition::Columns { types: row.oids()?, shape: stable_hash(&row.text()?) }),
+    )
+    .grouped_by("attrelid"),
+    Source::new("pg_inherits", "true", "string_agg(inhparent::text, ' ')", |row| Some(Definition::Parents(row.oids()?)))
+        .grouped_by("inhrelid"),
+    // 1790 is the type `refcursor`.
+    Source::new(
+        "pg_proc",
+        "oid >= 16384",
+        "pronamespace, proname, CASE WHEN prorettype = 1790 THEN 'v' ELSE provolatile END, \
+         (SELECT lanname FROM pg_language l WHERE l.oid = prolang), probin, left(prosrc{text}), \
+         left(concat({sqlbody}, proargdefaults){text}), \
+         (SELECT concat_ws(' ', aggtransfn::oid, aggfinalfn::oid, aggcombinefn::oid, aggmtransfn::oid, aggminvtransfn::oid, \
+         aggmfinalfn::oid) FROM pg_aggregate WHERE prokind = 'a' AND aggfnoid = c.oid), \
+         concat_ws(' ', prorettype, proargtypes, array_to_string(proallargtypes, ' ')), \
+         CASE WHEN pronargs > 0 AND pronargs - pronargdefaults <= 1 THEN proargtypes[0] ELSE 0 END, \
+         CASE WHEN prosecdef THEN proowner ELSE 0 END, array_to_string(proconfig, chr(1))",
+        function,
+    ),
+    Source::new(
+        "pg_trigger",
+        "tgenabled <> 'D'",
+        "tgrelid, tgtype, tgfoid, tgconstrrelid, tgisinternal, tgdeferrable, left(tgqual{text})",
+        trigger,
+    ),
+    Source::new("pg_rewrite", "oid >= 16384", "ev_class, ev_type, left(concat(ev_action, ev_qual){text})", |row| {
+        let relation = row.number()?;
+        let events = match row.letter()? {
+            '1' => Events::NONE,
+            '2' => Events::UPDATE,
+            '3' => Events::INSERT,
+            _ => Events::DELETE,
+        };
+        Some(Definition::Attached { relation, kind: Attachment::Trigger, events, body: row.tree()? })
+    }),
+    Source::new("pg_policy", "true", "polrelid, polcmd, left(concat(polqual, polwithcheck){text})", |row| {
+        let relation = row.number()?;
+        let events = match row.letter()? {
+            'a' => Events::INSERT,
+            'w' => Events::UPDATE,
+            'd' => Events::DELETE,
+            _ => Events::NONE,
+        };
+        Some(Definition::Attached { relation, kind: Attachment::Policy, events, body: row.tree()? })
+    }),
+    Source::new("pg_attrdef", "true", "adrelid, 0, left(adbin{text})", expression),
+    Source::new("pg_constraint", "oid >= 16384 AND contype = 'c'", "conrelid, contypid, left(conbin{text})", expression),
+    Source::new("pg_operator", "oid >= 16384", "oprnamespace, oprname, oprcode::oid", |row| {
+        Some(Definition::Operator { schema: row.number()?, name: row.string()?, function: row.number()? })
+    }),
+    Source::new("pg_cast", "oid >= 16384", "castsource, casttarget, castfunc", |row| {
+        Some(Definition::Cast { types: [row.number()?, row.number()?], function: row.number()? })
+    }),
+    Source::new("pg_event_trigger", "evtenabled <> 'D'", "evtevent", |_| Some(Definition::EventTrigger)),
+];
+
+fn relation(row: &mut Fields<'_>) -> Option<Definition> {
+    Some(Definition::Relation(RelationRow {
+        schema: row.number()?,
+        name: row.string()?,
+        kind: row.letter()?,
+        is_unlogged: row.flag()?,
+        has_row_security: row.flag()?,
+        has_children: row.flag()?,
+        row_type: row.number()?,
+        privileges: stable_hash(&row.text()?),
+    }))
+}
+
+fn function(row: &mut Fields<'_>) -> Option<Definition> {
+    let (schema, name, volatility) = (row.number()?, row.string()?, row.letter()?);
+    let (language, library, source) = (row.text()?, row.string()?, row.text()?);
+    let language = match language {
+        "internal" => Language::Internal,
+        "c" => Language::C(library),
+        "sql" | "plpgsql" if source.len() < MAX_TEXT => Language::Readable,
+        _ => Language::Other,
+    };
+    let mut body = *row.tree()?;
+    if language == Language::Readable {
+        body.code.merge(&Code::scan(source));
+        body.changes_shared_objects = may_change_shared_objects(source);
+    }
+    // The steps of an aggregate.
+    body.objects
+        .extend(row.oids()?.into_iter().filter(|step| *step != 0).map(|step| (Access::Operator, step)));
+    // Arguments and results pass the checks of their domains.
+    body.objects
+        .extend(row.oids()?.into_iter().filter(|oid| *oid >= FIRST_USER_OID).map(|oid| (Access::Type, oid)));
+    let (only_argument, definer, settings) = (row.number()?, row.number()?, row.text()?);
+    let setting = |name: &str| settings.split('\x01').find_map(|it| it.strip_prefix(name)).map(str::to_owned);
+    let (search_path, role) = (setting("search_path="), setting("role="));
+    let row =
+        FunctionRow { schema, name, volatility, language, body, only_argument, definer, search_path, role };
+    Some(Definition::Function(Box::new(row)))
+}
+
+fn trigger(row: &mut Fields<'_>) -> Option<Definition> {
+    /// Bit of `tgtype`.
+    const INSTEAD: u8 = 64;
+    let (relation, bits, function, other) = (row.number()?, row.number()?, row.number()?, row.number()?);
+    let (is_internal, is_deferrable, mut body) = (row.flag()?, row.flag()?, row.tree()?);
+    // The OIDs are those of `RI_FKey_cascade_del`, then of `…_cascade_upd`, `…_setnull_…` and `…_setdefault_…`.
+    body.objects.extend(match function {
+        1646 => Some((Access::Write(Events::DELETE), other)),
+        1647 | 1650..=1653 => Some((Access::Write(Events::UPDATE), other)),
+        // Before PostgreSQL 15, the copy of a trigger for a partition is internal, too.
+        _ if is_internal && function < FIRST_USER_OID => None,
+        _ => Some((Access::Call, function)),
+    });
+    body.is_deferred = is_deferrable && body.objects.contains(&(Access::Call, function));
+    let kind = match () {
+        () if bits & INSTEAD != 0 => Attachment::InsteadTrigger,
+        () if is_deferrable || body.objects.contains(&(Access::Call, function)) => Attachment::Trigger,
+        () => Attachment::Expression,
+    };
+    let events = Events::of_trigger(bits);
+    if is_internal && other != 0 && events == Events::DELETE {
+        // The other table refers to this one, so TRUNCATE … CASCADE empties it.
+        body.objects.insert((Access::Write(Events::TRUNCATE), other));
+    }
+    Some(Definition::Attached { relation, kind, events, body })
+}
+
+/// Reads a default or a check of a table, or a check of a domain.
+fn expression(row: &mut Fields<'_>) -> Option<Definition> {
+    let events = Events::INSERT | Events::UPDATE;
+    Some(match (row.number()?, row.number()?, row.tree()?) {
+        (0, domain, body) => Definition::DomainCheck { domain, body },
+        (relation, _, body) => Definition::Attached { relation, kind: Attachment::Expression, events, body },
+    })
+}
+
+/// The remaining columns of a row. Each method takes one, and returns `None` if it is missing or malformed.
+pub(super) struct Fields<'a>(pub(super) std::slice::Iter<'a, Option<String>>);
+
+impl<'a> Fields<'a> {
+    /// NULL is an empty text.
+    fn text(&mut self) -> Option<&'a str> {
+        Some(self.0.next()?.as_deref().unwrap_or_default())
+    }
+
+    pub(super) fn string(&mut self) -> Option<String> {
+        self.text().map(str::to_owned)
+    }
+
+    pub(super) fn number<T: std::str::FromStr>(&mut self) -> Option<T> {
+        self.text()?.parse().ok()
+    }
+
+    fn letter(&mut self) -> Option<char> {
+        self.text()?.chars().next()
+    }
+
+    pub(super) fn flag(&mut self) -> Option<bool> {
+        Some(self.letter()? == 't')
+    }
+
+    fn oids(&mut self) -> Option<Vec<Oid>> {
+        let mut oids: Vec<Oid> =
+            self.text()?.split_whitespace().map(|oid| oid.parse().ok()).collect::<Option<_>>()?;
+        oids.sort_unstable();
+        oids.dedup();
+        Some(oids)
+    }
+
+    fn tree(&mut self) -> Option<Box<Body>> {
+        let text = self.text()?;
+        let mut body = node_tree::scan(text);
+        if text.len() >= MAX_TEXT {
+            body.code.add(StateChange::Unknown);
+        }
+        Some(Box::new(body))
+    }
+}

@@ -1,0 +1,451 @@
+//! The catalog process: checks the databases that other processes ask for, and writes their models to shared memory.
+//!
+//! It has no schedule of its own, so unused databases cause no work. One check serves all requests that came before it.
+
+mod check;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::os::fd::AsFd;
+use std::time::{Duration, Instant};
+
+use super::background_tasks::BackgroundTasks;
+use super::check_login;
+use crate::auth::pool_passwd::PoolPasswd;
+use crate::catalog::freshness::{CHECK_INTERVAL, Moment};
+use crate::catalog::request::CheckRequest;
+use crate::catalog::store::{MAX_DATABASES, ModelWriter, TooLarge, find_row};
+use crate::cluster::view::ClusterView;
+use crate::config::Backend;
+use crate::log::{Level, Line};
+use crate::shm::{ModelRow, NameMask, Segment, Written, database_id};
+use crate::supervisor::{ChildCommand, ChildContext, FromSupervisor};
+use crate::sys::signals::{self, Signal, Signals};
+use crate::sys::{clock, poll, process};
+use crate::types::NodeId;
+use check::{Check, CheckState, Checked};
+
+/// Checks that run at once, and databases that keep their connection and their rows between checks. This limits the
+/// share of `max_connections` and the memory, whatever the number of databases.
+const MAX_CONNECTIONS: usize = 8;
+
+/// Microseconds between two logins for the checks of further databases, up to `MAX_INTERVAL` for each database.
+const LOGIN_INTERVAL: u64 = 100_000;
+
+/// Longest time between two checks of a database that is in use.
+const MAX_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Idle time after which a connection is closed, unless the pool has one to its database, too. DROP DATABASE waits longer.
+const LINGER: Duration = Duration::from_millis(1500);
+
+/// Age at which a connection is closed, since the host name may have another address.
+const CONNECTION_LIFETIME: Duration = Duration::from_secs(60);
+
+/// Pause after a failed check. It doubles with each further one, up to 1.6 s.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Interval at which waiting workers are woken, so that their statements give up in time.
+const WAKE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Interval at which connections are examined.
+const CLEANUP_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Serves requests until a stop signal or the end of the supervisor.
+pub(super) fn run(context: ChildContext) -> ! {
+    let result = Service::new(context).and_then(|mut service| service.serve());
+    if let Err(error) = &result {
+        crate::log!(Fatal, "could not run the catalog process: {error}");
+    }
+    process::exit_now(if result.is_ok() { 0 } else { super::FAILED })
+}
+
+#[derive(Default)]
+struct Database {
+    /// Its check has it while it runs.
+    state: CheckState,
+    running: Option<Running>,
+    /// The last request, with the latest moment of all that are not served yet.
+    request: Option<CheckRequest>,
+    /// Workers that wait for a check.
+    workers: BTreeSet<usize>,
+    /// End of the last check.
+    finished_at: Option<Instant>,
+    /// Failed checks in a row.
+    failures: u32,
+    /// It is one of those that keep their connection and their rows.
+    is_resident: bool,
+}
+
+impl Database {
+    fn is_idle_for(&self, time: Duration) -> bool {
+        self.running.is_none() && self.finished_at.is_none_or(|at| at.elapsed() >= time)
+    }
+
+    fn is_due(&self) -> bool {
+        self.request.is_some() && self.is_idle_for(RETRY_INTERVAL * ((1 << self.failures.min(5)) / 2))
+    }
+}
+
+/// A check that a thread runs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Running {
+    /// Read before its snapshot.
+    start: Moment,
+    first_choice: Option<NodeId>,
+    is_for_standbys: bool,
+}
+
+struct Finished {
+    dbname: String,
+    running: Running,
+    state: CheckState,
+    result: Result<Checked, String>,
+}
+
+struct Service {
+    context: ChildContext,
+    signals: Signals,
+    passwords: PoolPasswd,
+    tasks: BackgroundTasks<Finished>,
+    writer: ModelWriter,
+    databases: BTreeMap<String, Database>,
+    /// The usable servers, the best one first.
+    servers: Vec<Backend>,
+    /// The node with the current catalog: usually the primary.
+    default_node: Option<NodeId>,
+}
+
+impl Service {
+    fn new(context: ChildContext) -> io::Result<Service> {
+        Ok(Service {
+            signals: Signals::new()?,
+            passwords: check_login::load_passwords(&context),
+            tasks: BackgroundTasks::new()?,
+            // No writer makes more than one version in a microsecond.
+            writer: ModelWriter::new(context.segment, clock::monotonic_micros()),
+            databases: BTreeMap::new(),
+            servers: Vec::new(),
+            default_node: None,
+            context,
+        })
+    }
+
+    fn serve(&mut self) -> io::Result<()> {
+        let mut woken_at = Instant::now();
+        let mut cleaned_at = Instant::now();
+        loop {
+            let ChildContext { supervisor, catalog, .. } = &self.context;
+            let fds = [self.signals.as_fd(), supervisor.as_fd(), catalog.as_fd(), self.tasks.as_fd()];
+            let [.., has_result] = poll::readable(fds, self.sleep_time())?;
+            if has_result {
+                self.tasks.drain();
+            }
+            if !self.follow_supervisor() {
+                return Ok(());
+            }
+            self.follow_cluster();
+            while let Some(request) = self.context.catalog.receive() {
+                self.on_request(request);
+            }
+            while let Some(finished) = self.tasks.next_result() {
+                self.on_finished(finished);
+            }
+            self.start_checks()?;
+            if woken_at.elapsed() >= WAKE_INTERVAL {
+                woken_at = Instant::now();
+                self.wake(self.databases.values().flat_map(|it| it.workers.iter().copied()).collect());
+            }
+            if cleaned_at.elapsed() >= CLEANUP_INTERVAL {
+                cleaned_at = Instant::now();
+                self.clean_up();
+            }
+        }
+    }
+
+    fn sleep_time(&self) -> Option<Duration> {
+        if self.databases.values().any(|it| it.request.is_some()) {
+            return Some(WAKE_INTERVAL);
+        }
+        self.databases.values().any(|it| it.state.connection.is_some()).then_some(CLEANUP_INTERVAL)
+    }
+
+    /// Handles signals and commands; returns false if the process must end.
+    fn follow_supervisor(&mut self) -> bool {
+        while let Some(signal) = self.signals.read() {
+            match signal {
+                Signal::Terminate | Signal::Interrupt | Signal::Quit => return false,
+                Signal::Hangup => {
+                    self.context.reload();
+                    self.passwords = check_login::load_passwords(&self.context);
+                    self.close_connections(|_| true);
+                }
+                _ => {}
+            }
+        }
+        while let Some(incoming) = self.context.supervisor.recv() {
+            match incoming {
+                FromSupervisor::Disconnected => return false,
+                // A server has no room for a client, or a statement needs a database to itself.
+                FromSupervisor::Command(ChildCommand::CloseIdle(filter)) => {
+                    self.close_connections(|dbname| filter.may_match_database(dbname));
+                }
+                _ => {}
+            }
+        }
+        true
+    }
+
+    fn close_connections(&mut self, is_meant: impl Fn(&str) -> bool) {
+        for (_, database) in self.databases.iter_mut().filter(|(dbname, _)| is_meant(dbname)) {
+            database.state.connection = None;
+        }
+    }
+
+    /// Orders the servers. Checks that may hang on a former first choice are given up, and start again.
+    fn follow_cluster(&mut self) {
+        let cluster = ClusterView::snapshot(&self.context.segment, &self.context.config);
+        let former_choice = self.first_choice();
+        self.default_node = cluster.default_node();
+        self.servers = self.context.config.backends();
+        self.servers.retain(|server| cluster.is_usable(server.id));
+        self.servers.sort_by_key(|server| {
+            let is_spare = cluster.node(server.id).is_some_and(|node| !node.shares_reads());
+            (cluster.is_suspect(server.id), Some(server.id) != self.default_node, is_spare)
+        });
+        if self.first_choice() != former_choice {
+            for database in self.databases.values_mut() {
+                database.running = None;
+                database.failures = 0;
+                database.state.connection = None;
+            }
+        }
+    }
+
+    fn first_choice(&self) -> Option<NodeId> {
+        self.servers.first().map(|server| server.id)
+    }
+
+    fn on_request(&mut self, mut request: CheckRequest) {
+        if request.moment.is_covered_by(&find_row(&self.context.segment, &request.dbname)) {
+            return self.wake(request.worker.into_iter().collect());
+        }
+        let database = self.databases.entry(request.dbname.clone()).or_default();
+        if let Some(CheckRequest { moment, is_read_only, .. }) = &database.request {
+            request.is_read_only &= is_read_only;
+            request.moment.epoch = request.moment.epoch.max(moment.epoch);
+            request.moment.time = request.moment.time.max(moment.time);
+        }
+        database.workers.extend(request.worker);
+        database.request = Some(request);
+    }
+
+    /// Starts the checks that are due, first those of the databases that were checked longest ago.
+    fn start_checks(&mut self) -> io::Result<()> {
+        let (segment, first_choice) = (&self.context.segment, self.first_choice());
+        let running = self.databases.values().filter(|it| it.running.is_some()).count();
+        let mut due: Vec<&mut Database> = self.databases.values_mut().filter(|it| it.is_due()).collect();
+        due.sort_by_key(|database| database.finished_at);
+        for database in due.into_iter().take(MAX_CONNECTIONS.saturating_sub(running)) {
+            let Some(CheckRequest { dbname, moment, user, secret, is_read_only, .. }) = &database.request
+            else {
+                continue;
+            };
+            let row = find_row(segment, dbname);
+            let epoch = segment.catalog_epoch(Segment::catalog_place(dbname));
+            // The clock of a worker may be a little ahead.
+            let start = Moment { epoch, time: clock::monotonic_micros().max(moment.time) };
+            let mut users = check_login::check_users(&self.context.config, &self.passwords);
+            if !user.is_empty() && !users.iter().any(|known| (&known.0, &known.1) == (user, secret)) {
+                users.push((user.clone(), secret.clone()));
+            }
+            let is_for_standbys = *is_read_only && (row.version == 0 || row.is_for_standbys);
+            let mut servers = self.servers.clone();
+            servers.sort_by_key(|server| is_for_standbys && Some(server.id) == self.default_node);
+            let check = Check {
+                dbname: dbname.clone(),
+                servers,
+                users,
+                expects_change: epoch != row.epoch,
+                known_versions: self.writer.major_versions(),
+            };
+            let mut state = std::mem::take(&mut database.state);
+            if row.version == 0 || row.is_from_standby && !is_for_standbys {
+                state.loader.forget_model();
+            }
+            let running = *database.running.insert(Running { start, first_choice, is_for_standbys });
+            self.tasks.start("catalog".to_owned(), move || {
+                let dbname = check.dbname.clone();
+                let result = check.run(&mut state);
+                Finished { dbname, running, state, result }
+            })?;
+        }
+        Ok(())
+    }
+
+    fn on_finished(&mut self, Finished { dbname, running, state, result }: Finished) {
+        if self.databases.get(&dbname).is_none_or(|database| database.running != Some(running)) {
+            return;
+        }
+        let old = self.databases.remove(&dbname).unwrap_or_default();
+        let mut database = Database { state, running: None, finished_at: Some(Instant::now()), ..old };
+        database.is_resident = database.is_resident || self.find_room();
+        if !database.is_resident {
+            evict(&mut database);
+        }
+        let interval =
+            if database.state.connection.is_some() { CHECK_INTERVAL } else { self.login_interval() };
+        let published = result.and_then(|checked| {
+            self.publish(&dbname, running, interval, &checked).map_err(|it| it.to_string())
+        });
+        let row = find_row(&self.context.segment, &dbname);
+        match published {
+            Ok(()) => {
+                database.failures = 0;
+                database.request.take_if(|request| request.moment.is_covered_by(&row));
+            }
+            Err(reason) => {
+                self.writer.put_row(&ModelRow {
+                    failed_at: clock::monotonic_micros().max(running.start.time),
+                    ..row
+                });
+                if database.failures == 0 {
+                    log_failure(&dbname, &reason);
+                }
+                database.failures = database.failures.saturating_add(1);
+                database.request = None;
+                database.state.loader.forget_model();
+            }
+        }
+        // A worker that needs a later check asks again.
+        self.wake(std::mem::take(&mut database.workers));
+        self.databases.insert(dbname, database);
+    }
+
+    /// Returns whether one more database may keep its connection, if necessary in the place of an idle one.
+    fn find_room(&mut self) -> bool {
+        let residents: Vec<&mut Database> = self.databases.values_mut().filter(|it| it.is_resident).collect();
+        residents.len() < MAX_CONNECTIONS
+            || residents
+                .into_iter()
+                .filter(|it| it.is_idle_for(2 * LINGER))
+                .min_by_key(|it| it.finished_at)
+                .map(evict)
+                .is_some()
+    }
+
+    /// Returns the microseconds between the checks of a database that needs a login for each.
+    fn login_interval(&self) -> u64 {
+        let others =
+            self.databases.values().filter(|it| !it.is_resident && !it.is_idle_for(2 * MAX_INTERVAL));
+        (others.count() as u64 * LOGIN_INTERVAL).clamp(CHECK_INTERVAL, clock::micros(MAX_INTERVAL))
+    }
+
+    /// Writes the result of a check.
+    fn publish(
+        &mut self,
+        dbname: &str,
+        Running { start, is_for_standbys, .. }: Running,
+        interval: u64,
+        checked: &Checked,
+    ) -> Result<(), TooLarge> {
+        if let Some(builtins) = &checked.builtins {
+            self.writer.put_builtins(checked.major_version, builtins)?;
+        }
+        let segment = self.context.segment;
+        let old = find_row(&segment, dbname);
+        let has_changed = checked.model.as_ref().is_some_and(|model| model.digest != old.digest);
+        let is_announced = start.epoch != old.epoch;
+        // A standby can confirm a model of the primary, but it may lack DDL that has passed through pgbalancer.
+        let is_from_standby =
+            Some(checked.node) != self.default_node && (old.is_from_standby || has_changed || is_announced);
+        // After a slow check, for example one that has waited for a frozen primary, the model must not be overdue at once.
+        let duration = clock::monotonic_micros().saturating_sub(start.time);
+        let interval = interval.max(duration);
+        let mut row = ModelRow {
+            epoch: start.epoch,
+            checked_at: start.time,
+            interval,
+            is_from_standby,
+            is_for_standbys,
+            ..old
+        };
+        if has_changed && old.version != 0 {
+            // Statements on the connections are renewed. Writes since unannounced DDL may have reached other tables.
+            let names = if is_announced { NameMask::NONE } else { NameMask::ALL };
+            if !is_announced && !is_from_standby {
+                segment.note_commit(&[Written::Database(dbname)]);
+            }
+            if segment.raise_epoch(Segment::catalog_place(dbname), names) == start.epoch + 1 {
+                row.epoch += 1;
+            }
+        }
+        match &checked.model {
+            Some(model) => {
+                let size = model.words.len() / 128;
+                crate::log!(
+                    Debug1,
+                    "loaded the catalog of database \"{dbname}\" from backend {}: {size} kB",
+                    checked.node
+                );
+                self.writer.put_model(row, checked.major_version, model)?;
+            }
+            None => self.writer.put_row(&row),
+        }
+        Ok(())
+    }
+
+    fn wake(&self, workers: BTreeSet<usize>) {
+        for pid in
+            workers.into_iter().map(|worker| self.context.segment.worker(worker).pid).filter(|pid| *pid > 0)
+        {
+            // Fails if the worker has exited, which does not matter.
+            let _ = process::send_signal(pid, signals::WAKE);
+        }
+    }
+
+    /// Closes old connections and those that alone keep a database in use, and forgets databases without a model.
+    fn clean_up(&mut self) {
+        let segment = &self.context.segment;
+        let mut pooled = None;
+        for (dbname, database) in &mut self.databases {
+            let is_idle = database.is_idle_for(LINGER);
+            database.state.connection.take_if(|(_, opened_at)| {
+                opened_at.elapsed() > CONNECTION_LIFETIME
+                    || is_idle
+                        && !pooled
+                            .get_or_insert_with(|| pooled_databases(segment))
+                            .contains(&database_id(dbname))
+            });
+        }
+        if self.databases.len() > MAX_DATABASES {
+            self.databases
+                .retain(|dbname, it| it.request.is_some() || find_row(segment, dbname).version != 0);
+        }
+    }
+}
+
+/// Takes the connection and the rows from a database.
+fn evict(database: &mut Database) {
+    database.is_resident = false;
+    database.state.connection = None;
+    database.state.loader.forget_rows();
+}
+
+/// Returns the IDs of the databases to which workers have connections.
+fn pooled_databases(segment: &Segment) -> BTreeSet<u64> {
+    let mut found = BTreeSet::new();
+    for worker in 0..segment.sizes().workers {
+        for node in 0..segment.sizes().nodes {
+            let rows = (0..segment.pools_used(worker, node)).map(|pool| segment.pool(worker, pool, node));
+            found.extend(rows.filter(|row| row.backend_pid != 0).map(|row| row.database_id));
+        }
+    }
+    found
+}
+
+fn log_failure(dbname: &str, reason: &str) {
+    Line::new(Level::Warning, format!("could not read the catalog of database {dbname:?}: {reason}"))
+        .detail("Without it, the statements of this database run on the primary as unknown code.")
+        .hint("sr_check_user or the user of the client needs a free connection, and SELECT on the system catalogs.")
+        .emit();
+}

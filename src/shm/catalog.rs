@@ -1,0 +1,142 @@
+//! The region of the catalog: epochs that DDL raises, the names that it has changed, and room for the models.
+//!
+//! `catalog` explains how they work together.
+#![forbid(unsafe_code)]
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::ops::{BitOr, BitOrAssign};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use serde::{Deserialize, Serialize};
+
+use super::layout::EPOCHS;
+use super::peers::Change;
+use super::rows::{ModelRow, database_id};
+use super::segment::Segment;
+use super::seqlock;
+
+/// Words with marks for each epoch: one for each bit of a [`NameMask`].
+pub(super) const MARKS: usize = u64::BITS as usize;
+
+/// Returns a hash that is the same in all processes. Unlike with a fast hash, a user cannot construct a name that
+/// collides with a given one.
+pub fn stable_hash(value: &impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    hasher.finish()
+}
+
+/// Identifies a table in the commit log: a hash of its schema and name. Unlike the OID, it is known before the table
+/// exists, and is equal on nodes without physical replication.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct TableId(u64);
+
+impl TableId {
+    pub fn new(schema: &str, name: &str) -> TableId {
+        TableId(stable_hash(&(schema, name)))
+    }
+}
+
+/// A set of names of relations, with one bit for each hash. It may contain more names than were added, never fewer.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NameMask(u64);
+
+impl NameMask {
+    pub const NONE: NameMask = NameMask(0);
+    pub const ALL: NameMask = NameMask(u64::MAX);
+    /// Functions, types, schemas and roles: all that DDL for a named relation leaves as it is.
+    pub const OTHER_OBJECTS: NameMask = NameMask(1);
+    /// Marked by all DDL.
+    pub const ANY_DDL: NameMask = NameMask(2);
+
+    pub fn of_relation(schema: &str, name: &str) -> NameMask {
+        NameMask(4 << (TableId::new(schema, name).0 % u64::from(u64::BITS - 2)))
+    }
+
+    pub fn intersects(self, other: NameMask) -> bool {
+        self.0 & other.0 != 0
+    }
+}
+
+impl BitOr for NameMask {
+    type Output = NameMask;
+
+    fn bitor(self, other: NameMask) -> NameMask {
+        NameMask(self.0 | other.0)
+    }
+}
+
+impl BitOrAssign for NameMask {
+    fn bitor_assign(&mut self, other: NameMask) {
+        self.0 |= other.0;
+    }
+}
+
+impl Segment {
+    /// Returns the index of a database's catalog epoch; it is the same in every process.
+    pub fn catalog_place(database: &str) -> usize {
+        (database_id(database) % EPOCHS as u64) as usize
+    }
+
+    /// Number that increases with each catalog change in the databases with this index.
+    #[inline]
+    pub fn catalog_epoch(&self, place: usize) -> u64 {
+        self.load(self.layout.epoch(place))
+    }
+
+    /// Records that DDL may have changed these names. Must be called after its commit, before its client learns of it.
+    pub fn invalidate_catalog(&self, database: &str, names: NameMask) {
+        let place = Self::catalog_place(database);
+        self.raise_epoch(place, names);
+        self.mark_change(Change::Catalog(place));
+    }
+
+    /// Has the models of all databases checked before their next use.
+    pub(super) fn invalidate_catalogs(&self) {
+        for place in 0..EPOCHS {
+            self.raise_epoch(place, NameMask::ALL);
+        }
+    }
+
+    /// Raises an epoch without telling other members, marks the names with it, and returns it.
+    pub fn raise_epoch(&self, place: usize, names: NameMask) -> u64 {
+        let epoch =
+            self.word(self.layout.epoch(place)).map_or(0, |word| word.fetch_add(1, Ordering::AcqRel) + 1);
+        for mark in self.marks(place, names) {
+            mark.fetch_max(epoch, Ordering::AcqRel);
+        }
+        epoch
+    }
+
+    /// True if DDL after this epoch may have changed one of the names.
+    #[inline]
+    pub fn has_changed_since(&self, place: usize, epoch: u64, names: NameMask) -> bool {
+        self.catalog_epoch(place) > epoch
+            && self.marks(place, names).any(|mark| mark.load(Ordering::Acquire) > epoch)
+    }
+
+    fn marks(&self, place: usize, names: NameMask) -> impl Iterator<Item = &AtomicU64> {
+        let marks = self.cell(self.layout.name_marks(place)).iter().enumerate();
+        marks.filter(move |(bit, _)| names.0 >> bit & 1 == 1).map(|(_, mark)| mark)
+    }
+
+    /// Returns a row of the directory of models; an empty one if it cannot be read.
+    pub fn model_row(&self, index: usize) -> ModelRow {
+        seqlock::read(self.cell(self.layout.catalog_entry(index))).unwrap_or_default()
+    }
+
+    /// Writes a row of the directory. Only for the catalog process.
+    pub fn set_model_row(&self, index: usize, row: &ModelRow) {
+        seqlock::write(self.cell(self.layout.catalog_entry(index)), row);
+    }
+
+    /// Empties the directory, after the catalog process has ended.
+    pub fn clear_models(&self) {
+        (0..self.sizes().catalog_entries).for_each(|index| self.set_model_row(index, &ModelRow::default()));
+    }
+
+    /// Returns the words for the models. Only those that were written take memory.
+    pub fn model_words(&self) -> &'static [AtomicU64] {
+        self.words.get(self.layout.models()).unwrap_or_default()
+    }
+}

@@ -1,0 +1,182 @@
+//! A read sees each write that reaches its tables in any way, and other writes do not keep it from a standby.
+
+use super::{Application, PRIMARY, TENANTS, run};
+use crate::cases::query_cache::is_cached;
+use crate::harness::{Client, grown_schema, shared, wait};
+
+/// A write, and a read by `alice` that has another result after it.
+const RELATED: &[(&str, &str)] = &[
+    // Policies.
+    ("DELETE FROM members", "SELECT count(*) FROM documents"),
+    ("DELETE FROM members", "SELECT count(*) FROM notes"),
+    ("CALL join_team(2, 'alice')", "SELECT count(*) FROM documents"),
+    // Functions.
+    ("DELETE FROM members", "SELECT sum(t.member_count) FROM teams t"),
+    ("DELETE FROM members", "SELECT sum((t).member_count) FROM teams t"),
+    ("DELETE FROM members", "SELECT sum(size) FROM team_sizes"),
+    ("DELETE FROM tenant_2.items", "SELECT tenant_2.turnover()"),
+    // Cascades.
+    ("TRUNCATE products CASCADE", "SELECT count(*) FROM prices"),
+    ("TRUNCATE teams CASCADE", "SELECT count(*) FROM members"),
+    ("TRUNCATE tenant_1.customers CASCADE", "SELECT count(*) FROM tenant_1.items"),
+    ("UPDATE teams SET id = id + 10", "SELECT sum(team) FROM members"),
+    ("DELETE FROM tenant_1.customers", "SELECT count(*) FROM tenant_1.items"),
+    ("DELETE FROM tenant_1.customers", "SELECT count(*) FROM tenant_1.audit_log"),
+    ("INSERT INTO teams VALUES (1) ON CONFLICT (id) DO UPDATE SET id = 9", "SELECT sum(team) FROM members"),
+    ("MERGE INTO teams USING counters ON id = n WHEN MATCHED THEN DELETE", "SELECT count(*) FROM members"),
+    ("WITH gone AS (DELETE FROM teams) SELECT 1", "SELECT count(*) FROM members"),
+    // Views, rules and defaults.
+    ("UPDATE tenant_1.orders SET state = 'sent'", "SELECT count(*) FROM tenant_1.open_orders"),
+    ("INSERT INTO tenant_1.open_orders VALUES (3, 1)", "SELECT count(*) FROM tenant_1.audit_log"),
+    ("REFRESH MATERIALIZED VIEW revenue", "TABLE revenue"),
+    ("DELETE FROM card_payments", "SELECT count(*) FROM refunds"),
+    ("INSERT INTO payments (total) VALUES (1)", "TABLE counters"),
+    // Partitions and children. An UPDATE that moves a row fires the triggers of an INSERT.
+    ("INSERT INTO visits VALUES (2025, 2)", "SELECT count(*) FROM visits_new_rest"),
+    ("INSERT INTO visits_new_rest VALUES (2025, 2)", "SELECT count(*) FROM visits"),
+    ("INSERT INTO visits VALUES (2025, 1)", "TABLE counters"),
+    ("UPDATE visits SET year = 2025", "TABLE counters"),
+    ("TRUNCATE visits", "SELECT count(*) FROM visits_old"),
+    ("INSERT INTO card_payments VALUES (3, 5)", "SELECT count(*) FROM payments"),
+    ("UPDATE payments SET total = 0", "SELECT total FROM card_payments"),
+];
+
+/// Returns the cases of `RELATED` with a stale read. `keep_old_rows` runs before each write.
+fn stale_reads(
+    application: &Application,
+    mut keep_old_rows: impl FnMut(&mut Client),
+) -> Vec<(&'static str, &'static str)> {
+    let (mut writer, mut reader) = (application.client(), application.client_as("alice"));
+    let mut direct =
+        Client::connect(&application.cluster.target(PRIMARY, &application.database).with_user("alice"));
+    let is_stale = |(write, read): &(&str, &str)| {
+        run(&mut writer, &[&grown_schema::rows(TENANTS)]);
+        keep_old_rows(&mut reader);
+        let old = reader.query_value(read);
+        run(&mut writer, &[write]);
+        let new = direct.query_value(read);
+        assert_ne!(old, new, "{write}; {read}");
+        reader.query_value(read) != new
+    };
+    RELATED.iter().copied().filter(is_stale).collect()
+}
+
+#[test]
+fn cached_result_ends_with_each_related_write() {
+    let application = Application::start(shared(), "", |conf| {
+        super::one_connection(conf).set("memory_cache_enabled", "on")
+    });
+    let stale = stale_reads(&application, |reader| {
+        wait::until_true("a cached result", || is_cached(reader, "SELECT code FROM countries"));
+    });
+    assert!(stale.is_empty(), "{stale:#?}");
+}
+
+const TWINS: &str = r#"CREATE TABLE tenant_1.twin (n int); CREATE TABLE tenant_2.twin (n int); CREATE TABLE late (n int);
+    CREATE FUNCTION add() RETURNS int LANGUAGE plpgsql AS 'BEGIN INSERT INTO twin VALUES (1); RETURN 1; END';
+    CREATE FUNCTION escaped() RETURNS void LANGUAGE sql AS 'INSERT INTO tenant_2.U&"\0074win" VALUES (1)';
+    CREATE FUNCTION on_late() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM public.add(); RETURN NULL; END';
+    CREATE CONSTRAINT TRIGGER late AFTER INSERT ON late INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION on_late()"#;
+
+/// Checks that statements, which are separated by semicolons, end a cached read of `tenant_2.twin`.
+fn assert_writes_twin(application: &Application, writer: &mut Client, statements: &str) {
+    let (mut reader, read) = (application.client_as("alice"), "SELECT count(*) FROM tenant_2.twin");
+    wait::until_true("a cached result", || is_cached(&mut reader, read));
+    let old = reader.query_value(read);
+    run(writer, &statements.split(';').collect::<Vec<_>>());
+    assert_ne!(reader.query_value(read), old, "{statements}");
+}
+
+#[test]
+fn write_counts_for_the_table_that_the_server_finds() {
+    let application = Application::start(shared(), TWINS, |conf| conf.set("memory_cache_enabled", "on"));
+    for statements in [
+        "BEGIN; INSERT INTO late VALUES (1); SET LOCAL search_path = tenant_2; COMMIT",
+        "BEGIN; DECLARE c CURSOR FOR SELECT add(); SET LOCAL search_path = tenant_2; FETCH c; COMMIT",
+        "SET search_path = tenant_2, pg_temp; CREATE TEMP TABLE twin (n int); INSERT INTO twin VALUES (1)",
+        "SET search_path = tenant_2; BEGIN; SELECT set_config('search_path', 'tenant_1', true) WHERE false; INSERT INTO twin VALUES (1); COMMIT",
+        "SELECT escaped()",
+    ] {
+        let mut writer = application.client();
+        run(&mut writer, &["SET search_path = tenant_1, public"]);
+        assert_writes_twin(&application, &mut writer, statements);
+    }
+    let mut writer = application.client();
+    run(&mut writer, &["CREATE TEMP VIEW twin AS TABLE tenant_2.twin"]);
+    assert_writes_twin(&application, &mut writer, "SELECT add()");
+}
+
+mod hosts {
+    use super::*;
+    use crate::harness::Cluster;
+    use crate::harness::replay::Replay;
+
+    /// A write, and a relation that it does not change.
+    const UNRELATED: &[(&str, &str)] = &[
+        ("INSERT INTO documents VALUES (3, 1)", "countries"),
+        ("INSERT INTO visits VALUES (2025, 2)", "countries"),
+        ("INSERT INTO visits_old VALUES (2001, 2)", "countries"),
+        ("INSERT INTO tenant_1.customers VALUES (3, 'a@b')", "tenant_1.orders"),
+        ("INSERT INTO tenant_1.orders VALUES (3, 1)", "tenant_2.open_orders, tenant_2.audit_log"),
+        ("INSERT INTO items VALUES (1, 1)", "countries"),
+        ("INSERT INTO items VALUES (1, 1)", "items"),
+        ("DELETE FROM customers", "items, turnover()"),
+        ("CALL join_team(2, 'alice')", "countries"),
+        ("UPDATE payments SET total = 1", "documents, team_sizes"),
+    ];
+
+    #[test]
+    fn write_follows_a_new_default_of_search_path() {
+        let cluster = Cluster::private_with_standbys(None, 1);
+        let set_default = |schema| {
+            for node in 0..2 {
+                cluster.on_node(
+                    node,
+                    "postgres",
+                    &format!("ALTER SYSTEM SET search_path = public, {schema}"),
+                );
+                cluster.on_node(node, "postgres", "SELECT pg_reload_conf()");
+            }
+        };
+        set_default("tenant_1");
+        let application = Application::start(&cluster, TWINS, |conf| conf.set("memory_cache_enabled", "on"));
+        let mut writer = application.client();
+        run(&mut writer, &["INSERT INTO twin VALUES (1)"]);
+        set_default("tenant_2");
+        wait::hold(std::time::Duration::from_millis(2500));
+        assert_writes_twin(&application, &mut writer, "INSERT INTO twin VALUES (1)");
+    }
+
+    #[test]
+    fn lagging_standby_serves_no_read_after_a_related_write() {
+        let cluster = Cluster::private_with_standbys(None, 1);
+        let application = Application::start(&cluster, "", |conf| conf);
+        let mut replay = Replay::of(&cluster);
+        let stale = stale_reads(&application, |reader| {
+            replay.catch_up();
+            application.wait_for_standby(reader, "countries");
+            replay.pause();
+        });
+        assert!(stale.is_empty(), "{stale:#?}");
+    }
+
+    #[test]
+    fn lagging_standby_serves_reads_after_unrelated_writes() {
+        let cluster = Cluster::private_with_standbys(None, 1);
+        let application = Application::start(&cluster, "", |conf| conf);
+        let (mut writer, mut reader) = (application.client(), application.client());
+        run(&mut writer, &["SET search_path = tenant_1, public"]);
+        run(&mut reader, &["SET search_path = tenant_2, public"]);
+        let mut replay = Replay::of(&cluster);
+        let is_on_primary = |(write, from): &&(&str, &str)| {
+            replay.catch_up();
+            application.wait_for_standby(&mut writer, "countries");
+            application.wait_for_standby(&mut reader, from);
+            replay.pause();
+            run(&mut writer, &[write]);
+            application.node_of(&mut reader, from) == PRIMARY
+        };
+        let on_primary: Vec<_> = UNRELATED.iter().filter(is_on_primary).collect();
+        assert!(on_primary.is_empty(), "{on_primary:#?}");
+    }
+}
