@@ -71,7 +71,7 @@ impl BatchLimit {
 mod tests {
     use super::*;
 
-    /// Returns the limit after batches of the allowed size, whose executions take this time each.
+    /// Returns the limit after batches of the allowed size, with this time for each execution.
     fn limit_after(batches: usize, each: Duration) -> usize {
         let limit = BatchLimit::default();
         for _ in 0..batches {

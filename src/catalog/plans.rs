@@ -146,7 +146,7 @@ impl CachedPlan {
         self.batch_group.get()
     }
 
-    /// True for a read that may be sent together with others, and whose executions were short.
+    /// True for a read that may run in a batch and has been fast so far.
     #[inline]
     pub fn is_short_read(&self) -> bool {
         self.batch_limit.get() > 1 && self.batch_group().is_ok() && !self.is_insert

@@ -152,9 +152,9 @@ fn catalog_node(
     if let Question::ReplayLsn(node, _) | Question::InRecovery(node) = question {
         return Some(*node);
     }
-    let preferred_node = state.write_node(ctx);
+
     // Without a primary, any other node has the same catalog.
-    preferred_node.or_else(|| {
+    state.write_node(ctx).or_else(|| {
         let mut nodes = ctx.view.nodes.iter().map(|node| node.id);
         nodes.find(|node| servers.is_node_responsive(ctx, *node))
     })

@@ -222,12 +222,10 @@ fn clean_up(
         return true;
     }
     link.note_unresolved_code(false);
-    let has_settings = link.was_primary() && !state.gucs().has_newer_than(link.guc_version(), true);
-    let of_server =
-        Question::SessionState { node, with_settings: link.cleanup().must_reset() && has_settings };
-
     if link.cleanup().must_ask() {
-        send_catalog_query(ctx, servers, node, slot, of_server, false);
+        let has_settings = link.was_primary() && !state.gucs().has_newer_than(link.guc_version(), true);
+        let with_settings = link.cleanup().must_reset() && has_settings;
+        send_catalog_query(ctx, servers, node, slot, Question::SessionState { node, with_settings }, false);
         return true;
     }
     if link.cleanup().must_reset() && may_share && !link.has_written() && link.pin(state).is_none() {
