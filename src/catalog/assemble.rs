@@ -205,7 +205,7 @@ impl<'a> Assembly<'a> {
             Language::Other => Some(StateChange::Unknown),
         };
         let is_compiled = matches!(row.language, Language::Internal | Language::C(_));
-        if !is_immutable && (!is_compiled || change.is_some()) {
+        if !is_immutable && (!is_compiled || change.is_some() || !function.body.code.changes.is_empty()) {
             self.active_functions.insert(oid);
         }
         if let Some(change) = change {

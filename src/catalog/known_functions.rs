@@ -90,6 +90,14 @@ pub(super) fn in_library(name: &str, file: &str, is_immutable: bool) -> Option<S
     by_name(name).or((!is_stateless).then_some(StateChange::Unknown))
 }
 
+/// Returns the change by another name for a built-in function (`LANGUAGE internal`). `symbol`: its `pg_proc.prosrc`.
+pub(super) fn by_symbol(symbol: &str) -> Option<StateChange> {
+    match symbol {
+        "set_config_by_name" => Some(StateChange::AnySetting),
+        _ => by_name(symbol.trim_end_matches("_int4").trim_end_matches("_int8")),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -259,6 +259,10 @@ fn function(row: &mut Fields<'_>) -> Option<Definition> {
     if language == Language::Readable {
         body.code.merge(&Code::scan(source));
         body.changes_shared_objects = may_change_shared_objects(source);
+    } else if language == Language::Internal
+        && let Some(change) = super::known_functions::by_symbol(source)
+    {
+        body.code.add(change);
     }
     // The steps of an aggregate.
     body.objects

@@ -238,7 +238,10 @@ impl<'a> Walk<'a> {
     fn push_relation(&mut self, access: Access, name: &Name, origin: &Origin) {
         let is_write = access != Access::Read;
         let kind = if name.in_temp_schema() || self.scope.temporary.binary_search(name).is_ok() {
-            self.effects.writes_any |= is_write && self.scope.has_temporary_code;
+            if self.scope.has_temporary_code {
+                self.effects.writes_any = true;
+                self.effects.writing_function.get_or_insert_with(|| name.clone());
+            }
             // The session also lists the permanent parents of its temporary tables. A path may put them last.
             let may_be_hidden =
                 origin.path.settings.schemas().is_none_or(|all| all.iter().skip(1).any(|it| it == "pg_temp"));
@@ -443,7 +446,7 @@ impl<'a> Walk<'a> {
         // DDL in a trigger rarely runs, and that next to temporary objects is mostly about them. Checks find the rest.
         self.effects.changes_definitions |=
             code.changes_definitions && !origin.is_triggered && !code.changes.contains(&StateChange::Objects);
-        if code.reads_time {
+        if code.reads_time || code.changes.contains(&StateChange::Unknown) {
             self.note_time(name, origin);
         }
         if body.locks_rows {

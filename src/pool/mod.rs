@@ -620,11 +620,18 @@ impl Pool {
     /// Idle ones are dead, even if they look alive. A server process that is busy can still answer, and ends after that.
     pub fn on_server_down(&mut self, wire: &mut dyn Transport, node: NodeId) {
         for slot in (0..self.connections.len() as u32).map(PoolSlot) {
-            match self.get(slot).filter(|backend| backend.node == node) {
-                Some(backend) if backend.is_reusable() => self.close_connection(wire, slot),
-                Some(backend) => backend.attempt.may_be_dead = true,
-                None => {}
+            if self.peek(slot).is_some_and(|backend| backend.node == node) {
+                self.retire(wire, slot);
             }
+        }
+    }
+
+    /// Closes a connection now, or at its release if it is in use.
+    fn retire(&mut self, wire: &mut dyn Transport, slot: PoolSlot) {
+        match self.get(slot) {
+            Some(backend) if backend.is_reusable() => self.close_connection(wire, slot),
+            Some(backend) => backend.attempt.is_retired = true,
+            None => {}
         }
     }
 

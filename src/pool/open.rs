@@ -337,9 +337,24 @@ impl Pool {
                 it.is_reusable() && it.node == node && it.key == key && it.conn != conn
             });
         }
+        self.retire_former_defaults(wire, slot);
         self.full_servers.remove_limit(node, &key);
         self.wake_login_waiters();
         self.mark_row_changed(slot);
+    }
+
+    /// Keeps new sessions from connections that have other defaults than this new one, as after `ALTER ROLE … SET`.
+    fn retire_former_defaults(&mut self, wire: &mut dyn Transport, slot: PoolSlot) {
+        let Some(new) = self.peek(slot) else { return };
+        let differs =
+            |it: &ServerConn| it.key == new.key && !it.is_opening() && it.login.path != new.login.path;
+        // Servers may be configured differently, so only the same one proves a change.
+        if !self.slots().any(|(_, it)| it.node == new.node && differs(it)) {
+            return;
+        }
+        let former: Vec<PoolSlot> =
+            self.slots().filter(|(_, it)| differs(it)).map(|(slot, _)| slot).collect();
+        former.into_iter().for_each(|slot| self.retire(wire, slot));
     }
 
     /// Closes a connection that is not in use yet, and reports the failure to the waiting session.

@@ -34,7 +34,7 @@ impl Pool {
             Phase::CheckedOut
                 if keep
                     && !backend.attempt.is_outdated
-                    && !backend.attempt.may_be_dead
+                    && !backend.attempt.is_retired
                     && (client_terminated || backend.is_clean)
                     && backend.has_all_responses() =>
             {

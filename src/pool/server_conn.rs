@@ -230,8 +230,8 @@ pub struct ConnectionAttempt {
     pub has_old_address: bool,
     /// The configuration names another server for its node now, so not even a pinned session may keep it.
     pub is_replaced_server: bool,
-    /// It was in use when its server seemed to crash. Its session may keep it, but no other one gets it.
-    pub(super) may_be_dead: bool,
+    /// Its server seemed to crash, or its defaults have changed. Its session may keep it, but no other one gets it.
+    pub(super) is_retired: bool,
 }
 
 /// When the connection was used.

@@ -352,7 +352,7 @@ impl Pool {
     ) {
         let unix_now = self.unix_now;
         let Some(backend) = self.connections.get_mut(slot.index()).and_then(Option::as_mut) else { return };
-        if backend.attempt.may_be_dead || backend.attempt.is_outdated {
+        if backend.attempt.is_retired || backend.attempt.is_outdated {
             shared_pool.with_queue(backend.node, |queue| queue.remove_busy(slot));
             return self.close_connection(wire, slot);
         }

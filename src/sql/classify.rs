@@ -4,7 +4,7 @@
 
 use super::code::{Code, Events, StateChange};
 use super::collect::{TooDeep, collect, is_role_setting, is_temp, qualified_name, relation_name};
-use super::defined_names::{defined_names, is_plain_ddl};
+use super::defined_names::{attaches_code, defined_names, is_plain_ddl};
 use super::insert_defaults::quote_ident;
 use super::newer_syntax::NULL_SETTING;
 use super::other_databases::{affects_other_databases, may_change_shared_objects};
@@ -19,7 +19,7 @@ pub(super) fn statement(node: Node<'_>) -> Result<Statement, TooDeep> {
     if found.changes_definitions() {
         found.defines = defined_names(node, &found);
         found.is_plain_ddl = is_plain_ddl(node);
-        found.attaches_code = matches!(node, Node::ViewStmt(_) | Node::CreateTrigStmt(_) | Node::RuleStmt(_));
+        found.attaches_code = attaches_code(node);
     }
     Ok(found)
 }
@@ -33,7 +33,11 @@ fn statement_by_kind(node: Node<'_>) -> Result<Statement, TooDeep> {
         Node::MergeStmt(_) => query(node, Kind::Merge),
         Node::CopyStmt(copy) => copy_statement(copy),
         Node::PrepareStmt(s) => {
-            let inner = Box::new(statement(s.query())?);
+            let mut inner = Box::new(statement(s.query())?);
+            // The arguments pass the checks of their domains.
+            for argument in s.argtypes() {
+                collect(argument.into(), &mut inner)?;
+            }
             Ok(Statement::new(Kind::Prepare { name: boxed(s.name()), inner }))
         }
         Node::ExecuteStmt(s) => {

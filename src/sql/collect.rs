@@ -25,7 +25,7 @@ pub(super) fn collect(root: Node<'_>, statement: &mut Statement) -> Result<(), T
     let mut walk = Walk::new(statement);
     walk.push(root, Place { depth: 0, scope: None });
     walk.run()?;
-    if certain_settings(root) < walk.found.set_config.len() {
+    if !matches!(root, Node::TypeName(_)) && certain_settings(root) < walk.found.set_config.len() {
         walk.found.set_config.iter_mut().for_each(distrust_path);
     }
     if let Node::InsertStmt(insert) = root {

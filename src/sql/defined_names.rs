@@ -67,3 +67,23 @@ fn is_plain_change(node: Node<'_>) -> bool {
         _ => false,
     }
 }
+
+/// See [`Statement::attaches_code`].
+pub(super) fn attaches_code(node: Node<'_>) -> bool {
+    /// Types of PostgreSQL that the grammar leaves without a schema. Any other one may be a domain.
+    const PLAIN_TYPES: &str =
+        "text int2 int4 int8 serial bigserial bool date timestamptz uuid json jsonb bytea float8 inet";
+    match node {
+        Node::ViewStmt(_) | Node::CreateTrigStmt(_) | Node::RuleStmt(_) | Node::CreatePolicyStmt(_) => true,
+        Node::TableLikeClause(_) => true,
+        Node::CreateStmt(it) => !it.inh_relations().is_empty() || it.table_elts().iter().any(attaches_code),
+        Node::AlterTableStmt(it) => !it.cmds().iter().all(is_plain_change),
+        Node::Constraint(_) => !is_plain_change(node),
+        Node::ColumnDef(column) => {
+            let first = column.type_name().and_then(|name| name.names().iter().next()?.sval());
+            first.is_some_and(|name| name != "pg_catalog" && !PLAIN_TYPES.split(' ').any(|it| it == name))
+                || column.constraints().iter().any(attaches_code)
+        }
+        _ => false,
+    }
+}

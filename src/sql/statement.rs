@@ -180,7 +180,7 @@ pub struct Statement {
     pub events: Events,
     /// For DDL: the only relations that it may redefine; `None`: it may change any object.
     pub defines: Option<Vec<Name>>,
-    /// Creates a view, a trigger or a rule.
+    /// Creates a view, a trigger, a rule, or a default or check that may call a function.
     pub attaches_code: bool,
     /// DDL for a table that evaluates no expression, so that only an event trigger could leave session state.
     pub is_plain_ddl: bool,

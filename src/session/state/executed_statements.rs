@@ -5,6 +5,7 @@ use std::rc::Rc;
 
 use super::ServerState;
 use crate::session::requests::Requests;
+use crate::sql::{Access, Name};
 use crate::sql::{Kind, ParseOutcome, ParsedQuery, Statement};
 
 /// Maximum number of names in the statements that one text executes. With more, its effects count as unknown.
@@ -27,9 +28,13 @@ impl Executed {
 }
 
 impl ServerState {
-    /// Returns the prepared statement that a single EXECUTE runs.
+    /// Returns the prepared statement that a single EXECUTE runs, unless its arguments call functions.
     pub(crate) fn executed_statement(&self, requests: &Requests, query: &ParsedQuery) -> Option<Executed> {
-        let Kind::Execute(name) = &query.single()?.run_statement().kind else { return None };
+        let Kind::Execute(name) =
+            &query.single().filter(|it| calls_in_arguments(it).next().is_none())?.run_statement().kind
+        else {
+            return None;
+        };
         self.find_prepared(requests, name)
     }
 
@@ -46,14 +51,16 @@ impl ServerState {
         })
     }
 
-    /// Replaces each EXECUTE among several statements by the statement that it runs. `None`: there is none.
+    /// Replaces each other EXECUTE by the statement that it runs, with the calls in its arguments. `None`: there is none.
     pub(crate) fn replace_executes(
         &self,
         requests: &Requests,
         query: &ParsedQuery,
     ) -> Option<Rc<ParsedQuery>> {
         let is_execute = |statement: &Statement| matches!(statement.run_statement().kind, Kind::Execute(_));
-        if query.statements.len() < 2 || !query.statements.iter().any(is_execute) {
+        if query.single().is_some_and(|it| calls_in_arguments(it).next().is_none())
+            || !query.statements.iter().any(is_execute)
+        {
             return None;
         }
         let mut statements: Vec<Statement> = Vec::with_capacity(query.statements.len());
@@ -85,7 +92,11 @@ impl ServerState {
                     statements.push(statement.clone());
                     chained = Some(executed).filter(|executed| is_chain(&executed.kind));
                 }
-                executed => statements.push(executed.unwrap_or_else(|| statement.clone())),
+                Some(mut executed) => {
+                    executed.functions.extend(calls_in_arguments(statement).cloned());
+                    statements.push(executed);
+                }
+                None => statements.push(statement.clone()),
             }
         }
         statements.extend(chained);
@@ -107,4 +118,8 @@ fn prepared_in<'a>(statements: &'a [Statement], name: &str) -> Option<&'a Statem
         Kind::Prepare { name: it, inner } if **it == *name => Some(&**inner),
         _ => None,
     })
+}
+
+fn calls_in_arguments(execute: &Statement) -> impl Iterator<Item = &Name> {
+    execute.used_objects().filter(|(access, _)| *access == Access::Call).map(|(_, name)| name)
 }

@@ -15,6 +15,7 @@ use crate::session::halt::WaitFor;
 use crate::session::requests::Requests;
 use crate::session::worker::WorkerTask;
 use crate::shm::{ModelRow, Segment};
+use crate::sql::StateChange;
 use crate::sql::{Kind, Name, ParsedQuery, SetConfig, Statement};
 
 /// How the sent statements of a transaction change the meaning of later ones.
@@ -215,12 +216,24 @@ impl ServerState {
         }
         let has_unknown_value =
             |it: &Statement| it.set_config.iter().any(|call| matches!(call, SetConfig::Unknown { .. }));
-        if effects.changes_path
+        // Dynamic SQL may change it, too.
+        let has_dynamic_sql = !effects.lacks_facts
+            && effects.states.iter().any(|it| it.change == StateChange::Unknown)
+            || query
+                .statements
+                .iter()
+                .filter(|it| it.kind == Kind::Do)
+                .flat_map(|it| &it.code)
+                .any(|it| it.changes.contains(&StateChange::Unknown));
+        if has_dynamic_sql
+            || effects.changes_path
             || query.statements.iter().any(|it| has_unknown_value(it) && it.changes_path())
         {
             self.own_changes.has_unknown_path = true;
         }
-        if is_on_write_node && (effects.sets_locally || effects.lacks_facts && query.uses_objects()) {
+        if is_on_write_node
+            && (has_dynamic_sql || effects.sets_locally || effects.lacks_facts && query.uses_objects())
+        {
             self.own_changes.has_local_setting = true;
         }
     }

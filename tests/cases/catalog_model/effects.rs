@@ -75,6 +75,9 @@ fn cached_result_ends_with_each_related_write() {
 const TWINS: &str = r#"CREATE TABLE tenant_1.twin (n int); CREATE TABLE tenant_2.twin (n int); CREATE TABLE late (n int);
     CREATE FUNCTION add() RETURNS int LANGUAGE plpgsql AS 'BEGIN INSERT INTO twin VALUES (1); RETURN 1; END';
     CREATE FUNCTION escaped() RETURNS void LANGUAGE sql AS 'INSERT INTO tenant_2.U&"\0074win" VALUES (1)';
+    CREATE FUNCTION add_second() RETURNS int LANGUAGE sql AS 'INSERT INTO tenant_2.twin VALUES (1) RETURNING 1';
+    CREATE TABLE with_default (n int DEFAULT add_second());
+    CREATE FUNCTION evaluate(code text) RETURNS void STABLE LANGUAGE plpgsql AS $$BEGIN EXECUTE 'SELECT ' || code; END$$;
     CREATE FUNCTION on_late() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM public.add(); RETURN NULL; END';
     CREATE CONSTRAINT TRIGGER late AFTER INSERT ON late INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION on_late()"#;
 
@@ -96,6 +99,11 @@ fn write_counts_for_the_table_that_the_server_finds() {
         "SET search_path = tenant_2, pg_temp; CREATE TEMP TABLE twin (n int); INSERT INTO twin VALUES (1)",
         "SET search_path = tenant_2; BEGIN; SELECT set_config('search_path', 'tenant_1', true) WHERE false; INSERT INTO twin VALUES (1); COMMIT",
         "SELECT escaped()",
+        "CREATE TEMP TABLE x (n int DEFAULT add_second()); INSERT INTO x DEFAULT VALUES",
+        "CREATE TEMP TABLE x (LIKE with_default INCLUDING ALL); INSERT INTO x DEFAULT VALUES",
+        "CREATE TEMP VIEW x AS SELECT add_second(); TABLE x",
+        "PREPARE p(int) AS SELECT $1; EXECUTE p(add_second())",
+        "BEGIN; SELECT evaluate($$set_config('search_path', 'tenant_2', true)$$); INSERT INTO twin VALUES (1); COMMIT",
     ] {
         let mut writer = application.client();
         run(&mut writer, &["SET search_path = tenant_1, public"]);
@@ -104,6 +112,23 @@ fn write_counts_for_the_table_that_the_server_finds() {
     let mut writer = application.client();
     run(&mut writer, &["CREATE TEMP VIEW twin AS TABLE tenant_2.twin"]);
     assert_writes_twin(&application, &mut writer, "SELECT add()");
+}
+
+#[test]
+fn new_session_gets_no_connection_with_a_former_default_path() {
+    let application = Application::start(shared(), TWINS, |conf| {
+        conf.set("login_cache_ttl", "1").set("num_init_children", "1")
+    });
+    let mut old = [(); 3].map(|()| application.client());
+    old.iter_mut().for_each(|client| run(client, &["BEGIN", "DELETE FROM late"]));
+    run(
+        &mut application.direct(),
+        &[&format!("ALTER DATABASE {} SET search_path = tenant_2", application.database)],
+    );
+    wait::hold(std::time::Duration::from_millis(1100));
+    let mut new = application.client();
+    old.iter_mut().for_each(|client| run(client, &["COMMIT"]));
+    run(&mut new, &["INSERT INTO twin VALUES (1)"]);
 }
 
 mod hosts {

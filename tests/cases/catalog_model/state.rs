@@ -61,9 +61,16 @@ fn old_snapshot_gives_other_sessions_no_old_definition() {
 fn setting_by_a_call_without_a_name_stays_in_its_session() {
     let application = with_two_connections(&format!(
         "CREATE FUNCTION enter(countries) {SETS_TEAM}; CREATE FUNCTION combine(int, int) {SETS_TEAM};
-         CREATE OPERATOR ### (FUNCTION = combine, LEFTARG = int, RIGHTARG = int)"
+         CREATE OPERATOR ### (FUNCTION = combine, LEFTARG = int, RIGHTARG = int);
+         CREATE DOMAIN entering AS int CHECK (combine(VALUE, 1) <> '');
+         CREATE FUNCTION alias(text, text, bool) RETURNS text STRICT LANGUAGE internal AS 'set_config_by_name'"
     ));
-    for sql in ["SELECT c.enter FROM countries c", "SELECT 1 ### 2"] {
+    for sql in [
+        "SELECT c.enter FROM countries c",
+        "SELECT 1 ### 2",
+        "PREPARE p(entering) AS SELECT 1; EXECUTE p(1)",
+        "SELECT alias('app.team', '2', false)",
+    ] {
         let (mut tenant, mut other) = (application.client(), application.client());
         run(&mut tenant, &[sql]);
         assert_eq!([other.query_value(TEAM), tenant.query_value(TEAM)], ["", "2"], "{sql}");
