@@ -5,10 +5,10 @@ use crate::log;
 use crate::pool::InternalQuery;
 use crate::route::Question;
 use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::servers::{Attach, Servers};
+use crate::session::core::state::Pin;
 use crate::session::halt::{Halt, WaitFor};
-use crate::session::requests::Requests;
-use crate::session::servers::{Attach, Servers};
-use crate::session::state::{Pin, ServerState};
 use crate::shm::PinCause;
 use crate::sql::Name;
 use crate::types::{NodeId, PoolSlot};
@@ -46,48 +46,42 @@ fn reads_tables(question: &Question) -> bool {
 }
 
 /// Sends a catalog query and lets the message wait; rejects it if no node can answer.
-pub(crate) fn query_catalog(
-    ctx: &mut Ctx<'_>,
-    requests: &mut Requests,
-    state: &mut ServerState,
-    servers: &mut Servers,
-    question: Question,
-) -> Halt {
-    if servers.catalog_query().is_some() {
+pub(crate) fn query_catalog(ctx: &mut Ctx<'_>, core: &mut Core, question: Question) -> Halt {
+    if core.servers.catalog_query().is_some() {
         return WaitFor::InternalQuery.into();
     }
-    if requests.outstanding() > 0 {
+    if core.requests.outstanding() > 0 {
         return WaitFor::Responses.into();
     }
-    let Some(node) = catalog_node(ctx, state, servers, &question) else {
-        return servers.wait_for_any_node(ctx, requests);
+    let Some(node) = catalog_node(ctx, core, &question) else {
+        return core.wait_for_any_node(ctx);
     };
-    if let Some(batch) = requests.batch_node() {
+    if let Some(batch) = core.requests.batch_node() {
         // A simple query is not possible within a batch.
-        servers.end_batch(ctx, requests, batch);
+        core.end_batch(ctx, batch);
         return WaitFor::Responses.into();
     }
     let attached = match depends_on_session_state(&question) {
-        true => servers.attach_node(ctx, requests, state, node),
-        false => servers.attach_for_catalog(ctx, requests, state, node),
+        true => core.attach_node(ctx, node),
+        false => core.attach_for_catalog(ctx, node),
     };
     let slot = match attached {
         Attach::Ready(slot) => slot,
         Attach::Wait(reason) => return reason.into(),
         Attach::Failed if Some(node) == ctx.view.default_node() => {
-            return servers.wait_for_node(ctx, requests, node);
+            return core.wait_for_node(ctx, node);
         }
         Attach::Failed => {
-            servers.avoid_node(ctx, node);
+            core.servers.avoid_node(ctx, node);
             if let Question::ReplayLsn(..) | Question::InRecovery(_) = question {
                 // No other node can answer: route the statement again.
-                return servers.wait_for_node(ctx, requests, node);
+                return core.wait_for_node(ctx, node);
             }
-            return query_catalog(ctx, requests, state, servers, question);
+            return query_catalog(ctx, core, question);
         }
     };
-    let in_transaction = is_transaction_open_on(ctx, state, servers, node);
-    send_catalog_query(ctx, servers, node, slot, question, in_transaction);
+    let in_transaction = is_transaction_open_on(ctx, core, node);
+    send_catalog_query(ctx, &mut core.servers, node, slot, question, in_transaction);
     WaitFor::InternalQuery.into()
 }
 
@@ -128,9 +122,9 @@ pub(crate) fn send_catalog_query(
 }
 
 /// True if the node runs a transaction of the session.
-fn is_transaction_open_on(ctx: &Ctx<'_>, state: &ServerState, servers: &Servers, node: NodeId) -> bool {
-    let Some(link) = servers.links().iter().find(|link| link.node() == node) else { return false };
-    match state.transaction() {
+fn is_transaction_open_on(ctx: &Ctx<'_>, core: &Core, node: NodeId) -> bool {
+    let Some(link) = core.servers.links().iter().find(|link| link.node() == node) else { return false };
+    match core.state.transaction() {
         Some(tx) => link.has_transaction(tx),
         None => {
             ctx.routes.mode.replicates()
@@ -143,20 +137,15 @@ fn is_transaction_open_on(ctx: &Ctx<'_>, state: &ServerState, servers: &Servers,
 }
 
 /// Returns the node to query. Objects that the session has just created exist on the write node only.
-fn catalog_node(
-    ctx: &Ctx<'_>,
-    state: &ServerState,
-    servers: &Servers,
-    question: &Question,
-) -> Option<NodeId> {
+fn catalog_node(ctx: &Ctx<'_>, core: &Core, question: &Question) -> Option<NodeId> {
     if let Question::ReplayLsn(node, _) | Question::InRecovery(node) = question {
         return Some(*node);
     }
 
     // Without a primary, any other node has the same catalog.
-    state.write_node(ctx).or_else(|| {
+    core.state.write_node(ctx).or_else(|| {
         let mut nodes = ctx.view.nodes.iter().map(|node| node.id);
-        nodes.find(|node| servers.is_node_responsive(ctx, *node))
+        nodes.find(|node| core.servers.is_node_responsive(ctx, *node))
     })
 }
 
@@ -164,13 +153,12 @@ fn catalog_node(
 /// repeated forever.
 pub(crate) fn on_catalog_result(
     ctx: &mut Ctx<'_>,
-    state: &mut ServerState,
-    servers: &mut Servers,
+    core: &mut Core,
     slot: PoolSlot,
     error: Option<&[u8]>,
 ) -> Option<CatalogAnswer> {
     let answer = ctx.pool.get(slot)?.results.catalog_result.take();
-    let (question, epoch) = servers.end_catalog_query()?;
+    let (question, epoch) = core.servers.end_catalog_query()?;
     if let Some(error) = error {
         let error = backend::error(error).unwrap_or_default();
         let text = format!("could not query the catalog, sending the statement to the primary: {error}");
@@ -180,15 +168,19 @@ pub(crate) fn on_catalog_result(
     let value = answer.as_deref().unwrap_or_default();
     if value.is_empty() && question == Question::Temporary {
         // Reads must not miss a temporary table.
-        state.add_pin(
-            state.write_node(ctx).map(|node| Pin::new(PinCause::UnknownState, node, "failed catalog query")),
+        core.state.add_pin(
+            core.state
+                .write_node(ctx)
+                .map(|node| Pin::new(PinCause::UnknownState, node, "failed catalog query")),
         );
     }
 
     match &question {
-        Question::Temporary => state.temp_tables_mut().set(question::temporary(value).unwrap_or_default()),
+        Question::Temporary => {
+            core.state.temp_tables_mut().set(question::temporary(value).unwrap_or_default())
+        }
         Question::Columns(name) => {
-            let text = state.gucs().encoding().of_text(value).decode(value).unwrap_or("invalid".into());
+            let text = core.state.gucs().encoding().of_text(value).decode(value).unwrap_or("invalid".into());
             return Some(CatalogAnswer::Columns(name.clone(), text.into_owned(), epoch));
         }
 

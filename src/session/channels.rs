@@ -11,12 +11,13 @@ use crate::pool::{Checkout, CheckoutRequest, Holder, InternalQuery};
 use crate::route::WriteKind;
 use crate::session::cache::ResultCache;
 use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::requests::Requests;
+use crate::session::core::servers::{AttachedServer, Servers};
+use crate::session::core::state::ServerState;
 use crate::session::halt::{Halt, WaitFor};
 use crate::session::listeners::{Notification, Subscription, listener_key, quote_identifier};
 use crate::session::on_demand::OnDemand;
-use crate::session::requests::Requests;
-use crate::session::servers::{AttachedServer, Servers};
-use crate::session::state::ServerState;
 use crate::sql::{Kind, ParsedQuery, Statement};
 use crate::types::NodeId;
 use crate::wire::backend::{self, Notice, TxStatus};
@@ -93,20 +94,19 @@ impl Channels {
     pub(super) fn prepare_channels(
         &mut self,
         ctx: &mut Ctx<'_>,
-        state: &mut ServerState,
-        servers: &mut Servers,
+        core: &mut Core,
         query: &ParsedQuery,
     ) -> Result<(), Halt> {
-        if !self.subscribe_channels(ctx, state, query) {
+        if !self.subscribe_channels(ctx, &mut core.state, query) {
             return Err(WaitFor::Listener.into());
         }
-        if !state.has_shared_channels() {
+        if !core.state.has_shared_channels() {
             return Ok(());
         }
         let must_list = query.statements.iter().any(calls_listening_channels);
-        servers.expect_channel_list(must_list);
-        let write_node = state.transaction().and_then(|tx| tx.write_node());
-        let link = write_node.and_then(|node| servers.attached_server(node));
+        core.servers.expect_channel_list(must_list);
+        let write_node = core.state.transaction().and_then(|tx| tx.write_node());
+        let link = write_node.and_then(|node| core.servers.attached_server(node));
         if must_list && link.is_some_and(|link| !link.lists_channels()) {
             let text = "pg_listening_channels() must be called outside of a transaction or in its first statement, since \
                         another connection listens for the session (pool_mode)";
@@ -141,17 +141,15 @@ impl Channels {
     pub(super) fn on_shared_notification(
         &mut self,
         ctx: &mut Ctx<'_>,
-        requests: &Requests,
-        state: &ServerState,
-        servers: &Servers,
+        core: &Core,
         notification: &Rc<Notification>,
         listener: i32,
     ) {
         let is_process = |link: &AttachedServer| {
             ctx.pool.peek(link.pool_slot()).is_some_and(|server| server.pid == notification.sender())
         };
-        let is_own = self.may_notify && servers.links().iter().any(is_process);
-        let was_listening = state.listens_on(notification.channel());
+        let is_own = self.may_notify && core.servers.links().iter().any(is_process);
+        let was_listening = core.state.listens_on(notification.channel());
         if !is_own && !was_listening {
             return;
         }
@@ -164,23 +162,18 @@ impl Channels {
         };
         let notification = Rc::clone(notification);
         self.push(Queued { notification, sender, is_own, was_listening });
-        self.deliver_notifications(ctx, requests, state);
+        self.deliver_notifications(ctx, core);
     }
 
     /// Sends the queued notifications, if the client may get any now.
-    pub(super) fn deliver_notifications(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        requests: &Requests,
-        state: &ServerState,
-    ) {
+    pub(super) fn deliver_notifications(&mut self, ctx: &mut Ctx<'_>, core: &Core) {
         let is_between_transactions = ctx.client.is_active()
-            && requests.is_all_answered()
-            && !requests.skip_to_sync()
-            && state.status() == TxStatus::Idle
+            && core.requests.is_all_answered()
+            && !core.requests.skip_to_sync()
+            && core.state.status() == TxStatus::Idle
             && !self.is_ready_held;
         if is_between_transactions {
-            self.send_notifications(ctx, state);
+            self.send_notifications(ctx, &core.state);
         }
     }
 
@@ -249,18 +242,17 @@ impl Channels {
     pub(super) fn end_listening_request(
         &mut self,
         ctx: &mut Ctx<'_>,
-        state: &mut ServerState,
-        servers: &mut Servers,
+        core: &mut Core,
         cache: &mut ResultCache,
     ) {
-        update_subscriptions(ctx, state);
-        unlisten_on_servers(ctx, state, servers);
+        update_subscriptions(ctx, &mut core.state);
+        unlisten_on_servers(ctx, core);
         // The cleaning of a connection must not listen there again.
-        servers.expect_channel_list(false);
+        core.servers.expect_channel_list(false);
         self.is_ready_held = true;
-        let waits = self.may_notify && state.has_shared_channels() && self.request_sync(ctx);
+        let waits = self.may_notify && core.state.has_shared_channels() && self.request_sync(ctx);
         if !waits {
-            self.release_ready(ctx, state, cache);
+            self.release_ready(ctx, &core.state, cache);
         }
     }
 
@@ -333,15 +325,10 @@ impl Channels {
     }
 
     /// Tells the client that it may have missed notifications.
-    pub(super) fn on_notifications_lost(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        requests: &Requests,
-        state: &ServerState,
-    ) {
-        if state.shared_channels().iter().any(|channel| state.listens_on(channel)) {
+    pub(super) fn on_notifications_lost(&mut self, ctx: &mut Ctx<'_>, core: &Core) {
+        if core.state.shared_channels().iter().any(|channel| core.state.listens_on(channel)) {
             self.loss = Some("The connection to the server was lost.");
-            self.deliver_notifications(ctx, requests, state);
+            self.deliver_notifications(ctx, core);
         }
     }
 
@@ -433,12 +420,12 @@ fn update_subscriptions(ctx: &mut Ctx<'_>, state: &mut ServerState) {
 }
 
 /// Ends the LISTEN on the session's own connections.
-fn unlisten_on_servers(ctx: &mut Ctx<'_>, state: &ServerState, servers: &mut Servers) {
-    for link in servers.links_mut().iter_mut().filter(|link| link.listens()) {
+fn unlisten_on_servers(ctx: &mut Ctx<'_>, core: &mut Core) {
+    for link in core.servers.links_mut().iter_mut().filter(|link| link.listens()) {
         link.note_unlisten();
-        let text = if link.is_pinned(state) {
+        let text = if link.is_pinned(&core.state) {
             // A function or a block may listen on other channels there.
-            let names = state.shared_channels().iter().map(|name| quote_identifier(name));
+            let names = core.state.shared_channels().iter().map(|name| quote_identifier(name));
             names.map(|name| format!("UNLISTEN {name}")).collect::<Vec<_>>().join("; ")
         } else {
             "UNLISTEN *".to_owned()

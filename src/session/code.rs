@@ -16,10 +16,10 @@ use crate::pool::InternalQuery;
 use crate::route::{Question, WriteKind};
 use crate::session::catalog::send_catalog_query;
 use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::servers::{Attach, Cleanup, reason_not_to_share};
+use crate::session::core::state::{Pin, is_stateless, is_stateless_ddl, left_states};
 use crate::session::halt::WaitFor;
-use crate::session::requests::Requests;
-use crate::session::servers::{Attach, Cleanup, Servers, reason_not_to_share};
-use crate::session::state::{Pin, ServerState, is_stateless, is_stateless_ddl, left_states};
 use crate::shm::PinCause;
 use crate::sql::{ParsedQuery, StateChange};
 use crate::types::NodeId;
@@ -31,53 +31,50 @@ const CLEANING_SQL: &str = "RESET SESSION AUTHORIZATION; RESET ROLE; RESET ALL";
 /// Returns false if the statement is known to leave no state.
 pub(crate) fn note_code(
     ctx: &mut Ctx<'_>,
-    requests: &Requests,
-    state: &mut ServerState,
-    servers: &mut Servers,
+    core: &mut Core,
     node: NodeId,
     query: &Rc<ParsedQuery>,
     write: WriteKind,
 ) -> bool {
-    let effects = &state.plan(ctx, query).effects;
-    let unresolved = (effects.lacks_facts && query.uses_objects()).then(|| state.name_scope(ctx, query));
-    state.note_own_changes(ctx, query, effects, state.write_node(ctx) == Some(node));
+    let effects = &core.state.plan(ctx, query).effects;
+    let unresolved = (effects.lacks_facts && query.uses_objects()).then(|| core.state.name_scope(ctx, query));
+    core.state.note_own_changes(ctx, query, effects, core.state.write_node(ctx) == Some(node));
     if !ctx.routes.follows_state {
         if write == WriteKind::AnyTable {
-            state.temp_tables_mut().mark_uncertain();
+            core.state.temp_tables_mut().mark_uncertain();
         }
         return write == WriteKind::AnyTable;
     }
-    let request = requests.request_number();
+    let request = core.requests.request_number();
 
-    if is_stateless(query, effects) || is_stateless_ddl(ctx, state, query) {
+    if is_stateless(query, effects) || is_stateless_ddl(ctx, &core.state, query) {
         return false;
     }
     if ctx.config.shares_connections()
         && query.statements.iter().any(|it| it.run_statement().advisory.acquired > 0)
     {
         // The count is wrong after a failed attempt or an error.
-        ask_server_later(state, servers, node, "");
+        ask_server_later(core, node, "");
     }
-    if let Some((scope, link)) = unresolved.zip(servers.attached_server(node)) {
+    if let Some((scope, link)) = unresolved.zip(core.servers.attached_server(node)) {
         link.note_unresolved_code(true);
-        state.check_mut().unresolved().add(query, scope, (node, request));
+        core.state.check_mut().unresolved().add(query, scope, (node, request));
     }
-    note_left_state(ctx, state, servers, node, request, &left_states(query, effects), write);
+    note_left_state(ctx, core, node, request, &left_states(query, effects), write);
     true
 }
 
 /// Has the server asked for its state after the transaction.
-pub(crate) fn ask_server_later(state: &mut ServerState, servers: &mut Servers, node: NodeId, source: &str) {
-    if let Some(link) = servers.attached_server(node) {
+pub(crate) fn ask_server_later(core: &mut Core, node: NodeId, source: &str) {
+    if let Some(link) = core.servers.attached_server(node) {
         link.note_state_unknown(true);
-        state.check_mut().note_source(source);
+        core.state.check_mut().note_source(source);
     }
 }
 
 fn note_left_state(
     ctx: &Ctx<'_>,
-    state: &mut ServerState,
-    servers: &mut Servers,
+    core: &mut Core,
     node: NodeId,
     request: u64,
     states: &[LeftState],
@@ -85,11 +82,12 @@ fn note_left_state(
 ) {
     let is_shared = ctx.config.shares_connections();
     for LeftState { change, source } in states {
-        let Some(link) = servers.attached_server(node) else { return };
-        let has_found_state = state.pinned().has_found_state(node);
+        let Some(link) = core.servers.attached_server(node) else { return };
+        let has_found_state = core.state.pinned().has_found_state(node);
         let must_ask = match change {
             StateChange::Removal => {
-                has_found_state || is_shared && (link.cleanup().must_reset() || link.pin(state).is_some())
+                has_found_state
+                    || is_shared && (link.cleanup().must_reset() || link.pin(&core.state).is_some())
             }
             // A connection of its own is asked only before it is replaced.
             StateChange::Unknown => {
@@ -99,63 +97,58 @@ fn note_left_state(
             _ => matches!(change, StateChange::Objects | StateChange::Lock),
         };
         if must_ask {
-            ask_server_later(state, servers, node, if *change == StateChange::Removal { "" } else { source });
+            ask_server_later(core, node, if *change == StateChange::Removal { "" } else { source });
         }
         if *change == StateChange::Objects || *change == StateChange::Unknown && write == WriteKind::AnyTable
         {
-            state.temp_tables_mut().mark_uncertain();
+            core.state.temp_tables_mut().mark_uncertain();
         }
         // Other nodes get the values that the server reports.
-        if !matches!(change, StateChange::Setting(name) if state.reported_value(name).is_some()) {
-            state.add_pin(Pin::after(change, node, source).map(|pin| pin.of_request(request)));
+        if !matches!(change, StateChange::Setting(name) if core.state.reported_value(name).is_some()) {
+            core.state.add_pin(Pin::after(change, node, source).map(|pin| pin.of_request(request)));
         }
     }
 }
 
 /// Applies what the catalog knows by now about code that the session has run without facts.
-fn resolve_earlier_code(
-    ctx: &mut Ctx<'_>,
-    state: &mut ServerState,
-    servers: &mut Servers,
-) -> Result<(), WaitFor> {
-    while let Some((query, scope, (node, request))) = state.check_mut().unresolved().last() {
-        let plan = state.await_plan_in(ctx, &query, Some(&scope))?;
-        state.check_mut().unresolved().remove_last();
-        note_left_state(ctx, state, servers, node, request, &plan.effects.states, WriteKind::AnyTable);
+fn resolve_earlier_code(ctx: &mut Ctx<'_>, core: &mut Core) -> Result<(), WaitFor> {
+    while let Some((query, scope, (node, request))) = core.state.check_mut().unresolved().last() {
+        let plan = core.state.await_plan_in(ctx, &query, Some(&scope))?;
+        core.state.check_mut().unresolved().remove_last();
+        note_left_state(ctx, core, node, request, &plan.effects.states, WriteKind::AnyTable);
     }
     Ok(())
 }
 
 /// Replaces the pins on a node by the state that its server has reported.
-pub(crate) fn on_found_state(
-    ctx: &Ctx<'_>,
-    state: &mut ServerState,
-    servers: &mut Servers,
-    node: NodeId,
-    answer: &[u8],
-) {
+pub(crate) fn on_found_state(ctx: &Ctx<'_>, core: &mut Core, node: NodeId, answer: &[u8]) {
     let found = FoundState::parse(answer);
-    if found.is_none() && state.check_mut().may_repeat() {
+    if found.is_none() && core.state.check_mut().may_repeat() {
         return;
     }
-    let Some(link) = servers.attached_server(node) else { return };
+    let Some(link) = core.servers.attached_server(node) else { return };
     link.note_state_unknown(false);
     let (Some(found), Some(backend)) = (found, ctx.pool.peek(link.pool_slot())) else {
-        return state.add_pin(Some(Pin::new(PinCause::UnknownState, node, "failed query for the state")));
+        return core.state.add_pin(Some(Pin::new(
+            PinCause::UnknownState,
+            node,
+            "failed query for the state",
+        )));
     };
 
     if link.was_primary() {
-        state.correct_tracked_state(&found);
+        core.state.correct_tracked_state(&found);
     }
     let is_tracked_channel = |name: &Vec<u8>| {
-        let name = state.gucs().encoding().decode(name).unwrap_or_default();
-        state.listens_on(&name) || state.shared_channels().iter().any(|shared| **shared == *name)
+        let name = core.state.gucs().encoding().decode(name).unwrap_or_default();
+        core.state.listens_on(&name) || core.state.shared_channels().iter().any(|shared| **shared == *name)
     };
     let is_tracked_statement = |name: &Vec<u8>| {
         backend.statements.contains(name) || backend.statements_to_close.iter().any(|old| **old == **name)
     };
     // A shared connection is asked again when the tracked state ends.
-    let is_pinned = ctx.config.shares_connections() && link.was_primary() && state.tracked_pin().is_some();
+    let is_pinned =
+        ctx.config.shares_connections() && link.was_primary() && core.state.tracked_pin().is_some();
     let causes = [
         (PinCause::AdvisoryLock, found.has_locks && !is_pinned),
         (PinCause::TemporaryObject, found.has_temporary_objects && !is_pinned),
@@ -164,88 +157,80 @@ pub(crate) fn on_found_state(
         (PinCause::PreparedStatement, !found.statements.iter().all(is_tracked_statement)),
     ];
     let causes: Vec<PinCause> = causes.into_iter().filter(|(_, is_it)| *is_it).map(|(it, _)| it).collect();
-    let source = state.check().source().to_owned();
-    state.pinned_mut().set_found(node, &causes, &source);
+    let source = core.state.check().source().to_owned();
+    core.state.pinned_mut().set_found(node, &causes, &source);
     let has_startup_role =
         ctx.client.key().options.iter().any(|(name, value)| name == "role" || value.contains("role="));
     for name in found.settings {
-        if !(state.gucs().has_value(&name) || name == "role" && has_startup_role) {
-            state.add_pin(Pin::after(&StateChange::Setting(name.into()), node, &source));
+        if !(core.state.gucs().has_value(&name) || name == "role" && has_startup_role) {
+            core.state.add_pin(Pin::after(&StateChange::Setting(name.into()), node, &source));
         }
     }
 }
 
 /// Takes the next step of the check after a transaction. Returns true while the session must wait for it.
 #[inline(never)]
-pub(crate) fn check_left_state(
-    ctx: &mut Ctx<'_>,
-    requests: &Requests,
-    state: &mut ServerState,
-    servers: &mut Servers,
-) -> bool {
-    let can_check = state.check().used().is_some()
-        && requests.is_all_answered()
-        && (state.transaction().is_none() || state.is_aborted())
+pub(crate) fn check_left_state(ctx: &mut Ctx<'_>, core: &mut Core) -> bool {
+    let can_check = core.state.check().used().is_some()
+        && core.requests.is_all_answered()
+        && (core.state.transaction().is_none() || core.state.is_aborted())
         && !ctx.client.is_streaming()
-        && !requests.awaits_cancel()
-        && !requests.is_replaying();
+        && !core.requests.awaits_cancel()
+        && !core.requests.is_replaying();
     if !can_check {
         return false;
     }
-    if resolve_earlier_code(ctx, state, servers).is_err() {
+    if resolve_earlier_code(ctx, core).is_err() {
         return true;
     }
-    let links = servers.links().iter().filter(|link| link.cleanup() != Cleanup::default());
+    let links = core.servers.links().iter().filter(|link| link.cleanup() != Cleanup::default());
     let nodes: Vec<NodeId> = links.map(|link| link.node()).collect();
-    if servers.catalog_query().is_some()
-        || nodes.into_iter().any(|node| clean_up(ctx, requests, state, servers, node))
-    {
+    if core.servers.catalog_query().is_some() || nodes.into_iter().any(|node| clean_up(ctx, core, node)) {
         return true;
     }
-    state.check_mut().replace_with(None);
+    core.state.check_mut().replace_with(None);
 
     false
 }
 
 /// Takes the next step for one connection; returns true if it waits for the server.
-fn clean_up(
-    ctx: &mut Ctx<'_>,
-    requests: &Requests,
-    state: &mut ServerState,
-    servers: &mut Servers,
-    node: NodeId,
-) -> bool {
-    let may_share = ctx.config.shares_connections() && reason_not_to_share(ctx, state).is_none();
-    let Some(link) = servers.attached_server(node) else { return false };
+fn clean_up(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId) -> bool {
+    let may_share = ctx.config.shares_connections() && reason_not_to_share(ctx, &core.state).is_none();
+    let Some(link) = core.servers.attached_server(node) else { return false };
     let slot = link.pool_slot();
     if ctx.pool.peek(slot).is_some_and(|backend| !backend.has_all_responses()) {
         return true;
     }
     link.note_unresolved_code(false);
     if link.cleanup().must_ask() {
-        let has_settings = link.was_primary() && !state.gucs().has_newer_than(link.guc_version(), true);
+        let has_settings = link.was_primary() && !core.state.gucs().has_newer_than(link.guc_version(), true);
         let with_settings = link.cleanup().must_reset() && has_settings;
-        send_catalog_query(ctx, servers, node, slot, Question::SessionState { node, with_settings }, false);
+        send_catalog_query(
+            ctx,
+            &mut core.servers,
+            node,
+            slot,
+            Question::SessionState { node, with_settings },
+            false,
+        );
         return true;
     }
-    if link.cleanup().must_reset() && may_share && !link.has_written() && link.pin(state).is_none() {
-        if state.transaction().is_some() {
+    if link.cleanup().must_reset() && may_share && !link.has_written() && link.pin(&core.state).is_none() {
+        if core.state.transaction().is_some() {
             // The settings after the aborted transaction are not known yet.
-            servers.discard(ctx, node);
+            core.servers.discard(ctx, node);
             return false;
         }
-        link.note_reset(state.gucs().version_after_reset());
+        link.note_reset(core.state.gucs().version_after_reset());
         let key = Rc::clone(ctx.client.key());
         for sql in [CLEANING_SQL].into_iter().chain(key.connect_query()) {
             ctx.run_internal_query(slot, sql, InternalQuery::Settings);
         }
         return true;
     }
-    if link.cleanup().must_restore()
-        && matches!(servers.attach_node(ctx, requests, state, node), Attach::Wait(_))
-    {
+    if link.cleanup().must_restore() && matches!(core.attach_node(ctx, node), Attach::Wait(_)) {
         return true;
     }
-    servers.attached_server(node).into_iter().for_each(|link| link.note_restored());
+    core.servers.attached_server(node).into_iter().for_each(|link| link.note_restored());
     false
 }

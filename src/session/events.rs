@@ -5,11 +5,11 @@ use std::time::Instant;
 use crate::auth::external::LookupResult;
 use crate::pool::{Failure, FailureKind};
 use crate::session::client::{Client, Ctx, Ending};
+use crate::session::core::servers::{LostConnection, Servers};
 use crate::session::halt::{ErrorReply, WaitFor};
 use crate::session::handler::{Handler, SessionEvent};
 use crate::session::login::Login;
 use crate::session::routed::{ListenerEvent, Routed};
-use crate::session::servers::{LostConnection, Servers};
 use crate::session::worker::{CancelTarget, WorkerState};
 use crate::session::{Session, SessionKind};
 use crate::tls::TlsInfo;
@@ -18,7 +18,7 @@ use crate::wire::backend;
 
 impl Session {
     pub(super) fn servers(&self) -> Option<&Servers> {
-        self.handler().map(Handler::servers)
+        self.handler().map(|session| &session.core().servers)
     }
 
     /// Returns the session if it is a routed one.
@@ -86,7 +86,7 @@ impl Session {
     }
 
     pub(super) fn is_all_answered(&self) -> bool {
-        self.handler().is_none_or(|session| session.requests().is_all_answered())
+        self.handler().is_none_or(|session| session.core().requests.is_all_answered())
     }
 
     pub(super) fn is_queued(&self) -> bool {
@@ -265,9 +265,7 @@ impl Session {
 
     /// Returns the cancel requests for all running statements.
     pub fn cancel_targets(&self, ctx: &Ctx<'_>) -> Vec<CancelTarget> {
-        self.handler()
-            .map(|session| session.servers().cancel_targets(ctx, session.requests()))
-            .unwrap_or_default()
+        self.handler().map(|session| session.core().cancel_targets(ctx)).unwrap_or_default()
     }
 
     /// Handles a client that has ended its input, but may still read: completes the received messages, as if a Terminate followed them.
@@ -285,9 +283,9 @@ impl Session {
         }
         ctx.client.append_terminate();
         self.retry(ctx);
-        self.with_servers(|servers, state| {
+        self.with_core(|core| {
             if let Some((name, value)) =
-                state.parameters().iter().next().filter(|_| !servers.is_mid_message(ctx))
+                core.state.parameters().iter().next().filter(|_| !core.servers.is_mid_message(ctx))
             {
                 // If the client has closed the connection completely, this makes its host report that. Otherwise it has no effect.
                 ctx.send_to_client(|out| backend::put_parameter_status(out, name, value));
@@ -313,7 +311,7 @@ impl Session {
 
     /// Continues, since the client has read everything.
     pub(super) fn on_client_drained(&mut self, ctx: &mut Ctx<'_>) {
-        self.with_servers(|servers, _| servers.resume_reading(ctx));
+        self.with_core(|core| core.servers.resume_reading(ctx));
         if ctx.client.is_blocked() {
             ctx.client.wake();
         }
@@ -329,7 +327,7 @@ impl Session {
 
     /// Handles a server connection that is open now.
     pub(super) fn on_backend_ready(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot) {
-        self.with_servers(|servers, _| servers.on_opened(ctx, slot));
+        self.with_core(|core| core.servers.on_opened(ctx, slot));
         match &mut self.kind {
             SessionKind::Login(login) => login.on_server_ready(ctx, slot),
             _ => ctx.client.wake(),
@@ -338,7 +336,7 @@ impl Session {
 
     /// Handles a server connection that could not be opened.
     pub(super) fn on_backend_failed(&mut self, ctx: &mut Ctx<'_>, node: NodeId, failure: &Failure) {
-        self.with_servers(|servers, _| servers.forget(node));
+        self.with_core(|core| core.servers.forget(node));
         if failure.kind == FailureKind::Stale {
             // A pooled connection could not be reset: the retry gets another one.
             return ctx.client.wake();
@@ -358,16 +356,16 @@ impl Session {
 
     /// Handles a connection that the session has queued for.
     pub(super) fn on_shared_connection(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot) {
-        self.with_servers(|servers, state| servers.on_shared_connection(ctx, state, slot));
+        self.with_core(|core| core.on_shared_connection(ctx, slot));
     }
 
     /// Handles a connection that is being reset for the session.
     pub(super) fn on_connection_opening(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot) {
-        self.with_servers(|servers, state| servers.on_connection_opening(ctx, state, slot));
+        self.with_core(|core| core.on_connection_opening(ctx, slot));
     }
 
     /// Lets the session open a connection instead of waiting for one.
     pub(super) fn on_may_retry(&mut self, ctx: &mut Ctx<'_>) {
-        self.with_servers(|servers, _| servers.on_may_retry(ctx));
+        self.with_core(|core| core.servers.on_may_retry(ctx));
     }
 }

@@ -4,19 +4,15 @@ use crate::admin::AdminError;
 use crate::cache::EntryName;
 use crate::pool::Failure;
 use crate::session::client::Ctx;
-use crate::session::requests::Requests;
-use crate::session::servers::{LostConnection, Servers};
-use crate::session::state::ServerState;
+use crate::session::core::Core;
+use crate::session::core::servers::LostConnection;
 use crate::types::{NodeId, PoolSlot};
 
 /// A kind of session with server connections.
 pub(crate) trait Handler {
-    fn servers(&self) -> &Servers;
+    fn core(&self) -> &Core;
 
-    /// Returns the server connections, and the state that a new one must get.
-    fn servers_mut(&mut self) -> (&mut Servers, &ServerState);
-
-    fn requests(&self) -> &Requests;
+    fn core_mut(&mut self) -> &mut Core;
 
     /// Handles bytes from the connection in this pool slot.
     fn on_server_data(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot, bytes: &[u8]);
@@ -35,7 +31,7 @@ pub(crate) trait Handler {
 
     /// Closes the connection to a node; what was running there is lost.
     fn drop_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId, reason: &str, is_server_running: bool) {
-        if let Some(lost) = self.servers_mut().0.close_server(ctx, node, reason, is_server_running) {
+        if let Some(lost) = self.core_mut().servers.close_server(ctx, node, reason, is_server_running) {
             self.on_server_lost(ctx, lost);
         }
     }

@@ -19,11 +19,7 @@ mod client;
 
 mod prepared;
 
-mod requests;
-
-mod state;
-
-mod servers;
+mod core;
 
 mod statements;
 
@@ -66,6 +62,7 @@ mod tests;
 
 use std::time::Instant;
 
+use crate::session::core::Core;
 use crate::shm::SessionCount;
 use client::Stage;
 use console::{Console, greet};
@@ -74,13 +71,12 @@ use handler::Handler;
 use login::Login;
 use replicated::Replicated;
 use routed::Routed;
-use servers::Servers;
-use state::ServerState;
+
 use walsender::Walsender;
 
+pub use self::core::servers::LostConnection;
 pub use client::{Client, Ctx, counted_keys};
 pub use handler::SessionEvent;
-pub use servers::LostConnection;
 pub use table::SessionTable;
 pub use worker::{CancelTarget, UserLookup, WorkerState, WorkerTask};
 
@@ -170,11 +166,11 @@ impl Session {
     fn retry(&mut self, ctx: &mut Ctx<'_>) {
         ctx.client.end_wait();
         ctx.shared.position_queries.withdraw(ctx.client.slot());
-        self.with_servers(|servers, _| servers.stop_waiting_for_connection(ctx.pool, ctx.client.slot()));
+        self.with_core(|core| core.servers.stop_waiting_for_connection(ctx.pool, ctx.client.slot()));
         match &mut self.kind {
             SessionKind::Login(login) => {
-                if let Some((stage, servers, state)) = login.resume(ctx) {
-                    self.kind = start(ctx, stage, servers, state);
+                if let Some((stage, core)) = login.resume(ctx) {
+                    self.kind = start(ctx, stage, core);
                 }
             }
             SessionKind::Replicated(session) => session.resume(ctx),
@@ -182,7 +178,7 @@ impl Session {
         }
         self.consume_input(ctx);
         if ctx.client.wait().is_none() && !self.is_queued() {
-            self.with_servers(|servers, _| servers.end_connection_wait());
+            self.with_core(|core| core.servers.end_connection_wait());
             ctx.wire.resume(ctx.client.conn());
         }
         match &mut self.kind {
@@ -234,7 +230,7 @@ impl Session {
         debug_assert!(reason != WaitFor::Responses || !self.is_all_answered(), "no response will come");
         // The login or a replicated request may wait already, ahead of the message.
         ctx.client.begin_wait(ctx.client.wait().unwrap_or(reason));
-        if self.handler().is_some_and(|session| session.requests().outstanding() == 0) {
+        if self.handler().is_some_and(|session| session.core().requests.outstanding() == 0) {
             ctx.show_wait(message);
         }
     }
@@ -243,7 +239,7 @@ impl Session {
     #[inline(never)]
     fn end(&mut self, ctx: &mut Ctx<'_>) {
         let is_mid_message = self.is_mid_message(ctx);
-        self.with_servers(|servers, _| servers.stop_waiting_for_connection(ctx.pool, ctx.client.slot()));
+        self.with_core(|core| core.servers.stop_waiting_for_connection(ctx.pool, ctx.client.slot()));
         self.handler_mut().into_iter().for_each(|session| session.end(ctx));
         ctx.shared.position_queries.withdraw(ctx.client.slot());
         ctx.shared.rules.release(ctx.client.slot());
@@ -274,21 +270,21 @@ impl Session {
         }
     }
 
-    fn with_servers(&mut self, change: impl FnOnce(&mut Servers, &ServerState)) {
-        if let Some((servers, state)) = self.handler_mut().map(Handler::servers_mut) {
-            change(servers, state);
+    fn with_core(&mut self, change: impl FnOnce(&mut Core)) {
+        if let Some(session) = self.handler_mut() {
+            change(session.core_mut());
         }
     }
 }
 
 /// Returns the kind of session that follows a login.
-fn start(ctx: &mut Ctx<'_>, stage: Stage, servers: Servers, state: ServerState) -> SessionKind {
+fn start(ctx: &mut Ctx<'_>, stage: Stage, core: Core) -> SessionKind {
     match stage {
         Stage::Sql if ctx.config.backend_clustering_mode.replicates() => {
-            SessionKind::Replicated(Box::new(Replicated::start(ctx, servers, state)))
+            SessionKind::Replicated(Box::new(Replicated::start(ctx, core)))
         }
-        Stage::Sql => SessionKind::Routed(Routed::start(ctx, servers, state)),
-        Stage::ReplicationStream => SessionKind::Walsender(Box::new(Walsender::start(ctx, servers, state))),
+        Stage::Sql => SessionKind::Routed(Routed::start(ctx, core)),
+        Stage::ReplicationStream => SessionKind::Walsender(Box::new(Walsender::start(ctx, core))),
         Stage::Console => {
             greet(ctx);
             SessionKind::Console(Box::default())

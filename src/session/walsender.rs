@@ -10,11 +10,10 @@ use std::borrow::Cow;
 use crate::catalog::NameMask;
 use crate::pool::{Failure, FatalError, OutstandingRequest, ServerConn};
 use crate::session::client::{Ctx, Ending, Stage};
+use crate::session::core::Core;
+use crate::session::core::servers::LostConnection;
 use crate::session::halt::{Halt, Step, WaitFor};
 use crate::session::handler::Handler;
-use crate::session::requests::Requests;
-use crate::session::servers::{LostConnection, Servers};
-use crate::session::state::ServerState;
 use crate::shm::SessionStatus;
 use crate::shm::Written;
 use crate::sys::clock;
@@ -31,16 +30,13 @@ const MAX_SHOWN: usize = 1024;
 
 /// A replication connection.
 pub(crate) struct Walsender {
-    servers: Servers,
-    state: ServerState,
-    /// Always empty: the messages are not interpreted.
-    requests: Requests,
+    core: Core,
 }
 
 impl Walsender {
     /// Starts the session on its server connection, with the server's own parameters.
     fn start_walsender(&self, ctx: &mut Ctx<'_>) {
-        let link = self.servers.links().first();
+        let link = self.core.servers.links().first();
         let Some(server) = link.and_then(|link| ctx.pool.get(link.pool_slot())) else { return };
         server.is_clean = false;
         let node = server.node;
@@ -59,13 +55,13 @@ impl Walsender {
 
     /// Forwards a message of the client to its server.
     pub(super) fn on_message(&mut self, ctx: &mut Ctx<'_>, rest: &[u8]) -> Step {
-        let node = self.servers.links().first().ok_or(WaitFor::Connection)?.node();
-        if self.servers.is_backlogged(ctx) {
+        let node = self.core.servers.links().first().ok_or(WaitFor::Connection)?.node();
+        if self.core.servers.is_backlogged(ctx) {
             return Err(WaitFor::Output.into());
         }
         if ctx.client.is_streaming() {
             let (part, ..) = ctx.client.next_part(rest);
-            self.servers.send_to(ctx, node, part);
+            self.core.servers.send_to(ctx, node, part);
             return Ok(part.len());
         }
         let header = frame::header(rest)?.ok_or(Halt::Incomplete)?;
@@ -75,7 +71,7 @@ impl Walsender {
                 return Ok(rest.len());
             }
             b'Q' | b'F' | b'S' => {
-                if let Some(server) = self.servers.backend(ctx.pool, node) {
+                if let Some(server) = self.core.servers.backend(ctx.pool, node) {
                     server.outstanding.push_back(OutstandingRequest::Query);
                 }
 
@@ -89,7 +85,7 @@ impl Walsender {
             }
             _ => {}
         }
-        self.servers.send_frame(ctx, &mut self.requests, node, header, rest)
+        self.core.send_frame(ctx, node, header, rest)
     }
 
     /// Forwards data of the server to the client.
@@ -138,7 +134,7 @@ impl Walsender {
 
     /// Ends the session, since the server has closed the connection.
     fn on_walsender_lost(&mut self, ctx: &mut Ctx<'_>, node: NodeId, lost: &LostConnection) {
-        self.servers.forget(node);
+        self.core.servers.forget(node);
         if lost.is_mid_message() || !lost.code().is_empty() {
             // The client has got the server's own error, or can get none within a message.
             crate::log!(Log, "replication connection to backend {node} ended: {}", lost.text());
@@ -150,7 +146,7 @@ impl Walsender {
 
     /// Ends the session if its node is not in use any more, or is no longer the primary.
     fn check_walsender_node(&self, ctx: &mut Ctx<'_>) {
-        let Some(link) = self.servers.links().first() else { return };
+        let Some(link) = self.core.servers.links().first() else { return };
         let node = link.node();
 
         let cause = match () {
@@ -163,30 +159,26 @@ impl Walsender {
     }
 
     /// Takes over from the login.
-    pub(super) fn start(ctx: &mut Ctx<'_>, servers: Servers, state: ServerState) -> Walsender {
-        let session = Walsender { servers, state, requests: Requests::default() };
+    pub(super) fn start(ctx: &mut Ctx<'_>, core: Core) -> Walsender {
+        let session = Walsender { core };
         session.start_walsender(ctx);
         session
     }
 }
 
 impl Handler for Walsender {
-    fn servers(&self) -> &Servers {
-        &self.servers
+    fn core(&self) -> &Core {
+        &self.core
     }
 
-    fn servers_mut(&mut self) -> (&mut Servers, &ServerState) {
-        (&mut self.servers, &self.state)
-    }
-
-    fn requests(&self) -> &Requests {
-        &self.requests
+    fn core_mut(&mut self) -> &mut Core {
+        &mut self.core
     }
 
     fn on_server_data(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot, bytes: &[u8]) {
-        let Some(node) = self.servers.sender(ctx, slot).map(|link| link.node()) else { return };
+        let Some(node) = self.core.servers.sender(ctx, slot).map(|link| link.node()) else { return };
         self.on_walsender_data(ctx, slot, bytes);
-        self.servers.pause_server_if_backlogged(ctx, node, slot);
+        self.core.servers.pause_server_if_backlogged(ctx, node, slot);
     }
 
     fn on_server_failed(&mut self, ctx: &mut Ctx<'_>, _: NodeId, failure: &Failure) {
@@ -202,7 +194,7 @@ impl Handler for Walsender {
     }
 
     fn end(&mut self, ctx: &mut Ctx<'_>) {
-        self.servers.release_all(ctx, &self.requests, &self.state);
+        self.core.release_all(ctx);
     }
 }
 

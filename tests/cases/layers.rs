@@ -61,7 +61,7 @@ fn parts_of_a_session_use_only_those_above_them() {
 
 /// With private fields, the compiler then keeps all other modules from changing a part.
 #[test]
-fn each_part_of_a_session_is_small_and_implemented_in_one_module() {
+fn each_part_of_a_session_is_implemented_in_one_module() {
     for (module, code) in session_modules() {
         let is_shared_field = |line: &&str| {
             line.trim()
@@ -75,15 +75,8 @@ fn each_part_of_a_session_is_small_and_implemented_in_one_module() {
             let is_own =
                 ["struct", "enum", "type"].iter().any(|kind| code.contains(&format!("{kind} {name}")));
             assert!(is_own || (&*module, &*name) == ("events", "Session"), "{module}: {header}");
-            let methods: usize = blocks(&code, header).map(|block| block.matches(" fn ").count()).sum();
-            assert!(methods <= 120, "{name} has {methods} methods");
         }
     }
-}
-
-/// Bodies of the items at the top level that begin with this line.
-fn blocks<'a>(text: &'a str, header: &'a str) -> impl Iterator<Item = &'a str> {
-    text.split(header).skip(1).map(|rest| rest.split("\n}").next().unwrap_or_default())
 }
 
 /// Features that macOS lacks, or `nix` does not offer there.

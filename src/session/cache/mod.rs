@@ -18,10 +18,10 @@ use crate::cache::{
 use crate::log;
 use crate::route::{Question, ReadAfterWrite};
 use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::state::{ServerState, UnannouncedWrites, UnresolvedCode, may_leave_database};
 use crate::session::halt::Halt;
 use crate::session::on_demand::OnDemand;
-use crate::session::requests::Requests;
-use crate::session::state::{ServerState, UnannouncedWrites, UnresolvedCode, may_leave_database};
 use crate::session::worker::WorkerTask;
 use crate::shm::PinCause;
 use crate::sql::ParsedQuery;
@@ -101,8 +101,7 @@ impl ResultCache {
     pub(crate) fn look_up(
         &mut self,
         ctx: &mut Ctx<'_>,
-        requests: &Requests,
-        state: &mut ServerState,
+        core: &mut Core,
 
         query: &ParsedQuery,
         text: &[u8],
@@ -110,23 +109,21 @@ impl ResultCache {
     ) -> Result<Lookup, Halt> {
         let Some(cache) = &ctx.query_cache().cloned() else { return Ok(Lookup::NotCacheable) };
         self.pending_entry = None;
-        let plan = state.await_plan(ctx, query)?;
-        if ctx.routes.read_after_write == ReadAfterWrite::Strict
-            || !self.can_use_cache(requests, state, cache)
-        {
+        let plan = core.state.await_plan(ctx, query)?;
+        if ctx.routes.read_after_write == ReadAfterWrite::Strict || !self.can_use_cache(core, cache) {
             return Ok(Lookup::NotCacheable);
         }
         if let Cacheability::NotCacheable(why) = check_cacheable(query, text, &cache.lists, &plan.effects) {
             crate::log!(Debug1, "result is not cached: {}", why);
             return Ok(Lookup::NotCacheable);
         }
-        match state.temp_tables().is_mentioned(text) {
+        match core.state.temp_tables().is_mentioned(text) {
             Some(true) => return Ok(Lookup::NotCacheable),
             Some(false) => {}
             None => return Err(Halt::from(Question::Temporary)),
         }
         while let Some((earlier, scope, ())) = self.unresolved.last() {
-            let effects = &state.await_plan_in(ctx, &earlier, Some(&scope))?.effects;
+            let effects = &core.state.await_plan_in(ctx, &earlier, Some(&scope))?.effects;
             if effects.lacks_facts {
                 return Ok(Lookup::NotCacheable);
             }
@@ -136,7 +133,7 @@ impl ResultCache {
         if !self.custom_settings.is_complete() {
             return Ok(Lookup::NotCacheable);
         }
-        let newest = state.gucs().newest();
+        let newest = core.state.gucs().newest();
         let Some((_, settings)) = self.settings.clone().filter(|(number, _)| *number == newest) else {
             return Err(Halt::from(Question::Settings(
                 self.custom_settings.names().map(Box::from).collect(),
@@ -169,13 +166,13 @@ impl ResultCache {
         Ok(Lookup::Hit(answer))
     }
 
-    fn can_use_cache(&self, requests: &Requests, state: &ServerState, cache: &QueryCache) -> bool {
-        let is_quiet = state.status() == TxStatus::Idle && requests.is_all_answered();
+    fn can_use_cache(&self, core: &Core, cache: &QueryCache) -> bool {
+        let is_quiet = core.state.status() == TxStatus::Idle && core.requests.is_all_answered();
         is_quiet
-            && !requests.query_failed()
+            && !core.requests.query_failed()
             && self.custom_settings.is_complete()
-            && !state.pinned().has(PinCause::UnknownState)
-            && !requests.is_replaying()
+            && !core.state.pinned().has(PinCause::UnknownState)
+            && !core.requests.is_replaying()
             && cache.is_available()
     }
 

@@ -10,12 +10,11 @@ use crate::console::{self, ConsoleCommand, ConsoleResult};
 use crate::pgclient::superuser::SuperuserCheck;
 use crate::session::cache::delete_cached_query;
 use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::state::ServerState;
 use crate::session::halt::Halt;
 use crate::session::on_demand::OnDemand;
-use crate::session::requests::Requests;
 use crate::session::router::Router;
-use crate::session::servers::Servers;
-use crate::session::state::ServerState;
 use crate::shm::SessionStatus;
 use crate::types::NodeId;
 use crate::wire::backend::{self, TxStatus};
@@ -55,13 +54,11 @@ impl Commands {
     pub(crate) fn run_console_command(
         &mut self,
         ctx: &mut Ctx<'_>,
-        requests: &Requests,
-        state: &mut ServerState,
-        servers: &Servers,
+        core: &mut Core,
         router: &mut Router,
         command: &ConsoleCommand,
     ) -> Result<ConsoleResult, Halt> {
-        let caller = Caller::of_session(state, router);
+        let caller = Caller::of_session(&core.state, router);
         self.confirm_superuser(ctx, caller, command)?;
         Ok(match command {
             ConsoleCommand::Report(request) => caller.report(ctx, request.clone()).into(),
@@ -78,9 +75,7 @@ impl Commands {
                 ConsoleResult::CommandComplete("RESET")
             }
             ConsoleCommand::DeleteCachedQuery(text) => delete_cached_query(ctx, text).into(),
-            ConsoleCommand::ExplainRoute(text) => {
-                router.explain_route(ctx, requests, state, servers, text.as_bytes())?
-            }
+            ConsoleCommand::ExplainRoute(text) => router.explain_route(ctx, core, text.as_bytes())?,
         })
     }
 }

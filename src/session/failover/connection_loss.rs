@@ -7,47 +7,40 @@
 use super::Failover;
 use crate::session::cache::ResultCache;
 use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::requests::Requests;
+use crate::session::core::servers::LostConnection;
+use crate::session::core::state::Aborted;
 use crate::session::halt::ErrorReply;
-use crate::session::requests::Requests;
-use crate::session::servers::{LostConnection, Servers};
-use crate::session::state::{Aborted, ServerState};
 use crate::session::transaction::{end_aborted, reject_query, reject_until_sync, roll_back_aborted};
 use crate::sql::StatementEffect;
 use crate::types::NodeId;
 
 /// True if the transaction has only read on `node`, and continues on its write node. That one decides whether the
 /// client is idle.
-pub(crate) fn has_transaction_moved_from(state: &ServerState, servers: &Servers, node: NodeId) -> bool {
-    state.transaction().is_some_and(|tx| tx.write_node().is_some() && !tx.depends_on(node))
-        && !servers.has_snapshot_on(state, Some(node))
+pub(crate) fn has_transaction_moved_from(core: &Core, node: NodeId) -> bool {
+    core.state.transaction().is_some_and(|tx| tx.write_node().is_some() && !tx.depends_on(node))
+        && !core.has_snapshot_on(Some(node))
 }
 
 impl Failover {
     /// Handles statements outside of a transaction that were running on the lost node.
-    pub(crate) fn on_statements_lost(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        requests: &mut Requests,
-        state: &mut ServerState,
-        servers: &mut Servers,
-
-        lost: &LostConnection,
-    ) {
+    pub(crate) fn on_statements_lost(&mut self, ctx: &mut Ctx<'_>, core: &mut Core, lost: &LostConnection) {
         let (node, queries, message) = (lost.node(), lost.client_request_count(), &lost.message());
         if lost.timeout_code().is_some() {
             // It would exceed the limit on the next node, too.
-            requests.exclude_current_request();
+            core.requests.exclude_current_request();
         }
-        let is_open = requests.batch_node() == Some(node);
-        let (effects, errored) = (requests.data_effects(), requests.query_failed());
+        let is_open = core.requests.batch_node() == Some(node);
+        let (effects, errored) = (core.requests.data_effects(), core.requests.query_failed());
         debug_assert_eq!(
             effects.len(),
             queries + usize::from(is_open),
             "the connection and the queue disagree"
         );
         let commits = effects.last() == Some(&StatementEffect::Commits);
-        let first = requests.first_replayable();
-        let messages = requests.abandon(ctx.shared, Some(node), first);
+        let first = core.requests.first_replayable();
+        let messages = core.requests.abandon(ctx.shared, Some(node), first);
         let failed = first.unwrap_or(effects.len());
         let refusal = |is_unknown: bool| match is_unknown {
             true => ErrorReply::Local(
@@ -60,101 +53,78 @@ impl Failover {
             let unknown = effects
                 .get(at)
                 .is_none_or(|effect| matches!(effect, StatementEffect::Writes | StatementEffect::Commits));
-            end_failed_query(ctx, requests, state, servers, refusal(unknown), errored && at == 0);
+            end_failed_query(ctx, core, refusal(unknown), errored && at == 0);
         }
         if is_open && first.is_none() {
             // Without its Sync, the batch can have taken effect only by a COMMIT of its own.
-            fail_batch(ctx, requests, state, servers, refusal(commits), errored && queries == 0);
+            fail_batch(ctx, core, refusal(commits), errored && queries == 0);
         }
         if first.is_some() {
-            servers.avoid_node(ctx, node);
+            core.servers.avoid_node(ctx, node);
             ctx.client.stop_streaming(node, true);
-            self.replay_messages(ctx, state, servers, lost, messages);
+            self.replay_messages(ctx, core, lost, messages);
         }
     }
 }
 
 /// Sends the error, unless the client has received one already, and ReadyForQuery.
-fn end_failed_query(
-    ctx: &mut Ctx<'_>,
-    requests: &mut Requests,
-    state: &mut ServerState,
-    servers: &mut Servers,
-    refusal: ErrorReply,
-    has_error: bool,
-) {
+fn end_failed_query(ctx: &mut Ctx<'_>, core: &mut Core, refusal: ErrorReply, has_error: bool) {
     if has_error {
-        ctx.send_ready_for_query(state.status());
+        ctx.send_ready_for_query(core.state.status());
     } else {
-        reject_query(ctx, requests, state, servers, refusal);
+        reject_query(ctx, core, refusal);
     }
 }
 
-fn fail_batch(
-    ctx: &mut Ctx<'_>,
-    requests: &mut Requests,
-    state: &mut ServerState,
-    servers: &mut Servers,
-    refusal: ErrorReply,
-    has_error: bool,
-) {
+fn fail_batch(ctx: &mut Ctx<'_>, core: &mut Core, refusal: ErrorReply, has_error: bool) {
     if has_error {
-        requests.begin_skipping();
+        core.requests.begin_skipping();
     } else {
-        reject_until_sync(ctx, requests, state, servers, refusal);
+        reject_until_sync(ctx, core, refusal);
     }
 }
 
 /// Handles a transaction that was open on the lost node. Nothing of it is replayed.
 pub(crate) fn on_transaction_lost(
     ctx: &mut Ctx<'_>,
-    requests: &mut Requests,
-    state: &mut ServerState,
-    servers: &mut Servers,
+    core: &mut Core,
     cache: &ResultCache,
 
     lost: &LostConnection,
 ) {
     let (node, queries, message) = (lost.node(), lost.client_request_count(), &lost.message());
-    let is_open = requests.batch_node() == Some(node);
+    let is_open = core.requests.batch_node() == Some(node);
     let is_busy = queries > 0 || is_open;
 
-    let end_effect = transaction_end_effect(requests).filter(|_| is_busy);
+    let end_effect = transaction_end_effect(&core.requests).filter(|_| is_busy);
     let commits = end_effect == Some(StatementEffect::Commits) && !lost.was_idle_in_transaction();
     let code = lost.timeout_code().unwrap_or("08006");
-    let was_client_informed = state.failed_on().is_some();
-    let errored = is_busy && requests.query_failed();
+    let was_client_informed = core.state.failed_on().is_some();
+    let errored = is_busy && core.requests.query_failed();
     if is_busy {
-        requests.abandon(ctx.shared, Some(node), None);
+        core.requests.abandon(ctx.shared, Some(node), None);
     }
     let message = if commits {
         format!("{message}; whether the transaction was committed is not known")
     } else {
         message.to_owned()
     };
-    state.abort_transaction(Aborted::new(code, message.clone(), is_busy || was_client_informed));
+    core.state.abort_transaction(Aborted::new(code, message.clone(), is_busy || was_client_informed));
     let code = if commits { "08007" } else { code };
     for at in 0..queries {
         if end_effect.is_some() && at + 1 == queries && !is_open {
-            end_uncertain_transaction(ctx, requests, state, servers, cache, commits);
+            end_uncertain_transaction(ctx, core, cache, commits);
         }
-        end_failed_query(
-            ctx,
-            requests,
-            state,
-            servers,
-            ErrorReply::Local(code, message.clone()),
-            errored && at == 0,
-        );
+        end_failed_query(ctx, core, ErrorReply::Local(code, message.clone()), errored && at == 0);
     }
     if is_open {
         if end_effect.is_some() {
-            end_uncertain_transaction(ctx, requests, state, servers, cache, commits);
+            end_uncertain_transaction(ctx, core, cache, commits);
         }
-        fail_batch(ctx, requests, state, servers, ErrorReply::Local(code, message), errored && queries == 0);
+        fail_batch(ctx, core, ErrorReply::Local(code, message), errored && queries == 0);
     }
-    if requests.is_all_answered() {
-        roll_back_aborted(ctx, state, servers);
+    if core.requests.is_all_answered() {
+        roll_back_aborted(ctx, core);
     }
 }
 
@@ -171,18 +141,11 @@ fn transaction_end_effect(requests: &Requests) -> Option<StatementEffect> {
 }
 
 /// Ends a transaction after the loss; `commits`: it may have been committed.
-fn end_uncertain_transaction(
-    ctx: &mut Ctx<'_>,
-    requests: &Requests,
-    state: &mut ServerState,
-    servers: &mut Servers,
-    cache: &ResultCache,
-    commits: bool,
-) {
+fn end_uncertain_transaction(ctx: &mut Ctx<'_>, core: &mut Core, cache: &ResultCache, commits: bool) {
     if commits {
         // Other sessions must see writes that may have been committed.
-        cache.announce_writes(ctx, state, true);
-        state.writes_mut().note_unknown_commit();
+        cache.announce_writes(ctx, &core.state, true);
+        core.state.writes_mut().note_unknown_commit();
     }
-    end_aborted(ctx, requests, state, servers);
+    end_aborted(ctx, core);
 }

@@ -3,30 +3,29 @@
 //! The effects of a request are recorded at its ReadyForQuery. But the client may rely on a statement as soon as it
 //! has the CommandComplete, for example in a pipeline. So the statements of an unfinished request count, too.
 
-use crate::session::requests::Requests;
-use crate::session::servers::AttachedServer;
-use crate::session::state::{PinnedState, ServerState};
+use crate::session::core::Core;
+use crate::session::core::servers::AttachedServer;
+use crate::session::core::state::PinnedState;
 use crate::shm::PinCause;
 use crate::sql::{Kind, SetConfig, Statement};
 
 /// Returns the state that the client expects to have, and that no other server can get.
-pub(crate) fn lost_state(
-    state: &ServerState,
-    requests: &Requests,
-    link: &AttachedServer,
-) -> Option<&'static str> {
-    let pin = link.pin(state);
+pub(crate) fn lost_state(core: &Core, link: &AttachedServer) -> Option<&'static str> {
+    let pin = link.pin(&core.state);
     if pin.is_some() || !link.was_primary() {
         return pin.map(describe);
     }
-    let completed =
-        || requests.statements_with_effects(requests.completed_statements()).map(Statement::run_statement);
+    let completed = || {
+        core.requests
+            .statements_with_effects(core.requests.completed_statements())
+            .map(Statement::run_statement)
+    };
     let has_committed = || {
-        requests.commit_tags().contains(&true)
+        core.requests.commit_tags().contains(&true)
             || completed()
                 .any(|statement| matches!(statement.kind, Kind::PrepareTransaction | Kind::DiscardAll))
     };
-    let is_changed = || state.is_changed_by_transaction() || completed().any(outlasts_commit);
+    let is_changed = || core.state.is_changed_by_transaction() || completed().any(outlasts_commit);
     // An error does not release locks, so they need no commit.
     let mut pinned = PinnedState::default();
     completed().for_each(|statement| pinned.note(statement));

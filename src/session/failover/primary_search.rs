@@ -9,10 +9,9 @@ use crate::config::ClusteringMode;
 use crate::route::Question;
 use crate::session::catalog::query_catalog;
 use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::servers::{Servers, wait_for};
 use crate::session::halt::{ClusterChange, Halt};
-use crate::session::requests::Requests;
-use crate::session::servers::{Servers, wait_for};
-use crate::session::state::ServerState;
 use crate::session::worker::{WorkerState, WorkerTask};
 use crate::shm::PgRole;
 use crate::types::NodeId;
@@ -64,19 +63,12 @@ impl Failover {
 
     /// Checks the role of the presumed primary before a write, or before a transaction that may write.
     #[inline]
-    pub(crate) fn verify_primary(
-        &self,
-        ctx: &mut Ctx<'_>,
-        requests: &Requests,
-        state: &ServerState,
-        servers: &Servers,
-        node: NodeId,
-    ) -> Result<(), Halt> {
+    pub(crate) fn verify_primary(&self, ctx: &mut Ctx<'_>, core: &Core, node: NodeId) -> Result<(), Halt> {
         if ctx.shared.observed.verified_primary() == Some(node)
             || ctx.view.default_node() != Some(node)
             || ctx.client.is_read_only()
-            || requests.batch_node().is_some()
-            || state.transaction().is_some_and(|tx| tx.depends_on(node))
+            || core.requests.batch_node().is_some()
+            || core.state.transaction().is_some_and(|tx| tx.depends_on(node))
         {
             return Ok(());
         }
@@ -86,10 +78,10 @@ impl Failover {
                 None => return Err(Halt::from(Question::InRecovery(node))),
                 Some(Some(true)) if self.primary_search.has_primary(generation) => {
                     // The supervisor has been told.
-                    return Err(wait_for(ctx, requests, ClusterChange::Primary));
+                    return Err(wait_for(ctx, &core.requests, ClusterChange::Primary));
                 }
                 Some(Some(true)) => {
-                    if let Some(other) = self.next_node_to_query(ctx, servers) {
+                    if let Some(other) = self.next_node_to_query(ctx, &core.servers) {
                         return Err(Halt::from(Question::InRecovery(other)));
                     }
                 }
@@ -101,19 +93,13 @@ impl Failover {
     }
 
     /// Queries the next node while a statement waits for a new primary, if the replication check cannot.
-    pub(super) fn continue_primary_search(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        requests: &mut Requests,
-        state: &mut ServerState,
-        servers: &mut Servers,
-    ) {
+    pub(super) fn continue_primary_search(&mut self, ctx: &mut Ctx<'_>, core: &mut Core) {
         if !are_roles_unknown(ctx.shared) || self.primary_search.has_primary(ctx.shared.generation) {
             return;
         }
-        match self.next_node_to_query(ctx, servers) {
+        match self.next_node_to_query(ctx, &core.servers) {
             // The statement waits in any case.
-            Some(node) => drop(query_catalog(ctx, requests, state, servers, Question::InRecovery(node))),
+            Some(node) => drop(query_catalog(ctx, core, Question::InRecovery(node))),
             // A node may be promoted later: start again with the next retry.
             None => self.primary_search.replace_with(None),
         }

@@ -12,12 +12,12 @@ use super::Failover;
 use crate::route::Question;
 use crate::session::catalog::query_catalog;
 use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::requests::Requests;
+use crate::session::core::servers::wait_for;
 use crate::session::halt::{ClusterChange, ErrorReply, Halt};
 use crate::session::prepared::{PrepareSource, Prepared};
-use crate::session::requests::Requests;
 use crate::session::router::Router;
-use crate::session::servers::{Servers, wait_for};
-use crate::session::state::ServerState;
 use crate::session::transaction::note_standby_rollback;
 use crate::session::worker::WorkerTask;
 use crate::sql::ParsedQuery;
@@ -53,9 +53,7 @@ impl Failover {
     pub(crate) fn retry_read_only_error(
         &mut self,
         ctx: &mut Ctx<'_>,
-        requests: &mut Requests,
-        state: &ServerState,
-        servers: &Servers,
+        core: &mut Core,
         node: NodeId,
 
         body: &[u8],
@@ -69,25 +67,24 @@ impl Failover {
         if ctx.client.is_read_only() {
             return false;
         }
-        let can_retry = requests.can_retry_request();
-        let write_node = state.write_node(ctx);
+        let can_retry = core.requests.can_retry_request();
+        let write_node = core.state.write_node(ctx);
         // Without a write node, this one was the primary when it got the statement, or the statement needs the next one.
         if ctx.view.primary_or_home() == Some(node) || write_node.is_none() {
-            return read_only
-                && self.retry_primary_read_only_error(ctx, requests, state, node, body, can_retry);
+            return read_only && self.retry_primary_read_only_error(ctx, core, node, body, can_retry);
         }
         if write_node == Some(node) {
             // The retry would go to the same node.
             return false;
         }
-        if let Some(query) = requests.last_query() {
-            state.plan(ctx, query).note_refusal(&ctx.shared.segment);
+        if let Some(query) = core.requests.last_query() {
+            core.state.plan(ctx, query).note_refusal(&ctx.shared.segment);
         }
         // The primary does not have the snapshot of a READ ONLY transaction, so a table might have other rows there.
         let reads_table = |query: &ParsedQuery| query.statements.iter().any(|one| !one.relations.is_empty());
         let needs_snapshot =
-            servers.has_snapshot_elsewhere(ctx, state) && requests.last_query().is_some_and(reads_table);
-        let can_retry = can_retry && !needs_snapshot && requests.note_rejection(node);
+            core.has_snapshot_elsewhere(ctx) && core.requests.last_query().is_some_and(reads_table);
+        let can_retry = can_retry && !needs_snapshot && core.requests.note_rejection(node);
         if can_retry {
             self.read_only_error = Some(Box::new(ReadOnlyError::FromStandby(node)));
         }
@@ -97,21 +94,20 @@ impl Failover {
     fn retry_primary_read_only_error(
         &mut self,
         ctx: &mut Ctx<'_>,
-        requests: &Requests,
-        state: &ServerState,
+        core: &Core,
         node: NodeId,
         body: &[u8],
         can_retry: bool,
     ) -> bool {
-        if state.transaction().is_some_and(|tx| tx.is_read_only()) {
+        if core.state.transaction().is_some_and(|tx| tx.is_read_only()) {
             return false;
         }
         ctx.shared.tasks.push(WorkerTask::CheckNodeRoles);
         ctx.shared.observed.set_verified_primary(None);
         let can_retry = can_retry
-            && state.transaction().is_none()
-            && !requests.has_effects()
-            && !requests.is_current_replay();
+            && core.state.transaction().is_none()
+            && !core.requests.has_effects()
+            && !core.requests.is_current_replay();
         if can_retry {
             let mut error = vec![b'E'];
             error.extend_from_slice(&(body.len() as u32 + 4).to_be_bytes());
@@ -138,9 +134,7 @@ impl Failover {
     pub(crate) fn replay_after_read_only_error(
         &mut self,
         ctx: &mut Ctx<'_>,
-        requests: &mut Requests,
-        state: &mut ServerState,
-        servers: &mut Servers,
+        core: &mut Core,
         router: &mut Router,
         node: NodeId,
     ) -> bool {
@@ -159,29 +153,23 @@ impl Failover {
             }
         }
 
-        note_standby_rollback(ctx, state, servers);
-        if servers.backend(ctx.pool, node).is_some_and(|backend| backend.tx != TxStatus::Idle)
-            && let Some(link) = servers.attached_server(node)
+        note_standby_rollback(ctx, core);
+        if core.servers.backend(ctx.pool, node).is_some_and(|backend| backend.tx != TxStatus::Idle)
+            && let Some(link) = core.servers.attached_server(node)
         {
             // Only this node's part of the transaction has failed, not that of the write node.
             link.roll_back(ctx);
         }
-        let messages = requests.abandon(ctx.shared, None, Some(0));
+        let messages = core.requests.abandon(ctx.shared, None, Some(0));
         // The rejected request has changed nothing.
-        requests.confirm_read();
-        requeue_messages(ctx, state, servers, messages);
+        core.requests.confirm_read();
+        requeue_messages(ctx, core, messages);
         true
     }
 
     /// Decides about a statement that the presumed primary has rejected; `Ok`: it may continue.
     /// Otherwise queries the role of the node, waits for the new primary, or gives up.
-    pub(super) fn resolve_read_only_error(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        requests: &mut Requests,
-        state: &mut ServerState,
-        servers: &mut Servers,
-    ) -> Result<(), Halt> {
+    pub(super) fn resolve_read_only_error(&mut self, ctx: &mut Ctx<'_>, core: &mut Core) -> Result<(), Halt> {
         let Some(ReadOnlyError::CheckingRole { node, in_recovery, .. }) = self.read_only_error.as_deref()
         else {
             return Ok(());
@@ -192,13 +180,13 @@ impl Failover {
             return Ok(());
         }
         let halt = match in_recovery {
-            None => query_catalog(ctx, requests, state, servers, Question::InRecovery(node)),
-            Some(true) => wait_for(ctx, requests, ClusterChange::Primary),
+            None => query_catalog(ctx, core, Question::InRecovery(node)),
+            Some(true) => wait_for(ctx, &core.requests, ClusterChange::Primary),
             Some(false) => ErrorReply::no_node_available().into(),
         };
         let is_waiting = matches!(halt, Halt::Wait(_));
         if is_waiting && in_recovery == Some(true) {
-            self.continue_primary_search(ctx, requests, state, servers);
+            self.continue_primary_search(ctx, core);
         }
         Err(match self.read_only_error.take_if(|_| !is_waiting).map(|error| *error) {
             Some(ReadOnlyError::CheckingRole { error, .. }) => ErrorReply::FromServer(error).into(),
@@ -239,20 +227,15 @@ impl Failover {
 }
 
 /// Puts messages before the buffered input.
-pub(crate) fn requeue_messages(
-    ctx: &mut Ctx<'_>,
-    state: &mut ServerState,
-    servers: &Servers,
-    messages: Vec<u8>,
-) {
-    forget_requeued_objects(ctx, state, servers, &messages);
+pub(crate) fn requeue_messages(ctx: &mut Ctx<'_>, core: &mut Core, messages: Vec<u8>) {
+    forget_requeued_objects(ctx, core, &messages);
     ctx.client.put_back(messages, 0);
     ctx.client.wake();
 }
 
 /// Removes the statements and portals that these messages will create again. A name that refers to
 /// another statement keeps it, since the rejected Parse did not replace it.
-fn forget_requeued_objects(ctx: &mut Ctx<'_>, state: &mut ServerState, servers: &Servers, messages: &[u8]) {
+fn forget_requeued_objects(ctx: &mut Ctx<'_>, core: &mut Core, messages: &[u8]) {
     for (header, whole) in frame::messages(messages) {
         let body = frame::body(whole);
         let is_from_message =
@@ -260,15 +243,15 @@ fn forget_requeued_objects(ctx: &mut Ctx<'_>, state: &mut ServerState, servers: 
         match header.kind {
             b'P' => {
                 if let Ok(parse) = frontend::parse(body)
-                    && state.prepared().statements().get(parse.name).is_some_and(is_from_message)
+                    && core.state.prepared().statements().get(parse.name).is_some_and(is_from_message)
                 {
-                    state.prepared_mut().undefine(parse.name);
-                    servers.close_on_other_nodes(ctx, parse.name);
+                    core.state.prepared_mut().undefine(parse.name);
+                    core.servers.close_on_other_nodes(ctx, parse.name);
                 }
             }
             b'B' => {
                 if let Ok(Some(head)) = frontend::bind_head(body) {
-                    state.prepared_mut().close_portal(head.portal);
+                    core.state.prepared_mut().close_portal(head.portal);
                 }
             }
             _ => {}

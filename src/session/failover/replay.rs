@@ -10,11 +10,11 @@ use super::Failover;
 use super::read_only_error::requeue_messages;
 use crate::route;
 use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::requests::Requests;
+use crate::session::core::servers::{Attach, LostConnection};
 use crate::session::halt::Halt;
-use crate::session::requests::Requests;
 use crate::session::router::apply_rule;
-use crate::session::servers::{Attach, LostConnection, Servers};
-use crate::session::state::ServerState;
 use crate::sql::{Kind, ParsedQuery};
 use crate::types::NodeId;
 
@@ -44,8 +44,7 @@ impl Failover {
     pub(super) fn replay_messages(
         &mut self,
         ctx: &mut Ctx<'_>,
-        state: &mut ServerState,
-        servers: &Servers,
+        core: &mut Core,
         lost: &LostConnection,
         messages: Vec<u8>,
     ) {
@@ -53,7 +52,7 @@ impl Failover {
         crate::log!(Debug1, "replaying the requests of backend {}", node);
         let terminated_node = lost.is_terminated_by_admin().then_some(node);
         self.replay = Some(Box::new(Replay { message: lost.message(), terminated_node }));
-        requeue_messages(ctx, state, servers, messages);
+        requeue_messages(ctx, core, messages);
     }
 
     /// Checks that a replayed statement may run again.
@@ -61,32 +60,33 @@ impl Failover {
     pub(crate) fn check_replay(
         &mut self,
         ctx: &mut Ctx<'_>,
-        requests: &mut Requests,
-        state: &mut ServerState,
-        servers: &mut Servers,
+        core: &mut Core,
         query: &ParsedQuery,
         text: &[u8],
     ) -> Result<(), Halt> {
-        self.resolve_read_only_error(ctx, requests, state, servers)?;
-        self.check_terminated_node(ctx, requests, state, servers)?;
-        if !requests.must_confirm_read() || ctx.client.is_read_only() {
+        self.resolve_read_only_error(ctx, core)?;
+        self.check_terminated_node(ctx, core)?;
+        if !core.requests.must_confirm_read() || ctx.client.is_read_only() {
             return Ok(());
         }
         let prepared = match query.single().map(|statement| &statement.kind) {
-            Some(Kind::Execute(name)) => {
-                state.prepared().statements().get(&state.gucs().encoding().name(name)).map(Rc::clone)
-            }
+            Some(Kind::Execute(name)) => core
+                .state
+                .prepared()
+                .statements()
+                .get(&core.state.gucs().encoding().name(name))
+                .map(Rc::clone),
             _ => None,
         };
         let (query, text) =
             prepared.as_ref().map_or((query, text), |known| (&**known.query(), &**known.text()));
-        let plan = state.await_plan(ctx, query);
+        let plan = core.state.await_plan(ctx, query);
         if ctx.view.default_node().is_none() && !plan.as_ref().is_ok_and(|plan| !plan.effects.lacks_facts) {
             // The next primary can tell.
-            return Err(servers.wait_for_any_node(ctx, requests));
+            return Err(core.wait_for_any_node(ctx));
         }
         plan?;
-        if apply_rule(ctx, state, servers, None, (query, text), route::only_reads) {
+        if apply_rule(ctx, core, None, (query, text), route::only_reads) {
             Ok(())
         } else {
             Err(self.reject_replay("08007", "whether it took effect is not known"))
@@ -94,13 +94,7 @@ impl Failover {
     }
 
     /// Rejects the replay of a statement terminated by an administrator, if its node is reachable.
-    fn check_terminated_node(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        requests: &Requests,
-        state: &mut ServerState,
-        servers: &mut Servers,
-    ) -> Result<(), Halt> {
+    fn check_terminated_node(&mut self, ctx: &mut Ctx<'_>, core: &mut Core) -> Result<(), Halt> {
         let Some(node) = self.replay.as_ref().and_then(|replay| replay.terminated_node) else {
             return Ok(());
         };
@@ -108,7 +102,7 @@ impl Failover {
             self.clear_terminated_node(node);
             return Ok(());
         }
-        match servers.attach_node(ctx, requests, state, node) {
+        match core.attach_node(ctx, node) {
             Attach::Wait(reason) => Err(reason.into()),
             Attach::Failed => {
                 self.clear_terminated_node(node);

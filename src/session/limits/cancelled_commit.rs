@@ -9,8 +9,7 @@
 use crate::pool::OutstandingRequest;
 use crate::session::cache::ResultCache;
 use crate::session::client::Ctx;
-use crate::session::requests::Requests;
-use crate::session::servers::Servers;
+use crate::session::core::Core;
 use crate::types::{NodeId, PoolSlot};
 use crate::wire::backend::{self, Notice};
 use crate::wire::frame;
@@ -40,13 +39,12 @@ pub(crate) enum CancelledCommit {
 #[cold]
 pub(crate) fn check_cancelled_commit(
     ctx: &Ctx<'_>,
-    requests: &mut Requests,
-    servers: &Servers,
+    core: &mut Core,
     slot: PoolSlot,
     bytes: &[u8],
 ) -> CancelledCommit {
     let is_primary = !ctx.client.is_read_only()
-        && servers.links().iter().any(|link| link.pool_slot() == slot && link.was_primary());
+        && core.servers.links().iter().any(|link| link.pool_slot() == slot && link.was_primary());
     let is_for_client = ctx.pool.peek(slot).is_some_and(|backend| backend.internal_query().is_none());
     let Some((kind, body, rest)) = split_message(bytes).filter(|_| is_primary && is_for_client) else {
         return CancelledCommit::Unaffected;
@@ -54,10 +52,12 @@ pub(crate) fn check_cancelled_commit(
     let is_commit = kind == b'C' && COMMIT_TAGS.contains(&body);
     // The warning also reveals a write that routing has taken for a read.
     if is_commit || kind == b'N' && backend::error(body).is_ok_and(|fields| fields.code == WARNING) {
-        requests.note_revealed_write();
+        core.requests.note_revealed_write();
     }
     match kind {
-        _ if requests.query_failed() || !requests.has_unanswered_write() => CancelledCommit::Unaffected,
+        _ if core.requests.query_failed() || !core.requests.has_unanswered_write() => {
+            CancelledCommit::Unaffected
+        }
         b'C' if is_ready_next(rest) => CancelledCommit::Withhold,
         b'C' if is_commit => CancelledCommit::Disconnect,
         b'Z' if bytes.starts_with(READY_IDLE) => CancelledCommit::Report,
@@ -68,8 +68,7 @@ pub(crate) fn check_cancelled_commit(
 /// Sends the error for a commit that standbys may lack.
 pub(crate) fn report_cancelled_commit(
     ctx: &mut Ctx<'_>,
-    requests: &mut Requests,
-    servers: &Servers,
+    core: &mut Core,
     cache: &mut ResultCache,
     node: NodeId,
 ) {
@@ -80,12 +79,13 @@ pub(crate) fn report_cancelled_commit(
     let notice = Notice { severity: "ERROR", code: "08007", message, detail: Some(detail), hint: None };
     ctx.count_own_error();
     ctx.send_to_client(|out| backend::put_error(out, &notice));
-    let end = servers
+    let end = core
+        .servers
         .backend(ctx.pool, node)
         .and_then(|backend| backend.outstanding.iter().find(|request| request.ends_with_ready()));
     // After a Sync of pgbalancer, the client's batch is still open.
     if end == Some(&OutstandingRequest::Sync { is_internal: true }) {
-        requests.begin_skipping();
+        core.requests.begin_skipping();
     }
 }
 

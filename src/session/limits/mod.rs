@@ -17,10 +17,10 @@ use std::time::{Duration, Instant};
 use crate::config::Timeouts;
 use crate::pool::OutstandingRequest;
 use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::requests::Requests;
+use crate::session::core::servers::Servers;
 use crate::session::halt::{ErrorReply, WaitFor};
-use crate::session::requests::Requests;
-use crate::session::servers::Servers;
-use crate::session::state::ServerState;
 use crate::session::worker::{WorkerState, WorkerTask};
 use crate::types::NodeId;
 use crate::wire::backend::{self, ErrorFields, Notice, TxStatus};
@@ -176,14 +176,12 @@ impl TimeLimits {
     pub(crate) fn enforce(
         &mut self,
         ctx: &mut Ctx<'_>,
-        requests: &mut Requests,
-        state: &ServerState,
-        servers: &Servers,
+        core: &mut Core,
         status: TxStatus,
     ) -> Option<Overdue> {
         let now = ctx.shared.now;
         self.update_progress(ctx);
-        let occupation = self.occupation(ctx, requests, state, servers, status);
+        let occupation = self.occupation(ctx, core, status);
         if occupation.statement.is_none() && !ctx.client.input().is_empty() {
             // The message waits, for example for a server connection: its time has not begun.
             self.restart_request_time(ctx.shared, status);
@@ -199,10 +197,10 @@ impl TimeLimits {
         ];
         let (end, limit) = ends.into_iter().flatten().min_by_key(|(end, _)| *end)?;
         ctx.shared.limit_schedule.check_at(if end > now { end } else { now + RECHECK_INTERVAL });
-        match (occupation.statement, requests.batch_node()) {
+        match (occupation.statement, core.requests.batch_node()) {
             _ if end > now => None,
-            (Some(started), _) => self.cancel_statement(ctx, requests, servers, limit, started),
-            (None, Some(node)) => self.fail_open_batch(ctx, requests, servers, limit, node),
+            (Some(started), _) => self.cancel_statement(ctx, core, limit, started),
+            (None, Some(node)) => self.fail_open_batch(ctx, core, limit, node),
             (None, None) => {
                 if status != TxStatus::Failed {
                     report_time_limit(ctx, limit);
@@ -213,52 +211,44 @@ impl TimeLimits {
         }
     }
 
-    fn occupation(
-        &self,
-        ctx: &Ctx<'_>,
-        requests: &Requests,
-        state: &ServerState,
-        servers: &Servers,
-        status: TxStatus,
-    ) -> Occupation {
+    fn occupation(&self, ctx: &Ctx<'_>, core: &Core, status: TxStatus) -> Occupation {
         let Some(progress) = &self.progress else { return Occupation::default() };
         // After an error, the server skips the statements of the batch.
-        let is_skipping = requests.batch_node().is_some() && requests.query_failed();
-        if state.is_aborted() {
+        let is_skipping = core.requests.batch_node().is_some() && core.requests.query_failed();
+        if core.state.is_aborted() {
             return Occupation::default();
         }
-        let is_running = requests.outstanding() > 0
-            || servers.is_inserting()
+        let is_running = core.requests.outstanding() > 0
+            || core.servers.is_inserting()
             || ctx.client.is_blocked()
-                && !servers.is_queued()
+                && !core.servers.is_queued()
                 && !ctx.client.wait().is_some_and(WaitFor::is_polled)
-                && is_running_internal_query(ctx, servers);
-        let running = requests.running_since();
+                && is_running_internal_query(ctx, &core.servers);
+        let running = core.requests.running_since();
         let statement = running.or(is_running.then_some(progress.request_start)).filter(|_| !is_skipping);
-        let transaction = match state.transaction() {
+        let transaction = match core.state.transaction() {
             Some(tx) => Some(tx.started()),
-            None if let Some(late) = state.late() => Some(late.started()),
+            None if let Some(late) = core.state.late() => Some(late.started()),
             None if status != TxStatus::Idle => Some(progress.transaction_start),
-            None if requests.batch_node().is_some() => Some(progress.transaction_start),
+            None if core.requests.batch_node().is_some() => Some(progress.transaction_start),
             None => statement,
         };
-        let awaits_client = match requests.batch_node() {
-            Some(_) => is_skipping || requests.unanswered_messages() == 0,
+        let awaits_client = match core.requests.batch_node() {
+            Some(_) => is_skipping || core.requests.unanswered_messages() == 0,
             None => status != TxStatus::Idle,
         };
         let is_idle =
             statement.is_none() && awaits_client && ctx.client.input().is_empty() && !ctx.client.is_blocked();
-        let last_end = requests.last_end();
+        let last_end = core.requests.last_end();
         let idle = last_end.map_or(ctx.client.last_active(), |end| end.max(ctx.client.last_active()));
-        let batch = (requests.batch_node().is_some() && !ctx.client.is_blocked()).then_some(idle);
+        let batch = (core.requests.batch_node().is_some() && !ctx.client.is_blocked()).then_some(idle);
         Occupation { statement, batch, transaction, idle: is_idle.then_some(idle) }
     }
 
     fn cancel_statement(
         &mut self,
         ctx: &mut Ctx<'_>,
-        requests: &mut Requests,
-        servers: &Servers,
+        core: &mut Core,
         limit: TimeLimit,
         started: Instant,
     ) -> Option<Overdue> {
@@ -266,22 +256,22 @@ impl TimeLimits {
         match self.cancelled_mut().filter(|cancelled| cancelled.started == started) {
             Some(cancelled) if now >= cancelled.first_request + CANCEL_TIMEOUT => {
                 // The statement is not run again elsewhere.
-                requests.end_cancel();
-                requests.exclude_current_request();
-                let busy = servers
-                    .cancel_targets(ctx, requests)
-                    .into_iter()
-                    .filter_map(|target| ctx.pool.peek(target.pool_slot));
+                core.requests.end_cancel();
+                core.requests.exclude_current_request();
+                let busy =
+                    core.cancel_targets(ctx).into_iter().filter_map(|target| ctx.pool.peek(target.pool_slot));
                 return Some(Overdue::HungServers(busy.map(|backend| backend.node).collect()));
             }
-            Some(cancelled) if requests.awaits_cancel() || now < cancelled.last_request + CANCEL_INTERVAL => {
+            Some(cancelled)
+                if core.requests.awaits_cancel() || now < cancelled.last_request + CANCEL_INTERVAL =>
+            {
                 return None;
             }
             Some(cancelled) => {
                 cancelled.last_request = now;
-                if let Some(node) = requests.batch_node().filter(|_| !ctx.client.is_streaming()) {
+                if let Some(node) = core.requests.batch_node().filter(|_| !ctx.client.is_streaming()) {
                     // The statement may have ended: without a Flush, the server holds its response back.
-                    servers.is_batch_answered(ctx, requests, node);
+                    core.is_batch_answered(ctx, node);
                 }
             }
             None => {
@@ -289,17 +279,17 @@ impl TimeLimits {
                 self.set_cancelled(limit, QUERY_CANCELED, started, now);
             }
         }
-        if requests.is_all_answered() {
+        if core.requests.is_all_answered() {
             let (code, text) = limit.error();
             return Some(Overdue::WaitingMessage(ErrorReply::Local(code, text.to_owned())));
         }
-        if requests.copy_in().is_some_and(|node| !ctx.client.is_mid_message(node)) {
+        if core.requests.copy_in().is_some_and(|node| !ctx.client.is_mid_message(node)) {
             // A server that waits for data ignores cancel requests.
-            servers.fail_copy(ctx, requests, limit.error().1);
+            core.fail_copy(ctx, limit.error().1);
         }
-        let targets = servers.cancel_targets(ctx, requests);
-        requests.note_own_cancel(&ctx.routes);
-        requests.begin_cancel();
+        let targets = core.cancel_targets(ctx);
+        core.requests.note_own_cancel(&ctx.routes);
+        core.requests.begin_cancel();
         ctx.shared.tasks.push(WorkerTask::CancelStatements { client: Some(ctx.client.slot()), targets });
         None
     }
@@ -323,8 +313,7 @@ impl TimeLimits {
     fn fail_open_batch(
         &mut self,
         ctx: &mut Ctx<'_>,
-        requests: &mut Requests,
-        servers: &Servers,
+        core: &mut Core,
         limit: TimeLimit,
         node: NodeId,
     ) -> Option<Overdue> {
@@ -335,29 +324,29 @@ impl TimeLimits {
             ctx.fatal(code, text);
             return None;
         }
-        if requests.query_failed() {
+        if core.requests.query_failed() {
             // With outstanding requests, the error may be that of an earlier one.
-            if requests.outstanding() == 0 {
-                servers.end_batch(ctx, requests, node);
+            if core.requests.outstanding() == 0 {
+                core.end_batch(ctx, node);
             }
             return None;
         }
         match self.cancelled_mut().map(|cancelled| (cancelled.expected_code, cancelled.started)) {
             // The server has not reached the failing text: a Parse or Bind waits, for example for a lock.
             Some((SYNTAX_ERROR, started)) => {
-                return self.cancel_statement(ctx, requests, servers, limit, started);
+                return self.cancel_statement(ctx, core, limit, started);
             }
             Some(_) => {}
             None => report_time_limit(ctx, limit),
         }
         self.set_cancelled(limit, SYNTAX_ERROR, ctx.shared.now, ctx.shared.now);
-        let backend = servers.backend(ctx.pool, node)?;
+        let backend = core.servers.backend(ctx.pool, node)?;
         let mut out = Vec::new();
         frontend::put_parse(&mut out, b"", limit.parameter().as_bytes(), &[]);
         let (name, id) = (Box::default(), 0);
         backend.outstanding.push_back(OutstandingRequest::Parse { name, id, is_internal: true });
         backend.statements.remove(b"");
-        servers.send_to_node(ctx, requests, node, &out);
+        core.send_to_node(ctx, node, &out);
         None
     }
 

@@ -334,7 +334,7 @@ impl Login {
         let requested_auth = login.auth_kind;
         if requested_auth != RequestedAuth::Trust && self.can_start_without_server(ctx) {
             // The client may take long to answer.
-            self.servers.release_login_servers(ctx);
+            self.core.servers.release_login_servers(ctx);
         }
         if ctx.client.sent_password().is_none() {
             return match self.can_request_password(ctx, requested_auth) {
@@ -391,7 +391,7 @@ impl Login {
 
     pub(super) fn request_password(&mut self, ctx: &mut Ctx<'_>) {
         // Existing connections may have been opened with another password.
-        self.servers.release_login_servers(ctx);
+        self.core.servers.release_login_servers(ctx);
         self.start_authentication(ctx, AuthMethod::Clear, PasswordChecker::Internal);
     }
 

@@ -10,8 +10,8 @@ use super::Login;
 use crate::cluster::view::NodeView;
 use crate::pool::{Failure, FailureKind, IdleFilter, Limit, LoginNeed};
 use crate::session::client::{Ctx, Ending};
+use crate::session::core::servers::Attach;
 use crate::session::halt::{NO_STANDBY, WaitFor};
-use crate::session::servers::Attach;
 use crate::session::worker::WorkerTask;
 use crate::shm::{CountedFailure, QueryHold};
 use crate::types::{NodeId, PoolSlot};
@@ -59,7 +59,7 @@ impl Login {
         let wanted =
             view.primary_or_home().into_iter().chain(view.main).chain(view.nodes.iter().map(|n| n.id));
         wanted
-            .filter(|node| self.servers.is_node_usable(ctx, *node))
+            .filter(|node| self.core.servers.is_node_usable(ctx, *node))
             .min_by_key(|node| view.is_suspect(*node))
     }
 
@@ -83,7 +83,7 @@ impl Login {
         let must_log_in = !is_recent && ctx.client.login_need() == LoginNeed::None;
         if must_log_in {
             // The client may have held a pooled connection during its authentication.
-            self.servers.release_login_servers(ctx);
+            self.core.servers.release_login_servers(ctx);
         }
         let (known, needs_no_connection) = (ctx.pool.known_login(&key), self.can_start_without_server(ctx));
         match &known {
@@ -91,16 +91,16 @@ impl Login {
                 return self.continue_startup(ctx, login);
             }
             Some(_) if must_log_in && !ctx.shared.segment.claim_login(id, ctx.shared.micros()) => {
-                self.servers.queue_behind_login();
+                self.core.servers.queue_behind_login();
                 return ctx.pool.wait_for_claimed_login(id, ctx.client.slot());
             }
             // The other login may wait for a suspect node.
             _ if needs_no_connection
-                && self.servers.links().is_empty()
+                && self.core.servers.links().is_empty()
                 && ctx.view.suspects.is_empty()
                 && ctx.pool.wait_for_login(&key, ctx.client.slot()) =>
             {
-                return self.servers.queue_behind_login();
+                return self.core.servers.queue_behind_login();
             }
             _ => {}
         }
@@ -113,10 +113,10 @@ impl Login {
     }
 
     fn connect_first_server(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
-        match self.servers.attach_node(ctx, &self.requests, &mut self.state, node) {
+        match self.core.attach_node(ctx, node) {
             // A pooled connection may only be waiting for its new application_name: that is enough.
             Attach::Ready(_) | Attach::Wait(_) => {
-                let link = self.servers.attached_server(node).filter(|link| !link.opening());
+                let link = self.core.servers.attached_server(node).filter(|link| !link.opening());
                 if let Some(slot) = link.map(|link| link.pool_slot()) {
                     self.on_first_server_ready(ctx, slot);
                 }
@@ -129,7 +129,7 @@ impl Login {
     }
 
     fn try_next_server(&mut self, ctx: &mut Ctx<'_>, failed: NodeId) {
-        self.servers.avoid_node(ctx, failed);
+        self.core.servers.avoid_node(ctx, failed);
         ctx.client.wake();
     }
 
@@ -145,7 +145,7 @@ impl Login {
         if self.room.on_refusal(is_taken, has_queue, now) && self.can_wait_for_room(ctx) {
             ctx.client.require_login(LoginNeed::WithConnection);
             return match has_queue {
-                true => self.servers.queue_for_connection(ctx, node),
+                true => self.core.servers.queue_for_connection(ctx, node),
                 false => ctx
                     .shared
                     .tasks
@@ -184,7 +184,7 @@ impl Login {
         let view = &ctx.view;
         let may_change = |node: &NodeView| node.usable && !ctx.shared.is_exempt_from_failover(node.id);
         let may_come = view.hold == QueryHold::Writes || view.nodes.iter().any(may_change);
-        self.servers.forget_avoided_nodes();
+        self.core.servers.forget_avoided_nodes();
         may_come && self.can_wait_at_login(ctx, ctx.config.failover_wait_timeout)
     }
 
@@ -211,7 +211,7 @@ impl Login {
         ctx.pool.settings.has_queue(ctx.client.key())
             && ctx.client.key().is_poolable(true)
             && ctx.client.sent_password().is_none()
-            && view.primary_or_home().is_some_and(|node| self.servers.is_node_usable(ctx, node))
+            && view.primary_or_home().is_some_and(|node| self.core.servers.is_node_usable(ctx, node))
     }
 
     /// True if the database may have been dropped since the last login, and the primary can tell that now.
@@ -226,7 +226,7 @@ impl Login {
         let Some(connection) = ctx.pool.peek(slot) else { return };
         let login = connection.known_login();
         if connection.login.need == LoginNeed::Only && connection.attempt.is_outdated {
-            self.servers.release_login_servers(ctx);
+            self.core.servers.release_login_servers(ctx);
         }
         self.continue_startup(ctx, &login);
     }

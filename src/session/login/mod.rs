@@ -17,13 +17,12 @@ use crate::auth::client_login::{AuthMethod, ClientLogin};
 use crate::auth::pool_passwd::Secret;
 use crate::pool::Failure;
 use crate::session::client::{Client, Ctx, Ending, MAX_STATEMENT_LENGTH, Stage};
+use crate::session::core::Core;
+use crate::session::core::servers::{
+    AttachedServer, LostConnection, end_internal_query, on_internal_message,
+};
 use crate::session::halt::{Halt, Step, WaitFor};
 use crate::session::handler::Handler;
-use crate::session::requests::Requests;
-use crate::session::servers::{
-    AttachedServer, LostConnection, Servers, end_internal_query, on_internal_message,
-};
-use crate::session::state::ServerState;
 use crate::session::worker::UserLookup;
 use crate::types::{NodeId, PoolSlot};
 use crate::wire::frame;
@@ -34,10 +33,7 @@ use startup::Tls;
 #[derive(Default)]
 pub(crate) struct Login {
     phase: LoginPhase,
-    servers: Servers,
-    state: ServerState,
-    /// Always empty: no message is sent before the login is complete.
-    requests: Requests,
+    core: Core,
     /// Only reserved connections were left: the client gets "too many clients".
     is_over_limit: bool,
     /// End of `authentication_timeout`.
@@ -112,12 +108,12 @@ impl Login {
     }
 
     /// Continues after a wait. At the end of the login, returns what the next kind of session starts with.
-    pub(crate) fn resume(&mut self, ctx: &mut Ctx<'_>) -> Option<(Stage, Servers, ServerState)> {
+    pub(crate) fn resume(&mut self, ctx: &mut Ctx<'_>) -> Option<(Stage, Core)> {
         match self.phase {
             LoginPhase::AwaitingServer { .. } => self.attach_first_server(ctx),
             LoginPhase::AwaitingAuthQuery { method, .. } => self.find_user_secret(ctx, method),
             LoginPhase::Complete(stage) => {
-                return Some((stage, std::mem::take(&mut self.servers), std::mem::take(&mut self.state)));
+                return Some((stage, std::mem::take(&mut self.core)));
             }
             _ => {}
         }
@@ -126,7 +122,7 @@ impl Login {
 
     fn complete(&mut self, ctx: &mut Ctx<'_>, stage: Stage) {
         // Nodes that failed during the startup may be available again when they are needed.
-        self.servers.forget_avoided_nodes();
+        self.core.servers.forget_avoided_nodes();
         self.phase = LoginPhase::Complete(stage);
         ctx.client.wake();
     }
@@ -142,7 +138,7 @@ impl Login {
 
     /// Returns the SQLSTATE and the text for a login that has taken too long.
     pub(crate) fn timeout_error(&self, now: Instant) -> Option<(&'static str, &'static str)> {
-        self.deadline.filter(|deadline| *deadline <= now).map(|_| match self.servers.is_queued() {
+        self.deadline.filter(|deadline| *deadline <= now).map(|_| match self.core.servers.is_queued() {
             true => ("53300", "too many clients: no server connection became free for the login"),
             false => ("57014", "canceling authentication due to timeout"),
         })
@@ -164,7 +160,7 @@ impl Login {
 
     /// Handles a server connection that is open now.
     pub(crate) fn on_server_ready(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot) {
-        self.state.send_application_name(ctx, slot);
+        self.core.state.send_application_name(ctx, slot);
         self.on_first_server_ready(ctx, slot);
     }
 
@@ -172,7 +168,7 @@ impl Login {
     pub(crate) fn can_leave(&self, ctx: &Ctx<'_>, node: NodeId) -> bool {
         matches!(self.phase, LoginPhase::AwaitingServer { .. })
             && !ctx.client.key().is_replication()
-            && self.servers.links().iter().any(|link| link.node() == node && link.opening())
+            && self.core.servers.links().iter().any(|link| link.node() == node && link.opening())
     }
 
     /// Reads the response to the query that sets `application_name`. The client gets no server messages yet.
@@ -192,23 +188,19 @@ impl Login {
 }
 
 impl Handler for Login {
-    fn servers(&self) -> &Servers {
-        &self.servers
+    fn core(&self) -> &Core {
+        &self.core
     }
 
-    fn servers_mut(&mut self) -> (&mut Servers, &ServerState) {
-        (&mut self.servers, &self.state)
-    }
-
-    fn requests(&self) -> &Requests {
-        &self.requests
+    fn core_mut(&mut self) -> &mut Core {
+        &mut self.core
     }
 
     fn on_server_data(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot, bytes: &[u8]) {
-        if let Some(node) = self.servers.sender(ctx, slot).map(|link| link.node())
+        if let Some(node) = self.core.servers.sender(ctx, slot).map(|link| link.node())
             && let Err(error) = Login::read_response(ctx, slot, bytes)
         {
-            self.servers.avoid_node(ctx, node);
+            self.core.servers.avoid_node(ctx, node);
             self.drop_node(ctx, node, &error, true);
         }
     }
@@ -218,12 +210,12 @@ impl Handler for Login {
     }
 
     fn on_server_lost(&mut self, ctx: &mut Ctx<'_>, lost: LostConnection) {
-        self.servers.remove_lost(ctx, &lost);
+        self.core.servers.remove_lost(ctx, &lost);
         ctx.client.wake();
     }
 
     fn on_cluster_changed(&mut self, ctx: &mut Ctx<'_>) {
-        while let Some(lost) = self.servers.close_unused_node(ctx, &self.requests, &self.state) {
+        while let Some(lost) = self.core.close_unused_node(ctx) {
             self.on_server_lost(ctx, lost);
         }
         let has_moved = |link: &&AttachedServer| {
@@ -231,12 +223,12 @@ impl Handler for Login {
                 .peek(link.pool_slot())
                 .is_some_and(|it| it.attempt.has_old_address || it.attempt.is_replaced_server)
         };
-        if let Some(node) = self.servers.links().iter().find(has_moved).map(AttachedServer::node) {
+        if let Some(node) = self.core.servers.links().iter().find(has_moved).map(AttachedServer::node) {
             self.drop_node(ctx, node, "its connections are being replaced", true);
         }
     }
 
     fn end(&mut self, ctx: &mut Ctx<'_>) {
-        self.servers.release_all(ctx, &self.requests, &self.state);
+        self.core.release_all(ctx);
     }
 }

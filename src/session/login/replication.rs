@@ -4,7 +4,7 @@ use super::Login;
 use crate::cluster::view::ClusterView;
 use crate::config::RedirectTo;
 use crate::session::client::Ctx;
-use crate::session::servers::Attach;
+use crate::session::core::servers::Attach;
 use crate::types::NodeId;
 
 impl Login {
@@ -12,21 +12,21 @@ impl Login {
     pub(super) fn attach_walsender(&mut self, ctx: &mut Ctx<'_>) {
         let Some(node) = self.choose_walsender_node(ctx) else {
             if self.can_wait_at_login(ctx, ctx.config.failover_wait_timeout) {
-                return self.servers.forget_avoided_nodes();
+                return self.core.servers.forget_avoided_nodes();
             }
             return ctx.fatal("57P03", "no backend node is available for the replication connection");
         };
         // A connection that is still being opened to another node is of no use.
-        if !self.servers.is_attached_to(node) {
-            self.servers.release_login_servers(ctx);
+        if !self.core.servers.is_attached_to(node) {
+            self.core.servers.release_login_servers(ctx);
         }
-        let attached = self.servers.attach_node(ctx, &self.requests, &mut self.state, node);
+        let attached = self.core.attach_node(ctx, node);
 
         match attached {
             Attach::Ready(slot) => self.on_first_server_ready(ctx, slot),
             Attach::Wait(_) => {}
             Attach::Failed => {
-                self.servers.avoid_node(ctx, node);
+                self.core.servers.avoid_node(ctx, node);
                 // The next check of the cluster tries again.
                 if !self.can_wait_at_login(ctx, ctx.config.failover_wait_timeout) {
                     let text = format!("could not connect to backend {node} for the replication connection");
@@ -43,7 +43,7 @@ impl Login {
         // Its commands are not checked, so the primary does not step in for a read-only endpoint.
         let forbidden = shared.cluster.primary.filter(|_| ctx.client.is_read_only());
         choose_node(&ctx.view, preferred, |node| {
-            Some(node) != forbidden && self.servers.is_node_usable(ctx, node)
+            Some(node) != forbidden && self.core.servers.is_node_usable(ctx, node)
         })
     }
 }

@@ -184,7 +184,7 @@ impl Login {
     /// Starts the session, or first authenticates the client by the method of the server.
     pub(super) fn continue_startup(&mut self, ctx: &mut Ctx<'_>, login: &KnownLogin) {
         ctx.client.require_login(LoginNeed::None);
-        self.servers.end_connection_wait();
+        self.core.servers.end_connection_wait();
         match self.phase {
             LoginPhase::AwaitingServer { is_authenticated: true } => self.complete_startup(ctx, login),
             LoginPhase::AwaitingServer { is_authenticated: false } => {
@@ -222,7 +222,7 @@ impl Login {
         }
         if !ctx.config.shares_connections() && self.can_start_without_server(ctx) {
             // As in pgbouncer, a session takes its place in the pool with its first statement.
-            self.servers.release_login_servers(ctx);
+            self.core.servers.release_login_servers(ctx);
         }
         let pid = self.process_id_at_start(ctx);
         let mut out = Vec::new();
@@ -232,14 +232,18 @@ impl Login {
         ctx.client.put_new_cancel_key(&mut out, pid);
         out.extend_from_slice(&login.notices);
         backend::put_ready(&mut out, TxStatus::Idle);
-        self.state.start(ctx.pool.known.parameters.share(parameters), login.default_isolation, &login.path);
+        self.core.state.start(
+            ctx.pool.known.parameters.share(parameters),
+            login.default_isolation,
+            &login.path,
+        );
         ctx.send(&out);
         self.complete(ctx, Stage::Sql);
     }
 
     /// Returns the process ID for a session that starts now.
     fn process_id_at_start(&self, ctx: &Ctx<'_>) -> i32 {
-        let first_server = self.servers.links().first().and_then(|link| ctx.pool.peek(link.pool_slot()));
+        let first_server = self.core.servers.links().first().and_then(|link| ctx.pool.peek(link.pool_slot()));
         first_server.map_or_else(
             || i32::try_from(FIRST_VIRTUAL_ID + ctx.client.number() % FIRST_VIRTUAL_ID).unwrap_or(i32::MAX),
             |server| server.pid,

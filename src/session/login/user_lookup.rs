@@ -85,13 +85,13 @@ impl Login {
             let filter = IdleFilter::for_limit(Limit::Server, node, ctx.client.key());
             ctx.shared.tasks.push(WorkerTask::CloseIdleConnections(filter));
         }
-        self.servers.avoid_node(ctx, node);
+        self.core.servers.avoid_node(ctx, node);
         error.cause
     }
 
     fn on_user_secret(&mut self, ctx: &mut Ctx<'_>, method: AuthMethod, secret: Option<Rc<Secret>>) {
         ctx.client.end_cluster_wait();
-        self.servers.forget_avoided_nodes();
+        self.core.servers.forget_avoided_nodes();
         // Most users on the servers have SCRAM verifiers: unknown users get SCRAM as well, to look the same.
         let can_keep_method = secret.is_some() || method == AuthMethod::Clear;
         let method = if can_keep_method { method } else { AuthMethod::Scram };

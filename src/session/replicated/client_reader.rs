@@ -68,7 +68,7 @@ impl Replicated {
         if !self.unclear_losses.is_empty() {
             return Err(WaitFor::Connection.into());
         }
-        if self.requests.awaits_cancel() {
+        if self.core.requests.awaits_cancel() {
             return Err(WaitFor::Cancel.into());
         }
         if self.request.is_some() {
@@ -112,14 +112,8 @@ impl Replicated {
         }
         let text = frontend::query(body)?;
         if let Some(command) = console::parse_console_command(text) {
-            let result = self.commands.run_console_command(
-                ctx,
-                &self.requests,
-                &mut self.state,
-                &self.servers,
-                &mut self.router,
-                &command,
-            )?;
+            let result =
+                self.commands.run_console_command(ctx, &mut self.core, &mut self.router, &command)?;
             send_console_result(ctx, text, &result, self.status);
             return Ok(());
         }
@@ -137,15 +131,12 @@ impl Replicated {
 
     /// Answers a simple query from the query cache, if possible.
     fn replicated_query_from_cache(&mut self, ctx: &mut Ctx<'_>, text: &[u8]) -> Result<bool, Halt> {
-        if ctx.query_cache().is_none()
-            || self.status != TxStatus::Idle
-            || self.servers.must_wait_to_begin(ctx, &self.requests, &self.state)
-        {
+        if ctx.query_cache().is_none() || self.status != TxStatus::Idle || self.core.must_wait_to_begin(ctx) {
             self.cache.stop_recording();
             return Ok(false);
         }
         let query = self.parse_text(ctx, text)?;
-        match self.cache.look_up(ctx, &self.requests, &mut self.state, &query, text, None)? {
+        match self.cache.look_up(ctx, &mut self.core, &query, text, None)? {
             Lookup::Hit(answer) => {
                 ctx.send(&answer);
                 return Ok(true);
@@ -354,7 +345,7 @@ impl Replicated {
             request.working_nodes.iter().filter(|run| run.awaits_copy_data).map(|run| run.node).collect();
         let extended = self.extend_copy_rows(kind, frame);
         for node in nodes {
-            self.servers.send_to(ctx, node, extended.as_deref().unwrap_or(frame));
+            self.core.servers.send_to(ctx, node, extended.as_deref().unwrap_or(frame));
         }
         true
     }

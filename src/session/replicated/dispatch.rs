@@ -6,9 +6,9 @@ use super::statement::ReplicatedStatement;
 use super::{Batch, Replicated, ReplicatedRequest, RequestEnd};
 use crate::pool::OutstandingRequest;
 use crate::session::client::Ctx;
+use crate::session::core::requests::Source;
+use crate::session::core::servers::{Attach, wait_for, wait_to_begin};
 use crate::session::halt::{ClusterChange, Halt};
-use crate::session::requests::Source;
-use crate::session::servers::{Attach, wait_for, wait_to_begin};
 use crate::sql::ParsedQuery;
 use crate::types::NodeId;
 use crate::wire::backend::TxStatus;
@@ -41,17 +41,17 @@ impl Replicated {
         self.adopt_internal_transaction(executed);
         let status = self.status;
         let is_new = status == TxStatus::Idle && !self.in_internal_transaction;
-        if is_new && self.servers.must_wait_to_begin(ctx, &self.requests, &self.state) {
-            return Err(wait_to_begin(ctx, &self.requests));
+        if is_new && self.core.must_wait_to_begin(ctx) {
+            return Err(wait_to_begin(ctx, &self.core.requests));
         }
         self.remove_detached_nodes(ctx);
         if let Some(node) = self.nodes_to_detach.first().copied() {
-            return Err(self.servers.wait_for_node(ctx, &self.requests, node));
+            return Err(self.core.wait_for_node(ctx, node));
         }
         if let Some(blocked) =
-            executed.iter().find(|it| self.state.rules(ctx, &it.query, &it.text).is_blocked())
+            executed.iter().find(|it| self.core.state.rules(ctx, &it.query, &it.text).is_blocked())
         {
-            return Err(self.state.rules(ctx, &blocked.query, &blocked.text).reject());
+            return Err(self.core.state.rules(ctx, &blocked.query, &blocked.text).reject());
         }
         let queries: Vec<&ParsedQuery> = executed.iter().map(|statement| &*statement.query).collect();
         let begin_error =
@@ -95,7 +95,7 @@ impl Replicated {
             !self.can_run_unchanged(ctx) && queries.iter().any(|query| may_write_unknown_values(query));
         self.plan_snapshot(&mut plan, &queries, read_node, end.is_partial());
         self.create_replicated_request(ctx, batch, end, plan, read_node);
-        executed.iter().for_each(|it| self.state.rules(ctx, &it.query, &it.text).count());
+        executed.iter().for_each(|it| self.core.state.rules(ctx, &it.query, &it.text).count());
         Ok(())
     }
 
@@ -112,8 +112,8 @@ impl Replicated {
         if end.is_simple() {
             executed.iter().for_each(|statement| self.note_execution(ctx, statement));
         }
-        self.requests.begin(Source::Final);
-        self.requests.close(&OutstandingRequest::Query);
+        self.core.requests.begin(Source::Final);
+        self.core.requests.close(&OutstandingRequest::Query);
         self.request = Some(Box::new(ReplicatedRequest {
             started: ctx.shared.now,
             rows: Vec::new(),
@@ -174,7 +174,7 @@ impl Replicated {
         executed: &[ReplicatedStatement],
     ) -> Option<NodeId> {
         let class = executed.first().map(|statement| ctx.shared.class(&statement.query, &statement.text));
-        let node = self.router.read_node(ctx, &self.state, &self.servers, class.unwrap_or_default());
+        let node = self.router.read_node(ctx, &self.core, class.unwrap_or_default());
         self.router.forget_placement();
         node.filter(|node| self.nodes.is_empty() || self.nodes.contains(node))
     }
@@ -189,7 +189,7 @@ impl Replicated {
             let usable = ctx.view.nodes.iter().filter(|node| node.usable).map(|node| node.id);
             let nodes: Vec<NodeId> = usable.collect();
             if nodes.is_empty() {
-                return Err(wait_for(ctx, &self.requests, ClusterChange::Primary));
+                return Err(wait_for(ctx, &self.core.requests, ClusterChange::Primary));
             }
             self.attach_replicas(ctx, &nodes)?;
             self.nodes = nodes;
@@ -202,13 +202,13 @@ impl Replicated {
     fn attach_replicas(&mut self, ctx: &mut Ctx<'_>, nodes: &[NodeId]) -> Result<(), Halt> {
         let mut result = Ok(());
         for node in nodes {
-            match self.servers.attach_node(ctx, &self.requests, &mut self.state, *node) {
+            match self.core.attach_node(ctx, *node) {
                 Attach::Ready(_) => {}
                 Attach::Wait(reason) => result = Err(reason.into()),
                 Attach::Failed => {
                     // A read selects another node when it is processed again.
-                    self.servers.avoid_node(ctx, *node);
-                    return Err(self.servers.wait_for_node(ctx, &self.requests, *node));
+                    self.core.servers.avoid_node(ctx, *node);
+                    return Err(self.core.wait_for_node(ctx, *node));
                 }
             }
         }

@@ -7,30 +7,29 @@ use crate::pool::{Failure, InternalQuery};
 use crate::route::Question;
 use crate::session::catalog::{CatalogAnswer, on_catalog_result, query_catalog};
 use crate::session::client::{Client, Ctx, Stage, memory_exceeded};
+use crate::session::core::Core;
+use crate::session::core::servers::{LostConnection, end_internal_query};
 use crate::session::halt::{ErrorReply, Halt, Step, WaitFor};
 use crate::session::handler::{Handler, SessionEvent};
 use crate::session::limits::{IGNORED_CANCEL, Overdue};
-use crate::session::requests::Requests;
-use crate::session::servers::{LostConnection, Servers, end_internal_query};
-use crate::session::state::ServerState;
 use crate::types::{NodeId, PoolSlot};
 use crate::wire::frame;
 
 impl Replicated {
     /// Takes over from the login.
-    pub(crate) fn start(ctx: &mut Ctx<'_>, servers: Servers, state: ServerState) -> Replicated {
+    pub(crate) fn start(ctx: &mut Ctx<'_>, core: Core) -> Replicated {
         let snapshot_isolation =
             SnapshotIsolation::new(ctx.config.backend_clustering_mode == ClusteringMode::SnapshotIsolation);
-        let mut session = Replicated { servers, state, snapshot_isolation, ..Replicated::default() };
+        let mut session = Replicated { core, snapshot_isolation, ..Replicated::default() };
         session.limits.load_timeouts(ctx);
-        let node = session.router.choose_session_node(ctx, &session.servers);
-        ctx.start_session(Stage::Sql, session.servers.links().len(), node);
+        let node = session.router.choose_session_node(ctx, &session.core.servers);
+        ctx.start_session(Stage::Sql, session.core.servers.links().len(), node);
         session
     }
 
     /// Prepares for new input of the client.
     pub(crate) fn before_input(&mut self, ctx: &mut Ctx<'_>) {
-        self.limits.start_time_limits(ctx, &self.requests, self.status);
+        self.limits.start_time_limits(ctx, &self.core.requests, self.status);
     }
 
     /// Continues after the waiting input was retried.
@@ -42,7 +41,7 @@ impl Replicated {
     /// Handles the message at the start of `rest`.
     #[inline(never)]
     pub(crate) fn on_message(&mut self, ctx: &mut Ctx<'_>, rest: &[u8]) -> Step {
-        if self.servers.is_backlogged(ctx) {
+        if self.core.servers.is_backlogged(ctx) {
             return Err(WaitFor::Output.into());
         }
         if ctx.client.is_streaming() {
@@ -70,9 +69,7 @@ impl Replicated {
     /// Sends the question, if that is the reason to stop.
     pub(super) fn ask(&mut self, ctx: &mut Ctx<'_>, halt: Halt) -> Halt {
         match halt {
-            Halt::Ask(question) => {
-                query_catalog(ctx, &mut self.requests, &mut self.state, &mut self.servers, *question)
-            }
+            Halt::Ask(question) => query_catalog(ctx, &mut self.core, *question),
             other => other,
         }
     }
@@ -87,12 +84,12 @@ impl Replicated {
         match end_internal_query(ctx, slot, purpose) {
             Err(error) => self.drop_node(ctx, node, &error, false),
             Ok(error) if purpose == InternalQuery::CatalogQuery => {
-                match on_catalog_result(ctx, &mut self.state, &mut self.servers, slot, error.as_deref()) {
+                match on_catalog_result(ctx, &mut self.core, slot, error.as_deref()) {
                     Some(CatalogAnswer::Columns(table, columns, epoch)) => {
                         self.cache_columns(&table, epoch, &columns)
                     }
                     Some(CatalogAnswer::Value(Question::Settings(_), value, _)) => {
-                        self.cache.on_settings(ctx, &self.state, &value)
+                        self.cache.on_settings(ctx, &self.core.state, &value)
                     }
                     _ => {}
                 }
@@ -109,7 +106,7 @@ impl Replicated {
             && let Some((kind, _)) = ctx.client.drop_waiting_message()
         {
             self.commands.abandon_command();
-            self.servers.end_connection_wait();
+            self.core.servers.end_connection_wait();
             self.on_consumed(ctx);
             let end = match kind {
                 b'Q' | b'F' => RequestEnd::Query,
@@ -132,15 +129,15 @@ impl Replicated {
                 self.router.load_redirect_preference(ctx);
                 self.limits.load_timeouts(ctx);
             }
-            SessionEvent::CancelledByOperator => self.requests.note_own_cancel(&ctx.routes),
-            SessionEvent::CancelBegun => self.requests.begin_cancel(),
+            SessionEvent::CancelledByOperator => self.core.requests.note_own_cancel(&ctx.routes),
+            SessionEvent::CancelBegun => self.core.requests.begin_cancel(),
             SessionEvent::CancelDone => {
-                self.limits.on_statement_cancelled(ctx, &mut self.requests, self.status)
+                self.limits.on_statement_cancelled(ctx, &mut self.core.requests, self.status)
             }
             SessionEvent::Fetched(name, value) => self.cache.on_fetched(ctx, &name, value),
             SessionEvent::CommandDone(number, result) => self.commands.on_command_done(ctx, number, result),
             SessionEvent::TimeLimit => {
-                match self.limits.enforce(ctx, &mut self.requests, &self.state, &self.servers, self.status) {
+                match self.limits.enforce(ctx, &mut self.core, self.status) {
                     Some(Overdue::WaitingMessage(error)) => self.reject_waiting_message(ctx, error),
                     Some(Overdue::HungServers(nodes)) => {
                         nodes.into_iter().for_each(|node| self.drop_node(ctx, node, IGNORED_CANCEL, true))
@@ -152,7 +149,7 @@ impl Replicated {
                 }
             }
             SessionEvent::StillQueued => {
-                if let Err(error) = self.servers.check_connection_wait(ctx, self.limits.wait_timeout()) {
+                if let Err(error) = self.core.servers.check_connection_wait(ctx, self.limits.wait_timeout()) {
                     self.reject_waiting_message(ctx, error);
                 }
             }
@@ -161,30 +158,26 @@ impl Replicated {
     }
 
     fn drop_unused_nodes(&mut self, ctx: &mut Ctx<'_>) {
-        while let Some(lost) = self.servers.close_unused_node(ctx, &self.requests, &self.state) {
+        while let Some(lost) = self.core.close_unused_node(ctx) {
             self.on_server_lost(ctx, lost);
         }
     }
 }
 
 impl Handler for Replicated {
-    fn servers(&self) -> &Servers {
-        &self.servers
+    fn core(&self) -> &Core {
+        &self.core
     }
 
-    fn servers_mut(&mut self) -> (&mut Servers, &ServerState) {
-        (&mut self.servers, &self.state)
-    }
-
-    fn requests(&self) -> &Requests {
-        &self.requests
+    fn core_mut(&mut self) -> &mut Core {
+        &mut self.core
     }
 
     fn on_server_data(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot, bytes: &[u8]) {
-        let Some(node) = self.servers.sender(ctx, slot).map(|link| link.node()) else { return };
+        let Some(node) = self.core.servers.sender(ctx, slot).map(|link| link.node()) else { return };
         self.on_replica_data(ctx, node, slot, bytes);
-        self.servers.pause_server_if_backlogged(ctx, node, slot);
-        if self.servers.links().iter().any(|link| link.is_detached()) {
+        self.core.servers.pause_server_if_backlogged(ctx, node, slot);
+        if self.core.servers.links().iter().any(|link| link.is_detached()) {
             self.drop_unused_nodes(ctx);
         }
         if ctx.client.is_blocked() {
@@ -195,7 +188,7 @@ impl Handler for Replicated {
     fn on_server_failed(&mut self, ctx: &mut Ctx<'_>, node: NodeId, failure: &Failure) {
         if self.on_lost_node_checked(ctx, node, failure) {
             ctx.client.wake();
-        } else if let Some(error) = self.servers.on_connect_failure(ctx, &self.requests, node, failure) {
+        } else if let Some(error) = self.core.on_connect_failure(ctx, node, failure) {
             self.reject_waiting_message(ctx, error);
         }
     }
@@ -203,7 +196,7 @@ impl Handler for Replicated {
     fn on_server_lost(&mut self, ctx: &mut Ctx<'_>, lost: LostConnection) {
         self.cache.stop_recording();
         self.cache.mark_writes_uncertain(ctx);
-        if self.servers.remove_lost(ctx, &lost).is_some() {
+        if self.core.servers.remove_lost(ctx, &lost).is_some() {
             self.on_replica_lost(ctx, lost.node(), &lost);
             ctx.client.wake();
         }
@@ -220,11 +213,11 @@ impl Handler for Replicated {
     }
 
     fn end(&mut self, ctx: &mut Ctx<'_>) {
-        if !self.requests.is_all_answered() {
+        if !self.core.requests.is_all_answered() {
             self.cache.mark_writes_uncertain(ctx);
         }
         self.commit_on_main_node(ctx);
         ctx.shared.snapshot_lock.release(ctx.client.slot());
-        self.servers.release_all(ctx, &self.requests, &self.state);
+        self.core.release_all(ctx);
     }
 }

@@ -12,7 +12,7 @@ use crate::catalog::{Effects, NameMask};
 use crate::cluster::failover::Cause;
 use crate::pool::OutstandingRequest;
 use crate::session::client::{Ctx, Ending, log_internal};
-use crate::session::state::RequestOutcome;
+use crate::session::core::state::RequestOutcome;
 use crate::session::worker::WorkerTask;
 use crate::shm::SessionStatus;
 use crate::sql::Kind;
@@ -92,10 +92,10 @@ impl Replicated {
         let Some(request) = &self.request else { return };
         let (node, executed) = (request.response_node, request.executed.clone());
         if request.plan.targets != TargetNodes::One {
-            self.cache.forget_cache_settings(&mut self.state);
+            self.cache.forget_cache_settings(&mut self.core.state);
         }
         for statement in executed {
-            self.cache.note_cached_statement(ctx, &mut self.state, node, &statement.query);
+            self.cache.note_cached_statement(ctx, &mut self.core.state, node, &statement.query);
         }
     }
 
@@ -230,7 +230,7 @@ impl Replicated {
                 self.nodes_to_detach.push(node);
             }
             self.nodes.retain(|other| *other != node);
-            self.servers.discard(ctx, node);
+            self.core.servers.discard(ctx, node);
         }
     }
 
@@ -264,11 +264,11 @@ impl Replicated {
                 self.send_internal(ctx, *node, text, *reply);
             }
             for statement in &executed {
-                self.servers.log_sent_message(ctx, *node, log_prefix, &statement.text);
+                self.core.servers.log_sent_message(ctx, *node, log_prefix, &statement.text);
                 ctx.count_statement(*node, &statement.query, self.router.rule());
             }
             self.push_awaited_reply(ctx, *node, AwaitedReply::Client);
-            self.servers.send_to(ctx, *node, &messages);
+            self.core.servers.send_to(ctx, *node, &messages);
             if is_autocommit_read {
                 self.send_internal(ctx, *node, "COMMIT", AwaitedReply::Internal);
             }
@@ -277,11 +277,11 @@ impl Replicated {
 
     /// Sends the Parse and Close messages that the node needs for the request, but has not got.
     fn send_missed_statements(&mut self, ctx: &mut Ctx<'_>, node: NodeId, executed: &[ReplicatedStatement]) {
-        let mut missed = self.statement_changes.inform(node, executed, self.state.gucs().encoding());
+        let mut missed = self.statement_changes.inform(node, executed, self.core.state.gucs().encoding());
         if !missed.is_empty() {
             frontend::put_sync(&mut missed);
             self.push_awaited_reply(ctx, node, AwaitedReply::Internal);
-            self.servers.send_to(ctx, node, &missed);
+            self.core.servers.send_to(ctx, node, &missed);
         }
     }
 
@@ -302,7 +302,7 @@ impl Replicated {
         let end = self.request.as_ref().map(|unit| unit.end);
         let is_simple = end.is_some_and(RequestEnd::is_simple);
         // Names of tables may have any character.
-        let encoding = self.state.gucs().encoding();
+        let encoding = self.core.state.gucs().encoding();
         let encode = |text: &str| encoding.encode(text).map_or_else(|| text.into(), Cow::into_owned);
         let mut out = Vec::new();
         if is_simple {
@@ -319,16 +319,16 @@ impl Replicated {
             }
             frontend::put_sync(&mut out);
         }
-        let pid = self.servers.backend(ctx.pool, node).map_or(0, |backend| backend.pid);
+        let pid = self.core.servers.backend(ctx.pool, node).map_or(0, |backend| backend.pid);
         for text in texts {
             log_internal(&ctx.config, node, pid, text);
         }
         self.push_awaited_reply(ctx, node, reply);
-        self.servers.send_to(ctx, node, &out);
+        self.core.servers.send_to(ctx, node, &out);
     }
 
     fn push_awaited_reply(&mut self, ctx: &mut Ctx<'_>, node: NodeId, reply: AwaitedReply) {
-        let Some(backend) = self.servers.backend(ctx.pool, node) else { return };
+        let Some(backend) = self.core.servers.backend(ctx.pool, node) else { return };
         backend.outstanding.push_back(OutstandingRequest::Query);
         let Some(request) = &mut self.request else { return };
         match request.working_nodes.iter_mut().find(|run| run.node == node) {
@@ -375,15 +375,15 @@ impl Replicated {
         for query in executed.iter().map(|statement| &statement.query) {
             // They may run DDL that their words do not show.
             if query.statements.iter().any(|it| matches!(it.kind, Kind::Do | Kind::Call)) {
-                self.state.note_ddl(NameMask::ALL);
+                self.core.state.note_ddl(NameMask::ALL);
             } else if query.statements.iter().any(|it| it.changes_definitions()) {
                 self.table_cache = None;
-                self.state.note_own_changes(ctx, query, &Effects::default(), false);
+                self.core.state.note_own_changes(ctx, query, &Effects::default(), false);
             }
         }
-        if self.state.has_own_changes() {
+        if self.core.state.has_own_changes() {
             let has_committed = matches!(targets, TargetNodes::EndTransaction(_));
-            self.state.publish_own_changes(
+            self.core.state.publish_own_changes(
                 ctx,
                 RequestOutcome::of(is_outside_transaction, has_committed),
                 true,
@@ -399,7 +399,7 @@ impl Replicated {
         if !matches!(targets, TargetNodes::One | TargetNodes::SnapshotOnly) {
             ctx.count_transaction(response_node, !failed);
         }
-        self.requests.finish(ctx);
+        self.core.requests.finish(ctx);
         ctx.client.end_cluster_wait();
         match end {
             RequestEnd::ScriptPart if !failed && !is_error(&response) => {}
@@ -441,7 +441,7 @@ impl Replicated {
         if let Some(main) = main.filter(|_| must_commit) {
             let mut out = Vec::new();
             frontend::put_query(&mut out, b"COMMIT");
-            self.servers.send_to(ctx, main, &out);
+            self.core.servers.send_to(ctx, main, &out);
         }
     }
 }

@@ -33,12 +33,10 @@ use crate::pool::NameMap;
 use crate::session::cache::ResultCache;
 use crate::session::client::Ctx;
 use crate::session::commands::Commands;
+use crate::session::core::Core;
 use crate::session::halt::ErrorReply;
 use crate::session::limits::TimeLimits;
-use crate::session::requests::Requests;
 use crate::session::router::Router;
-use crate::session::servers::Servers;
-use crate::session::state::ServerState;
 use crate::sql::{Columns, Name};
 use crate::types::NodeId;
 use crate::wire::backend::TxStatus;
@@ -54,10 +52,8 @@ use termination::ConnectionLoss;
 /// A session in a replicating `backend_clustering_mode`.
 #[derive(Default)]
 pub(crate) struct Replicated {
-    requests: Requests,
-    servers: Servers,
+    core: Core,
     router: Router,
-    state: ServerState,
     limits: TimeLimits,
     cache: ResultCache,
     commands: Commands,

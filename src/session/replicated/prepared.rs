@@ -155,7 +155,7 @@ impl Replicated {
 
     /// Records an Execute message or a simple query, which may run PREPARE, DEALLOCATE or DISCARD ALL.
     pub(super) fn note_execution(&mut self, ctx: &mut Ctx<'_>, executed: &ReplicatedStatement) {
-        let (encoding, mut changes) = (self.state.gucs().encoding(), Vec::new());
+        let (encoding, mut changes) = (self.core.state.gucs().encoding(), Vec::new());
         for statement in &executed.query.statements {
             match (&statement.kind, &executed.creates) {
                 (Kind::Prepare { name, .. }, Some(new)) => {
@@ -188,7 +188,7 @@ impl Replicated {
 
     /// Returns the statement that an EXECUTE names.
     pub(super) fn statement_to_execute(&self, name: &str) -> Option<&ReplicatedStatement> {
-        self.replicated_statement(&self.state.gucs().encoding().name(name))
+        self.replicated_statement(&self.core.state.gucs().encoding().name(name))
     }
 
     /// Returns the statements of the request, and those that an EXECUTE in them runs; `None` for an unknown one.

@@ -69,7 +69,7 @@ impl Replicated {
         if count < 2 || query.parse != ParseOutcome::Ok || query.statements.iter().all(is_read) {
             return None;
         }
-        let encoding = self.state.gucs().encoding().of_text(text);
+        let encoding = self.core.state.gucs().encoding().of_text(text);
         let whole = encoding.decode(text)?;
         let (mut parts, mut counted, mut offset) = (Vec::new(), 0, 0);
         for range in sql::statement_ranges(&whole, count)? {

@@ -8,8 +8,8 @@ use super::{AwaitedReply, NodeProgress, Replicated};
 use crate::cluster::failover::Cause;
 use crate::pool::FatalError;
 use crate::session::client::Ctx;
+use crate::session::core::servers::on_internal_message;
 use crate::session::handler::Handler;
-use crate::session::servers::on_internal_message;
 use crate::session::worker::WorkerTask;
 use crate::types::{NodeId, PoolSlot};
 use crate::wire::backend::{self, TxStatus};
@@ -65,7 +65,7 @@ impl Replicated {
     ) {
         let mut out = Vec::new();
         while !ctx.client.is_closed()
-            && self.servers.attached_server(node).is_some()
+            && self.core.servers.attached_server(node).is_some()
             && let Some(backend) = ctx.pool.get(slot)
         {
             match backend.stream.next(&mut bytes, |header| header.length <= MAX_BUFFERED_MESSAGE) {
@@ -170,7 +170,7 @@ impl Replicated {
         let is_main = self.nodes.first().is_none_or(|main| *main == node);
         match header.kind {
             b'S' => {
-                if is_main && self.state.on_parameter(ctx, node, body, false) {
+                if is_main && self.core.state.on_parameter(ctx, node, body, false) {
                     out.extend_from_slice(frame);
                 }
             }
@@ -246,7 +246,7 @@ impl Replicated {
             nodes.push(run.node);
         }
         for node in nodes {
-            self.servers.send_to(ctx, node, &end);
+            self.core.servers.send_to(ctx, node, &end);
         }
     }
 

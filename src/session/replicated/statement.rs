@@ -64,7 +64,7 @@ impl Replicated {
         if text.len() > MAX_PARSED_TEXT {
             return Ok(Rc::new(ParsedQuery::too_long(text)));
         }
-        ctx.parse(text, self.state.gucs().encoding())
+        ctx.parse(text, self.core.state.gucs().encoding())
     }
 
     /// Parses a statement and writes out column defaults that would differ by node.
@@ -75,7 +75,7 @@ impl Replicated {
     ) -> Result<ReplicatedStatement, Halt> {
         let plain = |query| ReplicatedStatement::plain(query, text);
         let query = self.parse_text(ctx, text)?;
-        let encoding = self.state.gucs().encoding().of_text(text);
+        let encoding = self.core.state.gucs().encoding().of_text(text);
         let sql_text = encoding.decode(text).filter(|_| query.parse == ParseOutcome::Ok);
         let is_exempt = self.status == TxStatus::Failed || self.has_single_replica(ctx);
         let Some(sql_text) = sql_text.filter(|_| !is_exempt) else {
@@ -251,15 +251,8 @@ impl Replicated {
         ctx: &mut Ctx<'_>,
         statement: &ReplicatedStatement,
     ) -> Result<bool, Halt> {
-        self.state.await_facts(ctx, &self.requests, &statement.query)?;
-        Ok(apply_rule(
-            ctx,
-            &self.state,
-            &self.servers,
-            None,
-            (&statement.query, &statement.text),
-            route::only_reads,
-        ))
+        self.core.state.await_facts(ctx, &self.core.requests, &statement.query)?;
+        Ok(apply_rule(ctx, &self.core, None, (&statement.query, &statement.text), route::only_reads))
     }
 }
 

@@ -6,8 +6,8 @@
 use super::Replicated;
 use crate::pool::{Checkout, Failure, FailureKind};
 use crate::session::client::Ctx;
+use crate::session::core::servers::LostConnection;
 use crate::session::halt::WaitFor;
-use crate::session::servers::LostConnection;
 use crate::types::NodeId;
 
 /// A lost connection to a node that has the state of the session.
@@ -44,16 +44,12 @@ impl Replicated {
     /// Opens new connections to the nodes whose connections were lost, to see whether the servers run.
     pub(super) fn check_lost_nodes(&mut self, ctx: &mut Ctx<'_>) {
         while let Some(loss) = self.unclear_losses.first().cloned().filter(|_| !ctx.client.is_closed()) {
-            match self.servers.attached_server(loss.node).map(|link| link.opening()) {
+            match self.core.servers.attached_server(loss.node).map(|link| link.opening()) {
                 Some(true) => break,
                 Some(false) => return ctx.fatal(&loss.code, &loss.text),
-                None => match self.servers.checkout_server(ctx, &self.state, loss.node) {
-                    Checkout::Ready(slot) => {
-                        self.servers.add_server(ctx, &self.state, loss.node, slot, false)
-                    }
-                    Checkout::Opening(slot) => {
-                        self.servers.add_server(ctx, &self.state, loss.node, slot, true)
-                    }
+                None => match self.core.checkout_server(ctx, loss.node) {
+                    Checkout::Ready(slot) => self.core.add_server(ctx, loss.node, slot, false),
+                    Checkout::Opening(slot) => self.core.add_server(ctx, loss.node, slot, true),
                     Checkout::Full => break,
                     Checkout::Failed(failure) => {
                         ctx.report_unreachable(loss.node, &failure);

@@ -12,9 +12,9 @@ use crate::pool::{BatchOffer, OutstandingRequest};
 use crate::route::WriteKind;
 use crate::route::adaptive::RunningStatement;
 use crate::session::client::Ctx;
+use crate::session::core::requests::StatementKind;
 use crate::session::halt::{ErrorReply, WaitFor};
 use crate::session::prepared::Prepared;
-use crate::session::requests::StatementKind;
 use crate::session::router::{Placement, obstacle_of_session, obstacle_of_statement};
 use crate::session::statements::put_with_shared_name;
 use crate::shm::{BatchObstacle, ObstacleEffect, SessionCount, SessionStatus, StatementCount};
@@ -102,9 +102,9 @@ impl Routed {
     /// Returns why the session must run this statement alone now, whatever its tables and functions are.
     fn obstacle_of_session(&self, ctx: &Ctx<'_>, query: &ParsedQuery) -> Option<BatchObstacle> {
         let is_special = self.channels.used().is_some()
-            || self.requests.is_replaying()
+            || self.core.requests.is_replaying()
             || ctx.shared.rules.is_limited(ctx.client.slot());
-        obstacle_of_session(ctx, &self.state, query).or(is_special.then_some(BatchObstacle::Session))
+        obstacle_of_session(ctx, &self.core.state, query).or(is_special.then_some(BatchObstacle::Session))
     }
 
     /// Counts why a statement that has waited for a connection runs alone.
@@ -112,10 +112,10 @@ impl Routed {
     pub(super) fn count_unbatched(&mut self, ctx: &mut Ctx<'_>, query: &ParsedQuery, text: &[u8]) {
         let obstacle = self
             .obstacle_of_session(ctx, query)
-            .or_else(|| obstacle_of_statement(ctx, &self.state, &self.servers, query, text));
+            .or_else(|| obstacle_of_statement(ctx, &self.core, query, text));
         let otherwise = if ctx.client.plan_of(query).is_some_and(|plan| plan.awaits_batches()) {
             BatchObstacle::History
-        } else if self.requests.unanswered_messages() > 0 {
+        } else if self.core.requests.unanswered_messages() > 0 {
             BatchObstacle::Protocol
         } else {
             BatchObstacle::NoPartner
@@ -145,20 +145,20 @@ impl Routed {
                 is_simple: text.is_some(),
                 application_name: ctx.client.shared_application_name(),
             };
-            self.servers.offer_to_pool(ctx, &self.requests, &self.state, read);
+            self.core.offer_to_pool(ctx, read);
         }
     }
 
     /// Adds the statement that waits for a connection to a batch. `None`: that is not possible.
     pub(crate) fn add_to_batch(&mut self, ctx: &mut Ctx<'_>, batch: &mut BatchBuilder) -> Option<Member> {
-        let can_join = self.servers.is_queued()
-            && self.requests.is_all_answered()
-            && !self.servers.must_wait_to_begin(ctx, &self.requests, &self.state)
-            && self.state.transaction().is_none()
+        let can_join = self.core.servers.is_queued()
+            && self.core.requests.is_all_answered()
+            && !self.core.must_wait_to_begin(ctx)
+            && self.core.state.transaction().is_none()
             && ctx
                 .pool
                 .peek(batch.pool_slot)
-                .is_some_and(|it| !self.state.lacks_application_name(ctx.client.application_name(), it));
+                .is_some_and(|it| !self.core.state.lacks_application_name(ctx.client.application_name(), it));
         if !can_join {
             return None;
         }
@@ -166,7 +166,7 @@ impl Routed {
         let member = self.add_request(ctx, batch, &input);
         ctx.client.put_back(input, 0);
         let is_insert = member.as_ref()?.query.is_insert();
-        self.servers.enter_batch(batch.number, is_insert);
+        self.core.servers.enter_batch(batch.number, is_insert);
         if is_insert {
             ctx.client.begin_wait(WaitFor::InsertBatch);
             ctx.set_status(SessionStatus::ExecuteCommand);
@@ -182,8 +182,8 @@ impl Routed {
         let (class, statement, write);
         if header.kind == b'Q' {
             let text = frontend::query(input.get(frame::HEADER_LENGTH..header.length)?).ok()?;
-            query = ctx.parse(text, self.state.gucs().encoding()).ok()?;
-            if self.state.prepared().used().is_some_and(|prepared| prepared.statements().contains(b"")) {
+            query = ctx.parse(text, self.core.state.gucs().encoding()).ok()?;
+            if self.core.state.prepared().used().is_some_and(|prepared| prepared.statements().contains(b"")) {
                 return None;
             }
             class = ctx.shared.class(&query, text);
@@ -192,7 +192,7 @@ impl Routed {
             batch.add_text(text);
             (statement, length, form) = (None, header.length, Form::Simple);
         } else {
-            let (request, prepared) = self.state.prepared().known_batch(input)?;
+            let (request, prepared) = self.core.state.prepared().known_batch(input)?;
             if !request.portal.is_empty() {
                 return None;
             }
@@ -242,14 +242,7 @@ impl Routed {
         text: &[u8],
     ) -> Option<WriteKind> {
         let route = self.cached_route(ctx, query)?;
-        let placement = self.router.follow_cached_route(
-            ctx,
-            &self.requests,
-            &self.state,
-            &self.servers,
-            route,
-            (query, text),
-        );
+        let placement = self.router.follow_cached_route(ctx, &self.core, route, (query, text));
         match placement {
             Placement::Node { node, write }
                 if node == batch.node && write.is_write() == query.is_insert() =>
@@ -269,7 +262,7 @@ impl Routed {
         answer: Result<&[u8], (&'static str, &str)>,
         duration: Duration,
     ) {
-        if !self.servers.leave_batch(member.number) {
+        if !self.core.servers.leave_batch(member.number) {
             return;
         }
         self.interruption = None;
@@ -284,13 +277,13 @@ impl Routed {
         self.begin_request(ctx, None);
         self.begin_statement(ctx, Plan { node, write: member.write, is_plain: true }, &member.query, text);
         let call = ctx.begin_call(&member.query, text, Some((node, self.router.rule())));
-        self.requests.time_batched(ctx, node, kind, duration, call);
-        self.requests.count_rows(Some(answer.map_or(0, backend::response_rows)));
+        self.core.requests.time_batched(ctx, node, kind, duration, call);
+        self.core.requests.count_rows(Some(answer.map_or(0, backend::response_rows)));
         self.close_request(ctx, None, OutstandingRequest::Query);
         if let Err((code, _)) = answer {
             ctx.count_own_error();
-            self.requests.note_error(node);
-            self.requests.fail_statement(ctx, node, code.as_bytes());
+            self.core.requests.note_error(node);
+            self.core.requests.fail_statement(ctx, node, code.as_bytes());
         }
         self.finish_request(ctx, Some(node), TxStatus::Idle);
         ctx.client.put_back(input, member.length);
@@ -306,7 +299,7 @@ impl Routed {
             Ok(answer) => out.extend_from_slice(answer),
             Err((code, text)) => ErrorReply::Local(code, text.to_owned()).put(&mut out),
         }
-        backend::put_ready(&mut out, self.state.status());
+        backend::put_ready(&mut out, self.core.state.status());
         ctx.forward(&out);
         *ctx.shared.scratch.messages_mut() = out;
 
@@ -321,8 +314,8 @@ impl Routed {
 
     /// Sends the statement again, as its batch has not answered it. `is_alone`: not in another batch.
     pub(crate) fn on_batch_abandoned(&mut self, ctx: &mut Ctx<'_>, number: u64, is_alone: bool) {
-        let interruption = self.interruption.take_if(|_| self.servers.is_in_batch(number));
-        self.servers.repeat_batched(ctx, &self.requests, number, is_alone);
+        let interruption = self.interruption.take_if(|_| self.core.servers.is_in_batch(number));
+        self.core.repeat_batched(ctx, number, is_alone);
         if let Some(error) = interruption {
             self.reject_waiting_message(ctx, *error);
         }
@@ -330,7 +323,7 @@ impl Routed {
 
     /// True if a cancel request or a time limit has hit this statement of the session.
     pub(crate) fn has_given_up(&self, member: &Member) -> bool {
-        self.interruption.is_some() && self.servers.is_in_batch(member.number)
+        self.interruption.is_some() && self.core.servers.is_in_batch(member.number)
     }
 }
 

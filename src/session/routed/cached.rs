@@ -20,30 +20,31 @@ impl Routed {
         ctx: &mut Ctx<'_>,
         bytes: &[u8],
     ) -> Result<Option<usize>, Halt> {
-        if self.requests.batch_node().is_some() {
+        if self.core.requests.batch_node().is_some() {
             return Ok(None);
         }
         self.cache.stop_recording();
-        if self.servers.must_wait_to_begin(ctx, &self.requests, &self.state) {
+        if self.core.must_wait_to_begin(ctx) {
             return Ok(None);
         }
         let batch = Batch::read(bytes).filter(|batch| frontend::bind(batch.bind).is_ok());
         let Some((batch, parse)) = batch.and_then(|batch| Some((batch, batch.parsed().ok()?))) else {
             return Ok(None);
         };
-        let known = self.state.prepared().statements().get(batch.statement).cloned();
+        let known = self.core.state.prepared().statements().get(batch.statement).cloned();
         let answered = match (parse, known) {
             // Only the server knows whether the name is in use.
             (Some(parse), Some(_)) if !parse.name.is_empty() => None,
             (Some(parse), _) => {
-                let query = ctx.parse(parse.text, self.state.encoding_of_next_text(&self.requests))?;
+                let query =
+                    ctx.parse(parse.text, self.core.state.encoding_of_next_text(&self.core.requests))?;
                 let answered =
                     self.answer_from_cache(ctx, &query, parse.text, Some((&batch, parse.types_raw)))?;
                 if answered.is_some() {
                     let source = PrepareSource::Message(batch.parse.unwrap_or_default().into());
-                    self.state.add_statement(
+                    self.core.state.add_statement(
                         ctx,
-                        &self.requests,
+                        &self.core.requests,
                         parse.name,
                         &query,
                         parse.text.into(),
@@ -72,7 +73,7 @@ impl Routed {
             && batch.describes
             && !batch.statement.is_empty()
         {
-            self.copies.learn_cached_types(ctx, &mut self.state, &self.servers, batch.statement, answer);
+            self.copies.learn_cached_types(ctx, &mut self.core, batch.statement, answer);
         }
 
         Ok(answered.map(|_| batch.length))
@@ -89,13 +90,13 @@ impl Routed {
         batch: Option<(&Batch<'_>, &[u8])>,
     ) -> Result<Option<Vec<u8>>, Halt> {
         self.cache.stop_recording();
-        if self.servers.must_wait_to_begin(ctx, &self.requests, &self.state)
-            || self.state.rules(ctx, query, text).is_blocked()
+        if self.core.must_wait_to_begin(ctx)
+            || self.core.state.rules(ctx, query, text).is_blocked()
             || batch.is_some_and(|(batch, _)| has_time_keyword(batch.bind_parameters()))
         {
             return Ok(None);
         }
-        match self.cache.look_up(ctx, &self.requests, &mut self.state, query, text, batch)? {
+        match self.cache.look_up(ctx, &mut self.core, query, text, batch)? {
             Lookup::Hit(answer) => {
                 self.begin_request(ctx, None);
                 self.router.begin_read(ctx, None, query, text);
@@ -111,8 +112,7 @@ impl Routed {
             }
             Lookup::Miss(key, table_slots) => match self.router.standby_position_question(
                 ctx,
-                &self.state,
-                &self.servers,
+                &self.core,
                 &table_slots,
                 ctx.shared.class(query, text),
             ) {

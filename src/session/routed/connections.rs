@@ -4,26 +4,26 @@ use super::Routed;
 use crate::cluster::view::NO_LEASE;
 use crate::session::client::Ctx;
 use crate::session::code::{ask_server_later, check_left_state};
+use crate::session::core::servers::{AttachedServer, LostConnection, is_in_use};
 use crate::session::failover::{
     has_transaction_moved_from, lost_state, on_transaction_lost, prepare_to_leave,
 };
 use crate::session::halt::{ErrorReply, WaitFor};
 use crate::session::handler::Handler;
-use crate::session::servers::{AttachedServer, LostConnection, is_in_use};
 use crate::types::NodeId;
 
 impl Routed {
     /// Returns unneeded connections after a statement, if they are shared.
     #[inline(always)]
     pub(super) fn update_shared_pooling(&mut self, ctx: &mut Ctx<'_>) {
-        if self.state.check().used().is_some() && !ctx.client.is_closed() {
-            check_left_state(ctx, &self.requests, &mut self.state, &mut self.servers);
+        if self.core.state.check().used().is_some() && !ctx.client.is_closed() {
+            check_left_state(ctx, &mut self.core);
         }
         if !self.channels.is_awaiting_notifications() {
-            self.servers.release_at_rest(ctx, &self.requests, &self.state);
+            self.core.release_at_rest(ctx);
         }
         // The state that has kept an old connection may have ended.
-        if self.servers.has_outdated_server(ctx.pool) && ctx.client.is_active() {
+        if self.core.servers.has_outdated_server(ctx.pool) && ctx.client.is_active() {
             self.drop_outdated_servers(ctx);
         }
     }
@@ -31,15 +31,15 @@ impl Routed {
     /// Returns spare connections. Called after each event of the session.
     #[inline(never)]
     pub(crate) fn return_spare_connections(&mut self, ctx: &mut Ctx<'_>) {
-        if self.state.check().used().is_some()
-            || !self.servers.links().iter().all(|link| is_in_use(&self.requests, &self.state, link))
+        if self.core.state.check().used().is_some()
+            || !self.core.servers.links().iter().all(|link| is_in_use(&self.core, link))
         {
             self.update_shared_pooling(ctx);
             if !ctx.client.is_closed() && !self.channels.is_awaiting_notifications() {
-                let is_queued = self.servers.is_queued() || ctx.client.wait() == Some(WaitFor::Permit);
-                self.servers.return_connections(ctx, &self.requests, &self.state, is_queued);
-                if self.requests.is_all_answered() && !ctx.client.is_streaming() {
-                    self.servers.flush_closes(ctx);
+                let is_queued = self.core.servers.is_queued() || ctx.client.wait() == Some(WaitFor::Permit);
+                self.core.return_connections(ctx, is_queued);
+                if self.core.requests.is_all_answered() && !ctx.client.is_streaming() {
+                    self.core.servers.flush_closes(ctx);
                 }
             }
         }
@@ -48,25 +48,26 @@ impl Routed {
     /// Drops connections to a former primary, to old addresses, and to nodes that are not in use any more.
     pub(super) fn drop_unused_nodes(&mut self, ctx: &mut Ctx<'_>) {
         let former_primary = self
+            .core
             .servers
             .links()
             .iter()
             .find(|link| link.has_lost_primary_role(&ctx.view) && !ctx.client.is_read_only())
-            .map(|link| (link.node(), link.pin(&self.state).is_some()));
+            .map(|link| (link.node(), link.pin(&self.core.state).is_some()));
         if let Some((node, is_pinned)) = former_primary {
-            let is_busy = self.servers.is_busy_on(ctx, &self.requests, &self.state, node);
+            let is_busy = self.core.is_busy_on(ctx, node);
             let view = &ctx.view;
             // With leases, no commit of a former primary may be confirmed.
-            let must_fail = self.state.transaction().is_some() || view.is_leased || view.lacks_lease;
+            let must_fail = self.core.state.transaction().is_some() || view.is_leased || view.lacks_lease;
             if is_pinned || is_busy && must_fail {
                 let why = if view.lacks_lease { NO_LEASE } else { "another node is the primary now" };
                 return self.drop_node(ctx, node, why, true);
             }
             // A node that is a standby now rejects writes not executed yet, and they are replayed.
-            self.servers.attached_server(node).into_iter().for_each(|link| link.demote(is_busy));
+            self.core.servers.attached_server(node).into_iter().for_each(|link| link.demote(is_busy));
         }
         self.drop_outdated_servers(ctx);
-        while let Some(lost) = self.servers.close_unused_node(ctx, &self.requests, &self.state) {
+        while let Some(lost) = self.core.close_unused_node(ctx) {
             self.on_server_lost(ctx, lost);
         }
     }
@@ -74,28 +75,33 @@ impl Routed {
     /// Drops connections to old addresses that nothing uses now. State that only such a server has keeps the
     /// connection open.
     fn drop_outdated_servers(&mut self, ctx: &mut Ctx<'_>) {
-        if !self.servers.has_outdated_server(ctx.pool) {
+        if !self.core.servers.has_outdated_server(ctx.pool) {
             return;
         }
         let is_outdated = |link: &&AttachedServer| {
-            let is_needed = link.pin(&self.state).is_some();
+            let is_needed = link.pin(&self.core.state).is_some();
             let attempt = ctx.pool.peek(link.pool_slot()).map(|backend| &backend.attempt);
             attempt.is_some_and(|attempt| attempt.is_outdated && !is_needed || attempt.is_replaced_server)
         };
         let outdated: Vec<NodeId> =
-            self.servers.links().iter().filter(is_outdated).map(|link| link.node()).collect();
+            self.core.servers.links().iter().filter(is_outdated).map(|link| link.node()).collect();
         for node in outdated {
-            if self.servers.is_busy_on(ctx, &self.requests, &self.state, node) {
-                self.servers.attached_server(node).into_iter().for_each(|link| link.retire());
-            } else if self.servers.attached_server(node).is_some_and(|link| link.cleanup().is_unchecked())
+            if self.core.is_busy_on(ctx, node) {
+                self.core.servers.attached_server(node).into_iter().for_each(|link| link.retire());
+            } else if self
+                .core
+                .servers
+                .attached_server(node)
+                .is_some_and(|link| link.cleanup().is_unchecked())
                 && self
+                    .core
                     .servers
                     .backend(ctx.pool, node)
                     .is_some_and(|it| !it.attempt.has_old_address && !it.attempt.is_replaced_server)
             {
                 // The answer leads here again.
-                ask_server_later(&mut self.state, &mut self.servers, node, "");
-                check_left_state(ctx, &self.requests, &mut self.state, &mut self.servers);
+                ask_server_later(&mut self.core, node, "");
+                check_left_state(ctx, &mut self.core);
             } else if !ctx.client.is_closed() {
                 self.drop_node(ctx, node, "its connections are being replaced", true);
             }
@@ -104,12 +110,12 @@ impl Routed {
 
     /// Drops a node to which the session state could not be applied; the session continues without it.
     pub(super) fn drop_unsynced_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId, reason: &str) {
-        let Some(lost) = self.servers.close_server(ctx, node, reason, true) else { return };
+        let Some(lost) = self.core.servers.close_server(ctx, node, reason, true) else { return };
 
-        self.servers.avoid_node(ctx, node);
-        let waits = lost.client_request_count() == 0 && self.requests.batch_node() != Some(node);
-        if let Some(link) = self.servers.links_mut().iter_mut().find(|link| link.node() == node)
-            && self.state.transaction().is_some_and(|tx| !tx.depends_on(node))
+        self.core.servers.avoid_node(ctx, node);
+        let waits = lost.client_request_count() == 0 && self.core.requests.batch_node() != Some(node);
+        if let Some(link) = self.core.servers.links_mut().iter_mut().find(|link| link.node() == node)
+            && self.core.state.transaction().is_some_and(|tx| !tx.depends_on(node))
         {
             // The transaction has only read there, if it had joined the node at all.
             link.leave_transaction(false);
@@ -129,42 +135,30 @@ impl Routed {
     /// Handles the loss of a connection; returns whether the session continues.
     pub(super) fn handle_connection_loss(&mut self, ctx: &mut Ctx<'_>, mut lost: LostConnection) -> bool {
         let node = lost.node();
-        let is_left_behind =
-            lost.was_idle_in_transaction() && has_transaction_moved_from(&self.state, &self.servers, node);
+        let is_left_behind = lost.was_idle_in_transaction() && has_transaction_moved_from(&self.core, node);
 
         self.cache.stop_recording();
         self.cache.mark_writes_uncertain(ctx);
-        let Some(link) = self.servers.remove_lost(ctx, &lost) else { return false };
-        if let Some(what) = lost_state(&self.state, &self.requests, &link) {
+        let Some(link) = self.core.servers.remove_lost(ctx, &lost) else { return false };
+        if let Some(what) = lost_state(&self.core, &link) {
             ctx.fatal(lost.session_end_code(), &format!("{}; the session has lost {what}", lost.message()));
             return false;
         }
-        self.failover.forget_read_only_error(&mut self.requests, node);
-        self.state.forget_code_on(node);
+        self.failover.forget_read_only_error(&mut self.core.requests, node);
+        self.core.state.forget_code_on(node);
 
         let queries = lost.client_request_count();
-        self.copies.forget_lost_objects(&mut self.state, node, lost.take_outstanding());
-        let is_transaction_lost = self.state.transaction().is_some_and(|tx| tx.depends_on(node));
-        let is_busy = queries > 0 || self.requests.batch_node() == Some(node);
+        self.copies.forget_lost_objects(&mut self.core.state, node, lost.take_outstanding());
+        let is_transaction_lost = self.core.state.transaction().is_some_and(|tx| tx.depends_on(node));
+        let is_busy = queries > 0 || self.core.requests.batch_node() == Some(node);
         // An aborted transaction cannot be lost again.
-        let is_open = is_busy || !(self.state.is_aborted() || is_left_behind);
-        if is_open && (is_transaction_lost || (link.in_transaction() && self.state.failed_on().is_none())) {
-            on_transaction_lost(
-                ctx,
-                &mut self.requests,
-                &mut self.state,
-                &mut self.servers,
-                &self.cache,
-                &lost,
-            );
+        let is_open = is_busy || !(self.core.state.is_aborted() || is_left_behind);
+        if is_open
+            && (is_transaction_lost || (link.in_transaction() && self.core.state.failed_on().is_none()))
+        {
+            on_transaction_lost(ctx, &mut self.core, &self.cache, &lost);
         } else if is_busy {
-            self.failover.on_statements_lost(
-                ctx,
-                &mut self.requests,
-                &mut self.state,
-                &mut self.servers,
-                &lost,
-            );
+            self.failover.on_statements_lost(ctx, &mut self.core, &lost);
         }
         ctx.client.stop_streaming(node, false);
         true
@@ -178,9 +172,9 @@ impl Routed {
 
     /// True while the state that the last transaction has left is being checked. Afterwards its connection is released.
     pub(super) fn is_checking_state(&mut self, ctx: &mut Ctx<'_>) -> bool {
-        let must_wait = check_left_state(ctx, &self.requests, &mut self.state, &mut self.servers);
-        if self.state.check().used().is_none() && !self.channels.is_awaiting_notifications() {
-            self.servers.release_at_rest(ctx, &self.requests, &self.state);
+        let must_wait = check_left_state(ctx, &mut self.core);
+        if self.core.state.check().used().is_none() && !self.channels.is_awaiting_notifications() {
+            self.core.release_at_rest(ctx);
         }
         must_wait
     }
@@ -188,18 +182,18 @@ impl Routed {
     /// Returns connections that others wait for. Called once a second.
     pub(crate) fn yield_connections(&mut self, ctx: &mut Ctx<'_>) {
         if !self.channels.is_awaiting_notifications() {
-            self.servers.return_scarce_connections(ctx, &self.requests, &self.state);
+            self.core.return_scarce_connections(ctx);
         }
     }
 
     /// True if the session can continue without a suspect node, and is prepared for that.
     pub(crate) fn can_leave(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> bool {
-        prepare_to_leave(ctx, &mut self.requests, &self.state, &mut self.servers, &self.router, node)
+        prepare_to_leave(ctx, &mut self.core, &self.router, node)
     }
 
     /// True if the session has more connections than its running request needs, and other sessions could use them.
     #[inline(always)]
     pub(crate) fn has_spare_connection(&self, ctx: &Ctx<'_>) -> bool {
-        self.servers.may_have_spare_connection(&self.requests) && ctx.pool.settings.shares(ctx.client.key())
+        self.core.may_have_spare_connection() && ctx.pool.settings.shares(ctx.client.key())
     }
 }

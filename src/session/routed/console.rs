@@ -8,9 +8,9 @@ use crate::admin;
 use crate::console::{self, ConsoleCommand, ConsoleResult};
 use crate::session::client::{Ctx, MAX_SHORT_MESSAGE, MAX_STATEMENT_LENGTH};
 use crate::session::commands::{Caller, send_console_result};
+use crate::session::core::state::{ConsolePortal, Portal};
 use crate::session::halt::{ErrorReply, Halt, Step};
 use crate::session::prepared::{PrepareSource, Prepared};
-use crate::session::state::{ConsolePortal, Portal};
 use crate::session::transaction::fail_transaction;
 use crate::wire::backend;
 use crate::wire::frame::{self, Header};
@@ -25,19 +25,12 @@ impl Routed {
         command: &ConsoleCommand,
         text: &[u8],
     ) -> Result<(), Halt> {
-        let answer = self.commands.run_console_command(
-            ctx,
-            &self.requests,
-            &mut self.state,
-            &self.servers,
-            &mut self.router,
-            command,
-        )?;
+        let answer = self.commands.run_console_command(ctx, &mut self.core, &mut self.router, command)?;
 
         if matches!(answer, ConsoleResult::Error { .. }) {
-            fail_transaction(ctx, &mut self.state, &mut self.servers);
+            fail_transaction(ctx, &mut self.core);
         }
-        send_console_result(ctx, text, &answer, self.state.status());
+        send_console_result(ctx, text, &answer, self.core.state.status());
         Ok(())
     }
 
@@ -50,14 +43,15 @@ impl Routed {
         length: usize,
     ) -> Step {
         self.drain(ctx)?;
-        self.state.prepared().check_name_is_free(parse.name)?;
+        self.core.state.prepared().check_name_is_free(parse.name)?;
         let mut empty = Vec::new();
         frontend::put_parse(&mut empty, parse.name, b"", backend::NO_PARAMETERS);
         let (query, source) = (ctx.shared.parsed_queries.get(b""), PrepareSource::Message(empty.into()));
-        let empty = self.state.new_prepared(ctx, &self.requests, parse.name, query, Rc::default(), source);
+        let empty =
+            self.core.state.new_prepared(ctx, &self.core.requests, parse.name, query, Rc::default(), source);
         let prepared =
             empty.for_console(parse.text, command, ctx.client.charge(size_of::<Prepared>() + 3 * length));
-        self.state.prepared_mut().define(prepared);
+        self.core.state.prepared_mut().define(prepared);
         ctx.send_to_client(backend::put_parse_complete);
         Ok(length)
     }
@@ -83,13 +77,14 @@ impl Routed {
                 "08P01",
                 "bind message supplies parameters, but the prepared statement requires none".to_owned(),
             ),
-            Ok(_) if !portal.is_empty() && self.state.prepared().portals().contains(portal) => {
+            Ok(_) if !portal.is_empty() && self.core.state.prepared().portals().contains(portal) => {
                 let name = String::from_utf8_lossy(portal);
                 ErrorReply::Local("42P03", format!("cursor \"{name}\" already exists"))
             }
             Ok(Bind { formats, .. }) => {
                 let charge = ctx.client.charge(size_of::<ConsolePortal>() + length);
-                self.state
+                self.core
+                    .state
                     .prepared_mut()
                     .bind(portal, Portal::of_console(Rc::clone(prepared), command, formats, charge));
                 ctx.send_to_client(backend::put_bind_complete);
@@ -111,7 +106,7 @@ impl Routed {
         self.drain(ctx)?;
         let columns = match command {
             ConsoleCommand::Report(request) => {
-                match Caller::of_session(&self.state, &self.router).report(ctx, request.clone()) {
+                match Caller::of_session(&self.core.state, &self.router).report(ctx, request.clone()) {
                     Ok(admin::Reply::Table { columns, .. }) => Some(columns),
                     Err(error) => return Err(Halt::reject("XX000", error.to_string())),
                 }
@@ -147,18 +142,12 @@ impl Routed {
         self.drain(ctx)?;
         let mut out = Vec::new();
         if let Some(command) =
-            self.state.prepared_mut().console_portal(portal).and_then(|known| known.command_to_run())
+            self.core.state.prepared_mut().console_portal(portal).and_then(|known| known.command_to_run())
         {
-            let answer = self.commands.run_console_command(
-                ctx,
-                &self.requests,
-                &mut self.state,
-                &self.servers,
-                &mut self.router,
-                &command,
-            )?;
+            let answer =
+                self.commands.run_console_command(ctx, &mut self.core, &mut self.router, &command)?;
             if let Some(statement) =
-                self.state.prepared().portals().get(portal).and_then(|it| it.prepared().cloned())
+                self.core.state.prepared().portals().get(portal).and_then(|it| it.prepared().cloned())
             {
                 ctx.log_statement(statement.text());
             }
@@ -166,13 +155,13 @@ impl Routed {
                 ConsoleResult::Error { message, .. } => return Err(Halt::reject("XX000", message)),
                 ConsoleResult::CommandComplete(tag) => backend::put_command_complete(&mut out, tag),
                 ConsoleResult::Table { rows, .. } => {
-                    if let Some(portal) = self.state.prepared_mut().console_portal(portal) {
+                    if let Some(portal) = self.core.state.prepared_mut().console_portal(portal) {
                         portal.keep_rows(ctx.client, rows);
                     }
                 }
             }
         }
-        if let Some(portal) = self.state.prepared_mut().console_portal(portal) {
+        if let Some(portal) = self.core.state.prepared_mut().console_portal(portal) {
             portal.put_rows(max_rows, &mut out);
         }
         ctx.send(&out);

@@ -29,21 +29,21 @@ impl Routed {
         options: BeginOptions,
     ) -> bool {
         // Otherwise its first statement is likely to need the primary anyway, for a catalog query or a WAL position.
-        let saves_work = self.requests.request_number() > 0
+        let saves_work = self.core.requests.request_number() > 0
             && ctx.query_cache().is_none()
             && ctx.routes.read_after_write != ReadAfterWrite::Global
-            && shares_routes(ctx, &self.state);
+            && shares_routes(ctx, &self.core.state);
         let is_plain = options == BeginOptions::default();
-        let is_wanted = (can_begin_late(ctx, &self.state, &self.servers, options) || is_plain && saves_work)
+        let is_wanted = (can_begin_late(ctx, &self.core, options) || is_plain && saves_work)
             && !logs_messages(&ctx.config);
         // A statement must be able to wait for a permit without a connection.
         let may_queue =
             ctx.shared.rules.all().iter().any(|rule| rule.max_concurrent > 0 && !rule.only_counts);
         let can_defer = (is_wanted || may_queue || is_plain && self.channels.used().is_some())
-            && self.requests.is_all_answered()
-            && !self.requests.is_replaying()
+            && self.core.requests.is_all_answered()
+            && !self.core.requests.is_replaying()
             && !ctx.routes.quirks
-            && !self.state.rules(ctx, query, text).is_blocked();
+            && !self.core.state.rules(ctx, query, text).is_blocked();
         if !can_defer || !self.defer_begin(ctx, query, options) {
             return false;
         }
@@ -53,31 +53,31 @@ impl Routed {
 
     /// Answers a simple query with a command tag. As on a server, it drops the unnamed statement.
     pub(super) fn answer_query_locally(&mut self, ctx: &mut Ctx<'_>, text: &[u8], tag: &str) {
-        if self.state.prepared_mut().used_mut().is_some_and(|prepared| prepared.undefine(b"")) {
-            self.servers.close_on_other_nodes(ctx, b"");
+        if self.core.state.prepared_mut().used_mut().is_some_and(|prepared| prepared.undefine(b"")) {
+            self.core.servers.close_on_other_nodes(ctx, b"");
         }
         ctx.log_statement(text);
         ctx.send_to_client(|out| {
             backend::put_command_complete(out, tag);
-            backend::put_ready(out, self.state.status());
+            backend::put_ready(out, self.core.state.status());
         });
     }
 
     /// Opens a transaction that no server knows of yet; returns whether that is possible now.
     fn defer_begin(&mut self, ctx: &mut Ctx<'_>, query: &ParsedQuery, options: BeginOptions) -> bool {
-        let may_begin = self.state.transaction().is_none()
+        let may_begin = self.core.state.transaction().is_none()
             && ctx.config.pool_mode != PoolMode::Statement
-            && !self.servers.must_wait_to_begin(ctx, &self.requests, &self.state);
-        let Some(write_node) = self.state.write_node(ctx).filter(|_| may_begin) else { return false };
-        self.servers.join_shared_pool(ctx, &self.requests, &self.state);
+            && !self.core.must_wait_to_begin(ctx);
+        let Some(write_node) = self.core.state.write_node(ctx).filter(|_| may_begin) else { return false };
+        self.core.join_shared_pool(ctx);
         ctx.count_statement(write_node, query, self.router.rule());
-        if can_begin_late(ctx, &self.state, &self.servers, options) {
-            self.state.begin_late(options, ctx.shared.now);
+        if can_begin_late(ctx, &self.core, options) {
+            self.core.state.begin_late(options, ctx.shared.now);
         } else {
-            start_transaction(&mut self.state, &mut self.servers, ctx.shared.now, None, Some(options));
+            start_transaction(&mut self.core, ctx.shared.now, None, Some(options));
         }
-        self.requests.note_begin(ctx.shared.now);
-        ctx.update_status(self.state.status());
+        self.core.requests.note_begin(ctx.shared.now);
+        ctx.update_status(self.core.state.status());
         true
     }
 
@@ -90,7 +90,7 @@ impl Routed {
         rest: &[u8],
     ) -> Option<Step> {
         let options = deferrable_begin(query)?;
-        if self.requests.batch_node().is_some() || self.requests.is_replaying() {
+        if self.core.requests.batch_node().is_some() || self.core.requests.is_replaying() {
             return None;
         }
         let Some(batch) = Batch::read_without_sync(rest) else {
@@ -108,10 +108,10 @@ impl Routed {
 
     /// True if no server would reject these messages for a statement without parameters.
     pub(super) fn can_answer_locally(&self, batch: &Batch<'_>) -> bool {
-        let (prepared, name) = (self.state.prepared(), batch.statement);
+        let (prepared, name) = (self.core.state.prepared(), batch.statement);
         let is_taken = batch.parse.is_some()
             && !name.is_empty()
-            && (prepared.statements().contains(name) || prepared.is_closing(&self.requests, name));
+            && (prepared.statements().contains(name) || prepared.is_closing(&self.core.requests, name));
         !is_taken
             && batch.parsed().is_ok()
             && batch.portal.is_empty()
@@ -128,9 +128,9 @@ impl Routed {
         tag: impl Fn(&[u8]) -> &'static str,
     ) -> Step {
         if let (Some(parse), Some(whole)) = (batch.parsed()?, batch.parse) {
-            self.state.add_statement(
+            self.core.state.add_statement(
                 ctx,
-                &self.requests,
+                &self.core.requests,
                 parse.name,
                 query,
                 parse.text.into(),
@@ -138,6 +138,7 @@ impl Routed {
             );
         }
         let text = self
+            .core
             .state
             .prepared()
             .statements()

@@ -11,12 +11,12 @@ use crate::session::catalog::CatalogAnswer;
 use crate::session::channels::{on_listener_unavailable, open_listener};
 use crate::session::client::{Client, Ctx};
 use crate::session::code::on_found_state;
+use crate::session::core::Core;
+use crate::session::core::servers::LostConnection;
+use crate::session::core::state::{Aborted, LastCommit};
 use crate::session::handler::{Handler, SessionEvent};
 use crate::session::limits::{IGNORED_CANCEL, Overdue};
 use crate::session::listeners::Notification;
-use crate::session::requests::Requests;
-use crate::session::servers::{LostConnection, Servers};
-use crate::session::state::{Aborted, LastCommit, ServerState};
 use crate::session::statements::has_user_type_parameters;
 use crate::session::transaction::{fail_transaction, roll_back_aborted};
 use crate::session::worker::{WorkerState, WorkerTask};
@@ -42,48 +42,49 @@ pub(crate) enum ListenerEvent<'a> {
 impl Routed {
     /// True if the client has no open statement, batch or transaction on any server.
     pub(crate) fn is_idle(&self) -> bool {
-        self.requests.is_all_answered()
-            && (!self.servers.has_open_transaction(&self.state) || self.state.is_aborted())
+        self.core.requests.is_all_answered()
+            && (!self.core.has_open_transaction() || self.core.state.is_aborted())
     }
 
     /// True if the session is idle, and has no state that only its servers have.
     pub(crate) fn can_move(&self) -> bool {
-        let mut links = self.servers.links().iter();
-        self.is_idle() && !links.any(|link| link.pin(&self.state).is_some() || link.cleanup().is_unchecked())
+        let mut links = self.core.servers.links().iter();
+        self.is_idle()
+            && !links.any(|link| link.pin(&self.core.state).is_some() || link.cleanup().is_unchecked())
     }
 
     /// True if the client has all its responses, and knows of no transaction.
     pub(crate) fn is_between_transactions(&self) -> bool {
-        self.requests.is_all_answered()
-            && self.state.status() == TxStatus::Idle
-            && !self.requests.skip_to_sync()
+        self.core.requests.is_all_answered()
+            && self.core.state.status() == TxStatus::Idle
+            && !self.core.requests.skip_to_sync()
             && !self.channels.is_ready_held()
-            && !self.servers.is_inserting()
+            && !self.core.servers.is_inserting()
     }
 
     /// True if the session is limited, and not idle outside a transaction.
     pub(crate) fn may_exceed_limit(&self, client: &Client) -> bool {
         self.limits.is_limited()
-            && (self.state.status() != TxStatus::Idle
-                || !self.requests.is_all_answered()
+            && (self.core.state.status() != TxStatus::Idle
+                || !self.core.requests.is_all_answered()
                 || !client.input().is_empty())
     }
 
     /// True if the session knows something about a former primary.
     pub(crate) fn is_outdated(&self, view: &ClusterView) -> bool {
-        self.state.writes().has_outdated_position(view)
+        self.core.state.writes().has_outdated_position(view)
     }
 
     /// True if a prepared statement has the OID of a user-defined type among its parameters.
     pub(crate) fn has_user_type_parameters(&self) -> bool {
-        let statements = self.state.prepared().statements();
+        let statements = self.core.state.prepared().statements();
         statements.names().filter_map(|name| statements.get(name)).any(|it| has_user_type_parameters(it))
     }
 
     /// Forgets a WAL position of the old cluster.
     pub(crate) fn forget_commit_position(&mut self) {
-        if self.state.writes().last_commit() != LastCommit::None {
-            self.state.writes_mut().note_unknown_commit();
+        if self.core.state.writes().last_commit() != LastCommit::None {
+            self.core.state.writes_mut().note_unknown_commit();
         }
     }
 
@@ -93,18 +94,18 @@ impl Routed {
                 self.router.load_redirect_preference(ctx);
                 self.limits.load_timeouts(ctx);
             }
-            SessionEvent::CancelledByOperator => self.requests.note_own_cancel(&ctx.routes),
-            SessionEvent::CancelBegun => self.requests.begin_cancel(),
+            SessionEvent::CancelledByOperator => self.core.requests.note_own_cancel(&ctx.routes),
+            SessionEvent::CancelBegun => self.core.requests.begin_cancel(),
             SessionEvent::CancelDone => {
-                self.limits.on_statement_cancelled(ctx, &mut self.requests, self.state.status())
+                self.limits.on_statement_cancelled(ctx, &mut self.core.requests, self.core.state.status())
             }
             SessionEvent::Fetched(name, value) => self.cache.on_fetched(ctx, &name, value),
             SessionEvent::CommandDone(number, result) => self.commands.on_command_done(ctx, number, result),
             SessionEvent::TimeLimit => self.check_time_limits(ctx),
             SessionEvent::StillQueued => {
-                match self.servers.check_connection_wait(ctx, self.limits.wait_timeout()) {
+                match self.core.servers.check_connection_wait(ctx, self.limits.wait_timeout()) {
                     Err(error) => self.reject_waiting_message(ctx, error),
-                    Ok(()) if self.router.leave_exhausted_node(ctx, &self.servers) => ctx.client.wake(),
+                    Ok(()) if self.router.leave_exhausted_node(ctx, &self.core.servers) => ctx.client.wake(),
                     Ok(()) => {}
                 }
             }
@@ -113,19 +114,21 @@ impl Routed {
     }
 
     fn check_time_limits(&mut self, ctx: &mut Ctx<'_>) {
-        match self.limits.enforce(ctx, &mut self.requests, &self.state, &self.servers, self.state.status()) {
+        let status = self.core.state.status();
+        match self.limits.enforce(ctx, &mut self.core, status) {
             Some(Overdue::WaitingMessage(error)) => self.reject_waiting_message(ctx, error),
             Some(Overdue::HungServers(nodes)) => {
                 nodes.into_iter().for_each(|node| self.drop_node(ctx, node, IGNORED_CANCEL, true))
             }
             Some(Overdue::Transaction(code, text)) => {
                 // A client that has received an error expects 25P02.
-                let aborted = Aborted::new(code, text.to_owned(), self.state.status() == TxStatus::Failed);
+                let aborted =
+                    Aborted::new(code, text.to_owned(), self.core.state.status() == TxStatus::Failed);
                 self.track_late_transaction();
-                self.state.end_late();
-                self.state.abort_transaction(aborted);
-                roll_back_aborted(ctx, &mut self.state, &mut self.servers);
-                self.state.end(false);
+                self.core.state.end_late();
+                self.core.state.abort_transaction(aborted);
+                roll_back_aborted(ctx, &mut self.core);
+                self.core.state.end(false);
                 self.update_shared_pooling(ctx);
                 if ctx.client.is_blocked() {
                     ctx.client.wake();
@@ -139,16 +142,16 @@ impl Routed {
     pub(super) fn on_answer(&mut self, ctx: &mut Ctx<'_>, answer: Option<CatalogAnswer>) {
         match answer {
             Some(CatalogAnswer::Value(Question::SessionState { node, .. }, value, _)) => {
-                on_found_state(ctx, &mut self.state, &mut self.servers, node, &value)
+                on_found_state(ctx, &mut self.core, node, &value)
             }
             Some(CatalogAnswer::Value(Question::Settings(_), value, _)) => {
-                self.cache.on_settings(ctx, &self.state, &value)
+                self.cache.on_settings(ctx, &self.core.state, &value)
             }
             Some(CatalogAnswer::Value(Question::InRecovery(node), value, _)) => {
                 self.failover.on_node_role(ctx, node, &value)
             }
             Some(CatalogAnswer::Value(question, value, commits)) => {
-                self.router.on_position(ctx, &mut self.state, &question, &value, commits)
+                self.router.on_position(ctx, &mut self.core.state, &question, &value, commits)
             }
             Some(CatalogAnswer::Columns(..)) | None => {}
         }
@@ -156,46 +159,37 @@ impl Routed {
 
     pub(crate) fn on_listener_event(&mut self, ctx: &mut Ctx<'_>, event: ListenerEvent<'_>) {
         match event {
-            ListenerEvent::Notification(notification, pid) => self.channels.on_shared_notification(
-                ctx,
-                &self.requests,
-                &self.state,
-                &self.servers,
-                notification,
-                pid,
-            ),
-            ListenerEvent::Synced => self.channels.on_notifications_synced(ctx, &self.state, &mut self.cache),
-            ListenerEvent::Lost => self.channels.on_notifications_lost(ctx, &self.requests, &self.state),
-            ListenerEvent::Unavailable => on_listener_unavailable(ctx, &self.state),
-            ListenerEvent::Open => open_listener(ctx, &self.state),
-            ListenerEvent::ClientDrained => {
-                self.channels.deliver_notifications(ctx, &self.requests, &self.state)
+            ListenerEvent::Notification(notification, pid) => {
+                self.channels.on_shared_notification(ctx, &self.core, notification, pid)
             }
+            ListenerEvent::Synced => {
+                self.channels.on_notifications_synced(ctx, &self.core.state, &mut self.cache)
+            }
+            ListenerEvent::Lost => self.channels.on_notifications_lost(ctx, &self.core),
+            ListenerEvent::Unavailable => on_listener_unavailable(ctx, &self.core.state),
+            ListenerEvent::Open => open_listener(ctx, &self.core.state),
+            ListenerEvent::ClientDrained => self.channels.deliver_notifications(ctx, &self.core),
         }
     }
 
     /// Forgets the running statements of a session that has ended or panicked.
     pub(crate) fn abandon_requests(&mut self, shared: &WorkerState) {
-        self.requests.abandon(shared, None, None);
+        self.core.requests.abandon(shared, None, None);
     }
 }
 
 impl Handler for Routed {
-    fn servers(&self) -> &Servers {
-        &self.servers
+    fn core(&self) -> &Core {
+        &self.core
     }
 
-    fn servers_mut(&mut self) -> (&mut Servers, &ServerState) {
-        (&mut self.servers, &self.state)
-    }
-
-    fn requests(&self) -> &Requests {
-        &self.requests
+    fn core_mut(&mut self) -> &mut Core {
+        &mut self.core
     }
 
     #[inline]
     fn on_server_data(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot, bytes: &[u8]) {
-        let Some(link) = self.servers.sender(ctx, slot) else { return };
+        let Some(link) = self.core.servers.sender(ctx, slot) else { return };
         let is_within = || ctx.pool.peek(slot).is_some_and(|backend| !backend.stream.is_between_messages());
         let node = link.node();
         if link.is_former_primary() && (is_within() || has_completed_statement(bytes)) {
@@ -204,11 +198,11 @@ impl Handler for Routed {
         }
         if !self.forward_plain_response(ctx, node, slot, bytes) {
             self.process_server_messages(ctx, node, slot, bytes);
-            if self.servers.pause_server_if_backlogged(ctx, node, slot) {
-                self.requests.note_slow_client();
+            if self.core.servers.pause_server_if_backlogged(ctx, node, slot) {
+                self.core.requests.note_slow_client();
             }
         }
-        if self.servers.links().iter().any(|link| link.is_detached() || link.is_former_primary()) {
+        if self.core.servers.links().iter().any(|link| link.is_detached() || link.is_former_primary()) {
             self.drop_unused_nodes(ctx);
         }
         // Client messages may have waited for this response.
@@ -217,15 +211,15 @@ impl Handler for Routed {
 
     fn on_server_failed(&mut self, ctx: &mut Ctx<'_>, node: NodeId, failure: &Failure) {
         self.router.give_up_move();
-        if self.state.late().is_some() && self.state.transaction().is_some() {
+        if self.core.state.late().is_some() && self.core.state.transaction().is_some() {
             // The failed transaction was about to begin there: pgbalancer answers for it instead.
-            fail_transaction(ctx, &mut self.state, &mut self.servers);
+            fail_transaction(ctx, &mut self.core);
             return ctx.client.wake();
         }
         if self.failover.clear_terminated_node(node) {
-            self.servers.avoid_node(ctx, node);
+            self.core.servers.avoid_node(ctx, node);
             ctx.client.wake();
-        } else if let Some(error) = self.servers.on_connect_failure(ctx, &self.requests, node, failure) {
+        } else if let Some(error) = self.core.on_connect_failure(ctx, node, failure) {
             self.reject_waiting_message(ctx, error);
         }
     }
@@ -237,26 +231,26 @@ impl Handler for Routed {
     }
 
     fn on_cluster_changed(&mut self, ctx: &mut Ctx<'_>) {
-        if self.state.writes().has_outdated_position(&ctx.view) {
-            self.state.writes_mut().note_unknown_commit();
+        if self.core.state.writes().has_outdated_position(&ctx.view) {
+            self.core.state.writes_mut().note_unknown_commit();
         }
         self.drop_unused_nodes(ctx);
     }
 
     fn end(&mut self, ctx: &mut Ctx<'_>) {
         self.channels.leave_channels(ctx);
-        if !self.requests.is_all_answered() {
+        if !self.core.requests.is_all_answered() {
             self.cache.mark_writes_uncertain(ctx);
-            if ctx.shared.rules.is_limited(ctx.client.slot()) && !self.requests.has_unanswered_write() {
+            if ctx.shared.rules.is_limited(ctx.client.slot()) && !self.core.requests.has_unanswered_write() {
                 // The read would continue on its server, outside of the limits.
-                let targets = self.servers.cancel_targets(ctx, &self.requests);
+                let targets = self.core.cancel_targets(ctx);
                 ctx.shared.tasks.push(WorkerTask::CancelStatements { client: None, targets });
             }
         }
-        if let Some(node) = self.state.transaction().and_then(|tx| tx.write_node()) {
+        if let Some(node) = self.core.state.transaction().and_then(|tx| tx.write_node()) {
             ctx.count_transaction(node, false);
         }
-        self.servers.release_all(ctx, &self.requests, &self.state);
+        self.core.release_all(ctx);
         self.abandon_requests(ctx.shared);
     }
 }

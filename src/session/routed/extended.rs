@@ -13,11 +13,11 @@ use crate::route::WriteKind;
 use crate::session::client::{
     Ctx, MAX_SHORT_MESSAGE, MAX_STATEMENT_LENGTH, TOO_LONG_STATEMENT, bind_names, logs_messages,
 };
+use crate::session::core::requests::StatementKind;
+use crate::session::core::servers::{Attach, wait_to_begin};
+use crate::session::core::state::Portal;
 use crate::session::halt::{Halt, Step, WaitFor};
 use crate::session::prepared::{PrepareSource, Prepared, REJECTED_ID};
-use crate::session::requests::StatementKind;
-use crate::session::servers::{Attach, wait_to_begin};
-use crate::session::state::Portal;
 use crate::session::statements::{
     close_locally, close_unnamed_statement, expect_description, is_prepare_outstanding,
     prepare_for_description, put_with_shared_name, query_parameter_types, reject_parameter_count,
@@ -35,12 +35,12 @@ impl Routed {
     ///
     /// The batch may parse the unnamed statement again with the same text, as clients without named statements do.
     pub(super) fn whole_batch(&mut self, ctx: &mut Ctx<'_>, rest: &[u8]) -> Result<Option<usize>, Halt> {
-        let may_skip_messages = self.requests.is_all_answered()
+        let may_skip_messages = self.core.requests.is_all_answered()
             && ctx.routes.is_decided_by_catalog()
             && ctx.query_cache().is_none()
             && !logs_messages(&ctx.config);
         let Some((batch, prepared)) =
-            may_skip_messages.then(|| self.state.prepared().known_batch(rest)).flatten()
+            may_skip_messages.then(|| self.core.state.prepared().known_batch(rest)).flatten()
         else {
             return Ok(None);
         };
@@ -55,12 +55,12 @@ impl Routed {
             return Ok(None);
         }
         let (messages, mut renamed) = (rest.get(..batch.length).unwrap_or_default(), Vec::new());
-        let has_statement = use_on_node(ctx, &self.servers, node, &batch, &prepared)
-            || self.servers.backend(ctx.pool, node).is_some_and(|backend| {
+        let has_statement = use_on_node(ctx, &self.core.servers, node, &batch, &prepared)
+            || self.core.servers.backend(ctx.pool, node).is_some_and(|backend| {
                 put_with_shared_name(backend, &prepared, &batch, messages, &mut renamed)
             });
         if !has_statement {
-            return match self.copies.prepare_shared(ctx, &self.state, &self.servers, node, &prepared) {
+            return match self.copies.prepare_shared(ctx, &self.core, node, &prepared) {
                 true => Err(WaitFor::InternalQuery.into()),
                 false => Ok(None),
             };
@@ -68,15 +68,15 @@ impl Routed {
         if !batch.statement.is_empty() {
             ctx.client.count(SessionCount::Binds, 1);
         }
-        if self.state.transaction().is_some() {
+        if self.core.state.transaction().is_some() {
             // A later batch of the transaction may execute the portal again.
             let portal = Portal::new(Some(node), Some(Rc::clone(&prepared)), write, None);
             portal.note_execute();
-            self.state.prepared_mut().bind(batch.portal, portal);
+            self.core.state.prepared_mut().bind(batch.portal, portal);
         }
         self.begin_request(ctx, Some(node));
         self.begin_statement(ctx, plan, prepared.query(), prepared.text());
-        self.requests.time(
+        self.core.requests.time(
             ctx,
             node,
             StatementKind::Execute(Some(Rc::clone(&prepared))),
@@ -84,10 +84,10 @@ impl Routed {
             self.router.rule(),
         );
         if batch.row_limit != 0 {
-            self.requests.note_portal(batch.row_limit, false);
+            self.core.requests.note_portal(batch.row_limit, false);
         }
-        self.requests.note_sent(messages);
-        self.servers.send_to(ctx, node, if renamed.is_empty() { messages } else { &renamed });
+        self.core.requests.note_sent(messages);
+        self.core.servers.send_to(ctx, node, if renamed.is_empty() { messages } else { &renamed });
         self.close_request(ctx, Some(node), OutstandingRequest::Sync { is_internal: false });
         Ok(Some(batch.length))
     }
@@ -99,9 +99,9 @@ impl Routed {
         }
         let whole = rest.get(..header.length).ok_or(Halt::Incomplete)?;
         let parse = frontend::parse(frame::body(whole))?;
-        let is_taken = !parse.name.is_empty() && self.state.prepared().statements().contains(parse.name);
-        if self.requests.outstanding() > 0
-            && (is_taken || self.state.prepared().is_closing(&self.requests, parse.name))
+        let is_taken = !parse.name.is_empty() && self.core.state.prepared().statements().contains(parse.name);
+        if self.core.requests.outstanding() > 0
+            && (is_taken || self.core.state.prepared().is_closing(&self.core.requests, parse.name))
         {
             // Whether the name is in use is known only after the outstanding requests.
             return Err(WaitFor::Responses.into());
@@ -114,22 +114,28 @@ impl Routed {
         {
             return Ok(length);
         }
-        let query = ctx.parse(parse.text, self.state.encoding_of_next_text(&self.requests))?;
-        self.router.allow_batch_to_wait(ctx, &self.requests, rest);
+        let query = ctx.parse(parse.text, self.core.state.encoding_of_next_text(&self.core.requests))?;
+        self.router.allow_batch_to_wait(ctx, &self.core.requests, rest);
         if let Some(step) = self.begin_transaction_in_batch(ctx, &query, rest) {
             return step;
         }
         let (node, write) = self.route_in_batch(ctx, &query, parse.text)?;
         // A duplicate name must be rejected by the server, which therefore needs the existing statement.
-        let existing =
-            self.state.prepared().statements().get(parse.name).filter(|_| !parse.name.is_empty()).cloned();
+        let existing = self
+            .core
+            .state
+            .prepared()
+            .statements()
+            .get(parse.name)
+            .filter(|_| !parse.name.is_empty())
+            .cloned();
         let id = match existing {
             Some(existing) => {
-                reserve_name(ctx, &self.servers, node, &existing);
+                reserve_name(ctx, &self.core.servers, node, &existing);
                 REJECTED_ID
             }
             None => {
-                let (text, message) = match self.state.prepared().statements().get(parse.name) {
+                let (text, message) = match self.core.state.prepared().statements().get(parse.name) {
                     // Clients without named statements repeat the same Parse: share its text.
                     Some(known)
                         if let Some(message) = known
@@ -140,9 +146,9 @@ impl Routed {
                     }
                     _ => (parse.text.into(), whole.into()),
                 };
-                self.state.add_statement(
+                self.core.state.add_statement(
                     ctx,
-                    &self.requests,
+                    &self.core.requests,
                     parse.name,
                     &query,
                     text,
@@ -154,11 +160,11 @@ impl Routed {
         if !parse.name.is_empty() {
             ctx.client.count(SessionCount::ClientParses, 1);
         }
-        send_parse(ctx, &self.servers, node, parse.name, parse.text, id);
-        self.requests.note_batch_message();
-        self.servers.send_to_node(ctx, &mut self.requests, node, whole);
-        query_parameter_types(ctx, &self.requests, &self.state, &self.servers, node, parse.name, id);
-        self.copies.note_parsed(&self.requests, id, node, write);
+        send_parse(ctx, &self.core.servers, node, parse.name, parse.text, id);
+        self.core.requests.note_batch_message();
+        self.core.send_to_node(ctx, node, whole);
+        query_parameter_types(ctx, &self.core, node, parse.name, id);
+        self.copies.note_parsed(&self.core.requests, id, node, write);
         Ok(header.length)
     }
 
@@ -175,17 +181,17 @@ impl Routed {
         let name = body.get(..end).unwrap_or_default();
         let query = Rc::new(ParsedQuery::too_long(body.get(end + 1..).unwrap_or_default()));
         let (node, _) = self.route_in_batch(ctx, &query, b"")?;
-        let id = self.state.add_statement(
+        let id = self.core.state.add_statement(
             ctx,
-            &self.requests,
+            &self.core.requests,
             name,
             &query,
             Rc::default(),
             PrepareSource::OnlyOnNode(node),
         );
-        send_parse(ctx, &self.servers, node, name, TOO_LONG_STATEMENT.as_bytes(), id);
-        self.requests.note_batch_message();
-        self.servers.send_frame(ctx, &mut self.requests, node, header, rest)
+        send_parse(ctx, &self.core.servers, node, name, TOO_LONG_STATEMENT.as_bytes(), id);
+        self.core.requests.note_batch_message();
+        self.core.send_frame(ctx, node, header, rest)
     }
 
     #[inline(never)]
@@ -193,7 +199,7 @@ impl Routed {
         let body = rest.get(5..header.length.min(rest.len())).unwrap_or_default();
         let head = bind_names(header, rest)?;
         let (portal, statement) = (head.portal, head.statement);
-        let prepared = self.state.prepared().statements().get(statement).cloned();
+        let prepared = self.core.state.prepared().statements().get(statement).cloned();
         if let Some(prepared) = &prepared
             && let Some(command) = prepared.console().cloned()
         {
@@ -204,10 +210,10 @@ impl Routed {
         {
             return Ok(length);
         }
-        if self.state.prepared().is_closing(&self.requests, statement) {
+        if self.core.state.prepared().is_closing(&self.core.requests, statement) {
             return Err(WaitFor::Responses.into());
         }
-        self.router.allow_batch_to_wait(ctx, &self.requests, rest);
+        self.router.allow_batch_to_wait(ctx, &self.core.requests, rest);
         if let Some(prepared) = &prepared
             && let Some(step) = self.begin_transaction_in_batch(ctx, prepared.query(), rest)
         {
@@ -224,7 +230,7 @@ impl Routed {
                 .unwrap_or_else(|| self.node_for_statement(ctx, prepared.as_deref())),
         };
         let (node, write) = found?;
-        if is_prepare_outstanding(ctx, &self.requests, &self.servers, node, statement) {
+        if is_prepare_outstanding(ctx, &self.core, node, statement) {
             return Err(WaitFor::InternalQuery.into());
         }
         if !statement.is_empty() {
@@ -232,90 +238,76 @@ impl Routed {
         }
         if let Some(prepared) = &prepared {
             let count = || frontend::bind(body).ok().map(|bind| bind.parameter_count);
-            if !reject_parameter_count(ctx, &self.servers, node, prepared, count) {
-                self.copies.ensure_prepared(
-                    ctx,
-                    &self.requests,
-                    &self.state,
-                    &self.servers,
-                    node,
-                    prepared,
-                )?;
+            if !reject_parameter_count(ctx, &self.core.servers, node, prepared, count) {
+                self.copies.ensure_prepared(ctx, &self.core, node, prepared)?;
             }
-            self.servers.log_sent_message(ctx, node, "Bind: ", prepared.text());
+            self.core.servers.log_sent_message(ctx, node, "Bind: ", prepared.text());
         } else if statement.is_empty() {
-            close_unnamed_statement(ctx, &self.servers, node);
+            close_unnamed_statement(ctx, &self.core.servers, node);
         }
         let signaled_pid =
             signaled_parameter.and_then(|parameter| frontend::bound_integer(body, parameter).ok().flatten());
-        self.state.prepared_mut().bind(portal, Portal::new(Some(node), prepared, write, signaled_pid));
-        self.requests.note_batch_message();
-        self.servers.send_frame(ctx, &mut self.requests, node, header, rest)
+        self.core.state.prepared_mut().bind(portal, Portal::new(Some(node), prepared, write, signaled_pid));
+        self.core.requests.note_batch_message();
+        self.core.send_frame(ctx, node, header, rest)
     }
 
     pub(super) fn describe_message(&mut self, ctx: &mut Ctx<'_>, target: Target<'_>, whole: &[u8]) -> Step {
-        if let Some((command, formats)) = self.state.prepared_mut().console_target(target) {
+        if let Some((command, formats)) = self.core.state.prepared_mut().console_target(target) {
             return self.console_describe(ctx, target, &command, &formats, whole.len());
         }
         let is_statement = target.kind == b'S';
         let prepared = match is_statement {
-            true => self.state.prepared().statements().get(target.name).cloned(),
+            true => self.core.state.prepared().statements().get(target.name).cloned(),
             // `whole_batch` does not track types of the unnamed statement, which clients usually parse again.
             false => {
-                let portal = self.state.prepared().portals().get(target.name);
+                let portal = self.core.state.prepared().portals().get(target.name);
                 portal
                     .and_then(|portal| portal.prepared().cloned())
                     .filter(|prepared| !prepared.name().is_empty())
             }
         };
         let node = if is_statement {
-            if self.state.prepared().is_closing(&self.requests, target.name) {
+            if self.core.state.prepared().is_closing(&self.core.requests, target.name) {
                 return Err(WaitFor::Responses.into());
             }
             let (node, _) = self.node_for_statement(ctx, prepared.as_deref())?;
             if let Some(prepared) = &prepared {
-                if is_prepare_outstanding(ctx, &self.requests, &self.servers, node, target.name) {
+                if is_prepare_outstanding(ctx, &self.core, node, target.name) {
                     return Err(WaitFor::InternalQuery.into());
                 }
-                let has_failed = self.state.still_failed_on(&self.requests) == Some(node);
-                if !(has_failed && prepare_for_description(ctx, &self.servers, node, prepared)) {
-                    self.copies.ensure_prepared(
-                        ctx,
-                        &self.requests,
-                        &self.state,
-                        &self.servers,
-                        node,
-                        prepared,
-                    )?;
+                let has_failed = self.core.state.still_failed_on(&self.core.requests) == Some(node);
+                if !(has_failed && prepare_for_description(ctx, &self.core.servers, node, prepared)) {
+                    self.copies.ensure_prepared(ctx, &self.core, node, prepared)?;
                 }
             } else if target.name.is_empty() {
-                close_unnamed_statement(ctx, &self.servers, node);
+                close_unnamed_statement(ctx, &self.core.servers, node);
             }
             node
         } else {
             self.node_for_portal(ctx, target.name)?
         };
-        self.servers.log_sent_message(ctx, node, "", b"D message");
-        expect_description(ctx, &self.servers, node, prepared.as_deref());
-        self.requests.note_batch_message();
-        self.servers.send_to_node(ctx, &mut self.requests, node, whole);
+        self.core.servers.log_sent_message(ctx, node, "", b"D message");
+        expect_description(ctx, &self.core.servers, node, prepared.as_deref());
+        self.core.requests.note_batch_message();
+        self.core.send_to_node(ctx, node, whole);
         Ok(whole.len())
     }
 
     pub(super) fn execute_message(&mut self, ctx: &mut Ctx<'_>, execute: Execute<'_>, whole: &[u8]) -> Step {
         let portal = execute.portal;
-        if self.state.prepared_mut().console_portal(portal).is_some() {
+        if self.core.state.prepared_mut().console_portal(portal).is_some() {
             return self.console_execute(ctx, portal, execute.max_rows, whole.len());
         }
         if !ctx.shared.rules.all().is_empty()
             && let Some(prepared) =
-                self.state.prepared().portals().get(portal).and_then(|it| it.prepared().cloned())
+                self.core.state.prepared().portals().get(portal).and_then(|it| it.prepared().cloned())
         {
             // The portal may be from an earlier request.
             self.apply_rules(ctx, prepared.query(), prepared.text())?;
         }
         let node = self.node_for_portal(ctx, portal)?;
-        let known = self.state.prepared().portals().get(portal);
+        let known = self.core.state.prepared().portals().get(portal);
         let (has_run, known) = (known.is_some_and(Portal::note_execute), known.cloned());
         if let Some(portal) = &known
             && let Some(prepared) = portal.prepared()
@@ -326,47 +318,54 @@ impl Routed {
                 prepared.query(),
                 prepared.text(),
             );
-            self.servers.log_sent_message(ctx, node, "Execute: ", prepared.text());
+            self.core.servers.log_sent_message(ctx, node, "Execute: ", prepared.text());
             if let Some(pid) = portal.signaled_pid() {
-                self.requests.note_signaled_process(pid);
+                self.core.requests.note_signaled_process(pid);
             }
         }
         let prepared = known.and_then(|portal| portal.prepared().cloned());
         let text = prepared.as_ref().map_or(&[][..], |prepared| prepared.text());
-        self.requests.time(ctx, node, StatementKind::Execute(prepared.clone()), text, self.router.rule());
-        self.requests.note_portal(execute.max_rows, has_run);
-        self.requests.note_batch_message();
-        self.servers.send_to_node(ctx, &mut self.requests, node, whole);
+        self.core.requests.time(
+            ctx,
+            node,
+            StatementKind::Execute(prepared.clone()),
+            text,
+            self.router.rule(),
+        );
+        self.core.requests.note_portal(execute.max_rows, has_run);
+        self.core.requests.note_batch_message();
+        self.core.send_to_node(ctx, node, whole);
         Ok(whole.len())
     }
 
     pub(super) fn close_message(&mut self, ctx: &mut Ctx<'_>, target: Target<'_>, whole: &[u8]) -> Step {
-        if self.state.prepared_mut().console_target(target).is_some() {
+        if self.core.state.prepared_mut().console_target(target).is_some() {
             self.drain(ctx)?;
-            close_locally(ctx, &mut self.state, &self.servers, target);
+            close_locally(ctx, &mut self.core, target);
             return Ok(whole.len());
         }
-        if target.kind == b'S' && self.requests.outstanding() > 0 {
+        if target.kind == b'S' && self.core.requests.outstanding() > 0 {
             // Which statement has the name is known only after the outstanding requests.
             return Err(WaitFor::Responses.into());
         }
         let node = if target.kind == b'S' {
             let node = self
+                .core
                 .requests
                 .batch_node()
-                .or_else(|| self.state.failed_on())
-                .or_else(|| self.servers.node_with_statement(ctx, target.name));
+                .or_else(|| self.core.state.failed_on())
+                .or_else(|| self.core.servers.node_with_statement(ctx, target.name));
             self.set_batch_node(ctx, node)?
         } else {
             self.node_for_portal(ctx, target.name)?
         };
         let mut statement = None;
         if target.kind == b'S' {
-            statement = Some((target.name.into(), self.state.prepared_mut().begin_close(target.name)));
+            statement = Some((target.name.into(), self.core.state.prepared_mut().begin_close(target.name)));
         } else {
-            self.state.prepared_mut().close_portal(target.name);
+            self.core.state.prepared_mut().close_portal(target.name);
         }
-        if let Some(backend) = self.servers.backend(ctx.pool, node) {
+        if let Some(backend) = self.core.servers.backend(ctx.pool, node) {
             let there = if target.kind == b'S' { backend.statements.remove(target.name) } else { None };
             let is_there = statement.as_ref().is_some_and(|(_, id)| there == Some(*id));
             backend.outstanding.push_back(OutstandingRequest::Close {
@@ -375,36 +374,36 @@ impl Routed {
                 is_internal: false,
             });
         }
-        self.servers.log_sent_message(ctx, node, "", b"C message");
-        self.requests.note_batch_message();
-        self.servers.send_to_node(ctx, &mut self.requests, node, whole);
+        self.core.servers.log_sent_message(ctx, node, "", b"C message");
+        self.core.requests.note_batch_message();
+        self.core.send_to_node(ctx, node, whole);
         Ok(whole.len())
     }
 
     pub(super) fn flush_message(&mut self, ctx: &mut Ctx<'_>, whole: &[u8]) -> Step {
-        if let Some(node) = self.requests.batch_node() {
-            self.servers.send_to_node(ctx, &mut self.requests, node, whole);
+        if let Some(node) = self.core.requests.batch_node() {
+            self.core.send_to_node(ctx, node, whole);
         }
         Ok(whole.len())
     }
 
     pub(super) fn sync_message(&mut self, ctx: &mut Ctx<'_>, whole: &[u8]) -> Step {
-        if let Some(node) = self.requests.copy_in() {
+        if let Some(node) = self.core.requests.copy_in() {
             // The server ignores Sync during COPY FROM STDIN.
-            self.servers.send_to_node(ctx, &mut self.requests, node, whole);
+            self.core.send_to_node(ctx, node, whole);
             return Ok(whole.len());
         }
-        match self.requests.batch_node() {
+        match self.core.requests.batch_node() {
             Some(node) => {
                 self.close_request(ctx, Some(node), OutstandingRequest::Sync { is_internal: false });
-                self.servers.send_to_node(ctx, &mut self.requests, node, whole);
+                self.core.send_to_node(ctx, node, whole);
             }
-            None if self.requests.outstanding() > 0 => return Err(WaitFor::Responses.into()),
+            None if self.core.requests.outstanding() > 0 => return Err(WaitFor::Responses.into()),
             None => {
-                self.requests.end_skipping();
-                let status = self.state.status();
+                self.core.requests.end_skipping();
+                let status = self.core.state.status();
                 if status == TxStatus::Idle {
-                    self.state.close_portals();
+                    self.core.state.close_portals();
                 }
                 ctx.send_ready_for_query(status);
             }
@@ -422,13 +421,13 @@ impl Routed {
             Some(prepared) if let PrepareSource::OnlyOnNode(node) = prepared.source() => {
                 self.set_batch_node(ctx, Some(*node)).map(|node| (node, WriteKind::AnyTable))
             }
-            Some(prepared) => match self.copies.route_of_parsed(&self.requests, prepared.id()) {
-                Some(_) if self.requests.must_wait_for_effects() => Err(WaitFor::Responses.into()),
+            Some(prepared) => match self.copies.route_of_parsed(&self.core.requests, prepared.id()) {
+                Some(_) if self.core.requests.must_wait_for_effects() => Err(WaitFor::Responses.into()),
                 Some(route) => Ok(route),
                 None => self.route_in_batch(ctx, prepared.query(), prepared.text()),
             },
             None => {
-                let node = self.requests.batch_node();
+                let node = self.core.requests.batch_node();
                 self.set_batch_node(ctx, node).map(|node| (node, WriteKind::No))
             }
         }
@@ -445,11 +444,15 @@ impl Routed {
         let pid = frontend::bound_integer(body, parameter).ok().flatten();
         let node = pid.and_then(|pid| ctx.shared.segment.node_of_process(pid));
         // On the write node, normal routing also tells what the statement writes.
-        let is_routed =
-            |node| self.requests.batch_node() == Some(node) && self.state.write_node(ctx) == Some(node);
-        match node.filter(|node| self.state.failed_on().is_none() && !is_routed(*node)) {
+        let is_routed = |node| {
+            self.core.requests.batch_node() == Some(node) && self.core.state.write_node(ctx) == Some(node)
+        };
+        match node.filter(|node| self.core.state.failed_on().is_none() && !is_routed(*node)) {
             // The statements before it belong to the same transaction, which cannot continue on another node.
-            Some(node) if self.requests.sent_statements() > 0 && self.requests.batch_node() != Some(node) => {
+            Some(node)
+                if self.core.requests.sent_statements() > 0
+                    && self.core.requests.batch_node() != Some(node) =>
+            {
                 let text = "a process of another node cannot be signaled after other statements of a batch";
                 Err(Halt::reject("0A000", text))
             }
@@ -459,9 +462,9 @@ impl Routed {
     }
 
     fn node_for_portal(&mut self, ctx: &mut Ctx<'_>, portal: &[u8]) -> Result<NodeId, Halt> {
-        let bound = self.state.prepared().portals().get(portal).and_then(|portal| portal.node());
-        let here = bound.filter(|_| bound == self.requests.batch_node());
-        let node = here.or_else(|| self.state.failed_on()).or(bound).or(self.requests.batch_node());
+        let bound = self.core.state.prepared().portals().get(portal).and_then(|portal| portal.node());
+        let here = bound.filter(|_| bound == self.core.requests.batch_node());
+        let node = here.or_else(|| self.core.state.failed_on()).or(bound).or(self.core.requests.batch_node());
         self.set_batch_node(ctx, node)
     }
 
@@ -471,7 +474,7 @@ impl Routed {
         query: &Rc<ParsedQuery>,
         text: &[u8],
     ) -> Result<(NodeId, WriteKind), Halt> {
-        if self.requests.must_wait_for_effects() {
+        if self.core.requests.must_wait_for_effects() {
             return Err(WaitFor::Responses.into());
         }
         let Plan { node, write, .. } = self.plan(ctx, query, text, Messages::PartOfBatch)?;
@@ -480,26 +483,26 @@ impl Routed {
 
     /// Attaches `node` and moves the batch to it. `None`: the current node of the batch, or the primary.
     pub(super) fn set_batch_node(&mut self, ctx: &mut Ctx<'_>, node: Option<NodeId>) -> Result<NodeId, Halt> {
-        let write_node = self.state.transaction().and_then(|tx| tx.failed_on().or(tx.write_node()));
+        let write_node = self.core.state.transaction().and_then(|tx| tx.failed_on().or(tx.write_node()));
         let Some(node) = node.or(write_node).or(ctx.view.default_node()) else {
-            return Err(self.servers.wait_for_any_node(ctx, &mut self.requests));
+            return Err(self.core.wait_for_any_node(ctx));
         };
-        if self.requests.batch_node() == Some(node) {
+        if self.core.requests.batch_node() == Some(node) {
             return Ok(node);
         }
-        self.servers.drain(ctx, &mut self.requests, Some(node))?;
-        if self.servers.must_wait_to_begin(ctx, &self.requests, &self.state) {
-            return Err(wait_to_begin(ctx, &self.requests));
+        self.core.drain(ctx, Some(node))?;
+        if self.core.must_wait_to_begin(ctx) {
+            return Err(wait_to_begin(ctx, &self.core.requests));
         }
-        match self.servers.attach_node(ctx, &self.requests, &mut self.state, node) {
+        match self.core.attach_node(ctx, node) {
             Attach::Ready(_) => {
-                self.router.send_batch_wait(ctx, &self.servers, node);
+                self.router.send_batch_wait(ctx, &self.core.servers, node);
                 self.begin_request(ctx, Some(node));
-                self.requests.continue_on(node);
+                self.core.requests.continue_on(node);
                 Ok(node)
             }
             Attach::Wait(reason) => Err(reason.into()),
-            Attach::Failed => Err(self.servers.wait_for_node(ctx, &self.requests, node)),
+            Attach::Failed => Err(self.core.wait_for_node(ctx, node)),
         }
     }
 }

@@ -10,9 +10,9 @@ use crate::cache::Batch;
 use crate::catalog::plans::CachedRoute;
 use crate::route::WriteKind;
 use crate::session::client::{Ctx, MAX_STATEMENT_LENGTH};
+use crate::session::core::servers::{Attach, wait_to_begin};
 use crate::session::halt::{Halt, WaitFor};
 use crate::session::router::obstacle_of_statement;
-use crate::session::servers::{Attach, wait_to_begin};
 use crate::session::transaction::{fail_transaction, start_transaction};
 use crate::shm::{BatchObstacle, ObstacleEffect};
 use crate::sql::{Kind, ParsedQuery};
@@ -34,15 +34,15 @@ impl Routed {
         let known;
         let mut batch = None;
         let found = match header.kind {
-            _ if header.length > MAX_STATEMENT_LENGTH || self.state.transaction().is_some() => None,
+            _ if header.length > MAX_STATEMENT_LENGTH || self.core.state.transaction().is_some() => None,
             b'Q' => Some((
                 frontend::query(frame::body(rest.get(..header.length).ok_or(Halt::Incomplete)?))?,
                 None,
             )),
             _ => {
                 batch = Batch::read(rest).filter(|batch| batch.portal.is_empty());
-                known =
-                    batch.and_then(|batch| self.state.prepared().statements().get(batch.statement).cloned());
+                known = batch
+                    .and_then(|batch| self.core.state.prepared().statements().get(batch.statement).cloned());
                 match batch.map(|batch| batch.parsed()).transpose()?.flatten() {
                     Some(parse) => Some((parse.text, None)),
                     None => known.as_ref().map(|known| (&**known.text(), Some(Rc::clone(known.query())))),
@@ -51,14 +51,12 @@ impl Routed {
         };
         let mut obstacle = BatchObstacle::Protocol;
         if let Some((text, query)) = found {
-            let query = query.map_or_else(|| ctx.parse(text, self.state.gucs().encoding()), Ok)?;
-            let has_failed = self.state.status() == TxStatus::Failed;
+            let query = query.map_or_else(|| ctx.parse(text, self.core.state.gucs().encoding()), Ok)?;
+            let has_failed = self.core.state.status() == TxStatus::Failed;
             match query.single().map(|statement| &statement.kind) {
                 // Its check of the catalog must wait, too.
-                Some(Kind::Select)
-                    if !has_failed && self.servers.must_wait_to_begin(ctx, &self.requests, &self.state) =>
-                {
-                    return Err(wait_to_begin(ctx, &self.requests));
+                Some(Kind::Select) if !has_failed && self.core.must_wait_to_begin(ctx) => {
+                    return Err(wait_to_begin(ctx, &self.core.requests));
                 }
                 Some(Kind::Select) if !has_failed && self.needs_no_transaction(ctx, &query, text)? => {
                     return Ok(None);
@@ -79,12 +77,12 @@ impl Routed {
                 _ if has_failed => obstacle = BatchObstacle::Transaction,
                 Some(Kind::Insert) => obstacle = BatchObstacle::Write,
                 _ => {
-                    obstacle = obstacle_of_statement(ctx, &self.state, &self.servers, &query, text)
-                        .unwrap_or(BatchObstacle::Session)
+                    obstacle =
+                        obstacle_of_statement(ctx, &self.core, &query, text).unwrap_or(BatchObstacle::Session)
                 }
             }
         }
-        if self.state.transaction().is_none() {
+        if self.core.state.transaction().is_none() {
             ctx.shared.segment.count_obstacle(ctx.shared.worker, ObstacleEffect::TransactionStart, obstacle);
         }
         self.start_late_transaction(ctx)?;
@@ -100,9 +98,9 @@ impl Routed {
     ) -> Result<bool, WaitFor> {
         let mut route = self.cached_route(ctx, query);
         if route.is_none() {
-            self.state.await_facts(ctx, &self.requests, query)?;
+            self.core.state.await_facts(ctx, &self.core.requests, query)?;
             // Routing stores the route.
-            self.router.route_statement(ctx, &self.requests, &mut self.state, &mut self.servers, query, text);
+            self.router.route_statement(ctx, &mut self.core, query, text);
 
             route = self.cached_route(ctx, query);
         }
@@ -114,8 +112,8 @@ impl Routed {
     }
 
     fn end_late(&mut self, ctx: &mut Ctx<'_>, query: &ParsedQuery, commits: bool) {
-        self.state.end_late();
-        if let Some(node) = self.router.session_node().or(self.state.write_node(ctx)) {
+        self.core.state.end_late();
+        if let Some(node) = self.router.session_node().or(self.core.state.write_node(ctx)) {
             ctx.count_statement(node, query, 0);
             ctx.count_transaction(node, commits);
         }
@@ -125,26 +123,26 @@ impl Routed {
     /// Turns the late transaction into an ordinary one. If it has failed, it fails on the write node, too, so that all further
     /// errors are those of PostgreSQL.
     fn start_late_transaction(&mut self, ctx: &mut Ctx<'_>) -> Result<(), WaitFor> {
-        let has_failed = self.state.status() == TxStatus::Failed;
+        let has_failed = self.core.state.status() == TxStatus::Failed;
         self.track_late_transaction();
-        if let Some(node) = self.state.write_node(ctx).filter(|_| has_failed)
-            && !self.servers.must_wait_to_begin(ctx, &self.requests, &self.state)
-            && let Attach::Wait(reason) = self.servers.attach_node(ctx, &self.requests, &mut self.state, node)
+        if let Some(node) = self.core.state.write_node(ctx).filter(|_| has_failed)
+            && !self.core.must_wait_to_begin(ctx)
+            && let Attach::Wait(reason) = self.core.attach_node(ctx, node)
         {
             return Err(reason);
         }
-        self.state.end_late();
+        self.core.state.end_late();
         if has_failed {
-            fail_transaction(ctx, &mut self.state, &mut self.servers);
+            fail_transaction(ctx, &mut self.core);
         }
         Ok(())
     }
 
     /// Begins to track the late transaction, if there is one. No node knows of it yet.
     pub(super) fn track_late_transaction(&mut self) {
-        if let Some(late) = self.state.late().filter(|_| self.state.transaction().is_none()) {
+        if let Some(late) = self.core.state.late().filter(|_| self.core.state.transaction().is_none()) {
             let (started, options) = (late.started(), late.options());
-            start_transaction(&mut self.state, &mut self.servers, started, None, Some(options));
+            start_transaction(&mut self.core, started, None, Some(options));
         }
     }
 }

@@ -25,14 +25,12 @@ use crate::session::catalog::query_catalog;
 use crate::session::channels::Channels;
 use crate::session::client::{Ctx, Ending, MAX_SHORT_MESSAGE, Stage, memory_exceeded};
 use crate::session::commands::Commands;
+use crate::session::core::Core;
 use crate::session::failover::Failover;
 use crate::session::halt::{ErrorReply, Halt, Step, WaitFor};
 use crate::session::handler::Handler;
 use crate::session::limits::TimeLimits;
-use crate::session::requests::Requests;
 use crate::session::router::Router;
-use crate::session::servers::Servers;
-use crate::session::state::ServerState;
 use crate::session::statements::StatementCopies;
 use crate::session::transaction::{aborted_message, reject_message};
 use crate::wire::frame::{self, Header};
@@ -46,10 +44,8 @@ pub(super) use events::ListenerEvent;
 #[repr(C)]
 #[derive(Default)]
 pub(crate) struct Routed {
-    requests: Requests,
-    servers: Servers,
+    core: Core,
     router: Router,
-    state: ServerState,
     limits: TimeLimits,
     channels: Channels,
     cache: ResultCache,
@@ -62,12 +58,12 @@ pub(crate) struct Routed {
 
 impl Routed {
     /// Takes over from the login.
-    pub(crate) fn start(ctx: &mut Ctx<'_>, servers: Servers, state: ServerState) -> Routed {
-        let mut session = Routed { servers, state, ..Routed::default() };
+    pub(crate) fn start(ctx: &mut Ctx<'_>, core: Core) -> Routed {
+        let mut session = Routed { core, ..Routed::default() };
         session.limits.load_timeouts(ctx);
-        session.servers.join_shared_pool(ctx, &session.requests, &session.state);
-        let node = session.router.choose_session_node(ctx, &session.servers);
-        ctx.start_session(Stage::Sql, session.servers.links().len(), node);
+        session.core.join_shared_pool(ctx);
+        let node = session.router.choose_session_node(ctx, &session.core.servers);
+        ctx.start_session(Stage::Sql, session.core.servers.links().len(), node);
         session
     }
 
@@ -86,9 +82,9 @@ impl Routed {
             self.copies.forget_route_of_parsed();
         }
         if self.limits.is_limited() {
-            self.limits.start_time_limits(ctx, &self.requests, self.state.status());
+            self.limits.start_time_limits(ctx, &self.core.requests, self.core.state.status());
         }
-        if let Some(node) = self.servers.shutting_down_node() {
+        if let Some(node) = self.core.servers.shutting_down_node() {
             // A statement sent to this server now would be lost, and it would be unknown whether it ran.
             self.drop_node(ctx, node, "the server closed the connection", false);
         }
@@ -98,8 +94,10 @@ impl Routed {
     #[inline(always)]
     pub(crate) fn after_input(&mut self, ctx: &mut Ctx<'_>) {
         // COPY data that the server does not read yet must not pile up in memory.
-        if self.requests.copy_in().is_some() {
-            if !ctx.client.is_blocked() && (self.servers.is_backlogged(ctx) || ctx.is_client_backlogged()) {
+        if self.core.requests.copy_in().is_some() {
+            if !ctx.client.is_blocked()
+                && (self.core.servers.is_backlogged(ctx) || ctx.is_client_backlogged())
+            {
                 ctx.client.begin_wait(WaitFor::Output);
             }
             if ctx.client.is_blocked() {
@@ -108,7 +106,7 @@ impl Routed {
         }
         if self.channels.used().is_some() {
             // The client may have ended a transaction that no server knows of.
-            self.channels.deliver_notifications(ctx, &self.requests, &self.state);
+            self.channels.deliver_notifications(ctx, &self.core);
         }
     }
 
@@ -117,9 +115,9 @@ impl Routed {
         self.cache.drop_unawaited_fetch(ctx);
         self.commands.drop_unawaited_superuser_check(ctx);
         if self.channels.used().is_some() {
-            self.channels.deliver_notifications(ctx, &self.requests, &self.state);
+            self.channels.deliver_notifications(ctx, &self.core);
         }
-        if self.requests.outstanding() == 0 && !ctx.client.is_woken() {
+        if self.core.requests.outstanding() == 0 && !ctx.client.is_woken() {
             self.update_shared_pooling(ctx);
         }
     }
@@ -128,19 +126,19 @@ impl Routed {
     #[inline(always)]
     pub(crate) fn on_message(&mut self, ctx: &mut Ctx<'_>, rest: &[u8]) -> Step {
         // Servers that have answered everything have also read everything.
-        if !self.requests.is_all_answered() && self.servers.is_backlogged(ctx) {
+        if !self.core.requests.is_all_answered() && self.core.servers.is_backlogged(ctx) {
             return Err(WaitFor::Output.into());
         }
-        if self.servers.is_inserting() {
+        if self.core.servers.is_inserting() {
             return Err(WaitFor::InsertBatch.into());
         }
         if ctx.client.is_streaming() {
-            return Ok(self.servers.stream(ctx, &mut self.requests, rest));
+            return Ok(self.core.stream(ctx, rest));
         }
         let header = frame::header(rest)?.ok_or(Halt::Incomplete)?;
-        let extended = self.state.prepared().used().map_or(0, |prepared| {
+        let extended = self.core.state.prepared().used().map_or(0, |prepared| {
             prepared.portals().memory()
-                + self.requests.unanswered_messages() * size_of::<OutstandingRequest>()
+                + self.core.requests.unanswered_messages() * size_of::<OutstandingRequest>()
         });
         if ctx.exceeds_memory_limit(extended + rest.len().min(header.length)) {
             return Err(memory_exceeded(ctx));
@@ -162,24 +160,18 @@ impl Routed {
     #[inline(never)]
     fn on_halt(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8], mut halt: Halt) -> Step {
         if let Halt::Ask(question) = halt {
-            halt = query_catalog(
-                ctx,
-                &mut self.requests,
-                &mut self.state,
-                &mut self.servers,
-                (*question).clone(),
-            );
+            halt = query_catalog(ctx, &mut self.core, (*question).clone());
             self.router.offer_position_query(ctx, &question, &halt);
             if matches!(halt, Halt::Wait(reason) if reason.is_polled()) {
                 self.router.give_up_move();
             }
         }
         let Halt::Reject(error) = halt else { return Err(halt) };
-        match (self.requests.uncommitted_batch(), !matches!(header.kind, b'Q' | b'F')) {
+        match (self.core.requests.uncommitted_batch(), !matches!(header.kind, b'Q' | b'F')) {
             (Some(node), true) => {
                 self.count_rejected(ctx, rest);
                 ctx.count_own_error();
-                self.servers.fail_batch(ctx, &mut self.requests, node, &error);
+                self.core.fail_batch(ctx, node, &error);
                 // The message is skipped then, with the rest of the batch.
                 return Err(WaitFor::Responses.into());
             }
@@ -187,9 +179,9 @@ impl Routed {
             _ => self.drain(ctx)?,
         }
         self.count_rejected(ctx, rest);
-        reject_message(ctx, &mut self.requests, &mut self.state, &mut self.servers, header.kind, *error);
+        reject_message(ctx, &mut self.core, header.kind, *error);
         ctx.shared.rules.release(ctx.client.slot());
-        ctx.hide_wait(self.state.status());
+        ctx.hide_wait(self.core.state.status());
         Ok(ctx.client.skip_or_stream(header, rest, None))
     }
 
@@ -197,17 +189,17 @@ impl Routed {
     #[inline(always)]
     fn on_consumed(&mut self, ctx: &mut Ctx<'_>, bytes: usize) {
         ctx.client.forget_parser_jobs();
-        if self.requests.is_replaying() {
-            self.failover.note_replayed_bytes(&mut self.requests, bytes);
+        if self.core.requests.is_replaying() {
+            self.failover.note_replayed_bytes(&mut self.core.requests, bytes);
         }
         if ctx.client.end_cluster_wait() {
-            ctx.hide_wait(self.state.status());
+            ctx.hide_wait(self.core.state.status());
         }
     }
 
     /// Answers the waiting message at the head of the input with an error.
     pub(crate) fn reject_waiting_message(&mut self, ctx: &mut Ctx<'_>, error: ErrorReply) {
-        if self.servers.is_inserting() {
+        if self.core.servers.is_inserting() {
             self.interruption = Some(Box::new(error));
             return;
         }
@@ -219,10 +211,10 @@ impl Routed {
         let Some((kind, received)) = ctx.client.drop_waiting_message() else { return };
         self.commands.abandon_command();
         ctx.shared.rules.release(ctx.client.slot());
-        self.servers.end_connection_wait();
+        self.core.servers.end_connection_wait();
         self.on_consumed(ctx, received);
-        reject_message(ctx, &mut self.requests, &mut self.state, &mut self.servers, kind, error);
-        ctx.hide_wait(self.state.status());
+        reject_message(ctx, &mut self.core, kind, error);
+        ctx.hide_wait(self.core.state.status());
         ctx.client.wake();
     }
 
@@ -230,9 +222,9 @@ impl Routed {
     #[cold]
     fn must_hold_expired(&self, ctx: &Ctx<'_>) -> bool {
         ctx.client.has_expired(ctx.shared.clock.unix_now)
-            && self.requests.batch_node().is_none()
-            && !self.requests.is_replaying()
-            && self.requests.outstanding() > 0
+            && self.core.requests.batch_node().is_none()
+            && !self.core.requests.is_replaying()
+            && self.core.requests.outstanding() > 0
     }
 
     #[inline(always)]
@@ -244,54 +236,48 @@ impl Routed {
         }
 
         match header.kind {
-            _ if self.state.check().used().is_some()
-                && !self.requests.skip_to_sync()
+            _ if self.core.state.check().used().is_some()
+                && !self.core.requests.skip_to_sync()
                 && self.is_checking_state(ctx) =>
             {
                 Err(WaitFor::InternalQuery.into())
             }
             _ if self.channels.is_ready_held() => Err(WaitFor::Listener.into()),
-            b'X' if self.servers.must_answer_before_end(ctx, &mut self.requests) => {
-                Err(WaitFor::Responses.into())
-            }
+            b'X' if self.core.must_answer_before_end(ctx) => Err(WaitFor::Responses.into()),
             b'X' => {
                 ctx.client.end(Ending::Terminate);
                 Ok(rest.len())
             }
             // The next message must not become part of the batch that the internal Sync ends, nor be cancelled.
-            _ if self.requests.own_sync_sent() => Err(WaitFor::Responses.into()),
-            _ if self.requests.awaits_cancel() => Err(WaitFor::Cancel.into()),
+            _ if self.core.requests.own_sync_sent() => Err(WaitFor::Responses.into()),
+            _ if self.core.requests.awaits_cancel() => Err(WaitFor::Cancel.into()),
             b'Q' | b'F' | b'P' | b'B' | b'D' | b'E' | b'C'
-                if self.channels.must_notify_first(&self.requests) =>
+                if self.channels.must_notify_first(&self.core.requests) =>
             {
                 Err(WaitFor::Responses.into())
             }
-            b'Q' | b'F' | b'P' | b'B' | b'D' | b'E' | b'C' | b'H' if self.requests.skip_to_sync() => {
+            b'Q' | b'F' | b'P' | b'B' | b'D' | b'E' | b'C' | b'H' if self.core.requests.skip_to_sync() => {
                 Ok(ctx.client.skip_or_stream(header, rest, None))
             }
-            b'Q' | b'F' | b'P' | b'B' | b'D' | b'E' | b'C' if self.requests.copy_in().is_some() => {
+            b'Q' | b'F' | b'P' | b'B' | b'D' | b'E' | b'C' if self.core.requests.copy_in().is_some() => {
                 // The server would drop the message, too.
-                self.servers.fail_copy(
-                    ctx,
-                    &mut self.requests,
-                    "unexpected message type during COPY from stdin",
-                );
+                self.core.fail_copy(ctx, "unexpected message type during COPY from stdin");
                 Ok(ctx.client.skip_or_stream(header, rest, None))
             }
             b'Q' | b'F' | b'P' | b'B' if ctx.shared.ends_sessions && self.must_hold_expired(ctx) => {
                 Err(WaitFor::Responses.into())
             }
             b'Q' | b'F' | b'P' | b'B' | b'D' | b'E' | b'C'
-                if self.state.late().is_some()
-                    && self.requests.batch_node().is_none()
+                if self.core.state.late().is_some()
+                    && self.core.requests.batch_node().is_none()
                     && let Some(length) = self.late_request(ctx, header, rest)? =>
             {
                 Ok(length)
             }
             b'Q' | b'F' | b'P' | b'B' | b'D' | b'E' | b'C' | b'H'
-                if self.state.is_aborted() && !is_console_query(header, rest) =>
+                if self.core.state.is_aborted() && !is_console_query(header, rest) =>
             {
-                aborted_message(ctx, &mut self.requests, &mut self.state, &mut self.servers, header, rest)
+                aborted_message(ctx, &mut self.core, header, rest)
             }
             b'Q' => self.simple_query(ctx, header, rest),
             b'F' => self.function_call(ctx, header, rest),
@@ -302,7 +288,7 @@ impl Routed {
                 None => Err(Halt::Incomplete),
                 Some(whole) => self.short_message(ctx, header, whole),
             },
-            b'd' | b'c' | b'f' => self.servers.copy_message(ctx, &mut self.requests, header, rest),
+            b'd' | b'c' | b'f' => self.core.copy_message(ctx, header, rest),
             kind => Err(Halt::violation(format!("invalid frontend message type {kind}"))),
         }
     }

@@ -10,10 +10,10 @@ use crate::catalog::plans::CachedRoute;
 use crate::pool::InternalQuery;
 use crate::route::{Question, WriteKind};
 use crate::session::client::Ctx;
+use crate::session::core::servers::{Attach, wait_to_begin};
+use crate::session::core::state::{ServerState, starts_with_transaction_end};
 use crate::session::halt::{Halt, WaitFor};
 use crate::session::router::{Placement, cached_route, is_strict_read};
-use crate::session::servers::{Attach, wait_to_begin};
-use crate::session::state::{ServerState, starts_with_transaction_end};
 use crate::session::statements::{is_prepare_outstanding, reject_parameter_count, reserve_name};
 use crate::session::transaction::{report_earlier_reads, wait_for_exclusive_database, would_leave_snapshot};
 use crate::sql::{Kind, ParsedQuery, Statement, quote_ident};
@@ -44,12 +44,12 @@ impl Routed {
     /// Returns the route of a plain statement, if it follows from its cached plan.
     #[inline(always)]
     pub(crate) fn cached_route(&self, ctx: &mut Ctx<'_>, query: &ParsedQuery) -> Option<CachedRoute> {
-        cached_route(ctx, &self.requests, &self.state, &self.servers, query)
+        cached_route(ctx, &self.core, query)
     }
 
     /// Waits until all requests are answered, so that pgbalancer can answer the next one itself.
     pub(crate) fn drain(&mut self, ctx: &mut Ctx<'_>) -> Result<(), Halt> {
-        self.servers.drain(ctx, &mut self.requests, None)
+        self.core.drain(ctx, None)
     }
 
     /// Returns the plan for a statement. Its node is attached, and has the state of the session.
@@ -75,56 +75,38 @@ impl Routed {
         cached: Option<CachedRoute>,
     ) -> Result<Plan, Halt> {
         self.admit_statement(ctx, query, text, cached.is_some())?;
-        let may_wait = self.router.begin_lsn_wait() && self.state.transaction().is_none();
+        let may_wait = self.router.begin_lsn_wait() && self.core.state.transaction().is_none();
         // Each iteration excludes one unreachable node.
         for _ in 0..ctx.view.nodes.len() + 1 {
             let placement = match cached {
-                Some(route) => self.router.follow_cached_route(
-                    ctx,
-                    &self.requests,
-                    &self.state,
-                    &self.servers,
-                    route,
-                    (query, text),
-                ),
-                None => self.router.route_statement(
-                    ctx,
-                    &self.requests,
-                    &mut self.state,
-                    &mut self.servers,
-                    query,
-                    text,
-                ),
+                Some(route) => self.router.follow_cached_route(ctx, &self.core, route, (query, text)),
+                None => self.router.route_statement(ctx, &mut self.core, query, text),
             };
             let (node, write) = match placement {
                 Placement::Node { node, write } => (node, write),
                 Placement::QueryCatalog(Question::ReplayLsn(node, lsn))
-                    if may_wait
-                        && self.router.plan_lsn_wait(ctx, &self.requests, &self.servers, node, lsn) =>
+                    if may_wait && self.router.plan_lsn_wait(ctx, &self.core, node, lsn) =>
                 {
                     (node, WriteKind::No)
                 }
                 Placement::QueryCatalog(question)
-                    if self.router.join_position_query(ctx, &self.requests, &self.servers, &question) =>
+                    if self.router.join_position_query(ctx, &self.core, &question) =>
                 {
                     return Err(WaitFor::Position.into());
                 }
                 Placement::QueryCatalog(Question::ReplayLsn(node, _))
-                    if self.requests.is_all_answered()
-                        && matches!(
-                            self.servers.connect_node(ctx, &self.requests, &self.state, node),
-                            Some(Attach::Failed)
-                        ) =>
+                    if self.core.requests.is_all_answered()
+                        && matches!(self.core.connect_node(ctx, node), Some(Attach::Failed)) =>
                 {
-                    self.router.read_elsewhere(ctx, &mut self.state, &mut self.servers, node);
+                    self.router.read_elsewhere(ctx, &mut self.core, node);
                     continue;
                 }
                 Placement::QueryCatalog(question) => return Err(question.into()),
                 Placement::NoNode => break,
             };
             let plan = Plan { node, write, is_plain: cached.is_some() };
-            if plan.is_plain && self.state.transaction().is_some() {
-                self.state.note_read_node(query, node);
+            if plan.is_plain && self.core.state.transaction().is_some() {
+                self.core.state.note_read_node(query, node);
             }
             self.check_node(ctx, plan, query)?;
             if plan.is_plain && messages != Messages::PartOfBatch {
@@ -135,16 +117,16 @@ impl Routed {
                     Some(text).filter(|_| messages == Messages::Simple),
                 )?;
             }
-            match self.servers.attach_node(ctx, &self.requests, &mut self.state, node) {
+            match self.core.attach_node(ctx, node) {
                 Attach::Ready(_) => return self.prepare_node(ctx, plan, query, messages).map(|()| plan),
                 Attach::Wait(reason) => return Err(reason.into()),
                 Attach::Failed if Some(node) == ctx.view.default_node() => {
-                    return Err(self.servers.wait_for_node(ctx, &self.requests, node));
+                    return Err(self.core.wait_for_node(ctx, node));
                 }
-                Attach::Failed => self.router.read_elsewhere(ctx, &mut self.state, &mut self.servers, node),
+                Attach::Failed => self.router.read_elsewhere(ctx, &mut self.core, node),
             }
         }
-        Err(self.servers.wait_for_any_node(ctx, &mut self.requests))
+        Err(self.core.wait_for_any_node(ctx))
     }
 
     /// Takes a connection for a plain statement, or waits for one or for a batch. `text`: that of a simple query.
@@ -158,11 +140,11 @@ impl Routed {
     ) -> Result<(), Halt> {
         let is_forced = ctx.config.debug_batches
             && self.may_join_batch(ctx, query, text)
-            && self.servers.force_batch(ctx, &self.requests, &self.state, node);
+            && self.core.force_batch(ctx, node);
         if is_forced {
             return Err(WaitFor::Connection.into());
         }
-        if self.servers.queue_plain_statement(ctx, &self.state, node, query) {
+        if self.core.queue_plain_statement(ctx, node, query) {
             self.offer_for_batch(ctx, query, text);
             return Err(WaitFor::Connection.into());
         }
@@ -178,24 +160,17 @@ impl Routed {
         text: &[u8],
         is_plain: bool,
     ) -> Result<(), Halt> {
-        if self.requests.is_replaying() {
-            self.failover.check_replay(
-                ctx,
-                &mut self.requests,
-                &mut self.state,
-                &mut self.servers,
-                query,
-                text,
-            )?;
+        if self.core.requests.is_replaying() {
+            self.failover.check_replay(ctx, &mut self.core, query, text)?;
         }
         if query.calls_lastval {
-            self.state.check_last_value(ctx, &self.requests)?;
+            self.core.state.check_last_value(ctx, &self.core.requests)?;
         }
-        if self.servers.must_wait_to_begin(ctx, &self.requests, &self.state) {
-            return Err(wait_to_begin(ctx, &self.requests));
+        if self.core.must_wait_to_begin(ctx) {
+            return Err(wait_to_begin(ctx, &self.core.requests));
         }
         if !is_plain {
-            self.state.await_facts(ctx, &self.requests, query)?;
+            self.core.state.await_facts(ctx, &self.core.requests, query)?;
         }
         self.apply_rules(ctx, query, text)?;
         if !is_plain {
@@ -203,10 +178,10 @@ impl Routed {
                 self.drain(ctx)?;
                 return Err(Halt::reject("25006", "cannot execute this statement on a read-only endpoint"));
             }
-            wait_for_exclusive_database(ctx, &mut self.requests, &self.state, &self.servers, query)?;
+            wait_for_exclusive_database(ctx, &mut self.core, query)?;
         }
         if !is_plain || self.channels.used().is_some() {
-            self.channels.prepare_channels(ctx, &mut self.state, &mut self.servers, query)?;
+            self.channels.prepare_channels(ctx, &mut self.core, query)?;
         }
         Ok(())
     }
@@ -214,23 +189,21 @@ impl Routed {
     /// Checks that the statement may go to its node now.
     #[inline(always)]
     fn check_node(&mut self, ctx: &mut Ctx<'_>, plan: Plan, query: &ParsedQuery) -> Result<(), Halt> {
-        if self.state.transaction().is_some()
-            && would_leave_snapshot(ctx, &self.requests, &self.state, &self.servers, query, plan.node)
+        if self.core.state.transaction().is_some() && would_leave_snapshot(ctx, &self.core, query, plan.node)
         {
             self.drain(ctx)?;
-            return Err(self.state.reject_second_snapshot());
+            return Err(self.core.state.reject_second_snapshot());
         }
-        if !self.requests.is_all_answered() {
-            self.servers.drain(ctx, &mut self.requests, Some(plan.node))?;
+        if !self.core.requests.is_all_answered() {
+            self.core.drain(ctx, Some(plan.node))?;
         }
         let begins = || query.statements.iter().any(|statement| matches!(statement.kind, Kind::Begin(_)));
-        let lacks_primary =
-            ctx.view.primary.is_none() && is_strict_read(ctx, &self.state, &self.servers, query, plan.node);
+        let lacks_primary = ctx.view.primary.is_none() && is_strict_read(ctx, &self.core, query, plan.node);
         if lacks_primary || plan.write >= WriteKind::NamedTables || !plan.is_plain && begins() {
-            self.failover.verify_primary(ctx, &self.requests, &self.state, &self.servers, plan.node)?;
+            self.failover.verify_primary(ctx, &self.core, plan.node)?;
         }
         if lacks_primary {
-            return Err(self.servers.wait_for_any_node(ctx, &mut self.requests));
+            return Err(self.core.wait_for_any_node(ctx));
         }
         Ok(())
     }
@@ -249,18 +222,18 @@ impl Routed {
             return Err(WaitFor::InternalQuery.into());
         }
         if self.channels.used().is_some()
-            && self.channels.must_sync_notifications(ctx, &self.servers, node, query, write)
+            && self.channels.must_sync_notifications(ctx, &self.core.servers, node, query, write)
         {
             return Err(WaitFor::Listener.into());
         }
         if !is_plain {
-            if self.state.failed_on().is_some_and(|failed| failed != node)
+            if self.core.state.failed_on().is_some_and(|failed| failed != node)
                 && starts_with_transaction_end(query)
             {
                 // The first statement ends a failed transaction: let it fail on this node, too.
-                self.servers.fail_on(ctx, node);
+                self.core.servers.fail_on(ctx, node);
             }
-            report_earlier_reads(ctx, &self.state, &self.servers, node, query);
+            report_earlier_reads(ctx, &self.core, node, query);
         }
         Ok(())
     }
@@ -274,38 +247,43 @@ impl Routed {
         query: &ParsedQuery,
         may_describe: bool,
     ) -> bool {
-        let Routed { requests, state, servers, copies, .. } = self;
+        let Routed { core, copies, .. } = self;
         let mut recovery = None;
-        if state.still_failed_on(requests) == Some(node) {
-            recovery = recovery_sql(query).filter(|_| requests.is_all_answered());
+        if core.state.still_failed_on(&core.requests) == Some(node) {
+            recovery = recovery_sql(query).filter(|_| core.requests.is_all_answered());
             if recovery.is_none() {
                 return false;
             }
-        } else if copies.prepare_listed_statements(ctx, requests, state, servers, node, query) {
+        } else if copies.prepare_listed_statements(ctx, core, node, query) {
             return true;
         }
-        let executed = executed_statements(state, query);
+        let executed = executed_statements(&core.state, query);
         for statement in query.statements.iter().chain(executed.iter().flat_map(|inner| &inner.statements)) {
             let Some(name) = statement.prepared_name() else { continue };
-            let name = &*state.gucs().encoding().name(name);
-            let prepared = state.prepared().statements().get(name).cloned();
-            if state.prepared().is_closing(requests, name)
-                || prepared.is_some() && is_prepare_outstanding(ctx, requests, servers, node, name)
+            let name = &*core.state.gucs().encoding().name(name);
+            let prepared = core.state.prepared().statements().get(name).cloned();
+            if core.state.prepared().is_closing(&core.requests, name)
+                || prepared.is_some() && is_prepare_outstanding(ctx, core, node, name)
             {
                 return true;
             }
             let Some(prepared) = prepared else { continue };
-            if state.prepared().failed_prepares(requests, prepared.id()).any(|failed| failed.node() == node) {
+            if core
+                .state
+                .prepared()
+                .failed_prepares(&core.requests, prepared.id())
+                .any(|failed| failed.node() == node)
+            {
                 // The node rejects the unknown name; the client gets the error of this attempt. A wrong number of
                 // arguments comes first.
                 if let Kind::Execute(_) = statement.kind {
-                    reject_parameter_count(ctx, servers, node, &prepared, || Some(statement.arguments));
+                    reject_parameter_count(ctx, &core.servers, node, &prepared, || Some(statement.arguments));
                 }
                 continue;
             }
             // PREPARE and DEALLOCATE only need the name.
             let is_executed = !matches!(statement.kind, Kind::Prepare { .. } | Kind::Deallocate(_));
-            let Some(backend) = servers.backend(ctx.pool, node) else { continue };
+            let Some(backend) = core.servers.backend(ctx.pool, node) else { continue };
             if backend.is_checking_types() {
                 return true;
             }
@@ -318,35 +296,35 @@ impl Routed {
             }
             if let Kind::Execute(_) = statement.kind
                 && (!may_describe || copies.has_changed_types(&prepared, node))
-                && reject_parameter_count(ctx, servers, node, &prepared, || Some(statement.arguments))
+                && reject_parameter_count(ctx, &core.servers, node, &prepared, || Some(statement.arguments))
             {
                 continue;
             }
-            if is_executed && copies.reject_changed_types(ctx, servers, node, &prepared) {
+            if is_executed && copies.reject_changed_types(ctx, &core.servers, node, &prepared) {
                 // The server does not execute the rest of the text.
                 return false;
             }
-            if requests.batch_node() == Some(node) {
+            if core.requests.batch_node() == Some(node) {
                 if !is_executed {
-                    reserve_name(ctx, servers, node, &prepared);
-                } else if copies.ensure_prepared(ctx, requests, state, servers, node, &prepared).is_err() {
+                    reserve_name(ctx, &core.servers, node, &prepared);
+                } else if copies.ensure_prepared(ctx, core, node, &prepared).is_err() {
                     return true;
                 }
                 continue;
             }
-            if let Some(batch) = requests.batch_node() {
-                servers.end_batch(ctx, requests, batch);
+            if let Some(batch) = core.requests.batch_node() {
+                core.end_batch(ctx, batch);
                 return true;
             }
-            if requests.outstanding() > 0 {
+            if core.requests.outstanding() > 0 {
                 return true;
             }
             if let Some(recovery) = &recovery {
-                servers.run_on(ctx, node, recovery, InternalQuery::FailTransaction);
+                core.servers.run_on(ctx, node, recovery, InternalQuery::FailTransaction);
             }
-            copies.prepare_separately(ctx, state, servers, node, prepared, is_executed);
+            copies.prepare_separately(ctx, core, node, prepared, is_executed);
             if recovery.is_some() {
-                servers.fail_on(ctx, node);
+                core.servers.fail_on(ctx, node);
             }
             return true;
         }

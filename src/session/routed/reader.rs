@@ -63,18 +63,17 @@ impl Routed {
             let whole = message.get(..header.length);
             let is_in_input = matches!(message, Cow::Borrowed(_));
             let mut commit = CancelledCommit::Unaffected;
-            if self.requests.is_cancelled() {
+            if self.core.requests.is_cancelled() {
                 commit = check_cancelled_commit(
                     ctx,
-                    &mut self.requests,
-                    &self.servers,
+                    &mut self.core,
                     slot,
                     if is_in_input { start } else { &message },
                 );
                 self.cache.forward_to_client(ctx, frame::before(unsent, start));
                 unsent = start;
                 if commit == CancelledCommit::Report {
-                    report_cancelled_commit(ctx, &mut self.requests, &self.servers, &mut self.cache, node);
+                    report_cancelled_commit(ctx, &mut self.core, &mut self.cache, node);
                 } else if commit == CancelledCommit::Disconnect {
                     return self.drop_node(ctx, node, "a commit was cancelled", true);
                 }
@@ -112,10 +111,10 @@ impl Routed {
     ) -> Result<(), String> {
         match action {
             ResponseAction::Forward | ResponseAction::Drop => {}
-            ResponseAction::ReportStatus => ctx.send_ready_for_query(self.state.status()),
-            ResponseAction::ReportApplicationName => self.state.report_application_name(ctx),
+            ResponseAction::ReportStatus => ctx.send_ready_for_query(self.core.state.status()),
+            ResponseAction::ReportApplicationName => self.core.state.report_application_name(ctx),
             ResponseAction::HoldReady => {
-                self.channels.end_listening_request(ctx, &mut self.state, &mut self.servers, &mut self.cache)
+                self.channels.end_listening_request(ctx, &mut self.core, &mut self.cache)
             }
             ResponseAction::ReportChangedTypes => send_changed_types(ctx),
             ResponseAction::ReplaceError(body) => {

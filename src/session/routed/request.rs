@@ -10,8 +10,8 @@ use crate::pool::OutstandingRequest;
 use crate::route::WriteKind;
 use crate::session::client::Ctx;
 use crate::session::code::note_code;
-use crate::session::requests::{PendingEffect, Source};
-use crate::session::state::{RequestOutcome, changes_session};
+use crate::session::core::requests::{PendingEffect, Source};
+use crate::session::core::state::{RequestOutcome, changes_session};
 use crate::session::transaction::{apply_request, note_used_cursors};
 use crate::shm::SessionStatus;
 use crate::sql::{Code, Kind, ParsedQuery, Statement, StatementEffect};
@@ -24,11 +24,11 @@ impl Routed {
     #[inline(always)]
     pub(super) fn begin_request(&mut self, ctx: &Ctx<'_>, node: Option<NodeId>) {
         let source = match node {
-            Some(_) if node != self.state.write_node(ctx) => Source::Standby,
-            Some(_) if self.state.transaction().is_none() => Source::WriteNode,
+            Some(_) if node != self.core.state.write_node(ctx) => Source::Standby,
+            Some(_) if self.core.state.transaction().is_none() => Source::WriteNode,
             _ => Source::Final,
         };
-        self.requests.begin(source);
+        self.core.requests.begin(source);
     }
 
     /// Adds a statement to the open request, and logs and counts it.
@@ -44,12 +44,12 @@ impl Routed {
         if !is_plain || ctx.query_cache().is_some() {
             self.note_effects(ctx, plan, query, text);
         } else if write.is_write() && ctx.routes.must_track_tables() {
-            self.state.note_write(ctx, &mut self.requests, write, query, false);
+            self.core.state.note_write(ctx, &mut self.core.requests, write, query, false);
         } else if write.is_write() {
-            self.state.note_plain_write(write);
+            self.core.state.note_plain_write(write);
         }
-        if self.state.status() != TxStatus::Idle {
-            self.requests.count_idle_in_transaction(ctx);
+        if self.core.state.status() != TxStatus::Idle {
+            self.core.requests.count_idle_in_transaction(ctx);
         }
         if ctx.client.has_waited() {
             self.count_unbatched(ctx, query, text);
@@ -63,11 +63,11 @@ impl Routed {
             ctx.note_pin_source(query.fingerprint(text).key, false, false);
         }
         if is_plain || !is_read_without_facts(ctx, query) {
-            self.servers.mark_written(ctx, &self.requests, &self.state, node, write);
+            self.core.mark_written(ctx, node, write);
         }
-        self.requests.add_statement(query, write);
+        self.core.requests.add_statement(query, write);
         if !ctx.shared.rules.all().is_empty() {
-            self.state.rules(ctx, query, text).count();
+            self.core.state.rules(ctx, query, text).count();
         }
         self.router.begin_read(ctx, Some(node), query, text);
         ctx.count_statement(node, query, self.router.rule());
@@ -80,34 +80,43 @@ impl Routed {
     #[inline(never)]
     fn note_effects(&mut self, ctx: &mut Ctx<'_>, plan: Plan, query: &Rc<ParsedQuery>, text: &[u8]) {
         let Plan { node, write, .. } = plan;
-        let executed = self.state.executed_statement(&self.requests, query);
-        let replaced = self.state.replace_executes(&self.requests, query);
+        let executed = self.core.state.executed_statement(&self.core.requests, query);
+        let replaced = self.core.state.replace_executes(&self.core.requests, query);
         let executed_query =
             executed.as_ref().map(|known| known.query()).or(replaced.as_ref()).unwrap_or(query);
         // The plan by which it was routed may be that of an earlier message.
-        let known = self.state.plan(ctx, executed_query);
+        let known = self.core.state.plan(ctx, executed_query);
         if write.is_write() {
-            let has_snapshot_elsewhere = self.servers.has_snapshot_elsewhere(ctx, &self.state);
-            self.state.note_write(ctx, &mut self.requests, write, executed_query, has_snapshot_elsewhere);
+            let has_snapshot_elsewhere = self.core.has_snapshot_elsewhere(ctx);
+            self.core.state.note_write(
+                ctx,
+                &mut self.core.requests,
+                write,
+                executed_query,
+                has_snapshot_elsewhere,
+            );
         }
         if ctx.query_cache().is_some() {
-            self.cache.note_cached_statement(ctx, &mut self.state, node, executed_query);
+            self.cache.note_cached_statement(ctx, &mut self.core.state, node, executed_query);
         }
-        let runs_code =
-            note_code(ctx, &self.requests, &mut self.state, &mut self.servers, node, executed_query, write);
+        let runs_code = note_code(ctx, &mut self.core, node, executed_query, write);
         if known.expect_ddl() || passes_ddl(executed_query, &known.effects, text) {
-            self.state.note_ddl(NameMask::ALL);
+            self.core.state.note_ddl(NameMask::ALL);
         }
         let is_evident = !query.is_parsed() || executed_query.statements.iter().any(shows_state);
         if is_evident || runs_code && !query.statements.iter().all(|one| one.kind.ends_transaction()) {
-            ctx.note_pin_source(query.fingerprint(text).key, is_evident, self.state.transaction().is_some());
+            ctx.note_pin_source(
+                query.fingerprint(text).key,
+                is_evident,
+                self.core.state.transaction().is_some(),
+            );
         }
         if !Rc::ptr_eq(executed_query, query) {
             // The arguments of EXECUTE.
-            note_code(ctx, &self.requests, &mut self.state, &mut self.servers, node, query, write);
-            self.cache.note_custom_settings(ctx, &self.state, query);
+            note_code(ctx, &mut self.core, node, query, write);
+            self.cache.note_custom_settings(ctx, &self.core.state, query);
         }
-        note_used_cursors(ctx, &mut self.state, &self.servers, node, query);
+        note_used_cursors(ctx, &mut self.core, node, query);
         let executed = executed.filter(|known| changes_session(known.query()));
         // Other nodes may lack the prepared statement: its own text restores the effect there.
         let (query, text) = executed
@@ -115,7 +124,7 @@ impl Routed {
             .map_or((replaced.as_ref().unwrap_or(query), text), |known| (known.query(), &**known.text()));
         if changes_session(query) {
             let charge = ctx.client.charge(size_of::<PendingEffect>() + text.len());
-            self.requests.add_effect(query, text, replaced.is_some(), charge);
+            self.core.requests.add_effect(query, text, replaced.is_some(), charge);
         }
     }
 
@@ -130,7 +139,7 @@ impl Routed {
             b'B' => frontend::bind_head(body)
                 .ok()
                 .flatten()
-                .and_then(|head| self.state.prepared().statements().get(head.statement))
+                .and_then(|head| self.core.state.prepared().statements().get(head.statement))
                 .map(|prepared| (Rc::clone(prepared.query()), &**prepared.text())),
             _ => None,
         };
@@ -143,8 +152,8 @@ impl Routed {
     /// Records the client's last message of the open request, which goes to `node`, if to any.
     #[inline(always)]
     pub(super) fn close_request(&mut self, ctx: &mut Ctx<'_>, node: Option<NodeId>, end: OutstandingRequest) {
-        self.requests.close(&end);
-        if let Some(backend) = node.and_then(|node| self.servers.backend(ctx.pool, node)) {
+        self.core.requests.close(&end);
+        if let Some(backend) = node.and_then(|node| self.core.servers.backend(ctx.pool, node)) {
             backend.outstanding.push_back(end);
         }
         self.router.forget_placement();
@@ -152,30 +161,21 @@ impl Routed {
 
     /// Ends the oldest request before the client gets its ReadyForQuery. `node`: the one that has run it, if any.
     pub(super) fn finish_request(&mut self, ctx: &mut Ctx<'_>, node: Option<NodeId>, status: TxStatus) {
-        let Some(mut request) = self.requests.finish(ctx) else { return };
-        self.router.end_reads(ctx, &self.requests);
+        let Some(mut request) = self.core.requests.finish(ctx) else { return };
+        self.router.end_reads(ctx, &self.core.requests);
         ctx.shared.rules.release(ctx.client.slot());
         if let Some(writes) = request.take_writes() {
-            self.state.writes_mut().keep_for_next_transaction(&writes);
+            self.core.state.writes_mut().keep_for_next_transaction(&writes);
         }
         if let Some(node) = node {
             let is_unchanged = request.effects().is_empty()
-                && status == self.state.server_status()
+                && status == self.core.state.server_status()
                 && status != TxStatus::Failed
-                && !self.state.is_unsettled();
-            let has_ended = !is_unchanged
-                && apply_request(
-                    ctx,
-                    &self.requests,
-                    &mut self.state,
-                    &mut self.servers,
-                    node,
-                    status,
-                    &request,
-                );
-            if self.state.has_own_changes() {
-                let (is_idle, is_last) = (status == TxStatus::Idle, self.requests.is_all_answered());
-                self.state.publish_own_changes(
+                && !self.core.state.is_unsettled();
+            let has_ended = !is_unchanged && apply_request(ctx, &mut self.core, node, status, &request);
+            if self.core.state.has_own_changes() {
+                let (is_idle, is_last) = (status == TxStatus::Idle, self.core.requests.is_all_answered());
+                self.core.state.publish_own_changes(
                     ctx,
                     RequestOutcome::of(is_idle, request.has_commit_tag()),
                     is_last,
@@ -185,15 +185,15 @@ impl Routed {
                 // The text of pgbouncer.
                 ctx.fatal("08P01", "transaction blocks not allowed in statement pooling mode");
             }
-            if !is_unchanged && status == TxStatus::Idle && self.state.prepared().used().is_some() {
+            if !is_unchanged && status == TxStatus::Idle && self.core.state.prepared().used().is_some() {
                 // The transaction may have prepared statements after its own DDL.
                 ctx.renew_kept_statements();
             }
-            if !is_unchanged && self.requests.is_all_answered() {
+            if !is_unchanged && self.core.requests.is_all_answered() {
                 // A waiting message may begin a transaction, in which the session cannot change its pool.
-                self.servers.join_shared_pool(ctx, &self.requests, &self.state);
+                self.core.join_shared_pool(ctx);
             }
-            if let Some(late) = self.state.late_mut() {
+            if let Some(late) = self.core.state.late_mut() {
                 late.note_read(request.is_committed());
             } else if status == TxStatus::Idle && !has_ended {
                 ctx.count_transaction(node, request.is_committed());
@@ -202,15 +202,15 @@ impl Routed {
         if status == TxStatus::Idle {
             ctx.shared.rules.end_exemption(ctx.client.slot());
             // Without a COMMIT, the commit happens right before ReadyForQuery, not at CommandComplete.
-            self.cache.announce_writes(ctx, &self.state, true);
-            self.state.writes_mut().clear_announced_writes(&self.requests);
+            self.cache.announce_writes(ctx, &self.core.state, true);
+            self.core.state.writes_mut().clear_announced_writes(&self.core.requests);
             // A pipelined batch may have created portals already.
-            if self.requests.is_all_answered() {
-                self.state.close_portals();
+            if self.core.requests.is_all_answered() {
+                self.core.state.close_portals();
                 self.cache.clear_tables_to_invalidate();
             }
         }
-        ctx.update_status(self.state.status());
+        ctx.update_status(self.core.state.status());
     }
 }
 

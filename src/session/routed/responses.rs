@@ -11,8 +11,8 @@ use crate::pool::{FatalError, InternalQuery, OutstandingRequest, ServerConn};
 use crate::session::catalog::on_catalog_result;
 use crate::session::channels::is_on_shared_channel;
 use crate::session::client::Ctx;
+use crate::session::core::servers::{begin_copy_in, end_internal_query, on_internal_message};
 use crate::session::router::is_failed_wait;
-use crate::session::servers::{begin_copy_in, end_internal_query, on_internal_message};
 use crate::session::statements::{CHANGED_TYPES, on_statement_closed};
 use crate::types::{NodeId, PoolSlot};
 use crate::wire::backend::{self, TxStatus};
@@ -48,21 +48,21 @@ impl Routed {
         slot: PoolSlot,
         bytes: &[u8],
     ) -> bool {
-        if !self.requests.expects_plain_response()
+        if !self.core.requests.expects_plain_response()
             || self.channels.used().is_some()
             || ctx.config.log_backend_messages != LogBackendMessages::None
         {
             return false;
         }
-        let status = self.state.server_status();
+        let status = self.core.state.server_status();
         let Some((response, rows)) =
             ctx.pool.get(slot).and_then(|backend| take_plain_response(backend, bytes, status))
         else {
             return false;
         };
-        self.requests.count_rows(rows);
+        self.core.requests.count_rows(rows);
         self.finish_request(ctx, Some(node), status);
-        match response.split_last().filter(|_| self.state.late().is_some()) {
+        match response.split_last().filter(|_| self.core.state.late().is_some()) {
             // The last byte is the status.
             Some((_, start)) => {
                 [start, &[TxStatus::InTransaction.byte()]].into_iter().for_each(|part| ctx.forward(part))
@@ -98,34 +98,27 @@ impl Routed {
             b'3' => match backend.on_close_complete() {
                 Some(OutstandingRequest::Close { is_internal: true, .. }) => return ResponseAction::Drop,
                 Some(OutstandingRequest::Close { statement: Some((name, id)), .. }) => {
-                    on_statement_closed(ctx, &mut self.state, &self.servers, node, &name, id);
+                    on_statement_closed(ctx, &mut self.core, node, &name, id);
                 }
                 _ => {}
             },
             b't' | b'T' | b'n' => {
                 backend.remove_ignored_copy_ends();
                 if matches!(backend.outstanding.front(), Some(OutstandingRequest::Describe { .. }))
-                    && self.copies.on_description(
-                        ctx,
-                        &mut self.state,
-                        &self.servers,
-                        node,
-                        header.kind,
-                        body,
-                    )
+                    && self.copies.on_description(ctx, &mut self.core, node, header.kind, body)
                 {
                     return ResponseAction::Drop;
                 }
-                if header.kind == b'T' && internal_query.is_none() && !self.requests.note_columns(body) {
+                if header.kind == b'T' && internal_query.is_none() && !self.core.requests.note_columns(body) {
                     return ResponseAction::DropNode("the columns of the result have changed".to_owned());
                 }
             }
             b'C' if internal_query == Some(InternalQuery::WaitForLsn) => {
-                self.servers.on_lsn_replayed(ctx, node);
+                self.core.servers.on_lsn_replayed(ctx, node);
                 return ResponseAction::Drop;
             }
-            b'S' if self.state.note_application_name(
-                &self.requests,
+            b'S' if self.core.state.note_application_name(
+                &self.core.requests,
                 ctx.client.application_name(),
                 backend,
                 body,
@@ -134,31 +127,31 @@ impl Routed {
                 return ResponseAction::ReportApplicationName;
             }
             b'S' => {
-                let is_for_client = self.state.on_parameter(ctx, node, body, internal_query.is_some());
+                let is_for_client = self.core.state.on_parameter(ctx, node, body, internal_query.is_some());
                 return if is_for_client { ResponseAction::Forward } else { ResponseAction::Drop };
             }
             b'A' => return self.on_notification(ctx, slot, body),
             b'N' if internal_query.is_none() => {
-                let is_held_back = self.servers.must_hold_back_notice(ctx, node, slot, whole);
+                let is_held_back = self.core.servers.must_hold_back_notice(ctx, node, slot, whole);
                 if is_held_back {
                     return ResponseAction::Drop;
                 }
             }
             b'C' if internal_query.is_none() => self.on_command_complete(ctx, body),
             b'I' | b's' if internal_query.is_none() => {
-                self.requests.count_rows((header.kind == b'I').then_some(0));
-                self.requests.complete_statement(ctx, b"");
+                self.core.requests.count_rows((header.kind == b'I').then_some(0));
+                self.core.requests.complete_statement(ctx, b"");
             }
             b'D' if internal_query == Some(InternalQuery::CatalogQuery) => {
                 on_internal_message(backend, header.kind, body);
             }
-            b'G' if internal_query.is_none() => begin_copy_in(ctx, &mut self.requests, node, slot),
+            b'G' if internal_query.is_none() => begin_copy_in(ctx, &mut self.core.requests, node, slot),
             _ => {}
         }
         if internal_query.is_none() {
-            self.requests.note_batch_answer(node, header.kind);
+            self.core.requests.note_batch_answer(node, header.kind);
         }
-        if internal_query.is_some() || self.requests.note_answer(header.kind) {
+        if internal_query.is_some() || self.core.requests.note_answer(header.kind) {
             ResponseAction::Drop
         } else {
             ResponseAction::Forward
@@ -167,22 +160,22 @@ impl Routed {
 
     /// Counts a completed statement, and records what its command tag tells.
     fn on_command_complete(&mut self, ctx: &mut Ctx<'_>, tag: &[u8]) {
-        self.requests.count_rows(Some(backend::tag_rows(tag)));
-        self.requests.complete_statement(ctx, tag);
+        self.core.requests.count_rows(Some(backend::tag_rows(tag)));
+        self.core.requests.complete_statement(ctx, tag);
         if tag == b"DROP DATABASE\0" {
-            self.requests.on_database_dropped(ctx);
+            self.core.requests.on_database_dropped(ctx);
         }
         // PREPARE TRANSACTION commits nothing; COMMIT PREPARED counts as a write to any table.
         self.cache.announce_writes(
             ctx,
-            &self.state,
-            self.state.transaction().is_none() || tag == b"COMMIT\0",
+            &self.core.state,
+            self.core.state.transaction().is_none() || tag == b"COMMIT\0",
         );
     }
 
     fn on_notification(&self, ctx: &mut Ctx<'_>, slot: PoolSlot, body: &[u8]) -> ResponseAction {
         let Some(pid) = ctx.pool.peek(slot).map(|backend| backend.pid) else { return ResponseAction::Drop };
-        if is_on_shared_channel(&self.state, body) {
+        if is_on_shared_channel(&self.core.state, body) {
             return ResponseAction::Drop;
         }
         ctx.note_notification();
@@ -206,7 +199,7 @@ impl Routed {
             skipped.push(request);
         }
         if !skipped.is_empty() {
-            self.state.prepared_mut().revert_skipped(Some(backend), skipped);
+            self.core.state.prepared_mut().revert_skipped(Some(backend), skipped);
         }
         backend.remove_ignored_copy_ends();
         match ended {
@@ -222,9 +215,7 @@ impl Routed {
             Some(_)
                 if self.failover.replay_after_read_only_error(
                     ctx,
-                    &mut self.requests,
-                    &mut self.state,
-                    &mut self.servers,
+                    &mut self.core,
                     &mut self.router,
                     node,
                 ) =>
@@ -234,10 +225,10 @@ impl Routed {
             Some(_) => {
                 self.finish_request(ctx, Some(node), status);
                 let must_report_failure =
-                    status == TxStatus::InTransaction && self.state.failed_on().is_some();
-                if must_report_failure || self.state.late().is_some() {
+                    status == TxStatus::InTransaction && self.core.state.failed_on().is_some();
+                if must_report_failure || self.core.state.late().is_some() {
                     ResponseAction::ReportStatus
-                } else if self.channels.must_hold_ready(&self.requests, status) {
+                } else if self.channels.must_hold_ready(&self.core.requests, status) {
                     ResponseAction::HoldReady
                 } else {
                     ResponseAction::Forward
@@ -270,7 +261,9 @@ impl Routed {
         }
         let own_error = match !has_changed_types && internal_query.is_none() {
             true => rejection
-                .or_else(|| self.state.prepared().error_of_failed_prepare(&self.requests, node, &fields))
+                .or_else(|| {
+                    self.core.state.prepared().error_of_failed_prepare(&self.core.requests, node, &fields)
+                })
                 .or_else(|| self.limits.time_limit_error(&fields)),
             false => None,
         };
@@ -292,16 +285,14 @@ impl Routed {
             (backend.pid, matches!(backend.outstanding.front(), Some(OutstandingRequest::Query)));
         let has_failed_to_wait = is_wait && is_failed_wait(&fields);
         let will_be_retried = if has_failed_to_wait {
-            self.failover.retry_after_lsn_wait(ctx, &self.requests, node)
+            self.failover.retry_after_lsn_wait(ctx, &self.core.requests, node)
         } else {
             self.failover.retry_read_only_error(
                 ctx,
-                &mut self.requests,
-                &self.state,
-                &self.servers,
+                &mut self.core,
                 node,
                 own_error.as_deref().unwrap_or(body),
-            ) || self.failover.retry_with_position(&self.requests, &self.router, node, &fields)
+            ) || self.failover.retry_with_position(&self.core.requests, &self.router, node, &fields)
         };
         if has_failed_to_wait && !will_be_retried {
             return ResponseAction::DropNode(fields.to_string());
@@ -313,22 +304,22 @@ impl Routed {
         if fields.is_fatal() {
             // The server closes the connection now; the client is answered when it is closed.
             backend.results.fatal_error = Some(FatalError::from(&fields));
-            self.servers.note_shutdown(node);
+            self.core.servers.note_shutdown(node);
             return ResponseAction::Drop;
         }
         // The server skips everything between the error and the Sync.
         let skipped: Vec<_> =
             std::iter::from_fn(|| backend.outstanding.pop_front_if(|it| !it.ends_with_ready())).collect();
-        self.state.prepared_mut().revert_skipped(Some(backend), skipped);
-        self.requests.note_error(node);
+        self.core.state.prepared_mut().revert_skipped(Some(backend), skipped);
+        self.core.requests.note_error(node);
         if will_be_retried {
             return ResponseAction::Drop;
         }
         // Errors in the text that a function runs have no position.
         if fields.code == b"42601" && fields.position.is_some() {
-            self.servers.on_syntax_error(&self.requests, node);
+            self.core.on_syntax_error(node);
         }
-        self.requests.fail_statement(ctx, node, fields.code);
+        self.core.requests.fail_statement(ctx, node, fields.code);
         match own_error {
             Some(body) => ResponseAction::ReplaceError(body),
             None if has_changed_types => ResponseAction::ReportChangedTypes,
@@ -346,12 +337,11 @@ impl Routed {
         match (end_internal_query(ctx, slot, purpose), purpose) {
             (Err(error), _) => return ResponseAction::DropNode(error),
             (Ok(error), InternalQuery::CatalogQuery) => {
-                let answer =
-                    on_catalog_result(ctx, &mut self.state, &mut self.servers, slot, error.as_deref());
+                let answer = on_catalog_result(ctx, &mut self.core, slot, error.as_deref());
                 self.on_answer(ctx, answer);
             }
             (Ok(error), InternalQuery::Prepare) if let Some(backend) = ctx.pool.get(slot) => {
-                self.copies.on_prepared(&self.requests, &mut self.state, backend, error)
+                self.copies.on_prepared(&mut self.core, backend, error)
             }
             (Ok(_), _) => {}
         }

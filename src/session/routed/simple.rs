@@ -9,8 +9,8 @@ use crate::console;
 use crate::pool::OutstandingRequest;
 use crate::route::WriteKind;
 use crate::session::client::{Ctx, MAX_STATEMENT_LENGTH, TOO_LONG_STATEMENT, logs_messages};
+use crate::session::core::requests::StatementKind;
 use crate::session::halt::{Halt, Step, WaitFor};
-use crate::session::requests::StatementKind;
 use crate::session::statements::forget_statement;
 use crate::sql::{Kind, ParseOutcome, ParsedQuery, Statement};
 use crate::types::NodeId;
@@ -21,7 +21,7 @@ impl Routed {
     /// Handles a simple query. This is the way of each statement to its server; `finish_request` ends it.
     #[inline(always)]
     pub(super) fn simple_query(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
-        if self.requests.outstanding() > 0 {
+        if self.core.requests.outstanding() > 0 {
             return Err(WaitFor::Responses.into());
         }
         if header.length > MAX_STATEMENT_LENGTH {
@@ -36,7 +36,7 @@ impl Routed {
             self.answer_console_query(ctx, &command, text)?;
             return Ok(header.length);
         }
-        let query = ctx.parse(text, self.state.gucs().encoding())?;
+        let query = ctx.parse(text, self.core.state.gucs().encoding())?;
         if ctx.query_cache().is_some() && self.answer_from_cache(ctx, &query, text, None)?.is_some() {
             return Ok(header.length);
         }
@@ -49,26 +49,26 @@ impl Routed {
         // Choose the node, take a connection, and give it the state of the session.
         self.router.allow_query_to_wait(header.length);
         let plan = self.plan(ctx, &query, text, Messages::Simple)?;
-        if self.requests.batch_node().is_none() {
+        if self.core.requests.batch_node().is_none() {
             self.begin_request(ctx, Some(plan.node));
         } else if !self.join_batch(ctx, plan.node)? {
             return Ok(header.length);
         }
 
         // From here on nothing waits.
-        forget_statement(ctx, &mut self.state, &self.servers, plan.node, b"");
+        forget_statement(ctx, &mut self.core, plan.node, b"");
         self.begin_simple_statement(ctx, plan, query, text);
-        self.router.send_query(ctx, &mut self.requests, &self.servers, plan.node, whole);
+        self.router.send_query(ctx, &mut self.core, plan.node, whole);
         self.close_request(ctx, Some(plan.node), OutstandingRequest::Query);
         Ok(header.length)
     }
 
     /// Lets a query replace the Sync of the open batch, in the same transaction. False: the batch has failed, so the query is skipped.
     fn join_batch(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Result<bool, WaitFor> {
-        if !self.servers.is_batch_answered(ctx, &mut self.requests, node) {
-            return if self.requests.query_failed() { Ok(false) } else { Err(WaitFor::Responses) };
+        if !self.core.is_batch_answered(ctx, node) {
+            return if self.core.requests.query_failed() { Ok(false) } else { Err(WaitFor::Responses) };
         }
-        if let Some(backend) = self.servers.backend(ctx.pool, node) {
+        if let Some(backend) = self.core.servers.backend(ctx.pool, node) {
             // Everything before it is answered: the server has ignored the end of COPY data without a COPY.
             backend.remove_ignored_copy_ends();
         }
@@ -80,9 +80,9 @@ impl Routed {
         self.begin_statement(ctx, plan, &query, text);
         ctx.client.log_unparsed(&query, text);
         if logs_messages(&ctx.config) {
-            self.servers.log_sent_message(ctx, plan.node, "", text);
+            self.core.servers.log_sent_message(ctx, plan.node, "", text);
         }
-        self.requests.time(ctx, plan.node, StatementKind::Simple(query), text, self.router.rule());
+        self.core.requests.time(ctx, plan.node, StatementKind::Simple(query), text, self.router.rule());
     }
 
     /// Handles a query that is too long to be parsed.
@@ -94,7 +94,7 @@ impl Routed {
 
     #[inline(never)]
     pub(super) fn function_call(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
-        if self.requests.outstanding() > 0 {
+        if self.core.requests.outstanding() > 0 {
             return Err(WaitFor::Responses.into());
         }
         let query = ParsedQuery::new(ParseOutcome::TooLong, vec![Statement::new(Kind::Call)]);
@@ -115,9 +115,9 @@ impl Routed {
         let plan = self.plan(ctx, &query, b"", Messages::Simple)?;
         let node = plan.node;
         self.begin_request(ctx, Some(node));
-        self.requests.exclude_last_request();
+        self.core.requests.exclude_last_request();
         self.begin_simple_statement(ctx, Plan { write: WriteKind::AnyTable, ..plan }, query, name);
         self.close_request(ctx, Some(node), OutstandingRequest::Query);
-        self.servers.send_frame(ctx, &mut self.requests, node, header, rest)
+        self.core.send_frame(ctx, node, header, rest)
     }
 }

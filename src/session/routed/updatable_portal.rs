@@ -22,8 +22,8 @@ impl Routed {
         behind: &[u8],
     ) -> Option<Result<(NodeId, WriteKind), Halt>> {
         if portal.is_empty()
-            || !self.state.is_in_writable_transaction(&ctx.routes)
-            || self.state.failed_on().is_some()
+            || !self.core.state.is_in_writable_transaction(&ctx.routes)
+            || self.core.state.failed_on().is_some()
         {
             return None;
         }
@@ -32,8 +32,8 @@ impl Routed {
             return None;
         }
         query.single().filter(|one| one.kind == Kind::Select && one.relations.len() == 1)?;
-        let node = self.state.write_node(ctx)?;
-        self.state.note_read_node(query, node);
+        let node = self.core.state.write_node(ctx)?;
+        self.core.state.note_read_node(query, node);
         Some(self.set_batch_node(ctx, Some(node)).map(|node| (node, WriteKind::No)))
     }
 }

@@ -10,9 +10,8 @@ use crate::config::ReadAfterWrite;
 use crate::log;
 use crate::route::{self, OnWrite, Reason, Route, Target, WriteKind};
 use crate::session::client::Ctx;
-use crate::session::requests::Requests;
-use crate::session::servers::Servers;
-use crate::session::state::{ServerState, changes_session, is_stateless};
+use crate::session::core::Core;
+use crate::session::core::state::{ServerState, changes_session, is_stateless};
 use crate::session::statements::lists_prepared_statements;
 use crate::shm::BatchObstacle;
 use crate::sql::{Kind, ParsedQuery, Statement};
@@ -23,22 +22,20 @@ impl Router {
     pub(crate) fn follow_cached_route(
         &mut self,
         ctx: &mut Ctx<'_>,
-        requests: &Requests,
-        state: &ServerState,
-        servers: &Servers,
+        core: &Core,
         route: CachedRoute,
         (query, text): (&ParsedQuery, &[u8]),
     ) -> Placement {
-        let write_node = state.write_node(ctx);
+        let write_node = core.state.write_node(ctx);
         let (node, write) = match route {
             CachedRoute::Primary { write, rule } => {
                 self.rule = rule;
                 (write_node, write)
             }
             CachedRoute::AnyNode { .. } => {
-                self.rule = balanced_rule(requests, self.rule);
+                self.rule = balanced_rule(&core.requests, self.rule);
                 let (commit, class) = (required_commit(ctx, query), ctx.shared.class(query, text));
-                match self.up_to_date_node(ctx, requests, state, servers, commit, class) {
+                match self.up_to_date_node(ctx, core, commit, class) {
                     Ok(node) => (node, WriteKind::No),
                     Err(question) => return Placement::QueryCatalog(question),
                 }
@@ -62,32 +59,28 @@ pub(super) fn has_plain_code(ctx: &Ctx<'_>, query: &ParsedQuery, effects: &Effec
 
 /// Returns the route of a plain statement for this session, if it follows from its cached plan.
 #[inline(always)]
-pub(crate) fn cached_route(
-    ctx: &mut Ctx<'_>,
-    requests: &Requests,
-    state: &ServerState,
-    servers: &Servers,
-    query: &ParsedQuery,
-) -> Option<CachedRoute> {
-    if !shares_routes(ctx, state) || requests.has_effects() {
+pub(crate) fn cached_route(ctx: &mut Ctx<'_>, core: &Core, query: &ParsedQuery) -> Option<CachedRoute> {
+    if !shares_routes(ctx, &core.state) || core.requests.has_effects() {
         return None;
     }
-    let cached = state.cached_plan(ctx, query)?.route()?;
+    let cached = core.state.cached_plan(ctx, query)?.route()?;
     let route = match cached {
         CachedRoute::Primary { write, .. } if write.is_write() => cached,
-        _ if let Some(reason) = state.history(&ctx.routes).reason_for_primary(&ctx.view, &ctx.routes) => {
+        _ if let Some(reason) =
+            core.state.history(&ctx.routes).reason_for_primary(&ctx.view, &ctx.routes) =>
+        {
             CachedRoute::Primary { write: WriteKind::No, rule: reason.rule_number() }
         }
         CachedRoute::AnyNode { .. } => cached,
         CachedRoute::Primary { .. } => return None,
     };
-    let Some(tx) = state.transaction() else { return Some(route) };
+    let Some(tx) = core.state.transaction() else { return Some(route) };
     let needs_rules = match route {
         // Usually the write node must return this time.
         CachedRoute::AnyNode { reads_time } => reads_time,
         // The snapshot may be on a standby, although the function of a read counts as a write, or a lock does.
         CachedRoute::Primary { write, .. } => {
-            tx.is_read_only() && (write.is_write() || servers.has_snapshot_elsewhere(ctx, state))
+            tx.is_read_only() && (write.is_write() || core.has_snapshot_elsewhere(ctx))
         }
     };
     (!needs_rules && tx.failed_on().is_none() && ctx.routes.on_write == OnWrite::Transaction).then_some(route)
@@ -96,8 +89,7 @@ pub(crate) fn cached_route(
 /// Stores the route of a plain statement in the plan by which it was just found.
 pub(super) fn cache_route(
     ctx: &mut Ctx<'_>,
-    state: &ServerState,
-    servers: &Servers,
+    core: &Core,
     (query, text): (&ParsedQuery, &[u8]),
     route: &Route,
 ) {
@@ -119,14 +111,14 @@ pub(super) fn cache_route(
     };
     let route = if *route == balanced {
         CachedRoute::AnyNode { reads_time }
-    } else if is_plain_primary_query(state, query, route) {
+    } else if is_plain_primary_query(&core.state, query, route) {
         CachedRoute::Primary { write: route.write, rule: route.reason.rule_number() }
     } else {
         return;
     };
     let batch_group = match route {
         CachedRoute::AnyNode { reads_time: true } => Err(BatchObstacle::TransactionTime),
-        _ => apply_rule(ctx, state, servers, None, (query, text), route::batch_group),
+        _ => apply_rule(ctx, core, None, (query, text), route::batch_group),
     };
     // DDL in another worker may have outdated the plan meanwhile.
     if ctx.client.last_plan().is_some_and(|last| Rc::ptr_eq(last, &plan)) {

@@ -7,10 +7,9 @@ use crate::console::{self, ConsoleResult};
 use crate::route::adaptive::StatementClass;
 use crate::route::{self, NodeView, Reason, Target};
 use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::state::describe_left_state;
 use crate::session::halt::Halt;
-use crate::session::requests::Requests;
-use crate::session::servers::Servers;
-use crate::session::state::{ServerState, describe_left_state};
 use crate::shm::BatchObstacle;
 use crate::sql::BeginOptions;
 use crate::types::NodeId;
@@ -20,26 +19,23 @@ impl Router {
     pub(crate) fn explain_route(
         &mut self,
         ctx: &mut Ctx<'_>,
-        requests: &Requests,
-        state: &mut ServerState,
-        servers: &Servers,
+        core: &mut Core,
         text: &[u8],
     ) -> Result<ConsoleResult, Halt> {
-        let query = ctx.parse(text, state.gucs().encoding())?;
-        state.await_facts(ctx, requests, &query)?;
-        let mut explanation =
-            apply_rule(ctx, state, servers, self.session_node, (&query, text), route::explain)?;
-        let (write_node, class) = (state.write_node(ctx), ctx.shared.class(&query, text));
-        (self.demanded_route, self.rule) = (state.rules(ctx, &query, text).route(), 0);
+        let query = ctx.parse(text, core.state.gucs().encoding())?;
+        core.state.await_facts(ctx, &core.requests, &query)?;
+        let mut explanation = apply_rule(ctx, core, self.session_node, (&query, text), route::explain)?;
+        let (write_node, class) = (core.state.write_node(ctx), ctx.shared.class(&query, text));
+        (self.demanded_route, self.rule) = (core.state.rules(ctx, &query, text).route(), 0);
         let node = match &explanation.route.target {
             Target::LoadBalanceNode => {
-                self.up_to_date_node(ctx, requests, state, servers, explanation.route.required_commit, class)?
+                self.up_to_date_node(ctx, core, explanation.route.required_commit, class)?
             }
             Target::Prepared(name) => {
-                servers.node_with_statement(ctx, &state.gucs().encoding().name(name)).or(write_node)
+                core.servers.node_with_statement(ctx, &core.state.gucs().encoding().name(name)).or(write_node)
             }
             Target::Node(node) => Some(*node),
-            Target::Standby => self.standby_node(ctx, state, servers, class),
+            Target::Standby => self.standby_node(ctx, core, class),
             Target::Primary | Target::AllSessionNodes => write_node,
         };
         if self.rule == Reason::OperatorRoute.rule_number() {
@@ -48,13 +44,11 @@ impl Router {
         self.forget_placement();
         let number = |node: NodeId| node.to_string();
         let candidates = explanation.candidates.iter().copied().map(number).collect::<Vec<_>>().join(", ");
-        let obstacle = obstacle_of_statement(ctx, state, servers, &query, text);
-        let no_batch = obstacle_of_session(ctx, state, &query).or(obstacle);
+        let obstacle = obstacle_of_statement(ctx, core, &query, text);
+        let no_batch = obstacle_of_session(ctx, &core.state, &query).or(obstacle);
         let starts = match () {
             () if !ctx.routes.late_transactions => Some(BatchObstacle::Configuration),
-            () if !can_begin_late(ctx, state, servers, BeginOptions::default()) => {
-                Some(BatchObstacle::Session)
-            }
+            () if !can_begin_late(ctx, core, BeginOptions::default()) => Some(BatchObstacle::Session),
             () if query.is_insert() => Some(BatchObstacle::Write),
             () => obstacle,
         };
@@ -69,11 +63,8 @@ impl Router {
             explanation.write().to_owned(),
             scores_text(ctx, &explanation.candidates, class),
             if no_batch.is_none() { "yes" } else { "no" }.to_owned(),
-            describe_left_state(&query, &state.plan(ctx, &query).effects),
-            servers
-                .pin_cause(ctx, state)
-                .and_then(|(cause, detail)| cause.describe(&detail))
-                .unwrap_or_default(),
+            describe_left_state(&query, &core.state.plan(ctx, &query).effects),
+            core.pin_cause(ctx).and_then(|(cause, detail)| cause.describe(&detail)).unwrap_or_default(),
             no_batch.map(BatchObstacle::describe).unwrap_or_default(),
             starts.map(BatchObstacle::describe).unwrap_or_default(),
         ];

@@ -12,8 +12,9 @@ use crate::catalog::question::wait_for_lsn_sql;
 use crate::pool::OutstandingRequest;
 use crate::route::ReadAfterWrite;
 use crate::session::client::Ctx;
-use crate::session::requests::Requests;
-use crate::session::servers::Servers;
+use crate::session::core::Core;
+use crate::session::core::requests::Requests;
+use crate::session::core::servers::Servers;
 use crate::types::NodeId;
 use crate::wire::backend::ErrorFields;
 use crate::wire::{frame, frontend};
@@ -62,38 +63,24 @@ impl Router {
     }
 
     /// Makes the request wait for `lsn` on the standby; returns false if that is not possible.
-    pub(crate) fn plan_lsn_wait(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        requests: &Requests,
-        servers: &Servers,
-        node: NodeId,
-        lsn: u64,
-    ) -> bool {
-        let is_idle = requests.is_all_answered()
-            && servers.backend(ctx.pool, node).is_some_and(|backend| backend.outstanding.is_empty());
+    pub(crate) fn plan_lsn_wait(&mut self, ctx: &mut Ctx<'_>, core: &Core, node: NodeId, lsn: u64) -> bool {
+        let is_idle = core.requests.is_all_answered()
+            && core.servers.backend(ctx.pool, node).is_some_and(|backend| backend.outstanding.is_empty());
         // The position for a move is not all that the read needs.
-        let may_wait = is_idle && !self.has_turn && servers.can_wait_for_lsn(ctx, node);
+        let may_wait = is_idle && !self.has_turn && core.servers.can_wait_for_lsn(ctx, node);
         self.lsn_wait.needed = NonZeroU64::new(lsn).filter(|_| may_wait);
         may_wait
     }
 
     /// Sends a simple query, with the planned wait at the start of its text. The replay buffer gets the client's message.
     #[inline(always)]
-    pub(crate) fn send_query(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        requests: &mut Requests,
-        servers: &Servers,
-        node: NodeId,
-        message: &[u8],
-    ) {
+    pub(crate) fn send_query(&mut self, ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId, message: &[u8]) {
         let Some(lsn) = self.lsn_wait.needed.take().map(NonZeroU64::get) else {
-            return servers.send_to_node(ctx, requests, node, message);
+            return core.send_to_node(ctx, node, message);
         };
-        self.lsn_wait.request_with_prefix = requests.request_number() + 1;
-        requests.note_sent(message);
-        servers.send_own(ctx, node, |backend, out| {
+        self.lsn_wait.request_with_prefix = core.requests.request_number() + 1;
+        core.requests.note_sent(message);
+        core.servers.send_own(ctx, node, |backend, out| {
             let (waits, text) =
                 (wait_statements(lsn), frontend::query(frame::body(message)).unwrap_or_default());
             frontend::put_query(out, &[waits.join("; ").as_bytes(), b"; ", text].concat());

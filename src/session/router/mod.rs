@@ -17,10 +17,9 @@ use crate::log;
 use crate::route::adaptive::StatementClass;
 use crate::route::{self, Preference, Reason};
 use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::servers::Servers;
 use crate::session::on_demand::OnDemand;
-use crate::session::requests::Requests;
-use crate::session::servers::Servers;
-use crate::session::state::ServerState;
 use crate::session::worker::WorkerState;
 use crate::types::NodeId;
 use lsn_wait::LsnWait;
@@ -98,14 +97,12 @@ impl Router {
     pub(crate) fn read_node(
         &mut self,
         ctx: &mut Ctx<'_>,
-        state: &ServerState,
-        servers: &Servers,
+        core: &Core,
         class: StatementClass,
     ) -> Option<NodeId> {
-        if let Some(node) = state.transaction_read_node(&ctx.routes) {
+        if let Some(node) = core.state.transaction_read_node(&ctx.routes) {
             // Without it, the write node must serve the read: another standby may lag behind.
-            let is_available =
-                servers.has_snapshot_on(state, Some(node)) || servers.is_node_responsive(ctx, node);
+            let is_available = core.has_snapshot_on(Some(node)) || core.servers.is_node_responsive(ctx, node);
             return is_available.then_some(node);
         }
 
@@ -115,13 +112,13 @@ impl Router {
         };
         let preference = self.redirect_preference.as_deref().copied();
         let may_keep = |node| {
-            servers.is_node_usable(ctx, node)
+            core.servers.is_node_usable(ctx, node)
                 && route::may_keep_balance_node(&ctx.view, &ctx.routes, preference, node)
         };
         if !known.is_some_and(may_keep) {
             let drawn = self
-                .choose_load_balance_node(ctx, servers, class)
-                .filter(|node| servers.is_node_usable(ctx, *node));
+                .choose_load_balance_node(ctx, &core.servers, class)
+                .filter(|node| core.servers.is_node_usable(ctx, *node));
             self.session_node = drawn;
             if ctx.routes.statement_level {
                 self.statement_node = drawn;
@@ -140,7 +137,7 @@ impl Router {
             let line = log::Line::new(log::Level::Debug1, "selecting load balance node");
             line.detail(format!("selected backend id is {node}")).emit();
         }
-        servers.is_node_usable(ctx, node).then_some(node)
+        core.servers.is_node_usable(ctx, node).then_some(node)
     }
 
     /// Sets the nodes for the next read.
@@ -151,27 +148,21 @@ impl Router {
 
     /// Returns the node for a read with a demanded route, unless the read must stay on the `usual` one.
     #[cold]
-    fn demanded_node(
-        &mut self,
-        ctx: &Ctx<'_>,
-        requests: &Requests,
-        state: &ServerState,
-        servers: &Servers,
-        usual: Option<NodeId>,
-    ) -> Option<NodeId> {
-        let write_node = state.write_node(ctx);
+    fn demanded_node(&mut self, ctx: &Ctx<'_>, core: &Core, usual: Option<NodeId>) -> Option<NodeId> {
+        let write_node = core.state.write_node(ctx);
         let node = match self.demanded_route? {
-            _ if servers.has_snapshot_on(state, usual) => None,
+            _ if core.has_snapshot_on(usual) => None,
             RuleRoute::Primary => write_node,
             RuleRoute::Standby if usual != write_node => usual,
             RuleRoute::Standby
-                if requests.batch_node().or(state.transaction_read_node(&ctx.routes)).is_some() =>
+                if core.requests.batch_node().or(core.state.transaction_read_node(&ctx.routes)).is_some() =>
             {
                 None
             }
             RuleRoute::Standby => {
-                let is_allowed =
-                    |node: &NodeView| Some(node.id) != write_node && servers.is_node_responsive(ctx, node.id);
+                let is_allowed = |node: &NodeView| {
+                    Some(node.id) != write_node && core.servers.is_node_responsive(ctx, node.id)
+                };
                 let standbys = || route::candidates(&ctx.view, &ctx.routes, &is_allowed);
                 // A retry must choose the same one.
                 standbys()
@@ -184,17 +175,11 @@ impl Router {
     }
 
     /// Returns the node for WAIT FOR LSN. Later reads go there, too, unless they go to the primary.
-    fn standby_node(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        state: &ServerState,
-        servers: &Servers,
-        class: StatementClass,
-    ) -> Option<NodeId> {
-        let read_node = self.read_node(ctx, state, servers, class);
+    fn standby_node(&mut self, ctx: &mut Ctx<'_>, core: &Core, class: StatementClass) -> Option<NodeId> {
+        let read_node = self.read_node(ctx, core, class);
         let nodes = read_node.into_iter().chain(ctx.view.nodes.iter().map(|node| node.id));
         let mut standbys = nodes.filter(|node| Some(*node) != ctx.view.primary);
-        standbys.find(|node| servers.is_node_responsive(ctx, *node))
+        standbys.find(|node| core.servers.is_node_responsive(ctx, *node))
     }
 
     /// Chooses a load balance node for a statement of this class.
@@ -251,19 +236,13 @@ impl Router {
     }
 
     /// Excludes a node to which the session gets no connection.
-    pub(crate) fn read_elsewhere(
-        &mut self,
-        ctx: &Ctx<'_>,
-        state: &mut ServerState,
-        servers: &mut Servers,
-        node: NodeId,
-    ) {
+    pub(crate) fn read_elsewhere(&mut self, ctx: &Ctx<'_>, core: &mut Core, node: NodeId) {
         self.give_up_move();
-        if !servers.is_avoided(ctx.shared.now, node) {
-            servers.avoid_node(ctx, node);
+        if !core.servers.is_avoided(ctx.shared.now, node) {
+            core.servers.avoid_node(ctx, node);
         }
-        let write_node = state.write_node(ctx);
-        if let Some(tx) = state.transaction_mut() {
+        let write_node = core.state.write_node(ctx);
+        if let Some(tx) = core.state.transaction_mut() {
             tx.leave_read_node(node, write_node);
         }
     }

@@ -12,9 +12,8 @@ use std::cell::LazyCell;
 use super::Router;
 use crate::route::{self, Question, ReadAfterWrite};
 use crate::session::client::Ctx;
-use crate::session::requests::Requests;
-use crate::session::servers::Servers;
-use crate::session::state::ServerState;
+use crate::session::core::Core;
+use crate::session::core::requests::Requests;
 use crate::session::worker::Move;
 use crate::shm::Segment;
 use crate::sql::{Kind, ParseOutcome, ParsedQuery, Statement};
@@ -98,8 +97,7 @@ impl Router {
     pub(super) fn move_or_stay(
         &mut self,
         ctx: &mut Ctx<'_>,
-        state: &ServerState,
-        servers: &Servers,
+        core: &Core,
         drawn: NodeId,
     ) -> Result<NodeId, Question> {
         if self.reads.used().is_some_and(|reads| reads.home == Some(drawn)) {
@@ -109,14 +107,14 @@ impl Router {
         let home = self.reads.home.filter(|home| {
             *home != drawn
                 && ctx.routes.statement_level
-                && servers.is_node_responsive(ctx, *home)
+                && core.servers.is_node_responsive(ctx, *home)
                 && route::may_keep_balance_node(&ctx.view, &ctx.routes, preference, *home)
                 && route::node_for_read(&ctx.view, &ctx.routes, *home).0 == *home
         });
         if let Some(home) = home {
             // A move to the primary needs a way back: with lagging standbys, all busy sessions would end there.
             let standby = if ctx.view.primary == Some(drawn) { home } else { drawn };
-            if !self.has_commit(ctx, state, servers, standby, self.reads.commit, Some(Move::Balance))? {
+            if !self.has_commit(ctx, core, standby, self.reads.commit, Some(Move::Balance))? {
                 (self.session_node, self.statement_node) = (Some(home), Some(home));
                 return Ok(home);
             }

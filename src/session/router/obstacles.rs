@@ -4,8 +4,8 @@ use super::cached_plan::{has_plain_code, shares_routes};
 use super::placement::apply_rule;
 use crate::route::{self, OnWrite};
 use crate::session::client::{Ctx, logs_messages};
-use crate::session::servers::Servers;
-use crate::session::state::ServerState;
+use crate::session::core::Core;
+use crate::session::core::state::ServerState;
 use crate::shm::BatchObstacle;
 use crate::sql::{BeginOptions, ParsedQuery};
 
@@ -32,43 +32,37 @@ pub(crate) fn obstacle_of_session(
 /// Returns why a statement that was routed can share no server transaction with those of other sessions.
 pub(crate) fn obstacle_of_statement(
     ctx: &mut Ctx<'_>,
-    state: &ServerState,
-    servers: &Servers,
+    core: &Core,
     query: &ParsedQuery,
     text: &[u8],
 ) -> Option<BatchObstacle> {
-    if !shares_routes(ctx, state) {
-        return Some(if state.is_default_state(ctx) {
+    if !shares_routes(ctx, &core.state) {
+        return Some(if core.state.is_default_state(ctx) {
             BatchObstacle::Configuration
         } else {
             BatchObstacle::Session
         });
     }
-    let plan = state.plan(ctx, query);
+    let plan = core.state.plan(ctx, query);
     if plan.route().is_some() {
         return plan.batch_group().err();
     }
-    let group = apply_rule(ctx, state, servers, None, (query, text), route::batch_group);
+    let group = apply_rule(ctx, core, None, (query, text), route::batch_group);
     group.err().or_else(|| (!has_plain_code(ctx, query, &plan.effects)).then_some(BatchObstacle::Function))
 }
 
 /// True if a transaction with these options may begin late. A pinned connection could deliver notifications within it.
-pub(crate) fn can_begin_late(
-    ctx: &mut Ctx<'_>,
-    state: &ServerState,
-    servers: &Servers,
-    options: BeginOptions,
-) -> bool {
+pub(crate) fn can_begin_late(ctx: &mut Ctx<'_>, core: &Core, options: BeginOptions) -> bool {
     // A server enforces its time limits only for its own transactions.
     let options_of_login = &ctx.client.key().options;
     let is_set = |limit: &&str| {
-        state.gucs().has_value(limit)
+        core.state.gucs().has_value(limit)
             || options_of_login.iter().any(|(name, value)| name == limit || value.contains(limit))
     };
     ctx.routes.late_transactions
         && ctx.routes.on_write != OnWrite::TransTransaction
         && !["idle_in_transaction_session_timeout", "transaction_timeout"].iter().any(is_set)
-        && state.allows_late_transaction(options)
-        && shares_routes(ctx, state)
-        && !servers.links().iter().any(|link| link.is_pinned(state))
+        && core.state.allows_late_transaction(options)
+        && shares_routes(ctx, &core.state)
+        && !core.servers.links().iter().any(|link| link.is_pinned(&core.state))
 }

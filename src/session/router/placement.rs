@@ -9,9 +9,8 @@ use crate::route::{
     self, Decision, Effects, Question, Reason, Route, RouteConfig, SessionView, Target, WriteKind,
 };
 use crate::session::client::Ctx;
-use crate::session::requests::Requests;
-use crate::session::servers::Servers;
-use crate::session::state::ServerState;
+use crate::session::core::Core;
+use crate::session::core::requests::Requests;
 use crate::session::transaction::read_only_transaction_node;
 use crate::sql::{Kind, ParsedQuery};
 use crate::types::NodeId;
@@ -32,18 +31,15 @@ impl Router {
     pub(crate) fn route_statement(
         &mut self,
         ctx: &mut Ctx<'_>,
-        requests: &Requests,
-        state: &mut ServerState,
-        servers: &mut Servers,
+        core: &mut Core,
         query: &ParsedQuery,
         text: &[u8],
     ) -> Placement {
-        let replaced = state.replace_executes(requests, query);
-        let placement =
-            self.place_statement(ctx, requests, state, servers, replaced.as_deref().unwrap_or(query), text);
+        let replaced = core.state.replace_executes(&core.requests, query);
+        let placement = self.place_statement(ctx, core, replaced.as_deref().unwrap_or(query), text);
         if let Placement::Node { node, .. } = placement {
-            state.note_read_node(query, node);
-            state.note_snapshot_export(query, text);
+            core.state.note_read_node(query, node);
+            core.state.note_snapshot_export(query, text);
         }
         placement
     }
@@ -52,36 +48,31 @@ impl Router {
     fn place_by_state(
         &self,
         ctx: &mut Ctx<'_>,
-        requests: &Requests,
-        state: &mut ServerState,
-        servers: &Servers,
+        core: &mut Core,
         query: &ParsedQuery,
         text: &[u8],
     ) -> Option<Placement> {
-        if let Some((node, runs)) = state.failed_node(ctx, requests, query) {
-            let write = if runs {
-                self.known_write_kind(ctx, requests, state, servers, query, text)
-            } else {
-                WriteKind::No
-            };
+        if let Some((node, runs)) = core.state.failed_node(ctx, &core.requests, query) {
+            let write = if runs { self.known_write_kind(ctx, core, query, text) } else { WriteKind::No };
             return Some(Placement::Node { node, write });
         }
-        if let Some(portal) = state.portal_used_as_cursor(query)
-            && let Some(node) = portal.node().filter(|_| portal.node() != state.write_node(ctx))
+        if let Some(portal) = core.state.portal_used_as_cursor(query)
+            && let Some(node) = portal.node().filter(|_| portal.node() != core.state.write_node(ctx))
         {
             return Some(Placement::Node { node, write: portal.write() });
         }
-        if let Some(node) = read_only_transaction_node(state, servers, query) {
+        if let Some(node) = read_only_transaction_node(core, query) {
             return Some(Placement::Node { node, write: WriteKind::No });
         }
-        if let Some(node) = state.only_node_with_statement(query) {
+        if let Some(node) = core.state.only_node_with_statement(query) {
             return Some(Placement::Node { node, write: WriteKind::AnyTable });
         }
-        if let Some(batch) = requests.batch_node().filter(|_| requests.batch_node() == state.write_node(ctx))
-            && requests.has_effects()
+        if let Some(batch) =
+            core.requests.batch_node().filter(|_| core.requests.batch_node() == core.state.write_node(ctx))
+            && core.requests.has_effects()
         {
             // The transaction that may have begun in this batch must know whether the statement writes.
-            let write = self.known_write_kind(ctx, requests, state, servers, query, text);
+            let write = self.known_write_kind(ctx, core, query, text);
             return Some(Placement::Node { node: batch, write });
         }
         None
@@ -90,45 +81,44 @@ impl Router {
     fn place_statement(
         &mut self,
         ctx: &mut Ctx<'_>,
-        requests: &Requests,
-        state: &mut ServerState,
-        servers: &mut Servers,
+        core: &mut Core,
         query: &ParsedQuery,
         text: &[u8],
     ) -> Placement {
         let earlier_rule = std::mem::take(&mut self.rule);
-        if let Some(placement) = self.place_by_state(ctx, requests, state, servers, query, text) {
+        if let Some(placement) = self.place_by_state(ctx, core, query, text) {
             return placement;
         }
 
-        let decision = self.decide_executed(ctx, requests, state, servers, query, text);
+        let decision = self.decide_executed(ctx, core, query, text);
         let route = match decision {
-            Decision::Route(route) if state.is_unknown_statement(&route.target) => {
+            Decision::Route(route) if core.state.is_unknown_statement(&route.target) => {
                 Route { write: WriteKind::AnyTable, ..route }
             }
             Decision::Route(route) => route,
             // A catalog query would end the batch that runs on the primary.
             Decision::QueryCatalog(_)
-                if requests.batch_node().is_some() && requests.batch_node() == state.write_node(ctx) =>
+                if core.requests.batch_node().is_some()
+                    && core.requests.batch_node() == core.state.write_node(ctx) =>
             {
                 return Placement::Node {
-                    node: requests.batch_node().unwrap_or_default(),
+                    node: core.requests.batch_node().unwrap_or_default(),
                     write: WriteKind::No,
                 };
             }
             Decision::QueryCatalog(question) => return Placement::QueryCatalog(question),
         };
         if route.reason == Reason::Empty && ctx.config.shares_connections() {
-            return self.place_empty_query(ctx, requests, state, servers);
+            return self.place_empty_query(ctx, core);
         }
 
         describe_route(ctx, query, text, &route);
         self.rule = if route.reason == Reason::Read {
-            balanced_rule(requests, earlier_rule)
+            balanced_rule(&core.requests, earlier_rule)
         } else {
             route.reason.rule_number()
         };
-        let write_node = state.write_node(ctx);
+        let write_node = core.state.write_node(ctx);
         let node = match &route.target {
             // Without a transaction, COMMIT and ROLLBACK give the same result on every node.
             Target::Primary | Target::AllSessionNodes => {
@@ -137,23 +127,16 @@ impl Router {
             Target::Node(node) => Some(*node).filter(|node| may_use(ctx, *node)).or(write_node),
             Target::Standby => {
                 let class = ctx.shared.class(query, text);
-                self.standby_node(ctx, state, servers, class).or(write_node)
+                self.standby_node(ctx, core, class).or(write_node)
             }
             Target::LoadBalanceNode => {
-                match self.up_to_date_node(
-                    ctx,
-                    requests,
-                    state,
-                    servers,
-                    route.required_commit,
-                    ctx.shared.class(query, text),
-                ) {
+                match self.up_to_date_node(ctx, core, route.required_commit, ctx.shared.class(query, text)) {
                     Ok(node) => node,
                     Err(question) => return Placement::QueryCatalog(question),
                 }
             }
             Target::Prepared(name) if is_deallocate(query) => {
-                servers.node_with_statement(ctx, &state.gucs().encoding().name(name)).or(write_node)
+                core.servers.node_with_statement(ctx, &core.state.gucs().encoding().name(name)).or(write_node)
             }
             Target::Prepared(_) => write_node,
         };
@@ -161,8 +144,8 @@ impl Router {
             // A batch that runs on the primary stays there.
             Some(node)
                 if Some(node) != write_node
-                    && requests.batch_node().is_some()
-                    && requests.batch_node() == write_node =>
+                    && core.requests.batch_node().is_some()
+                    && core.requests.batch_node() == write_node =>
             {
                 self.rule = 0;
                 Placement::Node { node: write_node.unwrap_or_default(), write: route.write }
@@ -174,22 +157,17 @@ impl Router {
 
     /// Places an empty query on a connection that the session has, if possible. It reads nothing, so it needs no WAL
     /// position.
-    fn place_empty_query(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        requests: &Requests,
-        state: &ServerState,
-        servers: &Servers,
-    ) -> Placement {
-        let write_node = state.write_node(ctx);
-        let attached = servers.links().iter().map(|link| link.node());
+    fn place_empty_query(&mut self, ctx: &mut Ctx<'_>, core: &Core) -> Placement {
+        let write_node = core.state.write_node(ctx);
+        let attached = core.servers.links().iter().map(|link| link.node());
         let attached = attached
-            .filter(|node| servers.is_node_responsive(ctx, *node))
+            .filter(|node| core.servers.is_node_responsive(ctx, *node))
             .max_by_key(|node| Some(*node) == write_node);
-        let node = requests
+        let node = core
+            .requests
             .batch_node()
             .or(attached)
-            .or_else(|| self.read_node(ctx, state, servers, StatementClass::UNKNOWN));
+            .or_else(|| self.read_node(ctx, core, StatementClass::UNKNOWN));
         node.or(write_node).map_or(Placement::NoNode, |node| Placement::Node { node, write: WriteKind::No })
     }
 
@@ -197,26 +175,25 @@ impl Router {
     fn decide_executed(
         &self,
         ctx: &mut Ctx<'_>,
-        requests: &Requests,
-        state: &mut ServerState,
-        servers: &Servers,
+        core: &mut Core,
         query: &ParsedQuery,
         text: &[u8],
     ) -> Decision {
-        let mut decision = self.decide(ctx, state, servers, query, text);
+        let mut decision = self.decide(ctx, core, query, text);
         if let Decision::Route(Route { target: Target::Prepared(name), .. }) = &decision
             && !is_deallocate(query)
             && let Some(prepared) =
-                state.prepared().statements().get(&state.gucs().encoding().name(name)).cloned()
+                core.state.prepared().statements().get(&core.state.gucs().encoding().name(name)).cloned()
         {
             // Resolved only once: prepared statements may execute each other.
 
-            decision = self.decide(ctx, state, servers, prepared.query(), prepared.text());
-            let write_node = state.write_node(ctx);
+            decision = self.decide(ctx, core, prepared.query(), prepared.text());
+            let write_node = core.state.write_node(ctx);
             if let Decision::Route(route) = &mut decision
-                && state
+                && core
+                    .state
                     .prepared()
-                    .failed_prepares(requests, prepared.id())
+                    .failed_prepares(&core.requests, prepared.id())
                     .any(|failed| Some(failed.node()) != write_node)
             {
                 route.target = Target::Primary;
@@ -229,35 +206,26 @@ impl Router {
     fn known_write_kind(
         &self,
         ctx: &mut Ctx<'_>,
-        requests: &Requests,
-        state: &mut ServerState,
-        servers: &Servers,
+        core: &mut Core,
         query: &ParsedQuery,
         text: &[u8],
     ) -> WriteKind {
-        let executed = state.executed_statement(requests, query);
+        let executed = core.state.executed_statement(&core.requests, query);
         let (query, text) =
             executed.as_ref().map_or((query, text), |executed| (&**executed.query(), &**executed.text()));
-        match self.decide(ctx, state, servers, query, text) {
+        match self.decide(ctx, core, query, text) {
             Decision::Route(route) => route.write,
             // Only reads depend on the temporary tables.
             Decision::QueryCatalog(_) => WriteKind::No,
         }
     }
 
-    fn decide(
-        &self,
-        ctx: &mut Ctx<'_>,
-        state: &mut ServerState,
-        servers: &Servers,
-        query: &ParsedQuery,
-        text: &[u8],
-    ) -> Decision {
-        let decision = apply_rule(ctx, state, servers, self.session_node, (query, text), route::decide);
+    fn decide(&self, ctx: &mut Ctx<'_>, core: &mut Core, query: &ParsedQuery, text: &[u8]) -> Decision {
+        let decision = apply_rule(ctx, core, self.session_node, (query, text), route::decide);
         if let Decision::Route(route) = &decision
-            && shares_routes(ctx, state)
+            && shares_routes(ctx, &core.state)
         {
-            cache_route(ctx, state, servers, (query, text), route);
+            cache_route(ctx, core, (query, text), route);
         }
         if let Decision::Route(route) = &decision
             && log::enabled(log::Level::Debug1)
@@ -307,14 +275,13 @@ fn is_deallocate(query: &ParsedQuery) -> bool {
 /// Calls a function of `route` with a text and everything that its routing depends on.
 pub(crate) fn apply_rule<T>(
     ctx: &mut Ctx<'_>,
-    state: &ServerState,
-    servers: &Servers,
+    core: &Core,
     balance_node: Option<NodeId>,
     (query, text): (&ParsedQuery, &[u8]),
     rule: fn(&ParsedQuery, &[u8], &SessionView<'_>, &ClusterView, &RouteConfig, &Effects) -> T,
 ) -> T {
-    let has_snapshot_elsewhere = servers.has_snapshot_elsewhere(ctx, state);
-    state.with_session_view(
+    let has_snapshot_elsewhere = core.has_snapshot_elsewhere(ctx);
+    core.state.with_session_view(
         ctx,
         query,
         balance_node,

@@ -8,9 +8,8 @@ use super::monotonic_reads::RUNNING;
 use crate::route::adaptive::StatementClass;
 use crate::route::{Question, ReadAfterWrite, Reason};
 use crate::session::client::Ctx;
-use crate::session::requests::Requests;
-use crate::session::servers::Servers;
-use crate::session::state::{LastCommit, ServerState};
+use crate::session::core::Core;
+use crate::session::core::state::{LastCommit, ServerState};
 use crate::session::worker::Move;
 use crate::types::NodeId;
 
@@ -65,50 +64,43 @@ impl Router {
     pub(super) fn up_to_date_node(
         &mut self,
         ctx: &mut Ctx<'_>,
-        requests: &Requests,
-        state: &ServerState,
-        servers: &Servers,
+        core: &Core,
 
         required_commit: u64,
         class: StatementClass,
     ) -> Result<Option<NodeId>, Question> {
-        let write_node = state.write_node(ctx);
-        let mut node =
-            requests.batch_node().or_else(|| self.read_node(ctx, state, servers, class)).or(write_node);
-        let demanded =
-            self.demanded_route.and_then(|_| self.demanded_node(ctx, requests, state, servers, node));
+        let write_node = core.state.write_node(ctx);
+        let mut node = core.requests.batch_node().or_else(|| self.read_node(ctx, core, class)).or(write_node);
+        let demanded = self.demanded_route.and_then(|_| self.demanded_node(ctx, core, node));
         node = demanded.or(node);
         let is_monotonic = ctx.routes.monotonic_reads;
-        if ctx.routes.read_after_write == ReadAfterWrite::Off && !is_monotonic
-            || servers.has_snapshot_on(state, node)
-        {
+        if ctx.routes.read_after_write == ReadAfterWrite::Off && !is_monotonic || core.has_snapshot_on(node) {
             return Ok(node);
         }
-        self.end_reads(ctx, requests);
+        self.end_reads(ctx, &core.requests);
         let is_monotonic = is_monotonic && !self.is_monotonic_by_arrival(ctx, node);
         if is_monotonic
             && demanded.is_none()
-            && requests.batch_node().is_none()
-            && state.transaction_read_node(&ctx.routes).is_none()
+            && core.requests.batch_node().is_none()
+            && core.state.transaction_read_node(&ctx.routes).is_none()
         {
-            node = node.map(|drawn| self.move_or_stay(ctx, state, servers, drawn)).transpose()?;
+            node = node.map(|drawn| self.move_or_stay(ctx, core, drawn)).transpose()?;
         }
         let Some(standby) = node.filter(|_| node != write_node) else { return Ok(node) };
         let seen = if is_monotonic { self.reads.required_commit(&ctx.shared.segment, standby) } else { 0 };
-        let is_current = (seen == 0
-            || self.has_commit(ctx, state, servers, standby, seen, Some(Move::Return))?)
+        let is_current = (seen == 0 || self.has_commit(ctx, core, standby, seen, Some(Move::Return))?)
             && match ctx.routes.read_after_write {
                 ReadAfterWrite::Off => true,
-                ReadAfterWrite::Session => self.has_commits_of_session(ctx, state, servers, standby)?,
-                ReadAfterWrite::Strict => self.has_earlier_commits(ctx, state, servers, standby)?,
+                ReadAfterWrite::Session => self.has_commits_of_session(ctx, core, standby)?,
+                ReadAfterWrite::Strict => self.has_earlier_commits(ctx, core, standby)?,
                 ReadAfterWrite::Global => {
-                    let written = if state.keeps_snapshot() {
-                        self.commit_for_snapshot(ctx, state, required_commit)
+                    let written = if core.state.keeps_snapshot() {
+                        self.commit_for_snapshot(ctx, &core.state, required_commit)
                     } else {
                         required_commit
                     };
                     let commit = written.max(ctx.client.notified_commit());
-                    self.has_commit(ctx, state, servers, standby, commit, None)?
+                    self.has_commit(ctx, core, standby, commit, None)?
                 }
             };
         Ok(if is_current { node } else { self.read_on(write_node) })
@@ -125,16 +117,10 @@ impl Router {
 
     /// True if the standby is known to have the commits that the session has made, and those that have notified it.
     #[inline]
-    fn has_commits_of_session(
-        &self,
-        ctx: &Ctx<'_>,
-        state: &ServerState,
-        servers: &Servers,
-        standby: NodeId,
-    ) -> Result<bool, Question> {
+    fn has_commits_of_session(&self, ctx: &Ctx<'_>, core: &Core, standby: NodeId) -> Result<bool, Question> {
         let (segment, notified) = (&ctx.shared.segment, ctx.client.notified_commit());
         let lacks_notified = notified > 0 && notified > segment.replayed(standby).1;
-        let mut needed = match state.writes().last_commit() {
+        let mut needed = match core.state.writes().last_commit() {
             LastCommit::None if !lacks_notified => return Ok(true),
             LastCommit::None => Some(0),
             LastCommit::UpTo(primary, lsn) if ctx.view.primary == Some(primary) => Some(lsn),
@@ -145,15 +131,14 @@ impl Router {
             let (known, lsn) = segment.known_position();
             needed = if notified <= known { needed.map(|own| own.max(lsn)) } else { None };
         }
-        self.has_position(ctx, state, servers, standby, needed)
+        self.has_position(ctx, core, standby, needed)
     }
 
     /// True if the standby is known to have a commit. A query for a move must wait for its turn.
     pub(super) fn has_commit(
         &mut self,
         ctx: &mut Ctx<'_>,
-        state: &ServerState,
-        servers: &Servers,
+        core: &Core,
         standby: NodeId,
         commit: u64,
         purpose: Option<Move>,
@@ -163,12 +148,13 @@ impl Router {
             return Ok(commit != RUNNING);
         }
         let (known, lsn) = segment.known_position();
-        let result = self.has_position(ctx, state, servers, standby, (commit <= known).then_some(lsn));
+        let result = self.has_position(ctx, core, standby, (commit <= known).then_some(lsn));
         let (Err(question), Some(purpose)) = (&result, purpose) else { return result };
         // A read that has another node must not wait for a connection to this one.
         let asked = ctx.view.primary.filter(|_| *question == Question::InsertLsn).unwrap_or(standby);
 
-        let is_available = servers.is_node_responsive(ctx, asked) && !servers.is_exhausted(ctx, asked);
+        let is_available =
+            core.servers.is_node_responsive(ctx, asked) && !core.servers.is_exhausted(ctx, asked);
         self.has_turn = self.has_turn
             || is_available && ctx.shared.observed.move_turns_mut().take(purpose, ctx.shared.now);
         if self.has_turn { result } else { Ok(false) }
@@ -178,8 +164,7 @@ impl Router {
     pub(super) fn has_position(
         &self,
         ctx: &Ctx<'_>,
-        state: &ServerState,
-        servers: &Servers,
+        core: &Core,
         standby: NodeId,
         needed: Option<u64>,
     ) -> Result<bool, Question> {
@@ -188,7 +173,7 @@ impl Router {
             let may_ask = !self.positions_queried
                 && !self.has_asked_primary
                 && ctx.view.primary.is_some()
-                && state.write_node(ctx) == ctx.view.primary;
+                && core.state.write_node(ctx) == ctx.view.primary;
             return if may_ask { Err(Question::InsertLsn) } else { Ok(false) };
         };
         let (replayed, _) = shared.segment.replayed(standby);
@@ -199,7 +184,7 @@ impl Router {
         }
         // The query runs before the client's transaction begins there, so that its snapshot is not too old.
         let may_ask = !self.positions_queried
-            && !servers.links().iter().any(|link| link.node() == standby && link.in_transaction())
+            && !core.servers.links().iter().any(|link| link.node() == standby && link.in_transaction())
             && !shared.observed.lagging_standbys().has(standby, shared.now);
         if may_ask { Err(Question::ReplayLsn(standby, needed)) } else { Ok(false) }
     }
@@ -215,8 +200,7 @@ impl Router {
     pub(crate) fn standby_position_question(
         &mut self,
         ctx: &mut Ctx<'_>,
-        state: &ServerState,
-        servers: &Servers,
+        core: &Core,
         table_slots: &[u64],
         class: StatementClass,
     ) -> Option<Question> {
@@ -224,7 +208,7 @@ impl Router {
             return None;
         }
         let primary = ctx.view.primary?;
-        let standby = self.read_node(ctx, state, servers, class).filter(|node| *node != primary)?;
+        let standby = self.read_node(ctx, core, class).filter(|node| *node != primary)?;
         let segment = &ctx.shared.segment;
         let (replayed, commit) = segment.replayed(standby);
         let required = segment.last_commit_in(table_slots).max(ctx.client.notified_commit());

@@ -8,10 +8,9 @@ use std::time::{Duration, Instant};
 use super::Router;
 use crate::route::{Mode, Question, ReadAfterWrite};
 use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::state::is_read;
 use crate::session::halt::{Halt, WaitFor};
-use crate::session::requests::Requests;
-use crate::session::servers::Servers;
-use crate::session::state::{ServerState, is_read};
 use crate::session::worker::WaitingRead;
 use crate::sql::{Kind, ParsedQuery};
 use crate::types::NodeId;
@@ -55,15 +54,13 @@ impl Router {
     pub(super) fn has_earlier_commits(
         &mut self,
         ctx: &Ctx<'_>,
-        state: &ServerState,
-        servers: &Servers,
+        core: &Core,
         standby: NodeId,
     ) -> Result<bool, Question> {
         let arrival = self.arrival(ctx);
         arrival.standby = standby;
         let needed = ctx.shared.position_queries.position_after(arrival.commit);
-        self.stays_on_primary =
-            self.stays_on_primary || !self.has_position(ctx, state, servers, standby, needed)?;
+        self.stays_on_primary = self.stays_on_primary || !self.has_position(ctx, core, standby, needed)?;
         Ok(!self.stays_on_primary)
     }
 
@@ -78,20 +75,14 @@ impl Router {
     }
 
     /// Lets the read wait for another session that asks the same node; returns whether there is one.
-    pub(crate) fn join_position_query(
-        &self,
-        ctx: &mut Ctx<'_>,
-        requests: &Requests,
-        servers: &Servers,
-        question: &Question,
-    ) -> bool {
+    pub(crate) fn join_position_query(&self, ctx: &mut Ctx<'_>, core: &Core, question: &Question) -> bool {
         // Queries for a move of `monotonic_reads` are rare, and need other positions.
         let node = self
             .node_for_shared_query(ctx, question)
-            .filter(|_| requests.is_all_answered() && !self.has_turn);
+            .filter(|_| core.requests.is_all_answered() && !self.has_turn);
         let Some((node, arrival)) = node.zip(self.arrival.as_ref()) else { return false };
         // The other session may wait for a connection of this one.
-        let key = servers.links().is_empty().then(|| Rc::clone(ctx.client.key()));
+        let key = core.servers.links().is_empty().then(|| Rc::clone(ctx.client.key()));
         ctx.shared
             .position_queries
             .join(WaitingRead::new(ctx.client.slot(), arrival.commit, arrival.standby, key), node)
@@ -114,18 +105,12 @@ impl Router {
 
 /// True if the statement must not run on `node` without a primary: another instance may know a new one.
 #[cold]
-pub(crate) fn is_strict_read(
-    ctx: &Ctx<'_>,
-    state: &ServerState,
-    servers: &Servers,
-    query: &ParsedQuery,
-    node: NodeId,
-) -> bool {
+pub(crate) fn is_strict_read(ctx: &Ctx<'_>, core: &Core, query: &ParsedQuery, node: NodeId) -> bool {
     ctx.routes.read_after_write == ReadAfterWrite::Strict
         && ctx.routes.mode == Mode::StreamingReplication
         && query
             .statements
             .iter()
             .any(|statement| is_read(&statement.kind) || matches!(statement.kind, Kind::Unknown))
-        && !servers.has_snapshot_on(state, Some(node))
+        && !core.has_snapshot_on(Some(node))
 }

@@ -16,11 +16,10 @@ use super::messages::{put_prepare, will_skip_batch};
 use crate::config::ClusteringMode;
 use crate::pool::{InternalQuery, OutstandingRequest, ServerConn};
 use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::servers::{Servers, put_internal_close};
 use crate::session::halt::{Halt, WaitFor};
 use crate::session::prepared::{KnownTypes, NO_COLUMNS, PrepareSource, Prepared, REJECTED_ID};
-use crate::session::requests::Requests;
-use crate::session::servers::{Servers, put_internal_close};
-use crate::session::state::ServerState;
 use crate::sql::Kind;
 use crate::types::NodeId;
 use crate::wire::backend::{self, ErrorFields, Notice};
@@ -67,18 +66,17 @@ impl StatementCopies {
     pub(crate) fn ensure_prepared(
         &mut self,
         ctx: &mut Ctx<'_>,
-        requests: &Requests,
-        state: &ServerState,
-        servers: &Servers,
+        core: &Core,
         node: NodeId,
 
         prepared: &Prepared,
     ) -> Result<(), Halt> {
         let name = prepared.name();
-        let is_failed = requests.query_failed();
+        let is_failed = core.requests.query_failed();
         let is_changed = self.descriptions.changed.take_if(|it| *it == (prepared.id(), node)).is_some();
-        let settings = (!state.may_literals_change(requests)).then(|| state.literal_settings());
-        let Some(backend) = servers.backend(ctx.pool, node) else { return Ok(()) };
+        let settings =
+            (!core.state.may_literals_change(&core.requests)).then(|| core.state.literal_settings());
+        let Some(backend) = core.servers.backend(ctx.pool, node) else { return Ok(()) };
         let (mut out, mut is_sent) = (Vec::new(), false);
         if is_changed {
             put_rejection(backend, name, &mut out);
@@ -99,7 +97,7 @@ impl StatementCopies {
             ctx.wire.send(backend.conn, &out);
         }
         if is_sent {
-            servers.log_sent_message(ctx, node, "Parse: ", prepared.text());
+            core.servers.log_sent_message(ctx, node, "Parse: ", prepared.text());
         }
         if must_wait { Err(WaitFor::InternalQuery.into()) } else { Ok(()) }
     }
@@ -127,13 +125,12 @@ impl StatementCopies {
     pub(crate) fn on_description(
         &mut self,
         ctx: &mut Ctx<'_>,
-        state: &mut ServerState,
-        servers: &Servers,
+        core: &mut Core,
         node: NodeId,
         kind: u8,
         body: &[u8],
     ) -> bool {
-        let Some(backend) = servers.backend(ctx.pool, node) else { return false };
+        let Some(backend) = core.servers.backend(ctx.pool, node) else { return false };
         let Some(OutstandingRequest::Describe { statement, is_internal }) = backend.outstanding.front_mut()
         else {
             return false;
@@ -149,8 +146,9 @@ impl StatementCopies {
         let parameters = self.descriptions.take_parameters(node);
         let Some((name, id)) = statement else { return is_internal };
         let has_id = |prepared: &&Rc<Prepared>| prepared.id() == id;
-        let closing = || state.prepared().closing().iter().find(has_id).filter(|_| !is_internal);
-        let Some(prepared) = state
+        let closing = || core.state.prepared().closing().iter().find(has_id).filter(|_| !is_internal);
+        let Some(prepared) = core
+            .state
             .prepared()
             .statements()
             .get(&name)
@@ -166,14 +164,7 @@ impl StatementCopies {
         let result = hash_columns(kind, body, has_equal_oids);
         let Some(known) = prepared.types().filter(|_| is_internal) else {
             if let Some(result) = result {
-                self.learn_types(
-                    ctx,
-                    state,
-                    servers,
-                    Some(node),
-                    &prepared,
-                    KnownTypes::new(parameters, result),
-                );
+                self.learn_types(ctx, core, Some(node), &prepared, KnownTypes::new(parameters, result));
             }
             return is_internal;
         };
@@ -182,7 +173,7 @@ impl StatementCopies {
             && known.parameters().is_some()
             && known.parameters() != parameters.as_deref();
         if Some(known.result()) != result || has_other_parameters {
-            if let Some(backend) = servers.backend(ctx.pool, node) {
+            if let Some(backend) = core.servers.backend(ctx.pool, node) {
                 backend.statements.insert(&name, REJECTED_ID);
             }
             self.descriptions.changed = Some((id, node));
@@ -194,13 +185,17 @@ impl StatementCopies {
     pub(crate) fn learn_cached_types(
         &mut self,
         ctx: &mut Ctx<'_>,
-        state: &mut ServerState,
-        servers: &Servers,
+        core: &mut Core,
         name: &[u8],
         response: &[u8],
     ) {
-        let Some(prepared) =
-            state.prepared().statements().get(name).filter(|prepared| prepared.types().is_none()).cloned()
+        let Some(prepared) = core
+            .state
+            .prepared()
+            .statements()
+            .get(name)
+            .filter(|prepared| prepared.types().is_none())
+            .cloned()
         else {
             return;
         };
@@ -208,7 +203,7 @@ impl StatementCopies {
         if let Some((header, message)) = columns
             && let Some(result) = hash_columns(header.kind, frame::body(message), has_equal_oids(ctx))
         {
-            self.learn_types(ctx, state, servers, None, &prepared, KnownTypes::new(None, result));
+            self.learn_types(ctx, core, None, &prepared, KnownTypes::new(None, result));
         }
     }
 
@@ -217,21 +212,20 @@ impl StatementCopies {
     fn learn_types(
         &mut self,
         ctx: &mut Ctx<'_>,
-        state: &mut ServerState,
-        servers: &Servers,
+        core: &mut Core,
         node: Option<NodeId>,
         prepared: &Prepared,
         types: KnownTypes,
     ) {
         let described = prepared.with_types(types);
         let id = described.id();
-        state.prepared_mut().replace(prepared.id(), &Rc::new(described));
+        core.state.prepared_mut().replace(prepared.id(), &Rc::new(described));
         if let Some((just_parsed, _)) = &mut self.just_parsed
             && just_parsed.id == prepared.id()
         {
             just_parsed.id = id;
         }
-        if let Some(backend) = node.and_then(|node| servers.backend(ctx.pool, node))
+        if let Some(backend) = node.and_then(|node| core.servers.backend(ctx.pool, node))
             && backend.statements.get(prepared.name()) == Some(&prepared.id())
         {
             backend.statements.insert(prepared.name(), id);
@@ -245,20 +239,13 @@ impl StatementCopies {
 }
 
 /// Queries the types of a statement that PREPARE has just created: its EXECUTE must fail if they change.
-pub(super) fn query_types(
-    ctx: &mut Ctx<'_>,
-    requests: &Requests,
-    servers: &Servers,
-    node: NodeId,
-    name: &[u8],
-    id: u64,
-) {
+pub(super) fn query_types(ctx: &mut Ctx<'_>, core: &Core, node: NodeId, name: &[u8], id: u64) {
     // Messages that the client has sent ahead may close the statement, and must stay together up to their Sync. A
     // part of a message may have been sent, too.
-    if requests.batch_node() == Some(node) || ctx.client.is_mid_message(node) {
+    if core.requests.batch_node() == Some(node) || ctx.client.is_mid_message(node) {
         return;
     }
-    let Some(backend) = servers.backend(ctx.pool, node).filter(|backend| backend.outstanding.is_empty())
+    let Some(backend) = core.servers.backend(ctx.pool, node).filter(|backend| backend.outstanding.is_empty())
     else {
         return;
     };
@@ -271,26 +258,20 @@ pub(super) fn query_types(
 
 /// Queries the types of a statement with parameters right after its Parse, if other sessions may use it. Many clients
 /// ask only for the result types, but the same text has other parameter types after a change of its table.
-pub(crate) fn query_parameter_types(
-    ctx: &mut Ctx<'_>,
-    requests: &Requests,
-    state: &ServerState,
-    servers: &Servers,
-    node: NodeId,
-    name: &[u8],
-    id: u64,
-) {
+pub(crate) fn query_parameter_types(ctx: &mut Ctx<'_>, core: &Core, node: NodeId, name: &[u8], id: u64) {
     let has_parameters = |prepared: &&Rc<Prepared>| prepared.id() == id && prepared.text().contains(&b'$');
     let is_needed = !name.is_empty()
         && ctx.config.shares_connections()
-        && !requests.query_failed()
-        && state
+        && !core.requests.query_failed()
+        && core
+            .state
             .prepared()
             .statements()
             .get(name)
             .filter(has_parameters)
             .is_some_and(|it| has_fixed_types(it));
-    let Some(backend) = servers.backend(ctx.pool, node).filter(|it| is_needed && !will_skip_batch(it)) else {
+    let Some(backend) = core.servers.backend(ctx.pool, node).filter(|it| is_needed && !will_skip_batch(it))
+    else {
         return;
     };
     let mut out = Vec::new();

@@ -3,8 +3,8 @@
 use crate::cache::Batch;
 use crate::pool::{OutstandingRequest, ServerConn};
 use crate::session::client::Ctx;
+use crate::session::core::servers::{Servers, put_internal_close};
 use crate::session::prepared::{KnownTypes, LiteralSettings, PrepareSource, Prepared, REJECTED_ID};
-use crate::session::servers::{Servers, put_internal_close};
 
 use crate::types::NodeId;
 use crate::wire::{backend, frontend};

@@ -15,11 +15,11 @@ use std::rc::Rc;
 use crate::pool::{InternalQuery, OutstandingRequest, ServerConn};
 use crate::route::WriteKind;
 use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::requests::{PendingEffect, Requests};
+use crate::session::core::state::ServerState;
 use crate::session::on_demand::OnDemand;
 use crate::session::prepared::{PrepareSource, Prepared, may_have_literals};
-use crate::session::requests::{PendingEffect, Requests};
-use crate::session::servers::Servers;
-use crate::session::state::ServerState;
 use crate::sql::{Kind, ParsedQuery, Statement};
 use crate::types::NodeId;
 use crate::wire::{backend, frontend};
@@ -70,19 +70,25 @@ impl StatementCopies {
     pub(crate) fn prepare_separately(
         &mut self,
         ctx: &mut Ctx<'_>,
-        state: &ServerState,
-        servers: &Servers,
+        core: &Core,
         node: NodeId,
         prepared: Rc<Prepared>,
         is_executed: bool,
     ) {
         if !is_executed {
-            reserve_name(ctx, servers, node, &prepared);
+            reserve_name(ctx, &core.servers, node, &prepared);
         }
-        let Some(backend) = servers.backend(ctx.pool, node) else { return };
+        let Some(backend) = core.servers.backend(ctx.pool, node) else { return };
         let (name, mut out) = (prepared.name(), Vec::new());
         if is_executed {
-            put_prepare(backend, name, &prepared, prepared.id(), Some(&state.literal_settings()), &mut out);
+            put_prepare(
+                backend,
+                name,
+                &prepared,
+                prepared.id(),
+                Some(&core.state.literal_settings()),
+                &mut out,
+            );
             ctx.client.count_server_parse(name);
             if prepared.types().is_some() {
                 put_type_check(backend, name, prepared.id(), &mut out);
@@ -95,13 +101,7 @@ impl StatementCopies {
     }
 
     /// Records the result of `prepare_separately`.
-    pub(crate) fn on_prepared(
-        &mut self,
-        requests: &Requests,
-        state: &mut ServerState,
-        server: &mut ServerConn,
-        error: Option<Rc<[u8]>>,
-    ) {
+    pub(crate) fn on_prepared(&mut self, core: &mut Core, server: &mut ServerConn, error: Option<Rc<[u8]>>) {
         if let Some(copy) = self.preparing.take_if(|it| it.content_id() == Some(it.id())) {
             return self.on_shared_prepared(server, &copy, error.is_some());
         }
@@ -113,7 +113,7 @@ impl StatementCopies {
             node,
             backend::error(&error).unwrap_or_default()
         );
-        state.prepared_mut().note_failed_prepare(prepared, node, requests.request_number(), error);
+        core.state.prepared_mut().note_failed_prepare(prepared, node, core.requests.request_number(), error);
     }
 
     /// Removes what only the lost connection had, and reverts the messages that it has not answered. Later
@@ -162,20 +162,15 @@ impl JustParsed {
 }
 
 /// True if pgbalancer prepares the statement there in an outstanding batch, which may fail before it.
-pub(crate) fn is_prepare_outstanding(
-    ctx: &mut Ctx<'_>,
-    requests: &Requests,
-    servers: &Servers,
-    node: NodeId,
-    name: &[u8],
-) -> bool {
+pub(crate) fn is_prepare_outstanding(ctx: &mut Ctx<'_>, core: &Core, node: NodeId, name: &[u8]) -> bool {
     let is_internal_prepare = |request: &OutstandingRequest| match request {
         OutstandingRequest::Parse { name: of, is_internal: true, .. }
         | OutstandingRequest::Prepare { name: of, .. } => **of == *name,
         _ => false,
     };
-    requests.outstanding() > 0
-        && servers
+    core.requests.outstanding() > 0
+        && core
+            .servers
             .backend(ctx.pool, node)
             .is_some_and(|backend| backend.outstanding.iter().any(is_internal_prepare))
 }
@@ -183,9 +178,7 @@ pub(crate) fn is_prepare_outstanding(
 /// Records that PREPARE, DEALLOCATE or DISCARD ALL has succeeded on `node`.
 pub(crate) fn note_prepared(
     ctx: &mut Ctx<'_>,
-    requests: &Requests,
-    state: &mut ServerState,
-    servers: &Servers,
+    core: &mut Core,
     node: NodeId,
     statement: &Statement,
 
@@ -193,7 +186,7 @@ pub(crate) fn note_prepared(
 ) {
     match &statement.kind {
         Kind::Prepare { name, inner } => {
-            let name = &*state.gucs().encoding().name(name);
+            let name = &*core.state.gucs().encoding().name(name);
             let alone = effect.query().statements.len() == 1;
             let own_text = match alone {
                 true => Some(Rc::clone(effect.text())),
@@ -210,26 +203,26 @@ pub(crate) fn note_prepared(
             };
             // An EXECUTE has the effects of the inner statement.
             let query = ParsedQuery::new(effect.query().parse, vec![(**inner).clone()]);
-            let prepared = state.new_prepared(ctx, requests, name, Rc::new(query), text, source);
+            let prepared = core.state.new_prepared(ctx, &core.requests, name, Rc::new(query), text, source);
             let id = prepared.id();
-            state.prepared_mut().define(prepared);
-            if let Some(backend) = servers.backend(ctx.pool, node) {
+            core.state.prepared_mut().define(prepared);
+            if let Some(backend) = core.servers.backend(ctx.pool, node) {
                 backend.statements.insert(name, id);
             }
             // After a later statement of the batch, the query could fail, and the client's transaction with it.
 
-            if alone && effect.is_last() && !requests.has_effects() {
-                query_types(ctx, requests, servers, node, name, id);
+            if alone && effect.is_last() && !core.requests.has_effects() {
+                query_types(ctx, core, node, name, id);
             }
         }
         Kind::Deallocate(Some(name)) => {
-            forget_statement(ctx, state, servers, node, &state.gucs().encoding().name(name));
+            forget_statement(ctx, core, node, &core.state.gucs().encoding().name(name));
         }
         Kind::Deallocate(None) | Kind::DiscardAll => {
-            servers.backend(ctx.pool, node).into_iter().for_each(|backend| backend.close_shared(0));
+            core.servers.backend(ctx.pool, node).into_iter().for_each(|backend| backend.close_shared(0));
             // SQL commands do not affect the unnamed statement.
-            for name in state.prepared().statements().names().map(<[u8]>::to_vec).collect::<Vec<_>>() {
-                forget_statement(ctx, state, servers, node, &name);
+            for name in core.state.prepared().statements().names().map(<[u8]>::to_vec).collect::<Vec<_>>() {
+                forget_statement(ctx, core, node, &name);
             }
         }
         _ => {}
@@ -238,51 +231,33 @@ pub(crate) fn note_prepared(
 
 /// Removes a statement from the session; `node` does not have it any more.
 #[inline(always)]
-pub(crate) fn forget_statement(
-    ctx: &mut Ctx<'_>,
-    state: &mut ServerState,
-    servers: &Servers,
-    node: NodeId,
-    name: &[u8],
-) {
-    if let Some(backend) = servers.backend(ctx.pool, node) {
+pub(crate) fn forget_statement(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId, name: &[u8]) {
+    if let Some(backend) = core.servers.backend(ctx.pool, node) {
         backend.statements.remove(name);
     }
-    let prepared = state.prepared_mut().used_mut();
+    let prepared = core.state.prepared_mut().used_mut();
     if prepared.is_some_and(|prepared| prepared.undefine(name)) {
-        servers.close_on_other_nodes(ctx, name);
+        core.servers.close_on_other_nodes(ctx, name);
     }
 }
 
 /// Answers a Close message without a server.
-pub(crate) fn close_locally(
-    ctx: &mut Ctx<'_>,
-    state: &mut ServerState,
-    servers: &Servers,
-    target: frontend::Target<'_>,
-) {
+pub(crate) fn close_locally(ctx: &mut Ctx<'_>, core: &mut Core, target: frontend::Target<'_>) {
     if target.kind != b'S' {
-        state.prepared_mut().close_portal(target.name);
-    } else if state.prepared_mut().undefine(target.name) {
-        servers.close_on_other_nodes(ctx, target.name);
+        core.state.prepared_mut().close_portal(target.name);
+    } else if core.state.prepared_mut().undefine(target.name) {
+        core.servers.close_on_other_nodes(ctx, target.name);
     }
     ctx.send_to_client(backend::put_close_complete);
 }
 
 /// Handles the response to the client's Close.
-pub(crate) fn on_statement_closed(
-    ctx: &mut Ctx<'_>,
-    state: &mut ServerState,
-    servers: &Servers,
-    node: NodeId,
-    name: &[u8],
-    id: u64,
-) {
-    state.prepared_mut().confirm_close(id);
+pub(crate) fn on_statement_closed(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId, name: &[u8], id: u64) {
+    core.state.prepared_mut().confirm_close(id);
     // The batch may have used the name again. Other nodes may know the closed statement by any of its former ids.
-    let successor = state.prepared().statements().get(name);
+    let successor = core.state.prepared().statements().get(name);
     let is_closed = |id: &u64| successor.is_none_or(|successor| !successor.had_id(*id));
-    for link in servers.links().iter().filter(|link| link.node() != node) {
+    for link in core.servers.links().iter().filter(|link| link.node() != node) {
         let Some(backend) = ctx.pool.get(link.pool_slot()) else { continue };
         if backend.statements.get(name).is_some_and(is_closed) {
             backend.statements.remove(name);

@@ -8,9 +8,8 @@ use super::StatementCopies;
 use crate::cache::Batch;
 use crate::pool::{ServerConn, shared_name};
 use crate::session::client::Ctx;
+use crate::session::core::Core;
 use crate::session::prepared::Prepared;
-use crate::session::servers::Servers;
-use crate::session::state::ServerState;
 use crate::types::NodeId;
 use crate::wire::{frame, frontend};
 
@@ -22,19 +21,20 @@ impl StatementCopies {
     pub(crate) fn prepare_shared(
         &mut self,
         ctx: &mut Ctx<'_>,
-        state: &ServerState,
-        servers: &Servers,
+        core: &Core,
         node: NodeId,
         prepared: &Prepared,
     ) -> bool {
         let Some(id) = prepared.content_id().filter(|id| self.last_shared != Some(*id)) else { return false };
-        let is_missing =
-            servers.backend(ctx.pool, node).is_some_and(|backend| !backend.shared_statements.contains(&id));
-        if !is_missing || state.transaction().is_some() || !servers.has_shared_pool() {
+        let is_missing = core
+            .servers
+            .backend(ctx.pool, node)
+            .is_some_and(|backend| !backend.shared_statements.contains(&id));
+        if !is_missing || core.state.transaction().is_some() || !core.servers.has_shared_pool() {
             return false;
         }
         self.last_shared = Some(id);
-        self.prepare_separately(ctx, state, servers, node, Rc::new(prepared.shared_copy(id)), true);
+        self.prepare_separately(ctx, core, node, Rc::new(prepared.shared_copy(id)), true);
         true
     }
 

@@ -4,10 +4,9 @@ use super::StatementCopies;
 use super::messages::put_prepare;
 use crate::pool::{InternalQuery, OutstandingRequest};
 use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::servers::put_closes;
 use crate::session::prepared::{PrepareSource, REJECTED_ID};
-use crate::session::requests::Requests;
-use crate::session::servers::{Servers, put_closes};
-use crate::session::state::ServerState;
 use crate::sql::{Name, ParsedQuery};
 use crate::types::NodeId;
 use crate::wire::frontend;
@@ -17,41 +16,41 @@ impl StatementCopies {
     pub(crate) fn prepare_listed_statements(
         &mut self,
         ctx: &mut Ctx<'_>,
-        requests: &mut Requests,
-        state: &ServerState,
-        servers: &Servers,
+        core: &mut Core,
         node: NodeId,
         query: &ParsedQuery,
     ) -> bool {
         // Statements that cannot be prepared there are not tried again for the same request.
-        if !lists_prepared_statements(query) || self.listed_at == Some((requests.request_number(), node)) {
+        if !lists_prepared_statements(query) || self.listed_at == Some((core.requests.request_number(), node))
+        {
             return false;
         }
-        if servers.backend(ctx.pool, node).is_some_and(|it| !it.shared_statements.is_empty()) {
-            servers.send_own(ctx, node, |backend, out| {
+        if core.servers.backend(ctx.pool, node).is_some_and(|it| !it.shared_statements.is_empty()) {
+            core.servers.send_own(ctx, node, |backend, out| {
                 backend.close_shared(0);
                 put_closes(backend, out);
             });
         }
-        let Some(backend) = servers.backend(ctx.pool, node) else { return false };
+        let Some(backend) = core.servers.backend(ctx.pool, node) else { return false };
         let is_missing = |name: &[u8]| {
             !name.is_empty() && backend.statements.get(name).is_none_or(|id| *id == REJECTED_ID)
         };
-        let names = state.prepared().statements().names().filter(|name| is_missing(name)).map(<[u8]>::to_vec);
+        let names =
+            core.state.prepared().statements().names().filter(|name| is_missing(name)).map(<[u8]>::to_vec);
         let missing: Vec<_> =
-            names.filter_map(|name| state.prepared().statements().get(&name).cloned()).collect();
+            names.filter_map(|name| core.state.prepared().statements().get(&name).cloned()).collect();
         if missing.is_empty() {
             return false;
         }
-        if let Some(batch) = requests.batch_node() {
-            servers.end_batch(ctx, requests, batch);
+        if let Some(batch) = core.requests.batch_node() {
+            core.end_batch(ctx, batch);
             return true;
         }
-        if requests.outstanding() > 0 {
+        if core.requests.outstanding() > 0 {
             return true;
         }
-        let settings = state.literal_settings();
-        let Some(backend) = servers.backend(ctx.pool, node) else { return false };
+        let settings = core.state.literal_settings();
+        let Some(backend) = core.servers.backend(ctx.pool, node) else { return false };
         let mut out = Vec::new();
         for prepared in missing.iter().filter(|one| !matches!(one.source(), PrepareSource::OnlyOnNode(_))) {
             put_prepare(backend, prepared.name(), prepared, prepared.plain_id(), Some(&settings), &mut out);
@@ -60,7 +59,7 @@ impl StatementCopies {
             backend.outstanding.push_back(OutstandingRequest::Internal(InternalQuery::Prepare));
         }
         ctx.wire.send(backend.conn, &out);
-        self.listed_at = Some((requests.request_number(), node));
+        self.listed_at = Some((core.requests.request_number(), node));
         !out.is_empty()
     }
 }

@@ -22,9 +22,9 @@ use crate::net::{ConnId, Owner, Transport};
 use crate::pool::{Holder, Outcome, Phase, Pool, ServerConn};
 use crate::session::Session;
 use crate::session::client::{Client, Ctx};
+use crate::session::core::servers::{LostConnection, Servers};
 use crate::session::halt::WaitFor;
 use crate::session::handler::SessionEvent;
-use crate::session::servers::{LostConnection, Servers};
 use crate::session::worker::{WorkerState, WorkerTask};
 use crate::shm::{QueryHold, SessionRow};
 use crate::tls::TlsInfo;
@@ -599,7 +599,7 @@ impl SessionTable {
             self.pool.close_connection(wire, backend);
         }
         if let Some(mut it) = self.slots.get_mut(slot.index()).and_then(Option::take) {
-            it.session.with_servers(|servers, _| servers.stop_waiting_for_connection(&mut self.pool, slot));
+            it.session.with_core(|core| core.servers.stop_waiting_for_connection(&mut self.pool, slot));
             it.session.routed().into_iter().for_each(|session| session.abandon_requests(&self.shared));
         }
         self.shared.snapshot_lock.release(slot);

@@ -11,7 +11,7 @@ use crate::config;
 use crate::net::{Address, ConnId, Owner, Peer, Resolver, Transport, Waker};
 use crate::pool::{NodeAddress, Outcome, Phase, Pool, Settings};
 use crate::route::adaptive::Model;
-use crate::session::state::ServerState;
+use crate::session::core::state::ServerState;
 use crate::session::{Client, Ctx, LostConnection, Session, WorkerState, WorkerTask};
 use crate::shm::{NameMask, PgRole, Probe, QueryHold, Segment, Sizes};
 use crate::types::{NodeId, PoolSlot, SessionSlot};
@@ -204,7 +204,7 @@ impl SessionFixture {
     }
 
     pub(super) fn state(&mut self) -> &ServerState {
-        self.session.handler_mut().unwrap().servers_mut().1
+        &self.session.handler().unwrap().core().state
     }
 
     /// True if no input is buffered and no response is outstanding.

@@ -10,11 +10,10 @@ use std::rc::Rc;
 use super::end_transaction;
 use crate::route::WriteKind;
 use crate::session::client::{Ctx, MAX_STATEMENT_LENGTH, bind_names};
+use crate::session::core::Core;
+use crate::session::core::state::{Aborted, Portal, ServerState, starts_with_transaction_end};
 use crate::session::halt::{ErrorReply, Halt, Step};
 use crate::session::prepared::{PrepareSource, Prepared};
-use crate::session::requests::Requests;
-use crate::session::servers::Servers;
-use crate::session::state::{Aborted, Portal, ServerState, starts_with_transaction_end};
 use crate::session::statements::close_locally;
 use crate::sql::{Kind, ParseOutcome, ParsedQuery};
 use crate::wire::backend::{self, TxStatus};
@@ -48,49 +47,35 @@ impl AllowedStatement {
 
 /// Handles a client message in a transaction without server.
 #[inline(never)]
-pub(crate) fn aborted_message(
-    ctx: &mut Ctx<'_>,
-    requests: &mut Requests,
-    state: &mut ServerState,
-    servers: &mut Servers,
-    header: Header,
-    rest: &[u8],
-) -> Step {
-    servers.drain(ctx, requests, None)?;
-    roll_back_aborted(ctx, state, servers);
+pub(crate) fn aborted_message(ctx: &mut Ctx<'_>, core: &mut Core, header: Header, rest: &[u8]) -> Step {
+    core.drain(ctx, None)?;
+    roll_back_aborted(ctx, core);
     match header.kind {
-        b'B' => aborted_bind(ctx, state, header, rest),
+        b'B' => aborted_bind(ctx, &mut core.state, header, rest),
         kind if kind == b'F' || header.length > MAX_STATEMENT_LENGTH => {
-            Err(state.aborted_transaction_error().into())
+            Err(core.state.aborted_transaction_error().into())
         }
-        b'Q' => aborted_query(ctx, requests, state, servers, header, rest),
-        _ => aborted_short(ctx, requests, state, servers, header, rest),
+        b'Q' => aborted_query(ctx, core, header, rest),
+        _ => aborted_short(ctx, core, header, rest),
     }
 }
 
-fn aborted_query(
-    ctx: &mut Ctx<'_>,
-    requests: &Requests,
-    state: &mut ServerState,
-    servers: &mut Servers,
-    header: Header,
-    rest: &[u8],
-) -> Step {
+fn aborted_query(ctx: &mut Ctx<'_>, core: &mut Core, header: Header, rest: &[u8]) -> Step {
     let whole = rest.get(..header.length).ok_or(Halt::Incomplete)?;
     let text = frontend::query(frame::body(whole))?;
-    let query = ctx.parse(text, state.gucs().encoding())?;
+    let query = ctx.parse(text, core.state.gucs().encoding())?;
     ctx.log_statement(text);
     let Some(statement) = AllowedStatement::of(&query) else {
-        let refusal = state.aborted_transaction_error();
+        let refusal = core.state.aborted_transaction_error();
         if starts_with_transaction_end(&query) {
             // The rest of the string is rejected, too.
-            end_aborted(ctx, requests, state, servers);
+            end_aborted(ctx, core);
         }
         return Err(refusal.into());
     };
     let mut out = Vec::new();
-    run_in_aborted(ctx, requests, state, servers, statement, &mut out)?;
-    backend::put_ready(&mut out, state.status());
+    run_in_aborted(ctx, core, statement, &mut out)?;
+    backend::put_ready(&mut out, core.state.status());
     ctx.send(&out);
     Ok(header.length)
 }
@@ -98,9 +83,7 @@ fn aborted_query(
 /// Runs a statement that is allowed in a failed transaction.
 fn run_in_aborted(
     ctx: &mut Ctx<'_>,
-    requests: &Requests,
-    state: &mut ServerState,
-    servers: &mut Servers,
+    core: &mut Core,
     portal: AllowedStatement,
     out: &mut Vec<u8>,
 ) -> Result<(), ErrorReply> {
@@ -108,10 +91,12 @@ fn run_in_aborted(
         backend::put_empty_query(out);
         return Ok(());
     }
-    let uninformed =
-        state.aborted().filter(|aborted| !aborted.is_client_informed() && portal == AllowedStatement::Commit);
+    let uninformed = core
+        .state
+        .aborted()
+        .filter(|aborted| !aborted.is_client_informed() && portal == AllowedStatement::Commit);
     let refusal = uninformed.map(Aborted::next_error);
-    end_aborted(ctx, requests, state, servers);
+    end_aborted(ctx, core);
     if let Some(refusal) = refusal {
         return Err(refusal);
     }
@@ -131,21 +116,14 @@ fn aborted_bind(ctx: &mut Ctx<'_>, state: &mut ServerState, header: Header, rest
 }
 
 /// Handles Parse, Describe, Execute, Close and Flush.
-fn aborted_short(
-    ctx: &mut Ctx<'_>,
-    requests: &Requests,
-    state: &mut ServerState,
-    servers: &mut Servers,
-    header: Header,
-    rest: &[u8],
-) -> Step {
+fn aborted_short(ctx: &mut Ctx<'_>, core: &mut Core, header: Header, rest: &[u8]) -> Step {
     let whole = rest.get(..header.length).ok_or(Halt::Incomplete)?;
     let body = frame::body(whole);
     match header.kind {
-        b'P' => aborted_parse(ctx, requests, state, &frontend::parse(body)?, whole)?,
-        b'D' => aborted_describe(ctx, state, frontend::describe(body)?)?,
-        b'E' => aborted_execute(ctx, requests, state, servers, frontend::execute(body)?.portal)?,
-        b'C' => close_locally(ctx, state, servers, frontend::close(body)?),
+        b'P' => aborted_parse(ctx, core, &frontend::parse(body)?, whole)?,
+        b'D' => aborted_describe(ctx, &mut core.state, frontend::describe(body)?)?,
+        b'E' => aborted_execute(ctx, core, frontend::execute(body)?.portal)?,
+        b'C' => close_locally(ctx, core, frontend::close(body)?),
         _ => {}
     }
     Ok(header.length)
@@ -153,19 +131,18 @@ fn aborted_short(
 
 fn aborted_parse(
     ctx: &mut Ctx<'_>,
-    requests: &Requests,
-    state: &mut ServerState,
+    core: &mut Core,
     parse: &frontend::Parse<'_>,
     whole: &[u8],
 ) -> Result<(), Halt> {
-    let query = ctx.parse(parse.text, state.gucs().encoding())?;
+    let query = ctx.parse(parse.text, core.state.gucs().encoding())?;
     if AllowedStatement::of(&query).is_none() {
-        return Err(state.aborted_transaction_error().into());
+        return Err(core.state.aborted_transaction_error().into());
     }
-    state.prepared().check_name_is_free(parse.name)?;
-    state.add_statement(
+    core.state.prepared().check_name_is_free(parse.name)?;
+    core.state.add_statement(
         ctx,
-        requests,
+        &core.requests,
         parse.name,
         &query,
         parse.text.into(),
@@ -216,29 +193,23 @@ fn allowed_portal(state: &ServerState, name: &[u8]) -> Option<AllowedStatement> 
     AllowedStatement::of_prepared(portal.prepared()?)
 }
 
-fn aborted_execute(
-    ctx: &mut Ctx<'_>,
-    requests: &Requests,
-    state: &mut ServerState,
-    servers: &mut Servers,
-    portal: &[u8],
-) -> Result<(), ErrorReply> {
-    let Some(portal) = allowed_portal(state, portal) else {
-        return Err(state.aborted_transaction_error());
+fn aborted_execute(ctx: &mut Ctx<'_>, core: &mut Core, portal: &[u8]) -> Result<(), ErrorReply> {
+    let Some(portal) = allowed_portal(&core.state, portal) else {
+        return Err(core.state.aborted_transaction_error());
     };
     let mut out = Vec::new();
-    run_in_aborted(ctx, requests, state, servers, portal, &mut out)?;
+    run_in_aborted(ctx, core, portal, &mut out)?;
     ctx.send(&out);
     Ok(())
 }
 
 /// Rolls back the transaction on its other nodes at once, to release its locks.
-pub(crate) fn roll_back_aborted(ctx: &mut Ctx<'_>, state: &mut ServerState, servers: &mut Servers) {
-    if state.aborted().is_none_or(|aborted| !aborted.begin_rollback()) {
+pub(crate) fn roll_back_aborted(ctx: &mut Ctx<'_>, core: &mut Core) {
+    if core.state.aborted().is_none_or(|aborted| !aborted.begin_rollback()) {
         return;
     }
-    let Some(tx) = state.transaction() else { return };
-    servers
+    let Some(tx) = core.state.transaction() else { return };
+    core.servers
         .links_mut()
         .iter_mut()
         .filter(|link| link.has_transaction(tx))
@@ -246,17 +217,12 @@ pub(crate) fn roll_back_aborted(ctx: &mut Ctx<'_>, state: &mut ServerState, serv
 }
 
 /// Handles the end of the transaction by the client.
-pub(crate) fn end_aborted(
-    ctx: &mut Ctx<'_>,
-    requests: &Requests,
-    state: &mut ServerState,
-    servers: &mut Servers,
-) {
-    roll_back_aborted(ctx, state, servers);
-    let write_node = state.transaction().and_then(|tx| tx.write_node());
-    end_transaction(ctx, state, servers, write_node, false, false);
-    state.writes_mut().clear_announced_writes(requests);
-    state.close_portals();
-    ctx.update_status(state.status());
-    debug_assert!(state.status() == TxStatus::Idle);
+pub(crate) fn end_aborted(ctx: &mut Ctx<'_>, core: &mut Core) {
+    roll_back_aborted(ctx, core);
+    let write_node = core.state.transaction().and_then(|tx| tx.write_node());
+    end_transaction(ctx, core, write_node, false, false);
+    core.state.writes_mut().clear_announced_writes(&core.requests);
+    core.state.close_portals();
+    ctx.update_status(core.state.status());
+    debug_assert!(core.state.status() == TxStatus::Idle);
 }

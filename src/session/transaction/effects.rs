@@ -9,9 +9,9 @@ use super::{
     start_transaction,
 };
 use crate::session::client::Ctx;
-use crate::session::requests::{Finished, PendingEffect, Requests};
-use crate::session::servers::Servers;
-use crate::session::state::{GucTracker, Pin, PinnedState, ServerState};
+use crate::session::core::Core;
+use crate::session::core::requests::{Finished, PendingEffect};
+use crate::session::core::state::{GucTracker, Pin, PinnedState};
 use crate::session::statements::note_prepared;
 use crate::session::worker::WorkerTask;
 use crate::shm::{NameMask, PinCause};
@@ -23,73 +23,64 @@ use crate::wire::backend::TxStatus;
 #[inline(never)]
 pub(crate) fn apply_request(
     ctx: &mut Ctx<'_>,
-    requests: &Requests,
-    state: &mut ServerState,
-    servers: &mut Servers,
+    core: &mut Core,
     node: NodeId,
     status: TxStatus,
     request: &Finished,
 ) -> bool {
-    state.note_initial_parameters(status, request);
-    let unexplained = state.take_unexplained_settings(request);
-    let was_open = state.transaction().is_some();
-    let has_ended = apply_effects(ctx, requests, state, servers, node, request);
+    core.state.note_initial_parameters(status, request);
+    let unexplained = core.state.take_unexplained_settings(request);
+    let was_open = core.state.transaction().is_some();
+    let has_ended = apply_effects(ctx, core, node, request);
     if !unexplained.is_empty() {
-        track_reported_settings(state, servers, node, &unexplained);
+        track_reported_settings(core, node, &unexplained);
     }
-    let is_open = state.transaction().is_some();
+    let is_open = core.state.transaction().is_some();
     if status == TxStatus::Idle {
-        end_transaction(ctx, state, servers, Some(node), request.is_committed(), false);
+        end_transaction(ctx, core, Some(node), request.is_committed(), false);
         return has_ended || is_open;
     }
     if !is_open {
-        start_transaction(state, servers, ctx.shared.now, Some(node), None);
+        start_transaction(core, ctx.shared.now, Some(node), None);
     }
-    if let Some(tx) = state.transaction_mut() {
+    if let Some(tx) = core.state.transaction_mut() {
         // The statements after BEGIN may have read.
         tx.note_status(node, status, (!was_open || has_ended) && request.completed_statements() > 1);
     }
-    if requests.is_all_answered() {
-        roll_back_aborted(ctx, state, servers);
+    if core.requests.is_all_answered() {
+        roll_back_aborted(ctx, core);
     }
     has_ended
 }
 
 /// Applies the effects of the statements that have succeeded; returns whether a transaction has ended.
-fn apply_effects(
-    ctx: &mut Ctx<'_>,
-    requests: &Requests,
-    state: &mut ServerState,
-    servers: &mut Servers,
-    node: NodeId,
-    request: &Finished,
-) -> bool {
+fn apply_effects(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId, request: &Finished) -> bool {
     let mut has_ended = false;
-    if state.transaction().is_none() && !request.effects().is_empty() {
+    if core.state.transaction().is_none() && !request.effects().is_empty() {
         // Statements before a COMMIT or an error form an implicit transaction.
-        mark_begin(state, servers, Some(node));
+        mark_begin(core, Some(node));
     }
     for effect in request.effects() {
         for (at, statement) in effect.statements_among_first(request.succeeded_statements()).enumerate() {
-            let was_open = state.transaction().is_some();
+            let was_open = core.state.transaction().is_some();
             let ends_transaction = statement.kind.ends_transaction();
             if ends_transaction && effect.preceding_statements() + at + 1 < request.completed_statements() {
-                state.keep_later_writes();
+                core.state.keep_later_writes();
             }
             // Only the number of responses shows whether a long text had several statements.
             if effect.query().parse == ParseOutcome::TooLong && request.is_script() {
-                apply_unknown_text(ctx, state, servers, node, request);
+                apply_unknown_text(ctx, core, node, request);
             }
             let (statement, alone) = (
                 statement.run_statement(),
                 effect.query().statements.len() == 1 && effect.preceding_statements() == 0,
             );
-            note_prepared(ctx, requests, state, servers, node, statement, effect);
-            apply(ctx, state, servers, node, request, statement, alone);
-            note_state_changes(ctx, state, servers, node, request, effect, statement);
-            has_ended |= was_open && (state.transaction().is_none() || ends_transaction);
+            note_prepared(ctx, core, node, statement, effect);
+            apply(ctx, core, node, request, statement, alone);
+            note_state_changes(ctx, core, node, request, effect, statement);
+            has_ended |= was_open && (core.state.transaction().is_none() || ends_transaction);
         }
-        ctx.count_state_memory(state.memory());
+        ctx.count_state_memory(core.state.memory());
     }
     has_ended
 }
@@ -97,8 +88,7 @@ fn apply_effects(
 /// Applies the effects of a statement that has succeeded on `node`.
 fn apply(
     ctx: &mut Ctx<'_>,
-    state: &mut ServerState,
-    servers: &mut Servers,
+    core: &mut Core,
     node: NodeId,
     request: &Finished,
 
@@ -106,38 +96,38 @@ fn apply(
     alone: bool,
 ) {
     match &statement.kind {
-        Kind::Begin(options) if state.transaction().is_none() => {
+        Kind::Begin(options) if core.state.transaction().is_none() => {
             // Only a BEGIN that was sent alone can be repeated on other nodes.
 
-            start_transaction(state, servers, ctx.shared.now, Some(node), alone.then_some(*options));
+            start_transaction(core, ctx.shared.now, Some(node), alone.then_some(*options));
         }
         // Each savepoint copies the state. Above the limit, the session ends before its next statement.
         Kind::Savepoint(name) if !ctx.is_state_too_large() => {
-            state.savepoint(name);
-            ctx.count_state_memory(state.memory());
+            core.state.savepoint(name);
+            ctx.count_state_memory(core.state.memory());
         }
-        Kind::Release(name) => state.release(name),
+        Kind::Release(name) => core.state.release(name),
         Kind::RollbackTo(name) => {
             request.next_commit_tag();
-            state.roll_back_to(name);
-            if let Some(tx) = state.transaction_mut() {
+            core.state.roll_back_to(name);
+            if let Some(tx) = core.state.transaction_mut() {
                 tx.recover(&ctx.routes);
             }
-            note_standby_rollback(ctx, state, servers);
-            end_on_other_nodes(ctx, state, servers, node, false, false);
+            note_standby_rollback(ctx, core);
+            end_on_other_nodes(ctx, core, node, false, false);
         }
         Kind::Commit { chain } | Kind::Rollback { chain } => {
             let committed =
                 request.next_commit_tag().unwrap_or(matches!(statement.kind, Kind::Commit { .. }));
-            let keeps_options = *chain && chains_options_after_error(ctx, state, servers, node);
-            let chained = state.transaction().filter(|_| *chain);
+            let keeps_options = *chain && chains_options_after_error(ctx, core, node);
+            let chained = core.state.transaction().filter(|_| *chain);
             let chained = chained.map(|tx| (tx.write_node(), tx.next_options(keeps_options)));
-            end_transaction(ctx, state, servers, Some(node), committed, *chain);
-            mark_begin(state, servers, Some(node));
+            end_transaction(ctx, core, Some(node), committed, *chain);
+            mark_begin(core, Some(node));
             if let Some((write_node, options)) = chained {
-                start_transaction(state, servers, ctx.shared.now, write_node, options);
+                start_transaction(core, ctx.shared.now, write_node, options);
                 if let Some(link) =
-                    servers.attached_server(node).filter(|link| Some(link.node()) != write_node)
+                    core.servers.attached_server(node).filter(|link| Some(link.node()) != write_node)
                 {
                     link.chain_transaction();
                 }
@@ -145,17 +135,17 @@ fn apply(
         }
 
         Kind::DiscardAll => {
-            state.close_portals();
-            state.temp_tables_mut().replace_with(None);
+            core.state.close_portals();
+            core.state.temp_tables_mut().replace_with(None);
         }
         // Another database may get this name at once.
         Kind::Ddl if let Some(database) = &statement.exclusive_database => {
             ctx.shared.segment.invalidate_catalog(database, NameMask::ALL)
         }
-        Kind::Discard => state.temp_tables_mut().mark_uncertain(),
+        Kind::Discard => core.state.temp_tables_mut().mark_uncertain(),
         Kind::Unknown => {
-            state.add_pin(Some(Pin::new(PinCause::UnknownState, node, "unparsed statement")));
-            state.temp_tables_mut().mark_uncertain();
+            core.state.add_pin(Some(Pin::new(PinCause::UnknownState, node, "unparsed statement")));
+            core.state.temp_tables_mut().mark_uncertain();
         }
         _ => {}
     }
@@ -164,8 +154,7 @@ fn apply(
 /// Records what a successful statement changes on the server: settings, temporary tables, pinned state.
 fn note_state_changes(
     ctx: &mut Ctx<'_>,
-    state: &mut ServerState,
-    servers: &mut Servers,
+    core: &mut Core,
     node: NodeId,
     request: &Finished,
     effect: &PendingEffect,
@@ -174,16 +163,16 @@ fn note_state_changes(
     // The process may be that of a session whose statement runs on another node.
     let pids = statement.signaled.pids.iter().copied().chain(effect.signaled_pid());
     ctx.shared.tasks.extend(pids.map(WorkerTask::CancelOnOtherNodes));
-    note_transaction_modes(ctx, state, servers, node, &statement.kind);
-    state.note_default_isolation(&statement.kind);
-    if !statement.creates_temp.is_empty() || state.temp_tables().used().is_some() {
-        state.temp_tables_mut().note(statement);
+    note_transaction_modes(ctx, core, node, &statement.kind);
+    core.state.note_default_isolation(&statement.kind);
+    if !statement.creates_temp.is_empty() || core.state.temp_tables().used().is_some() {
+        core.state.temp_tables_mut().note(statement);
     }
     if PinnedState::is_changed_by(statement) {
-        state.pinned_mut().note(statement);
-        note_listen(state, servers, node, &statement.kind);
+        core.state.pinned_mut().note(statement);
+        note_listen(core, node, &statement.kind);
     }
-    note_configs(state, servers, node, statement);
+    note_configs(core, node, statement);
     if matches!(
         statement.kind,
         Kind::Set { .. }
@@ -192,46 +181,38 @@ fn note_state_changes(
             | Kind::ResetAll
             | Kind::DiscardAll
     ) {
-        if let Some(pinned) = state.pinned_mut().used_mut() {
+        if let Some(pinned) = core.state.pinned_mut().used_mut() {
             pinned.note_reset(&statement.kind, request.number());
         }
-        let text = state.complete_datestyle(&statement.kind).map(Cow::Owned);
+        let text = core.state.complete_datestyle(&statement.kind).map(Cow::Owned);
         let text = text.or_else(|| effect.text_of(statement).map(Cow::Borrowed));
-        note_setting(state, servers, node, statement, text.as_deref());
+        note_setting(core, node, statement, text.as_deref());
     }
 }
 
 /// Applies a text with several statements of which none is known.
-fn apply_unknown_text(
-    ctx: &mut Ctx<'_>,
-    state: &mut ServerState,
-    servers: &mut Servers,
-    node: NodeId,
-    request: &Finished,
-) {
+fn apply_unknown_text(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId, request: &Finished) {
     if let Some(committed) = request.next_commit_tag() {
-        end_transaction(ctx, state, servers, Some(node), committed, false);
-        mark_begin(state, servers, Some(node));
+        end_transaction(ctx, core, Some(node), committed, false);
+        mark_begin(core, Some(node));
     }
-    state.add_pin(Some(Pin::new(PinCause::UnknownState, node, "unparsed statement")));
-    state.note_ddl(NameMask::ALL);
+    core.state.add_pin(Some(Pin::new(PinCause::UnknownState, node, "unparsed statement")));
+    core.state.note_ddl(NameMask::ALL);
 }
 
 /// Records parameters set by `set_config`. A value that only the server knows cannot be restored on other
 /// nodes: reads must stay on the node that has it.
-fn note_configs(state: &mut ServerState, servers: &mut Servers, node: NodeId, statement: &Statement) {
+fn note_configs(core: &mut Core, node: NodeId, statement: &Statement) {
     for config in &statement.set_config {
-        match (config, state.transaction_mut()) {
+        match (config, core.state.transaction_mut()) {
             (SetConfig::Known { name, value, local }, _) => {
                 if &**name == "default_transaction_isolation" {
-                    state.set_default_isolation(Isolation::parse(value));
+                    core.state.set_default_isolation(Isolation::parse(value));
                 }
-                if state.gucs().has_room_for(name) {
-                    change_settings(state, servers, node, |settings| {
-                        settings.note_config(name, value, *local)
-                    });
+                if core.state.gucs().has_room_for(name) {
+                    change_settings(core, node, |settings| settings.note_config(name, value, *local));
                 } else {
-                    state.note_untracked_setting(node, name, *local);
+                    core.state.note_untracked_setting(node, name, *local);
                 }
             }
             (SetConfig::Unknown { local: true, .. }, Some(tx)) => {
@@ -239,15 +220,13 @@ fn note_configs(state: &mut ServerState, servers: &mut Servers, node: NodeId, st
             }
             (SetConfig::Unknown { local: true, .. }, None) => {}
             (SetConfig::Unknown { name, local: false, .. }, _) => {
-                let value = name.as_deref().and_then(|name| Some((name, state.reported_value(name)?)));
+                let value = name.as_deref().and_then(|name| Some((name, core.state.reported_value(name)?)));
                 match value {
                     Some((name, value)) => {
-                        change_settings(state, servers, node, |settings| {
-                            settings.note_config(name, &value, false)
-                        });
+                        change_settings(core, node, |settings| settings.note_config(name, &value, false));
                     }
                     None => {
-                        state.add_pin(
+                        core.state.add_pin(
                             StateChange::of_call(config).and_then(|change| Pin::after(&change, node, "")),
                         );
                     }
@@ -257,58 +236,42 @@ fn note_configs(state: &mut ServerState, servers: &mut Servers, node: NodeId, st
     }
 }
 
-fn note_setting(
-    state: &mut ServerState,
-    servers: &mut Servers,
-    node: NodeId,
-    statement: &crate::sql::Statement,
-    sql: Option<&str>,
-) {
+fn note_setting(core: &mut Core, node: NodeId, statement: &crate::sql::Statement, sql: Option<&str>) {
     match &statement.kind {
-        Kind::Set { name, local, .. } if !state.gucs().has_room_for(name) => {
-            state.note_untracked_setting(node, name, *local)
+        Kind::Set { name, local, .. } if !core.state.gucs().has_room_for(name) => {
+            core.state.note_untracked_setting(node, name, *local)
         }
-        Kind::Reset { name } if !state.gucs().has_room_for(name) => {
-            state.note_untracked_setting(node, name, false)
+        Kind::Reset { name } if !core.state.gucs().has_room_for(name) => {
+            core.state.note_untracked_setting(node, name, false)
         }
-        _ => change_settings(state, servers, node, |settings| settings.note(statement, sql)),
+        _ => change_settings(core, node, |settings| settings.note(statement, sql)),
     }
 }
 
-pub(super) fn change_settings(
-    state: &mut ServerState,
-    servers: &mut Servers,
-    node: NodeId,
-    change: impl FnOnce(&mut GucTracker),
-) {
-    let previous = state.gucs().newest_valid();
-    change(state.gucs_mut());
-    let newest = state.gucs().newest();
-    if let Some(link) = servers.attached_server(node) {
+pub(super) fn change_settings(core: &mut Core, node: NodeId, change: impl FnOnce(&mut GucTracker)) {
+    let previous = core.state.gucs().newest_valid();
+    change(core.state.gucs_mut());
+    let newest = core.state.gucs().newest();
+    if let Some(link) = core.servers.attached_server(node) {
         link.note_setting(previous, newest);
     }
 }
 
 /// Repeats unexplained settings on other nodes, with the reported values.
-pub(crate) fn track_reported_settings(
-    state: &mut ServerState,
-    servers: &mut Servers,
-    node: NodeId,
-    names: &[&'static str],
-) {
+pub(crate) fn track_reported_settings(core: &mut Core, node: NodeId, names: &[&'static str]) {
     for name in names {
-        if let Some(value) = state.reported_value(name) {
-            change_settings(state, servers, node, |settings| settings.note_config(name, &value, false));
+        if let Some(value) = core.state.reported_value(name) {
+            change_settings(core, node, |settings| settings.note_config(name, &value, false));
         }
     }
-    state.note_hidden_settings(names);
+    core.state.note_hidden_settings(names);
 }
 
 /// Records a successful LISTEN on the session's own connection to `node`.
-pub(crate) fn note_listen(state: &ServerState, servers: &mut Servers, node: NodeId, kind: &Kind) {
+pub(crate) fn note_listen(core: &mut Core, node: NodeId, kind: &Kind) {
     if let Kind::Listen(channel) = kind
-        && state.shared_channels().contains(channel)
-        && let Some(link) = servers.attached_server(node)
+        && core.state.shared_channels().contains(channel)
+        && let Some(link) = core.servers.attached_server(node)
     {
         link.note_listen();
     }

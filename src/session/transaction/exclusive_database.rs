@@ -4,10 +4,8 @@
 
 use crate::pool::DATABASE_IN_USE_TIMEOUT;
 use crate::session::client::Ctx;
+use crate::session::core::Core;
 use crate::session::halt::{ErrorReply, Halt, WaitFor};
-use crate::session::requests::Requests;
-use crate::session::servers::Servers;
-use crate::session::state::ServerState;
 use crate::shm::{Admission, database_id};
 use crate::sql::ParsedQuery;
 use crate::wire::backend::{self, Notice};
@@ -15,9 +13,7 @@ use crate::wire::backend::{self, Notice};
 /// Lets a statement that needs a database to itself wait for the other sessions, as long as PostgreSQL does.
 pub(crate) fn wait_for_exclusive_database(
     ctx: &mut Ctx<'_>,
-    requests: &mut Requests,
-    state: &ServerState,
-    servers: &Servers,
+    core: &mut Core,
     query: &ParsedQuery,
 ) -> Result<(), Halt> {
     let statements = query.statements.iter().filter(|statement| !statement.is_forced);
@@ -26,10 +22,10 @@ pub(crate) fn wait_for_exclusive_database(
         let others =
             ctx.shared.segment.count_sessions(|row| row.admission == Admission::In && row.database_id == id);
         let others = others.saturating_sub(u64::from(ctx.client.key().dbname() == database));
-        if others == 0 || state.failed_on().is_some() {
+        if others == 0 || core.state.failed_on().is_some() {
             continue;
         }
-        servers.drain(ctx, requests, requests.batch_node())?;
+        core.drain(ctx, core.requests.batch_node())?;
         return Err(match ctx.can_wait_for(DATABASE_IN_USE_TIMEOUT) {
             true => WaitFor::Database.into(),
             false => in_use_error(database, others).into(),

@@ -12,9 +12,8 @@ use crate::catalog::Effects;
 use crate::catalog::effects::LeftState;
 use crate::pool::InternalQuery;
 use crate::session::client::Ctx;
-use crate::session::requests::Requests;
-use crate::session::servers::Servers;
-use crate::session::state::{ServerState, exports_snapshot, is_read};
+use crate::session::core::Core;
+use crate::session::core::state::{exports_snapshot, is_read};
 use crate::sql::{BeginOptions, Kind, Name, ParsedQuery, StateChange, Statement};
 use crate::types::NodeId;
 
@@ -26,21 +25,20 @@ pub(super) use reject::{fail_transaction, reject_message, reject_query, reject_u
 
 /// Begins an explicit transaction. `write_node`: the node that has got its BEGIN, if any.
 pub(crate) fn start_transaction(
-    state: &mut ServerState,
-    servers: &mut Servers,
+    core: &mut Core,
     now: Instant,
     write_node: Option<NodeId>,
     options: Option<BeginOptions>,
 ) {
-    if !state.gucs().is_in_transaction() {
-        mark_begin(state, servers, write_node);
+    if !core.state.gucs().is_in_transaction() {
+        mark_begin(core, write_node);
     }
-    state.open_transaction(now, write_node, options);
+    core.state.open_transaction(now, write_node, options);
 }
 
-fn mark_begin(state: &mut ServerState, servers: &mut Servers, node: Option<NodeId>) {
-    state.begin();
-    if let Some(link) = node.and_then(|node| servers.attached_server(node)) {
+fn mark_begin(core: &mut Core, node: Option<NodeId>) {
+    core.state.begin();
+    if let Some(link) = node.and_then(|node| core.servers.attached_server(node)) {
         link.note_begin();
     }
 }
@@ -48,35 +46,33 @@ fn mark_begin(state: &mut ServerState, servers: &mut Servers, node: Option<NodeI
 /// Handles the end of the transaction. `node`: the one that received the client's last statements.
 pub(crate) fn end_transaction(
     ctx: &mut Ctx<'_>,
-    state: &mut ServerState,
-    servers: &mut Servers,
+    core: &mut Core,
     node: Option<NodeId>,
     committed: bool,
     chain: bool,
 ) {
-    end_explicit_transaction(ctx, state, servers, node, committed, chain);
-    state.end(committed);
+    end_explicit_transaction(ctx, core, node, committed, chain);
+    core.state.end(committed);
 }
 
 fn end_explicit_transaction(
     ctx: &mut Ctx<'_>,
-    state: &mut ServerState,
-    servers: &mut Servers,
+    core: &mut Core,
     node: Option<NodeId>,
     committed: bool,
     chain: bool,
 ) {
-    let Some(tx) = state.transaction() else { return };
+    let Some(tx) = core.state.transaction() else { return };
     if let Some(node) = node {
         ctx.count_transaction(node, committed);
     }
 
     let is_rolled_back = tx.aborted().is_some_and(|aborted| aborted.is_rolled_back());
     if let Some(node) = node.filter(|_| !is_rolled_back) {
-        end_on_other_nodes(ctx, state, servers, node, committed, chain);
+        end_on_other_nodes(ctx, core, node, committed, chain);
     }
-    state.close_transaction(ctx, committed);
-    if let Some(link) = node.and_then(|node| servers.attached_server(node)) {
+    core.state.close_transaction(ctx, committed);
+    if let Some(link) = node.and_then(|node| core.servers.attached_server(node)) {
         link.leave_transaction(committed);
     }
 }
@@ -86,15 +82,15 @@ fn end_explicit_transaction(
 /// there. With `chain` the write node begins the next transaction.
 pub(crate) fn end_on_other_nodes(
     ctx: &mut Ctx<'_>,
-    state: &ServerState,
-    servers: &mut Servers,
+    core: &mut Core,
     node: NodeId,
     committed: bool,
     chain: bool,
 ) {
-    let keeps_options = chain && chains_options_after_error(ctx, state, servers, node);
-    let Some(tx) = state.transaction() else { return };
-    for link in servers.links_mut().iter_mut().filter(|link| link.node() != node && link.has_transaction(tx))
+    let keeps_options = chain && chains_options_after_error(ctx, core, node);
+    let Some(tx) = core.state.transaction() else { return };
+    for link in
+        core.servers.links_mut().iter_mut().filter(|link| link.node() != node && link.has_transaction(tx))
     {
         link.leave_transaction(committed);
         let text = match (committed, chain && Some(link.node()) == tx.write_node()) {
@@ -110,20 +106,15 @@ pub(crate) fn end_on_other_nodes(
 }
 
 /// True if AND CHAIN keeps the options of the transaction after an error on this node.
-fn chains_options_after_error(
-    ctx: &mut Ctx<'_>,
-    state: &ServerState,
-    servers: &Servers,
-    node: NodeId,
-) -> bool {
-    state.has_savepoint()
-        || servers.backend(ctx.pool, node).is_some_and(|backend| backend.chains_options_after_error())
+fn chains_options_after_error(ctx: &mut Ctx<'_>, core: &Core, node: NodeId) -> bool {
+    core.state.has_savepoint()
+        || core.servers.backend(ctx.pool, node).is_some_and(|backend| backend.chains_options_after_error())
 }
 
 /// Records that the transaction is about to be rolled back on its standbys only.
-pub(crate) fn note_standby_rollback(ctx: &Ctx<'_>, state: &mut ServerState, servers: &Servers) {
-    if servers.has_snapshot_elsewhere(ctx, state)
-        && let Some(tx) = state.transaction_mut()
+pub(crate) fn note_standby_rollback(ctx: &Ctx<'_>, core: &mut Core) {
+    if core.has_snapshot_elsewhere(ctx)
+        && let Some(tx) = core.state.transaction_mut()
     {
         tx.lose_snapshot();
     }
@@ -132,21 +123,18 @@ pub(crate) fn note_standby_rollback(ctx: &Ctx<'_>, state: &mut ServerState, serv
 /// True if the query would read tables on `node` with another snapshot than that of the transaction.
 pub(crate) fn would_leave_snapshot(
     ctx: &mut Ctx<'_>,
-    requests: &Requests,
-    state: &ServerState,
-    servers: &Servers,
+    core: &Core,
     query: &ParsedQuery,
     node: NodeId,
 ) -> bool {
-    let is_lost = state.transaction().is_some_and(|tx| tx.has_lost_snapshot());
-    let leaves =
-        is_lost || servers.has_snapshot_elsewhere(ctx, state) && !servers.has_snapshot_on(state, Some(node));
-    if !leaves || ctx.routes.quirks || state.failed_on().is_some() {
+    let is_lost = core.state.transaction().is_some_and(|tx| tx.has_lost_snapshot());
+    let leaves = is_lost || core.has_snapshot_elsewhere(ctx) && !core.has_snapshot_on(Some(node));
+    if !leaves || ctx.routes.quirks || core.state.failed_on().is_some() {
         return false;
     }
-    let executed = state.executed_statement(requests, query);
+    let executed = core.state.executed_statement(&core.requests, query);
     let query = executed.as_ref().map_or(query, |executed| executed.query());
-    let plan = state.plan(ctx, query);
+    let plan = core.state.plan(ctx, query);
     let mut within = query.statements.iter().take_while(|statement| !statement.kind.ends_transaction());
     within.any(|statement| may_read_tables(statement.run_statement(), &plan.effects))
 }
@@ -167,42 +155,34 @@ fn may_read_tables(statement: &Statement, effects: &Effects) -> bool {
 }
 
 /// Returns the node on which to end a read-only transaction that the write node does not know of.
-pub(crate) fn read_only_transaction_node(
-    state: &ServerState,
-    servers: &Servers,
-    query: &ParsedQuery,
-) -> Option<NodeId> {
-    let tx = state.transaction().filter(|tx| tx.write_node().is_none())?;
+pub(crate) fn read_only_transaction_node(core: &Core, query: &ParsedQuery) -> Option<NodeId> {
+    let tx = core.state.transaction().filter(|tx| tx.write_node().is_none())?;
     let (Kind::Commit { chain: false } | Kind::Rollback { chain: false }) = query.single()?.kind else {
         return None;
     };
-    servers.links().iter().find(|link| link.has_transaction(tx)).map(|link| link.node())
+    core.servers.links().iter().find(|link| link.has_transaction(tx)).map(|link| link.node())
 }
 
 /// Forgets the portals that CLOSE closes, and notes those of WHERE CURRENT OF. CLOSE ALL must reach the other
 /// nodes, too.
-pub(crate) fn note_used_cursors(
-    ctx: &mut Ctx<'_>,
-    state: &mut ServerState,
-    servers: &Servers,
-    node: NodeId,
-    query: &ParsedQuery,
-) {
+pub(crate) fn note_used_cursors(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId, query: &ParsedQuery) {
     for statement in &query.statements {
         match &statement.kind {
             Kind::CloseCursor(Some(name)) => {
-                let name = state.gucs().encoding().name(name);
-                state.prepared_mut().close_portal(&name);
+                let name = core.state.gucs().encoding().name(name);
+                core.state.prepared_mut().close_portal(&name);
             }
             Kind::CloseCursor(None) => {
-                for link in servers.links().iter().filter(|link| link.node() != node && link.in_transaction())
+                for link in
+                    core.servers.links().iter().filter(|link| link.node() != node && link.in_transaction())
                 {
                     ctx.run_internal_query(link.pool_slot(), "CLOSE ALL", InternalQuery::EndTransaction);
                 }
             }
             Kind::Update | Kind::Delete => {
-                let name = statement.current_of.as_deref().map(|name| state.gucs().encoding().name(name));
-                let portal = name.and_then(|name| state.prepared().portals().get(&name));
+                let name =
+                    statement.current_of.as_deref().map(|name| core.state.gucs().encoding().name(name));
+                let portal = name.and_then(|name| core.state.prepared().portals().get(&name));
                 if let Some(prepared) = portal.and_then(|portal| portal.prepared()) {
                     prepared.query().is_updatable_portal.set(true);
                 }

@@ -5,8 +5,7 @@
 
 use super::end_on_other_nodes;
 use crate::session::client::Ctx;
-use crate::session::servers::Servers;
-use crate::session::state::ServerState;
+use crate::session::core::Core;
 use crate::sql::{BeginOptions, Isolation, Kind, ParsedQuery, is_false};
 use crate::types::NodeId;
 
@@ -16,34 +15,22 @@ const SNAPSHOT_SQL: &[u8] = b"SELECT WHERE false";
 const READ_ONLY: BeginOptions = BeginOptions { read_only: Some(true), isolation: None, deferrable: None };
 
 /// Applies SET TRANSACTION.
-pub(crate) fn note_transaction_modes(
-    ctx: &mut Ctx<'_>,
-    state: &mut ServerState,
-    servers: &mut Servers,
-    node: NodeId,
-    kind: &Kind,
-) {
+pub(crate) fn note_transaction_modes(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId, kind: &Kind) {
     let Some(modes) = changed_modes(kind) else { return };
-    if let Some(tx) = state.transaction_mut()
+    if let Some(tx) = core.state.transaction_mut()
         && tx.set_modes(modes)
     {
         // Other nodes have read nothing yet: they join again with the new modes.
-        end_on_other_nodes(ctx, state, servers, node, false, false);
+        end_on_other_nodes(ctx, core, node, false, false);
     }
 }
 
 /// Lets a node that is about to get SET TRANSACTION know that the transaction has read elsewhere.
-pub(crate) fn report_earlier_reads(
-    ctx: &mut Ctx<'_>,
-    state: &ServerState,
-    servers: &Servers,
-    node: NodeId,
-    query: &ParsedQuery,
-) {
+pub(crate) fn report_earlier_reads(ctx: &mut Ctx<'_>, core: &Core, node: NodeId, query: &ParsedQuery) {
     let must_report =
-        state.transaction().is_some_and(|tx| tx.failed_on().is_none() && tx.has_read_elsewhere(node))
+        core.state.transaction().is_some_and(|tx| tx.failed_on().is_none() && tx.has_read_elsewhere(node))
             && query.statements.iter().any(|statement| must_precede_queries(&statement.kind));
-    if let Some(backend) = servers.backend(ctx.pool, node).filter(|_| must_report) {
+    if let Some(backend) = core.servers.backend(ctx.pool, node).filter(|_| must_report) {
         let mut out = Vec::new();
         backend.put_begin(&mut out, SNAPSHOT_SQL);
         ctx.wire.send(backend.conn, &out);

@@ -2,24 +2,17 @@
 
 use super::aborted::roll_back_aborted;
 use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::state::Aborted;
 use crate::session::halt::ErrorReply;
-use crate::session::requests::Requests;
-use crate::session::servers::Servers;
-use crate::session::state::{Aborted, ServerState};
 use crate::wire::backend::{self, TxStatus};
 
 /// Answers a simple query with an error and ReadyForQuery.
-pub(crate) fn reject_query(
-    ctx: &mut Ctx<'_>,
-    requests: &mut Requests,
-    state: &mut ServerState,
-    servers: &mut Servers,
-    refusal: ErrorReply,
-) {
-    requests.end_response();
+pub(crate) fn reject_query(ctx: &mut Ctx<'_>, core: &mut Core, refusal: ErrorReply) {
+    core.requests.end_response();
     ctx.count_own_error();
-    fail_transaction(ctx, state, servers);
-    let status = state.status();
+    fail_transaction(ctx, core);
+    let status = core.state.status();
     ctx.send_to_client(|out| {
         refusal.put(out);
         backend::put_ready(out, status);
@@ -27,51 +20,38 @@ pub(crate) fn reject_query(
 }
 
 /// Answers an extended query with an error; further messages are skipped until Sync.
-pub(crate) fn reject_until_sync(
-    ctx: &mut Ctx<'_>,
-    requests: &mut Requests,
-    state: &mut ServerState,
-    servers: &mut Servers,
-    refusal: ErrorReply,
-) {
-    requests.end_response();
+pub(crate) fn reject_until_sync(ctx: &mut Ctx<'_>, core: &mut Core, refusal: ErrorReply) {
+    core.requests.end_response();
     ctx.count_own_error();
-    fail_transaction(ctx, state, servers);
+    fail_transaction(ctx, core);
     ctx.send_to_client(|out| refusal.put(out));
-    requests.begin_skipping();
+    core.requests.begin_skipping();
 }
 
 /// Answers a message with an error, by the rules of its query protocol.
-pub(crate) fn reject_message(
-    ctx: &mut Ctx<'_>,
-    requests: &mut Requests,
-    state: &mut ServerState,
-    servers: &mut Servers,
-    kind: u8,
-    refusal: ErrorReply,
-) {
+pub(crate) fn reject_message(ctx: &mut Ctx<'_>, core: &mut Core, kind: u8, refusal: ErrorReply) {
     match kind {
-        b'Q' | b'F' => reject_query(ctx, requests, state, servers, refusal),
-        _ => reject_until_sync(ctx, requests, state, servers, refusal),
+        b'Q' | b'F' => reject_query(ctx, core, refusal),
+        _ => reject_until_sync(ctx, core, refusal),
     }
 }
 
 /// Fails the client's transaction after an error that pgbalancer itself has raised.
 /// As after an error of the server, only ROLLBACK TO and the end of the transaction are accepted then.
-pub(crate) fn fail_transaction(ctx: &mut Ctx<'_>, state: &mut ServerState, servers: &mut Servers) {
-    if state.transaction().is_some() {
+pub(crate) fn fail_transaction(ctx: &mut Ctx<'_>, core: &mut Core) {
+    if core.state.transaction().is_some() {
         // A late transaction that was about to begin on a server must not wait for that again.
-        state.end_late();
-    } else if let Some(late) = state.late_mut() {
+        core.state.end_late();
+    } else if let Some(late) = core.state.late_mut() {
         return late.note_read(false);
     }
-    let is_alive = state.status() == TxStatus::InTransaction;
-    let Some(tx) = state.transaction_mut().filter(|_| is_alive) else { return };
+    let is_alive = core.state.status() == TxStatus::InTransaction;
+    let Some(tx) = core.state.transaction_mut().filter(|_| is_alive) else { return };
     match tx.fail_on_write_node() {
-        Some(node) => servers.fail_on(ctx, node),
+        Some(node) => core.servers.fail_on(ctx, node),
         None => {
-            state.abort_transaction(Aborted::new("25P02", String::new(), true));
-            roll_back_aborted(ctx, state, servers);
+            core.state.abort_transaction(Aborted::new("25P02", String::new(), true));
+            roll_back_aborted(ctx, core);
         }
     }
 }

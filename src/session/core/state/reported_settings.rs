@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use super::ServerState;
 use crate::pool::ServerParameters;
 use crate::session::client::Ctx;
-use crate::session::requests::{Finished, PendingEffect};
+use crate::session::core::requests::{Finished, PendingEffect};
 use crate::sql::{Kind, READ_ONLY_SETTING, SetConfig, Statement};
 use crate::types::NodeId;
 use crate::wire::backend::{self, TxStatus};

@@ -3,41 +3,38 @@
 //!
 //! Waiting sessions are retried when the cluster state changes, and once a second.
 
-use super::Servers;
 use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::requests::Requests;
 use crate::session::halt::{ClusterChange, Halt, WaitFor};
-use crate::session::requests::Requests;
-use crate::session::state::ServerState;
 use crate::shm::QueryHold;
 use crate::types::NodeId;
 
-impl Servers {
+impl Core {
     /// Lets the message at the head of the input wait, as no node can serve it.
-    pub(crate) fn wait_for_any_node(&self, ctx: &mut Ctx<'_>, requests: &mut Requests) -> Halt {
-        self.drain(ctx, requests, None)
-            .err()
-            .unwrap_or_else(|| wait_for(ctx, requests, ClusterChange::Primary))
+    pub(crate) fn wait_for_any_node(&mut self, ctx: &mut Ctx<'_>) -> Halt {
+        self.drain(ctx, None).err().unwrap_or_else(|| wait_for(ctx, &self.requests, ClusterChange::Primary))
     }
 
     /// Lets the message at the head of the input wait, as the node that must serve it is unreachable.
-    pub(crate) fn wait_for_node(&mut self, ctx: &mut Ctx<'_>, requests: &Requests, node: NodeId) -> Halt {
+    pub(crate) fn wait_for_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Halt {
         if !ctx.pool.is_at_limit(node, ctx.client.key()) {
-            return wait_for(ctx, requests, ClusterChange::Node(node));
+            return wait_for(ctx, &self.requests, ClusterChange::Node(node));
         }
-        let halt = wait_for(ctx, requests, ClusterChange::ConnectionLimit(node));
+        let halt = wait_for(ctx, &self.requests, ClusterChange::ConnectionLimit(node));
         if matches!(halt, Halt::Wait(_)) {
-            self.queue_for_connection(ctx, node);
+            self.servers.queue_for_connection(ctx, node);
         }
         halt
     }
 
     /// True if new statements must wait because of a pause or a switchover.
     /// Open transactions and batches continue.
-    pub(crate) fn must_wait_to_begin(&self, ctx: &Ctx<'_>, requests: &Requests, state: &ServerState) -> bool {
+    pub(crate) fn must_wait_to_begin(&self, ctx: &Ctx<'_>) -> bool {
         let view = &ctx.view;
         (view.is_paused(&ctx.client.key().database) || view.hold == QueryHold::Transactions)
-            && !self.has_open_transaction(state)
-            && requests.batch_node().is_none()
+            && !self.has_open_transaction()
+            && self.requests.batch_node().is_none()
     }
 }
 

@@ -8,7 +8,6 @@
 use std::rc::Rc;
 use std::time::Instant;
 
-use super::Servers;
 use super::connection_queue::Membership;
 use super::link::{AttachedServer, Cleanup, Written};
 use super::spare_connections::is_in_use;
@@ -16,9 +15,9 @@ use crate::config::PoolMode;
 use crate::pool::{ServerConn, SharedCheckout, SharedPoolHandle, SharedPoolKey};
 use crate::route::{Mode, WriteKind};
 use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::state::{GucVersion, ServerState};
 use crate::session::prepared::PrepareSource;
-use crate::session::requests::Requests;
-use crate::session::state::{GucVersion, ServerState};
 use crate::shm::{PinCause, SessionCount};
 use crate::sql::ParsedQuery;
 use crate::types::{NodeId, PoolSlot};
@@ -40,27 +39,26 @@ pub(crate) struct SharedPooling {
     pub(super) has_left_write_node: bool,
 }
 
-impl Servers {
+impl Core {
     /// Takes a connection from the shared pool, if one is free. `may_wait`: otherwise queues for one. `query`: the
     /// statement that needs it, if it is known.
     #[inline(never)]
     pub(super) fn checkout_shared(
         &mut self,
         ctx: &mut Ctx<'_>,
-        state: &ServerState,
         node: NodeId,
         may_wait: bool,
         query: Option<&ParsedQuery>,
     ) -> Option<PoolSlot> {
         let now = ctx.shared.now;
-        let since = may_wait.then(|| self.shared_pooling.waiting_since.unwrap_or(now));
-        let is_short_read = state.transaction().is_none()
+        let since = may_wait.then(|| self.servers.shared_pooling.waiting_since.unwrap_or(now));
+        let is_short_read = self.state.transaction().is_none()
             && query.and_then(|query| ctx.client.plan_of(query)).is_some_and(|plan| plan.is_short_read());
-        let (_, shared_pool) = self.shared_pooling.shared_pool.as_ref()?;
+        let (_, shared_pool) = self.servers.shared_pooling.shared_pool.as_ref()?;
         let checkout =
             ctx.pool.checkout_shared(shared_pool, node, ctx.client.slot(), is_short_read, since, now);
         if checkout == SharedCheckout::Wait {
-            self.shared_pooling.start_waiting(now);
+            self.servers.shared_pooling.start_waiting(now);
         }
         match checkout {
             SharedCheckout::Ready(slot) => Some(slot),
@@ -73,32 +71,24 @@ impl Servers {
     pub(crate) fn queue_plain_statement(
         &mut self,
         ctx: &mut Ctx<'_>,
-        state: &ServerState,
         node: NodeId,
         query: &ParsedQuery,
     ) -> bool {
-        if self.is_attached_to(node) || self.shared_pooling.is_waiting {
+        if self.servers.is_attached_to(node) || self.servers.shared_pooling.is_waiting {
             return false;
         }
         // At a limit, `wait_for_budget` decides whether a session with other connections waits.
-        let may_wait = !self.has_open_transaction(state)
-            && (self.links.is_empty() || !ctx.pool.is_at_limit(node, ctx.client.key()));
-        if let Some(slot) = self.checkout_shared(ctx, state, node, may_wait, Some(query)) {
-            self.add_server(ctx, state, node, slot, false);
+        let may_wait = !self.has_open_transaction()
+            && (self.servers.links.is_empty() || !ctx.pool.is_at_limit(node, ctx.client.key()));
+        if let Some(slot) = self.checkout_shared(ctx, node, may_wait, Some(query)) {
+            self.add_server(ctx, node, slot, false);
         }
-        self.shared_pooling.is_waiting
+        self.servers.shared_pooling.is_waiting
     }
 
     /// Adds a server connection to the session, ready or still being opened.
-    pub(crate) fn add_server(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        state: &ServerState,
-        node: NodeId,
-        pool_slot: PoolSlot,
-        opening: bool,
-    ) {
-        let applied = if opening { None } else { self.reuse_server_state(ctx, state, pool_slot) };
+    pub(crate) fn add_server(&mut self, ctx: &mut Ctx<'_>, node: NodeId, pool_slot: PoolSlot, opening: bool) {
+        let applied = if opening { None } else { self.reuse_server_state(ctx, pool_slot) };
         let link = AttachedServer {
             node,
             pool_slot,
@@ -116,72 +106,62 @@ impl Servers {
             written: Written::None,
         };
         // Most sessions use one or two nodes.
-        self.links.reserve_exact(1);
-        self.links.push(link);
-        self.shared_pooling.end_wait();
+        self.servers.links.reserve_exact(1);
+        self.servers.links.push(link);
+        self.servers.shared_pooling.end_wait();
         ctx.client.count(SessionCount::ServerAssignments, 1);
     }
 
     /// Returns which settings a reused connection has, if it comes from the session's shared pool. Its statements that
     /// this session does not know will be closed.
-    fn reuse_server_state(
-        &self,
-        ctx: &mut Ctx<'_>,
-        state: &ServerState,
-        slot: PoolSlot,
-    ) -> Option<GucVersion> {
+    fn reuse_server_state(&self, ctx: &mut Ctx<'_>, slot: PoolSlot) -> Option<GucVersion> {
         let backend = ctx.pool.get(slot)?;
-        let statements = state.prepared().statements();
+        let statements = self.state.prepared().statements();
         let is_known = |name: &[u8], id: &u64| statements.get(name).is_some_and(|known| known.id() == *id);
         backend.statements_to_close.extend(backend.statements.take_unless(is_known));
-        let (newest, shared_pool) = self.shared_pooling.shared_pool.as_ref()?;
-        shared_pool.is_same_pool(backend.shared_pool.as_ref()).then(|| state.gucs().applied_by(*newest))
+        let (newest, shared_pool) = self.servers.shared_pooling.shared_pool.as_ref()?;
+        shared_pool.is_same_pool(backend.shared_pool.as_ref()).then(|| self.state.gucs().applied_by(*newest))
     }
 
     /// Keeps the connection to `node` after a write, if `pool_mode = reads`.
     #[inline]
-    pub(crate) fn mark_written(
-        &mut self,
-        ctx: &Ctx<'_>,
-        requests: &Requests,
-        state: &ServerState,
-        node: NodeId,
-        write: WriteKind,
-    ) {
+    pub(crate) fn mark_written(&mut self, ctx: &Ctx<'_>, node: NodeId, write: WriteKind) {
         if ctx.config.pool_mode == PoolMode::Reads
             && write > WriteKind::SessionState
-            && let Some(link) = self.attached_server(node)
+            && let Some(link) = self.servers.attached_server(node)
         {
-            let own = Written::Request(requests.request_number());
+            let own = Written::Request(self.requests.request_number());
             link.written =
                 if link.written == Written::None || link.written == own { own } else { Written::Several };
-            if self.shown_pin == PinCause::None {
-                self.show_pin(ctx, state);
+            if self.servers.shown_pin == PinCause::None {
+                self.show_pin(ctx);
             }
         }
     }
 
     /// Undoes `mark_written` for the request that `node` rejects with a syntax error, if it has run nothing.
-    pub(crate) fn on_syntax_error(&mut self, requests: &Requests, node: NodeId) {
-        let request = requests.oldest_unanswered();
-        let link = self.attached_server(node).filter(|link| link.written == Written::Request(request));
-        if let Some(link) = link.filter(|_| requests.completed_statements() == 0) {
+    pub(crate) fn on_syntax_error(&mut self, node: NodeId) {
+        let request = self.requests.oldest_unanswered();
+        let link =
+            self.servers.attached_server(node).filter(|link| link.written == Written::Request(request));
+        if let Some(link) = link.filter(|_| self.requests.completed_statements() == 0) {
             link.written = Written::None;
         }
     }
 
     /// Returns the connections without state, unless a request or a transaction needs them.
     #[inline(always)]
-    pub(crate) fn release_at_rest(&mut self, ctx: &mut Ctx<'_>, requests: &Requests, state: &ServerState) {
-        let is_at_rest =
-            !ctx.client.is_closed() && requests.is_all_answered() && !self.shared_pooling.is_waiting;
+    pub(crate) fn release_at_rest(&mut self, ctx: &mut Ctx<'_>) {
+        let is_at_rest = !ctx.client.is_closed()
+            && self.requests.is_all_answered()
+            && !self.servers.shared_pooling.is_waiting;
         if is_at_rest {
             // After a time limit, the servers have no transaction any more, although the client has.
-            if state.transaction().is_none() || state.is_aborted() {
-                self.join_shared_pool(ctx, requests, state);
-                self.release_shared(ctx, requests, state);
-                if self.shown_pin != PinCause::None || !self.links.is_empty() {
-                    self.show_pin(ctx, state);
+            if self.state.transaction().is_none() || self.state.is_aborted() {
+                self.join_shared_pool(ctx);
+                self.release_shared(ctx);
+                if self.servers.shown_pin != PinCause::None || !self.servers.links.is_empty() {
+                    self.show_pin(ctx);
                 }
             }
         }
@@ -189,58 +169,63 @@ impl Servers {
 
     /// Joins the pool of equal sessions, or leaves it, after all outstanding requests.
     #[inline(always)]
-    pub(crate) fn join_shared_pool(&mut self, ctx: &mut Ctx<'_>, requests: &Requests, state: &ServerState) {
+    pub(crate) fn join_shared_pool(&mut self, ctx: &mut Ctx<'_>) {
         if !ctx.config.shares_connections() {
             return;
         }
-        if !may_share(ctx, requests, state) {
-            self.shared_pooling.shared_pool = None;
+        if !may_share(ctx, self) {
+            self.servers.shared_pooling.shared_pool = None;
             return;
         }
-        let newest = state.gucs().newest();
-        let is_known = self.shared_pooling.shared_pool.as_ref().is_some_and(|(at, _)| *at == newest);
-        if is_known || state.transaction().is_some() {
+        let newest = self.state.gucs().newest();
+        let is_known = self.servers.shared_pooling.shared_pool.as_ref().is_some_and(|(at, _)| *at == newest);
+        if is_known || self.state.transaction().is_some() {
             return;
         }
-        self.change_shared_pool(ctx, state);
+        self.change_shared_pool(ctx);
     }
 
     #[inline(never)]
-    fn change_shared_pool(&mut self, ctx: &mut Ctx<'_>, state: &ServerState) {
+    fn change_shared_pool(&mut self, ctx: &mut Ctx<'_>) {
         let pool_key = SharedPoolKey {
             key: Rc::clone(ctx.client.key()),
             has_proved: ctx.client.proved_secret().is_some(),
-            settings: state.gucs().all(),
+            settings: self.state.gucs().all(),
         };
-        self.shared_pooling.shared_pool = Some((state.gucs().newest(), ctx.pool.join(pool_key)));
+        self.servers.shared_pooling.shared_pool = Some((self.state.gucs().newest(), ctx.pool.join(pool_key)));
     }
 
     /// Returns the connections on which the session has no state. They must have the settings of its shared pool.
     #[inline]
-    pub(super) fn release_shared(&mut self, ctx: &mut Ctx<'_>, requests: &Requests, state: &ServerState) {
-        if self.shared_pooling.shared_pool.as_ref().is_some_and(|(at, _)| *at >= state.gucs().newest_valid())
+    pub(super) fn release_shared(&mut self, ctx: &mut Ctx<'_>) {
+        if self
+            .servers
+            .shared_pooling
+            .shared_pool
+            .as_ref()
+            .is_some_and(|(at, _)| *at >= self.state.gucs().newest_valid())
         {
-            self.release_unpinned(ctx, requests, state);
+            self.release_unpinned(ctx);
         }
     }
 
     #[inline(never)]
-    fn release_unpinned(&mut self, ctx: &mut Ctx<'_>, requests: &Requests, state: &ServerState) {
-        let Some((_, shared_pool)) = &self.shared_pooling.shared_pool else { return };
-        let settings = state.gucs();
+    fn release_unpinned(&mut self, ctx: &mut Ctx<'_>) {
+        let Some((_, shared_pool)) = &self.servers.shared_pooling.shared_pool else { return };
+        let settings = self.state.gucs();
         let primary = ctx.view.primary_or_home();
         let mut at = 0;
-        while let Some(link) = self.links.get(at) {
+        while let Some(link) = self.servers.links.get(at) {
             let is_releasable = |backend: &&mut ServerConn| {
-                !is_in_use(requests, state, link)
-                    && self.is_at_rest(link, backend)
+                !is_in_use(self, link)
+                    && self.servers.is_at_rest(link, backend)
                     && !settings.has_newer_than(link.guc_version, primary == Some(link.node))
             };
             match ctx.pool.get(link.pool_slot).filter(is_releasable) {
                 Some(backend) => {
                     backend.statements.remove(b"");
                     ctx.pool.release_shared(ctx.wire, shared_pool, link.pool_slot, ctx.shared.now);
-                    self.links.remove(at);
+                    self.servers.links.remove(at);
                 }
                 None => at += 1,
             }
@@ -275,6 +260,8 @@ pub(crate) fn can_reset(ctx: &Ctx<'_>, state: &ServerState, link: &AttachedServe
 
 /// True if any connection with the settings of the session can serve it.
 #[inline(always)]
-pub(super) fn may_share(ctx: &Ctx<'_>, requests: &Requests, state: &ServerState) -> bool {
-    !requests.is_replaying() && !requests.has_effects() && reason_not_to_share(ctx, state).is_none()
+pub(super) fn may_share(ctx: &Ctx<'_>, core: &Core) -> bool {
+    !core.requests.is_replaying()
+        && !core.requests.has_effects()
+        && reason_not_to_share(ctx, &core.state).is_none()
 }

@@ -348,7 +348,7 @@ fn set_config(name: &str, value: &str, local: bool, encoding: ClientEncoding) ->
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::session::state::ServerState;
+    use crate::session::core::state::ServerState;
 
     fn run(state: &mut ServerState, sql: &str) {
         let query = crate::sql::parse_query(sql);

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::rc::Rc;
 
 use super::ServerState;
-use crate::session::requests::Requests;
+use crate::session::core::requests::Requests;
 use crate::sql::{Access, Name};
 use crate::sql::{Kind, ParseOutcome, ParsedQuery, Statement};
 

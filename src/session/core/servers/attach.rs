@@ -8,10 +8,10 @@ use super::link::AttachedServer;
 use crate::config::{Config, FailoverSessionPolicy};
 use crate::pool::{Checkout, Failure, InternalQuery, OutstandingRequest, ServerConn};
 use crate::session::client::{Ctx, Ending, log_internal};
+use crate::session::core::Core;
+use crate::session::core::state::ServerState;
 use crate::session::halt::{ErrorReply, Halt, WaitFor};
 use crate::session::listeners::quote_identifier;
-use crate::session::requests::Requests;
-use crate::session::state::ServerState;
 use crate::session::worker::WorkerTask;
 use crate::shm::NodeStatus;
 use crate::types::{NodeId, PoolSlot};
@@ -34,193 +34,6 @@ impl Servers {
     /// True if the node has recently failed in this session.
     pub(crate) fn is_avoided(&self, now: Instant, node: NodeId) -> bool {
         self.avoided_nodes.iter().any(|(avoided, until)| *avoided == node && now < *until)
-    }
-
-    /// Attaches `node` and brings it to the state of the session.
-    pub(crate) fn attach_node(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        requests: &Requests,
-        state: &mut ServerState,
-        node: NodeId,
-    ) -> Attach {
-        self.attach_with_state(ctx, requests, state, node, true)
-    }
-
-    /// As above. Internal queries save the round trip for `application_name` (`needs_name`).
-    fn attach_with_state(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        requests: &Requests,
-        state: &mut ServerState,
-        node: NodeId,
-        needs_name: bool,
-    ) -> Attach {
-        if !self.is_attached_to(node)
-            && let Some(incomplete) = self.connect_node(ctx, requests, state, node)
-        {
-            return incomplete;
-        }
-        let is_write_node = state.write_node(ctx) == Some(node);
-        if is_write_node {
-            self.restart_transaction_if_promoted(ctx, requests, state, node);
-        }
-        let explicit = state.transaction().is_some();
-        let Some(link) = self.links.iter_mut().find(|link| link.node == node) else {
-            return Attach::Wait(WaitFor::Connection);
-        };
-        link.was_primary |= is_write_node;
-        let Some(backend) = ctx.pool.get(link.pool_slot).filter(|_| !link.opening) else {
-            return Attach::Wait(WaitFor::Connection);
-        };
-        if !backend.outstanding.is_empty() && backend.outstanding.iter().any(is_awaited) {
-            return Attach::Wait(WaitFor::InternalQuery);
-        }
-        if state.transaction().is_some_and(|tx| tx.failed_on() == Some(node)) {
-            // It accepts nothing but the end of the transaction.
-            return Attach::Ready(link.pool_slot);
-        }
-        if requests.batch_node() == Some(node) {
-            // It was brought up to date when the batch began, which now prevents internal queries.
-            return Attach::Ready(link.pool_slot);
-        }
-        let out = ctx.shared.scratch.messages_mut();
-        out.clear();
-        if !backend.statements_to_close.is_empty()
-            && backend.outstanding.back().is_none_or(OutstandingRequest::ends_with_ready)
-        {
-            put_closes(backend, out);
-        }
-        let inside = state.transaction().is_some_and(|tx| link.has_transaction(tx));
-        let mut wait = false;
-        if state.gucs().has_newer_than(link.guc_version, is_write_node) {
-            let (before, after) = state.missing_settings(link.guc_version, is_write_node, explicit);
-            let texts = before.into_iter().chain(after.into_iter().filter(|_| inside || !explicit));
-            wait |= put_settings(&ctx.config, backend, texts, out);
-        }
-        // An outstanding request may be changing the name.
-        if needs_name
-            && requests.is_all_answered()
-            && (wait || !backend.has_application_name(ctx.client.application_name()))
-        {
-            wait |= state.put_application_name(ctx.client.application_name(), backend, inside, wait, out);
-        }
-        if is_write_node && !inside && self.must_list_channels {
-            wait |= put_channels(state, link, backend, out);
-        }
-        let at_begin = state.gucs().at_begin();
-        if !inside && let Some(tx) = state.transaction_mut() {
-            let begin = link.join(tx, backend, at_begin, is_write_node, out);
-            log_internal(&ctx.config, node, backend.pid, &begin);
-            if state.gucs().has_newer_than(link.guc_version, is_write_node) {
-                let (_, after) = state.missing_settings(link.guc_version, is_write_node, true);
-                wait |= put_settings(&ctx.config, backend, after, out);
-            }
-        }
-        link.guc_version = link.guc_version.updated(state.gucs().newest(), is_write_node);
-        if !out.is_empty() {
-            ctx.wire.send(backend.conn, out);
-        }
-        if wait { Attach::Wait(WaitFor::InternalQuery) } else { Attach::Ready(link.pool_slot) }
-    }
-
-    /// Attaches `node` for a query that depends on no session state. If the client's transaction is not open
-    /// there, the query does not open it.
-    pub(crate) fn attach_for_catalog(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        requests: &Requests,
-        state: &mut ServerState,
-        node: NodeId,
-    ) -> Attach {
-        let needs_transaction = match state.transaction() {
-            Some(tx) => self.links.iter().any(|link| link.node == node && link.has_transaction(tx)),
-            None => true,
-        };
-        if needs_transaction {
-            return self.attach_with_state(ctx, requests, state, node, false);
-        }
-        if let Some(incomplete) = self.connect_node(ctx, requests, state, node) {
-            return incomplete;
-        }
-        let Some(link) = self.attached_server(node).filter(|link| !link.opening) else {
-            return Attach::Wait(WaitFor::Connection);
-        };
-        match ctx.pool.peek(link.pool_slot) {
-            Some(backend) if !backend.outstanding.iter().any(is_awaited) => Attach::Ready(link.pool_slot),
-            _ => Attach::Wait(WaitFor::InternalQuery),
-        }
-    }
-
-    /// Takes a connection to `node` from the pool, unless the session has one. Returns a result if that is not
-    /// possible at once.
-    pub(crate) fn connect_node(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        requests: &Requests,
-        state: &ServerState,
-        node: NodeId,
-    ) -> Option<Attach> {
-        if self.attached_server(node).is_some() {
-            return None;
-        }
-        if self.shared_pooling.is_waiting {
-            return Some(Attach::Wait(WaitFor::Connection));
-        }
-        match self.checkout_server(ctx, state, node) {
-            Checkout::Ready(slot) => {
-                self.add_server(ctx, state, node, slot, false);
-                None
-            }
-            Checkout::Opening(slot) => {
-                self.add_server(ctx, state, node, slot, true);
-                Some(Attach::Wait(WaitFor::Connection))
-            }
-            Checkout::Full => Some(self.wait_for_budget(ctx, requests, state, node)),
-            Checkout::Failed(failure) => {
-                ctx.report_unreachable(node, &failure);
-                Some(Attach::Failed)
-            }
-        }
-    }
-
-    /// Restarts the transaction on a node that joined it as a standby and was promoted since.
-    /// The old transaction there is read-only.
-    fn restart_transaction_if_promoted(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        requests: &Requests,
-        state: &ServerState,
-        node: NodeId,
-    ) {
-        if state.transaction().is_some_and(|tx| tx.write_node().is_none() && tx.failed_on() != Some(node))
-            && requests.batch_node() != Some(node)
-            && let Some(link) = self.attached_server(node).filter(|link| link.in_transaction)
-        {
-            link.roll_back(ctx);
-        }
-    }
-
-    pub(crate) fn checkout_server(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        state: &ServerState,
-        node: NodeId,
-    ) -> Checkout {
-        // Many new clients must not open a connection each if a few are enough for their statements.
-        let may_wait = self.links.is_empty() && !self.has_open_transaction(state);
-        if let Some(slot) = self.checkout_shared(ctx, state, node, may_wait, None) {
-            return Checkout::Ready(slot);
-        }
-        if self.shared_pooling.is_waiting {
-            return Checkout::Full;
-        }
-        let request = ctx.client.checkout_request(self.connection_wait(ctx.shared.now));
-        let checkout = ctx.pool.checkout(ctx.wire, ctx.client.key(), node, request, ctx.shared.now);
-        if !matches!(checkout, Checkout::Full) {
-            ctx.count_checkout(node, &checkout);
-        }
-        checkout
     }
 
     /// Avoids the node for reads of this session for a while.
@@ -258,18 +71,184 @@ impl Servers {
         self.links.retain(|link| link.node != node);
     }
 
+    /// Lets the session try all nodes again.
+    pub(crate) fn forget_avoided_nodes(&mut self) {
+        self.avoided_nodes.clear();
+    }
+
+    /// Sets whether the write node must listen on all channels of the session before the next statement.
+    pub(crate) fn expect_channel_list(&mut self, is_expected: bool) {
+        self.must_list_channels = is_expected;
+    }
+}
+
+impl Core {
+    /// Attaches `node` and brings it to the state of the session.
+    pub(crate) fn attach_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Attach {
+        self.attach_with_state(ctx, node, true)
+    }
+
+    /// As above. Internal queries save the round trip for `application_name` (`needs_name`).
+    fn attach_with_state(&mut self, ctx: &mut Ctx<'_>, node: NodeId, needs_name: bool) -> Attach {
+        if !self.servers.is_attached_to(node)
+            && let Some(incomplete) = self.connect_node(ctx, node)
+        {
+            return incomplete;
+        }
+        let is_write_node = self.state.write_node(ctx) == Some(node);
+        if is_write_node {
+            self.restart_transaction_if_promoted(ctx, node);
+        }
+        let explicit = self.state.transaction().is_some();
+        let Some(link) = self.servers.links.iter_mut().find(|link| link.node == node) else {
+            return Attach::Wait(WaitFor::Connection);
+        };
+        link.was_primary |= is_write_node;
+        let Some(backend) = ctx.pool.get(link.pool_slot).filter(|_| !link.opening) else {
+            return Attach::Wait(WaitFor::Connection);
+        };
+        if !backend.outstanding.is_empty() && backend.outstanding.iter().any(is_awaited) {
+            return Attach::Wait(WaitFor::InternalQuery);
+        }
+        if self.state.transaction().is_some_and(|tx| tx.failed_on() == Some(node)) {
+            // It accepts nothing but the end of the transaction.
+            return Attach::Ready(link.pool_slot);
+        }
+        if self.requests.batch_node() == Some(node) {
+            // It was brought up to date when the batch began, which now prevents internal queries.
+            return Attach::Ready(link.pool_slot);
+        }
+        let out = ctx.shared.scratch.messages_mut();
+        out.clear();
+        if !backend.statements_to_close.is_empty()
+            && backend.outstanding.back().is_none_or(OutstandingRequest::ends_with_ready)
+        {
+            put_closes(backend, out);
+        }
+        let inside = self.state.transaction().is_some_and(|tx| link.has_transaction(tx));
+        let mut wait = false;
+        if self.state.gucs().has_newer_than(link.guc_version, is_write_node) {
+            let (before, after) = self.state.missing_settings(link.guc_version, is_write_node, explicit);
+            let texts = before.into_iter().chain(after.into_iter().filter(|_| inside || !explicit));
+            wait |= put_settings(&ctx.config, backend, texts, out);
+        }
+        // An outstanding request may be changing the name.
+        if needs_name
+            && self.requests.is_all_answered()
+            && (wait || !backend.has_application_name(ctx.client.application_name()))
+        {
+            wait |=
+                self.state.put_application_name(ctx.client.application_name(), backend, inside, wait, out);
+        }
+        if is_write_node && !inside && self.servers.must_list_channels {
+            wait |= put_channels(&self.state, link, backend, out);
+        }
+        let at_begin = self.state.gucs().at_begin();
+        if !inside && let Some(tx) = self.state.transaction_mut() {
+            let begin = link.join(tx, backend, at_begin, is_write_node, out);
+            log_internal(&ctx.config, node, backend.pid, &begin);
+            if self.state.gucs().has_newer_than(link.guc_version, is_write_node) {
+                let (_, after) = self.state.missing_settings(link.guc_version, is_write_node, true);
+                wait |= put_settings(&ctx.config, backend, after, out);
+            }
+        }
+        link.guc_version = link.guc_version.updated(self.state.gucs().newest(), is_write_node);
+        if !out.is_empty() {
+            ctx.wire.send(backend.conn, out);
+        }
+        if wait { Attach::Wait(WaitFor::InternalQuery) } else { Attach::Ready(link.pool_slot) }
+    }
+
+    /// Attaches `node` for a query that depends on no session state. If the client's transaction is not open
+    /// there, the query does not open it.
+    pub(crate) fn attach_for_catalog(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Attach {
+        let needs_transaction = match self.state.transaction() {
+            Some(tx) => self.servers.links.iter().any(|link| link.node == node && link.has_transaction(tx)),
+            None => true,
+        };
+        if needs_transaction {
+            return self.attach_with_state(ctx, node, false);
+        }
+        if let Some(incomplete) = self.connect_node(ctx, node) {
+            return incomplete;
+        }
+        let Some(link) = self.servers.attached_server(node).filter(|link| !link.opening) else {
+            return Attach::Wait(WaitFor::Connection);
+        };
+        match ctx.pool.peek(link.pool_slot) {
+            Some(backend) if !backend.outstanding.iter().any(is_awaited) => Attach::Ready(link.pool_slot),
+            _ => Attach::Wait(WaitFor::InternalQuery),
+        }
+    }
+
+    /// Takes a connection to `node` from the pool, unless the session has one. Returns a result if that is not
+    /// possible at once.
+    pub(crate) fn connect_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Option<Attach> {
+        if self.servers.attached_server(node).is_some() {
+            return None;
+        }
+        if self.servers.shared_pooling.is_waiting {
+            return Some(Attach::Wait(WaitFor::Connection));
+        }
+        match self.checkout_server(ctx, node) {
+            Checkout::Ready(slot) => {
+                self.add_server(ctx, node, slot, false);
+                None
+            }
+            Checkout::Opening(slot) => {
+                self.add_server(ctx, node, slot, true);
+                Some(Attach::Wait(WaitFor::Connection))
+            }
+            Checkout::Full => Some(self.wait_for_budget(ctx, node)),
+            Checkout::Failed(failure) => {
+                ctx.report_unreachable(node, &failure);
+                Some(Attach::Failed)
+            }
+        }
+    }
+
+    /// Restarts the transaction on a node that joined it as a standby and was promoted since.
+    /// The old transaction there is read-only.
+    fn restart_transaction_if_promoted(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
+        if self
+            .state
+            .transaction()
+            .is_some_and(|tx| tx.write_node().is_none() && tx.failed_on() != Some(node))
+            && self.requests.batch_node() != Some(node)
+            && let Some(link) = self.servers.attached_server(node).filter(|link| link.in_transaction)
+        {
+            link.roll_back(ctx);
+        }
+    }
+
+    pub(crate) fn checkout_server(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Checkout {
+        // Many new clients must not open a connection each if a few are enough for their statements.
+        let may_wait = self.servers.links.is_empty() && !self.has_open_transaction();
+        if let Some(slot) = self.checkout_shared(ctx, node, may_wait, None) {
+            return Checkout::Ready(slot);
+        }
+        if self.servers.shared_pooling.is_waiting {
+            return Checkout::Full;
+        }
+        let request = ctx.client.checkout_request(self.servers.connection_wait(ctx.shared.now));
+        let checkout = ctx.pool.checkout(ctx.wire, ctx.client.key(), node, request, ctx.shared.now);
+        if !matches!(checkout, Checkout::Full) {
+            ctx.count_checkout(node, &checkout);
+        }
+        checkout
+    }
+
     /// Decides about the waiting message after a connection could not be opened. Returns its error, if it gets one.
     pub(crate) fn on_connect_failure(
         &mut self,
         ctx: &mut Ctx<'_>,
-        requests: &Requests,
         node: NodeId,
         failure: &Failure,
     ) -> Option<ErrorReply> {
         let message = format!("failed to connect to backend {node}: {}", failure.text);
         if Some(node) != ctx.view.default_node() {
             // Reads can go to other nodes.
-            self.avoid_node(ctx, node);
+            self.servers.avoid_node(ctx, node);
             ctx.client.wake();
         } else if let Some(error) = failure.server_error.as_ref().filter(|_| failure.is_refusal()) {
             ctx.client.end(Ending::Message(error.clone()));
@@ -282,22 +261,12 @@ impl Servers {
         } else if ctx.config.failover_session_policy == FailoverSessionPolicy::Disconnect {
             ctx.fatal("57P01", &message);
         } else if ctx.client.is_blocked() {
-            match self.wait_for_node(ctx, requests, node) {
+            match self.wait_for_node(ctx, node) {
                 Halt::Reject(error) => return Some(*error),
                 halt => ctx.halt(halt),
             }
         }
         None
-    }
-
-    /// Lets the session try all nodes again.
-    pub(crate) fn forget_avoided_nodes(&mut self) {
-        self.avoided_nodes.clear();
-    }
-
-    /// Sets whether the write node must listen on all channels of the session before the next statement.
-    pub(crate) fn expect_channel_list(&mut self, is_expected: bool) {
-        self.must_list_channels = is_expected;
     }
 }
 

@@ -10,8 +10,7 @@ use crate::cluster::view::ClusterView;
 use crate::config::FailoverSessionPolicy;
 use crate::pool::{FatalError, InternalQuery, OutstandingRequest, Pool, ServerConn};
 use crate::session::client::{Ctx, Ending};
-use crate::session::requests::Requests;
-use crate::session::state::ServerState;
+use crate::session::core::Core;
 use crate::session::worker::WorkerTask;
 use crate::types::{NodeId, PoolSlot};
 use crate::wire::{backend, frame};
@@ -160,48 +159,10 @@ impl Servers {
         self.links.iter().any(|link| !view.is_usable(link.node) || link.has_lost_primary_role(view))
     }
 
-    /// Closes the next connection to a node that is not in use any more.
-    ///
-    /// If an operator has detached the node, running reads may finish; if a reload has removed it, transactions.
-    pub(crate) fn close_unused_node(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        requests: &Requests,
-        state: &ServerState,
-    ) -> Option<LostConnection> {
-        let gone: Vec<NodeId> =
-            self.links.iter().map(|link| link.node).filter(|node| !ctx.view.is_usable(*node)).collect();
-        for node in gone {
-            let (is_removed, is_busy) =
-                (ctx.view.is_removed(node), self.is_busy_on(ctx, requests, state, node));
-            let is_detached_by_operator = ctx.view.node(node).is_some_and(|node| node.detached_by_operator);
-            let link = self.attached_server(node).filter(|_| !ctx.client.is_closed())?;
-            // Not for the primary: commits there would be lost if another node takes its place.
-            if is_busy && (is_removed || is_detached_by_operator && (!link.was_primary || link.is_detached)) {
-                link.is_detached = true;
-            } else {
-                return self.close_server(ctx, node, &ctx.why_unusable(node), is_removed);
-            }
-        }
-        None
-    }
-
     /// Closes the connection to a node, which the session does not need any more.
     pub(crate) fn discard(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
         for link in self.links.extract_if(.., |link| link.node == node) {
             ctx.pool.close_connection(ctx.wire, link.pool_slot);
-        }
-    }
-
-    /// Returns the connections at the end of the session. Those that are not clean are closed.
-    pub(crate) fn release_all(&mut self, ctx: &mut Ctx<'_>, requests: &Requests, state: &ServerState) {
-        for link in std::mem::take(&mut self.links) {
-            // A batch without its Sync still has outstanding responses.
-            let is_clean = ctx.client.has_terminated()
-                && !link.opening
-                && requests.batch_node() != Some(link.node)
-                && can_reset(ctx, state, &link);
-            ctx.pool.release(ctx.wire, link.pool_slot, is_clean, ctx.shared.now);
         }
     }
 
@@ -235,6 +196,45 @@ impl Servers {
     /// Records that a node has announced the end of the connection.
     pub(crate) fn note_shutdown(&mut self, node: NodeId) {
         self.shutting_down_node = Some(node);
+    }
+}
+
+impl Core {
+    /// Closes the next connection to a node that is not in use any more.
+    ///
+    /// If an operator has detached the node, running reads may finish; if a reload has removed it, transactions.
+    pub(crate) fn close_unused_node(&mut self, ctx: &mut Ctx<'_>) -> Option<LostConnection> {
+        let gone: Vec<NodeId> = self
+            .servers
+            .links
+            .iter()
+            .map(|link| link.node)
+            .filter(|node| !ctx.view.is_usable(*node))
+            .collect();
+        for node in gone {
+            let (is_removed, is_busy) = (ctx.view.is_removed(node), self.is_busy_on(ctx, node));
+            let is_detached_by_operator = ctx.view.node(node).is_some_and(|node| node.detached_by_operator);
+            let link = self.servers.attached_server(node).filter(|_| !ctx.client.is_closed())?;
+            // Not for the primary: commits there would be lost if another node takes its place.
+            if is_busy && (is_removed || is_detached_by_operator && (!link.was_primary || link.is_detached)) {
+                link.is_detached = true;
+            } else {
+                return self.servers.close_server(ctx, node, &ctx.why_unusable(node), is_removed);
+            }
+        }
+        None
+    }
+
+    /// Returns the connections at the end of the session. Those that are not clean are closed.
+    pub(crate) fn release_all(&mut self, ctx: &mut Ctx<'_>) {
+        for link in std::mem::take(&mut self.servers.links) {
+            // A batch without its Sync still has outstanding responses.
+            let is_clean = ctx.client.has_terminated()
+                && !link.opening
+                && self.requests.batch_node() != Some(link.node)
+                && can_reset(ctx, &self.state, &link);
+            ctx.pool.release(ctx.wire, link.pool_slot, is_clean, ctx.shared.now);
+        }
     }
 }
 

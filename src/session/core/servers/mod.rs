@@ -19,22 +19,22 @@ use thin_vec::ThinVec;
 use crate::pool::{Pool, ServerConn};
 use crate::route::Question;
 use crate::session::client::Ctx;
-use crate::session::requests::Requests;
-use crate::session::state::{ServerState, Transaction};
+use crate::session::core::Core;
+use crate::session::core::state::Transaction;
 use crate::session::worker::CancelTarget;
 use crate::shm::PinCause;
 use crate::types::{NodeId, PoolSlot};
 use transaction_pooling::SharedPooling;
 
-pub(super) use attach::{Attach, put_closes, put_internal_close};
-pub(super) use cluster_wait::{wait_for, wait_to_begin};
-pub(super) use connection_queue::WAITED_TOO_LONG;
-pub(super) use copy::begin_copy_in;
-pub(super) use internal::{end_internal_query, on_internal_message};
-pub(super) use link::{AttachedServer, Cleanup};
+pub(crate) use attach::{Attach, put_closes, put_internal_close};
+pub(crate) use cluster_wait::{wait_for, wait_to_begin};
+pub(crate) use connection_queue::WAITED_TOO_LONG;
+pub(crate) use copy::begin_copy_in;
+pub(crate) use internal::{end_internal_query, on_internal_message};
+pub(crate) use link::{AttachedServer, Cleanup};
 pub use loss::LostConnection;
-pub(super) use spare_connections::is_in_use;
-pub(super) use transaction_pooling::reason_not_to_share;
+pub(crate) use spare_connections::is_in_use;
+pub(crate) use transaction_pooling::reason_not_to_share;
 
 /// Server connections that the session uses, and nodes that it avoids.
 #[derive(Default)]
@@ -104,57 +104,6 @@ impl Servers {
         self.links.iter().any(|link| link.node == node)
     }
 
-    /// True if a statement, batch or transaction of the session is open on the node.
-    pub(crate) fn is_busy_on(
-        &self,
-        ctx: &Ctx<'_>,
-        requests: &Requests,
-        state: &ServerState,
-        node: NodeId,
-    ) -> bool {
-        let Some(link) = self.links.iter().find(|link| link.node == node) else { return false };
-        link.in_transaction
-            || state.transaction().is_some_and(|tx| tx.depends_on(node))
-            || requests.batch_node() == Some(node)
-            || ctx.pool.peek(link.pool_slot).is_some_and(ServerConn::has_client_request)
-    }
-
-    /// True if the client's transaction is open on any node.
-    pub(crate) fn has_open_transaction(&self, state: &ServerState) -> bool {
-        let is_open = |tx: &Transaction| {
-            tx.write_node().is_some() || self.links.iter().any(|link| link.has_transaction(tx))
-        };
-        state.transaction().is_some_and(is_open)
-    }
-
-    /// True if the transaction has its snapshot on another node than the write node.
-    pub(crate) fn has_snapshot_elsewhere(&self, ctx: &Ctx<'_>, state: &ServerState) -> bool {
-        let read_node = state.transaction().and_then(|tx| tx.last_read_node());
-        read_node != state.write_node(ctx) && self.has_snapshot_on(state, read_node)
-    }
-
-    /// True if the transaction has its snapshot on this node, so that later commits do not matter.
-    pub(crate) fn has_snapshot_on(&self, state: &ServerState, node: Option<NodeId>) -> bool {
-        let Some(tx) = state.transaction().filter(|tx| node.is_some() && tx.last_read_node() == node) else {
-            return false;
-        };
-        // A node that failed before its first statement has no snapshot.
-        let is_open = |link: &AttachedServer| Some(link.node) == node && link.has_transaction(tx);
-        state.keeps_snapshot() && self.links.iter().any(is_open)
-    }
-
-    /// Returns the cancel requests for all running statements.
-    pub(crate) fn cancel_targets(&self, ctx: &Ctx<'_>, requests: &Requests) -> Vec<CancelTarget> {
-        let pool = &*ctx.pool;
-        let busy = self.links.iter().filter_map(|link| {
-            // A batch without its Sync counts as running.
-            let open = requests.batch_node() == Some(link.node);
-            let backend = pool.peek(link.pool_slot).filter(|backend| open || backend.has_client_request())?;
-            CancelTarget::of(link.pool_slot, backend)
-        });
-        busy.collect()
-    }
-
     /// Returns a node that has the statement.
     pub(crate) fn node_with_statement(&self, ctx: &Ctx<'_>, name: &[u8]) -> Option<NodeId> {
         let has = |slot| ctx.pool.peek(slot).is_some_and(|b: &ServerConn| b.statements.contains(name));
@@ -173,5 +122,53 @@ impl Servers {
         let link = self.links.iter().find(|link| link.pool_slot == slot)?;
         ctx.pool.get(slot)?.is_clean = false;
         Some(link)
+    }
+}
+
+impl Core {
+    /// True if a statement, batch or transaction of the session is open on the node.
+    pub(crate) fn is_busy_on(&self, ctx: &Ctx<'_>, node: NodeId) -> bool {
+        let Some(link) = self.servers.links.iter().find(|link| link.node == node) else { return false };
+        link.in_transaction
+            || self.state.transaction().is_some_and(|tx| tx.depends_on(node))
+            || self.requests.batch_node() == Some(node)
+            || ctx.pool.peek(link.pool_slot).is_some_and(ServerConn::has_client_request)
+    }
+
+    /// True if the client's transaction is open on any node.
+    pub(crate) fn has_open_transaction(&self) -> bool {
+        let is_open = |tx: &Transaction| {
+            tx.write_node().is_some() || self.servers.links.iter().any(|link| link.has_transaction(tx))
+        };
+        self.state.transaction().is_some_and(is_open)
+    }
+
+    /// True if the transaction has its snapshot on another node than the write node.
+    pub(crate) fn has_snapshot_elsewhere(&self, ctx: &Ctx<'_>) -> bool {
+        let read_node = self.state.transaction().and_then(|tx| tx.last_read_node());
+        read_node != self.state.write_node(ctx) && self.has_snapshot_on(read_node)
+    }
+
+    /// True if the transaction has its snapshot on this node, so that later commits do not matter.
+    pub(crate) fn has_snapshot_on(&self, node: Option<NodeId>) -> bool {
+        let Some(tx) = self.state.transaction().filter(|tx| node.is_some() && tx.last_read_node() == node)
+        else {
+            return false;
+        };
+        // A node that failed before its first statement has no snapshot.
+        let is_open = |link: &AttachedServer| Some(link.node) == node && link.has_transaction(tx);
+        self.state.keeps_snapshot() && self.servers.links.iter().any(is_open)
+    }
+
+    /// Returns the cancel requests for all running statements.
+    pub(crate) fn cancel_targets(&self, ctx: &Ctx<'_>) -> Vec<CancelTarget> {
+        let pool = &*ctx.pool;
+        let busy = self.servers.links.iter().filter_map(|link| {
+            // A batch without its Sync counts as running.
+            let open = self.requests.batch_node() == Some(link.node);
+            let backend = pool.peek(link.pool_slot).filter(|backend| open || backend.has_client_request())?;
+            CancelTarget::of(link.pool_slot, backend)
+        });
+        busy.collect()
     }
 }

@@ -29,9 +29,9 @@ use crate::cluster::view::ClusterView;
 use crate::pool::ServerParameters;
 use crate::route::{Effects, RouteConfig, SessionHistory, SessionView, SharedWrites, WriteKind};
 use crate::session::client::Ctx;
+use crate::session::core::requests::Requests;
 use crate::session::on_demand::OnDemand;
 use crate::session::prepared::{LiteralSettings, may_change_setting, may_have_literals};
-use crate::session::requests::Requests;
 use crate::shm::PinCause;
 use crate::sql::{Isolation, Kind, Name, ParseOutcome, ParsedQuery, Statement};
 use crate::types::NodeId;
@@ -45,14 +45,14 @@ use reported_settings::ReportedSettings;
 use temp_tables::TempTables;
 use writes::WriteTracker;
 
-pub(super) use code::{UnresolvedCode, describe_left_state, is_stateless, left_states};
-pub(super) use guc::{GucTracker, GucVersion};
-pub(super) use pinned::{Pin, PinnedState};
-pub(super) use plans::{RequestOutcome, is_stateless_ddl};
-pub(super) use registry::{ConsolePortal, Portal};
-pub(super) use transaction::{Aborted, Transaction, starts_with_transaction_end};
-pub(super) use transaction_reads::{exports_snapshot, is_read};
-pub(super) use writes::{LastCommit, UnannouncedWrites, may_leave_database};
+pub(crate) use code::{UnresolvedCode, describe_left_state, is_stateless, left_states};
+pub(crate) use guc::{GucTracker, GucVersion};
+pub(crate) use pinned::{Pin, PinnedState};
+pub(crate) use plans::{RequestOutcome, is_stateless_ddl};
+pub(crate) use registry::{ConsolePortal, Portal};
+pub(crate) use transaction::{Aborted, Transaction, starts_with_transaction_end};
+pub(crate) use transaction_reads::{exports_snapshot, is_read};
+pub(crate) use writes::{LastCommit, UnannouncedWrites, may_leave_database};
 
 /// Settings, temporary tables and other state that the session has on its servers.
 #[derive(Default)]

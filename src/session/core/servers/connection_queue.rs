@@ -9,9 +9,8 @@ use super::transaction_pooling::SharedPooling;
 use crate::log::{ClientNotice, Level};
 use crate::pool::{BatchOffer, Pool, SharedPoolHandle};
 use crate::session::client::Ctx;
+use crate::session::core::Core;
 use crate::session::halt::{ErrorReply, WaitFor};
-use crate::session::requests::Requests;
-use crate::session::state::ServerState;
 use crate::shm::CountedFailure;
 use crate::types::{NodeId, PoolSlot, SessionSlot};
 
@@ -66,55 +65,10 @@ impl Servers {
         }
     }
 
-    /// Queues the session, as all connections to `node` that pgbalancer may open are in use.
-    ///
-    /// With a connection that it must keep, a session waits only for the write node, so that no sessions wait for each other.
-    /// Its read is routed again without `node`. It returns here only if no other node can serve it.
-    pub(super) fn wait_for_budget(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        requests: &Requests,
-        state: &ServerState,
-        node: NodeId,
-    ) -> Attach {
-        let (write_node, now) = (state.write_node(ctx), ctx.shared.now);
-        let has_write_node = self.links.iter().any(|link| Some(link.node) == write_node);
-        // Routing may change during each wait. A read must not go back and forth for ever.
-        let keeps_one = has_write_node && self.shared_pooling.has_left_write_node
-            || self.links.iter().any(|link| must_keep(ctx, requests, state, link));
-        if keeps_one && write_node != Some(node) && !self.is_avoided(now, node) {
-            self.avoid_node_until(node, now + AVOID_FULL_NODE);
-            return Attach::Failed;
-        }
-        self.shared_pooling.has_left_write_node |= has_write_node;
-        self.queue_for_connection(ctx, node);
-        Attach::Wait(WaitFor::Connection)
-    }
-
     /// Time that the session has waited for a connection.
     pub(crate) fn connection_wait(&self, now: Instant) -> Duration {
         let since = self.shared_pooling.waiting_since;
         since.map_or(Duration::ZERO, |since| now.saturating_duration_since(since))
-    }
-
-    /// Handles a connection that is being reset for the session.
-    pub(crate) fn on_connection_opening(&mut self, ctx: &mut Ctx<'_>, state: &ServerState, slot: PoolSlot) {
-        let Some(node) = ctx.pool.peek(slot).map(|backend| backend.node) else { return };
-        if std::mem::take(&mut self.shared_pooling.is_waiting) && self.attached_server(node).is_none() {
-            self.add_server(ctx, state, node, slot, true);
-        } else {
-            ctx.pool.release(ctx.wire, slot, true, ctx.shared.now);
-        }
-    }
-
-    /// Handles a connection that the session has queued for.
-    pub(crate) fn on_shared_connection(&mut self, ctx: &mut Ctx<'_>, state: &ServerState, slot: PoolSlot) {
-        let Some(node) = ctx.pool.peek(slot).map(|backend| backend.node) else { return };
-        if !std::mem::take(&mut self.shared_pooling.is_waiting) || self.attached_server(node).is_some() {
-            return ctx.pool.close_connection(ctx.wire, slot);
-        }
-        self.add_server(ctx, state, node, slot, false);
-        ctx.client.wake();
     }
 
     /// Retries the input or the login: the session may open a connection instead of waiting for one.
@@ -173,22 +127,6 @@ impl Servers {
         Ok(())
     }
 
-    /// Sends the statement again, as the batch has not answered it. `is_alone`: not in another batch.
-    pub(crate) fn repeat_batched(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        requests: &Requests,
-        number: u64,
-        is_alone: bool,
-    ) {
-        if self.leave_batch(number) {
-            if is_alone {
-                self.shared_pooling.membership = Membership::Excluded(requests.request_number());
-            }
-            ctx.client.wake();
-        }
-    }
-
     /// True if all connections of the session's shared pool to the node are in use.
     pub(crate) fn is_exhausted(&self, ctx: &Ctx<'_>, node: NodeId) -> bool {
         self.shared_pooling.shared_pool.as_ref().is_some_and(|(_, pool)| ctx.pool.is_exhausted(pool, node))
@@ -209,44 +147,6 @@ impl Servers {
     pub(crate) fn end_connection_wait(&mut self) {
         self.shared_pooling.end_wait();
         self.shared_pooling.has_left_write_node = false;
-    }
-
-    /// Lets the shared pool put the waiting statement into a batch, unless it must run alone or needs other settings.
-    pub(crate) fn offer_to_pool(
-        &self,
-        ctx: &Ctx<'_>,
-        requests: &Requests,
-        state: &ServerState,
-        read: BatchOffer,
-    ) {
-        if let Some(shared_pool) = self.pool_for_batch(requests, state) {
-            shared_pool.offer_for_batch(ctx.client.slot(), read);
-        }
-    }
-
-    /// Gives the statement a batch of its own (`debug_batches`); returns whether that is possible.
-    pub(crate) fn force_batch(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        requests: &Requests,
-        state: &ServerState,
-        node: NodeId,
-    ) -> bool {
-        let is_forced = self.links.is_empty()
-            && !self.shared_pooling.is_waiting
-            && self
-                .pool_for_batch(requests, state)
-                .is_some_and(|pool| ctx.pool.checkout_for_batch(pool, node, ctx.client.slot()));
-        if is_forced {
-            self.shared_pooling.start_waiting(ctx.shared.now);
-        }
-        is_forced
-    }
-
-    fn pool_for_batch(&self, requests: &Requests, state: &ServerState) -> Option<&SharedPoolHandle> {
-        let (at, shared_pool) = self.shared_pooling.shared_pool.as_ref()?;
-        let is_excluded = self.shared_pooling.membership == Membership::Excluded(requests.request_number());
-        (*at == state.gucs().newest() && !is_excluded).then_some(shared_pool)
     }
 
     /// Records that the batch with this number has the waiting statement.
@@ -281,5 +181,87 @@ impl Servers {
     /// True if the session belongs to a shared pool.
     pub(crate) fn has_shared_pool(&self) -> bool {
         self.shared_pooling.shared_pool.is_some()
+    }
+}
+
+impl Core {
+    /// Queues the session, as all connections to `node` that pgbalancer may open are in use.
+    ///
+    /// With a connection that it must keep, a session waits only for the write node, so that no sessions wait for each other.
+    /// Its read is routed again without `node`. It returns here only if no other node can serve it.
+    pub(super) fn wait_for_budget(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Attach {
+        let (write_node, now) = (self.state.write_node(ctx), ctx.shared.now);
+        let has_write_node = self.servers.links.iter().any(|link| Some(link.node) == write_node);
+        // Routing may change during each wait. A read must not go back and forth for ever.
+        let keeps_one = has_write_node && self.servers.shared_pooling.has_left_write_node
+            || self.servers.links.iter().any(|link| must_keep(ctx, self, link));
+        if keeps_one && write_node != Some(node) && !self.servers.is_avoided(now, node) {
+            self.servers.avoid_node_until(node, now + AVOID_FULL_NODE);
+            return Attach::Failed;
+        }
+        self.servers.shared_pooling.has_left_write_node |= has_write_node;
+        self.servers.queue_for_connection(ctx, node);
+        Attach::Wait(WaitFor::Connection)
+    }
+
+    /// Handles a connection that is being reset for the session.
+    pub(crate) fn on_connection_opening(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot) {
+        let Some(node) = ctx.pool.peek(slot).map(|backend| backend.node) else { return };
+        if std::mem::take(&mut self.servers.shared_pooling.is_waiting)
+            && self.servers.attached_server(node).is_none()
+        {
+            self.add_server(ctx, node, slot, true);
+        } else {
+            ctx.pool.release(ctx.wire, slot, true, ctx.shared.now);
+        }
+    }
+
+    /// Handles a connection that the session has queued for.
+    pub(crate) fn on_shared_connection(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot) {
+        let Some(node) = ctx.pool.peek(slot).map(|backend| backend.node) else { return };
+        if !std::mem::take(&mut self.servers.shared_pooling.is_waiting)
+            || self.servers.attached_server(node).is_some()
+        {
+            return ctx.pool.close_connection(ctx.wire, slot);
+        }
+        self.add_server(ctx, node, slot, false);
+        ctx.client.wake();
+    }
+
+    /// Sends the statement again, as the batch has not answered it. `is_alone`: not in another batch.
+    pub(crate) fn repeat_batched(&mut self, ctx: &mut Ctx<'_>, number: u64, is_alone: bool) {
+        if self.servers.leave_batch(number) {
+            if is_alone {
+                self.servers.shared_pooling.membership = Membership::Excluded(self.requests.request_number());
+            }
+            ctx.client.wake();
+        }
+    }
+
+    /// Lets the shared pool put the waiting statement into a batch, unless it must run alone or needs other settings.
+    pub(crate) fn offer_to_pool(&self, ctx: &Ctx<'_>, read: BatchOffer) {
+        if let Some(shared_pool) = self.pool_for_batch() {
+            shared_pool.offer_for_batch(ctx.client.slot(), read);
+        }
+    }
+
+    /// Gives the statement a batch of its own (`debug_batches`); returns whether that is possible.
+    pub(crate) fn force_batch(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> bool {
+        let is_forced = self.servers.links.is_empty()
+            && !self.servers.shared_pooling.is_waiting
+            && self
+                .pool_for_batch()
+                .is_some_and(|pool| ctx.pool.checkout_for_batch(pool, node, ctx.client.slot()));
+        if is_forced {
+            self.servers.shared_pooling.start_waiting(ctx.shared.now);
+        }
+        is_forced
+    }
+
+    fn pool_for_batch(&self) -> Option<&SharedPoolHandle> {
+        let (at, shared_pool) = self.servers.shared_pooling.shared_pool.as_ref()?;
+        let is_excluded =
+            self.servers.shared_pooling.membership == Membership::Excluded(self.requests.request_number());
+        (*at == self.state.gucs().newest() && !is_excluded).then_some(shared_pool)
     }
 }

@@ -8,7 +8,7 @@ use std::fmt::Write;
 use super::ServerState;
 use crate::pool::{InternalQuery, ServerConn};
 use crate::session::client::Ctx;
-use crate::session::requests::Requests;
+use crate::session::core::requests::Requests;
 use crate::sql::{Kind, SetConfig, Statement};
 use crate::types::PoolSlot;
 use crate::wire::backend::{self, TxStatus};

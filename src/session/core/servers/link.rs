@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use crate::cluster::view::ClusterView;
 use crate::pool::{InternalQuery, ServerConn};
 use crate::session::client::Ctx;
-use crate::session::state::{GucVersion, ServerState, Transaction};
+use crate::session::core::state::{GucVersion, ServerState, Transaction};
 use crate::shm::PinCause;
 use crate::types::{NodeId, PoolSlot};
 

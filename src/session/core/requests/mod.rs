@@ -25,9 +25,9 @@ use crate::types::NodeId;
 use replay_buffer::{ReplayBuffer, ReplayEntry};
 use timing::{RunningStatements, Timing};
 
-pub(super) use effect::PendingEffect;
-pub(super) use timing::StatementKind;
-pub(super) use writes::WriteSet;
+pub(crate) use effect::PendingEffect;
+pub(crate) use timing::StatementKind;
+pub(crate) use writes::WriteSet;
 
 /// The unanswered requests of a session, oldest first.
 #[derive(Default)]

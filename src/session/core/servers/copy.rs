@@ -1,39 +1,33 @@
 //! COPY FROM STDIN: the data goes to the node that runs the statement.
 
-use super::Servers;
 use crate::pool::{OutstandingRequest, ServerConn};
 use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::requests::Requests;
 use crate::session::halt::{Halt, Step};
-use crate::session::requests::Requests;
 use crate::types::{NodeId, PoolSlot};
 use crate::wire::frame::{self, Header};
 use crate::wire::frontend;
 
-impl Servers {
+impl Core {
     /// Sends COPY data to the node that runs the COPY. Data that comes before CopyInResponse, or after the
     /// server has rejected the rest, goes to the node that works for the client: servers ignore it outside of
     /// COPY. Waiting for the response could last forever, since a server may send it only after the Sync that
     /// follows the data.
     #[inline(never)]
-    pub(crate) fn copy_message(
-        &self,
-        ctx: &mut Ctx<'_>,
-        requests: &mut Requests,
-        header: Header,
-        rest: &[u8],
-    ) -> Step {
+    pub(crate) fn copy_message(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
         if rest.len() < header.length {
             if header.kind != b'd' {
                 return Err(Halt::Incomplete);
             }
-            self.send_copy_part(ctx, requests, frame::body(rest));
+            self.send_copy_part(ctx, frame::body(rest));
             return Ok(ctx.client.stream_copy_data(header, rest));
         }
-        let node = requests.copy_in().or_else(|| self.busy_node(ctx, requests));
+        let node = self.requests.copy_in().or_else(|| self.busy_node(ctx));
         if header.kind != b'd'
-            && requests.end_copy().is_none()
+            && self.requests.end_copy().is_none()
             && let Some(node) = node
-            && let Some(backend) = self.backend(ctx.pool, node)
+            && let Some(backend) = self.servers.backend(ctx.pool, node)
         {
             backend.outstanding.push_back(OutstandingRequest::CopyEnd);
         }
@@ -49,33 +43,33 @@ impl Servers {
             }
             _ => header,
         };
-        self.send_frame(ctx, requests, node, header, rest)
+        self.send_frame(ctx, node, header, rest)
     }
 
     /// Sends a part of a CopyData message as a complete one; their boundaries have no meaning. The server may end the COPY
     /// at any time, and must then be ready for internal queries and other sessions.
-    pub(super) fn send_copy_part(&self, ctx: &mut Ctx<'_>, requests: &mut Requests, part: &[u8]) {
-        let node = requests.copy_in().or_else(|| self.busy_node(ctx, requests));
+    pub(super) fn send_copy_part(&mut self, ctx: &mut Ctx<'_>, part: &[u8]) {
+        let node = self.requests.copy_in().or_else(|| self.busy_node(ctx));
         let (Some(node), Ok(length)) = (node, u32::try_from(part.len() + 4)) else { return };
-        requests.exclude_last_request();
+        self.requests.exclude_last_request();
         let [a, b, c, d] = length.to_be_bytes();
-        self.send_to_node(ctx, requests, node, &[b'd', a, b, c, d]);
-        self.send_to_node(ctx, requests, node, part);
+        self.send_to_node(ctx, node, &[b'd', a, b, c, d]);
+        self.send_to_node(ctx, node, part);
     }
 
     /// Returns the node that has not answered the client's last messages yet.
-    fn busy_node(&self, ctx: &Ctx<'_>, requests: &Requests) -> Option<NodeId> {
+    fn busy_node(&self, ctx: &Ctx<'_>) -> Option<NodeId> {
         let busy = |backend: PoolSlot| ctx.pool.peek(backend).is_some_and(ServerConn::has_client_request);
-        let node = || self.links.iter().find(|link| busy(link.pool_slot)).map(|link| link.node);
-        requests.batch_node().or_else(node).filter(|_| !requests.skip_to_sync())
+        let node = || self.servers.links.iter().find(|link| busy(link.pool_slot)).map(|link| link.node);
+        self.requests.batch_node().or_else(node).filter(|_| !self.requests.skip_to_sync())
     }
 
     /// Ends a COPY FROM STDIN with an error.
-    pub(crate) fn fail_copy(&self, ctx: &mut Ctx<'_>, requests: &mut Requests, reason: &str) {
-        let Some(node) = requests.end_copy() else { return };
+    pub(crate) fn fail_copy(&mut self, ctx: &mut Ctx<'_>, reason: &str) {
+        let Some(node) = self.requests.end_copy() else { return };
         let mut out = Vec::new();
         frontend::put_copy_fail(&mut out, reason);
-        self.send_to_node(ctx, requests, node, &out);
+        self.send_to_node(ctx, node, &out);
     }
 }
 

@@ -8,8 +8,7 @@ use super::link::AttachedServer;
 use super::transaction_pooling::may_share;
 use crate::pool::{OutstandingRequest, ServerConn};
 use crate::session::client::Ctx;
-use crate::session::requests::Requests;
-use crate::session::state::ServerState;
+use crate::session::core::Core;
 use crate::wire::frontend;
 
 impl Servers {
@@ -19,29 +18,6 @@ impl Servers {
         !(link.opening || link.paused || link.is_former_primary || link.is_detached)
             && self.shutting_down_node != Some(link.node)
             && backend.can_release_shared()
-    }
-
-    /// True if the session has more connections than its running request needs.
-    #[inline(always)]
-    pub(crate) fn may_have_spare_connection(&self, requests: &Requests) -> bool {
-        self.links.len() > usize::from(requests.outstanding() > 0)
-    }
-
-    /// Returns the connections to standbys of a session outside of shared pools, if others wait for them. Called once a
-    /// second, since they must be reset.
-    pub(crate) fn return_scarce_connections(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        requests: &Requests,
-        state: &ServerState,
-    ) {
-        if self
-            .links
-            .iter()
-            .any(|link| !must_keep(ctx, requests, state, link) && ctx.pool.is_awaited(link.node))
-        {
-            self.return_connections(ctx, requests, state, true);
-        }
     }
 
     /// Asks for the responses to internal Close messages that no statement has followed. A server holds them back, and
@@ -58,30 +34,41 @@ impl Servers {
             });
         }
     }
+}
+
+impl Core {
+    /// True if the session has more connections than its running request needs.
+    #[inline(always)]
+    pub(crate) fn may_have_spare_connection(&self) -> bool {
+        self.servers.links.len() > usize::from(self.requests.outstanding() > 0)
+    }
+
+    /// Returns the connections to standbys of a session outside of shared pools, if others wait for them. Called once a
+    /// second, since they must be reset.
+    pub(crate) fn return_scarce_connections(&mut self, ctx: &mut Ctx<'_>) {
+        if self.servers.links.iter().any(|link| !must_keep(ctx, self, link) && ctx.pool.is_awaited(link.node))
+        {
+            self.return_connections(ctx, true);
+        }
+    }
 
     /// Returns connections to the shared pool. Those with other settings are reset: between the requests of a member,
     /// or if `is_urgent`.
-    pub(crate) fn return_connections(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        requests: &Requests,
-        state: &ServerState,
-        is_urgent: bool,
-    ) {
-        let joined_at = self.shared_pooling.shared_pool.as_ref().map(|(at, _)| *at);
-        let is_member = joined_at == Some(state.gucs().newest()) && may_share(ctx, requests, state);
+    pub(crate) fn return_connections(&mut self, ctx: &mut Ctx<'_>, is_urgent: bool) {
+        let joined_at = self.servers.shared_pooling.shared_pool.as_ref().map(|(at, _)| *at);
+        let is_member = joined_at == Some(self.state.gucs().newest()) && may_share(ctx, self);
         if is_member {
-            self.release_shared(ctx, requests, state);
+            self.release_shared(ctx);
         }
-        if !(is_urgent || is_member && requests.is_all_answered() && !ctx.client.is_blocked()) {
+        if !(is_urgent || is_member && self.requests.is_all_answered() && !ctx.client.is_blocked()) {
             return;
         }
-        while let Some(at) = self.links.iter().position(|link| {
+        while let Some(at) = self.servers.links.iter().position(|link| {
             let backend = ctx.pool.peek(link.pool_slot);
-            !must_keep(ctx, requests, state, link)
-                && backend.is_some_and(|backend| self.is_at_rest(link, backend))
+            !must_keep(ctx, self, link)
+                && backend.is_some_and(|backend| self.servers.is_at_rest(link, backend))
         }) {
-            let link = self.links.remove(at);
+            let link = self.servers.links.remove(at);
             ctx.pool.release(ctx.wire, link.pool_slot, ctx.pool.can_recycle(), ctx.shared.now);
         }
     }
@@ -89,22 +76,17 @@ impl Servers {
 
 /// True if the connection is pinned, or has the transaction or the batch of the client.
 #[inline(always)]
-pub(crate) fn is_in_use(requests: &Requests, state: &ServerState, link: &AttachedServer) -> bool {
-    link.is_pinned(state)
+pub(crate) fn is_in_use(core: &Core, link: &AttachedServer) -> bool {
+    link.is_pinned(&core.state)
         || link.in_transaction
-        || requests.batch_node() == Some(link.node)
-        || state.transaction().is_some_and(|tx| tx.aborted().is_none() && tx.depends_on(link.node))
+        || core.requests.batch_node() == Some(link.node)
+        || core.state.transaction().is_some_and(|tx| tx.aborted().is_none() && tx.depends_on(link.node))
 }
 
 /// True if the session cannot return the connection, even after its internal queries.
-pub(super) fn must_keep(
-    ctx: &Ctx<'_>,
-    requests: &Requests,
-    state: &ServerState,
-    link: &AttachedServer,
-) -> bool {
+pub(super) fn must_keep(ctx: &Ctx<'_>, core: &Core, link: &AttachedServer) -> bool {
     !ctx.config.shares_connections()
-        || is_in_use(requests, state, link)
-        || link.was_primary && !may_share(ctx, requests, state)
+        || is_in_use(core, link)
+        || link.was_primary && !may_share(ctx, core)
         || !ctx.client.key().is_poolable(true)
 }
