@@ -34,6 +34,7 @@ test-interop:
 
 test-long:
 	scripts/test --long
+	scripts/suites
 	scripts/fuzz
 
 bench:

@@ -20,6 +20,7 @@ mod processes;
 mod replication;
 mod route;
 mod sessions;
+mod signal;
 mod statement_rules;
 mod statements;
 mod traffic;
@@ -54,6 +55,7 @@ pub use route::{RouteReport, RouteRequest, ServerAnswers, route};
 pub use sessions::{
     SessionId, SessionReport, find_session, pinned_sessions, sessions, sessions_in, state_text,
 };
+pub use signal::Signal;
 pub use statement_rules::{
     RuleDefinition, RuleReport, RuleRoute, StatementFingerprint, blocked_statements, describe_rule,
     statement_rules,

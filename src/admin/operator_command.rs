@@ -44,6 +44,8 @@ pub enum Command {
     CancelSession { session: SessionId },
     /// End a session.
     TerminateSession { session: SessionId },
+    /// Cancels or terminates a session for a client.
+    Signal(super::Signal),
     /// Make new transactions wait; completes when all running transactions have ended.
     Pause,
     /// End the pause.
@@ -144,6 +146,7 @@ impl Command {
             Command::Stop(_) => "STOP",
             Command::CancelSession { .. } => "CANCEL",
             Command::TerminateSession { .. } => "TERMINATE",
+            Command::Signal(_) => "SIGNAL",
             Command::Pause => "PAUSE",
             Command::Resume => "RESUME",
             Command::ChangeDatabase { change, .. } => change.tag(),
@@ -231,6 +234,9 @@ impl fmt::Display for Command {
             Command::Stop(mode) => write!(f, "stop ({})", mode.name()),
             Command::CancelSession { session } => write!(f, "cancel session {session}"),
             Command::TerminateSession { session } => write!(f, "terminate session {session}"),
+            Command::Signal(signal) => {
+                write!(f, "{} process {}", if signal.terminates { "terminate" } else { "cancel" }, signal.pid)
+            }
             Command::Pause => f.write_str("pause"),
             Command::Resume => f.write_str("resume"),
             Command::ChangeDatabase { database, change } => {
@@ -355,6 +361,7 @@ pub fn check(command: &Command, context: &Context<'_>) -> Result<(), AdminError>
             let seen = NodeStatuses::of(context.segment);
             recovery::plan(context.config, &seen, node).map(drop).map_err(AdminError::Recovery)
         }
+        Command::Signal(_) => Ok(()),
         Command::RotateLog if !context.config.logging_collector => Err(AdminError::NoCollector),
         Command::InvalidateCache if context.segment.results().is_none() => Err(AdminError::NoCache),
         // Another member may have the session.

@@ -20,6 +20,23 @@ const DATABASE_OWNER: Oid = 6171;
 /// OIDs of `record`, `"any"` and the polymorphic types that accept a row.
 const ANY_ROW: [Oid; 6] = [2249, 2276, 2283, 2776, 5077, 5079];
 
+/// OID of `nextval`.
+const NEXTVAL: Oid = 1574;
+
+/// OIDs of `now`, `transaction_timestamp` and `statement_timestamp`.
+const TIME_FUNCTIONS: [Oid; 3] = [1299, 2647, 2648];
+
+/// Maximum number of custom settings in a model. They are read after unknown code.
+const MAX_CUSTOM_SETTINGS: usize = 100;
+
+/// Where the default of a column comes from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ColumnSource {
+    Sequence,
+    Time,
+    OtherColumns,
+}
+
 /// Edges between objects.
 type Graph = BTreeMap<Oid, Vec<Oid>>;
 
@@ -39,6 +56,9 @@ struct Assembly<'a> {
     relations: BTreeMap<Oid, (Relation, &'a RelationRow)>,
     row_types: BTreeSet<Oid>,
     parents: Graph,
+    /// By relation and column number.
+    column_sources: BTreeMap<(Oid, Oid), ColumnSource>,
+    custom_settings: BTreeSet<&'a str>,
     types: BTreeMap<Oid, Type>,
     /// Functions that do more than to compute a value.
     active_functions: BTreeSet<Oid>,
@@ -55,7 +75,8 @@ pub fn assemble<'a>(rows: impl Iterator<Item = (Oid, &'a Definition)>) -> Image 
     assembly.merge_children();
     assembly.join_families();
     let with_code = assembly.put_types();
-    let Assembly { mut image, relations, summary, .. } = assembly;
+    let Assembly { mut image, relations, summary, custom_settings, .. } = assembly;
+    image.put(Key::CustomSettings, &Vec::from_iter(custom_settings.into_iter().take(MAX_CUSTOM_SETTINGS)));
     for (oid, (mut relation, row)) in relations {
         relation.row_type = with_code.get(&row.row_type).copied();
         image.put_name(Class::Relation, &relation.name, oid);
@@ -92,16 +113,19 @@ impl<'a> Assembly<'a> {
                 self.image.put(Key::Schema(name), users);
             }
             Definition::Relation(row) => self.add_relation(key, row)?,
-            Definition::Columns { types, shape } => {
-                let (relation, row) = self.relations.get_mut(&key)?;
-                relation.shape ^= shape;
-                self.types.entry(row.row_type).or_default().parts.clone_from(types);
+            Definition::Columns { types, shape, identities } => {
+                self.add_columns(key, types, *shape, identities)?
             }
+            Definition::Default { relation, column, is_generated, body } => {
+                self.add_default(*relation, *column, *is_generated, body)?
+            }
+            Definition::IndexedColumns(columns) => self.add_indexes(key, columns)?,
             Definition::Parents(parents) if self.relations.contains_key(&key) => {
                 self.parents.insert(key, parents.clone());
             }
             Definition::Parents(_) => {}
             Definition::Attached { relation, kind, events, body } => {
+                self.note_settings(body);
                 attach(&mut self.relations.get_mut(relation)?.0, *kind, *events, body);
             }
             Definition::Function(row) => self.add_function(key, row)?,
@@ -129,6 +153,53 @@ impl<'a> Assembly<'a> {
             }
             Definition::FormerPath { role, setting } => self.image.put(Key::FormerPath(role, setting), &true),
             Definition::EventTrigger => self.summary.has_event_triggers = true,
+        }
+        Some(())
+    }
+
+    fn note_settings(&mut self, body: &'a Body) {
+        self.custom_settings.extend(body.code.custom_settings.iter().map(|name| &**name));
+    }
+
+    fn add_columns(&mut self, oid: Oid, types: &[Oid], shape: u64, identities: &[Oid]) -> Option<()> {
+        let (relation, row) = self.relations.get_mut(&oid)?;
+        relation.shape ^= shape;
+        self.types.entry(row.row_type).or_default().parts = types.to_vec();
+        for column in identities {
+            relation
+                .on_write
+                .entry(Events::INSERT | Events::UPDATE)
+                .or_default()
+                .objects
+                .insert((Access::Call, NEXTVAL));
+            self.column_sources.insert((oid, *column), ColumnSource::Sequence);
+        }
+        Some(())
+    }
+
+    fn add_default(&mut self, oid: Oid, column: Oid, is_generated: bool, body: &'a Body) -> Option<()> {
+        self.note_settings(body);
+        let (relation, _) = self.relations.get_mut(&oid)?;
+        attach(relation, Attachment::Expression, Events::INSERT | Events::UPDATE, body);
+        let calls = |function: Oid| body.objects.contains(&(Access::Call, function));
+        let source = match () {
+            () if is_generated => ColumnSource::OtherColumns,
+            () if body.code.reads_time || TIME_FUNCTIONS.into_iter().any(calls) => ColumnSource::Time,
+            () if calls(NEXTVAL) => ColumnSource::Sequence,
+            () => return Some(()),
+        };
+        relation.has_time_default |= source == ColumnSource::Time;
+        self.column_sources.insert((oid, column), source);
+        Some(())
+    }
+
+    fn add_indexes(&mut self, oid: Oid, columns: &[Oid]) -> Option<()> {
+        let (relation, _) = self.relations.get_mut(&oid)?;
+        for column in columns {
+            let source = self.column_sources.get(&(oid, *column));
+            relation.indexes_values |= source != Some(&ColumnSource::Sequence);
+            relation.indexes_time |= relation.has_time_default
+                && (*column == 0 || matches!(source, Some(ColumnSource::Time | ColumnSource::OtherColumns)));
         }
         Some(())
     }
@@ -169,7 +240,8 @@ impl<'a> Assembly<'a> {
         Some(())
     }
 
-    fn add_function(&mut self, oid: Oid, row: &FunctionRow) -> Option<()> {
+    fn add_function(&mut self, oid: Oid, row: &'a FunctionRow) -> Option<()> {
+        self.note_settings(&row.body);
         let (is_builtin, is_immutable) = (oid < FIRST_USER_OID, row.volatility == 'i');
         let is_generator =
             matches!(row.language, Language::C(_)) && known_functions::VALUE_GENERATORS.contains(&&*row.name);
@@ -243,6 +315,8 @@ impl<'a> Assembly<'a> {
                 let Some((ancestor, row)) = self.relations.get_mut(&ancestor) else { continue };
                 ancestor.is_unlogged |= child.is_unlogged;
                 ancestor.triggered |= child.triggered;
+                ancestor.indexes_values |= child.indexes_values;
+                ancestor.indexes_time |= child.indexes_time;
                 if child.kind == RelationKind::Foreign {
                     ancestor.kind = RelationKind::Foreign;
                 }

@@ -23,47 +23,59 @@ const PROBATION: i16 = 100;
 
 /// Maximum number of executions in a batch, by their durations. It starts with 1, and doubles with each good batch.
 #[derive(Clone, Debug, PartialEq)]
-pub struct BatchLimit(
+pub struct BatchLimit {
     /// Negative: number of executions that must run alone first.
-    Cell<i16>,
-);
+    limit: Cell<i16>,
+    /// Failed batches, less the successful ones since.
+    failures: Cell<u8>,
+}
 
 impl Default for BatchLimit {
     fn default() -> Self {
-        BatchLimit(Cell::new(1))
+        BatchLimit { limit: Cell::new(1), failures: Cell::new(0) }
     }
 }
 
 impl BatchLimit {
     /// Returns the maximum number of executions in a batch.
     pub fn get(&self) -> usize {
-        usize::try_from(self.0.get()).unwrap_or(1).max(1)
+        usize::try_from(self.limit.get()).unwrap_or(1).max(1)
     }
 
     /// Learns from a batch of `size` executions that took `total` together.
     pub fn note(&self, size: u32, total: Duration) {
-        let (limit, each) = (self.0.get(), total / size.max(1));
+        let (limit, each) = (self.limit.get(), total / size.max(1));
         if total >= SLOW_BATCH && each >= SHORT / 2 {
             // On a busy machine, executions that run alone can be slow, too.
             if limit > 1 {
                 self.exclude();
             }
         } else if limit < 1 {
-            self.0.set(limit + 1);
+            self.limit.set(limit + 1);
         } else if total < ROUND_TRIP || each < SHORT && (total < LONG_BATCH || each < VERY_SHORT) {
             let doubled = i16::try_from(size.saturating_mul(2)).unwrap_or(i16::MAX);
-            self.0.set(limit.max(doubled));
+            self.limit.set(limit.max(doubled));
         }
     }
 
     /// Prevents batches for a while.
     pub fn exclude(&self) {
-        self.0.set(1 - PROBATION);
+        self.limit.update(|limit| limit.min(1 - PROBATION));
+    }
+
+    /// Learns whether a batch has answered all its statements. The third failure prevents batches, and each further one for
+    /// twice as long, up to 25,600 executions.
+    pub fn note_outcome(&self, has_succeeded: bool) {
+        self.failures
+            .update(|count| if has_succeeded { count.saturating_sub(1) } else { (count + 1).min(11) });
+        if let Some(excess) = self.failures.get().checked_sub(3).filter(|_| !has_succeeded) {
+            self.limit.set(1 - (PROBATION << excess));
+        }
     }
 
     /// Allows batches of this size.
     pub fn allow(&self, size: i16) {
-        self.0.set(size);
+        self.limit.set(size);
     }
 }
 
@@ -79,6 +91,17 @@ mod tests {
             limit.note(size, each * size);
         }
         limit.get()
+    }
+
+    #[test]
+    fn batches_that_keep_failing_are_tried_ever_more_rarely() {
+        let limit = BatchLimit::default();
+        let executions_alone = |()| {
+            limit.allow(2);
+            limit.note_outcome(false);
+            (0..).take_while(|_| limit.get() == 1).inspect(|_| limit.note(1, Duration::ZERO)).count()
+        };
+        assert_eq!([(); 5].map(executions_alone), [0, 0, 101, 201, 401]);
     }
 
     #[test]

@@ -30,7 +30,18 @@ pub enum Definition {
     Columns {
         types: Vec<Oid>,
         shape: u64,
+        /// Numbers of the identity columns.
+        identities: Vec<Oid>,
     },
+    /// The default of the column with this number. `is_generated`: it is computed from other columns.
+    Default {
+        relation: Oid,
+        column: Oid,
+        is_generated: bool,
+        body: Box<Body>,
+    },
+    /// Key: the relation. Numbers of the columns in its indexes; 0 stands for an expression.
+    IndexedColumns(Vec<Oid>),
     /// Key: the partition or child.
     Parents(Vec<Oid>),
     /// Code of a relation. No events: it runs for reads.

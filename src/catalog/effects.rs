@@ -53,6 +53,19 @@ pub struct LeftState {
     pub source: Box<str>,
 }
 
+/// How a text uses the values that a connection keeps for `lastval()` and `currval()`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SequenceUse {
+    /// It may change them.
+    pub may_advance: bool,
+    /// It is meant to take a value, as an INSERT is. An UPDATE rarely uses a default.
+    pub generates: bool,
+    /// It calls one of these functions.
+    pub reads: bool,
+    /// It may use them in a way that its text does not show.
+    pub is_opaque: bool,
+}
+
 /// The effects of the statements of one text. Every branch of the code counts, whether it runs or not.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Effects {
@@ -86,6 +99,13 @@ pub struct Effects {
     pub changes_definitions: bool,
     /// The first view (`Via::View`) or other object that uses the start time of the transaction.
     pub time_reader: Option<(Via, Name)>,
+    /// The text or any code uses that time.
+    pub uses_time: bool,
+    /// Code other than defaults and triggers uses that time.
+    pub has_time_in_code: bool,
+    /// It may write that time into an indexed column.
+    pub indexes_time: bool,
+    pub sequences: SequenceUse,
     /// A view or a policy locks rows.
     pub row_locks: Option<Via>,
     /// A view reads a setting that differs on a standby.
@@ -109,6 +129,7 @@ impl Effects {
     /// Returns the effects of unknown code, together with these.
     pub fn without_facts(mut self) -> Effects {
         self.lacks_facts = true;
+        self.sequences = SequenceUse { may_advance: true, is_opaque: true, ..self.sequences };
         self.reads_any = true;
         self.writes_any = true;
         self.add_state(StateChange::Unknown, String::new);

@@ -11,12 +11,70 @@ const OBJECTS: &str = "SELECT 'lock', '' FROM pg_catalog.pg_lock_status()
     UNION SELECT 'channel', pg_catalog.pg_listening_channels()
     UNION SELECT 'statement', name FROM pg_catalog.pg_prepared_statement() WHERE from_sql";
 
-/// Changed settings. This query itself sets `jit`. The role is not listed, and has no known source.
-const SETTINGS: &str = "UNION SELECT 'setting', pg_catalog.lower(name) FROM pg_catalog.pg_show_all_settings()
-    WHERE source = 'session' AND setting <> reset_val
-    AND NOT name ~ '^(jit|application_name|transaction_(isolation|read_only|deferrable))$'
-    UNION SELECT 'setting', 'role' WHERE current_user <> session_user AND NOT EXISTS (SELECT
-    FROM pg_catalog.pg_db_role_setting WHERE pg_catalog.concat('role=', current_user) = ANY (setconfig))";
+/// Counts the named statements, also those of Parse messages.
+const PARSED: &str =
+    "SELECT 'parsed', pg_catalog.count(*)::pg_catalog.text FROM pg_catalog.pg_prepared_statement()";
+
+/// Keeps the value of `jit`, which is turned off for the query.
+pub const SAVE_JIT: &str =
+    "SELECT pg_catalog.set_config('pgbalancer.jit', pg_catalog.current_setting('jit'), true); ";
+
+/// Changed settings. The role is not listed, and has no known source.
+const SETTINGS: &str = "SELECT CASE WHEN source <> 'session' THEN 'default'
+    WHEN context = 'user' OR pg_catalog.current_setting('is_superuser') = 'on'
+    THEN 'changed' ELSE 'privileged' END, pg_catalog.concat(pg_catalog.lower(name), '=', value)
+    FROM pg_catalog.pg_show_all_settings(),
+    pg_catalog.current_setting(CASE WHEN name = 'jit' THEN 'pgbalancer.jit' ELSE name END) value
+    WHERE source = 'session' AND CASE WHEN name = 'jit' THEN value ELSE setting END <> reset_val
+    AND NOT name ~ '^(application_name|transaction_(isolation|read_only|deferrable))$'
+    OR source <> 'session' AND name = ANY (ARRAY[{names}])";
+
+/// The settings with the names in `{names}` that exist.
+const VALUES: &str = "SELECT 'named', pg_catalog.concat(name, '=', value) FROM pg_catalog.unnest(ARRAY[{names}]) name,
+    pg_catalog.current_setting(CASE WHEN name = 'jit' THEN 'pgbalancer.jit' ELSE name END, true) value WHERE value IS NOT NULL";
+
+/// What a server is asked about its connection.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct StateQuestion {
+    /// Locks, temporary objects, cursors, channels and statements.
+    pub with_objects: bool,
+    /// All changed settings but the custom ones, which takes the server about a millisecond.
+    pub with_settings: bool,
+    /// Further settings, in lower case.
+    pub names: Vec<Box<str>>,
+}
+
+impl StateQuestion {
+    pub(super) fn sql(&self) -> String {
+        let parts = [
+            (OBJECTS, self.with_objects),
+            (PARSED, self.with_objects),
+            (SETTINGS, self.with_settings),
+            (VALUES, !self.names.is_empty()),
+        ];
+        let parts: Vec<&str> = parts.into_iter().filter(|it| it.1).map(|it| it.0).collect();
+        let names: Vec<String> = self.names.iter().map(|name| crate::sql::quote_literal(name)).collect();
+        let sql = format!(
+            "SELECT pg_catalog.concat('found ', pg_catalog.string_agg(pg_catalog.concat(kind, ':',
+            pg_catalog.encode(pg_catalog.textsend(name), 'hex')), ' ')) FROM ({}) AS state (kind, name)",
+            parts.join(" UNION ")
+        );
+        qualified(&sql).replace("{names}", &names.join(", "))
+    }
+}
+
+/// Why the answer has a setting.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Finding {
+    /// The question has named it.
+    Named,
+    /// The question has named it, and it was reset or never set.
+    Default,
+    /// It differs from its value after the login.
+    Changed,
+    /// It differs, and the current role could not set it on another connection.
+    Privileged,
+}
 
 /// State of a server connection. Names are in the encoding of the client.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -28,20 +86,13 @@ pub struct FoundState {
     pub channels: Vec<Vec<u8>>,
     /// Statements of the command PREPARE.
     pub statements: Vec<Vec<u8>>,
-    /// Settings that differ from their values after the login, in lower case.
-    pub settings: Vec<String>,
+    /// Number of all named statements.
+    pub statement_count: Option<usize>,
+    /// Values of settings, by their names in lower case.
+    pub settings: std::collections::BTreeMap<String, (Finding, Vec<u8>)>,
 }
 
 impl FoundState {
-    /// Returns the query. The settings take the server about a millisecond.
-    pub(super) fn sql(with_settings: bool) -> String {
-        let settings = if with_settings { SETTINGS } else { "" };
-        qualified(&format!(
-            "SELECT pg_catalog.concat('found ', pg_catalog.string_agg(pg_catalog.concat(kind, ':',
-             pg_catalog.encode(pg_catalog.textsend(name), 'hex')), ' ')) FROM ({OBJECTS} {settings}) AS state (kind, name)"
-        ))
-    }
-
     /// Parses the result of the query; `None` if it has failed.
     pub fn parse(value: &[u8]) -> Option<FoundState> {
         let mut found = FoundState::default();
@@ -53,16 +104,29 @@ impl FoundState {
                 ("cursor", _) => found.has_cursors = true,
                 ("channel", name) => found.channels.push(name),
                 ("statement", name) => found.statements.push(name),
-                ("setting", name) => found.settings.push(String::from_utf8(name).ok()?),
+                ("parsed", count) => found.statement_count = String::from_utf8(count).ok()?.parse().ok(),
+                ("named", pair) => found.add_setting(Finding::Named, &pair)?,
+                ("default", pair) => found.add_setting(Finding::Default, &pair)?,
+                ("changed", pair) => found.add_setting(Finding::Changed, &pair)?,
+                ("privileged", pair) => found.add_setting(Finding::Privileged, &pair)?,
                 _ => return None,
             }
         }
         Some(found)
     }
+
+    fn add_setting(&mut self, finding: Finding, pair: &[u8]) -> Option<()> {
+        let mut parts = pair.splitn(2, |byte| *byte == b'=');
+        let name = String::from_utf8(parts.next()?.to_vec()).ok()?;
+        if finding != Finding::Named || !self.settings.contains_key(&name) {
+            self.settings.insert(name, (finding, parts.next()?.to_vec()));
+        }
+        Some(())
+    }
 }
 
 /// Returns SQL in one line, with operators that do not depend on `search_path`.
-fn qualified(sql: &str) -> String {
+pub(super) fn qualified(sql: &str) -> String {
     let lines = sql.lines().map(str::trim);
     let qualify = |word: &str| match word {
         "=" | "<>" | "~" => format!("OPERATOR(pg_catalog.{word})"),

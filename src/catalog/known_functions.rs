@@ -94,6 +94,7 @@ pub(super) fn in_library(name: &str, file: &str, is_immutable: bool) -> Option<S
 pub(super) fn by_symbol(symbol: &str) -> Option<StateChange> {
     match symbol {
         "set_config_by_name" => Some(StateChange::AnySetting),
+        "lastval" | "currval_oid" => Some(StateChange::Unknown),
         _ => by_name(symbol.trim_end_matches("_int4").trim_end_matches("_int8")),
     }
 }

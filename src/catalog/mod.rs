@@ -54,6 +54,7 @@ pub mod effects;
 pub mod extensions;
 pub mod found_state;
 pub mod freshness;
+pub mod habits;
 pub mod known_functions;
 pub mod loader;
 pub mod model;

@@ -83,6 +83,12 @@ pub(super) struct Relation {
     pub(super) has_row_security: bool,
     /// It has or had children, perhaps temporary ones.
     pub(super) has_children: bool,
+    /// A default puts the time of the transaction into a column that an index may use.
+    pub(super) indexes_time: bool,
+    /// A column has the time of the transaction as its default.
+    pub(super) has_time_default: bool,
+    /// An index uses a column that gets its values from no sequence.
+    pub(super) indexes_values: bool,
     /// Definition of a view, or policies for SELECT.
     pub(super) on_read: Body,
     /// Policies for UPDATE, which also apply to reads that lock rows.
@@ -187,6 +193,8 @@ pub(super) enum Key<'a> {
     FormerPath(&'a str, &'a str),
     /// The [`Summary`].
     Summary,
+    /// Names of the custom settings that code reads or writes.
+    CustomSettings,
 }
 
 /// An encoded model, ready to be stored.

@@ -103,6 +103,9 @@ fn end_node(node: &Node<'_>, body: &mut Body) {
             if is_local { body.code.add_local(&change) } else { body.code.add(change) }
         }
         Some((Access::Call, oid)) if CURRENT_SETTING.contains(&oid) => {
+            body.code
+                .custom_settings
+                .extend(setting().filter(|name| crate::sql::is_placeholder(name)).map(Box::from));
             body.reads_role_setting |= setting().is_none_or(|name| is_role_setting(&name));
         }
         _ => {}

@@ -10,9 +10,11 @@ use foldhash::HashMap;
 use super::batch_limit::BatchLimit;
 use super::effects::{Declarations, Effects};
 use super::freshness::{CHECK_INTERVAL, Freshness, Moment};
+use super::habits::{SequenceHabit, TimeHabit};
 use super::model::{Key, Summary};
 use super::scope::NameScope;
 use super::store::{find_row, read_model};
+use crate::shm::stable_hash;
 use crate::shm::{BatchObstacle, ModelRow, NameMask, Segment};
 use crate::sql::{ParsedQuery, WeakQueryId, WriteKind};
 use crate::types::RoutingScope;
@@ -69,6 +71,8 @@ pub struct CachedPlan {
     batch_group: Cell<Result<NonZeroU64, BatchObstacle>>,
     /// Size of the batches in which it may run.
     pub batch_limit: BatchLimit,
+    pub time_habit: Rc<TimeHabit>,
+    pub sequence_habit: Rc<SequenceHabit>,
     /// Catalog epoch in which a standby has refused the text.
     refused_at: Cell<Option<u64>>,
     /// Executions since the model has last changed, if its functions have DDL.
@@ -91,6 +95,8 @@ impl CachedPlan {
             commit_places: OnceCell::new(),
             batch_group: Cell::new(Err(BatchObstacle::Table)),
             batch_limit: BatchLimit::default(),
+            time_habit: Rc::default(),
+            sequence_habit: Rc::default(),
             refused_at: Cell::new(None),
             ddl_calls: Cell::new(0),
         }
@@ -184,7 +190,16 @@ impl CachedPlan {
         CachedPlan {
             refused_at: self.refused_at.clone(),
             ddl_calls: self.ddl_calls.clone(),
-            ..CachedPlan::new(lookup, self.effects.clone().without_facts())
+            ..self.with_effects(lookup, self.effects.clone().without_facts())
+        }
+    }
+
+    /// Returns a plan for the same text, with the same habits.
+    fn with_effects(&self, lookup: &Lookup<'_>, effects: Effects) -> CachedPlan {
+        CachedPlan {
+            time_habit: Rc::clone(&self.time_habit),
+            sequence_habit: Rc::clone(&self.sequence_habit),
+            ..CachedPlan::new(lookup, effects)
         }
     }
 
@@ -277,6 +292,11 @@ pub fn may_have_event_triggers(segment: &Segment, dbname: &str, micros: u64) -> 
         || !matches!(freshness, Freshness::Current | Freshness::Due(_))
 }
 
+/// Returns the custom settings that the functions, views and policies of a database name.
+pub fn custom_settings(segment: &Segment, dbname: &str) -> Vec<Box<str>> {
+    read_model(segment, dbname, |model| model.get(Key::CustomSettings)).0.unwrap_or_default()
+}
+
 /// The plans of one worker.
 #[derive(Default)]
 pub struct PlanCache {
@@ -284,6 +304,8 @@ pub struct PlanCache {
     /// Memory of the plans after the last cleaning, and of those added since.
     kept_bytes: usize,
     added_bytes: usize,
+    /// By a hash of database and written tables: the number of texts with sequences, and the habit of further ones.
+    table_habits: HashMap<u64, (u8, Rc<SequenceHabit>)>,
 }
 
 impl PlanCache {
@@ -346,9 +368,12 @@ impl PlanCache {
             Some(known) => {
                 // Sessions may still refer to it.
                 known.trusted_until.set(lookup.now);
-                CachedPlan { batch_limit: known.batch_limit.clone(), ..CachedPlan::new(lookup, effects) }
+                CachedPlan { batch_limit: known.batch_limit.clone(), ..known.with_effects(lookup, effects) }
             }
-            None => CachedPlan::new(lookup, effects),
+            None => CachedPlan {
+                sequence_habit: self.new_sequence_habit(lookup, &effects),
+                ..CachedPlan::new(lookup, effects)
+            },
         });
         if self.added_bytes > (self.kept_bytes / 4).max(MIN_GROWTH) {
             self.clean();
@@ -356,6 +381,24 @@ impl PlanCache {
         self.added_bytes += plan.memory();
         self.plans.insert(plan.key, Rc::clone(&plan));
         plan
+    }
+
+    /// Returns the habit for a new text. Texts that never repeat could not learn, so they share that of their tables.
+    fn new_sequence_habit(&mut self, lookup: &Lookup<'_>, effects: &Effects) -> Rc<SequenceHabit> {
+        /// Texts for the same tables that get a habit of their own.
+        const MAX_TEXTS: u8 = 30;
+        /// Entries above which all tables learn again.
+        const MAX_TABLES: usize = 50_000;
+        if !effects.sequences.generates {
+            return Rc::default();
+        }
+        if self.table_habits.len() >= MAX_TABLES {
+            self.table_habits.clear();
+        }
+        let (texts, shared) =
+            self.table_habits.entry(stable_hash(&(lookup.dbname, &effects.written))).or_default();
+        *texts = texts.saturating_add(1);
+        if *texts > MAX_TEXTS { Rc::clone(shared) } else { Rc::default() }
     }
 
     /// Drops the plans of forgotten texts. If the rest is too large, the half that was used longest ago follows.

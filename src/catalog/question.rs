@@ -1,6 +1,7 @@
 //! Questions about a session or a node, which the model cannot answer. They run on a connection of the session.
 
-use super::found_state::{FoundState, decode_hex};
+use super::found_state::decode_hex;
+use super::found_state::{StateQuestion, qualified};
 use crate::sql::{Columns, Name, quote_literal};
 use crate::types::NodeId;
 
@@ -21,7 +22,13 @@ pub enum Question {
     /// Columns and defaults of this table, for native replication, which caches them itself.
     Columns(Name),
     /// State of the session's connection to this node.
-    SessionState { node: NodeId, with_settings: bool },
+    SessionState(NodeId, StateQuestion),
+    /// The time of the server, in microseconds since 1970.
+    Clock,
+    /// True if the open transaction has taken a value from any sequence, and from each one that these SQL expressions name.
+    OwnSequences(Vec<String>),
+    /// The roles with sessions that the current role may cancel or terminate; see [`signal_rights`].
+    SignalRights { terminates: bool },
 }
 
 /// Insert position of the primary, and the sizes of a WAL segment and a WAL page in bytes.
@@ -30,10 +37,26 @@ pub enum Question {
 pub const INSERT_POSITION_SQL: &str = "pg_catalog.concat_ws(' ', pg_catalog.pg_current_wal_insert_lsn(), \
     pg_catalog.pg_size_bytes(pg_catalog.current_setting('wal_segment_size')), pg_catalog.current_setting('wal_block_size'))";
 
+/// `nextval` locks its sequence until the end of the transaction, also after a rollback to a savepoint.
+const OWN_SEQUENCES_SQL: &str = "SELECT pg_catalog.array_agg(relation::pg_catalog.regclass)
+    OPERATOR(pg_catalog.@>) ARRAY[{names}]::pg_catalog.regclass[] FROM pg_catalog.pg_lock_status()
+    JOIN pg_catalog.pg_sequence ON seqrelid = relation WHERE pid = pg_catalog.pg_backend_pid() AND mode = 'RowExclusiveLock'";
+
+/// The rules of PostgreSQL's "Server Signaling Functions". `{function}`: the OID of the function.
+const SIGNAL_RIGHTS_SQL: &str = "SELECT pg_catalog.concat(CASE WHEN may_signal THEN 'except ' ELSE 'only ' END,
+    (SELECT pg_catalog.string_agg(pg_catalog.encode(pg_catalog.convert_to(rolname::pg_catalog.text, 'UTF8'), 'hex'), ' ')
+    FROM pg_catalog.pg_roles WHERE CASE WHEN may_signal THEN rolsuper AND NOT own.rolsuper
+    ELSE NOT rolsuper AND pg_catalog.pg_has_role(oid, 'USAGE') END))
+    FROM pg_catalog.pg_roles own, pg_catalog.pg_has_role('pg_signal_backend', 'USAGE') may_signal
+    WHERE rolname = current_user AND pg_catalog.has_function_privilege({function}, 'EXECUTE')";
+
 /// Returns the query for `question`: one row with one column, independent of `search_path`.
 pub fn question_sql(question: &Question) -> String {
     match question {
-        Question::SessionState { with_settings, .. } => FoundState::sql(*with_settings),
+        Question::SessionState(_, question) => question.sql(),
+Question::Clock => "SELECT (pg_catalog.date_part('epoch', pg_catalog.clock_timestamp()) OPERATOR(pg_catalog.*) 1e6)::bigint".to_owned(),
+Question::OwnSequences(names) => qualified(OWN_SEQUENCES_SQL).replace("{names}", &names.join(", ")),
+Question::SignalRights { terminates } => qualified(SIGNAL_RIGHTS_SQL).replace("{function}", if *terminates { "2096" } else { "2171" }),
         Question::Temporary => TEMPORARY_SQL.to_owned(),
         Question::InsertLsn => format!("SELECT {INSERT_POSITION_SQL}"),
         Question::ReplayLsn(..) => "SELECT pg_catalog.pg_last_wal_replay_lsn()".to_owned(),
@@ -54,7 +77,9 @@ pub fn describe_question(question: &Question) -> String {
         Question::InsertLsn => ("pg_current_wal_insert_lsn()", None),
         Question::ReplayLsn(..) => ("pg_last_wal_replay_lsn()", None),
         Question::InRecovery(_) => ("pg_is_in_recovery()", None),
-        Question::SessionState { .. } => ("pg_lock_status()", None),
+        Question::SessionState(..) | Question::OwnSequences(_) => ("pg_lock_status()", None),
+        Question::Clock => ("clock_timestamp()", None),
+        Question::SignalRights { .. } => ("pg_roles", None),
         Question::Settings(_) => ("pg_settings", None),
     };
     let about = name.map(|name| format!(" about {}", name.quoted())).unwrap_or_default();
@@ -118,4 +143,12 @@ pub fn temporary(value: &[u8]) -> Option<Vec<Name>> {
     let text = std::str::from_utf8(value).ok()?;
     let name = |hex: &str| Some(Name::new(None, &String::from_utf8(decode_hex(hex)?).ok()?));
     text.split_ascii_whitespace().map(name).collect()
+}
+
+/// Parses the answer to [`Question::SignalRights`]: whether the roles are the exceptions, and their names.
+/// `None`: the function may not be called.
+pub fn signal_rights(value: &[u8]) -> Option<(bool, Vec<String>)> {
+    let (kind, roles) = std::str::from_utf8(value).ok()?.split_once(' ')?;
+    let roles = roles.split_ascii_whitespace().map(|hex| String::from_utf8(decode_hex(hex)?).ok());
+    Some((kind == "except", roles.collect::<Option<_>>()?))
 }

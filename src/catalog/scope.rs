@@ -73,27 +73,31 @@ impl NameScope {
 }
 
 /// What a server connection has after its login, and again after RESET.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub struct LoginPath {
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LoginDefaults {
     pub dbname: String,
     /// `session_user`.
     pub user: Option<Rc<str>>,
     pub path: SearchPath,
     /// `database_connect_query` has run, so that RESET may lead to other values.
     pub has_connect_query: bool,
+    /// The values of [`TRANSACTION_LIMITS`](crate::sql::TRANSACTION_LIMITS) in milliseconds; 0: none.
+    pub transaction_limits: [u32; 2],
+    /// Names and values of the client's startup options that the connections lack.
+    pub startup_settings: Vec<(String, String)>,
 }
 
 /// The search path of a session. Sessions that have not changed it share this value.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct SessionPath {
-    pub login: Rc<LoginPath>,
+    pub login: Rc<LoginDefaults>,
     pub path: SearchPath,
     /// [`NameScope::id`] of a statement without temporary relations.
     pub id: u64,
 }
 
 impl SessionPath {
-    pub fn new(login: Rc<LoginPath>, path: SearchPath) -> Rc<SessionPath> {
+    pub fn new(login: Rc<LoginDefaults>, path: SearchPath) -> Rc<SessionPath> {
         let id = NameScope { path: path.clone(), ..NameScope::default() }.id(&login.dbname);
         Rc::new(SessionPath { login, path, id })
     }

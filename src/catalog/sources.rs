@@ -159,7 +159,7 @@ pub(super) const ROLE_CATALOGS: [&str; 4] =
     ["pg_database", "pg_db_role_setting", "pg_roles", "pg_auth_members"];
 
 /// The objects of one database.
-pub(super) const SOURCES: [Source; 17] = [
+pub(super) const SOURCES: [Source; 18] = [
     Source::new("pg_database", "datname = current_database()", "datdba", |row| {
         Some(Definition::Database { owner: row.number()? })
     }),
@@ -176,8 +176,9 @@ pub(super) const SOURCES: [Source; 17] = [
     Source::new(
         "pg_attribute",
         "attrelid >= 16384 AND attnum > 0",
-        "string_agg(atttypid::text, ' '), sum(hashtext(concat(attnum, attname, atttypid, atttypmod, attcollation, attacl)))",
-        |row| Some(Definition::Columns { types: row.oids()?, shape: stable_hash(&row.text()?) }),
+        "string_agg(atttypid::text, ' '), sum(hashtext(concat(attnum, attname, atttypid, atttypmod, attcollation, attacl))), \
+         string_agg(attnum::text, ' ') FILTER (WHERE attidentity <> '')",
+        |row| Some(Definition::Columns { types: row.oids()?, shape: stable_hash(&row.text()?), identities: row.oids()? }),
     )
     .grouped_by("attrelid"),
     Source::new("pg_inherits", "true", "string_agg(inhparent::text, ' ')", |row| Some(Definition::Parents(row.oids()?)))
@@ -222,7 +223,14 @@ pub(super) const SOURCES: [Source; 17] = [
         };
         Some(Definition::Attached { relation, kind: Attachment::Policy, events, body: row.tree()? })
     }),
-    Source::new("pg_attrdef", "true", "adrelid, 0, left(adbin{text})", expression),
+    Source::new("pg_attrdef", "true", "adrelid, adnum, strpos(adbin::text, ':varattno') > 0, left(adbin{text})", |row| {
+        let (relation, column) = (row.number()?, row.number()?);
+        Some(Definition::Default { relation, column, is_generated: row.flag()?, body: row.tree()? })
+    }),
+    Source::new("pg_index", "indrelid >= 16384", "string_agg(indkey::text, ' ')", |row| {
+        Some(Definition::IndexedColumns(row.oids()?))
+    })
+    .grouped_by("indrelid"),
     Source::new("pg_constraint", "oid >= 16384 AND contype = 'c'", "conrelid, contypid, left(conbin{text})", expression),
     Source::new("pg_operator", "oid >= 16384", "oprnamespace, oprname, oprcode::oid", |row| {
         Some(Definition::Operator { schema: row.number()?, name: row.string()?, function: row.number()? })
@@ -305,7 +313,7 @@ fn trigger(row: &mut Fields<'_>) -> Option<Definition> {
     Some(Definition::Attached { relation, kind, events, body })
 }
 
-/// Reads a default or a check of a table, or a check of a domain.
+/// Reads a check of a table or of a domain.
 fn expression(row: &mut Fields<'_>) -> Option<Definition> {
     let events = Events::INSERT | Events::UPDATE;
     Some(match (row.number()?, row.number()?, row.tree()?) {

@@ -81,12 +81,26 @@ pub(super) struct Walk<'a> {
     steps: usize,
     /// The text has FOR UPDATE or similar.
     locks_rows: bool,
+    /// These properties of any table into which it inserts; see [`Relation`].
+    indexes_values: bool,
+    has_time_default: bool,
 }
 
 impl<'a> Walk<'a> {
     pub(super) fn new(model: Model<'a>, scope: &'a NameScope, declared: &'a Declarations) -> Walk<'a> {
         let (todo, seen) = Default::default();
-        Walk { model, scope, declared, effects: Effects::default(), todo, seen, steps: 0, locks_rows: false }
+        Walk {
+            model,
+            scope,
+            declared,
+            effects: Effects::default(),
+            todo,
+            seen,
+            steps: 0,
+            locks_rows: false,
+            indexes_values: false,
+            has_time_default: false,
+        }
     }
 
     pub(super) fn run(mut self, query: &ParsedQuery) -> Effects {
@@ -117,6 +131,20 @@ impl<'a> Walk<'a> {
         // The functions of a cursor run with the search path of each FETCH.
         effects.writes_any |= effects.writing_function.is_some()
             && query.statements.iter().any(|it| matches!(it.kind, Kind::Declare { .. }));
+        effects.uses_time = query.reads_transaction_time || effects.time_reader.is_some();
+        let is_in_text = query.reads_transaction_time
+            || effects.calls.iter().any(|it| &*it.name.name == "statement_timestamp");
+        // The type of a column may have a default, too.
+        effects.indexes_time |=
+            self.indexes_values && (is_in_text || effects.uses_time && !self.has_time_default);
+        let is_update = |it: &Statement| it.kind == Kind::Update && it.events == Events::UPDATE;
+        let only_updates = query.statements.iter().all(is_update)
+            && effects.written.len() <= 1
+            && !effects.calls.iter().any(|it| it.via == Via::Text && it.volatility.may_write());
+        effects.sequences.generates = effects.sequences.may_advance && !only_updates;
+        effects.sequences.may_advance |= effects.writes_any
+            || effects.sequences.is_opaque
+            || query.statements.iter().any(Statement::changes_definitions);
         effects.written.sort_unstable();
         effects.written.dedup();
         effects
@@ -200,7 +228,12 @@ impl<'a> Walk<'a> {
         match &statement.kind {
             Kind::Lock { .. } => return,
             Kind::Declare { inner, .. } => self.visit_statement(inner, origin),
-            Kind::Do | Kind::Other | Kind::Unknown => self.effects.writes_any = true,
+            Kind::Do | Kind::Other | Kind::Unknown => {
+                self.effects.writes_any = true;
+                self.effects.sequences.is_opaque = true;
+            }
+            // A FunctionCall message.
+            Kind::Call if statement.functions.is_empty() => self.effects.sequences.is_opaque = true,
             _ => {}
         }
         for name in &statement.relations {
@@ -227,6 +260,9 @@ impl<'a> Walk<'a> {
             self.push_name(*access, name, origin);
         }
         if let Some(code) = &statement.code {
+            if code.reads_time || statement.kind == Kind::Do && code.changes.contains(&StateChange::Unknown) {
+                self.note_time(&Name::default(), origin);
+            }
             self.visit_code(code, &origin.in_code());
         }
         if statement.changes_definitions() && statement.creates_temp.is_empty() {
@@ -238,7 +274,9 @@ impl<'a> Walk<'a> {
     fn push_relation(&mut self, access: Access, name: &Name, origin: &Origin) {
         let is_write = access != Access::Read;
         let kind = if name.in_temp_schema() || self.scope.temporary.binary_search(name).is_ok() {
+            self.effects.sequences.may_advance |= is_write;
             if self.scope.has_temporary_code {
+                self.effects.sequences.is_opaque = true;
                 self.effects.writes_any = true;
                 self.effects.writing_function.get_or_insert_with(|| name.clone());
             }
@@ -261,6 +299,7 @@ impl<'a> Walk<'a> {
             self.effects.has_missing_name = true;
             self.effects.reads_any = true;
             self.effects.writes_any |= is_write;
+            self.effects.sequences.may_advance |= is_write;
             RelationKind::Missing
         };
         self.effects.relations.push(UsedRelation { name: name.clone(), kind, ..UsedRelation::default() });
@@ -290,6 +329,7 @@ impl<'a> Walk<'a> {
             self.effects.depends_on |= relation.names;
         }
         self.effects.reads_any |= matches!(kind, RelationKind::Foreign | RelationKind::Catalog);
+        self.effects.sequences.is_opaque |= &*relation.name.name == "pg_sequences";
         let is_visible_view = kind == RelationKind::View && origin.via != Via::Code;
         let inner = Origin {
             via: if is_visible_view { Via::View(name.clone()) } else { Via::Code },
@@ -323,6 +363,9 @@ impl<'a> Walk<'a> {
 
     fn visit_write(&mut self, relation: &Relation, events: Events, origin: &Origin) {
         self.effects.written.push(relation.table);
+        self.effects.indexes_time |= relation.indexes_time;
+        self.indexes_values |= relation.indexes_values;
+        self.has_time_default |= relation.has_time_default;
         self.effects.fires_triggers |= relation.triggered.intersects(events);
         self.note_writing_function(origin);
         let mut inner = Origin { is_triggered: true, ..origin.in_code() };
@@ -370,6 +413,7 @@ impl<'a> Walk<'a> {
         if !is_builtin {
             inner.function.get_or_insert_with(|| Rc::new(name.clone()));
         } else if known_functions::needs_primary(&name.name) {
+            self.note_sequence_function(&name.name, &via);
             self.note_writing_function(&origin);
         } else if function.body.code.reads_time {
             return self.visit_clock(name, function.volatility, &origin);
@@ -484,7 +528,22 @@ impl<'a> Walk<'a> {
         }
     }
 
+    fn note_sequence_function(&mut self, name: &str, via: &Via) {
+        let sequences = &mut self.effects.sequences;
+        match name {
+            "nextval" => sequences.may_advance = true,
+            "lastval" | "currval" => {
+                sequences.reads = true;
+                sequences.is_opaque |= *via != Via::Text;
+            }
+            // They lock a sequence without taking a value, which would mislead `Question::OwnSequences`.
+            "setval" | "pg_sequence_last_value" | "pg_get_sequence_data" => sequences.is_opaque = true,
+            _ => {}
+        }
+    }
+
     fn note_time(&mut self, object: &Name, origin: &Origin) {
+        self.effects.has_time_in_code |= !origin.is_triggered;
         let reader = origin.function.as_deref().unwrap_or(object);
         self.effects.time_reader.get_or_insert_with(|| (origin.via.clone(), reader.clone()));
     }
@@ -497,6 +556,7 @@ impl<'a> Walk<'a> {
 
     fn add_unknown_tables(&mut self, may_write: bool, origin: &Origin) {
         self.effects.reads_any = true;
+        self.effects.sequences.is_opaque = true;
         if may_write {
             self.effects.writes_any |= !origin.has_known_writes;
             self.note_writing_function(origin);
@@ -504,6 +564,7 @@ impl<'a> Walk<'a> {
     }
 
     fn add_unknown_code(&mut self, source: String) {
+        self.effects.sequences.is_opaque = true;
         self.effects.reads_any = true;
         self.effects.writes_any = true;
         self.effects.add_state(StateChange::Unknown, || source);

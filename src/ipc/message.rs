@@ -76,6 +76,8 @@ pub enum Request {
     CancelSession(SessionId),
     /// Terminate a session.
     TerminateSession(SessionId),
+    /// Cancel or terminate the session with a process ID, if the caller has the right.
+    Signal(crate::admin::Signal),
     /// Hold new transactions back; answered when the running ones have ended.
     Pause,
     /// End the pause.

@@ -214,7 +214,13 @@ impl Pool {
         let can_reuse = self.claims.claims.get(at).is_some_and(|claim| self.can_reuse(claim, connection));
         let claim = self.claims.claims.remove(at);
         let Some(session) = self.next_session(&claim) else { return false };
-        if can_reuse {
+        if can_reuse
+            && matches!(claim.claimant, Claimant::Pool(_))
+            && self.peek(slot).is_some_and(|it| matches!(it.phase, Phase::Idle))
+        {
+            self.assign(slot, Holder::Session(session));
+            self.outcomes.push(Outcome::CheckedOut { session, pool_slot: slot });
+        } else if can_reuse {
             self.recycle(wire, slot, Holder::Session(session), now);
             self.outcomes.push(Outcome::Opening { session, pool_slot: slot });
         } else {

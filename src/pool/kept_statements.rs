@@ -85,7 +85,7 @@ impl ServerConn {
 
     /// Schedules the statements to be closed. A session keeps its own ones until it releases the connection.
     #[cold]
-    fn drop_kept_statements(&mut self) {
+    pub fn drop_kept_statements(&mut self) {
         self.close_shared(0);
         self.has_outdated_statements = matches!(self.phase, Phase::CheckedOut);
         if !self.has_outdated_statements {
@@ -101,4 +101,10 @@ pub fn shared_name(id: u64) -> [u8; 27] {
         *letter = b'a' + (id >> (4 * at) & 15) as u8;
     }
     name
+}
+
+/// True for the names that `shared_name` returns.
+pub fn is_shared_name(name: &[u8]) -> bool {
+    name.strip_prefix(b"pgbalancer_")
+        .is_some_and(|id| id.len() == 16 && id.iter().all(|letter| (b'a'..=b'p').contains(letter)))
 }

@@ -6,7 +6,7 @@ use super::roles::ROLES_SQL;
 use super::{Failure, FailureKind, Key, ServerParameters};
 use crate::auth::scram::{SaltedKeys, ScramError};
 use crate::auth::server_login::{LoginError, RequestedAuth, ServerLogin};
-use crate::catalog::scope::{LoginPath, SearchPath, SessionPath};
+use crate::catalog::scope::{LoginDefaults, SearchPath, SessionPath};
 use crate::sql::Isolation;
 use crate::wire::{backend, frame, frame::Header, frontend};
 
@@ -30,6 +30,8 @@ pub struct Login {
     /// Answers to `DEFAULTS_SQL`; `None` if one is not UTF-8.
     defaults: Vec<Option<Rc<str>>>,
     is_physical: bool,
+    /// The connection must run no statement of pgbalancer.
+    pub(super) stays_unused: bool,
     /// Roles of the user; `None` if they are not queried.
     pub roles: Option<Vec<String>>,
     is_authenticated: bool,
@@ -40,7 +42,7 @@ pub struct Login {
 }
 
 /// Queries settings that the server does not report, and that may be set for the role. SHOW takes no snapshot.
-const DEFAULTS_SQL: &[u8] = b"SHOW default_transaction_isolation; SHOW search_path; SHOW role";
+const DEFAULTS_SQL: &[u8] = b"SHOW default_transaction_isolation; SHOW search_path; SHOW role; SHOW idle_in_transaction_session_timeout";
 
 /// The same for physical replication, which accepts only single commands.
 const ISOLATION_SQL: &[u8] = b"SHOW default_transaction_isolation";
@@ -70,6 +72,7 @@ impl Login {
                 .iter()
                 .any(|(name, value)| name == super::REPLICATION_OPTION && value != "database"),
             roles: None,
+            stays_unused: false,
             is_authenticated: false,
             connect_query: None,
             outstanding_queries: 0,
@@ -91,7 +94,16 @@ impl Login {
             return frontend::put_query(out, query.as_bytes());
         }
         self.outstanding_queries = 1 + usize::from(self.roles.is_some());
-        frontend::put_query(out, if self.is_physical { ISOLATION_SQL } else { DEFAULTS_SQL });
+        let newer: &[u8] =
+            if self.parameters.major_version() >= Some(17) { b"; SHOW transaction_timeout" } else { b"" };
+        frontend::put_query(
+            out,
+            &match () {
+                () if self.stays_unused => Vec::new(),
+                () if self.is_physical => ISOLATION_SQL.to_vec(),
+                () => [DEFAULTS_SQL, newer].concat(),
+            },
+        );
         if self.roles.is_some() {
             frontend::put_query(out, ROLES_SQL);
         }
@@ -118,19 +130,23 @@ impl Login {
         let reported = self.parameters.get("session_authorization").unwrap_or(key.user.as_bytes());
         let user = std::str::from_utf8(reported).ok().map(Rc::from);
         let path = match self.defaults.as_slice() {
-            [_, setting, Some(role)] if &**role == "none" => {
+            [_, setting, Some(role), ..] if &**role == "none" => {
                 SearchPath { setting: setting.clone(), role: user.clone() }
             }
-            [_, setting, role] => SearchPath { setting: setting.clone(), role: role.clone() },
+            [_, setting, role, ..] => SearchPath { setting: setting.clone(), role: role.clone() },
             _ => SearchPath::default(),
         };
         let has_connect_query = key.connect_query().is_some();
         SessionPath::new(
-            Rc::new(LoginPath {
+            Rc::new(LoginDefaults {
                 dbname: key.dbname().to_owned(),
                 user,
                 path: path.clone(),
                 has_connect_query,
+                transaction_limits: [3, 4].map(|at| {
+                    self.defaults.get(at).and_then(|it| crate::sql::milliseconds(it.as_deref()?)).unwrap_or(0)
+                }),
+                startup_settings: Vec::new(),
             }),
             path,
         )
@@ -194,7 +210,7 @@ impl Login {
                     None => self.defaults.push(value.map(Rc::from)),
                 }
             }
-            b'T' | b'C' if self.is_authenticated => {}
+            b'T' | b'C' | b'I' if self.is_authenticated => {}
             b'E' => {
                 let fields = backend::error(body).map_err(|e| broken(&e))?;
                 if self.outstanding_queries == 0 || fields.is_fatal() {

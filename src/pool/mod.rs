@@ -20,6 +20,7 @@ mod roles;
 mod server_conn;
 mod server_limits;
 mod server_passwords;
+mod settings_change;
 mod shared;
 #[cfg(test)]
 mod tests;
@@ -32,14 +33,15 @@ use std::time::{Duration, Instant};
 pub use budget::{Budget, PoolSizes};
 pub use claims::YieldRequest;
 pub use holder::{Holder, ListenerId};
-pub use kept_statements::shared_name;
+pub use kept_statements::{is_shared_name, shared_name};
 pub use known_logins::{KnownLogin, LoginNeed};
 pub use known_values::Known;
 pub use name_map::NameMap;
 pub use node_queue::BatchOffer;
 pub use parameters::ServerParameters;
 pub use roles::UserRoles;
-pub use server_conn::{FatalError, InternalQuery, OutstandingRequest, Phase, ServerConn};
+pub use server_conn::{FatalError, InternalQuery, OutstandingRequest, Phase, SequenceUsers, ServerConn};
+pub use settings_change::{RESET_SQL, Setting};
 pub use shared::{SharedCheckout, SharedPool, SharedPoolHandle, SharedPoolKey};
 
 use claims::Claims;
@@ -287,6 +289,8 @@ pub struct CheckoutRequest<'a> {
     /// The connection is not for the statements of one session, so only the limit of the node applies.
     pub is_exempt: bool,
     pub login_need: LoginNeed,
+    /// The session changes the settings of a connection from another shared pool, so that needs no reset.
+    pub takes_any_settings: bool,
 }
 
 /// Result of a checkout.
@@ -673,6 +677,13 @@ impl Pool {
         now: Instant,
     ) -> Checkout {
         match self.find_recyclable_slot(key, node, request) {
+            Some(slot)
+                if request.takes_any_settings
+                    && self.peek(slot).is_some_and(|it| matches!(it.phase, Phase::Idle)) =>
+            {
+                self.assign(slot, request.holder);
+                Checkout::Ready(slot)
+            }
             Some(slot) => {
                 self.recycle(wire, slot, request.holder, now);
                 Checkout::Opening(slot)

@@ -242,9 +242,10 @@ impl Pool {
             .with_ticket(node.kerberos.as_ref().map(|login| TicketRequest::new(login, &node.host)))
             .with_require_auth(node.require_auth);
         let (application, mut out) = (backend.login.application_name.as_deref(), Vec::new());
-        let login = Login::start(&key.user, key.dbname(), application, &key.options, auth, &mut out)
+        let mut login = Login::start(&key.user, key.dbname(), application, &key.options, auth, &mut out)
             .with_connect_query(key.connect_query())
-            .with_roles(self.roles.are_needed);
+            .with_roles(self.roles.are_needed && !backend.login.stays_unused);
+        login.stays_unused = backend.login.stays_unused;
         let Some(backend) = self.get(slot) else { return };
         backend.phase = Phase::Login(Box::new(login));
         wire.send(backend.conn, &out);
@@ -327,6 +328,11 @@ impl Pool {
         match backend.holder {
             Some(holder) => self.outcomes.push(Outcome::Ready { holder, pool_slot: slot }),
             None => backend.phase = Phase::Idle,
+        }
+        if backend.login.stays_unused {
+            self.wake_login_waiters();
+            self.mark_row_changed(slot);
+            return self.retire(wire, slot);
         }
         self.logins.record(backend, self.shared_rows.map(|(segment, _)| segment));
         let (node, key) = (backend.node, Rc::clone(&backend.key));

@@ -100,6 +100,7 @@ impl Pool {
         }
         backend.attempt.deadline = None;
         if resets_all {
+            backend.sequence_users = super::SequenceUsers::None;
             backend.reset_application_name();
         } else if !backend.has_application_name(backend.login.application_name.as_deref()) {
             backend.application_name = None;

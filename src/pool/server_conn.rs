@@ -15,7 +15,7 @@ use crate::shm::{LoginId, PoolRow};
 use crate::sql::Isolation;
 use crate::tls::TlsInfo;
 use crate::types::{NodeId, SessionSlot};
-use crate::wire::backend::{ErrorFields, TxStatus};
+use crate::wire::backend::TxStatus;
 use crate::wire::{ResponseReader, frontend};
 
 /// First major version with WAIT FOR LSN.
@@ -87,6 +87,8 @@ pub enum InternalQuery {
     CatalogQuery,
     /// Ends the savepoint around a catalog query.
     EndSavepoint,
+    /// Removes what other sessions have left for `lastval()` and `currval()`.
+    DiscardSequences,
     /// Repeats a PREPARE of the session on this connection.
     Prepare,
     /// Runs a statement of `reset_query_list`.
@@ -145,6 +147,7 @@ pub struct ServerConn {
     pub shared_pool: Option<Rc<SharedPool>>,
     /// Current `application_name`, as a client would write it; `None`: unknown.
     pub application_name: Option<Rc<str>>,
+    pub sequence_users: SequenceUsers,
     pub row: RowState,
     pub key: Rc<Key>,
     pub results: Results,
@@ -154,6 +157,14 @@ pub struct ServerConn {
     pub login: ServerLogin,
     pub attempt: ConnectionAttempt,
     pub usage: Usage,
+}
+
+/// The sessions, by their numbers, that may have left values for `lastval()` and `currval()` on a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SequenceUsers {
+    None,
+    Only(u64),
+    Several { last: Option<u64> },
 }
 
 /// Its row in shared memory.
@@ -183,6 +194,8 @@ pub struct ServerLogin {
     pub(super) id: LoginId,
     /// Why it was opened.
     pub need: LoginNeed,
+    /// It was opened for a statement that must be its first one, so its defaults are unknown.
+    pub stays_unused: bool,
     /// Address of the server, for cancel requests.
     pub address: Option<Address>,
     /// Properties of the TLS connection, if there is one.
@@ -254,11 +267,19 @@ pub struct FatalError {
     pub code: String,
     /// For the log and the client.
     pub text: String,
+    /// Body of the message.
+    pub body: Box<[u8]>,
 }
 
-impl From<&ErrorFields<'_>> for FatalError {
-    fn from(fields: &ErrorFields<'_>) -> Self {
-        FatalError { code: String::from_utf8_lossy(fields.code).into_owned(), text: fields.to_string() }
+impl FatalError {
+    /// Reads the body of an ErrorResponse or a NoticeResponse.
+    pub fn new(body: &[u8]) -> Self {
+        let fields = crate::wire::backend::error(body).unwrap_or_default();
+        FatalError {
+            code: String::from_utf8_lossy(fields.code).into_owned(),
+            text: fields.to_string(),
+            body: body.into(),
+        }
     }
 }
 
@@ -291,10 +312,12 @@ impl ServerConn {
             shared_pool: None,
             application_name: Some(application_name.as_deref().unwrap_or_default().into()),
             results: Results::default(),
+            sequence_users: SequenceUsers::None,
             pending_cancels: 0,
             login: ServerLogin {
                 id: LoginId::default(),
                 need: LoginNeed::None,
+                stays_unused: false,
                 address: None,
                 tls_info: None,
                 is_tls_retry: false,
@@ -459,6 +482,7 @@ impl ServerConn {
             minor: 0,
             pool_counter: self.usage.checkout_count,
             is_exempt: self.usage.is_exempt,
+            is_replication: self.key.is_replication(),
             backend_pid: self.pid,
         }
     }

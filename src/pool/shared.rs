@@ -11,6 +11,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use super::node_queue::{BatchOffer, Limits, NodeQueue, SHORT_STATEMENT, Successor};
+use super::settings_change::{Setting, settings_change};
 use super::{Holder, Key, Outcome, Phase, Pool, ServerConn, Settings};
 use crate::net::Transport;
 use crate::types::{NodeId, PoolSlot, SessionSlot};
@@ -31,7 +32,7 @@ pub struct SharedPoolKey {
     /// The session's client has given a SCRAM proof, so it may use connections opened with its keys.
     pub has_proved: bool,
     /// SET statements that reproduce the session's settings.
-    pub settings: Vec<Rc<str>>,
+    pub settings: Vec<Setting>,
 }
 
 /// Server connections shared by sessions with the same key.
@@ -132,6 +133,17 @@ impl SharedPool {
     }
 }
 
+impl ServerConn {
+    /// Moves the connection from its shared pool to another one, or to none. Returns the statements that it must run for that.
+    pub fn change_pool(&mut self, to: Option<&SharedPoolHandle>) -> Vec<Rc<str>> {
+        let from = std::mem::replace(&mut self.shared_pool, to.map(|it| Rc::clone(&it.0)));
+        self.is_from_shared_pool = false;
+        let [from, to] =
+            [&from, &self.shared_pool].map(|pool| pool.as_ref().map_or(&[][..], |it| &it.pool_key.settings));
+        settings_change(from, to, self.key.connect_query())
+    }
+}
+
 /// Result of a checkout from a shared pool.
 #[derive(Debug, PartialEq, Eq)]
 pub enum SharedCheckout {
@@ -221,6 +233,17 @@ impl Pool {
         self.is_at_limit(node, member.0.key()) && !member.0.with_queue(node, has_idle)
     }
 
+    /// Lets the next checkout from its shared pool return this connection, if it is idle.
+    pub fn prefer(&self, node: NodeId, slot: PoolSlot) {
+        if let Some(shared_pool) = self.peek(slot).and_then(|it| it.shared_pool.as_ref()) {
+            shared_pool.with_queue(node, |queue| {
+                if let Some(at) = queue.idle.iter().rposition(|it| *it == slot) {
+                    queue.idle[at..].rotate_left(1);
+                }
+            });
+        }
+    }
+
     /// Queues the session for the next connection to `node` that is released to its shared pool.
     pub fn enqueue(&mut self, member: &SharedPoolHandle, node: NodeId, session: SessionSlot, since: Instant) {
         member.0.with_queue(node, |queue| queue.add_waiter(session, since));
@@ -248,7 +271,7 @@ impl Pool {
         Some(queue.idle.remove(at))
     }
 
-    fn assign(&mut self, slot: PoolSlot, holder: Holder) {
+    pub(super) fn assign(&mut self, slot: PoolSlot, holder: Holder) {
         let unix_now = self.unix_now;
         let Some(backend) = self.get(slot) else { return };
         backend.holder = Some(holder);

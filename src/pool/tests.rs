@@ -116,6 +116,7 @@ impl PoolFixture {
             waited: Duration::ZERO,
             is_exempt: false,
             login_need: LoginNeed::None,
+            takes_any_settings: false,
         };
         self.pool.checkout(&mut self.wire, &key, node, borrower, self.now)
     }
@@ -357,6 +358,7 @@ fn connection_with_client_password_needs_the_same_password() {
             waited: Duration::ZERO,
             is_exempt: false,
             login_need: LoginNeed::None,
+            takes_any_settings: false,
         };
         let key = Rc::clone(&fixture.key);
         fixture.pool.checkout(&mut fixture.wire, &key, 0, borrower, fixture.now)
@@ -428,7 +430,15 @@ fn pool_key(settings: &[&str]) -> SharedPoolKey {
     SharedPoolKey {
         key: key("u"),
         has_proved: false,
-        settings: settings.iter().map(|sql| (*sql).into()).collect(),
+        settings: settings
+            .iter()
+            .map(|sql| super::Setting {
+                name: (*sql).into(),
+                sql: (*sql).into(),
+                is_primary_only: false,
+                epoch: 0,
+            })
+            .collect(),
     }
 }
 

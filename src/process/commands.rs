@@ -149,6 +149,7 @@ fn request(command: &Command) -> Option<Request> {
         Command::Stop(mode) => Request::Stop(mode),
         Command::CancelSession { session } => Request::CancelSession(session),
         Command::TerminateSession { session } => Request::TerminateSession(session),
+        Command::Signal(ref signal) => Request::Signal(signal.clone()),
         Command::Pause => Request::Pause,
         Command::Resume => Request::Resume,
         Command::ChangeDatabase { ref database, change } => {

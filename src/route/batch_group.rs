@@ -86,7 +86,9 @@ impl RoutingInput<'_> {
         require(!effects.lacks_facts && effects.relations.iter().all(is_plain), BatchObstacle::Table)?;
         let has_code =
             effects.fires_triggers || effects.relations.iter().any(|it| it.kind == RelationKind::View);
-        require(!has_code && effects.calls.iter().all(is_value), BatchObstacle::TableCode)
+        require(!has_code && effects.calls.iter().all(is_value), BatchObstacle::TableCode)?;
+        // The rows of a batch would have equal times, and a reader that pages by `at > last` would skip some.
+        require(!effects.indexes_time, BatchObstacle::TransactionTime)
     }
 }
 

@@ -179,6 +179,11 @@ impl From<&Config> for RouteConfig {
 }
 
 impl RouteConfig {
+    /// True if routing asks the catalog whether the functions of a read write.
+    pub fn knows_writes(&self) -> bool {
+        self.load_balance && !self.quirks && self.functions.is_empty()
+    }
+
     /// True if the catalog alone decides whether a read outside of a transaction may be load balanced.
     ///
     /// Earlier writes and numbers in the text do not matter then, so equal parse results have equal routes.
@@ -202,6 +207,7 @@ impl RouteConfig {
     pub fn must_announce_commits(&self) -> bool {
         matches!(self.read_after_write, ReadAfterWrite::Global | ReadAfterWrite::Strict)
             || self.has_commit_readers
+            || self.late_transactions
     }
 }
 

@@ -1,5 +1,6 @@
 //! Asks questions about the session and its nodes over the session's own connection, usually to the primary. Only this session waits.
 
+use crate::catalog::found_state::SAVE_JIT;
 use crate::catalog::question;
 use crate::log;
 use crate::pool::InternalQuery;
@@ -32,16 +33,28 @@ pub(crate) enum CatalogAnswer {
 
 /// True if the result depends on the settings or the role of the session.
 fn depends_on_session_state(question: &Question) -> bool {
-    matches!(question, Question::Settings(_) | Question::Columns(_))
+    matches!(
+        question,
+        Question::Settings(_)
+            | Question::Columns(_)
+            | Question::OwnSequences(_)
+            | Question::SignalRights { .. }
+    )
 }
 
 /// True if the query reads tables, and so locks them until the end of the transaction.
 fn reads_tables(question: &Question) -> bool {
     match question {
-        Question::Temporary | Question::Columns(_) | Question::SessionState { .. } => true,
-        Question::InsertLsn | Question::ReplayLsn(..) | Question::InRecovery(_) | Question::Settings(_) => {
-            false
-        }
+        Question::Temporary
+        | Question::Columns(_)
+        | Question::OwnSequences(_)
+        | Question::SignalRights { .. } => true,
+        Question::SessionState(_, asked) => asked.with_objects || asked.with_settings,
+        Question::Clock
+        | Question::InsertLsn
+        | Question::ReplayLsn(..)
+        | Question::InRecovery(_)
+        | Question::Settings(_) => false,
     }
 }
 
@@ -103,6 +116,10 @@ pub(crate) fn send_catalog_query(
         _ => (question::question_sql(&question), question::describe_question(&question)),
     };
     let sql = if reads_tables(&question) { format!("{WITHOUT_JIT}{sql}") } else { sql };
+    let sql = match &question {
+        Question::SessionState(_, asked) if asked.with_settings => format!("{SAVE_JIT}{sql}"),
+        _ => sql,
+    };
     // Read before the query is sent: the answer may lack later changes.
     let state = match question {
         Question::InsertLsn => ctx.shared.segment.next_commit_number(),

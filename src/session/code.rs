@@ -12,7 +12,9 @@ use std::rc::Rc;
 
 use crate::catalog::effects::LeftState;
 use crate::catalog::found_state::FoundState;
+use crate::catalog::found_state::StateQuestion;
 use crate::pool::InternalQuery;
+use crate::pool::RESET_SQL;
 use crate::route::{Question, WriteKind};
 use crate::session::catalog::send_catalog_query;
 use crate::session::client::Ctx;
@@ -20,12 +22,11 @@ use crate::session::core::Core;
 use crate::session::core::servers::{Attach, Cleanup, reason_not_to_share};
 use crate::session::core::state::{Pin, is_stateless, is_stateless_ddl, left_states};
 use crate::session::halt::WaitFor;
+use crate::session::settings::{on_found_settings, pin_for, state_question};
 use crate::shm::PinCause;
+use crate::sql::is_path_setting;
 use crate::sql::{ParsedQuery, StateChange};
 use crate::types::NodeId;
-
-/// Removes what unknown code may have left, if the server has reported nothing. Unlike DISCARD ALL it keeps the plans.
-const CLEANING_SQL: &str = "RESET SESSION AUTHORIZATION; RESET ROLE; RESET ALL";
 
 /// Records the code of statements that are being sent. An error does not undo all that it leaves.
 /// Returns false if the statement is known to leave no state.
@@ -89,10 +90,12 @@ fn note_left_state(
                 has_found_state
                     || is_shared && (link.cleanup().must_reset() || link.pin(&core.state).is_some())
             }
-            // A connection of its own is asked only before it is replaced.
+            // A connection of its own is asked before it is replaced, or if other nodes could keep a former tenant.
             StateChange::Unknown => {
                 link.note_unknown_code();
-                has_found_state || is_shared
+                has_found_state
+                    || is_shared
+                    || core.state.gucs().names(true).any(|name| name.contains('.') || is_path_setting(name))
             }
             _ => matches!(change, StateChange::Objects | StateChange::Lock),
         };
@@ -105,7 +108,13 @@ fn note_left_state(
         }
         // Other nodes get the values that the server reports.
         if !matches!(change, StateChange::Setting(name) if core.state.reported_value(name).is_some()) {
-            core.state.add_pin(Pin::after(change, node, source).map(|pin| pin.of_request(request)));
+            pin_for(
+                ctx,
+                core,
+                node,
+                change,
+                Pin::after(change, node, source).map(|pin| pin.of_request(request)),
+            );
         }
     }
 }
@@ -121,23 +130,50 @@ fn resolve_earlier_code(ctx: &mut Ctx<'_>, core: &mut Core) -> Result<(), WaitFo
 }
 
 /// Replaces the pins on a node by the state that its server has reported.
-pub(crate) fn on_found_state(ctx: &Ctx<'_>, core: &mut Core, node: NodeId, answer: &[u8]) {
+pub(crate) fn on_found_state(
+    ctx: &mut Ctx<'_>,
+    core: &mut Core,
+    node: NodeId,
+    asked: &StateQuestion,
+    answer: &[u8],
+) {
     let found = FoundState::parse(answer);
     if found.is_none() && core.state.check_mut().may_repeat() {
         return;
     }
     let Some(link) = core.servers.attached_server(node) else { return };
     link.note_state_unknown(false);
-    let (Some(found), Some(backend)) = (found, ctx.pool.peek(link.pool_slot())) else {
+    link.note_settings_unknown(false);
+    let Some(found) = found else {
         return core.state.add_pin(Some(Pin::new(
             PinCause::UnknownState,
             node,
             "failed query for the state",
         )));
     };
+    if asked.with_objects {
+        on_found_objects(ctx, core, node, &found);
+    }
+    if !asked.names.is_empty() {
+        on_found_settings(ctx, core, node, &found);
+    } else if core.state.check().setting_names().is_none() {
+        core.state.add_pin(Some(Pin::new(PinCause::UnknownState, node, "too many settings")));
+    }
+}
+
+fn on_found_objects(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId, found: &FoundState) {
+    let Some(link) = core.servers.attached_server(node) else { return };
+    let Some(backend) = ctx.pool.get(link.pool_slot()) else { return };
+    let kept = backend.statements.names().count() + backend.shared_statements.len();
+    if found.statement_count.is_some_and(|count| count < kept)
+        || found.statements.iter().any(|it| crate::pool::is_shared_name(it))
+    {
+        // The code has removed or replaced statements that other sessions expect.
+        backend.drop_kept_statements();
+    }
 
     if link.was_primary() {
-        core.state.correct_tracked_state(&found);
+        core.state.correct_tracked_state(found);
     }
     let is_tracked_channel = |name: &Vec<u8>| {
         let name = core.state.gucs().encoding().decode(name).unwrap_or_default();
@@ -159,13 +195,6 @@ pub(crate) fn on_found_state(ctx: &Ctx<'_>, core: &mut Core, node: NodeId, answe
     let causes: Vec<PinCause> = causes.into_iter().filter(|(_, is_it)| *is_it).map(|(it, _)| it).collect();
     let source = core.state.check().source().to_owned();
     core.state.pinned_mut().set_found(node, &causes, &source);
-    let has_startup_role =
-        ctx.client.key().options.iter().any(|(name, value)| name == "role" || value.contains("role="));
-    for name in found.settings {
-        if !(core.state.gucs().has_value(&name) || name == "role" && has_startup_role) {
-            core.state.add_pin(Pin::after(&StateChange::Setting(name.into()), node, &source));
-        }
-    }
 }
 
 /// Takes the next step of the check after a transaction. Returns true while the session must wait for it.
@@ -202,17 +231,23 @@ fn clean_up(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId) -> bool {
         return true;
     }
     link.note_unresolved_code(false);
-    if link.cleanup().must_ask() {
-        let has_settings = link.was_primary() && !core.state.gucs().has_newer_than(link.guc_version(), true);
-        let with_settings = link.cleanup().must_reset() && has_settings;
-        send_catalog_query(
-            ctx,
-            &mut core.servers,
-            node,
-            slot,
-            Question::SessionState { node, with_settings },
-            false,
-        );
+    if link.cleanup().must_ask() || link.cleanup().must_read() {
+        if let Some(question) = core
+            .servers
+            .links()
+            .iter()
+            .find(|it| it.node() == node)
+            .map(|link| state_question(ctx, core, link))
+        {
+            send_catalog_query(
+                ctx,
+                &mut core.servers,
+                node,
+                slot,
+                Question::SessionState(node, question),
+                false,
+            );
+        }
         return true;
     }
     if link.cleanup().must_reset() && may_share && !link.has_written() && link.pin(&core.state).is_none() {
@@ -223,7 +258,7 @@ fn clean_up(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId) -> bool {
         }
         link.note_reset(core.state.gucs().version_after_reset());
         let key = Rc::clone(ctx.client.key());
-        for sql in [CLEANING_SQL].into_iter().chain(key.connect_query()) {
+        for sql in [RESET_SQL].into_iter().chain(key.connect_query()) {
             ctx.run_internal_query(slot, sql, InternalQuery::Settings);
         }
         return true;

@@ -327,6 +327,11 @@ impl Session {
 
     /// Handles a server connection that is open now.
     pub(super) fn on_backend_ready(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot) {
+        if let Some(node) = ctx.pool.peek(slot).map(|it| it.node)
+            && self.routed().is_some_and(|it| it.on_test_login(ctx, node, None))
+        {
+            return;
+        }
         self.with_core(|core| core.servers.on_opened(ctx, slot));
         match &mut self.kind {
             SessionKind::Login(login) => login.on_server_ready(ctx, slot),
@@ -336,6 +341,9 @@ impl Session {
 
     /// Handles a server connection that could not be opened.
     pub(super) fn on_backend_failed(&mut self, ctx: &mut Ctx<'_>, node: NodeId, failure: &Failure) {
+        if self.routed().is_some_and(|it| it.on_test_login(ctx, node, Some(failure))) {
+            return;
+        }
         self.with_core(|core| core.servers.forget(node));
         if failure.kind == FailureKind::Stale {
             // A pooled connection could not be reset: the retry gets another one.

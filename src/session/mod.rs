@@ -25,6 +25,8 @@ mod statements;
 
 mod catalog;
 
+mod settings;
+
 mod code;
 
 mod transaction;
@@ -241,9 +243,7 @@ impl Session {
         let is_mid_message = self.is_mid_message(ctx);
         self.with_core(|core| core.servers.stop_waiting_for_connection(ctx.pool, ctx.client.slot()));
         self.handler_mut().into_iter().for_each(|session| session.end(ctx));
-        ctx.shared.position_queries.withdraw(ctx.client.slot());
-        ctx.shared.rules.release(ctx.client.slot());
-        ctx.shared.rules.end_exemption(ctx.client.slot());
+        ctx.shared.forget_session(ctx.client.slot());
         self.kind = SessionKind::Closed;
         ctx.close(is_mid_message);
     }

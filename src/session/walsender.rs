@@ -210,7 +210,7 @@ fn on_walsender_message(server: &mut ServerConn, header: Header, body: &[u8]) ->
         b'E' => {
             let fields = backend::error(body).unwrap_or_default();
             if fields.is_fatal() {
-                server.results.fatal_error = Some(FatalError::from(&fields));
+                server.results.fatal_error = Some(FatalError::new(body));
             }
         }
         _ => {}

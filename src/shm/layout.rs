@@ -157,9 +157,11 @@ pub(super) const DRAINING: usize = SPANS + 2;
 
 /// Number of the last commit with writes; other numbers only mark a time.
 pub(super) const LAST_WRITE: usize = DRAINING + 1;
+/// Time at which a client has last terminated the processes that a query finds, and the next session number then.
+pub(super) const MASS_TERMINATION: usize = LAST_WRITE + 1;
 
 /// Words of [`super::lease`].
-pub(super) const LEASE_AT: usize = LAST_WRITE + 1;
+pub(super) const LEASE_AT: usize = MASS_TERMINATION + 2;
 /// Words of [`super::cluster_move`].
 pub(super) const MOVE_AT: usize = LEASE_AT + super::lease::WORDS;
 
@@ -687,6 +689,7 @@ mod tests {
         mark(SPANS..SPANS + 2);
         mark(DRAINING..DRAINING + 1);
         mark(LAST_WRITE..LAST_WRITE + 1);
+        mark(MASS_TERMINATION..MASS_TERMINATION + 2);
         mark(LEASE_AT..EPOCHS_AT);
         mark(layout.config_files().unwrap());
         for index in 0..EPOCHS {

@@ -719,6 +719,8 @@ row! {
         pub pool_counter: u64,
         /// The limits for the connections of users and databases do not count it.
         pub is_exempt: bool,
+        /// It is a replication connection, which a pause does not wait for.
+        pub is_replication: bool,
         /// See [`database_id`].
         pub database_id: u64,
     }

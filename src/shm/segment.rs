@@ -256,6 +256,21 @@ impl Segment {
         self.load(Some(layout::SESSIONS_BEGUN))
     }
 
+    /// Records that a client has terminated the server processes that a query finds. `now`: microseconds of CLOCK_MONOTONIC.
+    pub fn note_mass_termination(&self, now: u64) {
+        self.store(Some(layout::MASS_TERMINATION + 1), self.next_session_number());
+        self.store(Some(layout::MASS_TERMINATION), now);
+    }
+
+    /// Returns a number above those of all sessions that existed at such a termination after this time, or else 0.
+    pub fn sessions_at_mass_termination(&self, after: u64) -> u64 {
+        if self.load(Some(layout::MASS_TERMINATION)) > after {
+            self.load(Some(layout::MASS_TERMINATION + 1))
+        } else {
+            0
+        }
+    }
+
     /// Allocates a session number.
     pub fn next_session_number(&self) -> u64 {
         self.word(Some(layout::SESSIONS_BEGUN)).map_or(0, |word| word.fetch_add(1, Ordering::Relaxed) + 1)

@@ -9,6 +9,7 @@ use super::insert_defaults::quote_ident;
 use super::newer_syntax::NULL_SETTING;
 use super::other_databases::{affects_other_databases, may_change_shared_objects};
 use super::statement::{AffectedResults, BeginOptions, Isolation, Kind, Name, Statement, is_false};
+use super::{Argument, SetConfig};
 use crate::ffi::pg_parse::kinds::{self, DiscardMode, TransactionStmtKind, VariableSetKind};
 use crate::ffi::pg_parse::{self, ConstValue, Node, NodeList, nodes};
 
@@ -148,6 +149,15 @@ fn utility_statement(node: Node<'_>) -> Statement {
                 ..Statement::with_code(Kind::Do, code)
             }
         }
+        // Only the server knows the value of SET … FROM CURRENT.
+        Node::VariableSetStmt(s) if s.kind == VariableSetKind::VAR_SET_CURRENT => {
+            let [name, local] = [lower(s.name()), s.is_local.to_string().into()].map(Argument::Constant);
+            Statement {
+                set_config: vec![SetConfig::new([name, Argument::Other, local])],
+                ..Statement::new(Kind::Other)
+            }
+        }
+        Node::AlterExtensionStmt(_) => Statement { updates_extension: true, ..Statement::new(Kind::Ddl) },
         Node::LoadStmt(_) => Statement::with_code(Kind::Other, Code::with_change(StateChange::Process)),
         node => Statement::new(simple_kind(node)),
     }

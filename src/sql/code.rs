@@ -162,6 +162,8 @@ pub struct Code {
     pub changes_path: bool,
     /// It uses the start time of the transaction without calling a function.
     pub reads_time: bool,
+    /// Custom settings that it reads or writes by name.
+    pub custom_settings: BTreeSet<Box<str>>,
 }
 
 impl Code {
@@ -169,6 +171,8 @@ impl Code {
     pub fn scan(text: &str) -> Code {
         let mut code = Code::default();
         let tokens = code.read(text);
+        code.custom_settings
+            .extend(super::named_settings(text.as_bytes()).filter(|it| it.1).take(MAX_ITEMS).map(|it| it.0));
         if code.changes.contains(&StateChange::Unknown) {
             code.read_literals(&tokens);
         }
@@ -195,6 +199,7 @@ impl Code {
         Code {
             changes: inner.state_changes().chain(settings).chain(lock).collect(),
             objects: inner.used_objects().map(|(access, name)| (access, name.clone())).collect(),
+            reads_time: inner.reads_transaction_time,
             ..Code::default()
         }
     }
@@ -207,6 +212,7 @@ impl Code {
         self.sets_locally |= other.sets_locally;
         self.changes_path |= other.changes_path;
         self.reads_time |= other.reads_time;
+        self.custom_settings.extend(other.custom_settings.iter().cloned());
     }
 
     /// Adds the change of a setting that ends with the transaction.
@@ -564,8 +570,9 @@ fn change_of_command(tokens: &[&str]) -> Option<StateChange> {
         [_, ":" | "=" | "." | "[" | "end" | "else" | "when", ..] => None,
         ["set", "local" | "transaction" | "constraints" | "null" | "default", ..] => None,
         ["set" | "reset", "session", name @ ..] | ["set" | "reset", name @ ..] => Some(setting(name)),
-        ["listen" | "prepare", ..] => Some(StateChange::Objects),
-        ["unlisten" | "deallocate" | "drop" | "close" | "discard", ..] => Some(StateChange::Removal),
+        // DEALLOCATE may remove the statements that the connection keeps for other sessions.
+        ["listen" | "prepare" | "deallocate", ..] => Some(StateChange::Objects),
+        ["unlisten" | "drop" | "close" | "discard", ..] => Some(StateChange::Removal),
         ["load", library, ..] if *library == "%" || literal(library).is_some() => Some(StateChange::Process),
         _ => None,
     }

@@ -6,9 +6,10 @@
 use std::collections::{BTreeSet, HashSet};
 
 use super::classify::constant;
-use super::code::{Access, Events, is_path_setting};
-use super::statement::{Advisory, Name, SetConfig, Statement, is_false};
+use super::code::{Access, Events};
+use super::statement::{Advisory, Name, SetConfig, Statement};
 use super::time_dependent::{is_time_dependent, is_transaction_time, is_transaction_time_function};
+use super::{Argument, ProcessCall};
 use crate::ffi::pg_parse::{Node, NodeList, children, kinds, nodes};
 
 /// Maximum depth of nodes.
@@ -25,9 +26,24 @@ pub(super) fn collect(root: Node<'_>, statement: &mut Statement) -> Result<(), T
     let mut walk = Walk::new(statement);
     walk.push(root, Place { depth: 0, scope: None });
     walk.run()?;
-    if !matches!(root, Node::TypeName(_)) && certain_settings(root) < walk.found.set_config.len() {
-        walk.found.set_config.iter_mut().for_each(distrust_path);
+    if matches!(root, Node::TypeName(_)) {
+        return Ok(());
     }
+    if certain_calls(root).iter().flatten().filter(|name| &***name == "set_config").count()
+        < walk.found.set_config.len()
+    {
+        walk.found.set_config.iter_mut().for_each(SetConfig::distrust);
+    }
+    walk.found.process_call =
+        match calls_for_process(root, walk.signals_pid.then_some(&*walk.found)).as_slice() {
+            [Some(name)] => match &**name {
+                "pg_backend_pid" => Some(ProcessCall::OwnId),
+                "pg_cancel_backend" => Some(ProcessCall::Cancel),
+                "pg_terminate_backend" => Some(ProcessCall::Terminate),
+                _ => None,
+            },
+            _ => None,
+        };
     if let Node::InsertStmt(insert) = root {
         let has_values =
             matches!(insert.select_stmt(), Node::SelectStmt(rows) if !rows.values_lists().is_empty());
@@ -38,28 +54,39 @@ pub(super) fn collect(root: Node<'_>, statement: &mut Statement) -> Result<(), T
     Ok(())
 }
 
-/// Counts the calls of `set_config` that certainly run: those that are the columns of a SELECT with one row.
-fn certain_settings(root: Node<'_>) -> usize {
-    let Node::SelectStmt(select) = root else { return 0 };
-    let limits = [select.where_clause(), select.having_clause(), select.limit_count()];
-    if !select.from_clause().is_empty() || limits.iter().any(|it| !matches!(it, Node::None)) {
-        return 0;
+/// Like `certain_calls`, also for `SELECT … FROM pg_stat_activity WHERE pid = …` with one ID. `signaling`: the statement, if it
+/// signals the column `pid`.
+fn calls_for_process(root: Node<'_>, signaling: Option<&Statement>) -> Vec<Option<Box<str>>> {
+    match (root, signaling) {
+        (Node::SelectStmt(select), Some(Statement { relations, signaled, .. }))
+            if matches!(&**relations, [only] if &*only.name == "pg_stat_activity")
+                && matches!(select.where_clause(), Node::A_Expr(it) if it.name().iter().filter_map(Node::as_str).eq(["="]) && is_pid(it.lexpr()))
+                && (signaled.pids.len() == 1 || signaled.parameter.is_some()) =>
+        {
+            called_functions(select)
+        }
+        _ => certain_calls(root),
     }
-    let is_call = |value: &Node<'_>| matches!(value, Node::FuncCall(call) if qualified_name(call.funcname()).is_some_and(|it| &*it.name == "set_config"));
-    select.target_list().iter().map(|target| target.val()).filter(is_call).count()
 }
 
-/// Makes the value of the search path or of the role unknown, for a call that may not run.
-fn distrust_path(call: &mut SetConfig) {
-    if let SetConfig::Known { name, local, .. } = call
-        && is_path_setting(name)
-    {
-        *call = SetConfig::Unknown {
-            may_set_role: &**name != "search_path",
-            name: Some(name.clone()),
-            local: *local,
-        };
+/// Returns the function of each column of a SELECT with one row, which certainly runs; `None` for another expression.
+fn certain_calls(root: Node<'_>) -> Vec<Option<Box<str>>> {
+    let Node::SelectStmt(select) = root else { return Vec::new() };
+    let limits = [select.where_clause(), select.having_clause(), select.limit_count()];
+    if !select.from_clause().is_empty() || limits.iter().any(|it| !matches!(it, Node::None)) {
+        return Vec::new();
     }
+    called_functions(select)
+}
+
+fn called_functions(select: &nodes::SelectStmt) -> Vec<Option<Box<str>>> {
+    let function = |value: Node<'_>| {
+        let Node::FuncCall(call) = value else { return None };
+        qualified_name(call.funcname())
+            .filter(|it| matches!(it.schema.as_deref(), None | Some("pg_catalog")))
+            .map(|it| it.name)
+    };
+    select.target_list().iter().map(|target| function(target.val())).collect()
 }
 
 /// Returns the name of a relation in the parse tree.
@@ -67,25 +94,19 @@ pub(super) fn relation_name(range: &nodes::RangeVar) -> Name {
     Name::new(range.schemaname(), range.relname().unwrap_or_default())
 }
 
-/// Reads the arguments of `set_config`.
+/// Reads the arguments of `set_config`. A parameter with a cast may have any type, so its text is unknown.
 fn set_config(args: &NodeList) -> SetConfig {
-    let values: Vec<Option<String>> = args.iter().map(constant).collect();
-    let local = |text: &Option<String>| text.as_deref().is_some_and(|text| !is_false(text));
-    match values.as_slice() {
-        [Some(name), Some(value), Some(is_local)] => SetConfig::Known {
-            name: name.to_lowercase().into(),
-            value: value.as_str().into(),
-            local: !is_false(is_local),
-        },
-        [name, _, is_local] => SetConfig::Unknown {
-            name: name.as_ref().filter(|_| is_local.is_some()).map(|name| name.to_lowercase().into()),
-            may_set_role: name.as_deref().is_none_or(|name| {
-                ["role", "session_authorization"].iter().any(|role| name.eq_ignore_ascii_case(role))
-            }),
-            local: local(is_local),
-        },
-        _ => SetConfig::Unknown { name: None, may_set_role: true, local: false },
-    }
+    let mut arguments = args.iter().enumerate().map(|(at, node)| {
+        let node = match node {
+            Node::TypeCast(cast) if at != 1 => cast.arg(),
+            node => node,
+        };
+        match node {
+            Node::ParamRef(it) => u16::try_from(it.number).ok().map(Argument::Parameter),
+            node => constant(node).map(|text| Argument::Constant(text.into())),
+        }
+    });
+    SetConfig::new(std::array::from_fn(|_| arguments.next().flatten().unwrap_or(Argument::Other)))
 }
 
 /// True if the value of the parameter tells a standby from the primary.
@@ -194,6 +215,8 @@ impl<'a, 's> Walk<'a, 's> {
             .extend(self.mentions.iter().map(|(access, schema, name)| (*access, Name::new(*schema, name))));
         if self.signals_pid {
             self.signal(self.pid);
+            self.found.signaled.terminates_many = self.found.signaled.is_none()
+                && self.found.functions.iter().any(|it| &*it.name == "pg_terminate_backend");
         }
         if self.found.advisory != Advisory::default() {
             let others = self.found.functions.iter().any(|name| !is_advisory_lock_function(&name.name));

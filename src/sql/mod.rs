@@ -20,6 +20,7 @@ mod prepared_text;
 mod quote;
 mod read_only;
 mod redact;
+mod settings;
 mod statement;
 #[cfg(test)]
 mod tests;
@@ -40,11 +41,14 @@ pub use prepared_text::{inner_of_prepare, with_arguments};
 pub use quote::quote_literal;
 pub use read_only::READ_ONLY_SETTING;
 pub use redact::{comments, shorten, summary, without_literals};
-pub use statement::{
-    Advisory, AffectedResults, BeginOptions, Isolation, Kind, Name, ParseOutcome, ParsedQuery, SetConfig,
-    Statement, WeakQueryId, is_false,
+pub use settings::{
+    Argument, NAME_CONTEXT, TRANSACTION_LIMITS, is_placeholder, milliseconds, named_settings,
 };
-pub use time_dependent::{has_time_keyword, is_transaction_time_function};
+pub use statement::{
+    Advisory, AffectedResults, BeginOptions, Isolation, Kind, Name, ParseOutcome, ParsedQuery, ProcessCall,
+    SetConfig, Statement, WeakQueryId, is_false,
+};
+pub use time_dependent::{has_time_keyword, is_transaction_time_function, with_transaction_time};
 pub use unparsed::{split_statements, statement_ranges};
 pub use volatile_calls::{NotReplicable, SEPARATOR, VolatileCalls, random_oid, replace_volatile_calls};
 

@@ -27,6 +27,7 @@ impl Statement {
                 || name.eq_ignore_ascii_case("transaction_read_only") && value.is_none_or(is_false)
         };
         match &self.kind {
+            kind if kind.ends_read_only_default() => false,
             Kind::Begin(options) | Kind::SetTransaction { options, .. } => options.read_only == Some(false),
             Kind::Set { name, value, .. } => allows_writes(name, value.as_deref()),
             Kind::Reset { name } => allows_writes(name, None),
@@ -43,6 +44,19 @@ impl Statement {
                     name.as_ref().is_some_and(|name| allows_writes(name, Some("off")))
                 }
             }),
+        }
+    }
+}
+
+impl Kind {
+    /// True if it turns `default_transaction_read_only` off for the session, which a standby accepts.
+    pub fn ends_read_only_default(&self) -> bool {
+        match self {
+            Kind::SetTransaction { session: true, options } => options.read_only == Some(false),
+            Kind::Set { name, local: false, value: Some(value) } => {
+                &**name == READ_ONLY_SETTING && is_false(value)
+            }
+            _ => false,
         }
     }
 }

@@ -29,8 +29,8 @@ pub struct ParsedQuery {
     pub effect: StatementEffect,
     /// Its address is the ID.
     identity: Rc<()>,
-    /// Calls lastval() or currval(), which depend on the server connection used before.
-    pub calls_lastval: bool,
+    /// It is nothing but a call of `pg_cancel_backend` or `pg_terminate_backend`.
+    pub signals_process: bool,
     /// Reads the start time of the transaction, which differs between nodes.
     pub reads_transaction_time: bool,
     /// A client has changed rows of a portal of this query with WHERE CURRENT OF.
@@ -44,11 +44,13 @@ pub struct ParsedQuery {
 impl ParsedQuery {
     /// Creates the result for a text.
     pub fn new(parse: ParseOutcome, statements: Vec<Statement>) -> ParsedQuery {
-        let of_session = |name: &Name| matches!(&*name.name, "lastval" | "currval");
         ParsedQuery {
             parse,
             effect: StatementEffect::of(parse, &statements),
-            calls_lastval: statements.iter().any(|statement| statement.functions.iter().any(of_session)),
+            signals_process: matches!(
+                &*statements,
+                [Statement { process_call: Some(ProcessCall::Cancel | ProcessCall::Terminate), .. }]
+            ),
             reads_transaction_time: statements.iter().any(|statement| statement.reads_transaction_time),
             statements,
             identity: Rc::default(),
@@ -204,6 +206,10 @@ pub struct Statement {
     pub reads_role_setting: bool,
     /// Server processes that it cancels or terminates.
     pub signaled: SignaledProcesses,
+    /// Set if it is a SELECT of nothing but this call.
+    pub process_call: Option<ProcessCall>,
+    /// ALTER EXTENSION … UPDATE.
+    pub updates_extension: bool,
     /// The result depends on time, random values or the current user, not only on relations and settings.
     pub time_dependent: bool,
     /// Calls now(), CURRENT_TIMESTAMP etc., which return the start time of the transaction.
@@ -226,6 +232,17 @@ pub struct Statement {
     pub code: Option<Box<Code>>,
 }
 
+/// A function that returns or takes a process ID.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ProcessCall {
+    /// `pg_backend_pid`.
+    OwnId,
+    /// `pg_cancel_backend`.
+    Cancel,
+    /// `pg_terminate_backend`.
+    Terminate,
+}
+
 /// Server processes that a statement cancels or terminates.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SignaledProcesses {
@@ -233,12 +250,14 @@ pub struct SignaledProcesses {
     pub pids: Vec<i32>,
     /// Number of the parameter that holds a process ID, from 1.
     pub parameter: Option<u16>,
+    /// It terminates the processes that a query finds.
+    pub terminates_many: bool,
 }
 
 impl SignaledProcesses {
     /// True if the statement signals no process.
     pub fn is_none(&self) -> bool {
-        self.pids.is_empty() && self.parameter.is_none()
+        self.pids.is_empty() && self.parameter.is_none() && !self.terminates_many
     }
 }
 
@@ -274,6 +293,8 @@ pub enum SetConfig {
         may_set_role: bool,
         /// For the transaction only, as far as known.
         local: bool,
+        /// Name, value and the flag for local. The value is `Other` if the call may not run.
+        arguments: Box<[super::Argument; 3]>,
     },
 }
 
@@ -313,6 +334,8 @@ impl Statement {
             advisory: Advisory::default(),
             reads_role_setting: false,
             signaled: SignaledProcesses::default(),
+            process_call: None,
+            updates_extension: false,
             time_dependent: false,
             reads_transaction_time: false,
             arguments: 0,

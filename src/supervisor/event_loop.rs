@@ -484,6 +484,7 @@ impl Supervisor {
             Request::CancelSession(id) | Request::TerminateSession(id) => {
                 self.send_session_command(id, request)
             }
+            Request::Signal(signal) => self.signal_session(&signal),
             Request::Pause => return self.pause(),
             Request::Move(request) => return self.handle_move_request(request),
             Request::Resume => self.resume(),

@@ -53,6 +53,11 @@ impl Supervisor {
             {
                 Outcome::Answered(Answer::Done)
             }
+            Request::Signal(ref signal)
+                if signal.target(&self.segment, &self.config) == Err(admin::Signal::NO_SESSION) =>
+            {
+                Outcome::Answered(Answer::Done)
+            }
             Request::Failover(Attach { .. } | Detach { .. } | ForceDetach { .. })
                 if !self.config.watchdog_copies_nodes() =>
             {

@@ -7,6 +7,15 @@ use crate::ipc::message::{Answer, ChildCommand, Request};
 use crate::types::NodeId;
 
 impl Supervisor {
+    /// Cancels or terminates the session with a process ID.
+    pub(super) fn signal_session(&self, signal: &admin::Signal) -> Answer {
+        match signal.target(&self.segment, &self.config) {
+            Ok(id) if signal.terminates => self.send_session_command(id, Request::TerminateSession(id)),
+            Ok(id) => self.send_session_command(id, Request::CancelSession(id)),
+            Err(why) => Answer::Refused(why.to_owned()),
+        }
+    }
+
     /// Sends a command for a session to its worker, or to the program before an upgrade that has the session.
     pub(super) fn send_session_command(&self, id: SessionId, request: Request) -> Answer {
         let Some((worker, _)) = admin::find_session(&self.segment, id) else {

@@ -417,6 +417,7 @@ pub fn put_notice(out: &mut Vec<u8>, notice: &Notice<'_>) {
 }
 
 fn put_fields(out: &mut Vec<u8>, notice: &Notice<'_>) {
+    let (file, routine) = super::error_origin::of(notice.code, notice.message).unzip();
     let fields = [
         (b'S', Some(notice.severity)),
         (b'V', Some(notice.severity)),
@@ -424,6 +425,8 @@ fn put_fields(out: &mut Vec<u8>, notice: &Notice<'_>) {
         (b'M', Some(notice.message)),
         (b'D', notice.detail),
         (b'H', notice.hint),
+        (b'F', file),
+        (b'R', routine),
     ];
     for (kind, text) in fields {
         if let Some(text) = text {

@@ -121,24 +121,31 @@ pub fn bind(body: &[u8]) -> Result<Bind, ParseError> {
 /// # Errors
 /// The message is malformed.
 pub fn bound_integer(body: &[u8], number: u16) -> Result<Option<i32>, ParseError> {
+    Ok(match bound_value(body, number)? {
+        // Drivers choose the type by the value.
+        Some((value, true)) if matches!(value.len(), 2 | 4 | 8) => {
+            let sign = if value.first().is_some_and(|first| *first >= 0x80) { -1 } else { 0 };
+            i32::try_from(value.iter().fold(sign, |number: i64, byte| number << 8 | i64::from(*byte))).ok()
+        }
+        Some((value, false)) => std::str::from_utf8(value).ok().and_then(|text| text.trim().parse().ok()),
+        _ => None,
+    })
+}
+
+/// Returns the parameter with this number, from 1, and whether it is binary. `None`: it is NULL or missing.
+///
+/// # Errors
+/// The body of the Bind message is malformed.
+pub fn bound_value(body: &[u8], number: u16) -> Result<Option<(&[u8], bool)>, ParseError> {
     let mut reader = Reader::new("Bind", body);
     reader.string()?;
     reader.string()?;
     let formats = (0..reader.u16()?).map(|_| reader.u16()).collect::<Result<Vec<u16>, _>>()?;
     for at in 1..=reader.u16()? {
-        let value = reader.value()?.unwrap_or_default();
+        let value = reader.value()?;
         if at == number {
             let format = formats.get(usize::from(at) - 1).or(formats.first().filter(|_| formats.len() == 1));
-            return Ok(match format {
-                // Drivers choose the type by the value.
-                Some(1) if matches!(value.len(), 2 | 4 | 8) => {
-                    let sign = if value.first().is_some_and(|first| *first >= 0x80) { -1 } else { 0 };
-                    let number = value.iter().fold(sign, |number: i64, byte| number << 8 | i64::from(*byte));
-                    i32::try_from(number).ok()
-                }
-                Some(1) => None,
-                _ => std::str::from_utf8(value).ok().and_then(|text| text.trim().parse().ok()),
-            });
+            return Ok(value.map(|value| (value, format == Some(&1))));
         }
     }
     Ok(None)

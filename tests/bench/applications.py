@@ -186,18 +186,21 @@ def median_rate(cells, name):
 
 
 def compare_targets(title, programs, loads):
-    options, results, columns = programs.options, {}, [*OTHERS, "pgbalancer"]
-    print_head(f"transactions per second, {title}", "load", "clients", *columns, *(f"to {name}" for name in OTHERS), "batched")
+    options, results = programs.options, {}
+    earlier = ["earlier"] if options.earlier else []
+    compared = [*OTHERS, *earlier]
+    columns = [*compared, "pgbalancer"]
+    print_head(f"transactions per second, {title}", "load", "clients", *columns, *(f"to {name}" for name in compared), "batched")
     for load in selected(options, loads):
         others = [name for name in load.others if not options.only or name in options.only.split(",")]
         with contextlib.ExitStack() as stack:
-            ports = programs.start(stack, [*others, "pgbalancer"], load)
+            ports = programs.start(stack, [*others, *earlier, "pgbalancer"], load)
             crowds = {name: programs.clients(stack, load, port) for name, port in ports.items()}
             for crowd in list(crowds.values()) * options.rounds:
                 crowd.turn(options.seconds)
             cells = results[load.title] = {name: crowd.rates() for name, crowd in crowds.items()}
             print_row(load.title, load.clients, *(median_rate(cells, name) for name in columns),
-                      *(ratio(cells, "pgbalancer", name, 0) for name in OTHERS), f"{programs.batched_share():.0%}")
+                      *(ratio(cells, "pgbalancer", name, 0) for name in compared), f"{programs.batched_share():.0%}")
     return results
 
 

@@ -74,13 +74,6 @@ fn one_connection(conf: Conf) -> Conf {
         .set("default_pool_size", "1")
 }
 
-#[track_caller]
-fn run(client: &mut Client, statements: &[&str]) {
-    for sql in statements {
-        assert_eq!(client.query(sql).error(), None, "{sql}");
-    }
-}
-
 /// Returns the cause that pins the session, or an empty string.
 fn pin(client: &mut Client) -> String {
     let pins = client.query("PGPOOL EXPLAIN ROUTE SELECT 1").succeeded().column("pinned_by");

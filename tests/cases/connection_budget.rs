@@ -235,8 +235,8 @@ fn old_connections_are_replaced_and_the_minimum_is_kept() {
         conf.set("server_lifetime", "1s").set("connection_life_time", "1s")
     });
     let mut client = Client::connect(&balancer.target(&database));
-    let first = client.query_value("SELECT pg_backend_pid()");
-    wait::until_true("another server process", || client.query_value("SELECT pg_backend_pid()") != first);
+    let first = client.query_value("SELECT pg_backend_pid() + 0");
+    wait::until_true("another server process", || client.query_value("SELECT pg_backend_pid() + 0") != first);
     // A busy client closes an old connection at once, and the next one is opened only a second later.
     wait::until_true("the minimum", || connections(cluster, &database) >= 2);
 }

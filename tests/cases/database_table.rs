@@ -103,12 +103,11 @@ fn each_name_has_its_pool_mode_size_and_limits() {
     let [mut ann, mut eve] =
         ["ann", "eve"].map(|user| Client::connect(&balancer.target("a").with_user(user)));
     // A late transaction shows that the sessions of a row use cached plans.
-    for sql in ["SELECT n FROM t", "BEGIN", "SELECT n FROM t"] {
-        ann.query(sql).succeeded();
-    }
+    ann.make_late("SELECT n FROM t");
+    ann.run(&["BEGIN", "SELECT n FROM t"]);
     eve.query("BEGIN; UPDATE t SET n = 2").succeeded();
     let [mut one, mut other] = ["b"; 2].map(|name| connect(&balancer, name));
-    let pid = "SELECT pg_backend_pid()";
+    let pid = "SELECT pg_backend_pid() + 0";
     assert_ne!(one.query_value(pid), other.query_value(pid));
     one.simple("UPDATE t SET n = 3").send();
     assert_eq!(ann.query("SELECT n FROM t").error_code(), "53Q01");

@@ -252,7 +252,8 @@ fn explain_and_metrics_name_the_obstacle() {
     };
     let others = [
         ("INSERT INTO e DEFAULT VALUES", "", "write"),
-        ("INSERT INTO e VALUES (nextval('e_id_seq'), now()), (2, NULL)", "", "write"),
+        ("INSERT INTO e VALUES (nextval('e_id_seq'), DEFAULT), (2, NULL)", "", "write"),
+        ("INSERT INTO e (note) VALUES (now())", "transaction_time", "write"),
         ("INSERT INTO e VALUES (1) ON CONFLICT DO NOTHING", "insert_form", "write"),
         (&format!("INSERT INTO e AS {} VALUES (1)", "a".repeat(64)), "insert_form", "write"),
         (&format!("INSERT INTO e (note) VALUES ('{}')", "a".repeat(64)), "", "write"),
@@ -277,7 +278,7 @@ fn explain_and_metrics_name_the_obstacle() {
         let name = |column| reply.column(column)[0].split(':').next().unwrap().to_owned();
         assert_eq!(["not_batched_because", "starts_transaction_because"].map(name), [batch, start], "{sql}");
     }
-    for sql in ["INSERT INTO parts VALUES (1)", "INSERT INTO e VALUES (nextval('e_id_seq'), now())"] {
+    for sql in ["INSERT INTO parts VALUES (1)", "INSERT INTO e VALUES (nextval('e_id_seq'), DEFAULT)"] {
         crowd.warm_up(&|client, _| _ = client.simple(sql));
     }
     crowd.run_unbatched(&|client, _| _ = client.simple("INSERT INTO triggered VALUES (1)"));

@@ -7,7 +7,7 @@ use crate::harness::{Balancer, Client, ConnectTarget, POOL_ACTIVITY, shared, wai
 const READ: &str = "SELECT v FROM t WHERE n = 1";
 const FAILING_READ: &str = "SELECT v / (n - 1) FROM t WHERE n = 1";
 
-/// Starts a balancer with one server connection, to the primary.
+/// Starts a balancer with one server connection, to the primary. Transactions with the two reads begin late.
 fn start(topic: &str, change: impl FnOnce(Conf) -> Conf) -> (Balancer, ConnectTarget) {
     let database = shared().database(topic);
     shared().prepare(
@@ -21,6 +21,8 @@ fn start(topic: &str, change: impl FnOnce(Conf) -> Conf) -> (Balancer, ConnectTa
     let balancer = Balancer::start(change(conf.set("query_wait_timeout", "10")));
     balancer.wait_roles();
     let target = balancer.target(&database);
+    let mut earlier = Client::connect(&target);
+    [READ, FAILING_READ].into_iter().for_each(|read| earlier.make_late(read));
     (balancer, target)
 }
 
@@ -92,9 +94,9 @@ fn other_statements_start_the_transaction() {
         "SAVEPOINT a",
         "DECLARE c CURSOR FOR TABLE t",
         "SET LOCAL work_mem = '5MB'",
-        "SELECT now() FROM t",
         "SELECT txid_current() FROM t",
         "SELECT own() FROM t",
+        "SELECT now() FROM t",
     ] {
         client.query("BEGIN").succeeded();
         client.query(READ).succeeded();
@@ -104,6 +106,9 @@ fn other_statements_start_the_transaction() {
         client.query("ROLLBACK").succeeded();
     }
     assert_eq!(client.query_value("SELECT count(*) FROM other"), "0");
+    client.run(&["BEGIN", READ]);
+    assert_eq!(server_transactions(&target), "1", "one use of the time ends the late start");
+    client.run(&["COMMIT"]);
 
     client.query("BEGIN").succeeded();
     let first = client
@@ -204,8 +209,7 @@ fn time_limits_apply() {
             client.query(sql).succeeded();
         }
         wait::until_true("the limit", || balancer.log().contains(&format!("({name})")));
-        assert_eq!(client.query("COMMIT").error_code(), code);
-        assert_eq!(client.query(READ).succeeded().status(), 'I');
+        client.assert_ends(code);
     }
 }
 

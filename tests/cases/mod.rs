@@ -42,6 +42,7 @@ mod insert_batches;
 mod large_values;
 mod late_transactions;
 mod layers;
+mod like_direct;
 mod limits;
 mod listen;
 mod local_shortage;

@@ -11,7 +11,7 @@ fn one_worker() -> Conf {
 }
 
 fn backend_pid(target: &ConnectTarget) -> String {
-    session(target, |client| client.query_value("SELECT pg_backend_pid()"))
+    session(target, |client| client.query_value("SELECT pg_backend_pid() + 0"))
 }
 
 fn session<T>(target: &ConnectTarget, talk: impl FnOnce(&mut Client) -> T) -> T {

@@ -306,11 +306,11 @@ fn clients_connect_over_ipv6_and_the_unix_socket() {
 fn an_idle_session_notices_the_end_of_its_server_process() {
     directly_and_proxied("terminated", |target| {
         let mut client = Client::connect(target);
-        let pid = client.query_value("SELECT pg_backend_pid()");
+        let pid = client.query_value("SELECT pg_backend_pid() + 0");
         Client::connect(&shared().target(0, "postgres"))
             .query(&format!("SELECT pg_terminate_backend({pid})"));
         wait::until_true("an error, the end, or another server process", || {
-            if client.simple("SELECT pg_backend_pid()").try_send().is_err() {
+            if client.simple("SELECT pg_backend_pid() + 0").try_send().is_err() {
                 return true;
             }
             let mut reply = Reply::default();

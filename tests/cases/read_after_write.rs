@@ -141,7 +141,7 @@ fn dml_adaptive_reads_written_tables_on_the_primary() {
         ("SELECT n + 1 FROM other", STANDBY),
         ("DO 'BEGIN NULL; END'", PRIMARY),
         ("SELECT n + 2 FROM other", PRIMARY),
-        ("COMMIT", &[0, 1]),
+        ("COMMIT", PRIMARY),
         ("SELECT n + 2 FROM t", STANDBY),
     ]);
 }

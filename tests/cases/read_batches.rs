@@ -328,6 +328,7 @@ fn applications_get_batches_with_the_recommended_settings() {
     let mut crowd = Crowd::with("read_batch_profile", 6, |conf| {
         conf.set("read_after_write", "global").set("monotonic_reads", "on")
     });
+    crowd.holder.make_late("SELECT v FROM t WHERE n = $1");
     for (number, client) in crowd.clients.iter_mut().enumerate() {
         client
             .parse(&format!("own_{number}"), "SELECT v FROM t WHERE n = $1")

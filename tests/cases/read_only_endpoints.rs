@@ -39,7 +39,6 @@ fn assert_writes_fail(client: &mut Client) {
         "SELECT * FROM t FOR UPDATE",
         "CREATE TEMP TABLE x ()",
         "BEGIN READ WRITE",
-        "SET default_transaction_read_only = off",
         "SELECT set_config('default_transaction_read_only', 'off', false)",
         "PREPARE w AS SELECT set_config('default_transaction_read_only', 'off', false)",
         "SELECT pg_notify('c', '')",
@@ -50,6 +49,12 @@ fn assert_writes_fail(client: &mut Client) {
         assert_eq!(client.query(sql).error_code(), "25006", "{sql}");
         assert_eq!(client.extended(sql, &[]).error_code(), "25006", "{sql}");
     }
+    assert_eq!(
+        client
+            .query("SET default_transaction_read_only = off; COMMIT; INSERT INTO t VALUES (2)")
+            .error_code(),
+        "25006"
+    );
 }
 
 #[test]

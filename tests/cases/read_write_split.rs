@@ -140,7 +140,7 @@ fn a_transaction_reads_on_the_standby_until_it_writes() {
         ("SELECT n FROM t", STANDBY),
         ("INSERT INTO t VALUES (5)", PRIMARY),
         ("SELECT n + 1 FROM t", PRIMARY),
-        ("COMMIT", BOTH),
+        ("COMMIT", PRIMARY),
         ("SELECT n + 2 FROM t", STANDBY),
         ("BEGIN READ ONLY", BOTH),
         ("SELECT n + 3 FROM t", STANDBY),
@@ -338,7 +338,7 @@ fn other_clustering_modes_use_the_same_rules() {
             ("SELECT n + 1 FROM t", STANDBY),
             ("UPDATE t SET n = 3", PRIMARY),
             ("SELECT n + 2 FROM t", PRIMARY),
-            ("COMMIT", BOTH),
+            ("COMMIT", PRIMARY),
         ]);
     }
 }
@@ -355,8 +355,10 @@ fn set_config_applies_to_all_nodes_or_keeps_reads_on_primary() {
     client.query("SELECT set_config('my.own', 'b', true)").succeeded();
     client.query("COMMIT").succeeded();
     assert_eq!(client.query_value(read), format!("it's {standby}"));
-    // A value passed as a parameter is not tracked, so reads stay on the primary.
-    client.extended("SELECT set_config('my.own', $1, false)", &["c"]).succeeded();
+    client.extended("SELECT set_config('my.own', $1, false)", &["b"]).succeeded();
+    assert_eq!(client.query_value(read), format!("b {standby}"));
+    // The server cannot tell which setting this is, so reads stay on the primary.
+    client.extended("SELECT set_config('my.' || $1, 'c', false)", &["own"]).succeeded();
     let primary = fixture.cluster.nodes[0].port.to_string();
     assert_eq!(client.query_value(read), format!("c {primary}"));
     client.query("DISCARD ALL").succeeded();
@@ -400,12 +402,10 @@ fn pg_terminate_backend_runs_on_the_node_of_the_process() {
     victim.query("SELECT n FROM t").succeeded();
     let process = format!("SELECT pid FROM {POOL_ACTIVITY} WHERE datname = '{}'", fixture.database);
     let pid = fixture.cluster.on_node(1, "postgres", &process);
-    assert_eq!(other.query_value(&format!("SELECT pg_terminate_backend({pid})")), "t");
-    // The session continues. A statement in progress may fail, and the next read uses another server process.
-    wait::until_true("another process", || {
-        let reply = victim.query("SELECT n FROM t");
-        reply.error().is_none() && fixture.cluster.on_node(1, "postgres", &process) != pid
-    });
+    assert_eq!(other.query_value(&format!("SELECT pg_terminate_backend({pid}, 10000)")), "t");
+    // The session was not using that process, and continues.
+    victim.query("SELECT n FROM t").succeeded();
+    assert_ne!(fixture.cluster.on_node(1, "postgres", &process), pid);
 }
 
 #[test]

@@ -43,7 +43,8 @@ fn blocked_session_shows_its_statement_and_blocker() {
     let balancer = start(|conf| conf);
     balancer.wait_roles();
     let [mut one, mut two, mut three] = [(); 3].map(|()| Client::connect(&balancer.target(&database)));
-    let pids = [&mut one, &mut two, &mut three].map(|client| client.query_value("SELECT pg_backend_pid()"));
+    let pids =
+        [&mut one, &mut two, &mut three].map(|client| client.query_value("SELECT pg_backend_pid() + 0"));
     let [first, second, third] = pids.map(|pid| pid.parse::<i64>().unwrap());
     one.query("BEGIN; UPDATE t SET n = 2").succeeded();
     two.simple("UPDATE t SET n = 3 /* second */").send();

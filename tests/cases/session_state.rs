@@ -131,7 +131,7 @@ fn setting_by_hidden_code_stays_with_its_session() {
                     );
                 }
                 one.query("BEGIN; RESET ALL; ROLLBACK").succeeded();
-                assert!(pin(&mut one).starts_with("setting (app.tenant, "), "{sql}");
+                assert_eq!([one.query_value(TENANT), pin(&mut one)], ["a", ""], "{sql}");
                 one.query("RESET ALL").succeeded();
                 assert_eq!(pin(&mut one), "", "{sql}");
             }
@@ -156,7 +156,7 @@ fn code_in_a_batch_or_after_ddl_is_looked_up_afterwards() {
     one.query(&format!("DO $$BEGIN {trigger}; END$$; INSERT INTO t VALUES (1)")).succeeded();
     assert_eq!([&mut other, &mut one].map(|client| client.query_value(TENANT_ON_PRIMARY)), ["", "a"]);
     other.query("INSERT INTO t VALUES (1)").succeeded();
-    assert_eq!(pin(&mut other), "setting (app.tenant, function enter)");
+    assert_eq!([other.query_value(TENANT), pin(&mut other)], ["a", ""]);
 }
 
 #[test]
@@ -178,8 +178,6 @@ fn state_of_dynamic_sql_is_found_or_removed() {
         ("LISTEN own", "listen (", "UNLISTEN own"),
         ("DECLARE own CURSOR WITH HOLD FOR SELECT 1", "cursor (", "CLOSE own"),
         ("PREPARE hidden AS SELECT 1", "prepared_statement (", "DEALLOCATE hidden"),
-        ("SET work_mem = 77", "setting (work_mem, ", "RESET work_mem"),
-        ("SET ROLE alice", "setting (role, ", "RESET ROLE"),
     ] {
         one.query(&format!("SELECT run('{create}; SET app.tenant = a')")).succeeded();
         assert_eq!(pin(&mut one), format!("{cause}function run)"));
@@ -210,7 +208,7 @@ fn lock_of_a_function_outlasts_the_server_lifetime() {
         let fixture = start("", |conf| {
             conf.set("default_pool_size", "0").set("server_lifetime", "1").set("pool_mode", mode)
         });
-        let pid = |client: &mut Client| client.query_value("SELECT pg_backend_pid()");
+        let pid = |client: &mut Client| client.query_value("SELECT pg_backend_pid() + 0");
         let mut holders = ["SELECT take(1)", "SELECT run('SELECT pg_advisory_lock(2)')"].map(|sql| {
             let mut client = fixture.client();
             client.query(sql).succeeded();
@@ -259,7 +257,8 @@ fn trigger_of_a_direct_migration_is_noticed() {
     let mut client = fixture.client();
     let mut insert = || {
         client.query("INSERT INTO t VALUES (1)").succeeded();
-        pin(&mut client)
+        let [left, _] = explain(&mut client, "INSERT INTO t VALUES (1)");
+        left
     };
     assert_eq!([insert(), insert()], ["", ""]);
     let trigger = "CREATE TRIGGER w BEFORE INSERT ON t FOR EACH ROW EXECUTE FUNCTION on_write()";

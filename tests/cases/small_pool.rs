@@ -89,7 +89,8 @@ fn reads_after_writes_do_not_wait_for_each_other() {
 #[test]
 fn waiting_read_returns_the_connection_of_its_catalog_query() {
     let fixture = start("wait_catalog", reads_on_node_1);
-    let cases: [&[&str]; 3] = [&["LISTEN a"], &["SELECT 1", "BEGIN"], &["SET work_mem = '7MB'", "BEGIN"]];
+    let cases: [&[&str]; 3] =
+        [&["LISTEN a"], &["SELECT 1", "BEGIN READ ONLY"], &["SET work_mem = '7MB'", "BEGIN READ ONLY"]];
     for (number, before) in cases.into_iter().enumerate() {
         fixture.cluster.prepare(&fixture.database, &format!("CREATE TABLE new{number} AS SELECT 1"));
         let mut waiter = fixture.client();
@@ -104,6 +105,7 @@ fn waiting_read_returns_the_connection_of_its_catalog_query() {
 #[test]
 fn transaction_on_a_standby_holds_no_other_connection() {
     let fixture = start("spare_primary", reads_on_node_1);
+    fixture.client().make_late("SELECT n FROM t");
     let mut reader = hold_standby(&fixture);
     run(&mut reader, &["SELECT n FROM t"]);
     run(&mut fixture.client(), &[WRITE]);
@@ -216,7 +218,7 @@ fn application_names_share_one_connection() {
         for (client, name) in clients.iter_mut().zip(names) {
             assert_eq!(client.query_value("SHOW application_name"), name, "{change:?}");
             assert_eq!(client.parameters["application_name"], name, "{change:?}");
-            processes.insert(client.query_value("SELECT pg_backend_pid()"));
+            processes.insert(client.query_value("SELECT pg_backend_pid() + 0"));
         }
     }
     assert_eq!(processes.len(), 1);

@@ -474,7 +474,7 @@ fn old_connections_leave_the_pool_to_the_new_program() {
     let target = fixture.balancer.target(&database);
     let mut old = Client::connect(&target);
     old.query("BEGIN").succeeded();
-    let pid = old.query_value("SELECT pg_backend_pid()");
+    let pid = old.query_value("SELECT pg_backend_pid() + 0");
     fixture.upgrade();
     fixture.balancer.wait_log("has taken over");
     let mut new = fixture.connect_to_new(|| Client::connect(&target));

@@ -64,6 +64,7 @@ pub(super) const DIFFERENCES: &[Difference] = &[
     row("transaction modes", "SELECT n + 1 FROM t", SNAPSHOT),
     row("transaction modes", "ROLLBACK", JOINS),
     row("transaction modes", "END", OWN_END),
+    row("extended in a transaction", "extended: COMMIT", OWN_END),
     row("failed transaction", "SELECT n FROM t", SERVER_ANSWERS),
     row("failed transaction", "INSERT INTO t VALUES (40)", SERVER_ANSWERS),
     row("set local", "BEGIN", JOINS),

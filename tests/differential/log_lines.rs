@@ -118,7 +118,7 @@ const ONCE: &str = "the previous line has it, with the statement";
 const COPIED: &str = "errors of COPY and of cancelled statements are logged like others";
 const CALL: &str = "a function call is logged like a statement";
 const LAZY: &str = "a node is not used unless the session needs it";
-const JOINS: &str = "a node joins a transaction with its first statement, and ends it after the primary";
+const JOINS: &str = "a node joins a transaction with its first statement, and leaves it at the first write";
 const SECRET: &str = "the key is a secret";
 const NOBODY: &str = "a cancel request has no session, and goes to the node that runs the statement";
 
@@ -173,7 +173,7 @@ const KNOWN: &[(&str, &str, &str)] = &[
     ("transaction", "< LOG:  DB node id: 1 backend pid: P statement: BEGIN", JOINS),
     ("transaction", "> LOG:  DB node id: 1 backend pid: P statement: BEGIN", JOINS),
     ("transaction", "< LOG:  DB node id: 1 backend pid: P statement: COMMIT", JOINS),
-    ("transaction", "> LOG:  DB node id: 1 backend pid: P statement: COMMIT", JOINS),
+    ("transaction", "> LOG:  DB node id: 1 backend pid: P statement: ROLLBACK", JOINS),
     ("transaction", "< LOG:  DB node id: 1 backend pid: P statement: SET work_mem = '5MB'", LAZY),
     ("cancel", "< LOG:  backend [0]: NOTICE: runs", ONCE),
     ("cancel", "< LOG:  forwarding cancel request to backend", NOBODY),

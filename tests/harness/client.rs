@@ -24,6 +24,31 @@ pub(crate) struct Client {
 }
 
 impl Client {
+    /// Runs statements that must succeed.
+    #[track_caller]
+    pub(crate) fn run(&mut self, statements: &[&str]) {
+        for sql in statements {
+            assert_eq!(self.query(sql).error(), None, "{sql}");
+        }
+    }
+
+    /// Checks that the next error is FATAL with this code, and that the connection is closed.
+    #[track_caller]
+    pub(crate) fn assert_ends(&mut self, code: &str) {
+        let error = self.read_until('E').error().unwrap();
+        assert_eq!((&*error.severity, &*error.code), ("FATAL", code), "{error:?}");
+        assert!(self.is_closed_within(Duration::from_secs(10)));
+    }
+
+    /// Runs so many transactions with only this read that the worker lets the next ones begin late.
+    pub(crate) fn make_late(&mut self, read: &str) {
+        for _ in 0..16 {
+            self.run(&["BEGIN"]);
+            self.query(read);
+            self.run(&["ROLLBACK"]);
+        }
+    }
+
     #[track_caller]
     pub(crate) fn connect(target: &ConnectTarget) -> Client {
         Client::try_connect(target, &[]).unwrap_or_else(|error| panic!("connecting: {error:?}"))

@@ -138,7 +138,7 @@ fn killed_standby_affects_clients_as_documented() {
     assert_eq!(code_and_status(&busy_tx.query("SELECT n FROM t")), ("25P02".into(), 'E'));
     let end = busy_tx.query("COMMIT");
     assert_eq!((end.tags(), end.status()), (vec!["ROLLBACK".to_owned()], 'I'));
-    assert_eq!(code_and_status(&idle_tx.query("SELECT n FROM t")), ("08006".into(), 'E'));
+    assert_eq!(idle_tx.query("SELECT n FROM t").succeeded().status(), 'T');
     let end = idle_tx.extended("ROLLBACK", &[]).succeeded();
     assert_eq!((end.kinds().as_str(), end.status()), ("12nCZ", 'I'));
     // Objects on the primary are not affected.
@@ -257,16 +257,16 @@ fn write_fails_after_failover_wait_timeout() {
 }
 
 #[test]
-fn pg_terminate_backend_ends_statement_not_session() {
+fn pg_terminate_backend_ends_only_the_sessions_that_use_the_node() {
     let fixture = CrashFixture::new(1, |conf| conf);
     let mut readers = readers(&fixture);
     let mut idle = session_after(&fixture, &["SELECT n FROM t"]);
     fixture.wait_running(1, "%pg_sleep%", 3);
-    let end = "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity \
+    let end = "SELECT count(pg_terminate_backend(pid, 10000)) FROM pg_stat_activity \
                WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()";
     fixture.cluster.on_node(1, "postgres", end);
     for reader in &mut readers {
-        assert_eq!(code_and_status(&reader.read_until_ready()), ("08006".into(), 'I'));
+        reader.assert_ends("57P01");
     }
     assert_eq!(idle.query_value("SELECT n FROM t"), "1");
     assert_eq!(
@@ -277,7 +277,7 @@ fn pg_terminate_backend_ends_statement_not_session() {
         ),
         "0"
     );
-    readers.iter_mut().for_each(assert_usable);
+
     assert_eq!(idle.query("SHOW POOL_NODES").column("status")[1], "up");
 }
 

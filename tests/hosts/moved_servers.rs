@@ -40,7 +40,7 @@ fn connections_move_with_the_name_of_their_server() {
     }
     hosts.set(NAME, NEW);
     // One lost connection makes all workers look up the name.
-    let pid = lost.query_value("SELECT pg_backend_pid()");
+    let pid = lost.query_value("SELECT pg_backend_pid() + 0");
     cluster.on_primary("postgres", &format!("SELECT pg_terminate_backend({pid})"));
     let begun = Instant::now();
     wait::until_equal(NEW.to_owned(), || server_address(&mut Client::connect(&balancer.target("postgres"))));

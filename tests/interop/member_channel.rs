@@ -88,6 +88,13 @@ fn sessions_are_reached_through_any_member(all: &[Balancer], database: &str) {
         assert_eq!(count_processes(database, "wait_event = 'PgSleep'"), 1);
         client.cancel_through(other.port, &client.key);
         assert_eq!(client.read_until_ready().error_code(), "57014");
+        sleep(&mut client);
+        assert_eq!(
+            Client::connect(&other.target(database))
+                .query_value(&format!("SELECT pg_cancel_backend({})", client.pid)),
+            "t"
+        );
+        assert_eq!(client.read_until_ready().error_code(), "57014");
     }
     sleep(&mut client);
     let session = wait::until("the statement in the list of another member", wait::LIMIT, || {

@@ -116,7 +116,7 @@ fn reads_with_newer_syntax_pin_and_invalidate_nothing() {
     for client in &mut clients {
         client.query(NEW).succeeded();
         client.query(UPSERT).succeeded();
-        pids.insert(client.query_value("SELECT pg_backend_pid()"));
+        pids.insert(client.query_value("SELECT pg_backend_pid() + 0"));
     }
     assert_eq!(pids.len(), 1, "the clients share one connection");
     drop((clients, balancer));

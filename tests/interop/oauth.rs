@@ -227,7 +227,8 @@ fn claims_decide_the_role_and_people_share_its_pool() {
         client.reply().succeeded();
         client
     });
-    let [first, second] = people.each_mut().map(|it| it.query("SELECT pg_backend_pid()").succeeded().value());
+    let [first, second] =
+        people.each_mut().map(|it| it.query("SELECT pg_backend_pid() + 0").succeeded().value());
     assert_eq!(first, second);
     let mut bctl = Command::new(tools::own_tool("bctl"));
     let shown =
@@ -248,7 +249,7 @@ fn role_that_becomes_nologin_is_refused_despite_its_pool() {
     let mut earlier = Bearer::start(&balancer, &role, &token);
     earlier.reply().succeeded();
     // Leaves a connection to the primary in the pool.
-    earlier.query("SELECT pg_backend_pid()").succeeded();
+    earlier.query("SELECT pg_backend_pid() + 0").succeeded();
     shared().prepare("postgres", &format!("ALTER ROLE {role} NOLOGIN"));
     let error =
         wait::until("the refusal", wait::LIMIT, || Bearer::start(&balancer, &role, &token).reply().error());

@@ -12,6 +12,7 @@ mod client;
 mod cluster;
 mod event;
 mod failover;
+mod features;
 mod mutations;
 mod network;
 mod postgres;
@@ -38,8 +39,9 @@ use world::{EventCounts, Outcome, World};
 const RUNS: u64 = 250;
 
 /// Events that must occur in at least one of these runs.
-const REQUIRED_EVENTS: [&str; 29] = [
+const REQUIRED_EVENTS: [&str; 38] = [
     "a COPY is lost",
+    "a batched insert is repeated",
     "a client disconnects",
     "a client is slow",
     "a command is refused",
@@ -48,7 +50,11 @@ const REQUIRED_EVENTS: [&str; 29] = [
     "a message is truncated",
     "a pinned session ends",
     "a promotion",
+    "a read joins a batch",
     "a read succeeds despite a lost connection",
+    "a result comes from the cache",
+    "a rule blocks a statement",
+    "a rule queues a statement",
     "a script fails",
     "a script hangs",
     "a server hangs",
@@ -57,17 +63,21 @@ const REQUIRED_EVENTS: [&str; 29] = [
     "a server is stopped",
     "a standby reports a wrong state",
     "a statement times out",
+    "a statement uses a read-only name",
+    "a statement uses an alias",
+    "a statement uses the read-only port",
     "a transaction is lost",
     "a worker asks for a connection",
     "a worker is killed",
     "a write is in doubt",
     "a write succeeds on the next primary",
+    "an insert joins a batch",
     "an operator sends a command at a bad moment",
     "an operator sends a request",
     "connections are half open",
     "connections are reset",
-    "reads run in batches",
     "sessions are drained for a switchover",
+    "the primary serves a read-only session",
 ];
 
 fn number(name: &str) -> Option<u64> {
@@ -94,6 +104,8 @@ fn set_up() -> Segment {
         tables: 16,
         statements: 8,
         adaptive_words: 16,
+        result_slots: 256,
+        result_words: 16_384,
         ..Sizes::default()
     })
     .expect("memory")
@@ -124,12 +136,6 @@ fn simulation_holds_the_rules() {
         events += outcome.events;
         for (what, count) in outcome.event_counts {
             *seen.entry(what).or_default() += count;
-        }
-        // Each run clears the segment first.
-        let batches: u64 =
-            (0..segment.sizes().nodes).map(|node| segment.node_totals(node).read_batches).sum();
-        if batches > 0 {
-            *seen.entry("reads run in batches").or_default() += batches;
         }
         if let Some(text) = outcome.violation {
             eprintln!("seed {seed}: {text}");

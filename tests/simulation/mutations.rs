@@ -27,10 +27,18 @@ pub(super) enum Mutation {
     ForgottenNode,
     /// After a command has reported success, no primary is used.
     EmptySuccess,
+    /// Writes do not invalidate cached results.
+    StaleResult,
+    /// Rules for statements have no effect.
+    IgnoredRules,
+    /// A read-only name accepts writes.
+    WritableEndpoint,
+    /// An alias gets connections without its query at connect.
+    ForeignConnection,
 }
 
 impl Mutation {
-    pub(super) const ALL: [Mutation; 10] = [
+    pub(super) const ALL: [Mutation; 14] = [
         Mutation::WrongStatus,
         Mutation::ForgottenFailure,
         Mutation::DoubleAnswer,
@@ -41,7 +49,21 @@ impl Mutation {
         Mutation::WrongPrimary,
         Mutation::ForgottenNode,
         Mutation::EmptySuccess,
+        Mutation::StaleResult,
+        Mutation::IgnoredRules,
+        Mutation::WritableEndpoint,
+        Mutation::ForeignConnection,
     ];
+
+    /// Alters the configuration file, if that injects the fault.
+    pub(super) fn alter_configuration(self, text: &mut String) {
+        match self {
+            Mutation::StaleResult => text.push_str("memqcache_auto_cache_invalidation = off\n"),
+            Mutation::WritableEndpoint => *text = text.replace("database_read_only", "#"),
+            Mutation::ForeignConnection => *text = text.replace("database_connect_query", "#"),
+            _ => {}
+        }
+    }
 }
 
 impl World {

@@ -2,6 +2,7 @@
 
 use pgbalancer::types::NodeId;
 
+use super::features::Features;
 use super::network::FIRST_PORT;
 use super::postgres::WrongState;
 use super::rng::Rng;
@@ -137,6 +138,9 @@ pub(super) struct Scenario {
     pub(super) is_planned: bool,
     /// Acknowledged rows that reads must find.
     pub(super) required_freshness: ReadFreshness,
+    /// No acknowledged row can be lost, and all standbys report their true state.
+    pub(super) is_reliable: bool,
+    pub(super) features: Features,
 }
 
 /// `failover_wait_timeout`, in seconds.
@@ -168,9 +172,12 @@ impl Scenario {
             (ReadFreshness::Own, "session"),
             (ReadFreshness::All, "global"),
         ]);
+        // Without a synchronous standby, a failover may lose acknowledged rows.
+        let is_reliable = is_synchronous && !lies;
         Scenario {
-            // Without a synchronous standby, a failover may lose acknowledged rows.
-            required_freshness: if is_synchronous && !lies { must_see } else { ReadFreshness::Nothing },
+            is_reliable,
+            features: Features::default(),
+            required_freshness: if is_reliable { must_see } else { ReadFreshness::Nothing },
             nodes,
             workers: dice.between(1, 2) as usize,
             clients,
@@ -220,6 +227,13 @@ impl Scenario {
             self.configuration += "late_transactions = on\n";
             self.reads_in_transactions = self.configuration.contains("pool_mode") && dice.chance(70);
         }
+        self
+    }
+
+    /// Adds optional features.
+    pub(super) fn with_features(mut self, dice: &mut Rng) -> Scenario {
+        self.features = Features::draw(dice, &self);
+        self.configuration += &self.features.configuration();
         self
     }
 

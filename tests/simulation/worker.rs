@@ -4,6 +4,7 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use pgbalancer::cache::QueryCache;
 use pgbalancer::catalog::sketch::Sketch;
 use pgbalancer::config::{self, Config};
 use pgbalancer::net::{ConnId, Owner, Peer, Resolver, Waker};
@@ -13,6 +14,7 @@ use pgbalancer::shm::Segment;
 use pgbalancer::types::{NodeId, SessionSlot};
 
 use super::event::Event;
+use super::features::Endpoint;
 use super::network::{Arrival, Network, Sockets};
 use super::schedule::MILLISECOND;
 
@@ -25,8 +27,12 @@ pub(super) fn configuration(text: &str) -> Config {
     }
 }
 
-/// A read that may run together with those of other clients.
-const BATCHED_READ: &[u8] = b"SELECT n FROM ledger WHERE n = 1";
+/// Statements that may run together with those of other clients. The first one is the only read.
+const BATCHED: [&[u8]; 3] = [
+    b"SELECT n FROM ledger WHERE n = 1",
+    b"INSERT INTO ledger VALUES (1)",
+    b"INSERT INTO ledger VALUES ($1)",
+];
 
 /// A worker.
 pub(super) struct Worker {
@@ -47,7 +53,8 @@ impl Worker {
         slots: usize,
         now: Instant,
     ) -> Worker {
-        let shared = WorkerState::new(number, segment, Rc::clone(config), now, seed);
+        let mut shared = WorkerState::new(number, segment, Rc::clone(config), now, seed);
+        shared.cache = QueryCache::new(config, segment).map(Rc::new);
         let resolver = Resolver::new(Waker::new().expect("a waker"));
         let nonce = Box::new(|| "nonce".to_owned());
         let mut pool = Pool::new(Settings::from_config(config), Rc::default(), resolver, nonce);
@@ -82,11 +89,14 @@ impl Worker {
     }
 
     /// Starts the session of a new client.
-    pub(super) fn add_client(&mut self, slot: SessionSlot, client: ConnId, now: Instant) {
+    pub(super) fn add_client(&mut self, slot: SessionSlot, client: ConnId, endpoint: Endpoint, now: Instant) {
         let deadline = now + Duration::from_secs(60);
         let number = self.sessions.shared.segment.next_session_number();
-        self.sessions
-            .add(Client::new(slot, client, Peer::Local, number, now), Session::new(Some(deadline), false));
+        let mut client = Client::new(slot, client, Peer::Local, number, now);
+        if endpoint == Endpoint::ReadOnlyPort {
+            client.note_read_only_port();
+        }
+        self.sessions.add(client, Session::new(Some(deadline), false));
     }
 
     /// Passes an event of a connection to its session.
@@ -109,9 +119,10 @@ impl Worker {
         self.finish_turn(network)
     }
 
-    /// Handles a change of the cluster state.
+    /// Handles a change of the cluster state, or a free permit of a rule.
     pub(super) fn wake(&mut self, network: &mut Network, now: Instant) -> Vec<WorkerTask> {
         self.sessions.refresh_cluster_view(&mut Sockets { network, worker: self.number }, now);
+        self.sessions.shared.rules.request_check();
         self.finish_turn(network)
     }
 
@@ -169,9 +180,13 @@ impl Worker {
 
     /// Ends a turn of the event loop.
     fn finish_turn(&mut self, network: &mut Network) -> Vec<WorkerTask> {
-        // The network is too slow for reads to be short.
-        let read = self.sessions.shared.parsed_queries.get(BATCHED_READ);
-        self.sessions.shared.plans.plans_of(&read).for_each(|plan| plan.batch_limit.allow(64));
+        // The network is too slow for statements to be short.
+        let shared = &mut self.sessions.shared;
+        let count = if shared.common.config.insert_batches { BATCHED.len() } else { 1 };
+        for text in &BATCHED[..count] {
+            let query = shared.parsed_queries.get(text);
+            shared.plans.plans_of(&query).for_each(|plan| plan.batch_limit.allow(64));
+        }
         let sockets = &mut Sockets { network, worker: self.number };
         let mut tasks = self.sessions.process_pending(sockets);
         while let Some(at) = tasks.iter().position(|task| matches!(task, WorkerTask::CheckCatalog(_)))

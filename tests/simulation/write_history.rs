@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::rng::Rng;
+use super::scenario::Scenario;
 use super::schedule::Micros;
 use super::statement::Id;
 
@@ -32,6 +33,8 @@ pub(super) struct Writer {
     pub(super) client: usize,
     /// Number of the client's connection.
     pub(super) session: u64,
+    /// It uses a read-only endpoint.
+    pub(super) is_read_only: bool,
 }
 
 /// Acknowledged rows that a read must find.
@@ -53,11 +56,21 @@ pub(super) struct WriteHistory {
     pub(super) primary_since: Option<Micros>,
     rows: BTreeMap<Id, Entry>,
     last: Id,
+    has_cache: bool,
+    /// See `Scenario::is_reliable`.
+    is_reliable: bool,
+    /// Last time at which a server has searched each row.
+    server_reads: BTreeMap<Id, Micros>,
 }
 
 impl WriteHistory {
-    pub(super) fn new(must_see: ReadFreshness) -> WriteHistory {
-        WriteHistory { required_freshness: must_see, ..WriteHistory::default() }
+    pub(super) fn new(scenario: &Scenario) -> WriteHistory {
+        WriteHistory {
+            required_freshness: scenario.required_freshness,
+            has_cache: scenario.features.has_cache,
+            is_reliable: scenario.is_reliable,
+            ..WriteHistory::default()
+        }
     }
 
     /// Adds a new row written by this session.
@@ -79,6 +92,11 @@ impl WriteHistory {
         Ok(())
     }
 
+    /// Records that a server has searched the row.
+    pub(super) fn note_server_read(&mut self, id: Id) {
+        self.server_reads.insert(id, self.now);
+    }
+
     /// Checks the result of a read sent at `asked`.
     pub(super) fn check_read(
         &self,
@@ -87,8 +105,15 @@ impl WriteHistory {
         reader: Writer,
         asked: Micros,
     ) -> Result<(), String> {
+        let is_cached = self.server_reads.get(&id).is_none_or(|at| *at < asked);
+        if is_cached && (!self.has_cache || reader.is_read_only) {
+            return Err(format!("a read of row {id} was answered without a server"));
+        }
         let Some(entry) = self.rows.get(&id) else { return Ok(()) };
         let must = match self.required_freshness {
+            _ if reader.is_read_only => false,
+            // A cached result is current, whatever `read_after_write` is.
+            _ if is_cached => self.is_reliable,
             ReadFreshness::Nothing => false,
             ReadFreshness::Own => entry.writer == reader,
             ReadFreshness::All => true,
@@ -97,7 +122,8 @@ impl WriteHistory {
         match entry.outcome {
             WriteOutcome::Refused if there => Err(format!("a read found row {id}, which was refused")),
             WriteOutcome::Acknowledged if !there && must && entry.at < asked && is_certain => {
-                Err(format!("a read did not find row {id}, which was acknowledged before"))
+                let source = if is_cached { "the cache" } else { "a server" };
+                Err(format!("a read from {source} did not find row {id}, which was acknowledged before"))
             }
             _ => Ok(()),
         }
@@ -107,6 +133,11 @@ impl WriteHistory {
     pub(super) fn some(&self, dice: &mut Rng) -> Option<Id> {
         let back = dice.below(8) * dice.below(4);
         Some(self.last.saturating_sub(back)).filter(|id| *id > 0)
+    }
+
+    /// Returns a row that stays the same for a while, from before it is written until afterwards.
+    pub(super) fn popular(&self) -> Id {
+        self.last / 6 * 6 + 2
     }
 
     /// Compares the rows with those of the primary; `found` has the number of copies of each.

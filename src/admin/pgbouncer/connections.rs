@@ -74,7 +74,9 @@ pub fn find_client(context: &Context<'_>, number: u64) -> Option<SessionId> {
 
 /// True if there are server connections to this database.
 pub fn has_servers(context: &Context<'_>, database: &str) -> bool {
-    servers(context).iter().any(|server| server.row.database.as_str() == database)
+    servers(context)
+        .iter()
+        .any(|server| server.row.database.as_str() == database && !server.row.is_replication)
 }
 
 /// Returns all open server connections.

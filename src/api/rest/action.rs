@@ -317,6 +317,7 @@ pub fn success_result(command: &Command) -> ActionResult {
         Command::CancelSession { session } => format!("Statement of session {session} cancelled"),
         Command::TerminateSession { session } => format!("Session {session} terminated"),
         Command::Pause => "Paused: new transactions wait for resume".to_owned(),
+        Command::Signal(signal) => format!("Process {} signaled", signal.pid),
         Command::Resume => "Resumed".to_owned(),
         Command::ChangeDatabase { database, .. } => format!("State of database \"{database}\" changed"),
         Command::BlockStatement { fingerprint, .. } => format!("Statement {fingerprint} blocked"),

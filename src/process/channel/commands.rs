@@ -10,6 +10,7 @@ use tokio::time::{sleep, timeout};
 use super::link::{CALL_TIMEOUT, Call, call_once};
 use super::peers::Peer;
 use super::{Channel, INTERVAL};
+use crate::admin::Signal;
 use crate::admin::{DatabaseChange, Instance, SessionId};
 use crate::cluster::failover::Request::{Attach, Detach, ForceDetach};
 use crate::cluster::shared_settings::Setting;
@@ -27,6 +28,7 @@ impl Channel {
         let name = |node| names.iter().find(|(id, _)| *id == node).map(|(_, name)| name.clone());
         let (setting, action) = match request.clone() {
             Request::CancelSession(id) => return self.command_session(id, Call::CancelSession(id)).await,
+            Request::Signal(signal) => return self.signal_session(signal).await,
             Request::TerminateSession(id) => {
                 return self.command_session(id, Call::TerminateSession(id)).await;
             }
@@ -118,6 +120,20 @@ impl Channel {
             sleep(INTERVAL / 2).await;
         }
         Ok(Answer::Draining)
+    }
+
+    /// Returns the answer of the member that has the session.
+    async fn signal_session(&self, signal: Signal) -> Answer {
+        let unknown = Answer::Refused(Signal::NO_SESSION.to_owned());
+        let (mut calls, mut failure) = (self.call_members(&Call::Signal(signal), Peer::is_expected), None);
+        while let Some(Ok((member, reply))) = calls.join_next().await {
+            match reply {
+                Ok(answer) if answer == unknown => {}
+                Ok(answer) => return answer,
+                Err(error) => failure = Some(Answer::Refused(silence(&member, &error))),
+            }
+        }
+        failure.unwrap_or(unknown)
     }
 
     async fn command_session(&self, id: SessionId, call: Call) -> Answer {

@@ -47,6 +47,7 @@ pub(super) enum Call {
     ReconnectDatabase(String),
     InvalidateCache,
     Move(Box<ClusterMove>),
+    Signal(crate::admin::Signal),
 }
 
 impl Call {

@@ -127,6 +127,7 @@ impl Channel {
                 Request::ChangeDatabase { database, change: DatabaseChange::Reconnect }
             }
             Call::Move(record) => Request::Move(MoveRequest::Adopt(record)),
+            Call::Signal(signal) => Request::Signal(signal),
             Call::InvalidateCache => Request::InvalidateCache,
             Call::Status | Call::Changes | Call::Sessions => {
                 return Answer::Refused("not a command".to_owned());

@@ -203,7 +203,14 @@ impl ResultCache {
     pub(crate) fn on_settings(&mut self, ctx: &Ctx<'_>, state: &ServerState, answer: &[u8]) {
         let mut settings = answer.to_vec();
         // The startup message may have custom settings, too. An empty answer means that the query has failed.
-        for (name, value) in ctx.client.key().options.iter().filter(|_| !answer.is_empty()) {
+        for (name, value) in ctx
+            .client
+            .key()
+            .options
+            .iter()
+            .chain(state.gucs().startup_settings())
+            .filter(|_| !answer.is_empty())
+        {
             if name.contains('.') || name == "options" {
                 settings.extend(format!("\0{name}\0{value}").bytes());
             }

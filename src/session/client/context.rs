@@ -8,6 +8,7 @@ use super::{Client, Stage};
 use crate::cluster::view::ClusterView;
 use crate::config::Config;
 use crate::net::{HIGH_WATER, Transport};
+use crate::pool::{Checkout, CheckoutRequest, LoginNeed};
 use crate::pool::{InternalQuery, Pool};
 use crate::route::RouteConfig;
 use crate::session::worker::{Endpoint, WorkerState};
@@ -48,6 +49,16 @@ impl Ctx<'_> {
         backend.put_query(&mut out, text.as_bytes(), purpose);
         let conn = backend.conn;
         self.wire.send(conn, &out);
+    }
+
+    /// Opens a new connection for the session, also if its pool is full.
+    pub(crate) fn open_connection(&mut self, node: NodeId) -> Checkout {
+        let request = CheckoutRequest {
+            login_need: LoginNeed::Only,
+            is_exempt: true,
+            ..self.client.checkout_request(std::time::Duration::ZERO)
+        };
+        self.pool.checkout(self.wire, self.client.key(), node, request, self.shared.now)
     }
 
     /// Lets shared connections drop the statements that they have prepared before a change of the catalog.

@@ -93,6 +93,7 @@ impl Client {
             waited,
             is_exempt: self.identity.key.is_replication(),
             login_need: self.login_need,
+            takes_any_settings: false,
         }
     }
 }

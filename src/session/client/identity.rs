@@ -135,6 +135,10 @@ impl Client {
             (key, application_name, protocol_minor);
     }
 
+    pub(crate) fn set_key(&mut self, key: Rc<Key>) {
+        self.identity.key = key;
+    }
+
     /// Returns user, database and options.
     #[inline]
     pub(crate) fn key(&self) -> &Rc<Key> {

@@ -74,14 +74,19 @@ impl Commands {
         caller: Caller,
         command: &Command,
     ) -> Result<(), AdminError> {
-        let actor =
-            Actor { interface: "SQL", user: ctx.client.user().to_owned(), from: ctx.client.client_address() };
         if !self.ends_own_pause(ctx, command)
             && let Err(error) = caller.check_command_permission(ctx, command)
         {
-            admin::audit(&actor, command, &Err(error.clone()));
+            admin::audit(&actor(ctx), command, &Err(error.clone()));
             return Err(error);
         }
+        self.send_permitted_command(ctx, command.clone());
+        Ok(())
+    }
+
+    /// Sends a command without a check of the user's rights.
+    pub(crate) fn send_permitted_command(&mut self, ctx: &mut Ctx<'_>, command: Command) {
+        let actor = actor(ctx);
         self.last_command += 1;
         let number = self.last_command;
         self.pending_command = Some(PendingCommand { number, result: None });
@@ -90,9 +95,8 @@ impl Commands {
             session: ctx.client.number(),
             number,
             actor,
-            command: command.clone(),
+            command,
         });
-        Ok(())
     }
 
     /// Handles the supervisor's answer to a command.
@@ -128,4 +132,8 @@ impl Caller {
         };
         if context.is_privileged() || is_own { Ok(()) } else { Err(AdminError::NotPermitted) }
     }
+}
+
+fn actor(ctx: &Ctx<'_>) -> Actor {
+    Actor { interface: "SQL", user: ctx.client.user().to_owned(), from: ctx.client.client_address() }
 }

@@ -14,23 +14,19 @@ use crate::session::core::state::Aborted;
 use crate::session::halt::ErrorReply;
 use crate::session::transaction::{end_aborted, reject_query, reject_until_sync, roll_back_aborted};
 use crate::sql::StatementEffect;
-use crate::types::NodeId;
-
-/// True if the transaction has only read on `node`, and continues on its write node. That one decides whether the
-/// client is idle.
-pub(crate) fn has_transaction_moved_from(core: &Core, node: NodeId) -> bool {
-    core.state.transaction().is_some_and(|tx| tx.write_node().is_some() && !tx.depends_on(node))
-        && !core.has_snapshot_on(Some(node))
-}
+use crate::sql::{Kind, ParsedQuery};
 
 impl Failover {
     /// Handles statements outside of a transaction that were running on the lost node.
-    pub(crate) fn on_statements_lost(&mut self, ctx: &mut Ctx<'_>, core: &mut Core, lost: &LostConnection) {
+    pub(crate) fn on_statements_lost(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        core: &mut Core,
+        lost: &LostConnection,
+        was_primary: bool,
+    ) {
         let (node, queries, message) = (lost.node(), lost.client_request_count(), &lost.message());
-        if lost.timeout_code().is_some() {
-            // It would exceed the limit on the next node, too.
-            core.requests.exclude_current_request();
-        }
+
         let is_open = core.requests.batch_node() == Some(node);
         let (effects, errored) = (core.requests.data_effects(), core.requests.query_failed());
         debug_assert_eq!(
@@ -38,7 +34,18 @@ impl Failover {
             queries + usize::from(is_open),
             "the connection and the queue disagree"
         );
-        let commits = effects.last() == Some(&StatementEffect::Commits);
+        let last = core.requests.last_query();
+        // Procedures and some DDL commit by themselves.
+        let commits = effects.last() == Some(&StatementEffect::Commits)
+            || last.is_some_and(|it| {
+                it.statements.iter().any(|it| matches!(it.kind, Kind::Call | Kind::Do | Kind::Ddl))
+            });
+        let may_hide_writes = was_primary && !ctx.routes.knows_writes();
+        let only_reads = |query: &ParsedQuery| {
+            let plan = core.state.plan(ctx, query);
+            !plan.effects.writes_any && plan.effects.writing_function.is_none()
+        };
+        let hides_writes = may_hide_writes && !(queries == 1 && last.is_some_and(only_reads));
         let first = core.requests.first_replayable();
         let messages = core.requests.abandon(ctx.shared, Some(node), first);
         let failed = first.unwrap_or(effects.len());
@@ -47,13 +54,13 @@ impl Failover {
                 "08007",
                 format!("{message}; whether the statement took effect is not known"),
             ),
-            false => ErrorReply::Local(lost.timeout_code().unwrap_or("08006"), message.to_owned()),
+            false => ErrorReply::Local("08006", message.to_owned()),
         };
         for at in 0..failed.min(queries) {
             let unknown = effects
                 .get(at)
                 .is_none_or(|effect| matches!(effect, StatementEffect::Writes | StatementEffect::Commits));
-            end_failed_query(ctx, core, refusal(unknown), errored && at == 0);
+            end_failed_query(ctx, core, refusal(unknown || hides_writes), errored && at == 0);
         }
         if is_open && first.is_none() {
             // Without its Sync, the batch can have taken effect only by a COMMIT of its own.
@@ -97,7 +104,7 @@ pub(crate) fn on_transaction_lost(
     let is_busy = queries > 0 || is_open;
 
     let end_effect = transaction_end_effect(&core.requests).filter(|_| is_busy);
-    let commits = end_effect == Some(StatementEffect::Commits) && !lost.was_idle_in_transaction();
+    let commits = end_effect == Some(StatementEffect::Commits);
     let code = lost.timeout_code().unwrap_or("08006");
     let was_client_informed = core.state.failed_on().is_some();
     let errored = is_busy && core.requests.query_failed();

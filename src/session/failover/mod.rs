@@ -12,7 +12,7 @@ use primary_search::PrimarySearch;
 use read_only_error::ReadOnlyError;
 use replay::Replay;
 
-pub(super) use connection_loss::{has_transaction_moved_from, on_transaction_lost};
+pub(super) use connection_loss::on_transaction_lost;
 pub(super) use lost_state::lost_state;
 pub(super) use suspect_node::prepare_to_leave;
 

@@ -12,29 +12,18 @@ use crate::route;
 use crate::session::client::Ctx;
 use crate::session::core::Core;
 use crate::session::core::requests::Requests;
-use crate::session::core::servers::{Attach, LostConnection};
+use crate::session::core::servers::LostConnection;
 use crate::session::halt::Halt;
 use crate::session::router::apply_rule;
 use crate::sql::{Kind, ParsedQuery};
-use crate::types::NodeId;
 
 /// Reason for a replay.
 pub(crate) struct Replay {
     /// Error for the client, if the replay turns out to be impossible.
     message: String,
-    /// Node on which an administrator has terminated the connection. If it still accepts connections, only
-    /// this statement was meant, and it is not replayed.
-    terminated_node: Option<NodeId>,
 }
 
 impl Failover {
-    /// Records that the node is unreachable, so the administrator did not mean the statement.
-    /// Returns whether that was assumed.
-    pub(crate) fn clear_terminated_node(&mut self, node: NodeId) -> bool {
-        let suspect = self.replay.as_mut().map(|repeat| &mut repeat.terminated_node);
-        suspect.and_then(|suspect| suspect.take_if(|suspect| *suspect == node)).is_some()
-    }
-
     fn reject_replay(&self, code: &'static str, why: &str) -> Halt {
         let message = self.replay.as_ref().map_or("", |replay| &replay.message);
         Halt::reject(code, format!("{message}; {why}"))
@@ -50,8 +39,8 @@ impl Failover {
     ) {
         let node = lost.node();
         crate::log!(Debug1, "replaying the requests of backend {}", node);
-        let terminated_node = lost.is_terminated_by_admin().then_some(node);
-        self.replay = Some(Box::new(Replay { message: lost.message(), terminated_node }));
+
+        self.replay = Some(Box::new(Replay { message: lost.message() }));
         requeue_messages(ctx, core, messages);
     }
 
@@ -65,7 +54,7 @@ impl Failover {
         text: &[u8],
     ) -> Result<(), Halt> {
         self.resolve_read_only_error(ctx, core)?;
-        self.check_terminated_node(ctx, core)?;
+
         if !core.requests.must_confirm_read() || ctx.client.is_read_only() {
             return Ok(());
         }
@@ -90,28 +79,6 @@ impl Failover {
             Ok(())
         } else {
             Err(self.reject_replay("08007", "whether it took effect is not known"))
-        }
-    }
-
-    /// Rejects the replay of a statement terminated by an administrator, if its node is reachable.
-    fn check_terminated_node(&mut self, ctx: &mut Ctx<'_>, core: &mut Core) -> Result<(), Halt> {
-        let Some(node) = self.replay.as_ref().and_then(|replay| replay.terminated_node) else {
-            return Ok(());
-        };
-        if !ctx.view.is_usable(node) {
-            self.clear_terminated_node(node);
-            return Ok(());
-        }
-        match core.attach_node(ctx, node) {
-            Attach::Wait(reason) => Err(reason.into()),
-            Attach::Failed => {
-                self.clear_terminated_node(node);
-                Ok(())
-            }
-            Attach::Ready(_) => {
-                self.clear_terminated_node(node);
-                Err(self.reject_replay("08006", "the statement is not replayed, since the server is running"))
-            }
         }
     }
 

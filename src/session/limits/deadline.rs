@@ -25,8 +25,16 @@ impl TimeLimit {
             TimeLimit::Query | TimeLimit::Rule => ("57014", "canceling statement due to statement timeout"),
             TimeLimit::Transaction => ("25P04", "terminating transaction due to transaction timeout"),
             TimeLimit::IdleTransaction => {
-                ("25P03", "terminating transaction due to idle-in-transaction timeout")
+                ("25P03", "terminating connection due to idle-in-transaction timeout")
             }
+        }
+    }
+
+    /// Returns PostgreSQL's error for a session that the limit ends.
+    pub(super) fn fatal_error(self) -> (&'static str, &'static str) {
+        match self {
+            TimeLimit::Transaction => ("25P04", "terminating connection due to transaction timeout"),
+            _ => self.error(),
         }
     }
 

@@ -1,10 +1,10 @@
-//! Ends statements and transactions that exceed their time limits. The session itself continues.
+//! Ends statements and transactions that exceed their time limits.
 //!
 //! * A running statement is cancelled on its servers. The client's next messages wait until the cancel request is done,
 //!   as it could cancel the next statement otherwise. The server's error is replaced by that of the limit.
 //!   A commit that succeeds nevertheless is uncertain (`cancelled_commit`).
-//! * An idle transaction is rolled back at once. The client gets the error with its next statement; then the transaction
-//!   is an aborted one (`transaction/aborted`).
+//! * An idle transaction ends its session, as in PostgreSQL: it may have leaked into the pool of an application.
+//! * The limits of the server also count the time before a transaction begins there.
 //! * A batch without its Sync is made to fail, and is then ended on its server, which frees the connection.
 //! * Replicated sessions end, as with PostgreSQL's own limits for transactions.
 
@@ -14,12 +14,14 @@ mod deadline;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use crate::config::Timeout;
 use crate::config::Timeouts;
 use crate::pool::OutstandingRequest;
 use crate::session::client::Ctx;
 use crate::session::core::Core;
 use crate::session::core::requests::Requests;
 use crate::session::core::servers::Servers;
+use crate::session::core::state::ServerState;
 use crate::session::halt::{ErrorReply, WaitFor};
 use crate::session::worker::{WorkerState, WorkerTask};
 use crate::types::NodeId;
@@ -47,6 +49,8 @@ pub(crate) const IGNORED_CANCEL: &str = "it has ignored the cancel request after
 #[derive(Default)]
 pub(crate) struct TimeLimits {
     timeouts: Timeouts,
+    /// The shorter one of the server's limits for transactions, at the last BEGIN that pgbalancer has answered.
+    of_server: Timeout,
     /// Only if a statement or transaction is limited.
     progress: Option<Box<Progress>>,
 }
@@ -80,6 +84,8 @@ pub(crate) enum Overdue {
     HungServers(Vec<NodeId>),
     /// End the transaction, in which no statement runs, with this SQLSTATE and text.
     Transaction(&'static str, &'static str),
+    /// End the session with this SQLSTATE and text.
+    Session(&'static str, &'static str),
 }
 
 impl TimeLimits {
@@ -87,7 +93,8 @@ impl TimeLimits {
     fn update_progress(&mut self, ctx: &Ctx<'_>) {
         let (timeouts, now) = (self.timeouts, ctx.shared.now);
         let of_rules = ctx.shared.rules.timeout(ctx.client.slot());
-        let limits = [timeouts.query, timeouts.transaction, timeouts.idle_transaction, of_rules];
+        let limits =
+            [timeouts.query, timeouts.transaction, timeouts.idle_transaction, of_rules, self.of_server];
         let shortest = limits.into_iter().filter_map(|timeout| timeout.get()).min();
         match (shortest, &mut self.progress) {
             (None, progress) => *progress = None,
@@ -153,6 +160,34 @@ impl TimeLimits {
         self.schedule_check(ctx.shared);
     }
 
+    /// Records a BEGIN that no server has got.
+    pub(crate) fn start_server_limits(&mut self, ctx: &mut Ctx<'_>, state: &ServerState) {
+        let [idle, total] = state.gucs().transaction_limits();
+        if self.of_server != idle.shorter(total) {
+            self.of_server = idle.shorter(total);
+            self.update_progress(ctx);
+        }
+        self.schedule_check(ctx.shared);
+    }
+
+    /// Enforces the server's limits for transactions as far as no server does.
+    fn enforce_for_server(&self, ctx: &mut Ctx<'_>, core: &Core, occupation: Occupation) -> Option<Overdue> {
+        self.of_server.get().filter(|_| core.state.status() != TxStatus::Idle)?;
+        let [idle_transaction, transaction] = core.state.gucs().transaction_limits();
+        // A function may have changed the limit, and a commit is not interrupted.
+        let is_exempt = core.state.history(&ctx.routes).unknown_setting || core.requests.has_effects();
+        let occupation = Occupation {
+            idle: occupation.idle.filter(|_| !core.has_open_transaction()),
+            transaction: occupation.transaction.filter(|_| !is_exempt),
+            ..Occupation::default()
+        };
+        let (end, limit) =
+            occupation.first_deadline(&Timeouts { idle_transaction, transaction, ..self.timeouts })?;
+        ctx.shared.limit_schedule.check_at(end);
+        let (code, text) = limit.fatal_error();
+        (end <= ctx.shared.now).then_some(Overdue::Session(code, text))
+    }
+
     /// Records that a rule has given the next statement a time limit.
     pub(crate) fn start_rule_limit(&mut self, ctx: &mut Ctx<'_>, requests: &Requests, status: TxStatus) {
         self.update_progress(ctx);
@@ -190,6 +225,9 @@ impl TimeLimits {
             // Another limit begins as soon as the statement ends or begins, without a message of the client.
             self.schedule_check(ctx.shared);
         }
+        if let Some(overdue) = self.enforce_for_server(ctx, core, occupation) {
+            return Some(overdue);
+        }
         let of_rules = occupation.statement.zip(ctx.shared.rules.timeout(ctx.client.slot()).get());
         let ends = [
             occupation.first_deadline(&self.timeouts),
@@ -201,10 +239,13 @@ impl TimeLimits {
             _ if end > now => None,
             (Some(started), _) => self.cancel_statement(ctx, core, limit, started),
             (None, Some(node)) => self.fail_open_batch(ctx, core, limit, node),
+            (None, None) if status != TxStatus::Failed || limit == TimeLimit::IdleTransaction => {
+                report_time_limit(ctx, limit);
+                let (code, text) = limit.fatal_error();
+                Some(Overdue::Session(code, text))
+            }
+            // The client knows of the failure, and will roll back.
             (None, None) => {
-                if status != TxStatus::Failed {
-                    report_time_limit(ctx, limit);
-                }
                 let (code, text) = limit.error();
                 Some(Overdue::Transaction(code, text))
             }

@@ -204,6 +204,11 @@ impl ListenerEntry {
         self.listener.on_open(pool_slot, node, pid);
     }
 
+    /// Returns the session with the login for the current attempt to replace a lost connection.
+    pub(crate) fn session_with_lost_channels(&self) -> Option<SessionSlot> {
+        self.listener.member(self.failures).filter(|_| self.listener.was_lost)
+    }
+
     /// Handles a connection that could not be opened.
     pub(crate) fn on_open_failed(&mut self, reason: &str) {
         self.failures += 1;

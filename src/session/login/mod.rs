@@ -4,6 +4,7 @@ mod authentication;
 mod first_server;
 mod gss;
 mod oauth;
+mod options;
 mod proxy_protocol;
 mod replication;
 mod startup;
@@ -53,6 +54,8 @@ pub(crate) struct Login {
 
     /// Whether a full server will have room.
     room: first_server::Room,
+    /// Startup options that were removed from the key.
+    startup_settings: Vec<(String, String)>,
 }
 
 #[derive(Default)]

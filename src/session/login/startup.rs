@@ -9,6 +9,7 @@ use super::{Login, LoginPhase};
 use crate::net::Owner;
 use crate::pool::{Key, KnownLogin, LoginNeed, PHYSICAL_REPLICATION, REPLICATION_OPTION};
 use crate::session::client::{Ctx, Stage, is_console, log_cancel_request};
+use crate::session::core::servers::reason_not_to_share;
 use crate::session::halt::{Halt, Step};
 use crate::session::worker::WorkerTask;
 use crate::shm::{QueryHold, SessionStatus};
@@ -22,8 +23,6 @@ use crate::wire::startup::{self, FirstPacket, Replication, Startup};
 const NEWEST_MINOR: u32 = 2;
 /// First byte of a TLS handshake (RFC 8446, 5.1). Direct TLS starts with it, without an SSLRequest.
 const TLS_HANDSHAKE: u8 = 0x16;
-/// First process ID for sessions without a server process. Those of Linux are at most 2^22.
-const FIRST_VIRTUAL_ID: u64 = 1 << 30;
 
 /// TLS state of a client connection.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -175,6 +174,7 @@ impl Login {
         let key = Rc::new(Key { user: startup.user, database: startup.database, target, options });
         ctx.client.identify(ctx.pool.known.keys.share(key), startup.application_name.map(Rc::from), minor);
         ctx.enter_endpoint();
+        self.move_options(ctx, false);
         ctx.set_log_identity();
         ctx.write_row(SessionStatus::Connecting, None);
         ctx.set_status(SessionStatus::Connecting);
@@ -224,6 +224,8 @@ impl Login {
             // As in pgbouncer, a session takes its place in the pool with its first statement.
             self.core.servers.release_login_servers(ctx);
         }
+        self.move_options(ctx, !parameters.is_superuser());
+        let path = self.with_startup_settings(&login.path, &mut parameters);
         let pid = self.process_id_at_start(ctx);
         let mut out = Vec::new();
         for (name, value) in parameters.iter() {
@@ -232,22 +234,24 @@ impl Login {
         ctx.client.put_new_cancel_key(&mut out, pid);
         out.extend_from_slice(&login.notices);
         backend::put_ready(&mut out, TxStatus::Idle);
-        self.core.state.start(
-            ctx.pool.known.parameters.share(parameters),
-            login.default_isolation,
-            &login.path,
-        );
+        self.core.state.start(ctx.pool.known.parameters.share(parameters), login.default_isolation, &path);
         ctx.send(&out);
         self.complete(ctx, Stage::Sql);
     }
 
-    /// Returns the process ID for a session that starts now.
-    fn process_id_at_start(&self, ctx: &Ctx<'_>) -> i32 {
-        let first_server = self.core.servers.links().first().and_then(|link| ctx.pool.peek(link.pool_slot()));
-        first_server.map_or_else(
-            || i32::try_from(FIRST_VIRTUAL_ID + ctx.client.number() % FIRST_VIRTUAL_ID).unwrap_or(i32::MAX),
-            |server| server.pid,
-        )
+    /// Returns the process ID for a session that starts now: that of its server process only if it keeps that.
+    fn process_id_at_start(&self, ctx: &mut Ctx<'_>) -> i32 {
+        let shares = ctx.config.shares_connections()
+            && ctx.client.key().is_poolable(true)
+            && reason_not_to_share(ctx, &self.core.state).is_none();
+        let own_server = self
+            .core
+            .servers
+            .links()
+            .first()
+            .and_then(|link| ctx.pool.peek(link.pool_slot()))
+            .filter(|_| !shares);
+        own_server.map_or_else(|| ctx.shared.new_process_id(ctx.client.slot()), |server| server.pid)
     }
 
     /// True if no server will see the client's user and password, so that only pgbalancer can check them.

@@ -182,7 +182,7 @@ impl Replicated {
             b'E' => {
                 let fields = backend::error(body).unwrap_or_default();
                 if fields.is_fatal() {
-                    owner.results.fatal_error = Some(FatalError::from(&fields));
+                    owner.results.fatal_error = Some(FatalError::new(body));
                     return true;
                 }
                 let pid = owner.pid;

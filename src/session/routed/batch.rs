@@ -103,6 +103,7 @@ impl Routed {
     fn obstacle_of_session(&self, ctx: &Ctx<'_>, query: &ParsedQuery) -> Option<BatchObstacle> {
         let is_special = self.channels.used().is_some()
             || self.core.requests.is_replaying()
+            || ctx.client.plan_of(query).is_some_and(|plan| self.is_guarded(plan))
             || ctx.shared.rules.is_limited(ctx.client.slot());
         obstacle_of_session(ctx, &self.core.state, query).or(is_special.then_some(BatchObstacle::Session))
     }
@@ -131,8 +132,7 @@ impl Routed {
     pub(super) fn may_join_batch(&self, ctx: &Ctx<'_>, query: &ParsedQuery, text: Option<&[u8]>) -> bool {
         ctx.client.plan_of(query).is_some_and(|plan| plan.batch_group().is_ok())
             && self.obstacle_of_session(ctx, query).is_none()
-            // Settings decide what a backslash means: it could hide the end of the text.
-            && text.is_none_or(|text| memchr::memchr(b'\\', text).is_none())
+            && text.is_none_or(can_share_message)
     }
 
     /// Allows the statement that waits for a connection to be sent together with others.
@@ -181,8 +181,9 @@ impl Routed {
         let (query, length, form);
         let (class, statement, write);
         if header.kind == b'Q' {
-            let text = frontend::query(input.get(frame::HEADER_LENGTH..header.length)?).ok()?;
-            query = ctx.parse(text, self.core.state.gucs().encoding()).ok()?;
+            let request = self.decode_query(ctx, header, input).ok()?;
+            let text = request.text();
+            query = Rc::clone(&request.query);
             if self.core.state.prepared().used().is_some_and(|prepared| prepared.statements().contains(b"")) {
                 return None;
             }
@@ -393,4 +394,10 @@ impl BatchBuilder {
     pub(crate) fn new(number: u64, pool_slot: PoolSlot, node: NodeId) -> BatchBuilder {
         BatchBuilder { number, pool_slot, node, group: None, out: Vec::new(), last_parse: 0..0 }
     }
+}
+
+/// True if a text does not affect the others in its message. Settings decide what a backslash means, so it could hide the end
+/// of the text. pg_hint_plan applies a hint to all statements.
+fn can_share_message(text: &[u8]) -> bool {
+    !memchr::memchr2_iter(b'\\', b'+', text).any(|at| text[at] == b'\\' || text[..at].ends_with(b"/*"))
 }

@@ -1,6 +1,7 @@
 //! Answers requests from the query cache.
 
 use super::Routed;
+use super::decode::{Decoded, Protocol};
 use crate::cache::Batch;
 use crate::pool::OutstandingRequest;
 use crate::session::cache::Lookup;
@@ -27,17 +28,17 @@ impl Routed {
         if self.core.must_wait_to_begin(ctx) {
             return Ok(None);
         }
-        let batch = Batch::read(bytes).filter(|batch| frontend::bind(batch.bind).is_ok());
-        let Some((batch, parse)) = batch.and_then(|batch| Some((batch, batch.parsed().ok()?))) else {
-            return Ok(None);
-        };
-        let known = self.core.state.prepared().statements().get(batch.statement).cloned();
-        let answered = match (parse, known) {
+        let Some(Decoded { query, protocol, .. }) = self.decode_batch(ctx, bytes)? else { return Ok(None) };
+        let (Protocol::Parsed(batch, _) | Protocol::Prepared(batch, _)) = protocol else { return Ok(None) };
+        let answered = match protocol {
+            _ if frontend::bind(batch.bind).is_err() => None,
             // Only the server knows whether the name is in use.
-            (Some(parse), Some(_)) if !parse.name.is_empty() => None,
-            (Some(parse), _) => {
-                let query =
-                    ctx.parse(parse.text, self.core.state.encoding_of_next_text(&self.core.requests))?;
+            Protocol::Parsed(_, parse)
+                if self.core.state.prepared().check_name_is_free(parse.name).is_err() =>
+            {
+                None
+            }
+            Protocol::Parsed(_, parse) => {
                 let answered =
                     self.answer_from_cache(ctx, &query, parse.text, Some((&batch, parse.types_raw)))?;
                 if answered.is_some() {
@@ -53,7 +54,7 @@ impl Routed {
                 }
                 answered
             }
-            (None, Some(prepared)) => {
+            Protocol::Prepared(_, prepared) => {
                 let Some(message) = prepared.message() else {
                     return Ok(None);
                 };
@@ -67,7 +68,7 @@ impl Routed {
                 }
                 self.answer_from_cache(ctx, prepared.query(), prepared.text(), Some((&batch, &key_types)))?
             }
-            (None, None) => None,
+            Protocol::Simple(_) => None,
         };
         if let Some(answer) = &answered
             && batch.describes

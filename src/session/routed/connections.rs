@@ -5,12 +5,11 @@ use crate::cluster::view::NO_LEASE;
 use crate::session::client::Ctx;
 use crate::session::code::{ask_server_later, check_left_state};
 use crate::session::core::servers::{AttachedServer, LostConnection, is_in_use};
-use crate::session::failover::{
-    has_transaction_moved_from, lost_state, on_transaction_lost, prepare_to_leave,
-};
+use crate::session::failover::{lost_state, on_transaction_lost, prepare_to_leave};
 use crate::session::halt::{ErrorReply, WaitFor};
 use crate::session::handler::Handler;
 use crate::types::NodeId;
+use crate::wire::backend;
 
 impl Routed {
     /// Returns unneeded connections after a statement, if they are shared.
@@ -108,8 +107,31 @@ impl Routed {
         }
     }
 
+    /// Handles a connection that has refused a setting of the session. `error`: the body of the ErrorResponse.
+    pub(super) fn on_refused_setting(&mut self, ctx: &mut Ctx<'_>, node: NodeId, error: &[u8]) {
+        let fields = backend::error(error).unwrap_or_default();
+        let reason = fields.to_string();
+        let is_invalid = matches!(fields.code.first_chunk(), Some(b"22" | b"42" | b"0A" | b"55" | b"3F"));
+        let is_used = self.core.servers.backend(ctx.pool, node).is_some_and(|it| it.usage.checkout_count > 1);
+        if is_used && reason.contains("temp_buffers") {
+            // It is fixed once a connection has had a temporary table.
+            self.drop_node(ctx, node, &reason, true);
+        } else if is_invalid && Some(node) == ctx.view.default_node() {
+            // For example, its role was dropped. Not even a RESET could run any more.
+            ctx.fatal_with(
+                "57P01",
+                "terminating connection because its settings cannot be restored",
+                Some(&reason),
+                None,
+            );
+        } else {
+            self.drop_unsynced_node(ctx, node, &reason);
+        }
+    }
+
     /// Drops a node to which the session state could not be applied; the session continues without it.
     pub(super) fn drop_unsynced_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId, reason: &str) {
+        crate::log!(Log, "could not apply the session state to backend {}: {}", node, reason);
         let Some(lost) = self.core.servers.close_server(ctx, node, reason, true) else { return };
 
         self.core.servers.avoid_node(ctx, node);
@@ -132,15 +154,16 @@ impl Routed {
         }
     }
 
-    /// Handles the loss of a connection; returns whether the session continues.
-    pub(super) fn handle_connection_loss(&mut self, ctx: &mut Ctx<'_>, mut lost: LostConnection) -> bool {
+    /// Answers or replays what was running on a lost connection; returns whether the session continues.
+    pub(super) fn continue_without(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        mut lost: LostConnection,
+        link: &AttachedServer,
+    ) -> bool {
         let node = lost.node();
-        let is_left_behind = lost.was_idle_in_transaction() && has_transaction_moved_from(&self.core, node);
-
-        self.cache.stop_recording();
-        self.cache.mark_writes_uncertain(ctx);
-        let Some(link) = self.core.servers.remove_lost(ctx, &lost) else { return false };
-        if let Some(what) = lost_state(&self.core, &link) {
+        let is_left_behind = self.core.is_dispensable(link);
+        if let Some(what) = lost_state(&self.core, link) {
             ctx.fatal(lost.session_end_code(), &format!("{}; the session has lost {what}", lost.message()));
             return false;
         }
@@ -158,7 +181,12 @@ impl Routed {
         {
             on_transaction_lost(ctx, &mut self.core, &self.cache, &lost);
         } else if is_busy {
-            self.failover.on_statements_lost(ctx, &mut self.core, &lost);
+            self.failover.on_statements_lost(ctx, &mut self.core, &lost, link.was_primary());
+        } else if is_left_behind {
+            let write_node = self.core.state.write_node(ctx);
+            if let Some(tx) = self.core.state.transaction_mut() {
+                tx.leave_read_node(node, write_node);
+            }
         }
         ctx.client.stop_streaming(node, false);
         true

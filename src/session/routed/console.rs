@@ -6,14 +6,14 @@ use std::rc::Rc;
 use super::Routed;
 use crate::admin;
 use crate::console::{self, ConsoleCommand, ConsoleResult};
-use crate::session::client::{Ctx, MAX_SHORT_MESSAGE, MAX_STATEMENT_LENGTH};
+use crate::session::client::{Ctx, MAX_SHORT_MESSAGE};
 use crate::session::commands::{Caller, send_console_result};
 use crate::session::core::state::{ConsolePortal, Portal};
 use crate::session::halt::{ErrorReply, Halt, Step};
 use crate::session::prepared::{PrepareSource, Prepared};
 use crate::session::transaction::fail_transaction;
 use crate::wire::backend;
-use crate::wire::frame::{self, Header};
+use crate::wire::frame::{self};
 use crate::wire::frontend::{self, Bind, Parse};
 
 impl Routed {
@@ -167,13 +167,4 @@ impl Routed {
         ctx.send(&out);
         Ok(length)
     }
-}
-
-/// True for a simple query with a console command, which needs no server.
-pub(super) fn is_console_query(header: Header, rest: &[u8]) -> bool {
-    let text = rest
-        .get(..header.length)
-        .filter(|_| header.kind == b'Q' && header.length <= MAX_STATEMENT_LENGTH)
-        .and_then(|whole| frontend::query(frame::body(whole)).ok());
-    text.and_then(console::parse_console_command).is_some()
 }

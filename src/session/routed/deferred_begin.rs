@@ -77,6 +77,8 @@ impl Routed {
             start_transaction(&mut self.core, ctx.shared.now, None, Some(options));
         }
         self.core.requests.note_begin(ctx.shared.now);
+        self.time.begin(ctx);
+        self.limits.start_server_limits(ctx, &self.core.state);
         ctx.update_status(self.core.state.status());
         true
     }

@@ -64,15 +64,16 @@ impl Routed {
 
     /// True if the session is limited, and not idle outside a transaction.
     pub(crate) fn may_exceed_limit(&self, client: &Client) -> bool {
-        self.limits.is_limited()
-            && (self.core.state.status() != TxStatus::Idle
-                || !self.core.requests.is_all_answered()
-                || !client.input().is_empty())
+        self.sequences.used().is_some_and(|it| it.is_holding())
+            || self.limits.is_limited()
+                && (self.core.state.status() != TxStatus::Idle
+                    || !self.core.requests.is_all_answered()
+                    || !client.input().is_empty())
     }
 
-    /// True if the session knows something about a former primary.
+    /// True if the session knows something about a former primary, or tests whether a server shuts down.
     pub(crate) fn is_outdated(&self, view: &ClusterView) -> bool {
-        self.core.state.writes().has_outdated_position(view)
+        self.core.state.writes().has_outdated_position(view) || self.termination.is_some()
     }
 
     /// True if a prepared statement has the OID of a user-defined type among its parameters.
@@ -114,8 +115,17 @@ impl Routed {
     }
 
     fn check_time_limits(&mut self, ctx: &mut Ctx<'_>) {
+        self.check_hold(ctx);
+        if self.termination.is_some() {
+            return self.limits.schedule_check(ctx.shared);
+        }
         let status = self.core.state.status();
         match self.limits.enforce(ctx, &mut self.core, status) {
+            Some(Overdue::Session(code, text)) => {
+                let targets = self.core.cancel_targets(ctx);
+                ctx.shared.tasks.push(WorkerTask::CancelStatements { client: None, targets });
+                ctx.fatal(code, text);
+            }
             Some(Overdue::WaitingMessage(error)) => self.reject_waiting_message(ctx, error),
             Some(Overdue::HungServers(nodes)) => {
                 nodes.into_iter().for_each(|node| self.drop_node(ctx, node, IGNORED_CANCEL, true))
@@ -141,8 +151,15 @@ impl Routed {
     /// Passes the answer of a server to the part that has asked.
     pub(super) fn on_answer(&mut self, ctx: &mut Ctx<'_>, answer: Option<CatalogAnswer>) {
         match answer {
-            Some(CatalogAnswer::Value(Question::SessionState { node, .. }, value, _)) => {
-                on_found_state(ctx, &mut self.core, node, &value)
+            Some(CatalogAnswer::Value(Question::SessionState(node, asked), value, _)) => {
+                on_found_state(ctx, &mut self.core, node, &asked, &value)
+            }
+            Some(CatalogAnswer::Value(Question::Clock, value, _)) => self.on_clock(ctx, &value),
+            Some(CatalogAnswer::Value(Question::OwnSequences(_), value, _)) => {
+                self.sequences.on_proof(&value)
+            }
+            Some(CatalogAnswer::Value(Question::SignalRights { .. }, value, _)) => {
+                self.on_signal_rights(ctx, &value)
             }
             Some(CatalogAnswer::Value(Question::Settings(_), value, _)) => {
                 self.cache.on_settings(ctx, &self.core.state, &value)
@@ -216,10 +233,7 @@ impl Handler for Routed {
             fail_transaction(ctx, &mut self.core);
             return ctx.client.wake();
         }
-        if self.failover.clear_terminated_node(node) {
-            self.core.servers.avoid_node(ctx, node);
-            ctx.client.wake();
-        } else if let Some(error) = self.core.on_connect_failure(ctx, node, failure) {
+        if let Some(error) = self.core.on_connect_failure(ctx, node, failure) {
             self.reject_waiting_message(ctx, error);
         }
     }
@@ -231,6 +245,7 @@ impl Handler for Routed {
     }
 
     fn on_cluster_changed(&mut self, ctx: &mut Ctx<'_>) {
+        self.review_termination(ctx);
         if self.core.state.writes().has_outdated_position(&ctx.view) {
             self.core.state.writes_mut().note_unknown_commit();
         }
@@ -239,6 +254,8 @@ impl Handler for Routed {
 
     fn end(&mut self, ctx: &mut Ctx<'_>) {
         self.channels.leave_channels(ctx);
+        self.decide_termination(ctx, false);
+        self.end_hold();
         if !self.core.requests.is_all_answered() {
             self.cache.mark_writes_uncertain(ctx);
             if ctx.shared.rules.is_limited(ctx.client.slot()) && !self.core.requests.has_unanswered_write() {

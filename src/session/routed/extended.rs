@@ -18,6 +18,7 @@ use crate::session::core::servers::{Attach, wait_to_begin};
 use crate::session::core::state::Portal;
 use crate::session::halt::{Halt, Step, WaitFor};
 use crate::session::prepared::{PrepareSource, Prepared, REJECTED_ID};
+use crate::session::statements::check_statement_name;
 use crate::session::statements::{
     close_locally, close_unnamed_statement, expect_description, is_prepare_outstanding,
     prepare_for_description, put_with_shared_name, query_parameter_types, reject_parameter_count,
@@ -35,6 +36,9 @@ impl Routed {
     ///
     /// The batch may parse the unnamed statement again with the same text, as clients without named statements do.
     pub(super) fn whole_batch(&mut self, ctx: &mut Ctx<'_>, rest: &[u8]) -> Result<Option<usize>, Halt> {
+        if self.time.used().is_some_and(|it| it.is_watched()) {
+            self.time.check_bound_time(ctx, rest)?;
+        }
         let may_skip_messages = self.core.requests.is_all_answered()
             && ctx.routes.is_decided_by_catalog()
             && ctx.query_cache().is_none()
@@ -47,6 +51,9 @@ impl Routed {
         let Some(route) = self.cached_route(ctx, prepared.query()) else {
             return Ok(None);
         };
+        if self.time.used().is_some_and(|it| it.is_rewritten(prepared.query())) {
+            return Ok(None);
+        }
         self.router.allow_query_to_wait(batch.length);
         let plan =
             self.plan_with(ctx, prepared.query(), prepared.text(), Messages::WholeBatch, Some(route))?;
@@ -71,7 +78,7 @@ impl Routed {
         if self.core.state.transaction().is_some() {
             // A later batch of the transaction may execute the portal again.
             let portal = Portal::new(Some(node), Some(Rc::clone(&prepared)), write, None);
-            portal.note_execute();
+            portal.note_execute(batch.portal, batch.row_limit);
             self.core.state.prepared_mut().bind(batch.portal, portal);
         }
         self.begin_request(ctx, Some(node));
@@ -94,11 +101,15 @@ impl Routed {
 
     #[inline(never)]
     pub(super) fn parse_message(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
-        if header.length > MAX_STATEMENT_LENGTH {
+        let is_long = header.length > MAX_STATEMENT_LENGTH;
+        // A kept statement takes twice its length, and must leave room for others.
+        if is_long && (!ctx.config.shares_connections() || ctx.exceeds_memory_limit(6 * header.length)) {
             return self.long_parse(ctx, header, rest);
         }
         let whole = rest.get(..header.length).ok_or(Halt::Incomplete)?;
         let parse = frontend::parse(frame::body(whole))?;
+        check_statement_name(parse.name)?;
+        self.expect_sequence_read(rest);
         let is_taken = !parse.name.is_empty() && self.core.state.prepared().statements().contains(parse.name);
         if self.core.requests.outstanding() > 0
             && (is_taken || self.core.state.prepared().is_closing(&self.core.requests, parse.name))
@@ -114,7 +125,10 @@ impl Routed {
         {
             return Ok(length);
         }
-        let query = ctx.parse(parse.text, self.core.state.encoding_of_next_text(&self.core.requests))?;
+        let query = match is_long {
+            true => Rc::new(ParsedQuery::too_long(parse.text)),
+            false => ctx.parse(parse.text, self.core.state.encoding_of_next_text(&self.core.requests))?,
+        };
         self.router.allow_batch_to_wait(ctx, &self.core.requests, rest);
         if let Some(step) = self.begin_transaction_in_batch(ctx, &query, rest) {
             return step;
@@ -179,6 +193,7 @@ impl Routed {
             return Err(Halt::Incomplete);
         };
         let name = body.get(..end).unwrap_or_default();
+        check_statement_name(name)?;
         let query = Rc::new(ParsedQuery::too_long(body.get(end + 1..).unwrap_or_default()));
         let (node, _) = self.route_in_batch(ctx, &query, b"")?;
         let id = self.core.state.add_statement(
@@ -222,8 +237,22 @@ impl Routed {
         let behind = rest.get(header.length..).unwrap_or_default();
         let signaled_parameter =
             prepared.as_ref().and_then(|prepared| prepared.query().single()?.signaled.parameter);
+        let needs_values = |it: &Rc<Prepared>| {
+            it.query().single().is_some_and(|it| !it.set_config.is_empty())
+                && header.length <= MAX_STATEMENT_LENGTH
+        };
+        if rest.len() < header.length
+            && (signaled_parameter.is_some() || prepared.as_ref().is_some_and(needs_values))
+        {
+            return Err(Halt::Incomplete);
+        }
+        let bound_pid =
+            signaled_parameter.and_then(|parameter| frontend::bound_integer(body, parameter).ok().flatten());
+        let signaled_pid = match prepared.as_ref().filter(|it| it.query().signals_process) {
+            Some(it) => self.signal_session(ctx, it.query(), it.text(), bound_pid)?,
+            None => bound_pid,
+        };
         let found = match signaled_parameter {
-            Some(_) if rest.len() < header.length => return Err(Halt::Incomplete),
             Some(parameter) => self.node_for_signal(ctx, prepared.as_deref(), body, parameter),
             None => self
                 .node_for_updatable_portal(ctx, portal, prepared.as_deref(), behind)
@@ -242,13 +271,19 @@ impl Routed {
                 self.copies.ensure_prepared(ctx, &self.core, node, prepared)?;
             }
             self.core.servers.log_sent_message(ctx, node, "Bind: ", prepared.text());
+            self.note_bound_setting_names(ctx, prepared.query(), body);
         } else if statement.is_empty() {
             close_unnamed_statement(ctx, &self.core.servers, node);
         }
-        let signaled_pid =
-            signaled_parameter.and_then(|parameter| frontend::bound_integer(body, parameter).ok().flatten());
-        self.core.state.prepared_mut().bind(portal, Portal::new(Some(node), prepared, write, signaled_pid));
+        let rewritten = prepared.as_ref().and_then(|it| self.time.used()?.rewrite_statement(it));
+        self.core
+            .state
+            .prepared_mut()
+            .bind(portal, Portal::new(Some(node), prepared, write, signaled_pid).with_values(body));
         self.core.requests.note_batch_message();
+        if let Some(parse) = rewritten {
+            return self.bind_rewritten(ctx, node, &parse, header, rest);
+        }
         self.core.send_frame(ctx, node, header, rest)
     }
 
@@ -308,14 +343,15 @@ impl Routed {
         }
         let node = self.node_for_portal(ctx, portal)?;
         let known = self.core.state.prepared().portals().get(portal);
-        let (has_run, known) = (known.is_some_and(Portal::note_execute), known.cloned());
+        let (has_run, known) =
+            (known.is_some_and(|it| it.note_execute(portal, execute.max_rows)), known.cloned());
         if let Some(portal) = &known
             && let Some(prepared) = portal.prepared()
         {
             self.begin_statement(
                 ctx,
                 Plan { node, write: portal.write(), is_plain: false },
-                prepared.query(),
+                portal.bound().unwrap_or(prepared.query()),
                 prepared.text(),
             );
             self.core.servers.log_sent_message(ctx, node, "Execute: ", prepared.text());
@@ -335,6 +371,9 @@ impl Routed {
         self.core.requests.note_portal(execute.max_rows, has_run);
         self.core.requests.note_batch_message();
         self.core.send_to_node(ctx, node, whole);
+        if let Some(prepared) = prepared {
+            self.restore_settings_in_batch(ctx, node, prepared.query());
+        }
         Ok(whole.len())
     }
 
@@ -343,6 +382,9 @@ impl Routed {
             self.drain(ctx)?;
             close_locally(ctx, &mut self.core, target);
             return Ok(whole.len());
+        }
+        if target.kind == b'S' {
+            check_statement_name(target.name)?;
         }
         if target.kind == b'S' && self.core.requests.outstanding() > 0 {
             // Which statement has the name is known only after the outstanding requests.

@@ -3,13 +3,12 @@
 //! At READ COMMITTED each read has its own snapshot. So reads that could share a read batch run as if in autocommit, and only the
 //! client is told of a transaction. Each request is examined before it is handled; any other one starts the real transaction.
 
-use std::rc::Rc;
-
 use super::Routed;
+use super::decode::Decoded;
 use crate::cache::Batch;
 use crate::catalog::plans::CachedRoute;
 use crate::route::WriteKind;
-use crate::session::client::{Ctx, MAX_STATEMENT_LENGTH};
+use crate::session::client::Ctx;
 use crate::session::core::servers::{Attach, wait_to_begin};
 use crate::session::halt::{Halt, WaitFor};
 use crate::session::router::obstacle_of_statement;
@@ -17,68 +16,53 @@ use crate::session::transaction::{fail_transaction, start_transaction};
 use crate::shm::{BatchObstacle, ObstacleEffect};
 use crate::sql::{Kind, ParsedQuery};
 use crate::wire::backend::TxStatus;
-use crate::wire::frame::{self, Header};
-use crate::wire::frontend;
 
 impl Routed {
-    /// Examines the request at the start of `rest`. Returns its length if it has ended the transaction.
+    /// Examines the next request; `None`: it could not be decoded. Returns the consumed bytes if it has ended the transaction.
     #[inline(never)]
     pub(super) fn late_request(
         &mut self,
         ctx: &mut Ctx<'_>,
-        header: Header,
-        rest: &[u8],
+        request: Option<&Decoded<'_>>,
     ) -> Result<Option<usize>, Halt> {
         // An earlier read may fail the transaction.
         self.drain(ctx)?;
-        let known;
-        let mut batch = None;
-        let found = match header.kind {
-            _ if header.length > MAX_STATEMENT_LENGTH || self.core.state.transaction().is_some() => None,
-            b'Q' => Some((
-                frontend::query(frame::body(rest.get(..header.length).ok_or(Halt::Incomplete)?))?,
-                None,
-            )),
-            _ => {
-                batch = Batch::read(rest).filter(|batch| batch.portal.is_empty());
-                known = batch
-                    .and_then(|batch| self.core.state.prepared().statements().get(batch.statement).cloned());
-                match batch.map(|batch| batch.parsed()).transpose()?.flatten() {
-                    Some(parse) => Some((parse.text, None)),
-                    None => known.as_ref().map(|known| (&**known.text(), Some(Rc::clone(known.query())))),
-                }
-            }
-        };
         let mut obstacle = BatchObstacle::Protocol;
-        if let Some((text, query)) = found {
-            let query = query.map_or_else(|| ctx.parse(text, self.core.state.gucs().encoding()), Ok)?;
+        if let Some(request) = request
+            && self.core.state.transaction().is_none()
+            && request.batch().is_none_or(|batch| batch.portal.is_empty())
+        {
+            let (query, text, rest) = (&request.query, request.text(), request.messages);
             let has_failed = self.core.state.status() == TxStatus::Failed;
             match query.single().map(|statement| &statement.kind) {
                 // Its check of the catalog must wait, too.
                 Some(Kind::Select) if !has_failed && self.core.must_wait_to_begin(ctx) => {
                     return Err(wait_to_begin(ctx, &self.core.requests));
                 }
-                Some(Kind::Select) if !has_failed && self.needs_no_transaction(ctx, &query, text)? => {
-                    return Ok(None);
+                Some(Kind::Select) if !has_failed && self.needs_no_transaction(ctx, query, text)? => {
+                    if ctx.client.plan_of(query).is_some_and(|plan| self.time.may_begin_later(plan)) {
+                        return Ok(None);
+                    }
+                    obstacle = BatchObstacle::TransactionTime;
                 }
                 Some(end @ (Kind::Commit { chain: false } | Kind::Rollback { chain: false }))
-                    if batch.is_none_or(|batch| self.can_answer_locally(&batch))
+                    if request.batch().is_none_or(|batch| self.can_answer_locally(batch))
                         && !self.channels.has_notifications() =>
                 {
                     let commits = !has_failed && matches!(end, Kind::Commit { .. });
-                    self.end_late(ctx, &query, commits);
+                    self.end_late(ctx, query, commits);
                     let tag = if commits { "COMMIT" } else { "ROLLBACK" };
                     let Some(batch) = Batch::read_without_sync(rest) else {
                         self.answer_query_locally(ctx, text, tag);
-                        return Ok(Some(header.length));
+                        return Ok(Some(rest.len()));
                     };
-                    return self.answer_batch_locally(ctx, &query, &batch, rest, |_| tag).map(Some);
+                    return self.answer_batch_locally(ctx, query, &batch, rest, |_| tag).map(Some);
                 }
                 _ if has_failed => obstacle = BatchObstacle::Transaction,
                 Some(Kind::Insert) => obstacle = BatchObstacle::Write,
                 _ => {
                     obstacle =
-                        obstacle_of_statement(ctx, &self.core, &query, text).unwrap_or(BatchObstacle::Session)
+                        obstacle_of_statement(ctx, &self.core, query, text).unwrap_or(BatchObstacle::Session)
                 }
             }
         }
@@ -112,6 +96,7 @@ impl Routed {
     }
 
     fn end_late(&mut self, ctx: &mut Ctx<'_>, query: &ParsedQuery, commits: bool) {
+        self.time.end();
         self.core.state.end_late();
         if let Some(node) = self.router.session_node().or(self.core.state.write_node(ctx)) {
             ctx.count_statement(node, query, 0);

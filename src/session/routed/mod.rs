@@ -7,22 +7,29 @@ mod batch;
 mod cached;
 mod connections;
 mod console;
+mod decode;
 mod deferred_begin;
 mod events;
 mod extended;
 mod late_transaction;
 mod plan;
+mod process_id;
 mod reader;
 mod request;
 mod responses;
+mod sequences;
+mod settings;
 mod simple;
 mod statement_rules;
+mod termination;
+mod transaction_time;
 mod updatable_portal;
 
 use crate::pool::OutstandingRequest;
 use crate::session::cache::ResultCache;
 use crate::session::catalog::query_catalog;
 use crate::session::channels::Channels;
+use crate::session::client::MAX_STATEMENT_LENGTH;
 use crate::session::client::{Ctx, Ending, MAX_SHORT_MESSAGE, Stage, memory_exceeded};
 use crate::session::commands::Commands;
 use crate::session::core::Core;
@@ -30,12 +37,12 @@ use crate::session::failover::Failover;
 use crate::session::halt::{ErrorReply, Halt, Step, WaitFor};
 use crate::session::handler::Handler;
 use crate::session::limits::TimeLimits;
+use crate::session::on_demand::OnDemand;
 use crate::session::router::Router;
 use crate::session::statements::StatementCopies;
 use crate::session::transaction::{aborted_message, reject_message};
 use crate::wire::frame::{self, Header};
 use crate::wire::frontend;
-use console::is_console_query;
 
 pub(super) use batch::{BEGIN_INSERTS, BatchBuilder, Member};
 pub(super) use events::ListenerEvent;
@@ -52,6 +59,10 @@ pub(crate) struct Routed {
     copies: StatementCopies,
     commands: Commands,
     failover: Failover,
+    time: OnDemand<transaction_time::TransactionTime>,
+    sequences: OnDemand<sequences::Sequences>,
+    signal: Option<Box<process_id::PendingSignal>>,
+    termination: Option<Box<termination::Termination>>,
     /// Error of a cancel request or time limit for a statement in an insert batch. The batch decides whether it applies.
     interruption: Option<Box<ErrorReply>>,
 }
@@ -132,8 +143,15 @@ impl Routed {
         if self.core.servers.is_inserting() {
             return Err(WaitFor::InsertBatch.into());
         }
+        if self.termination.is_some() {
+            return Err(WaitFor::InternalQuery.into());
+        }
         if ctx.client.is_streaming() {
-            return Ok(self.core.stream(ctx, rest));
+            let length = self.core.stream(ctx, rest);
+            if self.core.requests.last_was_simple() && self.core.requests.copy_in().is_none() {
+                self.note_setting_names(rest.get(..length).unwrap_or_default());
+            }
+            return Ok(length);
         }
         let header = frame::header(rest)?.ok_or(Halt::Incomplete)?;
         let extended = self.core.state.prepared().used().map_or(0, |prepared| {
@@ -179,16 +197,30 @@ impl Routed {
             _ => self.drain(ctx)?,
         }
         self.count_rejected(ctx, rest);
-        reject_message(ctx, &mut self.core, header.kind, *error);
+        self.reject(ctx, header.kind, *error);
+        Ok(ctx.client.skip_or_stream(header, rest, None))
+    }
+
+    /// Ends a request that no server has got with an error. `kind`: the type of its message.
+    fn reject(&mut self, ctx: &mut Ctx<'_>, kind: u8, error: ErrorReply) {
+        let error = match error {
+            ErrorReply::Local("08006", text)
+                if self.core.requests.must_confirm_read() && !ctx.client.is_read_only() =>
+            {
+                ErrorReply::Local("08007", format!("{text}; whether it took effect before is not known"))
+            }
+            error => error,
+        };
+        reject_message(ctx, &mut self.core, kind, error);
         ctx.shared.rules.release(ctx.client.slot());
         ctx.hide_wait(self.core.state.status());
-        Ok(ctx.client.skip_or_stream(header, rest, None))
     }
 
     /// Forgets what a message has waited for, since this many bytes of the input were consumed.
     #[inline(always)]
     fn on_consumed(&mut self, ctx: &mut Ctx<'_>, bytes: usize) {
         ctx.client.forget_parser_jobs();
+        self.signal = None;
         if self.core.requests.is_replaying() {
             self.failover.note_replayed_bytes(&mut self.core.requests, bytes);
         }
@@ -210,11 +242,11 @@ impl Routed {
         }
         let Some((kind, received)) = ctx.client.drop_waiting_message() else { return };
         self.commands.abandon_command();
-        ctx.shared.rules.release(ctx.client.slot());
+
         self.core.servers.end_connection_wait();
+        self.reject(ctx, kind, error);
         self.on_consumed(ctx, received);
-        reject_message(ctx, &mut self.core, kind, error);
-        ctx.hide_wait(self.core.state.status());
+
         ctx.client.wake();
     }
 
@@ -267,19 +299,20 @@ impl Routed {
             b'Q' | b'F' | b'P' | b'B' if ctx.shared.ends_sessions && self.must_hold_expired(ctx) => {
                 Err(WaitFor::Responses.into())
             }
+            b'Q' if header.length <= MAX_STATEMENT_LENGTH => self.simple_query(ctx, header, rest),
             b'Q' | b'F' | b'P' | b'B' | b'D' | b'E' | b'C'
                 if self.core.state.late().is_some()
                     && self.core.requests.batch_node().is_none()
-                    && let Some(length) = self.late_request(ctx, header, rest)? =>
+                    && let request = self.decode_batch(ctx, rest)?
+                    && let Some(length) = self.late_request(ctx, request.as_ref())? =>
             {
                 Ok(length)
             }
-            b'Q' | b'F' | b'P' | b'B' | b'D' | b'E' | b'C' | b'H'
-                if self.core.state.is_aborted() && !is_console_query(header, rest) =>
-            {
-                aborted_message(ctx, &mut self.core, header, rest)
+            b'Q' | b'F' | b'P' | b'B' | b'D' | b'E' | b'C' | b'H' if self.core.state.is_aborted() => {
+                self.aborted_message(ctx, header, rest)
             }
-            b'Q' => self.simple_query(ctx, header, rest),
+            b'Q' | b'F' if self.core.requests.outstanding() > 0 => Err(WaitFor::Responses.into()),
+            b'Q' => self.long_query(ctx, header, rest),
             b'F' => self.function_call(ctx, header, rest),
             b'P' | b'B' if let Some(length) = self.whole_batch(ctx, rest)? => Ok(length),
             b'P' => self.parse_message(ctx, header, rest),
@@ -291,6 +324,12 @@ impl Routed {
             b'd' | b'c' | b'f' => self.core.copy_message(ctx, header, rest),
             kind => Err(Halt::violation(format!("invalid frontend message type {kind}"))),
         }
+    }
+
+    /// Handles a message in a transaction without a server.
+    fn aborted_message(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
+        self.time.replace_with(None);
+        aborted_message(ctx, &mut self.core, header, rest)
     }
 
     /// Handles Describe, Execute, Close, Flush and Sync, which are short and therefore complete.

@@ -6,6 +6,7 @@
 use std::rc::Rc;
 
 use super::Routed;
+use crate::catalog::plans::CachedPlan;
 use crate::catalog::plans::CachedRoute;
 use crate::pool::InternalQuery;
 use crate::route::{Question, WriteKind};
@@ -14,6 +15,7 @@ use crate::session::core::servers::{Attach, wait_to_begin};
 use crate::session::core::state::{ServerState, starts_with_transaction_end};
 use crate::session::halt::{Halt, WaitFor};
 use crate::session::router::{Placement, cached_route, is_strict_read};
+use crate::session::statements::check_statement_name;
 use crate::session::statements::{is_prepare_outstanding, reject_parameter_count, reserve_name};
 use crate::session::transaction::{report_earlier_reads, wait_for_exclusive_database, would_leave_snapshot};
 use crate::sql::{Kind, ParsedQuery, Statement, quote_ident};
@@ -45,6 +47,17 @@ impl Routed {
     #[inline(always)]
     pub(crate) fn cached_route(&self, ctx: &mut Ctx<'_>, query: &ParsedQuery) -> Option<CachedRoute> {
         cached_route(ctx, &self.core, query)
+    }
+
+    /// Returns what the catalog knows of a text that was just routed, or of the statements that it executes.
+    pub(super) fn facts_of(&self, ctx: &mut Ctx<'_>, plan: Plan, query: &ParsedQuery) -> Rc<CachedPlan> {
+        match ctx.client.plan_of(query) {
+            Some(known) if plan.is_plain => Rc::clone(known),
+            _ => self.core.state.plan(
+                ctx,
+                self.core.state.executed_query(&self.core.requests, query).as_deref().unwrap_or(query),
+            ),
+        }
     }
 
     /// Waits until all requests are answered, so that pgbalancer can answer the next one itself.
@@ -109,6 +122,13 @@ impl Routed {
                 self.core.state.note_read_node(query, node);
             }
             self.check_node(ctx, plan, query)?;
+            if self.time.used().is_some_and(|it| it.is_watched()) {
+                self.keep_transaction_time(ctx, plan, query, text)?;
+            }
+            let with_sequences = self.plan_with_sequences(ctx, plan, query);
+            if let Some(known) = &with_sequences {
+                self.prefer_own_sequences(ctx, node, known);
+            }
             if plan.is_plain && messages != Messages::PartOfBatch {
                 self.take_shared_connection(
                     ctx,
@@ -118,7 +138,12 @@ impl Routed {
                 )?;
             }
             match self.core.attach_node(ctx, node) {
-                Attach::Ready(_) => return self.prepare_node(ctx, plan, query, messages).map(|()| plan),
+                Attach::Ready(slot) => {
+                    if let Some(known) = with_sequences {
+                        self.prepare_sequences(ctx, slot, &known, query, text)?;
+                    }
+                    return self.prepare_node(ctx, plan, query, messages).map(|()| plan);
+                }
                 Attach::Wait(reason) => return Err(reason.into()),
                 Attach::Failed if Some(node) == ctx.view.default_node() => {
                     return Err(self.core.wait_for_node(ctx, node));
@@ -153,7 +178,7 @@ impl Routed {
 
     /// Checks that the statement may run now, on whichever node.
     #[inline(always)]
-    fn admit_statement(
+    pub(super) fn admit_statement(
         &mut self,
         ctx: &mut Ctx<'_>,
         query: &ParsedQuery,
@@ -163,9 +188,7 @@ impl Routed {
         if self.core.requests.is_replaying() {
             self.failover.check_replay(ctx, &mut self.core, query, text)?;
         }
-        if query.calls_lastval {
-            self.core.state.check_last_value(ctx, &self.core.requests)?;
-        }
+
         if self.core.must_wait_to_begin(ctx) {
             return Err(wait_to_begin(ctx, &self.core.requests));
         }
@@ -179,6 +202,14 @@ impl Routed {
                 return Err(Halt::reject("25006", "cannot execute this statement on a read-only endpoint"));
             }
             wait_for_exclusive_database(ctx, &mut self.core, query)?;
+            query
+                .statements
+                .iter()
+                .filter_map(Statement::prepared_name)
+                .try_for_each(|name| check_statement_name(name.as_bytes()))?;
+            if query.single().is_some_and(|it| it.updates_extension) {
+                self.core.take_unused_connection(ctx);
+            }
         }
         if !is_plain || self.channels.used().is_some() {
             self.channels.prepare_channels(ctx, &mut self.core, query)?;
@@ -343,7 +374,7 @@ fn executed_statements(state: &ServerState, query: &ParsedQuery) -> Vec<Rc<Parse
 
 /// Returns the SQL that lets a server prepare statements in a failed transaction; `None`: the text does not begin with
 /// the end of the failure, so they will not be executed. The transaction must fail again before the text.
-fn recovery_sql(query: &ParsedQuery) -> Option<String> {
+pub(super) fn recovery_sql(query: &ParsedQuery) -> Option<String> {
     match &query.statements.first().filter(|_| query.statements.len() > 1)?.kind {
         // With a savepoint, AND CHAIN of the text keeps the options of the transaction.
         Kind::Commit { .. } | Kind::Rollback { .. } => {

@@ -93,22 +93,22 @@ impl Routed {
                 unsent = rest;
             }
             if !matches!(action, ResponseAction::Forward)
-                && let Err(error) = self.replace_message(ctx, action, &message)
+                && !self.replace_message(ctx, node, action, &message)
             {
-                crate::log!(Log, "could not apply the session state to backend {}: {}", node, error);
-                return self.drop_unsynced_node(ctx, node, &error);
+                return;
             }
         }
         self.cache.forward_to_client(ctx, unsent);
     }
 
-    /// Sends what the client gets instead of a message. The error is the reason to drop the node.
+    /// Sends what the client gets instead of a message. Returns false if the connection was given up.
     fn replace_message(
         &mut self,
         ctx: &mut Ctx<'_>,
+        node: NodeId,
         action: ResponseAction,
         message: &[u8],
-    ) -> Result<(), String> {
+    ) -> bool {
         match action {
             ResponseAction::Forward | ResponseAction::Drop => {}
             ResponseAction::ReportStatus => ctx.send_ready_for_query(self.core.state.status()),
@@ -123,9 +123,23 @@ impl Routed {
             ResponseAction::ReplaceSender(sender) => {
                 self.forward_notification(ctx, message, sender);
             }
-            ResponseAction::DropNode(error) => return Err(error),
+            ResponseAction::ReplaceValue(value) => {
+                ctx.send_to_client(|out| backend::put_data_row(out, &[Some(&value)]))
+            }
+            ResponseAction::AddRow(value) => ctx.send_to_client(|out| {
+                backend::put_data_row(out, &[Some(&[value])]);
+                backend::put_command_complete(out, "SELECT 1");
+            }),
+            ResponseAction::DropNode(error) => {
+                self.drop_unsynced_node(ctx, node, &error);
+                return false;
+            }
+            ResponseAction::RefusedSetting(error) => {
+                self.on_refused_setting(ctx, node, &error);
+                return false;
+            }
         }
-        Ok(())
+        true
     }
 }
 

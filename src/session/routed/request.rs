@@ -11,6 +11,7 @@ use crate::route::WriteKind;
 use crate::session::client::Ctx;
 use crate::session::code::note_code;
 use crate::session::core::requests::{PendingEffect, Source};
+use crate::session::core::state::Transaction;
 use crate::session::core::state::{RequestOutcome, changes_session};
 use crate::session::transaction::{apply_request, note_used_cursors};
 use crate::shm::SessionStatus;
@@ -41,6 +42,12 @@ impl Routed {
         text: &[u8],
     ) {
         let Plan { node, write, is_plain } = plan;
+        if let Some(known) = self.plan_with_sequences(ctx, plan, query) {
+            self.note_sequences(ctx, node, &known, query);
+        }
+        if self.core.state.status() != TxStatus::Idle {
+            self.note_in_transaction(ctx, plan, query);
+        }
         if !is_plain || ctx.query_cache().is_some() {
             self.note_effects(ctx, plan, query, text);
         } else if write.is_write() && ctx.routes.must_track_tables() {
@@ -48,9 +55,7 @@ impl Routed {
         } else if write.is_write() {
             self.core.state.note_plain_write(write);
         }
-        if self.core.state.status() != TxStatus::Idle {
-            self.core.requests.count_idle_in_transaction(ctx);
-        }
+
         if ctx.client.has_waited() {
             self.count_unbatched(ctx, query, text);
         }
@@ -74,6 +79,24 @@ impl Routed {
         ctx.set_last_statement(text);
         ctx.log_statement(text);
         ctx.set_status(SessionStatus::ExecuteCommand);
+    }
+
+    /// Records a statement of an explicit transaction.
+    fn note_in_transaction(&mut self, ctx: &mut Ctx<'_>, plan: Plan, query: &ParsedQuery) {
+        self.core.requests.count_idle_in_transaction(ctx);
+        if self.time.used().is_some_and(|it| it.is_watched()) {
+            self.note_transaction_time(ctx, plan, query);
+        }
+        let has_moved = |tx: &Transaction| {
+            tx.write_node() == Some(plan.node)
+                && (plan.write >= WriteKind::NamedTables || tx.last_read_node() == Some(plan.node))
+        };
+        if self.core.servers.links().len() > 1
+            && !ctx.routes.quirks
+            && self.core.state.transaction().is_some_and(has_moved)
+        {
+            self.core.leave_standbys(ctx);
+        }
     }
 
     /// Records what a statement may change in the session, in the query cache and on its server connection.
@@ -100,6 +123,9 @@ impl Routed {
             self.cache.note_cached_statement(ctx, &mut self.core.state, node, executed_query);
         }
         let runs_code = note_code(ctx, &mut self.core, node, executed_query, write);
+        if runs_code {
+            self.note_setting_names(text);
+        }
         if known.expect_ddl() || passes_ddl(executed_query, &known.effects, text) {
             self.core.state.note_ddl(NameMask::ALL);
         }
@@ -173,6 +199,9 @@ impl Routed {
                 && status != TxStatus::Failed
                 && !self.core.state.is_unsettled();
             let has_ended = !is_unchanged && apply_request(ctx, &mut self.core, node, status, &request);
+            if has_ended && let Some(time) = self.time.used_mut() {
+                time.end();
+            }
             if self.core.state.has_own_changes() {
                 let (is_idle, is_last) = (status == TxStatus::Idle, self.core.requests.is_all_answered());
                 self.core.state.publish_own_changes(
@@ -201,6 +230,7 @@ impl Routed {
         }
         if status == TxStatus::Idle {
             ctx.shared.rules.end_exemption(ctx.client.slot());
+
             // Without a COMMIT, the commit happens right before ReadyForQuery, not at CommandComplete.
             self.cache.announce_writes(ctx, &self.core.state, true);
             self.core.state.writes_mut().clear_announced_writes(&self.core.requests);
@@ -209,6 +239,9 @@ impl Routed {
                 self.core.state.close_portals();
                 self.cache.clear_tables_to_invalidate();
             }
+        }
+        if let Some(sequences) = self.sequences.used_mut() {
+            sequences.note_status(ctx, status);
         }
         ctx.update_status(self.core.state.status());
     }

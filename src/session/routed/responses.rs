@@ -36,6 +36,12 @@ pub(crate) enum ResponseAction {
     ReplaceSender(i32),
     /// An internal query failed with this error: drop the node.
     DropNode(String),
+    /// The server has refused a setting of the session with the ErrorResponse that has this body.
+    RefusedSetting(Rc<[u8]>),
+    /// Replace the only value of a row.
+    ReplaceValue(Box<[u8]>),
+    /// Replace the end of an empty result by a row with this byte, and its end.
+    AddRow(u8),
 }
 
 impl Routed {
@@ -87,9 +93,15 @@ impl Routed {
         if log_messages != LogBackendMessages::None {
             ctx.client.log_server_message(log_messages, node, header.kind);
         }
-        let Some(backend) = ctx.pool.get(slot) else { return ResponseAction::Drop };
         let body = whole.map(frame::body).unwrap_or_default();
+        if self.core.requests.has_effects()
+            && let Some(action) = self.adapt_result(ctx, slot, header.kind, body)
+        {
+            return action;
+        }
+        let Some(backend) = ctx.pool.get(slot) else { return ResponseAction::Drop };
         let internal_query = backend.internal_query();
+        let mut missing_row = None;
         match header.kind {
             b'Z' => return self.on_ready(ctx, node, slot, body),
             b'E' => return self.on_error(ctx, node, slot, body, internal_query),
@@ -103,14 +115,10 @@ impl Routed {
                 _ => {}
             },
             b't' | b'T' | b'n' => {
-                backend.remove_ignored_copy_ends();
-                if matches!(backend.outstanding.front(), Some(OutstandingRequest::Describe { .. }))
-                    && self.copies.on_description(ctx, &mut self.core, node, header.kind, body)
+                if let Some(action) =
+                    self.on_description(ctx, node, header.kind, body, internal_query.is_some())
                 {
-                    return ResponseAction::Drop;
-                }
-                if header.kind == b'T' && internal_query.is_none() && !self.core.requests.note_columns(body) {
-                    return ResponseAction::DropNode("the columns of the result have changed".to_owned());
+                    return action;
                 }
             }
             b'C' if internal_query == Some(InternalQuery::WaitForLsn) => {
@@ -137,7 +145,12 @@ impl Routed {
                     return ResponseAction::Drop;
                 }
             }
-            b'C' if internal_query.is_none() => self.on_command_complete(ctx, body),
+            b'C' if internal_query.is_none() => {
+                if self.core.requests.has_effects() {
+                    missing_row = self.missing_signal_result(body);
+                }
+                self.on_command_complete(ctx, body)
+            }
             b'I' | b's' if internal_query.is_none() => {
                 self.core.requests.count_rows((header.kind == b'I').then_some(0));
                 self.core.requests.complete_statement(ctx, b"");
@@ -154,12 +167,53 @@ impl Routed {
         if internal_query.is_some() || self.core.requests.note_answer(header.kind) {
             ResponseAction::Drop
         } else {
-            ResponseAction::Forward
+            missing_row.map_or(ResponseAction::Forward, ResponseAction::AddRow)
         }
+    }
+
+    /// Handles a ParameterDescription, RowDescription or NoData; `None`: it is treated like any other message.
+    fn on_description(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        kind: u8,
+        body: &[u8],
+        is_internal: bool,
+    ) -> Option<ResponseAction> {
+        let backend = self.core.servers.backend(ctx.pool, node)?;
+        backend.remove_ignored_copy_ends();
+        if matches!(backend.outstanding.front(), Some(OutstandingRequest::Describe { .. }))
+            && self.copies.on_description(ctx, &mut self.core, node, kind, body)
+        {
+            return Some(ResponseAction::Drop);
+        }
+        (kind == b'T' && !is_internal && !self.core.requests.note_columns(body))
+            .then(|| ResponseAction::DropNode("the columns of the result have changed".to_owned()))
+    }
+
+    /// Decides about a message of a result that pgbalancer has added, or that it changes.
+    #[inline(never)]
+    fn adapt_result(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        slot: PoolSlot,
+        kind: u8,
+        body: &[u8],
+    ) -> Option<ResponseAction> {
+        let pid = ctx.pool.peek(slot).filter(|it| it.internal_query().is_none())?.pid;
+        if self.core.requests.is_hidden_result(kind)
+            || kind == b'S' && self.reports_startup_setting(ctx, body)
+        {
+            return Some(ResponseAction::Drop);
+        }
+        self.adapt_process_call(ctx, pid, kind, body)
     }
 
     /// Counts a completed statement, and records what its command tag tells.
     fn on_command_complete(&mut self, ctx: &mut Ctx<'_>, tag: &[u8]) {
+        if self.core.requests.has_effects() {
+            self.expect_follow_up(ctx);
+        }
         self.core.requests.count_rows(Some(backend::tag_rows(tag)));
         self.core.requests.complete_statement(ctx, tag);
         if tag == b"DROP DATABASE\0" {
@@ -278,6 +332,7 @@ impl Routed {
         }
         let is_wait = internal_query == Some(InternalQuery::WaitForLsn);
         if internal_query.is_some() && !is_wait {
+            backend.results.fatal_error = fields.is_fatal().then(|| FatalError::new(body));
             backend.results.internal_error = Some(body.into());
             return ResponseAction::Drop;
         }
@@ -303,7 +358,7 @@ impl Routed {
         let Some(backend) = ctx.pool.get(slot) else { return ResponseAction::Drop };
         if fields.is_fatal() {
             // The server closes the connection now; the client is answered when it is closed.
-            backend.results.fatal_error = Some(FatalError::from(&fields));
+            backend.results.fatal_error = Some(FatalError::new(body));
             self.core.servers.note_shutdown(node);
             return ResponseAction::Drop;
         }
@@ -334,6 +389,11 @@ impl Routed {
         slot: PoolSlot,
         purpose: InternalQuery,
     ) -> ResponseAction {
+        if purpose == InternalQuery::Settings
+            && let Some(error) = ctx.pool.get(slot).and_then(|it| it.results.internal_error.take())
+        {
+            return ResponseAction::RefusedSetting(error);
+        }
         match (end_internal_query(ctx, slot, purpose), purpose) {
             (Err(error), _) => return ResponseAction::DropNode(error),
             (Ok(error), InternalQuery::CatalogQuery) => {

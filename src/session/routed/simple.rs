@@ -8,9 +8,9 @@ use super::plan::{Messages, Plan};
 use crate::console;
 use crate::pool::OutstandingRequest;
 use crate::route::WriteKind;
-use crate::session::client::{Ctx, MAX_STATEMENT_LENGTH, TOO_LONG_STATEMENT, logs_messages};
+use crate::session::client::{Ctx, TOO_LONG_STATEMENT, logs_messages};
 use crate::session::core::requests::StatementKind;
-use crate::session::halt::{Halt, Step, WaitFor};
+use crate::session::halt::{Step, WaitFor};
 use crate::session::statements::forget_statement;
 use crate::sql::{Kind, ParseOutcome, ParsedQuery, Statement};
 use crate::types::NodeId;
@@ -24,31 +24,39 @@ impl Routed {
         if self.core.requests.outstanding() > 0 {
             return Err(WaitFor::Responses.into());
         }
-        if header.length > MAX_STATEMENT_LENGTH {
-            return self.long_query(ctx, header, rest);
-        }
-        let whole = rest.get(..header.length).ok_or(Halt::Incomplete)?;
-        let text = frontend::query(frame::body(whole))?;
+        let request = self.decode_query(ctx, header, rest)?;
+        let (query, text) = (&request.query, request.text());
 
         // Some statements need no server.
+        if self.core.state.late().is_some()
+            && self.core.requests.batch_node().is_none()
+            && let Some(length) = self.late_request(ctx, Some(&request))?
+        {
+            return Ok(length);
+        }
         if let Some(command) = console::parse_console_command(text) {
             self.drain(ctx)?;
             self.answer_console_query(ctx, &command, text)?;
             return Ok(header.length);
         }
-        let query = ctx.parse(text, self.core.state.gucs().encoding())?;
-        if ctx.query_cache().is_some() && self.answer_from_cache(ctx, &query, text, None)?.is_some() {
+        if self.core.state.is_aborted() {
+            return self.aborted_message(ctx, header, rest);
+        }
+        if ctx.query_cache().is_some() && self.answer_from_cache(ctx, query, text, None)?.is_some() {
             return Ok(header.length);
         }
-        if let Some(options) = deferrable_begin(&query)
-            && self.begin_transaction(ctx, &query, text, options)
+        if let Some(options) = deferrable_begin(query)
+            && self.begin_transaction(ctx, query, text, options)
         {
             return Ok(header.length);
         }
 
         // Choose the node, take a connection, and give it the state of the session.
         self.router.allow_query_to_wait(header.length);
-        let plan = self.plan(ctx, &query, text, Messages::Simple)?;
+        let signaled =
+            if query.signals_process { self.signal_session(ctx, query, text, None)? } else { None };
+        let plan = self.plan(ctx, query, text, Messages::Simple)?;
+        let restoring = if plan.is_plain { None } else { self.with_restored_settings(ctx, query, text)? };
         if self.core.requests.batch_node().is_none() {
             self.begin_request(ctx, Some(plan.node));
         } else if !self.join_batch(ctx, plan.node)? {
@@ -57,8 +65,20 @@ impl Routed {
 
         // From here on nothing waits.
         forget_statement(ctx, &mut self.core, plan.node, b"");
-        self.begin_simple_statement(ctx, plan, query, text);
-        self.router.send_query(ctx, &mut self.core, plan.node, whole);
+        self.begin_simple_statement(ctx, plan, Rc::clone(query), text);
+        if let Some(pid) = signaled {
+            self.core.requests.note_signaled_process(pid);
+        }
+        if restoring.is_some() {
+            self.core.requests.note_follow_ups();
+        }
+        match restoring.or_else(|| self.time.used()?.rewrite(query, text)) {
+            None => self.router.send_query(ctx, &mut self.core, plan.node, request.messages),
+            Some(text) => {
+                self.core.requests.note_sent(request.messages);
+                self.core.servers.send_own(ctx, plan.node, |_, out| frontend::put_query(out, &text));
+            }
+        }
         self.close_request(ctx, Some(plan.node), OutstandingRequest::Query);
         Ok(header.length)
     }
@@ -87,16 +107,15 @@ impl Routed {
 
     /// Handles a query that is too long to be parsed.
     #[inline(never)]
-    fn long_query(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
+    pub(super) fn long_query(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
         let query = ParsedQuery::too_long(frame::body(rest));
-        self.send_unparsed(ctx, header, rest, query, TOO_LONG_STATEMENT.as_bytes())
+        let length = self.send_unparsed(ctx, header, rest, query, TOO_LONG_STATEMENT.as_bytes())?;
+        self.note_setting_names(rest.get(..length).unwrap_or_default());
+        Ok(length)
     }
 
     #[inline(never)]
     pub(super) fn function_call(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
-        if self.core.requests.outstanding() > 0 {
-            return Err(WaitFor::Responses.into());
-        }
         let query = ParsedQuery::new(ParseOutcome::TooLong, vec![Statement::new(Kind::Call)]);
         self.send_unparsed(ctx, header, rest, query, b"(function call)")
     }

@@ -50,7 +50,13 @@ impl Router {
             () if !ctx.routes.late_transactions => Some(BatchObstacle::Configuration),
             () if !can_begin_late(ctx, core, BeginOptions::default()) => Some(BatchObstacle::Session),
             () if query.is_insert() => Some(BatchObstacle::Write),
-            () => obstacle,
+            () => obstacle.or_else(|| {
+                core.state
+                    .plan(ctx, &query)
+                    .time_habit
+                    .has_used_time()
+                    .then_some(BatchObstacle::TransactionTime)
+            }),
         };
         let row = vec![
             node.map_or_else(String::new, number),

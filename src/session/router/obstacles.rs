@@ -53,15 +53,8 @@ pub(crate) fn obstacle_of_statement(
 
 /// True if a transaction with these options may begin late. A pinned connection could deliver notifications within it.
 pub(crate) fn can_begin_late(ctx: &mut Ctx<'_>, core: &Core, options: BeginOptions) -> bool {
-    // A server enforces its time limits only for its own transactions.
-    let options_of_login = &ctx.client.key().options;
-    let is_set = |limit: &&str| {
-        core.state.gucs().has_value(limit)
-            || options_of_login.iter().any(|(name, value)| name == limit || value.contains(limit))
-    };
     ctx.routes.late_transactions
         && ctx.routes.on_write != OnWrite::TransTransaction
-        && !["idle_in_transaction_session_timeout", "transaction_timeout"].iter().any(is_set)
         && core.state.allows_late_transaction(options)
         && shares_routes(ctx, &core.state)
         && !core.servers.links().iter().any(|link| link.is_pinned(&core.state))

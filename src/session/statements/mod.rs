@@ -33,7 +33,7 @@ pub(super) use messages::{
     close_unnamed_statement, prepare_for_description, reject_parameter_count, reserve_name, send_parse,
     use_on_node,
 };
-pub(super) use shared::put_with_shared_name;
+pub(super) use shared::{check_statement_name, put_with_shared_name};
 pub(super) use view::lists_prepared_statements;
 
 /// What a session knows about the copies of its statements on the nodes.
@@ -203,6 +203,10 @@ pub(crate) fn note_prepared(
             };
             // An EXECUTE has the effects of the inner statement.
             let query = ParsedQuery::new(effect.query().parse, vec![(**inner).clone()]);
+            // Rules and statistics know it by that text, too. The first fingerprint is kept.
+            if let Some((start, _)) = std::str::from_utf8(&text).ok().and_then(crate::sql::inner_of_prepare) {
+                query.fingerprint(text.get(start..).unwrap_or_default());
+            }
             let prepared = core.state.new_prepared(ctx, &core.requests, name, Rc::new(query), text, source);
             let id = prepared.id();
             core.state.prepared_mut().define(prepared);

@@ -6,9 +6,11 @@ use std::rc::Rc;
 
 use super::StatementCopies;
 use crate::cache::Batch;
+use crate::pool::is_shared_name;
 use crate::pool::{ServerConn, shared_name};
 use crate::session::client::Ctx;
 use crate::session::core::Core;
+use crate::session::halt::Halt;
 use crate::session::prepared::Prepared;
 use crate::types::NodeId;
 use crate::wire::{frame, frontend};
@@ -77,4 +79,15 @@ pub(crate) fn put_with_shared_name(
         out.extend_from_slice(part);
     }
     true
+}
+
+/// Rejects a name of a shared copy. A client that closed or replaced one would change the statements of all others.
+pub(crate) fn check_statement_name(name: &[u8]) -> Result<(), Halt> {
+    match is_shared_name(name) {
+        true => Err(Halt::reject(
+            "42939",
+            format!("statement name \"{}\" is reserved by pgbalancer", String::from_utf8_lossy(name)),
+        )),
+        false => Ok(()),
+    }
 }

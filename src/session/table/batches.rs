@@ -7,6 +7,7 @@ use super::SessionTable;
 use super::insert_batches::InsertBatch;
 use super::read_batches::ReadBatch;
 use crate::net::{ConnId, Transport};
+use crate::pool::SequenceUsers;
 use crate::session::Session;
 use crate::session::routed::{BatchBuilder, Member};
 use crate::session::worker::{CancelTarget, WorkerTask};
@@ -67,6 +68,11 @@ impl SessionTable {
         wire.send(conn, &builder.finish_messages());
         let (counters, size) = (self.shared.segment.counters(self.shared.worker, node), members.len() as u64);
         let (batches, statements) = if members.first().is_some_and(|member| member.query().is_insert()) {
+            if let Some(connection) = self.pool.get(pool_slot)
+                && members.iter().any(|it| it.plan().effects.sequences.may_advance)
+            {
+                connection.sequence_users = SequenceUsers::Several { last: None };
+            }
             self.insert_batches.push(InsertBatch::new(pool_slot, conn, node, members, self.shared.now));
             (counters.insert_batches, counters.batched_inserts)
         } else {

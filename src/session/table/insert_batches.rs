@@ -97,6 +97,9 @@ impl SessionTable {
                 return self.insert_batches.push(batch);
             }
         };
+        if let Some(member) = batch.members.get(batch.response.answered()).or(batch.members.last()) {
+            member.plan().batch_limit.note_outcome(matches!(fate, Fate::Committed));
+        }
         self.end_insert_batch(wire, &batch, fate);
         self.release_batch_connection(
             wire,

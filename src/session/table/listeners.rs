@@ -27,8 +27,14 @@ impl SessionTable {
     /// Handles a listening connection that could not be opened.
     pub(super) fn on_listener_failed(&mut self, wire: &mut dyn Transport, id: ListenerId, failure: &Failure) {
         let Some(entry) = self.shared.listeners.get(id) else { return };
+        // Its password has changed, for example. Other sessions may have the new one.
+        let refused = entry.session_with_lost_channels().filter(|_| failure.is_refusal());
         entry.on_open_failed(&failure.text);
         let sessions = entry.listener().sessions();
+        if let Some(slot) = refused {
+            let text = "terminating connection because its login can receive no more notifications";
+            self.run_step(wire, slot, |_, ctx| ctx.fatal_with("57P01", text, Some(&failure.text), None));
+        }
         self.retry_waiting_listens(wire, sessions);
     }
 

@@ -603,8 +603,7 @@ impl SessionTable {
             it.session.routed().into_iter().for_each(|session| session.abandon_requests(&self.shared));
         }
         self.shared.snapshot_lock.release(slot);
-        self.shared.rules.release(slot);
-        self.shared.position_queries.withdraw(slot);
+        self.shared.forget_session(slot);
         self.shared.listeners.remove_session(&mut self.pool, wire, slot);
         // The old cancel key must not affect the next session in this slot.
         self.shared.segment.set_session(self.shared.worker, slot.index(), &SessionRow::default());

@@ -107,7 +107,12 @@ impl SessionTable {
             let pace = batch.note_answers(answers.len(), self.shared.now);
             for answer in answers {
                 match batch.members.pop_front() {
-                    Some(member) => self.deliver(wire, batch.node, member, &answer, pace),
+                    Some(member) => {
+                        if batch.members.is_empty() && batch.size > 1 {
+                            member.plan().batch_limit.note_outcome(true);
+                        }
+                        self.deliver(wire, batch.node, member, &answer, pace)
+                    }
                     None if batch.is_abandoned => {}
                     None => return self.pool.close_connection(wire, pool_slot),
                 }
@@ -119,7 +124,12 @@ impl SessionTable {
                     }
                     return self.read_batches.push(batch);
                 }
-                End::Error => self.abandon(wire, &mut batch, Obstacle::Failure),
+                End::Error => {
+                    if let Some(failed) = batch.members.front().filter(|_| batch.size > 1) {
+                        failed.plan().batch_limit.note_outcome(false);
+                    }
+                    self.abandon(wire, &mut batch, Obstacle::Failure)
+                }
                 End::Notice => self.abandon(wire, &mut batch, Obstacle::Notice),
                 End::Ready => {
                     let is_complete = batch.members.is_empty();

@@ -157,8 +157,8 @@ fn transaction_reads_on_the_primary_after_its_first_write() {
             assert!(is_cached(&mut fixture, sql), "{round} {sql}");
         }
         fixture.run_query("COMMIT", PRIMARY, "COMMIT", Idle);
-        assert_eq!(fixture.sent_to(STANDBY), ["Q COMMIT"]);
-        fixture.node_sends(STANDBY, &complete("COMMIT", Idle));
+        assert_eq!(fixture.sent_to(STANDBY), ["Q ROLLBACK"]);
+        fixture.node_sends(STANDBY, &complete("ROLLBACK", Idle));
     }
 }
 
@@ -283,5 +283,5 @@ fn session_that_only_reads_has_no_rare_components() {
     assert!(!fixture.state().is_unsettled() && fixture.state().prepared().used().is_none());
     assert!(!fixture.session.routed().unwrap().has_rare_components());
     let size = size_of_val(&fixture.client) + size_of_val(&fixture.session);
-    assert!(size <= 1128, "{size}");
+    assert!(size <= 1168, "{size}");
 }

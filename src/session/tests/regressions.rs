@@ -132,7 +132,7 @@ fn rejected_setting_is_not_sent_to_the_primary_forever() {
     fixture.lose_connection(PRIMARY);
     fixture.client_sends(&query("INSERT INTO t VALUES (1)"));
     fixture.node_sends(PRIMARY, &error(TxStatus::Idle));
-    assert_eq!(fixture.client_got(), ["E 08006", "Z I"]);
+    assert_eq!(fixture.client_got(), ["E 57P01"]);
 }
 
 #[test]

@@ -79,7 +79,9 @@ fn read_after_function(fixture: &mut SessionFixture, answer: Option<&[u8]>) -> [
 #[test]
 fn function_of_own_ddl_is_looked_up_after_the_commit() {
     let read = Some("Q SELECT 1".to_owned());
-    for (source, expected) in [("SET a.b = 1", [read.clone(), None]), ("SELECT 1", [None, read])] {
+    for (source, expected) in
+        [("SELECT set_config(name, 1, false)", [read.clone(), None]), ("SELECT 1", [None, read])]
+    {
         let mut fixture = SessionFixture::new("");
         fixture.outdate_catalog();
         fixture.run_query("ALTER FUNCTION g RENAME TO f; SELECT f()", PRIMARY, "SELECT 1", TxStatus::Idle);

@@ -96,7 +96,7 @@ fn idle_time_is_limited_after_a_long_statement() {
     let next_check = fixture.shared.limit_schedule.next_check().unwrap();
     assert_eq!(next_check, fixture.shared.now + Duration::from_secs(5));
     wait_and_check(&mut fixture, 5);
-    assert_eq!(fixture.sent_to(PRIMARY), ["Q ROLLBACK"]);
+    assert_eq!(fixture.client_got().last().unwrap(), "E 25P03");
 }
 
 #[test]

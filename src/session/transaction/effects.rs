@@ -8,14 +8,17 @@ use super::{
     chains_options_after_error, end_on_other_nodes, end_transaction, mark_begin, note_standby_rollback,
     start_transaction,
 };
+use crate::pool::IdleFilter;
 use crate::session::client::Ctx;
 use crate::session::core::Core;
 use crate::session::core::requests::{Finished, PendingEffect};
-use crate::session::core::state::{GucTracker, Pin, PinnedState};
+use crate::session::core::state::{Pin, PinnedState};
+use crate::session::settings::{change_settings, note_value, pin_for};
 use crate::session::statements::note_prepared;
+use crate::session::worker::FIRST_SESSION_PID;
 use crate::session::worker::WorkerTask;
 use crate::shm::{NameMask, PinCause};
-use crate::sql::{Isolation, Kind, ParseOutcome, SetConfig, StateChange, Statement};
+use crate::sql::{Kind, ParseOutcome, SetConfig, StateChange, Statement};
 use crate::types::NodeId;
 use crate::wire::backend::TxStatus;
 
@@ -142,9 +145,14 @@ fn apply(
         Kind::Ddl if let Some(database) = &statement.exclusive_database => {
             ctx.shared.segment.invalidate_catalog(database, NameMask::ALL)
         }
+        // The other connections have the old library.
+        Kind::Ddl if statement.updates_extension => ctx
+            .shared
+            .tasks
+            .push(WorkerTask::CloseIdleConnections(IdleFilter::for_database(ctx.client.key().dbname()))),
         Kind::Discard => core.state.temp_tables_mut().mark_uncertain(),
         Kind::Unknown => {
-            core.state.add_pin(Some(Pin::new(PinCause::UnknownState, node, "unparsed statement")));
+            pin_unparsed(ctx, core, node);
             core.state.temp_tables_mut().mark_uncertain();
         }
         _ => {}
@@ -162,7 +170,10 @@ fn note_state_changes(
 ) {
     // The process may be that of a session whose statement runs on another node.
     let pids = statement.signaled.pids.iter().copied().chain(effect.signaled_pid());
-    ctx.shared.tasks.extend(pids.map(WorkerTask::CancelOnOtherNodes));
+    ctx.shared.tasks.extend(pids.filter(|pid| *pid < FIRST_SESSION_PID).map(WorkerTask::CancelOnOtherNodes));
+    if statement.signaled.terminates_many {
+        ctx.shared.segment.note_mass_termination(ctx.shared.micros());
+    }
     note_transaction_modes(ctx, core, node, &statement.kind);
     core.state.note_default_isolation(&statement.kind);
     if !statement.creates_temp.is_empty() || core.state.temp_tables().used().is_some() {
@@ -172,7 +183,7 @@ fn note_state_changes(
         core.state.pinned_mut().note(statement);
         note_listen(core, node, &statement.kind);
     }
-    note_configs(core, node, statement);
+    note_configs(ctx, core, node, statement);
     if matches!(
         statement.kind,
         Kind::Set { .. }
@@ -187,6 +198,14 @@ fn note_state_changes(
         let text = core.state.complete_datestyle(&statement.kind).map(Cow::Owned);
         let text = text.or_else(|| effect.text_of(statement).map(Cow::Borrowed));
         note_setting(core, node, statement, text.as_deref());
+        for (name, value, local) in
+            core.state.gucs().restored_after(&statement.kind, ctx.client.is_read_only())
+        {
+            match effect.has_follow_ups() {
+                true => note_value(core, node, &name, &value, local),
+                false => core.state.gucs_mut().note_config(&name, &value, local),
+            }
+        }
     }
 }
 
@@ -196,40 +215,36 @@ fn apply_unknown_text(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId, request:
         end_transaction(ctx, core, Some(node), committed, false);
         mark_begin(core, Some(node));
     }
-    core.state.add_pin(Some(Pin::new(PinCause::UnknownState, node, "unparsed statement")));
+    pin_unparsed(ctx, core, node);
     core.state.note_ddl(NameMask::ALL);
 }
 
-/// Records parameters set by `set_config`. A value that only the server knows cannot be restored on other
-/// nodes: reads must stay on the node that has it.
-fn note_configs(core: &mut Core, node: NodeId, statement: &Statement) {
+/// Keeps the session on the node of a statement that could not be parsed, until the server has told its state.
+fn pin_unparsed(ctx: &Ctx<'_>, core: &mut Core, node: NodeId) {
+    pin_for(
+        ctx,
+        core,
+        node,
+        &StateChange::Unknown,
+        Some(Pin::new(PinCause::UnknownState, node, "unparsed statement")),
+    );
+}
+
+/// Records the calls of `set_config`. While only the server knows a value, reads must stay on its node.
+fn note_configs(ctx: &Ctx<'_>, core: &mut Core, node: NodeId, statement: &Statement) {
     for config in &statement.set_config {
-        match (config, core.state.transaction_mut()) {
-            (SetConfig::Known { name, value, local }, _) => {
-                if &**name == "default_transaction_isolation" {
-                    core.state.set_default_isolation(Isolation::parse(value));
-                }
-                if core.state.gucs().has_room_for(name) {
-                    change_settings(core, node, |settings| settings.note_config(name, value, *local));
-                } else {
-                    core.state.note_untracked_setting(node, name, *local);
-                }
+        match (config, StateChange::of_call(config)) {
+            (SetConfig::Known { name, value, local }, _) => note_value(core, node, name, value, *local),
+            (SetConfig::Unknown { name: Some(name), .. }, Some(_))
+                if core.state.transaction().is_none()
+                    && let Some(value) = core.state.reported_value(name) =>
+            {
+                note_value(core, node, name, &value, false)
             }
-            (SetConfig::Unknown { local: true, .. }, Some(tx)) => {
-                tx.note_unknown_setting();
-            }
-            (SetConfig::Unknown { local: true, .. }, None) => {}
-            (SetConfig::Unknown { name, local: false, .. }, _) => {
-                let value = name.as_deref().and_then(|name| Some((name, core.state.reported_value(name)?)));
-                match value {
-                    Some((name, value)) => {
-                        change_settings(core, node, |settings| settings.note_config(name, &value, false));
-                    }
-                    None => {
-                        core.state.add_pin(
-                            StateChange::of_call(config).and_then(|change| Pin::after(&change, node, "")),
-                        );
-                    }
+            (_, Some(change)) => pin_for(ctx, core, node, &change, Pin::after(&change, node, "")),
+            (_, None) => {
+                if let Some(tx) = core.state.transaction_mut() {
+                    tx.note_unknown_setting()
                 }
             }
         }
@@ -245,15 +260,6 @@ fn note_setting(core: &mut Core, node: NodeId, statement: &crate::sql::Statement
             core.state.note_untracked_setting(node, name, false)
         }
         _ => change_settings(core, node, |settings| settings.note(statement, sql)),
-    }
-}
-
-pub(super) fn change_settings(core: &mut Core, node: NodeId, change: impl FnOnce(&mut GucTracker)) {
-    let previous = core.state.gucs().newest_valid();
-    change(core.state.gucs_mut());
-    let newest = core.state.gucs().newest();
-    if let Some(link) = core.servers.attached_server(node) {
-        link.note_setting(previous, newest);
     }
 }
 

@@ -19,9 +19,11 @@ pub(crate) fn wait_for_exclusive_database(
     let statements = query.statements.iter().filter(|statement| !statement.is_forced);
     for database in statements.filter_map(|statement| statement.exclusive_database.as_deref()) {
         let id = database_id(database);
-        let others =
-            ctx.shared.segment.count_sessions(|row| row.admission == Admission::In && row.database_id == id);
-        let others = others.saturating_sub(u64::from(ctx.client.key().dbname() == database));
+        let first = first_remaining_session(ctx, id);
+        let is_other = |number: u64| number >= first && number != ctx.client.number();
+        let others = ctx.shared.segment.count_sessions(|row| {
+            row.admission == Admission::In && row.database_id == id && is_other(row.number)
+        });
         if others == 0 || core.state.failed_on().is_some() {
             continue;
         }
@@ -32,6 +34,22 @@ pub(crate) fn wait_for_exclusive_database(
         });
     }
     Ok(())
+}
+
+/// Returns the lowest number of the sessions that a recent "terminate all of this database" has not meant.
+///
+/// Such a query over `pg_stat_activity` cannot find sessions without a connection. It has meant this database if that has
+/// no connections to the primary any more, apart from listening ones, which return at once.
+fn first_remaining_session(ctx: &Ctx<'_>, database: u64) -> u64 {
+    /// Time in which a person types the next command.
+    const RECENT: std::time::Duration = std::time::Duration::from_secs(60);
+    let (segment, mut has_connection) = (&ctx.shared.segment, false);
+    if let Some(primary) = ctx.view.default_node() {
+        segment.for_each_connection(primary, |_, row| {
+            has_connection |= row.backend_pid != 0 && row.database_id == database && !row.is_exempt
+        });
+    }
+    if has_connection { 0 } else { segment.sessions_at_mass_termination(ctx.shared.micros_before(RECENT)) }
 }
 
 fn in_use_error(database: &str, sessions: u64) -> ErrorReply {

@@ -5,6 +5,7 @@ mod limit_schedule;
 mod observed;
 mod pinned_sessions;
 mod position_queries;
+mod process_ids;
 mod rule_queues;
 mod tasks;
 mod tracked_statements;
@@ -40,6 +41,7 @@ use tracked_statements::TrackedStatements;
 pub(super) use endpoint::{Endpoint, NodePolicy};
 pub(super) use observed::Move;
 pub(super) use position_queries::WaitingRead;
+pub(crate) use process_ids::FIRST_SESSION_PID;
 pub use tasks::{CancelTarget, UserLookup, WorkerTask};
 pub(super) use tracked_statements::{TrackedStatement, statement_owner};
 
@@ -69,6 +71,7 @@ pub struct WorkerState {
     pub catalog_checks: PendingChecks,
     /// Sessions that may wait for one of these checks.
     pub catalog_waiters: BTreeSet<SessionSlot>,
+    process_ids: process_ids::ProcessIds,
     /// When the last wait in each slot began. A model with all earlier changes is new enough for the input of that time.
     pub catalog_arrivals: BTreeMap<SessionSlot, Moment>,
     pub observed: ObservedNodes,
@@ -144,6 +147,14 @@ pub struct LoginRules {
 pub struct Random(u64);
 
 impl WorkerState {
+    /// Releases all that the worker keeps for a session that has ended or panicked.
+    pub(crate) fn forget_session(&mut self, slot: SessionSlot) {
+        self.position_queries.withdraw(slot);
+        self.rules.release(slot);
+        self.rules.end_exemption(slot);
+        self.process_ids.release(slot);
+    }
+
     /// Returns the state of a worker without login rules, query cache and traces. `seed`: for random numbers.
     pub fn new(worker: usize, segment: Segment, config: Rc<Config>, now: Instant, seed: u64) -> WorkerState {
         WorkerState {
@@ -159,6 +170,7 @@ impl WorkerState {
             plans: PlanCache::default(),
             catalog_checks: PendingChecks::default(),
             catalog_waiters: BTreeSet::new(),
+            process_ids: Default::default(),
             catalog_arrivals: BTreeMap::new(),
             observed: ObservedNodes::default(),
             position_queries: PositionQueries::default(),

@@ -1,6 +1,6 @@
 //! Objects and sessions that a statement does not use keep it from no batch and no late transaction.
 
-use super::{Application, one_connection, run};
+use super::{Application, one_connection};
 use crate::harness::crowd::Crowd;
 use crate::harness::{Client, shared, wait};
 
@@ -16,7 +16,7 @@ const READ: &str = "SELECT t.v FROM t WHERE n = 1";
 #[test]
 fn unused_functions_prevent_no_batch() {
     let mut crowd = Crowd::new("unused_functions", 6);
-    run(&mut crowd.holder, &[UNUSED]);
+    crowd.holder.run(&[UNUSED]);
     crowd.warm_up(&|client, _| _ = client.simple(READ));
 }
 
@@ -27,9 +27,9 @@ fn unused_functions_prevent_no_late_transaction() {
     let locks = "SELECT count(*) FROM pg_locks JOIN pg_database d ON d.oid = database
         WHERE datname = current_database() AND relation = 'tenant_1.orders'::regclass";
     wait::until_true("a late transaction", || {
-        run(&mut client, &["BEGIN", "SELECT o.id FROM tenant_1.orders o WHERE id = 1"]);
+        client.run(&["BEGIN", "SELECT o.id FROM tenant_1.orders o WHERE id = 1"]);
         let is_late = direct.query_value(locks) == "0";
-        run(&mut client, &["COMMIT"]);
+        client.run(&["COMMIT"]);
         is_late
     });
 }

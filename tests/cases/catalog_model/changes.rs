@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::{Application, NEEDS_PRIMARY, PRIMARY, one_connection, run};
+use super::{Application, NEEDS_PRIMARY, PRIMARY, one_connection};
 use crate::harness::balancer::Conf;
 use crate::harness::{shared, wait};
 
@@ -18,7 +18,7 @@ fn direct_ddl_is_noticed_within_two_seconds() {
     let (mut client, mut direct) = (application.client(), application.direct());
     application.wait_for_standby(&mut client, "probe");
     // The statistics of the server show the second DDL of a session only after 10 s.
-    run(&mut direct, &["CREATE TABLE unrelated ()", &live_view()]);
+    direct.run(&["CREATE TABLE unrelated ()", &live_view()]);
     let changed = Instant::now();
     wait::until_true("a read on the primary", || {
         let age = changed.elapsed();
@@ -40,10 +40,10 @@ fn ddl_counts_at_once_for_other_sessions() {
     for form in ["#", "BEGIN|#|COMMIT", "BEGIN; #; COMMIT", "DO 'BEGIN #; END'", "CALL migrate('#')"] {
         application.wait_for_standby(&mut reader, "probe");
         for sql in form.replace('#', &live_view()).split('|') {
-            run(&mut migration, &[sql]);
+            migration.run(&[sql]);
         }
         assert_eq!(application.node_of(&mut reader, "probe"), PRIMARY, "{form}");
-        run(&mut migration, &[PLAIN_VIEW]);
+        migration.run(&[PLAIN_VIEW]);
     }
 }
 
@@ -52,12 +52,12 @@ fn uncommitted_ddl_does_not_count_for_other_sessions() {
     let application = Application::start(shared(), &live_view(), Conf::with_fixed_read_node);
     let (mut migration, mut reader) = (application.client(), application.client());
     for client in [&mut migration, &mut reader] {
-        run(client, &["SET search_path = tenant_1, public"]);
+        client.run(&["SET search_path = tenant_1, public"]);
     }
-    run(&mut migration, &["BEGIN", "CREATE TABLE tenant_1.probe (n bigint)"]);
+    migration.run(&["BEGIN", "CREATE TABLE tenant_1.probe (n bigint)"]);
     assert_eq!(application.node_of(&mut migration, "probe"), PRIMARY);
     assert_eq!(application.node_of(&mut reader, "probe"), PRIMARY);
-    run(&mut migration, &["COMMIT"]);
+    migration.run(&["COMMIT"]);
     application.wait_for_standby(&mut reader, "probe");
 }
 
@@ -84,7 +84,7 @@ fn assert_prepared_anew(before: &str, change: &str, sql: &str) {
     // Another user has another server connection, so the DDL does not reset the shared one.
     let mut migration = application.client_as("alice");
     assert_eq!(results("first"), ["old"; 20]);
-    run(&mut migration, &[change]);
+    migration.run(&[change]);
     assert_eq!(results("second"), ["new"; 20]);
 }
 

@@ -1,6 +1,6 @@
 //! A read sees each write that reaches its tables in any way, and other writes do not keep it from a standby.
 
-use super::{Application, PRIMARY, TENANTS, run};
+use super::{Application, PRIMARY, TENANTS};
 use crate::cases::query_cache::is_cached;
 use crate::harness::{Client, grown_schema, shared, wait};
 
@@ -50,10 +50,10 @@ fn stale_reads(
     let mut direct =
         Client::connect(&application.cluster.target(PRIMARY, &application.database).with_user("alice"));
     let is_stale = |(write, read): &(&str, &str)| {
-        run(&mut writer, &[&grown_schema::rows(TENANTS)]);
+        writer.run(&[&grown_schema::rows(TENANTS)]);
         keep_old_rows(&mut reader);
         let old = reader.query_value(read);
-        run(&mut writer, &[write]);
+        writer.run(&[write]);
         let new = direct.query_value(read);
         assert_ne!(old, new, "{write}; {read}");
         reader.query_value(read) != new
@@ -86,7 +86,7 @@ fn assert_writes_twin(application: &Application, writer: &mut Client, statements
     let (mut reader, read) = (application.client_as("alice"), "SELECT count(*) FROM tenant_2.twin");
     wait::until_true("a cached result", || is_cached(&mut reader, read));
     let old = reader.query_value(read);
-    run(writer, &statements.split(';').collect::<Vec<_>>());
+    writer.run(&statements.split(';').collect::<Vec<_>>());
     assert_ne!(reader.query_value(read), old, "{statements}");
 }
 
@@ -106,11 +106,11 @@ fn write_counts_for_the_table_that_the_server_finds() {
         "BEGIN; SELECT evaluate($$set_config('search_path', 'tenant_2', true)$$); INSERT INTO twin VALUES (1); COMMIT",
     ] {
         let mut writer = application.client();
-        run(&mut writer, &["SET search_path = tenant_1, public"]);
+        writer.run(&["SET search_path = tenant_1, public"]);
         assert_writes_twin(&application, &mut writer, statements);
     }
     let mut writer = application.client();
-    run(&mut writer, &["CREATE TEMP VIEW twin AS TABLE tenant_2.twin"]);
+    writer.run(&["CREATE TEMP VIEW twin AS TABLE tenant_2.twin"]);
     assert_writes_twin(&application, &mut writer, "SELECT add()");
 }
 
@@ -120,15 +120,14 @@ fn new_session_gets_no_connection_with_a_former_default_path() {
         conf.set("login_cache_ttl", "1").set("num_init_children", "1")
     });
     let mut old = [(); 3].map(|()| application.client());
-    old.iter_mut().for_each(|client| run(client, &["BEGIN", "DELETE FROM late"]));
-    run(
-        &mut application.direct(),
-        &[&format!("ALTER DATABASE {} SET search_path = tenant_2", application.database)],
-    );
+    old.iter_mut().for_each(|client| client.run(&["BEGIN", "DELETE FROM late"]));
+    application
+        .direct()
+        .run(&[&format!("ALTER DATABASE {} SET search_path = tenant_2", application.database)]);
     wait::hold(std::time::Duration::from_millis(1100));
     let mut new = application.client();
-    old.iter_mut().for_each(|client| run(client, &["COMMIT"]));
-    run(&mut new, &["INSERT INTO twin VALUES (1)"]);
+    old.iter_mut().for_each(|client| client.run(&["COMMIT"]));
+    new.run(&["INSERT INTO twin VALUES (1)"]);
 }
 
 mod hosts {
@@ -166,7 +165,7 @@ mod hosts {
         set_default("tenant_1");
         let application = Application::start(&cluster, TWINS, |conf| conf.set("memory_cache_enabled", "on"));
         let mut writer = application.client();
-        run(&mut writer, &["INSERT INTO twin VALUES (1)"]);
+        writer.run(&["INSERT INTO twin VALUES (1)"]);
         set_default("tenant_2");
         wait::hold(std::time::Duration::from_millis(2500));
         assert_writes_twin(&application, &mut writer, "INSERT INTO twin VALUES (1)");
@@ -190,15 +189,15 @@ mod hosts {
         let cluster = Cluster::private_with_standbys(None, 1);
         let application = Application::start(&cluster, "", |conf| conf);
         let (mut writer, mut reader) = (application.client(), application.client());
-        run(&mut writer, &["SET search_path = tenant_1, public"]);
-        run(&mut reader, &["SET search_path = tenant_2, public"]);
+        writer.run(&["SET search_path = tenant_1, public"]);
+        reader.run(&["SET search_path = tenant_2, public"]);
         let mut replay = Replay::of(&cluster);
         let is_on_primary = |(write, from): &&(&str, &str)| {
             replay.catch_up();
             application.wait_for_standby(&mut writer, "countries");
             application.wait_for_standby(&mut reader, from);
             replay.pause();
-            run(&mut writer, &[write]);
+            writer.run(&[write]);
             application.node_of(&mut reader, from) == PRIMARY
         };
         let on_primary: Vec<_> = UNRELATED.iter().filter(is_on_primary).collect();

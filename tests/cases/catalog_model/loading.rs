@@ -3,7 +3,7 @@
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::{Application, NEEDS_PRIMARY, PRIMARY, STANDBY, one_connection, pin, run};
+use super::{Application, NEEDS_PRIMARY, PRIMARY, STANDBY, one_connection, pin};
 use crate::harness::balancer::Conf;
 use crate::harness::{Balancer, Client, ConnectTarget, grown_schema, shared, wait};
 
@@ -14,17 +14,18 @@ const MIGRATION: &str = "BEGIN; ALTER TABLE tenant_1.orders ADD note text";
 fn exclusive_lock_of_one_tenant_delays_no_other() {
     let application = Application::start(shared(), "", Conf::with_fixed_read_node);
     let mut migration = application.direct();
-    run(
-        &mut migration,
-        &[MIGRATION, "SET search_path = tenant_1", "LOCK customers, items, audit_log, open_orders"],
-    );
+    migration.run(&[
+        MIGRATION,
+        "SET search_path = tenant_1",
+        "LOCK customers, items, audit_log, open_orders",
+    ]);
     let mut client = application.client();
-    run(&mut client, &["SET search_path = tenant_2, public"]);
+    client.run(&["SET search_path = tenant_2, public"]);
     for _ in 0..2 {
-        run(&mut client, &["TABLE open_orders", "SELECT turnover()", "INSERT INTO customers VALUES (3)"]);
-        run(&mut client, &["INSERT INTO orders VALUES (3, 3)", "DELETE FROM customers WHERE id = 3"]);
+        client.run(&["TABLE open_orders", "SELECT turnover()", "INSERT INTO customers VALUES (3)"]);
+        client.run(&["INSERT INTO orders VALUES (3, 3)", "DELETE FROM customers WHERE id = 3"]);
         application.wait_for_standby(&mut client, "open_orders");
-        run(&mut client, &["ALTER TABLE orders ADD IF NOT EXISTS note text"]);
+        client.run(&["ALTER TABLE orders ADD IF NOT EXISTS note text"]);
     }
 }
 
@@ -32,9 +33,9 @@ fn exclusive_lock_of_one_tenant_delays_no_other() {
 fn migration_pins_no_reader_with_a_statement_timeout() {
     let application = Application::start(shared(), "", one_connection);
     let mut migration = application.direct();
-    run(&mut migration, &[MIGRATION]);
+    migration.run(&[MIGRATION]);
     for client in &mut [application.client(), application.client()] {
-        run(client, &["SET search_path = tenant_2", "SET statement_timeout = '3s'", "TABLE open_orders"]);
+        client.run(&["SET search_path = tenant_2", "SET statement_timeout = '3s'", "TABLE open_orders"]);
         assert_eq!(pin(client), "");
     }
 }
@@ -99,7 +100,7 @@ fn migrations_do_not_read_the_catalog_after_each_step() {
         for step in 0..STEPS {
             let create = format!("CREATE TABLE step_{step} (n int)");
             let insert = format!("INSERT INTO step_{step} VALUES (1)");
-            run(&mut client, &["BEGIN", &create, &insert, "COMMIT", "SELECT count(*) FROM tenant_1.orders"]);
+            client.run(&["BEGIN", &create, &insert, "COMMIT", "SELECT count(*) FROM tenant_1.orders"]);
         }
     });
     let catalog = catalog_rows(&database);
@@ -112,7 +113,7 @@ fn model_is_loaded_while_the_pool_is_full() {
         conf.with_fixed_read_node().set("num_init_children", "1").set("default_pool_size", "1")
     });
     let (mut holder, mut reader) = (application.client(), application.client());
-    run(&mut holder, &["CREATE VIEW added AS TABLE countries", "BEGIN", "LOCK counters IN SHARE MODE"]);
+    holder.run(&["CREATE VIEW added AS TABLE countries", "BEGIN", "LOCK counters IN SHARE MODE"]);
     shared().catch_up();
     assert_eq!(application.node_of(&mut reader, "added, tenant_1.open_orders"), STANDBY);
 }
@@ -125,9 +126,9 @@ fn model_is_loaded_if_the_check_user_cannot_connect() {
     let application = Application::start(shared(), more, |conf| conf.set("sr_check_user", "'bob'"));
     let mut client = application.client_as("alice");
     application.wait_for_standby(&mut client, "tenant_1.open_orders");
-    run(&mut client, &["CREATE VIEW probe AS SELECT 1::bigint AS n"]);
+    client.run(&["CREATE VIEW probe AS SELECT 1::bigint AS n"]);
     application.wait_for_standby(&mut client, "probe");
-    run(&mut client, &[&format!("CREATE OR REPLACE VIEW probe AS {NEEDS_PRIMARY}")]);
+    client.run(&[&format!("CREATE OR REPLACE VIEW probe AS {NEEDS_PRIMARY}")]);
     application.wait_for_standby(&mut client, "countries");
     assert_eq!(application.node_of(&mut client, "probe"), PRIMARY);
 }
@@ -140,7 +141,7 @@ fn loaded_database_can_be_copied_and_dropped() {
     client.terminate();
     let mut owner = Client::connect(&application.balancer.target("postgres"));
     for sql in ["CREATE DATABASE #_copy TEMPLATE #", "DROP DATABASE #_copy", "DROP DATABASE #"] {
-        run(&mut owner, &[&sql.replace('#', &application.database)]);
+        owner.run(&[&sql.replace('#', &application.database)]);
     }
 }
 
@@ -149,7 +150,7 @@ fn model_is_loaded_if_the_roles_are_hidden() {
     let more = "REVOKE SELECT ON pg_roles, pg_auth_members, pg_database FROM PUBLIC";
     let application = Application::start(shared(), more, |conf| conf.set("sr_check_user", "'bob'"));
     let mut client = application.client_as("alice");
-    run(&mut client, &["SET search_path = tenant_1"]);
+    client.run(&["SET search_path = tenant_1"]);
     application.wait_for_standby(&mut client, "open_orders");
 }
 
@@ -160,7 +161,7 @@ fn ddl_counts_across_a_crash_of_the_catalog_process() {
     application.wait_for_standby(&mut client, "probe");
     let process = application.balancer.child_titled("catalog process").unwrap();
     kill(Pid::from_raw(process), Signal::SIGKILL).unwrap();
-    run(&mut client, &[&format!("CREATE OR REPLACE VIEW probe AS {NEEDS_PRIMARY}"), "CREATE TABLE added ()"]);
+    client.run(&[&format!("CREATE OR REPLACE VIEW probe AS {NEEDS_PRIMARY}"), "CREATE TABLE added ()"]);
     assert_eq!(application.node_of(&mut client, "probe"), PRIMARY);
     application.wait_for_standby(&mut client, "added");
     assert_eq!(application.node_of(&mut client, "probe"), PRIMARY);

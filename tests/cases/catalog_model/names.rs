@@ -1,7 +1,7 @@
 //! Names resolve as in the session. Several schemas have a relation `probe`, and the node of a read tells which
 //! of them pgbalancer has found.
 
-use super::{Application, NEEDS_PRIMARY, PRIMARY, STANDBY, run};
+use super::{Application, NEEDS_PRIMARY, PRIMARY, STANDBY};
 use crate::harness::balancer::Conf;
 use crate::harness::{Client, shared};
 
@@ -25,7 +25,7 @@ fn start(more: &str) -> Application<'static> {
 #[track_caller]
 fn expect(application: &Application, mut client: Client, steps: &[(&str, usize)]) {
     for (sql, node) in steps {
-        run(&mut client, &[sql]);
+        client.run(&[sql]);
         // The second read may use a cached plan.
         let nodes = [(); 2].map(|()| application.node_of(&mut client, "probe"));
         assert_eq!(nodes, [*node; 2], "after {sql:?}");
@@ -115,10 +115,10 @@ fn schema_without_usage_is_skipped() {
 fn temporary_table_hides_a_name_only_in_its_session() {
     let application = start("");
     let mut owner = application.client();
-    run(&mut owner, &["CREATE TEMP TABLE probe (n bigint)"]);
+    owner.run(&["CREATE TEMP TABLE probe (n bigint)"]);
     application.wait_for_standby(&mut application.client(), "probe");
     assert_eq!(application.node_of(&mut owner, "probe"), PRIMARY);
-    run(&mut owner, &["DROP TABLE probe"]);
+    owner.run(&["DROP TABLE probe"]);
     application.wait_for_standby(&mut owner, "probe");
 }
 
@@ -128,7 +128,7 @@ fn view_keeps_its_tables_under_another_search_path() {
         start("CREATE VIEW of_live AS TABLE live.probe; CREATE VIEW of_public AS TABLE public.probe");
     let mut client = application.client();
     for path in ["SET search_path = public, live", "SET search_path = live, public"] {
-        run(&mut client, &[path]);
+        client.run(&[path]);
         assert_eq!(
             ["of_live", "of_public"].map(|view| application.node_of(&mut client, view)),
             [PRIMARY, STANDBY]

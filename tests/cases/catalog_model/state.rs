@@ -1,10 +1,12 @@
 //! A session is pinned by the state that it really has, and that state reaches no other session.
 
-use super::{Application, one_connection, pin, run};
+use super::{Application, one_connection, pin};
 use crate::harness::shared;
 
 const TEAM: &str = "SELECT coalesce(current_setting('app.team', true), '')";
 const HARMLESS: &str = "RETURNS text STABLE LANGUAGE sql AS $$SELECT ''$$";
+/// Only the catalog tells of this state.
+const SEEDS: &str = "RETURNS text STABLE LANGUAGE sql AS $$SELECT setseed(0); SELECT 'seeded'$$";
 const SETS_TEAM: &str = "RETURNS text STABLE LANGUAGE sql AS $$SELECT set_config('app.team', '2', false)$$";
 
 fn with_two_connections(more: &str) -> Application<'static> {
@@ -15,45 +17,45 @@ fn with_two_connections(more: &str) -> Application<'static> {
 fn temporary_function_of_another_user_pins_no_session() {
     let application = Application::start(shared(), "", one_connection);
     let mut other = application.client_as("bob");
-    run(&mut other, &[&format!("CREATE FUNCTION pg_temp.count(int) {SETS_TEAM}")]);
+    other.run(&[&format!("CREATE FUNCTION pg_temp.count(int) {SEEDS}")]);
     let mut client = application.client_as("alice");
-    run(&mut client, &["SELECT count(*) FROM countries", "SELECT count(n) FROM counters"]);
+    client.run(&["SELECT count(*) FROM countries", "SELECT count(n) FROM counters"]);
     assert_eq!(pin(&mut client), "");
 }
 
 #[test]
 fn function_of_another_tenant_pins_no_session() {
     let more =
-        format!("CREATE FUNCTION tenant_1.enter() {SETS_TEAM}; CREATE FUNCTION tenant_2.enter() {HARMLESS}");
+        format!("CREATE FUNCTION tenant_1.enter() {SEEDS}; CREATE FUNCTION tenant_2.enter() {HARMLESS}");
     let application = Application::start(shared(), &more, one_connection);
     let mut client = application.client();
-    for (schema, cause) in [("tenant_2", ""), ("tenant_1", "setting")] {
-        run(&mut client, &[&format!("SET search_path = {schema}"), "SELECT enter()"]);
+    for (schema, cause) in [("tenant_2", ""), ("tenant_1", "process_state")] {
+        client.run(&[&format!("SET search_path = {schema}"), "SELECT enter()"]);
         assert_eq!(pin(&mut client), cause, "{schema}");
     }
 }
 
 #[test]
 fn trigger_of_another_event_pins_no_session() {
-    let more = "CREATE FUNCTION enter() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN SET app.team = 2; RETURN NULL; END$$;
+    let more = "CREATE FUNCTION enter() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN PERFORM setseed(0); RETURN NULL; END$$;
         CREATE TRIGGER enter AFTER DELETE ON countries EXECUTE FUNCTION enter()";
     let application = Application::start(shared(), more, one_connection);
     let mut client = application.client();
-    run(&mut client, &["TABLE countries", "INSERT INTO countries VALUES ('cl')"]);
+    client.run(&["TABLE countries", "INSERT INTO countries VALUES ('cl')"]);
     assert_eq!(pin(&mut client), "");
-    run(&mut client, &["DELETE FROM countries"]);
-    assert_eq!(pin(&mut client), "setting");
+    client.run(&["DELETE FROM countries"]);
+    assert_eq!(pin(&mut client), "process_state");
 }
 
 #[test]
 fn old_snapshot_gives_other_sessions_no_old_definition() {
     let application = with_two_connections(&format!("CREATE FUNCTION enter() {HARMLESS}"));
     let [mut old, mut tenant, mut other] = [(); 3].map(|()| application.client());
-    run(&mut old, &["BEGIN ISOLATION LEVEL REPEATABLE READ", "TABLE countries"]);
-    run(&mut other, &[&format!("CREATE OR REPLACE FUNCTION enter() {SETS_TEAM}")]);
-    run(&mut old, &["SELECT enter() WHERE false", "ROLLBACK"]);
+    old.run(&["BEGIN ISOLATION LEVEL REPEATABLE READ", "TABLE countries"]);
+    other.run(&[&format!("CREATE OR REPLACE FUNCTION enter() {SETS_TEAM}")]);
+    old.run(&["SELECT enter() WHERE false", "ROLLBACK"]);
     old.terminate();
-    run(&mut tenant, &["SELECT enter()"]);
+    tenant.run(&["SELECT enter()"]);
     assert_eq!([other.query_value(TEAM), tenant.query_value(TEAM)], ["", "2"]);
 }
 
@@ -72,7 +74,7 @@ fn setting_by_a_call_without_a_name_stays_in_its_session() {
         "SELECT alias('app.team', '2', false)",
     ] {
         let (mut tenant, mut other) = (application.client(), application.client());
-        run(&mut tenant, &[sql]);
+        tenant.run(&[sql]);
         assert_eq!([other.query_value(TEAM), tenant.query_value(TEAM)], ["", "2"], "{sql}");
         tenant.terminate();
     }
@@ -97,14 +99,14 @@ fn setting_by_code_of_ddl_reaches_no_other_session() {
         "CREATE EVENT TRIGGER on_ddl ON ddl_command_end EXECUTE FUNCTION on_ddl()",
         "CREATE TABLE plain ()",
     ] {
-        run(&mut client, &[ddl]);
+        client.run(&[ddl]);
         assert_eq!(other.query_value(TEAM), "", "{ddl}");
     }
 }
 
 #[test]
 fn state_by_implicit_code_pins_its_session() {
-    let more = format!("CREATE FUNCTION enter() {SETS_TEAM}; CREATE DOMAIN entering AS int CHECK (enter() <> '');
+    let more = format!("CREATE FUNCTION enter() {SEEDS}; CREATE DOMAIN entering AS int CHECK (enter() <> '');
         CREATE FUNCTION takes(entering) RETURNS int LANGUAGE sql AS 'SELECT 1';
         CREATE FUNCTION declares() RETURNS int LANGUAGE plpgsql AS 'DECLARE n entering := 1; BEGIN RETURN n; END';
         CREATE FUNCTION creates() RETURNS void SET search_path = pg_temp LANGUAGE sql AS 'CREATE TABLE kept ()';
@@ -119,7 +121,7 @@ fn state_by_implicit_code_pins_its_session() {
         ("SELECT creates()", true),
     ] {
         let mut client = application.client_as("alice");
-        run(&mut client, &[sql]);
+        client.run(&[sql]);
         assert_eq!(!pin(&mut client).is_empty(), is_pinned, "{sql}");
     }
 }
@@ -129,12 +131,13 @@ fn own_uncommitted_ddl_pins_no_session() {
     let application = Application::start(shared(), "", one_connection);
     let (mut migration, mut other) = (application.client(), application.client());
     for end in ["ROLLBACK", "COMMIT"] {
-        run(
-            &mut migration,
-            &["BEGIN", "CREATE TABLE added (v text)", &format!("CREATE FUNCTION fill() {HARMLESS}")],
-        );
-        run(&mut migration, &["INSERT INTO added VALUES (fill())", "TABLE added", "TABLE team_sizes", end]);
-        run(&mut other, &["TABLE countries"]);
+        migration.run(&[
+            "BEGIN",
+            "CREATE TABLE added (v text)",
+            &format!("CREATE FUNCTION fill() {HARMLESS}"),
+        ]);
+        migration.run(&["INSERT INTO added VALUES (fill())", "TABLE added", "TABLE team_sizes", end]);
+        other.run(&["TABLE countries"]);
         assert_eq!([pin(&mut migration), pin(&mut other)], ["", ""], "{end}");
     }
 }
@@ -145,13 +148,13 @@ fn lock_by_an_uncommitted_function_pins_its_session() {
     let mut client = application.client();
     let replace =
         "CREATE OR REPLACE FUNCTION enter() RETURNS text LANGUAGE sql AS 'SELECT pg_advisory_lock(1)::text'";
-    run(&mut client, &["SELECT enter()", "BEGIN", replace, "SELECT enter()", "ROLLBACK"]);
+    client.run(&["SELECT enter()", "BEGIN", replace, "SELECT enter()", "ROLLBACK"]);
     assert_eq!(application.client().query_value("SELECT pg_try_advisory_xact_lock(1)"), "f");
     assert_eq!(client.query_value("SELECT pg_advisory_unlock(1)"), "t");
 }
 
 mod interop {
-    use super::*;
+
     use crate::harness::balancer::Conf;
     use crate::harness::{Balancer, Client, Cluster};
 
@@ -169,7 +172,7 @@ mod interop {
         // The second pair of sessions may get the connections of the first one.
         for _ in 0..2 {
             let mut clients = [(); 2].map(|()| Client::connect(&balancer.target(&database)));
-            run(&mut clients[0], &["INSERT INTO cart VALUES (1)"]);
+            clients[0].run(&["INSERT INTO cart VALUES (1)"]);
             assert_eq!(clients.each_mut().map(|it| it.query_value("SELECT count(*) FROM cart")), ["1", "0"]);
             clients.into_iter().for_each(Client::terminate);
         }

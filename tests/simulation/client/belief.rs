@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pgbalancer::wire::backend::TxStatus;
 
+use super::super::features::{Endpoint, Rules};
 use super::super::postgres::{ServerSession, SharedState, Storage};
 use super::super::rng::Rng;
 use super::super::schedule::Micros;
@@ -27,6 +28,8 @@ pub(in crate::simulation) struct SessionModel {
     pub(super) requested_at: Micros,
     /// A standby may reject reads with 25006.
     pub(super) refuses_reads: bool,
+    endpoint: Endpoint,
+    rules: Option<Rules>,
     storage: Storage,
     /// Number of the model's commits that are recorded in the write history.
     recorded_commits: usize,
@@ -52,9 +55,18 @@ pub(in crate::simulation) struct SessionModel {
 type CheckResult = Result<(), String>;
 
 impl SessionModel {
-    pub(super) fn new(reader: Writer, refuses_reads: bool) -> SessionModel {
+    pub(super) fn new(
+        reader: Writer,
+        refuses_reads: bool,
+        endpoint: Endpoint,
+        rules: Option<Rules>,
+    ) -> SessionModel {
+        let mut server = ServerSession::new();
+        server.is_read_only_by_default = endpoint.is_read_only();
         SessionModel {
-            server: ServerSession::new(),
+            server,
+            endpoint,
+            rules,
             reader,
             requested_at: 0,
             refuses_reads,
@@ -126,6 +138,10 @@ impl SessionModel {
         if self.is_lost && matches!(statement, Statement::RollbackTo(_) | Statement::Savepoint(_)) {
             return Err(format!("{statement} succeeded in a transaction that was lost with its node"));
         }
+        if self.rules.is_some_and(|rules| rules.must_block(statement, self.requested_at, ledger.now)) {
+            return Err(format!("{statement} succeeded, although it is blocked"));
+        }
+        self.check_settings(statement, rows)?;
         self.open.extend_from_slice(&sent.ids);
         let (count, value, expected) = match self.run(statement, &sent.ids) {
             Ok(reply) => reply,
@@ -164,6 +180,17 @@ impl SessionModel {
         Ok(())
     }
 
+    /// Checks that the rows come from a connection of the endpoint, with the settings of the session.
+    fn check_settings(&self, statement: &Statement, rows: &Rows) -> CheckResult {
+        let Some(execution) = &rows.execution else { return Ok(()) };
+        let alias = if self.endpoint == Endpoint::Alias { self.endpoint.database() } else { "" };
+        let (mut found, value) = (execution.split('/').skip(1), self.server.setting("sim.a"));
+        if found.next() != Some(alias) || self.knows_setting("sim.a") && found.next() != Some(value) {
+            return Err(format!("{statement} ran as {execution}, expected the settings {alias}/{value}"));
+        }
+        Ok(())
+    }
+
     /// Records the outcome of the open rows: committed if the model has committed them.
     fn record_outcomes(&mut self, ledger: &mut WriteHistory) -> CheckResult {
         let committed: BTreeSet<Id> = self.storage.log[self.recorded_commits..]
@@ -193,14 +220,22 @@ impl SessionModel {
         self.failed = true;
         let sent: Vec<Id> = undone.iter().flat_map(|sent| sent.ids.iter().copied()).collect();
         if !is_loss(code) {
-            self.expect_error(code, failed, undone)?;
+            match code {
+                "57B01" => {
+                    self.expect_block(failed.or(undone.first().map(|it| &it.statement)), ledger.now)?
+                }
+                _ => self.expect_error(code, failed, undone)?,
+            }
             self.open.extend(sent);
             self.server.fail();
             return Ok(());
         }
         let explicit = self.status() != TxStatus::Idle;
         let ends = undone.iter().any(|sent| sent.statement.ends_transaction());
-        let never_ran = code == "57P03" && got.done == 0 && !explicit;
+        // An insert that may have been committed gets 08007, also in a batch.
+        let is_insert =
+            matches!(undone, [Sent { statement: Statement::Insert(_) | Statement::InsertParameter, .. }]);
+        let never_ran = (code == "57P03" || code == "08006" && is_insert) && got.done == 0 && !explicit;
         if explicit && !ends {
             self.open.extend(sent);
         } else {
@@ -234,6 +269,14 @@ impl SessionModel {
                 }
                 _ => {}
             }
+        }
+    }
+
+    /// Checks that a rule blocks the statement.
+    fn expect_block(&self, failed: Option<&Statement>, now: Micros) -> CheckResult {
+        match self.rules.zip(failed) {
+            Some((rules, statement)) if rules.may_block(statement, self.requested_at, now) => Ok(()),
+            _ => Err(format!("{failed:?} was blocked without a rule")),
         }
     }
 

@@ -89,8 +89,8 @@ pub(in crate::simulation) struct Rows {
     pub(in crate::simulation) count: u64,
     /// Last column of the first row.
     pub(in crate::simulation) value: Option<String>,
-    /// Number of the execution, which must be the same in all rows.
-    execution: Option<String>,
+    /// Number and settings of the execution, which must be the same in all rows.
+    pub(super) execution: Option<String>,
 }
 
 /// Position within the answer to a statement.

@@ -6,6 +6,7 @@ mod script;
 
 use pgbalancer::wire::{PROTOCOL_3_0, frontend};
 
+use super::features::{Endpoint, Rules};
 use super::rng::Rng;
 use super::scenario::Scenario;
 use super::schedule::Micros;
@@ -58,6 +59,8 @@ pub(super) struct Effects {
 pub(super) struct Client {
     pub(super) stage: Stage,
     pub(super) connection: Option<usize>,
+    pub(super) endpoint: Endpoint,
+    rules: Option<Rules>,
     checker: Checker,
     model: SessionModel,
     script: Script,
@@ -101,8 +104,10 @@ impl Client {
         Client {
             stage: Stage::Disconnected,
             connection: None,
+            endpoint: scenario.features.endpoint(number),
+            rules: scenario.features.rules,
             checker: Checker::new(),
-            model: SessionModel::new(Writer::default(), false),
+            model: SessionModel::new(Writer::default(), false, Endpoint::Plain, None),
             script: Script::new(number, dice.split(), scenario),
             copy: None,
             steps: scenario.steps,
@@ -126,7 +131,7 @@ impl Client {
         self.stage = Stage::LoggingIn;
         self.checker = Checker::new();
         self.script.reset_session();
-        self.model = SessionModel::new(self.script.writer, self.refuses_reads);
+        self.model = SessionModel::new(self.script.writer, self.refuses_reads, self.endpoint, self.rules);
         self.model.requested_at = now;
         self.last_request = LastRequest { at: now, ..LastRequest::default() };
         self.copy = None;
@@ -136,7 +141,12 @@ impl Client {
         let mut packet = Vec::new();
         self.may_be_pinned = false;
         let [name, option] = self.startup.each_ref().map(String::as_str);
-        let options = [("user", "u"), ("database", "d"), ("application_name", name), ("sim.option", option)];
+        let options = [
+            ("user", "u"),
+            ("database", self.endpoint.database()),
+            ("application_name", name),
+            ("sim.option", option),
+        ];
         frontend::put_startup(&mut packet, PROTOCOL_3_0, &options);
         packet
     }

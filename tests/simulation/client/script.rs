@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use pgbalancer::wire::backend::TxStatus;
 use pgbalancer::wire::frontend;
 
+use super::super::features::{Endpoint, Features};
 use super::super::rng::Rng;
 use super::super::scenario::Scenario;
 use super::super::statement::{Id, ROWS, Statement};
@@ -35,6 +36,7 @@ pub(super) struct Script {
     /// Most statements read a row by its number.
     mostly_reads: bool,
     reads_in_transactions: bool,
+    features: Features,
     pub(super) writer: Writer,
     pub(super) dice: Rng,
     /// True if it uses objects that pin the session to a server connection.
@@ -56,7 +58,12 @@ impl Script {
         Script {
             mostly_reads: scenario.is_crowd,
             reads_in_transactions: scenario.reads_in_transactions,
-            writer: Writer { client, session: 0 },
+            features: scenario.features,
+            writer: Writer {
+                client,
+                session: 0,
+                is_read_only: scenario.features.endpoint(client).is_read_only(),
+            },
             pins_session: dice.chance(25),
             dice,
             named: 0,
@@ -136,6 +143,12 @@ impl Script {
     }
 
     fn outside_transaction(&mut self, model: &SessionModel, ledger: &mut WriteHistory) -> Plan {
+        if self.features.batches_inserts && !self.writer.is_read_only && self.dice.chance(40) {
+            return self.single_insert(ledger);
+        }
+        if self.features.has_cache && self.dice.chance(35) {
+            return self.single_statement(Statement::SelectById(ledger.popular()), ledger);
+        }
         if self.mostly_reads
             && self.dice.chance(90)
             && let Some(id) = ledger.some(&mut self.dice)
@@ -179,12 +192,28 @@ impl Script {
                 self.single_statement(wrong, ledger)
             }
             89..=96 if self.pins_session => self.pinning_statement(ledger),
-            97 if !self.pins_session => self.single_statement(Statement::DiscardAll, ledger),
+            // DISCARD ALL would undo the query at connect.
+            97 if !self.pins_session && self.features.endpoint(self.writer.client) != Endpoint::Alias => {
+                self.single_statement(Statement::DiscardAll, ledger)
+            }
             98 => Plan { bytes: b"X\0\0\0\x04".to_vec(), terminates: true, ..Plan::default() },
             _ => {
                 let read = self.read(model, ledger);
                 self.single_statement(read, ledger)
             }
+        }
+    }
+
+    /// Returns an insert that may join a batch. Some fail, so that their batch is rolled back.
+    fn single_insert(&mut self, ledger: &mut WriteHistory) -> Plan {
+        let named = self.prepared.iter().find(|(_, inner)| *inner == Statement::InsertParameter).cloned();
+        match (self.dice.below(12), named) {
+            (0, _) => self.simple_query(&[Statement::InvalidInsert]),
+            (1..=8, Some((name, inner))) => {
+                self.execute_named(&name, &inner, Some(ledger.add_row(self.writer)))
+            }
+            (1..=4, None) => self.batches(&[vec![Statement::InsertParameter]], ledger),
+            _ => self.simple_query(&[Statement::Insert(vec![ledger.add_row(self.writer)])]),
         }
     }
 
@@ -404,6 +433,7 @@ impl Script {
                 0 => Statement::InsertParameter,
                 _ => self.read_to_prepare(model, ledger),
             };
+
             if self.dice.chance(40) {
                 return self.single_statement(Statement::Prepare { name, inner: Box::new(inner) }, ledger);
             }

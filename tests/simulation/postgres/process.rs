@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use pgbalancer::wire::backend::{self, Column, Notice, TxStatus};
 use pgbalancer::wire::{frame, frontend};
 
+use super::super::features::DATABASE;
 use super::super::rng::Rng;
 use super::super::schedule::Micros;
 use super::super::statement::{Id, Statement};
@@ -69,6 +70,8 @@ pub(in crate::simulation) struct Process {
     pub(in crate::simulation) has_ended: bool,
     /// An `Event::Work` is planned.
     pub(in crate::simulation) is_planned: bool,
+    /// Statements run since the last check, each with its `effective_statement`.
+    pub(in crate::simulation) executions: Vec<(Statement, Statement)>,
 }
 
 impl Process {
@@ -85,6 +88,7 @@ impl Process {
             sent: Vec::new(),
             has_ended: false,
             is_planned: false,
+            executions: Vec::new(),
         }
     }
 
@@ -96,6 +100,11 @@ impl Process {
     /// True if it waits for the standbys to confirm its commit.
     pub(in crate::simulation) fn is_blocked(&self, storage: &Storage) -> bool {
         self.backend.unconfirmed_commit.is_some_and(|end| !storage.is_confirmed(end))
+    }
+
+    /// True if it serves a read-only endpoint.
+    pub(in crate::simulation) fn is_read_only(&self) -> bool {
+        self.backend.is_read_only_by_default
     }
 
     /// Ends the process with a FATAL error.
@@ -149,6 +158,9 @@ impl Process {
             return;
         }
         self.has_begun = true;
+        let has = |name: &str, value: &str| text(packet).contains(&format!("\0{name}\0{value}\0"));
+        assert!(has("database", DATABASE), "the program asked for an unknown database");
+        self.backend.is_read_only_by_default = has("default_transaction_read_only", "on");
         let out = &mut self.output;
         backend::put_auth_ok(out);
         backend::put_parameter_status(out, b"server_version", b"15.0");
@@ -233,7 +245,7 @@ impl Process {
                 ));
                 break;
             }
-            match self.backend.run(&statement, None, storage, shared) {
+            match self.run(&statement, None, storage, shared) {
                 Ok(reply) => {
                     let effective_statement = self.effective_statement(&statement);
                     if rest.is_empty() {
@@ -249,6 +261,18 @@ impl Process {
         }
         self.backend.end_implicit(storage, shared);
         self.ready();
+    }
+
+    /// Runs a statement, and records it in `executions`.
+    fn run(
+        &mut self,
+        statement: &Statement,
+        parameter: Option<Id>,
+        storage: &mut Storage,
+        shared: &mut SharedState<'_>,
+    ) -> Result<Reply, SqlError> {
+        self.executions.push((statement.clone(), self.effective_statement(statement)));
+        self.backend.run(statement, parameter, storage, shared)
     }
 
     /// Returns the statement that determines the form of the answer: for EXECUTE, the prepared one.
@@ -405,7 +429,7 @@ impl Process {
         }
         let mut reply = match portal.left.take() {
             Some(left) => left,
-            None => self.backend.run(&portal.statement, portal.parameter, storage, shared)?,
+            None => self.run(&portal.statement, portal.parameter, storage, shared)?,
         };
         let effective_statement = self.effective_statement(&portal.statement);
         let room = usize::try_from(max_rows).unwrap_or_default();

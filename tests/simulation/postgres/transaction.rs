@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pgbalancer::wire::backend::TxStatus;
 
+use super::super::features::ALIAS_SETTING;
 use super::super::statement::{HUGE, Id, ROWS, Statement};
 use super::process::SharedState;
 use super::storage::Storage;
@@ -32,6 +33,8 @@ struct SavepointState {
 pub(in crate::simulation) struct ServerSession {
     pub(in crate::simulation) status: TxStatus,
     read_only: bool,
+    /// `default_transaction_read_only` of the startup message.
+    pub(in crate::simulation) is_read_only_by_default: bool,
     /// Rows written by the open transaction.
     ids: Vec<Id>,
     savepoints: Vec<SavepointState>,
@@ -55,6 +58,7 @@ impl ServerSession {
         ServerSession {
             status: TxStatus::Idle,
             read_only: false,
+            is_read_only_by_default: false,
             ids: Vec::new(),
             savepoints: Vec::new(),
             settings: Settings::new(),
@@ -117,6 +121,26 @@ impl ServerSession {
         self.end();
     }
 
+    /// Runs ROLLBACK. The rows of an insert batch may be written again; only such a batch sets `lock_timeout`.
+    fn roll_back_on_request(&mut self, shared: &mut SharedState<'_>) {
+        if self.settings.contains_key("lock_timeout") {
+            for id in &self.ids {
+                shared.executed.entry(*id).and_modify(|count| *count -= 1);
+            }
+        }
+        self.roll_back();
+    }
+
+    /// Returns the value of a setting, which is empty by default.
+    pub(in crate::simulation) fn setting(&self, name: &str) -> &str {
+        self.settings.get(name).map(String::as_str).unwrap_or_default()
+    }
+
+    /// Returns the first column of all rows of a result. It shows the client which settings were in effect.
+    fn describe_execution(&self, number: u64) -> String {
+        format!("{number}/{}/{}", self.setting(ALIAS_SETTING), self.setting("sim.a"))
+    }
+
     fn end(&mut self) {
         self.status = TxStatus::Idle;
         self.read_only = false;
@@ -137,7 +161,7 @@ impl ServerSession {
     }
 
     fn may_write(&self, storage: &Storage) -> Result<(), SqlError> {
-        match storage.is_standby || self.read_only {
+        match storage.is_standby || self.read_only || self.is_read_only_by_default {
             true => Err(SqlError("25006", "cannot execute this in a read-only transaction".into())),
             false => Ok(()),
         }
@@ -178,8 +202,8 @@ impl ServerSession {
         if statement.is_read() {
             self.may_read(storage)?;
         }
-        let number = shared.number();
-        let row = |at: u64, value: &str| vec![number.to_string(), at.to_string(), value.to_owned()];
+        let execution = self.describe_execution(shared.number());
+        let row = |at: u64, value: &str| vec![execution.clone(), at.to_string(), value.to_owned()];
         let mut rows = Vec::new();
         let mut tag = None;
         match statement {
@@ -222,7 +246,7 @@ impl ServerSession {
                 tag = Some("ROLLBACK".into());
             }
             Commit => self.commit(storage, shared),
-            Rollback => self.roll_back(),
+            Rollback => self.roll_back_on_request(shared),
             Savepoint(name) => {
                 self.in_transaction()?;
                 let (settings, lasting) = (self.settings.clone(), self.settings_after_commit.clone());
@@ -256,8 +280,7 @@ impl ServerSession {
                 }
             }
             Show(name) => {
-                let value = self.settings.get(name).map(String::as_str).unwrap_or_default();
-                rows.push(row(0, value));
+                rows.push(row(0, self.setting(name)));
                 tag = Some("SHOW".into());
             }
             Reset(name) if name == "ALL" => {
@@ -271,7 +294,13 @@ impl ServerSession {
             DiscardAll if self.status != TxStatus::Idle => {
                 return Err(SqlError("25001", "DISCARD ALL cannot run inside a transaction block".into()));
             }
-            DiscardAll => *self = ServerSession { run_time: self.run_time, ..ServerSession::new() },
+            DiscardAll => {
+                *self = ServerSession {
+                    run_time: self.run_time,
+                    is_read_only_by_default: self.is_read_only_by_default,
+                    ..ServerSession::new()
+                }
+            }
             Prepare { name, inner } => {
                 if self.prepared.contains_key(name) {
                     return Err(SqlError("42P05", format!("prepared statement {name} already exists")));
@@ -326,6 +355,7 @@ impl ServerSession {
                 rows.push(row(0, &at.to_string()));
                 tag = Some("FETCH 1".into());
             }
+            InvalidInsert => return Err(SqlError("23514", "new row violates a check constraint".into())),
             DivisionByZero => return Err(SqlError("22012", "division by zero".into())),
             CopyIn | SyntaxError | Empty => {}
         }
@@ -365,7 +395,13 @@ impl ServerSession {
             let found = kinds.iter().filter(|(_, count)| *count > 0).map(|(kind, _)| *kind);
             return Some(format!("found {}", found.collect::<String>()));
         }
-        if matches!(text, "RESET SESSION AUTHORIZATION" | "RESET ROLE") {
+        if text.starts_with("SELECT (ARRAY[current_user") {
+            let asked = self.settings.iter().filter(|(name, _)| text.contains(name.as_str()));
+            return Some(format!("{:?}", asked.collect::<Vec<_>>()));
+        }
+        if matches!(text, "RESET SESSION AUTHORIZATION" | "RESET ROLE" | "DISCARD SEQUENCES")
+            || text.contains("pgbalancer.jit")
+        {
             return Some(String::new());
         }
         if text.contains("pg_my_temp_schema()") && text.starts_with("WITH RECURSIVE found") {
@@ -382,6 +418,8 @@ impl ServerSession {
             ("default_transaction_isolation", "read committed"),
             ("search_path", "public"),
             ("role", "none"),
+            ("idle_in_transaction_session_timeout", "0"),
+            ("transaction_timeout", "0"),
         ];
         if let Some((_, value)) = defaults.iter().find(|(name, _)| text.strip_prefix("SHOW ") == Some(name)) {
             return Some((*value).into());

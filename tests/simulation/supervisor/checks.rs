@@ -211,11 +211,13 @@ impl World {
             let upstream = &self.cluster.nodes[*upstream];
             upstream.is_well() && node.storage.is_continued_by(&upstream.storage)
         });
+        // Without its new timeline, a former primary would never get reads again.
+        let received = feeder.map(|id| &self.cluster.nodes[id].storage).filter(|it| !it.is_standby);
         Answer {
             in_recovery,
             asked_at,
             lsn: Some(node.storage.position()),
-            timeline: (!in_recovery).then_some(node.storage.timeline),
+            timeline: if in_recovery { received.map(|it| it.timeline) } else { Some(node.storage.timeline) },
             replicas: self.cluster.nodes.iter().filter(feeds).map(replica).collect(),
             is_receiving: in_recovery.then_some(feeder.is_some()),
             upstream: feeder.filter(|_| in_recovery).map(|upstream| Upstream {

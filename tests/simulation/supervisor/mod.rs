@@ -85,6 +85,9 @@ impl World {
                     worker.request_connection(&mut self.network, request.clone());
                 }
             }
+            if let WorkerTask::Wake(worker) = task {
+                self.network.schedule.after(MILLISECOND / 10, Event::Wake(worker));
+            }
             if let WorkerTask::Unreachable { node, reason, cause } = task {
                 self.trace.note(self.now(), || format!("a worker reports that node {node} failed: {reason}"));
                 let delay = self.supervisor.dice.between(10, MILLISECOND);

@@ -69,7 +69,7 @@ impl World {
         };
         let (connection, id) = self.network.open(worker, Owner::Client(slot), Peer::Client(client));
         let now = self.instant();
-        self.workers[worker].add_client(slot, id, now);
+        self.workers[worker].add_client(slot, id, self.clients[client].endpoint, now);
         let packet = self.clients[client].connect(connection, self.network.schedule.now);
         self.network.send(connection, End::Worker, &packet);
     }

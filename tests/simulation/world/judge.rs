@@ -1,6 +1,7 @@
 //! Rules that must hold in every run.
 
-use pgbalancer::shm::{NodeStatus, QueryHold};
+use pgbalancer::pool::ServerConn;
+use pgbalancer::shm::{NodeStatus, QueryHold, RuleCount};
 use pgbalancer::types::NodeId;
 
 use super::super::client::{LossError, Stage};
@@ -47,7 +48,12 @@ impl World {
         if self.scenario.faults.is_empty() || is_calm {
             return self.fail(format!("client {client}: {code} {message}, though there is no fault"));
         }
-        if self.scenario.is_planned && !bound && (!*explicit || self.scenario.is_graceful()) {
+        // The only standby may have been promoted.
+        let lacks_standby = self.clients[client].endpoint.is_read_only()
+            && !self.scenario.features.has_fallback
+            && code == "57P03";
+        if self.scenario.is_planned && !lacks_standby && !bound && (!*explicit || self.scenario.is_graceful())
+        {
             return self.fail(format!("client {client}: {code} {message} in a planned switchover"));
         }
         if *is_fatal && !bound && self.clients[client].stage == Stage::LoggedIn {
@@ -91,7 +97,7 @@ impl World {
                 // Without a limit, the connections of one worker take nothing from the others.
                 let is_awaited = worker.awaits(server.node)
                     || self.scenario.has_pool_limit && self.workers.iter().any(|it| it.awaits(server.node));
-                if !is_kept && is_awaited {
+                if !is_kept && is_awaited && self.suits_waiting_clients(server) {
                     // With `pool_concurrency`, sessions take turns on fewer connections than are idle.
                     let all =
                         worker.sessions.pool.slots().map(|(_, it)| it).filter(|it| it.node == server.node);
@@ -106,6 +112,13 @@ impl World {
         {
             self.fail(format!("a session waits for node {node}, whose process {pid} is unused"));
         }
+    }
+
+    /// True if the connection belongs to the endpoint of all waiting clients. Each endpoint has its own pools.
+    fn suits_waiting_clients(&self, server: &ServerConn) -> bool {
+        let own = (server.key.database.as_str(), server.key.target.is_read_only);
+        let mut waiting = self.clients.iter().filter(|client| client.waits_since.is_some());
+        waiting.all(|client| (client.endpoint.database(), client.endpoint.is_read_only()) == own)
     }
 
     pub(super) fn check_waiting_clients(&mut self) {
@@ -146,6 +159,10 @@ impl World {
         let orphans: usize = self.workers.iter().map(Worker::orphans).sum();
         if orphans > 0 {
             return self.fail(format!("{orphans} server connections belong to sessions that have ended"));
+        }
+        let claims = self.rule_total(RuleCount::Running) + self.rule_total(RuleCount::Waiting);
+        if claims > 0 {
+            return self.fail(format!("{claims} statements still hold or await a permit of a rule"));
         }
         let (hold, _) = self.segment.hold();
         if hold != QueryHold::Nothing {

@@ -2,6 +2,7 @@
 
 mod clients;
 mod commands;
+mod features;
 mod judge;
 mod nodes;
 mod troubles;
@@ -79,9 +80,13 @@ pub(super) struct Outcome {
 impl World {
     pub(super) fn new(seed: u64, segment: Segment, mutation: Option<Mutation>, is_traced: bool) -> World {
         let mut dice = Rng::new(seed);
-        let scenario = Scenario::draw(&mut dice)
+        let mut scenario = Scenario::draw(&mut dice)
             .with_commands(&mut Rng::new(!seed))
-            .with_variations(&mut Rng::new(seed.rotate_left(32)));
+            .with_variations(&mut Rng::new(seed.rotate_left(32)))
+            .with_features(&mut Rng::new(seed.rotate_left(16)));
+        if let Some(mutation) = mutation {
+            mutation.alter_configuration(&mut scenario.configuration);
+        }
         segment.reset();
         let config = Rc::new(configuration(&scenario.configuration));
         let mut network = Network::new(dice.split());
@@ -107,7 +112,7 @@ impl World {
             supervisor: Supervisor::new(&config, dice.split()),
             trace: Trace::new(is_traced),
             mutation,
-            ledger: WriteHistory::new(scenario.required_freshness),
+            ledger: WriteHistory::new(&scenario),
             deliveries: 0,
             wasted_since: BTreeMap::new(),
             violation: None,
@@ -143,6 +148,7 @@ impl World {
         if self.violation.is_none() {
             self.check_final_state();
         }
+        self.count_features();
         let succeeded = self.clients.iter().map(|client| client.succeeded).sum();
         Outcome {
             violation: self.violation,
@@ -156,6 +162,7 @@ impl World {
     fn begin(&mut self) {
         self.send_request(Request::Primary { node: Some(0) });
         self.plan_check(1);
+        self.plan_rules();
         for node in 0..self.scenario.nodes {
             self.network.schedule.after(1, Event::Health(node));
         }
@@ -238,6 +245,8 @@ impl World {
                 let tasks = self.workers[worker].serve_queue(&mut self.network, now);
                 self.run_worker_tasks(tasks);
             }
+            Event::SetRules(are_in_force) => self.set_rules(are_in_force),
+            Event::Wake(worker) => self.wake_worker(worker),
             Event::Client(client) => self.step_client(client),
             Event::StartFault(fault) => self.start_fault(fault),
             Event::EndFault(fault) => self.end_fault(fault),
@@ -261,9 +270,13 @@ impl World {
     /// Wakes the workers after a change of the cluster state.
     fn wake_workers(&mut self) {
         for worker in 0..self.workers.len() {
-            let now = self.instant();
-            let tasks = self.workers[worker].wake(&mut self.network, now);
-            self.run_worker_tasks(tasks);
+            self.wake_worker(worker);
         }
+    }
+
+    fn wake_worker(&mut self, worker: usize) {
+        let now = self.instant();
+        let tasks = self.workers[worker].wake(&mut self.network, now);
+        self.run_worker_tasks(tasks);
     }
 }

@@ -101,6 +101,7 @@ impl World {
         }
         let confirmed = self.cluster.nodes[node].storage.confirmed;
         let went = self.cluster.run_process(node, connection);
+        self.check_executions(node, connection);
         if std::mem::take(&mut self.cluster.writes) > 0 {
             self.check_write_node(node, connection);
         }

@@ -119,8 +119,9 @@ impl World {
             }
         }
         self.segment.clear_worker(worker);
-        let (seed, room, now) = (self.dice.next(), self.scenario.clients * 2, self.instant());
-        self.workers[worker] = Worker::new(worker, seed, &self.config, self.segment, room, now);
+        let (seed, room) = (self.dice.next(), self.scenario.clients * 2);
+        // The clocks of all workers have the same origin.
+        self.workers[worker] = Worker::new(worker, seed, &self.config, self.segment, room, self.base);
     }
 
     /// Stops a server by a fast shutdown.

@@ -21,6 +21,8 @@ pub(crate) struct PendingEffect {
     pub(super) preceding_statements: usize,
     /// Process that the statement signals, if its ID is a parameter.
     signaled_pid: Option<i32>,
+    /// Each of its statements that resets startup settings is followed by one of pgbalancer, which sets them again.
+    has_follow_ups: bool,
     /// No later statement of its request has an effect.
     is_last: bool,
     /// Positions of the statements in the text, once they were needed.
@@ -31,6 +33,10 @@ pub(crate) struct PendingEffect {
 }
 
 impl PendingEffect {
+    pub(crate) fn has_follow_ups(&self) -> bool {
+        self.has_follow_ups
+    }
+
     pub(crate) fn signaled_pid(&self) -> Option<i32> {
         self.signaled_pid
     }
@@ -101,6 +107,7 @@ impl Requests {
             has_replaced_executes,
             preceding_statements: request.statement_count,
             signaled_pid: None,
+            has_follow_ups: false,
             is_last: true,
             ranges: OnceCell::new(),
             changes_literals: OnceCell::new(),
@@ -113,6 +120,33 @@ impl Requests {
         if let Some(effect) = self.queue.back_mut().and_then(|request| request.effects.last_mut()) {
             effect.signaled_pid = Some(pid);
         }
+    }
+
+    /// Records that pgbalancer has added statements to the last text; see `PendingEffect`.
+    pub(crate) fn note_follow_ups(&mut self) {
+        if let Some(effect) = self.queue.back_mut().and_then(|request| request.effects.last_mut()) {
+            effect.has_follow_ups = true;
+        }
+    }
+
+    /// Keeps the results of the next statements from the client.
+    pub(crate) fn hide_results(&mut self, count: usize) {
+        self.response.hidden_results = count as u8;
+    }
+
+    /// True if the next message of the server, which has this type, belongs to a hidden result.
+    pub(crate) fn is_hidden_result(&mut self, kind: u8) -> bool {
+        let is_hidden = self.response.hidden_results > 0 && matches!(kind, b'1' | b'2' | b'3' | b'C');
+        self.response.hidden_results -= u8::from(is_hidden && kind == b'C');
+        is_hidden
+    }
+
+    /// Returns the statement that is being answered, if it has an effect.
+    pub(crate) fn running_statement(&self) -> Option<(&PendingEffect, &Statement)> {
+        let (effects, done) = (&self.queue.front()?.effects, self.completed_statements());
+        let effect =
+            effects.get(effects.partition_point(|it| it.preceding_statements <= done).checked_sub(1)?)?;
+        Some((effect, effect.query.statements.get(done - effect.preceding_statements)?))
     }
 
     /// True if a running statement may change the session state.

@@ -21,6 +21,7 @@ use crate::session::client::Ctx;
 use crate::session::worker::WorkerState;
 use crate::shm::TableId;
 use crate::sql::ParsedQuery;
+use crate::sql::StatementEffect;
 use crate::types::NodeId;
 use replay_buffer::{ReplayBuffer, ReplayEntry};
 use timing::{RunningStatements, Timing};
@@ -61,6 +62,8 @@ struct Request {
     /// It ends with a simple query or a function call.
     is_simple: bool,
     may_write: bool,
+    /// What it may have done if its answer is lost. Unlike its text, this includes the writes of functions.
+    outcome: StatementEffect,
     /// pgbalancer has cancelled it, and not the client.
     is_cancelled: bool,
     statement_count: usize,
@@ -75,6 +78,8 @@ struct Request {
 #[derive(Default)]
 struct Response {
     has_failed: bool,
+    /// Number of the next results that belong to statements which pgbalancer has added.
+    hidden_results: u8,
     completed_statements: usize,
     /// One entry per COMMIT (true) or ROLLBACK tag.
     commit_tags: ThinVec<bool>,
@@ -147,6 +152,7 @@ impl Requests {
         first.effects.append(&mut next.effects);
         first.statement_count += next.statement_count;
         first.is_simple = next.is_simple;
+        first.outcome = first.outcome.and_then(next.outcome);
         first.replay.effect = first.replay.effect.and_then(next.replay.effect);
         if let Some(writes) = next.writes {
             first.writes.get_or_insert_default().add(writes.kind, writes.tables);
@@ -225,6 +231,12 @@ impl Requests {
         request.statement_count += query.statements.len().max(1);
         request.may_write |= write >= WriteKind::NamedTables;
         request.replay.effect = request.replay.effect.and_then(query.effect);
+        request.outcome = request.outcome.and_then(query.effect);
+        if write >= WriteKind::NamedTables
+            && query.statements.last().is_some_and(|it| !it.kind.ends_transaction())
+        {
+            request.outcome = request.outcome.and_then(StatementEffect::Writes);
+        }
         self.replay.last_query = Some(Rc::clone(query));
     }
 
@@ -247,8 +259,7 @@ impl Requests {
 
     /// Records that pgbalancer cancels all requests, and not the client.
     pub(crate) fn note_own_cancel(&mut self, routes: &RouteConfig) {
-        // The catalog was not asked whether the functions of a read write.
-        let may_write = !routes.load_balance || routes.quirks || !routes.functions.is_empty();
+        let may_write = !routes.knows_writes();
         for request in &mut self.queue {
             request.is_cancelled = true;
             request.may_write |= may_write;

@@ -207,7 +207,7 @@ impl Requests {
 
     /// Returns what each request does to data and transactions.
     pub(crate) fn data_effects(&self) -> Vec<StatementEffect> {
-        self.queue.iter().map(|request| request.replay.effect).collect()
+        self.queue.iter().map(|request| request.outcome).collect()
     }
 
     /// Returns the position of the first request from which on all only read, and may be replayed.

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use super::Servers;
 use super::link::AttachedServer;
 use crate::config::{Config, FailoverSessionPolicy};
+use crate::pool::CheckoutRequest;
 use crate::pool::{Checkout, Failure, InternalQuery, OutstandingRequest, ServerConn};
 use crate::session::client::{Ctx, Ending, log_internal};
 use crate::session::core::Core;
@@ -83,6 +84,31 @@ impl Servers {
 }
 
 impl Core {
+    /// Replaces the connection to the write node by one that has run no statement, unless the session would lose anything.
+    ///
+    /// TimescaleDB loads its library with the first statement, and cannot be updated after that.
+    pub(crate) fn take_unused_connection(&mut self, ctx: &mut Ctx<'_>) {
+        let Some(node) = self.state.write_node(ctx) else { return };
+        let must_stay = |link: &AttachedServer| {
+            link.is_pinned(&self.state)
+                || ctx.pool.peek(link.pool_slot).is_some_and(|it| it.login.stays_unused)
+        };
+        if self.state.transaction().is_some()
+            || !self.requests.is_all_answered()
+            || !ctx.config.shares_connections() && self.requests.request_number() > 0
+            || self.servers.links.iter().any(|link| link.node == node && must_stay(link))
+        {
+            return;
+        }
+        self.servers.discard(ctx, node);
+        if let Checkout::Opening(slot) = ctx.open_connection(node)
+            && let Some(backend) = ctx.pool.get(slot)
+        {
+            backend.login.stays_unused = true;
+            self.add_server(ctx, node, slot, true);
+        }
+    }
+
     /// Attaches `node` and brings it to the state of the session.
     pub(crate) fn attach_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Attach {
         self.attach_with_state(ctx, node, true)
@@ -230,7 +256,10 @@ impl Core {
         if self.servers.shared_pooling.is_waiting {
             return Checkout::Full;
         }
-        let request = ctx.client.checkout_request(self.servers.connection_wait(ctx.shared.now));
+        let request = CheckoutRequest {
+            takes_any_settings: self.servers.has_shared_pool(),
+            ..ctx.client.checkout_request(self.servers.connection_wait(ctx.shared.now))
+        };
         let checkout = ctx.pool.checkout(ctx.wire, ctx.client.key(), node, request, ctx.shared.now);
         if !matches!(checkout, Checkout::Full) {
             ctx.count_checkout(node, &checkout);
@@ -313,7 +342,7 @@ pub(crate) fn put_channels(
 
 /// Appends a query for each setting; returns whether there is one.
 #[inline(never)]
-fn put_settings(
+pub(super) fn put_settings(
     config: &Config,
     backend: &mut ServerConn,
     texts: impl IntoIterator<Item = Rc<str>>,

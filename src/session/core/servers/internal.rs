@@ -73,9 +73,10 @@ pub(crate) fn end_internal_query(
     let Some(backend) = ctx.pool.get(slot) else { return Ok(None) };
     ctx.client.wake();
     match (purpose, backend.results.internal_error.take()) {
-        (Settings | EndTransaction | EndSavepoint | ApplicationName, Some(body)) => {
-            Err(backend::error(&body).unwrap_or_default().to_string())
-        }
+        (
+            InternalQuery::DiscardSequences | Settings | EndTransaction | EndSavepoint | ApplicationName,
+            Some(body),
+        ) => Err(backend::error(&body).unwrap_or_default().to_string()),
         (ApplicationName, None) => {
             // The server may have shortened it.
             backend.application_name = Some(ctx.client.shared_application_name().unwrap_or_default());

@@ -33,6 +33,8 @@ pub(crate) struct AttachedServer {
     pub(super) listens: bool,
     /// It does so on all of them: `pg_listening_channels()` returns the right result.
     pub(super) lists_channels: bool,
+    /// The session keeps it for a moment, because its client may ask for `lastval()`.
+    pub(super) is_held: bool,
     pub(super) cleanup: Cleanup,
     pub(super) written: Written,
 }
@@ -53,6 +55,8 @@ pub(crate) struct Cleanup {
     pub(super) must_look_up: bool,
     /// The server must tell which state it has.
     must_ask: bool,
+    /// The server must tell the values of settings.
+    must_read: bool,
     /// It has run unknown code.
     must_reset: bool,
     /// It was reset, and lacks the settings of the session.
@@ -187,6 +191,10 @@ impl AttachedServer {
         (self.is_former_primary, self.was_primary) = (is_busy, is_busy);
     }
 
+    pub(crate) fn hold(&mut self, is_held: bool) {
+        self.is_held = is_held;
+    }
+
     /// Lets the connection be closed once nothing runs there.
     pub(crate) fn retire(&mut self) {
         self.is_detached = true;
@@ -212,6 +220,11 @@ impl AttachedServer {
         self.cleanup.must_ask = is_unknown;
     }
 
+    /// Records whether the server must tell the values of settings.
+    pub(crate) fn note_settings_unknown(&mut self, is_unknown: bool) {
+        self.cleanup.must_read = is_unknown;
+    }
+
     /// Records that it has run unknown code.
     pub(crate) fn note_unknown_code(&mut self) {
         (self.cleanup.must_ask, self.cleanup.must_reset) = (true, true);
@@ -229,6 +242,10 @@ impl AttachedServer {
 }
 
 impl Cleanup {
+    pub(crate) fn must_read(&self) -> bool {
+        self.must_read
+    }
+
     pub(crate) fn must_restore(&self) -> bool {
         self.must_restore
     }

@@ -97,6 +97,15 @@ impl LostConnection {
         !self.is_server_running && matches!(self.code(), "" | "57P01" | "57P02")
     }
 
+    /// Ends the session with the error of the server.
+    pub(crate) fn end_session(&self, ctx: &mut Ctx<'_>) {
+        let mut out = Vec::new();
+        if let Some(error) = &self.fatal_error {
+            backend::put_error_body(&mut out, &error.body);
+        }
+        ctx.client.end(Ending::Message(out));
+    }
+
     /// Returns the text for the log and the client.
     pub(crate) fn message(&self) -> String {
         format!("connection to backend {} was lost: {}", self.node, self.text())
@@ -185,7 +194,7 @@ impl Servers {
             return false;
         }
         if backend.outstanding.is_empty() {
-            backend.results.fatal_error = Some(FatalError::from(&fields));
+            backend.results.fatal_error = Some(FatalError::new(body));
             self.shutting_down_node = Some(node);
             return true;
         }

@@ -126,6 +126,28 @@ impl Servers {
 }
 
 impl Core {
+    /// True if the transaction loses nothing with its part on this connection: that has only read, and keeps neither a
+    /// snapshot nor a portal. Savepoints are on the write node, and a node that joins gets the local settings.
+    pub(crate) fn is_dispensable(&self, link: &AttachedServer) -> bool {
+        let portals = self.state.prepared().portals();
+        link.in_transaction
+            && self.state.transaction().is_some_and(|tx| !tx.depends_on(link.node))
+            && !self.state.keeps_snapshot()
+            && !portals
+                .names()
+                .filter_map(|name| portals.get(name))
+                .any(|it| it.node() == Some(link.node) && !it.is_exhausted())
+    }
+
+    /// Ends the dispensable parts of a transaction that moves to its write node.
+    ///
+    /// Their locks would block the replay of its own TRUNCATE or DDL, until the standby terminates them.
+    pub(crate) fn leave_standbys(&mut self, ctx: &mut Ctx<'_>) {
+        while let Some(at) = self.servers.links.iter().position(|link| self.is_dispensable(link)) {
+            self.servers.links[at].roll_back(ctx);
+        }
+    }
+
     /// True if a statement, batch or transaction of the session is open on the node.
     pub(crate) fn is_busy_on(&self, ctx: &Ctx<'_>, node: NodeId) -> bool {
         let Some(link) = self.servers.links.iter().find(|link| link.node == node) else { return false };

@@ -20,6 +20,9 @@ impl Core {
     /// Writes the cause to the session's row in shared memory.
     #[inline(never)]
     pub(super) fn show_pin(&mut self, ctx: &Ctx<'_>) {
+        if self.servers.links.iter().any(|link| link.cleanup.must_read()) {
+            return;
+        }
         let (pin_cause, detail) = self.pin_cause(ctx).unwrap_or_default();
         if pin_cause != self.servers.shown_pin {
             ctx.count_pin(pin_cause, &detail);

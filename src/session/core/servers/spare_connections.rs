@@ -79,6 +79,7 @@ impl Core {
 pub(crate) fn is_in_use(core: &Core, link: &AttachedServer) -> bool {
     link.is_pinned(&core.state)
         || link.in_transaction
+        || link.is_held
         || core.requests.batch_node() == Some(link.node)
         || core.state.transaction().is_some_and(|tx| tx.aborted().is_none() && tx.depends_on(link.node))
 }

@@ -8,6 +8,7 @@
 use std::rc::Rc;
 use std::time::Instant;
 
+use super::attach::put_settings;
 use super::connection_queue::Membership;
 use super::link::{AttachedServer, Cleanup, Written};
 use super::spare_connections::is_in_use;
@@ -102,6 +103,7 @@ impl Core {
             is_detached: false,
             listens: false,
             lists_channels: false,
+            is_held: false,
             cleanup: Cleanup::default(),
             written: Written::None,
         };
@@ -112,15 +114,23 @@ impl Core {
         ctx.client.count(SessionCount::ServerAssignments, 1);
     }
 
-    /// Returns which settings a reused connection has, if it comes from the session's shared pool. Its statements that
-    /// this session does not know will be closed.
+    /// Gives a connection from any shared pool the settings of the session's own one, and returns their version. Its statements
+    /// that this session does not know will be closed.
     fn reuse_server_state(&self, ctx: &mut Ctx<'_>, slot: PoolSlot) -> Option<GucVersion> {
         let backend = ctx.pool.get(slot)?;
         let statements = self.state.prepared().statements();
         let is_known = |name: &[u8], id: &u64| statements.get(name).is_some_and(|known| known.id() == *id);
         backend.statements_to_close.extend(backend.statements.take_unless(is_known));
-        let (newest, shared_pool) = self.servers.shared_pooling.shared_pool.as_ref()?;
-        shared_pool.is_same_pool(backend.shared_pool.as_ref()).then(|| self.state.gucs().applied_by(*newest))
+        let (newest, own) =
+            self.servers.shared_pooling.shared_pool.as_ref().map(|(at, pool)| (*at, pool)).unzip();
+        if !own.is_some_and(|it| it.is_same_pool(backend.shared_pool.as_ref())) {
+            backend.shared_pool.as_ref()?;
+            let (change, mut out) = (backend.change_pool(own), Vec::new());
+            if put_settings(&ctx.config, backend, change, &mut out) {
+                ctx.wire.send(backend.conn, &out);
+            }
+        }
+        Some(self.state.gucs().applied_by(newest?))
     }
 
     /// Keeps the connection to `node` after a write, if `pool_mode = reads`.
@@ -190,7 +200,7 @@ impl Core {
         let pool_key = SharedPoolKey {
             key: Rc::clone(ctx.client.key()),
             has_proved: ctx.client.proved_secret().is_some(),
-            settings: self.state.gucs().all(),
+            settings: self.state.gucs().all(ctx.catalog_epoch()),
         };
         self.servers.shared_pooling.shared_pool = Some((self.state.gucs().newest(), ctx.pool.join(pool_key)));
     }

@@ -1,5 +1,6 @@
 //! What the catalog tells about the state that the code of a statement leaves; see `session::code`.
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use super::ServerState;
@@ -8,6 +9,7 @@ use crate::catalog::Effects;
 use crate::catalog::effects::LeftState;
 use crate::catalog::scope::NameScope;
 use crate::sql::{Kind, ParsedQuery, StateChange, Statement};
+use crate::sql::{NAME_CONTEXT, named_settings};
 use crate::types::NodeId;
 
 /// Attempts of a query after the transaction. A late cancel request or `statement_timeout` may end one.
@@ -16,6 +18,9 @@ const MAX_ATTEMPTS: u8 = 3;
 /// Texts that wait for a model. Further ones stay unknown code.
 const MAX_UNRESOLVED: usize = 100;
 
+/// Names of custom settings that are read after a transaction. Half of them may be guesses.
+const MAX_NAMES: usize = 200;
+
 /// Work after the transaction. It exists only while there is some.
 #[derive(Debug, Default)]
 pub(crate) struct StateCheck {
@@ -23,6 +28,10 @@ pub(crate) struct StateCheck {
     /// Last code that may have left state.
     source: Box<str>,
     failures: u8,
+    /// Custom settings that the texts of the transaction may name.
+    setting_names: BTreeSet<Box<str>>,
+    /// The end of the last text, since a long one comes in parts.
+    last_bytes: Vec<u8>,
 }
 
 share_default!(StateCheck);
@@ -52,6 +61,23 @@ impl<T: Clone> UnresolvedCode<T> {
 }
 
 impl StateCheck {
+    /// Collects the names in a text, or in its next part.
+    pub(crate) fn note_setting_names(&mut self, text: &[u8]) {
+        self.last_bytes.extend(text.iter().take(2 * NAME_CONTEXT));
+        for (name, is_certain) in named_settings(&self.last_bytes).chain(named_settings(text)) {
+            if self.setting_names.len() < if is_certain { MAX_NAMES } else { MAX_NAMES / 2 } {
+                self.setting_names.insert(name);
+            }
+        }
+        let seen = if text.len() > 2 * NAME_CONTEXT { text } else { &self.last_bytes };
+        self.last_bytes = seen[seen.len().saturating_sub(2 * NAME_CONTEXT)..].to_vec();
+    }
+
+    /// Returns these names; `None` if there were too many.
+    pub(crate) fn setting_names(&self) -> Option<&BTreeSet<Box<str>>> {
+        (self.setting_names.len() < MAX_NAMES).then_some(&self.setting_names)
+    }
+
     pub(crate) fn source(&self) -> &str {
         &self.source
     }

@@ -28,6 +28,13 @@ impl Executed {
 }
 
 impl ServerState {
+    /// Returns a text with the statements that its EXECUTE commands run; `None` if it has none.
+    pub(crate) fn executed_query(&self, requests: &Requests, query: &ParsedQuery) -> Option<Rc<ParsedQuery>> {
+        self.executed_statement(requests, query)
+            .map(|it| it.query)
+            .or_else(|| self.replace_executes(requests, query))
+    }
+
     /// Returns the prepared statement that a single EXECUTE runs, unless its arguments call functions.
     pub(crate) fn executed_statement(&self, requests: &Requests, query: &ParsedQuery) -> Option<Executed> {
         let Kind::Execute(name) =

@@ -8,7 +8,10 @@ use std::rc::Rc;
 use thin_vec::ThinVec;
 
 use crate::catalog::scope::{SearchPath, SessionPath};
+use crate::config::Timeout;
+use crate::pool::Setting;
 use crate::sql::{BeginOptions, Isolation, Kind, Statement, is_path_setting};
+use crate::sql::{READ_ONLY_SETTING, TRANSACTION_LIMITS, milliseconds};
 use crate::wire::encoding::ClientEncoding;
 
 /// Number of entries above which further custom settings are not tracked. Each change searches all entries.
@@ -25,15 +28,13 @@ pub(super) struct Entry {
     local: bool,
     /// Standbys reject it, so only the primary gets it, and a new primary after a failover.
     primary_only: bool,
-    /// It gives the setting a value, and does not reset it.
-    has_value: bool,
-    /// That value, if names depend on the setting.
-    path_value: Option<Rc<str>>,
+    /// `None`: it resets the setting.
+    value: Option<Rc<str>>,
 }
 
 /// True if these settings leave the named one with a value.
 pub(super) fn has_value(entries: &[Entry], name: &str) -> bool {
-    entries.iter().rfind(|entry| &*entry.name == name).is_some_and(|entry| entry.has_value)
+    entries.iter().rfind(|entry| &*entry.name == name).is_some_and(|entry| entry.value.is_some())
 }
 
 /// Numbers of the newest settings that a node has.
@@ -119,7 +120,7 @@ impl GucTracker {
         let shared = copy.last().map_or(0, |entry| entry.number);
         let own = self.entries.iter().rev().take_while(|entry| entry.number > shared);
         size_of_val(self.entries.as_slice())
-            + own.map(|entry| entry.name.len() + entry.sql.len()).sum::<usize>()
+            + own.map(|entry| entry.name.len() + 2 * entry.sql.len()).sum::<usize>()
     }
 
     /// Records a successful call of `set_config`.
@@ -164,8 +165,8 @@ impl GucTracker {
             sql: sql.into(),
             local,
             primary_only,
-            has_value: value.is_some(),
-            path_value: value.filter(|_| is_path_setting(name)).map(Rc::from),
+
+            value: value.map(Rc::from),
         });
         self.update_path();
     }
@@ -184,7 +185,7 @@ impl GucTracker {
         let has_default_role = login.path.role != login.user;
         let SearchPath { mut setting, mut role } = login.path.clone();
         let mut user = login.user.clone();
-        for Entry { name, path_value: value, .. } in &self.entries {
+        for Entry { name, value, .. } in &self.entries {
             if matches!(&**name, "search_path" | "reset all" | "discard all") {
                 setting = value.clone().or_else(|| after_reset(&login.path.setting));
             }
@@ -240,11 +241,58 @@ impl GucTracker {
         self.begin
     }
 
-    /// True if the session has set this parameter to a known value.
-    pub(crate) fn has_value(&self, name: &str) -> bool {
-        let is_reset =
-            |sql: &str| sql.trim_start().get(..5).is_some_and(|word| word.eq_ignore_ascii_case("reset"));
-        self.entries.iter().any(|entry| *entry.name == *name && !is_reset(&entry.sql))
+    /// Returns the value that the session has given a setting.
+    pub(crate) fn value(&self, name: &str) -> Option<&str> {
+        self.entries.iter().rfind(|entry| *entry.name == *name)?.value.as_deref()
+    }
+
+    /// Returns the settings to which the session has given a value. `is_primary`: also those that standbys lack.
+    pub(crate) fn names(&self, is_primary: bool) -> impl Iterator<Item = &str> {
+        self.entries
+            .iter()
+            .filter(move |it| it.value.is_some() && (is_primary || !it.primary_only))
+            .map(|it| &*it.name)
+    }
+
+    /// Returns the value that a server must show for `search_path` or the session user, or the current user for `role`.
+    pub(crate) fn path_value(&self, name: &str) -> Option<&str> {
+        match name {
+            "search_path" => self.path.path.setting.as_deref(),
+            "role" => self.path.path.role.as_deref(),
+            _ => self.value(name).or(self.path.login.user.as_deref()),
+        }
+    }
+
+    /// Returns the values of `TRANSACTION_LIMITS`.
+    pub(crate) fn transaction_limits(&self) -> [Timeout; 2] {
+        [0, 1].map(|at| {
+            Timeout::from_millis(
+                self.value(TRANSACTION_LIMITS[at])
+                    .map_or(self.path.login.transaction_limits[at], |it| milliseconds(it).unwrap_or(0)),
+            )
+        })
+    }
+
+    /// Returns the client's startup options that are tracked as settings.
+    pub(crate) fn startup_settings(&self) -> &[(String, String)] {
+        &self.path.login.startup_settings
+    }
+
+    /// Returns the settings that must get a value again after a statement: name, value, and whether it is local.
+    /// `is_read_only`: the session belongs to a read-only endpoint.
+    pub(crate) fn restored_after(&self, kind: &Kind, is_read_only: bool) -> Vec<(String, String, bool)> {
+        let (reset, local) = match kind {
+            _ if is_read_only && kind.ends_read_only_default() => {
+                return vec![(READ_ONLY_SETTING.into(), "on".into(), false)];
+            }
+            Kind::Set { name, local, value: None } => (Some(name), *local),
+            Kind::Reset { name } => (Some(name), false),
+            Kind::ResetAll | Kind::DiscardAll => (None, false),
+            _ => return Vec::new(),
+        };
+        let restored =
+            self.startup_settings().iter().filter(|(name, _)| reset.is_none_or(|it| **it == **name));
+        restored.map(|(name, value)| (name.clone(), value.clone(), local)).collect()
     }
 
     /// Returns what a node has after all its settings were reset. Another DISCARD ALL would drop its statements.
@@ -254,9 +302,18 @@ impl GucTracker {
         GucVersion::default().at_least(resets.last().map_or(0, |entry| entry.number))
     }
 
-    /// Returns all settings as statements.
-    pub(crate) fn all(&self) -> Vec<Rc<str>> {
-        self.entries.iter().map(|entry| Rc::clone(&entry.sql)).collect()
+    /// Returns what distinguishes the session from a new one. A reset does not, unless it leads to other values than the login.
+    pub(crate) fn all(&self, catalog_epoch: u64) -> Vec<Setting> {
+        let login = &self.path.login;
+        let keeps_resets = login.has_connect_query || login.path.role != login.user;
+        let kept = self.entries.iter().filter(|entry| entry.value.is_some() || keeps_resets);
+        kept.map(|it| Setting {
+            name: Rc::clone(&it.name),
+            sql: Rc::clone(&it.sql),
+            is_primary_only: it.primary_only,
+            epoch: if matches!(&*it.name, "role" | "session_authorization") { catalog_epoch } else { 0 },
+        })
+        .collect()
     }
 
     /// Returns what a node has that got all settings up to `newest`; whether it was the primary is unknown.
@@ -374,7 +431,7 @@ mod tests {
         for sql in ["SET SESSION AUTHORIZATION a", "SET ROLE b", "RESET SESSION AUTHORIZATION"] {
             gucs.note(&crate::sql::parse_query(sql).statements[0], Some(sql));
         }
-        assert_eq!(gucs.all(), ["RESET SESSION AUTHORIZATION".into()]);
+        assert_eq!(gucs.all(0), []);
     }
 
     #[test]

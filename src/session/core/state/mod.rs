@@ -376,6 +376,9 @@ impl ServerState {
         path: &Rc<SessionPath>,
     ) {
         self.gucs.path = Rc::clone(path);
+        for (name, value) in &path.login.startup_settings {
+            self.gucs.note_config(name, value, false);
+        }
         if let Some(name) = parameters.get("client_encoding") {
             self.gucs.encoding = ClientEncoding::named(name);
         }
@@ -403,7 +406,9 @@ impl ServerState {
         SessionHistory {
             in_transaction: tx.is_some(),
             tx_failed: tx.is_some_and(|tx| tx.failed_on.is_some()),
-            tx_primary_only: tx.is_some_and(|tx| !tx.can_join_nodes()),
+            tx_primary_only: tx.is_some_and(|tx| {
+                !tx.can_join_nodes() || !routes.quirks && self.may_time_out_on_write_node(tx)
+            }),
             tx_wrote: tx.map_or(WriteKind::No, |tx| tx.writes.kind()),
             any_tx_wrote: self.writes.in_earlier_transaction,
             session_wrote: self.writes.in_session,
@@ -458,6 +463,7 @@ pub(crate) fn changes_session(query: &ParsedQuery) -> bool {
             !statement.creates_temp.is_empty()
                 || !statement.set_config.is_empty()
                 || !statement.signaled.is_none()
+                || statement.process_call.is_some()
                 || PinnedState::is_changed_by(statement)
                 || statement.changes_definitions()
                 || matches!(
@@ -513,7 +519,7 @@ mod tests {
         state.roll_back_to("s");
         assert!(!has(&state, "a") && !has(&state, "b"));
         state.end(false);
-        assert!(has(&state, "a") && state.gucs.all().is_empty());
+        assert!(has(&state, "a") && state.gucs.all(0).is_empty());
         run(&mut state, "DROP TABLE a");
         assert_eq!(state.tracked_pin(), Some(PinCause::AdvisoryLock));
     }

@@ -24,6 +24,8 @@ pub(crate) struct Pin {
     removable_from: u64,
     /// The open transaction has reset the setting.
     is_reset: bool,
+    /// It ends when the server has told the values of the settings.
+    is_readable: bool,
 }
 
 impl Pin {
@@ -35,6 +37,7 @@ impl Pin {
             source: source.into(),
             removable_from: 0,
             is_reset: false,
+            is_readable: false,
         }
     }
 
@@ -54,6 +57,11 @@ impl Pin {
     /// Returns the pin for code in a request that may still be outstanding.
     pub(crate) fn of_request(self, request: u64) -> Pin {
         Pin { removable_from: request + 1, ..self }
+    }
+
+    /// Returns the pin for settings that are read from the server after the transaction.
+    pub(crate) fn until_read(self) -> Pin {
+        Pin { is_readable: true, ..self }
     }
 
     /// Returns the text for reports.
@@ -162,7 +170,7 @@ impl PinnedState {
     /// Adds a pin, or renews an equal one.
     pub(super) fn add(&mut self, mut pin: Pin) {
         if self.pins.len() >= MAX_PINS && pin.cause == PinCause::Setting {
-            (pin.cause, pin.setting) = (PinCause::UnknownState, Box::default());
+            pin = Pin { cause: PinCause::UnknownState, setting: Box::default(), is_readable: false, ..pin };
         }
         match self
             .pins
@@ -170,7 +178,11 @@ impl PinnedState {
             .find(|it| (it.cause, it.node, &it.setting) == (pin.cause, pin.node, &pin.setting))
         {
             Some(known) => {
-                *known = Pin { removable_from: known.removable_from.max(pin.removable_from), ..pin }
+                *known = Pin {
+                    removable_from: known.removable_from.max(pin.removable_from),
+                    is_readable: known.is_readable && pin.is_readable,
+                    ..pin
+                }
             }
             None => self.pins.push(pin),
         }
@@ -184,6 +196,16 @@ impl PinnedState {
                 self.pins.push(Pin::new(*cause, node, source));
             }
         }
+    }
+
+    /// Returns the settings on a node that its server is to tell; an empty name stands for any.
+    pub(crate) fn unread_settings(&self, node: NodeId) -> impl Iterator<Item = &str> {
+        self.pins.iter().filter(move |pin| pin.is_readable && pin.node == node).map(|pin| &*pin.setting)
+    }
+
+    /// Removes the pins of `unread_settings`.
+    pub(crate) fn end_unread_settings(&mut self, node: NodeId) {
+        self.pins.retain(|pin| !pin.is_readable || pin.node != node);
     }
 
     /// True if the node has state that only its server can declare as ended.

@@ -100,8 +100,7 @@ impl ServerState {
         if ctx.routes.mode == Mode::Raw && ctx.query_cache().is_none() {
             return Ok(());
         }
-        let executed = self.executed_statement(requests, query).map(|it| Rc::clone(it.query()));
-        let executed = executed.or_else(|| self.replace_executes(requests, query));
+        let executed = self.executed_query(requests, query);
         let queries = executed.as_deref().into_iter().chain([query]);
         queries
             .filter(|query| {

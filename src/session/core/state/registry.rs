@@ -48,6 +48,12 @@ pub(crate) struct Portal {
     signaled_pid: Option<i32>,
     console: Option<Box<ConsolePortal>>,
     has_run: Cell<bool>,
+    /// It is the unnamed portal, and has returned all its rows.
+    is_exhausted: Cell<bool>,
+    /// It signals a process, and its result is binary.
+    signals_in_binary: bool,
+    /// Its statement with the values of the parameters, if they decide about settings.
+    bound: Option<Rc<ParsedQuery>>,
 }
 
 /// The portal of a console command.
@@ -309,8 +315,31 @@ impl PreparedStatements {
 }
 
 impl Portal {
-    /// Records an Execute; returns whether there was one before.
-    pub(crate) fn note_execute(&self) -> bool {
+    pub(crate) fn signals_in_binary(&self) -> bool {
+        self.signals_in_binary
+    }
+
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.is_exhausted.get()
+    }
+
+    pub(crate) fn bound(&self) -> Option<&Rc<ParsedQuery>> {
+        self.bound.as_ref()
+    }
+
+    /// Takes the arguments of `set_config` from the body of the Bind message.
+    pub(crate) fn with_values(self, bind: &[u8]) -> Portal {
+        let bound = self.prepared.as_ref().and_then(|it| {
+            it.query().with_bound_settings(|number| Some(frontend::bound_value(bind, number).ok()??.0))
+        });
+        let signals_in_binary =
+            self.signaled_pid.is_some() && frontend::bind(bind).is_ok_and(|it| it.formats == [1]);
+        Portal { bound: bound.map(Rc::new), signals_in_binary, ..self }
+    }
+
+    /// Records an Execute for the portal with this name; returns whether there was one before.
+    pub(crate) fn note_execute(&self, name: &[u8], max_rows: i32) -> bool {
+        self.is_exhausted.set(name.is_empty() && max_rows == 0);
         self.has_run.replace(true)
     }
 

@@ -1,7 +1,7 @@
 //! Settings that the server reports (ParameterStatus), so that changes inside functions are known, too.
 //!
 //! Without the report, a read on another node would use the old value after a function has changed it. Other settings
-//! pin the session (`code`).
+//! are read from the server (`session::settings`).
 
 use std::borrow::Cow;
 
@@ -42,7 +42,7 @@ share_default!(ReportedSettings);
 
 impl ServerState {
     /// Records a ParameterStatus of a server; returns whether the value has changed.
-    pub(super) fn report_parameter(&mut self, name: &[u8], value: &[u8]) -> bool {
+    pub(crate) fn report_parameter(&mut self, name: &[u8], value: &[u8]) -> bool {
         let before = self.parameters.clone();
         let has_changed = self.set_parameter(name, value);
         if has_changed {

@@ -12,10 +12,10 @@ use std::time::Instant;
 use super::ServerState;
 use super::late::LateTransaction;
 use super::pinned::Pin;
-use crate::route::{Mode, RouteConfig, WriteKind};
+use crate::route::{RouteConfig, WriteKind};
 use crate::session::client::Ctx;
 use crate::session::core::requests::{Requests, WriteSet};
-use crate::session::halt::{ErrorReply, Halt};
+use crate::session::halt::ErrorReply;
 use crate::sql::{BeginOptions, Isolation, Kind, ParsedQuery, StateChange};
 use crate::types::NodeId;
 use crate::wire::backend::TxStatus;
@@ -387,24 +387,6 @@ impl ServerState {
             query.statements.first().is_some_and(|first| matches!(first.kind, Kind::RollbackTo(_)));
         let runs = is_rollback_to || starts_with_transaction_end(query);
         Some(if runs { (write_node, true) } else { (failed, false) })
-    }
-
-    /// Rejects lastval() and currval() if other sessions may have used the connection that knows their result.
-    pub(crate) fn check_last_value(&self, ctx: &Ctx<'_>, requests: &Requests) -> Result<(), Halt> {
-        let config = &ctx.config;
-        if !config.pool_mode.shares_after_writes() || !config.shares_connections() {
-            return Ok(());
-        }
-        let has_written =
-            self.transaction.as_ref().is_some_and(|tx| tx.writes.kind() >= WriteKind::NamedTables);
-        // Other sessions may have used a pinned connection, too, before its pin.
-        let is_lost = !has_written && requests.batch_node().is_none() && ctx.routes.mode != Mode::Raw;
-        if is_lost {
-            let text = "lastval() and currval() see only the current transaction, since other sessions use the connection \
-                        between transactions (pool_mode = transaction): use RETURNING, or pool_mode = reads";
-            return Err(Halt::reject("55000", text));
-        }
-        Ok(())
     }
 
     /// True if the server of the client's transaction is lost.

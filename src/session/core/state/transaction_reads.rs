@@ -69,6 +69,15 @@ impl ServerState {
         Halt::reject("40001", text)
     }
 
+    /// True if the write node could end the transaction as idle while it reads on a standby.
+    pub(super) fn may_time_out_on_write_node(&self, tx: &Transaction) -> bool {
+        /// Some providers set a limit of a day, which must not end load balancing.
+        const HARMLESS: std::time::Duration = std::time::Duration::from_secs(3600);
+        tx.write_node().is_some()
+            && self.gucs.transaction_limits()[0].get().is_some_and(|limit| limit < HARMLESS)
+            && !self.keeps_snapshot()
+    }
+
     /// True in a transaction that is not READ ONLY; always false with `pgpool_quirks`.
     pub(crate) fn is_in_writable_transaction(&self, routes: &RouteConfig) -> bool {
         self.transaction.as_ref().is_some_and(|tx| !tx.is_read_only()) && !routes.quirks

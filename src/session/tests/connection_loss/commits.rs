@@ -3,6 +3,7 @@
 use super::super::fixture::{PRIMARY, STANDBY, complete, query};
 use super::super::{NO_MESSAGES, parse_bind_execute};
 use super::*;
+use crate::session::tests::fixture::catalog;
 use crate::wire::backend::TxStatus;
 
 #[test]
@@ -74,7 +75,7 @@ fn primary_commits_despite_the_loss_of_a_standby() {
 }
 
 #[test]
-fn running_write_finishes_before_lost_standby_aborts() {
+fn transaction_that_has_left_a_standby_survives_its_loss() {
     let mut fixture = in_transaction(STANDBY);
     fixture.client_sends(&query("INSERT INTO t VALUES (1)"));
     fixture.sent_to(PRIMARY);
@@ -82,7 +83,19 @@ fn running_write_finishes_before_lost_standby_aborts() {
     assert_eq!(fixture.sent_to(PRIMARY), NO_MESSAGES);
     fixture.node_sends(PRIMARY, &complete("INSERT 0 1", TxStatus::InTransaction));
     assert_eq!(fixture.client_got(), ["C", "Z T"]);
-    assert_eq!(fixture.sent_to(PRIMARY), ["Q ROLLBACK"]);
-    fixture.client_sends(&query("COMMIT"));
-    assert_eq!(fixture.client_got(), ["E 08006", "Z I"]);
+    fixture.run_query("COMMIT", PRIMARY, "COMMIT", TxStatus::Idle);
+}
+
+#[test]
+fn function_that_writes_may_have_committed_after_its_row() {
+    for conf in ["", "load_balance_mode = off"] {
+        let mut fixture = SessionFixture::new(conf);
+        fixture.set_catalog(&catalog().functions("put", 'v', "INSERT INTO t VALUES (1)"));
+        fixture.client_sends(&query("SELECT put(1)"));
+        let mut row = Vec::new();
+        crate::wire::backend::put_data_row(&mut row, &[Some(b"1")]);
+        fixture.node_sends(PRIMARY, &row);
+        fixture.lose_connection(PRIMARY);
+        assert_eq!(fixture.client_got(), ["D", "E 08007", "Z I"], "{conf}");
+    }
 }

@@ -44,7 +44,7 @@ fn session_without_pinned_state_survives() {
         &["DECLARE c CURSOR WITH HOLD FOR SELECT 1", "CLOSE c"],
         &["CREATE TEMP TABLE x (n int)", "DROP TABLE x"],
         &["CREATE TEMP TABLE x (n int)", "DISCARD ALL"],
-        &["SELECT set_config('a.x', now()::text, false)", "RESET ALL"],
+        &["SELECT set_config(now()::text, 'x', false)", "DISCARD ALL"],
     ] {
         let mut fixture = SessionFixture::new("load_balance_mode = off");
         texts.iter().for_each(|sql| fixture.run_query(sql, PRIMARY, "DONE", TxStatus::Idle));

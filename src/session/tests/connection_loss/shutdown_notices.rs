@@ -13,12 +13,10 @@ fn statement_terminated_by_administrator_is_not_replayed() {
     fixture.node_sends(STANDBY, &fatal_error("57P01"));
     fixture.lose_connection(STANDBY);
     // The node still accepts connections, so only this session was terminated.
-    assert_eq!(fixture.client_got(), ["E 08006", "Z I"]);
+    assert_eq!(fixture.client_got(), ["E 57P01"]);
     assert_eq!(fixture.sent_to(PRIMARY), NO_MESSAGES);
     assert!(fixture.take_tasks().is_empty(), "the node stays attached");
-    fixture.client_sends(&query("SELECT 2"));
-    let sent: Vec<_> = [STANDBY, PRIMARY].into_iter().flat_map(|node| fixture.sent_to(node)).collect();
-    assert_eq!(sent, ["Q SELECT 2"]);
+    assert!(fixture.client.is_closed());
 }
 
 #[test]

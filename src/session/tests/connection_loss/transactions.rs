@@ -70,21 +70,26 @@ fn transaction_without_server_describes_statements_without_rows() {
 
 #[test]
 fn idle_transaction_reports_the_loss_at_next_statement() {
-    for node in [STANDBY, PRIMARY] {
-        for (first, told) in [
-            ("SELECT 2", &["E 08006", "Z E"][..]),
-            ("COMMIT", &["E 08006", "Z I"]),
-            ("END; SELECT 1", &["E 08006", "Z I"]),
-            ("ROLLBACK", &["C", "Z I"]),
-            ("COMMIT AND CHAIN", &["E 08006", "Z E"]),
-        ] {
-            let mut fixture = in_transaction(node);
-            fixture.lose_connection(node);
-            assert_eq!(fixture.client_got(), NO_MESSAGES);
-            fixture.client_sends(&query(first));
-            assert_eq!(fixture.client_got(), told, "{first}");
-        }
+    for (first, told) in [
+        ("SELECT 2", &["E 08006", "Z E"][..]),
+        ("COMMIT", &["E 08006", "Z I"]),
+        ("END; SELECT 1", &["E 08006", "Z I"]),
+        ("ROLLBACK", &["C", "Z I"]),
+        ("COMMIT AND CHAIN", &["E 08006", "Z E"]),
+    ] {
+        let mut fixture = in_transaction(PRIMARY);
+        fixture.lose_connection(PRIMARY);
+        assert_eq!(fixture.client_got(), NO_MESSAGES);
+        fixture.client_sends(&query(first));
+        assert_eq!(fixture.client_got(), told, "{first}");
     }
+}
+
+#[test]
+fn idle_transaction_forgives_the_loss_of_its_standby() {
+    let mut fixture = in_transaction(STANDBY);
+    fixture.lose_connection(STANDBY);
+    fixture.run_query("SELECT 2", PRIMARY, "SELECT 1", TxStatus::InTransaction);
 }
 
 #[test]

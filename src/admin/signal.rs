@@ -1,0 +1,44 @@
+//! `pg_cancel_backend()` and `pg_terminate_backend()` for a session that has a process ID of its own.
+
+use serde::{Deserialize, Serialize};
+
+use super::SessionId;
+use super::sessions::{find_session, sessions_in};
+use crate::config::Config;
+use crate::shm::Segment;
+
+/// A call of one of these functions, with the rights of its caller.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Signal {
+    pub pid: i32,
+    pub terminates: bool,
+    /// The caller may signal the sessions of these roles.
+    pub roles: Vec<String>,
+    /// It may signal those of all other roles instead.
+    pub are_exceptions: bool,
+}
+
+impl Signal {
+    /// Reason of the refusal if the ID is not that of exactly one session.
+    pub const NO_SESSION: &str = "no session has this process ID";
+    /// Reason of the refusal if the caller lacks the right.
+    pub const DENIED: &str = "permission denied";
+
+    /// Returns the session of this member that is meant.
+    ///
+    /// # Errors
+    /// One of the two reasons above.
+    pub fn target(&self, segment: &Segment, config: &Config) -> Result<SessionId, &'static str> {
+        let all = sessions_in(segment).filter_map(|it| Some((it.id, find_session(segment, it.id)?.1)));
+        let mut found = all.filter(|(_, row)| row.cancel_pid == self.pid);
+        let (Some((id, row)), None) = (found.next(), found.next()) else { return Err(Signal::NO_SESSION) };
+        let database = row.database.as_str();
+        let forced = config.database_target(config.find_database(database), database).user;
+        let role = forced.as_deref().unwrap_or(row.user.as_str());
+        if self.roles.iter().any(|it| it == role) == self.are_exceptions {
+            Err(Signal::DENIED)
+        } else {
+            Ok(id)
+        }
+    }
+}

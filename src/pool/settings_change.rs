@@ -1,0 +1,66 @@
+//! The statements that turn the settings of one shared pool into those of another one. Pure.
+
+use std::rc::Rc;
+
+/// Removes all settings. Unlike DISCARD ALL it keeps the plans.
+pub const RESET_SQL: &str = "RESET SESSION AUTHORIZATION; RESET ROLE; RESET ALL";
+
+/// A statement that a connection has run to get the settings of its sessions.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Setting {
+    /// In lower case; `reset all` and `discard all` for these commands.
+    pub name: Rc<str>,
+    pub sql: Rc<str>,
+    /// Standbys lack it, and a session sends it to the primary after each checkout.
+    pub is_primary_only: bool,
+    /// For a role, the catalog epoch in which the session has assumed it: the name may belong to another role later.
+    pub epoch: u64,
+}
+
+/// Returns the statements for a connection that has run `from`, and must be like one that has run `to`.
+pub(super) fn settings_change(from: &[Setting], to: &[Setting], connect_query: Option<&str>) -> Vec<Rc<str>> {
+    let common = from.iter().zip(to).take_while(|(old, new)| old == new).count();
+    let (old, new) = (&from[common..], &to[common..]);
+    let is_gone = |it: &&Setting| !new.iter().any(|new| new.name == it.name && !new.is_primary_only);
+    // The role decides which of the other statements are allowed, and RESET would not restore what the query has set.
+    let affects_others =
+        |it: &Setting| matches!(&*it.name, "role" | "session_authorization" | "reset all" | "discard all");
+    let starts_anew = old.iter().chain(new).any(affects_others)
+        || connect_query.is_some() && old.iter().any(|it| is_gone(&it));
+    let (mut statements, missing): (Vec<Rc<str>>, Vec<&Setting>) = if starts_anew {
+        ([RESET_SQL].into_iter().chain(connect_query).map(Rc::from).collect(), to.iter().collect())
+    } else {
+        let reset = |it: &Setting| format!("RESET {}", crate::sql::quote_ident(&it.name)).into();
+        (old.iter().filter(is_gone).map(reset).collect(), new.iter().filter(|it| !old.contains(it)).collect())
+    };
+    let sql = |it: &Setting| if &*it.name == "discard all" { RESET_SQL.into() } else { Rc::clone(&it.sql) };
+    statements.extend(missing.into_iter().filter(|it| !it.is_primary_only).map(sql));
+    statements
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn change(from: &str, to: &str, connect_query: Option<&str>) -> String {
+        let setting = |sql: &str| Setting {
+            name: sql.split('=').next().unwrap().into(),
+            sql: sql.into(),
+            is_primary_only: false,
+            epoch: 0,
+        };
+        let [from, to] = [from, to].map(|all| all.split_whitespace().map(setting).collect::<Vec<_>>());
+        settings_change(&from, &to, connect_query).join(", ")
+    }
+
+    #[test]
+    fn only_differences_are_sent() {
+        assert_eq!(change("role=r a=1 b=1 c=1", "role=r c=1 a=2", None), "RESET \"b\", a=2");
+    }
+
+    #[test]
+    fn another_role_or_a_connect_query_needs_a_reset() {
+        assert_eq!(change("a=1 role=r", "a=1", None), format!("{RESET_SQL}, a=1"));
+        assert_eq!(change("a=1", "", Some("a=0")), format!("{RESET_SQL}, a=0"));
+    }
+}

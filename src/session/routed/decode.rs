@@ -1,0 +1,86 @@
+//! Decodes the request at the head of the input, for all stages that handle it as a whole.
+
+use std::rc::Rc;
+
+use super::Routed;
+use crate::cache::Batch;
+use crate::session::client::{Ctx, MAX_STATEMENT_LENGTH};
+use crate::session::halt::Halt;
+use crate::session::prepared::Prepared;
+use crate::sql::ParsedQuery;
+use crate::wire::frame::{self, Header};
+use crate::wire::frontend::{self, Parse};
+
+/// A simple query, or a batch that executes one statement.
+pub(super) struct Decoded<'a> {
+    pub(super) query: Rc<ParsedQuery>,
+    pub(super) protocol: Protocol<'a>,
+    /// Its bytes in the input.
+    pub(super) messages: &'a [u8],
+}
+
+/// How a request brings its statement.
+pub(super) enum Protocol<'a> {
+    /// With the text.
+    Simple(&'a [u8]),
+    /// The batch has a Parse message.
+    Parsed(Batch<'a>, Parse<'a>),
+    /// The batch refers to a statement of the session.
+    Prepared(Batch<'a>, Rc<Prepared>),
+}
+
+impl Decoded<'_> {
+    #[inline(always)]
+    pub(super) fn text(&self) -> &[u8] {
+        match &self.protocol {
+            Protocol::Simple(text) => text,
+            Protocol::Parsed(_, parse) => parse.text,
+            Protocol::Prepared(_, prepared) => prepared.text(),
+        }
+    }
+
+    /// Returns its messages of the extended protocol.
+    pub(super) fn batch(&self) -> Option<&Batch<'_>> {
+        match &self.protocol {
+            Protocol::Simple(_) => None,
+            Protocol::Parsed(batch, _) | Protocol::Prepared(batch, _) => Some(batch),
+        }
+    }
+}
+
+impl Routed {
+    /// Decodes the Query message at the start of `rest`.
+    #[inline(always)]
+    pub(super) fn decode_query<'a>(
+        &self,
+        ctx: &mut Ctx<'_>,
+        header: Header,
+        rest: &'a [u8],
+    ) -> Result<Decoded<'a>, Halt> {
+        let messages = rest.get(..header.length).ok_or(Halt::Incomplete)?;
+        let text = frontend::query(frame::body(messages))?;
+        let query = ctx.parse(text, self.core.state.gucs().encoding())?;
+        Ok(Decoded { query, protocol: Protocol::Simple(text), messages })
+    }
+
+    /// Decodes the batch at the start of `rest`. `None`: it is incomplete, or must be handled message by message.
+    pub(super) fn decode_batch<'a>(
+        &self,
+        ctx: &mut Ctx<'_>,
+        rest: &'a [u8],
+    ) -> Result<Option<Decoded<'a>>, Halt> {
+        let Some(batch) = Batch::read(rest).filter(|it| it.length <= MAX_STATEMENT_LENGTH) else {
+            return Ok(None);
+        };
+        let state = &self.core.state;
+        let (query, protocol) = match (batch.parsed()?, state.prepared().statements().get(batch.statement)) {
+            (Some(parse), _) => (
+                ctx.parse(parse.text, state.encoding_of_next_text(&self.core.requests))?,
+                Protocol::Parsed(batch, parse),
+            ),
+            (None, Some(known)) => (Rc::clone(known.query()), Protocol::Prepared(batch, Rc::clone(known))),
+            (None, None) => return Ok(None),
+        };
+        Ok(rest.get(..batch.length).map(|messages| Decoded { query, protocol, messages }))
+    }
+}

@@ -1,0 +1,162 @@
+//! Names and values of PostgreSQL's settings, as texts and Bind messages give them.
+
+use serde::{Deserialize, Serialize};
+
+use super::statement::{ParsedQuery, SetConfig, is_false};
+
+/// The time limits with which a server ends a transaction and its session.
+pub const TRANSACTION_LIMITS: [&str; 2] = ["idle_in_transaction_session_timeout", "transaction_timeout"];
+
+/// Prefixes of the settings of common extensions, besides those that begin with `pg`.
+const EXTENSIONS: &str = "anon auto_explain citus cron hnsw hypopg ivfflat orafce plperl plpgsql plv8 postgis postgres_fdw timescaledb";
+
+/// Bytes on each side of a dot that are searched for a name and the words before it.
+pub const NAME_CONTEXT: usize = 128;
+
+/// An argument of `set_config`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Argument {
+    Constant(Box<str>),
+    /// With its number, from 1.
+    Parameter(u16),
+    Other,
+}
+
+impl SetConfig {
+    /// Returns the call with these arguments: name, value, and whether it is local.
+    pub(super) fn new(arguments: [Argument; 3]) -> SetConfig {
+        let [name, value, is_local] = arguments.each_ref().map(|it| match it {
+            Argument::Constant(text) => Some(&**text),
+            _ => None,
+        });
+        let name: Option<Box<str>> = name.map(|name| name.to_lowercase().into());
+        let local = is_local.is_some_and(|text| !is_false(text.trim()));
+        match (name, value, is_local) {
+            (Some(name), Some(value), Some(_)) => SetConfig::Known { name, value: value.into(), local },
+            (name, ..) => SetConfig::Unknown {
+                may_set_role: name
+                    .as_deref()
+                    .is_none_or(|name| matches!(name, "role" | "session_authorization")),
+                name,
+                local,
+                arguments: Box::new(arguments),
+            },
+        }
+    }
+
+    /// Makes the value unknown, for a call that may not run.
+    pub(super) fn distrust(&mut self) {
+        match self {
+            SetConfig::Known { name, local, .. } => {
+                let local = Argument::Constant(local.to_string().into());
+                *self = SetConfig::new([Argument::Constant(name.clone()), Argument::Other, local]);
+            }
+            SetConfig::Unknown { arguments, .. } => arguments[1] = Argument::Other,
+        }
+    }
+}
+
+impl ParsedQuery {
+    /// Returns the text with the values of its parameters in the calls of `set_config`; `None` if they have none.
+    ///
+    /// Values that are not ASCII depend on the encoding, and stay unknown. So do local ones, which keep their transaction on
+    /// one node.
+    pub fn with_bound_settings<'a>(
+        &self,
+        parameter: impl Fn(u16) -> Option<&'a [u8]>,
+    ) -> Option<ParsedQuery> {
+        self.single()?.set_config.iter().find(|it| matches!(it, SetConfig::Unknown { local: false, .. }))?;
+        let resolve = |at: usize, argument: &Argument| match argument {
+            Argument::Parameter(number) => match parameter(*number) {
+                // A boolean in binary format.
+                Some([flag @ (0 | 1)]) if at == 2 => Argument::Constant(flag.to_string().into()),
+                Some(text) if text.iter().all(|byte| (b' '..=b'~').contains(byte)) => {
+                    Argument::Constant(String::from_utf8_lossy(text).into())
+                }
+                _ => Argument::Other,
+            },
+            other => other.clone(),
+        };
+        let mut bound = self.clone();
+        for call in bound.statements.iter_mut().flat_map(|it| &mut it.set_config) {
+            if let SetConfig::Unknown { arguments, .. } = call {
+                *call = SetConfig::new(std::array::from_fn(|at| resolve(at, &arguments[at])));
+                if matches!(call, SetConfig::Known { local: true, .. }) {
+                    call.distrust();
+                }
+            }
+        }
+        Some(bound)
+    }
+}
+
+/// True for the name of a setting that an application has made up. Every role may give it any value.
+pub fn is_placeholder(name: &str) -> bool {
+    let is_word = |part: &str| {
+        part.starts_with(|first: char| first.is_ascii_alphabetic() || first == '_')
+            && part.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+    };
+    let is_free = |prefix: &str| !prefix.starts_with("pg") && !EXTENSIONS.split(' ').any(|it| it == prefix);
+    name.split_once('.').is_some_and(|(prefix, _)| is_free(prefix)) && name.split('.').all(is_word)
+}
+
+/// Returns the words in any part of a text that may name custom settings, and whether they certainly do.
+///
+/// Those after SET, `set_config(` and `current_setting(` do. One at the start of another literal or of a parameter may be given to a function.
+pub fn named_settings(text: &[u8]) -> impl Iterator<Item = (Box<str>, bool)> {
+    let is_part = |byte: &&u8| byte.is_ascii_alphanumeric() || b"_.\"".contains(byte);
+    memchr::memchr_iter(b'.', text).filter_map(move |dot| {
+        text.get(dot + 1).filter(|next| next.is_ascii_alphabetic() || b"_\"".contains(next))?;
+        let before = &text[dot.saturating_sub(NAME_CONTEXT)..dot];
+        let (before, prefix) =
+            before.split_at(before.len() - before.iter().rev().take_while(is_part).count());
+        let word =
+            before.rsplit(|byte| !byte.is_ascii_alphabetic() && *byte != b'_').find(|it| !it.is_empty());
+        let is_certain = ["set", "session", "set_config", "current_setting"]
+            .iter()
+            .any(|it| word.is_some_and(|word| word.eq_ignore_ascii_case(it.as_bytes())));
+        if !is_certain && !matches!(before, [.., b'\''] | [.., 0, _]) {
+            return None;
+        }
+        let letters = prefix.iter().chain(text[dot..].iter().take(NAME_CONTEXT).take_while(is_part));
+        let name: String =
+            letters.filter(|byte| **byte != b'"').map(|byte| char::from(byte.to_ascii_lowercase())).collect();
+        name.starts_with(|first: char| first.is_ascii_alphabetic() || first == '_')
+            .then(|| (name.into(), is_certain))
+    })
+}
+
+/// Reads a time with PostgreSQL's units, such as `500`, `1.5s` or `2 min`.
+pub fn milliseconds(value: &str) -> Option<u32> {
+    let number = value.trim().trim_end_matches(|letter: char| letter.is_ascii_alphabetic());
+    let factor = match &value.trim()[number.len()..] {
+        "us" => 1e-3,
+        "" | "ms" => 1.0,
+        "s" => 1e3,
+        "min" => 6e4,
+        "h" => 36e5,
+        "d" => 864e5,
+        _ => return None,
+    };
+    Some((number.trim().parse::<f64>().ok()? * factor).round() as u32)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_found_by_the_words_before_them() {
+        let text = b"SELECT t.a, 1.5, f('app.maybe'); set \"App\".one = 1; SELECT set_config(''app.two'', 'x', false)";
+        let found: Vec<_> = named_settings(text).collect();
+        assert_eq!(found, [("app.maybe".into(), false), ("app.one".into(), true), ("app.two".into(), true)]);
+    }
+
+    #[test]
+    fn times_have_the_units_of_postgresql() {
+        assert_eq!(
+            ["0", "500", "1.5s", "2 min", "x"].map(milliseconds),
+            [Some(0), Some(500), Some(1500), Some(120_000), None]
+        );
+    }
+}

@@ -1,0 +1,103 @@
+//! Errors that pgbalancer raises in PostgreSQL's place, and those that it must not raise.
+
+use std::cell::RefCell;
+
+use super::{await_sleep, clients, direct, on_both, one_connection, start};
+use crate::harness::message::Reply;
+use crate::harness::{Client, ConnectTarget};
+
+/// Checks that the errors of a case have the fields of the server's, apart from the line in its source.
+fn assert_same_errors(schema: &str, case: impl Fn(&ConnectTarget) -> Vec<Reply>) {
+    let fields = |reply: &Reply| {
+        let error = reply.messages.iter().find(|message| message.kind == 'E').unwrap();
+        let all = error.body.split(|byte| *byte == 0).filter(|field| !field.starts_with(b"L"));
+        all.map(String::from_utf8_lossy).collect::<Vec<_>>().join("|")
+    };
+    let results = RefCell::new(Vec::new());
+    on_both(schema, one_connection, |target| {
+        results.borrow_mut().push(case(target).iter().map(fields).collect::<Vec<_>>())
+    });
+    assert_eq!(results.borrow()[0], results.borrow()[1]);
+}
+
+#[test]
+fn errors_of_statements_have_the_fields_of_the_server() {
+    assert_same_errors("", |target| {
+        let [mut client, mut other] = clients(target);
+        client.parse("s", "SELECT * FROM t").describe('S', "s").sync().send().read_until_ready().succeeded();
+        other.run(&["ALTER TABLE t ADD m int"]);
+        let mut errors = vec![client.bind("", "s", &[]).execute("", 0).sync().send().read_until_ready()];
+
+        client.run(&["BEGIN"]);
+        // After this error pgbalancer answers for the transaction.
+        client.query("PGPOOL SET no_such_parameter = 1");
+        errors.push(client.query("SELECT 1"));
+        errors.push(client.parse("s", "ROLLBACK").sync().send().read_until_ready());
+        errors
+            .extend(["", "missing"].map(|name| client.bind("", name, &[]).sync().send().read_until_ready()));
+        errors
+    });
+}
+
+#[test]
+fn errors_that_interrupt_have_the_fields_of_the_server() {
+    assert_same_errors("", |target| {
+        let [mut idle, mut terminated, mut sleeper, mut other] = clients(target);
+        idle.run(&["SET idle_in_transaction_session_timeout = 10", "BEGIN"]);
+        other.run(&[&format!("SELECT pg_terminate_backend({})", terminated.pid)]);
+        sleeper.simple("SELECT pg_sleep(60)").send();
+        await_sleep(target);
+        // In a full pool it is cancelled before it reaches a server.
+        other.simple("SELECT pg_sleep(60)").send();
+        crate::harness::wait::until_true("the cancellation", || {
+            other.cancel();
+            other.has_unread_data()
+        });
+        sleeper.cancel();
+        [&mut idle, &mut terminated, &mut other].map(|client| client.read_until('E')).into()
+    });
+}
+
+#[test]
+fn client_cannot_close_the_statements_of_others() {
+    let names = "CREATE FUNCTION names() RETURNS SETOF text LANGUAGE sql AS 'SELECT name FROM pg_prepared_statements'";
+    on_both(names, one_connection, |target| {
+        let [mut client, mut other] = clients(target);
+        client.parse("s", "SELECT n FROM t").describe('S', "s").sync().send().read_until_ready().succeeded();
+        for way in ["", "DEALLOCATE :name", "DO $$BEGIN EXECUTE 'DEALLOC' || 'ATE :name'; END$$", "SELECT"] {
+            for _ in 0..3 {
+                other.run(&["SELECT 1"]);
+                client.bind("", "s", &[]).execute("", 0).sync().send().read_until_ready().succeeded();
+            }
+            for name in other.query("SELECT names()").column("names") {
+                match way {
+                    "" => other.close('S', &name).sync().send().read_until_ready(),
+                    sql => other.query(&sql.replace(":name", &name)),
+                };
+            }
+        }
+    });
+}
+
+#[test]
+fn update_of_an_extension_is_the_first_statement_of_its_process() {
+    let schema = "CREATE EXTENSION hstore VERSION '1.4'; CREATE FUNCTION note() RETURNS event_trigger LANGUAGE plpgsql
+        AS 'BEGIN UPDATE public.t SET n = pg_backend_pid(); END'; CREATE EVENT TRIGGER note ON ddl_command_end EXECUTE FUNCTION note()";
+    on_both(schema, one_connection, |target| {
+        let used = Client::connect(target).query_value("SELECT pg_backend_pid() + 0");
+        Client::connect(target).run(&["ALTER EXTENSION hstore UPDATE"]);
+        assert_ne!(direct(target).query_value("TABLE t"), used);
+    });
+}
+
+#[test]
+fn read_only_endpoint_accepts_a_default_of_read_write_and_stays_read_only() {
+    let port = crate::harness::ports::free();
+    let fixture = start("", |conf| conf.set("read_only_port", &port.to_string()));
+    let mut client = Client::connect(&ConnectTarget { port, ..fixture.target() });
+    let sql = "SET SESSION CHARACTERISTICS AS TRANSACTION READ WRITE";
+    assert_eq!(client.query(sql).kinds(), "CZ");
+    assert_eq!(client.extended(sql, &[]).tags(), ["SET"]);
+    assert_eq!(client.query(&format!("{sql}; SHOW default_transaction_read_only")).value().unwrap(), "on");
+    assert_eq!(client.query("DELETE FROM t").error_code(), "25006");
+}
