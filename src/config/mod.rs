@@ -167,6 +167,10 @@ pub struct Backend {
     pub data_directory: String,
     /// `application_name` with which the standby connects to the primary.
     pub application_name: String,
+    /// Host and port with which standbys connect to this server, if they differ from those above.
+    pub replication: Option<(String, u16)>,
+    /// Rank in a failover among standbys with equal WAL, highest first. A node with 0 is never promoted by one.
+    pub priority: u32,
     /// True unless `backend_flag` has `DISALLOW_TO_FAILOVER`.
     pub allow_to_failover: bool,
     /// True if the backend counts as primary regardless of its role.
@@ -179,6 +183,13 @@ pub struct Backend {
     pub kerberos: Option<KerberosLogin>,
     /// Authentication methods that the server may ask for.
     pub require_auth: RequireAuth,
+}
+
+impl Backend {
+    /// Returns the host and port that the standbys of this server have in `primary_conninfo`.
+    pub fn replication_address(&self) -> (&str, u16) {
+        self.replication.as_ref().map_or((&self.hostname, self.port), |(host, port)| (host, *port))
+    }
 }
 
 impl Config {
@@ -205,6 +216,8 @@ impl Config {
         }
         let flags = self.backend_flag.get(id);
         let has = |flag| flags.split('|').any(|word| word == flag);
+        let other_host = Some(self.backend_replication_hostname.get(id)).filter(|host| !host.is_empty());
+        let other_port = u16::try_from(*self.backend_replication_port.get(id)).ok().filter(|port| *port != 0);
         Some(Backend {
             id,
             hostname: hostname.clone(),
@@ -212,6 +225,9 @@ impl Config {
             weight: *self.backend_weight.get(id),
             data_directory: self.backend_data_directory.get(id).clone(),
             application_name: self.backend_application_name.get(id).clone(),
+            replication: (other_host.is_some() || other_port.is_some())
+                .then(|| (other_host.unwrap_or(hostname).clone(), other_port.unwrap_or(port))),
+            priority: u32::try_from(*self.backend_priority.get(id)).unwrap_or(0),
             allow_to_failover: !has("DISALLOW_TO_FAILOVER"),
             always_primary: has("ALWAYS_PRIMARY"),
             tls: self.server_tls(id),

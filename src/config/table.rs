@@ -124,6 +124,12 @@ parameters! {
         backend_flag: PerNode<String> =
             checked("ALLOW_TO_FAILOVER", backend_flags).each().example("'ALLOW_TO_FAILOVER'").public(), Reload,
             "ALLOW_TO_FAILOVER or DISALLOW_TO_FAILOVER, and ALWAYS_PRIMARY, separated by |.";
+        backend_replication_hostname: PerNode<String> = text("").each().example("'host1.replication'"), Reload,
+            "Host name with which standbys connect to the backend; '' uses backend_hostname (pgbalancer only).";
+        backend_replication_port: PerNode<i64> = int(0, 0, 65535).each().example("5432"), Reload,
+            "Port with which standbys connect to the backend; 0 uses backend_port (pgbalancer only).";
+        backend_priority: PerNode<i64> = int(1, 0, INT_MAX).each().example("1"), Reload,
+            "Among standbys with equal WAL, a failover promotes the highest; 0 means never (pgbalancer only).";
         backend_sslmode: PerNode<BackendSslmode> =
             words("auto", BackendSslmode::WORDS).each().example("'verify-full'"), Reload,
             "libpq's sslmode for the backend; auto: prefer, with ssl_* only if ssl is on (pgbalancer only).";

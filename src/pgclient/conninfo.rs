@@ -55,6 +55,15 @@ impl Source {
     }
 }
 
+/// Returns the name of the physical slot of a server that has no `primary_slot_name`, because it has never been a standby.
+///
+/// It is its `application_name`, reduced to what PostgreSQL allows: 63 lower-case letters, digits and underscores.
+pub fn default_slot_name(application_name: &str) -> String {
+    let allowed =
+        |letter: char| if letter.is_ascii_alphanumeric() { letter.to_ascii_lowercase() } else { '_' };
+    application_name.chars().map(allowed).take(63).collect()
+}
+
 /// Splits a URI without its scheme into user, hosts, and the rest.
 fn split_uri(rest: &str) -> (&str, &str, &str) {
     let (authority, end) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));

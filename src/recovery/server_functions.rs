@@ -114,6 +114,8 @@ mod tests {
             application_name: String::new(),
             allow_to_failover: true,
             always_primary: false,
+            replication: None,
+            priority: 1,
             tls: None,
             password_command: None,
             kerberos: None,

@@ -160,6 +160,8 @@ fn backend(id: NodeId, hostname: &str, port: u16) -> Backend {
         application_name: String::new(),
         allow_to_failover: true,
         always_primary: false,
+        replication: None,
+        priority: 1,
         tls: None,
         password_command: None,
         kerberos: None,

@@ -146,10 +146,10 @@ impl ServerControl {
                 value(client, END_SESSIONS)?;
             }
             Change::Follow(primary) => {
-                let target = self.backend(primary)?;
+                let (host, port) = self.backend(primary)?.replication_address();
                 self.prepare_slot(client, primary)?;
                 // With several hosts, the standby finds the primary by itself.
-                let point = |old: &str| conninfo::with_address(old, &target.hostname, target.port);
+                let point = |old: &str| conninfo::with_address(old, host, port);
                 rewrite_conninfo(client, None, |old| point(old).unwrap_or_else(|| old.to_owned()))?;
             }
             Change::Rejoin(primary) => self.rejoin(client, node, primary)?,
@@ -167,7 +167,7 @@ impl ServerControl {
         fence: Option<Fence>,
     ) -> Result<(), Failure> {
         let (backend, target) = (self.backend(old)?, self.backend(new)?);
-        let (host, port) = (&target.hostname, target.port);
+        let (host, port) = target.replication_address();
         let conninfo = match Fence::split(&value(old_primary, CONNINFO)?).1 {
             "" => {
                 let other = value(&mut self.try_connect(new)?, CONNINFO)?;

@@ -116,8 +116,8 @@ impl Cluster {
     }
 
     /// Starts a primary on the first host and a standby on each other one, all on port 5432.
-    pub(super) fn on_hosts(hosts: &[Host]) -> Cluster {
-        Cluster::start_private(&Layout { version: None, standbys: hosts.len() - 1, hosts })
+    pub(super) fn on_hosts(hosts: &[Host], version: Option<u32>) -> Cluster {
+        Cluster::start_private(&Layout { version, standbys: hosts.len() - 1, hosts })
     }
 
     fn start_private(layout: &Layout) -> Cluster {

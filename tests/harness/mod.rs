@@ -8,6 +8,7 @@ pub(crate) mod crowd;
 mod databases;
 pub(crate) mod grown_schema;
 pub(crate) mod haproxy;
+pub(crate) mod hardened;
 pub(crate) mod history;
 pub(crate) mod http;
 pub(crate) mod insert_partner;

@@ -140,10 +140,15 @@ pub(crate) struct Site {
 
 impl Site {
     pub(crate) fn start(standbys: usize) -> Site {
+        Site::start_with_version(standbys, None)
+    }
+
+    /// As `start`, with another major version of PostgreSQL than that of Debian.
+    pub(crate) fn start_with_version(standbys: usize, version: Option<u32>) -> Site {
         let network = Network::enter();
         let servers: Vec<Host> = (0..=standbys).map(|_| network.add_host()).collect();
         let site = Site {
-            cluster: Cluster::on_hosts(&servers),
+            cluster: Cluster::on_hosts(&servers, version),
             servers,
             balancer_host: network.add_host(),
             network,

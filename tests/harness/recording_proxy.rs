@@ -182,10 +182,10 @@ fn describe_message(message: &Message, database: &str) -> String {
             .map(|number| mask_user_oid(number).unwrap_or_else(|| format!("{number:?}")))
             .collect(),
         'E' | 'N' => {
-// The line in PostgreSQL's source differs between versions, so errors that pgbalancer imitates have none.
-let fields = String::from_utf8_lossy(body).replace(database, "database");
-fields.split_inclusive('\0').filter(|field| !field.starts_with('L')).collect()
-}
+            // The line in PostgreSQL's source differs between versions, so errors that pgbalancer imitates have none.
+            let fields = String::from_utf8_lossy(body).replace(database, "database");
+            fields.split_inclusive('\0').filter(|field| !field.starts_with('L')).collect()
+        }
         'D' => message
             .raw_values()
             .iter()

@@ -2,6 +2,7 @@
 
 mod connection_loss;
 mod discovery;
+mod election;
 pub(crate) mod failover;
 pub(crate) mod failover_under_load;
 mod following;

@@ -12,13 +12,13 @@ use crate::harness::history::{LEDGER, Verdict, Workload};
 use crate::harness::network::Site;
 use crate::harness::pcp::{self, tool};
 use crate::harness::server_watch::ask_once;
-use crate::harness::{Balancer, Client, Cluster, process, tools, wait};
+use crate::harness::{Balancer, Client, Cluster, hardened, process, tools, wait};
 
 pub(crate) const ANY_ONE: &str = "ANY 1 (node0, node1, node2)";
 
-/// Sets `synchronous_standby_names` of all servers, creates the ledger, and returns the settings of doc/failover.md.
-pub(crate) fn prepare_failover(cluster: &Cluster, standby_names: &str) -> Conf {
-    let mut conf = Conf::of(cluster)
+/// Returns the settings of doc/failover.md.
+pub(crate) fn failover_conf(cluster: &Cluster) -> Conf {
+    Conf::of(cluster)
         .with_data_directories(cluster)
         .set("listen_addresses", "'*'")
         .set("pcp_listen_addresses", "'*'")
@@ -27,15 +27,18 @@ pub(crate) fn prepare_failover(cluster: &Cluster, standby_names: &str) -> Conf {
         .set("recovery_user", "'postgres'")
         .set("health_check_user", "'postgres'")
         .set("health_check_period", "1")
-        .set("health_check_timeout", "2");
-    for node in 0..3 {
-        conf = conf.set(&format!("backend_application_name{node}"), &format!("'node{node}'"));
+        .set("health_check_timeout", "2")
+}
+
+/// Sets `synchronous_standby_names` of all servers, creates the ledger, and returns `failover_conf`.
+pub(crate) fn prepare_failover(cluster: &Cluster, standby_names: &str) -> Conf {
+    for node in 0..cluster.nodes.len() {
         let set = format!("ALTER SYSTEM SET synchronous_standby_names = '{standby_names}'");
         cluster.on_node(node, "postgres", &set);
         cluster.on_node(node, "postgres", "SELECT pg_reload_conf()");
     }
     cluster.prepare("postgres", LEDGER);
-    conf
+    failover_conf(cluster)
 }
 
 /// Three servers and pgbalancer with the settings of doc/failover.md.
@@ -49,10 +52,27 @@ impl Trial {
     pub(crate) fn start(standby_names: &str, change: impl FnOnce(Conf) -> Conf) -> Trial {
         let site = Site::start(2);
         let conf = prepare_failover(&site.cluster, standby_names);
-        let mut balancer = Balancer::prepare(Program::under_test(), change(conf));
-        let passwords = balancer.dir.path().join(pcp::CONF.0);
-        process::write(&passwords, pcp::CONF.1);
-        std::fs::set_permissions(passwords, PermissionsExt::from_mode(0o600)).unwrap();
+        Trial::start_on(site, change(conf))
+    }
+
+    /// As `start`, on a hardened cluster. `version`: of PostgreSQL, unless it is that of Debian.
+    pub(crate) fn hardened(version: Option<u32>, change: impl FnOnce(Conf) -> Conf) -> Trial {
+        let site = Site::start_with_version(2, version);
+        hardened::harden(&site);
+        let conf = hardened::configure(failover_conf(&site.cluster), &site.cluster);
+        site.cluster.prepare("postgres", LEDGER);
+        Trial::start_on(site, change(conf))
+    }
+
+    /// Starts pgbalancer for servers that are prepared.
+    pub(crate) fn start_on(site: Site, conf: Conf) -> Trial {
+        let mut balancer = Balancer::prepare(Program::under_test(), conf);
+        let superuser = format!("postgres:TEXT{}\n", hardened::SUPERUSER_PASSWORD);
+        for (name, text) in [pcp::CONF, ("pool_passwd", &superuser)] {
+            let passwords = balancer.dir.path().join(name);
+            process::write(&passwords, text);
+            std::fs::set_permissions(passwords, PermissionsExt::from_mode(0o600)).unwrap();
+        }
         balancer.start_on(&site.balancer_host);
         balancer.wait_roles();
         Trial { balancer, site }
@@ -80,7 +100,7 @@ impl Trial {
         self.bctl(&format!("doctor --file {}", self.balancer.conf_path().display()))
     }
 
-    fn is_promoted(&self, node: usize) -> bool {
+    pub(crate) fn is_promoted(&self, node: usize) -> bool {
         self.ask(node, "SELECT pg_is_in_recovery()").as_deref() == Some("f")
     }
 
@@ -98,18 +118,18 @@ impl Trial {
     }
 
     /// Waits for the reason why no standby is promoted, and checks that none is.
-    fn assert_refusal(&self, reason: &str) {
+    pub(crate) fn assert_refusal(&self, reason: &str) {
         let line = format!("no standby is promoted: {reason}");
         wait::until_true(&line, || self.is_promoted(2) || self.balancer.log_contains(&line));
         assert!(!self.is_promoted(1) && !self.is_promoted(2));
     }
 
-    fn wait_read_only(&self, node: usize) {
+    pub(crate) fn wait_read_only(&self, node: usize) {
         wait::until_equal(Some("on".to_owned()), || self.ask(node, "SHOW transaction_read_only"));
     }
 
     /// Holds a lock that delays the replay of the next WAL on node 1, and so its promotion.
-    fn block_replay(&self) -> Client {
+    pub(crate) fn block_replay(&self) -> Client {
         let cluster = &self.site.cluster;
         cluster.prepare("postgres", "CREATE TABLE locked ()");
         cluster.on_node(1, "postgres", "ALTER SYSTEM SET max_standby_streaming_delay = -1");
@@ -132,7 +152,7 @@ impl Trial {
 }
 
 #[track_caller]
-fn assert_contains(text: &str, part: &str) {
+pub(crate) fn assert_contains(text: &str, part: &str) {
     assert!(text.contains(part), "no \"{part}\" in:\n{text}");
 }
 

@@ -24,6 +24,8 @@ pub(super) fn node(id: NodeId, reply: Reply) -> CheckedNode {
         application_name: format!("server{id}"),
         allow_to_failover: true,
         always_primary: false,
+        replication: None,
+        priority: 1,
         tls: None,
         password_command: None,
         kerberos: None,
