@@ -77,7 +77,7 @@ pub(super) fn standbys_that_do_not_follow(servers: &[ConnectTarget], primary: us
     client.query(&format!("SET synchronous_commit = local; CREATE SCHEMA {name}")).succeeded();
     let sql = format!(
         "SELECT NOT pg_is_in_recovery() OR to_regnamespace('{name}') IS NOT NULL AND EXISTS (SELECT FROM \
-         pg_stat_wal_receiver WHERE status = 'streaming' AND sender_host = '{host}' AND sender_port = {port})"
+         pg_stat_wal_receiver WHERE status = 'streaming' AND sender_host IN ('{host}', 'db{primary}') AND sender_port = {port})"
     );
     let end = Instant::now() + FOLLOW_LIMIT;
     let is_astray = |node: &usize| {
