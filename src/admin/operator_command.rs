@@ -27,7 +27,7 @@ pub enum Command {
     /// Detach a node, even if it is the primary and no other node takes its place.
     ForceDetach { node: NodeId },
     /// Promote a node to primary; with `switchover` the old primary becomes a standby.
-    Promote { node: NodeId, switchover: bool, gracefully: bool },
+    Promote { node: NodeId, switchover: bool, gracefully: bool, accepts_slot_loss: bool },
     /// Make a node the primary while there is none, although it may lack acknowledged commits.
     AcceptLoss { node: NodeId },
     /// Run online recovery: rebuild a node that is down from the primary, and attach it.
@@ -222,8 +222,12 @@ impl fmt::Display for Command {
                 write!(f, "detach node {node}{}", with(*gracefully, " gracefully"))
             }
             Command::ForceDetach { node } => write!(f, "detach node {node}"),
-            Command::Promote { node, switchover, gracefully } => {
-                let how = [with(*switchover, " with switchover"), with(*gracefully, " gracefully")];
+            Command::Promote { node, switchover, gracefully, accepts_slot_loss } => {
+                let how = [
+                    with(*switchover, " with switchover"),
+                    with(*gracefully, " gracefully"),
+                    with(*accepts_slot_loss, " and accept the loss of slots"),
+                ];
                 write!(f, "promote node {node}{}", how.concat())
             }
             Command::AcceptLoss { node } => write!(f, "promote node {node} and accept the loss"),
@@ -432,9 +436,12 @@ mod tests {
         assert_eq!(actor.to_string(), "PCP user \"a\\nb\" from [local]");
         for (command, text) in [
             (Command::Detach { node: 1, gracefully: true }, "detach node 1 gracefully"),
-            (Command::Promote { node: 1, switchover: false, gracefully: false }, "promote node 1"),
             (
-                Command::Promote { node: 1, switchover: true, gracefully: true },
+                Command::Promote { node: 1, switchover: false, gracefully: false, accepts_slot_loss: false },
+                "promote node 1",
+            ),
+            (
+                Command::Promote { node: 1, switchover: true, gracefully: true, accepts_slot_loss: false },
                 "promote node 1 with switchover gracefully",
             ),
             (Command::Stop(StopMode::Fast), "stop (fast)"),
@@ -443,8 +450,10 @@ mod tests {
         }
     }
 
-    const PROMOTE_0: Command = Command::Promote { node: 0, switchover: true, gracefully: false };
-    const PROMOTE_1: Command = Command::Promote { node: 1, switchover: false, gracefully: false };
+    const PROMOTE_0: Command =
+        Command::Promote { node: 0, switchover: true, gracefully: false, accepts_slot_loss: false };
+    const PROMOTE_1: Command =
+        Command::Promote { node: 1, switchover: false, gracefully: false, accepts_slot_loss: false };
     const DETACH_1: Command = Command::Detach { node: 1, gracefully: false };
     const RECOVER_1: Command = Command::Recover { node: 1 };
 

@@ -18,6 +18,11 @@ impl Config {
             && !self.has_external_manager()
     }
 
+    /// True if this program maintains the replication slots of the nodes.
+    pub fn keeps_slots(&self) -> bool {
+        self.failover_by_sql && self.promotes()
+    }
+
     /// True if sessions may use the primary only with a lease. pgpool-II grants none, so it needs the member channel or a store.
     pub fn needs_write_lease(&self) -> bool {
         (self.has_member_store() || self.has_channel() && self.failover_when_quorum_exists) && self.promotes()

@@ -219,6 +219,8 @@ pub enum ChildCommand {
     CheckNodes,
     /// For the replication check: accept this node as the next primary.
     AcceptPrimary(NodeId),
+    /// For the replication check: an operator has accepted the loss of the logical slots of this former primary.
+    GiveUpSlots(NodeId),
     /// For the replication check: the new program of an upgrade writes the record of the primary from now on.
     StopRecording,
     /// For the watchdog process: propose a change of a node to the other members.
@@ -353,7 +355,12 @@ mod tests {
                 reason: "connection refused".into(),
                 cause: failover::Cause::HealthCheck,
             }),
-            Request::Failover(failover::Request::Promote { node: 1, switchover: true, gracefully: false }),
+            Request::Failover(failover::Request::Promote {
+                node: 1,
+                switchover: true,
+                gracefully: false,
+                accepts_slot_loss: false,
+            }),
             Request::Failover(failover::Request::NodeResponding { node: 127, streams: true }),
             Request::Failover(failover::Request::Primary { node: None }),
             Request::Failover(failover::Request::Primary { node: Some(0) }),

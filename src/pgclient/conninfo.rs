@@ -98,10 +98,33 @@ pub fn with_address(conninfo: &str, host: &str, port: u16) -> Option<String> {
 
 /// As `with_address`, with the application name of another standby.
 pub fn of_other_standby(conninfo: &str, name: &str, host: &str, port: u16) -> Option<String> {
-    let mut settings = parse(&with_address(conninfo, host, port)?)?;
+    with_name(&with_address(conninfo, host, port)?, name)
+}
+
+/// Returns the `application_name` in a connection string.
+pub fn application_name(conninfo: &str) -> Option<String> {
+    let settings =
+        conninfo.split_once("://").map_or_else(|| parse(conninfo), |(_, rest)| Some(uri_settings(rest)))?;
+    settings
+        .into_iter()
+        .rfind(|(key, _)| key == "application_name")
+        .map(|(_, name)| name)
+        .filter(|it| !it.is_empty())
+}
+
+/// Returns the connection string with this `application_name`, or without one if that is empty. `None` if it is invalid.
+pub fn with_name(conninfo: &str, name: &str) -> Option<String> {
+    let name = Some(name).filter(|name| !name.is_empty());
+    if conninfo.contains("://") {
+        let (start, query) = conninfo.split_once('?').unwrap_or((conninfo, ""));
+        let encode = |name| percent_encoding::utf8_percent_encode(name, percent_encoding::NON_ALPHANUMERIC);
+        let name = name.map(|name| format!("application_name={}", encode(name)));
+        let others = query.split('&').filter(|it| !it.is_empty() && !it.starts_with("application_name="));
+        return Some(format!("{start}?{}", others.chain(name.as_deref()).collect::<Vec<_>>().join("&")));
+    }
+    let mut settings = parse(conninfo)?;
     settings.retain(|(key, _)| key != "application_name");
-    let name = (!name.is_empty()).then(|| ("application_name".to_owned(), name.to_owned()));
-    Some(text(settings.into_iter().chain(name)))
+    Some(text(settings.into_iter().chain(name.map(|name| ("application_name".to_owned(), name.to_owned())))))
 }
 
 fn uri_with_address(scheme: &str, rest: &str, host: &str, port: u16) -> Option<String> {

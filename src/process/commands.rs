@@ -140,8 +140,8 @@ fn request(command: &Command) -> Option<Request> {
             Request::Failover(failover::Request::Detach { node, gracefully })
         }
         Command::ForceDetach { node } => Request::Failover(failover::Request::ForceDetach { node }),
-        Command::Promote { node, switchover, gracefully } => {
-            Request::Failover(failover::Request::Promote { node, switchover, gracefully })
+        Command::Promote { node, switchover, gracefully, accepts_slot_loss } => {
+            Request::Failover(failover::Request::Promote { node, switchover, gracefully, accepts_slot_loss })
         }
         Command::AcceptLoss { node } => Request::Failover(failover::Request::AcceptLoss { node }),
         Command::Reload => Request::Reload,

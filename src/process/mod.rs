@@ -21,6 +21,7 @@ mod reloading_file;
 pub mod replication_check;
 pub mod rest;
 mod silence_check;
+mod slot_upkeep;
 mod statistics;
 pub mod watchdog;
 pub mod worker;

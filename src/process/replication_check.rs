@@ -13,6 +13,7 @@ use super::check_login;
 use super::delay_source::DelaySource;
 use super::node_queries::{Job, Login, NodeQueries};
 use super::record_writer::RecordWriter;
+use super::slot_upkeep::SlotUpkeep;
 use super::statistics::Statistics;
 use crate::auth::pool_passwd::PoolPasswd;
 use crate::cluster::failover::{self, Cause, ServerLogin};
@@ -55,6 +56,7 @@ struct Check {
     passwords: PoolPasswd,
     node_queries: NodeQueries,
     delays: DelaySource,
+    slot_upkeep: SlotUpkeep,
     tracker: Tracker,
     record_writer: Option<RecordWriter>,
     check_interval: CheckInterval,
@@ -86,6 +88,7 @@ impl Check {
             passwords: PoolPasswd::default(),
             node_queries: NodeQueries::new()?,
             delays: DelaySource::new()?,
+            slot_upkeep: SlotUpkeep::new(),
             tracker: Tracker::with_record(record),
             check_interval: CheckInterval::default(),
             round: None,
@@ -123,6 +126,13 @@ impl Check {
                     FromSupervisor::Disconnected => return Ok(()),
                     FromSupervisor::Command(ChildCommand::CheckNodes) => self.is_round_requested = true,
                     FromSupervisor::Command(ChildCommand::StopRecording) => self.record_writer = None,
+                    FromSupervisor::Command(ChildCommand::GiveUpSlots(node)) => {
+                        let backends = self.context.config.backends();
+                        backends
+                            .iter()
+                            .filter(|it| it.id == node)
+                            .for_each(|it| self.tracker.give_up_slots(it));
+                    }
                     FromSupervisor::Command(ChildCommand::AcceptPrimary(node)) => {
                         self.tracker.accept(node, clock::unix_seconds());
                         self.is_round_requested = true;
@@ -302,6 +312,10 @@ impl Check {
         self.save_record();
         self.apply(findings);
         self.learn_position(&nodes, current);
+        // After an upgrade, the new program is in charge.
+        if self.record_writer.is_some() {
+            self.slot_upkeep.run(&self.context, &self.passwords, &nodes, &self.tracker.record().slots);
+        }
         self.context.segment.set_checked_switch(self.context.config.cluster_move.last_switch());
     }
 

@@ -1,55 +1,35 @@
 //! Restarts the primary as a standby during a switchover. Because it stops cleanly, and the new primary replays
 //! all its WAL first, no server needs pg_rewind or a copy.
 
+use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::sql_servers::{Failure, RELOAD};
+use super::senders::Senders;
+use super::sql_servers::Failure;
 use super::{
-    MIN_VERSION, POLL_INTERVAL, ServerControl, Servers, TaskError, constant, is_in_recovery, promote, value,
-    value_within,
+    POLL_INTERVAL, ServerControl, Servers, TaskError, constant, is_in_recovery, promote, value, value_within,
 };
 use crate::pgclient::client::{Client, ClientError};
 use crate::pgclient::conninfo::Fence;
 use crate::types::NodeId;
 
 /// Limit for a checkpoint. Without it, the stop of the primary would take as long while clients are waiting.
-const CHECKPOINT_LIMIT: Duration = Duration::from_secs(60);
-/// Time in which the standby must connect to the primary, if it has just lost the connection.
-const CONNECTION_LIMIT: Duration = Duration::from_secs(15);
+pub(super) const CHECKPOINT_LIMIT: Duration = Duration::from_secs(60);
 /// Limit for the stop of the primary and the replay of its WAL.
 const STOP_LIMIT: Duration = Duration::from_secs(20);
 
 /// How long the old primary may take until it accepts connections again.
 const RESTART_TIME: Duration = Duration::from_secs(60);
 
-const IS_SUPERUSER: &str = "SELECT rolsuper FROM pg_catalog.pg_roles WHERE rolname = current_user";
 /// Written by PostgreSQL when it starts as a standby, and removed by a promotion.
 const MARK: &str = ": >standby.signal";
+/// Succeeds in a systemd service, which would kill a server that restarts itself.
+const IS_SERVICE: &str = "grep -qs 'postgres[^/]*[.]service' /proc/self/cgroup";
 const UNMARK: &str = "rm -f standby.signal";
 
 impl ServerControl {
-    /// Checks whether `demote` is possible, and writes the dirty pages of both servers.
-    pub(super) fn prepare(&self, old: NodeId, new: NodeId) -> Result<(), TaskError> {
-        let mut primary = self.connect(old)?;
-        let unable = |why: String| Err(TaskError::Unable(why));
-        if primary.major_version() < MIN_VERSION {
-            return unable(format!("the server of node {old} is older than PostgreSQL {MIN_VERSION}"));
-        }
-        let failed = |error: ClientError| TaskError::Failed(format!("node {old}: {error}"));
-        if value(&mut primary, IS_SUPERUSER).map_err(failed)? != "t" {
-            return unable(format!("user \"{}\" is not a superuser: set recovery_user", self.login.user));
-        }
-        let mut standby = self.connect(new)?;
-        wait_streaming(&mut standby).map_err(|why| format!("node {new}: {why}"))?;
-        for (node, client) in [(old, &mut primary), (new, &mut standby)] {
-            let ended = client.rows("CHECKPOINT", CHECKPOINT_LIMIT);
-            ended.map_err(|error| format!("checkpoint of node {node}: {error}"))?;
-        }
-        Ok(())
-    }
-
     /// Restarts the primary as a standby, and waits until the new one has replayed all its WAL.
     pub(super) fn demote(&self, old: NodeId, new: NodeId, restart: &str) -> Result<(), TaskError> {
         let mut primary = self.connect(old)?;
@@ -57,7 +37,11 @@ impl ServerControl {
         let written = value(&mut primary, "SELECT pg_catalog.pg_current_wal_insert_lsn()");
         let written = written.map_err(|error| format!("node {old}: {error}"))?;
         self.point_old_primary(&mut primary, old, new, None).map_err(|failure| failure.text)?;
-        let stopped = self.restart(&mut primary, restart).and_then(|()| {
+        let senders = Senders::drain(self.connect(old)?, &mut standby);
+        let senders =
+            senders.map_err(|error| format!("could not end the WAL senders of node {old}: {error}"))?;
+        let stopped = senders.keep_away(|| {
+            self.restart(&mut primary, restart)?;
             wait_for_all_wal(&mut standby, &written).map_err(|why| format!("node {new}: {why}"))
         });
         stopped.map_err(|why| {
@@ -135,46 +119,88 @@ impl ServerControl {
     }
 }
 
-/// Waits until a standby streams. It may just have lost the connection.
-fn wait_streaming(client: &mut Client) -> Result<(), String> {
-    const IS_STREAMING: &str =
-        "SELECT count(*) > 0 FROM pg_catalog.pg_stat_wal_receiver WHERE status = 'streaming'";
-    let (until, mut is_reloaded) = (Instant::now() + CONNECTION_LIMIT, false);
-    let mut query = |query| value(client, query).map_err(|error| error.to_string());
-    while query(IS_STREAMING)? != "t" {
-        if Instant::now() >= until {
-            return Err("it does not stream; its log has the reason".to_owned());
-        }
-        if !std::mem::replace(&mut is_reloaded, true) {
-            query(RELOAD)?;
-        }
-        thread::sleep(POLL_INTERVAL);
-    }
-    Ok(())
-}
-
 /// Lets a server restart itself as a standby, with this shutdown mode of `pg_ctl`.
 fn restart_itself(client: &mut Client, mode: &str) -> Result<(), ClientError> {
-    let bin = value(client, "SELECT setting FROM pg_catalog.pg_config WHERE name = 'BINDIR'")?;
-    let data = value(client, "SELECT pg_catalog.current_setting('data_directory')")?;
-    match run_on_server(client, &restart_line(&bin, &data, mode)) {
+    let line = Restart::read(client)?.line(mode);
+    match run_on_server(client, &line) {
         // The server may stop before it answers.
         Err(ClientError::Closed | ClientError::Io(_)) => Ok(()),
         other => other,
     }
 }
 
-/// Returns the command line that restarts the server as a standby, without waiting for the result.
-///
-/// A server that stops ends its sessions with all their programs, also the shell that runs this line: it must ignore
-/// the signal. systemd would kill a server that its own service has started, so there the server only stops.
-fn restart_line(bin: &str, data: &str, mode: &str) -> String {
-    let [program, data] = [&format!("{bin}/pg_ctl"), data].map(quote_word);
-    format!(
-        "trap '' HUP INT QUIT TERM; test -x {program} && {MARK} || exit 1; action=restart; \
-         if grep -qs 'postgres[^/]*[.]service' /proc/self/cgroup; then action=stop; fi; \
-         {program} $action -s -m {mode} -D {data} </dev/null &"
-    )
+/// How a server restarts itself.
+pub(super) struct Restart {
+    bin: String,
+    data: String,
+    /// The arguments of `postgres`, quoted for a shell.
+    options: String,
+}
+
+impl Restart {
+    pub(super) fn read(client: &mut Client) -> Result<Restart, ClientError> {
+        let bin = value(client, "SELECT setting FROM pg_catalog.pg_config WHERE name = 'BINDIR'")?;
+        let started = value(client, "SELECT pg_catalog.pg_read_file('postmaster.opts')")?;
+        let mut paths = BTreeMap::new();
+        for name in ["data_directory", "config_file", "hba_file", "ident_file"] {
+            paths.insert(name, value(client, &format!("SHOW {name}"))?);
+        }
+        let options = absolute_options(&started, &paths);
+        Ok(Restart { bin, data: paths.remove("data_directory").unwrap_or_default(), options })
+    }
+
+    /// Checks that the server can run `pg_ctl`. Returns false if it would only stop.
+    pub(super) fn test(&self, client: &mut Client) -> Result<bool, String> {
+        let program = self.program();
+        run_on_server(client, &format!("{program} --version >/dev/null"))
+            .map_err(|error| format!("could not run {program}, so set server_restart_command: {error}"))?;
+        match run_on_server(client, &format!("! {IS_SERVICE}")) {
+            Err(error) if !error.is_connection_usable() => Err(error.to_string()),
+            result => Ok(result.is_ok()),
+        }
+    }
+
+    fn program(&self) -> String {
+        quote_word(&format!("{}/pg_ctl", self.bin))
+    }
+
+    /// Returns the command line that restarts the server as a standby, without waiting for the result.
+    ///
+    /// A server that stops ends its sessions with all their programs, also the shell that runs this line: it must ignore
+    /// the signal. `pg_ctl` starts no server after its time limit, and the archiver can delay the stop for long.
+    fn line(&self, mode: &str) -> String {
+        let (program, data, options) = (self.program(), quote_word(&self.data), quote_word(&self.options));
+        format!(
+            "trap '' HUP INT QUIT TERM; test -x {program} && {MARK} || exit 1; action=restart; \
+             if {IS_SERVICE}; then action=stop; fi; \
+             {program} $action -s -t 3600 -m {mode} -D {data} -o {options} </dev/null &"
+        )
+    }
+}
+
+/// Returns the arguments in `postmaster.opts` with absolute paths, because the directory of the last start is unknown.
+/// `paths`: the parameters for file locations, as the server has resolved them.
+fn absolute_options(started: &str, paths: &BTreeMap<&str, String>) -> String {
+    let list = started.trim_end().split_once(" \"").and_then(|(_, list)| list.strip_suffix('"'));
+    let mut words = list.into_iter().flat_map(|list| list.split("\" \""));
+    // -D names the directory of the configuration, unless that has an option of its own.
+    let mut directory = paths.get("config_file").and_then(|file| Some(file.rsplit_once('/')?.0));
+    let (mut options, mut given) = (Vec::new(), None);
+    while let Some(word) = words.next() {
+        if let Some(rest) = word.strip_prefix("-D") {
+            given = if rest.is_empty() { words.next() } else { Some(rest) };
+            continue;
+        }
+        let key = word.split_once('=').map_or("", |(key, _)| key);
+        let name = key.strip_prefix("--").or(key.strip_prefix("-c")).unwrap_or(key).replace('-', "_");
+        if name == "config_file" {
+            directory = paths.get("data_directory").map(String::as_str);
+        }
+        options.push(paths.get(name.as_str()).map_or(word.to_owned(), |path| format!("{key}={path}")));
+    }
+    let directory = given.filter(|path| path.starts_with('/')).or(directory).unwrap_or(".");
+    let all = ["-D", directory].into_iter().chain(options.iter().map(String::as_str));
+    all.map(quote_word).collect::<Vec<_>>().join(" ")
 }
 
 /// Runs a shell command in the data directory of a server.
@@ -223,6 +249,19 @@ mod tests {
     use super::*;
 
     #[test]
+    fn restart_uses_absolute_paths() {
+        let paths = [("data_directory", "/data".into()), ("config_file", "/etc/pg/p.conf".into())].into();
+        for (started, expected) in [
+            ("", "'-D' '/etc/pg'"),
+            (r#" "-D" "pg" "-c" "a=$b c""#, "'-D' '/etc/pg' '-c' 'a=$b c'"),
+            (r#" "-Ddata" "--config-file=p.conf""#, "'-D' '/data' '--config-file=/etc/pg/p.conf'"),
+            (r#" "-D" "x" "-D" "/y""#, "'-D' '/y'"),
+        ] {
+            assert_eq!(absolute_options(&format!("/bin/postgres{started}\n"), &paths), expected);
+        }
+    }
+
+    #[test]
     fn shell_outlives_the_stop_that_it_has_started() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().to_str().unwrap();
@@ -231,7 +270,8 @@ mod tests {
         fs::write(&program, "#!/bin/sh\nkill -TERM 0\n: >stopped\n").unwrap();
         fs::set_permissions(&program, Permissions::from_mode(0o755)).unwrap();
         let mut shell = Command::new("/bin/sh");
-        shell.arg("-c").arg(restart_line(path, path, "fast") + " wait").current_dir(&dir).process_group(0);
+        let restart = Restart { bin: path.into(), data: path.into(), options: String::new() };
+        shell.arg("-c").arg(restart.line("fast") + " wait").current_dir(&dir).process_group(0);
         assert!(shell.status().unwrap().success());
         assert!(dir.path().join("stopped").exists() && dir.path().join("standby.signal").exists());
     }

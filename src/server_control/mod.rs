@@ -4,10 +4,14 @@
 //! (`supervisor::server_task`). Its output is logged line by line; the last line is the result.
 
 mod demote;
+mod prepare;
 mod reconcile;
 mod replace;
+mod senders;
 mod servers;
+mod slots;
 mod sql_servers;
+mod standby_settings;
 
 use std::fs::File;
 use std::io::Write;
@@ -24,6 +28,7 @@ use crate::types::NodeId;
 pub use reconcile::{Reconciliation, reconcile};
 pub use replace::{promote, replace_primary};
 pub use servers::{ChangeError, Servers};
+pub use slots::change_slot;
 use sql_servers::SqlServers;
 
 /// Exit code of a task that failed.
@@ -64,6 +69,10 @@ pub struct ServerControl {
     pub usable: Vec<NodeId>,
     pub record: Record,
     pub policy: Policy,
+    /// The replication check maintains the slots.
+    pub keeps_slots: bool,
+    /// `server_restart_command` is set.
+    pub has_restart_command: bool,
     pub login: ServerLogin,
     pub secret: Option<Secret>,
     /// Gets progress and result.
@@ -76,7 +85,9 @@ impl ServerControl {
         let done = |()| "done".to_owned();
         let servers = &mut SqlServers::new(self);
         let result = match task {
-            ServerTask::Prepare { old, new } => self.prepare(*old, *new).map(done),
+            ServerTask::Prepare { old, new, accepts_slot_loss } => {
+                self.prepare(*old, *new, *accepts_slot_loss).map(done)
+            }
             ServerTask::Demote { old, new, restart } => self.demote(*old, *new, restart).map(done),
             ServerTask::Replace(task) => replace_primary(servers, task, &self.record, self.policy)
                 .map(|node| node.to_string())
@@ -106,7 +117,9 @@ impl ServerControl {
 
     fn reconcile(&self, servers: &mut SqlServers, task: Reconciliation) -> Result<String, TaskError> {
         let result = reconcile(servers, task, &self.record);
-        self.drop_old_slots(task.nodes, task.primary);
+        if !self.keeps_slots {
+            self.drop_old_slots(task.nodes, task.primary);
+        }
         Ok(result.map(|()| "done".to_owned())?)
     }
 

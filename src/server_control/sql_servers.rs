@@ -7,7 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::servers::{ChangeError, Servers};
-use super::{LIMIT, ServerControl, constant, value};
+use super::{ServerControl, constant, value};
 use crate::auth::server_login::LoginError;
 use crate::cluster::probe::query::query_node_with_history;
 use crate::cluster::probe::succession::Change;
@@ -24,7 +24,7 @@ const OBSERVATION_LIMITS: Limits =
 /// Time for the first Kerberos tickets: each task is a new process, and the library tries one KDC after the other.
 const KDC_LIMIT: Duration = Duration::from_secs(20);
 
-const CONNINFO: &str = "SELECT pg_catalog.current_setting('primary_conninfo')";
+pub(super) const CONNINFO: &str = "SELECT pg_catalog.current_setting('primary_conninfo')";
 const SLOT: &str = "SELECT pg_catalog.current_setting('primary_slot_name')";
 /// Also ends the pause of a standby before its next attempt to connect (`wal_retrieve_retry_interval`).
 pub(super) const RELOAD: &str = "SELECT pg_catalog.pg_reload_conf()";
@@ -147,7 +147,7 @@ impl ServerControl {
             }
             Change::Follow(primary) => {
                 let (host, port) = self.backend(primary)?.replication_address();
-                self.prepare_slot(client, primary)?;
+                self.prepare_slot(&value(client, SLOT)?, primary)?;
                 // With several hosts, the standby finds the primary by itself.
                 let point = |old: &str| conninfo::with_address(old, host, port);
                 rewrite_conninfo(client, None, |old| point(old).unwrap_or_else(|| old.to_owned()))?;
@@ -156,70 +156,11 @@ impl ServerControl {
         }
         Ok(())
     }
-
-    /// Lets the old primary follow the new one after its next start. Without a connection string of its own, it
-    /// gets that of the new one.
-    pub(super) fn point_old_primary(
-        &self,
-        old_primary: &mut Client,
-        old: NodeId,
-        new: NodeId,
-        fence: Option<Fence>,
-    ) -> Result<(), Failure> {
-        let (backend, target) = (self.backend(old)?, self.backend(new)?);
-        let (host, port) = target.replication_address();
-        let conninfo = match Fence::split(&value(old_primary, CONNINFO)?).1 {
-            "" => {
-                let other = value(&mut self.try_connect(new)?, CONNINFO)?;
-                conninfo::of_other_standby(Fence::split(&other).1, &backend.application_name, host, port)
-            }
-            own => Some(conninfo::with_address(own, host, port).unwrap_or_else(|| own.to_owned())),
-        };
-        let conninfo = conninfo.ok_or_else(|| format!("set primary_conninfo on node {old}"))?;
-        self.prepare_slot(old_primary, new)?;
-        Ok(rewrite_conninfo(old_primary, fence, |_| conninfo)?)
-    }
-
-    /// Drops the slots that the nodes had on an earlier primary. They would keep its WAL forever.
-    pub(super) fn drop_old_slots(&self, standbys: &[NodeId], primary: NodeId) {
-        let all: Vec<NodeId> = standbys.iter().copied().chain([primary]).collect();
-        let names = self.on_each(&all, |node| value(&mut self.try_connect(node)?, SLOT));
-        let names = names.into_iter().filter_map(|(_, name): (_, Result<_, ClientError>)| name.ok());
-        let names: Vec<String> = names.filter(|name| !name.is_empty()).map(|name| constant(&name)).collect();
-        if names.is_empty() {
-            return;
-        }
-        let drop = format!(
-            "SELECT pg_catalog.pg_drop_replication_slot(slot_name) FROM pg_catalog.pg_replication_slots \
-             WHERE pg_catalog.pg_is_in_recovery() AND slot_type = 'physical' AND NOT active AND slot_name IN ({})",
-            names.join(", ")
-        );
-        for (node, dropped) in self.on_each(standbys, |node| self.try_connect(node)?.rows(&drop, LIMIT)) {
-            if let Err(error) = dropped {
-                self.say(&format!("old replication slots on node {node}: {error}"));
-            }
-        }
-    }
-
-    /// Creates the replication slot that a standby uses on the new primary. It keeps no WAL until it is used.
-    fn prepare_slot(&self, client: &mut Client, primary: NodeId) -> Result<(), Failure> {
-        let slot = value(client, SLOT)?;
-        if slot.is_empty() {
-            return Ok(());
-        }
-        let name = constant(&slot);
-        let create = format!(
-            "SELECT pg_catalog.pg_create_physical_replication_slot({name}) \
-             WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_replication_slots WHERE slot_name = {name})"
-        );
-        let created = self.connect(primary)?.rows(&create, LIMIT);
-        Ok(created.map(drop).map_err(|error| format!("replication slot \"{slot}\": {error}"))?)
-    }
 }
 
 /// Sets the fence of a server and its connection string, and reloads its configuration.
 /// The fence is noted last, so that an interrupted change is repeated.
-fn rewrite_conninfo(
+pub(super) fn rewrite_conninfo(
     client: &mut Client,
     fence: Option<Fence>,
     rewrite: impl FnOnce(&str) -> String,

@@ -151,6 +151,7 @@ impl Supervisor {
                 Action::AcceptPrimary(node) => {
                     self.send_to_replication_check(ChildCommand::AcceptPrimary(node))
                 }
+                Action::GiveUpSlots(node) => self.send_to_replication_check(ChildCommand::GiveUpSlots(node)),
                 Action::SetRefusal(refusal) => self.publish_refusal(refusal.as_ref()),
                 Action::SetHold(hold) => {
                     self.failover.catch_up = None;

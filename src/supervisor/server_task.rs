@@ -21,7 +21,20 @@ impl Supervisor {
             let usable = self.failover.manager.nodes().iter().filter(|node| node.is_usable());
             let (backends, usable) = (self.config.backends(), usable.map(|node| node.id).collect());
             let (record, policy) = (self.failover.record.clone(), Policy::configured(&self.config));
-            ServerControl { backends, usable, record, policy, login, secret, output }.run(task)
+            let keeps_slots = self.config.keeps_slots();
+            let has_restart_command = !self.config.server_restart_command.is_empty();
+            ServerControl {
+                backends,
+                usable,
+                record,
+                policy,
+                keeps_slots,
+                has_restart_command,
+                login,
+                secret,
+                output,
+            }
+            .run(task)
         })?;
         self.failover.scripts.add(id, task.to_string(), shell, true);
         Ok(())

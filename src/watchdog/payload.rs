@@ -188,9 +188,12 @@ impl Proposal {
                 cause: failover::Cause::HealthCheck,
             },
             "FAILBACK_REQUEST" => failover::Request::Attach { node },
-            "PROMOTE_BACKEND_REQUEST" => {
-                failover::Request::Promote { node, switchover: has(PROMOTE), gracefully: false }
-            }
+            "PROMOTE_BACKEND_REQUEST" => failover::Request::Promote {
+                node,
+                switchover: has(PROMOTE),
+                gracefully: false,
+                accepts_slot_loss: false,
+            },
             _ => return None,
         };
         Some(Proposal { request, confirmed, by: 0 })
@@ -345,8 +348,8 @@ mod tests {
             (Detach { node: 2, gracefully: false }, true),
             (ForceDetach { node: 2 }, true),
             (Attach { node: 0 }, true),
-            (Promote { node: 1, switchover: true, gracefully: false }, true),
-            (Promote { node: 1, switchover: false, gracefully: false }, true),
+            (Promote { node: 1, switchover: true, gracefully: false, accepts_slot_loss: false }, true),
+            (Promote { node: 1, switchover: false, gracefully: false, accepts_slot_loss: false }, true),
         ] {
             let wish = Proposal { request, confirmed, by: 0 };
             let sent = to_json(&wish.to_command().unwrap());

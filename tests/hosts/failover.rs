@@ -494,12 +494,22 @@ fn graceful_commands_wait_for_transactions_up_to_limit() {
     detached.succeeded();
     balancer.wait_log("failover_command for node 2 succeeded");
     wait_statuses(&balancer, ["up", "up", "down"]);
-    // A standby that has not replayed all commits is not promoted.
-    cluster.on_node(1, "postgres", "SELECT pg_wal_replay_pause()");
-    open.query("INSERT INTO t SELECT generate_series(1, 1000)").succeeded();
-    let refused = tool(&balancer, "pcp_promote_node -s 1").err;
+    // A standby that has not replayed all commits is not promoted, also if it stops after the check.
+    open.query("BEGIN; INSERT INTO t SELECT generate_series(1, 1000)").succeeded();
+    let refused = std::thread::scope(|scope| {
+        let switchover = scope.spawn(|| tool(&balancer, "pcp_promote_node -s 1").err);
+        balancer.wait_log("switchover to node 1: new transactions wait");
+        cluster.on_node(1, "postgres", "SELECT pg_wal_replay_pause()");
+        wait::until_equal("paused".to_owned(), || {
+            cluster.on_node(1, "postgres", "SELECT pg_get_wal_replay_pause_state()")
+        });
+        open.query("COMMIT").succeeded();
+        switchover.join().unwrap()
+    });
     assert!(refused.contains("given up after 5 s, since the standby has not replayed "), "{refused}");
     wait_statuses(&balancer, ["up", "up", "down"]);
+    let refused = tool(&balancer, "pcp_promote_node -s 1").err;
+    assert!(refused.contains("its replay is paused"), "{refused}");
     cluster.on_node(1, "postgres", "SELECT pg_wal_replay_resume()");
     tool(&balancer, "pcp_promote_node -s 1").succeeded();
     // The old primary returns as a standby.

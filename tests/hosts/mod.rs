@@ -25,6 +25,7 @@ mod server_failures;
 mod server_passwords;
 mod setup;
 mod silent_nodes_under_load;
+mod slots;
 mod snapshot_isolation;
 mod sql_failover;
 mod strict_reads;

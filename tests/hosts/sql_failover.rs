@@ -38,7 +38,7 @@ fn switchover_without_scripts_rebuilds_no_server() {
     }
 }
 
-/// An unused slot would keep WAL until the disk is full.
+/// Each standby has inactive copies of the slots of the other nodes.
 #[test]
 fn replication_slots_move_to_the_new_primary() {
     let cluster = Cluster::private();
@@ -58,7 +58,9 @@ fn replication_slots_move_to_the_new_primary() {
         tool(&balancer, &format!("pcp_promote_node {primary}")).succeeded();
         assert_one_cluster(&balancer, &cluster, primary);
         for node in 0..3 {
-            let expected = if node == primary { expected } else { "" };
+            let copies: Vec<String> =
+                (0..3).filter(|of| *of != node).map(|of| format!("slot{of}false")).collect();
+            let expected = if node == primary { expected } else { &copies.join(" ") };
             wait::until_equal(expected.to_owned(), || cluster.on_node(node, "postgres", slots));
         }
     }

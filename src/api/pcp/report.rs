@@ -35,7 +35,7 @@ pub fn classify(request: &Request, context: &Context<'_>) -> Result<RequestKind,
         Request::Detach { node, .. } => Command::ForceDetach { node: find(node)? },
         // Without -s, pgpool-II only records the primary, and the cluster may lose the real one.
         Request::Promote { node, gracefully, .. } => {
-            Command::Promote { node: find(node)?, switchover: true, gracefully }
+            Command::Promote { node: find(node)?, switchover: true, gracefully, accepts_slot_loss: false }
         }
         Request::Recover { node } => Command::Recover { node: find(node)? },
         Request::Stop { mode } => Command::Stop(mode),
@@ -389,7 +389,12 @@ mod tests {
         for switchover in [false, true] {
             assert_eq!(
                 classified(Request::Promote { node: 1, switchover, gracefully: false }),
-                command(Command::Promote { node: 1, switchover: true, gracefully: false })
+                command(Command::Promote {
+                    node: 1,
+                    switchover: true,
+                    gracefully: false,
+                    accepts_slot_loss: false
+                })
             );
         }
         assert_eq!(classified(Request::NodeCount), Ok(RequestKind::Report));

@@ -103,6 +103,8 @@ pub(super) struct PromoteBody {
     pub gracefully: Option<bool>,
     /// Only while there is no primary: promote the node although it may lack acknowledged commits.
     pub accept_loss: Option<bool>,
+    /// Switch over although the node lacks logical slots of the primary. They are dropped.
+    pub accept_slot_loss: Option<bool>,
 }
 
 /// Load balancing weight.
@@ -191,6 +193,7 @@ pub(super) fn promote(view: &ReportContext<'_>, matched: &MatchedEndpoint, body:
     Ok(Command::Promote {
         node,
         switchover: body.switchover.unwrap_or(true),
+        accepts_slot_loss: body.accept_slot_loss.unwrap_or(false),
         gracefully: body.gracefully.unwrap_or(false),
     })
 }

@@ -347,6 +347,9 @@ pub(super) enum Nodes {
         /// While there is no primary: promote the node although it may lack acknowledged commits
         #[arg(long, conflicts_with_all = ["switchover", "no_switchover", "gracefully"])]
         accept_loss: bool,
+        /// Switch over although the node lacks logical slots of the primary; they are dropped
+        #[arg(long, conflicts_with_all = ["no_switchover", "accept_loss"])]
+        accept_slot_loss: bool,
     },
     /// Set the load balancing weight of a node
     Weight {

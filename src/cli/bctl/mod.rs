@@ -204,6 +204,10 @@ fn nodes(
         (Some(Nodes::Promote { id, accept_loss: true, .. }), _) => {
             action::promote(api, out, id, Some(serde_json::json!({ "accept_loss": true })), without_terminal)
         }
+        (Some(Nodes::Promote { id, accept_slot_loss: true, gracefully, .. }), _) => {
+            let options = serde_json::json!({ "accept_slot_loss": true, "gracefully": gracefully });
+            action::promote(api, out, id, Some(options), without_terminal)
+        }
         (Some(Nodes::Promote { id, switchover, no_switchover, gracefully, .. }), _) => {
             let is_default = !(switchover || no_switchover || gracefully);
             let options = serde_json::json!({ "switchover": !no_switchover, "gracefully": gracefully });

@@ -127,6 +127,9 @@ pub(super) fn grants(user: &str) -> String {
 GRANT ALTER SYSTEM ON PARAMETER primary_conninfo, default_transaction_read_only TO {user};
 GRANT pg_signal_backend TO {user};
 ALTER ROLE {user} REPLICATION; -- for replication slots
+DO $grant$ BEGIN IF current_setting('server_version_num')::int >= 170000 THEN
+  GRANT ALTER SYSTEM ON PARAMETER synchronized_standby_slots TO {user};
+END IF; END $grant$;
 "
     )
 }
@@ -142,6 +145,8 @@ fn own_lines(primary: &mut Server, user: &str) -> Result<String, String> {
         AND has_parameter_privilege('primary_conninfo', 'ALTER SYSTEM') \
         AND has_parameter_privilege('default_transaction_read_only', 'ALTER SYSTEM') \
         AND pg_has_role('pg_signal_backend', 'USAGE') \
+        AND (coalesce(current_setting('synchronized_standby_slots', true), '') = '' \
+            OR has_parameter_privilege('synchronized_standby_slots', 'ALTER SYSTEM')) \
         AND (rolreplication OR NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_type = 'physical'))";
     primary.value(may_promote).map(|_| lines.to_owned()).ok_or_else(|| {
         format!(

@@ -262,8 +262,8 @@ impl Manager {
             Request::Promote { .. } | Request::AcceptLoss { .. } if self.rules.is_managed => Reply::Refused(
                 "another program manages the servers: use that one to promote a server".to_owned(),
             ),
-            Request::Promote { node, switchover, gracefully } => {
-                self.promote(node, switchover, gracefully, by)
+            Request::Promote { node, switchover, gracefully, accepts_slot_loss } => {
+                self.promote(node, switchover, gracefully, accepts_slot_loss, by)
             }
             Request::AcceptLoss { node } => self.accept_loss(node),
             Request::Quarantine { node, reason } => self.quarantine(node, &reason),

@@ -34,6 +34,8 @@ pub(super) struct Planned {
     next_check: Duration,
     /// The old primary is restarted as a standby before the new one is promoted.
     demotes: bool,
+    /// The switchover may lose logical slots.
+    accepts_slot_loss: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -106,7 +108,14 @@ impl Manager {
         }
     }
 
-    pub(super) fn promote(&mut self, id: NodeId, switchover: bool, gracefully: bool, by: ProcessId) -> Reply {
+    pub(super) fn promote(
+        &mut self,
+        id: NodeId,
+        switchover: bool,
+        gracefully: bool,
+        accepts_slot_loss: bool,
+        by: ProcessId,
+    ) -> Reply {
         let Some(node) = self.node(id) else { return unknown_node(id) };
         let (is_usable, code) = (node.is_usable(), node.status_code());
         if !self.rules.streaming {
@@ -127,7 +136,7 @@ impl Manager {
             return Reply::Refused(text);
         }
         if switchover {
-            return self.plan_switchover(id, gracefully, by);
+            return self.plan_switchover(id, gracefully, accepts_slot_loss, by);
         }
         // Allowed during a search for a primary, which it may end.
         if let Some(refused) = self.occupied(gracefully) {
@@ -141,7 +150,13 @@ impl Manager {
         Reply::Done
     }
 
-    fn plan_switchover(&mut self, id: NodeId, gracefully: bool, by: ProcessId) -> Reply {
+    fn plan_switchover(
+        &mut self,
+        id: NodeId,
+        gracefully: bool,
+        accepts_slot_loss: bool,
+        by: ProcessId,
+    ) -> Reply {
         let Some(primary) = self.primary else { return self.refuse_without_primary(id) };
         if let Some(refused) = self.disallowed(primary, by).or_else(|| self.occupied(true)) {
             return refused;
@@ -154,8 +169,9 @@ impl Manager {
         }
         self.log_degenerate_request(id, by);
         self.plan(Goal::Switchover(id), gracefully);
+        self.planned.iter_mut().for_each(|planned| planned.accepts_slot_loss = accepts_slot_loss);
         if self.rules.demotes {
-            self.scripts.add_task(ServerTask::Prepare { old: primary, new: id });
+            self.scripts.add_task(ServerTask::Prepare { old: primary, new: id, accepts_slot_loss });
         }
         Reply::Done
     }
@@ -198,7 +214,16 @@ impl Manager {
     fn plan(&mut self, goal: Goal, gracefully: bool) {
         let (ticket, until) = (self.next_ticket(), self.now + self.rules.drain_timeout);
         let (wait, next_check) = (Wait::Scripts, self.now);
-        self.planned = Some(Planned { goal, ticket, gracefully, until, wait, next_check, demotes: false });
+        self.planned = Some(Planned {
+            goal,
+            ticket,
+            gracefully,
+            until,
+            wait,
+            next_check,
+            demotes: false,
+            accepts_slot_loss: false,
+        });
     }
 
     /// Starts holding back new transactions for the planned change; called when no script is running.
@@ -288,7 +313,9 @@ impl Manager {
         match planned.goal {
             Goal::Detach(id) => return self.detach_as_planned(planned.ticket, id),
             Goal::Promote(id) => self.start_promotion(id),
-            Goal::Switchover(id) => return self.begin_switchover(planned.ticket, id, planned.demotes),
+            Goal::Switchover(id) => {
+                return self.begin_switchover(planned.ticket, id, planned.demotes, planned.accepts_slot_loss);
+            }
         }
         self.act(Action::AnswerDeferred(planned.ticket, Reply::Done));
     }

@@ -78,6 +78,9 @@ pub enum Request {
         switchover: bool,
         /// Waits for open transactions first, and cancels the promotion if they do not end in time.
         gracefully: bool,
+        /// The switchover may lose logical slots.
+        #[serde(default)]
+        accepts_slot_loss: bool,
     },
     /// A node failed, and the watchdog members agreed to detach it.
     FailureConfirmed {
@@ -214,6 +217,8 @@ pub enum Action {
     SetPrimary(Option<NodeId>),
     /// Tell the replication check to accept this node as the next primary. It records and announces it.
     AcceptPrimary(NodeId),
+    /// Let the replication check drop the logical slots of this former primary.
+    GiveUpSlots(NodeId),
     /// Publish why no server is promoted; `None`: that is no longer the case.
     SetRefusal(Option<Refusal>),
     /// Change the work that sessions must hold back.

@@ -48,6 +48,8 @@ pub enum ServerTask {
         old: NodeId,
         /// The standby to promote.
         new: NodeId,
+        /// The standby may lack logical slots of the primary.
+        accepts_slot_loss: bool,
     },
     /// Restarts the primary as a standby of `new`. Ends when `new` has replayed all WAL of the primary.
     Demote {

@@ -33,6 +33,8 @@ pub(super) struct Switchover {
     stage: Stage,
     /// The old primary is a standby, so it must be promoted before it is attached again.
     is_demoted: bool,
+    /// The logical slots of the old primary are dropped after a success.
+    accepts_slot_loss: bool,
     /// Time at which the promotion has failed.
     until: Duration,
     /// Why it will probably fail.
@@ -64,12 +66,19 @@ impl Switchover {
 impl Manager {
     /// Detaches the old primary, so that `failover_command` or a server task promotes `new`.
     /// `demotes`: the old primary becomes a standby first.
-    pub(super) fn begin_switchover(&mut self, ticket: Ticket, new: NodeId, demotes: bool) {
+    pub(super) fn begin_switchover(
+        &mut self,
+        ticket: Ticket,
+        new: NodeId,
+        demotes: bool,
+        accepts_slot_loss: bool,
+    ) {
         let Some(old) = self.primary else {
             return self
                 .act(Action::AnswerDeferred(ticket, Reply::Refused("there is no primary".to_owned())));
         };
         self.await_promotion(ticket, (old, false), new);
+        self.switchover.iter_mut().for_each(|switchover| switchover.accepts_slot_loss = accepts_slot_loss);
         if demotes {
             self.switchover.iter_mut().for_each(|switchover| switchover.stage = Stage::Demotion);
             let restart = self.restart_line(old, new);
@@ -98,6 +107,7 @@ impl Manager {
             is_detach: false,
             stage: Stage::Promotion,
             is_demoted: false,
+            accepts_slot_loss: false,
             until: self.promotion_limit(),
             problem: None,
         });
@@ -128,6 +138,9 @@ impl Manager {
     pub(super) fn end_switchover(&mut self, primary: NodeId) {
         let Some(switchover) = self.switchover.take() else { return };
         let is_done = primary == switchover.new || switchover.is_detach && primary != switchover.old;
+        if is_done && switchover.accepts_slot_loss {
+            self.act(Action::GiveUpSlots(switchover.old));
+        }
         let reply = match (is_done, switchover.problem) {
             (true, _) => Reply::Done,
             (false, Some(why)) => Reply::Refused(format!("node {primary} is the primary: {why}")),

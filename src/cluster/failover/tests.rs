@@ -103,6 +103,7 @@ impl Rig {
                 }
             }
             Action::End(script) => format!("> end {script}"),
+            Action::GiveUpSlots(node) => format!("> give up slots {node}"),
             Action::AcceptPrimary(node) => format!("> accept {node}"),
             Action::SetRefusal(refusal) => format!("> refusal {}", refusal.is_some()),
             Action::CheckNodes => "> look".to_owned(),
@@ -329,7 +330,7 @@ fn requests_for_unknown_nodes_are_refused() {
         Request::Primary { node: Some(9) },
         Request::Detach { node: 9, gracefully: true },
         Request::Attach { node: 9 },
-        Request::Promote { node: 9, switchover: true, gracefully: true },
+        Request::Promote { node: 9, switchover: true, gracefully: true, accepts_slot_loss: false },
         Request::Quarantine { node: 9, reason: String::new() },
     ];
     for request in requests {
@@ -660,7 +661,8 @@ fn follow_primary_command_stops_if_new_primary_fails() {
 #[test]
 fn switchover_waits_for_transactions_and_wal_replay() {
     let mut rig = following();
-    let lines = rig.ask(Request::Promote { node: 2, switchover: true, gracefully: false });
+    let lines =
+        rig.ask(Request::Promote { node: 2, switchover: true, gracefully: false, accepts_slot_loss: false });
     let expected = [
         "received degenerate backend request for node_id: 2 from pid [7]",
         "Pgpool-II parent process has received failover request",
@@ -693,7 +695,8 @@ fn switchover_waits_for_transactions_and_wal_replay() {
 
 #[test]
 fn planned_change_is_canceled_rather_than_losing_data() {
-    let switchover = |gracefully| Request::Promote { node: 1, switchover: true, gracefully };
+    let switchover =
+        |gracefully| Request::Promote { node: 1, switchover: true, gracefully, accepts_slot_loss: false };
     let name = "WARNING: switchover to node 1:";
     let given_up = "given up after 15 s, since";
     type Before = fn(&mut Rig);
@@ -726,7 +729,7 @@ fn planned_change_is_canceled_rather_than_losing_data() {
 fn open_transactions_are_aborted_but_no_commit_is_lost() {
     let begin = || {
         let mut rig = Rig::new(rules());
-        rig.ask(Request::Promote { node: 1, switchover: true, gracefully: false });
+        rig.ask(Request::Promote { node: 1, switchover: true, gracefully: false, accepts_slot_loss: false });
         let lines = rig.pass(seconds(15));
         let text = "switchover to node 1: continuing after 15 s, although transactions are still open";
         assert_eq!(lines, [format!("WARNING: {text}")]);
@@ -780,7 +783,8 @@ fn graceful_detach_waits_for_transactions() {
 
 #[test]
 fn node_failure_takes_precedence_over_planned_change() {
-    let switchover = Request::Promote { node: 2, switchover: true, gracefully: true };
+    let switchover =
+        Request::Promote { node: 2, switchover: true, gracefully: true, accepts_slot_loss: false };
     let planned = |node| {
         let mut rig = Rig::new(rules());
         rig.ask(switchover.clone());
@@ -812,7 +816,8 @@ fn node_failure_takes_precedence_over_planned_change() {
 #[test]
 fn promotion_without_switchover_only_changes_roles() {
     let mut rig = following();
-    let lines = rig.ask(Request::Promote { node: 2, switchover: false, gracefully: false });
+    let lines =
+        rig.ask(Request::Promote { node: 2, switchover: false, gracefully: false, accepts_slot_loss: false });
     let expected = [
         "received promote backend request for node_id: 2 from pid [7]",
         "Pgpool-II parent process has received failover request",
@@ -841,7 +846,8 @@ fn promotion_without_switchover_only_changes_roles() {
 
 #[test]
 fn invalid_promotions_are_refused() {
-    let promote = |node, switchover| Request::Promote { node, switchover, gracefully: false };
+    let promote =
+        |node, switchover| Request::Promote { node, switchover, gracefully: false, accepts_slot_loss: false };
     let mut rig = Rig::new(rules());
     rig.ask(promote(0, true));
     assert_eq!(rig.refusal(), "specified node is already primary node, can't promote node id 0");
@@ -1182,7 +1188,7 @@ fn externally_managed_node_is_used_when_it_is_discovered() {
     nodes.push(Node { status: NodeStatus::Unused, ..Node::named(3, "host3", 5432) });
     rig.step(Input::Reload(managed(), nodes));
     assert_eq!(rig.statuses(), [Up, Up, Up, Waiting]);
-    let request = Request::Promote { node: 1, switchover: true, gracefully: true };
+    let request = Request::Promote { node: 1, switchover: true, gracefully: true, accepts_slot_loss: false };
     rig.step(Input::Request { request, by: BY });
     assert!(rig.refusal().starts_with("another program manages the servers"));
 }

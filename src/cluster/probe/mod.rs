@@ -15,6 +15,7 @@ mod primary;
 pub mod query;
 mod round;
 mod row;
+pub mod slots;
 pub mod succession;
 #[cfg(test)]
 mod tests;
@@ -62,6 +63,8 @@ pub struct Answer {
     /// True if a standby streams from any server; `None` if that is unknown.
     pub is_receiving: Option<bool>,
     pub connections: Option<ConnectionCount>,
+    /// The replication slots; `None` if they are unknown.
+    pub slots: Option<slots::Slots>,
     /// Identifies the cluster: all copies of one `initdb` have the same.
     pub system_id: Option<u64>,
     /// Timeline of the last WAL of a standby that does not stream.
@@ -328,6 +331,11 @@ impl Tracker {
     /// Accepts a node as the next primary, whatever its history. `now`: Unix seconds.
     pub fn accept(&mut self, node: NodeId, now: u64) {
         self.accepted = Some((node, now));
+    }
+
+    /// Allows dropping the logical slots of a former primary.
+    pub fn give_up_slots(&mut self, backend: &Backend) {
+        self.record.slots.give_up(&backend.hostname, backend.port);
     }
 
     /// Returns the standbys that have refused connections before and after the start of a session, each with the

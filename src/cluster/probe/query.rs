@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use super::slots::{self, Slots};
 use super::succession::{Fork, parse_history};
 use super::{
     Answer, ConnectionCount, Lsn, Replica, Upstream, parse_last_record_end, parse_lsn, parse_timeline,
@@ -78,10 +79,14 @@ pub fn query_node(client: &mut Client, limit: Duration) -> Result<Answer, Client
     let written = format!(
         "SELECT pg_catalog.pg_current_wal_lsn(), {INSERT_POSITION_SQL}, pg_catalog.pg_current_wal_flush_lsn()"
     );
+    let tells_slots = client.major_version() >= slots::MIN_VERSION;
     let tells_sender = client.major_version() >= MIN_SENDER_VERSION;
     let mut allowed_rows =
         |query| none_if_refused(client.rows(query, deadline.saturating_duration_since(Instant::now())));
     answer.connections = connection_count(&allowed_rows(CONNECTIONS)?.unwrap_or_default());
+    if tells_slots {
+        answer.slots = allowed_rows(slots::QUERY)?.and_then(|rows| Slots::parse(single(&rows)?));
+    }
     let setup = allowed_rows(SETUP)?.unwrap_or_default();
     add_setup(&mut answer, &setup);
     if in_recovery {

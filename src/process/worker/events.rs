@@ -144,6 +144,7 @@ impl Worker {
                 Some(FromSupervisor::Command(
                     ChildCommand::CheckNodes
                     | ChildCommand::AcceptPrimary(_)
+                    | ChildCommand::GiveUpSlots(_)
                     | ChildCommand::StopRecording
                     | ChildCommand::StartMove(_)
                     | ChildCommand::CancelMove

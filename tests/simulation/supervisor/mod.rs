@@ -168,6 +168,7 @@ impl World {
             Action::AnswerDeferred(_, reply) => self.on_command_result(&reply),
             Action::AskMembers { .. }
             | Action::SetRefusal(_)
+            | Action::GiveUpSlots(_)
             | Action::WriteStatusFile
             | Action::CountFailure(_)
             | Action::Answer(_)

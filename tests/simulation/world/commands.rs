@@ -37,10 +37,10 @@ impl World {
         self.send_operator_command(match wish {
             OperatorRequest::Detach { node, gracefully } => Request::Detach { node, gracefully },
             OperatorRequest::Promote { node, gracefully } => {
-                Request::Promote { node, switchover: false, gracefully }
+                Request::Promote { node, switchover: false, gracefully, accepts_slot_loss: false }
             }
             OperatorRequest::Switchover { node, gracefully } => {
-                Request::Promote { node, switchover: true, gracefully }
+                Request::Promote { node, switchover: true, gracefully, accepts_slot_loss: false }
             }
         });
     }

@@ -6,7 +6,8 @@ use crate::cluster::probe::succession::{Change, Obstacle, Refusal};
 
 const REPLACE: &str = "task Replace None false";
 
-const SWITCHOVER: Request = Request::Promote { node: 2, switchover: true, gracefully: false };
+const SWITCHOVER: Request =
+    Request::Promote { node: 2, switchover: true, gracefully: false, accepts_slot_loss: false };
 
 fn by_sql() -> Rules {
     Rules { failover_command: String::new(), failover_by_sql: true, demotes: true, ..rules() }
@@ -29,7 +30,10 @@ impl Rig {
 
     /// Begins a switchover to node 2, up to the restart of the old primary.
     fn begin_switchover(&mut self) {
-        assert_eq!(started(self.ask(SWITCHOVER)), ["task Prepare { old: 0, new: 2 }"]);
+        assert_eq!(
+            started(self.ask(SWITCHOVER)),
+            ["task Prepare { old: 0, new: 2, accepts_slot_loss: false }"]
+        );
         assert_eq!(self.manager.hold(), QueryHold::Nothing, "sessions continue during the check");
         assert!(self.done().is_empty());
         self.step(Input::TransactionsEnded);

@@ -2,7 +2,8 @@
 
 use super::*;
 
-const SWITCHOVER: Request = Request::Promote { node: 2, switchover: true, gracefully: false };
+const SWITCHOVER: Request =
+    Request::Promote { node: 2, switchover: true, gracefully: false, accepts_slot_loss: false };
 
 /// Begins a switchover to node 2, up to the start of `failover_command`.
 fn begun(mut rig: Rig) -> Rig {

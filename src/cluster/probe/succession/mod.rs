@@ -21,6 +21,7 @@ use crate::types::NodeId;
 
 pub use branch::{Branch, Fork, parse_history};
 pub use promotion::{Election, Loss, Obstacle, Policy, Refusal, Successor};
+pub use quorum::Quorum;
 pub use record::Record;
 use record::RecordedPrimary;
 pub use repair::{Change, plan_repairs, rebuild_commands};

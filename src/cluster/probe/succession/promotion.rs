@@ -249,6 +249,7 @@ impl Election<'_> {
             node.claims_primary(),
             self.preferred == Some(id),
             is_attached,
+            node.count_usable_slots(),
             Reverse(id),
         )
     }

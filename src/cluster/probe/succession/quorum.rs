@@ -4,15 +4,15 @@
 ///
 /// `FIRST k` and `ANY k` are equal here: with `FIRST`, any listed standby takes over when another one disconnects.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Quorum {
+pub struct Quorum {
     /// Number of standbys that have each acknowledged commit; at least 1.
-    pub(super) size: usize,
+    pub size: usize,
     names: Vec<String>,
 }
 
 impl Quorum {
     /// Returns `None` for asynchronous replication. The server has checked the syntax.
-    pub(super) fn parse(setting: &str) -> Option<Quorum> {
+    pub fn parse(setting: &str) -> Option<Quorum> {
         let words = split(setting);
         let list = words.iter().position(|(_, end)| *end == Some('('));
         let number = |at: usize| words.iter().take(at + 1).find_map(|(word, _)| word.parse().ok());
@@ -22,8 +22,13 @@ impl Quorum {
         (size > 0 && !names.is_empty()).then_some(Quorum { size, names })
     }
 
+    /// Returns the names without quotes.
+    pub fn listed(&self) -> &[String] {
+        &self.names
+    }
+
     /// True if a standby with this `application_name` can confirm commits.
-    pub(super) fn includes(&self, name: &str) -> bool {
+    pub fn includes(&self, name: &str) -> bool {
         self.names.iter().any(|listed| listed == "*" || listed.eq_ignore_ascii_case(name))
     }
 }

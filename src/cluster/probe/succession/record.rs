@@ -12,7 +12,9 @@ use serde::{Deserialize, Serialize};
 use super::branch::Branch;
 use super::quorum::Quorum;
 use super::{Assessment, Loss};
+use crate::cluster::probe::slots::SlotMemory;
 use crate::cluster::probe::{Answer, CheckedNode, Lsn, Reply};
+use crate::config::Backend;
 use crate::shm::Standing;
 use crate::types::NodeId;
 
@@ -27,6 +29,9 @@ pub struct Record {
     pub(super) excluded: BTreeMap<String, Excluded>,
     /// The `application_name` with which each server streams.
     pub(super) names: BTreeMap<String, String>,
+    /// The owners of the replication slots.
+    #[serde(default)]
+    pub slots: SlotMemory,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -175,6 +180,7 @@ impl Record {
             return;
         };
         self.note_names(nodes);
+        self.slots.note(nodes, node);
         let (system_id, lsn) = (answer.system_id, answer.wal_end().unwrap_or(0));
         let is_same = |it: &RecordedPrimary| it.address == address && it.branch.timeline == branch.timeline;
         if let Some(former) = self.primary.take_if(|it| !is_same(it) || it.system_id != system_id) {
@@ -200,6 +206,11 @@ impl Record {
         if (Synchronous { since: lsn, ..recorded.synchronous.clone() }) != synchronous {
             recorded.synchronous = synchronous;
         }
+    }
+
+    /// Returns the name with which a server has streamed last, or else the configured one.
+    pub fn streaming_name<'a>(&'a self, backend: &'a Backend) -> &'a str {
+        self.names.get(&format!("{}:{}", backend.hostname, backend.port)).unwrap_or(&backend.application_name)
     }
 
     fn note_names(&mut self, nodes: &[CheckedNode]) {

@@ -1,0 +1,103 @@
+//! Remembers which node a slot belongs to, since the slots themselves do not tell.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::{Slots, default_name};
+use crate::cluster::probe::CheckedNode;
+
+/// Part of the record of the primary.
+///
+/// The keys are the addresses of the servers, and the source is each round in which the primary answers. A slot that is
+/// unknown here is not changed, but reported when it keeps too much WAL.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SlotMemory {
+    /// The primary of the last round.
+    primary: String,
+    /// The physical slot of each node, until the node is removed or tells another name.
+    pub(super) physical: BTreeMap<String, NodeSlot>,
+    /// Names that have left `physical`, each with the server of its original, until no server has a copy.
+    pub(super) retired: BTreeMap<String, Option<String>>,
+    /// The logical slots that each server had as the primary, until they are gone there.
+    pub(super) logical: BTreeMap<String, BTreeSet<String>>,
+    /// Servers whose entry in `logical` an operator has given up, until it ends or they are the primary again.
+    pub(super) given_up: BTreeSet<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct NodeSlot {
+    pub(super) name: String,
+    /// The server that has the original; `None` from a change of the primary until the node streams again.
+    pub(super) source: Option<String>,
+}
+
+impl SlotMemory {
+    /// Notes a round in which the primary has answered.
+    pub fn note(&mut self, nodes: &[CheckedNode], primary: &CheckedNode) {
+        let Some(slots) = primary.slots() else { return };
+        let former = std::mem::replace(&mut self.primary, primary.address());
+        if former != self.primary {
+            for slot in self.physical.values_mut() {
+                slot.source.take_if(|source| *source == former);
+            }
+        }
+        self.note_physical(nodes, slots);
+        self.logical.insert(primary.address(), slots.logical().map(|slot| slot.name.clone()).collect());
+        self.logical.retain(|address, names| {
+            let Some(node) = nodes.iter().find(|node| node.address() == *address) else { return false };
+            // The slot synchronisation is in charge of its own copies.
+            let is_left = |slots: &Slots, name: &str| {
+                slots
+                    .get(name)
+                    .is_some_and(|it| node.claims_primary() || !(it.is_synced && slots.synchronises))
+            };
+            names.retain(|name| node.slots().is_none_or(|slots| is_left(slots, name)));
+            !names.is_empty()
+        });
+        self.given_up.retain(|address| *address != self.primary && self.logical.contains_key(address));
+    }
+
+    /// Allows dropping the logical slots that this former primary had.
+    pub fn give_up(&mut self, host: &str, port: u16) {
+        self.given_up.insert(format!("{host}:{port}"));
+    }
+
+    fn note_physical(&mut self, nodes: &[CheckedNode], on_primary: &Slots) {
+        let before = std::mem::take(&mut self.physical);
+        let uses_slots = nodes.iter().filter(|node| !node.claims_primary()).any(|node| match node.slots() {
+            Some(slots) => !slots.own_name.is_empty(),
+            None => before.contains_key(&node.address()),
+        });
+        for node in nodes {
+            let (known, default) = (before.get(&node.address()), default_name(&node.backend));
+            let name = match (node.slots(), known) {
+                (Some(slots), _) if !slots.own_name.is_empty() => slots.own_name.clone(),
+                (Some(_), _) if node.claims_primary() && (uses_slots || known.is_some()) => default,
+                (None, Some(known)) => known.name.clone(),
+                (None, None) if on_primary.get(&default).is_some_and(|it| !it.is_logical()) => default,
+                _ => continue,
+            };
+            // Advancing makes a copy active for a moment, too.
+            let is_sender = |other: &&CheckedNode| {
+                other.slots().is_some_and(|slots| slots.is_active(&name))
+                    && node.is_receiving()
+                    && (other.address() == self.primary
+                        || node.answer().is_some_and(|answer| answer.is_pointed_at(&other.backend)))
+            };
+            let earlier = match known.filter(|known| known.name == name) {
+                Some(known) => known.source.clone(),
+                None => on_primary.get(&name).map(|_| self.primary.clone()),
+            };
+            let source = nodes.iter().find(is_sender).map(CheckedNode::address).or(earlier);
+            let source = source.filter(|_| !node.claims_primary());
+            self.physical.insert(node.address(), NodeSlot { name, source });
+        }
+        self.retired.extend(before.into_values().map(|slot| (slot.name, slot.source)));
+        self.retired.retain(|name, source| {
+            let mut others = nodes.iter().filter(|node| Some(node.address()) != *source);
+            self.physical.values().all(|slot| slot.name != *name)
+                && others.any(|node| node.slots().is_none_or(|slots| slots.get(name).is_some()))
+        });
+    }
+}

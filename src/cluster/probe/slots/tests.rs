@@ -1,0 +1,173 @@
+//! Tests of the plans. Node N has the slot `sN`. All servers are at position 1000, and a WAL file has 10 bytes.
+
+use std::time::Duration;
+
+use super::SlotChange::{Advance, Await, Create, Drop, DropLogical};
+use super::*;
+use crate::cluster::probe::tests::node;
+use crate::cluster::probe::{Answer, Reply};
+
+struct Rig {
+    answers: Vec<Option<Answer>>,
+    memory: SlotMemory,
+    planner: Planner,
+    now: Duration,
+}
+
+fn logical(name: &str) -> Slot {
+    Slot { name: name.into(), database: Some(5), restart: Some(900), confirmed: Some(950), ..Slot::default() }
+}
+
+impl Rig {
+    /// Node 0 is the primary, and all slots are as wanted.
+    fn new() -> Rig {
+        let answer = |id: usize| {
+            let slot = |of| Slot {
+                name: format!("s{of}"),
+                is_active: id == 0,
+                has_xmin: id == 0,
+                restart: Some(if of == 0 { 900 } else { 1000 }),
+                ..Slot::default()
+            };
+            let slots = Some(Slots {
+                own_name: format!("s{id}"),
+                awaited: "s1, \"s2\"".into(),
+                synchronises: true,
+                capacity: 10,
+                file_size: 10,
+                max_wal_size: 100,
+                keep_size: None,
+                redo: 900,
+                list: (0..3).filter(|of| *of != id).map(slot).collect(),
+            });
+            let (in_recovery, is_receiving) = (id > 0, Some(id > 0));
+            Some(Answer {
+                in_recovery,
+                is_receiving,
+                lsn: Some(1000),
+                timeline: Some(1),
+                slots,
+                ..Answer::default()
+            })
+        };
+        let (memory, planner, now) = Default::default();
+        let mut rig = Rig { answers: (0..3).map(answer).collect(), memory, planner, now };
+        (0..3).for_each(|id| assert_eq!(rig.plan(id), Plan::default()));
+        rig
+    }
+
+    fn answer(&mut self, id: usize) -> &mut Answer {
+        self.answers[id].as_mut().unwrap()
+    }
+
+    fn slots(&mut self, id: usize) -> &mut Slots {
+        self.answer(id).slots.as_mut().unwrap()
+    }
+
+    fn slot(&mut self, id: usize, name: &str) -> &mut Slot {
+        self.slots(id).list.iter_mut().find(|slot| slot.name == name).unwrap()
+    }
+
+    fn stop(&mut self, id: usize) -> Option<Answer> {
+        self.slot(0, &format!("s{id}")).is_active = false;
+        self.answers[id].take()
+    }
+
+    fn plan(&mut self, id: usize) -> Plan {
+        let replies = self.answers.iter().cloned().map(|it| it.map_or(Reply::TimedOut, Reply::Answered));
+        let mut nodes: Vec<CheckedNode> = replies.enumerate().map(|(id, reply)| node(id, reply)).collect();
+        nodes.iter_mut().for_each(|node| node.backend.priority = 1);
+        let primary = nodes.iter().find(|node| node.claims_primary()).unwrap();
+        let standbys = nodes.iter().filter(|node| node.answer().is_some_and(|it| it.in_recovery));
+        let standbys: Vec<usize> = standbys.map(CheckedNode::id).collect();
+        self.memory.note(&nodes, primary);
+        self.planner.plan(&nodes, (primary, &standbys), &self.memory, self.now).remove(&id).unwrap()
+    }
+}
+
+#[test]
+fn copy_stays_at_its_node_until_the_limit() {
+    let mut rig = Rig::new();
+    (rig.answer(1).lsn, rig.answer(2).lsn) = (Some(1200), Some(1100));
+    assert_eq!(rig.plan(1).changes, [Advance("s2".into(), 1100)]);
+    rig.stop(2);
+    assert_eq!(rig.plan(1), Plan::default());
+    (0..2).for_each(|id| (rig.answer(id).lsn, rig.slots(id).redo) = (Some(2000), 1900));
+    assert_eq!(rig.plan(1).changes, [Advance("s0".into(), 1900), Advance("s2".into(), 1600)]);
+    assert_eq!(rig.plan(1).warnings.len(), 1);
+    assert_eq!(rig.plan(0), Plan::default(), "the original has no limit");
+}
+
+#[test]
+fn slot_of_a_lost_primary_has_a_limit() {
+    let mut rig = Rig::new();
+    (rig.answers[0], rig.answer(1).in_recovery) = (None, false);
+    assert_eq!(rig.plan(1), Plan::default());
+    rig.slot(1, "s2").is_active = true;
+    (rig.answer(1).lsn, rig.slots(1).redo) = (Some(2000), 1900);
+    assert_eq!(rig.plan(1).changes, [Advance("s0".into(), 1600), Await(vec!["s2".into()])]);
+}
+
+#[test]
+fn copies_end_with_their_node_or_original() {
+    let mut rig = Rig::new();
+    rig.stop(2);
+    rig.slots(0).list.pop();
+    assert_eq!((rig.plan(0).changes, rig.plan(1).changes), (vec![], vec![Drop("s2".into())]));
+    let mut rig = Rig::new();
+    rig.stop(2);
+    rig.answers.pop();
+    assert_eq!(rig.plan(0).changes, [Await(vec!["s1".into()])]);
+    assert_eq!(rig.plan(1).changes, [Drop("s2".into())]);
+}
+
+#[test]
+fn invalid_copy_is_replaced_and_foreign_slot_reported() {
+    let mut rig = Rig::new();
+    rig.slot(1, "s2").is_invalid = true;
+    rig.slots(1).list.push(Slot { name: "backup".into(), restart: Some(1), ..Slot::default() });
+    let plan = rig.plan(1);
+    assert_eq!((plan.changes, plan.warnings.len()), (vec![Drop("s2".into()), Create("s2".into())], 1));
+}
+
+#[test]
+fn copies_leave_room_for_failover_slots() {
+    let mut rig = Rig::new();
+    rig.slots(0).list.push(Slot { is_failover: true, ..logical("feed") });
+    (rig.slots(1).list, rig.slots(1).capacity) = (Vec::new(), 2);
+    assert_eq!(rig.plan(1).changes, [Create("s0".into())]);
+}
+
+#[test]
+fn awaited_slots_follow_the_standbys_but_never_end() {
+    let mut rig = Rig::new();
+    let stopped = rig.stop(2);
+    assert_eq!(rig.plan(0).changes, []);
+    rig.now += Duration::from_secs(10);
+    assert_eq!(rig.plan(0).changes, [Await(vec!["s1".into()])]);
+    rig.slots(0).awaited = "s1".into();
+    rig.stop(1);
+    for _ in 0..2 {
+        rig.now += Duration::from_secs(10);
+        assert_eq!(rig.plan(0).changes, []);
+    }
+    (rig.answers[2], rig.slot(0, "s2").is_active) = (stopped, true);
+    assert_eq!(rig.plan(0).changes, [Await(vec!["s2".into()])]);
+    rig.slots(0).awaited.clear();
+    assert_eq!(rig.plan(0).changes, []);
+}
+
+#[test]
+fn old_logical_slot_needs_a_copy_or_consent() {
+    let mut rig = Rig::new();
+    rig.slots(0).list.extend(["copied", "recreated"].map(logical));
+    rig.plan(0);
+    (rig.answer(0).in_recovery, rig.answer(1).in_recovery) = (true, false);
+    rig.slots(0).list.push(logical("of_standby"));
+    let later = |name, is_synced| Slot { confirmed: Some(990), is_synced, ..logical(name) };
+    rig.slots(1).list.extend([later("copied", true), later("recreated", false), logical("of_standby")]);
+    let plan = rig.plan(0);
+    assert_eq!((plan.changes, plan.warnings.len()), (vec![DropLogical("copied".into())], 1));
+    rig.memory.give_up("host0", 5432);
+    assert_eq!(rig.plan(0).changes, ["copied", "recreated"].map(|name| DropLogical(name.into())));
+}
