@@ -8,6 +8,8 @@ use crate::types::NodeId;
 pub enum NodeFault {
     /// Its data does not fit that of the primary.
     Diverged(Standing),
+    /// It is configured twice, and the other node is used.
+    Duplicate,
     /// It accepts writes, but another node or none is the primary.
     FalsePrimary,
     /// Its host is silent, or the replication check gets no answer.
@@ -27,6 +29,7 @@ impl NodeFault {
         let is_silent = segment.is_suspect(id) || probe.has_timed_out || probe.pg_status == PgStatus::Down;
         Some(match () {
             () if probe.standing.needs_rebuild() => NodeFault::Diverged(probe.standing),
+            () if probe.standing == Standing::Duplicate => NodeFault::Duplicate,
             () if !row.status.is_used() => return None,
             () if is_silent => NodeFault::NoAnswer,
             () if probe.diverged && probe.pg_role == PgRole::Primary => NodeFault::FalsePrimary,
@@ -41,6 +44,7 @@ impl NodeFault {
     pub fn name(self) -> &'static str {
         match self {
             NodeFault::Diverged(_) | NodeFault::FalsePrimary => "diverged",
+            NodeFault::Duplicate => "duplicate",
             NodeFault::NoAnswer => "no_answer",
             NodeFault::NotFollowing => "not_following",
             NodeFault::DiskStalled => "disk_stalled",
@@ -52,6 +56,7 @@ impl NodeFault {
     pub fn describe(self) -> &'static str {
         match self {
             NodeFault::Diverged(standing) => standing.describe(),
+            NodeFault::Duplicate => Standing::Duplicate.describe(),
             NodeFault::FalsePrimary => "accepts writes, but is not the primary",
             NodeFault::NoAnswer => "does not answer",
             NodeFault::NotFollowing => "does not follow the primary",

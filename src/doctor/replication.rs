@@ -48,6 +48,10 @@ pub(super) fn problems(
         let is_rival = probe.pg_role == PgRole::Primary && probe.diverged && primary.is_some();
         problems.extend(match (primary, astray) {
             _ if probe.standing == Standing::Foreign => Some(foreign_server(launch, backend)),
+            _ if probe.standing == Standing::Duplicate => {
+                let fix = format!("remove backend_hostname{id} from {}", launch.config_path.display());
+                Some(Problem::of_node(*id, format!("it {}", probe.standing.describe()), fix))
+            }
             _ if probe.standing.needs_rebuild() || is_rival => {
                 Some(diverged(backend, probe, primary, is_recorded))
             }
@@ -104,6 +108,7 @@ fn rules(config: &Config) -> Rules {
         delay_threshold: 0,
         delay_threshold_micros: 0,
         detach_false_primary: false,
+        changes_servers: config.failover_by_sql,
         is_sole_promoter: Policy::configured(config).is_sole_promoter,
         leadership: Leadership::Unmanaged,
         external_delays: None,

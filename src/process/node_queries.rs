@@ -8,9 +8,9 @@ use std::time::Duration;
 use super::background_tasks::BackgroundTasks;
 use crate::auth::pool_passwd::Secret;
 use crate::cluster::health;
-use crate::cluster::probe::query::{query_history, query_node};
-use crate::cluster::probe::succession::Branch;
-use crate::cluster::probe::{Answer, Reply};
+use crate::cluster::probe::query::{query_history, query_node, query_origin};
+use crate::cluster::probe::succession::{Branch, QuorumChange, QuorumKeeper};
+use crate::cluster::probe::{Answer, Reply, SettingOrigin};
 use crate::log;
 use crate::pgclient::client::{Client, ClientError, Target};
 use crate::types::NodeId;
@@ -24,10 +24,12 @@ pub(super) struct Login {
 /// How to connect to a node.
 pub(super) struct Job {
     pub(super) login: Login,
-    /// Reads the timeline history if the other login may not.
+    /// Reads the timeline history and the configuration files if the other login may not.
     pub(super) admin: Option<Login>,
     /// Limit for the login, and again for the queries.
     pub(super) limit: Duration,
+    /// pgbalancer maintains `synchronous_standby_names`.
+    pub(super) keeps_quorum: bool,
 }
 
 /// Running queries. The descriptor is readable when one of them is done.
@@ -42,6 +44,8 @@ pub(super) struct NodeQueries {
 struct Connection {
     client: Client,
     branch: Option<Branch>,
+    /// Where `synchronous_standby_names` is set, with the time of the reload before that was read.
+    origin: Option<(String, Option<SettingOrigin>)>,
 }
 
 #[derive(Default)]
@@ -160,7 +164,7 @@ fn query_or_reconnect(kept: Option<Connection>, job: &Job) -> Result<(Connection
     {
         return Ok((connection, answer));
     }
-    let mut connection = Connection { client: job.login.connect(job.limit)?, branch: None };
+    let mut connection = Connection { client: job.login.connect(job.limit)?, branch: None, origin: None };
     let answer = connection.query(job)?;
     Ok((connection, answer))
 }
@@ -172,15 +176,29 @@ impl Login {
 }
 
 impl Connection {
+    /// Runs a query that needs privileges; if it returns nothing, again with the other login.
+    fn ask<T>(
+        &mut self,
+        job: &Job,
+        query: impl Fn(&mut Client) -> Result<Option<T>, ClientError>,
+    ) -> Result<Option<T>, ClientError> {
+        let as_admin = || query(&mut job.admin.as_ref()?.connect(job.limit).ok()?).ok()?;
+        Ok(query(&mut self.client)?.or_else(as_admin))
+    }
+
     fn query(&mut self, job: &Job) -> Result<Answer, ClientError> {
-        let answer = query_node(&mut self.client, job.limit)?;
+        let mut answer = query_node(&mut self.client, job.limit)?;
+        if job.keeps_quorum && QuorumKeeper::needs_origin(&answer) {
+            if self.origin.as_ref().is_none_or(|(read_after, _)| *read_after != answer.reloaded_at) {
+                let origin =
+                    self.ask(job, |client| query_origin(client, QuorumChange::PARAMETER, job.limit))?;
+                self.origin = Some((answer.reloaded_at.clone(), origin));
+            }
+            answer.standby_names_origin = self.origin.as_ref().and_then(|(_, origin)| origin.clone());
+        }
         let Some(Branch { timeline, .. }) = answer.branch() else { return Ok(answer) };
         if self.branch.as_ref().is_none_or(|known| known.timeline != timeline) {
-            let as_admin = || {
-                let mut client = job.admin.as_ref()?.connect(job.limit).ok()?;
-                query_history(&mut client, timeline, job.limit).ok()?
-            };
-            let history = query_history(&mut self.client, timeline, job.limit)?.or_else(as_admin);
+            let history = self.ask(job, |client| query_history(client, timeline, job.limit))?;
             self.branch = Some(Branch { timeline, history });
         }
         Ok(Answer { history: self.branch.as_ref().and_then(|branch| branch.history.clone()), ..answer })

@@ -371,6 +371,7 @@ impl Check {
             delay_threshold,
             delay_threshold_micros,
             detach_false_primary: config.detach_false_primary,
+            changes_servers: config.failover_by_sql,
             is_sole_promoter: Policy::configured(config).is_sole_promoter,
             leadership: match is_aurora(config) {
                 true => Leadership::Unmanaged,
@@ -469,5 +470,6 @@ fn job(config: &Config, passwords: &PoolPasswd, backend: &Backend) -> Job {
         login: login(&config.sr_check_user, &config.sr_check_password, &config.sr_check_database),
         admin: admin.map(|admin| login(&admin.user, &admin.password, &admin.database)),
         limit: check_login::connect_limit(config, backend),
+        keeps_quorum: Policy::configured(config).is_sole_promoter,
     }
 }

@@ -4,13 +4,16 @@
 //! (`supervisor::server_task`). Its output is logged line by line; the last line is the result.
 
 mod demote;
+mod life_test;
 mod prepare;
+mod quorum;
 mod reconcile;
 mod replace;
 mod senders;
 mod servers;
 mod slots;
 mod sql_servers;
+mod standby;
 mod standby_settings;
 
 use std::fs::File;
@@ -92,16 +95,19 @@ impl ServerControl {
             ServerTask::Replace(task) => replace_primary(servers, task, &self.record, self.policy)
                 .map(|node| node.to_string())
                 .map_err(TaskError::Refused),
+            ServerTask::SetQuorum(change) => self.set_quorum(change).map_err(TaskError::Failed),
             ServerTask::Promote { node } => {
                 promote(servers, *node, self.policy.is_sole_promoter).map(done).map_err(TaskError::Failed)
             }
             ServerTask::Restore { old, new } => self.restore(servers, *old, *new).map(done),
             ServerTask::Follow { nodes, primary } => self.reconcile(
                 servers,
-                Reconciliation { nodes, primary: *primary, kept: &[], is_new_primary: true },
+                Reconciliation { nodes, primary: *primary, kept: &[], strays: &[], is_new_primary: true },
             ),
-            ServerTask::Repair { nodes, primary, kept } => self
-                .reconcile(servers, Reconciliation { nodes, primary: *primary, kept, is_new_primary: false }),
+            ServerTask::Repair { nodes, primary, kept, strays } => self.reconcile(
+                servers,
+                Reconciliation { nodes, primary: *primary, kept, strays, is_new_primary: false },
+            ),
         };
         let (text, code) = match result {
             Ok(text) => (text, 0),

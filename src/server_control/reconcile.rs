@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use super::POLL_INTERVAL;
 use super::servers::{Observations, Servers};
-use crate::cluster::probe::succession::{Change, Context, Record, assess, plan_repairs};
+use crate::cluster::probe::succession::{
+    Change, Context, Record, assess, find_needed_standbys, plan_repairs,
+};
 use crate::cluster::probe::{CheckedNode, follows};
 use crate::shm::Standing;
 use crate::types::NodeId;
@@ -14,6 +16,9 @@ const FOLLOW_LIMIT: Duration = Duration::from_secs(30);
 /// Time in which a repair must show its effect. It is repeated later.
 const REPAIR_LIMIT: Duration = Duration::from_secs(5);
 
+/// Time in which other standbys can complete the quorum, before sessions are ended on one that they block.
+const UNBLOCK_DELAY: Duration = Duration::from_secs(1);
+
 /// The servers to reconcile.
 #[derive(Debug, Clone, Copy)]
 pub struct Reconciliation<'a> {
@@ -21,6 +26,8 @@ pub struct Reconciliation<'a> {
     pub primary: NodeId,
     /// Nodes that keep their source, because an operator or a script is in charge of them.
     pub kept: &'a [NodeId],
+    /// Standbys that get the primary as their source.
+    pub strays: &'a [NodeId],
     /// The primary has just changed: all standbys follow it directly, also cascading ones and those still starting.
     pub is_new_primary: bool,
 }
@@ -33,11 +40,13 @@ pub fn reconcile(servers: &mut dyn Servers, task: Reconciliation, record: &Recor
     let Reconciliation { primary, is_new_primary, .. } = task;
     let all: Vec<NodeId> =
         task.nodes.iter().copied().filter(|node| *node != primary).chain([primary]).collect();
-    let mut seen = Observations::new(servers, &all);
+    let mut seen = Observations::new(servers, &all, record, Some(primary));
+    let unblock_at = seen.servers.now() + UNBLOCK_DELAY;
     let until = seen.servers.now() + if is_new_primary { FOLLOW_LIMIT } else { REPAIR_LIMIT };
     let mut record = record.clone();
     record.note_primary(&seen.nodes, primary, 0);
-    let (mut made, mut problems, mut open) = (Vec::<(NodeId, Change)>::new(), Vec::new(), all);
+    let (mut made, mut problems, mut open) =
+        (Vec::<(NodeId, Change)>::new(), Vec::new(), seen.select(|_| true));
     loop {
         let Some(leader) = seen.node(primary).filter(|node| node.claims_primary()) else {
             return Err(format!("node {primary} does not answer as the primary"));
@@ -46,11 +55,13 @@ pub fn reconcile(servers: &mut dyn Servers, task: Reconciliation, record: &Recor
         let assessment = assess(&seen.nodes, &record, context);
         let is_standby = |node: &CheckedNode| assessment.standing(node.id()) == Standing::Standby;
         let mut changes = plan_repairs(&seen.nodes, &assessment, leader);
-        if is_new_primary {
-            let standbys = seen.select(is_standby);
-            changes.retain(|(node, _)| !standbys.contains(node));
-            changes.extend(standbys.into_iter().map(|node| (node, Change::Follow(primary))));
-        }
+        let standbys =
+            seen.select(|node| is_standby(node) && (is_new_primary || task.strays.contains(&node.id())));
+        changes.retain(|(node, _)| !standbys.contains(node));
+        changes.extend(standbys.into_iter().map(|node| (node, Change::Follow(primary))));
+        let mut needed: Vec<NodeId> =
+            find_needed_standbys(&seen.nodes, leader).into_iter().map(CheckedNode::id).collect();
+        needed.retain(|node| open.contains(node) && seen.servers.now() >= unblock_at);
         changes.retain(|(node, change)| !(change.repoints() && task.kept.contains(node)));
         changes.dedup_by_key(|(node, _)| *node);
         changes.retain(|change| open.contains(&change.0) && !made.contains(change));
@@ -85,8 +96,10 @@ pub fn reconcile(servers: &mut dyn Servers, task: Reconciliation, record: &Recor
         if open.is_empty() {
             return if problems.is_empty() { Ok(()) } else { Err(problems.join("; ")) };
         }
+        seen.unblock(&needed);
         seen.servers.sleep(POLL_INTERVAL);
-        seen.refresh(&open);
+        let has_blocked = seen.nodes.iter().any(CheckedNode::is_blocked);
+        seen.refresh(&seen.select(|node| open.contains(&node.id()) || has_blocked && node.id() == primary));
     }
 }
 

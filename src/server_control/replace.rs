@@ -8,14 +8,14 @@ use super::POLL_INTERVAL;
 use super::servers::{Observations, Servers};
 use crate::cluster::failover::Replacement;
 use crate::cluster::probe::succession::{Change, Election, Obstacle, Policy, Record, Refusal, Successor};
-use crate::cluster::probe::{Answer, CheckedNode, Reply, follows, streams_from_standby};
+use crate::cluster::probe::{Answer, CheckedNode, Reply, StartupWait};
 use crate::pgclient::conninfo::Fence;
 use crate::types::NodeId;
 
 /// Time in which a WAL receiver stops. It does so only after its standby has replayed all that it has received.
 const STOP_TIME: Duration = Duration::from_secs(2);
-/// Time in which a WAL receiver connects to a primary that it can reach.
-const CONNECT_TIME: Duration = Duration::from_secs(1);
+/// Time in which a standby fetches the last WAL from another one.
+const CATCH_UP_TIME: Duration = Duration::from_secs(5);
 /// Time without an answer after which the promotion of a standby is given up.
 const SILENCE_TIME: Duration = Duration::from_secs(5);
 /// Interval at which `pg_promote()` is repeated: a restart of the server cancels it.
@@ -32,7 +32,7 @@ pub fn replace_primary(
     record: &Record,
     policy: Policy,
 ) -> Result<NodeId, Refusal> {
-    let seen = Observations::new(servers, &task.nodes);
+    let seen = Observations::new(servers, &task.nodes, record, task.preferred.filter(|_| task.accepts_loss));
     let stranded =
         seen.select(|node| node.answer().is_some_and(|answer| record.is_pointed_at_former(answer)));
     let mut failover =
@@ -44,6 +44,14 @@ pub fn replace_primary(
     };
     failover.stopped = failover.seen.select(is_stopped);
     let result = failover.run();
+    // The next attempt finds these standbys free.
+    match result.as_ref().map_err(|refusal| &refusal.obstacle) {
+        Err(Obstacle::StillStreaming(node) | Obstacle::StillReplaying(node)) => {
+            failover.seen.unblock(&[*node])
+        }
+        Err(Obstacle::NoQuorum { nodes, .. }) => failover.seen.unblock(nodes),
+        _ => {}
+    }
     let mut released = failover.stopped;
     released.retain(|_| result.is_err() || !policy.repoints);
     released.retain(|node| !policy.repoints || !failover.stranded.contains(node));
@@ -71,8 +79,12 @@ pub fn promote(servers: &mut dyn Servers, node: NodeId, may_abandon: bool) -> Re
                 let error = servers.apply(&[(node, Change::Promote)]).pop();
                 error.filter(|error| error.is_refused && is_first).map(|error| error.text)
             }
-            Reply::Answered(_) => {
+            Reply::Answered(answer) => {
                 answered_at = now;
+                if answer.startup_wait == StartupWait::Session {
+                    // If that fails, `max_standby_streaming_delay` still applies.
+                    servers.apply(&[(node, Change::Unblock)]);
+                }
                 None
             }
             Reply::Failed(why) => Some(why),
@@ -85,16 +97,16 @@ pub fn promote(servers: &mut dyn Servers, node: NodeId, may_abandon: bool) -> Re
     }
 }
 
-struct Failover<'a> {
-    seen: Observations<'a>,
+pub(super) struct Failover<'a> {
+    pub(super) seen: Observations<'a>,
     task: &'a Replacement,
-    record: &'a Record,
+    pub(super) record: &'a Record,
     policy: Policy,
     abandoned: Vec<NodeId>,
-    /// Nodes that may have a stopped WAL receiver.
+    /// Nodes that may have a stopped or pinged WAL receiver.
     stopped: Vec<NodeId>,
     /// Standbys of a primary that was replaced earlier. They stay stopped until they are re-pointed.
-    stranded: Vec<NodeId>,
+    pub(super) stranded: Vec<NodeId>,
 }
 
 impl Failover<'_> {
@@ -116,6 +128,7 @@ impl Failover<'_> {
         }
         let mut failure = None;
         loop {
+            self.catch_up();
             let (node, loss) = match self.decide(true) {
                 Ok(Successor::Running(node)) => return Ok(node),
                 Ok(Successor::Elected { node, loss }) => (node, loss),
@@ -136,10 +149,48 @@ impl Failover<'_> {
         }
     }
 
+    /// Lets the standby that the operator prefers stream from the one with the most WAL, until it has all.
+    fn catch_up(&mut self) {
+        let Some((node, source)) = self.election(true).find_catch_up() else { return };
+        self.seen.servers.say(&format!("node {node} fetches the last WAL from node {source}"));
+        let is_following = self.seen.change(&[node], Change::Follow(source)).is_empty();
+        let until = self.seen.servers.now() + CATCH_UP_TIME;
+        while is_following
+            && self.election(true).find_catch_up() == Some((node, source))
+            && self.seen.servers.now() < until
+        {
+            self.seen.unblock(&[node]);
+            self.poll();
+        }
+        self.stop_receivers();
+    }
+
+    pub(super) fn answer(&self, node: NodeId) -> Option<&Answer> {
+        self.seen.node(node)?.answer()
+    }
+
+    /// Queries the standbys again after a moment.
+    pub(super) fn poll(&mut self) {
+        self.seen.servers.sleep(POLL_INTERVAL);
+        self.seen.refresh(&self.standbys());
+    }
+
+    /// Makes a change that is released in the end, and keeps the nodes on which it has succeeded.
+    pub(super) fn change_receivers(&mut self, nodes: &mut Vec<NodeId>, change: Change) {
+        self.stopped.retain(|node| !nodes.contains(node));
+        self.stopped.extend(nodes.iter());
+        let failed = self.seen.change(nodes, change);
+        nodes.retain(|node| failed.iter().all(|error| error.node != *node));
+    }
+
     fn decide(&self, is_final: bool) -> Result<Successor, Refusal> {
+        self.election(is_final).decide()
+    }
+
+    fn election(&self, is_final: bool) -> Election<'_> {
         let Failover { record, policy, task, .. } = *self;
         let (nodes, abandoned, detached) = (&self.seen.nodes, &self.abandoned, &task.detached);
-        Election { nodes, record, policy, detached, preferred: task.preferred, abandoned, is_final }.decide()
+        Election { nodes, record, policy, detached, preferred: task.preferred, abandoned, is_final }
     }
 
     /// Returns the standbys that have answered the last query.
@@ -148,78 +199,16 @@ impl Failover<'_> {
         self.seen.select(|node| is_standby(node) && !self.abandoned.contains(&node.id()))
     }
 
-    /// Returns the standbys that report to stream from a server that may be the lost primary.
-    fn streaming(&self) -> Vec<NodeId> {
-        let nodes = &self.seen.nodes;
-        let old = self.record.primary_node(nodes).map(CheckedNode::id);
-        let follows_other = |node: &CheckedNode| {
-            let mut others = nodes.iter().filter(|other| other.claims_primary() && Some(other.id()) != old);
-            others.any(|other| follows(node, other, nodes) == Some(true))
-        };
-        self.seen
-            .select(|node| node.is_receiving() && !streams_from_standby(node, nodes) && !follows_other(node))
-    }
-
-    /// Stops the WAL receivers, after a test that none of them can connect to the primary.
-    fn isolate_standbys(&mut self) -> Result<(), Obstacle> {
-        let old = self.record.primary_node(&self.seen.nodes);
-        let is_gone = old.is_some_and(|old| matches!(old.reply, Reply::Failed(_)) || old.answer().is_some());
-        let needs_test = !is_gone || !self.streaming().is_empty();
-        self.stop_receivers();
-        if !needs_test {
-            return Ok(());
-        }
-        // These report `streaming` also if the primary is silent. Only new WAL tells that it is not.
-        let stuck = self.streaming();
-        let received =
-            |seen: &Observations, id| seen.node(id).and_then(CheckedNode::answer).map(|it| it.received);
-        let before: Vec<_> = stuck.iter().map(|id| received(&self.seen, *id)).collect();
-        let mut tested = self.seen.select(|node| node.answer().is_some_and(Answer::is_receiver_stopped));
-        tested.retain(|node| !self.stranded.contains(node));
-        let has_backlog =
-            |id: &NodeId| self.seen.node(*id).and_then(CheckedNode::answer).is_some_and(Answer::has_backlog);
-        if let Some(node) = tested.first().filter(|_| !is_gone && tested.iter().all(has_backlog)) {
-            return Err(Obstacle::StillReplaying(*node));
-        }
-        let failed = self.seen.change(&tested, Change::Release).len();
-        if let Some(node) = stuck.first().filter(|_| failed == tested.len()) {
-            return Err(Obstacle::StillStreaming(*node));
-        }
-        let until = self.seen.servers.now() + CONNECT_TIME;
-        let mut is_over = false;
-        while !is_over {
-            self.seen.servers.sleep(POLL_INTERVAL);
-            // A hung server delays the result of a query, so the last one must begin after the limit.
-            is_over = self.seen.servers.now() >= until;
-            self.seen.refresh(&self.standbys());
-            let has_moved = |id: &NodeId| {
-                stuck
-                    .iter()
-                    .zip(&before)
-                    .all(|(node, before)| node != id || received(&self.seen, *id) != *before)
-            };
-            if let Some(node) = self.streaming().into_iter().find(has_moved) {
-                return Err(Obstacle::PrimaryReachable(node));
-            }
-        }
-        self.stop_receivers();
-        Ok(())
-    }
-
     /// Waits until the receivers have stopped, or for [`STOP_TIME`].
-    fn stop_receivers(&mut self) {
+    pub(super) fn stop_receivers(&mut self) {
         let mut awaited = self.standbys();
-        self.stopped.retain(|node| !awaited.contains(node));
-        self.stopped.extend(&awaited);
-        let failed = self.seen.change(&awaited, Change::StopReceiver);
-        awaited.retain(|node| failed.iter().all(|error| error.node != *node));
+        self.change_receivers(&mut awaited, Change::StopReceiver);
         // A standby may start one more receiver before it has read its configuration, so two results must agree.
         let (until, mut was_stopped) = (self.seen.servers.now() + STOP_TIME, false);
         loop {
-            self.seen.servers.sleep(POLL_INTERVAL);
-            self.seen.refresh(&self.standbys());
+            self.poll();
             let is_running = |answer: &Answer| answer.in_recovery && !answer.is_receiver_stopped();
-            let is_stopped = !awaited.iter().filter_map(|id| self.seen.node(*id)?.answer()).any(is_running);
+            let is_stopped = !awaited.iter().filter_map(|id| self.answer(*id)).any(is_running);
             if is_stopped && was_stopped || self.seen.servers.now() >= until {
                 return;
             }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::cluster::probe::CheckedNode;
-use crate::cluster::probe::succession::Change;
+use crate::cluster::probe::succession::{Change, Record};
 use crate::types::NodeId;
 
 /// Why a change is not known to be done.
@@ -41,8 +41,20 @@ pub(super) struct Observations<'a> {
 }
 
 impl<'a> Observations<'a> {
-    pub(super) fn new(servers: &'a mut dyn Servers, nodes: &[NodeId]) -> Observations<'a> {
-        Observations { nodes: servers.observe(nodes), servers }
+    /// Queries the nodes, and keeps one for each server: for that of `primary`, this one.
+    pub(super) fn new(
+        servers: &'a mut dyn Servers,
+        nodes: &[NodeId],
+        record: &Record,
+        primary: Option<NodeId>,
+    ) -> Observations<'a> {
+        Observations { nodes: record.clone().without_duplicates(&servers.observe(nodes), primary), servers }
+    }
+
+    /// Ends what blocks the replay on these nodes, if anything does.
+    pub(super) fn unblock(&mut self, nodes: &[NodeId]) {
+        let blocked = self.select(|node| node.is_blocked() && nodes.contains(&node.id()));
+        self.change(&blocked, Change::Unblock);
     }
 
     pub(super) fn node(&self, id: NodeId) -> Option<&CheckedNode> {

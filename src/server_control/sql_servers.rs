@@ -7,7 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::servers::{ChangeError, Servers};
-use super::{ServerControl, constant, value};
+use super::{ServerControl, constant, standby, value};
 use crate::auth::server_login::LoginError;
 use crate::cluster::probe::query::query_node_with_history;
 use crate::cluster::probe::succession::Change;
@@ -141,6 +141,8 @@ impl ServerControl {
             Change::Promote => drop(value(client, "SELECT pg_catalog.pg_promote(false)")?),
             Change::StopReceiver => rewrite_conninfo(client, Some(Fence::Receiver), str::to_owned)?,
             Change::Release => rewrite_conninfo(client, None, str::to_owned)?,
+            Change::Ping => standby::ping(client)?,
+            Change::Unblock => self.unblock(client, node)?,
             Change::StopWrites => {
                 rewrite_conninfo(client, Some(Fence::Writes), str::to_owned)?;
                 value(client, END_SESSIONS)?;
@@ -165,6 +167,7 @@ pub(super) fn rewrite_conninfo(
     fence: Option<Fence>,
     rewrite: impl FnOnce(&str) -> String,
 ) -> Result<(), ClientError> {
+    standby::end_ping(client)?;
     let old = value(client, CONNINFO)?;
     let (old_fence, original) = Fence::split(&old);
     let new = format!("{}{}", fence.map_or("", Fence::prefix), rewrite(original));

@@ -262,6 +262,8 @@ code! {
         Diverged = 5,
         /// It has another system identifier.
         Foreign = 6,
+        /// Another node has the same running server, under another address.
+        Duplicate = 7,
     }
 }
 
@@ -281,6 +283,7 @@ impl Standing {
             Standing::Superseded => "runs as a primary, but was replaced by a failover",
             Standing::Diverged => "has WAL that contradicts that of the primary",
             Standing::Foreign => "has the data of another cluster",
+            Standing::Duplicate => "has the same server as another node",
         }
     }
 }

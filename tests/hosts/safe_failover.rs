@@ -128,12 +128,27 @@ impl Trial {
         wait::until_equal(Some("on".to_owned()), || self.ask(node, "SHOW transaction_read_only"));
     }
 
-    /// Holds a lock that delays the replay of the next WAL on node 1, and so its promotion.
+    /// Changes a parameter of a server with ALTER SYSTEM.
+    pub(crate) fn set(&self, node: usize, name: &str, value: &str) {
+        self.site.cluster.on_node(node, "postgres", &format!("ALTER SYSTEM SET {name} = '{value}'"));
+        self.site.cluster.on_node(node, "postgres", "SELECT pg_reload_conf()");
+        wait::until_equal(Some(value.to_owned()), || self.ask(node, &format!("SHOW {name}")));
+    }
+
+    /// Lets a promotion of node 1 hang at its end, as long as the returned directory exists.
+    fn delay_promotion(&self) -> tempfile::TempDir {
+        let dir = process::server_dir("promotion");
+        let command = format!(": >promoting; while [ -d {} ]; do sleep 0.1; done", dir.path().display());
+        self.set(1, "recovery_end_command", &command);
+        self.site.cluster.catch_up();
+        dir
+    }
+
+    /// Holds a lock that delays the replay of the next WAL on node 1.
     pub(crate) fn block_replay(&self) -> Client {
         let cluster = &self.site.cluster;
         cluster.prepare("postgres", "CREATE TABLE locked ()");
-        cluster.on_node(1, "postgres", "ALTER SYSTEM SET max_standby_streaming_delay = -1");
-        cluster.on_node(1, "postgres", "SELECT pg_reload_conf()");
+        self.set(1, "max_standby_streaming_delay", "-1");
         let mut reader = Client::connect(&cluster.target(1, "postgres"));
         reader.query("BEGIN; TABLE locked").succeeded();
         cluster.on_primary("postgres", "TRUNCATE locked");
@@ -147,7 +162,7 @@ impl Trial {
     fn kill_primary_for_node_1(&self) {
         self.site.servers[2].cut_from(&self.site.servers[0]);
         self.site.cluster.nodes[0].kill();
-        wait::until_true("pg_promote()", || self.site.cluster.nodes[1].data().join("promote").exists());
+        wait::until_true("pg_promote()", || self.site.cluster.nodes[1].data().join("promoting").exists());
     }
 }
 
@@ -379,10 +394,10 @@ fn primary_that_died_before_the_start_is_replaced() {
 #[test]
 fn failover_is_finished_after_a_crash_of_pgbalancer() {
     let mut trial = Trial::start(ANY_ONE, |conf| conf);
-    let reader = trial.block_replay();
+    let delay = trial.delay_promotion();
     trial.kill_primary_for_node_1();
     trial.balancer.kill();
-    drop(reader);
+    drop(delay);
     wait::until_true("the promotion", || trial.is_promoted(1));
     trial.balancer.start_again(&[]);
     assert_eq!(trial.wait_primary(), 1);
@@ -440,13 +455,13 @@ fn standbys_with_wal_to_replay_prove_no_failure() {
 #[test]
 fn standby_that_goes_silent_in_its_promotion_is_replaced() {
     let trial = Trial::start("", |conf| conf);
-    let reader = trial.block_replay();
+    let delay = trial.delay_promotion();
     trial.kill_primary_for_node_1();
     trial.site.servers[1].cut_from(&trial.site.balancer_host);
     assert_eq!(trial.wait_primary(), 2);
     let workload = trial.start_workload();
     // Both have timeline 2 now.
-    drop(reader);
+    drop(delay);
     wait::until_true("the promotion", || trial.is_promoted(1));
     trial.site.heal();
     trial.wait_read_only(1);

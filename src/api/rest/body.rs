@@ -159,7 +159,7 @@ pub(super) struct Node {
     /// Status in pgbalancer: up, down, waiting, unused or quarantine.
     pub status: &'static str,
     /// Like `status`, but also detached (by an operator), lagging (beyond `delay_threshold`), and the faults of
-    /// a node in use: no_answer, diverged, not_following, disk_stalled and disk_full.
+    /// a node in use: no_answer, diverged, duplicate, not_following, disk_stalled and disk_full.
     pub state: &'static str,
     /// Description of the server's fault; empty if none is known.
     pub fault: &'static str,

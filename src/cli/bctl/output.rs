@@ -71,7 +71,7 @@ impl Output {
                 ["down", "failed", "quarantine", "no_answer", "diverged", "disk_stalled", "disk_full"]
                     .as_slice(),
             ),
-            (YELLOW, ["waiting", "degraded", "unused", "not_following"].as_slice()),
+            (YELLOW, ["waiting", "degraded", "unused", "duplicate", "not_following"].as_slice()),
         ];
         let mut out = String::with_capacity(text.len());
         for line in text.split_inclusive('\n') {

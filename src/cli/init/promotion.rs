@@ -123,8 +123,10 @@ fn report_replication(primary: &mut Server, standbys: &mut [Server]) {
 pub(super) fn grants(user: &str) -> String {
     let user = quote_ident(user);
     format!(
-        "GRANT EXECUTE ON FUNCTION pg_promote, pg_reload_conf TO {user};
+        "GRANT EXECUTE ON FUNCTION pg_promote, pg_reload_conf, pg_show_all_file_settings TO {user};
+GRANT SELECT ON pg_file_settings TO {user};
 GRANT ALTER SYSTEM ON PARAMETER primary_conninfo, default_transaction_read_only TO {user};
+GRANT ALTER SYSTEM ON PARAMETER synchronous_standby_names, wal_receiver_timeout TO {user};
 GRANT pg_signal_backend TO {user};
 ALTER ROLE {user} REPLICATION; -- for replication slots
 DO $grant$ BEGIN IF current_setting('server_version_num')::int >= 170000 THEN

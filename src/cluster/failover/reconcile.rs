@@ -3,11 +3,12 @@
 
 use std::time::Duration;
 
+use super::Mandate;
 use super::manager::{Manager, PreviousRoles, unknown_node};
 use super::request::{Action, Reply, Ticket};
 use super::server_task::{Replacement, ServerTask};
 use crate::cluster::probe::Report;
-use crate::cluster::probe::succession::{Change, Refusal};
+use crate::cluster::probe::succession::{Change, QuorumChange, Refusal};
 use crate::log::Level;
 use crate::shm::FailoverReason;
 use crate::sys::process::ProcessId;
@@ -31,6 +32,8 @@ pub(super) struct Reconciler {
     attempted: Vec<(NodeId, Change)>,
     repeat_at: Duration,
     interval: Duration,
+    /// The same for the change of the synchronous standbys.
+    quorum: Option<(QuorumChange, Duration, Duration)>,
     /// Requests to attach a node that was a rival of the primary at the last check, each with its time limit.
     attaches: Vec<(NodeId, Ticket, Duration)>,
 }
@@ -38,6 +41,19 @@ pub(super) struct Reconciler {
 impl Reconciler {
     pub(super) fn due(&self) -> Option<Duration> {
         self.attaches.iter().map(|(.., until)| *until).min()
+    }
+
+    /// Returns the reported change of the synchronous standbys, unless it has just been attempted.
+    fn take_quorum_change(&mut self, now: Duration) -> Option<QuorumChange> {
+        self.quorum.take_if(|(attempted, ..)| self.report.quorum.as_ref() != Some(attempted));
+        let change = self.report.quorum.clone()?;
+        let interval = match self.quorum {
+            Some((_, repeat_at, _)) if now < repeat_at => return None,
+            Some((.., interval)) => MAX_REPAIR_INTERVAL.min(interval * 2),
+            None => MIN_REPAIR_INTERVAL,
+        };
+        self.quorum = Some((change.clone(), now + interval, interval));
+        Some(change)
     }
 
     fn rivalry(&self, node: NodeId) -> Option<&str> {
@@ -163,6 +179,11 @@ impl Manager {
         let Some(primary) = self.primary.filter(|_| repairs && self.scripts.repairing.is_none()) else {
             return;
         };
+        if !matches!(self.mandate, Mandate::Follower | Mandate::Contested)
+            && let Some(change) = self.reconciler.take_quorum_change(self.now)
+        {
+            return self.scripts.repairing = Some(self.start_task(ServerTask::SetQuorum(change)));
+        }
         let may_repoint = |id: NodeId| {
             self.rules.follow_primary_command.is_empty()
                 && self.node(id).is_some_and(|node| !node.is_detached)
@@ -184,7 +205,8 @@ impl Manager {
         state.interval =
             if is_new { MIN_REPAIR_INTERVAL } else { MAX_REPAIR_INTERVAL.min(state.interval * 2) };
         state.repeat_at = self.now + state.interval;
+        let strays = wanted.iter().filter(|it| it.1 == Change::Follow(primary)).map(|it| it.0).collect();
         state.attempted = wanted;
-        self.scripts.repairing = Some(self.start_task(ServerTask::Repair { nodes, primary, kept }));
+        self.scripts.repairing = Some(self.start_task(ServerTask::Repair { nodes, primary, kept, strays }));
     }
 }

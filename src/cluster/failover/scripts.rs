@@ -34,7 +34,7 @@ pub(super) struct Scripts {
     abandoned: Vec<Run>,
     pub(super) follow: Option<Follow>,
     pub(super) following: Option<Run>,
-    /// [`ServerTask::Repair`]. No other work waits for it.
+    /// [`ServerTask::Repair`] or [`ServerTask::SetQuorum`]. No other work waits for it.
     pub(super) repairing: Option<Run>,
 }
 

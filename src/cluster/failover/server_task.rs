@@ -10,7 +10,7 @@ use super::planned::Goal;
 use super::request::{Action, ScriptEnd};
 use super::scripts::{Run, RunKind};
 use super::switchover::Switchover;
-use crate::cluster::probe::succession::{Obstacle, Refusal};
+use crate::cluster::probe::succession::{Obstacle, QuorumChange, Refusal};
 use crate::log::Level;
 use crate::types::NodeId;
 
@@ -20,7 +20,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The same after `search_primary_node_timeout`.
 const LATE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The same if the standbys reach the primary. Each attempt interrupts their streaming for a moment.
+/// The same if the standbys reach the primary. An attempt may change their settings for a moment.
 const REACHABLE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Time in which the replication check finds a node that was promoted.
@@ -89,7 +89,11 @@ pub enum ServerTask {
         primary: NodeId,
         /// Nodes that keep their source, because an operator or a script is in charge of them.
         kept: Vec<NodeId>,
+        /// Standbys that need the primary as their source.
+        strays: Vec<NodeId>,
     },
+    /// Sets `synchronous_standby_names`.
+    SetQuorum(QuorumChange),
 }
 
 impl Display for ServerTask {
@@ -102,6 +106,9 @@ impl Display for ServerTask {
             ServerTask::Restore { old, .. } => write!(f, "return to node {old}"),
             ServerTask::Follow { primary, .. } => write!(f, "change of the standbys to node {primary}"),
             ServerTask::Repair { nodes, .. } => write!(f, "repair of nodes {nodes:?}"),
+            ServerTask::SetQuorum(change) => {
+                write!(f, "change of the synchronous standbys of node {}", change.node)
+            }
         }
     }
 }
@@ -153,7 +160,7 @@ impl Manager {
             (ServerTask::Promote { .. }, Some(why)) if self.switchover.is_some() => self.expect_failure(why),
             (ServerTask::Promote { .. }, Some(_)) => self.retry_promotion_later(),
             (ServerTask::Promote { node }, None) => self.announce_successor(*node),
-            (ServerTask::Follow { .. } | ServerTask::Repair { .. }, _) => {}
+            (ServerTask::Follow { .. } | ServerTask::Repair { .. } | ServerTask::SetQuorum(_), _) => {}
         }
     }
 
@@ -177,7 +184,9 @@ impl Manager {
     }
 
     pub(super) fn note_refusal(&mut self, refusal: &Refusal) {
-        if matches!(refusal.obstacle, Obstacle::PrimaryReachable(_)) {
+        // The first time, a standby may have read the last messages of a primary that has just died.
+        let is_reachable = |it: &Refusal| matches!(it.obstacle, Obstacle::PrimaryReachable(_));
+        if is_reachable(refusal) && self.refusal.as_ref().is_some_and(is_reachable) {
             self.retry_promotion_at = self.retry_promotion_at.max(Some(self.now + REACHABLE_RETRY_INTERVAL));
         }
         if self.refusal.as_ref() != Some(refusal) {

@@ -28,6 +28,8 @@ use serde::{Deserialize, Serialize};
 use crate::config::{Backend, LogStandbyDelay};
 use crate::log::{Level, Line};
 use crate::pgclient::conninfo::{Fence, Source};
+use crate::pgclient::same_server::Processes;
+use crate::shm::Standing;
 use crate::shm::{EventNote, Leadership, NodeStatus, PgRole, Probe};
 use crate::types::NodeId;
 
@@ -40,7 +42,10 @@ use position_history::PositionHistory;
 use primary::{Choice, accept_leader, choose, returned_primary, streams_from};
 pub use primary::{follows, node_with_address, streams_from_standby};
 pub use round::Round;
-use succession::{Assessment, Branch, Change, Context, Fork, Record, assess, plan_repairs};
+use succession::{
+    Assessment, Branch, Change, Context, Fork, QuorumChange, QuorumKeeper, Record, Strays, assess,
+    plan_repairs,
+};
 use warnings::Warnings;
 
 /// Answers of one node.
@@ -89,6 +94,43 @@ pub struct Answer {
     pub is_startup_busy: bool,
     /// The replication check of another instance is connected.
     pub has_other_instance: bool,
+    /// What the startup process of a standby waits for.
+    pub startup_wait: StartupWait,
+    /// The standby has a `recovery_min_apply_delay`.
+    pub is_delayed: bool,
+    /// Time of the last message that a streaming WAL receiver has got, in the server's format.
+    pub last_message: Option<String>,
+    /// `wal_receiver_timeout` has the value of [`Change::Ping`].
+    pub is_pinged: bool,
+    /// Tells whether another node has the same server.
+    pub processes: Option<Processes>,
+    /// Time at which the configuration was read last, in the server's format.
+    pub reloaded_at: String,
+    /// Where `synchronous_standby_names` is set; `None` if that was not asked, or the login may not see it.
+    pub standby_names_origin: Option<SettingOrigin>,
+}
+
+/// What the process that replays the WAL waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum StartupWait {
+    /// Nothing, the next WAL, or something unknown.
+    #[default]
+    Other,
+    /// The end of a session that conflicts with the WAL.
+    Session,
+    /// `pg_wal_replay_resume()`.
+    Operator,
+    /// The time for its next attempt to connect.
+    Retry,
+}
+
+/// The values of a parameter in the files of a server. The server may not have read them yet.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct SettingOrigin {
+    /// From `postgresql.conf` and its includes; empty if it is not set there.
+    pub configured: String,
+    /// From ALTER SYSTEM, which overrides the other.
+    pub altered: Option<String>,
 }
 
 impl Answer {
@@ -150,6 +192,8 @@ pub struct Replica {
     pub sync_state: String,
     /// Null in PostgreSQL if the standby has caught up and nothing is being written.
     pub lag_micros: Option<u64>,
+    /// Position that the standby has confirmed to have on its disk.
+    pub flushed: Option<Lsn>,
 }
 
 /// Server that a standby streams from (pg_stat_wal_receiver).
@@ -209,6 +253,16 @@ impl CheckedNode {
         }
     }
 
+    /// True for a standby whose replay waits for a session.
+    pub fn is_blocked(&self) -> bool {
+        self.answer().is_some_and(|answer| answer.startup_wait == StartupWait::Session)
+    }
+
+    /// Returns how much the operator wants the node as a primary; higher is better.
+    fn eligibility(&self) -> (u32, bool) {
+        (self.backend.priority, self.answer().is_none_or(|answer| !answer.is_delayed))
+    }
+
     /// True if the node reports to be a primary.
     pub fn claims_primary(&self) -> bool {
         self.answer().is_some_and(|answer| !answer.in_recovery)
@@ -239,6 +293,8 @@ pub struct Rules {
     pub detach_false_primary: bool,
     /// See [`succession::Policy::is_sole_promoter`].
     pub is_sole_promoter: bool,
+    /// `failover_by_sql`.
+    pub changes_servers: bool,
     /// Whether an external manager names the primary.
     pub leadership: Leadership,
     /// Last output of `replication_delay_source_cmd`, if that is set; empty if the command failed.
@@ -280,6 +336,8 @@ pub struct Report {
     pub rivals: Vec<(NodeId, String)>,
     /// Changes that the servers need.
     pub repairs: Vec<(NodeId, Change)>,
+    /// The next change of `synchronous_standby_names`. It must not be passed on before the record is stored.
+    pub quorum: Option<QuorumChange>,
 }
 
 /// State kept between rounds, so that only changes are logged.
@@ -302,6 +360,8 @@ pub struct Tracker {
     followed_primary: Option<NodeId>,
     false_primary_check: Option<FalsePrimaryCheck>,
     following: Following,
+    strays: Strays,
+    quorum: QuorumKeeper,
     dead_standbys: DeadStandbys,
     positions: PositionHistory,
 }
@@ -352,6 +412,31 @@ impl Tracker {
         rules: &Rules,
         now: u64,
     ) -> Findings {
+        if !rules.changes_servers {
+            return self.evaluate(nodes, current, rules, now);
+        }
+        let distinct = self.record.without_duplicates(nodes, current.or(self.accepted.map(|(id, _)| id)));
+        let mut findings = self.evaluate(&distinct, current, rules, now);
+        for node in nodes.iter().filter(|node| distinct.iter().all(|other| other.id() != node.id())) {
+            self.warnings.note_duplicate(node.id(), &mut findings.lines);
+            let mut choice = Choice::only(None);
+            choice.unfit.push(node.id());
+            let (standing, why) = (Standing::Duplicate, Standing::Duplicate.describe().into());
+            findings
+                .probes
+                .push((node.id(), Probe { standing, why, ..row::probe(node, nodes, &choice, rules, now) }));
+        }
+        findings.probes.sort_by_key(|(id, _)| *id);
+        findings
+    }
+
+    fn evaluate(
+        &mut self,
+        nodes: &[CheckedNode],
+        current: Option<NodeId>,
+        rules: &Rules,
+        now: u64,
+    ) -> Findings {
         let mut findings = Findings::default();
         let known = current.filter(|_| rules.has_roles);
         let (mut choice, assessment) = match rules.leadership {
@@ -384,7 +469,8 @@ impl Tracker {
         findings.is_returned_latest = returned
             .is_some_and(|node| rules.leadership != Leadership::Unmanaged || self.record.is_latest(node));
         findings.primary_uncertain |= choice.is_uncertain(nodes);
-        findings.report = self.report(nodes, &assessment, choice.primary);
+        findings.report = self.report(nodes, &assessment, choice.primary, rules, now);
+        findings.lines.append(&mut self.quorum.lines);
         if choice.primary != current {
             findings.new_primary = Some(choice.primary);
         }
@@ -441,16 +527,24 @@ impl Tracker {
         nodes: &[CheckedNode],
         assessment: &Assessment,
         primary: Option<NodeId>,
+        rules: &Rules,
+        now: u64,
     ) -> Option<Report> {
         let is_rival =
             |node: &&CheckedNode| node.claims_primary() && assessment.standing(node.id()).needs_rebuild();
         let rival = |node: &CheckedNode| (node.id(), assessment.standing(node.id()).describe().to_owned());
         let answering = nodes.iter().find(|node| Some(node.id()) == primary && node.claims_primary());
+        let mut repairs = self.strays.plan(nodes, assessment, answering, now);
+        repairs.extend(answering.into_iter().flat_map(|primary| plan_repairs(nodes, assessment, primary)));
+        repairs.sort_by_key(|(id, _)| *id);
+        repairs.dedup();
+        let managed = answering.filter(|_| rules.is_sole_promoter);
         let report = Report {
             lacks_primary: primary.is_none(),
             last_primary: self.record.primary_node(nodes).map(CheckedNode::id).filter(|_| primary.is_none()),
             rivals: nodes.iter().filter(is_rival).map(rival).collect(),
-            repairs: answering.map(|primary| plan_repairs(nodes, assessment, primary)).unwrap_or_default(),
+            repairs,
+            quorum: managed.and_then(|primary| self.quorum.plan(nodes, primary, &mut self.record, now)),
         };
         let before = std::mem::replace(&mut self.last_report, report.clone());
         (report != Report::default() || before != report).then_some(report)

@@ -24,7 +24,7 @@ pub(super) struct Choice {
 
 impl Choice {
     /// Returns a choice in which only one node is a primary.
-    fn only(primary: Option<NodeId>) -> Choice {
+    pub(super) fn only(primary: Option<NodeId>) -> Choice {
         let none = Vec::new;
         Choice {
             primary,

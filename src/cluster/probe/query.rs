@@ -7,20 +7,21 @@ use super::succession::{Fork, parse_history};
 use super::{
     Answer, ConnectionCount, Lsn, Replica, Upstream, parse_last_record_end, parse_lsn, parse_timeline,
 };
+use super::{SettingOrigin, StartupWait};
 use crate::catalog::question::INSERT_POSITION_SQL;
 use crate::pgclient::client::{Client, ClientError, Row};
 use crate::pgclient::conninfo::Source;
+use crate::pgclient::same_server::{PROCESSES_SQL, Processes};
 use crate::sys::clock;
 
 const ROLE: &str = "SELECT pg_catalog.pg_is_in_recovery()";
 const TIMELINE: &str = "SELECT pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn())";
 const REPLAYED: &str = "SELECT pg_catalog.pg_last_wal_replay_lsn(), pg_catalog.pg_last_wal_receive_lsn()";
 const REPLICAS: &str = "SELECT application_name, state, sync_state, \
-    (pg_catalog.date_part('epoch', replay_lag) * 1000000)::pg_catalog.int8, client_addr \
+    (pg_catalog.date_part('epoch', replay_lag) * 1000000)::pg_catalog.int8, client_addr, flush_lsn \
     FROM pg_catalog.pg_stat_replication";
 /// Without privileges all columns are null, but the row shows that the standby is connected to a server.
-const RECEIVER: &str =
-    "SELECT status, received_tli, sender_host, sender_port FROM pg_catalog.pg_stat_wal_receiver";
+const RECEIVER: &str = "SELECT status, received_tli, sender_host, sender_port, last_msg_receipt_time FROM pg_catalog.pg_stat_wal_receiver";
 const OLD_RECEIVER: &str = "SELECT status, received_tli FROM pg_catalog.pg_stat_wal_receiver";
 /// Timeline in the control file of a standby. It may be outdated until the next restartpoint.
 const STORED_TIMELINE: &str = "SELECT greatest(c.timeline_id, r.min_recovery_end_timeline) \
@@ -40,12 +41,19 @@ const SETUP: &str = "SELECT (SELECT system_identifier FROM pg_catalog.pg_control
     bool_or(wait_event_type = 'IO' AND wait_event ~* '^(wal|datafile).*(write|sync|extend)'), \
     pg_catalog.has_function_privilege('pg_catalog.pg_ls_waldir()', 'EXECUTE'), \
     pg_catalog.current_setting('synchronous_commit') IN ('off', 'local'), \
-    bool_or(backend_type = 'startup' AND coalesce(wait_event, '') !~* '^recovery(wal|retrieve)'), \
+    bool_or(backend_type = 'startup' AND coalesce(wait_event, '') !~* '^recovery(wal|retrieve)|^restorecommand'), \
     bool_or(application_name LIKE 'pgbalancer check %' AND usename = session_user \
         AND application_name <> pg_catalog.current_setting('application_name') \
         AND coalesce(state_change > pg_catalog.now() - interval '1 min', true)) \
     FROM pg_catalog.pg_stat_activity";
 
+/// A condition on a row of `pg_stat_activity`: the startup process waits for a session.
+pub const IS_BLOCKED_SQL: &str = "backend_type = 'startup' \
+    AND (wait_event_type = 'Lock' OR wait_event ~ '^(RecoveryConflict|BufferPin|BufferCleanup)')";
+/// The end of each `wal_receiver_timeout` that pgbalancer sets. By it, a later process recognizes one that was left behind.
+pub const PING_SUFFIX: &str = "07ms";
+const MAY_READ_ORIGINS: &str = "SELECT has_table_privilege('pg_file_settings', 'SELECT') \
+    AND has_function_privilege('pg_show_all_file_settings()', 'EXECUTE')";
 const MAY_READ_FILES: &str =
     "SELECT pg_catalog.has_function_privilege('pg_catalog.pg_read_file(text)', 'EXECUTE')";
 
@@ -89,6 +97,12 @@ pub fn query_node(client: &mut Client, limit: Duration) -> Result<Answer, Client
     }
     let setup = allowed_rows(SETUP)?.unwrap_or_default();
     add_setup(&mut answer, &setup);
+    let activity = format!(
+        "SELECT {PROCESSES_SQL}, bool_or({IS_BLOCKED_SQL}), max(wait_event) FILTER (WHERE backend_type = 'startup'), \
+         current_setting('recovery_min_apply_delay', true), current_setting('wal_receiver_timeout'), pg_conf_load_time() \
+         FROM pg_stat_activity"
+    );
+    add_activity(&mut answer, &allowed_rows(&activity)?.unwrap_or_default());
     if in_recovery {
         allowed_rows(if tells_sender { RECEIVER } else { OLD_RECEIVER })?
             .inspect(|it| add_receiver(&mut answer, it));
@@ -148,6 +162,47 @@ pub fn query_history(
     Ok(single(&file).and_then(parse_history))
 }
 
+/// Returns what the files of a server set a parameter to; `None` if the login may not see that.
+///
+/// # Errors
+/// The connection fails, or the time is over.
+pub fn query_origin(
+    client: &mut Client,
+    parameter: &'static str,
+    limit: Duration,
+) -> Result<Option<SettingOrigin>, ClientError> {
+    if single(&client.rows(MAY_READ_ORIGINS, limit)?) != Some("t") {
+        return Ok(None);
+    }
+    let query = format!(
+        "SELECT sourcefile LIKE '%postgresql.auto.conf', setting FROM pg_file_settings \
+         WHERE lower(name) = '{parameter}' ORDER BY seqno"
+    );
+    Ok(none_if_refused(client.rows(&query, limit))?.map(|rows| {
+        let last = |is_altered| {
+            rows.chunks(1).rfind(|row| single(row) == Some(is_altered)).and_then(|row| column(row, 1))
+        };
+        SettingOrigin {
+            configured: last("f").unwrap_or_default().to_owned(),
+            altered: last("t").map(str::to_owned),
+        }
+    }))
+}
+
+fn add_activity(answer: &mut Answer, rows: &[Row]) {
+    let text = |at| column(rows, at);
+    answer.processes = text(0).map(|list| Processes(list.to_owned()));
+    answer.startup_wait = match text(2) {
+        _ if text(1) == Some("t") => StartupWait::Session,
+        Some("RecoveryPause") => StartupWait::Operator,
+        Some("RecoveryRetrieveRetryInterval") => StartupWait::Retry,
+        _ => StartupWait::Other,
+    };
+    answer.is_delayed = answer.in_recovery && text(3).is_some_and(|delay| delay != "0");
+    answer.is_pinged = text(4).is_some_and(|timeout| timeout.ends_with(PING_SUFFIX));
+    answer.reloaded_at = text(5).unwrap_or_default().to_owned();
+}
+
 fn add_setup(answer: &mut Answer, rows: &[Row]) {
     let text = |at| column(rows, at);
     answer.system_id = text(0).and_then(|id| id.parse().ok()).map(i64::cast_unsigned);
@@ -198,6 +253,7 @@ fn add_receiver(answer: &mut Answer, rows: &[Row]) {
     answer.has_receiver |= !row.is_empty();
     if is_streaming {
         answer.timeline = text(1).and_then(|timeline| timeline.parse().ok());
+        answer.last_message = text(4).map(str::to_owned);
         answer.upstream = text(2)
             .zip(text(3))
             .and_then(|(host, port)| Some(Upstream { host: host.to_owned(), port: port.parse().ok()? }));
@@ -211,6 +267,7 @@ fn replica(row: &Row) -> Replica {
         address: text(4).unwrap_or_default(),
         state: text(1).unwrap_or_default(),
         sync_state: text(2).unwrap_or_default(),
+        flushed: text(5).as_deref().and_then(parse_lsn),
         lag_micros: text(3)
             .and_then(|micros| micros.parse::<i64>().ok())
             .map(|micros| micros.max(0).unsigned_abs()),

@@ -10,6 +10,7 @@ pub(super) const RULES: Rules = Rules {
     delay_threshold_micros: 0,
     detach_false_primary: false,
     is_sole_promoter: false,
+    changes_servers: false,
     leadership: Leadership::Unmanaged,
     external_delays: None,
 };

@@ -43,6 +43,14 @@ impl Warnings {
         }
     }
 
+    pub(super) fn note_duplicate(&mut self, id: NodeId, lines: &mut Vec<Line>) {
+        let now = (Standing::Duplicate, None);
+        if self.standings.insert(id, now) != Some(now) {
+            let line = Line::new(Level::Warning, format!("node {id} {}: it is not used", now.0.describe()));
+            lines.push(line.hint(format!("Remove backend_hostname{id}.")));
+        }
+    }
+
     pub(super) fn note_standings(
         &mut self,
         nodes: &[CheckedNode],

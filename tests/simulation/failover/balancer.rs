@@ -169,6 +169,7 @@ impl World {
             delay_threshold: 0,
             delay_threshold_micros: 0,
             detach_false_primary: false,
+            changes_servers: true,
             is_sole_promoter: Policy::configured(&self.config).is_sole_promoter,
             leadership: Leadership::Unmanaged,
             external_delays: None,

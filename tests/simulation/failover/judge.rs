@@ -62,7 +62,18 @@ impl World {
 
     /// Notes that a server has acknowledged the commit in the last of these records.
     pub(super) fn judge_commit(&mut self, id: NodeId, records: usize) {
-        if self.cluster.scenario.quorum.is_some() {
+        if let Some(quorum) = &self.cluster.scenario.quorum {
+            let record = self
+                .balancer
+                .as_ref()
+                .map(|it| it.tracker.record())
+                .filter(|_| self.announced_primary() == Some(id));
+            let is_recorded = |standby: &NodeId| {
+                record.and_then(|it| it.may_confirm(&format!("node{standby}"))) != Some(false)
+            };
+            if self.cluster.confirming(id, records).filter(is_recorded).count() < quorum.size {
+                self.fail(format!("node {id} has a commit confirmed by a standby that the record lacks"));
+            }
             self.judge.commits.push((records, self.cluster.servers[id].wal[records - 1]));
             let primary = self.last_primary();
             if !self.cluster.servers[primary].contains(&self.cluster.servers[id], records) {
@@ -140,10 +151,12 @@ impl World {
             let follows =
                 server.is_standby && server.promotion_end.is_none() && server.source == Some(primary);
             // A standby starts no receiver while it has WAL to replay. The test by another one is enough then.
-            let has_backlog =
-                server.replayed < server.wal.len() && cluster.has_fault(FaultKind::SlowReplay, id);
+            let has_backlog = server.replayed < server.wal.len() && cluster.is_stuck(id);
+            let is_connected =
+                matches!(server.receiver, Receiver::Streaming { .. }) && cluster.has_sender(primary, id);
+            let can_connect = !has_backlog && !cluster.has_fault(FaultKind::SlowLogins, primary);
             follows
-                && !has_backlog
+                && (can_connect || is_connected && !cluster.has_fault(FaultKind::LostAnswers, id))
                 && cluster.is_writable(primary)
                 && cluster.servers[primary].can_feed(server)
                 && cluster.connects(id, primary)
@@ -156,6 +169,9 @@ impl World {
         match change {
             Change::Promote if self.cluster.servers[id].promotion_end.is_none() => {
                 self.count("promotion");
+                if self.cluster.scenario.priorities[id] == 0 {
+                    self.fail(format!("node {id} is promoted with priority 0"));
+                }
                 if let Some(witness) = self.judge.witnesses.first() {
                     self.fail(format!("node {id} is promoted while node {witness} can reach the primary"));
                 }
@@ -165,6 +181,7 @@ impl World {
             {
                 self.fail(format!("node {id}, a former primary, is made writable again"));
             }
+            Change::Unblock => self.count("a report is ended"),
             Change::Rejoin(_) => self.count("a former primary rejoins"),
             _ => {}
         }
@@ -199,9 +216,7 @@ impl World {
                 }
                 _ => false,
             };
-            // A cascading standby keeps its source, even a lost one.
-            let is_cascading =
-                cluster.scenario.cascading == Some(id) && server.source == Some(1) && is_lost(1);
+
             // A former primary rejoins only if its fork is known, and no operator has detached it.
             let node = &balancer.manager.nodes()[id];
             let must_follow = cluster.servers[primary].can_feed(server)
@@ -210,13 +225,31 @@ impl World {
                 () if self.is_replaced(id) && cluster.is_writable(id) => {
                     "is a former primary and accepts writes"
                 }
-                () if !must_follow || is_cascading => continue,
+                () if !must_follow => continue,
                 () if server.fence.is_some() => "keeps its fence",
                 () if id != primary && !is_streaming => "does not follow the primary",
+                () if server.pinged_at.is_some() => "keeps its short timeout",
                 () if !node.is_usable() => "is not attached",
                 () => continue,
             };
             return Err(format!("node {id} {problem}"));
+        }
+        // The time limit of a plain failover ends before a standby counts as absent.
+        if let Some(quorum) = cluster.scenario.quorum.as_ref().filter(|_| !cluster.scenario.is_plain) {
+            let is_direct = |id: &NodeId| {
+                !is_lost(*id)
+                    && matches!(cluster.servers[*id].receiver, Receiver::Streaming { from, .. } if from == primary)
+            };
+            let has_enough = (0..quorum.listed).filter(is_direct).count() >= quorum.size;
+            let is_wrong = |id: &NodeId| {
+                if cluster.lists(primary, *id) { is_lost(*id) && has_enough } else { is_direct(id) }
+            };
+            if let Some(id) = (0..quorum.listed).find(is_wrong) {
+                return Err(format!(
+                    "the primary has {}, which is wrong for node {id}",
+                    cluster.standby_names(primary)
+                ));
+            }
         }
         Ok("end: one primary")
     }

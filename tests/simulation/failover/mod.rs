@@ -33,7 +33,8 @@ use tasks::Tasks;
 const RUNS: u64 = 150;
 
 /// Events that must occur in at least one of these runs.
-const REQUIRED_EVENTS: [&str; 10] = [
+const REQUIRED_EVENTS: [&str; 13] = [
+    "a report is ended",
     "a change is delayed",
     "a former primary rejoins",
     "a second primary is seen",
@@ -44,6 +45,8 @@ const REQUIRED_EVENTS: [&str; 10] = [
     "refusal: LossLimit",
     "refusal: NoQuorum",
     "refusal: PrimaryReachable",
+    "the quorum is reduced",
+    "the quorum is restored",
 ];
 
 /// Interval at which servers, clients and checks work.
@@ -132,6 +135,11 @@ impl World {
             let node = self.dice.below(self.backends.len() as u64) as NodeId;
             let target = (!is_plain && self.dice.chance(50)).then_some(node);
             self.plan(at, Event::Begin(target));
+        }
+        if !is_plain && self.dice.chance(15) {
+            let report = Fault { kind: FaultKind::LongReport, host: 1, duration: Some(at + 20 * SECOND) };
+            self.cluster.faults.push(report);
+            self.plan(at + 20 * SECOND, Event::End(report));
         }
         self.schedule.after(0, Event::Tick);
         self.start_balancer();

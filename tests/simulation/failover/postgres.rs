@@ -1,6 +1,8 @@
 //! Model of PostgreSQL servers with streaming replication, and of the network between them. Uses no decision of
 //! pgbalancer.
 
+use pgbalancer::cluster::probe::succession::QuorumChange;
+use pgbalancer::cluster::probe::{SettingOrigin, StartupWait};
 use std::collections::BTreeMap;
 
 use pgbalancer::cluster::probe::succession::{Change, Fork};
@@ -44,6 +46,8 @@ struct Sender {
     heard_at: Micros,
     /// Number of records that the standby has confirmed; `None` if it cannot stream.
     confirmed: Option<usize>,
+    /// Its name is in the `synchronous_standby_names` that this process has read.
+    is_listed: bool,
 }
 
 #[derive(Default)]
@@ -69,6 +73,18 @@ pub(super) struct Server {
     senders: BTreeMap<NodeId, Sender>,
     /// Changes that were sent, and wait in the network or for a hung server.
     pub(super) late_changes: Vec<Change>,
+    pub(super) late_quorum: Option<QuorumChange>,
+    /// `synchronous_standby_names` of ALTER SYSTEM: in the file, and as of the last reload.
+    altered_names: Option<String>,
+    loaded_names: Option<String>,
+    /// Time from which the short `wal_receiver_timeout` counts.
+    pub(super) pinged_at: Option<Micros>,
+    /// Time of the last message. An idle sender sends none unless it is asked.
+    message_at: Micros,
+    /// End of the running `restore_command`.
+    restore_end: Option<Micros>,
+    /// The session of a `LongReport` was ended.
+    is_unblocked: bool,
 }
 
 impl Server {
@@ -98,6 +114,7 @@ impl Server {
         (self.has_receive_position, self.retry_at) = (false, 0);
         self.senders.clear();
         self.late_changes.clear();
+        (self.late_quorum, self.loaded_names, self.restore_end) = (None, self.altered_names.clone(), None);
     }
 }
 
@@ -172,12 +189,62 @@ impl Cluster {
     /// Returns the number of records whose commits no longer wait for a standby.
     pub(super) fn confirmed(&self, id: NodeId) -> usize {
         let Some(quorum) = &self.scenario.quorum else { return self.servers[id].wal.len() };
-        let senders = self.servers[id].senders.iter().filter(|(standby, _)| **standby < quorum.listed);
+        let senders = self.servers[id].senders.iter().filter(|(_, sender)| sender.is_listed);
         let positions = senders.filter_map(|(_, sender)| sender.confirmed);
         let mut positions: Vec<usize> =
             positions.take(if quorum.is_any { usize::MAX } else { quorum.size }).collect();
         positions.sort_unstable();
         positions.iter().rev().nth(quorum.size - 1).copied().unwrap_or(0)
+    }
+
+    pub(super) fn standby_names(&self, id: NodeId) -> &str {
+        self.servers[id].loaded_names.as_ref().unwrap_or(&self.scenario.standby_names)
+    }
+
+    /// True if the `synchronous_standby_names` of a server has this standby.
+    pub(super) fn lists(&self, id: NodeId, standby: NodeId) -> bool {
+        let Some(names) = &self.servers[id].loaded_names else {
+            return self.scenario.quorum.as_ref().is_some_and(|it| standby < it.listed);
+        };
+        names
+            .split(['(', ',', ')'])
+            .any(|name| name.trim().strip_prefix("node").is_some_and(|it| it.parse() == Ok(standby)))
+    }
+
+    pub(super) fn has_sender(&self, id: NodeId, standby: NodeId) -> bool {
+        self.servers[id].senders.contains_key(&standby)
+    }
+
+    /// Returns the standbys whose confirmation of these records counts.
+    pub(super) fn confirming(&self, id: NodeId, records: usize) -> impl Iterator<Item = NodeId> {
+        self.servers[id]
+            .senders
+            .iter()
+            .filter(move |(_, it)| it.is_listed && it.confirmed >= Some(records))
+            .map(|(id, _)| *id)
+    }
+
+    /// Runs the checks before a change of the quorum, and returns whether they pass.
+    pub(super) fn begin_quorum_change(&mut self, change: &QuorumChange) -> bool {
+        self.servers[change.node].late_quorum = None;
+        let server = &self.servers[change.node];
+        server.is_standby == change.in_recovery
+            && self.standby_names(change.node) == change.from
+            && server.altered_names.as_ref().is_none_or(|it| *it == change.from)
+    }
+
+    pub(super) fn reload(&mut self, id: NodeId) {
+        let server = &mut self.servers[id];
+        server.loaded_names = server.altered_names.clone();
+    }
+
+    fn is_blocked(&self, id: NodeId) -> bool {
+        self.has_fault(FaultKind::LongReport, id) && !self.servers[id].is_unblocked
+    }
+
+    /// True if the standby replays nothing now.
+    pub(super) fn is_stuck(&self, id: NodeId) -> bool {
+        self.has_fault(FaultKind::SlowReplay, id) || self.is_blocked(id)
     }
 
     /// Lets each server work for one tick.
@@ -200,6 +267,16 @@ impl Cluster {
                 for change in std::mem::take(&mut self.servers[id].late_changes) {
                     self.change(id, change);
                 }
+                if let Some(change) = self.servers[id].late_quorum.take() {
+                    self.servers[id].altered_names = change.to;
+                }
+            }
+            // Each WAL sender reads the configuration for itself, and may be late.
+            for standby in 0..self.servers.len() {
+                if self.servers[id].senders.contains_key(&standby) && self.dice.chance(10) {
+                    let is_listed = self.lists(id, standby);
+                    self.servers[id].senders.entry(standby).and_modify(|sender| sender.is_listed = is_listed);
+                }
             }
             self.servers[id].senders.retain(|_, sender| now < sender.heard_at + STREAM_TIMEOUT);
             if self.servers[id].is_standby {
@@ -211,7 +288,7 @@ impl Cluster {
 
     /// Runs the startup process. It starts and stops the receiver only when it has replayed all WAL.
     fn recover(&mut self, id: NodeId) {
-        let (now, is_slow) = (self.now, self.has_fault(FaultKind::SlowReplay, id));
+        let (now, is_slow) = (self.now, self.is_stuck(id));
         let server = &mut self.servers[id];
         if !is_slow {
             server.replayed = server.wal.len();
@@ -230,7 +307,10 @@ impl Cluster {
         } else if server.promotion_end.is_none()
             && !matches!(server.receiver, Receiver::Streaming { .. })
             && server.retry_at <= now
+            && (server.receiver == Receiver::Waiting
+                || *server.restore_end.get_or_insert(now + self.scenario.restore_time) <= now)
         {
+            server.restore_end = None;
             self.connect(id);
         }
     }
@@ -248,7 +328,7 @@ impl Cluster {
         (server.retry_at, server.has_receive_position) = (now + RETRY_INTERVAL, true);
         server.receiver = Receiver::Absent;
         let Some(from) = server.source.filter(|_| server.fence.is_none()) else { return };
-        if !self.connects(id, from) {
+        if !self.connects(id, from) || self.has_fault(FaultKind::SlowLogins, from) {
             // TCP repeats its SYN.
             (self.servers[id].receiver, self.servers[id].retry_at) = (Receiver::Waiting, now + 2 * SECOND);
             return;
@@ -256,10 +336,11 @@ impl Cluster {
         let can_stream = self.servers[from].can_feed(&self.servers[id]);
         let timeline = self.servers[from].timeline();
         if self.is_running(from) && (can_stream || timeline > self.servers[id].timeline()) {
-            self.servers[from]
-                .senders
-                .insert(id, Sender { heard_at: now, confirmed: can_stream.then_some(0) });
+            let sender =
+                Sender { heard_at: now, confirmed: can_stream.then_some(0), is_listed: self.lists(from, id) };
+            self.servers[from].senders.insert(id, sender);
             let server = &mut self.servers[id];
+            server.message_at = now;
             server.known_timeline = server.known_timeline.max(timeline);
             server.receiver =
                 if can_stream { Receiver::Streaming { from, heard_at: now } } else { Receiver::Waiting };
@@ -269,16 +350,25 @@ impl Cluster {
     fn receive(&mut self, id: NodeId) {
         let Receiver::Streaming { from, heard_at } = self.servers[id].receiver else { return };
         let (now, is_heard) = (self.now, self.delivers(from, id));
-        if is_heard && !self.servers[from].senders.contains_key(&id) || now >= heard_at + STREAM_TIMEOUT {
+        let silence = self.servers[id].pinged_at.map_or(0, |at| now - at.max(self.servers[id].message_at));
+        if silence >= SECOND && self.connects(id, from) {
+            self.servers[id].message_at = now;
+        }
+        let has_timed_out = now >= heard_at + STREAM_TIMEOUT || silence >= 2 * SECOND;
+        if is_heard && !self.servers[from].senders.contains_key(&id) || has_timed_out {
             self.disconnect(id);
         } else if is_heard && self.dice.chance(self.scenario.stream_chance) {
             while let Some(record) = self.servers[from].wal.get(self.servers[id].wal.len()).copied() {
                 self.servers[id].append(record);
+                self.servers[id].message_at = now;
             }
             self.servers[id].receiver = Receiver::Streaming { from, heard_at: now };
             if self.delivers(id, from) {
                 let confirmed = Some(self.servers[id].wal.len());
-                self.servers[from].senders.insert(id, Sender { heard_at: now, confirmed });
+                self.servers[from]
+                    .senders
+                    .entry(id)
+                    .and_modify(|it| (it.heard_at, it.confirmed) = (now, confirmed));
             }
         }
     }
@@ -293,6 +383,11 @@ impl Cluster {
                 return true;
             }
             Change::Promote => return false,
+            Change::Unblock => {
+                server.is_unblocked = true;
+                return true;
+            }
+            Change::Ping => before,
             Change::StopReceiver => (server.source, Some(Fence::Receiver)),
             Change::StopWrites => (server.source, Some(Fence::Writes)),
             Change::Release => (server.source, None),
@@ -305,6 +400,8 @@ impl Cluster {
         };
         server.has_new_conninfo |= before != (server.source, server.fence);
         server.retry_at = self.now;
+        server.pinged_at = (change == Change::Ping).then_some(self.now);
+        self.reload(id);
         true
     }
 
@@ -351,12 +448,17 @@ impl Cluster {
             system_id: Some(1),
             history: (self.scenario.reads_histories || timeline == Some(1)).then(|| server.history.clone()),
             source: Some(Source { address, name, fence: server.fence }),
-            synchronous_standby_names: self.scenario.standby_names.clone(),
+            synchronous_standby_names: self.standby_names(id).to_owned(),
+            standby_names_origin: Some(SettingOrigin {
+                configured: self.scenario.standby_names.clone(),
+                altered: server.altered_names.clone(),
+            }),
+            is_pinged: server.pinged_at.is_some(),
             ..Answer::default()
         };
         if !server.is_standby {
             let replicas =
-                server.senders.iter().map(|(standby, sender)| self.replica(*standby, sender)).collect();
+                server.senders.iter().map(|(standby, sender)| Cluster::replica(*standby, sender)).collect();
             return Answer { inserted: end, flushed: end, timeline, replicas, ..common };
         }
         let upstream = match server.receiver {
@@ -366,6 +468,14 @@ impl Cluster {
         Answer {
             received: end.filter(|_| server.has_receive_position),
             is_startup_busy: server.replayed < server.wal.len(),
+            startup_wait: match server.replayed < server.wal.len() {
+                true if self.is_blocked(id) => StartupWait::Session,
+                false if server.receiver == Receiver::Absent && server.retry_at > self.now => {
+                    StartupWait::Retry
+                }
+                _ => StartupWait::Other,
+            },
+            last_message: upstream.as_ref().map(|_| server.message_at.to_string()),
             has_receiver: server.receiver != Receiver::Absent,
             is_receiving: Some(upstream.is_some()),
             timeline: timeline.filter(|_| upstream.is_some()),
@@ -375,14 +485,14 @@ impl Cluster {
         }
     }
 
-    fn replica(&self, standby: NodeId, sender: &Sender) -> Replica {
-        let is_listed = self.scenario.quorum.as_ref().is_some_and(|quorum| standby < quorum.listed);
+    fn replica(standby: NodeId, sender: &Sender) -> Replica {
         Replica {
             application_name: format!("node{standby}"),
             address: format!("db{standby}"),
             state: sender.confirmed.map_or("startup", |_| "streaming").to_owned(),
-            sync_state: if is_listed { "quorum" } else { "async" }.to_owned(),
+            sync_state: if sender.is_listed { "quorum" } else { "async" }.to_owned(),
             lag_micros: None,
+            flushed: sender.confirmed.map(lsn),
         }
     }
 

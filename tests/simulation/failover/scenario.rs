@@ -24,6 +24,10 @@ pub(super) enum FaultKind {
     /// The server reaches only pgbalancer.
     CutFromServers,
     SlowReplay,
+    /// A session blocks the replay, until it ends or is ended.
+    LongReport,
+    /// New replication connections to the server hang. The existing ones work.
+    SlowLogins,
     /// The server refuses new logins of pgbalancer's checks and tasks.
     TooManyConnections,
     /// Changes take effect, but pgbalancer gets no answer to them.
@@ -64,6 +68,8 @@ impl Fault {
             Crash,
             Hang,
             SlowReplay,
+            LongReport,
+            SlowLogins,
             LostAnswers,
             AccidentalPromotion,
             Detach,
@@ -114,6 +120,10 @@ pub(super) struct Scenario {
     pub(super) cascading: Option<NodeId>,
     pub(super) reads_histories: bool,
     pub(super) promotion_time: Micros,
+    /// Time that `restore_command` takes before each attempt to connect.
+    pub(super) restore_time: Micros,
+    /// `backend_priority` of each node.
+    pub(super) priorities: Vec<u32>,
     /// Time after which the health check reports a node.
     pub(super) detection_time: Micros,
     pub(super) max_loss_bytes: u64,
@@ -142,6 +152,8 @@ impl Scenario {
             cascading: (nodes > 3 && dice.chance(25)).then_some(nodes - 1),
             reads_histories: dice.chance(80),
             promotion_time: *dice.pick(&[50, 50, 300, 2000, 8000]) * MILLISECOND,
+            restore_time: *dice.pick(&[0, 0, 300, 2100]) * MILLISECOND,
+            priorities: (0..nodes).map(|id| *dice.pick(&[1, 1, 1, 1, 2, u32::from(id < 2)])).collect(),
             detection_time: dice.between(1, 5) * SECOND,
             max_loss_bytes: *dice.pick(&[10, 50, 10_000]) * RECORD_BYTES,
             max_loss_seconds: *dice.pick(&[2, 5, 60]),
@@ -153,14 +165,15 @@ impl Scenario {
     }
 
     pub(super) fn configuration(&self) -> String {
-        let node = |id| {
+        let node = |(id, priority)| {
             format!(
-                "backend_hostname{id} = 'db{id}'\nbackend_port{id} = 5432\nbackend_application_name{id} = 'node{id}'\n"
+                "backend_hostname{id} = 'db{id}'\nbackend_port{id} = 5432\nbackend_application_name{id} = 'node{id}'\n\
+                 backend_priority{id} = {priority}\n"
             )
         };
         format!(
             "{}failover_by_sql = on\nsr_check_user = 'postgres'\nfailover_max_loss_bytes = {}\nfailover_max_loss_time = {}\n",
-            (0..self.nodes).map(node).collect::<String>(),
+            self.priorities.iter().enumerate().map(node).collect::<String>(),
             self.max_loss_bytes,
             self.max_loss_seconds
         )

@@ -3,6 +3,7 @@
 //! A procedure blocks, so the world advances inside its calls, and a killed one is unwound. A task that starts meanwhile
 //! runs inside such a call, as if the process of the first one got no CPU.
 
+use pgbalancer::cluster::probe::succession::QuorumChange;
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Duration;
@@ -76,14 +77,37 @@ impl World {
                     .map_or_else(ScriptEnd::Refused, ScriptEnd::Chose);
             }
             ServerTask::Follow { nodes, primary } => {
-                Reconciliation { nodes, primary: *primary, kept: &[], is_new_primary: true }
+                Reconciliation { nodes, primary: *primary, kept: &[], strays: &[], is_new_primary: true }
             }
-            ServerTask::Repair { nodes, primary, kept } => {
-                Reconciliation { nodes, primary: *primary, kept, is_new_primary: false }
+            ServerTask::Repair { nodes, primary, kept, strays } => {
+                Reconciliation { nodes, primary: *primary, kept, strays, is_new_primary: false }
             }
+            ServerTask::SetQuorum(change) => return self.set_quorum(change),
             other => panic!("unexpected task: {other}"),
         };
         reconcile(self, task, record).map_or_else(ScriptEnd::Failed, |()| ScriptEnd::Exited(0))
+    }
+
+    /// The checks, ALTER SYSTEM and the reload are three steps. The second one may stay in the network.
+    fn set_quorum(&mut self, change: &QuorumChange) -> ScriptEnd {
+        let node = change.node;
+        if self.dice.chance(self.cluster.scenario.ambush_chance * 4) {
+            self.plan_ambush(node);
+        }
+        self.wait_for_network();
+        if !self.cluster.accepts_login(node) {
+            return ScriptEnd::Failed("no login".to_owned());
+        }
+        if self.cluster.begin_quorum_change(change) {
+            self.note(|| format!("  {change:?}"));
+            self.count(if change.to.is_some() { "the quorum is reduced" } else { "the quorum is restored" });
+            self.cluster.servers[node].late_quorum = Some(change.clone());
+        }
+        self.advance(100 * MILLISECOND);
+        if self.cluster.accepts_login(node) {
+            self.cluster.reload(node);
+        }
+        ScriptEnd::Exited(0)
     }
 
     fn wait_for_network(&mut self) {

@@ -70,6 +70,7 @@ impl Checks {
                 delay_threshold_micros: 0,
                 detach_false_primary: config.detach_false_primary,
                 is_sole_promoter: false,
+                changes_servers: false,
                 leadership: Leadership::Unmanaged,
                 external_delays: None,
             },

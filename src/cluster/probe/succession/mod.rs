@@ -5,6 +5,8 @@
 //! clock.
 
 mod branch;
+mod duplicates;
+mod membership;
 mod promotion;
 mod quorum;
 mod record;
@@ -20,11 +22,12 @@ use crate::shm::Standing;
 use crate::types::NodeId;
 
 pub use branch::{Branch, Fork, parse_history};
+pub use membership::{QuorumChange, QuorumKeeper};
 pub use promotion::{Election, Loss, Obstacle, Policy, Refusal, Successor};
 pub use quorum::Quorum;
 pub use record::Record;
 use record::RecordedPrimary;
-pub use repair::{Change, plan_repairs, rebuild_commands};
+pub use repair::{Change, Strays, find_needed_standbys, plan_repairs, rebuild_commands};
 
 /// What is known besides the answers of the servers and the record.
 #[derive(Debug, Clone, Copy, Default)]

@@ -9,10 +9,13 @@ use serde::{Deserialize, Serialize};
 use super::quorum::Quorum;
 use super::record::{Record, RecordedPrimary};
 use super::{Assessment, Context, assess};
-use crate::cluster::probe::{Answer, CheckedNode, Lsn, Reply};
+use crate::cluster::probe::{Answer, CheckedNode, Lsn, Reply, StartupWait};
 use crate::config::Config;
 use crate::shm::Standing;
 use crate::types::NodeId;
+
+/// Standbys whose replay differs by less than about this many bytes are equal: a promotion replays them in a moment.
+const REPLAY_STEP: u64 = 16 << 20;
 
 /// Parameters of a failover by SQL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,7 +70,7 @@ impl Display for Loss {
 /// Why no server is promoted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Obstacle {
-    /// No standby with the data of the primary answers, except those that an operator has detached.
+    /// No standby with the data of the primary answers, except those that an operator has detached or given priority 0.
     NoCandidate,
     /// There is no record of the primary.
     NeverObserved,
@@ -79,6 +82,8 @@ pub enum Obstacle {
     StillStreaming(NodeId),
     /// No standby has tried to connect to the primary: like this one, all have WAL to replay first.
     StillReplaying(NodeId),
+    /// No standby was seen to try a connection to the primary, for example because its `restore_command` hangs.
+    Untested(NodeId),
     /// This standby has the WAL of a later primary.
     LaterTimeline(NodeId),
     /// Synchronous replication: these nodes, and this number of other standbys, may be the only ones with a commit.
@@ -96,7 +101,9 @@ pub enum Obstacle {
 impl Display for Obstacle {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         match self {
-            Obstacle::NoCandidate => f.write_str("no attached standby with the data of the primary answers"),
+            Obstacle::NoCandidate => {
+                f.write_str("no attached standby with the data of the primary answers and may be promoted")
+            }
             Obstacle::NeverObserved => f.write_str("the primary was never observed, so the loss is unknown"),
             Obstacle::PrimaryRuns(node) => {
                 write!(f, "the server of node {node} is running, but refuses the login")
@@ -106,6 +113,7 @@ impl Display for Obstacle {
             Obstacle::StillReplaying(node) => {
                 write!(f, "node {node} must replay its WAL before it can test the primary")
             }
+            Obstacle::Untested(node) => write!(f, "node {node} has not tried to connect to the primary"),
             Obstacle::LaterTimeline(node) => {
                 write!(f, "node {node} has WAL of a later primary, which does not answer")
             }
@@ -196,8 +204,7 @@ impl Election<'_> {
     /// # Errors
     /// It could lack a synchronous commit, or more asynchronous commits than the policy allows.
     pub fn decide(&self) -> Result<Successor, Refusal> {
-        let context = Context { is_sole_promoter: self.policy.is_sole_promoter, ..Context::default() };
-        let assessment = assess(self.nodes, self.record, context);
+        let assessment = self.assess();
         let with = |standing| {
             let assessment = &assessment;
             self.nodes.iter().filter(move |node| assessment.standing(node.id()) == standing)
@@ -206,10 +213,8 @@ impl Election<'_> {
             return Ok(Successor::Running(node.id()));
         }
         let promoted = with(Standing::Ahead).filter(|node| node.claims_primary());
-        let candidates: Vec<&CheckedNode> = with(Standing::Standby)
-            .chain(promoted)
-            .filter(|node| !self.abandoned.contains(&node.id()))
-            .collect();
+        let candidates: Vec<&CheckedNode> =
+            with(Standing::Standby).chain(promoted).filter(|node| self.may_promote(node)).collect();
         let best = candidates.iter().max_by_key(|node| self.rank(node, &assessment)).map(|node| node.id());
         let branch = |node: &CheckedNode| node.answer().and_then(Answer::branch);
         let has_primary = |standby: &CheckedNode| {
@@ -228,7 +233,8 @@ impl Election<'_> {
         else {
             return refuse(Obstacle::NoCandidate, None);
         };
-        let Some((primary, reach)) = self.record.primary.as_ref().zip(assessment.reach(node)) else {
+        let (node, source) = self.find_catch_up().filter(|_| !self.is_final).unwrap_or((node, node));
+        let Some((primary, reach)) = self.record.primary.as_ref().zip(assessment.reach(source)) else {
             return refuse(Obstacle::NeverObserved, None);
         };
         let loss = primary.loss(reach);
@@ -238,18 +244,54 @@ impl Election<'_> {
         }
     }
 
+    /// Returns the standby that the operator prefers and the one with the most WAL, if the first lacks WAL of the second.
+    ///
+    /// Under load, chance decides who has received the last commit. So the first one fetches it before the decision.
+    pub fn find_catch_up(&self) -> Option<(NodeId, NodeId)> {
+        let assessment = self.assess();
+        let with = |standing| {
+            let assessment = &assessment;
+            self.nodes.iter().filter(move |node| assessment.standing(node.id()) == standing)
+        };
+        let standbys = || with(Standing::Standby).filter(|node| !self.abandoned.contains(&node.id()));
+        let source = standbys().max_by_key(|node| self.rank(node, &assessment))?;
+        let wanted = standbys()
+            .filter(|node| self.may_promote(node) && !self.detached.contains(&node.id()))
+            .max_by_key(|node| (node.eligibility(), self.rank(node, &assessment)))?;
+        let is_better = wanted.eligibility() > source.eligibility() && self.preferred != Some(source.id());
+        let is_behind = assessment.reach(wanted.id()) < assessment.reach(source.id());
+        (is_better && is_behind && with(Standing::Ahead).next().is_none()).then(|| (wanted.id(), source.id()))
+    }
+
+    fn assess(&self) -> Assessment {
+        let context = Context { is_sole_promoter: self.policy.is_sole_promoter, ..Context::default() };
+        assess(self.nodes, self.record, context)
+    }
+
+    fn may_promote(&self, node: &CheckedNode) -> bool {
+        !self.abandoned.contains(&node.id())
+            && (node.backend.priority > 0 || self.preferred == Some(node.id()))
+    }
+
     fn rank(&self, node: &CheckedNode, assessment: &Assessment) -> impl Ord + use<> {
         let id = node.id();
         // Positions are comparable only along the timeline of the recorded primary.
         let timeline = timeline(node).filter(|_| self.record.primary.is_none());
-        let is_attached = (!self.detached.contains(&id), node.is_usable());
+        let replay = node.answer().map(|it| {
+            let backlog = it.wal_end().unwrap_or(0).saturating_sub(it.lsn.unwrap_or(0));
+            Reverse((
+                backlog / REPLAY_STEP,
+                matches!(it.startup_wait, StartupWait::Session | StartupWait::Operator),
+            ))
+        });
         (
             timeline,
             assessment.reach(id),
             node.claims_primary(),
             self.preferred == Some(id),
-            is_attached,
+            (!self.detached.contains(&id), node.eligibility(), node.is_usable()),
             node.count_usable_slots(),
+            replay,
             Reverse(id),
         )
     }
@@ -285,7 +327,8 @@ impl Election<'_> {
         let may_confirm = |node: &&CheckedNode| {
             let address = node.address();
             address != primary.address
-                && self.record.names.get(&address).is_none_or(|name| quorum.includes(name))
+                && self.record.names.get(&address).and_then(|name| self.record.may_confirm(name))
+                    != Some(false)
                 && !self
                     .record
                     .excluded

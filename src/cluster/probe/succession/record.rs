@@ -10,6 +10,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::branch::Branch;
+use super::membership::Transition;
 use super::quorum::Quorum;
 use super::{Assessment, Loss};
 use crate::cluster::probe::slots::SlotMemory;
@@ -32,6 +33,9 @@ pub struct Record {
     /// The owners of the replication slots.
     #[serde(default)]
     pub slots: SlotMemory,
+    /// Further addresses of the servers, each with the one that identifies its server.
+    #[serde(default)]
+    pub(super) aliases: BTreeMap<String, String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,6 +61,9 @@ pub(super) struct Synchronous {
     pub(super) other_standbys: usize,
     /// Position at which this state was first seen. Earlier commits may be on other standbys, or on none.
     pub(super) since: Lsn,
+    /// Standbys that the list lacks, but that may have confirmed commits after `since`, by name.
+    #[serde(default)]
+    pub(super) transitions: BTreeMap<String, Transition>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -163,7 +170,8 @@ impl Record {
     /// True for a standby whose source is a replaced primary. Without its fence, it would confirm the commits of that.
     pub fn is_pointed_at_former(&self, answer: &Answer) -> bool {
         let address = answer.source.as_ref().and_then(|source| source.address.as_ref());
-        let source = address.and_then(|(host, port)| self.excluded.get(&format!("{host}:{port}")));
+        let address = address.map(|(host, port)| format!("{host}:{port}"));
+        let source = address.and_then(|it| self.excluded.get(self.aliases.get(&it).unwrap_or(&it)));
         answer.in_recovery && source.is_some_and(|it| it.is_former)
     }
 
@@ -179,7 +187,7 @@ impl Record {
             }
             return;
         };
-        self.note_names(nodes);
+        self.note_names(nodes, answer);
         self.slots.note(nodes, node);
         let (system_id, lsn) = (answer.system_id, answer.wal_end().unwrap_or(0));
         let is_same = |it: &RecordedPrimary| it.address == address && it.branch.timeline == branch.timeline;
@@ -191,21 +199,24 @@ impl Record {
         self.excluded.remove(&address);
         let standby_names = answer.synchronous_standby_names.clone();
         let other_standbys = self.count_other_standbys(nodes, primary, answer);
-        let synchronous =
-            Synchronous { standby_names, is_optional: answer.commits_locally, other_standbys, since: lsn };
+        let synchronous = Synchronous {
+            standby_names,
+            is_optional: answer.commits_locally,
+            other_standbys,
+            since: lsn,
+            transitions: BTreeMap::new(),
+        };
         let recorded = self.primary.get_or_insert_with(|| RecordedPrimary {
             address,
             system_id,
             branch: branch.clone(),
             samples: Vec::new(),
             running_at: now,
-            synchronous: synchronous.clone(),
+            synchronous: Synchronous { since: lsn, ..Synchronous::default() },
         });
         recorded.branch.history = branch.history.or(recorded.branch.history.take());
         recorded.add_sample(lsn, now);
-        if (Synchronous { since: lsn, ..recorded.synchronous.clone() }) != synchronous {
-            recorded.synchronous = synchronous;
-        }
+        recorded.synchronous.update(synchronous, self.names.values());
     }
 
     /// Returns the name with which a server has streamed last, or else the configured one.
@@ -213,10 +224,16 @@ impl Record {
         self.names.get(&format!("{}:{}", backend.hostname, backend.port)).unwrap_or(&backend.application_name)
     }
 
-    fn note_names(&mut self, nodes: &[CheckedNode]) {
+    fn note_names(&mut self, nodes: &[CheckedNode], primary: &Answer) {
+        let quorum = Quorum::parse(&primary.synchronous_standby_names).map(|it| it.original());
+        let is_listed = |name: &str| quorum.as_ref().is_some_and(|it| it.lists(name));
         let name = |node: &CheckedNode| {
             let told = node.answer().and_then(|answer| Some(answer.source.as_ref()?.name.clone()));
-            Some((node.address(), told.or_else(|| self.names.get(&node.address()).cloned())?))
+            let known = told.or_else(|| self.names.get(&node.address()).cloned());
+            // A server that has never been a standby gets the configured name when it becomes one.
+            let is_open = known.as_ref().is_none_or(|name| node.claims_primary() && !is_listed(name));
+            let configured = Some(&node.backend.application_name).filter(|name| is_open && is_listed(name));
+            Some((node.address(), configured.cloned().or(known)?))
         };
         self.names = nodes.iter().filter_map(name).collect();
     }

@@ -1,8 +1,11 @@
 //! Compares the servers with the wanted state: one primary, and standbys that follow it.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use super::Assessment;
+use super::quorum::Quorum;
 use crate::cluster::probe::primary::follows;
 use crate::cluster::probe::{Answer, CheckedNode};
 use crate::config::Backend;
@@ -17,8 +20,12 @@ pub enum Change {
     StopReceiver,
     /// Makes a former primary read-only, and ends its sessions.
     StopWrites,
-    /// Reverts both.
+    /// Shortens `wal_receiver_timeout`, so that the WAL receiver asks its source for a message, and ends without one.
+    Ping,
+    /// Reverts these three, and lets a standby without a receiver try to connect now.
     Release,
+    /// Ends the statements and sessions for which the replay waits.
+    Unblock,
     /// Starts the promotion of a standby.
     Promote,
     /// As `Release`, and lets a standby stream from this node.
@@ -54,7 +61,8 @@ pub fn plan_repairs(
                 // The login of the replication check may be unable to see a fence.
                 let may_be_fenced =
                     fence.is_some() || answer.source.is_none() && answer.is_receiving == Some(false);
-                let is_needless = may_be_fenced && !assessment.stranded.contains(&node.id());
+                let is_needless =
+                    (may_be_fenced || answer.is_pinged) && !assessment.stranded.contains(&node.id());
                 [must_follow.then_some(Change::Follow(primary.id())), is_needless.then_some(Change::Release)]
             }
         };
@@ -64,13 +72,73 @@ pub fn plan_repairs(
 }
 
 /// True if a standby does not follow the primary, and its source is the primary or certainly wrong.
-/// A cascading standby keeps its source, and so does one whose source is no node.
+/// A cascading standby keeps its source, and so does one whose source is no node, until they are [`Strays`].
 fn is_astray(node: &CheckedNode, answer: &Answer, primary: &CheckedNode, nodes: &[CheckedNode]) -> bool {
     let timeline = |answer: &Answer| Some(answer.branch()?.timeline);
     let source = nodes.iter().find(|source| answer.is_pointed_at(&source.backend));
     follows(node, primary, nodes) != Some(true)
         && (timeline(answer) < primary.answer().and_then(timeline)
             || source.is_some_and(CheckedNode::claims_primary))
+}
+
+/// Standbys with another source than the primary that is of no use, each with the time since when (Unix seconds).
+#[derive(Debug, Default)]
+pub struct Strays(BTreeMap<NodeId, u64>);
+
+impl Strays {
+    /// Time in which a source may restart.
+    const GRACE_SECONDS: u64 = 10;
+
+    /// Evaluates a round, and returns the changes that re-point these standbys. `primary`: if it has answered.
+    pub fn plan(
+        &mut self,
+        nodes: &[CheckedNode],
+        assessment: &Assessment,
+        primary: Option<&CheckedNode>,
+        now: u64,
+    ) -> Vec<(NodeId, Change)> {
+        let before = std::mem::take(&mut self.0);
+        let Some(primary) = primary else { return Vec::new() };
+        for (node, answer) in nodes.iter().filter_map(|node| Some((node, node.answer()?))) {
+            let has_other_source = answer.source.as_ref().is_some_and(|it| it.address.is_some())
+                && !answer.is_pointed_at(&primary.backend);
+            let is_cut_off = follows(node, primary, nodes) != Some(true) && !answer.has_backlog();
+            // An interrupted failover leaves such a source: see `Election::find_catch_up`.
+            let is_worse = |source: &CheckedNode| {
+                answer.is_pointed_at(&source.backend) && source.eligibility() < node.eligibility()
+            };
+            if has_other_source
+                && assessment.standing(node.id()) == Standing::Standby
+                && (is_cut_off || nodes.iter().any(is_worse))
+            {
+                self.0.insert(node.id(), before.get(&node.id()).copied().unwrap_or(now));
+            }
+        }
+        let due = self.0.iter().filter(|(_, since)| now >= *since + Strays::GRACE_SECONDS);
+        due.map(|(id, _)| (*id, Change::Follow(primary.id()))).collect()
+    }
+}
+
+/// Returns the standbys that could confirm commits and do not follow the primary, if its commits wait for more of them.
+pub fn find_needed_standbys<'a>(nodes: &'a [CheckedNode], primary: &CheckedNode) -> Vec<&'a CheckedNode> {
+    let Some((answer, quorum)) =
+        primary.answer().and_then(|it| Some((it, Quorum::parse(&it.synchronous_standby_names)?.original())))
+    else {
+        return Vec::new();
+    };
+    let connected = answer
+        .replicas
+        .iter()
+        .filter(|it| it.state == "streaming" && quorum.includes(&it.application_name))
+        .count();
+    let is_listed =
+        |it: &Answer| it.in_recovery && it.source.as_ref().is_some_and(|it| quorum.includes(&it.name));
+    let is_needed = |node: &&CheckedNode| {
+        connected < quorum.size
+            && node.answer().is_some_and(is_listed)
+            && follows(node, primary, nodes) != Some(true)
+    };
+    nodes.iter().filter(is_needed).collect()
 }
 
 /// Returns the shell commands that make a diverged server a standby of the primary. They run on its host.
