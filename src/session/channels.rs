@@ -46,6 +46,8 @@ pub(crate) struct Listening {
     loss: Option<&'static str>,
     /// A LISTEN of the client waits for the shared connection.
     is_waiting: bool,
+    /// The notifications before an UNLISTEN of this transaction were requested.
+    is_leaving: bool,
 
     /// The open transaction may send notifications.
     may_notify: bool,
@@ -102,6 +104,14 @@ impl Channels {
         }
         if !core.state.has_shared_channels() {
             return Ok(());
+        }
+        // The client must get what was committed before its UNLISTEN, which may still be on the shared connection.
+        if query.statements.iter().any(|it| matches!(it.kind, Kind::Unlisten(_)))
+            && core.requests.is_all_answered()
+            && (self.sync_started.is_some()
+                || !std::mem::replace(&mut self.is_leaving, true) && self.request_sync(ctx))
+        {
+            return Err(WaitFor::Listener.into());
         }
         let must_list = query.statements.iter().any(calls_listening_channels);
         core.servers.expect_channel_list(must_list);
@@ -261,7 +271,7 @@ impl Channels {
         if ctx.client.is_closed() {
             return;
         }
-        (self.is_ready_held, self.may_notify) = (false, false);
+        (self.is_ready_held, self.may_notify, self.is_leaving) = (false, false, false);
         let mut ready = Vec::new();
         backend::put_ready(&mut ready, TxStatus::Idle);
         cache.forward_to_client(ctx, &ready);

@@ -398,6 +398,14 @@ impl Routed {
                 .or_else(|| self.core.state.failed_on())
                 .or_else(|| self.core.servers.node_with_statement(ctx, target.name));
             self.set_batch_node(ctx, node)?
+        } else if let Some(node) = self.node_of_held_cursor(ctx, target.name) {
+            // This works in a failed transaction, too. After an earlier message of the batch, the server may skip it.
+            let is_first = self.core.requests.is_all_answered();
+            self.set_batch_node(ctx, Some(node))?;
+            if is_first {
+                self.core.state.pinned_mut().close_cursor(&String::from_utf8_lossy(target.name));
+            }
+            node
         } else {
             self.node_for_portal(ctx, target.name)?
         };
@@ -503,10 +511,23 @@ impl Routed {
         }
     }
 
+    /// Returns the write node if the name may be that of a cursor WITH HOLD.
+    fn node_of_held_cursor(&self, ctx: &Ctx<'_>, portal: &[u8]) -> Option<NodeId> {
+        let state = &self.core.state;
+        let is_cursor = !portal.is_empty()
+            && state.pinned().has_cursors()
+            && state.prepared().portals().get(portal).is_none();
+        is_cursor.then(|| state.write_node(ctx))?
+    }
+
     fn node_for_portal(&mut self, ctx: &mut Ctx<'_>, portal: &[u8]) -> Result<NodeId, Halt> {
         let bound = self.core.state.prepared().portals().get(portal).and_then(|portal| portal.node());
         let here = bound.filter(|_| bound == self.core.requests.batch_node());
-        let node = here.or_else(|| self.core.state.failed_on()).or(bound).or(self.core.requests.batch_node());
+        let node = here
+            .or_else(|| self.core.state.failed_on())
+            .or(bound)
+            .or_else(|| self.node_of_held_cursor(ctx, portal))
+            .or(self.core.requests.batch_node());
         self.set_batch_node(ctx, node)
     }
 

@@ -1,10 +1,12 @@
 //! Errors that pgbalancer raises in PostgreSQL's place, and those that it must not raise.
 
 use std::cell::RefCell;
+use std::time::Duration;
 
 use super::{await_sleep, clients, direct, on_both, one_connection, start};
 use crate::harness::message::Reply;
 use crate::harness::{Client, ConnectTarget};
+use crate::harness::{process, wait};
 
 /// Checks that the errors of a case have the fields of the server's, apart from the line in its source.
 fn assert_same_errors(schema: &str, case: impl Fn(&ConnectTarget) -> Vec<Reply>) {
@@ -100,4 +102,45 @@ fn read_only_endpoint_accepts_a_default_of_read_write_and_stays_read_only() {
     assert_eq!(client.extended(sql, &[]).tags(), ["SET"]);
     assert_eq!(client.query(&format!("{sql}; SHOW default_transaction_read_only")).value().unwrap(), "on");
     assert_eq!(client.query("DELETE FROM t").error_code(), "25006");
+}
+
+/// PDO closes its scrollable cursors in this way.
+#[test]
+fn close_message_ends_a_held_cursor_and_its_pin() {
+    on_both(
+        "",
+        |conf| conf.weights([0, 1, 0]).set("default_pool_size", "1"),
+        |target| {
+            let [mut client, mut other] = clients(target);
+            let declare = "DECLARE c CURSOR WITH HOLD FOR SELECT 1";
+            client.run(&[declare, "BEGIN"]);
+            assert_eq!(client.query("SELECT 1 / 0").error_code(), "22012");
+            let reply = client.close('P', "c").sync().send().read_until_ready();
+            assert_eq!((reply.kinds().as_str(), reply.status()), ("3Z", 'E'));
+            assert_eq!(client.query(declare).error_code(), "25P02");
+            client.run(&["ROLLBACK", declare]);
+            client.close('P', "c").sync().send().read_until_ready().succeeded();
+            other.run(&[declare]);
+        },
+    );
+}
+
+#[test]
+fn notification_before_an_unlisten_arrives() {
+    on_both(
+        "",
+        |conf| conf,
+        |target| {
+            let (mut client, mut sender) = (Client::connect(target), direct(target));
+            client.run(&["LISTEN news"]);
+            let shared = "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'pgbalancer listener'";
+            let late: Option<i32> = sender.query(shared).value().map(|pid| pid.parse().unwrap());
+            late.into_iter().for_each(process::stop);
+            sender.run(&["NOTIFY news"]);
+            client.simple("UNLISTEN *").send();
+            wait::hold(Duration::from_millis(200));
+            late.into_iter().for_each(process::resume);
+            assert_eq!(client.read_until_ready().kinds(), "ACZ");
+        },
+    );
 }

@@ -137,6 +137,16 @@ impl PinnedState {
         }
     }
 
+    /// True if there are cursors WITH HOLD.
+    pub(crate) fn has_cursors(&self) -> bool {
+        self.objects.cursors.count() > 0
+    }
+
+    /// Records a Close message.
+    pub(crate) fn close_cursor(&mut self, name: &str) {
+        self.objects.cursors.remove(name);
+    }
+
     fn note_locks(&mut self, advisory: &Advisory) {
         if advisory.releases_all {
             self.clear_locks();
