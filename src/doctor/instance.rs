@@ -11,6 +11,7 @@ use crate::cluster::probe::succession::Record;
 use crate::cluster::status_file::{self, SavedStatus};
 use crate::config::Config;
 use crate::supervisor::Launch;
+use crate::sys::clock;
 use crate::types::NodeId;
 
 /// Parts of the REST API's responses, with facts that one query of the servers cannot show.
@@ -73,6 +74,7 @@ impl Instance {
             Ok(record) => instance.record = record,
             Err(text) => problems.push(unreadable(text)),
         }
+        instance.record.note_time(clock::unix_seconds());
         let path = directory.join(status_file::NAME);
         match std::fs::read(&path) {
             Ok(bytes) => instance.status = status_file::read(&bytes),

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 pub use crate::admin::StopMode;
 use crate::admin::{DatabaseChange, MoveOptions, ReloadReport, SessionId, Weight};
 use crate::cluster::failover;
-use crate::cluster::probe::succession::Record;
+use crate::cluster::probe::succession::{Record, SharedRecord};
 use crate::cluster::shared_settings::{Setting, Version};
 use crate::config::ClusterMove;
 use crate::pool::{IdleFilter, YieldRequest};
@@ -120,6 +120,10 @@ pub enum Request {
     NoteEvent(EventNote),
     /// Keep this record of the replication check for the next failover. Not answered.
     NoteRecord(Box<Record>),
+    /// Pass [`ChildCommand::OfferRecord`] on. Not answered.
+    OfferRecord(Box<SharedRecord>),
+    /// Pass [`ChildCommand::StoredRecord`] on. Not answered.
+    StoredRecord(Option<Box<SharedRecord>>),
 }
 
 /// Requests about a move to another cluster.
@@ -223,6 +227,10 @@ pub enum ChildCommand {
     GiveUpSlots(NodeId),
     /// For the replication check: the new program of an upgrade writes the record of the primary from now on.
     StopRecording,
+    /// For the watchdog process: store this record of the primary while this member leads.
+    OfferRecord(Box<SharedRecord>),
+    /// For the replication check: the store has this record of the primary.
+    StoredRecord(Option<Box<SharedRecord>>),
     /// For the watchdog process: propose a change of a node to the other members.
     Propose(Proposal),
     /// For workers: node states or query holds have changed; retry the sessions that wait for this.

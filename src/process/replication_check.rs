@@ -81,10 +81,20 @@ struct Check {
 impl Check {
     fn new(context: ChildContext) -> io::Result<Check> {
         let path = context.files.primary_record.clone();
-        let record = Record::load(&path).inspect_err(|why| log!(Warning, "{why}")).unwrap_or_default();
+        let loaded = Record::load(&path).inspect_err(|why| log!(Warning, "{why}"));
+        // A file that cannot be read stays until a primary is proven.
+        let (is_loaded, mut record) = (loaded.is_ok(), loaded.unwrap_or_default());
+        let mut writer = RecordWriter::start(path, record.clone())?;
+        if is_loaded && Policy::configured(&context.config).is_sole_promoter {
+            writer.rewrite();
+            if !writer.is_stored(&record) {
+                // Writes may have failed before the start, too.
+                record.distrust();
+            }
+        }
         let mut check = Check {
             signals: Signals::new()?,
-            record_writer: Some(RecordWriter::start(path, record.clone())?),
+            record_writer: Some(writer),
             passwords: PoolPasswd::default(),
             node_queries: NodeQueries::new()?,
             delays: DelaySource::new()?,
@@ -132,6 +142,11 @@ impl Check {
                             .iter()
                             .filter(|it| it.id == node)
                             .for_each(|it| self.tracker.give_up_slots(it));
+                    }
+                    FromSupervisor::Command(ChildCommand::StoredRecord(stored)) => {
+                        if let Some(writer) = &mut self.record_writer {
+                            writer.stored = stored.map(|it| *it);
+                        }
                     }
                     FromSupervisor::Command(ChildCommand::AcceptPrimary(node)) => {
                         self.tracker.accept(node, clock::unix_seconds());
@@ -227,7 +242,17 @@ impl Check {
         (0..segment.sizes().nodes).map(status).collect()
     }
 
+    /// Completes the record from the store. The answers of the next round are newer than both.
+    fn merge_stored_record(&mut self) {
+        let (config, Some(writer)) = (&self.context.config, &mut self.record_writer) else { return };
+        writer.uses_store = config.has_member_store() && Policy::configured(config).is_sole_promoter;
+        if let Some(stored) = writer.read_store() {
+            self.tracker.merge_record(stored, &config.backends(), clock::unix_seconds());
+        }
+    }
+
     fn begin(&mut self, now: Instant) {
+        self.merge_stored_record();
         (self.statuses, self.leadership) = (self.statuses(), self.context.segment.leadership());
         let is_due = |last| now.saturating_duration_since(last) >= period(&self.context.config);
         let reports_delay = self.is_round_requested || self.last_delay_round_start.is_none_or(is_due);
@@ -310,6 +335,11 @@ impl Check {
             .extend(self.tracker.refusing_standbys(&nodes, self.context.segment.sessions_begun()));
         self.check_interval.note_round(findings.primary_uncertain, now);
         self.save_record();
+        let is_stored =
+            self.record_writer.as_ref().is_some_and(|writer| writer.is_stored(self.tracker.record()));
+        if let Some(report) = findings.report.as_mut().filter(|_| !is_stored) {
+            report.quorum = None;
+        }
         self.apply(findings);
         self.learn_position(&nodes, current);
         // After an upgrade, the new program is in charge.
@@ -323,6 +353,9 @@ impl Check {
     fn save_record(&mut self) {
         let (record, by_sql) = (self.tracker.record(), self.context.config.failover_by_sql);
         self.record_writer.iter_mut().for_each(|writer| writer.write(record, by_sql));
+        if let Some(offer) = self.record_writer.as_ref().and_then(RecordWriter::offer) {
+            self.request(&Request::OfferRecord(Box::new(offer)));
+        }
         if by_sql {
             self.request(&Request::NoteRecord(Box::new(record.clone())));
         }

@@ -264,6 +264,8 @@ code! {
         Foreign = 6,
         /// Another node has the same running server, under another address.
         Duplicate = 7,
+        /// It is not in recovery, but neither the record nor the other servers show that it is the primary.
+        Unproven = 8,
     }
 }
 
@@ -278,6 +280,7 @@ impl Standing {
         match self {
             Standing::Unknown => "has an unknown timeline",
             Standing::Primary => "may be the primary",
+            Standing::Unproven => "runs as a primary, but may have been replaced",
             Standing::Standby => "is a standby on the timeline of the primary",
             Standing::Ahead => "is on a later timeline than the last primary",
             Standing::Superseded => "runs as a primary, but was replaced by a failover",

@@ -9,13 +9,14 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use super::event_loop::Supervisor;
+use super::file_writer::FileUpdate;
 use super::upgrade::ServiceOwner;
 use crate::config::Config;
 use crate::ipc::message::Answer;
 use crate::route;
 use crate::route::adaptive::{AdaptiveSettings, MAX_STATE};
 use crate::shm::EventKind;
-use crate::sys::{clock, file};
+use crate::sys::clock;
 use crate::types::NodeId;
 
 /// Interval for saving the state.
@@ -138,9 +139,12 @@ impl Supervisor {
             return;
         }
         let text = model.export(&settings, clock::monotonic_micros());
-        if let Err(error) = file::replace_durably(path, text.as_bytes(), 0o600) {
-            crate::log!(Warning, "could not write {}: {error}", path.display());
-        }
+        self.file_writer.replace(FileUpdate {
+            path: path.clone(),
+            text,
+            mode: 0o600,
+            label: "ai_state_file",
+        });
     }
 
     /// Deletes the learned state, also in the file.

@@ -35,8 +35,8 @@ impl Supervisor {
         if self.segment.has_move_command() || self.segment.is_moving() {
             return Err(IN_PROGRESS.to_owned());
         }
-        MoveReport::default()
-            .store(&self.config)
+        self.file_writer
+            .run(|| MoveReport::default().store(&self.config))
             .map_err(|error| format!("could not write to work_dir: {error}"))?;
         self.segment.set_move_command(true);
         self.send_to_move_process(ChildCommand::StartMove(options))
@@ -58,7 +58,8 @@ impl Supervisor {
             self.segment.set_last_switch(record.last_switch());
             self.follow_move();
         }
-        write_move(&config)
+        self.file_writer
+            .run(|| write_move(&config))
             .map_err(|error| format!("could not write {}: {error}", config.move_path().display()))?;
         self.config = config;
         if has_new_nodes {

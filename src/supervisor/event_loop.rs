@@ -9,6 +9,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::adaptive_state::AdaptiveStateFile;
 use super::failover::Failover;
+use super::file_writer::FileWriter;
 use super::lease::LeaseState;
 use super::listen;
 use super::log_collector::Collector;
@@ -72,6 +73,7 @@ pub(super) struct Supervisor {
     /// Failover manager and its scripts.
     pub(super) failover: Failover,
     pub(super) lease: LeaseState,
+    pub(super) file_writer: FileWriter,
     /// When systemd gets the next `WATCHDOG=1`.
     next_watchdog_ping: Option<Instant>,
     /// Pause requests that wait until the running transactions have ended.
@@ -124,6 +126,7 @@ impl Supervisor {
             processes,
             stopping: None,
             lease: LeaseState::default(),
+            file_writer: FileWriter::default(),
             collector: None,
             service_owner: ServiceOwner::Current,
             predecessor: None,
@@ -163,6 +166,7 @@ impl Supervisor {
             self.log_started();
             if let Some(code) = self.continue_shutdown() {
                 self.save_adaptive_state();
+                self.file_writer.finish();
                 self.log_events();
                 self.clean_up();
                 let product = if crate::identity::is_pool() { "Pgpool-II" } else { "pgbalancer" };
@@ -188,6 +192,7 @@ impl Supervisor {
             self.check_forwarded_requests();
             self.check_shared_commands();
             self.expire_rules();
+            self.file_writer.poll();
             self.retry_replies();
         }
     }
@@ -267,11 +272,12 @@ impl Supervisor {
             crate::log!(Fatal, "could not write {}: {error}", self.pid_file.path().display());
             return self.stop(StopMode::Fast, exit::FATAL);
         }
+        self.write_status_file();
         let (product, version) = (crate::identity::product(), crate::identity::version());
         crate::log!(Log, "{product} successfully started. version {version}");
         self.note_event(EventKind::Start, &version, "");
         self.nodes().log_roles();
-        self.write_status_file();
+
         // In an upgrade the old program notifies systemd.
         if self.predecessor.is_none() {
             self.notify_systemd(Notifier::ready);
@@ -386,10 +392,12 @@ impl Supervisor {
         self.predecessor = None;
         self.successor = None;
         self.failover.scripts = Scripts::default();
+        self.file_writer = FileWriter::default();
     }
 
     pub(super) fn reap(&mut self) {
         while let Some(Reaped { pid, ending }) = process::reap() {
+            self.file_writer.reaped(pid);
             if self.successor_ended(pid, ending) || self.script_reaped(pid, ending) {
                 continue;
             }
@@ -423,6 +431,13 @@ impl Supervisor {
             match receive::<Request>(socket) {
                 Received::Message(Request::NoteEvent(note)) => self.segment.note_reported_event(&note),
                 Received::Message(Request::NoteRecord(record)) => self.failover.record = *record,
+                // Both are repeated each second.
+                Received::Message(Request::OfferRecord(offer)) => {
+                    self.send_to_watchdog(ChildCommand::OfferRecord(offer));
+                }
+                Received::Message(Request::StoredRecord(stored)) => {
+                    self.send_to_replication_check(ChildCommand::StoredRecord(stored));
+                }
                 // An operator means the service, which the new program has taken over.
                 Received::Message(
                     Request::Reload | Request::RotateLog | Request::Stop(_) | Request::ClusterCommand(_),
@@ -502,12 +517,7 @@ impl Supervisor {
                 Answer::Done
             }
             Request::ResetAdaptive => self.reset_adaptive_state(),
-            Request::SetWatchdogMembership(on) => {
-                match self.send_to_watchdog(ChildCommand::SetWatchdogMembership(on)) {
-                    true => Answer::Done,
-                    false => Answer::Refused("the watchdog process does not answer: try again".to_owned()),
-                }
-            }
+            Request::SetWatchdogMembership(on) => self.set_watchdog_membership(on),
             Request::ClusterCommand(what) => {
                 if !self.send_to_watchdog(ChildCommand::ClusterCommand(what)) {
                     crate::log!(
@@ -526,9 +536,19 @@ impl Supervisor {
                 Answer::Done
             }
             // Already recorded by `serve`.
-            Request::NoteEvent(_) | Request::NoteRecord(_) => Answer::Done,
+            Request::NoteEvent(_)
+            | Request::NoteRecord(_)
+            | Request::OfferRecord(_)
+            | Request::StoredRecord(_) => Answer::Done,
         };
         Outcome::Answered(answer)
+    }
+
+    fn set_watchdog_membership(&self, on: bool) -> Answer {
+        match self.send_to_watchdog(ChildCommand::SetWatchdogMembership(on)) {
+            true => Answer::Done,
+            false => Answer::Refused("the watchdog process does not answer: try again".to_owned()),
+        }
     }
 
     /// Executes a request that concerns all sessions, also those of the programs before an upgrade.

@@ -208,7 +208,8 @@ impl Supervisor {
     /// Writes the status file, unless the other program of an upgrade is in service and writes it.
     pub(super) fn write_status_file(&self) {
         if self.service_owner == ServiceOwner::Current {
-            self.failover.status_file.write(self.failover.manager.node_states().nodes);
+            self.file_writer
+                .replace(self.failover.status_file.update(self.failover.manager.node_states().nodes));
         }
     }
 

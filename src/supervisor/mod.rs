@@ -10,6 +10,7 @@ mod database_holds;
 mod event_loop;
 mod events;
 mod failover;
+mod file_writer;
 mod lease;
 mod listen;
 mod log_collector;

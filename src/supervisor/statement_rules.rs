@@ -6,12 +6,13 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use super::event_loop::Supervisor;
+use super::file_writer::FileUpdate;
 use super::status_file::StatusFile;
 use super::upgrade::ServiceOwner;
 use crate::admin::{RuleDefinition, StatementFingerprint, describe_rule};
 use crate::ipc::message::Answer;
 use crate::shm::{Segment, StatementRule};
-use crate::sys::{clock, file};
+use crate::sys::clock;
 
 /// Name of the file in `work_dir` with one rule in each line.
 pub(super) const NAME: &str = "pgbalancer_blocked_statements";
@@ -87,14 +88,13 @@ impl Supervisor {
         self.announce_cluster_changes(&mut last_generation);
         let text: String = self.segment.statement_rules().map(|rule| rule.to_json() + "\n").collect();
         let path = StatusFile::new(&self.config, &self.launch).sibling_path(NAME);
-        if self.service_owner == ServiceOwner::Current
-            && let Err(error) = file::replace_durably(&path, text.as_bytes(), 0o600)
-        {
-            crate::log!(
-                Warning,
-                "could not write {}, so the next start has the old rules: {error}",
-                path.display()
-            );
+        if self.service_owner == ServiceOwner::Current {
+            self.file_writer.replace(FileUpdate {
+                path,
+                text,
+                mode: 0o600,
+                label: "the rules for statements to",
+            });
         }
         Answer::Done
     }

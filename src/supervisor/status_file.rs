@@ -4,12 +4,12 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::PathBuf;
 
+use super::file_writer::FileUpdate;
 use super::start::Launch;
 use crate::cluster::status_file::{self, MAX_BYTES, NAME, SavedStatus};
 use crate::config::Config;
 use crate::log::emit;
 use crate::shm::NodeStatus;
-use crate::sys::file;
 use crate::types::NodeId;
 
 /// Path of the status file.
@@ -55,11 +55,13 @@ impl StatusFile {
         Ok(Some(bytes))
     }
 
-    /// Writes the file. Errors are only logged, because only the next start needs it.
-    pub(super) fn write(&self, nodes: impl IntoIterator<Item = (NodeId, NodeStatus, String)>) {
-        let text = status_file::write(nodes);
-        if let Err(error) = file::replace_durably(&self.path, text.as_bytes(), 0o644) {
-            crate::log!(Warning, "could not write backend status file {}: {error}", self.path.display());
+    /// Returns the file with these nodes.
+    pub(super) fn update(&self, nodes: impl IntoIterator<Item = (NodeId, NodeStatus, String)>) -> FileUpdate {
+        FileUpdate {
+            path: self.path.clone(),
+            text: status_file::write(nodes),
+            mode: 0o644,
+            label: "backend status file",
         }
     }
 }

@@ -28,3 +28,4 @@ pub mod syslog;
 pub mod terminal;
 pub mod ticker;
 pub mod title;
+pub mod twin_file;

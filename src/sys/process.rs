@@ -2,6 +2,7 @@
 
 use std::ffi::CString;
 use std::io;
+use std::os::fd::{AsRawFd, BorrowedFd};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use nix::errno::Errno;
@@ -59,6 +60,28 @@ pub fn fork(child: impl FnOnce() -> i32) -> io::Result<ProcessId> {
             exit_now(code)
         }
     }
+}
+
+/// As [`fork`], but the child has no descriptor except `kept`. It must use no other one of the parent, not even the log.
+///
+/// # Errors
+/// As for [`fork`].
+pub fn fork_with_only(kept: BorrowedFd, child: impl FnOnce() -> i32) -> io::Result<ProcessId> {
+    fork(|| {
+        let entries = std::fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
+        let open: Vec<i32> = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
+        for fd in open.into_iter().filter(|fd| *fd != kept.as_raw_fd()) {
+            // SAFETY: the owners of the descriptors are in the frames of the parent, to which the child never returns.
+            unsafe { libc::close(fd) };
+        }
+        child()
+    })
+}
+
+/// Reaps a child that is about to exit.
+pub fn wait_for(pid: ProcessId) {
+    // After an error, `reap` finds it.
+    let _ = waitpid(Pid::from_raw(pid), None);
 }
 
 /// Ends this process at once, without destructors and exit handlers, which belong to the parent.

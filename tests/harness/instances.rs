@@ -1,5 +1,6 @@
 //! Three instances that act as one, on this host or on test hosts.
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use std::process::{Child, Command};
 
 use super::balancer::Conf;
@@ -42,6 +43,15 @@ impl Store {
     pub(crate) fn post(&self, path: &str, body: &str) -> String {
         let url = format!("http://{}:{}/v3/{path}", self.host, self.etcd_port);
         tools::run(Command::new("curl").args(["-s", "--noproxy", "*", "-d", body, &url])).succeeded().out
+    }
+
+    /// True if the record of the members, or any Lease of Kubernetes, has this text.
+    pub(crate) fn contains(&self, text: &str) -> bool {
+        let prefix = if self.kubernetes.is_some() { "/registry/leases" } else { "/pgbalancer" };
+        let [key, end] = ["", "~"].map(|end| BASE64_STANDARD.encode(format!("{prefix}{end}")));
+        let answer = self.post("kv/range", &format!(r#"{{"key": "{key}", "range_end": "{end}"}}"#));
+        let mut values = answer.split('"').filter_map(|word| BASE64_STANDARD.decode(word).ok());
+        values.any(|value| String::from_utf8_lossy(&value).contains(text))
     }
 
     pub(crate) fn configure(&self, conf: Conf) -> Conf {

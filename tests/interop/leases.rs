@@ -1,5 +1,6 @@
 //! Three instances with `failover_by_sql` on separate hosts. `long::leases` runs each case with the other systems.
 
+use pgbalancer::cluster::probe::succession::Record;
 use std::time::Duration;
 
 use crate::harness::balancer::Conf;
@@ -9,7 +10,7 @@ use crate::harness::members::{LEASE_END, after_lease, with_lease};
 use crate::harness::network::{Host, Site};
 use crate::harness::server_watch::ask_once;
 use crate::harness::{Balancer, Client, Cluster, rest, shared, wait};
-use crate::hosts::safe_failover::prepare_failover;
+use crate::hosts::safe_failover::{ANY_ONE, prepare_failover};
 
 pub(crate) struct Trial {
     pub(crate) instances: Instances,
@@ -116,6 +117,25 @@ pub(crate) fn cut_leader_from_the_primary(system: System) {
     assert!(!trial.has_promoted() && !trial.instances.all[leader].log_contains("Starting degeneration"));
 }
 
+/// All members lose their `work_dir`, as pods do, and the primary dies before they return.
+pub(crate) fn lose_all_files(system: System) {
+    let mut trial = Trial::start(system, ANY_ONE);
+    trial.start_workload().finish(0).assert_durable();
+    let store = trial.instances.store.as_ref().unwrap();
+    wait::until_true("the stored record", || store.contains("standby_names"));
+    for member in &mut trial.instances.all {
+        member.stop();
+        for name in [Record::FILE_NAME, "pgpool_status"] {
+            std::fs::remove_file(member.dir.path().join(name)).unwrap();
+        }
+    }
+    let count = |node| trial.site.cluster.on_node(node, "postgres", "SELECT count(*) FROM public.ledger");
+    let rows = count(0);
+    trial.site.cluster.nodes[0].kill();
+    trial.instances.all.iter_mut().zip(&trial.hosts).for_each(|(member, host)| member.start_on(host));
+    assert_eq!(count(trial.wait_primary()), rows);
+}
+
 pub(crate) fn lose_the_store(system: System) {
     let mut trial = Trial::start(system, "");
     let workload = trial.start_workload();
@@ -186,6 +206,11 @@ fn cut_off_member_stops_before_the_promotion() {
 #[test]
 fn cut_off_watchdog_member_stops_before_the_promotion() {
     cut_off_with_the_primary(System::Watchdog, false);
+}
+
+#[test]
+fn members_without_files_replace_a_dead_primary() {
+    lose_all_files(System::Etcd);
 }
 
 #[test]

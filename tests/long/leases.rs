@@ -9,7 +9,8 @@ use crate::harness::instances::{ETCD_KEY, Store};
 use crate::harness::{Balancer, shared, wait};
 use crate::hosts::safe_failover::ANY_ONE;
 use crate::interop::leases::{
-    Trial, cut_leader_from_the_primary, cut_off_with_the_primary, lose_the_store, upgrade_and_switch_over,
+    Trial, cut_leader_from_the_primary, cut_off_with_the_primary, lose_all_files, lose_the_store,
+    upgrade_and_switch_over,
 };
 use crate::simulation::rng::Rng;
 
@@ -32,6 +33,27 @@ fn cut_off_leader_stops_before_the_promotion() {
 #[test]
 fn cut_off_pod_stops_before_the_promotion() {
     cut_off_with_the_primary(Kubernetes, false);
+}
+
+#[test]
+fn pods_without_files_replace_a_dead_primary() {
+    lose_all_files(Kubernetes);
+}
+
+#[test]
+fn stored_record_lets_members_reduce_the_quorum() {
+    let mut trial = Trial::start(Etcd, ANY_ONE);
+    let (cluster, store) = (&trial.site.cluster, trial.instances.store.as_ref().unwrap());
+    cluster.nodes[2].kill();
+    wait::until("the removal", wait::LIMIT * 2, || {
+        (store.contains("absent: node2") && !store.contains("Leaving")).then_some(())
+    });
+    let leader = trial.instances.leader();
+    trial.instances.all[leader].stop();
+    cluster.nodes[0].kill();
+    wait::until("the failover", wait::LIMIT * 2, || {
+        trial.primary_of((leader + 1) % 3).filter(|node| *node == 1)
+    });
 }
 
 #[test]

@@ -388,6 +388,11 @@ impl Tracker {
         &self.record
     }
 
+    /// Adds the knowledge of the record in the store, before the queries of a round. `now`: Unix seconds.
+    pub fn merge_record(&mut self, stored: &Record, backends: &[Backend], now: u64) {
+        self.record.merge(stored, backends, now);
+    }
+
     /// Accepts a node as the next primary, whatever its history. `now`: Unix seconds.
     pub fn accept(&mut self, node: NodeId, now: u64) {
         self.accepted = Some((node, now));
@@ -487,6 +492,7 @@ impl Tracker {
         findings: &mut Findings,
     ) -> (Choice, Assessment) {
         const ACCEPTANCE_SECONDS: u64 = 10;
+        self.record.note_round(nodes, now);
         // An operator, a watchdog member or the program before an upgrade has named the primary.
         if let Some(named) = current.filter(|_| current != self.last_round.0 && current != self.last_round.1)
         {

@@ -77,7 +77,7 @@ pub(super) fn why(node: &CheckedNode, nodes: &[CheckedNode], choice: &Choice) ->
         Reply::Answered(answer) => match (choice.primary, answer.timeline) {
             (Some(primary), _) if !is_primary => rival_of(primary),
             _ if choice.unfit.contains(&node.id()) => {
-                "is not in recovery, but lacks data of the last primary".to_owned()
+                "is not in recovery, but may lack data of the last primary".to_owned()
             }
             (_, Some(timeline)) => format!("is not in recovery, timeline {timeline}"),
             (_, None) => "is not in recovery".to_owned(),

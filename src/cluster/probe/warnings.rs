@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::succession::{Assessment, Record, Refusal, rebuild_commands};
+use super::succession::{Assessment, Refusal, rebuild_commands};
 use super::{CheckedNode, Lsn};
 use crate::log::{Level, Line};
 use crate::shm::Standing;
@@ -61,24 +61,24 @@ impl Warnings {
         for node in nodes.iter().filter(|node| node.answer().is_some()) {
             let (id, standing) = (node.id(), assessment.standing(node.id()));
             let now = (standing, primary);
-            if self.standings.insert(id, now) == Some(now) || !standing.needs_rebuild() {
+            let is_unused = standing.needs_rebuild() || standing == Standing::Unproven;
+            if self.standings.insert(id, now) == Some(now) || !is_unused {
                 continue;
             }
             let line =
                 Line::new(Level::Warning, format!("node {id} {}: it is not used", standing.describe()));
             lines.push(match nodes.iter().find(|node| Some(node.id()) == primary) {
-                Some(_) if standing == Standing::Foreign => {
-                    line.hint(format!("Check backend_hostname{id}, or rebuild the server with pg_basebackup."))
-                }
+                Some(_) if standing == Standing::Foreign => line
+                    .hint(format!("Check backend_hostname{id}, or rebuild the server with pg_basebackup.")),
                 Some(primary) => {
                     let commands = rebuild_commands(&node.backend, &primary.backend);
-                    let unless = if assessment.can_rejoin(id) { " if it does not return as a standby" } else { "" };
+                    let unless =
+                        if assessment.can_rejoin(id) { " if it does not return as a standby" } else { "" };
                     line.hint(format!("To rebuild it{unless}, run on its host: {commands}"))
                 }
                 None => line.hint(format!(
-                    "If it has the right data, run \"{}\", or remove {} from work_dir and restart pgbalancer.",
-                    Refusal::command(id),
-                    Record::FILE_NAME
+                    "Start the other servers. If this one has the right data, run \"{}\".",
+                    Refusal::command(id)
                 )),
             });
         }

@@ -123,6 +123,10 @@ impl Election {
             }
             _ => {}
         }
+        if let Ok(roster) = &answer {
+            // The next answer repeats it.
+            let _ = self.context.supervisor.send(&Request::StoredRecord(roster.record.clone().map(Box::new)));
+        }
         let error = answer.as_ref().err().cloned();
         self.participant.on_answer(leases::now(), answer.ok());
         let refusal = "Another instance has the same host name and port, or the list is full.";
@@ -207,6 +211,9 @@ impl Election {
                 FromSupervisor::Command(ChildCommand::SetWatchdogMembership(false)) => {
                     self.row.is_stopped = true;
                     return false;
+                }
+                FromSupervisor::Command(ChildCommand::OfferRecord(offer)) => {
+                    self.participant.offer = Some(*offer)
                 }
                 FromSupervisor::Disconnected => {
                     self.is_orphan = true;

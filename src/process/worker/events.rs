@@ -146,6 +146,8 @@ impl Worker {
                     | ChildCommand::AcceptPrimary(_)
                     | ChildCommand::GiveUpSlots(_)
                     | ChildCommand::StopRecording
+                    | ChildCommand::OfferRecord(_)
+                    | ChildCommand::StoredRecord(_)
                     | ChildCommand::StartMove(_)
                     | ChildCommand::CancelMove
                     | ChildCommand::Propose(_)

@@ -354,6 +354,7 @@ impl Supervisor {
             "upgrade: process {pid} has taken over; this one exits when its sessions have ended"
         );
         self.notify_systemd(|notifier| notifier.set_main_pid(pid));
+        self.file_writer.finish();
         self.hand_over_nodes();
         self.send_to_replication_check(ChildCommand::StopRecording);
         self.stop(StopMode::Smart, exit::OK);

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::roster::{Claim, Contact, Decision, Entry, Roster, Update};
 use super::{EXPIRY_TIME, Grant, Heard, LEASE_TIME, Observation, Primary, Statement};
+use crate::cluster::probe::succession::SharedRecord;
 use crate::shm::PromotionNeed;
 use crate::types::NodeId;
 
@@ -32,6 +33,8 @@ pub struct Participant {
     contact: Contact,
     /// Promotions depend on the list, so only a majority may shorten it.
     pub guards_writes: bool,
+    /// The record of the primary that it stores while it has the lock.
+    pub offer: Option<SharedRecord>,
     seen: Observation,
     /// The last answer, and the start of its request.
     roster: Roster,
@@ -152,6 +155,7 @@ impl Participant {
             known,
             claim,
             decision,
+            offer: self.offer.clone(),
         }
     }
 

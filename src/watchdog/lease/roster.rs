@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{Observation, Primary};
+use crate::cluster::probe::succession::SharedRecord;
 use crate::shm::MAX_MEMBERS;
 
 /// Members, leader and primary.
@@ -20,6 +21,9 @@ pub struct Roster {
     /// Name of the member that has the lock.
     pub leader: Option<String>,
     pub(super) members: BTreeMap<String, Entry>,
+    /// The record of the primary, as the leader has it.
+    #[serde(default)]
+    pub record: Option<SharedRecord>,
 }
 
 /// Identity and address of a member.
@@ -75,6 +79,7 @@ pub struct Update {
     pub(super) may_take_name: bool,
     pub(super) claim: Claim,
     pub(super) decision: Option<Decision>,
+    pub(super) offer: Option<SharedRecord>,
 }
 
 impl Roster {
@@ -157,6 +162,9 @@ impl Update {
 
     fn use_lock(&self, roster: &mut Roster) {
         let name = &self.contact.name;
+        if let Some(offer) = self.offer.as_ref().filter(|_| roster.leader.as_ref() == Some(name)) {
+            offer.store(&mut roster.record, name);
+        }
         let is_unchanged = roster.leader == self.known.leader;
         match self.claim {
             Claim::Take

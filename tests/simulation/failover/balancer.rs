@@ -62,7 +62,8 @@ impl World {
     /// Kills pgbalancer. The file has the record of the last round.
     pub(super) fn kill_balancer(&mut self) {
         if let Some(balancer) = self.balancer.take() {
-            self.record_file = balancer.tracker.record().to_bytes();
+            let earlier = std::mem::replace(&mut self.record_file, balancer.tracker.record().to_bytes());
+            self.draw_record_fault(&earlier);
         }
         self.tasks.kill_all();
     }

@@ -6,6 +6,7 @@
 mod balancer;
 mod judge;
 mod postgres;
+mod record_faults;
 mod scenario;
 mod tasks;
 
@@ -33,7 +34,7 @@ use tasks::Tasks;
 const RUNS: u64 = 150;
 
 /// Events that must occur in at least one of these runs.
-const REQUIRED_EVENTS: [&str; 13] = [
+const REQUIRED_EVENTS: [&str; 16] = [
     "a report is ended",
     "a change is delayed",
     "a former primary rejoins",
@@ -47,6 +48,9 @@ const REQUIRED_EVENTS: [&str; 13] = [
     "refusal: PrimaryReachable",
     "the quorum is reduced",
     "the quorum is restored",
+    "refusal: Unwatched",
+    "the record is lost",
+    "the record is old",
 ];
 
 /// Interval at which servers, clients and checks work.

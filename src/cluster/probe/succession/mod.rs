@@ -6,11 +6,14 @@
 
 mod branch;
 mod duplicates;
+mod expiry;
 mod membership;
 mod promotion;
+mod proof;
 mod quorum;
 mod record;
 mod repair;
+mod sharing;
 #[cfg(test)]
 mod tests;
 
@@ -28,6 +31,8 @@ pub use quorum::Quorum;
 pub use record::Record;
 use record::RecordedPrimary;
 pub use repair::{Change, Strays, find_needed_standbys, plan_repairs, rebuild_commands};
+
+pub use sharing::SharedRecord;
 
 /// What is known besides the answers of the servers and the record.
 #[derive(Debug, Clone, Copy, Default)]
@@ -92,7 +97,9 @@ pub fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -> Asses
         let Some((answer, branch)) = node.answer().and_then(|answer| Some((answer, answer.branch()?))) else {
             assessment.unfit.extend(record.exclusion(node).map(|_| node.id()));
             let is_other = primary.is_some_and(|primary| primary.address != node.address());
-            if is_other && context.is_sole_promoter && node.is_silent() {
+            // Servers that all refuse the login of the check are left to the sessions.
+            let is_unproven = case.needs_proof() && !nodes.iter().all(CheckedNode::is_running);
+            if (is_other && context.is_sole_promoter || is_unproven) && node.is_silent() {
                 assessment.unchosen.push(node.id());
             }
             continue;
@@ -101,7 +108,10 @@ pub fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -> Asses
             () if !answer.in_recovery && context.accepted == Some(node.id()) => Standing::Primary,
             () if case.is_foreign(answer) => Standing::Foreign,
             () if answer.in_recovery => case.judge_standby(answer, &branch),
-            () => case.judge_primary(node, &branch),
+            () => match case.judge_primary(node, &branch) {
+                Standing::Primary if !case.is_proven(node) => Standing::Unproven,
+                standing => standing,
+            },
         };
         let shared = match primary.map(|primary| primary.branch.shared_with(&branch)) {
             // Another promotion at the same position has given it an equal history, but other WAL.
@@ -122,7 +132,10 @@ pub fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -> Asses
         assessment.standings.insert(node.id(), standing);
         assessment.stranded.extend(record.is_pointed_at_former(answer).then(|| node.id()));
         let is_rival = standing == Standing::Ahead && !answer.in_recovery;
-        if standing.needs_rebuild() || is_rival && (context.current.is_some() || case.contradicts(&branch)) {
+        if standing.needs_rebuild()
+            || standing == Standing::Unproven
+            || is_rival && (context.current.is_some() || case.contradicts(&branch))
+        {
             assessment.unfit.push(node.id());
         }
     }

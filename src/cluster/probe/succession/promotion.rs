@@ -74,6 +74,10 @@ pub enum Obstacle {
     NoCandidate,
     /// There is no record of the primary.
     NeverObserved,
+    /// The primary may have run for too long after its last observation.
+    Unwatched,
+    /// This node runs as a primary, but neither the record nor the other servers show that it is the right one.
+    Unproven(NodeId),
     /// The server of the primary runs, but refuses the login.
     PrimaryRuns(NodeId),
     /// This standby gets a new connection to the primary.
@@ -105,6 +109,10 @@ impl Display for Obstacle {
                 f.write_str("no attached standby with the data of the primary answers and may be promoted")
             }
             Obstacle::NeverObserved => f.write_str("the primary was never observed, so the loss is unknown"),
+            Obstacle::Unwatched => {
+                f.write_str("the primary was not watched for too long, so the loss is unknown")
+            }
+            Obstacle::Unproven(node) => write!(f, "node {node} {}", Standing::Unproven.describe()),
             Obstacle::PrimaryRuns(node) => {
                 write!(f, "the server of node {node} is running, but refuses the login")
             }
@@ -212,6 +220,15 @@ impl Election<'_> {
         if let Some(node) = with(Standing::Primary).max_by_key(|node| (timeline(node), Reverse(node.id()))) {
             return Ok(Successor::Running(node.id()));
         }
+        if let Some(node) = with(Standing::Unproven).max_by_key(|node| timeline(node)).map(CheckedNode::id) {
+            // Of several primaries, none is recommended.
+            let is_alone = self.nodes.iter().all(|other| other.id() == node || !other.claims_primary());
+            return Err(Refusal {
+                obstacle: Obstacle::Unproven(node),
+                candidate: is_alone.then_some(node),
+                loss: None,
+            });
+        }
         let promoted = with(Standing::Ahead).filter(|node| node.claims_primary());
         let candidates: Vec<&CheckedNode> =
             with(Standing::Standby).chain(promoted).filter(|node| self.may_promote(node)).collect();
@@ -238,7 +255,9 @@ impl Election<'_> {
             return refuse(Obstacle::NeverObserved, None);
         };
         let loss = primary.loss(reach);
-        match self.find_obstacle(primary, reach, &assessment) {
+        let expiry = || self.find_expiry(primary, reach, |node| self.is_covered(node, reach, &assessment));
+        match self.find_obstacle(primary, reach, &assessment).or_else(expiry) {
+            Some(Obstacle::Unwatched) => refuse(Obstacle::Unwatched, None),
             Some(obstacle) => refuse(obstacle, Some(loss)),
             None => Ok(Successor::Elected { node, loss }),
         }

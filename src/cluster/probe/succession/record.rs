@@ -1,22 +1,27 @@
 //! The last observation of the primary, and the servers that must not replace it. Outlives restarts in a file.
 //!
 //! Servers are identified by address, because the numbers of the nodes can change with the configuration.
+//!
+//! The position expires (`expiry`). An excluded server stays so until it is seen as a standby or is accepted as the primary, also
+//! while it is no node. Without a record, the servers must prove the primary (`proof`). Members share it (`sharing`).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
-use std::io::{ErrorKind, Read};
+use std::io::ErrorKind;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
 use super::branch::Branch;
+use super::expiry::Watch;
 use super::membership::Transition;
+use super::proof::Trust;
 use super::quorum::Quorum;
 use super::{Assessment, Loss};
 use crate::cluster::probe::slots::SlotMemory;
 use crate::cluster::probe::{Answer, CheckedNode, Lsn, Reply};
 use crate::config::Backend;
 use crate::shm::Standing;
+use crate::sys::twin_file;
 use crate::types::NodeId;
 
 /// Number of stored positions. Older ones are further apart.
@@ -26,6 +31,8 @@ const MAX_SAMPLES: usize = 32;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     pub(super) primary: Option<RecordedPrimary>,
+    #[serde(default)]
+    pub(super) trust: Trust,
     /// Former primaries, and servers that were primaries next to the one in use.
     pub(super) excluded: BTreeMap<String, Excluded>,
     /// The `application_name` with which each server streams.
@@ -46,7 +53,9 @@ pub(super) struct RecordedPrimary {
     /// Flushed positions, oldest first, each with the last time at which it was seen (Unix seconds).
     samples: Vec<(Lsn, u64)>,
     /// Last time at which the server ran, even if it refused the login of the check (Unix seconds).
-    running_at: u64,
+    pub(super) running_at: u64,
+    #[serde(default)]
+    pub(super) watch: Watch,
     pub(super) synchronous: Synchronous,
 }
 
@@ -91,7 +100,7 @@ impl RecordedPrimary {
     fn add_sample(&mut self, lsn: Lsn, now: u64) {
         self.samples.retain(|(earlier, _)| *earlier < lsn);
         self.samples.push((lsn, now));
-        self.running_at = now;
+        (self.running_at, self.watch) = (now, Watch::default());
         if self.samples.len() > MAX_SAMPLES {
             // The gap that the removal leaves is small compared with its age.
             let gap = |at: &usize| {
@@ -113,10 +122,11 @@ impl Record {
     /// # Errors
     /// The file cannot be read, or is no record.
     pub fn load(path: &Path) -> Result<Record, String> {
-        const MAX_BYTES: u64 = 1 << 20;
-        let mut bytes = Vec::new();
-        let record = match File::open(path).and_then(|file| file.take(MAX_BYTES).read_to_end(&mut bytes)) {
-            Ok(_) => Record::parse(&bytes),
+        let record = match twin_file::read(path) {
+            Ok(content) if content.is_outdated => {
+                Record::parse(&content.bytes).map(|record| Record { trust: Trust::Unreliable, ..record })
+            }
+            Ok(content) => Record::parse(&content.bytes),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(Record::default()),
             Err(error) => Err(error.to_string()),
         };
@@ -130,6 +140,7 @@ impl Record {
     pub fn parse(bytes: &[u8]) -> Result<Record, String> {
         let mut record: Record = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
         record.excluded.values_mut().for_each(|excluded| excluded.is_absent = false);
+        record.trust = record.trust.max(Trust::Restored);
         Ok(record)
     }
 
@@ -144,7 +155,7 @@ impl Record {
             let it = record.primary.as_ref()?;
             Some((it.address.clone(), it.system_id, it.branch.clone(), it.synchronous.clone()))
         };
-        primary(self) != primary(other) || self.excluded != other.excluded
+        primary(self) != primary(other) || self.excluded != other.excluded || self.names != other.names
     }
 
     /// Returns the node that was the primary last.
@@ -197,6 +208,9 @@ impl Record {
             self.excluded.retain(|_, _| former.system_id == system_id);
         }
         self.excluded.remove(&address);
+        if let (Trust::Unreliable, Some(recorded)) = (std::mem::take(&mut self.trust), &mut self.primary) {
+            recorded.synchronous = Synchronous { since: lsn, ..Synchronous::default() };
+        }
         let standby_names = answer.synchronous_standby_names.clone();
         let other_standbys = self.count_other_standbys(nodes, primary, answer);
         let synchronous = Synchronous {
@@ -210,6 +224,7 @@ impl Record {
             address,
             system_id,
             branch: branch.clone(),
+            watch: Watch::default(),
             samples: Vec::new(),
             running_at: now,
             synchronous: Synchronous { since: lsn, ..Synchronous::default() },
@@ -261,7 +276,14 @@ impl Record {
     /// Remembers the servers that must not become the primary, even while their rivals do not answer.
     /// `kept`: the primary, if it was in use before this round and has answered.
     pub fn note_rivals(&mut self, nodes: &[CheckedNode], assessment: &Assessment, kept: Option<NodeId>) {
-        self.excluded.retain(|address, _| nodes.iter().any(|node| node.address() == *address));
+        let timeline = self.primary.as_ref().map(|it| it.branch.timeline);
+        self.excluded.retain(|address, it| {
+            let is_node = nodes.iter().any(|node| node.address() == *address);
+            it.is_absent &= is_node;
+            // No promotion lies between them, so this is an earlier address of the primary itself.
+            let is_renamed = it.is_former && Some(it.timeline) == timeline;
+            is_node || !is_renamed && !self.aliases.contains_key(address)
+        });
         for node in nodes.iter().filter(|node| Some(node.id()) != kept) {
             let Some(timeline) = node.answer().and_then(Answer::branch).map(|it| it.timeline) else {
                 continue;

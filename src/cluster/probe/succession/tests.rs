@@ -1,5 +1,7 @@
 //! Tests of the decisions, with constructed answers. Node 0 is the recorded primary, at position 100 of timeline 1.
 
+mod record_faults;
+
 use std::time::Duration;
 
 use super::*;

@@ -1,0 +1,119 @@
+//! Tests of records that are old, missing, or from the store.
+
+use super::*;
+
+fn after_failover() -> Record {
+    let mut record = record("", &[]);
+    record.note_primary(&cluster([None, Some(primary(&[100], 200)), None]), 1, 20);
+    record
+}
+
+fn at_100(name: &str) -> Option<Answer> {
+    Some(standby(name, &[], 100))
+}
+
+#[test]
+fn position_expires_only_in_unwatched_time() {
+    let after = |rounds: &[u64], seen: Option<Answer>| {
+        let (mut record, mut nodes) = (record("", &[]), cluster([None, seen]));
+        nodes.iter_mut().filter(|it| it.answer().is_none()).for_each(|it| it.reply = Reply::TimedOut);
+        rounds.iter().for_each(|now| record.note_round(&nodes, *now));
+        elect(&Record::parse(&record.to_bytes()).unwrap(), at_100("a"), None)
+    };
+    let hour: Vec<u64> = (11..3600).collect();
+    for rounds in [&hour[..], &[15], &[11, 70]] {
+        assert_eq!(after(rounds, at_100("a")), Ok(1));
+    }
+    for rounds in [&[16][..], &[16, 17], &[11, 72], &[1]] {
+        assert_eq!(after(rounds, at_100("a")), Err(Obstacle::Unwatched), "{rounds:?}");
+    }
+    assert_eq!(after(&hour, None), Err(Obstacle::Unwatched), "cut off from all servers");
+}
+
+#[test]
+fn old_list_of_synchronous_standbys_proves_less() {
+    let mut record = record("a", &["a"]);
+    record.note_time(100);
+    assert_eq!(elect(&record, at_100("a"), None), Err(Obstacle::NoQuorum { nodes: vec![2], others: 0 }));
+    assert_eq!(elect(&record, at_100("a"), at_100("b")), Ok(1));
+    record.note_time(1000);
+    assert_eq!(elect(&record, at_100("a"), at_100("b")), Err(Obstacle::Unwatched));
+    assert_eq!(elect(&record, Some(primary(&[150], 200)), Some(standby("b", &[150], 200))), Ok(1));
+}
+
+#[test]
+fn replaced_server_is_remembered_while_it_is_no_node() {
+    let mut record = after_failover();
+    record.note_time(1 << 40);
+    record.note_rivals(&cluster([None, Some(primary(&[100], 200))])[1..], &Assessment::default(), Some(1));
+    assert!(record.is_pointed_at_former(&standby("b", &[], 100)));
+}
+
+#[test]
+fn servers_prove_the_primary_without_a_reliable_record() {
+    use Standing::{Primary, Unproven};
+    let (old, new) = (|| Some(primary(&[], 100)), || Some(primary(&[100], 200)));
+    let follower = || at_100("a").map(|it| streaming(0, it));
+    let restored = Record::parse(&record("", &[]).to_bytes()).unwrap();
+    let mut unreliable = restored.clone();
+    unreliable.distrust();
+    for record in [&Record::default(), &unreliable] {
+        assert_eq!(standings(record, [old()])[0], Primary);
+        assert_eq!(standings(record, [old(), at_100("a")])[0], Primary);
+        assert_eq!(standings(record, [old(), follower(), None])[0], Primary);
+        assert_eq!(standings(record, [old(), None])[0], Unproven);
+        assert_eq!(standings(record, [old(), follower(), None, None])[0], Unproven);
+        assert!(!standings(record, [old(), follower(), new()]).contains(&Primary));
+        assert!(!standings(record, [old(), new()]).contains(&Primary));
+        assert_eq!(
+            assess(&cluster([old(), None]), record, Context::default()).standing(0),
+            Primary,
+            "scripts"
+        );
+    }
+    assert_eq!(standings(&restored, [old(), None, None])[0], Primary);
+    assert_eq!(standings(&restored, [old(), new(), None])[0], Unproven);
+    assert_eq!(elect(&Record::default(), old(), at_100("b")), Err(Obstacle::Unproven(1)));
+}
+
+#[test]
+fn file_of_an_earlier_version_is_read_and_expires() {
+    let text = br#"{"primary":{"address":"host0:5432","system_id":7,"branch":{"timeline":1,"history":[]},
+        "samples":[[100,10]],"running_at":10,
+        "synchronous":{"standby_names":"","is_optional":false,"other_standbys":0,"since":0}},"excluded":{},"names":{}}"#;
+    let mut record = Record::parse(text).unwrap();
+    assert_eq!(elect(&record, at_100("a"), None), Ok(1));
+    record.note_time(100);
+    assert_eq!(elect(&record, at_100("a"), None), Err(Obstacle::Unwatched));
+}
+
+#[test]
+fn merge_keeps_the_later_primary_and_the_better_watch() {
+    let nodes = cluster([None, at_100("a"), None]);
+    let backends: Vec<_> = nodes.iter().map(|it| it.backend.clone()).collect();
+    let merge = |own: &Record, stored: &Record| {
+        let mut merged = own.clone();
+        merged.merge(stored, &backends, 21);
+        merged
+    };
+    let (old, new, mut watched) = (record("", &[]), after_failover(), record("", &[]));
+    for merged in [merge(&old, &new), merge(&new, &old), merge(&Record::default(), &new)] {
+        assert!(!merged.differs_in_roles(&new));
+    }
+    (11..21).for_each(|now| watched.note_round(&nodes, now));
+    for merged in [merge(&old, &watched), merge(&watched, &old)] {
+        assert_eq!(elect(&merged, at_100("a"), None), Ok(1));
+    }
+    assert_eq!(elect(&merge(&Record::default(), &old), at_100("a"), None), Err(Obstacle::Unwatched));
+}
+
+#[test]
+fn new_leader_stores_nothing_before_it_has_read() {
+    let mut stored = None;
+    let offers = [("a", 0, true), ("b", 0, false), ("a", 1, true), ("b", 1, true), ("a", 1, false)];
+    for (revision, (leader, epoch, is_stored)) in (1..).zip(offers) {
+        SharedRecord { record: after_failover(), epoch, revision, writer: String::new() }
+            .store(&mut stored, leader);
+        assert_eq!(stored.as_ref().unwrap().revision == revision, is_stored, "{revision}");
+    }
+}

@@ -1,0 +1,103 @@
+//! The record of the primary on a full disk, on a disk that hangs, after a long time, and after its loss.
+
+use std::fs;
+use std::process::Command;
+use std::time::Duration;
+
+use pgbalancer::cluster::probe::succession::Record;
+
+use super::failover::status_file;
+use super::safe_failover::{Trial, assert_contains, prepare_failover};
+use crate::harness::server_watch::ask_once;
+use crate::harness::{Balancer, Cluster, namespace, process, tools, wait};
+
+const UNPROVEN: &str = "node 0 runs as a primary, but may have been replaced";
+
+impl Trial {
+    /// Starts pgbalancer with all nodes attached, and checks that it rejects node 0 with this message.
+    fn assert_start_rejects_node_0(&mut self, message: &str) {
+        let target = self.site.cluster.target(0, "postgres");
+        self.balancer.start_again(&["-D"]);
+        let is_used = || self.balancer.log_contains("primary node is 0");
+        wait::until_true(message, || is_used() || self.balancer.log_contains(message));
+        assert!(!is_used());
+        ask_once(&self.balancer.target("postgres"), "INSERT INTO public.ledger VALUES (0, 0) RETURNING 1");
+        assert_eq!(ask_once(&target, "SELECT count(*) FROM public.ledger").unwrap(), "0");
+    }
+}
+
+#[test]
+fn replaced_primary_stays_out_with_a_full_or_empty_disk() {
+    namespace::enter();
+    let disk = process::server_dir("work");
+    namespace::small_disk(disk.path(), "256k");
+    let mut trial = Trial::start("", |conf| {
+        conf.set("work_dir", &process::quoted(disk.path())).set("failover_wait_timeout", "1")
+    });
+    let record = disk.path().join(Record::FILE_NAME);
+    let earlier = Record::load(&record).unwrap().to_bytes();
+    let fill = |name| fs::write(disk.path().join(name), vec![1; 1 << 20]).unwrap_err();
+    fill("first");
+    trial.site.cluster.nodes[0].kill();
+    trial.balancer.wait_log("Failover done");
+    assert_ne!(trial.wait_primary(), 0);
+    trial.balancer.kill();
+    trial.site.servers[1..].iter().for_each(|host| host.silence());
+    trial.site.cluster.nodes[0].start();
+    trial.assert_start_rejects_node_0("node 0 runs as a primary, but was replaced");
+
+    // An earlier version has left its file from before the failover, and the disk is still full.
+    trial.balancer.kill();
+    process::write(&record, earlier);
+    fs::write(disk.path().join("pgpool_status"), "").unwrap();
+    fill("second");
+    trial.assert_start_rejects_node_0(UNPROVEN);
+
+    trial.balancer.kill();
+    [record, disk.path().join("first")].iter().for_each(|path| fs::remove_file(path).unwrap());
+    trial.assert_start_rejects_node_0(UNPROVEN);
+    trial.bctl("nodes promote 0 --accept-loss --yes");
+    assert_eq!(trial.wait_primary(), 0);
+    trial.balancer.kill();
+    tools::run(Command::new("umount").arg("-l").arg(disk.path())).succeeded();
+}
+
+#[test]
+fn old_position_does_not_pass_the_loss_limit() {
+    let mut trial = Trial::start("", |conf| conf.set("failover_max_loss_time", "2"));
+    trial.balancer.stop();
+    let servers = &trial.site.servers;
+    servers[1..].iter().for_each(|standby| standby.cut_from(&servers[0]));
+    trial.site.cluster.on_primary("postgres", "INSERT INTO ledger SELECT 9, generate_series(1, 45000)");
+    trial.site.cluster.nodes[0].kill();
+    wait::hold(Duration::from_secs(4));
+    trial.balancer.start_again(&[]);
+    trial.assert_refusal("the primary was not watched");
+    assert_contains(&trial.bctl("nodes promote 1 --accept-loss --yes"), "Node 1 promoted");
+}
+
+/// A library in which each flush waits while the file `HANG` exists.
+const HANGING_DISK: &str = "#include <unistd.h>
+    int fsync(int fd) { while (access(HANG, F_OK) == 0) usleep(20000); return 0; }
+    int fdatasync(int fd) { return fsync(fd); }";
+
+#[test]
+fn hanging_disk_stops_no_failover() {
+    let (cluster, dir) = (Cluster::private(), process::server_dir("disk"));
+    let [source, library, hang] = ["disk.c", "disk.so", "hang"].map(|name| dir.path().join(name));
+    process::write(&source, format!("#define HANG \"{}\"\n{HANGING_DISK}", hang.display()));
+    tools::run(Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source])).succeeded();
+    let balancer = Balancer::start_with_launcher(prepare_failover(&cluster, ""), |_| {
+        vec!["env".to_owned(), format!("LD_PRELOAD={}", library.display())]
+    });
+    balancer.wait_roles();
+    wait::until_equal("up\nup\nup\n".to_owned(), || status_file(&balancer));
+    process::write(&hang, "");
+    cluster.nodes[0].kill();
+    balancer.wait_log("failover: set new primary node: ");
+    let insert = "INSERT INTO public.ledger VALUES (0, 0) RETURNING 1";
+    wait::until("a write", wait::LIMIT, || ask_once(&balancer.target("postgres"), insert));
+    assert_eq!(status_file(&balancer), "up\nup\nup\n");
+    fs::remove_file(hang).unwrap();
+    wait::until_true("the status file", || status_file(&balancer).starts_with("down"));
+}
