@@ -101,6 +101,17 @@ pub fn of_other_standby(conninfo: &str, name: &str, host: &str, port: u16) -> Op
     with_name(&with_address(conninfo, host, port)?, name)
 }
 
+/// Returns the connection string without its password, and the password.
+/// `None` for a URI, and if another secret would remain.
+pub fn split_password(conninfo: &str) -> Option<(String, String)> {
+    let settings = parse(conninfo).filter(|_| !conninfo.contains("://"))?;
+    let (mut passwords, others): (Vec<_>, Vec<_>) =
+        settings.into_iter().partition(|(key, _)| key == "password");
+    let has_secret =
+        others.iter().any(|(key, _)| ["password", "secret", "_key"].iter().any(|end| key.ends_with(end)));
+    (!has_secret).then(|| (text(others.into_iter()), passwords.pop().unwrap_or_default().1))
+}
+
 /// Returns the `application_name` in a connection string.
 pub fn application_name(conninfo: &str) -> Option<String> {
     let settings =

@@ -23,6 +23,7 @@ const STOP_LIMIT: Duration = Duration::from_secs(20);
 /// How long the old primary may take until it accepts connections again.
 const RESTART_TIME: Duration = Duration::from_secs(60);
 
+pub(super) const BINDIR: &str = "SELECT setting FROM pg_catalog.pg_config WHERE name = 'BINDIR'";
 /// Written by PostgreSQL when it starts as a standby, and removed by a promotion.
 const MARK: &str = ": >standby.signal";
 /// Succeeds in a systemd service, which would kill a server that restarts itself.
@@ -139,7 +140,7 @@ pub(super) struct Restart {
 
 impl Restart {
     pub(super) fn read(client: &mut Client) -> Result<Restart, ClientError> {
-        let bin = value(client, "SELECT setting FROM pg_catalog.pg_config WHERE name = 'BINDIR'")?;
+        let bin = value(client, BINDIR)?;
         let started = value(client, "SELECT pg_catalog.pg_read_file('postmaster.opts')")?;
         let mut paths = BTreeMap::new();
         for name in ["data_directory", "config_file", "hba_file", "ident_file"] {
@@ -204,12 +205,12 @@ fn absolute_options(started: &str, paths: &BTreeMap<&str, String>) -> String {
 }
 
 /// Runs a shell command in the data directory of a server.
-fn run_on_server(client: &mut Client, line: &str) -> Result<(), ClientError> {
+pub(super) fn run_on_server(client: &mut Client, line: &str) -> Result<(), ClientError> {
     let copy = format!("COPY (SELECT 1 WHERE false) TO PROGRAM {}", constant(line));
     client.rows(&copy, STOP_LIMIT).map(drop)
 }
 
-fn quote_word(word: &str) -> String {
+pub(super) fn quote_word(word: &str) -> String {
     format!("'{}'", word.replace('\'', "'\"'\"'"))
 }
 

@@ -3,13 +3,14 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::demote::{CHECKPOINT_LIMIT, Restart};
+use super::demote::{BINDIR, CHECKPOINT_LIMIT, Restart, quote_word, run_on_server};
 use super::slots::read_slots;
-use super::sql_servers::RELOAD;
+use super::sql_servers::{CONNINFO, RELOAD};
 use super::{LIMIT, MIN_VERSION, POLL_INTERVAL, ServerControl, TaskError, constant, value};
 use crate::cluster::probe::query::query_node;
 use crate::cluster::probe::succession::Quorum;
 use crate::pgclient::client::{Client, ClientError};
+use crate::pgclient::conninfo::{self, Fence};
 use crate::types::NodeId;
 
 /// Time in which the standby must connect to the primary, and again for the replay of the present WAL.
@@ -141,9 +142,14 @@ impl ServerControl {
             let restart = primary.run(Restart::read)?;
             restart.test(&mut primary.client).map_err(|why| format!("node {old}: {why}"))?
         };
-        let quorum = Quorum::parse(&answer.synchronous_standby_names).filter(|_| !answer.commits_locally);
+        // `follow_primary_command` may give the servers other settings.
+        if self.policy.repoints {
+            self.test_login(primary, &settings.conninfo, new)?;
+        }
+        let quorum = Quorum::parse(&answer.synchronous_standby_names)
+            .filter(|_| self.policy.repoints && !answer.commits_locally);
         let lacking =
-            quorum.as_ref().map_or(0, |it| it.size.saturating_sub(self.count_members(it, [old, new])));
+            quorum.as_ref().map_or(0, |it| it.size.saturating_sub(self.count_members(it, old, new)));
         let is_member = quorum.is_some_and(|quorum| quorum.includes(&settings.name));
         if lacking > usize::from(is_member && starts) {
             let remedy = match starts {
@@ -159,12 +165,45 @@ impl ServerControl {
         Ok(())
     }
 
-    /// Counts the attached standbys that can confirm commits.
-    fn count_members(&self, quorum: &Quorum, except: [NodeId; 2]) -> usize {
-        let others: Vec<NodeId> = self.usable.iter().copied().filter(|id| !except.contains(id)).collect();
-        let answers = self.on_each(&others, |node| query_node(&mut self.try_connect(node)?, LIMIT));
-        let sources =
-            answers.into_iter().filter_map(|(_, answer)| answer.ok().filter(|it| it.in_recovery)?.source);
-        sources.filter(|source| quorum.includes(&source.name)).count()
+    /// Counts the other attached standbys that could confirm the commits of the new primary.
+    fn count_members(&self, quorum: &Quorum, old: NodeId, new: NodeId) -> usize {
+        let others: Vec<NodeId> = self.usable.iter().copied().filter(|id| ![old, new].contains(id)).collect();
+        let is_member = |id| -> Result<bool, String> {
+            let server = &mut Server { id, client: self.connect(id)? };
+            let (answer, conninfo) =
+                (server.run(|client| query_node(client, LIMIT))?, server.value(CONNINFO)?);
+            self.test_login(server, Fence::split(&conninfo).1, new)?;
+            Ok(answer.in_recovery && answer.source.is_some_and(|source| quorum.includes(&source.name)))
+        };
+        let results = self.on_each(&others, |id| is_member(id).inspect_err(|why| self.say(why)));
+        results.iter().filter(|(_, result)| *result == Ok(true)).count()
+    }
+
+    /// Lets `psql` on the host of a server log in to the new primary, as its WAL receiver will.
+    fn test_login(&self, server: &mut Server, conninfo: &str, new: NodeId) -> Result<(), String> {
+        let (id, (host, port)) = (server.id, self.backend(new)?.replication_address());
+        let psql = quote_word(&format!("{}/psql", server.value(BINDIR)?));
+        let login = conninfo::with_address(conninfo, host, port).and_then(|it| conninfo::split_password(&it));
+        let has_psql = run_on_server(&mut server.client, &format!("test -x {psql}")).is_ok();
+        let Some((login, password)) = login.filter(|_| has_psql) else {
+            self.say(&format!("could not test whether node {id} can stream from node {new}"));
+            return Ok(());
+        };
+        // The password must be neither in a command line, nor in a statement that is logged with its error.
+        server.value(&format!("SET pgbalancer.password = {}", constant(&password)))?;
+        let login = quote_word(&format!(
+            "{login} dbname=replication replication=true connect_timeout=10 application_name=pgbalancer"
+        ));
+        let line = constant(&format!(
+            "IFS= read word; PGPASSWORD=${{word:-$PGPASSWORD}} {psql} -Xwq -d {login} -c IDENTIFY_SYSTEM >/dev/null"
+        ));
+        let copy =
+            format!("COPY (SELECT pg_catalog.current_setting('pgbalancer.password')) TO PROGRAM {line}");
+        match server.client.rows(&copy, CATCH_UP_LIMIT) {
+            Err(ClientError::Server { .. }) => Err(format!(
+                "node {id} could not log in to node {new} for replication; its log has the reason"
+            )),
+            result => result.map(drop).map_err(|error| format!("node {id}: {error}")),
+        }
     }
 }

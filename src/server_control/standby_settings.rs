@@ -10,7 +10,7 @@ use crate::pgclient::conninfo::{self, Fence, Source};
 use crate::types::NodeId;
 
 pub(super) struct StandbySettings {
-    conninfo: String,
+    pub(super) conninfo: String,
     /// The name that `synchronous_standby_names` must have.
     pub(super) name: String,
     /// Empty if it uses no slot.

@@ -496,9 +496,10 @@ fn graceful_commands_wait_for_transactions_up_to_limit() {
     wait_statuses(&balancer, ["up", "up", "down"]);
     // A standby that has not replayed all commits is not promoted, also if it stops after the check.
     open.query("BEGIN; INSERT INTO t SELECT generate_series(1, 1000)").succeeded();
+    let mut position = balancer.log().len();
     let refused = std::thread::scope(|scope| {
         let switchover = scope.spawn(|| tool(&balancer, "pcp_promote_node -s 1").err);
-        balancer.wait_log("switchover to node 1: new transactions wait");
+        balancer.wait_log_after(&mut position, "until open ones have ended, at most 5 s");
         cluster.on_node(1, "postgres", "SELECT pg_wal_replay_pause()");
         wait::until_equal("paused".to_owned(), || {
             cluster.on_node(1, "postgres", "SELECT pg_get_wal_replay_pause_state()")

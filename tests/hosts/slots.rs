@@ -81,6 +81,10 @@ fn switchover_is_refused_early_or_completes() {
     set(cluster, 1, "synchronous_standby_names", "node1");
     refuse("node 1 would lack synchronous standbys for 'node1'");
     set(cluster, 1, "synchronous_standby_names", "ANY 1 (node0, node1, node2)");
+    let conninfo = "user=replicator password=replicator_secret sslmode=require";
+    set(cluster, 0, "primary_conninfo", &conninfo.replace("secret", "wrong"));
+    refuse("node 0 could not log in to node 1 for replication");
+    set(cluster, 0, "primary_conninfo", conninfo);
     for name in ["postgresql.conf", "pg_hba.conf"] {
         let file = cluster.primary().data().join(name);
         let text = std::fs::read_to_string(&file).unwrap();
@@ -157,6 +161,12 @@ mod interop {
         wait_value(&trial, 1, AWAITED, "node2, node0");
         assert_eq!(cluster.on_node(1, "postgres", CONSUME), "2");
         wait_copy(&trial, 1, 0);
+        // The slot of node 1 is still marked as a copy.
+        cluster.on_node(1, "postgres", "INSERT INTO t VALUES (3)");
+        wait_statuses(&trial.balancer, ["up", "up", "up"]);
+        assert_contains(&trial.bctl("nodes promote 0 --yes"), "promoted");
+        assert_eq!(cluster.on_node(0, "postgres", CONSUME), "3");
+        wait_copy(&trial, 0, 1);
     }
 
     #[test]

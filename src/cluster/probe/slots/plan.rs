@@ -109,8 +109,13 @@ impl Case<'_> {
             plan.changes.extend(own.map(|slot| SlotChange::Await(vec![slot.name.clone()])));
         }
         for slot in slots.list.iter().filter(|slot| !slot.is_active && !slot.is_logical()) {
-            if !names.contains(&slot.name) && slot.restart.is_some_and(|at| at < oldest_kept(server, slots)) {
-                plan.warnings.push(format!("unused slot \"{}\" keeps WAL; {}", slot.name, advice(slot)));
+            let is_costly = slot.has_xmin || slot.restart.is_some_and(|at| at < oldest_kept(server, slots));
+            if is_costly && !names.contains(&slot.name) {
+                plan.warnings.push(format!(
+                    "unused slot \"{}\" keeps WAL or dead rows; {}",
+                    slot.name,
+                    advice(slot)
+                ));
             }
         }
         plan
