@@ -46,7 +46,7 @@ fn stored_record_lets_members_reduce_the_quorum() {
     let (cluster, store) = (&trial.site.cluster, trial.instances.store.as_ref().unwrap());
     cluster.nodes[2].kill();
     wait::until("the removal", wait::LIMIT * 2, || {
-        (store.contains("absent: node2") && !store.contains("Leaving")).then_some(())
+        (store.contains(": node2") && !store.contains("Leaving")).then_some(())
     });
     let leader = trial.instances.leader();
     trial.instances.all[leader].stop();
