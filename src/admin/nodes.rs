@@ -19,6 +19,14 @@ pub struct NodeReport {
     pub id: NodeId,
     pub hostname: String,
     pub port: u16,
+    /// Host and port from which standbys stream.
+    pub replication_address: (String, u16),
+    /// `backend_application_name`.
+    pub application_name: String,
+    /// `None` if the server has not answered.
+    pub timeline: Option<u32>,
+    /// Its data may differ from that of the primary. For a replaced primary, this lasts while it is down.
+    pub has_diverged: bool,
     /// Status in pgbalancer.
     pub status: NodeStatus,
     /// Status in one word, which distinguishes detached, faulty and lagging nodes.
@@ -114,9 +122,14 @@ fn node(context: &Context<'_>, backend: Backend) -> NodeReport {
     let delay =
         |lag: Option<u64>| lag.filter(|_| probe.pg_role == PgRole::Standby).or_else(|| has_none.then_some(0));
     let fault = NodeFault::find(context.segment, backend.id, &row);
+    let (host, port) = backend.replication_address();
     NodeReport {
         id: backend.id,
         port: backend.port,
+        replication_address: (host.to_owned(), port),
+        application_name: backend.application_name.clone(),
+        timeline: Some(probe.timeline).filter(|timeline| *timeline != 0),
+        has_diverged: probe.diverged,
         status: row.status,
         state: fault.filter(|_| row.status.is_used()).map_or(state_text(config, &row), NodeFault::name),
         fault,

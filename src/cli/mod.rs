@@ -12,6 +12,7 @@ mod man;
 mod migrate;
 mod passfile;
 mod pcp;
+mod rejoin;
 mod usage;
 mod wd_cli;
 
@@ -42,6 +43,10 @@ pub fn main() -> ExitCode {
     crate::sys::limits::ensure_usual_stack();
     identity::set_program_name(&name.to_string_lossy());
     let words: Vec<_> = words.collect();
+    // Its `-D` is that of PostgreSQL's programs, not that of pgpool-II.
+    if let Some((_, options)) = words.split_first().filter(|(command, _)| *command == "rejoin") {
+        return ExitCode::from(rejoin::run(options));
+    }
     title::prepare(&format!("{}: ", identity::program()));
     let code = match arguments::parse(words) {
         Ok(arguments) => run_action(arguments, &name),

@@ -67,6 +67,7 @@ Usage:
   {program} [-f FILE] -t [--connect]
   {program} --migrate FILE > NEW_FILE
   {program} -f NEW_FILE --migrate FILE
+  {program} rejoin -D DATADIR [-H HOST | --primary HOST]
 
 Common options:
   -f, --config-file=FILE  configuration file
@@ -96,6 +97,18 @@ Options of init, which finds the standbys and writes a configuration:
                           its password comes from PGPASSWORD, ~/.pgpass or a prompt
       --print-sql         only print the statements that prepare this role
       --force             replace existing files
+
+Options of rejoin, which makes the server on this host a standby of the primary:
+  -D, --pgdata=DIR        data directory, or the directory of postgresql.conf
+  -H, --host=HOST[:PORT]  REST API that names the primary; may be repeated (default: as for bctl)
+      --primary=HOST[:PORT]  the primary, as the log or bctl doctor print it
+      --name=NAME         backend_application_name of this server
+      --login=CONNINFO    login for pg_rewind, which is not stored (default: $PGUSER, or postgres)
+      --full-copy         remove the data and copy the primary, instead of a rewind
+      --before-start      for a service: succeed whenever the server may start
+      --timeout=SECONDS   time to wait for the primary (default: 300)
+      --bin-dir=DIR       programs of PostgreSQL (default: those of the last start)
+      --save-dir=DIR      place for the saved WAL and settings (default: DATADIR.rejoin)
 
 Start options:
   -n, --dont-detach       stay in the foreground, log to standard error

@@ -215,8 +215,9 @@ fn not_following(backend: &Backend, primary: &Backend, reason: &str) -> Problem 
     let conninfo = format!("host={} port={} user=REPLICATION_USER", primary.hostname, primary.port);
     let statement = format!("ALTER SYSTEM SET primary_conninfo = '{conninfo}'");
     let fix = format!(
-        "{} -c \"SELECT pg_reload_conf()\"; if the log of the server then reports another timeline, rebuild it with pg_rewind",
-        psql(backend, &statement)
+        "{} -c \"SELECT pg_reload_conf()\"; if the log of the server then reports another timeline, run on its host: {}",
+        psql(backend, &statement),
+        rebuild_commands(backend, primary)
     );
     let text = format!("the standby does not follow the primary, node {}: it {reason}", primary.id);
     Problem::of_node(backend.id, text, fix)

@@ -64,6 +64,25 @@ pub fn default_slot_name(application_name: &str) -> String {
     application_name.chars().map(allowed).take(63).collect()
 }
 
+/// Returns all settings of a connection string or URI; `None` if it is invalid.
+pub fn settings(conninfo: &str) -> Option<Vec<(String, String)>> {
+    let Some(rest) = ["postgresql://", "postgres://"].iter().find_map(|scheme| conninfo.strip_prefix(scheme))
+    else {
+        return parse(conninfo);
+    };
+    let (login, _, end) = split_uri(rest);
+    let (user, password) = login.split_once(':').unwrap_or((login, ""));
+    let database = end.split('?').next().unwrap_or_default().trim_start_matches('/');
+    let parts = [("user", user), ("password", password), ("dbname", database)]
+        .into_iter()
+        .filter(|it| !it.1.is_empty());
+    Some(parts.map(|(key, value)| (key.to_owned(), decode(value))).chain(uri_settings(rest)).collect())
+}
+
+fn decode(value: &str) -> String {
+    percent_encoding::percent_decode_str(value).decode_utf8_lossy().into_owned()
+}
+
 /// Splits a URI without its scheme into user, hosts, and the rest.
 fn split_uri(rest: &str) -> (&str, &str, &str) {
     let (authority, end) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
@@ -77,7 +96,6 @@ fn uri_settings(rest: &str) -> Vec<(String, String)> {
         hosts.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')).unwrap_or((hosts, "5432"));
     let address = [("host", host.trim_matches(['[', ']'])), ("port", port)];
     let parameters = end.split(['?', '&']).filter_map(|setting| setting.split_once('='));
-    let decode = |value| percent_encoding::percent_decode_str(value).decode_utf8_lossy().into_owned();
     address.into_iter().chain(parameters).map(|(key, value)| (key.to_owned(), decode(value))).collect()
 }
 
@@ -185,7 +203,8 @@ fn parse(conninfo: &str) -> Option<Vec<(String, String)>> {
     Some(settings)
 }
 
-fn text(settings: impl Iterator<Item = (String, String)>) -> String {
+/// Returns the connection string with these settings.
+pub fn text(settings: impl Iterator<Item = (String, String)>) -> String {
     let setting = |(key, value): (String, String)| {
         let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_./:@%+".contains(letter);
         match !value.is_empty() && value.chars().all(is_plain) {

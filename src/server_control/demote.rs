@@ -13,6 +13,7 @@ use super::{
 };
 use crate::pgclient::client::{Client, ClientError};
 use crate::pgclient::conninfo::Fence;
+use crate::sys::shell::quote_word;
 use crate::types::NodeId;
 
 /// Limit for a checkpoint. Without it, the stop of the primary would take as long while clients are waiting.
@@ -208,10 +209,6 @@ fn absolute_options(started: &str, paths: &BTreeMap<&str, String>) -> String {
 pub(super) fn run_on_server(client: &mut Client, line: &str) -> Result<(), ClientError> {
     let copy = format!("COPY (SELECT 1 WHERE false) TO PROGRAM {}", constant(line));
     client.rows(&copy, STOP_LIMIT).map(drop)
-}
-
-pub(super) fn quote_word(word: &str) -> String {
-    format!("'{}'", word.replace('\'', "'\"'\"'"))
 }
 
 /// Waits until the standby has replayed the last record of the old primary, its shutdown checkpoint. `written`:

@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::demote::{BINDIR, CHECKPOINT_LIMIT, Restart, quote_word, run_on_server};
+use super::demote::{BINDIR, CHECKPOINT_LIMIT, Restart, run_on_server};
 use super::slots::read_slots;
 use super::sql_servers::{CONNINFO, RELOAD};
 use super::{LIMIT, MIN_VERSION, POLL_INTERVAL, ServerControl, TaskError, constant, value};
@@ -11,6 +11,7 @@ use crate::cluster::probe::query::query_node;
 use crate::cluster::probe::succession::Quorum;
 use crate::pgclient::client::{Client, ClientError};
 use crate::pgclient::conninfo::{self, Fence};
+use crate::sys::shell::quote_word;
 use crate::types::NodeId;
 
 /// Time in which the standby must connect to the primary, and again for the replay of the present WAL.

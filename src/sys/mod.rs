@@ -14,6 +14,7 @@ pub mod interfaces;
 pub mod limits;
 pub mod names;
 pub mod notify;
+pub mod other_process;
 pub mod pipe;
 pub mod poll;
 pub mod process;

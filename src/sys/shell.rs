@@ -100,6 +100,11 @@ fn has_live_process(group: ProcessId) -> bool {
     })
 }
 
+/// Quotes a text as one word of a command line.
+pub fn quote_word(word: &str) -> String {
+    format!("'{}'", word.replace('\'', "'\"'\"'"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

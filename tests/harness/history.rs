@@ -211,6 +211,15 @@ impl Workload {
         });
     }
 
+    /// Returns the longest time since then in which no write was acknowledged.
+    pub(crate) fn longest_pause_since(&self, since: Instant) -> Duration {
+        let history = self.history.lock().unwrap();
+        longest_gap(
+            history.with_outcome(Outcome::Acknowledged).map(|value| history.writes[&value].ended),
+            (since, Instant::now()),
+        )
+    }
+
     /// Returns the values that clients were told to have failed.
     pub(crate) fn failed_writes(&self) -> Vec<Value> {
         self.history.lock().unwrap().with_outcome(Outcome::Failed).collect()

@@ -35,6 +35,7 @@ pub(crate) mod prometheus;
 pub(crate) mod promtool;
 pub(crate) mod recording_proxy;
 pub(crate) mod recovery;
+pub(crate) mod rejoin;
 pub(crate) mod replay;
 pub(crate) mod rest;
 pub(crate) mod server_control;

@@ -116,6 +116,15 @@ impl PatroniCluster {
         process::kill_all_in(&self.dir.join(&self.members[id].name).join("data"));
     }
 
+    /// Starts the agent of a member again after `kill_host`.
+    pub(crate) fn start_host(&mut self, id: usize) {
+        let home = self.dir.join(&self.members[id].name);
+        // If the server is not reaped, its PID appears to be in use.
+        let _ = std::fs::remove_file(home.join("data/postmaster.pid"));
+        let _ = std::fs::remove_file(home.join(format!(".s.PGSQL.{}.lock", self.members[id].port)));
+        self.members[id].agent = self.spawn_agent(&home);
+    }
+
     /// Lets each commit wait for a replica, so that a failover loses none.
     pub(crate) fn replicate_synchronously(&self) {
         let url = format!("http://127.0.0.1:{}/config", self.members[self.leader()].api_port);

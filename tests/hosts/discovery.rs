@@ -12,7 +12,7 @@ use crate::harness::{Balancer, Client, Cluster, ConnectTarget, namespace, wait};
 const WRITERS: usize = 8;
 
 /// Returns a configuration without any node.
-fn conf(source: &str, addresses: &str) -> Conf {
+pub(crate) fn conf(source: &str, addresses: &str) -> Conf {
     Conf::default()
         .set("listen_addresses", "'localhost'")
         .set("num_init_children", "4")
@@ -47,7 +47,7 @@ struct Fixture {
 }
 
 /// Waits until the programs use exactly the members of the cluster. IDs depend on the order in which they have joined.
-fn wait_members(patroni: &PatroniCluster, balancers: &[Balancer]) {
+pub(crate) fn wait_members(patroni: &PatroniCluster, balancers: &[Balancer]) {
     let ports: Vec<u16> = patroni.members.iter().map(|member| member.port).collect();
     balancers.iter().for_each(|balancer| wait_nodes(balancer, &ports, ports[patroni.leader()]));
 }

@@ -1,7 +1,7 @@
 //! Tests of `make test-hosts`: private clusters, failover, partitions and load. They need root.
 
 mod connection_loss;
-mod discovery;
+pub(crate) mod discovery;
 mod election;
 pub(crate) mod failover;
 pub(crate) mod failover_under_load;
@@ -18,6 +18,7 @@ mod operator_table;
 mod primary_record;
 mod read_batches_under_load;
 mod recovery;
+mod rejoin;
 mod remembered_nodes;
 mod replication;
 mod required_commits;

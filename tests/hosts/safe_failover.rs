@@ -1,7 +1,6 @@
 //! Failover by SQL on separate hosts: no acknowledged commit is lost without the consent of an operator.
 
 use std::os::unix::fs::PermissionsExt;
-use std::process::Command;
 use std::time::Duration;
 
 use pgbalancer::cluster::probe::succession::Record;
@@ -307,7 +306,7 @@ fn old_primary_never_returns_with_its_old_data() {
     assert!(refused.contains("was replaced by a failover"), "{refused}");
     let report = trial.doctor();
     assert_contains(&report, "node 0: the server is a second primary");
-    assert_contains(&report, &format!("--source-server='host={} ", trial.site.servers[new].address));
+    assert_contains(&report, &format!("--primary '{}:5432'", trial.site.servers[new].address));
 
     // A new instance sees only the old primary, and a standby on a later timeline.
     trial.balancer.stop();
@@ -337,13 +336,7 @@ fn printed_commands_rebuild_the_old_primary() {
     trial.wait_read_only(0);
     let log = trial.balancer.log();
     let commands = log.lines().find_map(|line| Some(line.split_once("run on its host: ")?.1)).unwrap();
-    let mut shell = process::as_server_user("sh".as_ref());
-    let line =
-        format!("PATH={}:$PATH; {{ {commands}; }} >>{}.log 2>&1", old.bin.display(), old.data().display());
-    shell.args(["-c", &line]);
-    let launcher = trial.site.servers[0].launcher();
-    let mut on_host = Command::new(&launcher[0]);
-    tools::run(on_host.args(&launcher[1..]).arg(shell.get_program()).args(shell.get_args())).succeeded();
+    tools::run(&mut old.shell(commands)).succeeded();
     wait_statuses(&trial.balancer, ["up", "up", "up"]);
     assert_eq!(trial.ask(0, "SHOW default_transaction_read_only").unwrap(), "off");
 }

@@ -1,6 +1,7 @@
 //! Tests of `make test-long`, which take too long for each change.
 
 mod applications;
+mod crashes;
 mod fault_sequences;
 mod leases;
 mod login_cost;

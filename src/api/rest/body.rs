@@ -130,6 +130,8 @@ pub(super) struct Status {
     pub started_at: u64,
     /// Why no standby replaces the lost primary; null unless a failover is refused.
     pub failover_refusal: Option<FailoverRefusal>,
+    /// True while writes wait for the promotion of a standby by pgbalancer or its script.
+    pub failover_in_progress: bool,
 }
 
 /// Decision to promote no standby.
@@ -191,6 +193,16 @@ pub(super) struct Node {
     pub reason: String,
     /// Reason of the role; empty if it was not checked.
     pub role_reason: String,
+    /// Host from which standbys stream.
+    pub replication_host: String,
+    /// Port from which standbys stream.
+    pub replication_port: u16,
+    /// `backend_application_name`.
+    pub application_name: String,
+    /// Timeline of the server; null if unknown.
+    pub timeline: Option<u32>,
+    /// True if the server is known not to follow the primary, for example because a failover has replaced it.
+    pub diverged: bool,
 }
 
 /// Last online recovery of a node since the start.

@@ -17,7 +17,7 @@ use crate::api::mqtt::topic::TOPICS;
 use crate::cluster::probe::succession::Refusal;
 use crate::config::{self, ParamDescription};
 use crate::identity;
-use crate::shm::{MemberRow, RecoveryRow, RefusalRow, WorkerRow};
+use crate::shm::{MemberRow, QueryHold, RecoveryRow, RefusalRow, WorkerRow};
 
 type Result<T> = std::result::Result<T, ApiError>;
 
@@ -45,6 +45,8 @@ pub(super) fn status(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<St
         paused: overview.is_paused,
         started_at: overview.started_at,
         failover_refusal: view.admin.segment.refusal().map(refusal_of),
+        failover_in_progress: view.admin.segment.hold().0 == QueryHold::Writes
+            && (config.failover_by_sql || !config.failover_command.is_empty()),
     })
 }
 
@@ -115,6 +117,11 @@ fn node_of(view: &ReportContext<'_>, report: NodeReport) -> Node {
         last_status_change: timestamp(report.changed_at),
         reason: report.reason,
         role_reason: report.role_reason,
+        replication_host: report.replication_address.0,
+        replication_port: report.replication_address.1,
+        application_name: report.application_name,
+        timeline: report.timeline,
+        diverged: report.has_diverged,
     }
 }
 

@@ -63,6 +63,26 @@ pub(crate) fn main() -> ExitCode {
     })
 }
 
+/// Returns reports of the REST API for another command, with the settings of `bctl`. `instance`: `HOST[:PORT]`.
+pub(super) fn fetch<const N: usize>(
+    instance: Option<&str>,
+    paths: [&str; N],
+) -> Result<[serde_json::Value; N], String> {
+    let (host, port) = instance.map(crate::net::split_port).unzip();
+    let port = port
+        .flatten()
+        .map(|port| port.parse().map_err(|_| format!("invalid port \"{port}\"")))
+        .transpose()?;
+    let options = args::Options { host: host.map(str::to_owned), port, ..args::Options::default() };
+    let settings = settings::read(&options).map_err(|failure| failure.text())?;
+    let mut api = Api::new(&settings).map_err(|failure| failure.text())?;
+    let mut reports = paths.map(|_| serde_json::Value::Null);
+    for (report, path) in reports.iter_mut().zip(paths) {
+        *report = api.get(path).map_err(|failure| failure.text())?.value;
+    }
+    Ok(reports)
+}
+
 fn run(line: args::CommandLine, joined: bool) -> u8 {
     let settings = match settings::read(&line.options) {
         Ok(settings) => settings,

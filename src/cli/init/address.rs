@@ -11,8 +11,8 @@ pub(super) const DEFAULT_PORT: u16 = 5432;
 /// Host name, IP address or socket directory, and port.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::cli) struct Address {
-    pub(super) host: String,
-    pub(super) port: u16,
+    pub(in crate::cli) host: String,
+    pub(in crate::cli) port: u16,
 }
 
 impl FromStr for Address {

@@ -13,7 +13,7 @@ use crate::pgclient::auth_query::setup_sql;
 use crate::supervisor::Launch;
 use crate::sys::host::is_own_address;
 use crate::types::exit;
-use address::Address;
+pub(super) use address::Address;
 use files::Plan;
 pub(super) use files::{SERVICE_USER, write_files};
 use login::Login;

@@ -458,6 +458,7 @@ fn delay_is_computed_in_bytes_and_time() {
         state: "streaming".to_owned(),
         sync_state: "async".to_owned(),
         lag_micros,
+        flushed: None,
     };
     let cases = [
         (100, 40, Some(7), Some(60), Some(7)),

@@ -9,8 +9,10 @@ use super::quorum::Quorum;
 use crate::cluster::probe::primary::follows;
 use crate::cluster::probe::{Answer, CheckedNode};
 use crate::config::Backend;
+use crate::net::join_port;
 use crate::pgclient::conninfo::Fence;
 use crate::shm::Standing;
+use crate::sys::shell::quote_word;
 use crate::types::NodeId;
 
 /// A change of a server. Each one may be repeated.
@@ -141,20 +143,18 @@ pub fn find_needed_standbys<'a>(nodes: &'a [CheckedNode], primary: &CheckedNode)
     nodes.iter().filter(is_needed).collect()
 }
 
-/// Returns the shell commands that make a diverged server a standby of the primary. They run on its host.
+/// Returns the shell command that makes a diverged server a standby of the primary. It runs on its host.
+///
+/// It names the primary, because that host may have no access to the REST API.
 pub fn rebuild_commands(node: &Backend, primary: &Backend) -> String {
     let data = match node.data_directory.as_str() {
-        "" => "\"$PGDATA\"".to_owned(),
-        path => format!("'{path}'"),
+        "" => "DATADIR".to_owned(),
+        path => quote_word(path),
     };
     let name = match node.application_name.as_str() {
         "" => String::new(),
-        name => format!(" application_name={name}"),
+        name => format!(" --name {}", quote_word(name)),
     };
-    let source = format!("host={} port={} user=postgres", primary.hostname, primary.port);
-    // Before PostgreSQL 16, pg_rewind sees a promotion only after the next checkpoint, and else does nothing.
-    format!(
-        "pg_ctl -D {data} stop -m fast && psql '{source}' -c CHECKPOINT \
-         && pg_rewind -D {data} -R --source-server='{source}{name}' && pg_ctl -D {data} start"
-    )
+    let (host, port) = primary.replication_address();
+    format!("pgbalancer rejoin -D {data} --primary {}{name}", quote_word(&join_port(host, port)))
 }

@@ -1,0 +1,288 @@
+//! Rewinds or copies the server. The process may be killed after any step:
+//!
+//! | step | if it is the last one |
+//! |---|---|
+//! | stop without a checkpoint, save settings and WAL | the data is unchanged |
+//! | crash recovery that keeps all WAL, pg_rewind `--dry-run` | the server has all its commits; the next run repeats this |
+//! | mark as unfinished, pg_rewind or copy, own settings, `standby.signal` | the server cannot start; only a copy helps |
+//! | remove the mark | the server is a standby |
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use super::plan::{Method, Role};
+use super::primary::{Primary, Replication};
+use super::saved::{self, INCOMING, list, remove};
+use super::server::{Segment, Server, lsn_text, output};
+use super::{Result, failed, say};
+use crate::cluster::probe::Lsn;
+use crate::sys::other_process;
+use crate::sys::shell::quote_word;
+
+pub(super) const UNFINISHED: &str =
+    "the data directory is incomplete, and the server cannot start: run pgbalancer rejoin with --full-copy";
+
+/// Makes the server a standby of the primary. A server that was running is started again.
+pub(super) fn run(
+    server: &Server,
+    method: Method,
+    primary: &Primary,
+    replication: &Replication,
+) -> Result<()> {
+    let saved = server.saved();
+    saved.create()?;
+    if let Method::Rewind(fork) = method {
+        let (address, timeline) = (&primary.address, server.branch.timeline);
+        say(&format!("the primary {address} has left timeline {timeline} at {}", lsn_text(fork)));
+        let files = primary.login.query(server, "SELECT pg_ls_dir('pg_wal', true, false)")?;
+        check_wal(server, primary, fork, |name| files.lines().any(|file| file == name))
+            .map_err(|why| format!("{why}; add --full-copy\nnothing was changed"))?;
+    }
+    report_lost_slots(server, primary)?;
+    let restart = server.postmaster()?.map(|pid| stop(server, pid)).transpose()?;
+    if !server.is_unfinished {
+        save(server, primary)?;
+    }
+    if let Method::Rewind(fork) = method {
+        recover(server, fork)?;
+        say("testing the rewind");
+        let tested = saved::make_writable(&server.data)
+            .and_then(|()| output(pg_rewind(server, primary)?.arg("--dry-run")));
+        if let Err(why) = tested {
+            saved.restore_settings(&server.data)?;
+            return Err(format!(
+                "{why}\nthe server is stopped and has its data; correct this, or add --full-copy"
+            ));
+        }
+    }
+    server.set_unfinished(true)?;
+    let changed = match method {
+        _ if server.postmaster()?.is_some() => {
+            server.set_unfinished(server.is_unfinished)?;
+            return Err("another program has started the server".to_owned());
+        }
+        Method::Rewind(fork) => rewind(server, primary, fork),
+        Method::Copy => copy(server, replication),
+    };
+    changed.and_then(|()| configure(server, replication)).map_err(|why| format!("{why}\n{UNFINISHED}"))?;
+    server.set_unfinished(false)?;
+    say(&format!("the server is now a standby of {}", primary.address));
+    saved.remove_older(server.system_id).unwrap_or_else(|why| say(&format!("warning: {why}")));
+    match restart {
+        Some(Restart::Log(log)) => return start(server, &log),
+        Some(Restart::Service(unit)) => say(&format!("start it with: systemctl restart {unit}")),
+        None => say("it can be started"),
+    }
+    Ok(())
+}
+
+/// How a running server was started.
+enum Restart {
+    Service(String),
+    /// By `pg_ctl`, with this log file.
+    Log(PathBuf),
+}
+
+/// Stops the server without a checkpoint, which would remove WAL that pg_rewind needs.
+fn stop(server: &Server, pid: i32) -> Result<Restart> {
+    let unit = other_process::service(pid).filter(|name| name.contains("postgres"));
+    let log = other_process::error_file(pid);
+    say("stopping the server");
+    output(server.program("pg_ctl").args(["stop", "--mode=immediate", "-D"]).arg(&server.data))?;
+    Ok(match unit {
+        Some(unit) => Restart::Service(unit),
+        None => Restart::Log(log.unwrap_or_else(|| server.data.join("server.log"))),
+    })
+}
+
+/// Starts the server with its last arguments. Its replay may take long, so this does not wait.
+fn start(server: &Server, log: &Path) -> Result<()> {
+    say(&format!("starting the server; its log is {}", log.display()));
+    let words: Vec<String> =
+        server.arguments.iter().chain(&server.location()).map(|word| quote_word(word)).collect();
+    let mut pg_ctl = server.program("pg_ctl");
+    // The WAL receiver would use the login of this command.
+    pg_ctl.env_remove("PGUSER").env_remove("PGPASSWORD");
+    output(
+        pg_ctl
+            .args(["start", "--no-wait", "-o", &words.join(" "), "-D"])
+            .arg(&server.data)
+            .arg("-l")
+            .arg(log),
+    )
+    .map(drop)
+}
+
+/// Both methods remove all slots of the server.
+fn report_lost_slots(server: &Server, primary: &Primary) -> Result<()> {
+    let kept =
+        "SELECT slot_name::text FROM pg_replication_slots UNION SELECT current_setting('primary_slot_name')";
+    let kept = primary.login.query(server, kept)?;
+    for slot in
+        list(&server.data.join("pg_replslot"))?.iter().filter(|slot| !kept.lines().any(|it| it == *slot))
+    {
+        say(&format!(
+            "warning: replication slot \"{slot}\" is removed here, and does not exist on the primary"
+        ));
+    }
+    Ok(())
+}
+
+/// Saves the settings, and the WAL from the last checkpoint that both servers have.
+fn save(server: &Server, primary: &Primary) -> Result<()> {
+    let (control, saved) = (server.control()?, server.saved());
+    let is_common = primary.branch.shared_with(&server.branch).is_some_and(|fork| control.checkpoint < fork);
+    let first = if is_common { control.redo - control.redo % control.segment_size } else { 0 };
+    let needed = server.segments(&control)?.into_iter().filter(|segment| segment.start >= first);
+    let names: Vec<String> = needed.map(|segment| segment.name(control.segment_size)).collect();
+    say(&format!("saving the settings and {} WAL files in {}", names.len(), saved.path.display()));
+    saved.save(&server.data, &names)
+}
+
+/// Puts back the saved WAL files that are missing and end at or before this position.
+fn restore_wal(server: &Server, end: Lsn) -> Result<()> {
+    let (from, to, size) = (server.saved().wal(), server.data.join("pg_wal"), server.control()?.segment_size);
+    let mut names = list(&from)?;
+    names.retain(|name| {
+        Segment::parse(name, size).is_some_and(|it| it.start.saturating_add(size) <= end)
+            && !to.join(name).exists()
+    });
+    saved::copy_entries(&from, &to, &names)
+}
+
+/// Runs the crash recovery, without connections. That of pg_rewind would remove the WAL that it needs next.
+fn recover(server: &Server, fork: Lsn) -> Result<()> {
+    if !server.control()?.is_clean {
+        say("running the crash recovery");
+        remove(&server.data.join("standby.signal"))?;
+        let mut postgres = server.program("postgres");
+        postgres.arg("--single").args(server.location());
+        postgres.args(["-c", "wal_keep_size=1000TB", "-c", "archive_mode=off", "template1"]);
+        let recovered = output(&mut postgres);
+        if server.role == Role::Standby {
+            saved::write(&server.data, "standby.signal", b"")?;
+        }
+        recovered.map_err(|why| format!("the crash recovery failed: {why}"))?;
+        // pg_rewind would take the new checkpoint for WAL of the primary, and find no difference.
+        if server.control()?.checkpoint < fork {
+            server.set_unfinished(true)?;
+            return Err(format!("the server has lost WAL that it had sent to its standbys\n{UNFINISHED}"));
+        }
+    }
+    restore_wal(server, Lsn::MAX)
+}
+
+fn pg_rewind(server: &Server, primary: &Primary) -> Result<Command> {
+    let mut command = primary.login.command(server, "pg_rewind", "--source-server");
+    command.args(["--no-ensure-shutdown", "--target-pgdata"]).arg(&server.data).args(sync_option(server)?);
+    let is_outside = server.config_file != server.data.join("postgresql.conf");
+    if !server.setting("restore_command")?.is_empty() && (!is_outside || server.version >= 15) {
+        command.arg("--restore-target-wal");
+        command.args(is_outside.then(|| format!("--config-file={}", server.config_file.display())));
+    }
+    Ok(command)
+}
+
+fn sync_option(server: &Server) -> Result<Option<&'static str>> {
+    Ok((server.setting("fsync")? == "off").then_some("--no-sync"))
+}
+
+fn rewind(server: &Server, primary: &Primary, fork: Lsn) -> Result<()> {
+    say("rewinding");
+    server.change_with(pg_rewind(server, primary)?.arg("--progress"))?;
+    server.saved().restore_settings(&server.data)?;
+    // The replay begins before the fork, and pg_rewind removes WAL files that the primary no longer has.
+    restore_wal(server, fork)?;
+    // Without this file, no rewind was necessary.
+    match server.data.join("backup_label").exists() {
+        true => check_wal(server, primary, fork, |name| server.data.join("pg_wal").join(name).exists()),
+        false => Ok(()),
+    }
+}
+
+/// Checks that the primary's first WAL after the fork exists, or is in the archive. pg_rewind succeeds without it, and the
+/// server would then wait forever.
+fn check_wal(server: &Server, primary: &Primary, fork: Lsn, exists: impl Fn(&str) -> bool) -> Result<()> {
+    let size = server.control()?.segment_size;
+    // Of several timelines that begin in one file, the last one has all of it.
+    let last = primary.branch.history.iter().flatten().find(|it| it.end / size > fork / size);
+    let name =
+        Segment { timeline: last.map_or(primary.branch.timeline, |it| it.timeline), start: fork }.name(size);
+    match exists(&name) || is_archived(server, &name)? {
+        true => Ok(()),
+        false => Err(format!("WAL file {name} is neither on {} nor in the archive", primary.address)),
+    }
+}
+
+fn is_archived(server: &Server, name: &str) -> Result<bool> {
+    const TARGET: &str = "pg_wal/rejoin.test";
+    // No file is older than this `%r`, so the command removes none.
+    let expand = |part: &str| part.replace("%f", name).replace("%p", TARGET).replace("%r", &"0".repeat(24));
+    let line = server.setting("restore_command")?.split("%%").map(expand).collect::<Vec<_>>().join("%");
+    let restored = output(Command::new("/bin/sh").args(["-c", &line]).current_dir(&server.data));
+    let is_found = restored.inspect_err(|why| say(&format!("restore_command: {why}"))).is_ok()
+        && server.data.join(TARGET).exists();
+    remove(&server.data.join(TARGET))?;
+    Ok(is_found)
+}
+
+/// Replaces the data by a base backup. The own files, the mark and the place of `pg_wal` stay.
+///
+/// The old data is removed first, because the disk may not hold both. The data directory and `pg_wal` may be mount
+/// points, so the copy is made inside of them.
+fn copy(server: &Server, replication: &Replication) -> Result<()> {
+    let (data, wal) = (&server.data, server.data.join("pg_wal"));
+    let (incoming, incoming_wal) = (data.join(INCOMING), wal.join(INCOMING));
+    let is_data = |name: &String| {
+        !saved::is_own(name) && !["PG_VERSION", "pg_wal", "lost+found"].contains(&name.as_str())
+    };
+    say("removing the data, and copying the primary");
+    for links in [data.join("pg_tblspc"), incoming.join("pg_tblspc")] {
+        for space in list(&links)?.iter().map(|name| links.join(name)) {
+            remove_entries(&space, |name| name.starts_with(&format!("PG_{}_", server.version)))?;
+        }
+    }
+    remove_entries(data, is_data)?;
+    remove_entries(&wal, |name| name != "lost+found")?;
+    let mut backup = replication.login.command(server, "pg_basebackup", "--dbname");
+    backup
+        .args(["--checkpoint=fast", "--progress", "--no-password", "--no-manifest"])
+        .args(sync_option(server)?);
+    server.change_with(backup.arg("--pgdata").arg(&incoming).arg("--waldir").arg(&incoming_wal))?;
+    move_up(&incoming_wal, &wal, |_| true)?;
+    move_up(&incoming, data, is_data)
+}
+
+fn remove_entries(directory: &Path, is_wanted: impl Fn(&String) -> bool) -> Result<()> {
+    list(directory)?.into_iter().filter(is_wanted).try_for_each(|name| remove(&directory.join(name)))
+}
+
+fn move_up(from: &Path, to: &Path, is_wanted: impl Fn(&String) -> bool) -> Result<()> {
+    for name in list(from)?.into_iter().filter(is_wanted) {
+        fs::rename(from.join(&name), to.join(&name)).map_err(failed("move a file to", to))?;
+    }
+    remove(from)?;
+    saved::sync(to)
+}
+
+/// Writes the settings of a standby, and removes the fence of a former primary.
+fn configure(server: &Server, replication: &Replication) -> Result<()> {
+    const FILE: &str = "postgresql.auto.conf";
+    let settings = [("primary_conninfo", &replication.conninfo), ("primary_slot_name", &replication.slot)];
+    let is_kept = |line: &&[u8]| {
+        let sets = |name: &str| line.starts_with(name.as_bytes());
+        let is_fence = server.is_fenced() && sets("default_transaction_read_only");
+        !line.is_empty() && !is_fence && !settings.iter().any(|(name, _)| sets(name))
+    };
+    let path = server.data.join(FILE);
+    let old = saved::if_exists(fs::read(&path)).map_err(failed("read", &path))?.unwrap_or_default();
+    let mut text: Vec<u8> =
+        old.split(|byte| *byte == b'\n').filter(is_kept).flat_map(|line| [line, b"\n"].concat()).collect();
+    for (name, value) in settings {
+        let value = value.replace('\\', "\\\\").replace('\'', "''").replace('\n', "\\n");
+        text.extend(format!("{name} = '{value}'\n").bytes());
+    }
+    saved::write(&server.data, FILE, &text)?;
+    saved::write(&server.data, "standby.signal", b"")
+}

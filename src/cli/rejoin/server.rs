@@ -1,0 +1,340 @@
+//! The server on this host: its directories, programs, settings and control file.
+
+use std::fs::{self, File};
+use std::io::{ErrorKind, Read};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use super::plan::{Comparison, Relation, Role};
+use super::primary::Primary;
+use super::saved::{self, Saved};
+use super::{Options, Result, failed};
+use crate::cluster::probe::succession::{Branch, parse_history};
+use crate::cluster::probe::{Lsn, parse_lsn};
+use crate::pgclient::conninfo::Fence;
+use crate::sys::other_process;
+
+/// Start of `PG_VERSION` while the data is being changed. Version, system identifier and timeline follow.
+const UNFINISHED_MARK: &str = "unfinished pgbalancer rejoin:";
+/// First version with `wal_keep_size`.
+const MIN_VERSION: u32 = 13;
+
+/// The server as it was found.
+pub(super) struct Server {
+    pub(super) data: PathBuf,
+    pub(super) config_file: PathBuf,
+    bin: PathBuf,
+    /// Arguments of the last start. They can contain settings.
+    pub(super) arguments: Vec<String>,
+    pub(super) version: u32,
+    pub(super) system_id: u64,
+    pub(super) branch: Branch,
+    pub(super) role: Role,
+    pub(super) port: String,
+    /// `primary_conninfo`, with its fence.
+    pub(super) conninfo: String,
+    /// An earlier run has left the data unusable.
+    pub(super) is_unfinished: bool,
+    save_root: PathBuf,
+    /// The data directory, locked against a second run.
+    lock: File,
+}
+
+/// Output of pg_controldata.
+pub(super) struct Control {
+    system_id: u64,
+    pub(super) is_clean: bool,
+    timeline: u32,
+    pub(super) checkpoint: Lsn,
+    pub(super) redo: Lsn,
+    min_recovery: Lsn,
+    pub(super) segment_size: u64,
+    logs_hints: bool,
+}
+
+impl Control {
+    fn parse(text: &str) -> Option<Control> {
+        let get =
+            |name| text.lines().find_map(|line| Some(line.strip_prefix(name)?.strip_prefix(':')?.trim()));
+        let timeline = |name| get(name)?.parse::<u32>().ok();
+        let control = Control {
+            system_id: get("Database system identifier")?.parse().ok()?,
+            is_clean: get("Database cluster state")?.starts_with("shut down"),
+            timeline: timeline("Latest checkpoint's TimeLineID")?
+                .max(timeline("Min recovery ending loc's timeline")?),
+            checkpoint: parse_lsn(get("Latest checkpoint location")?)?,
+            redo: parse_lsn(get("Latest checkpoint's REDO location")?)?,
+            min_recovery: parse_lsn(get("Minimum recovery ending location")?)?,
+            segment_size: get("Bytes per WAL segment")?.parse().ok().filter(|size| *size > 0)?,
+            logs_hints: get("wal_log_hints setting")? == "on" || get("Data page checksum version")? != "0",
+        };
+        Some(control)
+    }
+}
+
+/// A WAL file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Segment {
+    pub(super) timeline: u32,
+    pub(super) start: Lsn,
+}
+
+impl Segment {
+    pub(super) fn parse(name: &str, size: u64) -> Option<Segment> {
+        let part =
+            |at: usize| u32::from_str_radix(name.get(at..at + 8).filter(|_| name.len() == 24)?, 16).ok();
+        let start = (u64::from(part(8)?) << 32).checked_add(u64::from(part(16)?).checked_mul(size)?)?;
+        Some(Segment { timeline: part(0)?, start })
+    }
+
+    pub(super) fn name(self, size: u64) -> String {
+        format!("{:08X}{:08X}{:08X}", self.timeline, self.start >> 32, (self.start & 0xFFFF_FFFF) / size)
+    }
+}
+
+impl Server {
+    /// Finds and locks the server. After an interrupted run, its own settings are put back first.
+    pub(super) fn open(options: &Options) -> Result<Server> {
+        let given = options.directory.canonicalize().map_err(failed("open", &options.directory))?;
+        let data = find_data_directory(&given)?;
+        let lock = File::open(&data).map_err(failed("open", &data))?;
+        lock.try_lock().map_err(|error| {
+            format!("could not lock {}, is another rejoin running? {error}", data.display())
+        })?;
+        let beside = PathBuf::from(format!("{}.rejoin", data.display()));
+        let save_root = options.save_dir.as_ref().map_or(beside, crate::cli::absolute);
+        if save_root.canonicalize().as_ref().unwrap_or(&save_root).starts_with(&data) {
+            return Err("--save-dir must be outside of the data directory".to_owned());
+        }
+        let text = read_optional(&data.join("PG_VERSION"))?.unwrap_or_default();
+        let (version, mark) = parse_version(&text).ok_or_else(|| {
+            format!("{} is no data directory of PostgreSQL {MIN_VERSION} or newer", data.display())
+        })?;
+        let (system_id, timeline) = mark.unwrap_or_default();
+        if mark.is_some() {
+            Saved::new(&save_root, system_id, timeline).restore_settings(&data)?;
+        }
+        let last_start = read_optional(&data.join("postmaster.opts"))?.unwrap_or_default();
+        let mut words = last_start.trim_end().split(" \"").map(|word| word.trim_end_matches('"').to_owned());
+        let bin = find_programs(options, &words.next().unwrap_or_default(), version)?;
+        let arguments: Vec<String> = words.collect();
+        let mut server = Server {
+            config_file: find_config_file(&given, &arguments, version)?,
+            branch: Branch { timeline, history: None },
+            role: Role::Primary,
+            port: String::new(),
+            conninfo: String::new(),
+            is_unfinished: mark.is_some(),
+            data,
+            bin,
+            arguments,
+            version,
+            system_id,
+            save_root,
+            lock,
+        };
+        if Path::new(&server.setting("data_directory")?).canonicalize().ok().as_ref() != Some(&server.data) {
+            return Err(format!("{} names another data_directory", server.config_file.display()));
+        }
+        (server.port, server.conninfo) = (server.setting("port")?, server.setting("primary_conninfo")?);
+        if !server.is_unfinished {
+            server.read_state()?;
+        }
+        Ok(server)
+    }
+
+    fn read_state(&mut self) -> Result<()> {
+        let control = self.control()?;
+        // The control file learns of a new timeline later than the WAL.
+        let timeline = self.segments(&control)?.iter().map(|it| it.timeline).fold(control.timeline, u32::max);
+        let history = read_optional(&self.data.join(format!("pg_wal/{timeline:08X}.history")))?;
+        self.branch = Branch { timeline, history: history.as_deref().and_then(parse_history) };
+        self.system_id = control.system_id;
+        self.role = match read_optional(&self.data.join("standby.signal"))? {
+            Some(_) => Role::Standby,
+            None if control.is_clean => Role::StoppedPrimary,
+            None => Role::Primary,
+        };
+        Ok(())
+    }
+
+    /// True if pgbalancer has made the server read-only as a former primary.
+    pub(super) fn is_fenced(&self) -> bool {
+        Fence::split(&self.conninfo).0 == Some(Fence::Writes)
+    }
+
+    pub(super) fn saved(&self) -> Saved {
+        Saved::new(&self.save_root, self.system_id, self.branch.timeline)
+    }
+
+    /// Returns a program of the server's version.
+    pub(super) fn program(&self, name: &str) -> Command {
+        let mut command = Command::new(self.bin.join(name));
+        command.current_dir(&self.data).stdin(Stdio::null());
+        command
+    }
+
+    /// Runs a program that changes the data, and shows its messages. It keeps the lock if this process is killed.
+    pub(super) fn change_with(&self, command: &mut Command) -> Result<()> {
+        let program = PathBuf::from(command.get_program());
+        let status = self.lock.try_clone().and_then(|lock| command.stdin(lock).status());
+        match status.map_err(failed("run", &program))? {
+            status if status.success() => Ok(()),
+            status => Err(format!("{} failed ({status})", program.display())),
+        }
+    }
+
+    /// Returns the arguments with which `postgres` finds data and configuration. `-D` is also the default place of `pg_hba.conf`.
+    pub(super) fn location(&self) -> Vec<String> {
+        let is_named = self.arguments.iter().any(|word| named_config_file(word).is_some());
+        let directory = self.config_file.parent().filter(|_| !is_named).unwrap_or(&self.data);
+        let config = is_named.then(|| format!("--config_file={}", self.config_file.display()));
+        ["-D".to_owned(), directory.display().to_string()].into_iter().chain(config).collect()
+    }
+
+    /// Returns the value that a parameter has at the next start.
+    pub(super) fn setting(&self, name: &str) -> Result<String> {
+        output(self.program("postgres").args(["-C", name]).args(&self.arguments).args(self.location()))
+    }
+
+    pub(super) fn control(&self) -> Result<Control> {
+        let text = output(self.program("pg_controldata").env("LC_ALL", "C").arg(&self.data))?;
+        Control::parse(&text).ok_or_else(|| format!("invalid output of pg_controldata: {text}"))
+    }
+
+    /// Returns the WAL files without the recycled ones, whose first page has another position than their name.
+    pub(super) fn segments(&self, control: &Control) -> Result<Vec<Segment>> {
+        let (directory, mut found) = (self.data.join("pg_wal"), Vec::new());
+        for name in saved::list(&directory)? {
+            let Some(segment) = Segment::parse(&name, control.segment_size) else { continue };
+            let (path, mut header) = (directory.join(name), [0; 16]);
+            match File::open(&path).and_then(|mut file| file.read_exact(&mut header)) {
+                Ok(()) => found.extend(header.ends_with(&segment.start.to_ne_bytes()).then_some(segment)),
+                Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::UnexpectedEof) => {}
+                Err(error) => return Err(failed("read", &path)(error)),
+            }
+        }
+        Ok(found)
+    }
+
+    /// Returns the PID of the postmaster, if it runs. After a reboot, the PID in its file may be that of another process.
+    pub(super) fn postmaster(&self) -> Result<Option<i32>> {
+        let text = read_optional(&self.data.join("postmaster.pid"))?.unwrap_or_default();
+        let pid = text.lines().next().and_then(|line| line.trim_start_matches('-').parse().ok());
+        Ok(pid.filter(|pid| other_process::may_run_in(*pid, &self.data)))
+    }
+
+    pub(super) fn compare(&self, primary: &Primary) -> Result<Comparison> {
+        let relation = match self.system_id == primary.system_id {
+            true => Relation::of(&self.branch, &primary.branch),
+            false => Relation::Foreign,
+        };
+        let control = (!self.is_unfinished).then(|| self.control()).transpose()?;
+        let is_past_fork = match (relation, &control) {
+            (Relation::Ancestor(fork), Some(control)) if self.role == Role::Standby => {
+                control.checkpoint >= fork || control.min_recovery > fork || self.has_record_at(fork)?
+            }
+            _ => false,
+        };
+        let logs_hints = control.is_some_and(|control| control.logs_hints);
+        Ok(Comparison {
+            relation,
+            role: self.role,
+            is_running: self.postmaster()?.is_some(),
+            is_past_fork,
+            logs_hints,
+        })
+    }
+
+    /// True if the WAL continues at this position. A standby would replay it before it asks the primary.
+    fn has_record_at(&self, position: Lsn) -> Result<bool> {
+        let (start, timeline) = (lsn_text(position), self.branch.timeline.to_string());
+        let mut dump = self.program("pg_waldump");
+        dump.args(["--path=pg_wal", "--limit=1", "--start", &start, "--timeline", &timeline]);
+        Ok(dump.output().map_err(failed("run", Path::new("pg_waldump")))?.status.success())
+    }
+
+    /// Forbids or allows the start of the server.
+    ///
+    /// PostgreSQL refuses an invalid `PG_VERSION`, however it is started. pg_rewind would remove or overwrite a mark in
+    /// any other file. A new data directory has no mark, so none is left behind if an operator copies the server.
+    pub(super) fn set_unfinished(&self, is_unfinished: bool) -> Result<()> {
+        let text = match is_unfinished {
+            true => {
+                format!("{UNFINISHED_MARK} {} {} {}\n", self.version, self.system_id, self.branch.timeline)
+            }
+            false => format!("{}\n", self.version),
+        };
+        saved::write(&self.data, "PG_VERSION", text.as_bytes())
+    }
+}
+
+/// Parses `PG_VERSION`. With the mark, it also has system identifier and timeline.
+fn parse_version(text: &str) -> Option<(u32, Option<(u64, u32)>)> {
+    let marked = text.strip_prefix(UNFINISHED_MARK);
+    let mut words = marked.unwrap_or(text).split_whitespace();
+    let version = words.next()?.parse().ok().filter(|version| *version >= MIN_VERSION)?;
+    match marked {
+        Some(_) => Some((version, Some((words.next()?.parse().ok()?, words.next()?.parse().ok()?)))),
+        None => Some((version, None)),
+    }
+}
+
+/// As for `postgres -D`, the directory may contain only the configuration.
+fn find_data_directory(given: &Path) -> Result<PathBuf> {
+    if read_optional(&given.join("PG_VERSION"))?.is_some() {
+        return Ok(given.to_owned());
+    }
+    let text = read_optional(&given.join("postgresql.conf"))?.unwrap_or_default();
+    let named =
+        text.lines().rev().find_map(|line| line.trim().strip_prefix("data_directory")?.split('\'').nth(1));
+    let path = named.map_or(given, Path::new);
+    path.canonicalize().map_err(failed("open", path))
+}
+
+/// Returns the file of the last start, or that in the given directory, or that of Debian's layout.
+fn find_config_file(given: &Path, arguments: &[String], version: u32) -> Result<PathBuf> {
+    let named = arguments.iter().rev().filter_map(|word| named_config_file(word));
+    let started = arguments.iter().skip_while(|word| *word != "-D").nth(1).map(PathBuf::from);
+    let debian = given.file_name().map(|name| Path::new(&format!("/etc/postgresql/{version}")).join(name));
+    let usual =
+        [Some(given.to_owned()), started, debian].into_iter().flatten().map(|it| it.join("postgresql.conf"));
+    let found = named.chain(usual).find(|path| path.is_absolute() && path.exists());
+    found.ok_or_else(|| "could not find postgresql.conf: name its directory with -D".to_owned())
+}
+
+fn named_config_file(argument: &str) -> Option<PathBuf> {
+    Some(argument.split_once("config_file=").or_else(|| argument.split_once("config-file="))?.1.into())
+}
+
+fn find_programs(options: &Options, last_program: &str, version: u32) -> Result<PathBuf> {
+    let packaged = [format!("/usr/lib/postgresql/{version}/bin"), format!("/usr/pgsql-{version}/bin")];
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let last = Path::new(last_program).parent().map(Path::to_owned);
+    let mut usual = last.into_iter().chain(packaged.map(PathBuf::from)).chain(std::env::split_paths(&path));
+    let named = options.bin_dir.as_ref().map(crate::cli::absolute);
+    let found = named.or_else(|| usual.find(|bin| bin.is_absolute() && bin.join("postgres").exists()));
+    found.ok_or_else(|| format!("could not find the programs of PostgreSQL {version}: add --bin-dir"))
+}
+
+fn read_optional(path: &Path) -> Result<Option<String>> {
+    Ok(saved::if_exists(fs::read(path))
+        .map_err(failed("read", path))?
+        .map(|it| String::from_utf8_lossy(&it).into_owned()))
+}
+
+/// Runs a program, and returns its output without the last line break.
+pub(super) fn output(command: &mut Command) -> Result<String> {
+    let program = PathBuf::from(command.get_program());
+    let result = command.output().map_err(failed("run", &program))?;
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim_end_matches('\n').to_owned();
+    match result.status.success() {
+        true => Ok(text(&result.stdout)),
+        false if result.stderr.is_empty() => Err(format!("{} failed ({})", program.display(), result.status)),
+        false => Err(text(&result.stderr)),
+    }
+}
+
+pub(super) fn lsn_text(position: Lsn) -> String {
+    format!("{:X}/{:X}", position >> 32, position & 0xFFFF_FFFF)
+}

@@ -1,0 +1,31 @@
+//! Facts about a process that is no part of pgbalancer, from `/proc`.
+
+#![forbid(unsafe_code)]
+
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use nix::sys::signal::kill;
+use nix::unistd::Pid;
+
+use super::process::ProcessId;
+
+/// True if a process of this user has this working directory, or hides which one it has.
+pub fn may_run_in(pid: ProcessId, directory: &Path) -> bool {
+    match fs::read_link(format!("/proc/{pid}/cwd")) {
+        Ok(found) => found == directory,
+        Err(error) => error.kind() != ErrorKind::NotFound && kill(Pid::from_raw(pid), None).is_ok(),
+    }
+}
+
+/// Returns the systemd service that contains the process.
+pub fn service(pid: ProcessId) -> Option<String> {
+    let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
+    groups.rsplit(['/', '\n']).find(|name| name.ends_with(".service")).map(str::to_owned)
+}
+
+/// Returns the file that gets its standard error.
+pub fn error_file(pid: ProcessId) -> Option<PathBuf> {
+    fs::read_link(format!("/proc/{pid}/fd/2")).ok().filter(|path| path.is_file())
+}
