@@ -94,6 +94,11 @@ pub fn readiness(context: &Context<'_>) -> Result<(), String> {
     if ClusterView::snapshot(context.segment, context.config).lacks_lease {
         return Err(NO_LEASE.to_owned());
     }
+    // Without a periodic check, the probe may be outdated.
+    let checked = primary(context).filter(|_| context.config.sr_check_period.is_some());
+    if checked.is_some_and(|id| context.segment.node(id).probe.lacks_standbys) {
+        return Err("commits wait: the primary lacks synchronous standbys".to_owned());
+    }
     let workers = process_workers(context);
     match workers.iter().any(|worker| worker.listens) {
         true => Ok(()),

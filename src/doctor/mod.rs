@@ -2,6 +2,7 @@
 //! running pgbalancer. Each problem comes with the command or line that solves it.
 //!
 //! `server` logs in and collects facts; `logins` and `replication` judge them without I/O on the network.
+//! `rehearsal` forecasts the failure of each server.
 
 mod extensions;
 mod files;
@@ -10,6 +11,7 @@ mod instance;
 mod kerberos;
 mod logins;
 mod oauth;
+mod rehearsal;
 mod replication;
 mod server;
 mod settings;
@@ -18,12 +20,15 @@ mod single_sign_on;
 use std::thread;
 use std::time::Duration;
 
+use crate::api::rest::Finding;
 use crate::config::{self, Backend, Config};
 use crate::supervisor::Launch;
 use crate::types::NodeId;
 use instance::Instance;
 pub(crate) use instance::{LiveChange, LiveRefusal, LiveReports};
 use logins::Accounts;
+use rehearsal::Forecast;
+pub(crate) use rehearsal::is_rehearsed;
 use server::ServerFacts;
 
 /// Time in which a standby replays a burst of writes.
@@ -48,6 +53,11 @@ impl Problem {
         Problem { nodes: vec![node], ..Problem::new(text, fix) }
     }
 
+    /// Returns the problem as the REST API has it.
+    pub(crate) fn report(&self) -> Finding {
+        Finding { nodes: self.nodes.clone(), problem: self.text.clone(), solution: self.fix.clone() }
+    }
+
     /// Returns the problem as text: one line, and another one with the solution.
     pub(crate) fn describe(&self) -> String {
         let nodes: Vec<String> = self.nodes.iter().map(ToString::to_string).collect();
@@ -66,6 +76,8 @@ pub(crate) struct Diagnosis {
     pub(crate) problems: Vec<Problem>,
     /// Findings that need not be problems. They do not affect the exit code.
     pub(crate) notes: Vec<String>,
+    /// The result of the rehearsal. Its problems are also in `problems`.
+    pub(crate) forecasts: Vec<Forecast>,
     /// Number of servers that answered.
     pub(crate) servers: usize,
     /// Number of successful logins.
@@ -82,9 +94,15 @@ impl Diagnosis {
         problems + &self.describe_notes()
     }
 
-    /// Returns one line for each note.
+    /// Returns the forecasts, and one line for each note.
     pub(crate) fn describe_notes(&self) -> String {
-        self.notes.iter().flat_map(|note| ["note: ", note, "\n"]).collect()
+        let notes = self.notes.iter().map(|note| format!("note: {note}\n"));
+        self.forecasts.iter().map(Forecast::describe).chain(notes).collect()
+    }
+
+    /// Returns the forecasts as the REST API has them.
+    pub(crate) fn report_forecasts(&self) -> Vec<crate::api::rest::Forecast> {
+        self.forecasts.iter().map(Forecast::report).collect()
     }
 }
 
@@ -120,13 +138,23 @@ pub(crate) fn diagnose(launch: &Launch, live: LiveReports, checks_hardening: boo
     if checks_hardening {
         problems.extend(hardening::problems(launch, config));
     }
+    let forecasts = rehearsal::run(launch, config, &instance);
+    problems.extend(forecasts.iter().flat_map(|forecast| forecast.problems.clone()));
     Diagnosis {
         problems: merge(problems),
+        forecasts,
         // A periodic check must not log in to every database.
         notes: if is_unattended { Vec::new() } else { extensions::notes(config, &accounts, &facts) },
         servers: facts.iter().filter(|facts| facts.failure.is_none()).count(),
         logins: facts.iter().map(|facts| facts.successful_logins()).sum(),
     }
+}
+
+/// Runs only the rehearsal. It needs one user on the servers, while [`diagnose`] logs in as each.
+pub(crate) fn rehearse(launch: &Launch, config: &Config, live: LiveReports) -> Diagnosis {
+    let forecasts = rehearsal::run(launch, config, &Instance::read(launch, config, live).0);
+    let problems = merge(forecasts.iter().flat_map(|forecast| forecast.problems.clone()).collect());
+    Diagnosis { problems, forecasts, ..Diagnosis::default() }
 }
 
 /// Examines all servers, and standbys that are far behind a second time.

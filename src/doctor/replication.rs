@@ -101,7 +101,7 @@ fn checked_node(backend: &Backend, facts: &[ServerFacts]) -> CheckedNode {
     CheckedNode { backend: backend.clone(), status: NodeStatus::Up, reply }
 }
 
-fn rules(config: &Config) -> Rules {
+pub(super) fn rules(config: &Config) -> Rules {
     Rules {
         has_roles: true,
         log_standby_delay: LogStandbyDelay::None,

@@ -16,7 +16,7 @@ use crate::tls::Validity;
 use crate::types::NodeId;
 
 /// Time limit for a login or a query.
-const STEP_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Time limit for all checks of a server.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(20);

@@ -17,6 +17,7 @@ use crate::auth::server_login::{LoginError, ServerLogin, Step};
 use crate::auth::server_password::{self, PasswordRequest};
 use crate::config::{Backend, KerberosLogin, PasswordCommand, RequireAuth};
 use crate::sys::shortage;
+use crate::tls::HostNames;
 use crate::tls::{INVALID_AUTHORIZATION, ServerTlsConfig, SslMode, Validity};
 use crate::wire::backend;
 use crate::wire::frame::{self, FrameError};
@@ -254,6 +255,11 @@ impl Client {
     /// Validity of the server's certificate; `None` without TLS.
     pub fn server_certificate(&self) -> Option<Validity> {
         self.stream.server_certificate()
+    }
+
+    /// Hosts in the server's certificate; `None` without TLS.
+    pub fn certified_names(&self) -> Option<HostNames> {
+        self.stream.certified_names()
     }
 
     /// Major version of the server; 0 if it is unknown.

@@ -1,5 +1,7 @@
 //! Reads and changes `primary_conninfo`, and keeps all other settings in it.
 
+use std::collections::BTreeMap;
+
 /// What pgbalancer has stopped on a server.
 ///
 /// It is noted at the start of `primary_conninfo`, so that each later process can revert it. libpq refuses the unknown
@@ -83,6 +85,11 @@ fn decode(value: &str) -> String {
     percent_encoding::percent_decode_str(value).decode_utf8_lossy().into_owned()
 }
 
+/// As [`settings`], with the last value of each name.
+pub fn options(conninfo: &str) -> Option<BTreeMap<String, String>> {
+    settings(conninfo).map(BTreeMap::from_iter)
+}
+
 /// Splits a URI without its scheme into user, hosts, and the rest.
 fn split_uri(rest: &str) -> (&str, &str, &str) {
     let (authority, end) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
@@ -117,17 +124,6 @@ pub fn with_address(conninfo: &str, host: &str, port: u16) -> Option<String> {
 /// As `with_address`, with the application name of another standby.
 pub fn of_other_standby(conninfo: &str, name: &str, host: &str, port: u16) -> Option<String> {
     with_name(&with_address(conninfo, host, port)?, name)
-}
-
-/// Returns the connection string without its password, and the password.
-/// `None` for a URI, and if another secret would remain.
-pub fn split_password(conninfo: &str) -> Option<(String, String)> {
-    let settings = parse(conninfo).filter(|_| !conninfo.contains("://"))?;
-    let (mut passwords, others): (Vec<_>, Vec<_>) =
-        settings.into_iter().partition(|(key, _)| key == "password");
-    let has_secret =
-        others.iter().any(|(key, _)| ["password", "secret", "_key"].iter().any(|end| key.ends_with(end)));
-    (!has_secret).then(|| (text(others.into_iter()), passwords.pop().unwrap_or_default().1))
 }
 
 /// Returns the `application_name` in a connection string.

@@ -100,6 +100,12 @@ impl Stream {
         }
     }
 
+    /// Hosts in the server's certificate; `None` without TLS.
+    pub(crate) fn certified_names(&self) -> Option<tls::HostNames> {
+        let Stream::Tls(stream) = self else { return None };
+        Some(tls::HostNames::of(&*stream.ssl().peer_certificate()?))
+    }
+
     fn tcp(&self) -> Option<&TcpStream> {
         match self {
             Stream::Tcp(stream) => Some(stream),

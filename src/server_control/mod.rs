@@ -5,6 +5,7 @@
 
 mod demote;
 mod life_test;
+pub(crate) mod link_test;
 mod prepare;
 mod quorum;
 mod reconcile;
@@ -33,6 +34,7 @@ pub use replace::{promote, replace_primary};
 pub use servers::{ChangeError, Servers};
 pub use slots::change_slot;
 use sql_servers::SqlServers;
+pub(crate) use standby_settings::choose_name;
 
 /// Exit code of a task that failed.
 pub const FAILED: i32 = 1;
@@ -48,7 +50,18 @@ const LOGIN_LIMITS: Limits = Limits { connect: Duration::from_secs(1), whole: LI
 /// Interval for checking the state of a server.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// First version in which a standby follows another server without a restart.
-const MIN_VERSION: u32 = 13;
+pub(crate) const MIN_VERSION: u32 = 13;
+
+/// Returns a row if the login has the privileges for a failover. It needs PostgreSQL 15.
+pub(crate) const MAY_PROMOTE_SQL: &str = "SELECT 1 FROM pg_roles WHERE rolname = current_user \
+    AND has_function_privilege('pg_promote'::regproc, 'EXECUTE') \
+    AND has_function_privilege('pg_reload_conf'::regproc, 'EXECUTE') \
+    AND has_parameter_privilege('primary_conninfo', 'ALTER SYSTEM') \
+    AND has_parameter_privilege('default_transaction_read_only', 'ALTER SYSTEM') \
+    AND pg_has_role('pg_signal_backend', 'USAGE') \
+    AND (coalesce(current_setting('synchronized_standby_slots', true), '') = '' \
+        OR has_parameter_privilege('synchronized_standby_slots', 'ALTER SYSTEM')) \
+    AND (rolreplication OR NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_type = 'physical'))";
 
 /// Why a task ended without success.
 #[derive(Debug)]

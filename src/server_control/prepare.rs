@@ -3,15 +3,15 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::demote::{BINDIR, CHECKPOINT_LIMIT, Restart, run_on_server};
+use super::demote::{CHECKPOINT_LIMIT, Restart};
+use super::link_test::{Link, options_towards, test_link};
 use super::slots::read_slots;
 use super::sql_servers::{CONNINFO, RELOAD};
 use super::{LIMIT, MIN_VERSION, POLL_INTERVAL, ServerControl, TaskError, constant, value};
 use crate::cluster::probe::query::query_node;
 use crate::cluster::probe::succession::Quorum;
 use crate::pgclient::client::{Client, ClientError};
-use crate::pgclient::conninfo::{self, Fence};
-use crate::sys::shell::quote_word;
+use crate::pgclient::conninfo::Fence;
 use crate::types::NodeId;
 
 /// Time in which the standby must connect to the primary, and again for the replay of the present WAL.
@@ -180,31 +180,26 @@ impl ServerControl {
         results.iter().filter(|(_, result)| *result == Ok(true)).count()
     }
 
-    /// Lets `psql` on the host of a server log in to the new primary, as its WAL receiver will.
+    /// Fails if a server is proven unable to stream from the new primary.
     fn test_login(&self, server: &mut Server, conninfo: &str, new: NodeId) -> Result<(), String> {
-        let (id, (host, port)) = (server.id, self.backend(new)?.replication_address());
-        let psql = quote_word(&format!("{}/psql", server.value(BINDIR)?));
-        let login = conninfo::with_address(conninfo, host, port).and_then(|it| conninfo::split_password(&it));
-        let has_psql = run_on_server(&mut server.client, &format!("test -x {psql}")).is_ok();
-        let Some((login, password)) = login.filter(|_| has_psql) else {
-            self.say(&format!("could not test whether node {id} can stream from node {new}"));
-            return Ok(());
+        let (id, witness) = (server.id, &mut self.connect(new)?);
+        let link = match options_towards(conninfo, self.backend(new)?) {
+            Some(options) => server.run(|client| match test_link(client, witness, &options) {
+                // For example, a full disk has no room for the message.
+                Err(error) if error.is_connection_usable() => Ok(Link::Unknown(error.to_string())),
+                result => result,
+            })?,
+            None => Link::Unknown("primary_conninfo lists only hosts with other names".to_owned()),
         };
-        // The password must be neither in a command line, nor in a statement that is logged with its error.
-        server.value(&format!("SET pgbalancer.password = {}", constant(&password)))?;
-        let login = quote_word(&format!(
-            "{login} dbname=replication replication=true connect_timeout=10 application_name=pgbalancer"
-        ));
-        let line = constant(&format!(
-            "IFS= read word; PGPASSWORD=${{word:-$PGPASSWORD}} {psql} -Xwq -d {login} -c IDENTIFY_SYSTEM >/dev/null"
-        ));
-        let copy =
-            format!("COPY (SELECT pg_catalog.current_setting('pgbalancer.password')) TO PROGRAM {line}");
-        match server.client.rows(&copy, CATCH_UP_LIMIT) {
-            Err(ClientError::Server { .. }) => Err(format!(
-                "node {id} could not log in to node {new} for replication; its log has the reason"
-            )),
-            result => result.map(drop).map_err(|error| format!("node {id}: {error}")),
+        match link {
+            Link::Works => {}
+            Link::Unknown(why) => {
+                self.say(&format!("could not test whether node {id} can stream from node {new}: {why}"))
+            }
+            Link::Fails(why) => {
+                return Err(format!("node {id} could not log in to node {new} for replication: {why}"));
+            }
         }
+        Ok(())
     }
 }

@@ -74,7 +74,7 @@ impl ServerControl {
 
 /// Chooses the `application_name` of a server that has none; empty leaves it to PostgreSQL.
 /// `listed`: the names in `synchronous_standby_names`. `taken`: those of the other nodes.
-fn choose_name<'a>(
+pub(crate) fn choose_name<'a>(
     cluster_name: &'a str,
     configured: &'a str,
     listed: &'a [String],

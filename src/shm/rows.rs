@@ -326,6 +326,8 @@ row! {
         pub standing: Standing,
         /// The server has waited for its disk for seconds, without flushing any WAL.
         pub is_stalled: bool,
+        /// It is a primary whose commits wait, because too few synchronous standbys stream.
+        pub lacks_standbys: bool,
         /// Primary that the node streams from, directly or through other standbys, if known.
         pub root: Option<u64>,
         /// Explanation of the role, shown after it.

@@ -1,6 +1,7 @@
 //! TLS contexts for connections from clients and to servers, built from files. Does no socket I/O.
 
 mod context;
+mod host_names;
 mod key;
 mod peer;
 mod shared_key;
@@ -16,6 +17,7 @@ use thiserror::Error;
 use zeroize::Zeroizing;
 
 pub use context::TicketKeys;
+pub use host_names::HostNames;
 pub use peer::{TlsInfo, channel_binding_hash};
 pub use shared_key::SharedKey;
 pub use validity::{Validity, certificate_end, certificate_validity};

@@ -259,6 +259,7 @@ async function statementsAreExplainedAndSorted(page) {
 
 async function greenNeedsAllReports(page) {
   await page.locator('.summary.good').waitFor();
+  await see(page.getByRole('region', { name: 'Rehearsal' }), /Node 0: ready.*node [12] is promoted/);
   await page.route('**/api/v1/pools/usage', (route) => route.abort());
   await page.locator('.summary.off').waitFor();
   await page.unrouteAll();

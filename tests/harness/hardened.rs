@@ -89,6 +89,12 @@ fn settings(cluster: &Cluster, id: usize, has_failover_slots: bool) -> String {
     lines
 }
 
+/// Restarts the servers of a plain cluster so that they can be rewound. Otherwise `doctor` reports them.
+pub(crate) fn allow_rewind(cluster: &Cluster) {
+    cluster.nodes.iter().for_each(|node| node.restart_with("wal_log_hints = on"));
+    cluster.wait_streaming(0, cluster.standbys().len());
+}
+
 /// Adds the host names and TLS settings with which pgbalancer reaches the servers. It also needs the password.
 pub(crate) fn configure(mut conf: Conf, cluster: &Cluster) -> Conf {
     for id in 0..cluster.nodes.len() {

@@ -18,6 +18,7 @@ mod operator_table;
 mod primary_record;
 mod read_batches_under_load;
 mod recovery;
+mod rehearsal;
 mod rejoin;
 mod remembered_nodes;
 mod replication;

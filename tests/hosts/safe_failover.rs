@@ -271,7 +271,10 @@ fn refusal_is_shown_with_the_command_that_ends_it() {
 
 #[test]
 fn faults_of_servers_are_never_shown_as_healthy() {
-    let trial = Trial::start("", |conf| conf.set("health_check_timeout", "60"));
+    let site = Site::start(2);
+    hardened::allow_rewind(&site.cluster);
+    let conf = prepare_failover(&site.cluster, "").set("health_check_timeout", "60");
+    let trial = Trial::start_on(site, conf);
     let cluster = &trial.site.cluster;
     assert_contains(&trial.doctor(), "no problems");
     trial.bctl("nodes detach 2");

@@ -120,6 +120,7 @@ fn browse(port: u16, scenario: &str, mut change: impl FnMut(&str)) {
 
 fn start_shop(adapt: fn(Conf) -> Conf) -> (Cluster, Balancer) {
     let cluster = Cluster::private();
+    crate::harness::hardened::allow_rewind(&cluster);
     cluster.on_primary("postgres", "CREATE DATABASE shop");
     cluster.prepare(
         "shop",

@@ -139,6 +139,7 @@ export interface Pool {
 export interface Findings {
   count: number | null
   problems: { nodes: number[]; problem: string; solution: string }[]
+  rehearsal: { node: number; is_ready: boolean | null; effects: string[]; problems: Findings['problems']; unknown: string[] }[]
 }
 
 export interface Member {

@@ -8,7 +8,7 @@ import { duration, number, plural, time } from './format'
 import { Headline } from './headline'
 import { usePolled } from './live'
 import { NodeDialog } from './node'
-import { Busiest, Problems, Tiles } from './overview'
+import { Busiest, Problems, Rehearsal, Tiles } from './overview'
 
 interface ClusterPageProps {
   status: Status
@@ -36,6 +36,7 @@ export function ClusterPage({ status, nodes, isStale, history, events, mayChange
       {history && <Tiles history={history} events={events} />}
       <Busiest history={history} hasStandbys={nodes.some((one) => one.role === 'standby')} mayChange={mayChange} />
       <Problems findings={doctor.data} />
+      <Rehearsal findings={doctor.data} />
       <div class="bar">
         <h2>Nodes</h2>
         <p>

@@ -74,3 +74,23 @@ export function Problems({ findings }: { findings?: Findings }) {
     </section>
   )
 }
+
+/** Shows for each server what happens if it fails now. */
+export function Rehearsal({ findings }: { findings?: Findings }) {
+  if (!findings?.rehearsal.length) return null
+  return (
+    <section class={findings.rehearsal.every((one) => one.is_ready) ? 'card' : 'card notes'} aria-label="Rehearsal">
+      <h2>If a server fails now</h2>
+      {findings.rehearsal.map(({ node, is_ready, effects, unknown }) => (
+        <p>
+          <strong>
+            Node {node}: {is_ready === null ? 'not verified' : is_ready ? 'ready' : 'not ready, see the problems above'}
+          </strong>
+          {[...effects, ...unknown.map((text) => `unknown: ${text}`)].map((text) => (
+            <small>{text}</small>
+          ))}
+        </p>
+      ))}
+    </section>
+  )
+}

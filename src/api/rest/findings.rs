@@ -21,4 +21,21 @@ pub struct Findings {
     pub count: Option<usize>,
     /// The problems; empty without the role operator, because they quote files.
     pub problems: Vec<Finding>,
+    /// What happens if a server fails now; empty unless pgbalancer promotes by SQL.
+    pub rehearsal: Vec<Forecast>,
+}
+
+/// What happens if one server fails now.
+#[derive(Clone, Serialize, JsonSchema)]
+pub struct Forecast {
+    /// The node that fails.
+    pub node: usize,
+    /// False if there are problems; otherwise null if something is unknown.
+    pub is_ready: Option<bool>,
+    /// Consequences, such as the promoted node.
+    pub effects: Vec<String>,
+    /// Mistakes that would take effect; empty without the role operator.
+    pub problems: Vec<Finding>,
+    /// Questions that could not be answered; empty without the role operator.
+    pub unknown: Vec<String>,
 }

@@ -307,6 +307,7 @@ mod tests {
                 host: Host::default(),
                 history: &history,
                 metrics_history: &MetricsHistory::default(),
+                rehearsal: None,
             };
             let head = RequestHead { method: "GET", target, ..RequestHead::default() };
             super::history(&view, &MatchedEndpoint::find(&head).ok().unwrap()).unwrap()

@@ -31,6 +31,13 @@ pub(super) fn metrics(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<S
     pools_and_processes(&mut page, &data);
     statements(&mut page, &data);
     alert_metrics(&mut page, &data, view.metrics_history);
+    if let Some(forecasts) = view.rehearsal {
+        let about = "1 if the rehearsed failure of the node shows no problem, 0 if it does; NaN if unknown.";
+        page.node_metric("failover_ready", "gauge", about, &data.nodes, |node| {
+            let forecast = forecasts.iter().find(|forecast| forecast.node == node.id);
+            forecast.and_then(|forecast| forecast.is_ready).map_or(f64::NAN, f64::from)
+        });
+    }
     adaptive_balancing(&mut page, &data);
     health_checks(&mut page, &data);
     failovers(&mut page, &data);
@@ -415,6 +422,7 @@ mod tests {
             host,
             history: &History::default(),
             metrics_history: &MetricsHistory::default(),
+            rehearsal: Some(&[]),
         };
         let found = MatchedEndpoint::find(&RequestHead {
             method: "GET",

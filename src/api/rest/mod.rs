@@ -40,7 +40,7 @@ pub use dashboard::{Asset, CONTENT_SECURITY_POLICY};
 pub use endpoints::{AccessLevel, Content, Endpoint, Handler};
 pub use error::ApiError;
 pub use event::{EventList, EventQuery, stream_text};
-pub use findings::{Finding, Findings};
+pub use findings::{Finding, Findings, Forecast};
 pub use history::History;
 pub use openapi::document;
 pub use reference_page::page;
@@ -60,6 +60,8 @@ pub struct ReportContext<'a> {
     pub history: &'a History,
     /// Data of earlier metrics pages.
     pub metrics_history: &'a MetricsHistory,
+    /// The last rehearsal, for the metrics: empty while there is no current one, `None` if there never is one.
+    pub rehearsal: Option<&'a [Forecast]>,
 }
 
 /// Load of the host, and resources used by the REST process.

@@ -104,12 +104,10 @@ pub(super) fn run(
     let problems = &diagnosis.problems;
     match out.format {
         Format::Json => {
-            let listed: Vec<_> = problems
-                .iter()
-                .map(|one| json!({ "nodes": one.nodes, "problem": one.text, "solution": one.fix }))
-                .collect();
+            let listed: Vec<_> = problems.iter().map(Problem::report).collect();
             let result = json!({
                 "problems": listed,
+                "rehearsal": diagnosis.report_forecasts(),
                 "notes": diagnosis.notes,
                 "servers": diagnosis.servers,
                 "logins": diagnosis.logins,

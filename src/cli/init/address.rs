@@ -15,6 +15,13 @@ pub(in crate::cli) struct Address {
     pub(in crate::cli) port: u16,
 }
 
+impl Address {
+    /// True if the host is an IP address.
+    pub(super) fn is_numeric(&self) -> bool {
+        self.host.parse::<std::net::IpAddr>().is_ok()
+    }
+}
+
 impl FromStr for Address {
     type Err = String;
 

@@ -261,6 +261,9 @@ fn server_lines(servers: &[Server], promoter: Promoter) -> String {
         };
         if promoter != Promoter::Patroni {
             set("hostname", &format!("'{}'", server.address.host));
+            if let Some(host) = &server.replication_host {
+                set("replication_hostname", &format!("'{host}'"));
+            }
             if server.address.port != DEFAULT_PORT {
                 set("port", &server.address.port.to_string());
             }

@@ -3,12 +3,15 @@
 mod address;
 mod files;
 mod login;
+mod names;
 mod promotion;
 mod server_trust;
 mod servers;
 
 use std::io::{self, Write};
 
+use crate::config;
+use crate::doctor::{self, LiveReports, Problem};
 use crate::pgclient::auth_query::setup_sql;
 use crate::supervisor::Launch;
 use crate::sys::host::is_own_address;
@@ -68,9 +71,21 @@ pub(super) fn run(options: &Options, launch: &Launch) -> u8 {
     }
     let code = super::control::test(launch);
     if code == exit::OK {
+        print_rehearsal(launch);
         plan.print_next_step();
     }
     code
+}
+
+/// Prints what happens if a server fails. Its problems do not prevent a start.
+fn print_rehearsal(launch: &Launch) {
+    let Ok(loaded) = config::load(&launch.config_path) else { return };
+    if doctor::is_rehearsed(&loaded.config) {
+        eprintln!("\nRehearsal of a failover (bctl doctor repeats it):\n");
+        let found = doctor::rehearse(launch, &loaded.config, LiveReports::default());
+        let text = found.problems.iter().map(Problem::describe).collect::<String>() + &found.describe_notes();
+        text.lines().for_each(|line| eprintln!("{}", line.replace(char::is_control, " ")));
+    }
 }
 
 fn prepare(options: &Options, launch: &Launch) -> Result<Plan, String> {

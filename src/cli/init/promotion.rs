@@ -9,6 +9,7 @@ use super::servers::Server;
 use crate::discovery::patroni::Cluster;
 use crate::http_client::HttpClient;
 use crate::net::join_port;
+use crate::server_control::MAY_PROMOTE_SQL;
 use crate::sql::quote_ident;
 
 const PATRONI_PORT: u16 = 8008;
@@ -129,6 +130,8 @@ GRANT ALTER SYSTEM ON PARAMETER primary_conninfo, default_transaction_read_only 
 GRANT ALTER SYSTEM ON PARAMETER synchronous_standby_names, wal_receiver_timeout TO {user};
 GRANT pg_signal_backend TO {user};
 ALTER ROLE {user} REPLICATION; -- for replication slots
+GRANT SELECT ON pg_hba_file_rules TO {user}; -- for the rehearsal
+GRANT EXECUTE ON FUNCTION pg_hba_file_rules TO {user};
 DO $grant$ BEGIN IF current_setting('server_version_num')::int >= 170000 THEN
   GRANT ALTER SYSTEM ON PARAMETER synchronized_standby_slots TO {user};
 END IF; END $grant$;
@@ -141,16 +144,7 @@ fn own_lines(primary: &mut Server, user: &str) -> Result<String, String> {
     if primary.is_superuser {
         return Ok(format!("{lines}recovery_user = '{user}'\n"));
     }
-    let may_promote = "SELECT 1 FROM pg_roles WHERE rolname = current_user \
-        AND has_function_privilege('pg_promote'::regproc, 'EXECUTE') \
-        AND has_function_privilege('pg_reload_conf'::regproc, 'EXECUTE') \
-        AND has_parameter_privilege('primary_conninfo', 'ALTER SYSTEM') \
-        AND has_parameter_privilege('default_transaction_read_only', 'ALTER SYSTEM') \
-        AND pg_has_role('pg_signal_backend', 'USAGE') \
-        AND (coalesce(current_setting('synchronized_standby_slots', true), '') = '' \
-            OR has_parameter_privilege('synchronized_standby_slots', 'ALTER SYSTEM')) \
-        AND (rolreplication OR NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_type = 'physical'))";
-    primary.value(may_promote).map(|_| lines.to_owned()).ok_or_else(|| {
+    primary.value(MAY_PROMOTE_SQL).map(|_| lines.to_owned()).ok_or_else(|| {
         format!(
             "\"{user}\" may not promote. Run as superuser on {}, in the database postgres:\n{}Before PostgreSQL 15, name \
              a superuser with -U.",

@@ -6,10 +6,13 @@ use std::time::Duration;
 
 use super::address::{Address, DEFAULT_PORT};
 use super::login::Login;
+use super::names;
 use crate::config::BackendSslmode;
 use crate::pgclient::auth_query::{DIRECT_QUERY, RECOMMENDED_QUERY, query_secret, setup_sql};
 use crate::pgclient::client::{Client, ClientError, Row};
+use crate::pgclient::same_server::is_same_server;
 use crate::sys::host::is_own_address;
+use crate::tls::HostNames;
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -22,11 +25,15 @@ const NEIGHBOURS: u16 = 5;
 /// A server of the cluster.
 pub(super) struct Server {
     pub(super) address: Address,
+    /// Host name for the standbys, if its certificate lacks that of `address`.
+    pub(super) replication_host: Option<String>,
+    /// The hosts in its certificate; none without TLS.
+    pub(super) certified: HostNames,
     /// The strictest mode that works.
     pub(super) sslmode: BackendSslmode,
     /// True if the role of the login is a superuser.
     pub(super) is_superuser: bool,
-    /// Name of the standby in `pg_stat_replication`, if it is known.
+    /// Its name in `pg_stat_replication` as a standby, if that is known.
     pub(super) application_name: Option<String>,
     /// A query that the role may run; only that of the primary is checked.
     pub(super) auth_query: &'static str,
@@ -60,7 +67,7 @@ pub(super) fn find(primary: &Address, named: &[Address], login: &mut Login) -> R
         if !server.in_recovery || server.system_id != found[0].system_id {
             return Err(format!("{address} is not a standby of {primary}"));
         }
-        found.push(server);
+        add(&mut found, server)?;
     }
     let mut at = 0;
     while let Some(sender) = found.get_mut(at) {
@@ -70,19 +77,38 @@ pub(super) fn find(primary: &Address, named: &[Address], login: &mut Login) -> R
             let is_known = found.iter().any(|server| server.address == address);
             if !is_known
                 && let Ok(server) = Server::open(&address, login)
+// A public authority certifies only names.
+.or_else(|error| Server::open(&names::reverse(&address).ok_or(error)?, login))
                 && server.in_recovery
                 && server.system_id == found[0].system_id
                 // Copies of a cluster have the same identifier.
                 && server.sender_port == found[at].own_port
             {
-                found.push(server);
+                add(&mut found, server)?;
             }
         }
         report_missing(&connected, &found, at);
         at += 1;
     }
+    let given: Vec<&Address> = named.iter().chain([primary]).collect();
+    names::name_hosts(&mut found, &given, login)?;
+    names::name_primary(&mut found);
     found[1..].sort_by(|one, other| one.address.cmp(&other.address));
     Ok(found)
+}
+
+/// Adds a server, unless it is known under another address. Then a host name replaces an IP address.
+fn add(found: &mut Vec<Server>, mut server: Server) -> Result<(), String> {
+    for known in found.iter_mut() {
+        if known.is_same(&mut server)? {
+            if known.address.is_numeric() && !server.address.is_numeric() {
+                *known = server;
+            }
+            return Ok(());
+        }
+    }
+    found.push(server);
+    Ok(())
 }
 
 /// Reports standbys that are connected to a server, but not found.
@@ -113,7 +139,7 @@ fn first_value(client: &mut Client, sql: &str) -> Option<String> {
 }
 
 impl Server {
-    fn open(address: &Address, login: &mut Login) -> Result<Server, ClientError> {
+    pub(super) fn open(address: &Address, login: &mut Login) -> Result<Server, ClientError> {
         let (mut client, sslmode) = login.connect(address)?;
         let state = "SELECT pg_is_in_recovery(), system_identifier FROM pg_control_system()";
         let state = client.rows(state, QUERY_TIMEOUT)?;
@@ -133,6 +159,8 @@ impl Server {
             sender_port: optional("SELECT sender_port FROM pg_stat_wal_receiver"),
             in_recovery: value(0).as_deref() == Some("t"),
             system_id: value(1).unwrap_or_default(),
+            replication_host: None,
+            certified: client.certified_names().unwrap_or_default(),
             client,
         })
     }
@@ -140,6 +168,18 @@ impl Server {
     /// Returns the first value of a result; `None` if it is empty, or if the query fails.
     pub(super) fn value(&mut self, sql: &str) -> Option<String> {
         first_value(&mut self.client, sql)
+    }
+
+    /// True if both addresses lead to one running server.
+    pub(super) fn is_same(&mut self, other: &mut Server) -> Result<bool, String> {
+        is_same_server(&mut self.client, &mut other.client, QUERY_TIMEOUT)
+            .map_err(|error| format!("could not compare {} with {}: {error}", self.address, other.address))
+    }
+
+    /// Returns the names of all that stream from this server, also of those that are not found.
+    pub(super) fn receiver_names(&mut self) -> Vec<String> {
+        let rows = self.client.rows("SELECT application_name FROM pg_stat_replication", QUERY_TIMEOUT);
+        rows.unwrap_or_default().into_iter().flatten().flatten().collect()
     }
 
     /// True if the certificate of the server is checked.
@@ -185,7 +225,7 @@ impl Server {
     /// Returns the standbys that stream from this server.
     fn standbys(&mut self) -> Result<Vec<Connected>, ClientError> {
         let sql = "SELECT application_name, host(client_addr) FROM pg_stat_replication AS sender \
-                   WHERE state <> 'backup' AND application_name <> 'pg_receivewal' AND NOT EXISTS \
+                   WHERE state <> 'backup' AND application_name !~ '^(pg_receivewal$|pgbalancer_rehearsal)' AND NOT EXISTS \
                    (SELECT FROM pg_replication_slots WHERE active_pid = sender.pid AND slot_type = 'logical')";
         let connected = |row: Row| {
             let mut values = row.into_iter();

@@ -1,7 +1,8 @@
 //! Builds the shared-memory row of a node: role, replication delay, and the reason for the role.
 
 use super::primary::{Choice, root};
-use super::{CheckedNode, Reply, Rules, delay};
+use super::succession::Quorum;
+use super::{Answer, CheckedNode, Reply, Rules, delay};
 use crate::shm::{FixedStr, PgRole, PgStatus, Probe};
 use crate::types::NodeId;
 
@@ -40,10 +41,24 @@ pub(super) fn probe(
         timeline: node.answer().and_then(|answer| answer.timeline).unwrap_or(0),
         system_id: node.answer().and_then(|answer| answer.system_id).unwrap_or(0),
         has_other_instance: node.answer().is_some_and(|answer| answer.has_other_instance),
+        lacks_standbys: node.answer().is_some_and(lacks_standbys),
         root: root(node, nodes).map(|root| root as u64),
         why: FixedStr::from(why(node, nodes, choice).as_str()),
         ..Probe::default()
     }
+}
+
+/// True if a primary has fewer streaming standbys than its commits wait for.
+fn lacks_standbys(answer: &Answer) -> bool {
+    let waits = !answer.in_recovery && !answer.commits_locally;
+    Quorum::parse(&answer.synchronous_standby_names).filter(|_| waits).is_some_and(|quorum| {
+        let confirming = answer.replicas.iter().filter(|replica| match replica.state.as_str() {
+            // Without `pg_monitor`, only the name is visible.
+            "" => quorum.includes(&replica.application_name),
+            state => state == "streaming" && replica.sync_state != "async",
+        });
+        confirming.count() < quorum.size
+    })
 }
 
 pub(super) fn role(node: &CheckedNode) -> PgRole {

@@ -6,9 +6,9 @@ use std::path::Path;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use crate::api::rest::{Finding, Findings, PendingChanges};
-use crate::config;
-use crate::doctor::{self, LiveChange, LiveRefusal, LiveReports, Problem};
+use crate::api::rest::{Findings, Forecast, PendingChanges};
+use crate::config::{self, Config};
+use crate::doctor::{self, Diagnosis, LiveChange, LiveRefusal, LiveReports, Problem};
 use crate::shm::Ring;
 use crate::supervisor::{ChildContext, Launch, Program};
 
@@ -24,45 +24,83 @@ const INTERVAL_AFTER_EVENT: Duration = Duration::from_secs(5);
 /// Time for which a result that is due is still shown, until the next one replaces it.
 const GRACE: Duration = Duration::from_secs(30);
 
-/// The last check, and the running one.
+/// The same for the metrics, which are read less often than the dashboard.
+const METRICS_GRACE: Duration = Duration::from_secs(360);
+
+/// A function of `doctor`. It gets the configuration that is in force.
+type Check = fn(&Launch, &Config, LiveReports) -> Diagnosis;
+
+/// All checks for the dashboard, and only the rehearsal for the metrics.
 #[derive(Default)]
 pub(super) struct SelfCheck {
-    /// Start of the last check.
-    started: Option<Instant>,
-    /// Number of the last event at that time.
-    last_event: u64,
-    running: Option<JoinHandle<Vec<Finding>>>,
-    found: Option<Vec<Finding>>,
+    all: Repeated,
+    rehearsal: Repeated,
 }
 
 impl SelfCheck {
     /// Returns the last result, and starts a check if one is due.
     pub(super) fn report(&mut self, context: &ChildContext, is_operator: bool) -> io::Result<Findings> {
+        let found = self.all.poll(context, GRACE, |launch, _, live| doctor::diagnose(launch, live, false))?;
+        let mut rehearsal = found.map(Diagnosis::report_forecasts).unwrap_or_default();
+        for forecast in rehearsal.iter_mut().filter(|_| !is_operator) {
+            forecast.problems.clear();
+            forecast.unknown.clear();
+        }
+        let problems = found.filter(|_| is_operator).into_iter().flat_map(|found| &found.problems);
+        Ok(Findings {
+            count: found.map(|found| found.problems.len()),
+            problems: problems.map(Problem::report).collect(),
+            rehearsal,
+        })
+    }
+
+    /// Returns the last forecasts, or none if they are unknown. Starts a rehearsal if one is due.
+    pub(super) fn rehearse(&mut self, context: &ChildContext) -> Vec<Forecast> {
+        let found = self.rehearsal.poll(context, METRICS_GRACE, doctor::rehearse);
+        found.ok().flatten().map(Diagnosis::report_forecasts).unwrap_or_default()
+    }
+}
+
+/// The last check, and the running one.
+#[derive(Default)]
+struct Repeated {
+    /// Start of the last check.
+    started: Option<Instant>,
+    /// Number of the last event at that time.
+    last_event: u64,
+    running: Option<JoinHandle<Diagnosis>>,
+    found: Option<Diagnosis>,
+}
+
+impl Repeated {
+    fn poll(
+        &mut self,
+        context: &ChildContext,
+        grace: Duration,
+        check: Check,
+    ) -> io::Result<Option<&Diagnosis>> {
         if let Some(thread) = self.running.take_if(|thread| thread.is_finished()) {
             self.found = thread.join().ok();
         }
         let last_event = context.segment.events_since(Ring::Events, self.last_event).last;
-        let interval = match self.found.as_deref() {
+        let interval = match self.found.as_ref().map(|found| found.problems.as_slice()) {
             _ if last_event != self.last_event => INTERVAL_AFTER_EVENT,
             Some([]) => INTERVAL,
             _ => INTERVAL_WITH_PROBLEMS,
         };
         let age = self.started.map_or(Duration::MAX, |at| at.elapsed());
-        if age > interval + GRACE {
+        if age > interval + grace {
             self.found = None;
         }
         if age >= interval && self.running.is_none() {
-            self.running = Some(start(context)?);
+            self.running = Some(start(context, check)?);
             (self.started, self.last_event) = (Some(Instant::now()), last_event);
         }
-        Ok(Findings {
-            count: self.found.as_ref().map(Vec::len),
-            problems: self.found.clone().filter(|_| is_operator).unwrap_or_default(),
-        })
+        Ok(self.found.as_ref())
     }
 }
 
-fn start(context: &ChildContext) -> io::Result<JoinHandle<Vec<Finding>>> {
+fn start(context: &ChildContext, check: Check) -> io::Result<JoinHandle<Diagnosis>> {
     let launch = Launch {
         config_path: context.config_path.clone(),
         hba_path: context.files.hba.clone(),
@@ -89,8 +127,6 @@ fn start(context: &ChildContext) -> io::Result<JoinHandle<Vec<Finding>>> {
         work_dir: context.files.primary_record.parent().map(Path::to_owned),
         is_unattended: true,
     };
-    thread::Builder::new().spawn(move || {
-        let finding = |Problem { nodes, text, fix }| Finding { nodes, problem: text, solution: fix };
-        doctor::diagnose(&launch, live, false).problems.into_iter().map(finding).collect()
-    })
+    let config = Config::clone(&context.config);
+    thread::Builder::new().spawn(move || check(&launch, &config, live))
 }

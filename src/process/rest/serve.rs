@@ -25,6 +25,7 @@ use crate::api::rest::{
 };
 use crate::auth::token::Role;
 use crate::config;
+use crate::doctor;
 use crate::supervisor::ChildContext;
 use crate::sys::{clock, file};
 
@@ -157,7 +158,14 @@ impl Server {
             Content::Text(kind) => kind,
             Content::Json(_) | Content::Events => JSON,
         };
-        let bytes = report(&self.view(&self.context.borrow(), is_operator), found)?;
+        let context = self.context.borrow();
+        let is_rehearsed =
+            matches!(found.endpoint.access, AccessLevel::Metrics) && doctor::is_rehearsed(&context.config);
+        let forecasts = is_rehearsed.then(|| self.self_check.borrow_mut().rehearse(&context));
+        let bytes = report(
+            &ReportContext { rehearsal: forecasts.as_deref(), ..self.view(&context, is_operator) },
+            found,
+        )?;
         Ok(reply::uncached(found.endpoint.status, kind, bytes))
     }
 
@@ -183,6 +191,7 @@ impl Server {
             host: self.host.get(),
             history: &self.history,
             metrics_history: &self.metrics_history,
+            rehearsal: None,
         }
     }
 }
