@@ -155,6 +155,13 @@ fn node(context: &Context<'_>, backend: Backend) -> NodeReport {
 }
 
 impl NodeReport {
+    /// Status in the reports of pgpool-II, which have no faults. A second primary is attached, but gets no statements.
+    pub fn pgpool_status(&self) -> NodeStatus {
+        let is_rival = matches!(self.fault, Some(NodeFault::Diverged(_) | NodeFault::FalsePrimary))
+            && (self.role, self.pg_role) == (Role::Standby, Some(Role::Primary));
+        if is_rival && self.status.is_used() { NodeStatus::Quarantine } else { self.status }
+    }
+
     /// Replication delay in bytes, for metrics; NaN if unknown.
     pub fn bytes_metric(&self) -> f64 {
         self.delay_bytes.map_or(f64::NAN, |delay| delay as f64)
@@ -167,11 +174,12 @@ impl NodeReport {
 
     /// Returns the row of `SHOW pool_nodes`.
     pub(super) fn values(self) -> Vec<String> {
+        let status = self.pgpool_status();
         vec![
             self.id.to_string(),
             self.hostname,
             self.port.to_string(),
-            status_text(self.status).to_owned(),
+            status_text(status).to_owned(),
             pg_status_text(self.pg_status).to_owned(),
             format!("{:.6}", self.share),
             self.role.name().to_owned(),

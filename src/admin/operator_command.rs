@@ -11,7 +11,7 @@ use super::{
     find_session,
 };
 use crate::config::{Backend, ClusteringMode};
-use crate::recovery::{self, NodeStatuses};
+use crate::recovery;
 use crate::shm::NodeStatus;
 use crate::sys::signals::Signal;
 use crate::types::NodeId;
@@ -362,8 +362,10 @@ pub fn check(command: &Command, context: &Context<'_>) -> Result<(), AdminError>
         }
         Command::Recover { node } => {
             find(context, node)?;
-            let seen = NodeStatuses::of(context.segment);
-            recovery::plan(context.config, &seen, node).map(drop).map_err(AdminError::Recovery)
+            recovery::plan_unless_searching(context.segment, context.config, node)
+                .transpose()
+                .map(drop)
+                .map_err(AdminError::Recovery)
         }
         Command::Signal(_) => Ok(()),
         Command::RotateLog if !context.config.logging_collector => Err(AdminError::NoCollector),

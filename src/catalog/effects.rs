@@ -95,6 +95,8 @@ pub struct Effects {
     pub sets_locally: bool,
     /// The code may change `search_path` or the role.
     pub changes_path: bool,
+    /// The code may change `synchronous_commit`.
+    pub changes_commits: bool,
     /// A function that the text calls has DDL.
     pub changes_definitions: bool,
     /// The first view (`Via::View`) or other object that uses the start time of the transaction.

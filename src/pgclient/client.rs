@@ -25,6 +25,8 @@ use crate::wire::{PROTOCOL_3_0, ParseError, frontend};
 
 /// Default for the maximum size of a message in bytes.
 const MAX_MESSAGE: usize = 1 << 20;
+/// Time for reading the last messages of a connection that has failed.
+const LAST_MESSAGE_TIME: Duration = Duration::from_millis(100);
 
 /// Interval for checking whether a Kerberos ticket has arrived.
 const TICKET_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -122,6 +124,12 @@ impl ClientError {
         }
     }
 
+    /// True if the host tells that no server accepts connections.
+    pub fn is_server_stopped(&self) -> bool {
+        let Self::Connect { source, .. } = self else { return false };
+        matches!(source.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound)
+    }
+
     /// True if the time limit was exceeded.
     pub fn is_timeout(&self) -> bool {
         matches!(self, Self::TimedOut | Self::ResolveTimedOut { .. })
@@ -168,6 +176,8 @@ pub struct Client {
     needs_settings: bool,
     /// Maximum size of a message in bytes.
     message_limit: usize,
+    /// See [`Client::was_terminated`].
+    is_terminated: bool,
 }
 
 impl Client {
@@ -216,6 +226,7 @@ impl Client {
                 version: String::new(),
                 needs_settings: true,
                 message_limit: MAX_MESSAGE,
+                is_terminated: false,
             };
             let logged_in = client.log_in(target, secret, deadline);
             Ok((client, logged_in))
@@ -260,6 +271,14 @@ impl Client {
     /// Hosts in the server's certificate; `None` without TLS.
     pub fn certified_names(&self) -> Option<HostNames> {
         self.stream.certified_names()
+    }
+
+    /// True if a clean shutdown or `pg_terminate_backend()` has ended this connection, which has failed.
+    pub fn was_terminated(mut self) -> bool {
+        // A write may have failed before the last message was read.
+        let deadline = Instant::now() + LAST_MESSAGE_TIME;
+        while !self.is_terminated && self.message(deadline).is_ok() {}
+        self.is_terminated
     }
 
     /// Major version of the server; 0 if it is unknown.
@@ -438,6 +457,13 @@ impl Client {
                         return Err(ClientError::Closed);
                     }
                     b'N' | b'A' => (),
+                    b'E' => {
+                        let fields = backend::error(&body)?;
+                        // After a crash of the postmaster, other routines report the same code.
+                        self.is_terminated |=
+                            fields.code == b"57P01" && fields.routine == Some(b"ProcessInterrupts");
+                        return Ok((kind, body));
+                    }
                     _ => return Ok((kind, body)),
                 }
                 continue;

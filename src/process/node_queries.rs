@@ -13,6 +13,7 @@ use crate::cluster::probe::succession::{Branch, QuorumChange, QuorumKeeper};
 use crate::cluster::probe::{Answer, Reply, SettingOrigin};
 use crate::log;
 use crate::pgclient::client::{Client, ClientError, Target};
+use crate::sys::clock;
 use crate::types::NodeId;
 
 /// An account on a node.
@@ -54,6 +55,24 @@ struct NodeState {
     client: Option<Connection>,
     /// Reply with the last error, until the node answers again.
     failing: Option<Reply>,
+    /// See [`crate::shm::Probe::shutdown_at`].
+    shutdown_at: Option<u64>,
+    /// The server has refused all logins since the start of its clean shutdown.
+    is_stopping: bool,
+}
+
+impl NodeState {
+    /// Follows a clean shutdown until the server has stopped. Later attempts to start it do not count.
+    fn note_shutdown(&mut self, finished: &Finished) {
+        match &finished.outcome {
+            Ok(_) => (self.shutdown_at, self.is_stopping) = (None, false),
+            Err(error) if finished.was_terminated || self.is_stopping => {
+                self.shutdown_at = Some(clock::monotonic_micros());
+                self.is_stopping = matches!(error, ClientError::Server { code, .. } if code == "57P03");
+            }
+            Err(_) => {}
+        }
+    }
 }
 
 struct Finished {
@@ -61,6 +80,8 @@ struct Finished {
     epoch: u64,
     client: Option<Connection>,
     outcome: Result<Answer, ClientError>,
+    /// The server has ended the kept connection in an orderly way.
+    was_terminated: bool,
 }
 
 impl NodeQueries {
@@ -105,6 +126,7 @@ impl NodeQueries {
                 replies.push((finished.id, None));
                 continue;
             }
+            node.note_shutdown(&finished);
             node.client = finished.client;
             let reply = match finished.outcome {
                 Ok(answer) => Reply::Answered(answer),
@@ -122,6 +144,11 @@ impl NodeQueries {
         failing.unwrap_or(Reply::TimedOut)
     }
 
+    /// See [`crate::shm::Probe::shutdown_at`].
+    pub(super) fn shutdown_at(&self, id: NodeId) -> Option<u64> {
+        self.nodes.get(&id)?.shutdown_at
+    }
+
     /// Drains the descriptor, which must be readable.
     pub(super) fn drain(&mut self) {
         self.tasks.drain();
@@ -136,9 +163,12 @@ impl AsFd for NodeQueries {
 
 impl Finished {
     fn of(id: NodeId, epoch: u64, client: Option<Connection>, job: &Job) -> Finished {
-        match query_or_reconnect(client, job) {
-            Ok((client, answer)) => Finished { id, epoch, client: Some(client), outcome: Ok(answer) },
-            Err(error) => Finished { id, epoch, client: None, outcome: Err(error) },
+        let mut was_terminated = false;
+        match query_or_reconnect(client, job, &mut was_terminated) {
+            Ok((client, answer)) => {
+                Finished { id, epoch, client: Some(client), outcome: Ok(answer), was_terminated }
+            }
+            Err(error) => Finished { id, epoch, client: None, outcome: Err(error), was_terminated },
         }
     }
 }
@@ -158,11 +188,16 @@ fn failure(node: NodeId, error: ClientError) -> Reply {
 }
 
 /// Queries over the kept connection; if that fails, as the server may have restarted, over a new one.
-fn query_or_reconnect(kept: Option<Connection>, job: &Job) -> Result<(Connection, Answer), ClientError> {
-    if let Some(mut connection) = kept
-        && let Ok(answer) = connection.query(job)
-    {
-        return Ok((connection, answer));
+fn query_or_reconnect(
+    kept: Option<Connection>,
+    job: &Job,
+    was_terminated: &mut bool,
+) -> Result<(Connection, Answer), ClientError> {
+    if let Some(mut connection) = kept {
+        match connection.query(job) {
+            Ok(answer) => return Ok((connection, answer)),
+            Err(_) => *was_terminated = connection.client.was_terminated(),
+        }
     }
     let mut connection = Connection { client: job.login.connect(job.limit)?, branch: None, origin: None };
     let answer = connection.query(job)?;

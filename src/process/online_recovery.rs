@@ -5,16 +5,22 @@
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::mpsc::{self, Sender};
+use std::time::{Duration, Instant};
 
 use super::background_tasks::{BackgroundTasks, TaskSender};
 use super::check_login;
 use crate::admin::{self, Actor, AdminError, Command};
+use crate::config::Config;
 use crate::ipc::message::{Request, ToSupervisor};
-use crate::recovery::{self, NodeStatuses, RealServers, RecoveryError};
+use crate::recovery::{self, RealServers, RecoveryError};
+
 use crate::shm::{CountedFailure, EventKind, EventNote, RecoveryOwner, RecoveryRow, Segment};
 use crate::supervisor::ChildContext;
 use crate::sys::clock;
 use crate::types::NodeId;
+
+/// Interval at which a recovery looks for the new primary.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Recovery started by this process. Shared memory allows only one at a time in all processes.
 pub(super) struct OnlineRecovery<T> {
@@ -78,7 +84,7 @@ impl<T> OnlineRecovery<T> {
 
     fn start(&self, context: &ChildContext, node: NodeId) -> Result<(), AdminError> {
         let (segment, config) = (context.segment, &context.config);
-        let plan = recovery::plan(config, &NodeStatuses::of(&segment), node).map_err(AdminError::Recovery)?;
+        recovery::plan_unless_searching(&segment, config, node).transpose().map_err(AdminError::Recovery)?;
         if !segment.begin_recovery(self.by) {
             return Err(AdminError::RecoveryInProgress);
         }
@@ -92,8 +98,10 @@ impl<T> OnlineRecovery<T> {
         segment.set_recovery(&row);
         send_event(&context.supervisor, &row, "started", "requested by an operator");
         let mut supervisor = SupervisorHandle { segment, by: self.by, sender: self.tasks.sender() };
+        let config = Config::clone(config);
         let work = move || {
-            ThreadMessage::Finished(recovery::run(&plan, &mut RealServers::new(secret), &mut supervisor))
+            let run = |plan| recovery::run(&plan, &mut RealServers::new(secret), &mut supervisor);
+            ThreadMessage::Finished(await_plan(&segment, &config, node).and_then(run))
         };
         self.tasks.start(format!("recover {node}"), work).map_err(|error| {
             segment.end_recovery(self.by);
@@ -129,6 +137,21 @@ impl<T> OnlineRecovery<T> {
                 admin::audit(&actor, &command, &result);
                 Some(RecoveryEvent::Finished(requester, result))
             }
+        }
+    }
+}
+
+/// Plans a recovery as soon as a running failover has a primary. Waits at most `recovery_timeout`.
+fn await_plan(segment: &Segment, config: &Config, node: NodeId) -> Result<recovery::Plan, RecoveryError> {
+    let started = Instant::now();
+    if segment.primary().is_none() {
+        crate::log!(Log, "recovery of node {node} waits for a new primary");
+    }
+    loop {
+        match recovery::plan_unless_searching(segment, config, node) {
+            Some(result) => return result,
+            None if started.elapsed() >= config.recovery_timeout => return Err(RecoveryError::NoSource),
+            None => std::thread::sleep(POLL_INTERVAL),
         }
     }
 }

@@ -17,6 +17,7 @@ use super::slot_upkeep::SlotUpkeep;
 use super::statistics::Statistics;
 use crate::auth::pool_passwd::PoolPasswd;
 use crate::cluster::failover::{self, Cause, ServerLogin};
+use crate::cluster::probe::CommitPositions;
 use crate::cluster::probe::succession::{Policy, Record};
 use crate::cluster::probe::{
     Answer, CheckInterval, CheckedNode, Findings, Reply, Round, Rules, Tracker, external_delay_messages,
@@ -67,6 +68,7 @@ struct Check {
     last_delay_round_start: Option<Instant>,
     /// Newest commit before the open round, and the time it was read (microseconds of CLOCK_MONOTONIC).
     commits: (u64, u64),
+    positions: CommitPositions,
     /// True if a round must start at once.
     is_round_requested: bool,
     /// True if an extra round was already started for a slow node that is still slow.
@@ -105,6 +107,7 @@ impl Check {
             last_round_start: None,
             last_delay_round_start: None,
             commits: (0, 0),
+            positions: CommitPositions::default(),
             is_round_requested: false,
             has_retried_slow_node: false,
             statuses: Vec::new(),
@@ -168,6 +171,7 @@ impl Check {
         let config = &self.context.config;
         if self.context.segment.is_switch_unchecked() {
             self.tracker = Tracker::default();
+            self.positions = CommitPositions::default();
             self.context.segment.forget_cluster();
         }
         if has_roles(config) && config.sr_check_user.is_empty() {
@@ -325,6 +329,7 @@ impl Check {
         let mut findings = self.tracker.round(&nodes, current, &rules, clock::unix_seconds());
         for (id, probe) in &mut findings.probes {
             probe.connections = self.available_connections(&nodes, *id);
+            probe.shutdown_at = self.node_queries.shutdown_at(*id);
         }
         // With a health check, its parameters decide when a node that no session needs has failed.
         findings
@@ -342,6 +347,7 @@ impl Check {
         }
         self.apply(findings);
         self.learn_position(&nodes, current);
+        self.prove_commits(nodes.clone());
         // After an upgrade, the new program is in charge.
         if self.record_writer.is_some() {
             self.slot_upkeep.run(&self.context, &self.passwords, &nodes, &self.tracker.record().slots);
@@ -388,6 +394,42 @@ impl Check {
             && segment.primary() == primary
         {
             segment.record_primary_position(commits, inserted);
+        }
+    }
+
+    /// Collects the positions of the primary. Without one, publishes which commits each standby has.
+    fn prove_commits(&mut self, mut nodes: Vec<CheckedNode>) {
+        let (segment, config, (commit, looked_up)) =
+            (&self.context.segment, &self.context.config, self.commits);
+        let primary_changes = segment.primary_changes();
+        self.positions.keep_for(primary_changes);
+        for node in nodes.iter_mut().filter(|node| node.answer().is_some_and(|it| it.asked_at < looked_up)) {
+            node.reply = Reply::TimedOut;
+        }
+        if let Some(primary) = segment.primary() {
+            if let Some(answer) = nodes
+                .iter()
+                .find(|node| node.id() == primary && node.claims_primary())
+                .and_then(CheckedNode::answer)
+            {
+                self.positions.note_primary(commit, answer);
+                if answer.has_local_commits {
+                    segment.note_local_commits();
+                }
+            }
+            return;
+        }
+        // Sessions of other members may change `synchronous_commit`, and an external manager changes the quorum.
+        if !config.use_watchdog && !config.has_external_manager() {
+            let (record, policy) = (self.tracker.record(), Policy::configured(config));
+            self.positions.note_standbys(commit, segment.unconfirmed_commit(), &nodes, record, policy);
+        }
+        for id in nodes.iter().map(CheckedNode::id) {
+            segment.note_proven_commit(
+                id,
+                self.positions.last_commit_at(segment.replayed(id).0),
+                primary_changes,
+            );
         }
     }
 

@@ -14,6 +14,6 @@ mod tests;
 mod traits;
 
 pub use error::RecoveryError;
-pub use plan::{NodeStatuses, Plan, Stage, Step, plan};
+pub use plan::{NodeStatuses, Plan, Stage, Step, plan, plan_unless_searching};
 pub use run::run;
 pub use traits::{RealServers, Server, Servers, Supervisor};

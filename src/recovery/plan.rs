@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::error::RecoveryError;
 use crate::config::{Backend, ClusteringMode, Config};
+use crate::shm::QueryHold;
 use crate::shm::{NodeStatus, Segment};
 use crate::types::NodeId;
 
@@ -162,6 +163,21 @@ pub fn plan(config: &Config, seen: &NodeStatuses, node: NodeId) -> Result<Plan, 
         timeout,
         connect: config.connect_timeout.get(source.id).map_or(timeout, |limit| limit.min(timeout)),
     })
+}
+
+/// Plans a recovery for the present nodes; `None` if it only lacks the primary that a failover is searching for.
+pub fn plan_unless_searching(
+    segment: &Segment,
+    config: &Config,
+    node: NodeId,
+) -> Option<Result<Plan, RecoveryError>> {
+    // The hold begins before the loss of the primary and ends after the next one is set, so it is read twice.
+    let is_searching = || segment.hold().0 == QueryHold::Writes;
+    let was_searching = is_searching();
+    match plan(config, &NodeStatuses::of(segment), node) {
+        Err(RecoveryError::NoSource) if was_searching || is_searching() => None,
+        result => Some(result),
+    }
 }
 
 /// Clients stay connected, as a standby catches up by itself.

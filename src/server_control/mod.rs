@@ -10,6 +10,7 @@ mod prepare;
 mod quorum;
 mod reconcile;
 mod replace;
+mod restart;
 mod senders;
 mod servers;
 mod slots;
@@ -31,6 +32,7 @@ use crate::types::NodeId;
 
 pub use reconcile::{Reconciliation, reconcile};
 pub use replace::{promote, replace_primary};
+pub use restart::RestartGrace;
 pub use servers::{ChangeError, Servers};
 pub use slots::change_slot;
 use sql_servers::SqlServers;
@@ -97,7 +99,7 @@ pub struct ServerControl {
 
 impl ServerControl {
     /// Executes a task and returns the exit code of its process.
-    pub fn run(&self, task: &ServerTask) -> i32 {
+    pub fn run(&self, task: &ServerTask, grace: Option<&RestartGrace>) -> i32 {
         let done = |()| "done".to_owned();
         let servers = &mut SqlServers::new(self);
         let result = match task {
@@ -105,7 +107,9 @@ impl ServerControl {
                 self.prepare(*old, *new, *accepts_slot_loss).map(done)
             }
             ServerTask::Demote { old, new, restart } => self.demote(*old, *new, restart).map(done),
-            ServerTask::Replace(task) => replace_primary(servers, task, &self.record, self.policy)
+            ServerTask::Replace(task) => grace
+                .map_or(Ok(()), |grace| grace.wait(servers, task))
+                .and_then(|()| replace_primary(servers, task, &self.record, self.policy))
                 .map(|node| node.to_string())
                 .map_err(TaskError::Refused),
             ServerTask::SetQuorum(change) => self.set_quorum(change).map_err(TaskError::Failed),

@@ -1,7 +1,6 @@
 //! Observes and changes real servers by SQL.
 
 use std::collections::BTreeMap;
-use std::io::ErrorKind;
 use std::sync::Mutex;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -79,7 +78,7 @@ impl Servers for SqlServers<'_> {
         let checked = |(node, result): (NodeId, Result<Answer, ClientError>)| {
             let reply = match result {
                 Ok(answer) => Reply::Answered(answer),
-                Err(error) if has_stopped(&error) => Reply::Failed(error.to_string()),
+                Err(error) if error.is_server_stopped() => Reply::Failed(error.to_string()),
                 Err(
                     error @ (ClientError::Server { .. } | ClientError::Login(_) | ClientError::Tls { .. }),
                 ) => Reply::Refused(error.to_string()),
@@ -180,10 +179,4 @@ pub(super) fn rewrite_conninfo(
         value(client, &format!("ALTER SYSTEM SET primary_conninfo = {}", constant(&new)))?;
     }
     value(client, RELOAD).map(drop)
-}
-
-/// True if no server accepts connections.
-fn has_stopped(error: &ClientError) -> bool {
-    let ClientError::Connect { source, .. } = error else { return false };
-    matches!(source.kind(), ErrorKind::ConnectionRefused | ErrorKind::NotFound)
 }

@@ -65,6 +65,8 @@ pub(crate) enum WaitFor {
     Supervisor,
     /// A server's answer whether the user is a superuser.
     SuperuserCheck,
+    /// The test for stopped servers, or their detach.
+    StoppedNodes,
     /// The running request of a replicated session.
     Replicas,
     /// A change of the cluster.
@@ -108,6 +110,7 @@ impl WaitFor {
             WaitFor::Cluster
                 | WaitFor::ConnectionLimit
                 | WaitFor::Position
+                | WaitFor::StoppedNodes
                 | WaitFor::Permit
                 | WaitFor::UserLookup
                 | WaitFor::Resume

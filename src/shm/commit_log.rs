@@ -271,6 +271,41 @@ impl Segment {
         }
     }
 
+    /// Returns a number that changes with each new primary. Positions are comparable only while it is the same.
+    pub fn primary_changes(&self) -> u64 {
+        self.load(Some(layout::PRIMARY_CHANGES))
+    }
+
+    /// Records that a standby has all commits up to this one, as was proven at these [`Segment::primary_changes`].
+    /// Waiting reads are retried.
+    pub fn note_proven_commit(&self, node: NodeId, commit: u64, primary_changes: u64) {
+        let is_valid = || self.primary_changes() == primary_changes && self.follows_primary(node);
+        if is_valid() && commit > self.replayed(node).1 {
+            self.store_max(self.layout.replayed(node).map(|at| at + 1), commit);
+            if !is_valid() {
+                self.reset_replayed(node);
+            }
+            self.increment_generation();
+        }
+    }
+
+    /// Records that a commit which is written already may become visible without its synchronous standbys.
+    pub fn note_unconfirmed_commit(&self) {
+        self.store_max(Some(layout::UNCONFIRMED), self.commits() + 1);
+    }
+
+    /// Records that any later commit may do so, because a session or a role changes `synchronous_commit`.
+    pub fn note_local_commits(&self) {
+        if self.unconfirmed_commit() != u64::MAX {
+            self.store_max(Some(layout::UNCONFIRMED), u64::MAX);
+        }
+    }
+
+    /// Returns the commit number up to which synchronous replication promises nothing.
+    pub fn unconfirmed_commit(&self) -> u64 {
+        self.load(Some(layout::UNCONFIRMED))
+    }
+
     /// Returns the LSN that a node has replayed, and the last commit it is known to have.
     pub fn replayed(&self, node: NodeId) -> (u64, u64) {
         let at = self.layout.replayed(node);

@@ -157,8 +157,10 @@ pub(super) const DRAINING: usize = SPANS + 2;
 
 /// Number of the last commit with writes; other numbers only mark a time.
 pub(super) const LAST_WRITE: usize = DRAINING + 1;
+/// Commit number before which a commit may not have waited for synchronous standbys.
+pub(super) const UNCONFIRMED: usize = LAST_WRITE + 1;
 /// Time at which a client has last terminated the processes that a query finds, and the next session number then.
-pub(super) const MASS_TERMINATION: usize = LAST_WRITE + 1;
+pub(super) const MASS_TERMINATION: usize = UNCONFIRMED + 1;
 
 /// Words of [`super::lease`].
 pub(super) const LEASE_AT: usize = MASS_TERMINATION + 2;
@@ -689,6 +691,7 @@ mod tests {
         mark(SPANS..SPANS + 2);
         mark(DRAINING..DRAINING + 1);
         mark(LAST_WRITE..LAST_WRITE + 1);
+        mark(UNCONFIRMED..UNCONFIRMED + 1);
         mark(MASS_TERMINATION..MASS_TERMINATION + 2);
         mark(LEASE_AT..EPOCHS_AT);
         mark(layout.config_files().unwrap());

@@ -298,6 +298,9 @@ row! {
         pub pg_status: PgStatus,
         /// The node was queried, and has not answered in time.
         pub has_timed_out: bool,
+        /// Time at which the server was last seen in a clean shutdown (CLOCK_MONOTONIC in microseconds), until it
+        /// answers again.
+        pub shutdown_at: Option<u64>,
         /// Role that the node reports.
         pub pg_role: PgRole,
         /// Replication delay in bytes.

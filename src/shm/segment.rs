@@ -140,7 +140,8 @@ impl Segment {
         self.forget_replayed(id);
         self.increment_generation();
         // Waiting → Up is only the first connection to the node: cached results stay valid.
-        if was_used != status.is_used() {
+        // The loss of the primary changes no data, and no standby could show that it has this commit.
+        if was_used != status.is_used() && !(was_used && self.primary() == Some(id)) {
             self.invalidate_results();
         }
     }
@@ -168,7 +169,9 @@ impl Segment {
         }
         self.increment_generation();
         // After the change, so that a reader that sees this commit also sees the new primary.
-        self.invalidate_results();
+        if primary.is_some() {
+            self.invalidate_results();
+        }
     }
 
     /// Returns the node to which writes are routed.

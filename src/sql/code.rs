@@ -14,6 +14,7 @@ use super::tokens::token_end;
 
 /// Number of states in one piece of code above which settings are not told apart.
 const MAX_ITEMS: usize = 64;
+const SYNCHRONOUS_COMMIT: &str = "synchronous_commit";
 
 /// Maximum number of names in one piece of code. With more, it is unknown code.
 const MAX_OBJECTS: usize = 4096;
@@ -77,6 +78,12 @@ impl StateChange {
             StateChange::Setting(name) => name.is_empty() || is_path_setting(name),
             change => *change == StateChange::AnySetting,
         }
+    }
+
+    /// True if it may be that of `synchronous_commit`.
+    fn may_change_commits(&self) -> bool {
+        matches!(self, StateChange::Setting(name) if &**name == SYNCHRONOUS_COMMIT)
+            || *self == StateChange::AnySetting
     }
 
     /// Returns the change by a call of `set_config`; `None` if it ends with the transaction.
@@ -160,6 +167,8 @@ pub struct Code {
     pub sets_locally: bool,
     /// It may change `search_path` or the role, at least until the end of the transaction.
     pub changes_path: bool,
+    /// It may change `synchronous_commit`.
+    pub changes_commits: bool,
     /// It uses the start time of the transaction without calling a function.
     pub reads_time: bool,
     /// Custom settings that it reads or writes by name.
@@ -200,6 +209,7 @@ impl Code {
             changes: inner.state_changes().chain(settings).chain(lock).collect(),
             objects: inner.used_objects().map(|(access, name)| (access, name.clone())).collect(),
             reads_time: inner.reads_transaction_time,
+            changes_commits: inner.allows_local_commits(),
             ..Code::default()
         }
     }
@@ -211,6 +221,7 @@ impl Code {
         self.changes_definitions |= other.changes_definitions;
         self.sets_locally |= other.sets_locally;
         self.changes_path |= other.changes_path;
+        self.changes_commits |= other.changes_commits;
         self.reads_time |= other.reads_time;
         self.custom_settings.extend(other.custom_settings.iter().cloned());
     }
@@ -219,11 +230,13 @@ impl Code {
     pub fn add_local(&mut self, change: &StateChange) {
         self.sets_locally = true;
         self.changes_path |= change.may_change_path();
+        self.changes_commits |= change.may_change_commits();
     }
 
     /// Adds a change that outlasts the transaction.
     pub fn add(&mut self, change: StateChange) {
         self.changes_path |= change.may_change_path();
+        self.changes_commits |= change.may_change_commits();
         let is_too_many = self.changes.len() >= MAX_ITEMS && matches!(change, StateChange::Setting(_));
         let change = if is_too_many { StateChange::AnySetting } else { change };
         if !self.changes.contains(&change) {
@@ -407,6 +420,21 @@ impl Statement {
             Kind::Unknown => true,
             _ => statement.set_config.iter().any(is_meant),
         }
+    }
+
+    /// True if its text may give `synchronous_commit` a value with which commits wait for no standby.
+    pub fn allows_local_commits(&self) -> bool {
+        let statement = self.run_statement();
+        let is_local = |name: &str, value: &str| {
+            name == SYNCHRONOUS_COMMIT && value != "on" && !value.starts_with("remote_")
+        };
+        let is_meant = |call: &SetConfig| match call {
+            SetConfig::Known { name, value, .. } => is_local(name, value),
+            SetConfig::Unknown { name, .. } => name.as_deref().is_none_or(|name| name == SYNCHRONOUS_COMMIT),
+        };
+        matches!(&statement.kind, Kind::Set { name, value: Some(value), .. } if is_local(name, value))
+            || statement.set_config.iter().any(is_meant)
+            || statement.code.as_ref().is_some_and(|code| code.changes_commits)
     }
 
     /// Returns the changes of state that the session cannot track exactly, without those of `used_objects`.

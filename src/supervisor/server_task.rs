@@ -6,11 +6,19 @@ use super::event_loop::Supervisor;
 use crate::auth::pool_passwd;
 use crate::cluster::failover::{ScriptId, ServerLogin, ServerTask};
 use crate::cluster::probe::succession::Policy;
+use crate::server_control::RestartGrace;
 use crate::server_control::ServerControl;
 use crate::sys::{shell, title};
 
 impl Supervisor {
     pub(super) fn start_server_task(&mut self, id: ScriptId, task: &ServerTask) -> io::Result<()> {
+        // An operator who has named a successor expects no restart.
+        let is_failover = matches!(task, ServerTask::Replace(task) if task.preferred.is_none());
+        let lost = self.failover.manager.last_primary().filter(|_| is_failover);
+        let grace = lost.map(|primary| RestartGrace::new(self.segment, &self.config, primary));
+        if grace.is_some() {
+            self.request_replication_check();
+        }
         let shell = shell::fork(|output| {
             self.forget_children();
             self.listeners.clear();
@@ -34,7 +42,7 @@ impl Supervisor {
                 secret,
                 output,
             }
-            .run(task)
+            .run(task, grace.as_ref())
         })?;
         self.failover.scripts.add(id, task.to_string(), shell, true);
         Ok(())

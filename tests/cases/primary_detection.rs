@@ -154,7 +154,8 @@ mod hosts {
         old.start();
         balancer.wait_log("node 0 says it is a primary, and so does node 1: keeping node 1");
         balancer.wait_log("DETAIL:  All standbys follow node 1. No reads are sent to node 0");
-        assert_ne!(column(&balancer, "status")[0], "down", "it stays attached, but gets no reads");
+        // It stays attached, but gets no reads.
+        wait::until_equal("quarantine".to_owned(), || column(&balancer, "status").remove(0));
         for _ in 0..20 {
             let mut reader = Client::connect(&balancer.target("postgres"));
             assert_ne!(reader.query_value("SELECT inet_server_port()"), old.port.to_string());

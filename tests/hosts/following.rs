@@ -191,5 +191,11 @@ fn refusing_standby_is_detached_after_a_new_session() {
     let conf = Conf::drop_in(&cluster).weights([1, 0, 0]).set("health_check_period", "600");
     let balancer = Balancer::start(conf.set("health_check_user", "'postgres'"));
     cluster.nodes[2].stop();
-    wait::until_equal("up up down".to_owned(), || column(&balancer, "status").join(" "));
+    wait::until_true("the detach", || {
+        Client::connect(&balancer.target("postgres")).terminate();
+        balancer.log_contains("Failover done")
+    });
+    assert_eq!(column(&balancer, "status"), ["up", "up", "down"]);
+    cluster.nodes[1].stop();
+    assert_eq!(column(&balancer, "status"), ["up", "down", "down"], "the first session sees it");
 }

@@ -15,6 +15,7 @@ mod moved_servers;
 pub(crate) mod native_replication;
 pub(crate) mod operations_under_load;
 mod operator_table;
+mod outages;
 mod primary_record;
 mod read_batches_under_load;
 mod recovery;

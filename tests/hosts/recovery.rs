@@ -313,6 +313,28 @@ fn pcp_recovery_node_rebuilds_standby_with_clients_active() {
 }
 
 #[test]
+fn pcp_recovery_node_waits_for_a_running_failover() {
+    let cluster = Cluster::private();
+    cluster.prepare_recovery();
+    cluster.catch_up();
+    cluster.nodes[1].script("fails", "#!/bin/sh\nexit 3\n");
+    let conf =
+        conf(&cluster).set("recovery_1st_stage_command", "'fails'").set("failover_command", "'sleep 60'");
+    let balancer = start(&cluster, conf);
+    cluster.nodes[0].kill();
+    wait_status(&balancer, 0, "down");
+    std::thread::scope(|scope| {
+        let recovery = scope.spawn(|| refused(&balancer, "pcp_recovery_node 0"));
+        wait::until_true("the wait", || {
+            recovery.is_finished() || balancer.log_contains("waits for a new primary")
+        });
+        cluster.nodes[1].promote();
+        let text = recovery.join().unwrap();
+        assert!(text.contains("exit code 3"), "the script runs on the new primary: {text}");
+    });
+}
+
+#[test]
 fn pcp_recovery_node_prints_the_cause_of_an_error() {
     let cluster = Cluster::private();
     cluster.prepare_recovery();

@@ -152,7 +152,7 @@ fn put_node(out: &mut Vec<u8>, node: &NodeReport, format: PcpNodeInfoFormat) {
     let delay = |delay: Option<u64>| delay.map(|delay| delay.to_string()).unwrap_or_default();
     let (changed, bytes, micros) =
         (node.changed_at.to_string(), delay(node.delay_bytes), delay(node.delay_micros));
-    let (number, quarantine) = status(node.status);
+    let (number, quarantine) = status(node.pgpool_status());
     let mut fields = vec![
         "NodeInfo",
         &node.hostname,

@@ -226,6 +226,11 @@ impl Manager {
         self.failover_reason
     }
 
+    /// The primary, or the last one.
+    pub fn last_primary(&self) -> Option<NodeId> {
+        self.last_primary
+    }
+
     /// The usable node with the lowest ID.
     pub fn main(&self) -> Option<NodeId> {
         self.nodes.iter().find(|node| node.is_usable()).map(|node| node.id)

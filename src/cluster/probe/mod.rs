@@ -9,6 +9,7 @@ mod following;
 #[cfg(test)]
 mod following_tests;
 mod interval;
+mod outage;
 mod position;
 mod position_history;
 mod primary;
@@ -37,6 +38,7 @@ pub use delay::{Delays, external_delay_messages, parse_delays, seconds_text};
 use failures::DeadStandbys;
 use following::Following;
 pub use interval::CheckInterval;
+pub use outage::CommitPositions;
 pub use position::{Lsn, parse_last_record_end, parse_lsn, parse_timeline};
 use position_history::PositionHistory;
 use primary::{Choice, accept_leader, choose, returned_primary, streams_from};
@@ -88,6 +90,8 @@ pub struct Answer {
     pub synchronous_standby_names: String,
     /// Only sessions that change `synchronous_commit` wait for these standbys.
     pub commits_locally: bool,
+    /// The setting of a role or a database lets its commits on this primary wait for no standby.
+    pub has_local_commits: bool,
     /// A process of a primary waits for a write to the disk.
     pub waits_for_disk: bool,
     /// The startup process of a standby does something else than wait for WAL.

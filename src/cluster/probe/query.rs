@@ -54,6 +54,8 @@ pub const IS_BLOCKED_SQL: &str = "backend_type = 'startup' \
 pub const PING_SUFFIX: &str = "07ms";
 const MAY_READ_ORIGINS: &str = "SELECT has_table_privilege('pg_file_settings', 'SELECT') \
     AND has_function_privilege('pg_show_all_file_settings()', 'EXECUTE')";
+const LOCAL_COMMITS: &str = "EXISTS (SELECT FROM pg_catalog.pg_db_role_setting, pg_catalog.unnest(setconfig) setting \
+    WHERE setting ~* '^synchronous_commit=(?!on|remote)')";
 const MAY_READ_FILES: &str =
     "SELECT pg_catalog.has_function_privilege('pg_catalog.pg_read_file(text)', 'EXECUTE')";
 
@@ -85,7 +87,7 @@ pub fn query_node(client: &mut Client, limit: Duration) -> Result<Answer, Client
         return Ok(answer);
     }
     let written = format!(
-        "SELECT pg_catalog.pg_current_wal_lsn(), {INSERT_POSITION_SQL}, pg_catalog.pg_current_wal_flush_lsn()"
+        "SELECT pg_catalog.pg_current_wal_lsn(), {INSERT_POSITION_SQL}, pg_catalog.pg_current_wal_flush_lsn(), {LOCAL_COMMITS}"
     );
     let tells_slots = client.major_version() >= slots::MIN_VERSION;
     let tells_sender = client.major_version() >= MIN_SENDER_VERSION;
@@ -124,6 +126,7 @@ pub fn query_node(client: &mut Client, limit: Duration) -> Result<Answer, Client
         lsn: lsn(&written),
         inserted: column(&written, 1).and_then(parse_last_record_end),
         flushed: column(&written, 2).and_then(parse_lsn),
+        has_local_commits: column(&written, 3) == Some("t"),
         timeline: single(&rows(TIMELINE)?).and_then(parse_timeline),
         replicas: rows(REPLICAS)?.iter().map(replica).collect(),
         ..answer

@@ -12,6 +12,7 @@ use super::Worker;
 use crate::net::Waker;
 use crate::pgclient::auth_query::{LookupError, LookupFailure, UserQuery};
 use crate::pgclient::client::Target;
+use crate::pgclient::ports::PortCheck;
 use crate::pgclient::superuser::SuperuserCheck;
 use crate::session::{Client, UserLookup, WorkerState};
 use crate::types::NodeId;
@@ -65,6 +66,18 @@ impl AuthQueries {
         }
     }
 
+    /// Starts a test of the servers in a thread of its own. If there is no thread, the time limit of the session applies.
+    pub(super) fn check_ports(&self, check: &Arc<PortCheck>) {
+        let (check, waker) = (Arc::clone(check), self.waker.clone());
+        let work = move || {
+            check.run();
+            waker.wake();
+        };
+        if let Err(error) = thread::Builder::new().name("ports".into()).stack_size(STACK).spawn(work) {
+            crate::log!(Log, "could not start a thread: {error}");
+        }
+    }
+
     fn enqueue(&mut self, shared: &WorkerState, lookup: &Arc<UserLookup>) -> io::Result<()> {
         let queue = match self.queues.entry(lookup.node) {
             Entry::Occupied(entry) => entry.into_mut(),
@@ -108,7 +121,7 @@ fn serve(mut query: UserQuery, queue: &Receiver<Weak<UserLookup>>, linger: Durat
 impl Worker {
     /// Retries the waiting sessions. One lookup can answer several of them.
     pub(super) fn process_auth_query_results(&mut self) {
-        for slot in self.sessions.find_slots(Client::awaits_user_check) {
+        for slot in self.sessions.find_slots(Client::awaits_server_check) {
             self.with_session(slot, |_, ctx| ctx.client.wake());
         }
     }

@@ -26,7 +26,8 @@ pub(super) struct CancelConn {
     backend_conn: Option<ConnId>,
     /// Slot of the session that uses it.
     session: Option<SessionSlot>,
-    ticket: Ticket,
+    /// `None` if nothing waits for this request any more.
+    ticket: Option<Ticket>,
     /// Time at which a server that does not answer is given up.
     deadline: Instant,
 }
@@ -104,7 +105,7 @@ impl Worker {
                         backend,
                         backend_conn,
                         session,
-                        ticket,
+                        ticket: Some(ticket),
                         deadline,
                     });
                 }
@@ -147,6 +148,10 @@ impl Worker {
         if let Some(Some(cancel)) = self.cancels.connections.get(slot as usize)
             && cancel.conn == id
         {
+            // The request may end a wait for synchronous standbys.
+            if self.sessions.shared.cluster.primary.is_some() {
+                self.sessions.shared.segment.note_unconfirmed_commit();
+            }
             self.net.send(id, &cancel.packet);
         }
     }
@@ -166,9 +171,27 @@ impl Worker {
             .filter_map(|place| place.take_if(|cancel| cancel.deadline <= now));
         for CancelConn { conn, ticket, session, .. } in late.collect::<Vec<_>>() {
             self.net.close(conn);
-            self.finish_cancel(ticket);
-            self.continue_session(session);
+            self.end_wait_for_cancel(session, ticket);
         }
+        self.release_lost_cancels();
+    }
+
+    /// Ends the waits for requests whose server connection is closed, since they can cancel no later statement. Their
+    /// server may be silent. The requests themselves continue.
+    pub(super) fn release_lost_cancels(&mut self) {
+        let pool = &self.sessions.pool;
+        let is_lost = |cancel: &&mut CancelConn| {
+            pool.peek(cancel.backend).is_none_or(|it| Some(it.conn) != cancel.backend_conn)
+        };
+        let lost = self.cancels.connections.iter_mut().flatten().filter(is_lost);
+        for (session, ticket) in lost.map(|it| (it.session.take(), it.ticket.take())).collect::<Vec<_>>() {
+            self.end_wait_for_cancel(session, ticket);
+        }
+    }
+
+    fn end_wait_for_cancel(&mut self, session: Option<SessionSlot>, ticket: Option<Ticket>) {
+        self.continue_session(session);
+        ticket.into_iter().for_each(|ticket| self.finish_cancel(ticket));
     }
 
     /// Notes that the server has closed the connection, after it sent the signal.
@@ -181,8 +204,7 @@ impl Worker {
         {
             backend.pending_cancels = backend.pending_cancels.saturating_sub(1);
         }
-        self.continue_session(cancel.session);
-        self.finish_cancel(cancel.ticket);
+        self.end_wait_for_cancel(cancel.session, cancel.ticket);
     }
 
     /// Lets a cancelled session send its next statement, unless it is being cancelled again.
@@ -195,7 +217,7 @@ impl Worker {
 
     /// Notifies the requesting worker if all connections of the request have ended.
     fn finish_cancel(&mut self, ticket: Ticket) {
-        if self.cancels.connections.iter().flatten().any(|cancel| cancel.ticket == ticket) {
+        if self.cancels.connections.iter().flatten().any(|cancel| cancel.ticket == Some(ticket)) {
             return;
         }
         if ticket.worker == self.sessions.shared.worker {

@@ -243,6 +243,7 @@ impl Worker {
         let now = Instant::now();
         let has_changed = self.sessions.refresh_cluster_view(&mut self.net, now);
         if has_changed {
+            self.release_lost_cancels();
             self.run_session_tasks();
         }
         if self.sessions.pool.serve_queue(now) {
@@ -357,6 +358,7 @@ impl Worker {
                     crate::log!(Debug1, "could not ask for a check of the catalog: {error}");
                 }
             }
+            WorkerTask::CheckPorts(check) => self.auth_queries.check_ports(&check),
             WorkerTask::CheckSuperuser(check) => self.auth_queries.check_superuser(&check),
             WorkerTask::SendErrorLater { client, from, bytes } => {
                 self.refuse_later(DelayedError { client, bytes }, from)

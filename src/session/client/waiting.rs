@@ -83,9 +83,9 @@ impl Client {
         }
     }
 
-    /// True if a thread asks a server about the user.
-    pub fn awaits_user_check(&self) -> bool {
-        matches!(self.wait(), Some(WaitFor::UserLookup | WaitFor::SuperuserCheck))
+    /// True if the session waits for a thread that asks a server.
+    pub fn awaits_server_check(&self) -> bool {
+        matches!(self.wait(), Some(WaitFor::UserLookup | WaitFor::SuperuserCheck | WaitFor::StoppedNodes))
     }
 
     /// Lets the time limit for the next wait for the cluster begin anew; returns whether one has run.

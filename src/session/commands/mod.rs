@@ -1,5 +1,6 @@
 //! Console commands (`SHOW POOL_…`, `PGPOOL …`), which pgbalancer answers itself.
 
+mod stopped_nodes;
 mod superuser;
 mod supervisor;
 
@@ -33,6 +34,7 @@ pub(crate) struct ConsoleState {
     own_pause: Option<u64>,
     /// The message at the head of the input waits for this answer.
     superuser_check: Option<Arc<SuperuserCheck>>,
+    stopped_nodes: stopped_nodes::StoppedNodes,
 }
 
 share_default!(ConsoleState);
@@ -60,6 +62,9 @@ impl Commands {
     ) -> Result<ConsoleResult, Halt> {
         let caller = Caller::of_session(&core.state, router);
         self.confirm_superuser(ctx, caller, command)?;
+        if matches!(command, ConsoleCommand::Report(admin::Request::ShowNodes)) {
+            self.stopped_nodes.detach(ctx)?;
+        }
         Ok(match command {
             ConsoleCommand::Report(request) => caller.report(ctx, request.clone()).into(),
             ConsoleCommand::Command(command) => self.run_supervisor_command(ctx, caller, command)?,

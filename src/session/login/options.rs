@@ -135,6 +135,15 @@ fn is_schema(item: &str) -> bool {
     !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'"')
 }
 
+/// True if the startup options or `database_connect_query` may set `synchronous_commit`.
+pub(super) fn may_change_commits(key: &Key) -> bool {
+    // A hyphen may follow in place of the underscore.
+    const WORD: &[u8] = b"synchronous";
+    let mut texts =
+        key.options.iter().flat_map(|(name, value)| [&**name, &**value]).chain(key.connect_query());
+    texts.any(|text| text.as_bytes().windows(WORD.len()).any(|part| part.eq_ignore_ascii_case(WORD)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

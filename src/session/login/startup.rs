@@ -202,6 +202,9 @@ impl Login {
         if ctx.client.key().is_replication() {
             return self.complete(ctx, Stage::ReplicationStream);
         }
+        if super::options::may_change_commits(ctx.client.key()) {
+            ctx.shared.segment.note_local_commits();
+        }
         let mut parameters = login.parameters.clone();
 
         if parameters.get("application_name").is_some() {

@@ -247,7 +247,7 @@ impl Handler for Routed {
     fn on_cluster_changed(&mut self, ctx: &mut Ctx<'_>) {
         self.review_termination(ctx);
         if self.core.state.writes().has_outdated_position(&ctx.view) {
-            self.core.state.writes_mut().note_unknown_commit();
+            self.core.state.writes_mut().forget_position();
         }
         self.drop_unused_nodes(ctx);
     }

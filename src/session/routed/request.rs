@@ -7,6 +7,7 @@ use super::plan::Plan;
 use crate::catalog::{Effects, NameMask};
 use crate::config::PoolMode;
 use crate::pool::OutstandingRequest;
+use crate::route::ReadAfterWrite;
 use crate::route::WriteKind;
 use crate::session::client::Ctx;
 use crate::session::code::note_code;
@@ -238,6 +239,11 @@ impl Routed {
             if self.core.requests.is_all_answered() {
                 self.core.state.close_portals();
                 self.cache.clear_tables_to_invalidate();
+                if ctx.routes.read_after_write == ReadAfterWrite::Session
+                    && self.core.requests.batch_node().is_none()
+                {
+                    self.core.state.writes_mut().number_last_commit(ctx);
+                }
             }
         }
         if let Some(sequences) = self.sequences.used_mut() {

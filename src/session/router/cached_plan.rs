@@ -53,7 +53,11 @@ pub(crate) fn shares_routes(ctx: &Ctx<'_>, state: &ServerState) -> bool {
 
 /// True if the session need not track what the code of a text does, apart from its writes.
 pub(super) fn has_plain_code(ctx: &Ctx<'_>, query: &ParsedQuery, effects: &Effects) -> bool {
-    !(effects.lacks_facts || effects.has_missing_name || effects.sets_locally || effects.changes_definitions)
+    !(effects.lacks_facts
+        || effects.has_missing_name
+        || effects.sets_locally
+        || effects.changes_commits
+        || effects.changes_definitions)
         && (!ctx.routes.follows_state || is_stateless(query, effects))
 }
 

@@ -94,16 +94,53 @@ impl Router {
                 ReadAfterWrite::Session => self.has_commits_of_session(ctx, core, standby)?,
                 ReadAfterWrite::Strict => self.has_earlier_commits(ctx, core, standby)?,
                 ReadAfterWrite::Global => {
-                    let written = if core.state.keeps_snapshot() {
-                        self.commit_for_snapshot(ctx, &core.state, required_commit)
-                    } else {
-                        required_commit
-                    };
-                    let commit = written.max(ctx.client.notified_commit());
+                    let commit = self.commit_for_read(ctx, &core.state, required_commit);
                     self.has_commit(ctx, core, standby, commit, None)?
                 }
             };
-        Ok(if is_current { node } else { self.read_on(write_node) })
+        Ok(if is_current {
+            node
+        } else {
+            self.read_on(write_node).or_else(|| self.proven_standby(ctx, core, standby, required_commit))
+        })
+    }
+
+    /// Returns a standby that is known to have all that a read must see, while there is no write node to fall back on.
+    #[cold]
+    #[inline(never)]
+    fn proven_standby(
+        &self,
+        ctx: &Ctx<'_>,
+        core: &Core,
+        drawn: NodeId,
+        required_commit: u64,
+    ) -> Option<NodeId> {
+        let (segment, notified) = (&ctx.shared.segment, ctx.client.notified_commit());
+        let written = match ctx.routes.read_after_write {
+            ReadAfterWrite::Off => 0,
+            ReadAfterWrite::Session => core.state.writes().required_commit()?.max(notified),
+            ReadAfterWrite::Global => self.commit_for_read(ctx, &core.state, required_commit),
+            ReadAfterWrite::Strict => return None,
+        };
+        let is_bound = core.requests.batch_node().or(core.state.transaction_read_node(&ctx.routes)).is_some();
+        let others =
+            ctx.view.nodes.iter().filter(|node| !is_bound && node.shares_reads()).map(|node| node.id);
+        [drawn].into_iter().chain(others).find(|node| {
+            let seen =
+                if ctx.routes.monotonic_reads { self.reads.required_commit(segment, *node) } else { 0 };
+            written.max(seen) <= segment.replayed(*node).1 && core.servers.is_node_responsive(ctx, *node)
+        })
+    }
+
+    /// Returns the commit that a read must see with `read_after_write = global`.
+    #[inline(always)]
+    fn commit_for_read(&self, ctx: &Ctx<'_>, state: &ServerState, required_commit: u64) -> u64 {
+        let written = if state.keeps_snapshot() {
+            self.commit_for_snapshot(ctx, state, required_commit)
+        } else {
+            required_commit
+        };
+        written.max(ctx.client.notified_commit())
     }
 
     /// Returns the commit that a new snapshot must have. Later statements may read any table with it, also in a pipeline
@@ -123,7 +160,7 @@ impl Router {
         let mut needed = match core.state.writes().last_commit() {
             LastCommit::None if !lacks_notified => return Ok(true),
             LastCommit::None => Some(0),
-            LastCommit::UpTo(primary, lsn) if ctx.view.primary == Some(primary) => Some(lsn),
+            LastCommit::UpTo(primary, lsn) if ctx.view.primary == Some(primary as NodeId) => Some(lsn),
             LastCommit::UpTo(..) | LastCommit::Unknown => None,
         };
         if lacks_notified {

@@ -12,6 +12,7 @@ use crate::cluster::failover::Cause;
 use crate::net::{Address, ConnId};
 use crate::parser::{Job, Requester};
 use crate::pgclient::auth_query::LookupError;
+use crate::pgclient::ports::PortCheck;
 use crate::pgclient::superuser::SuperuserCheck;
 use crate::pool::{IdleFilter, ServerConn, YieldRequest};
 use crate::types::{NodeId, PoolSlot, SessionSlot};
@@ -35,6 +36,8 @@ pub enum WorkerTask {
     CheckCatalog(Box<CheckRequest>),
     /// Ask the servers whether the user of a session is a superuser.
     CheckSuperuser(Arc<SuperuserCheck>),
+    /// Find the servers that have stopped.
+    CheckPorts(Arc<PortCheck>),
     /// Ask another thread (DNS, PAM, LDAP) on behalf of the session with this number in this slot.
     RunExternalCheck { client: SessionSlot, session: u64, request: LookupRequest },
     /// Send an authentication error after `auth_failure_delay`; the session has ended already.

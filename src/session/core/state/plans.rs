@@ -210,6 +210,9 @@ impl ServerState {
         if query.statements.iter().any(Statement::changes_definitions) {
             self.note_ddl(self.temp_tables.changed_names(query, &self.name_scope(ctx, query).path));
         }
+        if effects.changes_commits || query.statements.iter().any(Statement::allows_local_commits) {
+            ctx.shared.segment.note_local_commits();
+        }
         if self.may_change_path(query) {
             self.own_changes.has_pending_path = true;
         }

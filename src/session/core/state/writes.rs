@@ -12,6 +12,7 @@ use crate::shm::{TableId, Written};
 use crate::sql::{ParsedQuery, Statement};
 use crate::sys::clock;
 use crate::types::NodeId;
+use std::num::NonZeroU64;
 
 /// Maximum number of tables that are announced to other sessions by name.
 const MAX_ANNOUNCED_TABLES: usize = 100;
@@ -25,6 +26,8 @@ pub(crate) struct WriteTracker {
     pub(super) in_session: bool,
 
     last_commit: LastCommit,
+    /// A commit number after the last commit of the session, if one is known.
+    commit_number: Option<NonZeroU64>,
     pub(super) unfinished: OnDemand<UnfinishedWrites>,
 }
 
@@ -60,8 +63,8 @@ pub(crate) enum LastCommit {
     None,
     /// The position is unknown.
     Unknown,
-    /// At or before this position of this primary.
-    UpTo(NodeId, u64),
+    /// At or before this position of this primary. A `NodeId` would make each session larger.
+    UpTo(u32, u64),
 }
 
 impl UnannouncedWrites {
@@ -168,18 +171,36 @@ impl WriteTracker {
     /// Records a position that the primary has had after the last commit of the session.
     pub(crate) fn note_primary_position(&mut self, primary: Option<NodeId>, lsn: u64) {
         if let Some(primary) = primary.filter(|_| self.last_commit != LastCommit::None) {
-            self.last_commit = LastCommit::UpTo(primary, lsn);
+            self.last_commit = LastCommit::UpTo(primary as u32, lsn);
         }
     }
 
     /// True if the position of the last commit is that of a former primary. WAL positions of different primaries cannot be compared.
     pub(crate) fn has_outdated_position(&self, view: &ClusterView) -> bool {
-        matches!(self.last_commit, LastCommit::UpTo(primary, _) if view.primary != Some(primary))
+        matches!(self.last_commit, LastCommit::UpTo(primary, _) if view.primary != Some(primary as NodeId))
     }
 
     /// Records a commit whose position is not known.
     pub(crate) fn note_unknown_commit(&mut self) {
+        (self.last_commit, self.commit_number) = (LastCommit::Unknown, None);
+    }
+
+    /// Forgets the position of the last commit, which was that of a former primary.
+    pub(crate) fn forget_position(&mut self) {
         self.last_commit = LastCommit::Unknown;
+    }
+
+    /// Gives the last commit a number, unless it has one. No write may be outstanding.
+    #[inline(never)]
+    pub(crate) fn number_last_commit(&mut self, ctx: &Ctx<'_>) {
+        if self.last_commit != LastCommit::None && self.commit_number.is_none() {
+            self.commit_number = NonZeroU64::new(ctx.shared.segment.commits() + 1);
+        }
+    }
+
+    /// Returns the commit that a standby needs for all writes of the session; `None` if that is unknown.
+    pub(crate) fn required_commit(&self) -> Option<u64> {
+        if self.last_commit == LastCommit::None { Some(0) } else { self.commit_number.map(NonZeroU64::get) }
     }
 }
 
@@ -190,7 +211,7 @@ impl ServerState {
 
         match &mut self.transaction {
             Some(tx) => tx.writes.raise(write),
-            None if write >= WriteKind::NamedTables => self.writes.last_commit = LastCommit::Unknown,
+            None if write >= WriteKind::NamedTables => self.writes.note_unknown_commit(),
             None => {}
         }
     }
