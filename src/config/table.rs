@@ -216,7 +216,7 @@ parameters! {
         connection_life_time: Option<Duration> =
             seconds(0, 0, INT_MAX).was(&["server_idle_timeout"]).recommended("60"), Init,
             "Idle time after which a cached server connection is closed; 0 disables this.";
-        server_lifetime: Option<Duration> = seconds(0, 0, INT_MAX), Reload,
+        server_lifetime: Option<Duration> = seconds(0, 0, INT_MAX).recommended("3600"), Reload,
             "Age at which a server connection is replaced, after its transaction; 0: never (pgbalancer only).";
         client_idle_limit: Option<Duration> = seconds(0, 0, INT_MAX), Superuser,
             "Idle time after which a client is disconnected; 0 disables this.";

@@ -401,12 +401,14 @@ impl Pool {
     }
 
     /// Marks the oldest connection for replacement if it is older than `life`; returns whether there is one. Called once
-    /// a second: replacing all at once would delay the sessions.
+    /// a second: replacing all at once would delay the sessions. For the sake of the server, which has the connections of all
+    /// workers and instances, each one ends up to a tenth earlier.
     pub fn mark_oldest_outdated(&mut self, life: Duration) -> bool {
-        let latest = self.unix_now.saturating_sub(life.as_secs());
+        let jitter =
+            |connection: &ServerConn| crate::shm::stable_hash(&connection.pid) % (life.as_secs() / 10 + 1);
         let is_old = |connection: &ServerConn| {
             connection.usage.opened_at > 0
-                && connection.usage.opened_at <= latest
+                && connection.usage.opened_at + life.as_secs() <= self.unix_now + jitter(connection)
                 && !connection.attempt.is_outdated
         };
         let old = self.slots().filter(|(_, connection)| is_old(connection));

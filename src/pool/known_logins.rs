@@ -9,6 +9,7 @@ use std::rc::Rc;
 
 use lru::LruCache;
 
+use super::RoleDefaults;
 use super::{
     CheckoutRequest, Failure, FailureKind, Holder, Key, Outcome, Pool, ServerConn, ServerParameters,
 };
@@ -49,11 +50,21 @@ pub struct KnownLogin {
     pub notices: Rc<[u8]>,
     pub default_isolation: Option<Isolation>,
     pub path: Rc<SessionPath>,
+    pub defaults: Rc<RoleDefaults>,
+    /// Stands for all that the login has found.
+    fingerprint: u64,
 }
 
-/// Known logins by user, database and startup options.
+impl KnownLogin {
+    /// Returns the ID of a login that has found the same as this one. Only such a login of another worker confirms it.
+    pub fn confirmed_by(&self, login: LoginId, segment: &Segment) -> LoginId {
+        segment.login_id((login, self.fingerprint))
+    }
+}
+
+/// Known logins by node, user, database and startup options.
 pub(super) struct KnownLogins {
-    known: LruCache<Rc<Key>, KnownLogin>,
+    known: LruCache<(NodeId, Rc<Key>), KnownLogin>,
     /// Sessions that wait for the result of another session's login.
     waiters: Vec<SessionSlot>,
     /// Logins of any worker that they wait for.
@@ -74,13 +85,20 @@ impl Default for KnownLogins {
 }
 
 impl KnownLogins {
-    /// Records the completed login of a connection.
-    pub(super) fn record(&mut self, connection: &ServerConn, segment: Option<Segment>) {
-        self.known.put(Rc::clone(&connection.key), connection.known_login());
+    /// Records the completed login of a connection. Returns whether the last one on its node has found something else,
+    /// if that is known.
+    pub(super) fn record(&mut self, connection: &ServerConn, segment: Option<Segment>) -> Option<bool> {
+        if connection.login.fit.corrections.is_some() {
+            return Some(false);
+        }
+        let login = connection.known_login();
+        self.accepted.extend(segment.map(|segment| login.confirmed_by(connection.login.id, &segment)));
+        let before = self.known.put(entry(connection.node, &connection.key), login);
         self.accepted.push(connection.login.id);
         if let Some(segment) = segment.filter(|_| connection.login.parameters.is_superuser()) {
             self.accepted.push(segment.superuser_id(Some(connection.node), &connection.key.user));
         }
+        before.map(|before| before.fingerprint != connection.login.fit.fingerprint)
     }
 
     /// Removes a waiting session. Its slot may soon wait for something else.
@@ -104,6 +122,8 @@ impl ServerConn {
             notices: Rc::clone(&self.login.login_notices),
             default_isolation: self.login.default_isolation,
             path: Rc::clone(&self.login.path),
+            defaults: Rc::clone(&self.key.defaults),
+            fingerprint: self.login.fit.fingerprint,
         }
     }
 }
@@ -148,7 +168,7 @@ impl Pool {
     pub(super) fn on_login_failed(&mut self, connection: &ServerConn, failure: &Failure) {
         if matches!(failure.kind, FailureKind::Denied | FailureKind::Permanent) {
             // The user or database may have been dropped.
-            self.logins.known.pop(&connection.key);
+            self.logins.known.pop(&entry(connection.node, &connection.key));
         }
         if let Some((segment, _)) = self.shared_rows {
             if failure.is_refusal() {
@@ -160,8 +180,8 @@ impl Pool {
     }
 
     /// Returns the last login with this key, if a session can start without a server connection.
-    pub fn known_login(&mut self, key: &Rc<Key>) -> Option<KnownLogin> {
-        self.logins.known.get(key).cloned()
+    pub fn known_login(&mut self, node: NodeId, key: &Rc<Key>) -> Option<KnownLogin> {
+        self.logins.known.get(&entry(node, key)).cloned()
     }
 
     /// True if a worker has a connection to the database on this node. Only that proves that it was not dropped.
@@ -199,4 +219,9 @@ impl Pool {
         let waiters = std::mem::take(&mut self.logins.waiters);
         self.outcomes.extend(waiters.into_iter().map(|session| Outcome::MayRetry { session }));
     }
+}
+
+/// A new client does not know its defaults yet.
+fn entry(node: NodeId, key: &Rc<Key>) -> (NodeId, Rc<Key>) {
+    (node, key.with_defaults(&Rc::default()))
 }

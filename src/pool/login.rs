@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use super::defaults::{self, Found};
 use super::roles::ROLES_SQL;
 use super::{Failure, FailureKind, Key, ServerParameters};
 use crate::auth::scram::{SaltedKeys, ScramError};
@@ -30,6 +31,9 @@ pub struct Login {
     /// Answers to `DEFAULTS_SQL`; `None` if one is not UTF-8.
     defaults: Vec<Option<Rc<str>>>,
     is_physical: bool,
+    /// The query for `found`; empty for replication.
+    defaults_query: String,
+    pub(super) found: Found,
     /// The connection must run no statement of pgbalancer.
     pub(super) stays_unused: bool,
     /// Roles of the user; `None` if they are not queried.
@@ -71,6 +75,11 @@ impl Login {
             is_physical: options
                 .iter()
                 .any(|(name, value)| name == super::REPLICATION_OPTION && value != "database"),
+            defaults_query: match options.iter().any(|(name, _)| name == super::REPLICATION_OPTION) {
+                true => String::new(),
+                false => format!("; {}", defaults::query(user)),
+            },
+            found: Found::default(),
             roles: None,
             stays_unused: false,
             is_authenticated: false,
@@ -101,7 +110,7 @@ impl Login {
             &match () {
                 () if self.stays_unused => Vec::new(),
                 () if self.is_physical => ISOLATION_SQL.to_vec(),
-                () => [DEFAULTS_SQL, newer].concat(),
+                () => [DEFAULTS_SQL, newer, self.defaults_query.as_bytes()].concat(),
             },
         );
         if self.roles.is_some() {
@@ -207,6 +216,7 @@ impl Login {
                 let value = row.first().copied().flatten().and_then(|value| std::str::from_utf8(value).ok());
                 match self.roles.as_mut().filter(|_| self.outstanding_queries == 1) {
                     Some(roles) => roles.extend(value.map(str::to_owned)),
+                    None if let Ok(row) = row.as_slice().try_into() => self.found.add_row(row),
                     None => self.defaults.push(value.map(Rc::from)),
                 }
             }
@@ -216,6 +226,8 @@ impl Login {
                 if self.outstanding_queries == 0 || fields.is_fatal() {
                     return Err(Failure::from_server_error(frame.to_vec(), &fields));
                 }
+                crate::log!(Warning, "could not read the defaults of a login: {fields}");
+                self.found.has_failed = true;
             }
             b'N' => self.notices.extend_from_slice(frame),
             b'v' => {}

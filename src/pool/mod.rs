@@ -5,6 +5,7 @@
 
 mod budget;
 mod claims;
+mod defaults;
 mod holder;
 mod kept_statements;
 mod known_logins;
@@ -26,12 +27,13 @@ mod shared;
 mod tests;
 mod tls;
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 pub use budget::{Budget, PoolSizes};
 pub use claims::YieldRequest;
+pub use defaults::RoleDefaults;
 pub use holder::{Holder, ListenerId};
 pub use kept_statements::{is_shared_name, shared_name};
 pub use known_logins::{KnownLogin, LoginNeed};
@@ -75,6 +77,8 @@ pub struct Key {
     pub target: DatabaseTarget,
     /// Startup options without application_name, sorted by name.
     pub options: Vec<(String, String)>,
+    /// Defaults of role and database at the login of the client; empty before it.
+    pub defaults: Rc<RoleDefaults>,
 }
 
 /// Startup option of replication connections.
@@ -91,6 +95,7 @@ impl Key {
             database: database.to_owned(),
             target: DatabaseTarget::plain(database),
             options: Vec::new(),
+            defaults: Rc::default(),
         }
     }
 
@@ -289,6 +294,8 @@ pub struct CheckoutRequest<'a> {
     /// The connection is not for the statements of one session, so only the limit of the node applies.
     pub is_exempt: bool,
     pub login_need: LoginNeed,
+    /// The client has not completed its login.
+    pub is_new_client: bool,
     /// The session changes the settings of a connection from another shared pool, so that needs no reset.
     pub takes_any_settings: bool,
 }
@@ -436,6 +443,8 @@ pub struct Pool {
     /// Values that connections and sessions share.
     pub known: Known,
     logins: KnownLogins,
+    /// The values that the last logins have found in the configuration of the servers. A default of a role hides them.
+    server_settings: BTreeMap<String, String>,
     outcomes: Vec<Outcome>,
     full_servers: FullServers,
     /// Idle connections that match are closed until this moment.
@@ -470,6 +479,7 @@ impl Pool {
             limit_share: Default::default(),
             known: Known::default(),
             logins: KnownLogins::default(),
+            server_settings: BTreeMap::new(),
             outcomes: Vec::new(),
             full_servers: FullServers::default(),
             idle_filters: Vec::new(),

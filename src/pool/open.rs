@@ -43,6 +43,7 @@ impl Pool {
         backend.usage.is_exempt = request.is_exempt;
         backend.login.id = self.login_id(node, key, request);
         backend.login.need = request.login_need;
+        backend.login.fit.is_for_new_client = request.is_new_client;
         let slot = self.insert(backend);
         if let Some(limit) = self.exceeded_budget(node, key, request, false)
             && !(request.login_need == LoginNeed::Only
@@ -242,7 +243,8 @@ impl Pool {
             .with_ticket(node.kerberos.as_ref().map(|login| TicketRequest::new(login, &node.host)))
             .with_require_auth(node.require_auth);
         let (application, mut out) = (backend.login.application_name.as_deref(), Vec::new());
-        let mut login = Login::start(&key.user, key.dbname(), application, &key.options, auth, &mut out)
+        let options = [backend.login.fit.corrections.as_deref().unwrap_or_default(), &key.options].concat();
+        let mut login = Login::start(&key.user, key.dbname(), application, &options, auth, &mut out)
             .with_connect_query(key.connect_query())
             .with_roles(self.roles.are_needed && !backend.login.stays_unused);
         login.stays_unused = backend.login.stays_unused;
@@ -294,14 +296,20 @@ impl Pool {
             }
         };
         backend.stream.keep(bytes);
+        let found = matches!(result, Ok(Progress::Ready)).then(|| std::mem::take(&mut login.found));
         if !out.is_empty() {
             wire.send(backend.conn, &out);
         }
         match result {
             Ok(Progress::More) => {}
-            Ok(Progress::Ready) => self.on_login_complete(wire, slot),
+            Ok(Progress::Ready) => {
+                if self.fit_defaults(wire, slot, found.unwrap_or_default()) {
+                    self.on_login_complete(wire, slot);
+                }
+            }
             Err(failure) if self.retry_with_other_tls_mode(wire, slot, &failure) => {}
             Err(failure) if self.retry_with_new_password(wire, slot, &failure) => {}
+            Err(failure) if self.retry_with_fewer_corrections(wire, slot, &failure) => {}
             Err(failure) => self.fail_connection(wire, slot, failure),
         }
     }
@@ -334,7 +342,7 @@ impl Pool {
             self.mark_row_changed(slot);
             return self.retire(wire, slot);
         }
-        self.logins.record(backend, self.shared_rows.map(|(segment, _)| segment));
+        let has_changed = self.logins.record(backend, self.shared_rows.map(|(segment, _)| segment));
         let (node, key) = (backend.node, Rc::clone(&backend.key));
         if backend.login.need != LoginNeed::None && !backend.attempt.is_outdated {
             // The pool must not grow with each of these logins.
@@ -343,24 +351,12 @@ impl Pool {
                 it.is_reusable() && it.node == node && it.key == key && it.conn != conn
             });
         }
-        self.retire_former_defaults(wire, slot);
+        if has_changed.unwrap_or_else(|| self.has_other_identity(slot)) {
+            self.retire_earlier(wire, slot);
+        }
         self.full_servers.remove_limit(node, &key);
         self.wake_login_waiters();
         self.mark_row_changed(slot);
-    }
-
-    /// Keeps new sessions from connections that have other defaults than this new one, as after `ALTER ROLE … SET`.
-    fn retire_former_defaults(&mut self, wire: &mut dyn Transport, slot: PoolSlot) {
-        let Some(new) = self.peek(slot) else { return };
-        let differs =
-            |it: &ServerConn| it.key == new.key && !it.is_opening() && it.login.path != new.login.path;
-        // Servers may be configured differently, so only the same one proves a change.
-        if !self.slots().any(|(_, it)| it.node == new.node && differs(it)) {
-            return;
-        }
-        let former: Vec<PoolSlot> =
-            self.slots().filter(|(_, it)| differs(it)).map(|(slot, _)| slot).collect();
-        former.into_iter().for_each(|slot| self.retire(wire, slot));
     }
 
     /// Closes a connection that is not in use yet, and reports the failure to the waiting session.

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Instant;
 
+use super::defaults::Fit;
 use super::login::Login;
 use super::moved_servers::FailedAttempt;
 use super::{Holder, Key, LoginNeed, NameMap, ServerParameters, SharedPool};
@@ -194,6 +195,7 @@ pub struct ServerLogin {
     pub(super) id: LoginId,
     /// Why it was opened.
     pub need: LoginNeed,
+    pub(super) fit: Fit,
     /// It was opened for a statement that must be its first one, so its defaults are unknown.
     pub stays_unused: bool,
     /// Address of the server, for cancel requests.
@@ -317,6 +319,7 @@ impl ServerConn {
             login: ServerLogin {
                 id: LoginId::default(),
                 need: LoginNeed::None,
+                fit: Fit::default(),
                 stays_unused: false,
                 address: None,
                 tls_info: None,

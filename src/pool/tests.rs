@@ -117,6 +117,7 @@ impl PoolFixture {
             is_exempt: false,
             login_need: LoginNeed::None,
             takes_any_settings: false,
+            is_new_client: false,
         };
         self.pool.checkout(&mut self.wire, &key, node, borrower, self.now)
     }
@@ -359,6 +360,7 @@ fn connection_with_client_password_needs_the_same_password() {
             is_exempt: false,
             login_need: LoginNeed::None,
             takes_any_settings: false,
+            is_new_client: false,
         };
         let key = Rc::clone(&fixture.key);
         fixture.pool.checkout(&mut fixture.wire, &key, 0, borrower, fixture.now)

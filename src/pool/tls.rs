@@ -97,16 +97,28 @@ impl Pool {
         is_allowed: impl Fn(&Connector) -> bool,
     ) -> bool {
         let Some(found) = self.peek(slot).filter(|found| !found.login.is_tls_retry) else { return false };
-        let (conn, address) = (found.conn, found.login.address.clone());
+
         let can_retry = self.connectors.get(&found.node).is_some_and(|connector| is_allowed(connector));
-        let Some(address @ Address::Tcp(_)) = address.filter(|_| can_retry) else { return false };
+        let is_retry =
+            can_retry && matches!(found.login.address, Some(Address::Tcp(_))) && self.reconnect(wire, slot);
+        self.get(slot).into_iter().for_each(|backend| backend.login.is_tls_retry = is_retry);
+        is_retry
+    }
+
+    /// Begins a login again, on a new socket to the same address. Returns false if there is none.
+    pub(super) fn reconnect(&mut self, wire: &mut dyn Transport, slot: PoolSlot) -> bool {
+        let Some((conn, Some(address))) =
+            self.peek(slot).map(|found| (found.conn, found.login.address.clone()))
+        else {
+            return false;
+        };
         let Ok(new_conn) = wire.connect(&address, Owner::Backend(slot)) else { return false };
         wire.close(conn);
         if let Some(backend) = self.get(slot) {
             backend.conn = new_conn;
             backend.stream = ResponseReader::default();
             backend.login.tls_info = None;
-            backend.login.is_tls_retry = true;
+
             backend.phase = Phase::Connecting(Vec::new());
         }
         true

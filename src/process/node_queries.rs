@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::background_tasks::BackgroundTasks;
 use crate::auth::pool_passwd::Secret;
 use crate::cluster::health;
-use crate::cluster::probe::query::{query_history, query_node, query_origin};
+use crate::cluster::probe::query::{query_history, query_isolation, query_node, query_origin};
 use crate::cluster::probe::succession::{Branch, QuorumChange, QuorumKeeper};
 use crate::cluster::probe::{Answer, Reply, SettingOrigin};
 use crate::log;
@@ -45,6 +45,8 @@ pub(super) struct NodeQueries {
 struct Connection {
     client: Client,
     branch: Option<Branch>,
+    /// The time of a reload, and the default isolation level after it.
+    isolation: (String, String),
     /// Where `synchronous_standby_names` is set, with the time of the reload before that was read.
     origin: Option<(String, Option<SettingOrigin>)>,
 }
@@ -199,7 +201,12 @@ fn query_or_reconnect(
             Err(_) => *was_terminated = connection.client.was_terminated(),
         }
     }
-    let mut connection = Connection { client: job.login.connect(job.limit)?, branch: None, origin: None };
+    let mut connection = Connection {
+        client: job.login.connect(job.limit)?,
+        branch: None,
+        isolation: Default::default(),
+        origin: None,
+    };
     let answer = connection.query(job)?;
     Ok((connection, answer))
 }
@@ -223,6 +230,10 @@ impl Connection {
 
     fn query(&mut self, job: &Job) -> Result<Answer, ClientError> {
         let mut answer = query_node(&mut self.client, job.limit)?;
+        if self.isolation.0 != answer.reloaded_at {
+            self.isolation = (answer.reloaded_at.clone(), query_isolation(&mut self.client, job.limit)?);
+        }
+        answer.default_isolation.clone_from(&self.isolation.1);
         if job.keeps_quorum && QuorumKeeper::needs_origin(&answer) {
             if self.origin.as_ref().is_none_or(|(read_after, _)| *read_after != answer.reloaded_at) {
                 let origin =

@@ -28,7 +28,7 @@ const CLAIM_MICROS: u64 = 1_000_000;
 const INTROSPECTION_BURST_MICROS: u64 = 20_000_000;
 
 /// Hash of all that a server checks at a login. Clients cannot predict it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct LoginId(u64);
 
 impl Segment {

@@ -325,6 +325,8 @@ row! {
         pub system_id: u64,
         /// Another instance of pgbalancer checks the server.
         pub has_other_instance: bool,
+        /// `default_transaction_isolation` of the server; empty if it is unknown.
+        pub default_isolation: FixedStr<24>,
         /// Relation of its data to that of the primary.
         pub standing: Standing,
         /// The server has waited for its disk for seconds, without flushing any WAL.

@@ -547,7 +547,7 @@ pub struct BeginOptions {
 }
 
 /// Transaction isolation levels.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the names are those of SQL")]
 pub enum Isolation {
     ReadUncommitted,

@@ -48,6 +48,7 @@ mod listen;
 mod local_shortage;
 mod log_collector;
 mod logging;
+mod login_defaults;
 mod long_texts;
 mod memory;
 mod metrics;

@@ -110,6 +110,8 @@ pub struct Answer {
     pub processes: Option<Processes>,
     /// Time at which the configuration was read last, in the server's format.
     pub reloaded_at: String,
+    /// `default_transaction_isolation` without the settings of the check; empty if it was not asked for.
+    pub default_isolation: String,
     /// Where `synchronous_standby_names` is set; `None` if that was not asked, or the login may not see it.
     pub standby_names_origin: Option<SettingOrigin>,
 }

@@ -192,6 +192,16 @@ pub fn query_origin(
     }))
 }
 
+/// Returns [`Answer::default_isolation`].
+///
+/// # Errors
+/// The connection fails, or the time is over.
+pub fn query_isolation(client: &mut Client, limit: Duration) -> Result<String, ClientError> {
+    let rows =
+        client.rows("SELECT reset_val FROM pg_settings WHERE name = 'default_transaction_isolation'", limit);
+    Ok(single(&none_if_refused(rows)?.unwrap_or_default()).unwrap_or_default().to_owned())
+}
+
 fn add_activity(answer: &mut Answer, rows: &[Row]) {
     let text = |at| column(rows, at);
     answer.processes = text(0).map(|list| Processes(list.to_owned()));

@@ -215,6 +215,9 @@ impl ResultCache {
                 settings.extend(format!("\0{name}\0{value}").bytes());
             }
         }
+        for (name, value) in ctx.client.key().defaults.settings().filter(|_| !answer.is_empty()) {
+            settings.extend([b"\0", name.as_bytes(), b"=", value].concat());
+        }
         self.settings = Some((state.gucs().newest(), settings.into()));
     }
 

@@ -94,6 +94,7 @@ impl Client {
             is_exempt: self.identity.key.is_replication(),
             login_need: self.login_need,
             takes_any_settings: false,
+            is_new_client: self.stage.is_none(),
         }
     }
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use super::Login;
 use crate::cluster::view::NodeView;
-use crate::pool::{Failure, FailureKind, IdleFilter, Limit, LoginNeed};
+use crate::pool::{Failure, FailureKind, IdleFilter, KnownLogin, Limit, LoginNeed};
 use crate::session::client::{Ctx, Ending};
 use crate::session::core::servers::Attach;
 use crate::session::halt::{NO_STANDBY, WaitFor};
@@ -77,15 +77,20 @@ impl Login {
             return self.attach_walsender(ctx);
         }
         let Some(node) = self.first_node(ctx) else { return self.wait_for_first_server(ctx) };
+        let known = ctx.pool.known_login(node, ctx.client.key());
+        if let Some(login) = &known {
+            take_defaults(ctx, login);
+        }
         let key = Rc::clone(ctx.client.key());
         let id = ctx.pool.login_id(node, &key, ctx.client.checkout_request(Duration::ZERO));
-        let is_recent = ctx.is_recent_login(id);
+        let is_recent = ctx.is_recent_login(id)
+            && known.as_ref().is_some_and(|it| ctx.is_recent_login(it.confirmed_by(id, &ctx.shared.segment)));
         let must_log_in = !is_recent && ctx.client.login_need() == LoginNeed::None;
         if must_log_in {
             // The client may have held a pooled connection during its authentication.
             self.core.servers.release_login_servers(ctx);
         }
-        let (known, needs_no_connection) = (ctx.pool.known_login(&key), self.can_start_without_server(ctx));
+        let needs_no_connection = self.can_start_without_server(ctx);
         match &known {
             Some(login) if is_recent && needs_no_connection && !self.must_verify_database(ctx) => {
                 return self.continue_startup(ctx, login);
@@ -228,6 +233,7 @@ impl Login {
         if connection.login.need == LoginNeed::Only && connection.attempt.is_outdated {
             self.core.servers.release_login_servers(ctx);
         }
+        take_defaults(ctx, &login);
         self.continue_startup(ctx, &login);
     }
 
@@ -260,6 +266,13 @@ impl Login {
             ctx.fatal_with("28000", &text, Some(&failure.text), None);
         }
     }
+}
+
+/// Lets the client use only connections with the defaults of this login.
+fn take_defaults(ctx: &mut Ctx<'_>, login: &KnownLogin) {
+    let key = ctx.client.key().with_defaults(&login.defaults);
+    ctx.pool.retire_corrected(ctx.wire, &key);
+    ctx.client.set_key(ctx.pool.known.keys.share(key));
 }
 
 #[cfg(test)]

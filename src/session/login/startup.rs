@@ -171,7 +171,13 @@ impl Login {
             options.push((READ_ONLY_SETTING.to_owned(), "on".to_owned()));
         }
         options.sort();
-        let key = Rc::new(Key { user: startup.user, database: startup.database, target, options });
+        let key = Rc::new(Key {
+            user: startup.user,
+            database: startup.database,
+            target,
+            options,
+            defaults: Rc::default(),
+        });
         ctx.client.identify(ctx.pool.known.keys.share(key), startup.application_name.map(Rc::from), minor);
         ctx.enter_endpoint();
         self.move_options(ctx, false);

@@ -27,6 +27,7 @@ use crate::session::halt::WaitFor;
 use crate::session::handler::SessionEvent;
 use crate::session::worker::{WorkerState, WorkerTask};
 use crate::shm::{QueryHold, SessionRow};
+use crate::sql::Isolation;
 use crate::tls::TlsInfo;
 use crate::types::{PoolSlot, SessionSlot};
 use crate::wire::backend::{self, Notice};
@@ -42,6 +43,8 @@ pub struct SessionTable {
     read_batches: Vec<ReadBatch>,
     insert_batches: Vec<InsertBatch>,
     last_batch: u64,
+    /// The last known `default_transaction_isolation` of the primary.
+    server_isolation: Option<Isolation>,
     pub pool: Pool,
     pub shared: WorkerState,
     /// Slots of sessions that have ended since the last call of `take_ended`.
@@ -65,6 +68,7 @@ impl SessionTable {
             read_batches: Vec::new(),
             insert_batches: Vec::new(),
             last_batch: 0,
+            server_isolation: None,
             ended_slots: Vec::new(),
         }
     }
@@ -277,6 +281,7 @@ impl SessionTable {
     pub fn tick(&mut self, wire: &mut dyn Transport, now: Instant) {
         self.pool.renew_all_statements(&self.shared.segment, &self.shared.cluster);
         self.pool.tick(wire, now);
+        self.follow_server_isolation();
         self.shared.catalog_checks.expire(self.shared.micros());
         self.wake_catalog_waiters(wire);
         if self.pool.roles.take_change() {
@@ -290,6 +295,20 @@ impl SessionTable {
         // Each session that must end sets it again.
         self.shared.ends_sessions = self.shared.drained_percent > 0;
         self.run_steps(wire, |_, _| true, |session, ctx| session.tick(ctx, now));
+    }
+
+    /// A reload changes the level of open sessions, too, and no server reports that. Their transactions must not begin late.
+    fn follow_server_isolation(&mut self) {
+        let probe = self.shared.cluster.primary.map(|node| self.shared.segment.node(node).probe);
+        let Some(level) = probe.and_then(|it| Isolation::parse(it.default_isolation.as_str())) else {
+            return;
+        };
+        if self.server_isolation.replace(level).is_some_and(|before| before < level) {
+            self.pool.forget_logins();
+            for it in self.slots.iter_mut().flatten() {
+                it.session.with_core(|core| core.state.raise_default_isolation(level));
+            }
+        }
     }
 
     /// Handles an established outgoing connection.

@@ -201,6 +201,9 @@ impl Process {
                 self.portals.remove("");
                 let text = text(frontend::query(body).expect("Query")).replace("SET LOCAL jit = off; ", "");
                 // Quoted semicolons have no space behind them.
+                // Roles have no defaults here, so the rest of the query of a login has no rows.
+                let text =
+                    text.split("; SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SET LOCAL").next().unwrap();
                 let statements = text.split("; ").map(|one| one.trim_end_matches([';', '\n']).to_owned());
                 self.run_all(statements.collect(), storage, shared);
             }

@@ -336,6 +336,13 @@ impl ServerState {
         self.set_default_isolation(level);
     }
 
+    /// Assumes at least this level from now on. If the session overrides it, that only costs speed.
+    pub(crate) fn raise_default_isolation(&mut self, level: Isolation) {
+        self.initial_isolation = self.initial_isolation.max(Some(level));
+        self.is_serializable |= level == Isolation::Serializable;
+        self.is_repeatable_read |= level >= Isolation::RepeatableRead;
+    }
+
     pub(crate) fn set_default_isolation(&mut self, level: Option<Isolation>) {
         // Within a transaction they stay set, since a rollback may restore them.
         let may_return = self.transaction.is_some();
