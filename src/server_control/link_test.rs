@@ -30,7 +30,7 @@ const CONNECT_SECONDS: &str = "5";
 const HOLD_SECONDS: [&str; 2] = ["0.2", "3"];
 
 /// Settings of the session that keep one statement with a password out of logs and statistics.
-const UNLOGGED: [(&str, &str); 8] = [
+const UNLOGGED: [(&str, &str); 7] = [
     ("log_statement", "none"),
     ("log_min_error_statement", "panic"),
     ("log_min_duration_statement", "-1"),
@@ -38,7 +38,6 @@ const UNLOGGED: [(&str, &str); 8] = [
     ("log_transaction_sample_rate", "0"),
     ("track_activities", "off"),
     ("pg_stat_statements.track", "none"),
-    ("pgaudit.log", "none"),
 ];
 
 /// Options of libpq.
@@ -103,9 +102,14 @@ pub(crate) fn test_link(
         return Ok(Link::Unknown("primary_conninfo has a value with white space at its end".to_owned()));
     };
 
-    let hidden = UNLOGGED
-        .iter()
-        .filter(|_| options.keys().any(|key| key.contains("password") || key.contains("secret")));
+    let has_secret = options.keys().any(|key| key.contains("password") || key.contains("secret"));
+    // An audit log must stay complete.
+    if has_secret && !matches!(&*value(client, "SELECT current_setting('pgaudit.log', true)")?, "" | "none") {
+        return Ok(Link::Unknown(
+            "pgaudit could log the password in primary_conninfo; use a password file".to_owned(),
+        ));
+    }
+    let hidden = UNLOGGED.iter().filter(|_| has_secret);
     value(
         client,
         &hidden.clone().flat_map(|(name, value)| ["SET ", name, " = '", value, "';"]).collect::<String>(),

@@ -60,6 +60,8 @@ pub(crate) const MAY_PROMOTE_SQL: &str = "SELECT 1 FROM pg_roles WHERE rolname =
     AND has_function_privilege('pg_reload_conf'::regproc, 'EXECUTE') \
     AND has_parameter_privilege('primary_conninfo', 'ALTER SYSTEM') \
     AND has_parameter_privilege('default_transaction_read_only', 'ALTER SYSTEM') \
+    AND has_parameter_privilege('synchronous_standby_names', 'ALTER SYSTEM') \
+    AND has_parameter_privilege('wal_receiver_timeout', 'ALTER SYSTEM') AND has_table_privilege('pg_file_settings', 'SELECT') \
     AND pg_has_role('pg_signal_backend', 'USAGE') \
     AND (coalesce(current_setting('synchronized_standby_slots', true), '') = '' \
         OR has_parameter_privilege('synchronized_standby_slots', 'ALTER SYSTEM')) \

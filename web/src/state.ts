@@ -18,6 +18,7 @@ const STATES: Record<string, [Tone, string]> = {
   quarantine: ['bad', 'Quarantine'],
   no_answer: ['bad', 'No answer'],
   diverged: ['bad', 'Diverged'],
+  duplicate: ['warn', 'Duplicate'],
   not_following: ['bad', 'Not following'],
   disk_stalled: ['bad', 'Disk stalled'],
   disk_full: ['bad', 'Disk full'],
