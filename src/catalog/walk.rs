@@ -511,7 +511,7 @@ impl<'a> Walk<'a> {
     fn visit_code(&mut self, code: &Code, origin: &Origin) {
         self.effects.sets_locally |= code.sets_locally;
         self.effects.changes_path |= code.changes_path;
-        self.effects.changes_commits |= code.changes_commits;
+        self.effects.changes_commits |= code.changes_commits || code.changes.contains(&StateChange::Unknown);
         for (access, name) in &code.objects {
             self.effects.writes_any |= self.scope.has_temporary_code && matches!(access, Access::Write(_));
             self.push_name(*access, name, origin);

@@ -57,8 +57,8 @@ pub struct KnownLogin {
 
 impl KnownLogin {
     /// Returns the ID of a login that has found the same as this one. Only such a login of another worker confirms it.
-    pub fn confirmed_by(&self, login: LoginId, segment: &Segment) -> LoginId {
-        segment.login_id((login, self.fingerprint))
+    pub fn confirmed_by(&self, login: LoginId) -> LoginId {
+        login.and(self.fingerprint)
     }
 }
 
@@ -92,7 +92,7 @@ impl KnownLogins {
             return Some(false);
         }
         let login = connection.known_login();
-        self.accepted.extend(segment.map(|segment| login.confirmed_by(connection.login.id, &segment)));
+        self.accepted.push(login.confirmed_by(connection.login.id));
         let before = self.known.put(entry(connection.node, &connection.key), login);
         self.accepted.push(connection.login.id);
         if let Some(segment) = segment.filter(|_| connection.login.parameters.is_superuser()) {

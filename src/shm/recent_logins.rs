@@ -28,8 +28,15 @@ const CLAIM_MICROS: u64 = 1_000_000;
 const INTROSPECTION_BURST_MICROS: u64 = 20_000_000;
 
 /// Hash of all that a server checks at a login. Clients cannot predict it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LoginId(u64);
+
+impl LoginId {
+    /// Returns the ID of this login together with the hash of a further property.
+    pub fn and(self, hash: u64) -> LoginId {
+        LoginId(self.0 ^ hash)
+    }
+}
 
 impl Segment {
     /// Returns the ID of a login with these properties.

@@ -84,7 +84,7 @@ impl Login {
         let key = Rc::clone(ctx.client.key());
         let id = ctx.pool.login_id(node, &key, ctx.client.checkout_request(Duration::ZERO));
         let is_recent = ctx.is_recent_login(id)
-            && known.as_ref().is_some_and(|it| ctx.is_recent_login(it.confirmed_by(id, &ctx.shared.segment)));
+            && known.as_ref().is_some_and(|it| ctx.is_recent_login(it.confirmed_by(id)));
         let must_log_in = !is_recent && ctx.client.login_need() == LoginNeed::None;
         if must_log_in {
             // The client may have held a pooled connection during its authentication.
