@@ -11,7 +11,8 @@
 //!    RESET returns, too. The same corrects a standby that still has `a` for a client with `b`.
 //!
 //! A startup option cannot restore a right that was withdrawn, or a parameter for superusers. So a connection that has
-//! differed from its key serves no new client.
+//! differed from its key serves no new client. If the primary refuses an option, such as a revoked role, the session
+//! ends: it must not continue as another role or tenant.
 //!
 //! All else that a login finds goes into a fingerprint: the OIDs of role and database, other attributes, and the settings of
 //! the server. These differ between servers, or reach open connections, too. So they do not divide the pool: connections
@@ -75,6 +76,15 @@ impl RoleDefaults {
 
     /// Returns the startup options that turn `found` into these defaults. `server`: the values in the server's configuration.
     fn corrections(&self, found: &RoleDefaults, server: &BTreeMap<String, String>) -> Vec<(String, String)> {
+        let (own_role, _) = &self.rights;
+        if own_role.is_empty() {
+            // The login of the client could not read its defaults.
+            return Vec::new();
+        }
+        // A default role has no effect without the membership.
+        let has_other_role = *own_role != found.rights.0
+            && self.settings.get("role").is_some_and(|it| found.settings.get("role") == Some(it));
+        let role = has_other_role.then(|| ("role".to_owned(), own_role.clone()));
         let changed = self
             .settings
             .iter()
@@ -82,10 +92,11 @@ impl RoleDefaults {
         let added = found.settings.iter().filter(|(name, _)| !self.settings.contains_key(*name));
         let own =
             changed.filter_map(|(name, it)| Some((name.clone(), String::from_utf8(it.value.clone()).ok()?)));
-        own.chain(added.filter_map(|(name, it)| {
-            Some((name.clone(), server.get(name).unwrap_or(it.built_in.as_ref()?).clone()))
-        }))
-        .collect()
+        own.chain(role)
+            .chain(added.filter_map(|(name, it)| {
+                Some((name.clone(), server.get(name).unwrap_or(it.built_in.as_ref()?).clone()))
+            }))
+            .collect()
     }
 }
 
@@ -136,7 +147,11 @@ impl Key {
 
     /// True if a startup option of the client may set this parameter, which overrides all defaults.
     fn may_set(&self, name: &str) -> bool {
-        let is_in = |line: &str| line.to_ascii_lowercase().replace('-', "_").contains(&format!("{name}="));
+        let is_it = |word: &str| {
+            let pair = word.strip_prefix("--").or(word.strip_prefix("-c")).unwrap_or(word);
+            pair.split_once('=').is_some_and(|(own, _)| own.replace('-', "_").eq_ignore_ascii_case(name))
+        };
+        let is_in = |line: &str| line.replace('\\', "").split_whitespace().any(is_it);
         self.options
             .iter()
             .any(|(own, value)| own.eq_ignore_ascii_case(name) || own == "options" && is_in(value))
@@ -179,8 +194,9 @@ impl Pool {
                 found.others.get(name).filter(|_| !is_own).map(|value| (name.to_owned(), value.clone())),
             );
         }
-        self.server_settings.retain(|name, _| found.others.contains_key(name));
-        self.server_settings.extend(found.server);
+        let server = self.server_settings.get_or_insert_mut(connection.key.user.clone(), BTreeMap::new);
+        server.retain(|name, _| found.others.contains_key(name));
+        server.extend(found.server);
         if *connection.key.defaults == found.role {
             return true;
         }
@@ -188,7 +204,7 @@ impl Pool {
             connection.key = self.known.keys.share(connection.key.with_defaults(&Rc::new(found.role)));
             return true;
         }
-        let mut corrections = connection.key.defaults.corrections(&found.role, &self.server_settings);
+        let mut corrections = connection.key.defaults.corrections(&found.role, server);
         corrections.retain(|(name, _)| !connection.key.may_set(name));
         if login.fit.corrections.insert(corrections).is_empty() {
             return true;
@@ -200,22 +216,6 @@ impl Pool {
             self.fail_connection(wire, slot, Failure::shortage("could not connect a second time".to_owned()));
         }
         false
-    }
-
-    /// Repeats a login whose corrections the server has refused: without the role, and then without any.
-    pub(super) fn retry_with_fewer_corrections(
-        &mut self,
-        wire: &mut dyn Transport,
-        slot: PoolSlot,
-        failure: &Failure,
-    ) -> bool {
-        let corrections = self.get(slot).and_then(|it| it.login.fit.corrections.as_mut());
-        let Some(corrections) = corrections.filter(|it| !it.is_empty() && !failure.is_transient()) else {
-            return false;
-        };
-        let has_role = corrections.iter().any(|(name, _)| name == "role");
-        corrections.retain(|(name, _)| has_role && name != "role");
-        self.reconnect(wire, slot)
     }
 
     /// True if a connection may be older than a change that no known login shows, for example after the role was dropped.

@@ -21,7 +21,7 @@ use crate::sql::Isolation;
 use crate::types::{NodeId, SessionSlot};
 
 /// Maximum number of keys that are remembered. Clients choose the startup options, which are part of the key.
-const MAX_KNOWN: NonZeroUsize = NonZeroUsize::new(1000).unwrap();
+pub(super) const MAX_KNOWN: NonZeroUsize = NonZeroUsize::new(1000).unwrap();
 
 /// Startup options that may set a role.
 const ROLE_OPTIONS: [&str; 3] = ["options", "role", "session_authorization"];

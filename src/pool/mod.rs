@@ -444,7 +444,8 @@ pub struct Pool {
     pub known: Known,
     logins: KnownLogins,
     /// The values that the last logins have found in the configuration of the servers. A default of a role hides them.
-    server_settings: BTreeMap<String, String>,
+    /// They are kept by user, since a user can influence what its logins find. Without one, the built-in value counts.
+    server_settings: lru::LruCache<String, BTreeMap<String, String>>,
     outcomes: Vec<Outcome>,
     full_servers: FullServers,
     /// Idle connections that match are closed until this moment.
@@ -479,7 +480,7 @@ impl Pool {
             limit_share: Default::default(),
             known: Known::default(),
             logins: KnownLogins::default(),
-            server_settings: BTreeMap::new(),
+            server_settings: lru::LruCache::sparse(known_logins::MAX_KNOWN),
             outcomes: Vec::new(),
             full_servers: FullServers::default(),
             idle_filters: Vec::new(),

@@ -309,7 +309,7 @@ impl Pool {
             }
             Err(failure) if self.retry_with_other_tls_mode(wire, slot, &failure) => {}
             Err(failure) if self.retry_with_new_password(wire, slot, &failure) => {}
-            Err(failure) if self.retry_with_fewer_corrections(wire, slot, &failure) => {}
+
             Err(failure) => self.fail_connection(wire, slot, failure),
         }
     }

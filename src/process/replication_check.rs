@@ -39,6 +39,9 @@ const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Minimum time between two rounds, however often they are requested.
 const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(50);
 
+/// Rounds after which a change that waits for the record is logged. A member store takes a few.
+const WITHHELD_ROUNDS: u32 = 15;
+
 /// Runs the replication check until a stop signal or the end of the supervisor.
 pub fn run(context: ChildContext) -> ! {
     let code = match Check::new(context).and_then(|mut check| check.serve()) {
@@ -73,6 +76,8 @@ struct Check {
     is_round_requested: bool,
     /// True if an extra round was already started for a slow node that is still slow.
     has_retried_slow_node: bool,
+    /// Rounds in a row in which a change of the synchronous standbys has waited for the record.
+    withheld_rounds: u32,
     /// Node statuses at the start of the last round.
     statuses: Vec<NodeStatus>,
     /// The same for the leader that an external manager has named.
@@ -110,6 +115,7 @@ impl Check {
             positions: CommitPositions::default(),
             is_round_requested: false,
             has_retried_slow_node: false,
+            withheld_rounds: 0,
             statuses: Vec::new(),
             leadership: Leadership::Unmanaged,
             statistics: Statistics::default(),
@@ -342,8 +348,15 @@ impl Check {
         self.save_record();
         let is_stored =
             self.record_writer.as_ref().is_some_and(|writer| writer.is_stored(self.tracker.record()));
-        if let Some(report) = findings.report.as_mut().filter(|_| !is_stored) {
-            report.quorum = None;
+        let withheld =
+            findings.report.as_mut().filter(|_| !is_stored).and_then(|report| report.quorum.take());
+        self.withheld_rounds = withheld.map_or(0, |_| self.withheld_rounds.saturating_add(1));
+        if self.withheld_rounds == WITHHELD_ROUNDS {
+            let text =
+                "synchronous_standby_names is not maintained, since the record of the primary is not stored";
+            log::Line::new(log::Level::Warning, text)
+                .hint("If commits wait, set it yourself with ALTER SYSTEM.")
+                .emit();
         }
         self.apply(findings);
         self.learn_position(&nodes, current);

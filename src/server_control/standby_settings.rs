@@ -33,7 +33,8 @@ impl ServerControl {
         let name = match conninfo::application_name(own) {
             Some(name) => name,
             None => {
-                let quorum = Quorum::parse(&value(successor, "SHOW synchronous_standby_names")?);
+                let quorum = Quorum::parse(&value(successor, "SHOW synchronous_standby_names")?)
+                    .map(|it| it.original());
                 let others = self.backends.iter().filter(|it| it.id != old);
                 let taken: Vec<&str> = others.map(|it| self.record.streaming_name(it)).collect();
                 let listed = quorum.as_ref().map(Quorum::listed).unwrap_or_default();

@@ -77,6 +77,13 @@ fn assert_like_direct(cluster: &Cluster, cases: &[Case]) {
             || balancers.iter().for_each(|it| Client::connect(&it.target("pgbouncer")).run(&["RECONNECT"]));
         reconnect();
         for (client, mode) in old.iter_mut().zip(MODES) {
+            if before.contains("SET role") && change.contains("REVOKE") {
+                assert!(
+                    client.try_query("DELETE FROM public.open").is_err(),
+                    "continues as another role, {mode}"
+                );
+                continue;
+            }
             let found = describe(client);
             assert!(
                 !is_restorable || found == describe(&mut old_direct),

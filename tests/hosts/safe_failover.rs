@@ -197,6 +197,7 @@ fn standby_follows_after_a_silent_failure() {
     let first = trial.wait_primary();
     let count = || trial.ask(trial.wait_primary(), "SELECT count(*) FROM public.ledger").unwrap();
     let rows = count();
+    trial.balancer.wait_log("a failover no longer needs the standby \"node0\"");
     trial.site.cluster.nodes[first].kill();
     wait::until_true("the second failover", || trial.is_promoted(3 - first));
     assert_eq!(count(), rows);

@@ -89,9 +89,13 @@ pub(super) fn name_primary(servers: &mut [Server]) {
     let taken: Vec<&str> = taken.iter().map(String::as_str).collect();
     let own = primary.value("SHOW primary_conninfo").and_then(|text| conninfo::application_name(&text));
     let cluster_name = primary.value("SHOW cluster_name").unwrap_or_default();
+    let has_slots =
+        primary.value("SELECT 1 FROM pg_replication_slots WHERE active AND database IS NULL").is_some();
     let host = &primary.address.host;
     let guesses = [&cluster_name, host, host.split('.').next().unwrap_or_default()];
     let chosen =
         guesses.into_iter().map(|guess| choose_name(guess, "", &listed, &taken)).find(|it| !it.is_empty());
+    // Its slot is named after it.
+    let chosen = chosen.or(Some(host.as_str()).filter(|host| has_slots && !taken.contains(host)));
     primary.application_name = own.or(chosen.map(str::to_owned));
 }

@@ -8,6 +8,7 @@ use zeroize::Zeroizing;
 
 use super::server::{Server, output};
 use super::{Address, Result, say};
+use crate::cluster::probe::succession::Quorum;
 use crate::cluster::probe::succession::{Branch, parse_history};
 use crate::pgclient::conninfo::{self, Fence};
 use crate::server_control::constant;
@@ -154,12 +155,15 @@ impl Primary {
     pub(super) fn prepare_replication(&self, server: &Server, name: &str) -> Result<Replication> {
         let Address { host, port } = &self.address;
         let mut slot = server.setting("primary_slot_name")?;
+        let quorum = Quorum::parse(&self.login.query(server, "SHOW synchronous_standby_names")?);
+        let present_name = conninfo::Source::parse(&server.conninfo, &server.setting("cluster_name")?).name;
+        let is_listed = quorum.is_none_or(|it| it.original().includes(&present_name));
         let conninfo = match (Fence::split(&server.conninfo).1, Fence::split(&self.state.conninfo).1) {
             ("", "") => None,
             ("", other) => {
                 let needs_slot = slot.is_empty() && !self.state.slot.is_empty();
-                let is_synchronous = !self.login.query(server, "SHOW synchronous_standby_names")?.is_empty();
-                if name.is_empty() && (needs_slot || is_synchronous) {
+
+                if name.is_empty() && (needs_slot || !is_listed) {
                     return Err(
                         "the server needs a name as a standby: set backend_application_name, or add --name"
                             .to_owned(),
@@ -171,7 +175,11 @@ impl Primary {
                 let other = conninfo::settings(other).map(|settings| conninfo::text(settings.into_iter()));
                 other.and_then(|other| conninfo::of_other_standby(&other, name, host, *port))
             }
-            (own, _) => Some(conninfo::with_address(own, host, *port).unwrap_or_else(|| own.to_owned())),
+            (own, _) => {
+                let own = conninfo::with_address(own, host, *port).unwrap_or_else(|| own.to_owned());
+                let keeps_name = is_listed || conninfo::application_name(&own).is_some();
+                if keeps_name { Some(own) } else { conninfo::with_name(&own, name) }
+            }
         };
         let conninfo =
             conninfo.ok_or("the user for replication is unknown: set primary_conninfo on this server")?;

@@ -38,6 +38,9 @@ pub(super) struct Watch {
     until: Option<u64>,
     /// The last round that reached a server has not found the primary running.
     pub(super) is_down: bool,
+    /// The last round has reached no server, so the time until the next one counts, too.
+    #[serde(default)]
+    is_blind: bool,
     /// Unwatched seconds that began while the primary ran, and while it was down.
     seconds_up: u64,
     seconds_down: u64,
@@ -51,18 +54,15 @@ impl Watch {
 }
 
 impl Record {
-    /// Counts the time since the last round. A record from a file needs this before an election. `now`: Unix seconds.
-    pub fn note_time(&mut self, now: u64) {
-        self.count_gap(now, ROUND_SECONDS);
-    }
-
     /// Notes a round before its evaluation. `now`: Unix seconds.
     pub fn note_round(&mut self, nodes: &[CheckedNode], now: u64) {
         let is_reached = |node: &CheckedNode| {
             node.is_running() || matches!(&node.reply, Reply::Failed(why) if why.contains("refused"))
         };
-        if !nodes.iter().any(is_reached) {
-            return self.count_gap(now, 0);
+        let is_blind = !nodes.iter().any(is_reached);
+        self.primary.iter_mut().for_each(|primary| primary.watch.is_blind = is_blind);
+        if is_blind {
+            return self.note_time(now);
         }
         self.note_time(now);
         let runs = |node: &CheckedNode| node.claims_primary() || matches!(node.reply, Reply::Refused(_));
@@ -70,16 +70,14 @@ impl Record {
         self.primary.iter_mut().for_each(|primary| primary.watch.is_down = is_down);
     }
 
-    fn count_gap(&mut self, now: u64, tolerance: u64) {
+    /// Counts the time since the last round. A record from a file needs this before an election. `now`: Unix seconds.
+    pub fn note_time(&mut self, now: u64) {
         let Some(RecordedPrimary { watch, running_at, .. }) = &mut self.primary else { return };
         // After the clock was set back, the true interval is unknown.
         let gap = watch.until.replace(now).unwrap_or(*running_at).abs_diff(now);
-        if gap > tolerance {
+        if gap > ROUND_SECONDS || watch.is_blind {
             let counter = if watch.is_down { &mut watch.seconds_down } else { &mut watch.seconds_up };
             *counter = counter.saturating_add(gap);
-        }
-        if gap > ROUND_SECONDS {
-            self.excluded.values_mut().for_each(|excluded| excluded.is_absent = false);
         }
     }
 }

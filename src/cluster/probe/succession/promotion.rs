@@ -348,11 +348,6 @@ impl Election<'_> {
             address != primary.address
                 && self.record.names.get(&address).and_then(|name| self.record.may_confirm(name))
                     != Some(false)
-                && !self
-                    .record
-                    .excluded
-                    .get(&address)
-                    .is_some_and(|it| it.is_absent && node.answer().is_none())
         };
         let unknown = self.nodes.iter().filter(may_confirm).filter(|node| !is_covered(node));
         let nodes: Vec<NodeId> = unknown.map(CheckedNode::id).collect();

@@ -80,8 +80,6 @@ pub(super) struct Excluded {
     pub(super) timeline: u32,
     /// It was the primary in use.
     pub(super) is_former: bool,
-    /// It has been watched since its replacement and has not become a standby, so it has confirmed no commit.
-    pub(super) is_absent: bool,
 }
 
 impl RecordedPrimary {
@@ -139,7 +137,6 @@ impl Record {
     /// It is no record.
     pub fn parse(bytes: &[u8]) -> Result<Record, String> {
         let mut record: Record = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
-        record.excluded.values_mut().for_each(|excluded| excluded.is_absent = false);
         record.trust = record.trust.max(Trust::Restored);
         Ok(record)
     }
@@ -203,7 +200,7 @@ impl Record {
         let (system_id, lsn) = (answer.system_id, answer.wal_end().unwrap_or(0));
         let is_same = |it: &RecordedPrimary| it.address == address && it.branch.timeline == branch.timeline;
         if let Some(former) = self.primary.take_if(|it| !is_same(it) || it.system_id != system_id) {
-            let excluded = Excluded { timeline: former.branch.timeline, is_former: true, is_absent: true };
+            let excluded = Excluded { timeline: former.branch.timeline, is_former: true };
             self.excluded.insert(former.address, excluded);
             self.excluded.retain(|_, _| former.system_id == system_id);
         }
@@ -254,7 +251,7 @@ impl Record {
     }
 
     /// Counts the standbys of the primary that can confirm commits and are no nodes.
-    fn count_other_standbys(&mut self, nodes: &[CheckedNode], primary: NodeId, answer: &Answer) -> usize {
+    fn count_other_standbys(&self, nodes: &[CheckedNode], primary: NodeId, answer: &Answer) -> usize {
         let Some(quorum) = Quorum::parse(&answer.synchronous_standby_names) else { return 0 };
         // A standby that has connected again is listed twice for a while.
         let senders = answer.replicas.iter().filter(|it| it.sync_state != "async");
@@ -267,7 +264,6 @@ impl Record {
             let name = self.names.get(&node.address());
             if let Some(at) = senders.iter().position(|(sender, _)| name.is_none_or(|name| name == *sender)) {
                 senders.remove(at);
-                self.excluded.entry(node.address()).and_modify(|it| it.is_absent = false);
             }
         }
         senders.len()
@@ -279,7 +275,6 @@ impl Record {
         let timeline = self.primary.as_ref().map(|it| it.branch.timeline);
         self.excluded.retain(|address, it| {
             let is_node = nodes.iter().any(|node| node.address() == *address);
-            it.is_absent &= is_node;
             // No promotion lies between them, so this is an earlier address of the primary itself.
             let is_renamed = it.is_former && Some(it.timeline) == timeline;
             is_node || !is_renamed && !self.aliases.contains_key(address)
@@ -299,10 +294,7 @@ impl Record {
             if standing == Standing::Standby || !node.claims_primary() && standing == Standing::Ahead {
                 self.excluded.remove(&node.address());
             } else if node.claims_primary() && is_rival && self.exclusion(node).is_none() {
-                self.excluded
-                    .insert(node.address(), Excluded { timeline, is_former: false, is_absent: false });
-            } else if !node.claims_primary() || assessment.can_rejoin(node.id()) {
-                self.excluded.entry(node.address()).and_modify(|it| it.is_absent = false);
+                self.excluded.insert(node.address(), Excluded { timeline, is_former: false });
             }
         }
     }

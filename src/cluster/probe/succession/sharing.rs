@@ -92,8 +92,7 @@ impl Record {
         if own.system_id != earlier.system_id {
             return;
         }
-        for (address, mut excluded) in other.excluded.into_iter().filter(|it| it.0 != own.address) {
-            excluded.is_absent = false;
+        for (address, excluded) in other.excluded.into_iter().filter(|it| it.0 != own.address) {
             self.excluded.entry(address).or_insert(excluded);
         }
         if !own.is_same(&earlier) {

@@ -244,3 +244,26 @@ fn former_primary_returns_if_its_successor_follows_it() {
     assert_eq!(standing(&[], 100, follower(100)), Standing::Superseded, "it lacks commits");
     assert_eq!(standing(&[100], 110, follower(110)), Standing::Superseded, "the successor was promoted");
 }
+
+#[test]
+fn time_without_any_server_counts_despite_the_store() {
+    let mut record = record("", &[]);
+    let silent = [0, 1, 2].map(|id| node(id, Reply::TimedOut));
+    let backends = silent.clone().map(|node| node.backend);
+    for now in 11..60 {
+        record.merge(&record.clone(), &backends, now);
+        record.note_round(&silent, now);
+    }
+    let at = |name| Some(standby(name, &[], 100));
+    assert_eq!(elect(&record, at("a"), at("b")), Err(Obstacle::Unwatched));
+}
+
+#[test]
+fn replaced_primary_may_have_returned_unseen() {
+    let names = "ANY 1 (*)";
+    let mut record = record(names, &["a", "b"]);
+    let promoted = Answer { synchronous_standby_names: names.to_owned(), ..primary(&[100], 110) };
+    let other = Some(standby("b", &[100], 110));
+    record.note_primary(&cluster([None, Some(promoted), other.clone()]), 1, 11);
+    assert_eq!(elect(&record, None, other), Err(Obstacle::NoQuorum { nodes: vec![0], others: 0 }));
+}
