@@ -203,11 +203,15 @@ impl RouteConfig {
             || self.must_announce_commits()
     }
 
-    /// True if commits get numbers. Next to strict sessions there may be others with `global`.
+    /// True if commits get numbers.
     pub fn must_announce_commits(&self) -> bool {
+        self.routes_by_commits() || self.late_transactions
+    }
+
+    /// True if reads need standbys with these commits. Next to strict sessions there may be others with `global`.
+    pub fn routes_by_commits(&self) -> bool {
         matches!(self.read_after_write, ReadAfterWrite::Global | ReadAfterWrite::Strict)
             || self.has_commit_readers
-            || self.late_transactions
     }
 }
 
