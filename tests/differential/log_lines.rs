@@ -248,6 +248,8 @@ fn normalised(log: &str) -> Vec<String> {
         line.contains("statement: SELECT version()")
             || line.contains("DB node id:") && line.contains("pg_catalog.")
             || line.contains("pool_reuse_block")
+// pgpool-II sometimes logs the end of a connection that has brought a cancel request.
+|| line.contains("user=(null) database=(null)")
             || line.contains("CONTEXT:  while searching system catalog")
     };
     let lines = log.lines().filter_map(|line| line.strip_prefix("child|").or(line.strip_prefix("CHILD|")));

@@ -176,6 +176,8 @@ const NEW: &[(&str, &[&str])] = &[
             "pcp_node_info_format",
             "io_method",
             "backend_ssl*",
+            "backend_replication_*",
+            "backend_priority*",
             "backend_require_auth",
             "backend_krb*",
             "krb_server_keyfile",
@@ -386,9 +388,15 @@ fn parameters_shown_equal_those_of_pgpool() {
         let nodes: Vec<String> = nodes.map(names).collect();
         assert!(nodes.len() >= 50, "{nodes:?}");
         let known = |row: &&(String, String)| {
-            !["backend_ssl", "backend_require_auth", "backend_discovery"]
-                .iter()
-                .any(|new| row.0.starts_with(new))
+            ![
+                "backend_ssl",
+                "backend_replication",
+                "backend_priority",
+                "backend_require_auth",
+                "backend_discovery",
+            ]
+            .iter()
+            .any(|new| row.0.starts_with(new))
         };
         assert_eq!(our.iter().filter(known).take(nodes.len()).map(names).collect::<Vec<_>>(), nodes);
         for group in [

@@ -437,23 +437,30 @@ fn rules_of_the_document_hold_on_servers_and_for_pgpool() {
     let rows = rows(&document);
     let confs: BTreeSet<&str> = rows.iter().map(|row| row.conf.as_str()).collect();
     let (mut theirs, mut wrong) = (BTreeMap::new(), Vec::new());
-    // The programs wait more than they work, so all run at the same time.
-    std::thread::scope(|scope| {
-        let started = confs.iter().flat_map(|conf| [(*conf, false), (*conf, true)]).map(|(conf, is_ours)| {
-            let of_conf = rows.iter().filter(move |row| row.conf == conf);
-            (is_ours, scope.spawn(move || nodes_of_rows(of_conf, conf, is_ours)))
-        });
-        for (is_ours, thread) in started.collect::<Vec<_>>() {
-            for (row, nodes) in thread.join().unwrap() {
-                if !is_ours {
-                    let is_primary = row.conf.contains("redirect") && nodes == BTreeSet::from([0]);
-                    theirs.insert(row.line, if is_primary { "balance or primary" } else { word(&nodes) });
-                } else if !reaches_documented_node(row, &nodes) && !updates() {
-                    wrong.push(format!("line {}: {}: pgbalancer to {nodes:?}", row.line + 1, row.statement));
+    // The programs wait more than they work. But if all start at once, first reads outlast their wait for the catalog.
+    for confs in Vec::from_iter(confs).chunks(4) {
+        std::thread::scope(|scope| {
+            let started =
+                confs.iter().flat_map(|conf| [(*conf, false), (*conf, true)]).map(|(conf, is_ours)| {
+                    let of_conf = rows.iter().filter(move |row| row.conf == conf);
+                    (is_ours, scope.spawn(move || nodes_of_rows(of_conf, conf, is_ours)))
+                });
+            for (is_ours, thread) in started.collect::<Vec<_>>() {
+                for (row, nodes) in thread.join().unwrap() {
+                    if !is_ours {
+                        let is_primary = row.conf.contains("redirect") && nodes == BTreeSet::from([0]);
+                        theirs.insert(row.line, if is_primary { "balance or primary" } else { word(&nodes) });
+                    } else if !reaches_documented_node(row, &nodes) && !updates() {
+                        wrong.push(format!(
+                            "line {}: {}: pgbalancer to {nodes:?}",
+                            row.line + 1,
+                            row.statement
+                        ));
+                    }
                 }
             }
-        }
-    });
+        });
+    }
     if updates() {
         return update(|row| {
             let their = theirs.get(&row.line)?;

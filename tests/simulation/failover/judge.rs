@@ -130,8 +130,10 @@ impl World {
             (snapshot.at, self.cluster.servers[primary].wal[..snapshot.servers[primary].1].to_vec());
         for (id, probe) in probes.iter().filter(|(id, _)| *id != primary && nodes[*id].answer().is_some()) {
             let (timeline, _, lacking) = &snapshot.servers[*id];
+            // It may have been rebuilt since its answer.
             if nodes[*id].claims_primary()
                 && before == Some(primary)
+                && !self.cluster.servers[*id].is_standby
                 && !self.judge.rivals.contains(&(*id, *timeline))
             {
                 self.count("a second primary is seen");

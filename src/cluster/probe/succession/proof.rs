@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Case, Record, differ};
 use crate::cluster::probe::primary::follows;
-use crate::cluster::probe::{Answer, CheckedNode, Replica};
+use crate::cluster::probe::{Answer, CheckedNode};
 use crate::pgclient::conninfo::Fence;
 
 /// Whether a failover may be missing in a record. The next observation of a primary in use ends the doubt.
@@ -52,7 +52,10 @@ impl Case<'_> {
         if !self.needs_proof() && !is_fenced(node) {
             return rivals.all(|rival| timeline(rival) <= timeline(node));
         }
-        let followers = others().filter(|other| self.is_follower(other, node)).count();
+        // Only their own answers count: a primary that was cut off lists its former standbys for a minute.
+        let is_follower =
+            |it: &&CheckedNode| !it.claims_primary() && follows(it, node, self.nodes) == Some(true);
+        let followers = others().filter(is_follower).count();
         // A later timeline alone proves nothing: it may be that of an accident.
         let is_beaten = |rival: &CheckedNode| {
             timeline(rival) <= timeline(node)
@@ -61,15 +64,5 @@ impl Case<'_> {
         };
         let has_majority = 2 * followers >= others().count();
         rivals.all(is_beaten) && (has_majority || others().all(|other| other.answer().is_some()))
-    }
-
-    /// True if a node gets the WAL of a primary. For a node without an answer, the primary tells.
-    fn is_follower(&self, node: &CheckedNode, primary: &CheckedNode) -> bool {
-        if node.answer().is_some() {
-            return !node.claims_primary() && follows(node, primary, self.nodes) == Some(true);
-        }
-        let name = &node.backend.application_name;
-        let is_it = |it: &Replica| it.state == "streaming" && it.application_name == *name;
-        !name.is_empty() && primary.answer().is_some_and(|answer| answer.replicas.iter().any(is_it))
     }
 }
