@@ -7,7 +7,7 @@ use crate::pool::{Failure, FailureKind};
 use crate::session::client::{Client, Ctx, Ending};
 use crate::session::core::servers::{LostConnection, Servers};
 use crate::session::halt::{ErrorReply, WaitFor};
-use crate::session::handler::{Handler, SessionEvent};
+use crate::session::handler::SessionEvent;
 use crate::session::login::Login;
 use crate::session::routed::{ListenerEvent, Routed};
 use crate::session::worker::{CancelTarget, WorkerState};
