@@ -34,6 +34,7 @@ test-interop:
 
 test-long:
 	scripts/test --long
+	tests/packages.sh --rejoin
 	scripts/suites
 	scripts/fuzz
 

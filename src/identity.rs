@@ -45,3 +45,6 @@ pub fn version() -> String {
 pub fn pool_version() -> String {
     format!("{POOL_VERSION} (pgbalancer {VERSION})")
 }
+
+/// User of the service in the packages (`packaging/pgbalancer.service`).
+pub const SERVICE_USER: &str = "postgres";

@@ -4,6 +4,7 @@
 # A small Debian system boots in a container. It uses the network of this machine, so pgbalancer reaches temporary
 # PostgreSQL servers here, and all ports are free ones. The RPM package is tested on the same system, without its
 # dependencies. PROGRAM selects the program to package; the default is the debug build.
+# With --rejoin (make test-long), it tests the drop-in of doc/rejoin.md instead, with PostgreSQL in the container.
 set -euo pipefail
 . "$(dirname "$0")/packages_common"
 
@@ -21,11 +22,11 @@ trap clean_up EXIT
 inside() { nsenter --all --target "$CONTAINER" --root --wd=/ "$@" </dev/null; }
 show_log() { inside journalctl --no-pager -n 30; }
 
-# Creates the system once, and a copy for this test, in which pgpool-II serves the primary.
+# Creates the system once, and a copy for this test, in which pgpool-II serves the primary: boot_system [FURTHER_PACKAGE]
 boot_system() {
-    local image=$PACKAGES/system.tar manager
+    local image=$PACKAGES/system${1:-}.tar manager
     if [ ! -e "$image" ]; then
-        mmdebstrap --quiet --variant=minbase --include=systemd,systemd-sysv,dbus,procps,adduser,logrotate,rpm,pgpool2 \
+        mmdebstrap --quiet --variant=minbase --include=systemd,systemd-sysv,dbus,procps,adduser,logrotate,rpm,pgpool2${1:+,$1} \
             "$(. /etc/os-release && echo "$VERSION_CODENAME")" "$PACKAGES/new.tar"
         mv "$PACKAGES/new.tar" "$image"
     fi
@@ -94,6 +95,51 @@ serves() {
     check 'new clients are served' sql app 'SELECT 1'
 }
 
+# A crashed primary returns as a standby when systemd starts it, and a sound server starts unchanged.
+rejoins() {
+    local a=$(free_port) b=$(free_port) version name
+    REST=$(free_port)
+    on() { "$PSQL" -X -A -t -h 127.0.0.1 -p "$1" -U postgres -c "$2"; }
+    is_true() { [ "$(on "$@")" = t ]; }
+    check 'pgpool2 is removed' inside dpkg --purge pgpool2
+    check 'the package is installed' inside dpkg -i "/packages/pgbalancer_${VERSIONS[0]}_$ARCH.deb"
+    version=$(ls "$SYSTEM/usr/lib/postgresql")
+    check 'a primary and a standby start' inside sh -ec "
+        pg_createcluster $version a -p $a --start -- --data-checksums --auth=trust
+        pg_createcluster $version b -p $b -- --auth=trust
+        rm -r /var/lib/postgresql/$version/b
+        runuser -u postgres -- pg_basebackup -h 127.0.0.1 -p $a -c fast -R -D /var/lib/postgresql/$version/b
+        systemctl start postgresql@$version-b"
+    cat >>"$SYSTEM/etc/pgbalancer/pgbalancer.conf" <<-END
+	port = $PORT
+	pcp_port = $(free_port)
+	rest_api_port = $REST
+	backend_hostname0 = '127.0.0.1'
+	backend_port0 = $a
+	backend_hostname1 = '127.0.0.1'
+	backend_port1 = $b
+	failover_by_sql = on
+	recovery_user = 'postgres'
+	END
+    check 'the role for the checks exists' on "$a" 'CREATE ROLE pgbalancer LOGIN IN ROLE pg_monitor'
+    check 'the service starts' inside systemctl restart pgbalancer
+    echo "REJOIN_OPTIONS=\"-H 127.0.0.1:$REST --login 'user=postgres sslmode=prefer'\"" >"$SYSTEM/etc/default/pgbalancer-rejoin"
+    for name in a b; do
+        mkdir "$SYSTEM/etc/systemd/system/postgresql@$version-$name.service.d"
+        ln -s /usr/share/pgbalancer/rejoin-debian.conf "$_"
+    done
+    inside systemctl daemon-reload
+    check 'a sound standby starts' inside systemctl restart "postgresql@$version-b"
+    is_attached() { inside bctl -p "$REST" nodes list | grep -cwE 'up|waiting' | grep 2; }
+    check 'both nodes are up' wait_for 60 'the standby' is_attached
+    inside systemctl kill --signal=KILL "postgresql@$version-a"
+    check 'the standby is promoted' wait_for 60 'the failover' is_true "$b" 'SELECT NOT pg_is_in_recovery()'
+    check 'it accepts a write' on "$b" 'CREATE TABLE later AS SELECT 1'
+    check 'the old primary starts' inside systemctl restart "postgresql@$version-a"
+    check 'it follows the new one' wait_for 60 'the write' is_true "$a" 'SELECT pg_is_in_recovery() FROM later'
+    check 'both nodes are up again' wait_for 60 'the old primary' is_attached
+}
+
 ARCH=$(dpkg --print-architecture)
 VERSIONS=(1.0.0 1.0.1)
 mkdir -p "$PACKAGES"
@@ -102,6 +148,11 @@ for version in "${VERSIONS[@]}"; do
     check "version $version is packaged" env VERSION="$version" "$ROOT/scripts/packages"
 done
 start_servers
+if [ "${1:-}" = --rejoin ]; then
+    boot_system postgresql
+    rejoins
+    exit
+fi
 boot_system
 replaces_pgpool
 

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::StatementFingerprint;
 use super::processes::{pools_in_use, sessions_of, workers};
 use super::sessions::report_of;
 use super::{Context, SessionReport, own_member_name, state_text};
@@ -96,6 +97,8 @@ pub struct SessionActivity {
     pub servers: Vec<SessionServer>,
     /// The running statement; in a transaction also the last one.
     pub statement: Option<String>,
+    /// Fingerprint of the statement, unless its text is incomplete. It stays if the reader may not see the text.
+    pub fingerprint: Option<StatementFingerprint>,
     /// Seconds in the current state.
     pub duration: Option<f64>,
     /// What the session waits for.
@@ -172,6 +175,7 @@ pub fn session_activity(
             wait: wait_reason(status),
             servers,
             statement: None,
+            fingerprint: None,
             duration: None,
             blocked_by: Vec::new(),
         };
@@ -184,6 +188,12 @@ pub fn session_activity(
             if process.lock.is_some() {
                 (activity.wait, activity.blocked_by) = (Some("lock"), process.blocked_by.clone());
             }
+        }
+        let complete =
+            activity.statement.as_deref().filter(|text| text.chars().count() < MAX_REPORTED_STATEMENT);
+        activity.fingerprint = complete.map(StatementFingerprint::of);
+        if !context.has_rights_of(activity.session.user.as_str()) {
+            activity.statement = None;
         }
         activity
     };
@@ -253,7 +263,12 @@ pub fn locks(
                 !chains.iter().any(|known: &LockReport| (known.process.node, known.process.pid) == place);
             let Some(process) = all.get(&place).filter(|_| is_new) else { continue };
             let session = client(place.0, place.1);
-            chains.push(LockReport { depth, process: process.clone(), session });
+            let statement = process.statement.clone().filter(|_| context.has_rights_of(&process.user));
+            chains.push(LockReport {
+                depth,
+                process: ServerProcess { statement, ..process.clone() },
+                session,
+            });
             let behind = blocked.get(&place).into_iter().flatten().rev();
             open.extend(behind.map(|pid| ((place.0, *pid), depth + 1)));
         }

@@ -62,7 +62,13 @@ mod tests {
     fn row(sizes: Sizes, fill: impl FnOnce(&Segment)) -> Vec<String> {
         let (segment, config) = (Segment::create(sizes).unwrap(), Config::default());
         fill(&segment);
-        let context = Context { segment: &segment, config: &config, session: None, now: 0 };
+        let context = Context {
+            segment: &segment,
+            config: &config,
+            access: crate::admin::AccessLevel::User,
+            session: None,
+            now: 0,
+        };
         let Reply::Table { mut rows, .. } = handle(Request::ShowCache, &context).unwrap();
         rows.remove(0)
     }

@@ -177,6 +177,8 @@ pub(super) const STATEMENTS: &[&str] = &[
     "nodes",
     "cache_hits",
     "batched",
+    "prepared",
+    "saved_ms",
     "pins",
     "primary_reason",
     "pin_cause",

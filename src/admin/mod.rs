@@ -4,6 +4,7 @@
 //! typed report ([`nodes`], [`pools`] …); changes are a [`Command`]. The interfaces add no logic. This module
 //! reads the shared-memory segment and the configuration, writes neither, and does no client I/O.
 
+mod access;
 mod activity;
 mod adaptive;
 mod cache;
@@ -31,6 +32,7 @@ use std::borrow::Cow;
 
 use thiserror::Error;
 
+pub use access::AccessLevel;
 pub use activity::{
     ACTIVITY_SETTINGS_SQL, ACTIVITY_SQL, LockReport, MAX_REPORTED_STATEMENT, MemberSessions, ServerProcess,
     SessionActivity, SessionServer, SessionSnapshot, locks, session_activity, session_snapshots,
@@ -169,6 +171,8 @@ fn recovery_text(error: &RecoveryError) -> String {
 pub struct Context<'a> {
     pub segment: &'a Segment,
     pub config: &'a Config,
+    /// Level of the reader.
+    pub access: AccessLevel,
     /// The session that sent the request, if it came from one.
     pub session: Option<RequestingSession>,
     /// Unix seconds.
@@ -176,21 +180,6 @@ pub struct Context<'a> {
 }
 
 impl Context<'_> {
-    /// True unless the request comes from the session of an ordinary user.
-    pub fn is_privileged(&self) -> bool {
-        self.session.is_none_or(|session| session.is_superuser)
-    }
-
-    /// True if the request may show or end what this user does.
-    pub fn may_see(&self, user: &str) -> bool {
-        let is_own =
-            |own: RequestingSession| self.segment.session(own.slot.0, own.slot.1).user.as_str() == user;
-        // With a fixed server user, the client may only have the same name as a role.
-        let is_role =
-            self.config.database_row.is_none_or(|row| self.config.database_user.get(row).is_empty());
-        self.is_privileged() || is_role && self.session.is_some_and(is_own)
-    }
-
     fn visible_config(&self) -> Cow<'_, Config> {
         self.config.as_seen_by(self.is_privileged())
     }
@@ -203,15 +192,16 @@ pub struct RequestingSession {
     pub balance_node: Option<NodeId>,
     /// Worker and slot of the session; see [`Segment::session`].
     pub slot: (usize, usize),
-    /// The user may see other users, and all texts in the configuration.
-    pub is_superuser: bool,
 }
 
 /// Executes a request.
 ///
 /// # Errors
-/// The request names an unknown parameter.
+/// The request names an unknown parameter, or requires a higher access level.
 pub fn handle(request: Request, context: &Context<'_>) -> Result<Reply, AdminError> {
+    if !context.has_access(request.access()) {
+        return Err(AdminError::NotPermitted);
+    }
     Ok(match request {
         Request::ShowNodes => table(columns::NODES, rows(nodes(context), NodeReport::values)),
         Request::ShowBackendStats => table(columns::BACKEND_STATS, nodes::backend_stats(context)),
@@ -320,7 +310,7 @@ pub(crate) mod tests {
     }
 
     pub(crate) fn context<'a>(segment: &'a Segment, config: &'a Config) -> Context<'a> {
-        Context { segment, config, session: None, now: NOW }
+        Context { segment, config, access: AccessLevel::Operator, session: None, now: NOW }
     }
 
     pub(crate) fn segment(sessions_per_worker: usize) -> Segment {
@@ -386,7 +376,8 @@ pub(crate) mod tests {
         ];
         for (conf, now, first, second) in cases {
             let config = config(conf);
-            let context = Context { segment: &segment, config: &config, session, now };
+            let context =
+                Context { segment: &segment, config: &config, access: AccessLevel::User, session, now };
             assert_eq!(show(Request::ShowNodes, &context, &names)[1], first, "{conf}");
             assert_eq!(show(Request::ShowNodes, &context, &more)[1], second, "{conf}");
             // Without roles there is no check of them that reports the server.

@@ -114,7 +114,7 @@ impl PoolReport {
         let (worker, row) = (&self.worker, &self.row);
         let session = self.session_slot.map(|(worker, slot)| context.segment.session(worker, slot));
         let session = session.unwrap_or_default();
-        let slot = self.session_slot.filter(|_| context.may_see(session.user.as_str()));
+        let slot = self.session_slot.filter(|_| context.has_rights_of(session.user.as_str()));
         let statement =
             slot.map(|(worker, slot)| context.segment.session_statement(worker, slot)).unwrap_or_default();
         let port = if session.client_port == 0 { String::new() } else { session.client_port.to_string() };

@@ -94,6 +94,9 @@ pub fn route(
         let Some(model) = model else { return route::draw_by_weight(&cluster, number, is_allowed) };
         let candidates: Vec<_> = route::candidates(&cluster, &config, is_allowed).collect();
         scores = model.scores(&config.adaptive, &candidates, class, now);
+        if !route::has_standby(&cluster, &candidates) {
+            return route::draw_by_weight(&cluster, number, is_allowed);
+        }
         // Pseudo-random numbers derived from the draw (Knuth's MMIX generator).
         let mut next = || {
             random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);

@@ -98,6 +98,9 @@ pub struct RuleDefinition {
     #[schemars(range(max = u32::MAX))]
     #[serde(deserialize_with = "whole_number")]
     pub timeout_ms: Option<NonZeroU32>,
+    /// Never prepare the statements automatically.
+    #[arg(long)]
+    pub no_prepare: bool,
     /// Only count the statements.
     #[arg(long)]
     pub count_only: bool,
@@ -167,6 +170,7 @@ impl RuleDefinition {
             uses_primary: self.route == Some(RuleRoute::Primary),
             uses_standby: self.route == Some(RuleRoute::Standby),
             timeout_ms: number(self.timeout_ms),
+            prevents_preparation: self.no_prepare,
             only_counts: self.count_only,
             created_at: now,
             expires_at: self.expires_in_seconds.map_or(0, |seconds| now + u64::from(seconds.get())),
@@ -179,7 +183,10 @@ impl RuleDefinition {
         let rule = self.to_rule(0);
         let stored =
             [text_of(&rule.user), text_of(&rule.database), text_of(&rule.application), text_of(&rule.tag)];
-        let limits = self.max_concurrent.is_some() || self.route.is_some() || self.timeout_ms.is_some();
+        let limits = self.max_concurrent.is_some()
+            || self.route.is_some()
+            || self.timeout_ms.is_some()
+            || self.no_prepare;
         Err(AdminError::InvalidRule(match () {
             () if self.statement.is_some() && rule.fingerprint == 0 => "its statement is empty",
             () if stored.each_ref() != [&self.user, &self.database, &self.application, &self.tag] => {
@@ -189,7 +196,7 @@ impl RuleDefinition {
             () if text_of(&rule.name) != Some(self.name()) => "it needs a name of 1 to 64 bytes",
             () if self.tag.as_ref().is_some_and(|tag| !tag.contains('=')) => "a tag has the form key=value",
             () if actions(&rule).is_empty() => {
-                "it needs reject, max_concurrent, route, timeout_ms or count_only"
+                "it needs reject, max_concurrent, route, timeout_ms, no_prepare or count_only"
             }
             () if limits && replicates => "in this backend_clustering_mode, rules can only reject and count",
             () => return Ok(()),
@@ -239,6 +246,7 @@ fn actions(rule: &StatementRule) -> String {
         (rule.uses_primary, "on the primary"),
         (rule.uses_standby, "on standbys"),
         (rule.timeout_ms > 0, &format!("time limit {} ms", rule.timeout_ms)),
+        (rule.prevents_preparation, "not prepared"),
         (rule.only_counts, "only counting"),
     ];
     all.into_iter().filter_map(|(is_set, text)| is_set.then_some(text)).collect::<Vec<_>>().join(", ")
@@ -274,6 +282,8 @@ pub struct RuleReport {
     pub route: Option<RuleRoute>,
     /// Time limit.
     pub timeout_ms: Option<u64>,
+    /// Statements are not prepared automatically.
+    pub no_prepare: bool,
     /// The actions are not applied.
     pub count_only: bool,
     /// All actions in words.
@@ -309,6 +319,7 @@ pub fn statement_rules(context: &Context<'_>) -> Vec<RuleReport> {
         max_concurrent: number_of(rule.max_concurrent),
         route: RuleRoute::of(&rule),
         timeout_ms: number_of(rule.timeout_ms),
+        no_prepare: rule.prevents_preparation,
         count_only: rule.only_counts,
         actions: actions(&rule),
         reason: rule.reason.to_string(),

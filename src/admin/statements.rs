@@ -6,6 +6,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use strum::{EnumMessage, IntoEnumIterator};
 
+use super::AccessLevel;
 use super::{Context, StatementFingerprint};
 use crate::route;
 use crate::shm::{
@@ -22,7 +23,7 @@ pub struct StatementReport {
     pub database: String,
     /// User name.
     pub user: String,
-    /// Text without literals and comments.
+    /// Text without literals and comments; empty without the role operator.
     pub text: String,
     /// True for a SELECT.
     pub is_read: bool,
@@ -48,6 +49,10 @@ pub struct StatementReport {
     pub cache_hits: u64,
     /// Calls in read and insert batches.
     pub batched: u64,
+    /// Calls that `auto_prepare` has run as a prepared statement.
+    pub prepared: u64,
+    /// Estimate of the time on servers that these calls have saved.
+    pub saved_ms: f64,
     /// Calls by node.
     pub nodes: Vec<NodeCalls>,
     /// Calls on the primary.
@@ -99,19 +104,22 @@ pub fn statements(context: &Context<'_>) -> Vec<StatementReport> {
         let row = slot.read_unchanged(|| {
             let label = slot.label();
             let is_visible = match label.fingerprint {
-                0 => context.is_privileged() && !label.user.is_empty(),
+                0 => context.has_access(AccessLevel::Viewer) && !label.user.is_empty(),
                 _ => context.may_see(label.user.as_str()),
             };
             is_visible.then(|| {
                 let key = (label.fingerprint, label.user.to_string(), label.database.to_string());
-                let text = if sums.contains_key(&key) { String::new() } else { slot.text().to_string() };
+                let needs_text = !sums.contains_key(&key) && context.has_rights_of(label.user.as_str());
+                let text = if needs_text { slot.text().to_string() } else { String::new() };
                 (key, Sum { label, text, ..Sum::default() }, slot.totals(), slot.details())
             })
         });
         let Some((key, empty, totals, details)) = row.flatten() else { continue };
         let sum = sums.entry(key).or_insert(empty);
         sum.totals.add(&totals);
-        if sum.label.fingerprint != 0 && !sum.details.contains(&details) {
+        // The details quote names from the text.
+        let shows_details = sum.label.fingerprint != 0 && context.has_rights_of(sum.label.user.as_str());
+        if shows_details && !sum.details.contains(&details) {
             sum.details.push(details);
         }
     }
@@ -160,6 +168,8 @@ impl Sum {
             wait_ms: millis(totals.get(StatementCount::WaitMicros) as f64),
             cache_hits: totals.get(StatementCount::CacheHits),
             batched: totals.get(StatementCount::Batched),
+            prepared: totals.get(StatementCount::Prepared),
+            saved_ms: millis(totals.get(StatementCount::SavedMicros) as f64),
             nodes: nodes.filter(|node| node.calls > 0).collect(),
             primary_calls,
             route,
@@ -198,7 +208,8 @@ impl StatementReport {
         values.extend([self.calls, self.errors, self.rows].map(|count| count.to_string()));
         values.extend(times.map(|time| time.map(|time| format!("{time:.3}")).unwrap_or_default()));
         values.push(self.nodes.iter().map(share).collect::<Vec<_>>().join(", "));
-        values.extend([self.cache_hits, self.batched, self.pins].map(|count| count.to_string()));
+        values.extend([self.cache_hits, self.batched, self.prepared].map(|count| count.to_string()));
+        values.extend([format!("{:.3}", self.saved_ms), self.pins.to_string()]);
         values.extend(
             [self.route, self.pin, self.obstacle].map(|cause| cause.map(describe).unwrap_or_default()),
         );

@@ -7,6 +7,7 @@ pub mod client_login;
 pub mod external;
 pub mod gss;
 pub mod hba;
+mod jwt_crypto;
 pub mod md5;
 pub mod oauth;
 pub mod password;

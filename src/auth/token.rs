@@ -3,13 +3,10 @@
 //! Does not read the clock: the time is an argument. The key ID is derived from the secret, so that after a
 //! change of the secret old tokens are rejected with that reason.
 
-use hmac::{Hmac, KeyInit, Mac};
-use jsonwebtoken::crypto::{CryptoProvider, JwtSigner, JwtVerifier, KeyUtils};
-use jsonwebtoken::errors::{ErrorKind, Result as JwtResult};
+use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use signature::{Signer, Verifier};
 use thiserror::Error;
 use zeroize::Zeroizing;
 
@@ -83,8 +80,7 @@ fn short_hex(hash: &[u8]) -> String {
 impl Tokens {
     /// Derives the key and its ID from the secret.
     pub fn new(secret: &[u8]) -> Tokens {
-        // Fails if the provider is installed already, which is always this one.
-        let _ = PROVIDER.install_default();
+        super::jwt_crypto::install();
         let key = Sha256::new().chain_update(b"pgbalancer token key").chain_update(secret).finalize();
         let key: Zeroizing<[u8; 32]> = Zeroizing::new(key.into());
         let id = Sha256::new().chain_update(b"pgbalancer key id").chain_update(secret).finalize();
@@ -144,58 +140,11 @@ impl Tokens {
     }
 }
 
-/// Cryptography for the jsonwebtoken library, limited to HS256.
-static PROVIDER: CryptoProvider =
-    CryptoProvider { signer_factory, verifier_factory, key_utils: KeyUtils::new_unimplemented() };
-
-fn signer_factory(algorithm: &Algorithm, key: &EncodingKey) -> JwtResult<Box<dyn JwtSigner>> {
-    Ok(Box::new(hs256(*algorithm, key.as_bytes())?))
-}
-
-fn verifier_factory(algorithm: &Algorithm, key: &DecodingKey) -> JwtResult<Box<dyn JwtVerifier>> {
-    Ok(Box::new(hs256(*algorithm, key.try_get_as_bytes()?)?))
-}
-
-fn hs256(algorithm: Algorithm, key: &[u8]) -> JwtResult<Hs256> {
-    match algorithm {
-        Algorithm::HS256 => {
-            Hmac::new_from_slice(key).map(Hs256).map_err(|_| ErrorKind::InvalidKeyFormat.into())
-        }
-        _ => Err(ErrorKind::InvalidAlgorithm.into()),
-    }
-}
-
-struct Hs256(Hmac<Sha256>);
-
-impl Signer<Vec<u8>> for Hs256 {
-    fn try_sign(&self, message: &[u8]) -> Result<Vec<u8>, signature::Error> {
-        Ok(self.0.clone().chain_update(message).finalize().into_bytes().to_vec())
-    }
-}
-
-impl Verifier<Vec<u8>> for Hs256 {
-    /// Compares in constant time.
-    fn verify(&self, message: &[u8], signature: &Vec<u8>) -> Result<(), signature::Error> {
-        self.0.clone().chain_update(message).verify_slice(signature).map_err(|_| signature::Error::new())
-    }
-}
-
-impl JwtSigner for Hs256 {
-    fn algorithm(&self) -> Algorithm {
-        Algorithm::HS256
-    }
-}
-
-impl JwtVerifier for Hs256 {
-    fn algorithm(&self) -> Algorithm {
-        Algorithm::HS256
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use base64::Engine;
     use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+    use hmac::{Hmac, KeyInit, Mac};
     use proptest::prelude::*;
 
     use super::*;

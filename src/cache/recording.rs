@@ -23,6 +23,11 @@ pub enum RecordingState {
 }
 
 impl Recording {
+    /// Returns the bytes that it keeps.
+    pub fn memory(&self) -> usize {
+        self.bytes.len()
+    }
+
     /// Starts a recording of at most `most` bytes.
     pub fn new(max_size: usize) -> Recording {
         Recording { bytes: Vec::new(), next: 0, max_size }

@@ -152,6 +152,7 @@ impl<'a> Assembly<'a> {
                 }
             }
             Definition::FormerPath { role, setting } => self.image.put(Key::FormerPath(role, setting), &true),
+            Definition::LiteralInput(hash) => self.image.note(*hash),
             Definition::EventTrigger => self.summary.has_event_triggers = true,
         }
         Some(())
@@ -228,6 +229,7 @@ impl<'a> Assembly<'a> {
             has_row_security: row.has_row_security,
             has_children: row.has_children,
             shape: row.privileges,
+            columns: row.columns,
             ..Relation::default()
         };
         if schema == GLOBAL_TEMPORARY_SCHEMA && row.is_unlogged {
@@ -276,8 +278,10 @@ impl<'a> Assembly<'a> {
             }
             Language::Other => Some(StateChange::Unknown),
         };
-        let is_compiled = matches!(row.language, Language::Internal | Language::C(_));
-        if !is_immutable && (!is_compiled || change.is_some() || !function.body.code.changes.is_empty()) {
+        function.is_compiled = matches!(row.language, Language::Internal | Language::C(_));
+        if !is_immutable
+            && (!function.is_compiled || change.is_some() || !function.body.code.changes.is_empty())
+        {
             self.active_functions.insert(oid);
         }
         if let Some(change) = change {
@@ -313,6 +317,7 @@ impl<'a> Assembly<'a> {
             let Some((child, _)) = self.relations.get(oid).cloned() else { continue };
             for ancestor in reachable(&self.parents, parents.iter().copied()) {
                 let Some((ancestor, row)) = self.relations.get_mut(&ancestor) else { continue };
+                ancestor.descendants += 1;
                 ancestor.is_unlogged |= child.is_unlogged;
                 ancestor.triggered |= child.triggered;
                 ancestor.indexes_values |= child.indexes_values;

@@ -9,8 +9,8 @@ const SHORT: Duration = Duration::from_millis(1);
 /// Average duration of executions that only a busy machine makes longer.
 const VERY_SHORT: Duration = Duration::from_micros(250);
 
-/// Duration of a batch that the network alone may explain.
-const ROUND_TRIP: Duration = Duration::from_millis(3);
+/// Duration of a batch that the scheduling of processes alone may explain.
+const JITTER: Duration = Duration::from_millis(3);
 
 /// Duration of a batch above which larger ones are not tried, unless the executions are very short.
 const LONG_BATCH: Duration = Duration::from_millis(5);
@@ -42,7 +42,7 @@ impl BatchLimit {
         usize::try_from(self.limit.get()).unwrap_or(1).max(1)
     }
 
-    /// Learns from a batch of `size` executions that took `total` together.
+    /// Learns from a batch of `size` executions that took `total` together, without the delay of the network.
     pub fn note(&self, size: u32, total: Duration) {
         let (limit, each) = (self.limit.get(), total / size.max(1));
         if total >= SLOW_BATCH && each >= SHORT / 2 {
@@ -52,7 +52,7 @@ impl BatchLimit {
             }
         } else if limit < 1 {
             self.limit.set(limit + 1);
-        } else if total < ROUND_TRIP || each < SHORT && (total < LONG_BATCH || each < VERY_SHORT) {
+        } else if total < JITTER || each < SHORT && (total < LONG_BATCH || each < VERY_SHORT) {
             let doubled = i16::try_from(size.saturating_mul(2)).unwrap_or(i16::MAX);
             self.limit.set(limit.max(doubled));
         }

@@ -74,6 +74,8 @@ pub enum Definition {
         function: Oid,
     },
     EventTrigger,
+    /// Hash of what else decides how a literal is read: labels of enums, text search, and settings of the server.
+    LiteralInput(u32),
     /// A default of `search_path` that has been replaced.
     FormerPath {
         role: String,
@@ -84,11 +86,11 @@ pub enum Definition {
 /// How code belongs to a relation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Attachment {
-    /// A default, a check, or the immediate action of a foreign key.
+    /// A default, a check, a deferrable key, or the action of a foreign key.
     Expression,
     /// It applies only with row security.
     Policy,
-    /// A trigger of users, a deferrable constraint, or a rule; also the one that defines a view.
+    /// A trigger of users or a rule; also the one that defines a view.
     Trigger,
     InsteadTrigger,
 }
@@ -106,6 +108,7 @@ pub struct RelationRow {
     pub row_type: Oid,
     /// Hash of owner and privileges.
     pub privileges: u64,
+    pub columns: u16,
 }
 
 /// A row of `pg_proc`.

@@ -87,7 +87,7 @@ pub struct Effects {
     pub may_leave_database: bool,
     /// The first function that writes, locks rows, or uses a sequence or a large object.
     pub writing_function: Option<Name>,
-    /// A write fires a trigger of users, a rule or a deferrable constraint.
+    /// A write fires a trigger of users or a rule.
     pub fires_triggers: bool,
     /// State that the code leaves on the connection, each change once. That of the text itself is not listed.
     pub states: Vec<LeftState>,
@@ -114,6 +114,13 @@ pub struct Effects {
     pub role_setting: Option<Via>,
     /// A view depends on the time, on the user or on random values.
     pub is_time_dependent: bool,
+    /// It calls a function in SQL or a procedural language that is declared IMMUTABLE. A kept plan would contain its result, and
+    /// many such functions do read tables or settings.
+    pub has_immutable_code: bool,
+    /// Partitions and children of its relations.
+    pub descendants: usize,
+    /// Estimate of the memory that its relations take in a plan on the server.
+    pub plan_bytes: usize,
 }
 
 impl Effects {
@@ -154,6 +161,11 @@ impl Effects {
             return Segment::places_of_unknown_read(dbname);
         }
         segment.places_of_read(dbname, self.relations.iter().map(|relation| relation.table))
+    }
+
+    /// True if the text uses no table, no function and no time, as `SELECT 1`.
+    pub fn is_constant(&self) -> bool {
+        self.relations.is_empty() && self.calls.is_empty() && !self.reads_any && !self.uses_time
     }
 
     /// Returns the first state that the code is known to leave.

@@ -51,6 +51,13 @@ const FEW_ROWS: usize = 20;
 const HAS_LIMIT_SQL: &str = "SELECT NOT rolsuper AND (rolconnlimit >= 0 OR datconnlimit >= 0) \
     FROM pg_roles, pg_database WHERE rolname = session_user AND datname = current_database()";
 
+/// Returns [`Definition::LiteralInput`]. It follows the fingerprints of the sources, and stands for no rows.
+const LITERAL_INPUT_SQL: &str = "hashtext(concat((SELECT sum(hashtext(concat(oid, enumlabel))) FROM pg_enum), \
+    (SELECT sum(xmin::text::int8) FROM (SELECT xmin FROM pg_ts_config UNION ALL SELECT xmin FROM pg_ts_config_map \
+    UNION ALL SELECT xmin FROM pg_ts_dict) search), \
+    (SELECT string_agg(current_setting(name), ',') FROM unnest('{TimeZone,timezone_abbreviations,DateStyle,IntervalStyle,\
+    bytea_output,extra_float_digits,lc_monetary,xmloption,array_nulls,transform_null_equals}'::text[]) name))) & 2147483647";
+
 const MALFORMED: ClientError = ClientError::Answer("a query for the catalog");
 
 /// The rows of a catalog by key, each with its version.
@@ -93,7 +100,7 @@ impl Connection {
         let defaults_sql = if has_roles { default_paths::ROLES_SQL } else { "SELECT WHERE false" };
         let limit_sql = if has_roles { HAS_LIMIT_SQL } else { "SELECT false" };
         let is_limited = ask(&format!(
-            "PREPARE fingerprints AS SELECT {}; PREPARE defaults AS {defaults_sql}; {limit_sql}",
+            "PREPARE fingerprints AS SELECT {}, {LITERAL_INPUT_SQL}; PREPARE defaults AS {defaults_sql}; {limit_sql}",
             fingerprints.join(", ")
         ))?;
         Ok(Connection { client, target: target.clone(), is_limited })
@@ -119,7 +126,7 @@ impl Connection {
         let catalogs: Vec<&str> = SOURCES.iter().map(|source| source.catalog).collect();
         let sql = format!(
             "SELECT sum(pg_stat_get_tuples_inserted(c) + pg_stat_get_tuples_updated(c) + pg_stat_get_tuples_deleted(c)) \
-             FROM unnest('{{pg_authid,{}}}'::regclass[]) c WHERE current_setting('track_counts')::bool AND NOT pg_is_in_recovery()",
+             FROM unnest('{{pg_authid,pg_enum,pg_ts_config_map,pg_ts_dict,{}}}'::regclass[]) c WHERE current_setting('track_counts')::bool AND NOT pg_is_in_recovery()",
             catalogs.join(",")
         );
         Ok(Fields(self.client.rows(&sql, ANSWER_TIMEOUT)?.concat().iter()).number())
@@ -131,7 +138,7 @@ impl Connection {
         self.client.rows("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY", ANSWER_TIMEOUT)?;
         let row = self.client.rows("EXECUTE fingerprints", SCAN_TIMEOUT)?.concat();
         let mut fields = Fields(row.iter());
-        SOURCES.iter().map(|_| fields.number().ok_or(MALFORMED)).collect()
+        (0..=SOURCES.len()).map(|_| fields.number().ok_or(MALFORMED)).collect()
     }
 
     /// Returns the defaults of `search_path`.
@@ -245,8 +252,9 @@ impl Loader {
             self.update(connection, &scan.fingerprints)?;
         }
         connection.client.rows("COMMIT", ANSWER_TIMEOUT)?;
+        let input = Definition::LiteralInput(scan.fingerprints.last().map_or(0, |hash| *hash as u32));
         self.last_scan = Some(scan);
-        Ok(has_changed.then(|| assemble_rows(&self.rows, &self.default_paths.rows())))
+        Ok(has_changed.then(|| assemble_rows(&self.rows, &[self.default_paths.rows(), vec![input]].concat())))
     }
 
     fn update(&mut self, connection: &mut Connection, fingerprints: &[u128]) -> Result<(), ClientError> {

@@ -60,6 +60,7 @@ pub mod loader;
 pub mod model;
 mod node_tree;
 pub mod plans;
+pub mod preparation;
 pub mod question;
 pub mod request;
 pub mod scope;

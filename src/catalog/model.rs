@@ -83,6 +83,9 @@ pub(super) struct Relation {
     pub(super) has_row_security: bool,
     /// It has or had children, perhaps temporary ones.
     pub(super) has_children: bool,
+    /// Number of its permanent partitions and children, on all levels.
+    pub(super) descendants: u32,
+    pub(super) columns: u16,
     /// A default puts the time of the transaction into a column that an index may use.
     pub(super) indexes_time: bool,
     /// A column has the time of the transaction as its default.
@@ -95,7 +98,7 @@ pub(super) struct Relation {
     pub(super) on_lock: Body,
     /// Triggers, rules, cascades, defaults, constraints and policies, by event.
     pub(super) on_write: BTreeMap<Events, Body>,
-    /// Events with a trigger of users, a rule or a deferrable constraint.
+    /// Events with a trigger of users or a rule.
     pub(super) triggered: Events,
     /// Events for which a trigger replaces the write to a view.
     pub(super) replaced: Events,
@@ -138,6 +141,8 @@ pub(super) struct Function {
     pub(super) body: Body,
     /// It may use tables that its body does not show.
     pub(super) is_opaque: bool,
+    /// It is a part of the server or of a library.
+    pub(super) is_compiled: bool,
     /// It can be called like a column of a table.
     pub(super) takes_row: bool,
     /// Its own `search_path`.

@@ -1,6 +1,6 @@
 //! What the sessions of a worker have found out about each text: its effects, its route, and the size of its batches.
 
-use std::cell::{Cell, OnceCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::num::NonZeroU64;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -10,8 +10,9 @@ use foldhash::HashMap;
 use super::batch_limit::BatchLimit;
 use super::effects::{Declarations, Effects};
 use super::freshness::{CHECK_INTERVAL, Freshness, Moment};
-use super::habits::{SequenceHabit, TimeHabit};
+use super::habits::{FetchHabit, SequenceHabit, TimeHabit};
 use super::model::{Key, Summary};
+use super::preparation::Preparation;
 use super::scope::NameScope;
 use super::store::{find_row, read_model};
 use crate::shm::stable_hash;
@@ -71,7 +72,9 @@ pub struct CachedPlan {
     batch_group: Cell<Result<NonZeroU64, BatchObstacle>>,
     /// Size of the batches in which it may run.
     pub batch_limit: BatchLimit,
+    pub preparation: RefCell<Preparation>,
     pub time_habit: Rc<TimeHabit>,
+    pub fetch_habit: Rc<FetchHabit>,
     pub sequence_habit: Rc<SequenceHabit>,
     /// Catalog epoch in which a standby has refused the text.
     refused_at: Cell<Option<u64>>,
@@ -95,7 +98,9 @@ impl CachedPlan {
             commit_places: OnceCell::new(),
             batch_group: Cell::new(Err(BatchObstacle::Table)),
             batch_limit: BatchLimit::default(),
+            preparation: RefCell::default(),
             time_habit: Rc::default(),
+            fetch_habit: Rc::default(),
             sequence_habit: Rc::default(),
             refused_at: Cell::new(None),
             ddl_calls: Cell::new(0),
@@ -152,6 +157,11 @@ impl CachedPlan {
         self.batch_group.get()
     }
 
+    /// True for a read such as `SELECT 1`. It runs alone, since it is meant to test a connection, but needs no transaction.
+    pub fn is_probe(&self) -> bool {
+        self.batch_group() == Err(BatchObstacle::NoTable) && self.effects.is_constant()
+    }
+
     /// True for a read that may run in a batch and has been fast so far.
     #[inline]
     pub fn is_short_read(&self) -> bool {
@@ -198,6 +208,7 @@ impl CachedPlan {
     fn with_effects(&self, lookup: &Lookup<'_>, effects: Effects) -> CachedPlan {
         CachedPlan {
             time_habit: Rc::clone(&self.time_habit),
+            fetch_habit: Rc::clone(&self.fetch_habit),
             sequence_habit: Rc::clone(&self.sequence_habit),
             ..CachedPlan::new(lookup, effects)
         }
@@ -309,6 +320,11 @@ pub struct PlanCache {
 }
 
 impl PlanCache {
+    /// Estimates the memory of all plans in bytes.
+    pub fn memory(&self) -> usize {
+        self.kept_bytes + self.added_bytes
+    }
+
     /// Returns a plan, which may be outdated.
     #[inline]
     pub fn get(&self, key: &PlanKey) -> Option<&Rc<CachedPlan>> {

@@ -2,7 +2,7 @@
 
 use super::found_state::decode_hex;
 use super::found_state::{StateQuestion, qualified};
-use crate::sql::{Columns, Name, quote_literal};
+use crate::sql::{Columns, DatabaseAction, Name, quote_literal};
 use crate::types::NodeId;
 
 /// A question that only a server can answer.
@@ -29,7 +29,12 @@ pub enum Question {
     OwnSequences(Vec<String>),
     /// The roles with sessions that the current role may cancel or terminate; see [`signal_rights`].
     SignalRights { terminates: bool },
+    /// Whether the current role may run these actions now: `t` or `f` for each.
+    DatabaseRights(DatabaseActions),
 }
+
+/// Actions with the names of their databases.
+pub type DatabaseActions = Vec<(DatabaseAction, Box<str>)>;
 
 /// Insert position of the primary, and the sizes of a WAL segment and a WAL page in bytes.
 ///
@@ -57,6 +62,7 @@ pub fn question_sql(question: &Question) -> String {
 Question::Clock => "SELECT (pg_catalog.date_part('epoch', pg_catalog.clock_timestamp()) OPERATOR(pg_catalog.*) 1e6)::bigint".to_owned(),
 Question::OwnSequences(names) => qualified(OWN_SEQUENCES_SQL).replace("{names}", &names.join(", ")),
 Question::SignalRights { terminates } => qualified(SIGNAL_RIGHTS_SQL).replace("{function}", if *terminates { "2096" } else { "2171" }),
+        Question::DatabaseRights(actions) => database_rights_sql(actions),
         Question::Temporary => TEMPORARY_SQL.to_owned(),
         Question::InsertLsn => format!("SELECT {INSERT_POSITION_SQL}"),
         Question::ReplayLsn(..) => "SELECT pg_catalog.pg_last_wal_replay_lsn()".to_owned(),
@@ -78,6 +84,7 @@ pub fn describe_question(question: &Question) -> String {
         Question::ReplayLsn(..) => ("pg_last_wal_replay_lsn()", None),
         Question::InRecovery(_) => ("pg_is_in_recovery()", None),
         Question::SessionState(..) | Question::OwnSequences(_) => ("pg_lock_status()", None),
+        Question::DatabaseRights(_) => ("pg_database", None),
         Question::Clock => ("clock_timestamp()", None),
         Question::SignalRights { .. } => ("pg_roles", None),
         Question::Settings(_) => ("pg_settings", None),
@@ -151,4 +158,24 @@ pub fn signal_rights(value: &[u8]) -> Option<(bool, Vec<String>)> {
     let (kind, roles) = std::str::from_utf8(value).ok()?.split_once(' ')?;
     let roles = roles.split_ascii_whitespace().map(|hex| String::from_utf8(decode_hex(hex)?).ok());
     Some((kind == "except", roles.collect::<Option<_>>()?))
+}
+
+/// Returns the query for [`Question::DatabaseRights`], by the rules in PostgreSQL's reference pages of the commands.
+fn database_rights_sql(actions: &DatabaseActions) -> String {
+    let test = |(action, database): &(DatabaseAction, Box<str>)| {
+        let rule = match action {
+            DatabaseAction::Drop => "is_owner AND datname <> own AND NOT datistemplate",
+            DatabaseAction::Rename => "is_owner AND datname <> own AND (rolsuper OR rolcreatedb)",
+            DatabaseAction::Move => "is_owner AND datname <> own",
+            DatabaseAction::Copy => "(is_owner OR datistemplate) AND (rolsuper OR rolcreatedb)",
+        };
+        let query = qualified(&format!(
+            "SELECT FROM pg_catalog.pg_database, pg_catalog.pg_roles, pg_catalog.current_database() own,
+            pg_catalog.pg_has_role(datdba, 'USAGE') is_owner WHERE rolname = current_user AND {rule}
+            AND datname::pg_catalog.text ="
+        ));
+        format!("EXISTS ({query} {})", quote_literal(database))
+    };
+    let tests: Vec<String> = actions.iter().map(test).collect();
+    format!("SELECT pg_catalog.array_to_string(ARRAY[{}], '')", tests.join(", "))
 }

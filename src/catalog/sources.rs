@@ -118,7 +118,7 @@ const RELATIONS: Source = Source::new(
     "pg_class",
     "oid >= 16384 AND relkind NOT IN ('i', 'I', 't') AND relpersistence <> 't'",
     "relnamespace, relname, relkind, relpersistence = 'u', relrowsecurity, relhassubclass, reltype, \
-     hashtext(concat(relowner, relacl))",
+     hashtext(concat(relowner, relacl)), relnatts",
     relation,
 );
 
@@ -251,6 +251,7 @@ fn relation(row: &mut Fields<'_>) -> Option<Definition> {
         has_children: row.flag()?,
         row_type: row.number()?,
         privileges: stable_hash(&row.text()?),
+        columns: row.number()?,
     }))
 }
 
@@ -302,7 +303,7 @@ fn trigger(row: &mut Fields<'_>) -> Option<Definition> {
     body.is_deferred = is_deferrable && body.objects.contains(&(Access::Call, function));
     let kind = match () {
         () if bits & INSTEAD != 0 => Attachment::InsteadTrigger,
-        () if is_deferrable || body.objects.contains(&(Access::Call, function)) => Attachment::Trigger,
+        () if body.objects.contains(&(Access::Call, function)) => Attachment::Trigger,
         () => Attachment::Expression,
     };
     let events = Events::of_trigger(bits);

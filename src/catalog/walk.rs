@@ -330,6 +330,11 @@ impl<'a> Walk<'a> {
         }
         self.effects.reads_any |= matches!(kind, RelationKind::Foreign | RelationKind::Catalog);
         self.effects.sequences.is_opaque |= &*relation.name.name == "pg_sequences";
+        self.effects.descendants += relation.descendants as usize;
+        // A plan has several copies of the definition of a view.
+        let column_bytes = if kind == RelationKind::View { 4096 } else { 512 };
+        self.effects.plan_bytes +=
+            (1 + relation.descendants as usize) * (16_384 + usize::from(relation.columns) * column_bytes);
         let is_visible_view = kind == RelationKind::View && origin.via != Via::Code;
         let inner = Origin {
             via: if is_visible_view { Via::View(name.clone()) } else { Via::Code },
@@ -435,6 +440,8 @@ impl<'a> Walk<'a> {
         self.push_dependents(&function.name, true, &mut inner);
         let may_write = function.volatility.may_write();
         inner.is_immutable |= function.volatility == Volatility::Immutable;
+        self.effects.has_immutable_code |=
+            function.volatility == Volatility::Immutable && !function.is_compiled;
         if function.is_opaque {
             self.add_unknown_tables(may_write, &inner);
         }

@@ -6,10 +6,11 @@ use std::{fmt, io};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::discovered::{read_trusted, set};
+use super::discovered::{MAX_FILE_SIZE, set};
 use super::{Backend, Config, Note};
 use crate::net::join_port;
 use crate::sys::file;
+use crate::sys::state_file;
 use crate::types::NodeId;
 
 /// Name of the file in `work_dir`.
@@ -175,7 +176,7 @@ impl Config {
 /// # Errors
 /// The reason why the file cannot be used.
 pub fn read_move_file<T: DeserializeOwned + Default>(path: &Path) -> Result<T, String> {
-    match read_trusted(path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
+    match state_file::read(path, MAX_FILE_SIZE).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
             Ok(T::default())
         }

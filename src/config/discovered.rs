@@ -2,27 +2,22 @@
 //!
 //! The file preserves node IDs when the program restarts, and the nodes themselves when their source is unavailable.
 
-use std::fs::File;
-use std::io::{self, Read};
-use std::os::unix::fs::MetadataExt;
+use std::io::{self};
 use std::path::{Path, PathBuf};
 
-use nix::unistd::Uid;
 use serde::{Deserialize, Serialize};
 
 use super::field::{ConfigField, Field};
 use super::{BackendDiscovery, Config, Note, PerNode};
 use crate::sys::file;
+use crate::sys::state_file;
 use crate::types::{MAX_NODES, NodeId};
 
 /// Name of the file in `work_dir`.
 const FILE_NAME: &str = "pgbalancer_nodes.json";
 
 /// Maximum size of the file in bytes.
-const MAX_FILE_SIZE: u64 = 1 << 20;
-
-/// Write permission for the group and for others.
-const WRITABLE_BY_OTHERS: u32 = 0o022;
+pub(super) const MAX_FILE_SIZE: u64 = 1 << 20;
 
 /// A node that `backend_discovery` has found.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -96,26 +91,11 @@ pub(super) fn apply(config: &mut Config) -> Option<Note> {
 /// The reason why the file cannot be used.
 pub fn read_nodes(path: &Path) -> Result<Vec<DiscoveredNode>, String> {
     let unusable = |why: String| format!("file {} is ignored: {why}", path.display());
-    match read_trusted(path) {
+    match state_file::read(path, MAX_FILE_SIZE) {
         Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| unusable(error.to_string())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         Err(error) => Err(unusable(error.to_string())),
     }
-}
-
-/// Reads a file that no other user can have written: `work_dir` may be /tmp, and clients' passwords are sent to the
-/// servers that the file names.
-pub(super) fn read_trusted(path: &Path) -> io::Result<Vec<u8>> {
-    let opened = File::open(path)?;
-    let (info, directory) = (opened.metadata()?, path.parent().map(std::fs::metadata).transpose()?);
-    let is_own = info.uid() == Uid::effective().as_raw()
-        || directory.is_some_and(|directory| directory.uid() == info.uid() && info.uid() != 0);
-    if !is_own || info.mode() & WRITABLE_BY_OTHERS != 0 {
-        return Err(io::Error::other("another user can write it"));
-    }
-    let mut bytes = Vec::new();
-    opened.take(MAX_FILE_SIZE).read_to_end(&mut bytes)?;
-    Ok(bytes)
 }
 
 /// Replaces the file.

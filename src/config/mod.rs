@@ -15,6 +15,7 @@ mod lists;
 mod load;
 mod logging;
 mod members;
+mod memory;
 mod migrate;
 mod mqtt;
 mod names;
@@ -286,8 +287,8 @@ impl Config {
         clock::micros(self.auth_failure_delay)
     }
 
-    /// Returns the load balancing algorithm. `ai_load_balancing` counts if `load_balance_algorithm` has its
-    /// default.
+    /// Returns the load balancing algorithm. `ai_load_balancing` counts if `load_balance_algorithm` is
+    /// `weighted_random`.
     pub fn balance_algorithm(&self) -> LoadBalanceAlgorithm {
         match self.load_balance_algorithm {
             LoadBalanceAlgorithm::WeightedRandom if self.ai_load_balancing => LoadBalanceAlgorithm::Adaptive,

@@ -34,6 +34,12 @@ pub(super) const CHECK_PERIOD: Recommended =
         u8::from(has_user).to_string()
     });
 
+/// `adaptive` chooses a node for each read, so it would override `statement_level_load_balance = off`.
+pub(super) const ALGORITHM: Recommended =
+    Recommended::Derived("adaptive, if statement_level_load_balance is on", |config| {
+        if config.statement_level_load_balance { "adaptive" } else { "weighted_random" }.to_owned()
+    });
+
 /// `auth_query` with the function that `pgbalancer init --print-sql` creates.
 pub const RECOMMENDED_QUERY: &str = "SELECT pgbalancer.password_of($1)";
 
@@ -85,6 +91,13 @@ mod tests {
         parse_text(text, Path::new("/x/p.conf"), &|_| Err(std::io::ErrorKind::NotFound.into()))
             .unwrap()
             .config
+    }
+
+    #[test]
+    fn adaptive_is_recommended_unless_sessions_keep_a_node() {
+        assert!(read("profile = recommended").is_adaptive());
+        assert!(!read("profile = recommended\nstatement_level_load_balance = off").is_adaptive());
+        assert!(!read("statement_level_load_balance = on").is_adaptive());
     }
 
     #[test]

@@ -14,7 +14,7 @@ use super::enums::*;
 use super::field::{ConfigField, PerNode};
 use super::lists;
 use super::param::*;
-use super::profile::{AUTH_QUERY, CHECK_PERIOD, CHECK_USER, PID_FILE, WORK_DIR, WORKERS};
+use super::profile::{ALGORITHM, AUTH_QUERY, CHECK_PERIOD, CHECK_USER, PID_FILE, WORK_DIR, WORKERS};
 use super::require_auth;
 use super::timeouts;
 
@@ -167,14 +167,16 @@ parameters! {
             "When server connections are released; reads: after each transaction until a write (pgbalancer only).";
         function_state_list: String = checked("", lists::check_function_states), Reload,
             "Session state of functions: name:stateless or name:stateful, comma-separated (pgbalancer only).";
-        pool_concurrency: i64 = int(6, 0, INT_MAX), Init,
-            "Short statements that run at once per worker and backend; 0 means no limit (pgbalancer only).";
+        pool_concurrency: i64 = int(-1, -1, INT_MAX), Init,
+            "Short statements at once per worker and backend; -1: measured, 0: no limit (pgbalancer only).";
         read_batch_size: i64 = int(64, 1, 1000), Reload,
             "Waiting reads or inserts that are sent to a backend together; 1: none (pgbalancer only).";
         insert_batches: bool = switch(false).recommended("on"), Reload,
             "Commits single inserts together if they wait for the same table (pgbalancer only).";
+        auto_prepare: bool = switch(false).recommended("on"), Reload,
+            "Runs frequent reads as prepared statements, as long as that is faster (pgbalancer only).";
         debug_batches: bool = switch(false), Reload,
-            "For tests: runs statements in batches even if no others wait (pgbalancer only).";
+            "For tests: uses batches even if no others wait, and auto_prepare at once (pgbalancer only).";
         late_transactions: bool = switch(false).recommended("on"), Reload,
             "Begins a transaction on a backend only when a statement needs one (pgbalancer only).";
         default_pool_size: i64 = int(0, 0, INT_MAX).recommended("40"), Reload,
@@ -222,6 +224,8 @@ parameters! {
             "Idle time after which a client is disconnected; 0 disables this.";
         session_memory_limit: i64 = kilobytes(65_536, 4096, INT_MAX), Reload,
             "Memory for prepared statements and other state above which a session ends (pgbalancer only).";
+        total_memory_limit: i64 = kilobytes(0, 0, INT_MAX), Reload,
+            "Memory for the whole program, at least 64MB; 0: that of its cgroup or host (pgbalancer only).";
         parser_timeout: Duration = millis(5000, 1, INT_MAX), Reload,
             "Maximum time to parse a text above 4 kB; then it counts as a write (pgbalancer only).";
         parser_memory_limit: i64 = kilobytes(262_144, 1024, INT_MAX), Reload,
@@ -444,9 +448,6 @@ parameters! {
     Balance {
         load_balance_mode: bool = switch(true), Init,
             "Distributes reads among the backends.";
-        load_balance_algorithm: LoadBalanceAlgorithm =
-            words("weighted_random", LoadBalanceAlgorithm::WORDS).was(&["load_balance_mode_algo"]), Reload,
-            "How the node for a read is chosen: by weight, load or latency (pgbalancer only).";
         ignore_leading_white_space: bool = switch(true), Reload,
             "Allows load balancing of statements that begin with white space.";
         read_only_function_list: Vec<String> = patterns(',').was(&["white_function_list"]), Reload,
@@ -476,6 +477,10 @@ parameters! {
             "Keeps a session from reading older data than it has read before (pgbalancer only).";
         statement_level_load_balance: bool = switch(false).recommended("on"), Reload,
             "Chooses the node for each read instead of once per session.";
+        load_balance_algorithm: LoadBalanceAlgorithm =
+            words("weighted_random", LoadBalanceAlgorithm::WORDS).recommended_as(ALGORITHM)
+                .was(&["load_balance_mode_algo"]), Reload,
+            "How the node for a read is chosen: by weight, load or latency (pgbalancer only).";
         track_table_mutation_table_size: i64 = int(2048, 128, 131_072), Init,
             "Number of slots for tracking written tables; two tables may share a slot.";
         track_table_mutation_table_buckets: i64 = int(1024, 64, 65536), Init,

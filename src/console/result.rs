@@ -35,6 +35,7 @@ pub fn explain_columns() -> Vec<String> {
         "pinned_by",
         "not_batched_because",
         "starts_transaction_because",
+        "not_prepared_because",
     ]
     .map(str::to_owned)
     .into()

@@ -88,20 +88,41 @@ pub(super) fn open_secret(path: &Path) -> Option<Problem> {
     })
 }
 
-fn certificates(config: &Config) -> Vec<Problem> {
-    let used = |name: &str, is_used: bool| (is_used && !name.is_empty()).then(|| config.path(name));
+/// Returns parameter, path and validity of the certificates in use. The check of the TLS settings reports unreadable files.
+fn used_certificates(config: &Config) -> impl Iterator<Item = (&'static str, PathBuf, tls::Validity)> {
     let has_tls = config.ssl || config.rest_api_ssl;
     let files = [
-        ("ssl_cert", used(&config.ssl_cert, has_tls)),
-        ("ssl_ca_cert", used(&config.ssl_ca_cert, has_tls)),
-        ("backend_sslcert", used(&config.backend_sslcert, true)),
+        ("ssl_cert", &config.ssl_cert, has_tls),
+        ("ssl_ca_cert", &config.ssl_ca_cert, has_tls),
+        ("backend_sslcert", &config.backend_sslcert, true),
+        ("backend_sslrootcert", &config.backend_sslrootcert, true),
+        ("backend_discovery_ca_file", &config.backend_discovery_ca_file, config.has_external_manager()),
+        ("etcd_ca_file", &config.etcd_ca_file, config.use_watchdog),
+        ("etcd_cert_file", &config.etcd_cert_file, config.use_watchdog),
+        ("mqtt_tls_ca_file", &config.mqtt_tls_ca_file, config.mqtt_enabled),
+        ("mqtt_tls_cert_file", &config.mqtt_tls_cert_file, config.mqtt_enabled),
     ];
-    let problem = |(name, path): (&str, Option<PathBuf>)| {
-        let path = path?;
-        // A file that cannot be read is reported by the check of the TLS settings.
-        let text = tls::certificate_validity(&path)?.warning()?;
-        let fix = format!("renew {}, then: bctl reload", path.display());
-        Some(Problem::new(format!("the certificate {} ({name}) {text}", path.display()), fix))
-    };
-    files.into_iter().filter_map(problem).collect()
+    let used = files.into_iter().filter(|(_, file, is_used)| *is_used && !file.is_empty());
+    used.filter_map(|(name, file, _)| {
+        let path = config.path(file);
+        tls::certificate_validity(&path).map(|validity| (name, path, validity))
+    })
+}
+
+fn certificates(config: &Config) -> impl Iterator<Item = Problem> {
+    used_certificates(config).filter_map(|(name, path, validity)| {
+        let text = format!("the certificate {} ({name}) {}", path.display(), validity.warning()?);
+        Some(Problem::new(text, format!("renew {}, then: bctl reload", path.display())))
+    })
+}
+
+/// Returns notes on certificates that expire soon, but have most of a short lifetime left.
+pub(super) fn short_lived_certificates(config: &Config) -> impl Iterator<Item = String> {
+    used_certificates(config).filter_map(|(name, path, validity)| {
+        let days = validity.days_of_short_life()?;
+        Some(format!(
+            "the certificate {} ({name}) expires in {days} days: make sure that it is renewed",
+            path.display()
+        ))
+    })
 }

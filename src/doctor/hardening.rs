@@ -7,6 +7,12 @@ use crate::auth::hba::{self, Method};
 use crate::config::{BackendSslmode, Config};
 use crate::supervisor::Launch;
 use crate::sys::host::is_own_address;
+use crate::sys::state_file;
+
+/// Shortest `wd_authkey`: 128 bits in hexadecimal. One recorded packet allows guesses without a limit.
+const MIN_KEY_LENGTH: usize = 32;
+/// A key with fewer different characters is not random.
+const MIN_KEY_CHARACTERS: usize = 8;
 
 pub(super) fn problems(launch: &Launch, config: &Config) -> Vec<Problem> {
     let conf = launch.config_path.display();
@@ -48,6 +54,16 @@ pub(super) fn problems(launch: &Launch, config: &Config) -> Vec<Problem> {
     if let Some(text) = config.watchdog_warning() {
         check(true, text, "wd_authkey and wd_auth_method = tls");
     }
+    check(
+        config.use_watchdog && is_weak_key(&config.wd_authkey),
+        "wd_authkey is weak: it can be guessed from recorded traffic",
+        "wd_authkey to the output of \"openssl rand -hex 32\"",
+    );
+    check(
+        launch.working_path(&config.work_dir).metadata().is_ok_and(|it| state_file::is_open_to_all(&it)),
+        "every user of this host can create files in work_dir, and so keep pgbalancer from saving its state",
+        "work_dir to a directory of the service",
+    );
     if let Some((text, remedy)) = config.promotion_warning() {
         check(true, text, remedy);
     }
@@ -73,7 +89,7 @@ fn client_rules(launch: &Launch, config: &Config) -> Vec<Problem> {
         return Vec::new();
     };
     let at = |rule: &hba::Rule, text: &str, fix: &str| {
-        Problem::new(format!("{}:{} admits {text}", launch.hba_path.display(), rule.line), fix)
+        Problem::new(format!("{} admits {text}", rule.place()), fix)
     };
     let trusting = hba.rules().iter().filter(|rule| rule.method == Method::Trust);
     let mut problems: Vec<Problem> = trusting
@@ -100,4 +116,10 @@ fn client_rules(launch: &Launch, config: &Config) -> Vec<Problem> {
 
 fn has_remote(hosts: &[String]) -> bool {
     hosts.iter().any(|host| !is_own_address(host))
+}
+
+/// An empty key has a warning of its own.
+fn is_weak_key(key: &str) -> bool {
+    !key.is_empty()
+        && (key.len() < MIN_KEY_LENGTH || key.chars().collect::<BTreeSet<_>>().len() < MIN_KEY_CHARACTERS)
 }

@@ -12,6 +12,7 @@ use crate::cluster::status_file::{self, SavedStatus};
 use crate::config::Config;
 use crate::supervisor::Launch;
 use crate::sys::clock;
+use crate::sys::state_file;
 use crate::types::NodeId;
 
 /// Parts of the REST API's responses, with facts that one query of the servers cannot show.
@@ -76,7 +77,7 @@ impl Instance {
         }
         instance.record.note_time(clock::unix_seconds());
         let path = directory.join(status_file::NAME);
-        match std::fs::read(&path) {
+        match state_file::read(&path, status_file::MAX_BYTES) {
             Ok(bytes) => instance.status = status_file::read(&bytes),
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) => problems.push(unreadable(format!("could not read {}: {error}", path.display()))),

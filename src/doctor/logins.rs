@@ -25,7 +25,7 @@ pub(super) struct Account {
 
 impl Account {
     /// Returns the user and the place that names it.
-    fn describe(&self) -> String {
+    pub(super) fn describe(&self) -> String {
         format!("user \"{}\" ({})", self.user, self.source)
     }
 
@@ -118,6 +118,11 @@ impl Accounts {
                 node: None,
             });
         }
+    }
+
+    /// Returns the accounts of all nodes.
+    pub(super) fn all(&self) -> &[Account] {
+        &self.0
     }
 
     /// Returns the accounts that log in to a node.

@@ -11,6 +11,7 @@ mod instance;
 mod kerberos;
 mod logins;
 mod oauth;
+mod privileges;
 mod rehearsal;
 mod replication;
 mod server;
@@ -135,7 +136,11 @@ pub(crate) fn diagnose(launch: &Launch, live: LiveReports, checks_hardening: boo
     problems.extend(logins::problems(launch, config, &facts));
     problems.extend(replication::problems(launch, config, &facts, &instance));
     problems.extend(single_sign_on::problems(launch, config));
+    // A periodic check must not log in to every database.
+    let mut notes = if is_unattended { Vec::new() } else { extensions::notes(config, &accounts, &facts) };
     if checks_hardening {
+        notes.extend(files::short_lived_certificates(config));
+        problems.extend(privileges::problems(config, &accounts, &facts));
         problems.extend(hardening::problems(launch, config));
     }
     let forecasts = rehearsal::run(launch, config, &instance);
@@ -143,8 +148,7 @@ pub(crate) fn diagnose(launch: &Launch, live: LiveReports, checks_hardening: boo
     Diagnosis {
         problems: merge(problems),
         forecasts,
-        // A periodic check must not log in to every database.
-        notes: if is_unattended { Vec::new() } else { extensions::notes(config, &accounts, &facts) },
+        notes,
         servers: facts.iter().filter(|facts| facts.failure.is_none()).count(),
         logins: facts.iter().map(|facts| facts.successful_logins()).sum(),
     }

@@ -12,7 +12,7 @@ pub(super) fn problems(launch: &Launch, config: &Config, hba: &Hba) -> Vec<Probl
     let (mut problems, mut examined) = (Vec::new(), Vec::new());
     for rule in hba.rules() {
         let Method::OAuth(options) = &rule.method else { continue };
-        let place = format!("{}:{}", launch.hba_path.display(), rule.line);
+        let place = rule.place();
         if !config.ssl && !rule.is_local() {
             problems.push(Problem::new(format!("{place}: method oauth needs TLS"), "ssl = on"));
         }

@@ -150,7 +150,11 @@ pub(super) fn examine(config: &Config, backend: &Backend, accounts: &Accounts) -
 }
 
 /// Logs in to the account's database, or else to the first one that accepts the user.
-fn log_in(backend: &Backend, account: &Account, databases: &[String]) -> Result<Client, ClientError> {
+pub(super) fn log_in(
+    backend: &Backend,
+    account: &Account,
+    databases: &[String],
+) -> Result<Client, ClientError> {
     let own = account.database.iter();
     let others = databases.iter().filter(|_| account.database.is_none());
     let mut first_error = None;

@@ -13,6 +13,7 @@ use rustix::buffer::spare_capacity;
 use rustix::event::epoll::{self, EventData, EventFlags};
 use rustix::io::Errno;
 
+use super::OpenSocket;
 use super::buffer_pool::BufferPool;
 use super::conn::Conn;
 use super::{
@@ -168,6 +169,26 @@ impl Epoll {
     /// True if a closing connection still has output to send, so `tick` must be called.
     pub(super) fn is_closing(&self) -> bool {
         self.conns.iter().flatten().any(|conn| conn.closing)
+    }
+
+    /// Returns the number of descriptors of connections.
+    pub(super) fn count(&self) -> usize {
+        self.conns.len() - self.free.len()
+    }
+
+    pub(super) fn open_socket(&self, index: u32) -> Option<OpenSocket<'_>> {
+        let conn = self.conns.get(index as usize)?.as_ref()?;
+        let buffered = conn.out.capacity();
+        Some(OpenSocket {
+            id: ConnId::new(index, conn.generation),
+            socket: &conn.socket,
+            buffered,
+            is_closing: conn.closing,
+        })
+    }
+
+    pub(super) fn open_sockets(&self) -> Vec<OpenSocket<'_>> {
+        (0..self.conns.len() as u32).filter_map(|index| self.open_socket(index)).collect()
     }
 
     /// Waits for events, at most `timeout`; does not block if there are unprocessed events.

@@ -107,6 +107,24 @@ impl Chunk {
     }
 }
 
+/// Bytes in the buffers of a connection.
+#[derive(Clone, Copy, Debug)]
+pub struct Buffered {
+    /// Those in this process.
+    pub in_process: usize,
+    /// Those in the kernel.
+    pub in_kernel: usize,
+}
+
+/// An open socket of either backend.
+struct OpenSocket<'a> {
+    id: ConnId,
+    socket: &'a Socket,
+    /// Bytes in the buffers of this process.
+    buffered: usize,
+    is_closing: bool,
+}
+
 /// An event from the sockets.
 pub enum Event {
     /// A client is waiting on this listener; call [`Net::accept`] until it returns `None`.

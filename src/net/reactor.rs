@@ -1,5 +1,6 @@
 //! `Net`: all sockets of a process, with TLS, over epoll or io_uring.
 
+use std::collections::HashMap;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
 use std::time::{Duration, Instant};
@@ -10,6 +11,8 @@ use super::epoll::Epoll;
 use super::tls::TlsStreams;
 use super::uring::Uring;
 use super::{Address, BufferOrigin, Chunk, ConnId, Event, Listener, Owner, Peer, Socket, Transport, Waker};
+use super::{Buffered, HIGH_WATER};
+use crate::sys::memory;
 use crate::sys::ring::Ring;
 
 /// Kernel interface for waiting and for socket I/O.
@@ -169,6 +172,41 @@ impl Net {
     /// True if a closing connection still has output to send, so `tick` must be called.
     pub fn is_closing(&self) -> bool {
         either!(&self.sockets, net => net.is_closing())
+    }
+
+    /// Returns the number of descriptors of connections, including those that are being closed.
+    pub fn count(&self) -> usize {
+        either!(&self.sockets, net => net.count())
+    }
+
+    /// Returns the connections that have buffered data. Makes one system call for each connection.
+    pub fn measure_buffers(&self) -> HashMap<ConnId, Buffered> {
+        let measured = either!(&self.sockets, net => net.open_sockets()).into_iter().map(|open| {
+            let in_kernel = memory::of_socket(open.socket.as_fd()).into_iter().flatten().sum();
+            (open.id, Buffered { in_process: open.buffered, in_kernel })
+        });
+        measured.filter(|(_, it)| it.in_process + it.in_kernel > 0).collect()
+    }
+
+    /// Closes the connections that only wait for their peer to read the last output.
+    pub fn drop_closing(&mut self) {
+        let closing =
+            either!(&self.sockets, net => net.open_sockets()).into_iter().filter(|open| open.is_closing);
+        for id in closing.map(|open| open.id).collect::<Vec<_>>() {
+            self.discard_backlog_at_close(id);
+            self.close(id);
+        }
+    }
+
+    /// Lets a connection end with a reset if its peer does not read. Otherwise the kernel keeps the output for minutes.
+    pub fn discard_backlog_at_close(&self, id: ConnId) {
+        if let Some(open) =
+            either!(&self.sockets, net => net.open_socket(id.index)).filter(|open| open.id == id)
+            && memory::of_socket(open.socket.as_fd()).is_some_and(|[_, unsent]| unsent > HIGH_WATER)
+        {
+            // After a failure the memory is only freed later.
+            let _ = rustix::net::sockopt::set_socket_linger(open.socket, Some(Duration::ZERO));
+        }
     }
 
     /// Waits for events, at most `timeout`; does not block if there are unprocessed events.

@@ -64,6 +64,14 @@ impl Peer {
 }
 
 impl Socket {
+    /// Returns the user ID of the process that has connected to a Unix socket.
+    pub fn peer_uid(&self) -> Option<u32> {
+        // The type of rustix cannot hold the process ID 0, which a client in another PID namespace has.
+        nix::sys::socket::getsockopt(&self.0, nix::sys::socket::sockopt::PeerCredentials)
+            .ok()
+            .map(|peer| peer.uid())
+    }
+
     /// Starts to connect.
     ///
     /// # Errors

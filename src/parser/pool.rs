@@ -9,15 +9,13 @@ use std::time::Duration;
 use super::process::{Limits, ParserProcess, describe};
 use super::{Answer, Task};
 use crate::config::Config;
-
-/// Maximum number of processes.
-const MAX_PROCESSES: usize = 4;
+use crate::shm::{MAX_PARSERS, Segment};
 
 /// Maximum number of processes that work for one requester.
 const MAX_PER_REQUESTER: usize = 2;
 
 /// Maximum number of processes that work for one user, at all addresses.
-const MAX_PER_USER: usize = MAX_PROCESSES - 1;
+const MAX_PER_USER: usize = MAX_PARSERS - 1;
 
 /// Time after which an unused process ends.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -111,13 +109,22 @@ impl Queue {
 }
 
 /// Parser processes, which are started when they are needed. Clones share them.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub struct ParserPool {
+    segment: Segment,
+    row: usize,
     queue: Arc<Mutex<Queue>>,
     has_work: Arc<Condvar>,
 }
 
 impl ParserPool {
+    /// Creates the pool of a worker, or else that of the REST API.
+    pub fn new(segment: Segment, worker: Option<usize>) -> ParserPool {
+        let row = worker.unwrap_or(segment.sizes().workers);
+        segment.clear_memory_use(row);
+        ParserPool { segment, row, queue: Arc::default(), has_work: Arc::default() }
+    }
+
     /// Queues a job. `on_done` is called when it has its answer, usually by another thread.
     pub fn submit(
         &self,
@@ -130,7 +137,7 @@ impl ParserPool {
         let request = Request { job: Arc::downgrade(job), requester, limits, on_done: Box::new(on_done) };
         let mut queue = self.lock();
         queue.waiting.retain(|request| request.job.strong_count() > 0);
-        if queue.threads < MAX_PROCESSES && queue.threads <= queue.running.len() + queue.waiting.len() {
+        if queue.threads < MAX_PARSERS && queue.threads <= queue.running.len() + queue.waiting.len() {
             let pool = self.clone();
             match thread::Builder::new().name("parser".to_owned()).spawn(move || pool.work()) {
                 Ok(_) => queue.threads += 1,
@@ -149,10 +156,10 @@ impl ParserPool {
     fn work(&self) {
         let mut process = None;
         while let Some(request) = self.wait_for_request() {
-            let result = request
-                .job
-                .upgrade()
-                .map_or(Ok(Answer::Failed), |job| run(&mut process, &job, request.limits));
+            let result = request.job.upgrade().map_or(Ok(Answer::Failed), |job| {
+                let _reservation = request.limits.reserve(&self.segment, self.row)?;
+                run(&mut process, &job, request.limits)
+            });
             self.lock().end(&request.requester);
             request.finish(result);
         }

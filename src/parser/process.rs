@@ -9,13 +9,25 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::{CommandExt, parent_id};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
+use std::time::Instant;
 
 use super::{Answer, Task};
 use crate::config::Config;
+use crate::shm::{ParserReservation, Segment};
 use crate::{sql, sys};
 
 /// `argv[0]` of a parser process.
 pub const TITLE: &str = "pgbalancer: parser";
+
+/// Length up to which texts have their own quarter of the memory for parsers, so that they never wait for long ones.
+const MAX_SHORT_TEXT: usize = 64 << 10;
+
+/// Memory that is reserved for a process, and for each byte of its text. A long INSERT needs about 30 for each.
+const BASE_MEMORY: u64 = 4 << 20;
+const MEMORY_PER_BYTE: u64 = 256;
+
+/// Longest wait for memory. A stopped worker may hold it.
+const MEMORY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Limits for one text.
 #[derive(Clone, Copy)]
@@ -23,16 +35,40 @@ pub(super) struct Limits {
     time: Duration,
     /// In bytes.
     memory: u64,
+    is_long: bool,
+    /// Memory of the whole program for such texts.
+    capacity: u64,
 }
 
 impl Limits {
-    /// Returns the limits for a text of this length: the configured ones for each started MiB.
+    /// Returns the limits for a text of this length: the configured ones for each started MiB, within
+    /// `total_memory_limit`.
     pub(super) fn new(config: &Config, length: usize) -> Limits {
         let factor = u32::try_from(length.div_ceil(1 << 20).max(1)).unwrap_or(u32::MAX);
+        let configured = (config.parser_memory_limit.unsigned_abs() << 10).saturating_mul(factor.into());
+        let is_long = length > MAX_SHORT_TEXT;
+        let capacity = config.memory_for_parsers() / 4 * if is_long { 3 } else { 1 };
+        let share = (BASE_MEMORY + MEMORY_PER_BYTE * length as u64).clamp(capacity / 8, capacity);
         Limits {
             time: config.parser_timeout.saturating_mul(factor),
-            memory: (config.parser_memory_limit.unsigned_abs() << 10).saturating_mul(factor.into()),
+            memory: configured.min(share),
+            is_long,
+            capacity,
         }
+    }
+
+    /// Waits until the parser processes of the whole program leave enough memory.
+    pub(super) fn reserve(&self, segment: &Segment, row: usize) -> io::Result<ParserReservation> {
+        let error = || io::Error::other("other texts use all memory for parsers (total_memory_limit)");
+        let reservation = segment.reserve_parser_memory(row, self.is_long, self.memory).ok_or_else(error)?;
+        let deadline = Instant::now() + MEMORY_TIMEOUT;
+        while !reservation.is_granted(self.capacity) {
+            if Instant::now() >= deadline {
+                return Err(error());
+            }
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        Ok(reservation)
     }
 }
 
@@ -98,8 +134,14 @@ pub fn serve() -> io::Result<()> {
     loop {
         let (task, memory): (Task, u64) = serde_json::from_slice(&receive(&socket, u64::MAX)?)?;
         sys::limits::limit_memory(memory)?;
-        let answer = task.run(&receive(&socket, memory)?);
-        send(&socket, &[&serde_json::to_vec(&answer)?])?;
+        let text = receive(&socket, memory)?;
+        let is_long = text.len() > MAX_SHORT_TEXT;
+        send(&socket, &[&serde_json::to_vec(&task.run(&text))?])?;
+        if is_long {
+            // The reservation has ended.
+            drop(text);
+            sys::memory::release_freed();
+        }
     }
 }
 

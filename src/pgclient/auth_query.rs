@@ -1,13 +1,11 @@
-//! Passwords of users that are not in pool_passwd: the recommended `auth_query`, how a query runs, and its cache.
+//! Passwords of users that are not in pool_passwd: the recommended `auth_query`, and how lookups of users run.
 
-use std::num::NonZeroUsize;
-use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use lru::LruCache;
 use thiserror::Error;
 
 use super::client::{Client, ClientError, Row, Target};
+use super::user_record::{Question, Role, UserRecord};
 use crate::auth::pool_passwd::Secret;
 pub use crate::config::RECOMMENDED_QUERY;
 use crate::sql::{quote_ident, quote_literal};
@@ -15,9 +13,6 @@ use crate::sql::{quote_ident, quote_literal};
 /// Body of the function in [`RECOMMENDED_QUERY`], and the query for a user that may read `pg_authid` anyway.
 pub const DIRECT_QUERY: &str = "SELECT rolpassword FROM pg_catalog.pg_authid \
     WHERE rolname = $1::pg_catalog.text AND rolcanlogin AND coalesce(rolvaliduntil > pg_catalog.now(), true)";
-
-/// Maximum number of cached passwords, and again of names without one.
-const MAX_CACHED: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 
 /// Time limit for the login, and again for each query.
 const TIME_LIMIT: Duration = Duration::from_secs(10);
@@ -27,55 +22,35 @@ const CONNECTION_LIFETIME: Duration = Duration::from_secs(60);
 
 /// Returns the statements with which a superuser prepares the role `user` for the checks and for `auth_query`.
 ///
-/// The function has a new schema, because the owner of an existing one could replace it.
+/// The function has a new schema, because the owner of an existing one could replace it. Default privileges may
+/// give new objects to other roles, which could then read all password hashes, so these grants are revoked.
 pub fn setup_sql(user: &str) -> String {
+    let name = quote_literal(user);
     let user = quote_ident(user);
     format!(
         "BEGIN;
+SET LOCAL search_path = pg_catalog, pg_temp;
+DO $grant$ BEGIN EXECUTE format('GRANT CONNECT ON DATABASE %I TO %I', current_database(), {name}); END $grant$;
 GRANT pg_monitor TO {user};
 CREATE SCHEMA pgbalancer;
 CREATE FUNCTION pgbalancer.password_of(pg_catalog.text) RETURNS pg_catalog.text
   LANGUAGE sql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS
   '{DIRECT_QUERY}';
+DO $$ DECLARE other pg_catalog.regrole; BEGIN
+  FOR other IN SELECT DISTINCT grantee FROM pg_default_acl, aclexplode(defaclacl)
+    WHERE grantee <> 0 AND pg_get_userbyid(grantee) <> current_user
+  LOOP -- undoes ALTER DEFAULT PRIVILEGES
+    EXECUTE format('REVOKE ALL ON SCHEMA pgbalancer FROM %s', other);
+    EXECUTE format('REVOKE ALL ON FUNCTION pgbalancer.password_of FROM %s', other);
+  END LOOP;
+END $$;
+REVOKE ALL ON SCHEMA pgbalancer FROM PUBLIC;
 REVOKE ALL ON FUNCTION pgbalancer.password_of FROM PUBLIC;
 GRANT USAGE ON SCHEMA pgbalancer TO {user};
 GRANT EXECUTE ON FUNCTION pgbalancer.password_of TO {user};
 COMMIT;
 "
     )
-}
-
-/// Answers of `auth_query` in one process. Times are microseconds of CLOCK_MONOTONIC.
-#[derive(Debug)]
-pub struct AuthQueryCache {
-    passwords: LruCache<String, (u64, Rc<Secret>)>,
-    /// Separate, since any client can invent names.
-    unknown: LruCache<String, u64>,
-}
-
-impl Default for AuthQueryCache {
-    fn default() -> Self {
-        AuthQueryCache { passwords: LruCache::sparse(MAX_CACHED), unknown: LruCache::sparse(MAX_CACHED) }
-    }
-}
-
-impl AuthQueryCache {
-    /// Returns the answer of a query that was started after `oldest`. Its `None`: the user has no valid password.
-    pub fn find(&mut self, user: &str, oldest: u64) -> Option<Option<Rc<Secret>>> {
-        let known = self.passwords.get(user).map(|(at, secret)| (*at, Some(Rc::clone(secret))));
-        let (at, secret) = known.or_else(|| Some((*self.unknown.get(user)?, None)))?;
-        (at > oldest).then_some(secret)
-    }
-
-    /// Records the answer of a query that was started at this time.
-    pub fn put(&mut self, user: &str, secret: Option<Rc<Secret>>, asked_at: u64) {
-        self.passwords.pop(user);
-        self.unknown.pop(user);
-        match secret {
-            Some(secret) => drop(self.passwords.put(user.to_owned(), (asked_at, secret))),
-            None => drop(self.unknown.put(user.to_owned(), asked_at)),
-        }
-    }
 }
 
 /// Why `auth_query` has no answer.
@@ -88,19 +63,29 @@ pub struct LookupError {
 }
 
 /// The part of a [`LookupError`] that any client may know.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LookupFailure {
-    #[error("no server is available for auth_query")]
     Unavailable,
-    #[error("the server has no free connection for auth_query")]
     TooManyConnections,
-    #[error("auth_user cannot log in to the server")]
     Login,
-    #[error("auth_query has failed")]
     Query,
 }
 
 impl LookupFailure {
+    /// Returns the text for the client.
+    pub fn describe(self, question: Question) -> String {
+        let (query, user) = match question {
+            Question::Password => ("auth_query", "auth_user"),
+            Question::Role => ("the query of pg_roles", "sr_check_user"),
+        };
+        match self {
+            Self::Unavailable => format!("no server is available for {query}"),
+            Self::TooManyConnections => format!("the server has no free connection for {query}"),
+            Self::Login => format!("{user} cannot log in to the server"),
+            Self::Query => format!("{query} has failed"),
+        }
+    }
+
     /// True if a later attempt may succeed without any change of configuration.
     pub fn is_transient(self) -> bool {
         matches!(self, Self::Unavailable | Self::TooManyConnections)
@@ -142,30 +127,50 @@ impl UserQuery {
         UserQuery { target, secret, query: query.to_owned(), connection: None }
     }
 
-    /// Returns the user's secret; `None` if the user does not exist or has no valid password.
+    /// Asks the server about a user.
     ///
     /// # Errors
     /// The login or the query has failed.
-    pub fn fetch_secret(&mut self, user: &str) -> Result<Option<Secret>, LookupError> {
+    pub fn fetch(&mut self, question: Question, user: &str) -> Result<UserRecord, LookupError> {
         // The server may have closed the connection meanwhile.
         if let Some((client, opened_at)) = &mut self.connection
             && opened_at.elapsed() < CONNECTION_LIFETIME
-            && let Ok(secret) = query_secret(client, &self.query, user)
+            && let Ok(record) = query_record(client, question, &self.query, user)
         {
-            return Ok(secret);
+            return Ok(record);
         }
         self.disconnect();
         let client = Client::connect(&self.target, self.secret.as_ref(), TIME_LIMIT);
         let mut client = client.map_err(|error| LookupFailure::Login.with(&error))?;
-        let secret = query_secret(&mut client, &self.query, user)?;
+        let record = query_record(&mut client, question, &self.query, user)?;
         self.connection = Some((client, Instant::now()));
-        Ok(secret)
+        Ok(record)
     }
 
     /// Closes the connection.
     pub fn disconnect(&mut self) {
         self.connection = None;
     }
+}
+
+fn query_record(
+    client: &mut Client,
+    question: Question,
+    auth_query: &str,
+    user: &str,
+) -> Result<UserRecord, LookupError> {
+    let record = match question {
+        Question::Password => {
+            query_secret(client, auth_query, user)?.map(|secret| UserRecord::Password(secret.into()))
+        }
+        Question::Role => {
+            let rows = client
+                .rows(&Role::query(user), TIME_LIMIT)
+                .map_err(|error| LookupFailure::Query.with(&error))?;
+            Role::from_rows(&rows).map(|role| UserRecord::Role(role.into()))
+        }
+    };
+    Ok(record.unwrap_or(UserRecord::Missing))
 }
 
 /// Runs an `auth_query` for `user` on an open connection.
@@ -198,17 +203,6 @@ fn secret_in(rows: &[Row], user: &str) -> Result<Option<Secret>, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn answer_is_used_until_it_is_too_old_whatever_names_are_invented() {
-        let (mut users, secret) = (AuthQueryCache::default(), Secret::parse("pw").map(Rc::new));
-        users.put("ann", secret.clone(), 10);
-        (0..=MAX_CACHED.get()).for_each(|number| users.put(&number.to_string(), None, 11));
-        assert_eq!([users.find("ann", 9), users.find("ann", 10)], [Some(secret), None]);
-        assert_eq!([users.find("0", 9), users.find("1", 9)], [None, Some(None)]);
-        users.put("ann", None, 12);
-        assert_eq!(users.find("ann", 9), Some(None));
-    }
 
     #[test]
     fn documents_have_the_recommended_statements() {

@@ -10,3 +10,4 @@ pub mod same_server;
 pub mod settings;
 pub mod stream;
 pub mod superuser;
+pub mod user_record;

@@ -240,7 +240,11 @@ impl Pool {
             false if is_brief => (Usage { pool: 0, ..usage }, server),
             false => (usage, self.settings.budget.without_reserve(server)),
         };
-        self.settings.budget.exceeded(node, key, usage, server, request.waited)
+        let lacks_descriptor = !is_brief && self.count_to(node) > self.descriptors_per_node;
+        self.settings
+            .budget
+            .exceeded(node, key, usage, server, request.waited)
+            .or(lacks_descriptor.then_some(Limit::Server))
     }
 
     /// Lets the connection in `slot` log in although it exceeds `limit`: instead of an idle one, or else for a moment, if
@@ -319,7 +323,7 @@ impl Pool {
             if usage.pool > min_size
                 || budget.exceeded(node, key, usage, server, Duration::ZERO).is_some()
                 || self.full_servers.server_limit(node, key).is_some()
-                || self.free_row_index(node) >= self.settings.max_per_node
+                || self.free_row_index(node) >= self.max_per_node()
             {
                 return;
             }

@@ -8,10 +8,15 @@
 
 use std::collections::BTreeMap;
 
+use super::OutstandingRequest;
 use super::{Phase, Pool, ServerConn};
 use crate::cluster::view::ClusterView;
 use crate::shm::Segment;
 use crate::types::NodeId;
+
+/// Limits for the shared statements of a connection: their number, and the estimated memory of their plans on the server.
+const MAX_SHARED: usize = 200;
+const MAX_PLAN_BYTES: usize = 16 << 20;
 
 /// The last catalog changes that a worker has noticed, by `Segment::catalog_place`.
 pub(super) type CatalogChanges = BTreeMap<usize, CatalogChange>;
@@ -65,10 +70,38 @@ impl Pool {
 }
 
 impl ServerConn {
+    /// Records a shared statement. Above the limits, those that were used least recently are closed.
+    pub fn add_shared(&mut self, id: u64, plan_bytes: usize) {
+        self.statements_to_close.retain(|name| **name != shared_name(id));
+        self.shared_statements.put(id, plan_bytes);
+        let mut total = 0;
+        let fitting = self.shared_statements.iter().take_while(|(_, bytes)| {
+            total += **bytes;
+            total <= MAX_PLAN_BYTES
+        });
+        self.close_shared(fitting.count().clamp(1, MAX_SHARED));
+    }
+
+    /// Schedules one shared statement to be closed.
+    pub fn remove_shared(&mut self, id: u64) {
+        if self.shared_statements.pop(&id).is_some() {
+            self.statements_to_close.push(shared_name(id).into());
+        }
+    }
+
+    /// Estimates the bytes that sessions have left here: names of statements, settings, and a part of a response.
+    pub fn memory(&self) -> usize {
+        self.statements.memory()
+            + self.statements_to_close.iter().map(|name| name.len()).sum::<usize>()
+            + self.shared_pool.as_ref().map_or(0, |pool| pool.memory())
+            + self.stream.memory()
+            + self.outstanding.capacity() * size_of::<OutstandingRequest>()
+    }
+
     /// Schedules shared statements to be closed, until this many are left.
     pub fn close_shared(&mut self, kept: usize) {
         while self.shared_statements.len() > kept
-            && let Some((id, ())) = self.shared_statements.pop_lru()
+            && let Some((id, _)) = self.shared_statements.pop_lru()
         {
             self.statements_to_close.push(shared_name(id).into());
         }

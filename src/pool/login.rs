@@ -1,6 +1,7 @@
 //! Startup of a server connection, from the startup packet to ReadyForQuery. No I/O: frames in, bytes out.
 
 use std::rc::Rc;
+use std::time::Instant;
 
 use super::defaults::{self, Found};
 use super::roles::ROLES_SQL;
@@ -43,6 +44,8 @@ pub struct Login {
     connect_query: Option<String>,
     /// Number of queries that are not answered yet.
     outstanding_queries: usize,
+    /// When the last message was sent, until its response begins.
+    pub(super) sent_at: Option<Instant>,
 }
 
 /// Queries settings that the server does not report, and that may be set for the role. SHOW takes no snapshot.
@@ -85,6 +88,7 @@ impl Login {
             is_authenticated: false,
             connect_query: None,
             outstanding_queries: 0,
+            sent_at: None,
         }
     }
 

@@ -5,6 +5,7 @@
 
 mod budget;
 mod claims;
+mod concurrency;
 mod defaults;
 mod holder;
 mod kept_statements;
@@ -16,8 +17,11 @@ mod name_map;
 mod node_queue;
 mod open;
 mod parameters;
+#[cfg(test)]
+mod queue_simulation;
 mod reset;
 mod roles;
+mod round_trips;
 mod server_conn;
 mod server_limits;
 mod server_passwords;
@@ -29,7 +33,7 @@ mod tls;
 
 use std::collections::{BTreeMap, HashMap};
 use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 pub use budget::{Budget, PoolSizes};
 pub use claims::YieldRequest;
@@ -42,6 +46,7 @@ pub use name_map::NameMap;
 pub use node_queue::BatchOffer;
 pub use parameters::ServerParameters;
 pub use roles::UserRoles;
+pub use round_trips::RoundTrips;
 pub use server_conn::{FatalError, InternalQuery, OutstandingRequest, Phase, SequenceUsers, ServerConn};
 pub use settings_change::{RESET_SQL, Setting};
 pub use shared::{SharedCheckout, SharedPool, SharedPoolHandle, SharedPoolKey};
@@ -343,6 +348,8 @@ pub struct Settings {
     pub transaction_pooling: bool,
     /// Short statements that a shared pool runs on a node at the same time; 0: no limit.
     pub concurrency: usize,
+    /// Start of a cycle in which higher limits are tried (`concurrency`); `None`: the limit is fixed.
+    pub cycle_origin: Option<Instant>,
     /// Reads that may be sent together; 1: none.
     pub read_batch_size: usize,
     pub budget: Budget,
@@ -370,7 +377,9 @@ impl Settings {
             reset_queries: config.reset_query_list.clone(),
             log_per_node_statement: config.log_per_node_statement,
             transaction_pooling: config.shares_connections(),
-            concurrency: usize::try_from(config.pool_concurrency).unwrap_or(0),
+            concurrency: usize::try_from(config.pool_concurrency).unwrap_or(concurrency::MIN_CONCURRENCY),
+            cycle_origin: (config.pool_concurrency < 0)
+                .then(|| concurrency::cycle_start(Instant::now(), UNIX_EPOCH.elapsed().unwrap_or_default())),
             read_batch_size: usize::try_from(config.read_batch_size).unwrap_or(1),
             budget: Budget::from_config(config),
         }
@@ -386,6 +395,12 @@ impl Settings {
     pub fn has_queue(&self, key: &Key) -> bool {
         self.shares(key)
             || matches!(self.budget.sizes(&key.database), PoolSizes { is_per_session: true, max: 1.., .. })
+    }
+
+    /// True if `has_queue` holds for all keys.
+    pub fn has_only_queues(&self) -> bool {
+        let mut all = self.budget.named_sizes.values().chain([&self.budget.other_sizes]);
+        all.all(|sizes| if sizes.is_per_session { sizes.max > 0 } else { self.transaction_pooling })
     }
 
     /// Returns how many short statements may run in any case. `need_processors`: they wait for those of local servers.
@@ -431,7 +446,11 @@ pub struct Pool {
     pub salted_keys: SaltedKeys,
     /// Roles of the users that have logged in to a server.
     pub roles: UserRoles,
+    /// Delays of the network.
+    pub round_trips: RoundTrips,
     make_nonce: Box<dyn FnMut() -> String>,
+    /// Connections to each node for which the worker has descriptors.
+    pub descriptors_per_node: usize,
     /// Unix time in seconds, for display.
     pub unix_now: u64,
     /// Shared-memory rows to be rewritten.
@@ -473,7 +492,9 @@ impl Pool {
             resolver,
             salted_keys: SaltedKeys::new(),
             roles: UserRoles::default(),
+            round_trips: RoundTrips::default(),
             make_nonce: random,
+            descriptors_per_node: usize::MAX,
             unix_now: 0,
             changed_rows: Vec::new(),
             shared_rows: None,
@@ -778,9 +799,16 @@ impl Pool {
         is_found
     }
 
+    fn count_to(&self, node: NodeId) -> usize {
+        self.slots().filter(|(_, it)| it.node == node).count()
+    }
+
+    fn max_per_node(&self) -> usize {
+        self.settings.max_per_node.min(self.descriptors_per_node).max(1)
+    }
+
     fn close_oldest_if_full(&mut self, wire: &mut dyn Transport, node: NodeId, key: &Key) {
-        let is_full =
-            self.slots().filter(|(_, b)| b.node == node).count() >= self.settings.max_per_node.max(1);
+        let is_full = self.count_to(node) >= self.max_per_node();
         let limit = if is_full { Some(Limit::Server) } else { self.full_servers.server_limit(node, key) };
         let Some(filter) = limit.map(|limit| IdleFilter::for_limit(limit, node, key)) else { return };
         // Includes connections still being opened for a client that has disconnected. The minimum idle time does

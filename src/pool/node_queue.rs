@@ -7,11 +7,18 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use super::concurrency::{AdaptiveLimit, CYCLE, Sample};
 use crate::catalog::plans::CachedPlan;
 use crate::types::{NodeId, PoolSlot, SessionSlot};
 
 /// Time after which a checkout no longer counts as a short statement.
 pub(super) const SHORT_STATEMENT: Duration = Duration::from_millis(10);
+
+/// Longest round trip that is added to that time. The trials of `concurrency` are too short to measure longer statements.
+const MAX_ADDED_DELAY: Duration = Duration::from_millis(5);
+
+/// Round trip for which one more batch may run at once: the address of this host is that of a tunnel or a proxy.
+const TRAVEL_TIME: Duration = Duration::from_micros(500);
 
 /// Time of a read for which one more batch may run at once: the server waits for its disk, not for a processor.
 const IDLE_TIME: Duration = Duration::from_micros(100);
@@ -22,24 +29,39 @@ pub(super) struct NodeQueue {
     pub(super) node: NodeId,
     /// Idle slots, the last released one at the end.
     pub(super) idle: Vec<PoolSlot>,
-    /// Connections checked out recently.
+    /// Connections checked out recently, the oldest checkout first.
     busy: Vec<BusySlot>,
+    /// Older checkouts, while the limit is measured. Without them, an overload that makes statements long would look like a gain.
+    long: Vec<BusySlot>,
     /// Sessions waiting for a connection, in the order of the time since which they wait.
     pub(super) waiting: VecDeque<Waiter>,
     /// Time that a read in a batch needs. Contention makes it longer, so it follows short times at once.
     read_time: Duration,
+    /// [`SHORT_STATEMENT`] with the delay of the network.
+    short_time: Duration,
+    /// Replaces [`Limits::all`] after that was reached, unless it is fixed.
+    adaptive: Option<AdaptiveLimit>,
+}
+
+/// What a connection is checked out for.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Work {
+    pub(super) statements: usize,
+    pub(super) runs_reads: bool,
+    /// Its session could not wait, so no limit has applied.
+    pub(super) is_exempt: bool,
 }
 
 #[derive(Debug)]
 struct BusySlot {
     slot: PoolSlot,
     since: Instant,
-    runs_reads: bool,
+    work: Work,
 }
 
 impl BusySlot {
-    fn is_recent(&self, now: Instant) -> bool {
-        now.saturating_duration_since(self.since) < SHORT_STATEMENT
+    fn is_recent(&self, short_time: Duration, now: Instant) -> bool {
+        now.saturating_duration_since(self.since) < short_time
     }
 }
 
@@ -67,6 +89,10 @@ pub struct BatchOffer {
 pub(super) struct Limits {
     /// 0: no limit.
     pub(super) all: usize,
+    /// Start of a cycle of `concurrency`; `None`: `all` is fixed.
+    pub(super) cycle_origin: Option<Instant>,
+    /// Delay of the network to the node and back.
+    pub(super) round_trip: Duration,
     /// Batches of reads, and short reads that run alone. `usize::MAX`: no limit.
     pub(super) reads: usize,
     /// Those that run on other nodes with the same processors.
@@ -83,6 +109,12 @@ pub(super) struct Successor {
     /// Sessions whose reads are sent together with its own.
     pub(super) others: Vec<SessionSlot>,
     pub(super) runs_reads: bool,
+}
+
+impl Successor {
+    pub(super) fn work(&self) -> Work {
+        Work { statements: 1 + self.others.len(), runs_reads: self.runs_reads, is_exempt: false }
+    }
 }
 
 impl BatchOffer {
@@ -106,8 +138,11 @@ impl NodeQueue {
             node,
             idle: Vec::new(),
             busy: Vec::new(),
+            long: Vec::new(),
             waiting: VecDeque::new(),
             read_time: Duration::ZERO,
+            short_time: SHORT_STATEMENT,
+            adaptive: None,
         }
     }
 
@@ -120,13 +155,56 @@ impl NodeQueue {
         self.waiting.insert(at, Waiter { session, since, read: None });
     }
 
-    pub(super) fn add_busy(&mut self, slot: PoolSlot, since: Instant, runs_reads: bool) {
-        self.busy.push(BusySlot { slot, since, runs_reads });
+    #[inline]
+    pub(super) fn add_busy(&mut self, slot: PoolSlot, now: Instant, work: Work) {
+        self.busy.push(BusySlot { slot, since: now, work });
+        if self.adaptive.is_some() {
+            self.measure(work.statements, now);
+        }
+    }
+
+    fn measure(&mut self, started: usize, now: Instant) {
+        self.remove_long(now);
+        self.long.retain(|busy| busy.is_recent(CYCLE, now));
+        let running: usize = self.busy.iter().chain(&self.long).map(|busy| busy.work.statements).sum();
+        let sample = Sample {
+            started,
+            connections: self.busy.len() + self.long.len(),
+            present: running + self.waiting.len(),
+        };
+        self.adaptive.iter_mut().for_each(|limit| limit.note(sample, now));
+        self.adaptive.take_if(|limit| limit.is_unused());
+    }
+
+    /// Stops counting the statements that have turned out to be long.
+    fn remove_long(&mut self, now: Instant) {
+        let long = self.busy.iter().take_while(|busy| !busy.is_recent(self.short_time, now)).count();
+        let long = self.busy.drain(..long);
+        if self.adaptive.is_some() {
+            self.long.extend(long);
+        }
+    }
+
+    /// Stops counting a released connection, and gives it to the next sessions if they may start.
+    ///
+    /// A measured limit must be able to fall while sessions wait, so the connection stays idle above it. That does not apply next to
+    /// exempt work, which could fill the limit forever. A fixed limit only keeps further connections from being used.
+    pub(super) fn pass_on(&mut self, slot: PoolSlot, limits: Limits, now: Instant) -> Option<Successor> {
+        self.remove_busy(slot);
+        let is_strict = limits.cycle_origin.is_some() && !self.busy.iter().any(|busy| busy.work.is_exempt);
+        if is_strict && self.free_places(limits, false, now) == 0 {
+            return None;
+        }
+        let next = self.pop_successor(limits, now)?;
+        self.add_busy(slot, now, next.work());
+        Some(next)
     }
 
     pub(super) fn remove_busy(&mut self, slot: PoolSlot) {
         if let Some(at) = self.busy.iter().position(|busy| busy.slot == slot) {
-            self.busy.swap_remove(at);
+            self.busy.remove(at);
+        } else {
+            self.long.retain(|busy| busy.slot != slot);
         }
     }
 
@@ -151,26 +229,28 @@ impl NodeQueue {
 
     /// Returns how many further statements may start; `of_reads`: short reads. At most `usize::MAX`: no limit.
     pub(super) fn free_places(&mut self, limits: Limits, of_reads: bool, now: Instant) -> usize {
+        self.short_time = SHORT_STATEMENT + limits.round_trip.min(MAX_ADDED_DELAY);
+        self.remove_long(now);
         let count = self.busy.len();
-        let all_reads = count + limits.reads_elsewhere;
-        if limits.all > 0 && count >= limits.all || of_reads && all_reads >= limits.reads {
-            self.busy.retain(|busy| busy.is_recent(now));
+        if let Some(origin) = limits.cycle_origin.filter(|_| count >= limits.all) {
+            self.adaptive.get_or_insert_with(|| AdaptiveLimit::new(origin, now));
         }
-        let all = match limits.all {
+        let all = match self.adaptive.as_mut().map_or(limits.all, |limit| limit.check(count, now)) {
             0 => usize::MAX,
-            limit => limit.saturating_sub(self.busy.len()),
+            limit => limit.saturating_sub(count),
         };
         if !of_reads {
             return all;
         }
-        let while_idle = self.read_time.as_micros() / IDLE_TIME.as_micros();
+        let while_idle = self.read_time.as_micros() / IDLE_TIME.as_micros()
+            + limits.round_trip.as_micros() / TRAVEL_TIME.as_micros();
         let limit = limits.reads.saturating_add(usize::try_from(while_idle).unwrap_or(usize::MAX));
         all.min(limit.saturating_sub(self.running_reads(now) + limits.reads_elsewhere))
     }
 
     /// Returns the number of batches and of short reads that run alone.
     pub(super) fn running_reads(&self, now: Instant) -> usize {
-        self.busy.iter().filter(|busy| busy.runs_reads && busy.is_recent(now)).count()
+        self.busy.iter().filter(|busy| busy.work.runs_reads && busy.is_recent(self.short_time, now)).count()
     }
 
     /// Returns since when the first session waits, if it does so with a short read.
@@ -212,7 +292,14 @@ impl NodeQueue {
 mod tests {
     use super::*;
 
-    const LIMITS: Limits = Limits { all: 4, reads: 1, reads_elsewhere: 0, batch_size: 3 };
+    const LIMITS: Limits = Limits {
+        all: 4,
+        cycle_origin: None,
+        round_trip: Duration::ZERO,
+        reads: 1,
+        reads_elsewhere: 0,
+        batch_size: 3,
+    };
 
     /// Returns a queue in which session n waits with the n-th read; `None`: with another statement.
     fn queue(reads: &[Option<(&Rc<CachedPlan>, bool)>], now: Instant) -> NodeQueue {
@@ -268,10 +355,25 @@ mod tests {
     }
 
     #[test]
+    fn exempt_work_does_not_starve_the_queue() {
+        let now = Instant::now();
+        for (is_exempt, expected) in [(false, None), (true, successor(0, &[], false))] {
+            let mut queue = queue(&[None], now);
+            for slot in 0..9 {
+                queue.add_busy(PoolSlot(slot), now, Work { statements: 1, runs_reads: false, is_exempt });
+            }
+            assert_eq!(
+                queue.pass_on(PoolSlot(0), Limits { cycle_origin: Some(now), ..LIMITS }, now),
+                expected
+            );
+        }
+    }
+
+    #[test]
     fn short_reads_wait_while_others_use_the_processors() {
         let (now, read) = (Instant::now(), CachedPlan::batched_read(1, 64));
         let mut queue = queue(&[Some((&read, true)), None, Some((&read, true))], now);
-        queue.add_busy(PoolSlot(7), now, true);
+        queue.add_busy(PoolSlot(7), now, Work { statements: 1, runs_reads: true, is_exempt: false });
         assert_eq!(queue.free_places(LIMITS, true, now), 0);
         assert_eq!(queue.free_places(LIMITS, false, now), 3);
         assert_eq!(queue.pop_successor(LIMITS, now), successor(1, &[], false));

@@ -214,6 +214,13 @@ impl Pool {
 
     /// Requests TLS or logs in, after the socket has connected.
     pub fn on_connected(&mut self, wire: &mut dyn Transport, slot: PoolSlot) {
+        if let Some(new) = self.peek(slot)
+            && !self.slots().any(|(_, it)| {
+                it.node == new.node && !it.is_opening() && it.login.address == new.login.address
+            })
+        {
+            self.round_trips.forget(new.node);
+        }
         match self.tls_connector(slot) {
             Some(_) => self.request_tls(wire, slot),
             None => self.log_in(wire, slot),
@@ -265,11 +272,11 @@ impl Pool {
     }
 
     /// Handles data on a connection that is not checked out.
-    pub fn on_received(&mut self, wire: &mut dyn Transport, slot: PoolSlot, bytes: &[u8]) {
+    pub fn on_received(&mut self, wire: &mut dyn Transport, slot: PoolSlot, bytes: &[u8], now: Instant) {
         let Some(backend) = self.get(slot) else { return };
         match backend.phase {
             Phase::RequestingTls => self.on_tls_answer(wire, slot, bytes),
-            Phase::Login(_) => self.on_login_data(wire, slot, bytes),
+            Phase::Login(_) => self.on_login_data(wire, slot, bytes, now),
             Phase::Resetting(_) => self.on_reset_data(wire, slot, bytes),
             Phase::Idle => self.on_idle_data(wire, slot, bytes),
             Phase::AwaitingPassword
@@ -280,9 +287,12 @@ impl Pool {
         }
     }
 
-    fn on_login_data(&mut self, wire: &mut dyn Transport, slot: PoolSlot, mut bytes: &[u8]) {
+    fn on_login_data(&mut self, wire: &mut dyn Transport, slot: PoolSlot, mut bytes: &[u8], now: Instant) {
         let Some(backend) = self.connections.get_mut(slot.index()).and_then(Option::as_mut) else { return };
         let Phase::Login(login) = &mut backend.phase else { return };
+        if let Some(sent) = login.sent_at.take() {
+            self.round_trips.note(backend.node, now.saturating_duration_since(sent));
+        }
         let mut out = Vec::new();
         let result = loop {
             let (header, message) = match backend.stream.next_whole(&mut bytes, MAX_MESSAGE) {
@@ -298,6 +308,7 @@ impl Pool {
         backend.stream.keep(bytes);
         let found = matches!(result, Ok(Progress::Ready)).then(|| std::mem::take(&mut login.found));
         if !out.is_empty() {
+            login.sent_at = Some(now);
             wire.send(backend.conn, &out);
         }
         match result {

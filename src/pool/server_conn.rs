@@ -142,8 +142,8 @@ pub struct ServerConn {
     pub statements_to_close: Vec<Box<[u8]>>,
     /// Name → id of the session's statement that is prepared under it.
     pub statements: NameMap<u64>,
-    /// Ids of the statements that it has under a name made of their content, for all sessions.
-    pub shared_statements: lru::LruCache<u64, (), foldhash::fast::FixedState>,
+    /// Ids of the statements that it has under a name made of their content, for all sessions, with the bytes of their plans.
+    pub shared_statements: lru::LruCache<u64, usize, foldhash::fast::FixedState>,
     /// Shared pool that it was last released to, unless it has been reset since.
     pub shared_pool: Option<Rc<SharedPool>>,
     /// Current `application_name`, as a client would write it; `None`: unknown.

@@ -6,7 +6,7 @@ use std::rc::Rc;
 pub const RESET_SQL: &str = "RESET SESSION AUTHORIZATION; RESET ROLE; RESET ALL";
 
 /// A statement that a connection has run to get the settings of its sessions.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Setting {
     /// In lower case; `reset all` and `discard all` for these commands.
     pub name: Rc<str>,

@@ -3,14 +3,14 @@
 //! Sessions that a server cannot tell apart use one shared pool. The connection released last is checked out
 //! first, because the caches of its server process are the warmest. Only a few short statements run at a
 //! time: more would just compete for the server's processors, and waiting in the pool costs the sessions
-//! nothing.
+//! nothing. `concurrency` finds their number.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use super::node_queue::{BatchOffer, Limits, NodeQueue, SHORT_STATEMENT, Successor};
+use super::node_queue::{BatchOffer, Limits, NodeQueue, SHORT_STATEMENT, Successor, Work};
 use super::settings_change::{Setting, settings_change};
 use super::{Holder, Key, Outcome, Phase, Pool, ServerConn, Settings};
 use crate::net::Transport;
@@ -89,9 +89,19 @@ impl SharedPoolHandle {
 }
 
 impl SharedPool {
+    /// Returns the bytes of its settings.
+    pub(super) fn memory(&self) -> usize {
+        self.pool_key.settings.iter().map(|it| it.sql.len()).sum()
+    }
+
     /// True if its connections have their startup settings; they may still have prepared statements.
     pub(super) fn has_startup_settings(&self) -> bool {
         self.pool_key.settings.is_empty()
+    }
+
+    /// Returns the statements that have given its connections their settings.
+    pub fn settings(&self) -> &[Setting] {
+        &self.pool_key.settings
     }
 
     pub(super) fn key(&self) -> &Rc<Key> {
@@ -221,7 +231,11 @@ impl Pool {
                 return SharedCheckout::None;
             };
             self.assign(slot, Holder::Session(session));
-            queue.add_busy(slot, now, is_short_read);
+            queue.add_busy(
+                slot,
+                now,
+                Work { statements: 1, runs_reads: is_short_read, is_exempt: waits_since.is_none() },
+            );
             SharedCheckout::Ready(slot)
         })
     }
@@ -337,8 +351,16 @@ impl Pool {
             return false;
         };
         self.assign(slot, Holder::Batch);
-        self.outcomes.push(Outcome::CheckedOutForBatch { sessions: vec![session], pool_slot: slot });
+        self.pass_to_batch(slot, session);
         true
+    }
+
+    /// Gives a connection that is checked out to a batch with only this session.
+    pub fn pass_to_batch(&mut self, slot: PoolSlot, session: SessionSlot) {
+        if let Some(backend) = self.get(slot) {
+            backend.holder = Some(Holder::Batch);
+        }
+        self.outcomes.push(Outcome::CheckedOutForBatch { sessions: vec![session], pool_slot: slot });
     }
 
     /// Gives a connection that was meant for several sessions to one of them.
@@ -393,24 +415,22 @@ impl Pool {
         }
         let Some(backend) = self.get(slot) else { return };
         let was_checked_out_directly = !std::mem::take(&mut backend.is_from_shared_pool);
-        if self.shared.waiting_count == 0 {
+        if self.shared.waiting_count == 0 || is_cancelled {
             return shared_pool.with_queue(node, |queue| {
                 queue.remove_busy(slot);
                 queue.add_idle(slot, was_checked_out_directly);
             });
         }
-        shared_pool.with_queue(node, |queue| queue.remove_busy(slot));
         let mut limits = self.limits(shared_pool, node, now);
         let first = self.first_waiting_with_same_limit(shared_pool, node);
-        let other_node = first.filter(|first| *first != node && !is_cancelled);
+        let other_node = first.filter(|first| *first != node);
         if other_node.is_some() {
             limits.reads = 0;
         }
         let next = shared_pool.with_queue(node, |queue| {
-            let next = if is_cancelled { None } else { queue.pop_successor(limits, now) };
-            match &next {
-                Some(next) => queue.add_busy(slot, now, next.runs_reads),
-                None => queue.add_idle(slot, was_checked_out_directly),
+            let next = queue.pass_on(slot, limits, now);
+            if next.is_none() {
+                queue.add_idle(slot, was_checked_out_directly);
             }
             next
         });
@@ -447,7 +467,7 @@ impl Pool {
                 return None;
             };
             let next = queue.pop_successor(limits, now)?;
-            queue.add_busy(slot, now, next.runs_reads);
+            queue.add_busy(slot, now, next.work());
             Some((slot, next))
         });
         if let Some((slot, next)) = next {
@@ -482,7 +502,7 @@ impl Pool {
     }
 
     fn limits(&self, shared_pool: &SharedPool, node: NodeId, now: Instant) -> Limits {
-        let Settings { concurrency, read_batch_size, .. } = self.settings;
+        let Settings { concurrency, cycle_origin, read_batch_size, .. } = self.settings;
         let (mut reads, mut reads_elsewhere) = (usize::MAX, 0);
         let queues = shared_pool.queues.borrow();
         if self.has_read_limit(shared_pool, &queues, node) {
@@ -491,7 +511,14 @@ impl Pool {
             let local = others.filter(|queue| self.own_processors(queue.node).is_some());
             reads_elsewhere = local.map(|queue| queue.running_reads(now)).sum();
         }
-        Limits { all: concurrency, reads, reads_elsewhere, batch_size: read_batch_size }
+        Limits {
+            all: concurrency,
+            cycle_origin,
+            round_trip: self.round_trips.get(node),
+            reads,
+            reads_elsewhere,
+            batch_size: read_batch_size,
+        }
     }
 
     /// Returns the interval for calling `serve_queue`, or `None` if no session waits.

@@ -87,6 +87,7 @@ impl PoolFixture {
             log_per_node_statement: false,
             transaction_pooling: true,
             concurrency: 2,
+            cycle_origin: None,
             read_batch_size: 1,
             budget: Budget::default(),
         };
@@ -151,7 +152,7 @@ impl PoolFixture {
     }
 
     fn server_sends(&mut self, slot: PoolSlot, bytes: &[u8]) {
-        self.pool.on_received(&mut self.wire, slot, bytes);
+        self.pool.on_received(&mut self.wire, slot, bytes, self.now);
     }
 
     fn release(&mut self, slot: PoolSlot, polite: bool) {

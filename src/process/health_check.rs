@@ -23,6 +23,7 @@ use crate::pgclient::client::{Client, ClientError, Limits, Target};
 use crate::shm::{EventKind, EventNote, HealthRow, NodeStatus};
 use crate::supervisor::ChildContext;
 use crate::sys::signals::{Signal, Signals};
+use crate::sys::state_file;
 use crate::sys::{clock, poll, process, title};
 use crate::types::NodeId;
 
@@ -182,7 +183,7 @@ impl Check {
     fn end_request(&self) {
         let path = request_file(&self.context.config);
         let rewrite = || {
-            let mut file = File::options().read(true).write(true).open(&path)?;
+            let mut file = state_file::open(&path, File::options().read(true).write(true))?;
             file.lock()?;
             let text = read_some(&mut file)?;
             file.set_len(0)?;
@@ -257,7 +258,7 @@ impl Attempt {
 
     fn is_declared_down(&self) -> bool {
         let Some(path) = &self.request_file else { return false };
-        match File::open(path).and_then(|mut file| read_some(&mut file)) {
+        match state_file::open(path, File::options().read(true)).and_then(|mut file| read_some(&mut file)) {
             Ok(text) => down_request::is_declared_down(&text, self.node),
             Err(error) => {
                 log!(Debug1, "check_backend_down_request: failed to open file {}: {error}", path.display());

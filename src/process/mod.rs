@@ -2,7 +2,7 @@
 
 mod background_tasks;
 mod catalog;
-mod channel;
+pub mod channel;
 mod check_login;
 mod cluster_move;
 mod commands;

@@ -3,6 +3,7 @@
 
 use std::time::Instant;
 
+use crate::admin::AccessLevel;
 use crate::admin::{Context, sessions, state_text};
 use crate::config::Config;
 use crate::shm::{EventKind, EventNote, Segment, SessionStatus};
@@ -39,7 +40,13 @@ impl Statistics {
         let sample = Sample { at: now, statements: statements(segment, config), micros };
         // The first event needs earlier counters to compare with.
         let before = self.last.replace(sample)?;
-        let context = Context { segment, config, session: None, now: clock::unix_seconds() };
+        let context = Context {
+            segment,
+            config,
+            access: AccessLevel::Viewer,
+            session: None,
+            now: clock::unix_seconds(),
+        };
         let idle_text = state_text(SessionStatus::Idle);
         let (mut total, mut idle) = (0, 0);
         for session in sessions(&context) {

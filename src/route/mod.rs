@@ -25,8 +25,8 @@ pub use batch_group::batch_group;
 pub use config::{FunctionLists, Mode, OnWrite, ReadAfterWrite, RouteConfig};
 pub use explain::{Explanation, explain};
 pub use node::{
-    Draw, candidates, choose_balance_node, choose_by_weight, draw_by_weight, may_keep_balance_node,
-    node_for_read,
+    Draw, candidates, choose_balance_node, choose_by_weight, draw_by_weight, has_standby,
+    may_keep_balance_node, node_for_read,
 };
 pub use reason::{Reason, numbered_rules};
 pub use redirect::{Preference, application_preference, preference};

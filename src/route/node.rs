@@ -168,6 +168,13 @@ pub fn candidates<'a>(
     })
 }
 
+/// True if there is a standby among the [`candidates`].
+///
+/// Otherwise the node must be drawn by weight, so that [`node_for_read`] tells why the read runs on the primary.
+pub fn has_standby(cluster: &ClusterView, candidates: &[Candidate]) -> bool {
+    candidates.iter().any(|candidate| Some(candidate.node) != cluster.primary)
+}
+
 /// Returns the node for a read: the load balance node, unless it is unusable or lags too far behind.
 #[inline(always)]
 pub fn node_for_read(cluster: &ClusterView, config: &RouteConfig, balance_node: NodeId) -> (NodeId, Reason) {

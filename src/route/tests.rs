@@ -1264,6 +1264,7 @@ fn only_plain_reads_may_run_together() {
     assert_eq!(group("SELECT * FROM t, u"), group("SELECT * FROM u JOIN t USING (a)"));
     assert!(group("SELECT * FROM t, u") != plain);
     assert!(group("SELECT * FROM view_plain").is_some());
+    assert!(group("SELECT * FROM guarded").is_some());
     for text in [
         "SELECT * FROM t FOR SHARE",
         "SELECT now() FROM t",
@@ -1274,7 +1275,6 @@ fn only_plain_reads_may_run_together() {
         "SELECT (a).reads FROM t",
         "SELECT vol() FROM t",
         "SELECT reads(a) FROM t",
-        "SELECT * FROM guarded",
         "SELECT * FROM temp",
         "SELECT * FROM ask_t",
         "SELECT ask() FROM t",

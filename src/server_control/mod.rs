@@ -7,6 +7,7 @@ mod demote;
 mod life_test;
 pub(crate) mod link_test;
 mod prepare;
+pub(crate) mod privileges;
 mod quorum;
 mod reconcile;
 mod replace;

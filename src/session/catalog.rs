@@ -38,6 +38,7 @@ fn depends_on_session_state(question: &Question) -> bool {
         Question::Settings(_)
             | Question::Columns(_)
             | Question::OwnSequences(_)
+            | Question::DatabaseRights(_)
             | Question::SignalRights { .. }
     )
 }
@@ -48,6 +49,7 @@ fn reads_tables(question: &Question) -> bool {
         Question::Temporary
         | Question::Columns(_)
         | Question::OwnSequences(_)
+        | Question::DatabaseRights(_)
         | Question::SignalRights { .. } => true,
         Question::SessionState(_, asked) => asked.with_objects || asked.with_settings,
         Question::Clock
@@ -196,6 +198,7 @@ pub(crate) fn on_catalog_result(
         Question::Temporary => {
             core.state.temp_tables_mut().set(question::temporary(value).unwrap_or_default())
         }
+        Question::DatabaseRights(actions) => core.state.set_database_rights(actions.clone(), value),
         Question::Columns(name) => {
             let text = core.state.gucs().encoding().of_text(value).decode(value).unwrap_or("invalid".into());
             return Some(CatalogAnswer::Columns(name.clone(), text.into_owned(), epoch));

@@ -74,6 +74,11 @@ struct Queued {
 pub(crate) type Channels = OnDemand<Listening>;
 
 impl Listening {
+    /// Returns the bytes of the notifications that wait for the client.
+    pub(crate) fn memory(&self) -> usize {
+        self.queued_bytes
+    }
+
     fn push(&mut self, queued: Queued) {
         self.queued_bytes += queued.notification.size();
         self.queue.push_back(queued);

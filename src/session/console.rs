@@ -49,6 +49,17 @@ enum Answer {
 }
 
 impl Console {
+    /// Each statement and portal counts as a message of the maximum length.
+    fn kept_messages(&self) -> usize {
+        (self.statements.names().count() + self.portals.names().count()) * MAX_SHORT_MESSAGE
+    }
+
+    /// Estimates the bytes that `Client::memory` does not count.
+    pub(super) fn memory(&self) -> usize {
+        let rows = self.portals.names().filter_map(|name| self.portals.get(name)?.remaining_rows.as_ref());
+        self.kept_messages() + rows.flatten().map(|row| 2 * size_of_val(row.as_slice())).sum::<usize>()
+    }
+
     /// True if the session  may run all commands.
     fn is_console_admin(&self, ctx: &Ctx<'_>) -> bool {
         ctx.config.pgbouncer_admin_users.contains(&ctx.client.key().user)
@@ -66,9 +77,7 @@ impl Console {
         }
         let whole = rest.get(..header.length).ok_or(Halt::Incomplete)?;
         let body = frame::body(whole);
-        // Each statement and portal counts as a message of the maximum length.
-        let kept = (self.statements.names().count() + self.portals.names().count()) * MAX_SHORT_MESSAGE;
-        if kept > memory_limit(ctx) {
+        if self.kept_messages() > memory_limit(ctx) {
             return Err(memory_exceeded(ctx));
         }
         match header.kind {
@@ -165,7 +174,11 @@ impl Console {
     ) -> Result<Answer, Halt> {
         Ok(match command {
             PgbouncerCommand::Show(report) => {
-                Answer::Rows(report.columns, (report.rows)(&self.caller(ctx).admin_context(ctx)).into())
+                let context = self.caller(ctx).admin_context(ctx);
+                match context.has_access(report.access) {
+                    true => Answer::Rows(report.columns, (report.rows)(&context).into()),
+                    false => Answer::Error("admin access needed".to_owned()),
+                }
             }
             PgbouncerCommand::ShowSetting(setting) => {
                 Answer::Rows(command.columns().unwrap_or_default(), [setting.row()].into())

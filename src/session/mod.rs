@@ -107,6 +107,15 @@ impl Session {
         Session { kind: SessionKind::Login(Box::new(Login::new(deadline, is_over_limit))) }
     }
 
+    /// Records the system user of a client on a Unix socket, for the method `peer`.
+    #[must_use]
+    pub fn with_peer_uid(mut self, uid: Option<u32>) -> Session {
+        if let SessionKind::Login(login) = &mut self.kind {
+            login.set_peer_uid(uid);
+        }
+        self
+    }
+
     /// Handles an event, and then all that can continue after it.
     #[inline(always)]
     fn step(&mut self, ctx: &mut Ctx<'_>, event: impl FnOnce(&mut Session, &mut Ctx<'_>)) {

@@ -20,11 +20,9 @@ pub enum BatchObstacle {
     InsertForm,
     #[strum(message = "reads no table")]
     NoTable,
-    #[strum(message = "a table is temporary, unlogged or foreign, a catalog, or has row security")]
+    #[strum(message = "a table is temporary, unlogged or foreign, or a catalog")]
     Table,
-    #[strum(
-        message = "the table has triggers, rules, deferrable constraints or defaults with unknown functions"
-    )]
+    #[strum(message = "the table has triggers, rules, or defaults or policies with unknown functions")]
     TableCode,
     #[strum(message = "may call a function that is volatile or not built in")]
     Function,
@@ -34,7 +32,7 @@ pub enum BatchObstacle {
     Session,
     #[strum(message = "the transaction has begun on a server, or has failed")]
     Transaction,
-    #[strum(message = "has a named portal or a row limit, or no Sync of its own")]
+    #[strum(message = "has a portal that may be continued, or no Sync of its own")]
     Protocol,
     #[strum(message = "is new, or earlier executions were slow, long or have failed")]
     History,

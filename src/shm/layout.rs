@@ -30,7 +30,7 @@
 //! holds     × HOLDS                     cell DatabaseHold                         supervisor
 //! limits    × STATEMENT_RULES           cell StatementRule                        supervisor
 //! permits   × STATEMENT_RULES × workers rule ID, each RuleCount                   that worker
-//! fetched   × SHARED_RESULTS            owner, claim, cell with a text            process with the claim
+//! fetched   × SHARED_RESULTS            owner, claim, last use, cell with a text  process with the claim
 //! channel                               see `peers`                               channel; markers: any process
 //! nodes     × nodes                     status, weight, cell NodeState            supervisor
 //!                                       cell Probe                                replication check
@@ -38,6 +38,7 @@
 //!                                       time until which the disk counts as full  any worker
 //! workers   × workers                   sessions used, quiet, pause quiet,        that worker
 //!                                       cell WorkerRow
+//! memory    × (workers + 1)             see `memory_use`                          that worker; REST API
 //! sessions  × workers × sessions        status, cancel pid, compact cell          that worker
 //!                                       SessionRow, cell StatementRow
 //! rare      × workers × sessions        end of long SessionRows, cell WaitRow     that worker
@@ -65,6 +66,7 @@ use super::counters::COUNTERS;
 use super::database_holds::DatabaseHold;
 use super::encoding::ShmEncode;
 use super::failures::{ConfigFilesRow, CountedFailure, RefusalRow};
+use super::memory_use;
 use super::recent_logins::SET_WORDS;
 use super::routing_stats::ROUTING_WORDS;
 use super::rows::{
@@ -199,9 +201,9 @@ pub(super) const STATEMENT_RULES: usize = 64;
 const SHARED_RESULTS_AT: usize = STATEMENT_RULES_AT + STATEMENT_RULES * size::<StatementRule>();
 /// Logins that use `backend_password_command`, and OAuth providers.
 pub(super) const SHARED_RESULTS: usize = 256;
-/// Words of a result: version, length, 16 KiB of text.
-pub(super) const SHARED_RESULT_CELL: usize = 2 + 2048;
-const SHARED_RESULT: usize = 2 + SHARED_RESULT_CELL;
+/// Words of a result: version, length, owner, 16 KiB of text.
+pub(super) const SHARED_RESULT_CELL: usize = 3 + 2048;
+const SHARED_RESULT: usize = 3 + SHARED_RESULT_CELL;
 pub(super) const CHANNEL_AT: usize = SHARED_RESULTS_AT + SHARED_RESULTS * SHARED_RESULT;
 const HEAD: usize = super::peers::END;
 const NODE: usize = 2 + size::<NodeState>() + size::<Probe>() + size::<HealthRow>() + 2;
@@ -226,6 +228,7 @@ const RARE: usize = SESSION_REST + size::<WaitRow>();
 pub fn format_id() -> u64 {
     let mut hasher = DefaultHasher::new();
     [HEAD, NODE, WORKER, SESSION, RARE, size::<PoolRow>(), COUNTER_WORDS].hash(&mut hasher);
+    [memory_use::WORDS, statement_stats::ROWS].hash(&mut hasher);
     [WorkerRow::FIELDS, SessionRow::FIELDS, PoolRow::FIELDS].hash(&mut hasher);
     hasher.finish()
 }
@@ -260,7 +263,8 @@ impl Layout {
             counts.iter().try_fold(width, |words, count| words.checked_mul(*count))?.checked_add(start)
         };
         let workers = table(HEAD, NODE, &[sizes.nodes])?;
-        let sessions = table(workers, WORKER, &[sizes.workers])?;
+        let memory = table(workers, WORKER, &[sizes.workers])?;
+        let sessions = table(memory, memory_use::WORDS, &[sizes.workers.checked_add(1)?])?;
         let rare = table(sessions, SESSION, &[sizes.workers, sizes.sessions_per_worker])?;
         let pools = table(rare, RARE, &[sizes.workers, sizes.sessions_per_worker])?;
         let counters =
@@ -389,9 +393,14 @@ impl Layout {
         Some(self.result_owner(slot)? + 1)
     }
 
+    /// Time at which the owner has last asked for this slot.
+    pub(super) fn result_used_at(&self, slot: usize) -> Option<usize> {
+        Some(self.result_claim(slot)? + 1)
+    }
+
     /// The fetched result.
     pub(super) fn shared_result(&self, slot: usize) -> Option<Range<usize>> {
-        let start = self.result_claim(slot)? + 1;
+        let start = self.result_used_at(slot)? + 1;
         Some(start..start + SHARED_RESULT_CELL)
     }
 
@@ -498,6 +507,12 @@ impl Layout {
 
     pub(super) fn worker(&self, worker: usize) -> Option<Range<usize>> {
         cell::<WorkerRow>(self.drained_pause(worker)? + 1)
+    }
+
+    /// Memory that a worker or the REST API uses.
+    pub(super) fn memory_use(&self, row: usize) -> Option<Range<usize>> {
+        let start = self.workers + self.sizes.workers * WORKER + row * memory_use::WORDS;
+        (row <= self.sizes.workers).then_some(start..start + memory_use::WORDS)
     }
 
     /// Number of the last pause for which the worker has no older transaction left.
@@ -615,7 +630,7 @@ impl Layout {
     /// Totals of a traffic row, and its counts for all nodes.
     pub(super) fn traffic_of_row(&self, worker: usize, row: usize) -> Option<Range<usize>> {
         let start = self.traffic_key(worker, row)?.end;
-        Some(start..start + statement_stats::TOTALS + self.sizes.nodes * statement_stats::COUNTS)
+        Some(start..start + statement_stats::NODES_AT + self.sizes.nodes * statement_stats::COUNTS)
     }
 
     /// A copy of the totals of a traffic row.
@@ -629,7 +644,7 @@ impl Layout {
     pub(super) fn traffic(&self, worker: usize, row: usize, node: usize) -> Option<Range<usize>> {
         (node < self.sizes.nodes).then_some(())?;
         let start = self.traffic_of_row(worker, row)?.start
-            + statement_stats::TOTALS
+            + statement_stats::NODES_AT
             + node * statement_stats::COUNTS;
         Some(start..start + statement_stats::COUNTS)
     }
@@ -650,7 +665,7 @@ impl Layout {
 /// Words of a traffic row.
 fn traffic_row(nodes: usize) -> Option<usize> {
     let fixed =
-        size::<TrafficKey>() + statement_stats::TOTALS + statement_stats::COPIES * statement_stats::COPY;
+        size::<TrafficKey>() + statement_stats::NODES_AT + statement_stats::COPIES * statement_stats::COPY;
     nodes.checked_mul(statement_stats::COUNTS)?.checked_add(fixed)
 }
 
@@ -719,6 +734,8 @@ mod tests {
             mark(owner..owner + 1);
             let claim = layout.result_claim(slot).unwrap();
             mark(claim..claim + 1);
+            let used_at = layout.result_used_at(slot).unwrap();
+            mark(used_at..used_at + 1);
             mark(layout.shared_result(slot).unwrap());
         }
         for node in 0..sizes.nodes {
@@ -740,6 +757,7 @@ mod tests {
             mark(layout.health(node).unwrap());
             mark(layout.suspect(node).unwrap()..layout.full_disk_until(node).unwrap() + 1);
         }
+        (0..=sizes.workers).for_each(|row| mark(layout.memory_use(row).unwrap()));
         for worker in 0..sizes.workers {
             mark(layout.snapshot_lock(worker).unwrap());
             (0..STATEMENT_RULES).for_each(|row| mark(layout.rule_counts(worker, row).unwrap()));
@@ -755,7 +773,7 @@ mod tests {
             for row in 0..statement_stats::ROWS {
                 mark(layout.traffic_key(worker, row).unwrap());
                 let totals = layout.traffic_of_row(worker, row).unwrap().start;
-                mark(totals..totals + statement_stats::TOTALS);
+                mark(totals..totals + statement_stats::NODES_AT);
                 (0..statement_stats::COPIES)
                     .for_each(|copy| mark(layout.traffic_copy(worker, row, copy).unwrap()));
                 (0..sizes.nodes).for_each(|node| mark(layout.traffic(worker, row, node).unwrap()));

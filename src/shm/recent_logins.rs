@@ -18,8 +18,10 @@ const CLAIM: usize = 2 * WAYS;
 const MISMATCH: usize = CLAIM + 1;
 /// Word with the time until which failed introspections of tokens count.
 const INTROSPECTION: usize = MISMATCH + 1;
+/// Word with the time of the next delayed introspection.
+const TURN: usize = INTROSPECTION + 1;
 /// Size of a set in words.
-pub(super) const SET_WORDS: usize = INTROSPECTION + 1;
+pub(super) const SET_WORDS: usize = TURN + 1;
 
 /// Time after which other sessions no longer wait for a login.
 const CLAIM_MICROS: u64 = 1_000_000;
@@ -109,6 +111,13 @@ impl Segment {
     pub fn may_introspect(&self, source: impl Hash, now: u64) -> bool {
         self.load(self.layout.login_word(self.keyed_hash(source), INTROSPECTION))
             < now + INTROSPECTION_BURST_MICROS
+    }
+
+    /// Reserves the next time for a delayed introspection at a provider; `None` if that is after the deadline.
+    pub fn reserve_introspection(&self, issuer: &str, interval: u64, now: u64, deadline: u64) -> Option<u64> {
+        let word = self.word(self.layout.login_word(self.keyed_hash(issuer), TURN))?;
+        let reserve = |turn: u64| (turn.max(now) <= deadline).then(|| turn.max(now) + interval);
+        word.fetch_update(Ordering::AcqRel, Ordering::Acquire, reserve).ok().map(|turn| turn.max(now))
     }
 
     fn login_entry(&self, set: LoginId, way: usize) -> (LoginId, u64) {

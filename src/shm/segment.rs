@@ -423,6 +423,7 @@ impl Segment {
         self.set_drained_pause(worker, 0);
         self.clear_snapshot_lock(worker);
         self.clear_rule_counts(worker);
+        self.clear_memory_use(worker);
         let at_work = |slot: usize| self.session_status(worker, slot) == SessionStatus::ExecuteCommand;
         if (0..self.sessions_used(worker)).any(at_work) {
             // The outcome of the statements that it was running is unknown.

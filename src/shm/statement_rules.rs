@@ -40,6 +40,8 @@ row! {
         pub uses_primary: bool,
         pub uses_standby: bool,
         pub timeout_ms: u64,
+        /// Turns `auto_prepare` off.
+        pub prevents_preparation: bool,
         /// The actions are not applied.
         pub only_counts: bool,
         /// Reason, which clients get with the error.

@@ -2,13 +2,16 @@
 //! sessions of each user and database.
 //!
 //! Each worker counts in its own rows, so a count is a load and a store; readers sum up. The first session of
-//! a user and database takes a row; the last row is for all that find none free. Rows belong to the worker
-//! slot, not to the process, so a new worker continues the counts.
+//! a user and database takes a row. Rows belong to the worker slot, not to the process, so a new worker continues the counts.
+//!
+//! If no row is free, the row without sessions that has the oldest login is used again. Its counts move to the last row, so
+//! that sums do not decrease. Sessions count in the last row only if all others are in use.
 #![forbid(unsafe_code)]
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use super::catalog::stable_hash;
 use super::fixed_str::FixedStr;
 use super::rows::TrafficKey;
 use super::segment::Segment;
@@ -16,7 +19,7 @@ use super::seqlock;
 use crate::types::NodeId;
 
 /// Rows of one worker.
-pub(super) const ROWS: usize = 64;
+pub(super) const ROWS: usize = 1024;
 
 /// Words of a row for each node: statements, errors, microseconds.
 pub(super) const COUNTS: usize = 3;
@@ -47,7 +50,15 @@ pub enum SessionCount {
 }
 
 /// Number of [`SessionCount`]s.
-pub(super) const TOTALS: usize = 10;
+const TOTALS: usize = 10;
+
+/// Words after the totals: hash of user and database, number of sessions, and the session number at the last login.
+const KEY_HASH: usize = TOTALS;
+const SESSIONS: usize = TOTALS + 1;
+const LAST_LOGIN: usize = TOTALS + 2;
+
+/// First word of the counts of the nodes.
+pub(super) const NODES_AT: usize = TOTALS + 3;
 
 /// Words of a copy of a row: its totals, and its statements and their time on all nodes.
 pub(super) const COPY: usize = TOTALS + 2;
@@ -124,12 +135,20 @@ impl SessionTotals {
     }
 }
 
-/// Counters of a session's statements.
-#[derive(Clone, Copy, Debug, Default)]
+/// Counters of a session's statements. Their row keeps its user and database until they are dropped.
+#[derive(Debug, Default)]
 pub struct TrafficCounts {
     /// Totals, then the counts of each node.
     row: &'static [AtomicU64],
     latency: &'static [AtomicU64],
+}
+
+impl Drop for TrafficCounts {
+    fn drop(&mut self) {
+        if let Some(sessions) = self.row.get(SESSIONS) {
+            sessions.fetch_sub(1, Ordering::Relaxed);
+        }
+    }
 }
 
 impl TrafficCounts {
@@ -163,7 +182,7 @@ impl TrafficCounts {
 
     #[inline]
     fn of_node(&self, node: NodeId) -> Option<&'static [AtomicU64]> {
-        self.row.get(TOTALS + node * COUNTS..)?.get(..COUNTS)
+        self.row.get(NODES_AT + node * COUNTS..)?.get(..COUNTS)
     }
 }
 
@@ -171,25 +190,57 @@ impl Segment {
     /// Returns the counters of a worker for this user and database. Only for that worker.
     pub fn traffic_counts(&self, worker: usize, user: &str, database: &str) -> TrafficCounts {
         let row = self.traffic_row(worker, user, database);
+        let sessions = self.traffic_word(worker, row, SESSIONS);
+        self.store(sessions, self.load(sessions).wrapping_add(1));
+        self.store(self.traffic_word(worker, row, LAST_LOGIN), self.sessions_begun());
         TrafficCounts {
             row: self.cell(self.layout.traffic_of_row(worker, row)),
             latency: self.cell(self.layout.latencies(worker)),
         }
     }
 
+    /// Releases the rows that the sessions of an earlier process have used. Only for a new worker.
+    pub fn release_traffic_rows(&self, worker: usize) {
+        (0..self.traffic_used(worker))
+            .for_each(|row| self.store(self.traffic_word(worker, row, SESSIONS), 0));
+    }
+
     fn traffic_row(&self, worker: usize, user: &str, database: &str) -> usize {
-        let used = self.traffic_used(worker);
+        let (used, hash) = (self.traffic_used(worker), stable_hash(&(user, database)));
         let key = TrafficKey { user: user.into(), database: database.into() };
-        if let Some(row) = (0..used).find(|row| self.traffic_key(worker, *row) == key) {
+        let word = |row: &usize, at| self.load(self.traffic_word(worker, *row, at));
+        if let Some(row) =
+            (0..used).find(|row| word(row, KEY_HASH) == hash && self.traffic_key(worker, *row) == key)
+        {
             return row;
         }
-        let (row, key) = match used + 1 < ROWS {
-            true => (used, key),
-            false => (ROWS - 1, TrafficKey { user: OTHERS.into(), database: OTHERS.into() }),
+        let assign = |row, key: &TrafficKey| {
+            self.write(self.layout.traffic_key(worker, row), key);
+            self.store(self.traffic_word(worker, row, KEY_HASH), hash);
+            self.store(self.layout.traffic_used(worker), (used + 1).min(ROWS) as u64);
+            row
         };
-        seqlock::write(self.cell(self.layout.traffic_key(worker, row)), &key);
-        self.store(self.layout.traffic_used(worker), row as u64 + 1);
-        row
+        if used + 1 < ROWS {
+            return assign(used, &key);
+        }
+        let others = assign(ROWS - 1, &TrafficKey { user: OTHERS.into(), database: OTHERS.into() });
+        let unused = (0..others).filter(|row| word(row, SESSIONS) == 0);
+        let Some(row) = unused.min_by_key(|row| word(row, LAST_LOGIN)) else { return others };
+        for (from, to) in self.all_counts(worker, row).zip(self.all_counts(worker, others)) {
+            add(to, from.swap(0, Ordering::Relaxed));
+        }
+        assign(row, &key)
+    }
+
+    /// Returns the totals of a row, the counts of its nodes, and its copies.
+    fn all_counts(&self, worker: usize, row: usize) -> impl Iterator<Item = &AtomicU64> {
+        let words = self.cell(self.layout.traffic_of_row(worker, row));
+        let copies = (0..COPIES).flat_map(move |copy| self.cell(self.layout.traffic_copy(worker, row, copy)));
+        words.iter().take(TOTALS).chain(words.iter().skip(NODES_AT)).chain(copies)
+    }
+
+    fn traffic_word(&self, worker: usize, row: usize, at: usize) -> Option<usize> {
+        Some(self.layout.traffic_of_row(worker, row)?.start + at)
     }
 
     /// Returns the counts of a worker for a node, one item for each of its rows.
@@ -238,9 +289,9 @@ impl Segment {
 
     fn totals(&self, worker: usize, row: usize) -> SessionTotals {
         let words = self.cell(self.layout.traffic_of_row(worker, row));
-        let (totals, nodes) = words.split_at_checked(TOTALS).unwrap_or_default();
+        let (totals, nodes) = words.split_at_checked(NODES_AT).unwrap_or_default();
         let mut sums = [0; COPY];
-        for (sum, total) in sums.iter_mut().zip(totals) {
+        for (sum, total) in sums.iter_mut().zip(totals).take(TOTALS) {
             *sum = total.load(Ordering::Relaxed);
         }
         for counts in nodes.chunks_exact(COUNTS) {
@@ -319,6 +370,8 @@ mod tests {
         for number in 2..ROWS - 1 {
             assert_eq!(segment.traffic_row(0, "ann", &number.to_string()), number);
         }
+        let mut sessions: Vec<_> =
+            segment.traffic(0, 0).map(|it| segment.traffic_counts(0, "ann", it.database.as_str())).collect();
         for late in ["x", "y"] {
             assert_eq!(segment.traffic_row(0, "ann", late), ROWS - 1);
         }
@@ -329,6 +382,10 @@ mod tests {
             (last.user.as_str(), last.database.as_str(), last.statements, last.micros),
             (OTHERS, OTHERS, 1, 7)
         );
+        sessions.remove(5).count_statement(2, 3);
+        assert_eq!(segment.traffic_row(0, "ann", "x"), 5, "the only row without a session");
+        let micros = |row| segment.traffic(0, 2).nth(row).unwrap().micros;
+        assert_eq!((micros(5), micros(ROWS - 1)), (0, 10));
         segment.clear_worker(0);
         assert_eq!(segment.traffic(0, 2).count(), ROWS, "rows belong to the worker slot");
     }

@@ -23,7 +23,7 @@ const CLASSES: usize = 96;
 /// Width of the lowest classes in microseconds.
 const RESOLUTION: u64 = 16;
 
-const CLASSES_AT: usize = 7;
+const CLASSES_AT: usize = 9;
 const RULES_AT: usize = CLASSES_AT + CLASSES;
 const PINS_AT: usize = RULES_AT + RULES;
 const OBSTACLES_AT: usize = PINS_AT + PinCause::COUNT;
@@ -72,6 +72,9 @@ pub enum StatementCount {
     CacheHits,
     /// Calls in read and insert batches.
     Batched,
+    /// Calls that `auto_prepare` has run as a prepared statement, and an estimate of the time that this has saved.
+    Prepared,
+    SavedMicros,
     /// Calls in the class of this duration in microseconds.
     Duration(u64),
     /// Calls that the rule with this number has sent to the primary.
@@ -93,6 +96,8 @@ impl StatementCount {
             StatementCount::Errors => 4,
             StatementCount::CacheHits => 5,
             StatementCount::Batched => 6,
+            StatementCount::Prepared => 7,
+            StatementCount::SavedMicros => 8,
             StatementCount::Duration(micros) => {
                 let steps = micros / RESOLUTION;
                 let shift = (steps | 4).ilog2() - 2;

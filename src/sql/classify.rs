@@ -2,6 +2,7 @@
 //!
 //! Statements that are not listed here become `Kind::Ddl` or `Kind::Other`, which both count as writes.
 
+use super::DatabaseAction;
 use super::code::{Code, Events, StateChange};
 use super::collect::{TooDeep, collect, is_role_setting, is_temp, qualified_name, relation_name};
 use super::defined_names::{attaches_code, defined_names, is_plain_ddl};
@@ -121,20 +122,19 @@ fn utility_statement(node: Node<'_>) -> Statement {
             let kind = Kind::Lock { mode_conflicts_with_writes: s.mode >= kinds::ROW_EXCLUSIVE_LOCK };
             statement_with_relations(kind, s.relations(), false)
         }
-        // FORCE is the only option.
-        Node::DropdbStmt(s) => Statement {
-            is_forced: s.options().iter().next().is_some(),
-            ..exclusive_database_statement(s.dbname())
-        },
+        Node::DropdbStmt(s) => drop_database_statement(s.dbname(), s.options().iter().next().is_some()),
         Node::AlterDatabaseStmt(s)
             if s.options().iter().any(|option| option.defname() == Some("tablespace")) =>
         {
-            exclusive_database_statement(s.dbname())
+            database_statement(DatabaseAction::Move, s.dbname())
         }
-        Node::RenameStmt(s) if kinds::is_database(s.rename_type) => exclusive_database_statement(s.subname()),
+        Node::RenameStmt(s) if kinds::is_database(s.rename_type) => {
+            database_statement(DatabaseAction::Rename, s.subname())
+        }
         Node::CreatedbStmt(s) => {
             let template = s.options().iter().find(|option| option.defname() == Some("template"));
-            exclusive_database_statement(template.and_then(|option| constant(option.arg())).as_deref())
+            let template = template.and_then(|option| constant(option.arg()));
+            database_statement(DatabaseAction::Copy, template.as_deref())
         }
         Node::DoStmt(s) => {
             let body = s.args().iter().find(|option| option.defname() == Some("as"));
@@ -344,8 +344,8 @@ fn options(list: &NodeList) -> BeginOptions {
 }
 
 /// Creates a statement that needs a database without other sessions.
-fn exclusive_database_statement(database: Option<&str>) -> Statement {
-    Statement { exclusive_database: database.map(Box::from), ..Statement::new(Kind::Ddl) }
+fn database_statement(database_action: DatabaseAction, database: Option<&str>) -> Statement {
+    Statement { exclusive_database: database.map(Box::from), database_action, ..Statement::new(Kind::Ddl) }
 }
 
 /// Reads the value of a boolean option as PostgreSQL does; `None` if it has no value.
@@ -379,4 +379,9 @@ fn boxed(text: Option<&str>) -> Box<str> {
 
 fn lower(text: Option<&str>) -> Box<str> {
     text.unwrap_or_default().to_ascii_lowercase().into()
+}
+
+/// FORCE is the only option of DROP DATABASE.
+fn drop_database_statement(database: Option<&str>, has_option: bool) -> Statement {
+    Statement { is_forced: has_option, ..database_statement(DatabaseAction::Drop, database) }
 }

@@ -6,7 +6,7 @@
 
 use memchr::{memchr, memchr2};
 
-/// Maximum number of bytes that are hashed.
+/// Length of the normalised text from which on the rest is ignored. Comments and literals do not move this limit.
 pub(super) const MAX_HASHED_BYTES: usize = 4096;
 /// Replaces a literal or a parameter.
 const LITERAL: u8 = b'?';
@@ -18,16 +18,17 @@ const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 pub struct Fingerprint {
     /// Never 0.
     pub key: u64,
-    /// Bytes of the text that were normalised, at most 4096.
+    /// Length of the text, at most 4096.
     pub length: usize,
 }
 
 /// Returns the fingerprint of a text as the client sent it.
 pub fn fingerprint(text: &[u8]) -> Fingerprint {
-    let text = text.get(..MAX_HASHED_BYTES).unwrap_or(text);
     let mut out = NormalizedHasher::default();
     let mut rest = text;
-    while let Some((&byte, behind)) = rest.split_first() {
+    while let Some((&byte, behind)) = rest.split_first()
+        && (out.bytes as usize) < MAX_HASHED_BYTES
+    {
         let before = || text.iter().nth_back(rest.len()).copied().unwrap_or(b' ');
         rest = match KIND[usize::from(byte)] {
             Kind::Word => {
@@ -42,6 +43,10 @@ pub fn fingerprint(text: &[u8]) -> Fingerprint {
                     Some(string) if word.len() == 1 && matches!(byte | 0x20, b'b' | b'x' | b'n') => {
                         out.literal();
                         after_string(string, false)
+                    }
+                    _ if is_value_word(word) && (out.has_comma || is_before_value(out.last)) => {
+                        out.literal();
+                        behind
                     }
                     _ => {
                         out.word(word);
@@ -82,8 +87,14 @@ pub fn fingerprint(text: &[u8]) -> Fingerprint {
                     after_number(behind)
                 }
                 // The sign of a number.
-                (b'-', Some(digit)) if digit.is_ascii_digit() && !ends_operand(before()) => behind,
-                (b';', _) if behind.trim_ascii().is_empty() => &[],
+                (b'-', Some(b'0'..=b'9' | b'.')) if !ends_operand(before()) => behind,
+                (b';', _) => {
+                    let next = skip_to_command(behind);
+                    if !next.is_empty() {
+                        out.sign(byte);
+                    }
+                    next
+                }
                 _ => {
                     out.sign(byte);
                     behind
@@ -91,7 +102,7 @@ pub fn fingerprint(text: &[u8]) -> Fingerprint {
             },
         };
     }
-    Fingerprint { key: out.finish(), length: text.len() }
+    Fingerprint { key: out.finish(), length: text.len().min(MAX_HASHED_BYTES) }
 }
 
 #[derive(Clone, Copy)]
@@ -127,12 +138,23 @@ fn is_word(byte: u8) -> bool {
     matches!(KIND[usize::from(byte)], Kind::Word | Kind::Digit | Kind::Dollar)
 }
 
+/// True for TRUE, FALSE and NULL.
+pub(super) fn is_value_word(word: &[u8]) -> bool {
+    ["true", "false", "null"].iter().any(|it| word.eq_ignore_ascii_case(it.as_bytes()))
+}
+
+/// True if these words are literals after this byte. Elsewhere they may be names, or a part of `IS NULL`.
+#[inline(always)]
+pub(super) fn is_before_value(byte: u8) -> bool {
+    (byte == b'=') | (byte == b'<') | (byte == b'>') | (byte == b'(') | (byte == b',') | (byte == b'[')
+}
+
 fn ends_operand(byte: u8) -> bool {
     is_word(byte) || matches!(byte, b')' | b']' | b'"' | b'\'')
 }
 
 /// Returns the text after a number, with its digits, letters and signs.
-fn after_number(mut rest: &[u8]) -> &[u8] {
+pub(super) fn after_number(mut rest: &[u8]) -> &[u8] {
     let mut before = 0;
     while let Some((&byte, behind)) = rest.split_first() {
         let is_sign = matches!(byte, b'+' | b'-') && matches!(before, b'e' | b'E');
@@ -226,6 +248,7 @@ struct NormalizedHasher {
     /// Bytes not hashed yet, the last in the lowest byte.
     part: u64,
     bytes: u32,
+    last: u8,
     ends_with_word: bool,
     ends_with_literal: bool,
     /// A comma after a literal, dropped if another literal follows.
@@ -235,6 +258,7 @@ struct NormalizedHasher {
 impl NormalizedHasher {
     #[inline]
     fn byte(&mut self, byte: u8) {
+        self.last = byte;
         self.part = self.part << 8 | u64::from(byte);
         self.bytes = self.bytes.wrapping_add(1);
         if self.bytes.is_multiple_of(8) {
@@ -323,6 +347,8 @@ mod tests {
             ("SELECT 1.5e-7, x", "SELECT .5, x"),
             ("SELECT -1, a + -2, b IN (3,-4)", "SELECT 1, a + 2, b IN (3)"),
             ("SELECT a-1, f()-2", "SELECT a - 1, f() - -2"),
+            ("VALUES (1, 2)", "VALUES (true, NULL); -- a"),
+            ("SELECT a FROM t", &format!("/* {} */ SELECT a FROM t", "x".repeat(MAX_HASHED_BYTES))),
             ("SELECT 0x1F", "SELECT 1_000"),
             ("SELECT 1", "SELECT 2;  "),
             ("SELECT 1", "/* a /* b */ c */ SELECT 1 -- d"),
@@ -378,7 +404,7 @@ mod tests {
 
     #[test]
     fn long_text_is_hashed_only_up_to_limit() {
-        let long = |tail: &str| fingerprint(format!("SELECT {}{tail}", "a + ".repeat(2000)).as_bytes());
+        let long = |tail: &str| fingerprint(format!("SELECT {}{tail}", "a + ".repeat(3000)).as_bytes());
         assert_eq!(long("b"), long("c"));
         assert_eq!(long("b").length, MAX_HASHED_BYTES);
     }

@@ -12,6 +12,7 @@ mod defined_names;
 mod effect;
 mod fingerprint;
 mod insert_defaults;
+mod literals;
 mod newer_syntax;
 mod normalize;
 mod other_databases;
@@ -35,6 +36,7 @@ pub use copy_defaults::{AddedValue, CopyAdditions, RowFormat};
 pub use effect::{StatementEffect, WriteKind};
 pub use fingerprint::{Fingerprint, fingerprint, skip_to_command};
 pub use insert_defaults::{Columns, quote_ident, star_source};
+pub use literals::{Literal, replaceable_literals};
 pub use other_databases::may_change_shared_objects;
 pub use parse_cache::ParseCache;
 pub use prepared_text::{inner_of_prepare, with_arguments};
@@ -45,8 +47,8 @@ pub use settings::{
     Argument, NAME_CONTEXT, TRANSACTION_LIMITS, is_placeholder, milliseconds, named_settings,
 };
 pub use statement::{
-    Advisory, AffectedResults, BeginOptions, Isolation, Kind, Name, ParseOutcome, ParsedQuery, ProcessCall,
-    SetConfig, Statement, WeakQueryId, is_false,
+    Advisory, AffectedResults, BeginOptions, DatabaseAction, Isolation, Kind, Name, ParseOutcome,
+    ParsedQuery, ProcessCall, SetConfig, Statement, WeakQueryId, is_false,
 };
 pub use time_dependent::{has_time_keyword, is_transaction_time_function, with_transaction_time};
 pub use unparsed::{split_statements, statement_ranges};

@@ -1,6 +1,6 @@
 //! Caches parse results, so that a repeated text costs one hash instead of a parse.
 //!
-//! Each worker has one cache. Texts share a result if they are equal or differ only in plain literals
+//! Each worker has one cache. Texts share a result if they are equal or differ only in literals and comments
 //! (`normalize`).
 
 use std::hash::BuildHasher;
@@ -50,6 +50,11 @@ impl ParseCache {
     /// Returns the parse result of a text that this process [can parse](super::can_parse).
     pub fn get(&mut self, text: &[u8]) -> Rc<ParsedQuery> {
         self.find(text).unwrap_or_else(|| self.add(text, parse_bytes(text)))
+    }
+
+    /// Estimates the memory of all entries in bytes.
+    pub fn memory(&self) -> usize {
+        self.bytes
     }
 
     /// Returns the cached result of a text.
@@ -139,8 +144,8 @@ mod tests {
     fn texts_with_the_same_start_have_different_results() {
         let mut cache = ParseCache::new(10);
         let start = "SELECT a FROM a_table_with_a_long_name WHERE";
-        let texts =
-            ["a = 1", "a = 1.5", "b = 1", "a = '1'", "a = 1 FOR UPDATE"].map(|end| format!("{start} {end}"));
+        let texts = ["a = 1", "a = 1 + 5", "b = 1", "a = 'now'", "a = 1 FOR UPDATE"]
+            .map(|end| format!("{start} {end}"));
         let mut found: Vec<Rc<ParsedQuery>> = texts.iter().map(|text| cache.get(text.as_bytes())).collect();
         for _ in 0..2 {
             let again = texts.iter().map(|text| cache.get(text.as_bytes()));
@@ -180,7 +185,7 @@ mod tests {
         crate::sql::allow_long_texts();
         let mut cache = ParseCache::new(1_000_000);
         for n in 0..200 {
-            cache.get(format!("SELECT {n} -- {}", "x".repeat(MAX_CACHED_TEXT - 100)).as_bytes());
+            cache.get(format!("SELECT a{n} /*+ {} */", "x".repeat(MAX_CACHED_TEXT - 100)).as_bytes());
             assert!(cache.bytes <= MAX_BYTES);
         }
         assert!(cache.entries.len() < 200);

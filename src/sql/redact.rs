@@ -1,7 +1,7 @@
 //! Comments of a text, and the text without its literals, for traces and statistics.
 
 use super::ParseOutcome;
-use super::fingerprint::MAX_HASHED_BYTES;
+use super::fingerprint::{MAX_HASHED_BYTES, is_before_value, is_value_word};
 use super::tokens::token_end;
 
 /// Returns the tokens of a text. If a quote or comment is not closed, the last one is the rest of the text.
@@ -27,7 +27,7 @@ pub fn comments(text: &str) -> Vec<&str> {
     tokens(text).filter(|token| is_comment(token)).collect()
 }
 
-/// Returns a text with `?` in place of its literals, and without comments.
+/// Returns a text with `?` in place of its literals and of the values of settings, and without comments.
 pub fn without_literals(text: &str) -> String {
     let mut result = String::with_capacity(text.len());
     let mut is_number = false;
@@ -43,6 +43,11 @@ pub fn without_literals(text: &str) -> String {
             _ if continues => {}
             _ if is_parameter => result.push_str(token),
             _ if is_digit || is_string(token) => result.push('?'),
+            _ if is_value_word(token.as_bytes())
+                && result.trim_end().bytes().next_back().is_some_and(is_before_value) =>
+            {
+                result.push('?')
+            }
             _ => result.push_str(token),
         }
         is_number = continues || (is_digit && !is_parameter);
@@ -51,7 +56,48 @@ pub fn without_literals(text: &str) -> String {
             break;
         }
     }
-    result.trim().to_owned()
+    without_setting_values(result.trim())
+}
+
+/// Replaces the values of settings, which need no quotes: all from the `=` of a SET to the end of its statement.
+/// That includes the SET clauses of ALTER ROLE, ALTER SYSTEM and CREATE FUNCTION. The text has no comments.
+fn without_setting_values(text: &str) -> String {
+    #[derive(Clone, Copy, PartialEq)]
+    enum Place {
+        Start,
+        Definition,
+        Name,
+        Value,
+        OtherCommand,
+    }
+    let mut result = String::with_capacity(text.len());
+    let mut place = Place::Start;
+    for token in tokens(text) {
+        let is_any = |words: &[&str]| words.iter().any(|word| token.eq_ignore_ascii_case(word));
+        place = match place {
+            _ if token == ";" => Place::Start,
+            _ if token.trim().is_empty() => place,
+            Place::Start | Place::Definition if is_any(&["set"]) => Place::Name,
+            Place::Start if is_any(&["alter", "create", "pgpool"]) => Place::Definition,
+            Place::Start => Place::OtherCommand,
+            // Options of a table, or the default of a column.
+            Place::Name if token == "(" => Place::Definition,
+            Place::Name if is_any(&["=", "to"]) => {
+                result.truncate(result.trim_end().len());
+                result.push_str(" = ?");
+                Place::Value
+            }
+            Place::Name if is_any(&["role", "authorization", "zone"]) && !result.ends_with('.') => {
+                result.extend([token, " ?"]);
+                Place::Value
+            }
+            _ => place,
+        };
+        if place != Place::Value {
+            result.push_str(token);
+        }
+    }
+    result
 }
 
 /// Returns a text without literals in one line of at most `max` bytes.
@@ -62,13 +108,6 @@ pub fn summary(text: &[u8], parse: ParseOutcome, max: usize) -> String {
     if parse == ParseOutcome::Failed {
         // Literals may have wrong quotes.
         words = vec![command, "... (not parsed)"];
-    } else if command.eq_ignore_ascii_case("set")
-        && let Some(at) = words.iter().position(|word| word.contains('=') || word.eq_ignore_ascii_case("to"))
-        && !text.trim_end_matches(';').ends_with('?')
-    {
-        // The value of a setting needs no quotes.
-        let name = words.drain(at..).next().and_then(|word| word.split_once('=')).map(|(name, _)| name);
-        words.extend(name.filter(|name| !name.is_empty()).into_iter().chain(["= ?"]));
     }
     shorten(&words.join(" "), max)
 }
@@ -111,7 +150,13 @@ mod tests {
             ("INSERT INTO t VALUES ('secret", "INSERT INTO t VALUES (?"),
             ("SELECT 0xCAFE, 1_234, 0b11", "SELECT ?, ?, ?"),
             ("SELECT 'a\\' secret', 'secret'", "SELECT ?"),
+            ("SELECT a = true, NULL, b IS NULL", "SELECT a = ?, ?, b IS NULL"),
             ("SELECT $$secret", "SELECT ?"),
+            (
+                "BEGIN;SET LOCAL a.role TO secret, 'x'; SET ROLE secret",
+                "BEGIN;SET LOCAL a.role = ?; SET ROLE ?",
+            ),
+            ("ALTER ROLE a SET b=secret; UPDATE t SET a = b", "ALTER ROLE a SET b = ?; UPDATE t SET a = b"),
             ("SELECT 1) 'secret'", "SELECT ?) ?"),
             ("SELECT \"x 'secret'", "SELECT ?"),
             ("SELECT 'é' /* secret", "SELECT ?"),

@@ -74,13 +74,9 @@ impl ParsedQuery {
 
     /// True if the text has the same properties with other numbers and strings in it.
     pub(super) fn is_independent_of_literals(&self) -> bool {
-        let reads_arguments = |name: &Name| {
-            matches!(
-                &*name.name,
-                "set_config" | "current_setting" | "pg_cancel_backend" | "pg_terminate_backend"
-            )
-        };
-        !self.statements.iter().flat_map(|statement| &statement.functions).any(reads_arguments)
+        let reads_arguments =
+            |name: &Name| matches!(&*name.name, "set_config" | "pg_cancel_backend" | "pg_terminate_backend");
+        !self.statements.iter().any(|it| it.reads_role_setting || it.functions.iter().any(reads_arguments))
     }
 
     /// Returns a number that no other result has while this one or its [`WeakQueryId`] exists.
@@ -222,6 +218,8 @@ pub struct Statement {
     pub executes: Option<Box<str>>,
     /// Database that must have no other sessions, because it is dropped, renamed or copied.
     pub exclusive_database: Option<Box<str>>,
+    /// The action on `exclusive_database`, if there is one.
+    pub database_action: DatabaseAction,
     /// The statement ends these sessions itself: DROP DATABASE WITH (FORCE).
     pub is_forced: bool,
     /// It may change objects that all databases share, such as roles.
@@ -342,6 +340,7 @@ impl Statement {
             current_of: None,
             executes: None,
             exclusive_database: None,
+            database_action: DatabaseAction::Drop,
             is_forced: false,
             affects_other_databases: false,
             affects: AffectedResults::Any,
@@ -580,4 +579,15 @@ pub fn is_false(text: &str) -> bool {
     let text = text.to_ascii_lowercase();
     let begins = |word: &str, least: usize| text.len() >= least && word.starts_with(&text);
     text == "0" || begins("false", 1) || begins("no", 1) || begins("off", 2)
+}
+
+/// An action that needs a database without other sessions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum DatabaseAction {
+    Drop,
+    Rename,
+    /// ALTER DATABASE SET TABLESPACE.
+    Move,
+    /// CREATE DATABASE with this template.
+    Copy,
 }

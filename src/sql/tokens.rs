@@ -84,7 +84,7 @@ pub(super) fn token_end(text: &str, at: usize, depth: &mut usize, found: &mut Ve
     let mut mark = |length, depth, kind| found.push(Mark { start: at, end: at + length, depth, kind });
     let length = match byte {
         b'\'' | b'"' => quoted(bytes, byte, false)?,
-        b'-' if rest.starts_with("--") => rest.find('\n').unwrap_or(rest.len()),
+        b'-' if rest.starts_with("--") => rest.find(['\n', '\r']).unwrap_or(rest.len()),
         b'/' if rest.starts_with("/*") => comment(rest)?,
         b'$' => dollar(rest)?,
         b'(' => {

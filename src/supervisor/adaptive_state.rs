@@ -3,8 +3,7 @@
 //! Records an event when the health score of a node crosses a threshold.
 
 use std::collections::BTreeSet;
-use std::fs::File;
-use std::io::{self, Read};
+use std::io;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -17,6 +16,7 @@ use crate::route;
 use crate::route::adaptive::{AdaptiveSettings, MAX_STATE};
 use crate::shm::EventKind;
 use crate::sys::clock;
+use crate::sys::state_file;
 use crate::types::NodeId;
 
 /// Interval for saving the state.
@@ -66,9 +66,8 @@ impl Supervisor {
         else {
             return;
         };
-        let mut text = String::new();
-        match File::open(path).and_then(|file| file.take(MAX_STATE as u64 + 1).read_to_string(&mut text)) {
-            Ok(_) => {}
+        let text = match state_file::read_text(path, MAX_STATE as u64 + 1) {
+            Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return,
             Err(error) => {
                 crate::log!(
@@ -78,7 +77,7 @@ impl Supervisor {
                 );
                 return;
             }
-        }
+        };
         let settings = AdaptiveSettings::from(&self.config);
         match model.import(&settings, &text, clock::monotonic_micros()) {
             Ok(()) => crate::log!(Log, "loaded the state of adaptive routing from {}", path.display()),

@@ -118,7 +118,20 @@ impl FileWriter {
     }
 }
 
-/// A process that writes.
+/// True if a process completes these reads in time. The files are then in the page cache, so the supervisor can read them, too.
+pub(super) fn completes_in_time(read: impl FnOnce()) -> io::Result<bool> {
+    let job = Job::start(String::new(), || {
+        read();
+        Ok(())
+    })?;
+    let has_ended = job.wait(RESULT_LIMIT).is_some();
+    if !has_ended {
+        job.kill();
+    }
+    Ok(has_ended)
+}
+
+/// A process that uses the disk.
 struct Job {
     name: String,
     pid: Option<ProcessId>,

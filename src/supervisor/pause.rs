@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use super::event_loop::Supervisor;
 use super::reply_queue::{DeferredRequests, Outcome};
 use super::upgrade::{ServiceOwner, UPGRADE_IN_PROGRESS};
+use crate::admin::AccessLevel;
 use crate::admin::{Context, pgbouncer};
 use crate::cluster::failover::{self, Cause, Ticket};
 use crate::ipc::message::Answer;
@@ -160,8 +161,13 @@ impl Supervisor {
             |name| segment.database_holds().any(|hold| hold.is_paused && hold.database.as_str() == name);
         let has_work = match (database, segment.pause()) {
             (Some(name), _) if is_paused(name) => {
-                let context =
-                    Context { segment, config: &self.config, session: None, now: clock::unix_seconds() };
+                let context = Context {
+                    segment,
+                    config: &self.config,
+                    access: AccessLevel::Operator,
+                    session: None,
+                    now: clock::unix_seconds(),
+                };
                 pgbouncer::has_servers(&context, name)
             }
             (None, Some(_)) if self.predecessor.is_some() => return Answer::Refused(OLD_SESSIONS.to_owned()),

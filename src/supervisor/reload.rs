@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use super::event_loop::Supervisor;
+use super::file_writer::completes_in_time;
 use crate::admin::ReloadReport;
 use crate::auth::{hba, pool_passwd};
 use crate::config;
@@ -27,6 +28,14 @@ impl Supervisor {
         let (mut rejections, mut report) = (Vec::new(), ReloadReport::default());
         let mut pending_restart = self.segment.config_files().pending_restart;
         self.notify_systemd(Notifier::reloading);
+        // A lack of processes must not prevent the reload that would end it.
+        if !completes_in_time(|| self.read_files()).unwrap_or(true) {
+            let text = "could not read the configuration files: the disk does not complete reads; nothing was changed";
+            crate::log!(Warning, "{text}");
+            self.notify_systemd(Notifier::ready);
+            self.publish_files_state(true, pending_restart);
+            return Answer::Refused(text.to_owned());
+        }
         match config::reload(&self.config, &self.launch.config_path) {
             Ok(reloaded) => {
                 let before = std::mem::replace(&mut self.config, reloaded.config);
@@ -60,6 +69,20 @@ impl Supervisor {
         self.notify_systemd(Notifier::ready);
         self.publish_files_state(!rejections.is_empty(), pending_restart);
         if rejections.is_empty() { Answer::Reloaded(report) } else { Answer::Refused(rejections.join("; ")) }
+    }
+
+    /// Reads all that a reload reads, and ignores the results.
+    fn read_files(&self) {
+        let reloaded = config::reload(&self.config, &self.launch.config_path);
+        let config = reloaded.as_ref().map_or(&self.config, |it| &it.config);
+        let of_servers = config.backends().into_iter().filter_map(|backend| Some(backend.tls?.settings));
+        for tls in of_servers.chain([config.tls()]) {
+            for path in [tls.cert, tls.key, tls.ca_cert, tls.server_ca_cert, tls.crl, tls.dh_params] {
+                drop(path.is_file().then(|| std::fs::read(path)));
+            }
+        }
+        drop(config.enable_pool_hba.then(|| hba::load(&self.files.hba)));
+        drop(pool_passwd::load(self.files.pool_passwd.as_deref(), &self.files.key));
     }
 
     /// Forgets what is known about the former server of each node that has a new address.

@@ -2,13 +2,10 @@
 //!
 //! Salts that changed at a restart would show which users do not exist, because real users keep theirs.
 
-use std::fs::OpenOptions;
-use std::io::{self, Read};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::io::{self};
 use std::path::Path;
 
-use nix::unistd::geteuid;
-
+use crate::sys::state_file;
 use crate::sys::{file, random};
 
 /// Name of the file in `work_dir`.
@@ -39,25 +36,15 @@ pub(super) fn secret(path: &Path) -> [u8; LENGTH] {
 
 /// Rejects a file that other users could have written or read, because `work_dir` may be open to all.
 fn read(path: &Path) -> io::Result<[u8; LENGTH]> {
-    let wrong = |why: &str| Err(io::Error::other(why.to_owned()));
-    let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
-    let mut file = OpenOptions::new().read(true).custom_flags(flags).open(path)?;
-    let about = file.metadata()?;
-    if !about.is_file() || about.uid() != geteuid().as_raw() || about.mode() & 0o077 != 0 {
-        return wrong("it is not a file that only this user can read");
-    }
-    if about.len() != LENGTH as u64 {
-        return wrong("it has the wrong length");
-    }
-    let mut secret = [0; LENGTH];
-    file.read_exact(&mut secret).map(|()| secret)
+    let bytes = state_file::read_secret(path, LENGTH as u64 + 1)?;
+    bytes.try_into().map_err(|_| io::Error::other("it has the wrong length"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use std::fs::{self, Permissions};
-    use std::os::unix::fs::{PermissionsExt, symlink};
+    use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 
     #[test]
     fn secret_is_replaced_if_other_users_may_know_it() {

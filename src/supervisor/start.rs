@@ -139,6 +139,7 @@ fn prepare(
     let (segment, memory) = SharedMemory::create(sizes(&config))
         .map_err(|error| fatal("could not create the shared memory segment", error))?;
     server_password::share_results(segment);
+    super::upgrade::oauth_keys::inherit(segment);
     let former = SharedMemory::take();
     let segment = segment.with_former(SharedMemory::open(&former));
     crate::log!(Log, "allocating shared memory segment of size: {}", segment.bytes());
@@ -315,7 +316,8 @@ fn sizes(config: &Config) -> Sizes {
         tables: count(config.track_table_mutation_table_size),
         statements: usize::try_from(config.max_tracked_statements).unwrap_or(0),
         catalog_entries: store::MAX_DATABASES,
-        catalog_words: store::MODEL_WORDS,
+        catalog_words: store::MODEL_WORDS
+            .min(usize::try_from(config.memory_for_models() / 8).unwrap_or(usize::MAX)),
         adaptive_words: Model::words_needed(workers, nodes),
         result_slots: if keeps_results { count(config.memqcache_max_num_cache) } else { 0 },
         result_words: if keeps_results { count(config.memqcache_total_size / 8) } else { 0 },

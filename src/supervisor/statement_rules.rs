@@ -1,7 +1,6 @@
 //! Puts rules for statements in force in all workers, also after the next start, until they expire.
 
-use std::fs::File;
-use std::io::{self, Read};
+use std::io::{self};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -13,6 +12,7 @@ use crate::admin::{RuleDefinition, StatementFingerprint, describe_rule};
 use crate::ipc::message::Answer;
 use crate::shm::{Segment, StatementRule};
 use crate::sys::clock;
+use crate::sys::state_file;
 
 /// Name of the file in `work_dir` with one rule in each line.
 pub(super) const NAME: &str = "pgbalancer_blocked_statements";
@@ -22,15 +22,14 @@ const MAX_BYTES: u64 = 256 * 1024;
 
 /// Puts the rules of the file in force.
 pub(super) fn restore(segment: &Segment, path: &Path) {
-    let mut text = String::new();
-    match File::open(path).and_then(|file| file.take(MAX_BYTES).read_to_string(&mut text)) {
-        Ok(_) => {}
+    let text = match state_file::read_text(path, MAX_BYTES) {
+        Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return,
         Err(error) => {
             crate::log!(Warning, "could not read {}, so no statement has a rule: {error}", path.display());
             return;
         }
-    }
+    };
     for line in text.lines() {
         match serde_json::from_str(line).ok().or_else(|| parse_block(line)) {
             Some(rule) if time_left(&rule) == Some(Duration::ZERO) => {}

@@ -1,7 +1,6 @@
 //! Status file on disk: read at the start, written when a node is detached or attached.
 
-use std::fs::File;
-use std::io::{self, Read};
+use std::io;
 use std::path::PathBuf;
 
 use super::file_writer::FileUpdate;
@@ -10,6 +9,7 @@ use crate::cluster::status_file::{self, MAX_BYTES, NAME, SavedStatus};
 use crate::config::Config;
 use crate::log::emit;
 use crate::shm::NodeStatus;
+use crate::sys::state_file;
 use crate::types::NodeId;
 
 /// Path of the status file.
@@ -50,9 +50,7 @@ impl StatusFile {
         if discard {
             return std::fs::remove_file(&self.path).map(|()| None);
         }
-        let mut bytes = Vec::new();
-        File::open(&self.path)?.take(MAX_BYTES).read_to_end(&mut bytes)?;
-        Ok(Some(bytes))
+        state_file::read(&self.path, MAX_BYTES).map(Some)
     }
 
     /// Returns the file with these nodes.

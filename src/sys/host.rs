@@ -71,7 +71,7 @@ pub fn own_memory() -> u64 {
 }
 
 /// Parses a line "NAME: NUMBER kB" of /proc.
-fn kibibytes(text: &str, name: &str) -> Option<u64> {
+pub(super) fn kibibytes(text: &str, name: &str) -> Option<u64> {
     let rest = text.lines().find_map(|line| line.strip_prefix(name))?;
     rest.split_whitespace().next()?.parse().ok()
 }

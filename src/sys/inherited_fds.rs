@@ -1,14 +1,17 @@
 //! Starts a program that inherits open descriptors. Their numbers are passed in its environment.
 
 use std::ffi::{OsStr, OsString};
+use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
+use std::os::unix::fs::FileExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, FdFlag, OFlag, fcntl};
+use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::socket::{AddressFamily, SockaddrLike, SockaddrStorage, getsockname, getsockopt, sockopt};
 
 use super::process::ProcessId;
@@ -106,6 +109,15 @@ pub fn listener_kind(fd: &OwnedFd) -> io::Result<ListenerKind> {
         _ => None,
     };
     place.ok_or_else(|| Errno::EAFNOSUPPORT.into())
+}
+
+/// Returns a file without a path, from which another program can read these bytes.
+///
+/// # Errors
+/// Descriptors or memory have run out.
+pub fn create_memory_file(content: &[u8]) -> io::Result<File> {
+    let file = File::from(memfd_create(c"upgrade", MFdFlags::MFD_CLOEXEC)?);
+    file.write_all_at(content, 0).map(|()| file)
 }
 
 #[cfg(test)]

@@ -16,6 +16,14 @@ pub fn raise_open_files() -> io::Result<u64> {
     Ok(hard)
 }
 
+/// Returns the number of descriptors that this process may have.
+pub fn open_files() -> usize {
+    getrlimit(Resource::RLIMIT_NOFILE)
+        .ok()
+        .and_then(|(soft, _)| usize::try_from(soft).ok())
+        .unwrap_or(usize::MAX)
+}
+
 /// Lets the stack of the main thread grow to the usual 8 MiB, if the soft limit is lower: the SQL grammar recurses.
 pub fn ensure_usual_stack() {
     if let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_STACK) {

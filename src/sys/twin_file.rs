@@ -7,12 +7,12 @@
 
 use std::fs::{File, OpenOptions, Permissions};
 use std::io::{self, Read};
-use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::Path;
 
 use sha2::{Digest, Sha256};
 
-use super::file;
+use super::{file, state_file};
 
 /// The length of a line is a multiple of this, so that the lines share no block of the disk.
 const LINE_UNIT: usize = 8192;
@@ -33,7 +33,7 @@ pub struct Content {
 /// # Errors
 /// The file is missing, or cannot be read.
 pub fn read(path: &Path) -> io::Result<Content> {
-    let file = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path)?;
+    let file = state_file::open(path, OpenOptions::new().read(true))?;
     let all = read_all(&file)?;
     let (first, second) = all.split_at(all.len() / 2);
     let bytes = decode(first).or_else(|| decode(second)).unwrap_or(&all).to_vec();
@@ -67,13 +67,11 @@ pub fn mark_outdated(path: &Path) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Refuses links and the files of other users: the directory may be /tmp.
+/// Opens the file for a change in place. Refuses an outdated file, and one with a second name, such as that of a backup.
 fn open_own(path: &Path, writes: bool) -> io::Result<File> {
-    let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
-    let file = OpenOptions::new().read(true).write(writes).custom_flags(flags).open(path)?;
+    let file = state_file::open(path, OpenOptions::new().read(true).write(writes))?;
     let about = file.metadata()?;
-    let is_own = about.is_file() && about.nlink() == 1 && about.uid() == nix::unistd::geteuid().as_raw();
-    if is_own && !about.permissions().readonly() {
+    if about.nlink() == 1 && !about.permissions().readonly() {
         Ok(file)
     } else {
         Err(io::ErrorKind::PermissionDenied.into())

@@ -9,6 +9,9 @@ use openssl::x509::{X509, X509Ref};
 /// Days before the end at which a certificate should have been renewed.
 const WARNING_DAYS: i32 = 30;
 
+/// A file with this many certificates is a bundle of public authorities, of which some are always near their end.
+const PUBLIC_BUNDLE: usize = 50;
+
 /// Largest certificate file in bytes.
 const MAX_FILE: u64 = 1 << 20;
 
@@ -32,6 +35,11 @@ impl Validity {
         })
     }
 
+    /// Returns the remaining days if only its short lifetime spares the certificate a [`Validity::warning`].
+    pub fn days_of_short_life(self) -> Option<i32> {
+        (self.days_left < WARNING_DAYS && self.warning().is_none()).then_some(self.days_left)
+    }
+
     /// Returns a text such as "expires in 5 days" if the certificate should have been renewed. Certificates with a
     /// short lifetime are renewed late.
     pub fn warning(self) -> Option<String> {
@@ -52,9 +60,13 @@ fn certificates(path: &Path) -> Vec<X509> {
     X509::stack_from_pem(&pem).unwrap_or_default()
 }
 
-/// Returns the validity of the certificate in a file that ends first; `None` if the file cannot be read.
+/// Returns the validity of the certificate in a file that ends first; `None` if the file cannot be read, or is a
+/// bundle of public authorities.
 pub fn certificate_validity(path: &Path) -> Option<Validity> {
     let all = certificates(path);
+    if all.len() >= PUBLIC_BUNDLE {
+        return None;
+    }
     all.iter().filter_map(|certificate| Validity::of(certificate)).min_by_key(|validity| validity.days_left)
 }
 

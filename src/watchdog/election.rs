@@ -163,9 +163,10 @@ impl Watchdog {
         let key = |escalated: bool, quorum: i64, alive: i64| (escalated, quorum, alive);
         let mine = key(self.escalated, i64::from(self.quorum), i64::try_from(self.alive).unwrap_or(0));
         let other = key(theirs.escalated, theirs.quorum_status, theirs.alive_node_count);
-        let longer = seconds(self.now.saturating_sub(self.since)) - theirs.seconds_since_current_state;
+        let longer =
+            seconds(self.now.saturating_sub(self.since)).saturating_sub(theirs.seconds_since_current_state);
         let stays = match mine.cmp(&other) {
-            std::cmp::Ordering::Equal if longer.abs() > AGE_TOLERANCE => longer > 0,
+            std::cmp::Ordering::Equal if longer.saturating_abs() > AGE_TOLERANCE => longer > 0,
             std::cmp::Ordering::Equal => self.setup.own < id,
             order => order.is_gt(),
         };
@@ -194,7 +195,7 @@ impl Watchdog {
         // by one.
         let is_older = match (peer.info.started_at, peer.start_offset) {
             (Some(theirs), _) => (self.epoch, self.setup.own) < (theirs, id),
-            (None, born) if born.abs() > AGE_TOLERANCE => born > 0,
+            (None, born) if born.saturating_abs() > AGE_TOLERANCE => born > 0,
             (None, _) => self.setup.own < id,
         };
         let yields = match self.state {

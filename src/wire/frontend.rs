@@ -256,6 +256,25 @@ pub fn put_bind(out: &mut Vec<u8>, portal: &[u8], statement: &[u8]) {
     });
 }
 
+/// Appends a Bind message for the unnamed portal. `parameters`: all that follows the names.
+pub fn put_bind_raw(out: &mut Vec<u8>, statement: &[u8], parameters: &[u8]) {
+    write::frame(out, b'B', |out| {
+        write::string(out, b"");
+        write::string(out, statement);
+        out.extend_from_slice(parameters);
+    });
+}
+
+/// Returns what follows the names of a Bind message with these values. They and the result have text format.
+pub fn text_parameters(values: impl ExactSizeIterator<Item: AsRef<str>>) -> Vec<u8> {
+    let mut out = Vec::with_capacity(64);
+    write::count(&mut out, 0);
+    write::count(&mut out, values.len());
+    values.for_each(|value| write::value(&mut out, Some(value.as_ref().as_bytes())));
+    write::count(&mut out, 0);
+    out
+}
+
 /// Appends a Bind message copied from `body`, with additional parameters in text format.
 ///
 /// # Errors

@@ -114,6 +114,11 @@ impl ResponseReader {
         self.remaining == 0 && self.partial.is_empty()
     }
 
+    /// Returns the bytes that it keeps.
+    pub fn memory(&self) -> usize {
+        self.partial.capacity()
+    }
+
     /// True if the client has received only a part of a message.
     pub fn is_mid_message(&self) -> bool {
         self.remaining > 0 && self.is_forwarded

@@ -22,6 +22,7 @@ import builds
 import catalog
 import failover
 import instructions
+import pages
 import peers
 import pooling
 import report
@@ -34,7 +35,7 @@ from targets import ABOUT, ABOUT_POOLING, ROUTING, Targets
 
 BULK_TARGETS = ["direct", "relay", "pgbouncer", "pgpool", "drop-in", "sample-epoll", "sample-uring"]
 IDLE = [(name, count) for name in (*pooling.POOLERS, "sample-epoll-4", "sample-uring-4") for count in (1000, 10000)]
-PARTS = ["peers", *applications.PARTS, "queries", *pooling.PLANS, "bulk", "memory", "instructions", "builds", "routing",
+PARTS = ["peers", "pages", *applications.PARTS, "queries", *pooling.PLANS, "bulk", "memory", "instructions", "builds", "routing",
          "failover", "api", "balance", "workers", "catalog"]
 
 
@@ -45,12 +46,13 @@ def arguments():
     parser.add_argument("--prototype", default="", help="absolute path of a minimal pooler for the database bench to compare with; "
                         "its arguments are PORT SERVER_PORT CONNECTIONS MAX_BATCH")
     parser.add_argument("--python", default=sys.executable, help="interpreter with Django, psycopg and asyncpg")
+    parser.add_argument("--applications", default="target/applications", help="directory with Wagtail and Gitea")
     parser.add_argument("--bin", required=True, help="directory of PostgreSQL's programs")
     parser.add_argument("--cluster", required=True, help="scripts/cluster")
     parser.add_argument("--parts", default=",".join(PARTS), help="comma-separated; "
                         f"'applications' stands for {','.join(applications.PARTS)}; default: %(default)s")
     parser.add_argument("--only", help="comma-separated targets: " + ",".join(ABOUT | ABOUT_POOLING))
-    parser.add_argument("--loads", default="", help="regular expression that selects loads of applications by their titles")
+    parser.add_argument("--loads", default="", help="regular expression that selects loads of applications and pages by their titles")
     parser.add_argument("--modes", default=",".join(MODES), help="comma-separated; default: all")
     parser.add_argument("--clients", type=lambda text: list(map(int, text.split(","))),
                         help="comma-separated numbers of clients; the default depends on the part")
@@ -126,6 +128,10 @@ def pooling_part(part, options, servers, targets, _names, results):
 
 def applications_part(part, options, _servers, targets, _names, results):
     results.setdefault(part, {}).update(applications.PARTS[part](options, targets))
+
+
+def pages_part(options, _servers, targets, _names, results):
+    results.setdefault("pages", {}).update(pages.measure(options, targets))
 
 
 def bulks(options, servers, targets, names, results):
@@ -236,12 +242,14 @@ def main():
     results = json.loads(options.results.read_text()) if options.results and options.results.exists() else {}
     allow_many()
     names = options.only.split(",") if options.only else list(ABOUT | ABOUT_POOLING)
-    with Servers(options.bin, options.cluster) as servers:
+    # The part "pages" has a server of its own.
+    size = {"scale": 1, "standbys": 0} if options.parts == "pages" else {}
+    with Servers(options.bin, options.cluster, **size) as servers:
         targets = Targets(servers, os.path.abspath(options.program), options.earlier)
         targets.build_floor()
         parts = {"queries": queries, "bulk": bulks, "memory": memories, "routing": routing, "failover": failovers,
                  "instructions": instruction_counts, "builds": two_builds, "api": apis, "balance": balances,
-                 "workers": more_workers, "peers": other_poolers, "catalog": catalog_costs}
+                 "workers": more_workers, "peers": other_poolers, "catalog": catalog_costs, "pages": pages_part}
         parts |= {part: functools.partial(pooling_part, part) for part in pooling.PLANS}
         parts |= {part: functools.partial(applications_part, part) for part in applications.PARTS}
         for part in options.parts.split(","):

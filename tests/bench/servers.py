@@ -107,9 +107,9 @@ class Servers:
         return subprocess.run(self.psql(self.ports[0], text), check=True, capture_output=True, text=True).stdout.strip()
 
     @contextlib.contextmanager
-    def copy(self, name):
-        """Copies the database `bench`, which must not be in use."""
-        self.sql(self.ports[0], f"CREATE DATABASE {name} TEMPLATE bench")
+    def copy(self, name, template="bench"):
+        """Copies a database, which must not be in use."""
+        self.sql(self.ports[0], f"CREATE DATABASE {name} TEMPLATE {template}")
         yield name
         self.sql(self.ports[0], f"DROP DATABASE {name} WITH (FORCE)")
 

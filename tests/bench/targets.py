@@ -58,8 +58,9 @@ class Targets:
         self.more = []
         self.pool_mode = "session"
         self.host = "127.0.0.1"
-        # TLS for client connections; server connections are not encrypted.
+        # TLS for client connections, and for server connections.
         self.tls = False
+        self.server_sslmode = "disable"
         (self.directory / "pool_passwd").write_text(f"bencher:TEXT{SECRET}\n")
         (self.directory / "pool_hba.conf").write_text("host all bencher 127.0.0.1/32 scram-sha-256\n"
                                                       "host all all 127.0.0.1/32 trust\n")
@@ -137,7 +138,7 @@ max_client_conn = 10100
 default_pool_size = {POOL_SIZE if shares else 1100}
 max_db_connections = {POOL_SIZE if shares else 0}
 unix_socket_dir =
-server_tls_sslmode = disable
+server_tls_sslmode = {self.server_sslmode}
 {self.pgbouncer_tls() if self.tls else ""}
 """)
         return self.servers.as_server(["pgbouncer", "-q", str(path)])
@@ -154,7 +155,7 @@ server_tls_sslmode = disable
     def pool_conf(self, name, port, nodes, lines):
         lines = [*lines, *(self.pool_tls() if self.tls else [])]
         if not name.startswith("pgpool"):
-            lines += [f"backend_sslmode{id} = disable" for id in range(len(nodes))]
+            lines += [f"backend_sslmode{id} = {self.server_sslmode}" for id in range(len(nodes))]
         weight = (lambda id: int(id == 0)) if name.endswith("routed") else (lambda _id: 1)
         balance = "off" if name.endswith("unrouted") else "on"
         backends = [line for id, node in enumerate(nodes) for line in

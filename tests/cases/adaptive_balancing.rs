@@ -218,3 +218,40 @@ fn reload_enables_collection_of_statistics() {
         get(&fixture.balancer, "/api/v1/status").success_json()["ai_enabled"] == true
     });
 }
+
+/// Returns the share of each node in 600 reads, in percent.
+fn percentages(client: &mut Client, sql: &str) -> [u32; 3] {
+    let mut reads = [0; 3];
+    (0..600).for_each(|_| reads[shared().node_of_port(&client.query_value(sql))] += 1);
+    reads.map(|count| count / 6)
+}
+
+#[test]
+fn default_keeps_weights_until_a_node_is_slow() {
+    let mut fixture = BalancingFixture::new("learned_default", "adaptive", |_| {
+        Conf::of(shared()).unset("load_balance_algorithm").weights([1, 2, 1]).set("monotonic_reads", "off")
+    });
+    let mut client = fixture.client();
+    // Other tests slow the servers down at times. With `monotonic_reads`, their writes would hold the session on a node.
+    wait::until_true("the shares of the weights", || {
+        let shares = percentages(&mut client, "SELECT alike()");
+        eprintln!("shares: {shares:?}");
+        shares.into_iter().zip([25, 50, 25]).all(|(share, weight)| share.abs_diff(weight) <= 10)
+    });
+    fixture.balancer.rewrite(|conf| conf.unset("monotonic_reads"));
+    fixture.balancer.reload();
+    wait::until_true("a read on the slow node", || client.query_value("SELECT slow()") == fixture.ports[0]);
+    wait::until_true("the reads to avoid it", || {
+        (0..200).all(|_| client.query_value("SELECT slow()") != fixture.ports[0])
+    });
+    assert!(standby_column(&mut client, "total_queries")[0] > 0.0);
+}
+
+#[test]
+fn single_node_is_not_measured() {
+    let conf = Conf::of(shared()).without_node(1).without_node(2).set("load_balance_algorithm", "adaptive");
+    let balancer = Balancer::start(conf);
+    let mut client = Client::connect(&balancer.target("postgres"));
+    client.query_value("SELECT 1");
+    assert_eq!(client.query("SHOW POOL_AI").column("total_queries"), ["0"]);
+}

@@ -26,7 +26,7 @@ fn run(conf: &Path) -> (i32, Vec<(String, String)>) {
     run_with(conf, &[])
 }
 
-fn run_with(conf: &Path, options: &[&str]) -> (i32, Vec<(String, String)>) {
+pub(crate) fn run_with(conf: &Path, options: &[&str]) -> (i32, Vec<(String, String)>) {
     let mut command = Command::new(own_tool("bctl"));
     let output = command.args(["-j", "doctor", "--file"]).arg(conf).args(options).output().unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
@@ -173,8 +173,11 @@ fn each_item_of_the_hardening_list_is_verified() {
     let authority = Authority::new();
     let pair = authority.sign("own", "host", "DNS:localhost");
     fs::set_permissions(&pair.key, fs::Permissions::from_mode(0o600)).unwrap();
+    let role = "DROP ROLE IF EXISTS hardened; CREATE ROLE hardened LOGIN IN ROLE pg_monitor";
+    crate::harness::shared().prepare("postgres", role);
     let examine = |settings: &[(&str, &str)], first_rule: &str| {
         let conf = Conf::drop_in(crate::harness::shared())
+            .set("sr_check_user", "hardened")
             .set("listen_addresses", "'*'")
             .set("enable_pool_hba", "on")
             .set("ssl", "on")
@@ -186,7 +189,7 @@ fn each_item_of_the_hardening_list_is_verified() {
         let conf = settings.iter().fold(conf, |conf, (name, value)| conf.set(name, value));
         let balancer = Balancer::prepare(Program::under_test(), conf);
         let rules =
-            "host all all 127.0.0.1/32 md5\nhost all postgres all reject\nhostnossl all all all reject";
+            "host all all 127.0.0.1/32 md5\nhost all hardened all reject\nhostnossl all all all reject";
         process::write(
             &balancer.dir.path().join("pool_hba.conf"),
             format!("{first_rule}\n{rules}\nhost all all all md5\n"),
@@ -197,7 +200,16 @@ fn each_item_of_the_hardening_list_is_verified() {
     assert_eq!(examine(&[], ""), (0, Vec::new()));
     expect(examine(&[], "local all all trust"), ":1 admits clients without a password", "scram-sha-256");
     expect(examine(&[], "host all bob 10.0.0.0/8 md5"), ":1 admits other hosts without TLS", "hostssl");
-    expect(examine(&[], "hostssl db all samenet md5"), "own user \"postgres\"", "reject");
+    expect(examine(&[], "hostssl db all samenet md5"), "own user \"hardened\"", "reject");
+    let forced = [("database_name0", "postgres"), ("database_user0", "postgres")];
+    expect(examine(&forced, ""), "rights of a superuser", "set database_user");
+    expect(
+        examine(&[("sr_check_user", "postgres")], "host all postgres all reject"),
+        "rights of a superuser",
+        "--print-sql",
+    );
+    let expired = process::quoted(&authority.sign_expired("old", "authority").cert);
+    expect(examine(&[("backend_sslrootcert", &expired)], ""), "(backend_sslrootcert) has expired", "renew");
     let weak = [
         ("enable_pool_hba", "off"),
         ("ssl", "off"),
@@ -217,6 +229,12 @@ fn each_item_of_the_hardening_list_is_verified() {
         ("hostname0", "'localhost'"),
         ("wd_port0", "9000"),
     ];
+    for (key, is_weak) in
+        [("secret", true), (&"ab".repeat(20), true), ("f3b1c09a7d5e42868e0c1d7b9a6f5432", false)]
+    {
+        let (_, problems) = examine(&[&exposed[2..], &[("wd_authkey", key)]].concat(), "");
+        assert_eq!(problems.iter().any(|(text, _)| text.contains("wd_authkey is weak")), is_weak, "{key}");
+    }
     let (_, problems) = examine(&[&weak[..], &exposed].concat(), "");
     for (name, _) in weak {
         assert!(

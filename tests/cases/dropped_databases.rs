@@ -50,3 +50,41 @@ fn database_dropped_on_the_server_rejects_clients() {
     assert_eq!(client.simple("INSERT INTO t VALUES (2)").send().read().unwrap().report().code, "3D000");
     assert!(client.is_closed_within(wait::LIMIT));
 }
+
+#[test]
+fn only_a_permitted_statement_closes_idle_connections() {
+    for mode in ["transaction", "session"] {
+        let fixture =
+            Fixture::new("refused_drop", |conf| conf.set("pool_mode", mode).set("num_init_children", "1"));
+        let (name, cluster) = (&fixture.database, fixture.cluster);
+        cluster.prepare("postgres", &format!("ALTER DATABASE {name} OWNER TO bob"));
+        let connect = |user| Client::connect(&fixture.balancer.target("postgres").with_user(user));
+        let [mut stranger, mut owner] = ["alice", "bob"].map(connect);
+        let mut client = fixture.client();
+        let pid = client.query_value("INSERT INTO t VALUES (2) RETURNING pg_backend_pid()");
+        client.terminate();
+        let drop_database = format!("DROP DATABASE {name}");
+        let rename = format!("ALTER DATABASE {name} RENAME TO {name}_2");
+        for sql in [
+            &drop_database,
+            &rename,
+            &format!("{drop_database} WITH (FORCE)"),
+            &format!("CREATE DATABASE {name}_2 TEMPLATE {name}"),
+            &format!("ALTER DATABASE {name} SET TABLESPACE pg_default"),
+        ] {
+            assert_eq!(stranger.query(sql).error_code(), "42501", "{sql}");
+            assert_eq!(stranger.extended(sql, &[]).error_code(), "42501", "{sql}");
+        }
+        assert_eq!(owner.query(&rename).error_code(), "42501", "it needs CREATEDB");
+        owner.query("BEGIN").succeeded();
+        assert_eq!(owner.query(&drop_database).error_code(), "25001");
+        owner.query("ROLLBACK").succeeded();
+
+        let count = format!("SELECT count(*) FROM pg_stat_activity WHERE pid = {pid}");
+        assert_eq!(cluster.on_primary("postgres", &count), "1", "{mode}");
+        match mode {
+            "session" => owner.query(&drop_database).succeeded(),
+            _ => owner.extended(&drop_database, &[]).succeeded(),
+        };
+    }
+}

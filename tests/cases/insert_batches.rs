@@ -264,14 +264,15 @@ fn explain_and_metrics_name_the_obstacle() {
         ("INSERT INTO e VALUES (1) RETURNING txid_current()", "function", "write"),
         ("INSERT INTO e VALUES (currval('e_id_seq'))", "function", "write"),
         ("SELECT v FROM t", "", ""),
+        ("SELECT 1", "no_table", ""),
+        ("SELECT version()", "no_table", "no_table"),
         ("SELECT own() FROM t", "function", "function"),
         ("SELECT now() FROM t", "transaction_time", "transaction_time"),
         ("SELECT v FROM t FOR SHARE", "write", "write"),
         ("SAVEPOINT s", "command", "command"),
     ];
-    let rows = into("parent child generated parts", "")
-        .chain(into("deferred deferred_key ruled triggered own_default outbox stamped viewed", "table_code"))
-        .chain(into("guarded", "table"))
+    let rows = into("parent child generated parts deferred deferred_key guarded", "")
+        .chain(into("ruled triggered own_default outbox stamped viewed", "table_code"))
         .chain(others.map(|(sql, batch, start)| (sql.to_owned(), batch, start)));
     for (sql, batch, start) in rows {
         let reply = crowd.clients[0].query(&format!("PGPOOL EXPLAIN ROUTE {sql}")).succeeded();

@@ -3,7 +3,7 @@
 use crate::harness::balancer::Conf;
 use crate::harness::client::PROTOCOL_3_0;
 use crate::harness::message::Body;
-use crate::harness::{Balancer, Client, shared, wait};
+use crate::harness::{Balancer, Client, process, shared, wait};
 
 /// Starts 40 sessions with this limit of open files per process, and returns the log.
 fn log_of_crowded_balancer(limit: u32) -> String {
@@ -11,10 +11,14 @@ fn log_of_crowded_balancer(limit: u32) -> String {
         .set("num_init_children", "2")
         .set("sessions_per_child", "20")
         .set("health_check_period", "1");
-    let balancer = Balancer::start_with_launcher(conf, |_| {
-        vec!["prlimit".to_owned(), format!("--nofile={limit}:{limit}")]
-    });
+    let balancer = Balancer::start(conf);
     balancer.wait_roles();
+    // With this limit from the start, the workers would refuse clients in time.
+    for pid in balancer.children() {
+        let arguments = [format!("--pid={pid}"), format!("--nofile={limit}:{limit}")];
+        let status = process::as_server_user("prlimit".as_ref()).args(arguments).status().unwrap();
+        assert!(status.success() || !process::is_alive(pid));
+    }
     let target = balancer.target("postgres");
     let packet = Body::default().int32(PROTOCOL_3_0).text("user").text(&target.user);
     let packet = packet.text("database").text(&target.database).bytes(&[0]).0;

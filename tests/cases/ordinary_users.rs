@@ -85,3 +85,34 @@ fn channels_of_other_users_are_not_visible() {
     alice.query("NOTIFY of_bob").succeeded();
     assert_eq!(bob.read().unwrap().kind, 'A');
 }
+
+#[test]
+fn no_report_shows_a_statement_without_a_login() {
+    let fixture = Fixture::new("open_reports", |conf| {
+        conf.set("rest_api_enabled", "on").set("rest_api_trust_local", "off")
+    });
+    let (balancer, mut alice) = (&fixture.balancer, connect(&fixture, "alice"));
+    for sql in
+        ["BEGIN; SET LOCAL app.key = unquoted", "SET app.key TO unquoted; SELECT 1", "SELECT 1 AS planted"]
+    {
+        alice.query(sql).succeeded();
+    }
+    let of_operator = || rest::over_unix(balancer, "GET", "/api/v1/statements").success_json().to_string();
+    crate::harness::wait::until_true("the text for an operator", || of_operator().contains("planted"));
+    assert!(shows(&mut alice, "SHOW pool_statements", "planted"));
+    // The document lists all reports, also future ones.
+    let document = rest::get(balancer, "/api/v1/openapi.json").success_json();
+    for (path, methods) in document["paths"].as_object().unwrap() {
+        if methods["get"].is_object() {
+            let query = if path.ends_with("/events") { "?follow=0" } else { "" };
+            let path = path
+                .replace("{pid}", &balancer.worker_of(&alice).to_string())
+                .replace("{id}", "0")
+                .replace("{name}", "port");
+            let answer = rest::get(balancer, &format!("{path}{query}"));
+            assert!(answer.status == 200 && !answer.body.contains("planted"), "{path}: {answer:?}");
+        }
+    }
+    assert!(rest::get(balancer, "/api/v1/statements").body.contains("alice"), "viewers get the counters");
+    assert!(!of_operator().contains("unquoted"));
+}

@@ -811,7 +811,7 @@ const PARAMETERS: &[(&str, &[&str])] = &[
     ("load_balance_mode", &["on", "on", "on", "off"]),
     ("disable_load_balance_on_write", &["transaction", "transaction", "trans_transaction", "always"]),
     ("log_per_node_statement", &["off", "off", "on"]),
-    ("pool_concurrency", &["0", "1", "1", "4"]),
+    ("pool_concurrency", &["0", "1", "1", "4", "-1"]),
     ("num_init_children", &["1", "1", "1", "2"]),
 ];
 
@@ -964,6 +964,8 @@ fn random_sessions_get_what_a_direct_connection_gets() {
         let (mode, size) = POOLS[seed as usize % POOLS.len()];
         let conf = Conf::of(cluster).set("pool_mode", mode).set("default_pool_size", &size.to_string());
         let conf = PARAMETERS.iter().fold(conf, |conf, (name, values)| conf.set(name, random.one(values)));
+        // The answers must be the same on every node, so the default of the profile can choose.
+        let conf = conf.unset("load_balance_algorithm");
         let balancer = Balancer::start(conf.set("query_wait_notify", "0"));
         let target = balancer.target(&databases[1]);
         let proxy = (random.below(3) == 0).then(|| RecordingProxy::in_pieces(&target, 7 + random.below(40)));

@@ -1,9 +1,11 @@
 //! Short reads of several sessions that are sent to a server together (`read_batch_size`).
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use crate::harness::crowd::{AddMessages, Crowd};
 use crate::harness::message::{Body, Reply};
+use crate::harness::recording_proxy::RecordingProxy;
 use crate::harness::{Client, Cluster, shared, wait};
 
 fn value_of(client: &mut Client, number: usize) {
@@ -36,6 +38,13 @@ fn each_client_gets_its_own_rows() {
             }
         }
     }
+}
+
+#[test]
+fn reads_are_batched_over_a_slow_network() {
+    let network = RecordingProxy::delayed(&shared().target(0, "postgres"), Duration::from_millis(5));
+    let port = network.target().port.to_string();
+    Crowd::with("read_batch_delay", 6, |conf| conf.set("backend_port0", &port)).warm_up(&value_of);
 }
 
 #[test]

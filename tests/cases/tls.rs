@@ -558,7 +558,7 @@ fn ident_map_assigns_certificates_to_users() {
     // An invalid map changes nothing.
     std::fs::write(site.balancer.dir.path().join("pool_ident.conf"), "staff /( postgres\n").unwrap();
     site.balancer.reload();
-    site.balancer.wait_log("pool_ident.conf:1: regex parse error");
+    site.balancer.wait_log("pool_ident.conf:1: invalid regular expression");
 }
 
 mod hosts {

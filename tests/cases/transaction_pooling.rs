@@ -1,6 +1,8 @@
 //! `pool_mode`: sessions share server connections between transactions without side effects.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Instant;
 
 use crate::harness::balancer::Conf;
 use crate::harness::{Balancer, Client, ConnectTarget, POOL_ACTIVITY, shared, wait};
@@ -301,6 +303,32 @@ fn long_statements_do_not_block_other_sessions() {
         assert_eq!(client.read_until_ready().error_code(), "57014");
     }
     assert_eq!(others[0].query_value("SELECT 1"), "1");
+}
+
+/// The statements need no processor, as on a large server.
+#[test]
+fn concurrency_rises_while_the_server_keeps_up() {
+    let database = shared().database("concurrency");
+    let balancer = Balancer::start(sharing("transaction").set("default_pool_size", "30"));
+    let clients = clients(&balancer.target(&database), 30);
+    let mut observer = Client::connect(&shared().target(0, "postgres"));
+    let sleeping = format!(
+        "SELECT count(*) FROM pg_stat_activity WHERE datname = '{database}' AND wait_event = 'PgSleep'"
+    );
+    let (is_done, start) = (&AtomicBool::new(false), Instant::now());
+    std::thread::scope(|scope| {
+        for mut client in clients {
+            scope.spawn(move || {
+                while !is_done.load(Relaxed) && start.elapsed() < wait::LIMIT {
+                    client.query("SELECT pg_sleep(0.007)").succeeded();
+                }
+            });
+        }
+        wait::until_true("25 statements at once", || {
+            observer.query_value(&sleeping).parse::<u32>().unwrap() >= 25
+        });
+        is_done.store(true, Relaxed);
+    });
 }
 
 #[test]

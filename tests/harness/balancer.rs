@@ -51,6 +51,8 @@ impl Conf {
             // The servers share the processors with all other tests.
             .set("health_check_timeout", "20")
             .set("connect_timeout", "10000")
+            // For the same reason, measured latencies would decide at random which nodes a test reaches.
+            .set("load_balance_algorithm", "weighted_random")
     }
 
     /// Creates a configuration with the defaults of pgpool-II: one session per worker, with connections of its own.

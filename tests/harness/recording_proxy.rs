@@ -26,6 +26,15 @@ impl RecordingProxy {
 
     /// Starts a proxy that sends at most this number of bytes at once, in both directions.
     pub(crate) fn in_pieces(target: &ConnectTarget, piece: usize) -> RecordingProxy {
+        RecordingProxy::with(target, piece, Duration::ZERO)
+    }
+
+    /// Starts a proxy that holds the bytes for the server back, like a slow network.
+    pub(crate) fn delayed(target: &ConnectTarget, delay: Duration) -> RecordingProxy {
+        RecordingProxy::with(target, BUFFER, delay)
+    }
+
+    fn with(target: &ConnectTarget, piece: usize, delay: Duration) -> RecordingProxy {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         let heard = Arc::new(Mutex::new(Vec::new()));
@@ -48,7 +57,7 @@ impl RecordingProxy {
                         first.lock().unwrap().push(bytes);
                         let _ = to_server.write_all(&bytes);
                     }
-                    forward(from_client, to_server, piece, |_| {});
+                    forward(from_client, to_server, piece, |_| std::thread::sleep(delay));
                 });
                 let all = Arc::clone(&all);
                 std::thread::spawn(move || {

@@ -17,8 +17,9 @@ const MAX_DIFFERENCES: usize = 5;
 const TENANTS: usize = 2;
 
 /// The seeds use these in turn.
-const CONFIGURATIONS: [fn(Conf) -> Conf; 3] = [
+const CONFIGURATIONS: [fn(Conf) -> Conf; 4] = [
     |conf| conf,
+    |conf| conf.set("debug_batches", "on"),
     |conf| conf.set("num_init_children", "1").set("default_pool_size", "3").set("monotonic_reads", "off"),
     |conf| conf.set("memory_cache_enabled", "on"),
 ];

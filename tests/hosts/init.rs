@@ -394,3 +394,49 @@ mod interop {
         wait::until("a write", wait::LIMIT, || running.try_sql("CREATE TABLE t ()"));
     }
 }
+
+#[test]
+fn grants_are_exact_and_doctor_repairs_differences() {
+    let (cluster, site) = (Cluster::without_standbys(), Site::new());
+    let run = |sql: &str| cluster.on_primary("postgres", sql);
+    run("ALTER DEFAULT PRIVILEGES GRANT ALL ON FUNCTIONS TO alice; ALTER DEFAULT PRIVILEGES GRANT ALL ON SCHEMAS TO alice, PUBLIC;
+         REVOKE CONNECT ON DATABASE postgres FROM PUBLIC");
+    let mut print = std::process::Command::new(&site.program);
+    run(&tools::run(print.args(["init", "--print-sql", "--promote=pgbalancer", "-U", USER])).succeeded().out);
+    let has_access = "SELECT has_function_privilege('alice', 'pgbalancer.password_of(text)', 'EXECUTE')
+                      OR has_schema_privilege('alice', 'pgbalancer', 'USAGE, CREATE')";
+    assert_eq!(run(has_access), "f");
+    site.init(PASSWORD, &["--primary", &address(&cluster, 0), "--promote=pgbalancer"]).succeeded();
+    let examine = || {
+        let (_, mut problems) =
+            crate::cases::bctl_doctor::run_with(&site.path("pgbalancer.conf"), &["--security"]);
+        problems.retain(|(text, _)| text.contains("privilege") || text.contains("auth_query"));
+        problems
+    };
+    let repair = |count: usize| {
+        let problems = examine();
+        assert_eq!(problems.len(), count, "{problems:#?}");
+        for (_, solution) in problems {
+            run(solution.split_once("postgres: ").expect(&solution).1);
+        }
+        assert_eq!(examine(), []);
+    };
+    assert_eq!(examine(), []);
+    let changes = [
+        "GRANT EXECUTE ON FUNCTION pgbalancer.password_of TO alice",
+        "GRANT EXECUTE ON FUNCTION pgbalancer.password_of TO PUBLIC",
+        "GRANT CREATE ON SCHEMA pgbalancer TO alice",
+        "GRANT scram_user TO bob",
+        "GRANT pg_read_server_files TO scram_user",
+        "GRANT SELECT (rolpassword) ON pg_authid TO scram_user",
+        "GRANT ALTER SYSTEM ON PARAMETER archive_command TO scram_user",
+        "ALTER ROLE scram_user CREATEROLE",
+        "ALTER ROLE scram_user NOREPLICATION",
+        "REVOKE SELECT ON pg_hba_file_rules FROM scram_user",
+    ];
+    run(&changes.join(";"));
+    repair(changes.len());
+    // Without the feature, each of its grants is needless.
+    process::write(&site.path("pgbalancer.conf"), site.read("pgbalancer.conf") + "failover_by_sql = off\n");
+    repair(12 + usize::from(run("SELECT current_setting('server_version_num')::int >= 170000") == "t"));
+}

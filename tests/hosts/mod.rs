@@ -32,6 +32,7 @@ mod silent_nodes_under_load;
 mod slots;
 mod snapshot_isolation;
 mod sql_failover;
+mod state_files;
 mod strict_reads;
 mod switchover;
 mod syslog;

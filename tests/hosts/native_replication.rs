@@ -63,6 +63,12 @@ fn writes_apply_to_all_nodes_and_failed_ones_to_none() {
     // Statements that cannot run in a transaction block.
     client.query("VACUUM t").succeeded();
     client.query("CREATE DATABASE other").succeeded();
+    // The idle connections of all nodes make way for an owner that is no superuser.
+    client.query("CREATE DATABASE of_bob OWNER bob").succeeded();
+    Client::connect(&balancer.target("of_bob")).terminate();
+    Client::connect(&balancer.target("postgres").with_user("bob"))
+        .extended("DROP DATABASE of_bob", &[])
+        .succeeded();
     assert_eq!(client.query_value("SELECT string_agg(n || s, ' ' ORDER BY n) FROM t"), "1x 2b");
     assert_eq!(
         assert_equal_on_nodes(&cluster, &[0, 1, 2], &checksum_query("t")).split(' ').next(),

@@ -76,10 +76,17 @@ fn old_position_does_not_pass_the_loss_limit() {
     assert_contains(&trial.bctl("nodes promote 1 --accept-loss --yes"), "Node 1 promoted");
 }
 
-/// A library in which each flush waits while the file `HANG` exists.
-const HANGING_DISK: &str = "#include <unistd.h>
+/// A library in which each flush, and each opening of a configuration file, waits while the file `HANG` exists.
+const HANGING_DISK: &str = "#include <string.h>
+    #include <sys/syscall.h>
+    #include <linux/fcntl.h>
+    #include <unistd.h>
     int fsync(int fd) { while (access(HANG, F_OK) == 0) usleep(20000); return 0; }
-    int fdatasync(int fd) { return fsync(fd); }";
+    int fdatasync(int fd) { return fsync(fd); }
+    int open64(const char *path, int flags, int mode) {
+        if (strstr(path, \".conf\")) fsync(0);
+        return syscall(SYS_openat, AT_FDCWD, path, flags, mode);
+    }";
 
 #[test]
 fn hanging_disk_stops_no_failover() {
@@ -93,6 +100,8 @@ fn hanging_disk_stops_no_failover() {
     balancer.wait_roles();
     wait::until_equal("up\nup\nup\n".to_owned(), || status_file(&balancer));
     process::write(&hang, "");
+    balancer.reload();
+    balancer.wait_log("the disk does not complete reads");
     cluster.nodes[0].kill();
     balancer.wait_log("failover: set new primary node: ");
     let insert = "INSERT INTO public.ledger VALUES (0, 0) RETURNING 1";

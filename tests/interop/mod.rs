@@ -6,6 +6,7 @@ mod cluster_move;
 mod dashboard;
 mod etcd_access;
 mod etcd_election;
+mod hba_files;
 mod init_script;
 mod kerberos;
 pub(crate) mod leases;

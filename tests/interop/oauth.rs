@@ -3,11 +3,12 @@
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::process::Command;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use pgbalancer::sys::clock::unix_seconds;
 use serde_json::json;
 
+use crate::cases::upgrade::UpgradeFixture;
 use crate::harness::balancer::Conf;
 use crate::harness::client::PROTOCOL_3_0;
 use crate::harness::message::{Body, Message, Reply};
@@ -189,6 +190,7 @@ fn invalid_tokens_are_refused() {
         // The header is {"alg":"none"}.
         (format!("eyJhbGciOiJub25lIn0.{payload}."), "not signed with RSA, ECDSA"),
         (provider.issue(json!({ "alg": "HS256" })), "not signed with RSA"),
+        (provider.issue(json!({ "alg": "ES512" })), "ECDSA (ES256, ES384)"),
         (provider.issue(json!({ "header": { "crit": ["b64"], "b64": true } })), "unsupported extension"),
         (provider.issue(json!({ "format": "opaque" })), "introspection needs client_id"),
     ]);
@@ -240,8 +242,13 @@ fn claims_decide_the_role_and_people_share_its_pool() {
 
 #[test]
 fn role_that_becomes_nologin_is_refused_despite_its_pool() {
+    check_nologin(conf());
+    check_nologin(conf().set("database_name0", "'*'").set("database_user0", "bob"));
+}
+
+fn check_nologin(conf: Conf) {
     let mut provider = Provider::start();
-    let conf = conf().set("login_cache_ttl", "1").set("num_init_children", "1");
+    let conf = conf.set("login_cache_ttl", "1").set("num_init_children", "1");
     let balancer = provider.start_balancer(conf, "local all all OAUTH");
     let role = format!("leaver_{}", std::process::id());
     let token = provider.issue(json!({ "claims": { "sub": role } }));
@@ -261,7 +268,7 @@ fn role_that_becomes_nologin_is_refused_despite_its_pool() {
 fn keys_are_shared_by_workers_and_follow_a_rotation() {
     let mut provider = Provider::start();
     let balancer = provider.start_balancer(Conf::drop_in(shared()), RULE);
-    let old = ["RS256", "PS384", "ES256", "ES384", "ES512", "EdDSA"]
+    let old = ["RS256", "PS384", "ES256", "ES384", "RS512", "EdDSA"]
         .map(|alg| provider.issue(json!({ "alg": alg })));
     // Each worker has one session.
     let log_in_all = || {
@@ -304,11 +311,78 @@ fn opaque_tokens_are_checked_by_introspection() {
     provider.ask("revoke", &*token);
     assert_eq!(log_in(&balancer, "alice", &token), "28000");
     balancer.wait_log("the token is not active");
-    wait::until_true("a refusal without a request to the provider", || {
-        let before = provider.requests(INTROSPECTION_PATH);
-        log_in(&balancer, "alice", &token) == "53300" && provider.requests(INTROSPECTION_PATH) == before
-    });
     assert_not_logged(&balancer, &token);
+}
+
+#[test]
+fn failed_introspections_lock_no_valid_token_out() {
+    let mut provider = Provider::start();
+    let mut balancer = provider.start_balancer(conf(), &format!("{RULE} {INTROSPECTION}"));
+    let tokens = ["opaque", "opaque", "jwt"].map(|format| provider.issue(json!({ "format": format })));
+    let flood = |balancer: &Balancer| -> Vec<_> {
+        (0..50).map(|n| Bearer::start(balancer, "alice", &format!("wrong{n}"))).collect()
+    };
+    let begun = Instant::now();
+    flood(&balancer).iter_mut().for_each(|client| assert_ne!(client.result(), "ok"));
+    assert_eq!(log_in(&balancer, "alice", &tokens[0]), "ok");
+
+    let limited = Instant::now();
+    flood(&balancer).iter_mut().for_each(|client| assert_eq!(client.result(), "28000"));
+    assert!(limited.elapsed().as_millis() >= 500 || begun.elapsed().as_secs() > 10, "50 requests per second");
+
+    balancer.rewrite(|conf| conf.set("auth_failure_delay", "10000"));
+    balancer.reload();
+    let mut waiting = Vec::new();
+    wait::until_true("the limit for failed logins", || {
+        let mut client = Bearer::start(&balancer, "alice", "wrong");
+        client.0.set_read_timeout(Some(Duration::from_millis(10 + 2 * waiting.len() as u64))).unwrap();
+        let mut answer = [0; 200];
+        let length = client.0.read(&mut answer).unwrap_or(0);
+        waiting.push(client);
+        String::from_utf8_lossy(&answer[..length]).contains("53300")
+    });
+    assert_eq!(tokens.map(|token| log_in(&balancer, "alice", &token)), ["ok"; 3]);
+}
+
+#[test]
+fn keys_survive_upgrades_while_the_provider_is_down() {
+    let mut provider = Provider::start();
+    let fixture = UpgradeFixture { balancer: provider.start_balancer(Conf::of(shared()), RULE) };
+    let (balancer, token) = (&fixture.balancer, provider.issue(json!({})));
+    assert_eq!(log_in(balancer, "alice", &token), "ok");
+    provider.ask("fault", "error");
+    let mut position = 0;
+    for _ in 0..2 {
+        fixture.upgrade();
+        balancer.wait_log_after(&mut position, "upgrade: the old program has ended");
+        assert_eq!(log_in(balancer, "alice", &token), "ok");
+    }
+    provider.ask("fault", ());
+    provider.ask("rotate", ());
+    assert_eq!(log_in(balancer, "alice", &provider.issue(json!({}))), "ok");
+    assert_eq!(log_in(balancer, "alice", &token), "28000");
+}
+
+#[test]
+fn doctor_reports_the_password_that_libpq_falls_back_to() {
+    let provider = Provider::start();
+    for (rejections, is_open) in [("", true), ("host all all all reject\nlocal all all reject", false)] {
+        let rules = format!(
+            "hostssl all all all OAUTH token_as_password=1\n{rejections}\nlocal all all md5\nhost all all all md5"
+        );
+        let balancer = provider.start_balancer(conf(), &rules);
+        let url = format!(
+            "postgresql://scram_user:scram_user_secret@127.0.0.1:{}/postgres?sslmode=prefer",
+            balancer.port
+        );
+        let ran =
+            tools::run(Command::new(tools::installed("peers/bin/psql")).args(["-Xc", "SELECT 1", &url]));
+        assert_eq!(ran.ok, is_open, "{ran:?}");
+        let mut bctl = Command::new(tools::own_tool("bctl"));
+        let report = tools::run(bctl.args(["doctor", "--file"]).arg(balancer.conf_path())).out;
+        let count = report.matches("a second way in: clients of line 2 can use md5 instead of oauth").count();
+        assert_eq!(count, if is_open { 2 } else { 0 }, "{report}");
+    }
 }
 
 #[test]

@@ -95,6 +95,8 @@ export interface Statement {
   wait_ms: number
   cache_hits: number
   batched: number
+  prepared: number
+  saved_ms: number
   nodes: { node: number; calls: number }[]
   is_read: boolean
   route: Cause | null

@@ -16,6 +16,7 @@ const EFFECTS: Effect[] = [
   { label: 'Cancel it after a time', amount: ['Milliseconds', 1000], body: (timeout_ms) => ({ timeout_ms }) },
   { label: 'Use only standbys', body: () => ({ route: 'standby' }) },
   { label: 'Use only the primary', body: () => ({ route: 'primary' }) },
+  { label: 'Never prepare it automatically', body: () => ({ no_prepare: true }) },
   { label: 'Reject it with an error', body: () => ({ reject: true }) },
 ]
 

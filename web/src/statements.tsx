@@ -30,6 +30,7 @@ export interface Row extends Statement {
 const COLUMNS: [string, (row: Row) => number | null | undefined, (value: number) => string][] = [
   ['Load now', (row) => row.share, percent],
   ['Total time', (row) => row.total_ms, millis],
+  ['Saved', (row) => (row.prepared > 0 ? row.saved_ms : null), millis],
   ['Calls', (row) => row.calls, number],
   ['p99', (row) => row.p99_ms, millis],
   ['Waited', (row) => row.wait_ms, millis],
@@ -78,7 +79,7 @@ export function StatementsPage({ history, query, mayChange }: { history?: Histor
       </div>
       <StatementTable rows={rows} history={history} {...shared} />
       <p class="hint">
-        Load compares the 20 busiest statements of the last 15 s. Other figures count since the start. A call counts when it ends:{' '}
+        Load compares the 20 busiest statements of the last 15 s. Other figures count since the start. Saved estimates the gain of automatic preparation. A call counts when it ends:{' '}
         <a href="#/sessions">Sessions</a> shows the running ones.
       </p>
     </>
@@ -184,6 +185,7 @@ function Details({ row, history }: { row: Row; history?: History }) {
   const facts = {
     Duration: `median ${millis(row.p50_ms)} · p95 ${millis(row.p95_ms)} · p99 ${millis(row.p99_ms)}`,
     Calls: `${number(row.calls)} with ${plural(row.rows, 'row')} · ${share(row.cache_hits)} from the cache · ${share(row.batched)} in batches`,
+    Prepared: row.prepared > 0 && `${share(row.prepared)} of the calls, which has saved about ${millis(row.saved_ms)}`,
     Nodes: row.nodes.map(({ node, calls }) => `${share(calls)} on node ${node}`).join(' · '),
     'On primary': row.is_read && row.route && `${because(row.route)} ${ADVICE[row.route.name] ?? ''}`,
     Pins: because(row.pin),

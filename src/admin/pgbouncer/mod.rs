@@ -13,6 +13,7 @@ pub use connections::{find_client, has_servers};
 pub use table::{Column, ColumnType, Row};
 pub use usage::{PoolUsageReport, pool_usage};
 
+use super::AccessLevel;
 use super::{Context, is_paused};
 use crate::identity;
 use connections::{client_rows, server_rows, socket_rows};
@@ -29,6 +30,8 @@ pub const VERSION: &str = "1.26.1";
 pub struct Report {
     /// Name after `SHOW`, in lower case.
     pub name: &'static str,
+    /// Level that the report requires.
+    pub access: AccessLevel,
     pub columns: &'static [Column],
     /// Returns the rows.
     pub rows: fn(&Context<'_>) -> Vec<Row>,
@@ -72,15 +75,22 @@ const CONNECTIONS: &[Column] = SOCKETS.split_at(SOCKET).0;
 
 /// All reports.
 pub static REPORTS: &[Report] = &[
-    Report { name: "active_sockets", columns: SOCKETS, rows: |context| socket_rows(context, true) },
-    Report { name: "clients", columns: CONNECTIONS, rows: client_rows },
+    Report {
+        name: "active_sockets",
+        access: AccessLevel::Viewer,
+        columns: SOCKETS,
+        rows: |context| socket_rows(context, true),
+    },
+    Report { name: "clients", access: AccessLevel::Viewer, columns: CONNECTIONS, rows: client_rows },
     Report {
         name: "config",
+        access: AccessLevel::Viewer,
         columns: &[text("key"), text("value"), text("default"), text("changeable")],
         rows: settings::rows,
     },
     Report {
         name: "databases",
+        access: AccessLevel::Viewer,
         columns: &[
             text("name"),
             text("host"),
@@ -106,22 +116,31 @@ pub static REPORTS: &[Report] = &[
     },
     Report {
         name: "dns_hosts",
+        access: AccessLevel::Viewer,
         columns: &[text("hostname"), int8("ttl"), text("addrs")],
         rows: |_| Vec::new(),
     },
     Report {
         name: "dns_zones",
+        access: AccessLevel::Viewer,
         columns: &[text("zonename"), int8("serial"), int("count")],
         rows: |_| Vec::new(),
     },
-    Report { name: "lists", columns: &[text("list"), int("items")], rows: pools::list_rows },
+    Report {
+        name: "lists",
+        access: AccessLevel::Viewer,
+        columns: &[text("list"), int("items")],
+        rows: pools::list_rows,
+    },
     Report {
         name: "mem",
+        access: AccessLevel::Viewer,
         columns: &[text("name"), int("size"), int("used"), int("free"), int("memtotal")],
         rows: |_| Vec::new(),
     },
     Report {
         name: "peer_pools",
+        access: AccessLevel::Viewer,
         columns: &[
             int("peer_id"),
             int("cl_active_cancel_req"),
@@ -133,11 +152,13 @@ pub static REPORTS: &[Report] = &[
     },
     Report {
         name: "peers",
+        access: AccessLevel::Viewer,
         columns: &[int("peer_id"), text("host"), int("port"), int("pool_size")],
         rows: |_| Vec::new(),
     },
     Report {
         name: "pools",
+        access: AccessLevel::Viewer,
         columns: &[
             text("database"),
             text("user"),
@@ -159,15 +180,41 @@ pub static REPORTS: &[Report] = &[
         ],
         rows: pools::pool_rows,
     },
-    Report { name: "servers", columns: CONNECTIONS, rows: server_rows },
-    Report { name: "sockets", columns: SOCKETS, rows: |context| socket_rows(context, false) },
-    Report { name: "state", columns: &[text("key"), text("value")], rows: state_rows },
-    Report { name: "stats", columns: stats::STATS, rows: stats::stats_rows },
-    Report { name: "stats_averages", columns: stats::AVERAGES, rows: stats::average_rows },
-    Report { name: "stats_totals", columns: stats::TOTALS, rows: stats::total_rows },
-    Report { name: "totals", columns: &[text("name"), numeric("value")], rows: stats::sum_rows },
+    Report { name: "servers", access: AccessLevel::Viewer, columns: CONNECTIONS, rows: server_rows },
+    Report {
+        name: "sockets",
+        access: AccessLevel::Viewer,
+        columns: SOCKETS,
+        rows: |context| socket_rows(context, false),
+    },
+    Report {
+        name: "state",
+        access: AccessLevel::Viewer,
+        columns: &[text("key"), text("value")],
+        rows: state_rows,
+    },
+    Report { name: "stats", access: AccessLevel::Viewer, columns: stats::STATS, rows: stats::stats_rows },
+    Report {
+        name: "stats_averages",
+        access: AccessLevel::Viewer,
+        columns: stats::AVERAGES,
+        rows: stats::average_rows,
+    },
+    Report {
+        name: "stats_totals",
+        access: AccessLevel::Viewer,
+        columns: stats::TOTALS,
+        rows: stats::total_rows,
+    },
+    Report {
+        name: "totals",
+        access: AccessLevel::Viewer,
+        columns: &[text("name"), numeric("value")],
+        rows: stats::sum_rows,
+    },
     Report {
         name: "users",
+        access: AccessLevel::Viewer,
         columns: &[
             text("name"),
             text("pool_size"),
@@ -180,7 +227,12 @@ pub static REPORTS: &[Report] = &[
         ],
         rows: pools::user_rows,
     },
-    Report { name: "version", columns: &[text("version")], rows: |_| vec![row![version()]] },
+    Report {
+        name: "version",
+        access: AccessLevel::Viewer,
+        columns: &[text("version")],
+        rows: |_| vec![row![version()]],
+    },
 ];
 
 /// Returns the answer to `SHOW VERSION`. Tools read the first number, and omit what that version lacks.

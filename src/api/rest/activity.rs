@@ -6,17 +6,13 @@ use serde::Serialize;
 use super::ReportContext;
 use super::error::ApiError;
 use super::request::MatchedEndpoint;
-use crate::admin::{
-    self, LockReport, MAX_REPORTED_STATEMENT, ServerProcess, ServerReplication, SessionActivity,
-    SessionServer, StatementFingerprint,
-};
+use crate::admin::{self, LockReport, ServerProcess, ServerReplication, SessionActivity, SessionServer};
 
-/// Data of the servers, and whether the client may see statements.
+/// Data of the servers.
 pub struct ServerActivity {
     pub processes: Vec<ServerProcess>,
     pub replication: Vec<ServerReplication>,
     pub elsewhere: admin::MemberSessions,
-    pub shows_statements: bool,
 }
 
 /// Client session.
@@ -158,16 +154,16 @@ pub(super) fn sessions(
         .into_iter()
         .filter(is_wanted);
     Ok(Sessions {
-        sessions: all.map(|found| session(found, activity.shows_statements)).collect(),
+        sessions: all.map(session).collect(),
         member: admin::own_member_name(view.admin.segment, view.admin.config),
         unreachable: activity.elsewhere.unreachable.clone(),
     })
 }
 
-fn session(found: SessionActivity, shows_statements: bool) -> Session {
-    let SessionActivity { member, session, servers, statement, duration, wait, blocked_by } = found;
-    let complete = statement.as_deref().filter(|text| text.chars().count() < MAX_REPORTED_STATEMENT);
-    let fingerprint = complete.map(|text| StatementFingerprint::of(text).to_string());
+fn session(found: SessionActivity) -> Session {
+    let SessionActivity { member, session, servers, statement, fingerprint, duration, wait, blocked_by } =
+        found;
+
     Session {
         pinned_by: session.pinned_by(),
         id: session.id.to_string(),
@@ -184,8 +180,8 @@ fn session(found: SessionActivity, shows_statements: bool) -> Session {
         backend_pid: servers.first().map(|server| server.pid),
         backend_node: servers.first().map(|server| server.node),
         servers,
-        statement: statement.filter(|_| shows_statements),
-        fingerprint,
+        statement,
+        fingerprint: fingerprint.map(|it| it.to_string()),
         duration,
         wait,
         blocked_by,
@@ -198,7 +194,7 @@ pub(super) fn locks(
     activity: &ServerActivity,
 ) -> Result<Locks, ApiError> {
     let all = admin::locks(&view.admin, &activity.processes, &activity.elsewhere.sessions).into_iter();
-    Ok(Locks { locks: all.map(|found| lock(found, activity.shows_statements)).collect() })
+    Ok(Locks { locks: all.map(lock).collect() })
 }
 
 pub(super) fn replication(
@@ -218,7 +214,7 @@ pub(super) fn replication(
     Ok(Replication { standbys: all.map(standby).collect() })
 }
 
-fn lock(found: LockReport, shows_statements: bool) -> Lock {
+fn lock(found: LockReport) -> Lock {
     let LockReport { depth, process, session } = found;
     Lock {
         node: process.node,
@@ -234,6 +230,6 @@ fn lock(found: LockReport, shows_statements: bool) -> Lock {
         database: process.database,
         state: process.state,
         duration: process.duration,
-        statement: process.statement.filter(|_| shows_statements),
+        statement: process.statement,
     }
 }

@@ -18,9 +18,9 @@ const MAX_USERS: usize = 200;
 /// Data of earlier pages.
 #[derive(Default)]
 pub struct MetricsHistory {
-    /// Users and databases that have metrics of their own; the others share one label. It only grows, since a
-    /// counter must not decrease.
-    users: RefCell<BTreeSet<(String, String)>>,
+    /// Whether each user and database has metrics of its own; the others share one label. A pair keeps its label while it
+    /// has a row in shared memory, since a counter must not decrease.
+    users: RefCell<BTreeMap<(String, String), bool>>,
     pages: Cell<u64>,
     statements: RefCell<EarlierTimes>,
 }
@@ -32,16 +32,24 @@ impl MetricsHistory {
         self.pages.get()
     }
 
+    /// Frees the labels of pairs that have no row any more, and gives free labels to new pairs.
+    fn update_users(&self, pairs: BTreeSet<(String, String)>) {
+        let mut known = self.users.borrow_mut();
+        known.retain(|pair, _| pairs.contains(pair));
+        let mut free = known.values().filter(|has_label| **has_label).count()..MAX_USERS;
+        for pair in pairs {
+            known.entry(pair).or_insert_with(|| free.next().is_some());
+        }
+    }
+
     /// Returns the labels for a user and database.
     fn labels(&self, user: String, database: String) -> (String, String) {
-        let (mut known, pair) = (self.users.borrow_mut(), (user, database));
-        if !known.contains(&pair) {
-            if known.len() >= MAX_USERS {
-                return (OTHERS.to_owned(), OTHERS.to_owned());
-            }
-            known.insert(pair.clone());
+        let pair = (user, database);
+        if self.users.borrow().get(&pair) == Some(&true) {
+            pair
+        } else {
+            (OTHERS.to_owned(), OTHERS.to_owned())
         }
-        pair
     }
 }
 
@@ -204,7 +212,9 @@ fn failures(page: &mut Page, data: &MetricsData<'_>) {
 
 fn traffic(page: &mut Page, data: &MetricsData<'_>, history: &MetricsHistory) {
     let mut sums: BTreeMap<(String, String), (u64, u64, f64)> = BTreeMap::new();
-    for row in admin::traffic(data.context).traffic {
+    let rows = admin::traffic(data.context).traffic;
+    history.update_users(rows.iter().map(|row| (row.user.clone(), row.database.clone())).collect());
+    for row in rows {
         let TrafficRow { user, database, statements, errors, duration_seconds, .. } = row;
         let sum = sums.entry(history.labels(user, database)).or_default();
         *sum = (sum.0 + statements, sum.1 + errors, sum.2 + duration_seconds);
@@ -232,9 +242,16 @@ mod tests {
     fn number_of_user_labels_is_limited() {
         let history = MetricsHistory::default();
         let label = |number: usize| history.labels(number.to_string(), "db".to_owned()).0;
+        let update = |numbers: std::ops::Range<usize>| {
+            history.update_users(numbers.map(|it| (it.to_string(), "db".to_owned())).collect())
+        };
+        update(0..MAX_USERS);
+        update(0..MAX_USERS + 2);
         for number in 0..MAX_USERS {
             assert_eq!(label(number), number.to_string());
         }
         assert_eq!([label(MAX_USERS), label(MAX_USERS + 1), label(3)], [OTHERS, OTHERS, "3"]);
+        update(1..MAX_USERS + 3);
+        assert!(label(MAX_USERS) == OTHERS && label(MAX_USERS + 2) != OTHERS);
     }
 }

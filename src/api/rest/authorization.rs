@@ -10,9 +10,9 @@ use std::net::IpAddr;
 
 use subtle::ConstantTimeEq;
 
-use super::endpoints::AccessLevel;
 use super::error::ApiError;
 use super::request::RequestHead;
+use crate::admin::AccessLevel;
 use crate::auth::token::{Claims, Role, TokenError};
 
 /// Response header with the path of the Unix socket, on which root and the user of the service are operators.

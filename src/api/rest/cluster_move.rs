@@ -16,6 +16,6 @@ pub(super) fn report(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<Mo
     // In this order, a report that counts as ended is complete.
     let running = segment.is_moving() || segment.has_move_command();
     let mut report = MoveReport::load(config).map_err(|why| ApiError::new(503, why))?;
-    report.lines.retain(|_| view.is_operator);
+    report.lines.retain(|_| view.admin.is_privileged());
     Ok(MoveReport { running, ..report })
 }

@@ -12,22 +12,10 @@ use super::event::EventList;
 use super::request::{MatchedEndpoint, Method};
 use super::{ReportContext, history, members, metrics, report, statements};
 use super::{body, cluster_move, statement_rules};
+use crate::admin::AccessLevel::{self, Metrics, Operator, Public, Viewer};
 use crate::admin::{Command, MoveOptions, MoveReport, RouteReport, TrafficReport};
 use crate::api::json::{self, request_schema, schema};
 use crate::config::ParamDescription;
-
-/// Access level required by an endpoint.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AccessLevel {
-    /// No restriction, not even a token.
-    Public,
-    /// Read access, or `rest_api_metrics_token`.
-    Metrics,
-    /// Read access.
-    Viewer,
-    /// Permission to change things.
-    Operator,
-}
 
 /// Format of a successful response.
 #[derive(Clone, Copy)]
@@ -105,7 +93,13 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    const fn get(path: &'static str, about: &'static str, content: Content, handler: Handler) -> Endpoint {
+    const fn get(
+        access: AccessLevel,
+        path: &'static str,
+        about: &'static str,
+        content: Content,
+        handler: Handler,
+    ) -> Endpoint {
         Endpoint {
             method: Method::Get,
             path,
@@ -117,7 +111,7 @@ impl Endpoint {
             content,
             status: 200,
             error_statuses: &[],
-            access: AccessLevel::Viewer,
+            access,
             handler,
         }
     }
@@ -129,9 +123,15 @@ impl Endpoint {
     ) -> Endpoint {
         Endpoint {
             method: Method::Post,
-            access: AccessLevel::Operator,
+
             error_statuses: &[409, 503],
-            ..Endpoint::get(path, about, Content::Json(schema::<ActionResult>), Handler::Command(handler))
+            ..Endpoint::get(
+                Operator,
+                path,
+                about,
+                Content::Json(schema::<ActionResult>),
+                Handler::Command(handler),
+            )
         }
     }
 
@@ -152,16 +152,13 @@ impl Endpoint {
     const fn with_body(self, body: fn() -> Value) -> Endpoint {
         Endpoint { body: Some(body), ..self }
     }
-
-    const fn without_token(self) -> Endpoint {
-        Endpoint { access: AccessLevel::Public, ..self }
-    }
 }
 
 /// Declares an endpoint that returns a report as JSON.
 macro_rules! report {
-    ($path:literal, $about:literal, $make:path, $body:path) => {
+    ($access:expr, $path:literal, $about:literal, $make:path, $body:path) => {
         Endpoint::get(
+            $access,
             $path,
             $about,
             Content::Json(schema::<$body>),
@@ -172,8 +169,9 @@ macro_rules! report {
 
 /// Declares an endpoint that returns a report with data of the servers as JSON.
 macro_rules! server_report {
-    ($path:literal, $about:literal, $make:path, $body:path) => {
+    ($access:expr, $path:literal, $about:literal, $make:path, $body:path) => {
         Endpoint::get(
+            $access,
             $path,
             $about,
             Content::Json(schema::<$body>),
@@ -186,8 +184,9 @@ macro_rules! server_report {
 
 /// Declares an endpoint that returns a report as text.
 macro_rules! text {
-    ($path:literal, $about:literal, $make:path, $kind:expr) => {
+    ($access:expr, $path:literal, $about:literal, $make:path, $kind:expr) => {
         Endpoint::get(
+            $access,
             $path,
             $about,
             Content::Text($kind),
@@ -221,21 +220,24 @@ const NOT_FOUND_ERROR: &[u16] = &[404];
 const COMMAND_ERRORS: &[u16] = &[404, 409, 503];
 
 pub static ENDPOINTS: &[Endpoint] = &[
-    report!("/api/v1/status", "Overview of the server.", report::status, body::Status).with_aliases(&["/api/status"]),
-    report!("/api/v1/nodes", "All nodes.", report::nodes, body::Nodes).with_aliases(&["/api/nodes"]),
-    report!("/api/v1/nodes/{id}", "One node.", report::node, body::Node).with_placeholder("id", number_schema, NOT_FOUND_ERROR),
-    report!("/api/v1/nodes/{id}/recovery", "State of the node's last online recovery.", report::recovery, body::Recovery)
+    report!(Viewer, "/api/v1/status", "Overview of the server.", report::status, body::Status).with_aliases(&["/api/status"]),
+    report!(Viewer, "/api/v1/nodes", "All nodes.", report::nodes, body::Nodes).with_aliases(&["/api/nodes"]),
+    report!(Viewer, "/api/v1/nodes/{id}", "One node.", report::node, body::Node)
+        .with_placeholder("id", number_schema, NOT_FOUND_ERROR),
+    report!(Viewer, "/api/v1/nodes/{id}/recovery", "State of the node's last online recovery.", report::recovery, body::Recovery)
         .with_placeholder("id", number_schema, NOT_FOUND_ERROR),
     report!(
+        Viewer,
         "/api/v1/health/stats",
         "State of the cluster, and health check statistics.",
         report::health,
         body::Health
     )
     .with_aliases(&["/api/health", "/api/v1/health"]),
-    report!("/api/v1/processes", "All worker processes.", report::processes, body::Processes)
+    report!(Viewer, "/api/v1/processes", "All worker processes.", report::processes, body::Processes)
         .with_aliases(&["/api/processes"]),
     report!(
+        Viewer,
         "/api/v1/processes/{pid}",
         "One worker process, with its connection slots.",
         report::process,
@@ -243,18 +245,20 @@ pub static ENDPOINTS: &[Endpoint] = &[
     )
     .with_placeholder("pid", number_schema, NOT_FOUND_ERROR),
     report!(
+        Viewer,
         "/api/v1/pools",
         "All connection slots; only used ones if a worker serves many sessions.",
         report::pools,
         body::Pools
     ),
     report!(
+        Viewer,
         "/api/v1/pools/usage",
         "Clients and server connections by database and user.",
         report::pool_usage,
         crate::admin::pgbouncer::PoolUsageReport
     ),
-    report!("/api/v1/pools/stats", "Usage of the connection pools.", report::pool_stats, body::PoolStats)
+    report!(Viewer, "/api/v1/pools/stats", "Usage of the connection pools.", report::pool_stats, body::PoolStats)
         .with_aliases(&["/api/pool-stats", "/api/v1/pool-stats"]),
     Endpoint {
         query: &[QueryParameter {
@@ -262,9 +266,10 @@ pub static ENDPOINTS: &[Endpoint] = &[
             about: "Return only sessions that use the server connection with this process ID.",
             schema: process_id_schema,
         }],
-        ..server_report!("/api/v1/sessions", "All client sessions.", activity::sessions, activity::Sessions)
+        ..server_report!(Viewer, "/api/v1/sessions", "All client sessions.", activity::sessions, activity::Sessions)
     },
     server_report!(
+        Viewer,
         "/api/v1/locks",
         "Sessions that wait for locks on a server, and those that block them.",
         activity::locks,
@@ -273,6 +278,7 @@ pub static ENDPOINTS: &[Endpoint] = &[
     Endpoint {
         query: &[QueryParameter { name: "limit", about: "Return at most this many.", schema: schema::<u64> }],
         ..report!(
+            Viewer,
             "/api/v1/statements",
             "Statistics by fingerprint, database and user.",
             statements::statements,
@@ -280,24 +286,28 @@ pub static ENDPOINTS: &[Endpoint] = &[
         )
     },
     report!(
+        Viewer,
         "/api/v1/traffic",
         "Number and duration of statements by node, user and database.",
         report::traffic,
         TrafficReport
     ),
     report!(
+        Viewer,
         "/api/v1/statements/blocked",
         "Statements that operators have blocked.",
         statement_rules::blocked_statements,
         statement_rules::BlockedStatements
     ),
     report!(
+        Viewer,
         "/api/v1/statements/rules",
         "Rules for statements.",
         statement_rules::rules,
         statement_rules::StatementRules
     ),
     server_report!(
+        Viewer,
         "/api/v1/replication",
         "Which node each standby follows, and why it lags.",
         activity::replication,
@@ -310,16 +320,18 @@ pub static ENDPOINTS: &[Endpoint] = &[
             schema: schema::<u64>,
         }],
         ..report!(
+            Viewer,
             "/api/v1/history",
             "Load, latency and replication delay of each node during the last hour.",
             history::history,
             history::HistoryReport
         )
     },
-    report!("/api/v1/config", "All parameters.", report::parameters, body::Parameters),
-    report!("/api/v1/config/{name}", "One parameter.", report::parameter, ParamDescription)
+    report!(Viewer, "/api/v1/config", "All parameters.", report::parameters, body::Parameters),
+    report!(Viewer, "/api/v1/config/{name}", "One parameter.", report::parameter, ParamDescription)
         .with_placeholder("name", name_schema, NOT_FOUND_ERROR),
     Endpoint::get(
+        Viewer,
         "/api/v1/pending-changes",
         "Parameters with a value in the configuration file that is not in force.",
         Content::Json(schema::<body::PendingChanges>),
@@ -328,22 +340,23 @@ pub static ENDPOINTS: &[Endpoint] = &[
     Endpoint {
         error_statuses: &[503],
         ..Endpoint::get(
+            Viewer,
             "/api/v1/doctor",
             "Last findings of `bctl doctor`. Starts a new check if they are old.",
             Content::Json(schema::<super::Findings>),
             Handler::Doctor,
         )
     },
-    report!("/api/v1/version", "Versions.", report::version, body::Versions),
-    report!("/api/v1/ai-stats", "State of adaptive load balancing.", report::adaptive, body::Adaptive)
+    report!(Viewer, "/api/v1/version", "Versions.", report::version, body::Versions),
+    report!(Viewer, "/api/v1/ai-stats", "State of adaptive load balancing.", report::adaptive, body::Adaptive)
         .with_aliases(&["/api/ai-stats", "/api/v1/ai/stats"]),
-    report!("/api/v1/members", "Instances that act as one.", members::members, members::Members),
-    report!("/api/v1/cluster/move", "Progress of the last move to another cluster.", cluster_move::report, MoveReport),
-    report!("/api/v1/watchdog/info", "Watchdog cluster and its members.", report::watchdog_info, body::WatchdogInfo),
-    report!("/api/v1/watchdog/status", "Watchdog status.", report::watchdog_status, body::WatchdogStatus),
-    report!("/api/v1/mqtt", "State of the MQTT client, and its topics.", report::mqtt, body::Mqtt)
+    report!(Viewer, "/api/v1/members", "Instances that act as one.", members::members, members::Members),
+    report!(Viewer, "/api/v1/cluster/move", "Progress of the last move to another cluster.", cluster_move::report, MoveReport),
+    report!(Viewer, "/api/v1/watchdog/info", "Watchdog cluster and its members.", report::watchdog_info, body::WatchdogInfo),
+    report!(Viewer, "/api/v1/watchdog/status", "Watchdog status.", report::watchdog_status, body::WatchdogStatus),
+    report!(Viewer, "/api/v1/mqtt", "State of the MQTT client, and its topics.", report::mqtt, body::Mqtt)
         .with_aliases(&["/api/mqtt"]),
-    report!("/api/v1/cache/stats", "Query cache statistics.", report::cache, body::CacheStats),
+    report!(Viewer, "/api/v1/cache/stats", "Query cache statistics.", report::cache, body::CacheStats),
     Endpoint {
         query: &[
             QueryParameter {
@@ -365,6 +378,7 @@ pub static ENDPOINTS: &[Endpoint] = &[
         ],
         error_statuses: &[503],
         ..Endpoint::get(
+            Viewer,
             "/api/v1/events",
             "Events as server-sent events; `Last-Event-ID` resumes an interrupted stream.",
             Content::Events,
@@ -372,33 +386,32 @@ pub static ENDPOINTS: &[Endpoint] = &[
         )
     },
     Endpoint::get(
+        Viewer,
         "/api/v1/openapi.json",
         "The OpenAPI document.",
         Content::Json(|| json!({"type": "object"})),
         Handler::Document,
     ),
     Endpoint::get(
+        Viewer,
         "/api/v1/auth/identity",
         "User and rights of the client.",
         Content::Json(schema::<IdentityResult>),
         Handler::Identity,
     ),
-    Endpoint {
-        access: AccessLevel::Metrics,
-        ..text!("/metrics", "Metrics for Prometheus.", metrics::metrics, PROMETHEUS_TEXT)
-    }
+    text!(Metrics, "/metrics", "Metrics for Prometheus.", metrics::metrics, PROMETHEUS_TEXT)
     .with_aliases(&["/api/v1/metrics"]),
-    text!("/healthz", "Liveness check.", report::alive, PLAIN_TEXT).with_aliases(&["/api/v1/healthz"]).without_token(),
+    text!(Public, "/healthz", "Liveness check.", report::alive, PLAIN_TEXT).with_aliases(&["/api/v1/healthz"]),
     Endpoint {
         error_statuses: &[503],
-        ..text!("/readyz", "Readiness check: succeeds if new clients can be served.", report::ready, PLAIN_TEXT)
+        ..text!(Public, "/readyz", "Readiness check: succeeds if new clients can be served.", report::ready, PLAIN_TEXT)
     }
-    .with_aliases(&["/api/v1/readyz"])
-    .without_token(),
+    .with_aliases(&["/api/v1/readyz"]),
     Endpoint {
         method: Method::Post,
         error_statuses: &[429, 503],
         ..Endpoint::get(
+            Public,
             "/api/v1/auth/login",
             "Returns a token for a user name and password. If the API is open, a request from this \
              host needs no body.",
@@ -407,12 +420,12 @@ pub static ENDPOINTS: &[Endpoint] = &[
         )
     }
     .with_aliases(&["/api/login"])
-    .with_body(request_schema::<LoginBody>)
-    .without_token(),
+    .with_body(request_schema::<LoginBody>),
     Endpoint {
         method: Method::Post,
         error_statuses: &[503],
         ..Endpoint::get(
+            Viewer,
             "/api/v1/route",
             "Routing decision for a statement of a new session, as `PGPOOL EXPLAIN ROUTE` shows it. May query the catalog.",
             Content::Json(schema::<RouteReport>),

@@ -301,7 +301,6 @@ mod tests {
         }
         let report = |target: &str| {
             let view = ReportContext {
-                is_operator: true,
                 admin: context(&segment, &config),
                 queries_per_second: 0.0,
                 host: Host::default(),

@@ -416,7 +416,6 @@ mod tests {
         segment.set_config_files(&files);
         let host = Host { own_cpu_seconds: 1.5, own_memory: 4096, ..Host::default() };
         let view = ReportContext {
-            is_operator: true,
             admin: context(&segment, &config),
             queries_per_second: 0.0,
             host,

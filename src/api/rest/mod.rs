@@ -37,7 +37,7 @@ pub use alert_metrics::MetricsHistory;
 pub use authorization::{Identity, Peer, Policy, SOCKET_HEADER};
 pub use body::{FilesInUse, PendingChanges};
 pub use dashboard::{Asset, CONTENT_SECURITY_POLICY};
-pub use endpoints::{AccessLevel, Content, Endpoint, Handler};
+pub use endpoints::{Content, Endpoint, Handler};
 pub use error::ApiError;
 pub use event::{EventList, EventQuery, stream_text};
 pub use findings::{Finding, Findings, Forecast};
@@ -51,8 +51,7 @@ use crate::admin::Context;
 /// Data for the reports.
 pub struct ReportContext<'a> {
     pub admin: Context<'a>,
-    /// The client may see all texts in the configuration.
-    pub is_operator: bool,
+
     /// Average of the last ten seconds.
     pub queries_per_second: f64,
     pub host: Host,

@@ -2,9 +2,10 @@
 
 use serde_json::{Map, Value, json};
 
-use super::endpoints::{AccessLevel, Content, ENDPOINTS, Endpoint, Handler};
+use super::endpoints::{Content, ENDPOINTS, Endpoint, Handler};
 use super::error::{ErrorBody, TITLES};
 use super::request::Method;
+use crate::admin::AccessLevel;
 use crate::api::json::schema;
 use crate::identity;
 

@@ -4,9 +4,10 @@ use std::fmt::Write;
 
 use serde_json::Value;
 
-use super::endpoints::{AccessLevel, Content, ENDPOINTS, Endpoint};
+use super::endpoints::{Content, ENDPOINTS, Endpoint};
 use super::openapi::error_statuses;
 use super::request::Method;
+use crate::admin::AccessLevel;
 
 const HEAD: &str = "\
 # REST API
@@ -58,7 +59,7 @@ fn describe(text: &mut String, endpoint: &Endpoint) {
     let who = match endpoint.access {
         AccessLevel::Public => "Needs no token. ",
         AccessLevel::Metrics => "Also accepts `rest_api_metrics_token`. ",
-        AccessLevel::Viewer => "",
+        AccessLevel::User | AccessLevel::Viewer => "",
         AccessLevel::Operator => "Needs the role operator. ",
     };
     let also = endpoint.aliases.iter().map(|path| format!("`{path}`")).collect::<Vec<_>>().join(", ");

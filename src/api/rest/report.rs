@@ -247,13 +247,15 @@ pub(super) fn pool_stats(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Resul
 }
 
 pub(super) fn parameters(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<Parameters> {
-    Ok(Parameters { parameters: config::describe_all(&view.admin.config.as_seen_by(view.is_operator)) })
+    Ok(Parameters {
+        parameters: config::describe_all(&view.admin.config.as_seen_by(view.admin.is_privileged())),
+    })
 }
 
 pub(super) fn parameter(view: &ReportContext<'_>, matched: &MatchedEndpoint) -> Result<ParamDescription> {
     let name = matched.path_value();
     let unknown = || AdminError::UnknownParameter(name.escape_debug().to_string()).into();
-    config::describe_one(&view.admin.config.as_seen_by(view.is_operator), name).ok_or_else(unknown)
+    config::describe_one(&view.admin.config.as_seen_by(view.admin.is_privileged()), name).ok_or_else(unknown)
 }
 
 pub(super) fn version(_: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<Versions> {

@@ -1,4 +1,4 @@
-//! Blocking lookups for logins: reverse DNS, OAuth providers, LDAP and PAM.
+//! Blocking lookups for logins: reverse DNS, system users, OAuth providers, LDAP and PAM.
 //! They run in threads, so that a slow or hung service never blocks an event loop. Threads and waiting
 //! requests are limited, because any client that connects can cause a lookup. Each worker has one
 //! [`ExternalLookups`].
@@ -12,7 +12,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 
-use super::oauth::{TokenCheck, Verdict};
+use super::oauth::{Queue, TokenCheck, Verdict};
 use super::password::Password;
 use super::{gss, hba};
 use crate::net::Waker;
@@ -35,6 +35,8 @@ pub type Requester = (u32, u64);
 pub enum LookupRequest {
     /// Looks up the host name of this address.
     Host(IpAddr),
+    /// Looks up the name of this user ID.
+    SystemUser(u32),
     Token(Box<TokenCheck>),
     Gss(gss::ClientToken),
     Pam {
@@ -55,8 +57,9 @@ pub enum LookupRequest {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Service {
     Dns,
+    SystemUsers,
     /// The OAuth provider with this issuer.
-    Provider(String),
+    Provider(String, Queue),
     Gss,
     Pam,
     Ldap,
@@ -66,7 +69,8 @@ impl LookupRequest {
     fn service(&self) -> Service {
         match self {
             LookupRequest::Host(_) => Service::Dns,
-            LookupRequest::Token(check) => Service::Provider(check.issuer().to_owned()),
+            LookupRequest::SystemUser(_) => Service::SystemUsers,
+            LookupRequest::Token(check) => Service::Provider(check.issuer().to_owned(), check.queue()),
             LookupRequest::Gss(_) => Service::Gss,
             LookupRequest::Pam { .. } => Service::Pam,
             LookupRequest::Ldap { .. } => Service::Ldap,
@@ -79,6 +83,8 @@ impl LookupRequest {
 pub enum LookupResult {
     /// The host name, if there is one that resolves back to the address.
     Host(Option<String>),
+    /// The name of the system user, or the reason for the log why it has none.
+    SystemUser(Result<String, String>),
     Token(Verdict),
     /// The Kerberos token is valid, or the reason for the log why not.
     Gss(Result<gss::Progress, String>),
@@ -176,6 +182,7 @@ impl ExternalLookups {
 fn perform_lookup(request: LookupRequest) -> LookupResult {
     match request {
         LookupRequest::Host(ip) => LookupResult::Host(verified_name(ip)),
+        LookupRequest::SystemUser(uid) => LookupResult::SystemUser(system_user_name(uid)),
         LookupRequest::Token(check) => LookupResult::Token(check.run()),
         LookupRequest::Gss(token) => LookupResult::Gss(token.check()),
         LookupRequest::Pam { options, user, password, from } => {
@@ -185,6 +192,12 @@ fn perform_lookup(request: LookupRequest) -> LookupResult {
             LookupResult::Checked(ask_ldap(&options, &user, &password))
         }
     }
+}
+
+fn system_user_name(uid: u32) -> Result<String, String> {
+    let user = nix::unistd::User::from_uid(uid.into());
+    let user = user.map_err(|error| format!("could not look up local user ID {uid}: {error}"))?;
+    user.map(|user| user.name).ok_or_else(|| format!("local user with ID {uid} does not exist"))
 }
 
 /// Returns the host name of an address.
@@ -232,7 +245,9 @@ mod tests {
     fn slow(question: LookupRequest) -> LookupResult {
         match question {
             LookupRequest::Host(ip) => LookupResult::Host(Some(ip.to_string())),
-            LookupRequest::Token(_) | LookupRequest::Gss(_) => perform_lookup(question),
+            LookupRequest::Token(_) | LookupRequest::SystemUser(_) | LookupRequest::Gss(_) => {
+                perform_lookup(question)
+            }
             LookupRequest::Pam { user, .. } => {
                 assert_ne!(user, "panic");
                 LookupResult::Checked(Err(user))

@@ -5,7 +5,7 @@ mod own_ticket;
 mod unsupported;
 
 use std::fs::OpenOptions;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
@@ -16,6 +16,7 @@ use nix::unistd::Uid;
 use crate::config::Config;
 #[cfg(feature = "gss")]
 use crate::ffi::gss as library;
+use crate::sys::state_file;
 pub use own_ticket::{SentTicket, TicketRequest, wake_for_tickets};
 #[cfg(not(feature = "gss"))]
 use unsupported as library;
@@ -81,18 +82,7 @@ impl ClientToken {
 
 /// Creates the file, and checks that no other user can empty it: `work_dir` may be /tmp.
 fn prepare_replay_cache(path: &Path) -> io::Result<()> {
-    let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
-    let file = OpenOptions::new()
-        .append(true)
-        .create(true)
-        .mode(0o600)
-        .custom_flags(flags)
-        .open(path)?
-        .metadata()?;
-    match file.uid() == Uid::effective().as_raw() && file.mode() & 0o002 == 0 {
-        true => Ok(()),
-        false => Err(io::Error::other("another user can write it")),
-    }
+    state_file::open(path, OpenOptions::new().append(true).create(true).mode(0o600)).map(drop)
 }
 
 /// Logs in to the KDC with a keytab, and returns by how many seconds its clock is ahead.

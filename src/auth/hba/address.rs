@@ -68,6 +68,19 @@ impl Address {
         }
     }
 
+    /// True if each address of the other one surely matches.
+    pub(super) fn covers(&self, other: &Address) -> bool {
+        match (self, other) {
+            (Self::V4 { network, mask }, Self::V4 { network: inner, mask: bits }) => {
+                bits & mask == *mask && inner & mask == *network
+            }
+            (Self::V6 { network, mask }, Self::V6 { network: inner, mask: bits }) => {
+                bits & mask == *mask && inner & mask == *network
+            }
+            _ => *self == Self::All || self == other,
+        }
+    }
+
     fn v4(address: Ipv4Addr, mask: u32) -> Self {
         Self::V4 { network: address.to_bits() & mask, mask }
     }

@@ -2,60 +2,33 @@
 //! Each line is `MAP SYSTEM-NAME USER`. A system name that begins with `/` is a regular expression, and `\1`
 //! in the user name stands for its first capture group. After `group:`, the system name is that of a group.
 
-use regex::{Regex, RegexBuilder};
-
+use super::pattern::Pattern;
+use super::rule::{self, User};
 use super::token;
 
 /// Name of the file, in the directory of pool_hba.conf.
 pub(super) const FILE: &str = "pool_ident.conf";
 
-/// Maximum size of a compiled regular expression, in bytes.
-const MAX_PATTERN: usize = 1 << 20;
-
 /// The lines of one map.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Map {
     /// For the log.
     pub name: String,
     lines: Vec<Line>,
 }
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 struct Line {
     is_group: bool,
     system: System,
-    user: String,
+    user: User,
 }
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 enum System {
     Name(String),
-    Pattern(Regex),
+    Pattern(Pattern),
 }
-
-impl System {
-    fn text(&self) -> &str {
-        match self {
-            System::Name(name) => name,
-            System::Pattern(pattern) => pattern.as_str(),
-        }
-    }
-}
-
-impl PartialEq for Map {
-    fn eq(&self, other: &Map) -> bool {
-        let texts = |map: &Map| -> Vec<(bool, bool, String, String)> {
-            let text = |line: &Line| {
-                let is_name = matches!(line.system, System::Name(_));
-                (line.is_group, is_name, line.system.text().to_owned(), line.user.clone())
-            };
-            map.lines.iter().map(text).collect()
-        };
-        self.name == other.name && texts(self) == texts(other)
-    }
-}
-
-impl Eq for Map {}
 
 impl Map {
     /// Parses the map called `name`. Lines of other maps must be valid too.
@@ -67,25 +40,27 @@ impl Map {
         for token::Line { number, fields } in token::lines(text) {
             let wrong = |why: String| format!("{FILE}:{number}: {why}");
             let fields = fields.map_err(wrong)?;
-            let words: Vec<&str> = fields.iter().flatten().map(|token| token.text.as_str()).collect();
+            let words: Vec<_> = fields.iter().flatten().collect();
             let [map, system, user] = words[..] else {
                 return Err(wrong("expected MAP SYSTEM-NAME USER".to_owned()));
             };
+            let (map, system) = (&map.text, system.text.as_str());
             let group = system.strip_prefix("group:");
             let system = group.unwrap_or(system);
             let system = match system.strip_prefix('/') {
                 None => System::Name(system.to_owned()),
-                Some(pattern) => {
-                    let compiled = RegexBuilder::new(pattern).size_limit(MAX_PATTERN).build();
-                    System::Pattern(compiled.map_err(|error| wrong(error.to_string()))?)
-                }
+                Some(pattern) => System::Pattern(Pattern::new(pattern).map_err(wrong)?),
             };
-            let has_group = matches!(&system, System::Pattern(pattern) if pattern.captures_len() > 1);
-            if user.contains("\\1") && !has_group {
-                return Err(wrong(format!("\"{user}\" refers to a missing capture group")));
-            }
+            let has_group = matches!(&system, System::Pattern(pattern) if pattern.has_group());
+            let user = match rule::user(user).map_err(wrong)? {
+                User::Name(user) if user.contains("\\1") && !has_group => {
+                    return Err(wrong(format!("\"{user}\" refers to a missing capture group")));
+                }
+                User::Group(group) => return Err(wrong(format!("group \"+{group}\" is not supported"))),
+                user => user,
+            };
             if map == name {
-                lines.push(Line { is_group: group.is_some(), system, user: user.to_owned() });
+                lines.push(Line { is_group: group.is_some(), system, user });
             }
         }
         if lines.is_empty() {
@@ -105,12 +80,15 @@ impl Map {
     }
 
     fn has_line(&self, is_group: bool, system_name: &str, user: &str) -> bool {
-        self.lines.iter().filter(|line| line.is_group == is_group).any(|line| match &line.system {
-            System::Name(name) => name == system_name && line.user == user,
-            System::Pattern(pattern) => pattern.captures(system_name).is_some_and(|found| {
-                let group = found.get(1).map_or("", |group| group.as_str());
-                line.user.replacen("\\1", group, 1) == user
-            }),
+        self.lines.iter().filter(|line| line.is_group == is_group).any(|line| {
+            match (&line.system, &line.user) {
+                (System::Pattern(pattern), User::Name(name)) if name.contains("\\1") => pattern
+                    .first_group(system_name)
+                    .is_some_and(|group| name.replacen("\\1", group, 1) == user),
+                (_, listed) if listed.includes(user, None) != Some(true) => false,
+                (System::Name(name), _) => name == system_name,
+                (System::Pattern(pattern), _) => pattern.is_match(system_name),
+            }
         })
     }
 }
@@ -157,6 +135,6 @@ mod tests {
         ] {
             assert_eq!(Map::parse(text, name), Err(why.to_owned()), "{text}");
         }
-        assert!(Map::parse("s /( b\n", "s").unwrap_err().starts_with("pool_ident.conf:1: regex parse error"));
+        assert!(Map::parse("s /( b\n", "s").unwrap_err().starts_with("pool_ident.conf:1: invalid regular"));
     }
 }

@@ -23,6 +23,8 @@ pub enum Method {
     Password,
     /// Client certificate: its name must equal the user name, or be mapped to it by this map.
     Cert(Option<Arc<Map>>),
+    /// System user of a client on a Unix socket: its name must equal the user name, or be mapped to it.
+    Peer(Option<Arc<Map>>),
     /// Access token of an OpenID provider.
     OAuth(Arc<OAuth>),
     /// Kerberos ticket.
@@ -43,6 +45,7 @@ impl Method {
             Self::ScramSha256 => "scram-sha-256",
             Self::Password => "password",
             Self::Cert(_) => "cert",
+            Self::Peer(_) => "peer",
             Self::OAuth(_) => "oauth",
             Self::Gss(_) => "gss",
             Self::Pam(_) => "pam",
@@ -147,17 +150,16 @@ struct Options {
 
 /// Parses a method and its options. `tls`: the rule is a `hostssl` rule; `include`: as in `parse`.
 pub(super) fn parse<'a>(
-    token: &Token,
+    name: &str,
     options: impl Iterator<Item = &'a Field>,
     tls: bool,
     include: &mut dyn FnMut(&str) -> io::Result<String>,
 ) -> Result<Method, String> {
-    let name = token.text.as_str();
     if name == "oauth" {
         let options = options.flatten().map(split_option).collect::<Result<_, _>>()?;
         return Ok(Method::OAuth(Arc::new(oauth::parse(options, include)?)));
     }
-    let known = ["trust", "reject", "md5", "scram-sha-256", "password", "cert", "gss", "pam", "ldap"];
+    let known = ["trust", "reject", "md5", "scram-sha-256", "password", "cert", "peer", "gss", "pam", "ldap"];
     if !known.contains(&name) {
         return Err(format!("invalid authentication method \"{name}\""));
     }
@@ -183,6 +185,7 @@ pub(super) fn parse<'a>(
         "scram-sha-256" => Method::ScramSha256,
         "password" => Method::Password,
         "cert" => Method::Cert(map.map(Arc::new)),
+        "peer" => Method::Peer(map.map(Arc::new)),
         "gss" => Method::Gss(Arc::new(Gss {
             include_realm: found.include_realm.unwrap_or(true),
             realm: found.realm,
@@ -214,6 +217,7 @@ pub(super) fn load_map(
 impl Options {
     fn take(&mut self, method: &str, key: &str, value: &str) -> Result<(), String> {
         let owner = match key {
+            "map" if method == "peer" => "peer",
             "map" if method != "gss" => "cert",
             "map" | "include_realm" | "krb_realm" => "gss",
             "pamservice" | "pam_use_hostname" => "pam",

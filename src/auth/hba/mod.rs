@@ -1,5 +1,5 @@
 //! pool_hba.conf: the first rule that matches a client decides its authentication method.
-//! Performs no I/O except in `load`: `@file`, the addresses of this host and the client's host name are
+//! Performs no I/O except in `load`: included files, the addresses of this host, and the client's host name and groups are
 //! passed in. An unusable line makes the whole file fail, because skipping a rule could admit clients that it
 //! rejects.
 
@@ -10,11 +10,14 @@ use std::path::Path;
 use thiserror::Error;
 
 mod address;
+mod bypass;
 mod gss;
 mod ident;
+mod include;
 mod ldap_url;
 mod method;
 mod oauth;
+mod pattern;
 mod rule;
 mod text;
 mod token;
@@ -55,6 +58,8 @@ pub struct Client<'a> {
     /// matches it.
     pub is_physical_replication: bool,
     pub host: Host<'a>,
+    /// The user's role and all roles that it is a member of; `None` if not looked up yet.
+    pub groups: Option<&'a [String]>,
     /// Addresses of this host; called only for rules with `samehost` or `samenet`.
     pub interfaces: &'a dyn Fn() -> Vec<Interface>,
 }
@@ -68,6 +73,8 @@ pub enum HbaMatch<'a> {
     NoMatch,
     /// The client's host name must be looked up first.
     NeedsHostName,
+    /// The user's groups must be looked up first.
+    NeedsGroups,
 }
 
 /// Error in one line of the file.
@@ -82,6 +89,8 @@ pub struct HbaError {
 /// One rule (a logical line of the file).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rule {
+    /// Path of pool_hba.conf or of an included file.
+    file: String,
     /// Number of its first line, for the log.
     pub line: u32,
     pub method: Method,
@@ -91,6 +100,16 @@ pub struct Rule {
 }
 
 impl Rule {
+    /// Returns `FILE:LINE`.
+    pub fn place(&self) -> String {
+        format!("{}:{}", self.file, self.line)
+    }
+
+    /// Returns `line LINE` if the other rule is in the same file, or else `FILE:LINE`.
+    pub fn place_from(&self, other: &Rule) -> String {
+        if self.file == other.file { format!("line {}", self.line) } else { self.place() }
+    }
+
     /// True if the rule is for Unix sockets.
     pub fn is_local(&self) -> bool {
         self.connection == rule::Connection::Local
@@ -103,7 +122,7 @@ pub struct Hba {
     rules: Vec<Rule>,
 }
 
-/// Reads the file and the files that it includes with `@`, which are relative to its directory.
+/// Reads the file and the files that it includes.
 ///
 /// # Errors
 /// One line for the log: the read error, or all errors in the file joined by `; `.
@@ -111,7 +130,12 @@ pub fn load(path: &Path) -> Result<Hba, String> {
     let text = std::fs::read_to_string(path).map_err(|e| format!("{}: {e}", path.display()))?;
     let beside = |name: &str| path.parent().unwrap_or(Path::new("")).join(name);
     let mut include = |name: &str| std::fs::read_to_string(beside(name));
-    parse(&text, &path.to_string_lossy(), &mut include).map_err(|errors| {
+    let list = |name: &str| {
+        let mut files = std::fs::read_dir(beside(name))?.collect::<io::Result<Vec<_>>>()?;
+        files.retain(|file| !file.path().is_dir());
+        Ok(files.iter().map(|file| file.file_name().to_string_lossy().into_owned()).collect())
+    };
+    parse_with_directories(&text, &path.to_string_lossy(), &mut include, &list).map_err(|errors| {
         let lines: Vec<String> = errors.iter().map(ToString::to_string).collect();
         lines.join("; ")
     })
@@ -119,8 +143,8 @@ pub fn load(path: &Path) -> Result<Hba, String> {
 
 /// Parses the text of a file called `file` and reports all errors at once.
 ///
-/// `include` returns the text of pool_ident.conf and of the files that `@NAME` includes (NAME as written,
-/// relative to the directory of `file`).
+/// `include` returns the text of pool_ident.conf and of included files, by their paths from the directory of `file`.
+/// `include_dir` needs [`load`].
 ///
 /// # Errors
 /// Lines are invalid, or name a file that cannot be read.
@@ -129,12 +153,21 @@ pub fn parse(
     file: &str,
     include: &mut dyn FnMut(&str) -> io::Result<String>,
 ) -> Result<Hba, Vec<HbaError>> {
+    parse_with_directories(text, file, include, &include::no_directories)
+}
+
+fn parse_with_directories(
+    text: &str,
+    main_file: &str,
+    include: rule::Include<'_>,
+    list: include::ListFiles<'_>,
+) -> Result<Hba, Vec<HbaError>> {
     let (mut rules, mut errors) = (Vec::new(), Vec::new());
-    for token::Line { number: line, fields } in token::lines(text) {
-        let read = fields.and_then(|fields| rule::parse(line, &fields, include));
-        match read {
+    for include::Line { file, number: line, fields } in include::lines(text, include, list) {
+        let file = file.map_or_else(|| main_file.to_owned(), |file| include::beside(main_file, &file));
+        match fields.and_then(|fields| rule::parse(&file, line, &fields, include)) {
             Ok(rule) => rules.push(rule),
-            Err(text) => errors.push(HbaError { file: file.to_owned(), line, text }),
+            Err(text) => errors.push(HbaError { file, line, text }),
         }
     }
     match errors.is_empty() {
@@ -153,17 +186,18 @@ impl Hba {
     pub fn find_remote_access(&self, user: Option<&str>, uses_tls: bool) -> Option<&Rule> {
         for rule in &self.rules {
             let rule::Connection::Host { tls, address } = &rule.connection else { continue };
-            let covers_user = rule.users.iter().any(|listed| match listed {
-                rule::User::All => true,
-                rule::User::Name(name) => user == Some(name),
+            let covers_user = rule.users.iter().any(|listed| match user {
+                Some(user) => listed.includes(user, None) == Some(true),
+                None => *listed == rule::User::All,
             });
+            let has_group = rule.users.iter().any(|listed| matches!(listed, rule::User::Group(_)));
             let covers_rest =
                 *address == address::Address::All && rule.databases.contains(&rule::Database::All);
             match rule.method {
                 _ if *tls == Some(!uses_tls) || address.is_local() => {}
                 Method::Reject if covers_user && covers_rest => return None,
                 Method::Reject => {}
-                _ if covers_user || user.is_none() => return Some(rule),
+                _ if covers_user || has_group || user.is_none() => return Some(rule),
                 _ => {}
             }
         }
@@ -172,14 +206,8 @@ impl Hba {
 
     /// Returns the first rule that matches the client.
     pub fn find_rule(&self, client: &Client<'_>) -> HbaMatch<'_> {
-        for rule in &self.rules {
-            match rule.matches(client) {
-                Some(true) => return HbaMatch::Rule(rule),
-                Some(false) => {}
-                None => return HbaMatch::NeedsHostName,
-            }
-        }
-        HbaMatch::NoMatch
+        let mut results = self.rules.iter().map(|rule| rule.matches(client));
+        results.find(|result| *result != HbaMatch::NoMatch).unwrap_or(HbaMatch::NoMatch)
     }
 }
 
@@ -228,7 +256,7 @@ mod tests {
             vec![pair("10.0.0.7", "255.255.255.0"), pair("fd00::7", "ffff:ffff:ffff:ffff::")]
         };
         let (host, is_physical_replication) = (Host::NotLookedUp, false);
-        Client { peer, tls: false, user, database, is_physical_replication, host, interfaces }
+        Client { peer, tls: false, user, database, is_physical_replication, host, groups: None, interfaces }
     }
 
     fn ip(address: &str) -> Peer {
@@ -238,7 +266,7 @@ mod tests {
     fn rule<'a>(hba: &'a Hba, client: &Client<'_>) -> Option<&'a Rule> {
         match hba.find_rule(client) {
             HbaMatch::Rule(rule) => Some(rule),
-            HbaMatch::NoMatch | HbaMatch::NeedsHostName => None,
+            _ => None,
         }
     }
 
@@ -469,7 +497,7 @@ mod tests {
         let errors =
             parse("host all @loop all trust\nhost @gone all all trust", "hba", &mut include).unwrap_err();
         let texts: Vec<_> = errors.iter().map(ToString::to_string).collect();
-        assert_eq!(texts[0], "hba:1: \"@\" files are nested too deeply at \"loop\"");
+        assert_eq!(texts[0], "hba:1: files are nested too deeply at \"loop\"");
         assert_eq!(texts[1], "hba:2: could not open file \"gone\": gone");
     }
 
@@ -489,10 +517,10 @@ mod tests {
             ("host all all x.org/8 trust", "hba:1: invalid IP address \"x.org/8\""),
             ("local all all", "hba:1: end of line before method"),
             ("host all all all cert", "hba:1: cert authentication is only supported on hostssl connections"),
-            ("local all all peer", "hba:1: invalid authentication method \"peer\""),
+            ("host all all all peer", "hba:1: peer authentication is only supported on local sockets"),
             ("local all all md5 x=y", "hba:1: unrecognized authentication option name: \"x\""),
-            ("local all +staff md5", "hba:1: group \"+staff\" is not supported"),
-            ("local samerole all md5", "hba:1: database \"samerole\" is not supported"),
+            ("local all + md5", "hba:1: missing role name after \"+\""),
+            (r"local all /\ba md5", r#"hba:1: invalid regular expression "\ba": \b is not supported"#),
             ("local \"all all md5", "hba:1: unterminated quoted name"),
             ("local,host all all md5", "hba:1: multiple values specified for connection type"),
             ("host all all all,all md5", "hba:1: multiple values specified for IP address"),
@@ -522,7 +550,7 @@ mod tests {
 
         #[test]
         fn quoted_names_round_trip(name in "[^\"\r\n\\\\]{1,20}") {
-            let hba = read(&format!("local \"{name}\" all trust\n")).unwrap();
+            let hba = read(&format!("local {} all trust\n", quote(&name))).unwrap();
             prop_assert!(rule(&hba, &client(Peer::Local, "u", &name)).is_some());
         }
 

@@ -4,29 +4,39 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 
 use super::address::Address;
-use super::token::{Field, Token, names};
-use super::{Client, Peer, Rule, method};
-
-/// Maximum nesting depth of `@` files.
-const MAX_DEPTH: u32 = 10;
+use super::pattern::Pattern;
+use super::token::{Field, Token};
+use super::{Client, HbaMatch, Peer, Rule, method};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Connection {
     Local,
-    Host { tls: Option<bool>, address: Address },
+    /// Matches no client, since pgbalancer offers no GSSAPI encryption.
+    GssEncrypted,
+    Host {
+        tls: Option<bool>,
+        address: Address,
+    },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Database {
     All,
     SameUser,
+    SameRole,
+    /// Physical replication; as in pgpool-II, also a database with this name.
+    Replication,
     Name(String),
+    Pattern(Pattern),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum User {
     All,
     Name(String),
+    Pattern(Pattern),
+    /// This role and its direct and indirect members.
+    Group(String),
 }
 
 pub(super) type Include<'a> = &'a mut dyn FnMut(&str) -> io::Result<String>;
@@ -51,81 +61,112 @@ impl<'a> Fields<'a> {
 }
 
 /// Parses the fields of one line.
-pub(super) fn parse(line: u32, fields: &[Field], include: Include<'_>) -> Result<Rule, String> {
+pub(super) fn parse(file: &str, line: u32, fields: &[Field], include: Include<'_>) -> Result<Rule, String> {
     let mut fields = Fields { rest: fields.iter() };
     let kind = fields.one("connection type")?;
     let tls = match kind.text.as_str() {
-        "local" | "host" => None,
+        "local" | "host" | "hostgssenc" | "hostnogssenc" => None,
         "hostssl" => Some(true),
         "hostnossl" => Some(false),
         other => return Err(format!("invalid connection type \"{other}\"")),
     };
-    let databases = list(fields.list("database")?, include, database)?;
-    let users = list(fields.list("user")?, include, user)?;
+    let databases = fields.list("database")?.iter().map(database).collect::<Result<_, _>>()?;
+    let users = fields.list("user")?.iter().map(user).collect::<Result<_, _>>()?;
     let connection = match kind.text.as_str() {
         "local" => Connection::Local,
+        "hostgssenc" => address(&mut fields).map(|_| Connection::GssEncrypted)?,
         _ => Connection::Host { tls, address: address(&mut fields)? },
     };
-    let method = method::parse(fields.one("method")?, fields.rest, tls == Some(true), include)?;
+    let name = match (fields.one("method")?.text.as_str(), connection == Connection::Local) {
+        ("ident", true) => "peer",
+        ("peer", false) => return Err("peer authentication is only supported on local sockets".to_owned()),
+        (name, _) => name,
+    };
+    let method = method::parse(name, fields.rest, tls == Some(true), include)?;
     if connection == Connection::Local && matches!(method, method::Method::Gss(_)) {
         return Err("gssapi authentication is not supported on local sockets".to_owned());
     }
-    Ok(Rule { line, method, connection, databases, users })
-}
-
-pub(super) fn list<T>(
-    field: &Field,
-    include: Include<'_>,
-    read: fn(&Token) -> Result<T, String>,
-) -> Result<Vec<T>, String> {
-    let mut found = Vec::new();
-    expand(field, include, 0, &mut |token| {
-        found.push(read(token)?);
-        Ok(())
-    })?;
-    Ok(found)
-}
-
-/// Passes each name of a field to `take`, including the names in `@` files.
-fn expand(
-    field: &Field,
-    include: Include<'_>,
-    depth: u32,
-    take: &mut dyn FnMut(&Token) -> Result<(), String>,
-) -> Result<(), String> {
-    for token in field {
-        match token.text.strip_prefix('@').filter(|name| !token.quoted && !name.is_empty()) {
-            None => take(token)?,
-            Some(name) if depth >= MAX_DEPTH => {
-                return Err(format!("\"@\" files are nested too deeply at \"{name}\""));
-            }
-            Some(name) => {
-                let text =
-                    include(name).map_err(|error| format!("could not open file \"{name}\": {error}"))?;
-                expand(&names(&text)?, include, depth + 1, take)?;
-            }
-        }
-    }
-    Ok(())
+    Ok(Rule { file: file.to_owned(), line, method, connection, databases, users })
 }
 
 fn database(token: &Token) -> Result<Database, String> {
     match token.text.as_str() {
         _ if token.is_keyword("all") => Ok(Database::All),
         _ if token.is_keyword("sameuser") => Ok(Database::SameUser),
-        name if token.is_keyword("samegroup") || token.is_keyword("samerole") => {
-            Err(format!("database \"{name}\" is not supported"))
-        }
-        name => Ok(Database::Name(name.to_owned())),
+        _ if token.is_keyword("samegroup") || token.is_keyword("samerole") => Ok(Database::SameRole),
+        _ if token.is_keyword("replication") => Ok(Database::Replication),
+        name => match name.strip_prefix('/') {
+            Some(pattern) => Pattern::new(pattern).map(Database::Pattern),
+            None => Ok(Database::Name(name.to_owned())),
+        },
     }
 }
 
-fn user(token: &Token) -> Result<User, String> {
-    match token.text.as_str() {
+/// Parses a user name. As in PostgreSQL, a slash begins a regular expression even in quotes.
+pub(super) fn user(token: &Token) -> Result<User, String> {
+    match token.text.split_at_checked(1) {
         _ if token.is_keyword("all") => Ok(User::All),
-        name if name.starts_with('+') && !token.quoted => Err(format!("group \"{name}\" is not supported")),
-        name => Ok(User::Name(name.to_owned())),
+        Some(("+", "")) if !token.quoted => Err("missing role name after \"+\"".to_owned()),
+        Some(("+", group)) if !token.quoted => Ok(User::Group(group.to_owned())),
+        Some(("/", pattern)) => Pattern::new(pattern).map(User::Pattern),
+        _ => Ok(User::Name(token.text.clone())),
     }
+}
+
+impl User {
+    /// True if each user of the other entry surely matches.
+    pub(super) fn covers(&self, other: &User) -> bool {
+        match other {
+            User::Name(name) => self.includes(name, None) == Some(true),
+            _ => *self == User::All || self == other,
+        }
+    }
+
+    /// True if the user matches; `None` if that depends on its unknown groups.
+    pub(super) fn includes(&self, user: &str, groups: Option<&[String]>) -> Option<bool> {
+        Some(match self {
+            User::All => true,
+            User::Name(name) => name == user,
+            User::Pattern(pattern) => pattern.is_match(user),
+            User::Group(group) => groups?.contains(group),
+        })
+    }
+}
+
+impl Database {
+    /// True if each database of the other entry surely matches.
+    pub(super) fn covers(&self, other: &Database) -> bool {
+        match (self, other) {
+            (Database::All, _) => *other != Database::Replication,
+            (Database::Pattern(pattern), Database::Name(name)) => pattern.is_match(name),
+            _ => self == other,
+        }
+    }
+
+    /// True if the client's database matches; `None` if that depends on its unknown groups.
+    fn includes(&self, client: &Client<'_>) -> Option<bool> {
+        Some(match self {
+            Database::Replication => client.database == "replication",
+            _ if client.is_physical_replication => false,
+            Database::All => true,
+            Database::SameUser => client.user == client.database,
+            Database::SameRole => client.groups?.iter().any(|group| group == client.database),
+            Database::Name(name) => name == client.database,
+            Database::Pattern(pattern) => pattern.is_match(client.database),
+        })
+    }
+}
+
+/// Combines results as SQL's OR does; `None` is unknown.
+fn any(results: impl Iterator<Item = Option<bool>>) -> Option<bool> {
+    let mut combined = Some(false);
+    for result in results {
+        if result == Some(true) {
+            return result;
+        }
+        combined = combined.and(result);
+    }
+    combined
 }
 
 fn address(fields: &mut Fields<'_>) -> Result<Address, String> {
@@ -184,40 +225,35 @@ fn parse_number(text: &str) -> Option<u32> {
 }
 
 impl Rule {
-    /// True if the rule matches this client.
-    /// `None` if the client's host name must be looked up first.
-    pub(super) fn matches(&self, client: &Client<'_>) -> Option<bool> {
-        let names = self.databases.iter().any(|wanted| match wanted {
-            Database::All => !client.is_physical_replication,
-            Database::SameUser => !client.is_physical_replication && client.user == client.database,
-            Database::Name(name) => name == client.database,
-        }) && self.users.iter().any(|wanted| match wanted {
-            User::All => true,
-            User::Name(name) => name == client.user,
-        });
-        match (&self.connection, client.peer) {
-            (Connection::Local, Peer::Local) => Some(names),
-            (Connection::Host { tls, address }, Peer::Ip(ip)) if names => {
-                match tls.is_none_or(|wanted| wanted == client.tls) {
-                    true => address.contains(ip, client),
-                    false => Some(false),
-                }
+    /// Matches the client. Asks for a lookup only if the known properties do not exclude it.
+    pub(super) fn matches(&self, client: &Client<'_>) -> HbaMatch<'_> {
+        let names = [
+            any(self.databases.iter().map(|database| database.includes(client))),
+            any(self.users.iter().map(|user| user.includes(client.user, client.groups))),
+        ];
+        let origin = match (&self.connection, client.peer) {
+            _ if names.contains(&Some(false)) => Some(false),
+            (Connection::Local, Peer::Local) => Some(true),
+            (Connection::Host { tls, address }, Peer::Ip(ip)) if *tls != Some(!client.tls) => {
+                address.contains(ip, client)
             }
             _ => Some(false),
+        };
+        match origin {
+            None => HbaMatch::NeedsHostName,
+            Some(false) => HbaMatch::NoMatch,
+            Some(true) if names.contains(&None) => HbaMatch::NeedsGroups,
+            Some(true) => HbaMatch::Rule(self),
         }
     }
 
     /// True if this rule surely matches every client of the other one.
     pub fn covers(&self, other: &Rule) -> bool {
-        let covers_database = |database: &Database| {
-            let is_replication = matches!(database, Database::Name(name) if name == "replication");
-            self.databases.contains(database) || (self.databases.contains(&Database::All) && !is_replication)
-        };
-        other.databases.iter().all(covers_database)
-            && other.users.iter().all(|user| self.users.contains(user) || self.users.contains(&User::All))
+        other.databases.iter().all(|database| self.databases.iter().any(|own| own.covers(database)))
+            && other.users.iter().all(|user| self.users.iter().any(|own| own.covers(user)))
             && match (&self.connection, &other.connection) {
                 (Connection::Host { tls, address }, Connection::Host { tls: other_tls, address: other }) => {
-                    (tls.is_none() || tls == other_tls) && (*address == Address::All || address == other)
+                    (tls.is_none() || tls == other_tls) && address.covers(other)
                 }
                 (own, other) => own == other,
             }

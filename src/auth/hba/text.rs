@@ -1,7 +1,8 @@
 //! Rules as text, for programs that write them to another file.
 
-use super::rule::{self, Include, User};
-use super::token::{self, Field, Token};
+use super::include;
+use super::rule::{self, Database, Include, User};
+use super::token::{Field, Token};
 
 /// The fields of a valid rule, with the names from `@` files. All but `users` are quoted as in a file.
 #[derive(Debug)]
@@ -16,24 +17,39 @@ pub struct RuleText {
     pub options: String,
 }
 
-/// Quotes a name, so that it is no keyword.
+/// Quotes a name, so that it is no keyword. A name that begins with a slash becomes an expression for exactly that name.
 pub fn quote(name: &str) -> String {
+    let name = if name.starts_with('/') { format!("/^{}$", regex::escape(name)) } else { name.to_owned() };
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
 /// Returns the number of each line with its rule or error. `include` is that of [`super::parse`].
 pub fn split_rules(text: &str, include: Include<'_>) -> Vec<(u32, Result<RuleText, String>)> {
-    let lines = token::lines(text).into_iter();
-    lines.map(|line| (line.number, line.fields.and_then(|fields| split(&fields, include)))).collect()
+    let lines = include::lines(text, include, &include::no_directories).into_iter();
+    lines
+        .map(|line| match line.file {
+            Some(file) => (
+                line.number,
+                Err(format!("the line is in the included file \"{file}\", and cannot be converted")),
+            ),
+            None => (line.number, line.fields.and_then(|fields| split(&fields, include))),
+        })
+        .collect()
 }
 
 fn split(fields: &[Field], include: Include<'_>) -> Result<RuleText, String> {
-    let users = rule::parse(0, fields, include)?.users.into_iter().map(|user| match user {
-        User::All => None,
-        User::Name(name) => Some(name),
+    const NO_NAME: &str = "groups and regular expressions cannot be converted: list the names";
+    let rule = rule::parse("", 0, fields, include)?;
+    if rule.databases.iter().any(|database| matches!(database, Database::SameRole | Database::Pattern(_))) {
+        return Err(NO_NAME.to_owned());
+    }
+    let users = rule.users.into_iter().map(|user| match user {
+        User::All => Ok(None),
+        User::Name(name) => Ok(Some(name)),
+        User::Pattern(_) | User::Group(_) => Err(NO_NAME),
     });
-    let texts = fields.iter().map(|field| Ok(rule::list(field, include, |it| Ok(written(it)))?.join(",")));
-    let mut texts = texts.collect::<Result<Vec<_>, String>>()?.into_iter();
+    let users = users.collect::<Result<Vec<_>, _>>()?.into_iter();
+    let mut texts = fields.iter().map(|field| field.iter().map(written).collect::<Vec<_>>().join(","));
     let [kind, databases, _users] = std::array::from_fn(|_| texts.next().unwrap_or_default());
     let (options, mut rest): (Vec<_>, Vec<_>) = texts.partition(|text| text.contains('='));
     let method = rest.pop().unwrap_or_default();

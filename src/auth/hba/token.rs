@@ -5,6 +5,9 @@
 use std::iter::Peekable;
 use std::str::Chars;
 
+/// Other white space belongs to a name, as in PostgreSQL.
+const BLANKS: [char; 3] = [' ', '\t', '\r'];
+
 /// A name. Quoted names are never keywords.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Token {
@@ -34,14 +37,12 @@ pub(super) fn lines(text: &str) -> Vec<Line> {
     let mut found = Vec::new();
     let mut numbered = (1..).zip(text.lines());
     while let Some((number, first)) = numbered.next() {
-        let mut whole = first.to_owned();
-        while let Some(cut) = whole.strip_suffix('\\').map(str::len) {
-            whole.truncate(cut);
-            match numbered.next() {
-                Some((_, next)) => whole.push_str(next),
-                None => break,
-            }
+        let (mut whole, mut last) = (String::new(), first);
+        while let Some(start) = last.trim_end_matches('\r').strip_suffix('\\') {
+            whole.push_str(start);
+            last = numbered.next().map_or("", |(_, next)| next);
         }
+        whole.push_str(last);
         let fields = fields(&whole);
         if fields.as_ref().is_ok_and(Vec::is_empty) {
             continue;
@@ -51,22 +52,13 @@ pub(super) fn lines(text: &str) -> Vec<Line> {
     found
 }
 
-/// Returns all names in an `@` file, where lines and fields are equivalent.
-pub(super) fn names(text: &str) -> Result<Field, String> {
-    let mut found = Vec::new();
-    for line in lines(text) {
-        found.extend(line.fields?.into_iter().flatten());
-    }
-    Ok(found)
-}
-
 fn fields(line: &str) -> Result<Vec<Field>, String> {
     let mut rest = line.chars().peekable();
     let mut fields: Vec<Field> = Vec::new();
     // As in PostgreSQL, a comma joins the next name to the field only if it follows the name directly.
     let mut joined = false;
     loop {
-        while rest.next_if(|c| c.is_whitespace() || *c == ',').is_some() {}
+        while rest.next_if(|c| BLANKS.contains(c) || *c == ',').is_some() {}
         if matches!(rest.peek(), None | Some('#')) {
             return Ok(fields);
         }
@@ -83,7 +75,7 @@ fn fields(line: &str) -> Result<Vec<Field>, String> {
 fn token(rest: &mut Peekable<Chars<'_>>) -> Result<Token, String> {
     let mut found = Token { text: String::new(), quoted: rest.peek() == Some(&'"') };
     let mut inside = false;
-    while let Some(c) = rest.next_if(|c| inside || !(c.is_whitespace() || matches!(c, ',' | '#'))) {
+    while let Some(c) = rest.next_if(|c| inside || !(BLANKS.contains(c) || matches!(c, ',' | '#'))) {
         match c {
             '"' if inside && rest.next_if_eq(&'"').is_some() => found.text.push('"'),
             '"' => inside = !inside,

@@ -15,14 +15,17 @@ const OTHER_KINDS: [&str; 5] = ["id", "id_token", "refresh", "refresh_token", "o
 
 /// What has confirmed the claims.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Source {
+pub enum Source {
     Signature,
     /// Issuer and expiry are optional in such an answer.
     Introspection,
 }
 
-/// Returns the owner of the token if it may log in as `user` at time `now` (Unix seconds), or else the reason for the log.
-pub(super) fn check(
+/// Returns the owner of the token if it may log in as `user` at time `now` (Unix seconds).
+///
+/// # Errors
+/// The reason for the log.
+pub fn check(
     options: &OAuth,
     claims: &Value,
     source: Source,

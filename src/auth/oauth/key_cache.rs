@@ -29,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum length of a shared error in bytes.
 const MAX_ERROR: usize = 400;
 
-/// The last metadata, and the last attempt to fetch it.
+/// The last metadata, and the last attempt to fetch it. An upgrade passes it on, so new fields need defaults.
 #[derive(Default, Serialize, Deserialize)]
 struct Record {
     /// If all slots are taken, another provider may have written the record.
@@ -140,6 +140,28 @@ impl KeyCache {
         let record: Record = serde_json::from_slice(&self.segment.find_result(self.slot)).ok()?;
         (record.provider == self.options.provider.id).then_some(record)
     }
+}
+
+/// Returns the keys of all providers as JSON, for the new program of an upgrade.
+pub fn export_keys(segment: Segment) -> Vec<u8> {
+    // Other slots contain encrypted passwords.
+    let read = |slot| serde_json::from_slice(&segment.find_result(slot)).ok();
+    let records: Vec<Record> = segment.used_result_slots().filter_map(read).collect();
+    serde_json::to_vec(&records).unwrap_or_default()
+}
+
+/// Stores the result of [`export_keys`], before any worker runs.
+///
+/// The keys keep their age, and serve only rules with the same `issuer` and the same content of `ca_file`.
+///
+/// # Errors
+/// The old program has another format.
+pub fn import_keys(segment: Segment, json: &[u8]) -> serde_json::Result<()> {
+    let (records, now) = (serde_json::from_slice::<Vec<Record>>(json)?, monotonic_micros());
+    for record in records.iter().filter(|record| now.saturating_sub(record.fetched_at) < MAX_AGE) {
+        segment.store_result(segment.result_slot(record.provider), &serde_json::to_vec(record)?);
+    }
+    Ok(())
 }
 
 #[cfg(test)]

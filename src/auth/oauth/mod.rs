@@ -1,6 +1,16 @@
 //! Checks OAuth access tokens: signed ones with the keys of the provider, others by introspection (RFC 7662).
 //!
 //! No text that is returned or logged contains the token, or claims that the provider has not confirmed.
+//!
+//! # Failed introspections
+//!
+//! Any client can cause a request to the provider, and only the answer tells a valid token from an invalid one. A limit
+//! that refuses tokens would thus lock out all clients behind the address of one faulty application. So the limits only
+//! choose the [`Queue`]. Example: an application repeats a revoked token. After 20 failures, the tokens from its address
+//! take turns, 50 per second. A new valid token from there waits for its turn. Other addresses do not wait.
+//!
+//! A token that was accepted before does not wait either. Shared memory has a hash of provider, user and token, until
+//! the token is refused or later logins need the place. The entry never replaces the introspection.
 
 mod claims;
 mod jwt;
@@ -11,23 +21,25 @@ pub mod sasl;
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
 
 use super::hba::OAuth;
 use super::password::Password;
-use crate::shm::{Segment, throttled_address};
+use crate::shm::{LoginId, Segment, throttled_address};
 use crate::sys::clock::{monotonic_micros, unix_seconds};
-use claims::Source;
-use jwt::Jwt;
 use key_cache::KeyCache;
 
-pub use claims::MAX_CLOCK_SKEW;
+pub use claims::{MAX_CLOCK_SKEW, Source, check as check_claims};
+pub use jwt::{Jwt, Key};
+pub use key_cache::{export_keys, import_keys};
 pub use provider::Provider;
 
-/// Average microseconds between failed introspections that one client address may cause.
+/// Average microseconds between failed introspections that one client address may cause without a delay.
 const ADDRESS_INTERVAL: u64 = 1_000_000;
-/// As above, for all clients of a provider.
+/// As above, for all clients of a provider. Also the time between two delayed introspections.
 const PROVIDER_INTERVAL: u64 = 20_000;
-/// Microseconds for which an introspection may wait for a thread. Lets the queue behind a hung provider fail at once.
+/// Microseconds for which an introspection may wait. Lets the queue behind a hung provider fail at once.
 const MAX_QUEUE_TIME: u64 = 10_000_000;
 
 /// Owner of an accepted token.
@@ -44,8 +56,16 @@ pub enum Refusal {
     Invalid(String),
     /// The provider gives no usable answer; the token may be valid.
     Unavailable(String),
-    /// The provider has refused too many tokens from the client's address.
-    Throttled,
+}
+
+/// Queue for the requests to a provider. Each has its own threads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Queue {
+    /// Signed tokens that wait for keys.
+    Keys,
+    Introspection,
+    /// Introspections that take turns, because too many have failed.
+    Delayed,
 }
 
 /// Result of a check.
@@ -59,6 +79,7 @@ pub struct TokenCheck {
     from: Option<IpAddr>,
     /// Microseconds of CLOCK_MONOTONIC.
     received_at: u64,
+    queue: Queue,
     segment: Segment,
 }
 
@@ -77,7 +98,31 @@ impl TokenCheck {
         from: Option<IpAddr>,
         segment: Segment,
     ) -> Self {
-        TokenCheck { options, user: user.to_owned(), token, from, received_at: monotonic_micros(), segment }
+        let (user, received_at) = (user.to_owned(), monotonic_micros());
+        let check = TokenCheck { options, user, token, from, received_at, queue: Queue::Keys, segment };
+        TokenCheck { queue: check.choose_queue(), ..check }
+    }
+
+    /// Returns the queue in which [`Self::run`] must wait.
+    pub fn queue(&self) -> Queue {
+        self.queue
+    }
+
+    fn choose_queue(&self) -> Queue {
+        if !self.options.provider.can_introspect() || Jwt::parse(&self.token).is_some() {
+            return Queue::Keys;
+        }
+        let (segment, now) = (self.segment, self.received_at);
+        let is_within_limits = segment.may_introspect(self.from.map(throttled_address), now)
+            && segment.may_introspect(self.issuer(), now);
+        match is_within_limits || segment.login_accepted_at(self.login_id()).is_some() {
+            true => Queue::Introspection,
+            false => Queue::Delayed,
+        }
+    }
+
+    fn login_id(&self) -> LoginId {
+        self.segment.login_id(("token", self.options.provider.id, &self.user, self.token.as_bytes()))
     }
 
     /// Returns the issuer that the token must have.
@@ -120,30 +165,43 @@ impl TokenCheck {
 
     /// Asks the provider. Failures are counted here, because the client need not wait for the result.
     fn introspect(&self) -> Verdict {
-        if monotonic_micros() > self.received_at + MAX_QUEUE_TIME {
-            return Err(Refusal::Unavailable("earlier introspections have taken too long".to_owned()));
-        }
-        let (provider, segment) = (&self.options.provider, self.segment);
+        self.wait_for_turn()?;
+        let provider = &self.options.provider;
         let endpoint =
             self.cache().search(self.received_at, |metadata| metadata.introspection_endpoint.clone());
         let endpoint = endpoint.and_then(|found| found.ok_or_else(|| provider::NO_INTROSPECTION.to_owned()));
         let endpoint = endpoint.map_err(Refusal::Unavailable)?;
-        let address = self.from.map(throttled_address);
-        if !segment.may_introspect(address, monotonic_micros()) {
-            return Err(Refusal::Throttled);
-        }
-        if !segment.may_introspect(provider.issuer(), monotonic_micros()) {
-            return Err(Refusal::Unavailable("too many introspections have failed".to_owned()));
-        }
         let claims = provider.introspect(&endpoint, &self.token).map_err(Refusal::Unavailable);
         let verdict = claims.and_then(|claims| self.judge(&claims, Source::Introspection));
-        if verdict.is_err() {
-            segment.record_failed_introspection(provider.issuer(), PROVIDER_INTERVAL, monotonic_micros());
-        }
-        if matches!(verdict, Err(Refusal::Invalid(_))) {
-            segment.record_failed_introspection(address, ADDRESS_INTERVAL, monotonic_micros());
-        }
+        self.record(&verdict);
         verdict
+    }
+
+    fn wait_for_turn(&self) -> Result<(), Refusal> {
+        let (now, deadline) = (monotonic_micros(), self.received_at + MAX_QUEUE_TIME);
+        let turn = match self.queue {
+            Queue::Delayed => {
+                self.segment.reserve_introspection(self.issuer(), PROVIDER_INTERVAL, now, deadline)
+            }
+            _ => (now <= deadline).then_some(now),
+        };
+        let too_late = || Refusal::Unavailable("earlier introspections have taken too long".to_owned());
+        thread::sleep(Duration::from_micros(turn.ok_or_else(too_late)? - now));
+        Ok(())
+    }
+
+    fn record(&self, verdict: &Verdict) {
+        let (segment, now) = (self.segment, monotonic_micros());
+        let Err(refusal) = verdict else { return segment.record_accepted_login(self.login_id(), now) };
+        // Otherwise one address could use up the limit of the provider.
+        if self.queue == Queue::Delayed {
+            return;
+        }
+        segment.record_failed_introspection(self.issuer(), PROVIDER_INTERVAL, now);
+        if matches!(refusal, Refusal::Invalid(_)) {
+            segment.forget_accepted_login(self.login_id());
+            segment.record_failed_introspection(self.from.map(throttled_address), ADDRESS_INTERVAL, now);
+        }
     }
 
     fn judge(&self, claims: &serde_json::Value, source: Source) -> Verdict {

@@ -116,7 +116,9 @@ impl Provider {
         if self.can_introspect() {
             self.introspect(&metadata.introspection_endpoint.ok_or(NO_INTROSPECTION)?, "pgbalancer-doctor")?;
         } else if metadata.keys.is_empty() {
-            return Err("it publishes no key for RSA with at least 2048 bits, ECDSA or Ed25519".to_owned());
+            return Err(
+                "it publishes no key for RSA with at least 2048 bits, ES256, ES384 or EdDSA".to_owned()
+            );
         }
         Ok(clock_offset)
     }

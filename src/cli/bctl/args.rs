@@ -413,6 +413,7 @@ pub(super) enum StatementOrder {
     Wait,
     Errors,
     Rows,
+    Saved,
 }
 
 #[derive(Debug, Subcommand)]

@@ -13,9 +13,9 @@ use super::format::escape_control;
 use super::output::{Output, print};
 use super::settings::{Format, Settings};
 use super::table;
-use crate::cli::init::SERVICE_USER;
 use crate::cli::tool_launch;
 use crate::doctor::{self, LiveReports, Problem};
+use crate::identity::SERVICE_USER;
 use crate::supervisor::Launch;
 use crate::sys::file::identity;
 

@@ -17,11 +17,9 @@ use super::server_trust::CA_FILE;
 use super::servers::Server;
 use crate::auth::md5;
 use crate::config::{BackendSslmode, RECOMMENDED_QUERY, SERVICE_CONFIG_DIR};
+use crate::identity::SERVICE_USER;
 use crate::supervisor::Launch;
 use crate::sys::{file, random};
-
-/// User of the service, which must read the files (`packaging/pgbalancer.service`).
-pub(in crate::cli) const SERVICE_USER: &str = "postgres";
 
 /// User of the PCP tools.
 const OPERATOR: &str = "admin";

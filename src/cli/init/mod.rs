@@ -13,12 +13,13 @@ use std::io::{self, Write};
 use crate::config;
 use crate::doctor::{self, LiveReports, Problem};
 use crate::pgclient::auth_query::setup_sql;
+use crate::server_control::privileges::promotion_grants;
 use crate::supervisor::Launch;
 use crate::sys::host::is_own_address;
 use crate::types::exit;
 pub(super) use address::Address;
 use files::Plan;
-pub(super) use files::{SERVICE_USER, write_files};
+pub(super) use files::write_files;
 use login::Login;
 use promotion::Promoter;
 
@@ -49,7 +50,7 @@ pub(super) fn run(options: &Options, launch: &Launch) -> u8 {
         let user = options.user.as_deref().unwrap_or(login::DEFAULT_USER);
         let mut sql = setup_sql(user);
         if options.promoter == Some(Promoter::Pgbalancer) {
-            sql.push_str(&promotion::grants(user));
+            sql.push_str(&promotion_grants(user));
         }
         if let Err(error) = io::stdout().write_all(sql.as_bytes()) {
             eprintln!("could not print the statements: {error}");

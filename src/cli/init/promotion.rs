@@ -10,7 +10,7 @@ use crate::discovery::patroni::Cluster;
 use crate::http_client::HttpClient;
 use crate::net::join_port;
 use crate::server_control::MAY_PROMOTE_SQL;
-use crate::sql::quote_ident;
+use crate::server_control::privileges::promotion_grants;
 
 const PATRONI_PORT: u16 = 8008;
 const PATRONI_TIMEOUT: Duration = Duration::from_secs(2);
@@ -120,25 +120,6 @@ fn report_replication(primary: &mut Server, standbys: &mut [Server]) {
     }
 }
 
-/// Returns the statements that let a role promote standbys, from PostgreSQL 15 on.
-pub(super) fn grants(user: &str) -> String {
-    let user = quote_ident(user);
-    format!(
-        "GRANT EXECUTE ON FUNCTION pg_promote, pg_reload_conf, pg_show_all_file_settings TO {user};
-GRANT SELECT ON pg_file_settings TO {user};
-GRANT ALTER SYSTEM ON PARAMETER primary_conninfo, default_transaction_read_only TO {user};
-GRANT ALTER SYSTEM ON PARAMETER synchronous_standby_names, wal_receiver_timeout TO {user};
-GRANT pg_signal_backend TO {user};
-ALTER ROLE {user} REPLICATION; -- for replication slots
-GRANT SELECT ON pg_hba_file_rules TO {user}; -- for the rehearsal
-GRANT EXECUTE ON FUNCTION pg_hba_file_rules TO {user};
-DO $grant$ BEGIN IF current_setting('server_version_num')::int >= 170000 THEN
-  GRANT ALTER SYSTEM ON PARAMETER synchronized_standby_slots TO {user};
-END IF; END $grant$;
-"
-    )
-}
-
 fn own_lines(primary: &mut Server, user: &str) -> Result<String, String> {
     let lines = "# pgbalancer promotes a standby if the primary fails\nfailover_by_sql = on\n";
     if primary.is_superuser {
@@ -149,7 +130,7 @@ fn own_lines(primary: &mut Server, user: &str) -> Result<String, String> {
             "\"{user}\" may not promote. Run as superuser on {}, in the database postgres:\n{}Before PostgreSQL 15, name \
              a superuser with -U.",
             primary.address,
-            grants(user)
+            promotion_grants(user)
         )
     })
 }

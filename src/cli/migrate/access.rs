@@ -222,7 +222,7 @@ impl<'a> Access<'a> {
             );
         }
         let has_password = matches!(method, "md5" | "scram-sha-256");
-        let is_trusting = matches!(method, "trust" | "cert") && self.auth_type() != "any";
+        let is_trusting = matches!(method, "trust" | "cert" | "peer") && self.auth_type() != "any";
         if is_trusting && has_lookup && !self.is_lookup_redundant() {
             let text =
                 "this method does not run auth_query: list the users in auth_file, and remove auth_user";
@@ -278,5 +278,7 @@ fn reads_only_roles(query: &str) -> bool {
 /// False for the lines that pgbouncer skips, such as those with host names.
 fn is_valid_in_pgbouncer(rule: &RuleText) -> bool {
     let address = rule.address.split(['/', ' ']).next().unwrap_or_default();
-    rule.method != "pam" && (matches!(address, "" | "all") || address.parse::<IpAddr>().is_ok())
+    !matches!(rule.method.as_str(), "pam" | "ident")
+        && !rule.kind.ends_with("gssenc")
+        && (matches!(address, "" | "all") || address.parse::<IpAddr>().is_ok())
 }

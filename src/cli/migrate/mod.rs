@@ -168,7 +168,9 @@ mod tests {
             Some("/etc/pgbouncer/hba.conf") => {
                 Ok("hostnossl all all all md5\nhost \"all\",b app,eve 10.0.0.0 255.0.0.0 trust".to_owned())
             }
-            Some("/etc/pgbouncer/odd.conf") => Ok("local all all peer\nhost all all samenet md5".to_owned()),
+            Some("/etc/pgbouncer/odd.conf") => {
+                Ok("local all +staff md5\nhost all all samenet md5".to_owned())
+            }
             _ => Err(io::ErrorKind::NotFound.into()),
         }
     }

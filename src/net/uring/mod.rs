@@ -12,6 +12,7 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, RawFd};
 use std::time::{Duration, Instant};
 
+use super::OpenSocket;
 use super::buffer_pool::BufferPool;
 use super::{
     Address, BufferOrigin, CLOSED_BY_PEER, Chunk, ConnId, Event, Listener, Owner, Peer, Socket, Waker,
@@ -73,6 +74,26 @@ impl Uring {
 
     pub(super) fn is_closing(&self) -> bool {
         self.conns.iter().flatten().any(|conn| conn.closing && !conn.is_released)
+    }
+
+    /// Returns the number of descriptors of connections.
+    pub(super) fn count(&self) -> usize {
+        self.conns.len() - self.free.len()
+    }
+
+    pub(super) fn open_socket(&self, index: u32) -> Option<OpenSocket<'_>> {
+        let conn = self.conns.get(index as usize)?.as_ref().filter(|conn| !conn.is_released)?;
+        let buffered = conn.queued() + conn.paused_data.iter().map(|data| data.len()).sum::<usize>();
+        Some(OpenSocket {
+            id: ConnId::new(index, conn.generation),
+            socket: &conn.socket,
+            buffered,
+            is_closing: conn.closing,
+        })
+    }
+
+    pub(super) fn open_sockets(&self) -> Vec<OpenSocket<'_>> {
+        (0..self.conns.len() as u32).filter_map(|index| self.open_socket(index)).collect()
     }
 
     /// Submits all requests to the kernel and waits for completions.

@@ -25,7 +25,7 @@ const MAX_CALL: usize = 64 << 10;
 
 /// Request to another member. The reply is an `Answer`, unless noted.
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) enum Call {
+pub enum Call {
     /// The reply is a `Status`.
     Status,
     /// The reply is a `Changes`.
@@ -103,11 +103,11 @@ impl Link {
     /// Sends a call, and returns its reply. After an error the connection is unusable.
     pub(super) async fn call<T: DeserializeOwned>(&mut self, call: &Call) -> io::Result<T> {
         self.send(call).await?;
-        within(CALL_TIMEOUT, self.receive(call.max_reply())).await
+        within(CALL_TIMEOUT, receive(&mut self.0, call.max_reply())).await
     }
 
     pub(super) async fn next_call(&mut self) -> io::Result<Call> {
-        within(3 * CALL_TIMEOUT, self.receive(MAX_CALL)).await
+        within(3 * CALL_TIMEOUT, receive(&mut self.0, MAX_CALL)).await
     }
 
     pub(super) async fn send(&mut self, message: &impl Serialize) -> io::Result<()> {
@@ -125,28 +125,35 @@ impl Link {
         })
         .await
     }
+}
 
-    async fn receive<T: DeserializeOwned>(&mut self, limit: usize) -> io::Result<T> {
-        let mut length = [0; 4];
-        self.fill(&mut length).await?;
-        let length = u32::from_be_bytes(length) as usize;
-        if length > limit {
-            return Err(io::Error::other(format!("message of {length} bytes is too long")));
-        }
-        let mut bytes = vec![0; length];
-        self.fill(&mut bytes).await?;
-        // The error of the parser would quote the message in the log.
-        serde_json::from_slice(&bytes).map_err(|_| io::Error::other("could not parse a message"))
+/// Reads a message of at most `limit` bytes.
+///
+/// # Errors
+/// The stream fails or ends, or the message is too long or invalid.
+pub async fn receive<T: DeserializeOwned>(
+    stream: &mut (impl AsyncRead + Unpin),
+    limit: usize,
+) -> io::Result<T> {
+    let mut length = [0; 4];
+    fill(stream, &mut length).await?;
+    let length = u32::from_be_bytes(length) as usize;
+    if length > limit {
+        return Err(io::Error::other(format!("message of {length} bytes is too long")));
     }
+    let mut bytes = vec![0; length];
+    fill(stream, &mut bytes).await?;
+    // The error of the parser would quote the message in the log.
+    serde_json::from_slice(&bytes).map_err(|_| io::Error::other("could not parse a message"))
+}
 
-    async fn fill(&mut self, bytes: &mut [u8]) -> io::Result<()> {
-        let mut buffer = ReadBuf::new(bytes);
-        while let missing @ 1.. = buffer.remaining() {
-            poll_fn(|cx| Pin::new(&mut self.0).poll_read(cx, &mut buffer)).await?;
-            if buffer.remaining() == missing {
-                return Err(io::ErrorKind::UnexpectedEof.into());
-            }
+async fn fill(stream: &mut (impl AsyncRead + Unpin), bytes: &mut [u8]) -> io::Result<()> {
+    let mut buffer = ReadBuf::new(bytes);
+    while let missing @ 1.. = buffer.remaining() {
+        poll_fn(|cx| Pin::new(&mut *stream).poll_read(cx, &mut buffer)).await?;
+        if buffer.remaining() == missing {
+            return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        Ok(())
     }
+    Ok(())
 }

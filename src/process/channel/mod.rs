@@ -29,7 +29,10 @@ use crate::sys::async_fd::watch;
 use crate::sys::process;
 use crate::sys::signals::{Signal, Signals};
 use crate::tls::SharedKey;
+pub use link::{Call, receive};
 use peers::Peer;
+pub use peers::{Changes, Status};
+pub use sessions::SessionList;
 pub(super) use sessions::sessions_of_members;
 
 /// Interval between two status calls to a member.

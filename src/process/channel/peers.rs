@@ -32,8 +32,9 @@ const LOSS_TIME: Duration = Duration::from_secs(10);
 /// State of a member. Fields may be missing, so that versions can differ.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Status {
-    view: [u64; 8],
+pub struct Status {
+    /// Its `lease::Statement`.
+    pub view: [u64; 8],
     switchovers: [u64; 2],
     sessions: u64,
     connections: u64,
@@ -48,16 +49,16 @@ pub(super) struct Status {
     lost: Vec<String>,
     usage: BTreeMap<UsageKey, u32>,
     /// Empty if nothing has changed since the last call on this connection.
-    pub(super) settings: Entries,
+    pub settings: Entries,
     /// Also sent only after a change.
-    pub(super) cluster_move: Option<Box<ClusterMove>>,
+    pub cluster_move: Option<Box<ClusterMove>>,
 }
 
 /// Tables and catalogs that have changed since the last call on this connection.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Changes {
+pub struct Changes {
     pub(super) format: u32,
-    pub(super) markers: Vec<usize>,
+    pub markers: Vec<usize>,
 }
 
 /// Another member.

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
 use super::link::{Call, call_once};
+use crate::admin::AccessLevel;
 use crate::admin::{self, Context, MemberSessions, SessionSnapshot};
 use crate::supervisor::ChildContext;
 use crate::sys::clock;
@@ -15,19 +16,25 @@ use crate::types::NodeId;
 
 /// The sessions of a member, and the shared names of its nodes.
 #[derive(Serialize, Deserialize)]
-pub(super) struct SessionList {
+pub struct SessionList {
     nodes: Vec<(NodeId, String)>,
     sessions: Vec<SessionSnapshot>,
 }
 
 impl SessionList {
     pub(super) fn of(ChildContext { segment, config, .. }: &ChildContext) -> SessionList {
-        let context = Context { segment, config, session: None, now: clock::unix_seconds() };
+        let context = Context {
+            segment,
+            config,
+            access: AccessLevel::Operator,
+            session: None,
+            now: clock::unix_seconds(),
+        };
         SessionList { nodes: config.shared_node_names(), sessions: admin::session_snapshots(&context) }
     }
 
     /// Returns the sessions with the node numbers of this member.
-    fn renumber(mut self, own: &[(NodeId, String)]) -> Vec<SessionSnapshot> {
+    pub fn renumber(mut self, own: &[(NodeId, String)]) -> Vec<SessionSnapshot> {
         let theirs = |name| self.nodes.iter().find(|(_, known)| known == name).map(|(id, _)| *id);
         let pairs: Vec<_> = own.iter().filter_map(|(id, name)| Some((theirs(name)?, *id))).collect();
         let ours = |node| pairs.iter().find(|(theirs, _)| *theirs == node).map(|(_, ours)| *ours);

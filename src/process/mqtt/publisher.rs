@@ -10,6 +10,7 @@ use paho_mqtt::DeliveryToken;
 
 use super::connection::{BrokerConnection, BrokerSettings, DeliveryResult};
 use super::waker::{self, WakeReceiver, Waker};
+use crate::admin::AccessLevel;
 use crate::admin::Context;
 use crate::api::mqtt::{
     Backoff, ClusterInfo, Entry, Message, Outage, Queue, connect_messages, disconnect_message, last_will,
@@ -175,6 +176,7 @@ impl Publisher {
         ClusterInfo::from_context(&Context {
             segment: &self.segment,
             config: &self.config,
+            access: AccessLevel::Viewer,
             session: None,
             now,
         })

@@ -7,6 +7,7 @@ mod client;
 mod serve;
 
 use std::io;
+use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
 use super::commands::PendingCommands;
@@ -19,6 +20,7 @@ use crate::auth::pcp_conf::{self, PcpConf};
 use crate::net::{ConnId, Event, Method, Net, Owner, Peer, Socket, Transport};
 use crate::shm::RecoveryOwner;
 use crate::supervisor::{ChildContext, FromSupervisor};
+use crate::sys::memory::limit_unsent_output;
 use crate::sys::process;
 use crate::sys::signals::{Signal, Signals};
 use crate::types::SessionSlot;
@@ -202,6 +204,7 @@ impl Server {
 
     fn add_client(&mut self, socket: Socket, peer: Peer, now: Instant) {
         let Some(slot) = self.free_slot() else { return };
+        limit_unsent_output(socket.as_fd());
         match self.net.add(socket, Owner::Client(SessionSlot(slot))) {
             Ok(conn) => {
                 let client = Client::new(conn, peer, now);

@@ -4,6 +4,7 @@ use std::sync::mpsc::Sender;
 use std::time::Instant;
 
 use super::Server;
+use crate::admin::AccessLevel;
 use crate::admin::{self, Command, Context};
 use crate::api::pcp::{self, NextStep, PcpError, Request, RequestKind};
 use crate::log::{Level, Line};
@@ -188,7 +189,7 @@ impl Server {
 
     fn view(&self) -> Context<'_> {
         let (segment, config) = (&self.context.segment, &self.context.config);
-        Context { segment, config, session: None, now: clock::unix_seconds() }
+        Context { segment, config, access: AccessLevel::Operator, session: None, now: clock::unix_seconds() }
     }
 }
 

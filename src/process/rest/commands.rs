@@ -6,6 +6,7 @@ use std::time::Instant;
 use tokio::sync::oneshot;
 
 use super::Server;
+use crate::admin::AccessLevel;
 use crate::admin::{self, Actor, AdminError, Command, ReloadReport};
 use crate::api::rest::ApiError;
 use crate::process::commands::CommandResult;
@@ -61,10 +62,12 @@ impl Server {
 
     fn check(&self, command: &Command, actor: &Actor) -> Result<(), ApiError> {
         let context = self.context.borrow();
-        admin::check(command, &super::serve::admin_context(&context)).map_err(|error| {
-            admin::audit(actor, command, &Err(error.clone()));
-            error.into()
-        })
+        admin::check(command, &super::serve::admin_context(&context, AccessLevel::Operator)).map_err(
+            |error| {
+                admin::audit(actor, command, &Err(error.clone()));
+                error.into()
+            },
+        )
     }
 
     fn send(&self, command: Command, actor: Actor, requester: Requester) {

@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::io;
+use std::os::fd::AsFd;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
@@ -23,6 +24,7 @@ use super::write_timeout::WriteTimeout;
 use crate::api::rest::{Peer, SOCKET_HEADER};
 use crate::process::LAST_REQUEST_TIME;
 use crate::supervisor::{Listener, ListenerKind};
+use crate::sys::memory::limit_unsent_output;
 use crate::sys::socket::set_nodelay;
 use crate::tls::Acceptor;
 
@@ -77,6 +79,7 @@ async fn accept_tcp(server: &Rc<Server>, listener: &TcpListener) {
             Ok((socket, address)) => {
                 // On failure the connection is only slower.
                 let _ = set_nodelay(&socket);
+                limit_unsent_output(socket.as_fd());
                 let ip = address.ip().to_canonical();
                 let text = format!("{ip}({})", address.port());
                 let acceptor = server.acceptor.borrow().clone();

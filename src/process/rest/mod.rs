@@ -34,6 +34,7 @@ use super::commands::PendingCommands;
 use super::online_recovery::OnlineRecovery;
 use super::reloading_file::ReloadingFile;
 use super::statistics::statements;
+use crate::admin::AccessLevel;
 use crate::api::LoginThrottle;
 use crate::api::rest::{History, Host, MetricsHistory, Policy, document};
 use crate::auth::pcp_conf::{self, PcpConf};
@@ -152,7 +153,7 @@ impl Server {
             attempts: RefCell::new(LoginThrottle::default()),
             checkers: Semaphore::new(MAX_PASSWORD_CHECKS),
             server_queries: Semaphore::new(MAX_SERVER_QUERIES),
-            parsers: ParserPool::default(),
+            parsers: ParserPool::new(context.segment, None),
             activity: Mutex::default(),
             self_check: RefCell::default(),
             long_bodies: Semaphore::new(MAX_LONG_BODIES),
@@ -260,7 +261,7 @@ impl Server {
         let context = self.context.borrow();
         let total = statements(&context.segment, &context.config);
         self.statement_rate.borrow_mut().add_sample(total, now);
-        self.history.advance(&serve::admin_context(&context));
+        self.history.advance(&serve::admin_context(&context, AccessLevel::Viewer));
         self.host.set(Host {
             load: host::load(),
             available_memory: host::available_memory(),

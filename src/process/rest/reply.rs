@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::task::{Context, Poll};
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use hyper::body::{Body, Bytes, Frame, SizeHint};
 use hyper::header::{
@@ -18,6 +19,25 @@ use crate::api::rest::{self, ApiError, Asset};
 
 /// Content type of JSON bodies.
 pub(super) const JSON: &str = "application/json";
+
+/// Length up to which a report is always sent.
+const MAX_SHORT_REPORT: usize = 32 * 1024;
+
+/// Bytes of longer reports that may wait for their clients. One report counts with at most a quarter of that.
+const MAX_UNREAD: u32 = 32 << 20;
+static UNREAD: Semaphore = Semaphore::const_new(MAX_UNREAD as usize);
+
+/// A report that counts towards `MAX_UNREAD` until it is sent, or its connection is closed.
+struct LongReport {
+    bytes: Bytes,
+    _permit: SemaphorePermit<'static>,
+}
+
+impl AsRef<[u8]> for LongReport {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
 
 /// Body of a response.
 pub(super) struct ResponseBody {
@@ -75,6 +95,15 @@ impl Body for ResponseBody {
 
 /// Response that must not be cached.
 pub(super) fn uncached(status: u16, kind: &'static str, bytes: impl Into<Bytes>) -> Response<ResponseBody> {
+    let mut bytes: Bytes = bytes.into();
+    if bytes.len() > MAX_SHORT_REPORT {
+        let counted = u32::try_from(bytes.len()).unwrap_or(u32::MAX).min(MAX_UNREAD / 4);
+        let Ok(_permit) = UNREAD.try_acquire_many(counted) else {
+            let error = ApiError::new(503, "too many long responses are waiting to be read");
+            return error_response(&ApiError { retry_after: Some(5), ..error });
+        };
+        bytes = Bytes::from_owner(LongReport { bytes, _permit });
+    }
     build_response(status, kind, "no-store", ResponseBody::whole(bytes))
 }
 

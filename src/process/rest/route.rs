@@ -11,6 +11,7 @@ use super::Server;
 use super::reply::{self, JSON, ResponseBody};
 use super::serve::admin_context;
 use super::servers::{Login, users};
+use crate::admin::AccessLevel;
 use crate::admin::{self, ServerAnswers};
 use crate::api::json;
 use crate::api::rest::{ApiError, parse_route_request};
@@ -55,7 +56,7 @@ impl Server {
         let effects = self.effects(&query, &dbname, &request.user).await?;
         loop {
             let report = admin::route(
-                &admin_context(&self.context.borrow()),
+                &admin_context(&self.context.borrow(), AccessLevel::Viewer),
                 &request,
                 &query,
                 &effects,

@@ -16,12 +16,13 @@ use super::commands::Performed;
 use super::connection::Origin;
 use super::reply::{self, JSON, ResponseBody};
 use super::servers::Activity;
+use crate::admin::AccessLevel;
 use crate::admin::{Actor, Command, Context};
 use crate::api::json;
 use crate::api::rest::{
-    AccessLevel, ApiError, Asset, Content, EventQuery, FilesInUse, Handler, Identity, IdentityResult,
-    MatchedEndpoint, Peer, PendingChanges, ReloadResult, ReportContext, RequestHead, RoutingError,
-    ServerActivity, accepted_result, success_result,
+    ApiError, Asset, Content, EventQuery, FilesInUse, Handler, Identity, IdentityResult, MatchedEndpoint,
+    Peer, PendingChanges, ReloadResult, ReportContext, RequestHead, RoutingError, ServerActivity,
+    accepted_result, success_result,
 };
 use crate::auth::token::Role;
 use crate::config;
@@ -41,9 +42,15 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(15);
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
-/// Context for `admin`.
-pub(super) fn admin_context(context: &ChildContext) -> Context<'_> {
-    Context { segment: &context.segment, config: &context.config, session: None, now: clock::unix_seconds() }
+/// Returns the context of `admin` for a reader with this level.
+pub(super) fn admin_context(context: &ChildContext, access: AccessLevel) -> Context<'_> {
+    Context {
+        segment: &context.segment,
+        config: &context.config,
+        access,
+        session: None,
+        now: clock::unix_seconds(),
+    }
 }
 
 fn files_in_use(context: &ChildContext) -> FilesInUse {
@@ -90,8 +97,7 @@ impl Server {
                 let shows_sessions = found.endpoint.path.ends_with("/sessions")
                     || processes.iter().any(|process| process.lock.is_some());
                 let elsewhere = if shows_sessions { self.query_members().await } else { Default::default() };
-                let activity =
-                    ServerActivity { processes, replication, elsewhere, shows_statements: is_operator };
+                let activity = ServerActivity { processes, replication, elsewhere };
                 let bytes = report(&self.view(&self.context.borrow(), is_operator), &found, &activity)?;
                 Ok(reply::uncached(found.endpoint.status, JSON, bytes))
             }
@@ -99,11 +105,12 @@ impl Server {
             Handler::Document => Ok(reply::with_etag(&self.document.0, &self.document.1, head.if_none_match)),
             Handler::Events => {
                 let (authorization, peer) = (head.authorization.map(str::to_owned), origin.peer);
+                let required = found.endpoint.access;
                 // A stream outlasts the expiry of its token, but not its user.
                 let may_read = move |server: &Server| {
                     let head =
                         RequestHead { authorization: authorization.as_deref(), ..RequestHead::default() };
-                    server.authorize(AccessLevel::Viewer, &head, peer, now).is_ok()
+                    server.authorize(required, &head, peer, now).is_ok()
                 };
                 self.events(EventQuery::parse(&found, &head)?, found.is_head, may_read)
             }
@@ -185,8 +192,10 @@ impl Server {
 
     fn view<'a>(&'a self, context: &'a ChildContext, is_operator: bool) -> ReportContext<'a> {
         ReportContext {
-            admin: admin_context(context),
-            is_operator,
+            admin: admin_context(
+                context,
+                if is_operator { AccessLevel::Operator } else { AccessLevel::Viewer },
+            ),
             queries_per_second: self.statement_rate.borrow().rate(),
             host: self.host.get(),
             history: &self.history,

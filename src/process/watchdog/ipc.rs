@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 
 use super::super::background_tasks::{BackgroundTasks, TaskSender};
 use super::event_source::EventSource;
+use crate::admin::AccessLevel;
 use crate::admin::{self, Context};
 use crate::config::Config;
 use crate::log;
@@ -123,7 +124,13 @@ impl Server {
 
     fn execute(&self, request: IpcRequest) -> Result<Option<Value>, String> {
         let now = clock::unix_seconds();
-        let context = Context { segment: &self.segment, config: &self.config, session: None, now };
+        let context = Context {
+            segment: &self.segment,
+            config: &self.config,
+            access: AccessLevel::Operator,
+            session: None,
+            now,
+        };
         let report = admin::watchdog(&context).map_err(|error| error.to_string())?;
         let is_member = |id: usize| match report.members.iter().any(|(member, _)| *member == id) {
             true => Ok(()),

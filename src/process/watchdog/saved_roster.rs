@@ -4,10 +4,11 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufReader, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use crate::config::Config;
+use crate::sys::state_file;
 use crate::watchdog::lease::Roster;
 
 /// Path of the copy.
@@ -18,10 +19,10 @@ impl SavedRoster {
         SavedRoster(Path::new(&config.work_dir).join(format!("pgbalancer_members.{}", config.port)))
     }
 
-    /// Ignores a file of another user, and one that could not have been replaced.
+    /// Ignores a file that another user can write, and one that could not have been replaced.
     pub(super) fn load(&self) -> Option<Roster> {
-        fs::symlink_metadata(&self.0).ok().filter(|it| it.uid() == nix::unistd::geteuid().as_raw())?;
-        let roster = serde_json::from_reader(BufReader::new(File::open(&self.0).ok()?)).ok()?;
+        let file = state_file::open(&self.0, File::options().read(true)).ok()?;
+        let roster = serde_json::from_reader(BufReader::new(file)).ok()?;
         self.write(&roster).ok().map(|()| roster)
     }
 

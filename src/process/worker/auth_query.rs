@@ -1,4 +1,4 @@
-//! Threads that ask the servers about users. `auth_query` has one per node, so that no other node waits for a silent host.
+//! Threads that ask the servers about users. Lookups have one per node and login, so that no other node waits for a silent host.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -30,7 +30,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 pub(super) struct AuthQueries {
     waker: Waker,
     /// Lookups of clients that have left are skipped, so they delay no others.
-    queues: HashMap<NodeId, Sender<Weak<UserLookup>>>,
+    queues: HashMap<(NodeId, [String; 3]), Sender<Weak<UserLookup>>>,
 }
 
 impl AuthQueries {
@@ -47,7 +47,7 @@ impl AuthQueries {
     /// Starts a lookup.
     pub(super) fn start(&mut self, shared: &WorkerState, lookup: &Arc<UserLookup>) {
         if let Err(error) = self.enqueue(shared, lookup) {
-            self.queues.remove(&lookup.node);
+            self.queues.retain(|(node, _), _| *node != lookup.source.node);
             lookup.complete(Err(LookupError { cause: LookupFailure::Unavailable, text: error.to_string() }));
             self.waker.wake();
         }
@@ -79,14 +79,16 @@ impl AuthQueries {
     }
 
     fn enqueue(&mut self, shared: &WorkerState, lookup: &Arc<UserLookup>) -> io::Result<()> {
-        let queue = match self.queues.entry(lookup.node) {
+        let config = &shared.common.config;
+        let login = lookup.question.login(config).ok_or_else(|| io::Error::other("no user is configured"))?;
+        let [user, password, database] = login;
+        let queue = match self.queues.entry((lookup.source.node, login.map(str::to_owned))) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => {
-                let config = &shared.common.config;
-                let backend = config.backends().into_iter().find(|backend| backend.id == lookup.node);
+                let backend = config.backends().into_iter().find(|backend| backend.id == lookup.source.node);
                 let backend = backend.ok_or_else(|| io::Error::other("the node is not configured"))?;
-                let target = Target::of(&backend, &config.auth_user, &config.auth_dbname);
-                let secret = shared.auth.passwords.get(&config.auth_user).cloned();
+                let target = Target::of(&backend, user, database);
+                let secret = shared.auth.passwords.secret(user, password);
                 let query = UserQuery::new(target, secret, &config.auth_query);
                 // Workers with one session each are too many to keep a connection.
                 let linger = if config.sessions_per_child > 1 { LINGER } else { Duration::ZERO };
@@ -110,7 +112,7 @@ fn serve(mut query: UserQuery, queue: &Receiver<Weak<UserLookup>>, linger: Durat
         let Some(lookup) = next.upgrade() else { continue };
         lookup.complete(match &failed_login {
             Some((error, at)) if at.elapsed() < RETRY_INTERVAL => Err(error.clone()),
-            _ => query.fetch_secret(&lookup.user).inspect_err(|error| {
+            _ => query.fetch(lookup.question, &lookup.user).inspect_err(|error| {
                 failed_login = (error.cause != LookupFailure::Query).then(|| (error.clone(), Instant::now()));
             }),
         });

@@ -43,6 +43,9 @@ pub(super) struct CancelRequests {
 /// Time limit for a cancel request; the client can send another.
 const CANCEL_TIME: Duration = Duration::from_secs(30);
 
+/// Number of requests in progress from which on a server process gets no second one. Each takes a descriptor.
+const MAX_REPEATED: usize = 16;
+
 impl Worker {
     /// Routes a client's cancel request to the worker that has the session.
     pub(super) fn route_cancel(&mut self, client: SessionSlot, pid: i32, key: Vec<u8>) {
@@ -82,6 +85,11 @@ impl Worker {
 
     pub(super) fn send_cancel(&mut self, target: CancelTarget, ticket: Ticket) {
         let CancelTarget { pool_slot: backend, address, tls, pid, key } = target;
+        let (packet, running) = (cancel_packet(pid, &key), self.cancels.connections.iter().flatten());
+        if running.clone().count() >= MAX_REPEATED && running.clone().any(|it| it.packet == packet) {
+            // The session sends no further statement before the earlier request has ended.
+            return;
+        }
         let slot = self.cancels.connections.iter().position(Option::is_none).unwrap_or_else(|| {
             self.cancels.connections.push(None);
             self.cancels.connections.len() - 1
@@ -94,7 +102,7 @@ impl Worker {
                 Line::new(Level::Log, "forwarding cancel request to backend")
                     .detail(format!("canceling backend pid:{pid}"))
                     .emit();
-                let (packet, backend_conn) = (cancel_packet(pid, &key), owner.as_ref().map(|it| it.conn));
+                let backend_conn = owner.as_ref().map(|it| it.conn);
                 let deadline = self.sessions.shared.now + CANCEL_TIME;
                 let session = owner.and_then(|it| it.session());
                 if let Some(place) = self.cancels.connections.get_mut(slot) {

@@ -53,12 +53,15 @@ impl Worker {
         self.cancel_statements(place, number, Session::cancel_for_operator);
     }
 
-    /// Ends a session and cancels its statements, as servers would notice the lost client only much later.
+    /// Ends a session for an operator.
     pub(super) fn terminate_session(&mut self, place: SessionSlot, number: u64) {
+        self.end_session(place, number, "57P01", "terminating connection due to administrator command");
+    }
+
+    /// Ends a session and cancels its statements, as servers would notice the lost client only much later.
+    pub(super) fn end_session(&mut self, place: SessionSlot, number: u64, code: &str, message: &str) {
         self.cancel_statements(place, number, |session, ctx| session.cancel_targets(ctx));
-        self.with_same_session(place, number, |_, ctx| {
-            ctx.fatal("57P01", "terminating connection due to administrator command");
-        });
+        self.with_same_session(place, number, |_, ctx| ctx.fatal(code, message));
     }
 
     /// Ends all sessions in a database.

@@ -11,7 +11,7 @@ use crate::net::{ConnId, Transport};
 use crate::sys::clock;
 
 /// Maximum number of delayed errors; beyond it, the one due next is sent at once.
-const MAX_DELAYED_ERRORS: usize = 256;
+pub(super) const MAX_DELAYED_ERRORS: usize = 256;
 
 /// Error message to a client.
 #[derive(Debug, PartialEq, Eq)]
@@ -44,6 +44,10 @@ impl DelayedErrors {
     /// When the next error is due.
     pub(super) fn next(&self) -> Option<Instant> {
         self.waiting.first().map(|(due, _)| *due)
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.waiting.len()
     }
 
     pub(super) fn is_empty(&self) -> bool {

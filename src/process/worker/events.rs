@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
+use super::memory::BULK_DATA;
 use super::{RESOLVER, SIGNALS, SUPERVISOR, TICKER, Worker};
 use crate::net::{Event, HostName, Owner, Peer, Socket};
 use crate::session::{Client, Session};
@@ -62,8 +63,12 @@ impl Worker {
                 self.net.recycle(chunk);
             }
             Event::Received(id, owner, chunk) => {
+                let length = chunk.bytes().len();
                 self.sessions.on_received(&mut self.net, id, owner, chunk.bytes());
                 self.net.recycle(chunk);
+                if length >= BULK_DATA {
+                    self.on_bulk_data(length);
+                }
             }
             Event::Drained(id, owner) => self.sessions.on_drained(&mut self.net, id, owner),
             Event::InputEnded(id, owner) => self.sessions.on_input_ended(&mut self.net, id, owner),
@@ -191,7 +196,9 @@ impl Worker {
     }
 
     fn add_client(&mut self, socket: Socket, peer: Peer, listener: usize) {
+        let is_refused = !self.make_room_for_client();
         let Some(slot) = self.sessions.reserve_slot() else { return };
+        let peer_uid = if peer == Peer::Local { socket.peer_uid() } else { None };
         match self.net.add(socket, Owner::Client(slot)) {
             Ok(client) => {
                 let timeout = self.sessions.shared.common.config.authentication_timeout;
@@ -204,11 +211,14 @@ impl Worker {
                 if self.read_only_listeners.get(listener) == Some(&true) {
                     client.note_read_only_port();
                 }
-                let session = Session::new(deadline, self.needs_reserved_connections(0));
-                self.sessions.add(client, session);
+                let session = Session::new(deadline, is_refused || self.needs_reserved_connections(0));
+                if is_refused {
+                    self.note_refused(slot);
+                }
+                self.sessions.add(client, session.with_peer_uid(peer_uid));
                 self.with_session(slot, Session::on_accepted);
                 if !self.sessions.has_free_slot() {
-                    self.sessions.limit_unfinished_logins(&mut self.net);
+                    self.sessions.limit_unfinished_logins(&mut self.net, true);
                 }
                 self.end_stalled_login();
                 self.start_accept_backoff();

@@ -140,6 +140,7 @@ impl Worker {
             && self.accepting.paused_until.is_none()
             && self.accepting.backoff.is_none()
             && !self.holds_clients()
+            && !self.leaves_clients_to_others()
     }
 
     /// True if new clients must wait because of an online recovery.
@@ -159,7 +160,7 @@ impl Worker {
         self.other_workers().any(|other| is_better(&other, self.row.sessions))
     }
 
-    fn other_workers(&self) -> impl Iterator<Item = WorkerRow> {
+    pub(super) fn other_workers(&self) -> impl Iterator<Item = WorkerRow> {
         let segment = &self.sessions.shared.segment;
         let others = (0..segment.sizes().workers).filter(|other| *other != self.sessions.shared.worker);
         others.map(|other| segment.worker(other))
@@ -167,7 +168,7 @@ impl Worker {
 
     /// Ends a stalled login if new clients get no slot. Called once a second, and after each new client.
     pub(super) fn end_stalled_login(&mut self) {
-        let refuses_clients = self.needs_reserved_connections(1);
+        let refuses_clients = self.needs_reserved_connections(1) || self.lacks_descriptors();
         if self.sessions.shared.common.config.max_unfinished_logins > 0
             && (refuses_clients || !self.sessions.has_free_slot())
             && let Some(slot) = self.sessions.stalled_login()

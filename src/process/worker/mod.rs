@@ -6,9 +6,11 @@ mod auth_query;
 mod cancel;
 mod command;
 mod delayed_auth_errors;
+mod descriptors;
 mod events;
 mod lifecycle;
 mod memcached;
+mod memory;
 mod resumption;
 mod setup;
 
@@ -84,6 +86,8 @@ struct Worker {
     /// True if there are too many workers: this one exits when idle.
     exit_when_idle: bool,
     accepting: Accepting,
+    descriptors: descriptors::Descriptors,
+    memory: memory::MemoryWatch,
     /// When the last client disconnected.
     last_disconnect: Instant,
     /// When the supervisor was last told that the roles of the nodes are in doubt.
@@ -107,6 +111,7 @@ pub fn run(context: ChildContext) -> ! {
     sys::rseq::unregister();
     let code = match Worker::new(context) {
         Ok(mut worker) => {
+            worker.divide_descriptors();
             let code = worker.run();
             worker.net.finish();
             if let Some(tracer) = worker.sessions.shared.tracer.take() {
@@ -158,7 +163,7 @@ impl Worker {
                     is_steady = false;
                 }
             }
-            is_steady &= self.sessions.pool.queue_interval() == self.timer.queue_interval
+            is_steady &= self.sessions.queue_interval() == self.timer.queue_interval
                 && self.sessions.shared.limit_schedule.next_check() == self.timer.next_limit_check;
             self.check_memcached_timeout();
         }
@@ -228,11 +233,12 @@ impl Worker {
             && self.cancels.connections.iter().all(Option::is_none);
         let waits = self.accepting.paused_until.is_some() || self.holds_clients();
         let ticks = !quiet || waits || self.row.listens && self.net.may_miss_clients();
-        self.timer.queue_interval = self.sessions.pool.queue_interval();
+        self.timer.queue_interval = self.sessions.queue_interval();
         let schedule = &self.sessions.shared.limit_schedule;
         self.timer.next_limit_check = schedule.next_check();
         let limit_interval = schedule.tick_interval(self.sessions.shared.now);
-        let period = self.timer.queue_interval.or(limit_interval).or(ticks.then_some(TICK));
+        let period =
+            self.timer.queue_interval.into_iter().chain(limit_interval).min().or(ticks.then_some(TICK));
         // If the ticker cannot be set, the wait is limited instead.
         let tick = period.filter(|_| self.timer.ticker.set_period(period).is_err());
         [tick, self.time_to_next_deadline(), self.memcached_due()].into_iter().flatten().min()
@@ -256,12 +262,15 @@ impl Worker {
         if has_checked_limits {
             self.run_session_tasks();
         }
-        let ticks = now >= self.timer.next_tick;
+        let ticks = now >= self.memory.next_check;
         if ticks {
-            self.timer.next_tick = now + TICK;
-            self.sessions.shared.clock.unix_now = sys::clock::unix_seconds();
-            self.sessions.pool.unix_now = self.sessions.shared.clock.unix_now;
-            self.tick(now);
+            if now >= self.timer.next_tick {
+                self.timer.next_tick = now + TICK;
+                self.sessions.shared.clock.unix_now = sys::clock::unix_seconds();
+                self.sessions.pool.unix_now = self.sessions.shared.clock.unix_now;
+                self.tick(now);
+            }
+            self.check_memory();
             self.run_session_tasks();
         }
         if self.delayed_errors.next().is_some_and(|due| due <= now) {
@@ -293,6 +302,7 @@ impl Worker {
     /// Cleans up after a session has ended.
     fn on_session_ended(&mut self, slot: SessionSlot) {
         self.cancels.clients.retain(|(_, client)| *client != slot);
+        self.descriptors.on_session_ended(slot);
         self.last_disconnect = Instant::now();
         self.row.left_at = self.sessions.shared.clock.unix_now;
         self.write_row();
@@ -315,11 +325,15 @@ impl Worker {
                 self.send_to_supervisor(&Request::ClientWaits);
             }
             Signal::Interrupt | Signal::Quit => return Some(self.stop_now()),
-            Signal::Hangup => self.reload(),
+            Signal::Hangup => {
+                self.reload();
+                self.divide_descriptors();
+            }
             // `signals::WAKE`.
             Signal::Child => {
                 self.sessions.shared.rules.request_check();
                 self.sessions.wake_catalog_waiters(&mut self.net);
+                self.check_memory_if_tight();
             }
             Signal::User1 | Signal::User2 => {}
         }

@@ -70,6 +70,7 @@ impl Worker {
             ..WorkerRow::default()
         };
         context.segment.set_worker(context.index, &row);
+        context.segment.release_traffic_rows(context.index);
         sys::title::set("wait for connection request");
         let places = context.config.sessions_per_child.max(1) as usize;
         let now = shared.now;
@@ -82,7 +83,7 @@ impl Worker {
             names,
             auth_queries,
             external_auth: ExternalLookups::new(waker.clone()),
-            parsers: ParserPool::default(),
+            parsers: ParserPool::new(context.segment, Some(context.index)),
             resumptions: Resumptions::new(waker.clone()),
             memcached: Memcached::new(&context.config, waker),
             started_at: now,
@@ -93,6 +94,8 @@ impl Worker {
             stopping: false,
             exit_when_idle: false,
             accepting: Accepting::default(),
+            descriptors: Default::default(),
+            memory: super::memory::MemoryWatch::new(now),
             last_disconnect: now,
             role_check_requested_at: None,
             row,
@@ -114,7 +117,7 @@ impl Worker {
         let (context, shared) = (&self.context, &mut self.sessions.shared);
         shared.set_config(context.config.clone());
         shared.auth.passwords = Rc::new(check_login::load_passwords(context));
-        shared.auth.auth_query_cache = Default::default();
+        shared.auth.users = Default::default();
         self.auth_queries.reload();
         shared.cache = QueryCache::new(&context.config, context.segment).map(Rc::new);
         // The thread of the old one sends its queue and ends.

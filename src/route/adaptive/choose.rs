@@ -2,10 +2,20 @@
 //!
 //! The best node is not simply taken: workers that see the same figures would all choose the same node, and
 //! equally good nodes must share by weight.
+//!
+//! # Why small differences must not count
+//!
+//! The latency of a node depends on its share. A busy node has warm caches and running processes; a node with
+//! few reads must wake a process for each, and its first answers load the catalog. Of three equal servers, the
+//! busy one may answer in 0.2 ms and the others in 1 ms. A choice by this ratio confirms itself, until one node
+//! has all reads. That is often the primary, which writes and `read_after_write` keep warm.
+//!
+//! These effects add a time that hardly depends on the statement. So a node loses reads only for the time
+//! beyond three tolerances: [`SIMILAR_LATENCY_RATIO`], [`NEGLIGIBLE_MICROS`] and [`COLD_START_MICROS`].
 
 use std::sync::atomic::Ordering;
 
-use super::estimate::{ClassView, Concurrency, Estimate};
+use super::estimate::{ClassView, Concurrency, Estimate, NEGLIGIBLE_MICROS};
 use super::layout::{EXPLORE_AGAIN, Model};
 use super::settings::{AdaptiveSettings, Algorithm};
 use super::{Score, StatementClass};
@@ -29,6 +39,23 @@ pub struct Choice {
     pub node: NodeId,
     /// True if it was chosen only to measure the node (exploration).
     pub explored: bool,
+    /// One bit for each node that is far worse than the best one.
+    far_worse: u128,
+}
+
+impl Choice {
+    fn of(node: NodeId) -> Choice {
+        Choice { node, explored: false, far_worse: 0 }
+    }
+
+    /// True if a node is so slow or faulty that sessions should leave it, even if the move has a cost.
+    pub fn is_far_worse(&self, node: NodeId) -> bool {
+        self.far_worse & node_bit(node) != 0
+    }
+}
+
+fn node_bit(node: NodeId) -> u128 {
+    1_u128.checked_shl(node as u32).unwrap_or(0)
 }
 
 /// Maximum number of candidates that are evaluated; of more, this many in a row from a random start.
@@ -41,6 +68,13 @@ struct Evaluation {
     estimate: Estimate,
     relative_delay: f32,
     cost: f32,
+}
+
+impl Evaluation {
+    /// Returns the part of its weight with which the node is drawn; `least`: the lowest cost of all.
+    fn part_of_weight(&self, least: f32) -> f32 {
+        self.estimate.warm * power_24(least / self.cost)
+    }
 }
 
 impl Default for Evaluation {
@@ -61,7 +95,17 @@ const LOAD_PENALTY: f32 = 0.2;
 /// It leaves the standby a tenth of its reads, so that it can catch up before it gets none.
 const DELAY_PENALTY: f32 = 0.1;
 /// Nodes that differ by no more than this factor count as equally fast.
-const SIMILAR_LATENCY_RATIO: f32 = 1.15;
+const SIMILAR_LATENCY_RATIO: f32 = 1.5;
+/// Time that all recent answers of a node together may have lost to cold caches, in microseconds.
+const COLD_START_MICROS: f32 = 30_000.0;
+/// A node with this multiple of the lowest cost is far worse.
+const FAR_WORSE_RATIO: f32 = 4.0;
+/// Statements that a fast node is assumed to run beyond its known capacity, until some have waited.
+const HEADROOM: f32 = 4.0;
+/// Factor for the service time beyond the tolerances.
+const EXCESS_FACTOR: f32 = 4.0;
+/// Part of a single measurement that is attributed to chance.
+const UNCERTAINTY: f32 = 0.4;
 /// Part of its capacity that the emptiest node offers to long statements.
 const LONG_STATEMENT_CAPACITY: f32 = 0.5;
 /// Probability that a choice explores a node without recent measurements, if it may.
@@ -83,13 +127,13 @@ impl Model<'_> {
         random: &mut impl FnMut() -> u64,
     ) -> Option<Choice> {
         if let [] | [_] = candidates {
-            return candidates.first().map(|candidate| Choice { node: candidate.node, explored: false });
+            return candidates.first().map(|candidate| Choice::of(candidate.node));
         }
-        let chosen = |node| Choice { node, explored: false };
+
         match settings.algorithm {
-            Algorithm::WeightedRandom => draw(by_weight(candidates), random).map(chosen),
-            Algorithm::LeastConnections => self.least_connections(candidates, random).map(chosen),
-            Algorithm::PeakEwma => self.peak_ewma(settings, candidates, now, random).map(chosen),
+            Algorithm::WeightedRandom => draw(by_weight(candidates), random).map(Choice::of),
+            Algorithm::LeastConnections => self.least_connections(candidates, random).map(Choice::of),
+            Algorithm::PeakEwma => self.peak_ewma(settings, candidates, now, random).map(Choice::of),
             Algorithm::Adaptive => self.adaptive(settings, candidates, class, now, random),
         }
     }
@@ -143,7 +187,7 @@ impl Model<'_> {
             && !class.is_long
             && let Some(node) = self.node_to_explore(candidates, now, random)
         {
-            return Some(Choice { node, explored: true });
+            return Some(Choice { explored: true, ..Choice::of(node) });
         }
         // With many candidates, evaluate a window that begins at a random one.
         let begin = if candidates.len() > MAX_CANDIDATES { random() as usize % candidates.len() } else { 0 };
@@ -153,11 +197,15 @@ impl Model<'_> {
         let evaluations = self.evaluate(settings, window(), &class, now);
         let least = evaluations.iter().map(|one| one.cost).fold(f32::INFINITY, f32::min);
         let share = |(one, evaluation): (&Candidate, &Evaluation)| {
-            (one.node, one.weight as f32 * power_24(least / evaluation.cost))
+            (one.node, one.weight as f32 * evaluation.part_of_weight(least))
         };
         let mut shares = [(0, 0.0); MAX_CANDIDATES];
         shares.iter_mut().zip(window().zip(&evaluations).map(share)).for_each(|(to, share)| *to = share);
-        draw(shares.into_iter(), random).map(|node| Choice { node, explored: false })
+        let far_worse = window()
+            .zip(&evaluations)
+            .filter(|(_, evaluation)| evaluation.cost > FAR_WORSE_RATIO * least)
+            .fold(0, |bits, (one, _)| bits | node_bit(one.node));
+        draw(shares.into_iter(), random).map(|node| Choice { far_worse, ..Choice::of(node) })
     }
 
     /// Returns a node without recent measurements to explore, drawn by weight.
@@ -212,6 +260,7 @@ impl Model<'_> {
             }
         }
         let usual_capacity = number / inverse_capacities.max(1e-6);
+        let are_similar = are_similar(&evaluations);
         for Evaluation { estimate, .. } in evaluations.iter_mut().filter(|one| one.is_known) {
             // A node on which no statement has waited yet has at least the usual capacity.
             if estimate.capacity < usual_capacity * estimate.warm
@@ -220,16 +269,27 @@ impl Model<'_> {
                 estimate.set_capacity(usual_capacity * estimate.warm);
             }
             estimate.usual_capacity = usual_capacity;
-            estimate.comparable_time =
-                (estimate.service * estimate.slowdown / SIMILAR_LATENCY_RATIO).max(fastest);
+            estimate.comparable_time = comparable_time(estimate, fastest);
+            // Otherwise a node could not grow into its weight: its known capacity reflects the share that it had so far.
+            if are_similar
+                && !class.is_long
+                && estimate.concurrency.long == 0.0
+                && !estimate.is_clearly_saturated(now, settings.time_constant)
+            {
+                estimate.set_capacity(estimate.capacity + HEADROOM * estimate.warm);
+                estimate.free_load = HEADROOM;
+            }
         }
         if class.is_long
             && let Some(estimate) = least_loaded(&mut evaluations)
         {
             estimate.set_capacity(estimate.capacity * LONG_STATEMENT_CAPACITY);
         }
+        let known = evaluations.iter().filter(|one| one.is_known);
+        let shortest = known.map(|one| loaded_time(settings, &one.estimate)).fold(f32::INFINITY, f32::min);
         for one in evaluations.iter_mut().filter(|one| one.is_known) {
-            one.cost = cost_of(settings, &one.estimate) * (1.0 + DELAY_PENALTY * one.relative_delay);
+            one.cost =
+                cost_of(settings, &one.estimate, shortest) * (1.0 + DELAY_PENALTY * one.relative_delay);
         }
         evaluations
     }
@@ -245,20 +305,23 @@ impl Model<'_> {
         let class = self.class_view(class, now, settings.time_constant);
         let evaluations = self.evaluate(settings, candidates.iter(), &class, now);
         let least = evaluations.iter().map(|one| one.cost).fold(f32::INFINITY, f32::min);
-        let share = |one: &Candidate, cost: f32| one.weight * f64::from(power_24(least / cost));
-        let known = || candidates.iter().zip(&evaluations).filter(|(_, judged)| judged.is_known);
-        let all: f64 = known().map(|(one, evaluation)| share(one, evaluation.cost)).sum();
-        let score = |(one, Evaluation { estimate, cost, .. }): (&Candidate, &Evaluation)| Score {
-            node: one.node,
-            score: f64::from(*cost),
-            latency_micros: f64::from(estimate.latency()),
-            in_flight: estimate.concurrency.count() as u64,
-            capacity: f64::from(estimate.capacity),
-            health: f64::from(estimate.health),
-            error_rate: self.error_rate(settings, one.node, now),
-            warm: f64::from(estimate.warm),
-            share: share(one, *cost) / all.max(f64::MIN_POSITIVE),
+        let share = |one: &Candidate, evaluation: &Evaluation| {
+            one.weight * f64::from(evaluation.part_of_weight(least))
         };
+        let known = || candidates.iter().zip(&evaluations).filter(|(_, judged)| judged.is_known);
+        let all: f64 = known().map(|(one, evaluation)| share(one, evaluation)).sum();
+        let score =
+            |(one, evaluation @ Evaluation { estimate, cost, .. }): (&Candidate, &Evaluation)| Score {
+                node: one.node,
+                score: f64::from(*cost),
+                latency_micros: f64::from(estimate.latency()),
+                in_flight: estimate.concurrency.count() as u64,
+                capacity: f64::from(estimate.capacity),
+                health: f64::from(estimate.health),
+                error_rate: self.error_rate(settings, one.node, now),
+                warm: f64::from(estimate.warm),
+                share: share(one, evaluation) / all.max(f64::MIN_POSITIVE),
+            };
         known().map(score).collect()
     }
 }
@@ -272,16 +335,37 @@ fn least_loaded(evaluations: &mut [Evaluation; MAX_CANDIDATES]) -> Option<&mut E
     known.max_by(|a, b| free(a).total_cmp(&free(b)))
 }
 
-fn cost_of(settings: &AdaptiveSettings, estimate: &Estimate) -> f32 {
-    let powers = settings.powers;
-    let fullness =
-        1.0 + LOAD_PENALTY * (estimate.concurrency.count() + 1.0) / (estimate.usual_capacity * estimate.warm);
+/// True if chance and the tolerances can explain all differences between the service times.
+fn are_similar(evaluations: &[Evaluation]) -> bool {
+    let (mut fastest, mut slowest) = (f32::INFINITY, 0.0_f32);
+    for Evaluation { estimate, .. } in evaluations.iter().filter(|one| one.is_known) {
+        let (time, chance) =
+            (estimate.service * estimate.slowdown, 1.0 + UNCERTAINTY / (estimate.samples + 1.0).sqrt());
+        (fastest, slowest) = (fastest.min(time * chance), slowest.max(time / chance));
+    }
+    slowest <= SIMILAR_LATENCY_RATIO * fastest
+}
+
+/// Returns the service time of a node, or `fastest` if it is similar. A clearly slower node gets no discount.
+fn comparable_time(estimate: &Estimate, fastest: f32) -> f32 {
+    let time = estimate.service * estimate.slowdown;
+    let excess = time - COLD_START_MICROS / (estimate.samples + 1.0) - SIMILAR_LATENCY_RATIO * fastest;
+    (fastest + EXCESS_FACTOR * excess.max(0.0)).min(time)
+}
+
+/// Returns the expected time in microseconds, increased by the load.
+fn loaded_time(settings: &AdaptiveSettings, estimate: &Estimate) -> f32 {
+    let load = (estimate.concurrency.count() - estimate.free_load).max(0.0)
+        / (estimate.usual_capacity * estimate.warm);
+    (estimate.comparable_time + estimate.wait + estimate.overdue_time)
+        * power(1.0 + LOAD_PENALTY * load, settings.powers.load)
+}
+
+/// Returns the cost of a node; `shortest`: the lowest [`loaded_time`] of all candidates.
+fn cost_of(settings: &AdaptiveSettings, estimate: &Estimate, shortest: f32) -> f32 {
+    let time = loaded_time(settings, estimate).max(shortest + NEGLIGIBLE_MICROS);
     let health = estimate.health.max(1e-6);
-    let cost =
-        power((estimate.comparable_time + estimate.wait + estimate.overdue_time).max(1.0), powers.latency)
-            * power(fullness, powers.load)
-            / power(health * health, powers.health);
-    cost.clamp(1e-6, 1e30)
+    (power(time, settings.powers.latency) / power(health * health, settings.powers.health)).clamp(1e-6, 1e30)
 }
 
 /// Raises `base` to a power; fast for the default power 1.

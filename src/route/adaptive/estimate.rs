@@ -8,12 +8,12 @@ use super::layout::{ClassSlot, Model, NodeMeasurements, Running, count, counts};
 use super::settings::AdaptiveSettings;
 use crate::types::NodeId;
 
+/// Difference in latency that caches, batches and the scheduler cause between equal nodes, in microseconds.
+pub(super) const NEGLIGIBLE_MICROS: f32 = 2000.0;
 /// Cost of a class without measurements, in microseconds.
 const UNKNOWN_COST: f32 = 1000.0;
 /// Weight in samples of an estimate from the node's general speed, against measurements of the class.
 const PRIOR_WEIGHT: f32 = 8.0;
-/// Part of the statistical uncertainty that counts in favour of a node with few samples.
-const UNCERTAINTY_BONUS: f32 = 0.3;
 /// Number of standard errors by which a change must differ from chance.
 const SIGNIFICANCE: f32 = 2.0;
 /// Weight in samples of the assumption that a node has no errors.
@@ -48,6 +48,8 @@ pub(super) struct ClassView<'a> {
 pub(super) struct Estimate {
     /// Service time without waiting, in microseconds.
     pub(super) service: f32,
+    /// Number of recent measurements behind the service times of the node, of all classes.
+    pub(super) samples: f32,
     /// Waiting time behind other statements, in microseconds.
     pub(super) wait: f32,
     /// Time without an answer from the busy node beyond the normal time, in microseconds.
@@ -62,6 +64,8 @@ pub(super) struct Estimate {
     pub(super) comparable_time: f32,
     /// Usual capacity of the candidates; set by comparison.
     pub(super) usual_capacity: f32,
+    /// Number of running statements that do not count as load; set by comparison.
+    pub(super) free_load: f32,
     /// Available part of the capacity of a node that came back recently, 0 to 1.
     pub(super) warm: f32,
     /// 1 without errors, towards 0 with errors only.
@@ -80,6 +84,15 @@ impl Estimate {
     #[inline(always)]
     pub(super) fn is_saturated(&self, now: u64, time_constant: f32) -> bool {
         Mean::decode(self.excess).with_prior(0.0, PRIOR_WEIGHT, now, time_constant) > SATURATION_THRESHOLD
+    }
+
+    /// True if statements have waited longer than the variation of their own times can explain.
+    #[inline(always)]
+    pub(super) fn is_clearly_saturated(&self, now: u64, time_constant: f32) -> bool {
+        let excess = Mean::decode(self.excess);
+        let mean = excess.with_prior(0.0, PRIOR_WEIGHT, now, time_constant);
+        (mean - SATURATION_THRESHOLD) * excess.weight_at(now, time_constant).sqrt()
+            > SIGNIFICANCE * self.capacity
     }
 
     /// Sets the capacity and the resulting waiting time.
@@ -179,6 +192,7 @@ impl<'a> Model<'a> {
         let (time_constant, short_time_constant) = (settings.time_constant, settings.short_time_constant());
         to.service = self.service(class, node, &measurements, now, time_constant);
         to.slowdown = significant_factor(Mean::load(measurements.recent_slowdown), now, short_time_constant);
+        to.samples = Mean::load(measurements.relative_latency).weight_at(now, time_constant);
         to.warm = warm(measurements.returned_at.load(Ordering::Relaxed), now);
         to.concurrency = Concurrency::of(&running);
         if class.is_session {
@@ -204,13 +218,17 @@ impl<'a> Model<'a> {
     #[inline(always)]
     pub(super) fn health(&self, measurements: &NodeMeasurements, now: u64, time_constant: f32) -> f32 {
         let errors = Mean::load(measurements.errors);
-        let errors = match errors.mean < 1e-4 {
-            true => 0.0,
-            false => errors.with_prior(0.0, ERROR_PRIOR_WEIGHT, now, time_constant / 2.0).min(1.0),
-        };
+        if errors.mean < 1e-4 {
+            return 1.0;
+        }
+        let successes = 1.0 - errors.with_prior(0.0, ERROR_PRIOR_WEIGHT, now, time_constant / 2.0).min(1.0);
         match measurements.consecutive_errors.load(Ordering::Relaxed) {
-            0 => 1.0 - errors,
-            streak => (1.0 - errors) * 0.5_f32.powi(streak.min(20) as i32),
+            0 => successes,
+            streak => {
+                // The streak must fade: an avoided node has no success that ends it.
+                let recent = errors.mean * errors.weight_at(now, time_constant / 2.0);
+                successes * (-recent.min(streak.min(20) as f32)).exp2()
+            }
         }
     }
 
@@ -231,7 +249,7 @@ impl<'a> Model<'a> {
         let weight = seen.weight_at(now, time_constant);
         let known =
             (seen.mean * weight + class.cost * relative_latency * PRIOR_WEIGHT) / (weight + PRIOR_WEIGHT);
-        (known * (1.0 - UNCERTAINTY_BONUS / (weight + 2.0).sqrt())).max(1.0)
+        known.max(1.0)
     }
 }
 

@@ -403,7 +403,10 @@ fn long_statements_leave_capacity_for_short_ones() {
         occupy(&model, &settings, node, long, running, now);
     }
     let fuller = |class| model.scores(&settings, &candidates(&[1.0; 2]), class, now)[0].share;
-    assert!(fuller(long) > 0.99 && fuller(CLASS) < 0.5, "{} {}", fuller(long), fuller(CLASS));
+    assert!(fuller(long) > 0.99, "{}", fuller(long));
+    assert_eq!(fuller(CLASS), 0.5, "both nodes have room for a short statement");
+    occupy(&model, &settings, 0, long, 2, now);
+    assert!(fuller(CLASS) < 0.01, "{}", fuller(CLASS));
 }
 
 #[test]
@@ -447,4 +450,36 @@ fn new_class_replaces_only_decayed_classes() {
     let late = now + 200 * SECOND;
     assert!(model.claim_slot(fifth, late, settings.time_constant).is_some());
     assert!(model.own_slot(fifth).is_some());
+}
+
+#[test]
+fn cold_first_answer_costs_no_share() {
+    let words = words(1, 2);
+    let model = Model::new(&words, 1, 2).unwrap();
+    let settings = AdaptiveSettings::default();
+    let now = teach(&model, &settings, CLASS, &[200], 100, SECOND);
+    let now = teach(&model, &settings, CLASS, &[200, 20_000], 1, now);
+    let counts = drawn(&model, &settings, &candidates(&[1.0; 2]), CLASS, now);
+    assert!(counts[1] > 450, "{counts:?}");
+}
+
+#[test]
+fn single_error_fades_without_statements() {
+    let words = words(1, 2);
+    let model = Model::new(&words, 1, 2).unwrap();
+    let settings = AdaptiveSettings::default();
+    let ticket = model.begin(&settings, 0, 1, CLASS, ChoiceReason::Chosen, SECOND);
+    model.end(&settings, 0, ticket, 10, Outcome::Error, SECOND);
+    let share = |now| model.scores(&settings, &candidates(&[1.0; 2]), CLASS, now)[1].share;
+    assert!(share(SECOND) < 0.01 && share(60 * SECOND) > 0.4, "{}", share(60 * SECOND));
+}
+
+#[test]
+fn only_a_much_slower_node_is_far_worse() {
+    let words = words(1, 3);
+    let model = Model::new(&words, 1, 3).unwrap();
+    let settings = AdaptiveSettings::default();
+    let now = teach(&model, &settings, CLASS, &[200, 4000, 40_000], 100, SECOND);
+    let choice = model.choose(&settings, &candidates(&[1.0; 3]), CLASS, now, &mut bits(1)).unwrap();
+    assert_eq!([0, 1, 2].map(|node| choice.is_far_worse(node)), [false, false, true]);
 }

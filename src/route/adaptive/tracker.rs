@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::decaying_mean::{Mean, add_sample};
-use super::estimate::{Concurrency, capacity, significant_factor};
+use super::estimate::{Concurrency, NEGLIGIBLE_MICROS, capacity, significant_factor};
 use super::layout::{ClassSlot, EXPLORE_AGAIN, Model, NodeMeasurements, ONE_LONG, Row, add, count};
 use super::settings::AdaptiveSettings;
 use super::{Outcome, StatementClass};
@@ -183,7 +183,7 @@ impl Model<'_> {
             (statement.concurrency.count() + 1.0, statement.concurrency.wait(capacity));
         // Without measurements of the class there is no expected latency to compare with.
         let latency_ratio = match class.is_known {
-            true => (latency / (service + waited)).min(MAX_LATENCY_RATIO),
+            true => ratio(latency, service + waited),
             false => 1.0,
         };
         add_sample(measurements.recent_slowdown, latency_ratio, 1.0, 1.0, now, short_time_constant);
@@ -212,7 +212,7 @@ impl Model<'_> {
             }
         };
         if class.is_known {
-            learn(measurements.relative_latency, latency / class.cost, keep);
+            learn(measurements.relative_latency, ratio(latency, class.cost), keep);
         }
         let learn_class = |slot: &ClassSlot| {
             learn(slot.overall, latency, 1.0);
@@ -235,8 +235,10 @@ impl Model<'_> {
         }
         add_sample(measurements.latency, latency, 1.0, 1.0, now, time_constant);
         add_sample(measurements.mean_concurrency, concurrency, 1.0, 1.0, now, time_constant);
+        // The node may be avoided only for the first answers of many new connections.
+        let is_usual_again = latency < (class.cost + NEGLIGIBLE_MICROS).min(service - NEGLIGIBLE_MICROS);
         if statement.explored
-            && latency_ratio < EXPLORE_AGAIN_RATIO
+            && (latency_ratio < EXPLORE_AGAIN_RATIO || is_usual_again)
             && let Some(running) = self.running(statement.node)
         {
             running.last_exploration.store(EXPLORE_AGAIN, Ordering::Relaxed);
@@ -319,4 +321,11 @@ fn set_sum(word: &AtomicU64, sum: impl Fn() -> u64) {
             return;
         }
     }
+}
+
+/// Returns the ratio of a measured time to the expected one.
+///
+/// It is applied to other classes, too. So 1 ms instead of 0.1 ms must not count as a node that is ten times slower.
+fn ratio(measured: f32, expected: f32) -> f32 {
+    (measured.max(NEGLIGIBLE_MICROS) / expected.max(NEGLIGIBLE_MICROS)).min(MAX_LATENCY_RATIO)
 }

@@ -47,6 +47,13 @@ pub(crate) struct ResultCacheState {
 
 share_default!(ResultCacheState);
 
+impl ResultCacheState {
+    /// Returns the bytes of the result that is being recorded.
+    pub(crate) fn memory(&self) -> usize {
+        self.pending_entry.as_ref().map_or(0, |entry| entry.recording.memory())
+    }
+}
+
 /// A result that is being recorded for the cache.
 struct PendingEntry {
     key: Key,

@@ -11,7 +11,7 @@ use super::protocol_log::ProtocolLogState;
 use super::statistics::Statistics;
 use crate::config::{Config, LogBackendMessages};
 use crate::log;
-use crate::route::adaptive::Choice;
+use crate::route::adaptive::ChoiceReason;
 use crate::session::on_demand::OnDemand;
 use crate::shm::{SessionRow, SessionStatus, TrafficCounts};
 use crate::sql::{ParseOutcome, ParsedQuery};
@@ -39,7 +39,7 @@ pub(crate) struct Activity {
     /// Time since which the next statement waits for a server.
     pub(super) wait_start: Option<Instant>,
     /// How the node for the next statement was chosen.
-    pub(super) choice: Option<Choice>,
+    pub(super) choice: Option<(NodeId, ChoiceReason)>,
     /// Client identity for the log prefix; owned by the log while the session runs.
     log_identity: Option<Rc<log::Client>>,
     /// Log records for the client, held back while a server message is incomplete.

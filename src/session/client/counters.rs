@@ -27,7 +27,8 @@ impl Client {
 
     /// Records how the node for the next statement was chosen.
     pub(crate) fn note_choice(&mut self, choice: Option<Choice>) {
-        self.activity.choice = choice;
+        self.activity.choice = choice
+            .map(|it| (it.node, if it.explored { ChoiceReason::Explored } else { ChoiceReason::Chosen }));
     }
 
     /// Drops the part of the last statement that was kept only for `log_min_duration_statement`.
@@ -61,12 +62,11 @@ impl Client {
         class: StatementClass,
     ) -> Option<RunningStatement> {
         let choice = self.activity.choice.take();
-        if !shared.common.routes.must_measure_statements() {
+        if !shared.compares_nodes() {
             return None;
         }
         let why = match choice {
-            Some(choice) if choice.node == node && choice.explored => ChoiceReason::Explored,
-            Some(choice) if choice.node == node => ChoiceReason::Chosen,
+            Some((chosen, why)) if chosen == node => why,
             _ => ChoiceReason::Given,
         };
         let model = route::adaptive_model(&shared.segment)?;
@@ -116,17 +116,7 @@ impl Ctx<'_> {
             CounterClass::Insert => &counters.insert,
             CounterClass::Update => &counters.update,
             CounterClass::Delete => &counters.delete,
-            CounterClass::Ddl => {
-                for database in
-                    query.statements.iter().filter_map(|statement| statement.exclusive_database.as_deref())
-                {
-                    // The server waits some seconds for other connections to the database: close idle ones.
-                    self.shared
-                        .tasks
-                        .push(WorkerTask::CloseIdleConnections(IdleFilter::for_database(database)));
-                }
-                &counters.ddl
-            }
+            CounterClass::Ddl => &counters.ddl,
             CounterClass::Other => &counters.other,
         };
         counter.fetch_add(1, Relaxed);

@@ -163,6 +163,11 @@ impl Client {
 }
 
 impl Input {
+    /// Estimates its memory in bytes. Each job has a copy of the text.
+    pub(super) fn memory(&self) -> usize {
+        self.bytes.capacity() + self.parser_jobs.len() * self.bytes.len()
+    }
+
     /// Creates an empty buffer.
     pub(super) fn new(now: Instant) -> Input {
         let streaming = Streaming::default();

@@ -28,6 +28,11 @@ pub(crate) struct Charge {
 }
 
 impl Client {
+    /// Estimates the bytes of its state and its input.
+    pub(crate) fn memory(&self) -> usize {
+        self.memory.counted() + self.input.memory() + self.activity.last_statement.capacity()
+    }
+
     /// Counts bytes towards the limit until the result is dropped.
     pub(crate) fn charge(&mut self, bytes: usize) -> Charge {
         Charge::new(self.memory.0.get_or_insert_default(), bytes)
@@ -35,6 +40,11 @@ impl Client {
 }
 
 impl MemoryAccount {
+    #[inline(always)]
+    fn counted(&self) -> usize {
+        self.0.as_ref().map_or(0, |it| it.charges.get() + it.state.get())
+    }
+
     /// Records the size of the tracked state.
     fn set_state(&mut self, bytes: usize) {
         self.0.get_or_insert_default().state.set(bytes);
@@ -52,9 +62,7 @@ impl Ctx<'_> {
     /// True if the session uses more than its limit, together with this many further bytes.
     #[inline]
     pub(crate) fn exceeds_memory_limit(&self, more: usize) -> bool {
-        let counted = self.client.memory.0.as_ref().map_or(0, |it| it.charges.get() + it.state.get());
-
-        counted + more > memory_limit(self)
+        self.client.memory.counted() + more > memory_limit(self)
     }
 
     /// Counts the tracked state after a change. Above the limit the count stays, so that the next message ends the session.

@@ -7,6 +7,7 @@ mod supervisor;
 use std::sync::Arc;
 
 use crate::admin;
+use crate::admin::AccessLevel;
 use crate::console::{self, ConsoleCommand, ConsoleResult};
 use crate::pgclient::superuser::SuperuserCheck;
 use crate::session::cache::delete_cached_query;
@@ -47,7 +48,8 @@ pub(crate) type Commands = OnDemand<ConsoleState>;
 pub(crate) struct Caller {
     /// The server has reported that the current role is a superuser.
     has_superuser_role: bool,
-    is_console_admin: bool,
+    /// The level unless the role is a superuser.
+    access: AccessLevel,
     in_transaction: bool,
     balance_node: Option<NodeId>,
 }
@@ -105,10 +107,10 @@ impl Caller {
         admin::Context {
             segment: &shared.segment,
             config: &ctx.config,
+            access: if self.is_superuser(ctx) { AccessLevel::Operator } else { self.access },
             session: Some(admin::RequestingSession {
                 balance_node: self.balance_node,
                 slot: (shared.worker, ctx.client.slot().index()),
-                is_superuser: self.is_superuser(ctx) || self.is_console_admin,
             }),
             now: shared.clock.unix_now,
         }
@@ -118,7 +120,7 @@ impl Caller {
     pub(crate) fn of_session(state: &ServerState, router: &Router) -> Caller {
         Caller {
             has_superuser_role: state.parameters().is_superuser(),
-            is_console_admin: false,
+            access: AccessLevel::User,
             in_transaction: state.transaction().is_some(),
             balance_node: router.session_node(),
         }
@@ -126,7 +128,8 @@ impl Caller {
 
     /// Returns the caller in the console database.
     pub(crate) fn of_console(is_console_admin: bool) -> Caller {
-        Caller { has_superuser_role: false, is_console_admin, in_transaction: false, balance_node: None }
+        let access = if is_console_admin { AccessLevel::Operator } else { AccessLevel::Viewer };
+        Caller { has_superuser_role: false, access, in_transaction: false, balance_node: None }
     }
 }
 

@@ -126,7 +126,7 @@ impl Caller {
         let is_own = match command {
             Command::CancelSession { session } | Command::TerminateSession { session } => {
                 admin::find_session(context.segment, *session)
-                    .is_some_and(|(_, row)| context.may_see(row.user.as_str()))
+                    .is_some_and(|(_, row)| context.has_rights_of(row.user.as_str()))
             }
             _ => false,
         };

@@ -8,6 +8,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use super::gss::GssLogin;
+use super::user_lookup::Purpose;
 use super::{Login, LoginPhase};
 use crate::auth::client_login::{AuthMethod, ClientLogin, Outcome, check_password, simulate_password_check};
 use crate::auth::external::{LookupRequest, LookupResult};
@@ -16,7 +17,7 @@ use crate::auth::password::Password;
 use crate::auth::pool_passwd::Secret;
 use crate::auth::server_login::RequestedAuth;
 use crate::pool::{ClientPassword, Failure, FailureKind, KnownLogin};
-use crate::session::client::{Ctx, Stage};
+use crate::session::client::Ctx;
 use crate::session::halt::{Halt, Step};
 use crate::session::worker::WorkerTask;
 use crate::shm::CountedFailure;
@@ -41,6 +42,8 @@ pub(crate) enum PasswordChecker {
 pub(crate) enum ExternalCheck {
     /// The client's host name.
     HostName,
+    /// The name of the client's system user.
+    Peer(Option<Arc<Map>>),
     /// The client's OAuth token.
     Token,
     /// The client's Kerberos token.
@@ -72,12 +75,14 @@ impl Login {
                 Some(None) => Host::NoName,
                 Some(Some(name)) => Host::Named(name),
             },
+            groups: self.groups.as_deref(),
             interfaces: &interfaces,
         };
         let method = match rules.find_rule(&client) {
             HbaMatch::Rule(rule) => rule.method.clone(),
             HbaMatch::NoMatch => return self.reject_by_hba(ctx, "no pool_hba.conf entry"),
             HbaMatch::NeedsHostName => return self.look_up_host_name(ctx),
+            HbaMatch::NeedsGroups => return self.look_up_user(ctx, Purpose::Groups),
         };
         match method {
             Method::Trust => self.start_authentication(ctx, AuthMethod::Trust, PasswordChecker::Internal),
@@ -87,6 +92,7 @@ impl Login {
             Method::ScramSha256 => self.find_user_secret(ctx, AuthMethod::Scram),
             Method::Password => self.find_user_secret(ctx, AuthMethod::Clear),
             Method::Cert(map) => self.check_certificate(ctx, map.as_deref()),
+            Method::Peer(map) => self.check_peer(ctx, map),
             Method::Gss(options) => self.start_gss(ctx, options),
             Method::Pam(options) => {
                 self.start_authentication(ctx, AuthMethod::Clear, PasswordChecker::Pam(options))
@@ -129,6 +135,9 @@ impl Login {
             return;
         };
         match (*check, answer) {
+            (ExternalCheck::Peer(map), LookupResult::SystemUser(name)) => {
+                self.on_peer_name(ctx, map.as_deref(), name)
+            }
             (ExternalCheck::Gss(login), LookupResult::Gss(result)) => self.on_gss_result(ctx, login, result),
             (ExternalCheck::HostName, LookupResult::Host(name)) => {
                 self.verified_host = Some(name);
@@ -189,6 +198,7 @@ impl Login {
         method: AuthMethod,
         checker: PasswordChecker,
     ) {
+        self.has_used_password = method != AuthMethod::Trust && matches!(checker, PasswordChecker::Internal);
         let (passwords, auth_query_secret) =
             (Rc::clone(&ctx.shared.auth.passwords), self.auth_query_secret.clone());
         let secret = passwords.get(&ctx.client.key().user).or(auth_query_secret.as_deref());
@@ -228,9 +238,11 @@ impl Login {
 
     #[inline(never)]
     pub(super) fn password_message(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
-        let LoginPhase::Authenticating { login, .. } = &self.phase else { return Err(Halt::Incomplete) };
+        let LoginPhase::Authenticating { login, checker, .. } = &self.phase else {
+            return Err(Halt::Incomplete);
+        };
         let body = response_body(header, rest, login.max_message_length())?;
-        if self.is_throttled(ctx) {
+        if !matches!(checker, PasswordChecker::OAuth(_)) && self.is_throttled(ctx) {
             self.reject_throttled(ctx);
             return Err(Halt::Incomplete);
         }
@@ -313,20 +325,15 @@ impl Login {
         if self.is_throttled(ctx) {
             return self.reject_throttled(ctx);
         }
+        self.accept_unthrottled(ctx);
+    }
+
+    /// As [`Self::accept`], even after many failed logins from the address. Only for secrets that cannot be guessed.
+    pub(super) fn accept_unthrottled(&mut self, ctx: &mut Ctx<'_>) {
         let mut out = Vec::new();
         backend::put_auth_ok(&mut out);
         ctx.send(&out);
         self.enter_database(ctx);
-    }
-
-    /// Continues after the authentication: in the console, or with a server connection.
-    fn enter_database(&mut self, ctx: &mut Ctx<'_>) {
-        if self.is_for_console(ctx) {
-            return self.complete(ctx, Stage::Console);
-        }
-        ctx.assume_server_user();
-        self.phase = LoginPhase::AwaitingServer { is_authenticated: true };
-        self.attach_first_server(ctx);
     }
 
     /// Authenticates the client by the method that a server has requested.
@@ -367,6 +374,9 @@ impl Login {
         let mut out = Vec::new();
         backend::put_auth_ok(&mut out);
         ctx.send(&out);
+        if super::locks::prefers_standby(ctx) {
+            return self.enter_database(ctx);
+        }
         self.phase = LoginPhase::AwaitingServer { is_authenticated: true };
         self.continue_startup(ctx, login);
     }

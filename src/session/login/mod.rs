@@ -3,18 +3,19 @@
 mod authentication;
 mod first_server;
 mod gss;
+mod locks;
 mod oauth;
 mod options;
+mod peer;
 mod proxy_protocol;
 mod replication;
 mod startup;
 mod user_lookup;
 
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Instant;
 
-use crate::auth::client_login::{AuthMethod, ClientLogin};
+use crate::auth::client_login::ClientLogin;
 use crate::auth::pool_passwd::Secret;
 use crate::pool::Failure;
 use crate::session::client::{Client, Ctx, Ending, MAX_STATEMENT_LENGTH, Stage};
@@ -24,7 +25,6 @@ use crate::session::core::servers::{
 };
 use crate::session::halt::{Halt, Step, WaitFor};
 use crate::session::handler::Handler;
-use crate::session::worker::UserLookup;
 use crate::types::{NodeId, PoolSlot};
 use crate::wire::frame;
 use authentication::{ExternalCheck, PasswordChecker};
@@ -44,6 +44,12 @@ pub(crate) struct Login {
     tls: Tls,
     /// Host name that also resolves to the client's address, once looked up for pool_hba.conf.
     verified_host: Option<Option<String>>,
+    /// The user's groups, once looked up for pool_hba.conf.
+    groups: Option<Vec<String>>,
+    /// System user of a client on a Unix socket.
+    peer_uid: Option<u32>,
+    /// The client was asked for the password of its role, so `VALID UNTIL` applies.
+    has_used_password: bool,
 
     /// Why the cleartext password is wrong. The server is asked nevertheless, so that the time does not reveal which
     /// users are in pool_passwd.
@@ -69,11 +75,8 @@ enum LoginPhase {
     AwaitingServer {
         is_authenticated: bool,
     },
-    /// `auth_query` is running; then the client is authenticated with this method.
-    AwaitingAuthQuery {
-        method: AuthMethod,
-        lookup: Option<Arc<UserLookup>>,
-    },
+    /// A server is asked about the user.
+    AwaitingLookup(user_lookup::PendingLookup),
     /// The client must send a Kerberos token.
     AwaitingGssToken(gss::GssLogin),
     /// Exchanges authentication messages with the client.
@@ -106,6 +109,8 @@ impl Login {
                 self.password_message(ctx, frame::header(rest)?.ok_or(Halt::Incomplete)?, rest)
             }
             LoginPhase::Cancelling => Ok(rest.len()),
+            // The answer must also wake a client that has sent its first query already.
+            LoginPhase::AwaitingLookup(_) => Err(WaitFor::UserLookup.into()),
             _ => Err(WaitFor::Login.into()),
         }
     }
@@ -114,7 +119,7 @@ impl Login {
     pub(crate) fn resume(&mut self, ctx: &mut Ctx<'_>) -> Option<(Stage, Core)> {
         match self.phase {
             LoginPhase::AwaitingServer { .. } => self.attach_first_server(ctx),
-            LoginPhase::AwaitingAuthQuery { method, .. } => self.find_user_secret(ctx, method),
+            LoginPhase::AwaitingLookup(_) => self.continue_lookup(ctx),
             LoginPhase::Complete(stage) => {
                 return Some((stage, std::mem::take(&mut self.core)));
             }

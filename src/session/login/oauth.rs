@@ -46,11 +46,10 @@ impl Login {
             Ok(bearer) => {
                 ctx.set_system_user("oauth", &bearer.identity);
                 ctx.client.set_expiry(bearer.session_expiry);
-                self.accept(ctx);
+                self.accept_unthrottled(ctx);
             }
             // PostgreSQL sends the discovery answer first. That would tell the result before `auth_failure_delay`.
             Err(Refusal::Invalid(why)) => self.reject_authentication(ctx, "28000", &failure_text(ctx), &why),
-            Err(Refusal::Throttled) => self.reject_throttled(ctx),
             Err(Refusal::Unavailable(why)) => {
                 let text = "could not check the token: the OAuth provider is not available";
                 Line::new(Level::Log, text).detail(&why).emit();

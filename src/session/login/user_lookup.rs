@@ -1,101 +1,213 @@
-//! Gets the password of a user that is not in pool_passwd from a server (`auth_query`).
+//! Asks a server about the user of a new client: for its groups, its password (`auth_query`), or a lock of its role.
 //!
-//! A standby answers if the primary cannot. Without any server the client waits, as statements do. A failed lookup is never
-//! reported as a wrong password.
+//! The primary of the whole cluster answers, whatever nodes the endpoint uses. For example, a standby is an hour behind, and
+//! a role gets `NOLOGIN`: that standby would still admit the role on `read_only_port`. So a standby answers only if there is no
+//! primary, or this client's lookup could not reach it. A primary that is full or refuses the query is still the primary.
+//!
+//! Without any server the client waits, as statements do. A failed lookup is never reported as a wrong password.
 
 use std::rc::Rc;
 use std::sync::Arc;
+use std::task::Poll;
+use std::time::{Duration, Instant};
 
 use super::authentication::PasswordChecker;
 use super::{Login, LoginPhase};
 use crate::auth::client_login::AuthMethod;
 use crate::auth::pool_passwd::Secret;
+use crate::cluster::view::ClusterView;
 use crate::pgclient::auth_query::{LookupError, LookupFailure};
+use crate::pgclient::user_record::{Question, Source, UserRecord};
 use crate::pool::{IdleFilter, Limit};
 use crate::session::client::Ctx;
 use crate::session::halt::WaitFor;
 use crate::session::worker::{UserLookup, WorkerTask};
 use crate::types::NodeId;
 
-impl Login {
-    /// Authenticates the client as soon as the secret of its user is known. Called again after each wait.
-    pub(super) fn find_user_secret(&mut self, ctx: &mut Ctx<'_>, method: AuthMethod) {
-        let key = Rc::clone(ctx.client.key());
-        if ctx.config.auth_query.is_empty() || ctx.shared.auth.passwords.get(&key.user).is_some() {
-            return self.start_authentication(ctx, method, PasswordChecker::Internal);
+/// Time for which an authenticated client of the console waits for a silent server.
+const CONSOLE_WAIT: Duration = Duration::from_secs(3);
+
+/// The step of a login that needs a lookup.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// `+group` or `samerole` in pool_hba.conf.
+    Groups,
+    /// Authentication with this method.
+    Password(AuthMethod),
+    /// Lock of a user that no server will see.
+    ClientLock,
+    /// Lock of the user that will log in to a standby.
+    ServerLock,
+}
+
+impl Purpose {
+    fn question(self) -> Question {
+        if matches!(self, Purpose::Password(_)) { Question::Password } else { Question::Role }
+    }
+}
+
+/// A lookup in progress, which may try several nodes.
+pub(super) struct PendingLookup {
+    purpose: Purpose,
+    since: Instant,
+    running: Option<Arc<UserLookup>>,
+    unreachable: Vec<NodeId>,
+}
+
+impl PendingLookup {
+    /// Returns the answer, or asks the best node. After an error, the next call tries all nodes again.
+    fn poll(&mut self, ctx: &mut Ctx<'_>, oldest: u64) -> Poll<Result<UserRecord, LookupFailure>> {
+        let (key, question) = (Rc::clone(ctx.client.key()), self.purpose.question());
+        if question.login(&ctx.config).is_none() {
+            crate::log!(Log, "could not look up role \"{}\": sr_check_user is not set", key.user);
+            return Poll::Ready(Err(LookupFailure::Login));
         }
-        let waiting = LoginPhase::AwaitingAuthQuery { method, lookup: None };
-        let mut lookup = match std::mem::replace(&mut self.phase, waiting) {
-            LoginPhase::AwaitingAuthQuery { lookup, .. } => lookup,
-            _ => None,
-        };
-        let mut cause = LookupFailure::Unavailable;
-        if let Some(done) = lookup.take_if(|lookup| lookup.answer().get().is_some())
+        let (mut cause, mut may_ask) = (LookupFailure::Unavailable, true);
+        if let Some(done) = self.running.take_if(|lookup| lookup.answer().get().is_some())
             && let Some(answer) = done.answer().get()
         {
             match answer {
-                Ok(secret) => {
-                    let secret = secret.clone().map(Rc::new);
-                    ctx.shared.auth.auth_query_cache.put(&key.user, secret.clone(), done.asked_at());
-                    return self.on_user_secret(ctx, method, secret);
+                Ok(record) if done.source.may_answer_for(self.best_source(&ctx.shared.cluster)) => {
+                    ctx.shared.auth.users.put(
+                        question,
+                        &key.user,
+                        record.clone(),
+                        done.source,
+                        done.asked_at(),
+                    );
+                    return Poll::Ready(Ok(record.clone()));
                 }
-                Err(error) => cause = self.on_lookup_failed(ctx, done.node, error),
+                Ok(_) => {}
+                Err(error) => {
+                    report_failure(ctx, &done, error);
+                    cause = error.cause;
+                    may_ask = cause == LookupFailure::Unavailable
+                        || cause.is_transient() && !done.source.is_primary;
+                    self.unreachable.extend(may_ask.then_some(done.source.node));
+                }
             }
         }
-        let oldest = self.oldest_usable_answer(ctx);
-        if let Some(secret) = ctx.shared.auth.auth_query_cache.find(&key.user, oldest) {
-            return self.on_user_secret(ctx, method, secret);
+        let best = self.best_source(&ctx.shared.cluster);
+        if let Some(record) = ctx.shared.auth.users.find(question, &key.user, best, oldest) {
+            return Poll::Ready(Ok(record));
         }
-        // A standby may lack the change that has caused a permanent failure.
-        if let Some(node) = self.first_node(ctx).filter(|_| cause.is_transient()) {
-            let lookup = lookup.filter(|lookup| lookup.node == node).unwrap_or_else(|| {
-                let (user, asked_at) = (key.user.clone(), ctx.shared.micros());
-                let lookup = Arc::new(UserLookup::new(user, node, asked_at));
-                ctx.shared.tasks.push(WorkerTask::RunAuthQuery(Arc::clone(&lookup)));
-                lookup
-            });
-            self.phase = LoginPhase::AwaitingAuthQuery { method, lookup: Some(lookup) };
-            // The node may become suspect.
-            ctx.client.begin_wait(WaitFor::UserLookup);
-        } else if !self.can_repeat_lookup(ctx, cause) {
-            let text = format!("could not look up user \"{}\": {cause}", key.user);
-            ctx.fatal_with(cause.sqlstate(), &text, None, Some("see the log of pgbalancer for details"));
+        self.running.take_if(|lookup| Some(lookup.source) != best);
+        let Some(source) = best.filter(|_| may_ask) else {
+            self.unreachable.clear();
+            return Poll::Ready(Err(cause));
+        };
+        if self.running.is_none() {
+            let lookup = Arc::new(UserLookup::new(question, key.user.clone(), source, ctx.shared.micros()));
+            ctx.shared.tasks.push(WorkerTask::RunAuthQuery(Arc::clone(&lookup)));
+            self.running = Some(lookup);
+        }
+        Poll::Pending
+    }
+
+    /// Returns the primary, or else any other node.
+    fn best_source(&self, cluster: &ClusterView) -> Option<Source> {
+        let nodes = cluster.primary.into_iter().chain(cluster.nodes.iter().map(|node| node.id));
+        let node = nodes
+            .filter(|node| cluster.is_usable(*node) && !self.unreachable.contains(node))
+            .min_by_key(|node| cluster.is_suspect(*node))?;
+        Some(Source { node, is_primary: cluster.primary == Some(node) })
+    }
+}
+
+/// Logs a failed lookup, and makes room on a full server.
+fn report_failure(ctx: &mut Ctx<'_>, lookup: &UserLookup, error: &LookupError) {
+    let query = if lookup.question == Question::Password { "auth_query" } else { "query of pg_roles" };
+    crate::log!(Log, "{query} for user \"{}\": {error} (backend {})", lookup.user, lookup.source.node);
+    if error.cause == LookupFailure::TooManyConnections {
+        let filter = IdleFilter::for_limit(Limit::Server, lookup.source.node, ctx.client.key());
+        ctx.shared.tasks.push(WorkerTask::CloseIdleConnections(filter));
+    }
+}
+
+impl Login {
+    /// Authenticates the client as soon as the secret of its user is known.
+    pub(super) fn find_user_secret(&mut self, ctx: &mut Ctx<'_>, method: AuthMethod) {
+        if ctx.config.auth_query.is_empty() || ctx.shared.auth.passwords.get(&ctx.client.key().user).is_some()
+        {
+            return self.start_authentication(ctx, method, PasswordChecker::Internal);
+        }
+        self.look_up_user(ctx, Purpose::Password(method));
+    }
+
+    /// Starts a lookup. With the answer, the login continues at the step `purpose`.
+    pub(super) fn look_up_user(&mut self, ctx: &mut Ctx<'_>, purpose: Purpose) {
+        let lookup = PendingLookup { purpose, since: ctx.shared.now, running: None, unreachable: Vec::new() };
+        self.phase = LoginPhase::AwaitingLookup(lookup);
+        self.continue_lookup(ctx);
+    }
+
+    /// Called after each wait.
+    pub(super) fn continue_lookup(&mut self, ctx: &mut Ctx<'_>) {
+        let LoginPhase::AwaitingLookup(PendingLookup { purpose, since, .. }) = self.phase else { return };
+        let oldest = self.oldest_usable_answer(ctx, purpose.question());
+        let is_optional = purpose == Purpose::ClientLock && self.is_for_console(ctx);
+        let LoginPhase::AwaitingLookup(lookup) = &mut self.phase else { return };
+        match lookup.poll(ctx, oldest) {
+            Poll::Ready(Ok(record)) => self.on_user_record(ctx, purpose, &record),
+            Poll::Pending if !is_optional || ctx.shared.now < since + CONSOLE_WAIT => {
+                ctx.client.begin_wait(WaitFor::UserLookup)
+            }
+            Poll::Ready(Err(cause)) if !is_optional => self.on_lookup_failed(ctx, purpose.question(), cause),
+            _ => self.enter_console_without_server(ctx),
         }
     }
 
     /// Lets the client wait for another attempt on all nodes, if that may succeed.
-    fn can_repeat_lookup(&mut self, ctx: &mut Ctx<'_>, cause: LookupFailure) -> bool {
-        cause.is_transient() && self.can_wait_for_first_node(ctx)
-            || cause == LookupFailure::TooManyConnections && self.can_wait_for_room(ctx)
+    fn on_lookup_failed(&mut self, ctx: &mut Ctx<'_>, question: Question, cause: LookupFailure) {
+        // The servers may be restarting.
+        let is_paused = ctx.view.paused || ctx.view.is_database_paused(&ctx.client.key().database);
+        if cause.is_transient() && is_paused && !self.is_for_console(ctx) {
+            return ctx.client.begin_wait(WaitFor::Resume);
+        }
+        let can_wait = cause.is_transient() && self.can_wait_for_first_node(ctx)
+            || cause == LookupFailure::TooManyConnections && self.can_wait_for_room(ctx);
+        if !can_wait {
+            let text =
+                format!("could not look up user \"{}\": {}", ctx.client.key().user, cause.describe(question));
+            ctx.fatal_with(cause.sqlstate(), &text, None, Some("see the log of pgbalancer for details"));
+        }
     }
 
     /// Returns the time after which a cached answer must have been requested.
-    fn oldest_usable_answer(&self, ctx: &Ctx<'_>) -> u64 {
-        let mut expiry = ctx.config.auth_query_cache_expiry;
-        if self.is_checked_only_here(ctx) {
-            // No login to a server follows that would notice a locked role.
-            expiry = expiry.min(ctx.config.login_cache_ttl);
-        }
+    fn oldest_usable_answer(&self, ctx: &Ctx<'_>, question: Question) -> u64 {
+        let (expiry, ttl) = (ctx.config.auth_query_cache_expiry, ctx.config.login_cache_ttl);
+        let expiry = match question {
+            Question::Role => ttl,
+            // No login to the primary follows that would notice an old password.
+            Question::Password if self.is_checked_only_here(ctx) || super::locks::prefers_standby(ctx) => {
+                expiry.min(ttl)
+            }
+            Question::Password => expiry,
+        };
         ctx.shared.micros_before(expiry).max(ctx.shared.segment.password_mismatch_at(&ctx.client.key().user))
     }
 
-    fn on_lookup_failed(&mut self, ctx: &mut Ctx<'_>, node: NodeId, error: &LookupError) -> LookupFailure {
-        crate::log!(Log, "auth_query for user \"{}\": {error} (backend {node})", ctx.client.key().user);
-        if error.cause == LookupFailure::TooManyConnections {
-            let filter = IdleFilter::for_limit(Limit::Server, node, ctx.client.key());
-            ctx.shared.tasks.push(WorkerTask::CloseIdleConnections(filter));
-        }
-        self.core.servers.avoid_node(ctx, node);
-        error.cause
-    }
-
-    fn on_user_secret(&mut self, ctx: &mut Ctx<'_>, method: AuthMethod, secret: Option<Rc<Secret>>) {
+    fn on_user_record(&mut self, ctx: &mut Ctx<'_>, purpose: Purpose, record: &UserRecord) {
         ctx.client.end_cluster_wait();
-        self.core.servers.forget_avoided_nodes();
-        // Most users on the servers have SCRAM verifiers: unknown users get SCRAM as well, to look the same.
-        let can_keep_method = secret.is_some() || method == AuthMethod::Clear;
-        let method = if can_keep_method { method } else { AuthMethod::Scram };
-        self.auth_query_secret = secret;
-        self.start_authentication(ctx, method, PasswordChecker::Internal);
+        let (secret, role) = match record {
+            UserRecord::Missing => (None, None),
+            UserRecord::Password(secret) => (Some(Rc::new(Secret::clone(secret))), None),
+            UserRecord::Role(role) => (None, Some(&**role)),
+        };
+        match purpose {
+            Purpose::Groups => {
+                self.groups = Some(role.map(|role| role.groups.clone()).unwrap_or_default());
+                self.apply_hba(ctx);
+            }
+            Purpose::Password(method) => {
+                // Most users on the servers have SCRAM verifiers: unknown users get SCRAM as well, to look the same.
+                let can_keep_method = secret.is_some() || method == AuthMethod::Clear;
+                let method = if can_keep_method { method } else { AuthMethod::Scram };
+                self.auth_query_secret = secret;
+                self.start_authentication(ctx, method, PasswordChecker::Internal);
+            }
+            Purpose::ClientLock => self.on_client_role(ctx, role),
+            Purpose::ServerLock => self.on_server_role(ctx, role),
+        }
     }
 }

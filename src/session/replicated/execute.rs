@@ -13,6 +13,7 @@ use crate::cluster::failover::Cause;
 use crate::pool::OutstandingRequest;
 use crate::session::client::{Ctx, Ending, log_internal};
 use crate::session::core::state::RequestOutcome;
+use crate::session::transaction::close_blocking_connections;
 use crate::session::worker::WorkerTask;
 use crate::shm::SessionStatus;
 use crate::sql::Kind;
@@ -254,6 +255,11 @@ impl Replicated {
         let is_autocommit_read = request.plan.is_autocommit_read;
         if is_autocommit_read {
             self.take_snapshot(ctx, nodes);
+        }
+        if is_first {
+            for statement in &executed {
+                close_blocking_connections(ctx, &mut self.core, &statement.query, self.status);
+            }
         }
         for node in nodes {
             if begins {

@@ -199,6 +199,20 @@ struct ReplicatedRequest {
 }
 
 impl Replicated {
+    /// Estimates the bytes that `Client::memory` does not count.
+    pub(crate) fn memory(&self) -> usize {
+        let request = self
+            .request
+            .as_ref()
+            .map_or(0, |it| it.messages.len() + it.deferred_response.len() + size_of_val(&*it.executed));
+        let batch = self.batch.messages.len() + size_of_val(&*self.batch.executed);
+        request
+            + batch
+            + self.script.as_ref().map_or(0, |it| it.memory())
+            + self.portals.memory()
+            + self.cache.memory()
+    }
+
     /// True if no request is in progress and no transaction is open.
     pub(crate) fn is_idle(&self) -> bool {
         self.request.is_none()

@@ -26,6 +26,10 @@ struct ScriptPart {
 }
 
 impl Script {
+    pub(super) fn memory(&self) -> usize {
+        self.parts.iter().map(|part| size_of::<ScriptPart>() + part.text.len()).sum()
+    }
+
     /// Number of characters before the statement that is running.
     pub(super) fn offset(&self) -> usize {
         let running = self.next.checked_sub(1).and_then(|at| self.parts.get(at));

@@ -11,6 +11,7 @@ use crate::route::{self, Question};
 use crate::session::client::Ctx;
 use crate::session::halt::{Halt, WaitFor};
 use crate::session::router::apply_rule;
+use crate::session::transaction::find_rights_question;
 use crate::sql::{
     self, Columns, CopyAdditions, Kind, Name, NotReplicable, ParseOutcome, ParsedQuery, Statement,
     VolatileCalls,
@@ -75,6 +76,9 @@ impl Replicated {
     ) -> Result<ReplicatedStatement, Halt> {
         let plain = |query| ReplicatedStatement::plain(query, text);
         let query = self.parse_text(ctx, text)?;
+        if let Some(question) = find_rights_question(&self.core, &query, self.status) {
+            return Err(self.ask(ctx, question.into()));
+        }
         let encoding = self.core.state.gucs().encoding().of_text(text);
         let sql_text = encoding.decode(text).filter(|_| query.parse == ParseOutcome::Ok);
         let is_exempt = self.status == TxStatus::Failed || self.has_single_replica(ctx);

@@ -3,22 +3,26 @@
 use std::num::NonZeroU64;
 use std::ops::Range;
 use std::rc::Rc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use super::Routed;
+use super::auto_prepare::{Read, Substitute};
 use super::plan::Plan;
+use crate::cache::Batch;
 use crate::catalog::plans::CachedPlan;
-use crate::pool::{BatchOffer, OutstandingRequest};
+use crate::pool::{BatchOffer, OutstandingRequest, ServerConn, is_shared_name};
 use crate::route::WriteKind;
 use crate::route::adaptive::RunningStatement;
 use crate::session::client::Ctx;
 use crate::session::core::requests::StatementKind;
+use crate::session::core::state::ServerState;
 use crate::session::halt::{ErrorReply, WaitFor};
 use crate::session::prepared::Prepared;
 use crate::session::router::{Placement, obstacle_of_session, obstacle_of_statement};
-use crate::session::statements::put_with_shared_name;
+use crate::session::statements::{has_known_columns, put_with_shared_name};
 use crate::shm::{BatchObstacle, ObstacleEffect, SessionCount, SessionStatus, StatementCount};
-use crate::sql::ParsedQuery;
+use crate::sql::{ParsedQuery, has_time_keyword};
 use crate::types::{NodeId, PoolSlot, SessionSlot};
 use crate::wire::backend::{self, TxStatus};
 use crate::wire::{frame, frontend};
@@ -26,8 +30,13 @@ use crate::wire::{frame, frontend};
 /// Response to a Parse message.
 const PARSE_COMPLETE: &[u8] = b"1\0\0\0\x04";
 
+/// Response to a Bind message.
+const BIND_COMPLETE: &[u8] = b"2\0\0\0\x04";
+
 /// Begins an insert batch. It holds the locks of several clients, so it must give up long before `deadlock_timeout`.
-pub(crate) const BEGIN_INSERTS: [&[u8]; 2] = [b"BEGIN", b"SET LOCAL lock_timeout = 5"];
+/// A deferred constraint must fail with its own insert, and must not see the rows of later ones.
+pub(crate) const BEGIN_INSERTS: [&[u8]; 3] =
+    [b"BEGIN", b"SET LOCAL lock_timeout = 5", b"SET CONSTRAINTS ALL IMMEDIATE"];
 /// Maximum length of a request in an insert batch.
 const MAX_INSERT: usize = 64 * 1024;
 
@@ -44,6 +53,11 @@ pub(crate) struct Member {
     /// Length of the request in the session's input.
     length: usize,
     form: Form,
+    substitute: Option<Substitute>,
+    /// Time that the substitute has saved.
+    saved: Duration,
+    /// Its batch has other members.
+    is_shared: bool,
     write: WriteKind,
     measurement: Option<RunningStatement>,
 }
@@ -51,6 +65,47 @@ pub(crate) struct Member {
 impl Member {
     pub(crate) fn is_simple(&self) -> bool {
         self.form == Form::Simple
+    }
+
+    pub(crate) fn substitute(&self) -> Option<Substitute> {
+        self.substitute
+    }
+
+    /// Records the time of a read in a batch of this size.
+    pub(crate) fn note_time(&mut self, time: Duration, size: u32) {
+        self.is_shared = size > 1;
+        match self.substitute {
+            Some(it) => self.saved = self.plan.preparation.borrow_mut().note_prepared(time, size, it.values),
+            None if self.form == Form::Named => {}
+            None => self.plan.preparation.borrow_mut().note_original(time, size),
+        }
+    }
+
+    /// Returns the two parts of the response that the client's own messages would have got. `None`: it knows other columns.
+    fn response<'a>(&self, ctx: &Ctx<'_>, answer: &'a [u8]) -> Option<[&'a [u8]; 2]> {
+        let parsed = answer.strip_prefix(PARSE_COMPLETE).unwrap_or(answer);
+        let bound = parsed.strip_prefix(BIND_COMPLETE).unwrap_or(parsed);
+        match self.form {
+            Form::Simple => Some([&[], bound]),
+            Form::Named => Some([&[], parsed]),
+            Form::Parsed => Some([PARSE_COMPLETE, parsed]),
+            Form::ParsedEarlier { describes } => {
+                let (header, columns) =
+                    frame::messages(bound).next().filter(|(it, _)| matches!(it.kind, b'T' | b'n'))?;
+                has_known_columns(ctx, self.prepared.as_ref()?, header.kind, frame::body(columns))
+                    .then_some([BIND_COMPLETE, if describes { bound } else { bound.get(header.length..)? }])
+            }
+        }
+    }
+
+    /// True if its answer must pass [`Member::accepts`].
+    pub(crate) fn expects_columns(&self) -> bool {
+        matches!(self.form, Form::ParsedEarlier { .. })
+    }
+
+    /// True if the answer has the columns that the client knows.
+    pub(crate) fn accepts(&self, ctx: &Ctx<'_>, answer: &[u8]) -> bool {
+        self.response(ctx, answer).is_some()
     }
 
     pub(crate) fn number(&self) -> u64 {
@@ -82,8 +137,10 @@ enum Form {
     Named,
     /// Extended, with a Parse message.
     Parsed,
-    /// The same, but the server has the statement from the member before.
-    ParsedBefore,
+    /// Extended, with the unnamed statement of an earlier request, as lib/pq sends it. `describes`: it has a Describe message.
+    ParsedEarlier {
+        describes: bool,
+    },
 }
 
 /// The messages of a batch, while sessions add their statements.
@@ -96,6 +153,8 @@ pub(crate) struct BatchBuilder {
     out: Vec<u8>,
     /// Place of the last Parse message in `out`.
     last_parse: Range<usize>,
+    /// The statements of the connection were checked against the catalog.
+    is_renewed: bool,
 }
 
 impl Routed {
@@ -132,7 +191,7 @@ impl Routed {
     pub(super) fn may_join_batch(&self, ctx: &Ctx<'_>, query: &ParsedQuery, text: Option<&[u8]>) -> bool {
         ctx.client.plan_of(query).is_some_and(|plan| plan.batch_group().is_ok())
             && self.obstacle_of_session(ctx, query).is_none()
-            && text.is_none_or(can_share_message)
+            && text.is_none_or(|text| can_share_message(text, &self.core.state))
     }
 
     /// Allows the statement that waits for a connection to be sent together with others.
@@ -167,9 +226,9 @@ impl Routed {
         ctx.client.put_back(input, 0);
         let is_insert = member.as_ref()?.query.is_insert();
         self.core.servers.enter_batch(batch.number, is_insert);
+        ctx.set_status(SessionStatus::ExecuteCommand);
         if is_insert {
             ctx.client.begin_wait(WaitFor::InsertBatch);
-            ctx.set_status(SessionStatus::ExecuteCommand);
             self.limits.restart_request_time(ctx.shared, TxStatus::Idle);
         }
         ctx.client.count_wait(ctx.shared.now);
@@ -178,8 +237,10 @@ impl Routed {
 
     fn add_request(&mut self, ctx: &mut Ctx<'_>, batch: &mut BatchBuilder, input: &[u8]) -> Option<Member> {
         let header = frame::header(input).ok()??;
+        let is_first = batch.group.is_none();
         let (query, length, form);
         let (class, statement, write);
+        let mut substitute = None;
         if header.kind == b'Q' {
             let request = self.decode_query(ctx, header, input).ok()?;
             let text = request.text();
@@ -190,7 +251,11 @@ impl Routed {
             class = ctx.shared.class(&query, text);
             write = self.check_target(ctx, batch, &query, text)?;
             batch.admit(ctx, &query, header.length, true)?;
-            batch.add_text(text);
+            if !batch.is_one_text() {
+                substitute =
+                    self.put_substitute(ctx, batch, &query, Read { text, types: &[], parameters: None });
+            }
+            batch.add_simple(text, substitute.is_some());
             (statement, length, form) = (None, header.length, Form::Simple);
         } else {
             let (request, prepared) = self.core.state.prepared().known_batch(input)?;
@@ -202,24 +267,26 @@ impl Routed {
             batch.admit(ctx, prepared.query(), request.length, false)?;
             // All but the Sync, which has no body.
             let messages = input.get(..request.length.checked_sub(frame::HEADER_LENGTH)?)?;
-            let connection = ctx.pool.get(batch.pool_slot)?;
-            let is_there = request.parse.is_some()
-                || connection.statements.get(request.statement) == Some(&prepared.id());
-            if !is_there && !put_with_shared_name(connection, &prepared, &request, messages, &mut batch.out) {
-                return None;
+            if request.statement.is_empty() {
+                (form, substitute) = self.add_unnamed(ctx, batch, &prepared, &request, messages)?;
+            } else {
+                let connection = ctx.pool.get(batch.pool_slot)?;
+                if connection.statements.get(request.statement) == Some(&prepared.id()) {
+                    batch.out.extend_from_slice(messages);
+                } else if !put_with_shared_name(connection, &prepared, &request, messages, &mut batch.out) {
+                    return None;
+                }
+                form = Form::Named;
             }
-            let is_repeated = is_there && batch.add_messages(messages, request.parse.map_or(0, <[u8]>::len));
-            form = match request.parse {
-                None => Form::Named,
-                Some(_) if is_repeated => Form::ParsedBefore,
-                Some(_) => Form::Parsed,
-            };
             (query, length, statement) = (Rc::clone(prepared.query()), request.length, Some(prepared));
         }
         if query.is_insert() && form != Form::Simple {
             frontend::put_close(&mut batch.out, b'P', b"");
         }
-        let measurement = ctx.client.begin_measurement(ctx.shared, batch.node, class);
+        // A batch occupies one server process, so load balancing measures it as one statement.
+        let measurement =
+            is_first.then(|| ctx.client.begin_measurement(ctx.shared, batch.node, class)).flatten();
+        ctx.client.note_choice(None);
         let number = batch.number;
         Some(Member {
             session: ctx.client.slot(),
@@ -229,9 +296,72 @@ impl Routed {
             prepared: statement,
             length,
             form,
+            substitute,
+            saved: Duration::ZERO,
+            is_shared: true,
             write,
             measurement,
         })
+    }
+
+    /// Adds a request for the unnamed statement. `messages`: all but its Sync.
+    fn add_unnamed(
+        &self,
+        ctx: &mut Ctx<'_>,
+        batch: &mut BatchBuilder,
+        prepared: &Prepared,
+        request: &Batch<'_>,
+        messages: &[u8],
+    ) -> Option<(Form, Option<Substitute>)> {
+        let parse = frontend::parse(frame::body(prepared.message()?)).ok()?;
+        let (form, types) = match request.parse {
+            Some(_) => (Form::Parsed, parse.types_raw),
+            // The server must read the literals as it did for the client's Parse.
+            None if prepared.literal_settings().is_some_and(|it| {
+                *it != self.core.state.literal_settings() || has_time_keyword(parse.text)
+            }) =>
+            {
+                return None;
+            }
+            None => (Form::ParsedEarlier { describes: request.describes }, prepared.types()?.parameters()?),
+        };
+        let behind_bind = messages
+            .get(request.parse.map_or(0, <[u8]>::len) + frame::HEADER_LENGTH + request.bind.len()..)?;
+        let read = Read { text: parse.text, types, parameters: Some(request.bind_parameters()) };
+        let substitute = self.put_substitute(ctx, batch, prepared.query(), read);
+        if substitute.is_none() {
+            batch.add_parse(parse.text, types);
+            frontend::put_bind_raw(&mut batch.out, b"", request.bind_parameters());
+        }
+        if form == (Form::ParsedEarlier { describes: false }) {
+            frontend::put_describe(&mut batch.out, b'P', b"");
+        }
+        batch.out.extend_from_slice(behind_bind);
+        Some((form, substitute))
+    }
+
+    /// Adds the prepared form of a read up to its Bind, if it should have one.
+    fn put_substitute(
+        &self,
+        ctx: &mut Ctx<'_>,
+        batch: &mut BatchBuilder,
+        query: &ParsedQuery,
+        read: Read<'_>,
+    ) -> Option<Substitute> {
+        if !self.wants_preparation(ctx, query, read.text) {
+            return None;
+        }
+        if !std::mem::replace(&mut batch.is_renewed, true) {
+            ctx.renew_kept_statements();
+            batch.add_closes(ctx.pool.get(batch.pool_slot)?);
+        }
+        read.put_prepared(
+            ctx.client.plan_of(query)?,
+            ctx.pool.get(batch.pool_slot)?,
+            ctx.config.debug_batches,
+            ctx.shared.clock.unix_now,
+            &mut batch.out,
+        )
     }
 
     /// Returns what the statement writes; `None` if it must not go to the node of the batch any more.
@@ -263,9 +393,12 @@ impl Routed {
         answer: Result<&[u8], (&'static str, &str)>,
         duration: Duration,
     ) {
-        if !self.core.servers.leave_batch(member.number) {
-            return;
-        }
+        let response = answer.map_or(Some([&[][..]; 2]), |answer| member.response(ctx, answer));
+        let Some(response) = response.filter(|_| self.core.servers.leave_batch(member.number)) else {
+            // The columns have changed, or the session has left the batch to be routed again.
+            ctx.shared.segment.counters(ctx.shared.worker, node).repeated_reads.fetch_add(1, Relaxed);
+            return self.on_batch_abandoned(ctx, member.number, true);
+        };
         self.interruption = None;
         let input = ctx.client.take_input();
         let (text, kind) = match &member.prepared {
@@ -278,6 +411,13 @@ impl Routed {
         self.begin_request(ctx, None);
         self.begin_statement(ctx, Plan { node, write: member.write, is_plain: true }, &member.query, text);
         let call = ctx.begin_call(&member.query, text, Some((node, self.router.rule())));
+        if let Some(call) = &call {
+            call.add(StatementCount::Batched, u64::from(member.is_shared || ctx.config.debug_batches));
+            if member.substitute.is_some() {
+                call.add(StatementCount::Prepared, 1);
+                call.add(StatementCount::SavedMicros, crate::sys::clock::micros(member.saved));
+            }
+        }
         self.core.requests.time_batched(ctx, node, kind, duration, call);
         self.core.requests.count_rows(Some(answer.map_or(0, backend::response_rows)));
         self.close_request(ctx, None, OutstandingRequest::Query);
@@ -293,11 +433,9 @@ impl Routed {
         }
         let mut out = std::mem::take(ctx.shared.scratch.messages_mut());
         out.clear();
-        if member.form == Form::ParsedBefore {
-            out.extend_from_slice(PARSE_COMPLETE);
-        }
+
         match answer {
-            Ok(answer) => out.extend_from_slice(answer),
+            Ok(_) => response.iter().for_each(|part| out.extend_from_slice(part)),
             Err((code, text)) => ErrorReply::Local(code, text.to_owned()).put(&mut out),
         }
         backend::put_ready(&mut out, self.core.state.status());
@@ -310,6 +448,23 @@ impl Routed {
             ctx.wire.resume(ctx.client.conn());
         } else {
             ctx.client.wake();
+        }
+    }
+
+    /// Passes on the ParameterStatus messages that have come with a batch.
+    pub(crate) fn on_batched_settings(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        member: &Member,
+        messages: &[u8],
+    ) {
+        for (_, message) in frame::messages(messages) {
+            if self.core.servers.is_in_batch(member.number)
+                && self.core.state.on_parameter(ctx, node, frame::body(message), false)
+            {
+                ctx.forward(message);
+            }
         }
     }
 
@@ -364,22 +519,46 @@ impl BatchBuilder {
         self.out.extend_from_slice(text);
     }
 
-    /// Adds the messages of an extended query without its Sync. `parse`: length of the Parse message, which is omitted if
-    /// it repeats the last one; returns whether it was.
-    fn add_messages(&mut self, messages: &[u8], parse: usize) -> bool {
-        let (parse, others) = messages.split_at_checked(parse).unwrap_or_default();
-        let is_repeated = !parse.is_empty() && self.out.get(self.last_parse.clone()) == Some(parse);
-        if !is_repeated && !parse.is_empty() {
-            self.last_parse = self.out.len()..self.out.len() + parse.len();
-            self.out.extend_from_slice(parse);
+    /// True if the batch is one Query message.
+    fn is_one_text(&self) -> bool {
+        self.out.first() == Some(&b'Q')
+    }
+
+    /// Adds a simple query. `is_bound`: its Bind is there already.
+    fn add_simple(&mut self, text: &[u8], is_bound: bool) {
+        if self.out.is_empty() || self.is_one_text() {
+            return self.add_text(text);
         }
-        self.out.extend_from_slice(others);
-        is_repeated
+        if !is_bound {
+            self.add_parse(text, &[]);
+            frontend::put_bind(&mut self.out, b"", b"");
+        }
+        frontend::put_describe(&mut self.out, b'P', b"");
+        frontend::put_execute(&mut self.out, b"");
+    }
+
+    /// Adds a Parse of the unnamed statement, unless it repeats the last one.
+    fn add_parse(&mut self, text: &[u8], types: &[u8]) {
+        let start = self.out.len();
+        frontend::put_parse(&mut self.out, b"", text, types);
+        match self.out.get(self.last_parse.clone()) == self.out.get(start..) {
+            true => self.out.truncate(start),
+            false => self.last_parse = start..self.out.len(),
+        }
+    }
+
+    /// Closes the shared statements that were dropped, unless an error of an earlier member could make the server skip that.
+    fn add_closes(&mut self, connection: &mut ServerConn) {
+        if self.out.is_empty() {
+            for name in connection.statements_to_close.extract_if(.., |name| is_shared_name(name)) {
+                frontend::put_close(&mut self.out, b'S', &name);
+            }
+        }
     }
 
     /// Returns the messages to be sent.
     pub(crate) fn finish_messages(mut self) -> Vec<u8> {
-        if self.out.first() == Some(&b'Q') {
+        if self.is_one_text() {
             self.out.push(0);
             let length = u32::try_from(self.out.len() - 1).unwrap_or(u32::MAX);
             if let Some(place) = self.out.get_mut(1..5) {
@@ -392,12 +571,27 @@ impl BatchBuilder {
     }
 
     pub(crate) fn new(number: u64, pool_slot: PoolSlot, node: NodeId) -> BatchBuilder {
-        BatchBuilder { number, pool_slot, node, group: None, out: Vec::new(), last_parse: 0..0 }
+        BatchBuilder {
+            number,
+            pool_slot,
+            node,
+            group: None,
+            out: Vec::new(),
+            last_parse: 0..0,
+            is_renewed: false,
+        }
     }
 }
 
-/// True if a text does not affect the others in its message. Settings decide what a backslash means, so it could hide the end
-/// of the text. pg_hint_plan applies a hint to all statements.
-fn can_share_message(text: &[u8]) -> bool {
-    !memchr::memchr2_iter(b'\\', b'+', text).any(|at| text[at] == b'\\' || text[..at].ends_with(b"/*"))
+/// True if a text does not affect the others in its message.
+///
+/// A reload can change what a backslash before a quote means, so it could hide the end of the text. Without
+/// `standard_conforming_strings`, other ones cause warnings before the first statement. pg_hint_plan applies a hint to all statements.
+fn can_share_message(text: &[u8], state: &ServerState) -> bool {
+    let is_standard =
+        std::cell::LazyCell::new(|| state.parameters().get("standard_conforming_strings") == Some(b"on"));
+    memchr::memchr2_iter(b'\\', b'+', text).all(|at| match text[at] {
+        b'+' => !text[..at].ends_with(b"/*"),
+        _ => text.get(at + 1) != Some(&b'\'') && *is_standard,
+    })
 }

@@ -28,7 +28,9 @@ impl Routed {
         if self.core.must_wait_to_begin(ctx) {
             return Ok(None);
         }
-        let Some(Decoded { query, protocol, .. }) = self.decode_batch(ctx, bytes)? else { return Ok(None) };
+        let Some(Decoded { query, protocol, .. }) = self.decode_batch(ctx, bytes, Batch::read(bytes))? else {
+            return Ok(None);
+        };
         let (Protocol::Parsed(batch, _) | Protocol::Prepared(batch, _)) = protocol else { return Ok(None) };
         let answered = match protocol {
             _ if frontend::bind(batch.bind).is_err() => None,
@@ -68,7 +70,7 @@ impl Routed {
                 }
                 self.answer_from_cache(ctx, prepared.query(), prepared.text(), Some((&batch, &key_types)))?
             }
-            Protocol::Simple(_) => None,
+            Protocol::Simple(_) | Protocol::Described(_) => None,
         };
         if let Some(answer) = &answered
             && batch.describes

@@ -7,11 +7,11 @@ use crate::cache::Batch;
 use crate::session::client::{Ctx, MAX_STATEMENT_LENGTH};
 use crate::session::halt::Halt;
 use crate::session::prepared::Prepared;
-use crate::sql::ParsedQuery;
+use crate::sql::{Kind, ParsedQuery};
 use crate::wire::frame::{self, Header};
 use crate::wire::frontend::{self, Parse};
 
-/// A simple query, or a batch that executes one statement.
+/// A simple query, or a batch that executes or describes one statement.
 pub(super) struct Decoded<'a> {
     pub(super) query: Rc<ParsedQuery>,
     pub(super) protocol: Protocol<'a>,
@@ -27,22 +27,24 @@ pub(super) enum Protocol<'a> {
     Parsed(Batch<'a>, Parse<'a>),
     /// The batch refers to a statement of the session.
     Prepared(Batch<'a>, Rc<Prepared>),
+    /// `Parse [Describe] Sync` with this text: the first of the two steps of lib/pq.
+    Described(&'a [u8]),
 }
 
 impl Decoded<'_> {
     #[inline(always)]
     pub(super) fn text(&self) -> &[u8] {
         match &self.protocol {
-            Protocol::Simple(text) => text,
+            Protocol::Simple(text) | Protocol::Described(text) => text,
             Protocol::Parsed(_, parse) => parse.text,
             Protocol::Prepared(_, prepared) => prepared.text(),
         }
     }
 
-    /// Returns its messages of the extended protocol.
+    /// Returns its messages of the extended protocol, if they execute the statement.
     pub(super) fn batch(&self) -> Option<&Batch<'_>> {
         match &self.protocol {
-            Protocol::Simple(_) => None,
+            Protocol::Simple(_) | Protocol::Described(_) => None,
             Protocol::Parsed(batch, _) | Protocol::Prepared(batch, _) => Some(batch),
         }
     }
@@ -63,13 +65,34 @@ impl Routed {
         Ok(Decoded { query, protocol: Protocol::Simple(text), messages })
     }
 
+    /// Decodes a batch in a late transaction. There, a SELECT may also fetch only one row, or only be described.
+    pub(super) fn decode_late_request<'a>(
+        &self,
+        ctx: &mut Ctx<'_>,
+        rest: &'a [u8],
+    ) -> Result<Option<Decoded<'a>>, Halt> {
+        let mut request =
+            self.decode_batch(ctx, rest, Batch::read_with_row_limit(rest).filter(|it| it.row_limit <= 1))?;
+        if request.is_none()
+            && let Some((text, messages)) = read_description(rest)
+        {
+            let query = ctx.parse(text, self.core.state.encoding_of_next_text(&self.core.requests))?;
+            request = Some(Decoded { query, protocol: Protocol::Described(text), messages });
+        }
+        Ok(request.filter(|it| {
+            it.batch().is_some_and(|batch| batch.row_limit <= 0)
+                || it.query.single().is_some_and(|it| it.kind == Kind::Select)
+        }))
+    }
+
     /// Decodes the batch at the start of `rest`. `None`: it is incomplete, or must be handled message by message.
     pub(super) fn decode_batch<'a>(
         &self,
         ctx: &mut Ctx<'_>,
         rest: &'a [u8],
+        batch: Option<Batch<'a>>,
     ) -> Result<Option<Decoded<'a>>, Halt> {
-        let Some(batch) = Batch::read(rest).filter(|it| it.length <= MAX_STATEMENT_LENGTH) else {
+        let Some(batch) = batch.filter(|it| it.length <= MAX_STATEMENT_LENGTH) else {
             return Ok(None);
         };
         let state = &self.core.state;
@@ -83,4 +106,18 @@ impl Routed {
         };
         Ok(rest.get(..batch.length).map(|messages| Decoded { query, protocol, messages }))
     }
+}
+
+/// Returns the text and the messages of `Parse [Describe] Sync` at the start of `rest`.
+fn read_description(rest: &[u8]) -> Option<(&[u8], &[u8])> {
+    let mut messages = frame::messages(rest).peekable();
+    let (_, first) = messages.next_if(|(it, _)| it.kind == b'P' && it.length <= MAX_STATEMENT_LENGTH)?;
+    let parse = frontend::parse(frame::body(first)).ok()?;
+    let describe = messages.next_if(|(header, message)| {
+        header.kind == b'D'
+            && frontend::describe(frame::body(message))
+                .is_ok_and(|it| it.kind == b'S' && it.name == parse.name)
+    });
+    let (_, sync) = messages.next_if(|(it, _)| it.kind == b'S')?;
+    Some((parse.text, rest.get(..first.len() + describe.map_or(0, |(it, _)| it.length) + sync.len())?))
 }

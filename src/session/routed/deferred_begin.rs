@@ -9,11 +9,12 @@ use super::Routed;
 use crate::cache::Batch;
 use crate::config::{PoolMode, ReadAfterWrite};
 use crate::session::client::{Ctx, MAX_SHORT_MESSAGE, logs_messages};
+use crate::session::core::Core;
 use crate::session::halt::{Halt, Step};
 use crate::session::prepared::PrepareSource;
 use crate::session::router::{can_begin_late, shares_routes};
 use crate::session::transaction::start_transaction;
-use crate::sql::{BeginOptions, Isolation, Kind, ParsedQuery, skip_to_command};
+use crate::sql::{BeginOptions, Isolation, Kind, ParsedQuery, READ_ONLY_SETTING, skip_to_command};
 use crate::wire::backend;
 use crate::wire::{frame, frontend};
 
@@ -91,7 +92,7 @@ impl Routed {
         query: &Rc<ParsedQuery>,
         rest: &[u8],
     ) -> Option<Step> {
-        let options = deferrable_begin(query)?;
+        let options = deferrable_begin(ctx, &self.core, query)?;
         if self.core.requests.batch_node().is_some() || self.core.requests.is_replaying() {
             return None;
         }
@@ -174,8 +175,18 @@ pub(super) fn begin_tag(text: &[u8]) -> &'static str {
 /// Returns the options of a single BEGIN that no server can reject. A standby rejects the others, and without a primary the
 /// write node may be one.
 #[inline]
-pub(super) fn deferrable_begin(query: &ParsedQuery) -> Option<BeginOptions> {
-    let Kind::Begin(options) = query.single()?.kind else { return None };
+pub(super) fn deferrable_begin(ctx: &mut Ctx<'_>, core: &Core, query: &ParsedQuery) -> Option<BeginOptions> {
+    let Kind::Begin(mut options) = query.single()?.kind else { return None };
+    // lib/pq always sends READ WRITE. It changes nothing if it is the default, which PostgreSQL 14 and later report.
+    if options.read_only == Some(false)
+        && core.state.parameters().get(READ_ONLY_SETTING) == Some(b"off")
+        && core.requests.is_all_answered()
+        && ctx.view.primary.is_some()
+        && !ctx.client.is_read_only()
+        && can_begin_late(ctx, core, options)
+    {
+        options.read_only = None;
+    }
     (options.read_only != Some(false) && options.isolation != Some(Isolation::Serializable))
         .then_some(options)
 }

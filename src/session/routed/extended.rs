@@ -8,6 +8,7 @@ use std::rc::Rc;
 
 use super::Routed;
 use super::plan::{Messages, Plan};
+use crate::cache::Batch;
 use crate::pool::OutstandingRequest;
 use crate::route::WriteKind;
 use crate::session::client::{
@@ -43,11 +44,14 @@ impl Routed {
             && ctx.routes.is_decided_by_catalog()
             && ctx.query_cache().is_none()
             && !logs_messages(&ctx.config);
-        let Some((batch, prepared)) =
-            may_skip_messages.then(|| self.core.state.prepared().known_batch(rest)).flatten()
-        else {
+        if !may_skip_messages {
             return Ok(None);
-        };
+        }
+        let mut known = self.core.state.prepared().known_batch(rest);
+        if known.is_none() && self.define_unnamed(ctx, rest)? {
+            known = self.core.state.prepared().known_batch(rest);
+        }
+        let Some((batch, prepared)) = known else { return Ok(None) };
         let Some(route) = self.cached_route(ctx, prepared.query()) else {
             return Ok(None);
         };
@@ -60,6 +64,10 @@ impl Routed {
         let Plan { node, write, .. } = plan;
         if self.router.has_planned_wait() {
             return Ok(None);
+        }
+        // The requests of a pipeline do not wait for each other.
+        if batch.statement.is_empty() && batch.portal.is_empty() && batch.length == rest.len() {
+            self.divert_to_batch(ctx, prepared.query(), prepared.text())?;
         }
         let (messages, mut renamed) = (rest.get(..batch.length).unwrap_or_default(), Vec::new());
         let has_statement = use_on_node(ctx, &self.core.servers, node, &batch, &prepared)
@@ -97,6 +105,33 @@ impl Routed {
         self.core.servers.send_to(ctx, node, if renamed.is_empty() { messages } else { &renamed });
         self.close_request(ctx, Some(node), OutstandingRequest::Sync { is_internal: false });
         Ok(Some(batch.length))
+    }
+
+    /// Makes the Parse of a whole batch the unnamed statement, if it may join a read or insert batch; returns whether it may.
+    #[inline(never)]
+    fn define_unnamed(&mut self, ctx: &mut Ctx<'_>, rest: &[u8]) -> Result<bool, Halt> {
+        if !ctx.routes.batches_reads || self.core.state.transaction().is_some() {
+            return Ok(false);
+        }
+        let batch = Batch::read_with_row_limit(rest).filter(|it| {
+            it.statement.is_empty() && it.portal.is_empty() && it.length <= MAX_STATEMENT_LENGTH
+        });
+        let Some(message) = batch.and_then(|it| it.parse) else { return Ok(false) };
+        let text = frontend::parse(frame::body(message))?.text;
+        let query = ctx.parse(text, self.core.state.gucs().encoding())?;
+        self.route_if_forced(ctx, &query, text)?;
+        let may_join = self.cached_route(ctx, &query).is_some() && self.may_join_batch(ctx, &query, None);
+        if may_join {
+            self.core.state.add_statement(
+                ctx,
+                &self.core.requests,
+                b"",
+                &query,
+                text.into(),
+                PrepareSource::Message(message.into()),
+            );
+        }
+        Ok(may_join)
     }
 
     #[inline(never)]
@@ -333,6 +368,9 @@ impl Routed {
         let portal = execute.portal;
         if self.core.state.prepared_mut().console_portal(portal).is_some() {
             return self.console_execute(ctx, portal, execute.max_rows, whole.len());
+        }
+        if portal.is_empty() {
+            self.check_continued_fetch()?;
         }
         if !ctx.shared.rules.all().is_empty()
             && let Some(prepared) =

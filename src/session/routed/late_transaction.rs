@@ -2,9 +2,16 @@
 //!
 //! At READ COMMITTED each read has its own snapshot. So reads that could share a read batch run as if in autocommit, and only the
 //! client is told of a transaction. Each request is examined before it is handled; any other one starts the real transaction.
+//!
+//! asyncpg's `fetchrow` executes the unnamed portal with a limit of one row. In a transaction the client could ask for more later,
+//! but without one the portal ends with its request. So such a read starts the transaction until its
+//! [habit](crate::catalog::habits::FetchHabit) shows that clients never do. The first one that still does gets 40001, and ends the
+//! habit. Running the read again instead could skip or repeat rows.
+
+use std::rc::Rc;
 
 use super::Routed;
-use super::decode::Decoded;
+use super::decode::{Decoded, Protocol};
 use crate::cache::Batch;
 use crate::catalog::plans::CachedRoute;
 use crate::route::WriteKind;
@@ -40,10 +47,17 @@ impl Routed {
                     return Err(wait_to_begin(ctx, &self.core.requests));
                 }
                 Some(Kind::Select) if !has_failed && self.needs_no_transaction(ctx, query, text)? => {
-                    if ctx.client.plan_of(query).is_some_and(|plan| self.time.may_begin_later(plan)) {
-                        return Ok(None);
+                    if let Some(plan) = ctx.client.plan_of(query) {
+                        let is_fetch = request.batch().is_some_and(|batch| batch.row_limit > 0);
+                        if !matches!(request.protocol, Protocol::Described(_)) {
+                            self.time.fetch = is_fetch.then(|| Rc::clone(&plan.fetch_habit));
+                        }
+                        if !self.time.may_begin_later(plan) {
+                            obstacle = BatchObstacle::TransactionTime;
+                        } else if !is_fetch || plan.fetch_habit.is_single() {
+                            return Ok(None);
+                        }
                     }
-                    obstacle = BatchObstacle::TransactionTime;
                 }
                 Some(end @ (Kind::Commit { chain: false } | Kind::Rollback { chain: false }))
                     if request.batch().is_none_or(|batch| self.can_answer_locally(batch))
@@ -73,8 +87,23 @@ impl Routed {
         Ok(None)
     }
 
-    /// True for a read that meets the conditions of read batches for tables and functions.
-    fn needs_no_transaction(
+    /// Examines an Execute of the unnamed portal, which may continue a read that has fetched one row.
+    pub(super) fn check_continued_fetch(&self) -> Result<(), Halt> {
+        let Some(habit) = self.time.used().and_then(|it| it.fetch.as_ref()) else { return Ok(()) };
+        let portal = self.core.state.prepared().portals().get(b"");
+        if portal.is_none_or(|it| it.has_run()) {
+            habit.note_continuation();
+        }
+        if portal.is_some() || self.core.state.status() != TxStatus::InTransaction {
+            return Ok(());
+        }
+        let text = "could not continue the portal: its first row was read before the transaction began on the server; \
+                    retry the transaction";
+        Err(Halt::reject("40001", text))
+    }
+
+    /// True for a probe, or a read that meets the conditions of read batches for tables and functions.
+    pub(super) fn needs_no_transaction(
         &mut self,
         ctx: &mut Ctx<'_>,
         query: &ParsedQuery,
@@ -92,7 +121,8 @@ impl Routed {
             route,
             Some(CachedRoute::AnyNode { .. } | CachedRoute::Primary { write: WriteKind::No, .. })
         );
-        Ok(only_reads && ctx.client.plan_of(query).is_some_and(|plan| plan.batch_group().is_ok()))
+        Ok(only_reads
+            && ctx.client.plan_of(query).is_some_and(|plan| plan.batch_group().is_ok() || plan.is_probe()))
     }
 
     fn end_late(&mut self, ctx: &mut Ctx<'_>, query: &ParsedQuery, commits: bool) {

@@ -3,6 +3,7 @@
 //! `simple::simple_query` shows the way of a statement. `plan` chooses and prepares its node, `request` begins and ends its
 //! request, and `responses` handles what the server sends.
 
+mod auto_prepare;
 mod batch;
 mod cached;
 mod connections;
@@ -76,6 +77,15 @@ impl Routed {
         let node = session.router.choose_session_node(ctx, &session.core.servers);
         ctx.start_session(Stage::Sql, session.core.servers.links().len(), node);
         session
+    }
+
+    /// Estimates the bytes that `Client::memory` does not count.
+    pub(crate) fn memory(&self) -> usize {
+        self.core.state.prepared().portals().memory()
+            + self.core.requests.memory()
+            + self.core.requests.unanswered_messages() * size_of::<OutstandingRequest>()
+            + self.channels.memory()
+            + self.cache.memory()
     }
 
     #[cfg(test)]
@@ -303,7 +313,7 @@ impl Routed {
             b'Q' | b'F' | b'P' | b'B' | b'D' | b'E' | b'C'
                 if self.core.state.late().is_some()
                     && self.core.requests.batch_node().is_none()
-                    && let request = self.decode_batch(ctx, rest)?
+                    && let request = self.decode_late_request(ctx, rest)?
                     && let Some(length) = self.late_request(ctx, request.as_ref())? =>
             {
                 Ok(length)

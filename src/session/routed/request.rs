@@ -14,6 +14,7 @@ use crate::session::code::note_code;
 use crate::session::core::requests::{PendingEffect, Source};
 use crate::session::core::state::Transaction;
 use crate::session::core::state::{RequestOutcome, changes_session};
+use crate::session::transaction::close_blocking_connections;
 use crate::session::transaction::{apply_request, note_used_cursors};
 use crate::shm::SessionStatus;
 use crate::sql::{Code, Kind, ParsedQuery, Statement, StatementEffect};
@@ -76,6 +77,10 @@ impl Routed {
             self.core.state.rules(ctx, query, text).count();
         }
         self.router.begin_read(ctx, Some(node), query, text);
+        if !is_plain {
+            let status = self.core.state.status();
+            close_blocking_connections(ctx, &mut self.core, query, status);
+        }
         ctx.count_statement(node, query, self.router.rule());
         ctx.set_last_statement(text);
         ctx.log_statement(text);

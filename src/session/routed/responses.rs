@@ -135,8 +135,7 @@ impl Routed {
                 return ResponseAction::ReportApplicationName;
             }
             b'S' => {
-                let is_for_client = self.core.state.on_parameter(ctx, node, body, internal_query.is_some());
-                return if is_for_client { ResponseAction::Forward } else { ResponseAction::Drop };
+                return self.on_parameter(ctx, node, body, internal_query.is_some());
             }
             b'A' => return self.on_notification(ctx, slot, body),
             b'N' if internal_query.is_none() => {
@@ -169,6 +168,21 @@ impl Routed {
         } else {
             missing_row.map_or(ResponseAction::Forward, ResponseAction::AddRow)
         }
+    }
+
+    fn on_parameter(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        body: &[u8],
+        is_internal: bool,
+    ) -> ResponseAction {
+        if !is_internal && !self.core.requests.has_effects() {
+            // A reload of the server may have changed how literals are read.
+            self.core.servers.backend(ctx.pool, node).into_iter().for_each(|backend| backend.close_shared(0));
+        }
+        let is_for_client = self.core.state.on_parameter(ctx, node, body, is_internal);
+        if is_for_client { ResponseAction::Forward } else { ResponseAction::Drop }
     }
 
     /// Handles a ParameterDescription, RowDescription or NoData; `None`: it is treated like any other message.

@@ -45,7 +45,7 @@ impl Routed {
         if ctx.query_cache().is_some() && self.answer_from_cache(ctx, query, text, None)?.is_some() {
             return Ok(header.length);
         }
-        if let Some(options) = deferrable_begin(query)
+        if let Some(options) = deferrable_begin(ctx, &self.core, query)
             && self.begin_transaction(ctx, query, text, options)
         {
             return Ok(header.length);
@@ -55,7 +55,11 @@ impl Routed {
         self.router.allow_query_to_wait(header.length);
         let signaled =
             if query.signals_process { self.signal_session(ctx, query, text, None)? } else { None };
+        self.route_if_forced(ctx, query, text)?;
         let plan = self.plan(ctx, query, text, Messages::Simple)?;
+        if plan.is_plain && header.length == rest.len() {
+            self.divert_to_batch(ctx, query, text)?;
+        }
         let restoring = if plan.is_plain { None } else { self.with_restored_settings(ctx, query, text)? };
         if self.core.requests.batch_node().is_none() {
             self.begin_request(ctx, Some(plan.node));

@@ -19,7 +19,7 @@ use std::rc::Rc;
 
 use super::Routed;
 use super::plan::Plan;
-use crate::catalog::habits::TimeHabit;
+use crate::catalog::habits::{FetchHabit, TimeHabit};
 use crate::catalog::plans::CachedPlan;
 use crate::pool::{InternalQuery, OutstandingRequest};
 use crate::route::{Question, WriteKind};
@@ -42,6 +42,10 @@ pub(super) struct TransactionTime {
     is_watched: bool,
     /// That of its first read.
     habit: Option<Rc<TimeHabit>>,
+    /// That of a `SELECT 1` before it. All kinds of transactions may begin so; their reads of tables still decide by themselves.
+    probe_habit: Option<Rc<TimeHabit>>,
+    /// Set if the last read of its late part has fetched one row; see `late_transaction`.
+    pub(super) fetch: Option<Rc<FetchHabit>>,
     /// Reads that have run before the transaction began on its write node.
     early_reads: Vec<Rc<CachedPlan>>,
     commit_at_begin: u64,
@@ -66,7 +70,10 @@ impl TransactionTime {
     }
 
     pub(super) fn end(&mut self) {
-        if let Some(habit) = self.habit.take() {
+        for habit in [self.habit.take(), self.probe_habit.take()].into_iter().flatten() {
+            habit.note_end();
+        }
+        if let Some(habit) = self.fetch.take() {
             habit.note_end();
         }
         self.early_reads.clear();
@@ -218,6 +225,11 @@ impl Routed {
 
     /// Records a statement of the transaction that is being sent.
     pub(super) fn note_transaction_time(&mut self, ctx: &mut Ctx<'_>, plan: Plan, query: &ParsedQuery) {
+        if let Some(habit) = &self.time.probe_habit
+            && self.facts_of(ctx, plan, query).effects.uses_time
+        {
+            habit.note_use();
+        }
         if self.time.habit.is_none() && plan.write >= WriteKind::NamedTables
             || query.single().is_some_and(|it| it.kind.ends_transaction())
         {
@@ -226,6 +238,9 @@ impl Routed {
         let known = self.facts_of(ctx, plan, query);
         let time = &mut *self.time;
         time.is_settled |= known.effects.time_reader.is_some();
+        if time.habit.is_none() && known.is_probe() {
+            time.probe_habit.get_or_insert_with(|| Rc::clone(&known.time_habit));
+        }
         if reads_tables(&known) {
             time.habit.get_or_insert_with(|| Rc::clone(&known.time_habit));
             // A read-only transaction gets its time from the standby on which it has begun.

@@ -1,8 +1,9 @@
 //! `PGPOOL EXPLAIN ROUTE`.
 
 use super::placement::apply_rule;
-use super::{Router, can_begin_late, obstacle_of_session, obstacle_of_statement};
+use super::{Router, can_begin_late, obstacle_of_preparation, obstacle_of_session, obstacle_of_statement};
 use crate::admin::{self, NodeScore};
+use crate::catalog::preparation::Unprepared;
 use crate::console::{self, ConsoleResult};
 use crate::route::adaptive::StatementClass;
 use crate::route::{self, NodeView, Reason, Target};
@@ -11,7 +12,7 @@ use crate::session::core::Core;
 use crate::session::core::state::describe_left_state;
 use crate::session::halt::Halt;
 use crate::shm::BatchObstacle;
-use crate::sql::BeginOptions;
+use crate::sql::{BeginOptions, replaceable_literals};
 use crate::types::NodeId;
 
 impl Router {
@@ -50,13 +51,25 @@ impl Router {
             () if !ctx.routes.late_transactions => Some(BatchObstacle::Configuration),
             () if !can_begin_late(ctx, core, BeginOptions::default()) => Some(BatchObstacle::Session),
             () if query.is_insert() => Some(BatchObstacle::Write),
-            () => obstacle.or_else(|| {
-                core.state
-                    .plan(ctx, &query)
-                    .time_habit
-                    .has_used_time()
-                    .then_some(BatchObstacle::TransactionTime)
-            }),
+            () => obstacle
+                .filter(|it| {
+                    *it != BatchObstacle::NoTable || !core.state.plan(ctx, &query).effects.is_constant()
+                })
+                .or_else(|| {
+                    core.state
+                        .plan(ctx, &query)
+                        .time_habit
+                        .has_used_time()
+                        .then_some(BatchObstacle::TransactionTime)
+                }),
+        };
+        let plan = core.state.plan(ctx, &query);
+        let unprepared = match obstacle_of_preparation(ctx, &core.state, &plan, (&query, text)) {
+            reason @ Some(Unprepared::Configuration | Unprepared::Transaction) => reason,
+            _ if no_batch.is_some() => Some(Unprepared::NotBatched),
+            // An execution finds this out only when it builds the prepared form.
+            _ if replaceable_literals(&String::from_utf8_lossy(text)).is_none() => Some(Unprepared::Text),
+            reason => reason,
         };
         let row = vec![
             node.map_or_else(String::new, number),
@@ -69,10 +82,11 @@ impl Router {
             explanation.write().to_owned(),
             scores_text(ctx, &explanation.candidates, class),
             if no_batch.is_none() { "yes" } else { "no" }.to_owned(),
-            describe_left_state(&query, &core.state.plan(ctx, &query).effects),
+            describe_left_state(&query, &plan.effects),
             core.pin_cause(ctx).and_then(|(cause, detail)| cause.describe(&detail)).unwrap_or_default(),
             no_batch.map(BatchObstacle::describe).unwrap_or_default(),
             starts.map(BatchObstacle::describe).unwrap_or_default(),
+            unprepared.map(Unprepared::describe).unwrap_or_default(),
         ];
         Ok(ConsoleResult::Table { columns: console::explain_columns(), rows: vec![row] })
     }

@@ -28,7 +28,9 @@ use strict_reads::Arrival;
 
 pub(super) use cached_plan::{cached_route, shares_routes};
 pub(super) use lsn_wait::is_failed_wait;
-pub(super) use obstacles::{can_begin_late, obstacle_of_session, obstacle_of_statement};
+pub(super) use obstacles::{
+    can_begin_late, obstacle_of_preparation, obstacle_of_session, obstacle_of_statement,
+};
 pub(super) use placement::{Placement, apply_rule};
 pub(super) use strict_reads::is_strict_read;
 
@@ -184,19 +186,14 @@ impl Router {
 
     /// Chooses a load balance node for a statement of this class.
     fn choose_load_balance_node(
-        &self,
+        &mut self,
         ctx: &mut Ctx<'_>,
         servers: &Servers,
         class: StatementClass,
     ) -> Option<NodeId> {
         let shared = &mut *ctx.shared;
         let (number, preference) = (shared.random.uniform(), self.redirect_preference.as_deref().copied());
-        let model = shared
-            .common
-            .routes
-            .must_measure_statements()
-            .then(|| route::adaptive_model(&shared.segment))
-            .flatten();
+        let model = shared.compares_nodes().then(|| route::adaptive_model(&shared.segment)).flatten();
         let Some(model) = model else {
             return route::choose_by_weight(&ctx.view, &shared.common.routes, preference, number);
         };
@@ -205,15 +202,24 @@ impl Router {
         let WorkerState { common, random, scratch, now, .. } = shared;
         let (routes, scratch) = (&*common.routes, scratch.candidates_mut());
 
-        let draw = &mut |_: f64, is_allowed: &dyn Fn(&NodeView) -> bool| {
+        let draw = &mut |number: f64, is_allowed: &dyn Fn(&NodeView) -> bool| {
             scratch.clear();
             let is_allowed = |node: &NodeView| is_allowed(node) && !servers.is_avoided(*now, node.id);
             scratch.extend(route::candidates(view, routes, &is_allowed));
+            if !route::has_standby(view, scratch) {
+                return route::draw_by_weight(view, number, &is_allowed);
+            }
             choice = model.choose(&routes.adaptive, scratch, class, micros, &mut || random.bits());
             choice.map(|choice| choice.node)
         };
         let node = route::choose_balance_node(view, routes, preference, number, draw);
         ctx.client.note_choice(choice);
+        if let (Some(choice), Some(reads)) = (choice, self.reads.used_mut())
+            && reads.home().is_some_and(|home| choice.explored || choice.is_far_worse(home))
+        {
+            // A usual move waits for its turn: the session would stay on a slow node, or skip the rare test of a node.
+            reads.leave_home();
+        }
         node
     }
 

@@ -46,6 +46,10 @@ impl ReadHistory {
         self.required_commit(segment, standby) <= segment.replayed(standby).1
     }
 
+    pub(super) fn home(&self) -> Option<NodeId> {
+        self.home
+    }
+
     /// Lets the next read take the node that is drawn for it.
     pub(super) fn leave_home(&mut self) {
         self.home = None;

@@ -1,13 +1,21 @@
-//! What keeps a statement out of batches and late transactions.
+//! What keeps a statement out of batches and late transactions, or from being prepared.
 
 use super::cached_plan::{has_plain_code, shares_routes};
 use super::placement::apply_rule;
+use crate::catalog::plans::CachedPlan;
+use crate::catalog::preparation::Unprepared;
 use crate::route::{self, OnWrite};
 use crate::session::client::{Ctx, logs_messages};
 use crate::session::core::Core;
 use crate::session::core::state::ServerState;
 use crate::shm::BatchObstacle;
 use crate::sql::{BeginOptions, ParsedQuery};
+
+/// Relations and partitions above which a read is not prepared. A generic plan locks all partitions, not only the needed ones.
+const MAX_PREPARED_RELATIONS: usize = 64;
+
+/// Bytes above which a text is not prepared. Longer ones are mostly lists of values, whose length rarely repeats.
+const MAX_PREPARED_TEXT: usize = 32 * 1024;
 
 /// Returns why the session must run this statement alone now, whatever its tables and functions are.
 pub(crate) fn obstacle_of_session(
@@ -58,4 +66,28 @@ pub(crate) fn can_begin_late(ctx: &mut Ctx<'_>, core: &Core, options: BeginOptio
         && core.state.allows_late_transaction(options)
         && shares_routes(ctx, &core.state)
         && !core.servers.links().iter().any(|link| link.is_pinned(&core.state))
+}
+
+/// Returns why `auto_prepare` leaves alone the next execution of a statement that may run in a batch. Lasting reasons come first.
+#[inline(always)]
+pub(crate) fn obstacle_of_preparation(
+    ctx: &Ctx<'_>,
+    state: &ServerState,
+    plan: &CachedPlan,
+    (query, text): (&ParsedQuery, &[u8]),
+) -> Option<Unprepared> {
+    let effects = &plan.effects;
+    Some(match () {
+        () if !ctx.config.auto_prepare => Unprepared::Configuration,
+        () if state.transaction().is_some() => Unprepared::Transaction,
+        () if query.is_insert() => Unprepared::NotBatched,
+        () if state.rules(ctx, query, text).prevents_preparation() => Unprepared::Rule,
+        () if effects.has_immutable_code => Unprepared::Function,
+        () if !(1..=MAX_PREPARED_RELATIONS).contains(&(effects.relations.len() + effects.descendants)) => {
+            Unprepared::Tables
+        }
+        () if text.len() > MAX_PREPARED_TEXT => Unprepared::Text,
+        () if !state.gucs().encoding().is_utf8() && !text.is_ascii() => Unprepared::Text,
+        () => return plan.preparation.borrow().obstacle().filter(|_| !ctx.config.debug_batches),
+    })
 }

@@ -345,6 +345,13 @@ fn hash_columns(kind: u8, body: &[u8], has_equal_oids: bool) -> Option<u64> {
     Some(FixedState::default().hash_one(columns))
 }
 
+/// True if a RowDescription or NoData has the columns that the client knows for the statement.
+pub(crate) fn has_known_columns(ctx: &Ctx<'_>, prepared: &Prepared, kind: u8, body: &[u8]) -> bool {
+    prepared
+        .types()
+        .is_some_and(|known| hash_columns(kind, body, has_equal_oids(ctx)) == Some(known.result()))
+}
+
 /// True if the client has sent or received a user-defined OID for a parameter.
 pub(crate) fn has_user_type_parameters(prepared: &Prepared) -> bool {
     let parse = prepared.message().and_then(|message| frontend::parse(frame::body(message)).ok());

@@ -27,7 +27,8 @@ use known_types::{Descriptions, put_type_check, query_types};
 use messages::put_prepare;
 
 pub(super) use known_types::{
-    CHANGED_TYPES, expect_description, has_user_type_parameters, query_parameter_types, send_changed_types,
+    CHANGED_TYPES, expect_description, has_known_columns, has_user_type_parameters, query_parameter_types,
+    send_changed_types,
 };
 pub(super) use messages::{
     close_unnamed_statement, prepare_for_description, reject_parameter_count, reserve_name, send_parse,

@@ -15,9 +15,6 @@ use crate::session::prepared::Prepared;
 use crate::types::NodeId;
 use crate::wire::{frame, frontend};
 
-/// Number of shared statements on a connection above which the one that was used least recently is closed.
-const MAX_SHARED: usize = 200;
-
 impl StatementCopies {
     /// Prepares the shared copy of a statement; returns false if that is not possible. An error would end a transaction.
     pub(crate) fn prepare_shared(
@@ -48,8 +45,8 @@ impl StatementCopies {
             return backend.statements_to_close.push(copy.name().into());
         }
         self.last_shared = None;
-        backend.shared_statements.put(copy.id(), ());
-        backend.close_shared(MAX_SHARED);
+        // The client would have this plan on a direct connection, too.
+        backend.add_shared(copy.id(), 0);
     }
 }
 

@@ -25,12 +25,22 @@ pub(super) struct Response {
     reader: ResponseReader,
     /// The part of the next answer that came with earlier input.
     earlier: Vec<u8>,
+    settings: Vec<u8>,
 }
 
 impl Response {
-    /// Returns the length of the incomplete answer.
-    pub(super) fn kept_length(&self) -> usize {
-        self.earlier.len()
+    /// Drops the incomplete answer if it is longer than this; returns whether it is.
+    pub(super) fn drop_answer_above(&mut self, length: usize) -> bool {
+        let is_long = self.earlier.len() > length;
+        if is_long {
+            self.earlier.clear();
+        }
+        is_long
+    }
+
+    /// Returns the ParameterStatus messages since the last call.
+    pub(super) fn take_settings(&mut self) -> Vec<u8> {
+        std::mem::take(&mut self.settings)
     }
 
     /// Takes the complete answers from `input`, and an error or notice behind them. Messages between answers that
@@ -63,7 +73,8 @@ impl Response {
                 b'N' => break End::Notice,
                 b'Z' if answer.len() == header.length => break End::Ready,
                 // A new configuration of the server, as on an idle connection.
-                b'S' if answer.len() == header.length => {}
+                b'S' if answer.len() == header.length => self.settings.extend_from_slice(&answer),
+                b'3' if answer.len() == header.length => {}
                 _ => break End::Unexpected,
             }
         };

@@ -13,7 +13,19 @@ use crate::session::routed::{BatchBuilder, Member};
 use crate::session::worker::{CancelTarget, WorkerTask};
 use crate::types::{PoolSlot, SessionSlot};
 
+/// Interval of the search for overdue batches. It continues for a while after the last one, since setting a timer is a system call.
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+const WATCHED_TIME: Duration = Duration::from_secs(1);
+
 impl SessionTable {
+    /// Returns how often the worker must wake for sessions that wait for a connection or a batch.
+    #[inline]
+    pub fn queue_interval(&self) -> Option<Duration> {
+        self.pool
+            .queue_interval()
+            .or_else(|| (self.shared.now < self.batches_watched_until?).then_some(CHECK_INTERVAL))
+    }
+
     /// Sends the statements of these sessions together.
     pub(super) fn start_batch(
         &mut self,
@@ -23,6 +35,7 @@ impl SessionTable {
     ) {
         let Some(node) = self.pool.peek(pool_slot).map(|connection| connection.node) else { return };
         self.last_batch += 1;
+        self.batches_watched_until = Some(self.shared.now + WATCHED_TIME);
         let mut builder = BatchBuilder::new(self.last_batch, pool_slot, node);
         let (mut members, mut others) = (Vec::with_capacity(sessions.len()), Vec::new());
         for slot in sessions {

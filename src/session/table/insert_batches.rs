@@ -114,6 +114,7 @@ impl SessionTable {
         let failed = batch.members.get(batch.response.answered());
         let (size, duration) =
             (batch.members.len() as u32, self.shared.now.saturating_duration_since(batch.sent));
+        let duration = self.pool.round_trips.server_time(batch.node, duration);
         match failed {
             Some(member) => member.plan().batch_limit.exclude(),
             None => batch.members.iter().for_each(|member| member.plan().batch_limit.note(size, duration)),
@@ -121,11 +122,24 @@ impl SessionTable {
         let commits = batch.phase == Phase::Inserting
             && status == TxStatus::InTransaction
             && failed.is_none()
+            && self.has_expected_columns(wire, batch)
             && !batch.members.iter().any(|member| self.has_given_up(member));
         batch.phase = if commits { Phase::Committing } else { Phase::RollingBack };
         let mut out = Vec::new();
         frontend::put_query(&mut out, if commits { b"COMMIT" } else { b"ROLLBACK" });
         wire.send(batch.conn, &out);
+    }
+
+    /// True unless DDL has changed the result of an insert since its client had it described. That insert must fail, alone.
+    fn has_expected_columns(&mut self, wire: &mut dyn Transport, batch: &InsertBatch) -> bool {
+        batch.members.iter().enumerate().filter(|(_, member)| member.expects_columns()).all(
+            |(index, member)| {
+                let (mut answer, mut is_accepted) = (Vec::new(), false);
+                batch.response.put_answer(index, &mut answer);
+                self.run_step(wire, member.session(), |_, ctx| is_accepted = member.accepts(ctx, &answer));
+                is_accepted
+            },
+        )
     }
 
     /// True if a cancel request or a time limit has hit the insert of this member.

@@ -100,9 +100,23 @@ mod tests {
     fn notices_stay_with_their_statement_wherever_the_input_is_cut() {
         let (bound, done, closed) = (&b"2\0\0\0\x04"[..], &b"C\0\0\0\x06I\0"[..], &b"3\0\0\0\x04"[..]);
         let (own, common) = (&b"N\0\0\0\x06a\0"[..], &b"N\0\0\0\x06b\0"[..]);
-        let inserts =
-            [done, closed, done, closed, bound, done, own, closed, bound, done, closed, b"Z\0\0\0\x05T"]
-                .concat();
+        let inserts = [
+            done,
+            closed,
+            done,
+            closed,
+            done,
+            closed,
+            bound,
+            done,
+            own,
+            closed,
+            bound,
+            done,
+            closed,
+            b"Z\0\0\0\x05T",
+        ]
+        .concat();
         let commit = [common, b"C\0\0\0\x0bCOMMIT\0Z\0\0\0\x05I"].concat();
         for cut in 0..inserts.len() {
             let mut response = InsertResponse::default();

@@ -8,6 +8,7 @@ mod batches;
 mod insert_batches;
 mod insert_response;
 mod listeners;
+mod memory;
 mod read_batches;
 mod unfinished_logins;
 
@@ -43,6 +44,8 @@ pub struct SessionTable {
     read_batches: Vec<ReadBatch>,
     insert_batches: Vec<InsertBatch>,
     last_batch: u64,
+    /// Until then, the worker looks for overdue batches.
+    batches_watched_until: Option<Instant>,
     /// The last known `default_transaction_isolation` of the primary.
     server_isolation: Option<Isolation>,
     pub pool: Pool,
@@ -68,6 +71,7 @@ impl SessionTable {
             read_batches: Vec::new(),
             insert_batches: Vec::new(),
             last_batch: 0,
+            batches_watched_until: None,
             server_isolation: None,
             ended_slots: Vec::new(),
         }
@@ -290,7 +294,7 @@ impl SessionTable {
         self.shared.snapshot_lock.tick();
         self.shared.rules.request_check();
         self.tick_listeners(wire);
-        self.limit_unfinished_logins(wire);
+        self.limit_unfinished_logins(wire, !self.has_free_slot());
         self.shared.segment.copy_totals(self.shared.worker, self.shared.micros());
         // Each session that must end sets it again.
         self.shared.ends_sessions = self.shared.drained_percent > 0;
@@ -358,14 +362,14 @@ impl SessionTable {
                 },
                 Some(ServerConn { phase: Phase::Idle | Phase::Resetting(_), node, .. }) => {
                     let node = *node;
-                    self.pool.on_received(wire, slot, bytes);
+                    self.pool.on_received(wire, slot, bytes, self.shared.now);
                     if self.pool.peek(slot).is_none() {
                         // The pool has closed it after the last error of its server, so `on_closed` will not follow.
                         self.shared.segment.forget_replayed(node);
                     }
                     return;
                 }
-                Some(_) => return self.pool.on_received(wire, slot, bytes),
+                Some(_) => return self.pool.on_received(wire, slot, bytes, self.shared.now),
                 None => return,
             },
             Owner::Client(_) | Owner::Cancel(_) | Owner::Memcached => return,

@@ -5,6 +5,8 @@
 //! leave the batch at any time: it is cancelled, closed or sent elsewhere without the server. If something goes wrong, the
 //! reads without an answer are simply sent again, one by one.
 //!
+//! `auto_prepare` relies on that, and uses batches of one read, too.
+//!
 //! `batch_response` splits the response of the server, and `routed::batch` is the part of a session.
 
 use std::collections::VecDeque;
@@ -13,6 +15,7 @@ use std::time::{Duration, Instant};
 
 use super::SessionTable;
 use super::batch_response::{End, Response};
+use crate::catalog::preparation::Unprepared;
 use crate::net::Transport;
 use crate::route::adaptive::Outcome;
 use crate::session::routed::Member;
@@ -45,6 +48,8 @@ enum Obstacle {
 struct Pace {
     count: u32,
     total: Duration,
+    /// Part of `total` that the network explains. Only the first answers have one.
+    delay: Duration,
 }
 
 /// Reads that were sent to a server together.
@@ -67,12 +72,13 @@ pub(crate) struct ReadBatch {
 impl ReadBatch {
     /// Determines the time for the answers that are complete now. The server sends many at once, so each gets an equal
     /// share.
-    fn note_answers(&mut self, count: usize, now: Instant) -> Pace {
+    fn note_answers(&mut self, count: usize, round_trip: Duration, now: Instant) -> Pace {
+        let delay = if self.last_end == self.sent { round_trip } else { Duration::ZERO };
         let total = now.saturating_duration_since(self.last_end);
         if count > 0 {
             self.last_end = now;
         }
-        Pace { count: u32::try_from(count).unwrap_or(u32::MAX), total }
+        Pace { count: u32::try_from(count).unwrap_or(u32::MAX), total, delay }
     }
 
     pub(super) fn new(pool_slot: PoolSlot, node: NodeId, members: Vec<Member>, now: Instant) -> ReadBatch {
@@ -104,10 +110,16 @@ impl SessionTable {
         let Some(mut batch) = self.take_read_batch(pool_slot) else { return };
         loop {
             let (answers, end) = batch.response.split(&mut bytes);
-            let pace = batch.note_answers(answers.len(), self.shared.now);
+            let settings = batch.response.take_settings();
+            if !settings.is_empty() {
+                self.on_server_reload(wire, &mut batch, &settings);
+            }
+            let pace =
+                batch.note_answers(answers.len(), self.pool.round_trips.get(batch.node), self.shared.now);
             for answer in answers {
                 match batch.members.pop_front() {
-                    Some(member) => {
+                    Some(mut member) => {
+                        member.note_time(pace.total / pace.count, batch.size);
                         if batch.members.is_empty() && batch.size > 1 {
                             member.plan().batch_limit.note_outcome(true);
                         }
@@ -119,7 +131,7 @@ impl SessionTable {
             }
             match end {
                 End::Incomplete => {
-                    if batch.response.kept_length() > MAX_ANSWER {
+                    if batch.response.drop_answer_above(MAX_ANSWER) && !batch.is_abandoned {
                         self.abandon(wire, &mut batch, Obstacle::SlowRead);
                     }
                     return self.read_batches.push(batch);
@@ -135,6 +147,7 @@ impl SessionTable {
                     let is_complete = batch.members.is_empty();
                     self.abandon(wire, &mut batch, Obstacle::Failure);
                     let total = self.shared.now.saturating_duration_since(batch.sent);
+                    self.pool.round_trips.note(batch.node, total);
                     let read_time = (batch.size > 1).then(|| total / batch.size);
                     return self.release_batch_connection(wire, pool_slot, is_complete, read_time);
                 }
@@ -146,15 +159,32 @@ impl SessionTable {
         }
     }
 
+    /// Handles ParameterStatus messages. Kept statements still have their literals as they were read before.
+    fn on_server_reload(&mut self, wire: &mut dyn Transport, batch: &mut ReadBatch, settings: &[u8]) {
+        self.pool.get(batch.pool_slot).into_iter().for_each(|connection| connection.close_shared(0));
+        if batch.members.iter().all(|member| member.substitute().is_none()) {
+            return;
+        }
+        for member in &batch.members {
+            self.run_step(wire, member.session(), |session, ctx| {
+                if let Some(session) = session.routed() {
+                    session.on_batched_settings(ctx, batch.node, member, settings);
+                }
+            });
+        }
+        self.abandon(wire, batch, Obstacle::Failure);
+    }
+
     fn deliver(&mut self, wire: &mut dyn Transport, node: NodeId, member: Member, answer: &[u8], pace: Pace) {
         if answer.len() >= LONG_ANSWER {
             member.plan().batch_limit.exclude();
         } else {
-            member.plan().batch_limit.note(pace.count, pace.total);
+            member.plan().batch_limit.note(pace.count, pace.total.saturating_sub(pace.delay));
         }
         let duration = pace.total / pace.count.max(1);
         if let Some(measurement) = member.measurement() {
-            end_measurement(&self.shared, measurement, clock::micros(duration), Outcome::Ok);
+            // With the time per read, the node with the largest batches would look fastest and attract all reads.
+            end_measurement(&self.shared, measurement, clock::micros(pace.total), Outcome::Ok);
         }
         self.run_step(wire, member.session(), |session, ctx| {
             if let Some(session) = session.routed() {
@@ -172,6 +202,7 @@ impl SessionTable {
             Obstacle::Notice => batch.members.len(),
         };
         batch.members.iter().take(suspects).for_each(|member| member.plan().batch_limit.exclude());
+        self.give_up_substitutes(batch, obstacle);
         let repeated = self.shared.segment.counters(self.shared.worker, batch.node).repeated_reads;
         repeated.fetch_add(batch.members.len() as u64, Relaxed);
         for (at, member) in std::mem::take(&mut batch.members).into_iter().enumerate() {
@@ -187,6 +218,26 @@ impl SessionTable {
         }
         if obstacle == Obstacle::SlowRead {
             self.cancel_batch(batch.pool_slot);
+        }
+    }
+
+    /// Drops the prepared statement that has caused the obstacle, and those whose Parse the server may skip.
+    fn give_up_substitutes(&mut self, batch: &ReadBatch, obstacle: Obstacle) {
+        for (at, member) in batch.members.iter().enumerate() {
+            let Some(substitute) = member.substitute().filter(|it| at == 0 || it.is_new()) else { continue };
+            self.pool
+                .get(batch.pool_slot)
+                .into_iter()
+                .for_each(|connection| connection.remove_shared(substitute.id()));
+            if at == 0 {
+                let reason =
+                    if obstacle == Obstacle::SlowRead { Unprepared::Slower } else { Unprepared::Failed };
+                member
+                    .plan()
+                    .preparation
+                    .borrow_mut()
+                    .note_failure(reason, self.shared.now.saturating_duration_since(batch.last_end));
+            }
         }
     }
 

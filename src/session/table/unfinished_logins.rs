@@ -28,8 +28,8 @@ impl SessionTable {
         (since + STALL_TIME <= self.shared.now).then_some(slot)
     }
 
-    /// Ends the logins beyond the limit. Called once a second, and when the last slot was taken.
-    pub fn limit_unfinished_logins(&mut self, wire: &mut dyn Transport) {
+    /// Ends the logins beyond the limit. Called once a second, and when the worker `is_full` after a new client.
+    pub fn limit_unfinished_logins(&mut self, wire: &mut dyn Transport, is_full: bool) {
         let limit = usize::try_from(self.shared.common.config.max_unfinished_logins).unwrap_or(0);
         if limit == 0 || self.count() <= limit {
             return;
@@ -40,7 +40,7 @@ impl SessionTable {
         };
         let mut logins: Vec<_> = self.sessions().filter_map(describe).collect();
         logins.sort_unstable();
-        let (now, is_full) = (self.shared.now, !self.has_free_slot());
+        let now = self.shared.now;
         let surplus =
             logins.chunk_by(|a, b| a.0 == b.0).flat_map(|of_address| of_address.iter().skip(limit).rev());
         let ended = surplus.filter(|(_, Reverse(started), _)| is_full || *started + GRACE_TIME <= now);

@@ -125,6 +125,7 @@ impl SessionFixture {
             log_per_node_statement: false,
             transaction_pooling: false,
             concurrency: 0,
+            cycle_origin: None,
             read_batch_size: 1,
             budget: crate::pool::Budget::default(),
         };
@@ -231,7 +232,7 @@ impl SessionFixture {
             backend::put_ready(&mut answer, TxStatus::Idle);
             // The end of the query for the default isolation level.
             backend::put_ready(&mut answer, TxStatus::Idle);
-            self.pool.on_received(&mut self.wire, slot, &answer);
+            self.pool.on_received(&mut self.wire, slot, &answer, self.shared.now);
             if let Some(backend) = self.pool.get(slot) {
                 self.wire.sent.remove(&backend.conn);
             }
@@ -302,7 +303,7 @@ impl SessionFixture {
     /// Delivers data on a connection that no session has checked out.
     pub(super) fn pool_receives(&mut self, conn: ConnId, bytes: &[u8]) {
         let slot = self.pool.slots().find(|(_, b)| b.conn == conn).map(|(slot, _)| slot);
-        self.pool.on_received(&mut self.wire, slot.expect("the connection is there"), bytes);
+        self.pool.on_received(&mut self.wire, slot.expect("the connection is there"), bytes, self.shared.now);
     }
 
     /// True if the session has a connection to the node.

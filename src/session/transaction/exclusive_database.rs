@@ -1,14 +1,26 @@
 //! Protects a database from DROP DATABASE and similar statements while clients are logged in to it.
 //!
 //! The server cannot do that, because idle sessions have no server connection.
+//!
+//! Idle connections of the pools, in turn, must not block the statement, so all workers close them when it is sent. Any user
+//! can send `DROP DATABASE shop`, and would empty the pools of `shop` with it. Therefore the session first asks its server
+//! whether the role has the right. The statement is sent in either case, and the client gets the server's own error.
+//!
+//! The answer belongs to one session and one list of actions, and ends when the statement is sent. It is unknown if the query
+//! has failed, or would have committed the earlier statements of a pipeline. Then only a superuser closes connections.
 
-use crate::pool::DATABASE_IN_USE_TIMEOUT;
+use crate::catalog::question::{DatabaseActions, Question};
+use crate::pool::{DATABASE_IN_USE_TIMEOUT, IdleFilter};
 use crate::session::client::Ctx;
 use crate::session::core::Core;
 use crate::session::halt::{ErrorReply, Halt, WaitFor};
+use crate::session::worker::WorkerTask;
 use crate::shm::{Admission, database_id};
-use crate::sql::ParsedQuery;
-use crate::wire::backend::{self, Notice};
+use crate::sql::{DatabaseAction, ParsedQuery};
+use crate::wire::backend::{self, Notice, TxStatus};
+
+/// Maximum number of databases for which one query closes connections. It limits the length of the question.
+const MAX_ACTIONS: usize = 100;
 
 /// Lets a statement that needs a database to itself wait for the other sessions, as long as PostgreSQL does.
 pub(crate) fn wait_for_exclusive_database(
@@ -33,7 +45,49 @@ pub(crate) fn wait_for_exclusive_database(
             false => in_use_error(database, others).into(),
         });
     }
-    Ok(())
+    let may_ask = core.requests.uncommitted_batch().is_none() || core.state.transaction().is_some();
+    match find_rights_question(core, query, core.state.status()) {
+        Some(question) if may_ask => Err(question.into()),
+        _ => Ok(()),
+    }
+}
+
+/// Returns the question that must precede [`close_blocking_connections`], unless it has an answer.
+pub(crate) fn find_rights_question(core: &Core, query: &ParsedQuery, status: TxStatus) -> Option<Question> {
+    let actions = possible_actions(query, status);
+    (!actions.is_empty() && !core.state.knows_database_rights(&actions))
+        .then_some(Question::DatabaseRights(actions))
+}
+
+/// Closes the idle connections that would block a query that is being sent. The server waits some seconds for that.
+#[inline]
+pub(crate) fn close_blocking_connections(
+    ctx: &mut Ctx<'_>,
+    core: &mut Core,
+    query: &ParsedQuery,
+    status: TxStatus,
+) {
+    if query.statements.iter().all(|statement| statement.exclusive_database.is_none()) {
+        return;
+    }
+    let actions = possible_actions(query, status);
+    let mut rights = core.state.take_database_rights(&actions).into_iter();
+    for (_, database) in &actions {
+        if rights.next().unwrap_or_else(|| core.state.parameters().is_superuser()) {
+            ctx.shared.tasks.push(WorkerTask::CloseIdleConnections(IdleFilter::for_database(database)));
+        }
+    }
+}
+
+/// Returns the actions of a query, without those that the server refuses in this state of the transaction.
+fn possible_actions(query: &ParsedQuery, status: TxStatus) -> DatabaseActions {
+    let is_possible = |action| match action {
+        DatabaseAction::Rename => status != TxStatus::Failed,
+        _ => status == TxStatus::Idle && query.statements.len() == 1,
+    };
+    let all =
+        query.statements.iter().filter_map(|it| Some((it.database_action, it.exclusive_database.clone()?)));
+    all.filter(|(action, _)| is_possible(*action)).take(MAX_ACTIONS).collect()
 }
 
 /// Returns the lowest number of the sessions that a recent "terminate all of this database" has not meant.

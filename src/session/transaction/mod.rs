@@ -19,7 +19,9 @@ use crate::types::NodeId;
 
 pub(super) use aborted::{aborted_message, end_aborted, roll_back_aborted};
 pub(super) use effects::apply_request;
-pub(super) use exclusive_database::wait_for_exclusive_database;
+pub(super) use exclusive_database::{
+    close_blocking_connections, find_rights_question, wait_for_exclusive_database,
+};
 pub(super) use modes::report_earlier_reads;
 pub(super) use reject::{fail_transaction, reject_message, reject_query, reject_until_sync};
 

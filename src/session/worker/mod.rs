@@ -21,7 +21,7 @@ use crate::catalog::freshness::{Moment, PendingChecks};
 use crate::catalog::plans::PlanCache;
 use crate::cluster::view::ClusterView;
 use crate::config::Config;
-use crate::pgclient::auth_query::AuthQueryCache;
+use crate::pgclient::user_record::UserCache;
 use crate::route;
 use crate::route::adaptive::{Candidate, Outcome, RunningStatement, StatementClass};
 use crate::session::listeners::Listeners;
@@ -135,8 +135,8 @@ impl Scratch {
 #[derive(Default)]
 pub struct LoginRules {
     pub passwords: Rc<PoolPasswd>,
-    /// Cached results of `auth_query`.
-    pub auth_query_cache: AuthQueryCache,
+    /// Cached passwords and roles.
+    pub users: UserCache,
     /// Rules of pool_hba.conf, if `enable_pool_hba` is on.
     pub hba: Option<Hba>,
     /// TLS context for client connections, if `ssl` is on.
@@ -195,6 +195,15 @@ impl WorkerState {
         }
     }
 
+    /// Empties the caches of texts and plans if they have more than this many bytes.
+    pub fn limit_caches(&mut self, bytes: u64) {
+        if (self.parsed_queries.memory() + self.plans.memory()) as u64 > bytes {
+            self.parsed_queries = sql::ParseCache::new(PARSE_CACHE_SIZE);
+            self.plans = PlanCache::default();
+        }
+        self.scratch = Scratch::default();
+    }
+
     /// Replaces the configuration after a reload.
     pub fn set_config(&mut self, config: Config) {
         self.common = Endpoint::new(Rc::new(config), NodePolicy::AllReaders);
@@ -225,13 +234,18 @@ impl WorkerState {
         self.clock.origin_micros.saturating_add(u64::try_from(since).unwrap_or(u64::MAX))
     }
 
+    /// True if load balancing measures the nodes. Without a choice between them, it must cost nothing.
+    #[inline]
+    pub(crate) fn compares_nodes(&self) -> bool {
+        let routes = &self.common.routes;
+        routes.must_measure_statements()
+            && routes.load_balance
+            && self.cluster.nodes.iter().filter(|node| node.usable).nth(1).is_some()
+    }
+
     /// Returns the class of similar statements, if load balancing needs it.
     pub(crate) fn class(&self, query: &ParsedQuery, text: &[u8]) -> StatementClass {
-        if self.common.routes.must_measure_statements() {
-            query.fingerprint(text).into()
-        } else {
-            StatementClass::UNKNOWN
-        }
+        if self.compares_nodes() { query.fingerprint(text).into() } else { StatementClass::UNKNOWN }
     }
 }
 

@@ -5,7 +5,6 @@ use std::sync::{Arc, OnceLock};
 
 use crate::admin::{Actor, Command};
 use crate::auth::external::LookupRequest;
-use crate::auth::pool_passwd::Secret;
 use crate::cache::EntryName;
 use crate::catalog::request::CheckRequest;
 use crate::cluster::failover::Cause;
@@ -14,6 +13,7 @@ use crate::parser::{Job, Requester};
 use crate::pgclient::auth_query::LookupError;
 use crate::pgclient::ports::PortCheck;
 use crate::pgclient::superuser::SuperuserCheck;
+use crate::pgclient::user_record::{Question, Source, UserRecord};
 use crate::pool::{IdleFilter, ServerConn, YieldRequest};
 use crate::types::{NodeId, PoolSlot, SessionSlot};
 
@@ -83,14 +83,15 @@ pub struct CancelTarget {
     pub key: Vec<u8>,
 }
 
-/// One run of `auth_query`, which a session shares with the thread that answers it.
+/// One question about a user, which a session shares with the thread that answers it.
 #[derive(Debug)]
 pub struct UserLookup {
+    pub question: Question,
     pub user: String,
-    pub node: NodeId,
+    pub source: Source,
     /// Microseconds of CLOCK_MONOTONIC.
     asked_at: u64,
-    answer: OnceLock<Result<Option<Secret>, LookupError>>,
+    answer: OnceLock<Result<UserRecord, LookupError>>,
 }
 
 impl CancelTarget {
@@ -107,20 +108,20 @@ impl CancelTarget {
 }
 
 impl UserLookup {
-    pub(crate) fn new(user: String, node: NodeId, asked_at: u64) -> UserLookup {
-        UserLookup { user, node, asked_at, answer: OnceLock::new() }
+    pub(crate) fn new(question: Question, user: String, source: Source, asked_at: u64) -> UserLookup {
+        UserLookup { question, user, source, asked_at, answer: OnceLock::new() }
     }
 
     pub(crate) fn asked_at(&self) -> u64 {
         self.asked_at
     }
 
-    pub(crate) fn answer(&self) -> &OnceLock<Result<Option<Secret>, LookupError>> {
+    pub(crate) fn answer(&self) -> &OnceLock<Result<UserRecord, LookupError>> {
         &self.answer
     }
 
     /// Stores the answer, unless there is one already.
-    pub fn complete(&self, answer: Result<Option<Secret>, LookupError>) {
+    pub fn complete(&self, answer: Result<UserRecord, LookupError>) {
         self.answer.get_or_init(|| answer);
     }
 }

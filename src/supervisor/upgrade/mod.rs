@@ -9,6 +9,7 @@
 mod lease;
 mod memory;
 mod nodes;
+pub(super) mod oauth_keys;
 
 use std::ffi::{OsStr, OsString};
 use std::io;
@@ -249,6 +250,11 @@ impl Supervisor {
         let memory = SharedMemory::describe(&self.shared_memory);
         let mut environment = vec![(VARIABLE, numbers.join(",").into()), (memory::VARIABLE, memory.into())];
         environment.extend(self.launch.notifier.variables());
+        let keys = oauth_keys::export(self.segment);
+        if let Some(file) = &keys {
+            keep.push(file.as_fd());
+            environment.push((oauth_keys::VARIABLE, file.as_raw_fd().to_string().into()));
+        }
         let pid = inherited_fds::spawn(inherited_fds::SpawnOptions {
             program: &self.launch.program.path,
             name: &self.launch.program.name,

@@ -16,6 +16,7 @@ fuzz_target!(|text: &str| {
             database: "d",
             is_physical_replication: false,
             host,
+            groups: Some(&[]),
             interfaces: &Vec::new,
         };
         let found = rules.find_rule(&client);

@@ -2,7 +2,8 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use pgbalancer::api::rest::{AccessLevel, EventQuery, MatchedEndpoint, Peer, Policy, RequestHead};
+use pgbalancer::admin::AccessLevel;
+use pgbalancer::api::rest::{EventQuery, MatchedEndpoint, Peer, Policy, RequestHead};
 use pgbalancer::auth::token::Tokens;
 
 fuzz_target!(|fields: (String, String, Option<String>, Option<String>, Option<String>, Option<String>)| {

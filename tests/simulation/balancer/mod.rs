@@ -102,6 +102,25 @@ fn balancer_runs_are_reproducible() {
     }
 }
 
+#[test]
+fn similar_nodes_get_their_weights() {
+    let mut worst = 0.0_f64;
+    for scenario in scenario::similar() {
+        let mut points = 0.0_f64;
+        for seed in DEFAULT_SEEDS {
+            let sent = measure_run(&scenario, OURS, seed).sent;
+            let sent: Vec<f64> = sent.iter().map(|seconds| seconds.iter().sum::<u32>().into()).collect();
+            let percent = |of: &[f64], node: usize| 100.0 * of[node] / of.iter().sum::<f64>();
+            for node in 0..sent.len() {
+                points = points.max((percent(&sent, node) - percent(&scenario.weights, node)).abs());
+            }
+        }
+        eprintln!("{}, weights {:?}: {points:.1} points", scenario.name, scenario.weights);
+        worst = worst.max(points);
+    }
+    assert!(worst <= 10.0, "a share is {worst:.1} points from its weight");
+}
+
 mod long {
     use super::*;
 

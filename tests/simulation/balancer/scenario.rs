@@ -62,6 +62,8 @@ pub(super) struct Scenario {
     /// The slots are processors shared by all statements of a node.
     pub(super) is_shared: bool,
     pub(super) kinds: Vec<Kind>,
+    /// Microseconds that a statement takes longer on a node that had none for [`COOLING_TIME`].
+    pub(super) cold_time: u64,
     /// Arriving work, as a fraction of the capacity of all nodes without slowdown.
     pub(super) load: f64,
     pub(super) clients: Clients,
@@ -80,6 +82,9 @@ pub(super) struct Scenario {
 /// Mean time between two statements of a session or client.
 pub(super) const THINK_TIME: u64 = 10_000;
 
+/// Time without statements after which the caches of a node are cold.
+pub(super) const COOLING_TIME: u64 = 20_000;
+
 fn equal(name: &'static str, load: f64) -> Scenario {
     Scenario {
         name,
@@ -87,6 +92,7 @@ fn equal(name: &'static str, load: f64) -> Scenario {
         weights: vec![1.0; 3],
         slots: 8,
         is_shared: false,
+        cold_time: 0,
         kinds: vec![Kind { mean: 10_000, fraction: 1.0 }],
         load,
         clients: Clients::Statements,
@@ -189,4 +195,19 @@ pub(super) fn others() -> Vec<Scenario> {
         },
     ];
     others.into_iter().map(|other| Scenario { target: Target::None, ..other }).collect()
+}
+
+/// Scenarios with nodes that are about equally fast and not overloaded, so that the weights must hold.
+pub(super) fn similar() -> Vec<Scenario> {
+    let lasting =
+        |name, mean, load| Scenario { kinds: vec![Kind { mean, fraction: 1.0 }], ..equal(name, load) };
+    let scenarios = [
+        Scenario { cold_time: 1_000, ..lasting("0.1 ms, cold caches", 100, 0.002) },
+        Scenario { cold_time: 1_000, ..lasting("0.1 ms, cold caches, few reads", 100, 0.0001) },
+        Scenario { slowness: vec![1.0, 2.0, 2.0], ..lasting("0.3 ms, standbys 0.6 ms", 300, 0.005) },
+        Scenario { slowness: vec![1.0, 1.3, 1.3], ..lasting("10 ms, standbys 13 ms", 10_000, 0.15) },
+        Scenario { until: 300 * SECOND, ..lasting("100 ms", 100_000, 0.15) },
+    ];
+    let weighted = |one: Scenario| [Scenario { weights: vec![1.0, 3.0, 1.0], ..one.clone() }, one];
+    scenarios.into_iter().flat_map(weighted).collect()
 }

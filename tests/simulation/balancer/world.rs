@@ -8,7 +8,7 @@ use pgbalancer::route::adaptive::Candidate;
 
 use super::node::{Arrival, Node};
 use super::policy::{Policy, Token, random_unit};
-use super::scenario::{Change, Clients, SECOND, Scenario, THINK_TIME};
+use super::scenario::{COOLING_TIME, Change, Clients, SECOND, Scenario, THINK_TIME};
 use crate::simulation::rng::Rng;
 
 /// Number of workers; statements and sessions are given to them in turn.
@@ -63,6 +63,8 @@ pub(super) struct World<'a> {
     policies: Vec<Box<dyn Policy>>,
     nodes: Vec<Node>,
     is_away: Vec<bool>,
+    /// Time of the last statement for each node.
+    last_sent: Vec<u64>,
     events: BinaryHeap<Reverse<(u64, u64, Event)>>,
     number: u64,
     now: u64,
@@ -90,6 +92,7 @@ impl<'a> World<'a> {
                 .map(|slow| Node::new(scenario.slots, *slow, scenario.is_shared))
                 .collect(),
             is_away: vec![false; nodes],
+            last_sent: vec![0; nodes],
             events: BinaryHeap::new(),
             number: 0,
             now: 0,
@@ -251,6 +254,8 @@ impl<'a> World<'a> {
         if let Some(count) = self.measurements.sent[node].get_mut((now / SECOND) as usize) {
             *count += 1;
         }
+        let idle = now - std::mem::replace(&mut self.last_sent[node], now);
+        let time = time + self.scenario.cold_time * idle.min(COOLING_TIME) / COOLING_TIME;
         match self.nodes[node].arrive(number, time, now) {
             Arrival::Runs(time) => self.schedule(now + time, Event::Done(number)),
             Arrival::Fails(time) => self.schedule(now + time, Event::Failed(number)),

@@ -25,8 +25,7 @@ impl World {
         }
     }
 
-    /// True if all standbys have the timeline of the last primary. A standby that has missed a failover is a false witness
-    /// for the old primary, as doc/failover.md says.
+    /// True if all standbys have the timeline of the last primary. Otherwise only an operator can decide.
     fn can_servers_tell(&self) -> bool {
         let servers = &self.cluster.servers;
         let timeline = servers[self.last_primary()].timeline();

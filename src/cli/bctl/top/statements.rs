@@ -15,7 +15,7 @@ use super::super::settings::Format;
 use super::super::table;
 
 /// Counters, in the order of `StatementOrder`.
-const COUNTERS: [&str; 5] = ["total_ms", "calls", "wait_ms", "errors", "rows"];
+const COUNTERS: [&str; 6] = ["total_ms", "calls", "wait_ms", "errors", "rows", "saved_ms"];
 /// Bytes of a text in the table.
 const TEXT_WIDTH: usize = 60;
 
@@ -32,6 +32,7 @@ const COLUMNS: &[Field] = &[
     plain("Database", "database"),
     plain("User", "user"),
     plain("On Primary", "route.name"),
+    plain("Saved ms", "saved_ms"),
 ];
 
 /// Prints the totals. At a terminal, shows their growth since the first screen until the user quits.

@@ -4,6 +4,8 @@
 //! with an empty `work_dir` while only node 0 answers. Writes to node 0 would split the data, so it is not used until the others
 //! answer, or an operator accepts it. On an ordinary first start, the first round has the proof.
 //!
+//! A majority is no proof. Node 2 may have been down during the failover, and now streams from node 0 as if nothing had happened.
+//!
 //! This applies only where pgbalancer alone promotes. Scripts and other programs are in charge of their old primaries.
 
 use serde::{Deserialize, Serialize};
@@ -54,15 +56,15 @@ impl Case<'_> {
         }
         // Only their own answers count: a primary that was cut off lists its former standbys for a minute.
         let is_follower =
-            |it: &&CheckedNode| !it.claims_primary() && follows(it, node, self.nodes) == Some(true);
-        let followers = others().filter(is_follower).count();
+            |it: &CheckedNode| !it.claims_primary() && follows(it, node, self.nodes) == Some(true);
+        let has_followers = others().any(is_follower);
         // A later timeline alone proves nothing: it may be that of an accident.
         let is_beaten = |rival: &CheckedNode| {
             timeline(rival) <= timeline(node)
                 && !self.is_followed(rival)
-                && (followers > 0 || is_fenced(rival))
+                && (has_followers || is_fenced(rival))
         };
-        let has_majority = 2 * followers >= others().count();
-        rivals.all(is_beaten) && (has_majority || others().all(|other| other.answer().is_some()))
+
+        rivals.all(is_beaten) && others().all(|other| other.answer().is_some())
     }
 }

@@ -108,6 +108,11 @@ pub(crate) struct Finished {
 }
 
 impl Requests {
+    /// Estimates the memory of the queue and of the messages for a replay, in bytes.
+    pub(crate) fn memory(&self) -> usize {
+        self.queue.capacity() * size_of::<Request>() + self.replay.memory()
+    }
+
     /// Begins a request. Statements belong to it until `close`.
     #[inline(always)]
     pub(crate) fn begin(&mut self, source: Source) {

@@ -278,6 +278,12 @@ impl Requests {
     }
 }
 
+impl ReplayBuffer {
+    pub(super) fn memory(&self) -> usize {
+        self.messages.capacity()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -12,7 +12,7 @@ use crate::session::client::{Call, Ctx};
 use crate::session::on_demand::OnDemand;
 use crate::session::prepared::Prepared;
 use crate::session::worker::{WorkerState, discard_measurement, end_measurement};
-use crate::shm::{SessionCount, StatementCount};
+use crate::shm::SessionCount;
 use crate::sql::{Kind, ParsedQuery};
 use crate::sys::clock;
 use crate::trace::Span;
@@ -203,7 +203,7 @@ impl Requests {
         call: Option<Call>,
     ) {
         let sent = ctx.shared.now.checked_sub(duration).unwrap_or(ctx.shared.now);
-        call.iter().for_each(|call| call.add(StatementCount::Batched, 1));
+
         self.add_running(
             ctx,
             Running { node, sent, kind, ticket: None, span: None, call, row_limit: 0, is_batched: true },
@@ -290,11 +290,20 @@ impl Requests {
             Some(ticket) => end_measurement(shared, ticket, micros, failed.unwrap_or(Outcome::Ok)),
             None => {}
         }
+        if failed.is_none() && !running.is_batched && !duration.is_zero() {
+            ctx.pool.round_trips.note(running.node, end.saturating_duration_since(running.sent));
+        }
         if let Some(query) = running.kind.query().filter(|_| !running.is_batched)
-            && let Some(plan) = ctx.client.plan_of(query).filter(|plan| plan.awaits_batches())
+            && let Some(plan) = ctx.client.plan_of(query).filter(|plan| plan.batch_group().is_ok())
         {
+            if ctx.config.auto_prepare && failed.is_none() {
+                plan.preparation.borrow_mut().note_original(duration, 1);
+            }
             match (query.is_insert(), failed) {
-                (false, _) => plan.batch_limit.note(1, duration),
+                _ if !plan.awaits_batches() => {}
+                (false, _) => {
+                    plan.batch_limit.note(1, ctx.pool.round_trips.server_time(running.node, duration))
+                }
                 // Its time is mostly that of the commit, which a batch saves.
                 (true, None) => plan.batch_limit.note(1, Duration::ZERO),
                 (true, Some(_)) => plan.batch_limit.exclude(),

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::Servers;
 use super::attach::Attach;
+use super::spare_connections::is_in_use;
 use super::spare_connections::must_keep;
 use super::transaction_pooling::SharedPooling;
 use crate::log::{ClientNotice, Level};
@@ -256,6 +257,25 @@ impl Core {
             self.servers.shared_pooling.start_waiting(ctx.shared.now);
         }
         is_forced
+    }
+
+    /// Gives the only connection of the session to a batch with its next statement; returns whether that is possible.
+    pub(crate) fn pass_to_batch(&mut self, ctx: &mut Ctx<'_>) -> bool {
+        let ([link], Some(pool)) = (&*self.servers.links, self.pool_for_batch()) else { return false };
+        let is_free = ctx.pool.peek(link.pool_slot).is_some_and(|backend| {
+            pool.is_same_pool(backend.shared_pool.as_ref())
+                && backend.pending_cancels == 0
+                && self.servers.is_at_rest(link, backend)
+        });
+        if !is_free || is_in_use(self, link) {
+            return false;
+        }
+        ctx.pool.pass_to_batch(link.pool_slot, ctx.client.slot());
+        self.servers.links.clear();
+        self.servers.shared_pooling.start_waiting(ctx.shared.now);
+        // If the batch returns the connection, there is no second attempt.
+        self.servers.shared_pooling.membership = Membership::Excluded(self.requests.request_number());
+        true
     }
 
     fn pool_for_batch(&self) -> Option<&SharedPoolHandle> {

@@ -5,6 +5,7 @@
 
 mod application_name;
 mod code;
+mod database_rights;
 mod executed_statements;
 mod guc;
 mod late;

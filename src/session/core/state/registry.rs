@@ -6,6 +6,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use super::ServerState;
+use super::database_rights::DatabaseRights;
 use crate::cache::Batch;
 use crate::console::{self, ConsoleCommand};
 use crate::pool::{NameMap, OutstandingRequest, ServerConn};
@@ -23,6 +24,8 @@ use crate::wire::frontend;
 /// The statements and portals that the client can refer to by name.
 #[derive(Default)]
 pub(crate) struct PreparedStatements {
+    /// Lasts from the Parse of a statement such as DROP DATABASE to its execution.
+    pub(super) database_rights: Option<Box<DatabaseRights>>,
     pub(super) statements: NameMap<Rc<Prepared>>,
     portals: NameMap<Portal>,
 
@@ -341,6 +344,10 @@ impl Portal {
     pub(crate) fn note_execute(&self, name: &[u8], max_rows: i32) -> bool {
         self.is_exhausted.set(name.is_empty() && max_rows == 0);
         self.has_run.replace(true)
+    }
+
+    pub(crate) fn has_run(&self) -> bool {
+        self.has_run.get()
     }
 
     pub(crate) fn signaled_pid(&self) -> Option<i32> {

@@ -51,6 +51,13 @@ impl<'a> RuleMatcher<'a> {
         self.in_force().any(|rule| rule.rejects)
     }
 
+    /// True if a rule turns `auto_prepare` off for the statement. A limit does so, too, since batches have no limits.
+    #[inline]
+    pub(crate) fn prevents_preparation(self) -> bool {
+        self.in_force()
+            .any(|rule| rule.prevents_preparation || rule.max_concurrent > 0 || rule.timeout_ms > 0)
+    }
+
     /// Returns the error for a blocked statement, and counts it.
     pub(crate) fn reject(self) -> Halt {
         self.count();

@@ -60,7 +60,7 @@ fn servers_prove_the_primary_without_a_reliable_record() {
     for record in [&Record::default(), &unreliable] {
         assert_eq!(standings(record, [old()])[0], Primary);
         assert_eq!(standings(record, [old(), at_100("a")])[0], Primary);
-        assert_eq!(standings(record, [old(), follower(), None])[0], Primary);
+        assert_eq!(standings(record, [old(), follower(), None])[0], Unproven);
         assert_eq!(standings(record, [old(), None])[0], Unproven);
         assert_eq!(standings(record, [old(), follower(), None, None])[0], Unproven);
         assert!(!standings(record, [old(), follower(), new()]).contains(&Primary));

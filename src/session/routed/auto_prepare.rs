@@ -1,0 +1,196 @@
+//! `auto_prepare`: frequent reads run as prepared statements, so that the server does not plan them each time.
+//!
+//! `SELECT name FROM t WHERE id = 7 LIMIT 21` becomes a Bind of `… WHERE id = $1 LIMIT 21` with the value 7. An unnamed statement
+//! keeps its text, and gets a name. `sql::replaceable_literals` tells which literals may become parameters, and
+//! `catalog::preparation` whether that pays.
+//!
+//! **Such a read always runs in a read batch, if need be alone.** That is why the client cannot get another answer: its request
+//! stays in the input until the whole result is there. After an error, a notice, a changed setting or a long silence, the batch
+//! drops what it has, and the session sends the original. Only reads without side effects and outside of a server's transaction
+//! are batched, so the first attempt leaves no trace.
+//!
+//! The statements are among the shared ones of their connection (`pool::kept_statements`).
+//!
+//! * Key: a hash of the text, the parameter types, the settings of the session, and the number of the attempt.
+//! * They end when the catalog epoch changes, when the server reports a setting that no client has changed, after a failure,
+//!   and after ten minutes.
+//! * If a connection has too many, or their plans are too large, the one that was used longest ago is closed.
+
+use std::borrow::Cow;
+use std::fmt::Write;
+use std::hash::BuildHasher;
+
+use foldhash::fast::FixedState;
+
+use super::Routed;
+use crate::catalog::Effects;
+use crate::catalog::plans::CachedPlan;
+use crate::catalog::preparation::Preparation;
+use crate::pool::{ServerConn, shared_name};
+use crate::session::client::Ctx;
+use crate::session::halt::WaitFor;
+use crate::session::prepared::hash;
+use crate::session::router::obstacle_of_preparation;
+use crate::sql::{Kind, Literal, ParsedQuery, replaceable_literals};
+use crate::wire::frontend;
+
+/// Seconds after which a statement is prepared again, in case its plan has kept something that no check covers.
+const MAX_AGE: u64 = 600;
+
+/// Literals above which a text is left alone: the length of such lists rarely repeats.
+const MAX_PARAMETERS: usize = 200;
+
+/// The prepared statement that runs in the place of a read.
+#[derive(Clone, Copy)]
+pub(crate) struct Substitute {
+    id: u64,
+    /// Its Parse message is in the same batch.
+    is_new: bool,
+    /// Hash of its values.
+    pub(super) values: u64,
+}
+
+impl Substitute {
+    pub(crate) fn id(self) -> u64 {
+        self.id
+    }
+
+    pub(crate) fn is_new(self) -> bool {
+        self.is_new
+    }
+}
+
+/// A statement and its values, as parts of Parse and Bind.
+#[derive(Clone, Copy)]
+pub(super) struct Read<'a> {
+    pub(super) text: &'a [u8],
+    /// [`frontend::Parse::types_raw`].
+    pub(super) types: &'a [u8],
+    /// The Bind message after its names; `None` for a simple query.
+    pub(super) parameters: Option<&'a [u8]>,
+}
+
+/// True if tests want each read to be prepared, however rare or slow it is.
+#[inline(always)]
+fn is_forced(ctx: &Ctx<'_>) -> bool {
+    ctx.config.debug_batches && ctx.config.auto_prepare
+}
+
+/// Estimates the bytes that a server needs for a statement with its generic plan.
+fn plan_bytes(effects: &Effects, text: &[u8]) -> usize {
+    (16 << 10) + effects.plan_bytes + 50 * text.len()
+}
+
+impl Routed {
+    /// True if the next execution of a statement that may run in a batch should be prepared.
+    #[inline(always)]
+    pub(super) fn wants_preparation(&self, ctx: &Ctx<'_>, query: &ParsedQuery, text: &[u8]) -> bool {
+        ctx.client
+            .plan_of(query)
+            .is_some_and(|plan| obstacle_of_preparation(ctx, &self.core.state, plan, (query, text)).is_none())
+    }
+
+    /// Moves a plain statement that has its connection into a batch of its own, if it should be prepared.
+    #[inline(always)]
+    pub(super) fn divert_to_batch(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        query: &ParsedQuery,
+        text: &[u8],
+    ) -> Result<(), WaitFor> {
+        let is_diverted = self.wants_preparation(ctx, query, text)
+            && self.core.requests.is_all_answered()
+            && !self.router.has_planned_wait()
+            && self.may_join_batch(ctx, query, Some(text))
+            && self.core.pass_to_batch(ctx);
+        if is_diverted { Err(WaitFor::Connection) } else { Ok(()) }
+    }
+
+    /// Finds the route of a new read ahead of time if preparation is forced, so that its first execution is prepared, too.
+    #[inline(always)]
+    pub(super) fn route_if_forced(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        query: &ParsedQuery,
+        text: &[u8],
+    ) -> Result<(), WaitFor> {
+        if is_forced(ctx)
+            && query.single().is_some_and(|it| it.kind == Kind::Select)
+            && self.core.state.transaction().is_none()
+            && self.core.requests.is_all_answered()
+            && !self.core.must_wait_to_begin(ctx)
+        {
+            self.needs_no_transaction(ctx, query, text)?;
+        }
+        Ok(())
+    }
+}
+
+impl Read<'_> {
+    /// Appends the Bind of its prepared form, after a Parse if the connection lacks that. `None`: the original must run.
+    pub(super) fn put_prepared(
+        self,
+        plan: &CachedPlan,
+        connection: &mut ServerConn,
+        is_forced: bool,
+        unix_now: u64,
+        out: &mut Vec<u8>,
+    ) -> Option<Substitute> {
+        let mut preparation = plan.preparation.borrow_mut();
+        let Some([text, types, parameters]) = self.with_parameters(&mut preparation, is_forced) else {
+            preparation.note_unfit();
+            return None;
+        };
+        let renewals = (preparation.attempt(), unix_now / MAX_AGE);
+        let id = hash(&(&text, &types, connection.shared_pool.as_ref()?.settings(), renewals));
+        let values = FixedState::with_seed(id).hash_one(&parameters);
+        if !is_forced && preparation.avoids(values) {
+            return None;
+        }
+        let (name, is_new) = (shared_name(id), connection.shared_statements.get(&id).is_none());
+        if is_new {
+            if !is_forced && !preparation.note_variant(id) {
+                return None;
+            }
+            // The server may still have an outdated one.
+            frontend::put_close(out, b'S', &name);
+            frontend::put_parse(out, &name, &text, &types);
+            connection.add_shared(id, plan_bytes(&plan.effects, &text));
+        }
+        frontend::put_bind_raw(out, &name, &parameters);
+        Some(Substitute { id, is_new, values })
+    }
+
+    /// Returns text, types and parameters of its prepared form.
+    fn with_parameters(&self, preparation: &mut Preparation, is_forced: bool) -> Option<[Cow<'_, [u8]>; 3]> {
+        let text = std::str::from_utf8(self.text).ok()?;
+        if let Some(parameters) = self.parameters {
+            if text.contains(['\'', '/'])
+                || text.split('$').skip(1).any(|it| !it.starts_with(char::is_numeric))
+            {
+                replaceable_literals(text)?;
+            }
+            return Some([self.text, self.types, parameters].map(Cow::Borrowed));
+        }
+        let mut literals = replaceable_literals(text).filter(|all| all.len() <= MAX_PARAMETERS)?;
+        let mut index = 0;
+        literals.retain(|it| {
+            index += 1;
+            preparation.note_value(index - 1, FixedState::default().hash_one(it.value(text))) || is_forced
+        });
+        let (mut replaced, mut end) = (String::with_capacity(text.len() + 8), 0);
+        let mut types = u16::try_from(literals.len()).ok()?.to_be_bytes().to_vec();
+        for (number, Literal { place, type_oid }) in (1..).zip(&literals) {
+            write!(replaced, "{}${number}", text.get(end..place.start)?).ok()?;
+            types.extend(type_oid.to_be_bytes());
+            end = place.end;
+        }
+        replaced.push_str(text.get(end..)?);
+        if literals.iter().any(|it| it.exceeds_oid(text)) {
+            // A statement of its own. If the cast fails, that happens in its first plan, as for the text.
+            replaced.push(' ');
+        }
+        let parameters = frontend::text_parameters(literals.iter().map(|it| it.value(text)));
+        Some([replaced.into_bytes(), types, parameters].map(Cow::Owned))
+    }
+}

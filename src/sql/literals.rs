@@ -1,0 +1,297 @@
+//! Finds the literals of a read that can become parameters without changing its meaning. Pure.
+//!
+//! Most literals cannot: `ORDER BY 1` names a column, `LIMIT 10` decides the plan, and `100 / 0` fails before any row is read.
+//! So only a whole operand on the right of a comparison counts, in these forms:
+//!
+//! ```text
+//! id = 7      name LIKE 'a%'      at >= '2026-01-01'::date      n BETWEEN 1 AND 9
+//! id IN (1, 2)      id = ANY('{1,2}')      id = ANY(ARRAY[1, 2])      upper(name) = upper('a')
+//! ```
+//!
+//! A number gets the type of "Numeric Constants" in PostgreSQL's manual. A string gets none: the server resolves such a parameter
+//! by the rules for a string, and calls the same input function. It reads the left operand of IN and BETWEEN once for each
+//! comparison, perhaps with several types, so that one stays in the text.
+
+use std::borrow::Cow;
+use std::ops::Range;
+
+use super::has_time_keyword;
+use super::tokens::token_end;
+
+/// OIDs of the types of parameters.
+const UNSPECIFIED: u32 = 0;
+const INT8: u32 = 20;
+const INT4: u32 = 23;
+const NUMERIC: u32 = 1700;
+
+/// Length up to which a number fits into a `real`, so that no implicit cast fails during planning.
+const MAX_DIGITS: usize = 30;
+
+const COMPARISONS: [&str; 13] =
+    ["=", "<", ">", "<=", ">=", "<>", "!=", "@>", "<@", "&&", "like", "ilike", "between"];
+
+/// Tokens that end an operand. The empty one stands for the end of the text.
+const ENDS: [&str; 26] = [
+    "",
+    ")",
+    ";",
+    ",",
+    "and",
+    "or",
+    "limit",
+    "order",
+    "group",
+    "having",
+    "offset",
+    "fetch",
+    "window",
+    "union",
+    "intersect",
+    "except",
+    "where",
+    "join",
+    "inner",
+    "left",
+    "right",
+    "full",
+    "cross",
+    "then",
+    "from",
+    "as",
+];
+
+/// A literal that can become a parameter.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Literal {
+    /// Its bytes in the text, with quotes or sign.
+    pub place: Range<usize>,
+    /// Type for the Parse message; 0 leaves it to the server.
+    pub type_oid: u32,
+}
+
+impl Literal {
+    /// True for a `bigint` whose implicit cast to `oid` would fail. No other implicit cast of these numbers can.
+    pub fn exceeds_oid(&self, text: &str) -> bool {
+        self.type_oid == INT8 && self.value(text).parse::<u32>().is_err()
+    }
+
+    /// Returns its value in text format.
+    pub fn value<'a>(&self, text: &'a str) -> Cow<'a, str> {
+        let literal = text.get(self.place.clone()).unwrap_or_default();
+        match literal.strip_prefix('\'').and_then(|it| it.strip_suffix('\'')) {
+            Some(content) if content.contains('\'') => content.replace("''", "'").into(),
+            content => content.unwrap_or(literal).into(),
+        }
+    }
+}
+
+/// Returns the literals of a SELECT that can become parameters, in the order of the text.
+///
+/// `None`: the text must not be prepared at all. It has a literal such as `'now'`, which a prepared statement reads only once,
+/// or a backslash, whose meaning depends on a setting, or a hint for pg_hint_plan, or the name of a role, whose changes no plan notices.
+pub fn replaceable_literals(text: &str) -> Option<Vec<Literal>> {
+    let tokens = Tokens::of(text)?;
+    let (mut found, mut in_between) = (Vec::new(), false);
+    for at in 0..tokens.places.len() {
+        // Grouping sets tell equal expressions by their literals. `INTERVAL HOUR` changes how a string is read.
+        let has_fields = || tokens.is_any(at + 1, &["year", "month", "day", "hour", "minute", "second"]);
+        if tokens.is_any(at, &["$", "rollup", "cube", "grouping"])
+            || tokens.is(at, "interval") && has_fields()
+        {
+            return Some(Vec::new());
+        }
+        let is_upper_bound = tokens.is(at, "and") && std::mem::take(&mut in_between);
+        let is_list = tokens.is(at, "in");
+        if !(is_upper_bound || (is_list || tokens.is_any(at, &COMPARISONS)) && tokens.follows_name(at)) {
+            continue;
+        }
+        let count = found.len();
+        let end = if is_list {
+            tokens.list(at + 1, ["(", ")"], &mut found)
+        } else {
+            tokens.operand(at + 1, &mut found)
+        };
+        if !end.is_some_and(|end| tokens.is_any(end, &ENDS)) {
+            found.truncate(count);
+        }
+        in_between = tokens.is(at, "between") && found.len() > count;
+    }
+    Some(found)
+}
+
+/// The tokens of a text, without comments. Methods that read some return the position behind them.
+struct Tokens<'a> {
+    text: &'a str,
+    places: Vec<Range<usize>>,
+}
+
+impl<'a> Tokens<'a> {
+    fn of(text: &'a str) -> Option<Tokens<'a>> {
+        if text.contains('\\') {
+            return None;
+        }
+        let (mut at, mut depth, mut marks, mut places) =
+            (0, 0, Vec::new(), Vec::with_capacity(text.len() / 3));
+        while let Some(rest @ [first, ..]) = text.as_bytes().get(at..) {
+            let run = |is_part: fn(&u8) -> bool| at + rest.iter().take_while(|byte| is_part(byte)).count();
+            let is_operator = |byte: &u8| b"<>=!@&~#%^|`?".contains(byte);
+            let end = match first {
+                b'0'..=b'9' => run(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_')),
+                b':' => run(|byte| *byte == b':'),
+                b' ' | b',' | b'.' => at + 1,
+                _ if !first.is_ascii_alphabetic() && is_operator(first) => run(is_operator),
+                _ => token_end(text, at, &mut depth, &mut marks)?,
+            };
+            marks.clear();
+            match rest.get(..end - at)? {
+                [b'/', b'*', b'+', ..] => return None,
+                [b'/', b'*', ..] | [b'-', b'-', ..] | [..=b' '] => {}
+                word if word.eq_ignore_ascii_case(b"regrole") => return None,
+                string @ [.., b'\'' | b'$'] if has_time_keyword(string) => return None,
+                _ => places.push(at..end),
+            }
+            at = end;
+        }
+        Some(Tokens { text, places })
+    }
+
+    fn get(&self, at: usize) -> &'a str {
+        self.places.get(at).and_then(|place| self.text.get(place.clone())).unwrap_or_default()
+    }
+
+    #[inline(always)]
+    fn is(&self, at: usize, token: &str) -> bool {
+        self.is_any(at, &[token])
+    }
+
+    #[inline(always)]
+    fn is_any(&self, at: usize, tokens: &[&str]) -> bool {
+        let found = self.get(at);
+        tokens.iter().any(|token| found.eq_ignore_ascii_case(token))
+    }
+
+    fn expect(&self, at: usize, token: &str) -> Option<usize> {
+        self.is(at, token).then_some(at + 1)
+    }
+
+    fn name(&self, at: usize) -> Option<usize> {
+        self.get(at).starts_with(|it: char| it.is_alphabetic() || matches!(it, '_' | '"')).then(|| at + 1)
+    }
+
+    /// True if the left operand of this operator is no constant: the planner evaluates `1 = 0`, and drops what depends on it.
+    fn follows_name(&self, at: usize) -> bool {
+        let before = |count: usize| at.wrapping_sub(count);
+        self.name(before(1)).is_some()
+            || self.is_any(before(1), &[")", "]"])
+            || self.is_any(before(2), &[">>", "#>>"])
+    }
+
+    fn operand(&self, at: usize, found: &mut Vec<Literal>) -> Option<usize> {
+        if !self.is_any(at, &["any", "all", "upper", "lower"]) {
+            return self.literal(at, found);
+        }
+        let inner = self.expect(at + 1, "(")?;
+        let end = match self.expect(inner, "array") {
+            Some(list) => self.list(list, ["[", "]"], found),
+            None => self.literal(inner, found),
+        };
+        self.expect(end?, ")")
+    }
+
+    fn list(&self, at: usize, [open, close]: [&str; 2], found: &mut Vec<Literal>) -> Option<usize> {
+        let mut end = self.literal(self.expect(at, open)?, found)?;
+        while let Some(next) = self.expect(end, ",") {
+            end = self.literal(next, found)?;
+        }
+        self.expect(end, close)
+    }
+
+    /// Reads a number, or a string with an optional cast to a type without a modifier.
+    fn literal(&self, at: usize, found: &mut Vec<Literal>) -> Option<usize> {
+        let start = self.places.get(at)?.start;
+        let last = self.expect(at, "-").unwrap_or(at);
+        let place = start..self.places.get(last)?.end;
+        // In `LIKE'a'OR`, a parameter would join its neighbours. `!=-` is one operator.
+        let (before, behind) = (self.text.get(..start)?, self.text.get(place.end..)?);
+        if before.ends_with(|it: char| it.is_alphabetic() || last > at && !" (,[".contains(it))
+            || behind.starts_with(char::is_alphabetic)
+        {
+            return None;
+        }
+        let literal = self.text.get(place.clone())?;
+        let type_oid = if literal.starts_with('\'') { UNSPECIFIED } else { number_type(literal)? };
+        found.push(Literal { place, type_oid });
+        let Some(cast) = self.expect(last + 1, "::").filter(|_| type_oid == UNSPECIFIED) else {
+            return Some(last + 1);
+        };
+        let end = self.name(cast)?;
+        self.expect(end, "[").map_or(Some(end), |close| self.expect(close, "]"))
+    }
+}
+
+/// Returns the type of a decimal number without an exponent.
+fn number_type(number: &str) -> Option<u32> {
+    let digits = number.strip_prefix('-').unwrap_or(number);
+    let is_digits = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
+    (digits.len() <= MAX_DIGITS && digits.splitn(2, '.').all(is_digits)).then(|| {
+        match number.parse::<i64>() {
+            Ok(value) if i32::try_from(value).is_ok() => INT4,
+            Ok(_) => INT8,
+            Err(_) => NUMERIC,
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn values(text: &str) -> Option<String> {
+        let describe = |it: Literal| format!("{}:{}", it.value(text), it.type_oid);
+        Some(replaceable_literals(text)?.into_iter().map(describe).collect::<Vec<_>>().join(" "))
+    }
+
+    #[test]
+    fn whole_operands_get_the_types_of_the_server() {
+        for (text, expected) in [
+            ("t1.id=7 /* = 8 */ ORDER BY 1 LIMIT 21", "7:23"),
+            (
+                "a IN (2147483648, -2147483648, 9223372036854775808, 1.50)",
+                "2147483648:20 -2147483648:23 9223372036854775808:1700 1.50:1700",
+            ),
+            ("\"a\" LIKE 'it''s' AND upper(b) = UPPER('') -- x\rOR c->>'k' = 'v';", "it's:0 :0 v:0"),
+            (
+                "a NOT BETWEEN 1 AND 2 AND 't' OR b = ANY('{3}'::int[]) OR c <> ALL(ARRAY[4, 5])",
+                "1:23 2:23 {3}:0 4:23 5:23",
+            ),
+        ] {
+            assert_eq!(values(text).unwrap(), expected);
+        }
+    }
+
+    #[test]
+    fn other_literals_stay() {
+        for text in [
+            "a = 100 / 0 OR a = 99999::int2 OR a = '1'::numeric(3) OR a = '1'::text::int OR 1 = 0",
+            "a = 1e3 OR a = 0x10 OR a = 1_0 OR a = - 1 OR a !=-1 OR a <-> 1 OR a = .5",
+            "a = date '2000-01-01' OR a = B'1' OR a = E'x' OR a = $$x$$ OR a = 'x'\n'y' OR a LIKE'x' OR a = 'x'OR b",
+            "a = '1' IN (b, c) OR a = 'x' COLLATE \"C\" OR a IN (1, b) OR (a, b) IN ((1, 2))",
+            "a > 5 FROM t GROUP BY ROLLUP (a, a > 5)",
+            "CAST(a = '1' AS interval hour)",
+            "a = 1 AND b = $1",
+        ] {
+            assert_eq!(values(text).unwrap(), "", "{text}");
+        }
+        for text in ["a < 'Today 10:00'", "a < $$now$$", "a = '\\'", "/*+ SeqScan(t) */ a", "a = 'x"] {
+            assert_eq!(values(text), None, "{text}");
+        }
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn literals_are_in_order_and_apart(text in "( a| =| in| between| and| any|[-()',;:$é. ]|1| 'x'|/\\*|\\*/){0,30}") {
+            let found = replaceable_literals(&text).unwrap_or_default();
+            assert!(found.iter().flat_map(|it| [it.place.start, it.place.end]).is_sorted());
+        }
+    }
+}

@@ -1,0 +1,365 @@
+//! Reads that pgbalancer prepares by itself (`auto_prepare`) get the answers of a direct connection, byte by byte.
+
+use super::random_sessions::number;
+use super::rest_sessions::bctl;
+use crate::harness::crowd::{AddMessages, Crowd};
+use crate::harness::message::Reply;
+use crate::harness::{Client, Cluster, rest, shared, wait};
+use crate::simulation::rng::Rng;
+
+/// The function shows the statements of the server connection, which a read of the view would close first.
+const SCHEMA: &str = "CREATE TYPE mood AS ENUM ('sad', 'glad');
+    CREATE TABLE u AS SELECT n, n / 10.0::real AS f, (n / 10.0)::real AS r, 'it''s ' || n AS s, 'glad'::mood AS m,
+        timestamptz '2026-01-01 00:00+00' + n * interval '1 hour' AS at FROM generate_series(1, 100) AS n;
+    CREATE FUNCTION kept() RETURNS text STABLE LANGUAGE sql AS $$
+        SELECT coalesce(string_agg(statement, ';' ORDER BY prepare_time), '') FROM pg_prepared_statements $$";
+
+/// A pool with one connection, and a direct client of the same database.
+struct Pair {
+    crowd: Crowd,
+    direct: Client,
+}
+
+impl Pair {
+    fn on(cluster: &Cluster, forced: &str) -> Pair {
+        let mut crowd = Crowd::on(cluster, "auto_prepare", 6, |conf| {
+            conf.set("auto_prepare", "on").set("debug_batches", forced)
+        });
+        crowd.holder.query(SCHEMA).succeeded();
+        let direct = Client::connect(&cluster.target(0, &crowd.target.database));
+        Pair { crowd, direct }
+    }
+
+    fn forced() -> Pair {
+        Pair::on(shared(), "on")
+    }
+
+    fn kept(&mut self) -> String {
+        self.crowd.holder.query_value("SELECT kept()")
+    }
+
+    /// Returns the name of the reason that `PGPOOL EXPLAIN ROUTE` gives.
+    fn obstacle(&mut self, sql: &str) -> String {
+        let reply = self.crowd.clients[0].query(&format!("PGPOOL EXPLAIN ROUTE {sql}")).succeeded();
+        reply.column("not_prepared_because")[0].split(':').next().unwrap().to_owned()
+    }
+
+    fn prepared_calls(&mut self) -> u64 {
+        let report = self.crowd.clients[0].query("SHOW POOL_STATEMENTS").succeeded();
+        report.column("prepared").iter().map(|it| it.parse::<u64>().unwrap()).sum()
+    }
+
+    fn replies(&mut self, add: impl Fn(&mut Client) -> &mut Client) -> [Reply; 2] {
+        [&mut self.crowd.clients[0], &mut self.direct].map(|client| add(client).send().read_until_ready())
+    }
+
+    /// Compares the answers until the server has turned to its generic plan.
+    fn compare(&mut self, sql: &str) {
+        for _ in 0..8 {
+            let [ours, expected] = self.replies(|client| client.simple(sql));
+            assert_eq!(ours.messages, expected.messages, "{sql}");
+        }
+    }
+
+    fn run(&mut self, sql: &str) {
+        _ = self.replies(|client| client.simple(sql)).map(Reply::succeeded);
+    }
+
+    fn await_equal(&mut self, sql: &str) {
+        wait::until_true(
+            sql,
+            || matches!(self.replies(|client| client.simple(sql)), [ours, expected] if ours.messages == expected.messages),
+        );
+    }
+}
+
+#[test]
+fn frequent_read_is_prepared_with_its_varying_literals() {
+    let mut pair = Pair::on(shared(), "off");
+    let mut number = 0;
+    wait::until_true("a prepared statement", || {
+        number += 1;
+        pair.compare(&format!(
+            "SELECT s FROM u JOIN t USING (n) WHERE n = {number} AND m = 'glad' ORDER BY 1 LIMIT 21"
+        ));
+        pair.kept().ends_with("WHERE n = $1 AND m = 'glad' ORDER BY 1 LIMIT 21")
+    });
+    for number in 0..50 {
+        pair.run(&format!("SELECT v FROM t WHERE n = 1 /* trace {number} */"));
+    }
+    assert!(!pair.kept().contains("trace"));
+}
+
+#[test]
+fn reports_show_prepared_calls_and_saved_time() {
+    let mut pair = Pair::on(shared(), "off");
+    let read = "SELECT s FROM u JOIN t a USING (n) JOIN t b USING (n) JOIN t c USING (n) WHERE n = 1";
+    assert_eq!(pair.obstacle(read), "measuring");
+    wait::until_true("saved time", || {
+        pair.compare(read);
+        let report = pair.crowd.holder.query("SHOW POOL_STATEMENTS");
+        report.column("saved_ms").iter().any(|it| it != "0.000") && pair.obstacle(read).is_empty()
+    });
+    let report = rest::get(&pair.crowd.balancer, "/api/v1/statements").success_json();
+    let row = report["statements"].as_array().unwrap().iter().find(|it| it["prepared"] != 0).unwrap();
+    assert!(
+        row["saved_ms"].as_f64() > Some(0.0) && row["prepared"].as_u64() < row["calls"].as_u64(),
+        "{row}"
+    );
+}
+
+#[test]
+fn explained_obstacles_and_rules_prevent_preparation() {
+    let mut pair = Pair::forced();
+    let check = |pair: &mut Pair, sql: &str, reason: &str| {
+        wait::until_equal(reason.to_owned(), || pair.obstacle(sql));
+        let before = pair.prepared_calls();
+        pair.compare(sql);
+        assert_eq!(pair.prepared_calls() > before, reason.is_empty(), "{sql}: {reason}");
+    };
+    let read = "SELECT v FROM t WHERE n = 1";
+    for (actions, reason) in
+        [("NO_PREPARE COUNT_ONLY", ""), ("NO_PREPARE", "rule"), ("TIMEOUT_MS 60000", "rule")]
+    {
+        pair.crowd.holder.query(&format!("PGPOOL RULE 'r' STATEMENT '{read}' {actions}")).succeeded();
+        check(&mut pair, read, reason);
+    }
+    bctl(&pair.crowd.balancer, &["rules", "set", "r", "--tag", "a=b", "--no-prepare"]).succeeded();
+    let report = rest::get(&pair.crowd.balancer, "/api/v1/statements/rules").success_json();
+    assert_eq!(report["rules"][0]["no_prepare"], true);
+    for (sql, reason) in [
+        (read, ""),
+        ("SELECT v FROM t WHERE n = 1 /* a='b' */", "rule"),
+        ("SELECT v FROM t WHERE n = 1 FOR UPDATE", "not_batched"),
+        ("INSERT INTO t VALUES (0, 0)", "not_batched"),
+        (&format!("{read} /* {} */", "x".repeat(40_000)), "text"),
+        (r"SELECT n FROM u WHERE s = 'a\b'", "text"),
+    ] {
+        check(&mut pair, sql, reason);
+    }
+    pair.run("BEGIN; INSERT INTO t VALUES (0, 0)");
+    check(&mut pair, read, "transaction");
+}
+
+#[test]
+fn rows_errors_and_notices_are_those_of_the_text() {
+    let mut pair = Pair::forced();
+    for (condition, prepared) in [
+        ("r = 0.1 OR r = '0.2' OR r IN (0.3, 0.4)", "r = $1 OR r = $2 OR r IN ($3, $4)"),
+        ("s = 'it''s 7' OR n > 3000000000 /* x */", "s = $1 OR n > $2 /* x */"),
+        ("at BETWEEN '2026-01-02' AND '2026-01-03'::date", "at BETWEEN $1 AND $2::date"),
+    ] {
+        pair.compare(&format!("SELECT *, 'x', 1 FROM u WHERE {condition}"));
+        assert!(pair.kept().ends_with(prepared), "{}", pair.kept());
+    }
+    pair.crowd.holder.query(
+        "CREATE FUNCTION last() RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN max(n) FROM t; END'",
+    );
+    for sql in [
+        "SELECT n FROM u WHERE n > 100000 OR n = 'x'",
+        "SELECT n FROM u WHERE n > 100000 OR missing",
+        "SELECT 1 / (n - 50) FROM u WHERE n > 0",
+        "SELECT n > 5 FROM u GROUP BY n > 5 ORDER BY 1",
+        "SELECT n > 5 FROM u GROUP BY ROLLUP (n, n > 5) ORDER BY 1",
+        "SELECT CASE WHEN abs(0) = 0 THEN 0 ELSE 100 / 0 END FROM u",
+        "SELECT n FROM u WHERE n > 100 AND n::oid = 3999999999",
+        "SELECT n FROM u WHERE n > 100 AND n::oid = 39999999999",
+        "SELECT repeat(s, 2000) FROM u WHERE n > 0",
+        &format!("SELECT n AS {} FROM u WHERE n = 1", "a".repeat(70)),
+        "SELECT last() FROM u WHERE n = 1",
+    ] {
+        pair.compare(sql);
+    }
+    pair.direct.query("DELETE FROM t WHERE n > 5");
+    pair.compare("SELECT last() FROM u WHERE n = 1");
+}
+
+#[test]
+fn statements_are_renewed_after_changes_of_catalog_and_settings() {
+    let mut pair = Pair::forced();
+    let read = "SELECT n, timestamptz '2026-01-01', mood 'glad' FROM u WHERE r < '0.70000000001' OR n = NULL";
+    for setting in ["TimeZone = 'Asia/Tokyo'", "transform_null_equals = on", "search_path = a, public"] {
+        pair.compare(read);
+        pair.run(&format!("SET {setting}"));
+    }
+    for change in
+        ["ALTER TABLE u ALTER r TYPE numeric; CREATE SCHEMA a", "CREATE TABLE a.u AS SELECT 5 AS n, 0.0 AS r"]
+    {
+        pair.compare(read);
+        pair.crowd.holder.query(change).succeeded();
+    }
+    pair.compare(read);
+    assert!(pair.kept().contains("r < $1"));
+    pair.direct.query("ALTER TYPE mood RENAME VALUE 'glad' TO 'happy'").succeeded();
+    pair.await_equal(read);
+    pair.crowd.holder.run(&["CREATE TEXT SEARCH CONFIGURATION words (COPY = english)"]);
+    let search = "SELECT to_tsquery('words', 'cats') FROM u";
+    pair.compare(search);
+    pair.direct.run(&["ALTER TEXT SEARCH CONFIGURATION words ALTER MAPPING FOR asciiword WITH simple"]);
+    pair.await_equal(search);
+}
+
+#[test]
+fn unnamed_statements_are_prepared_in_batches() {
+    let mut pair = Pair::forced();
+    let text =
+        |number: usize| ["SELECT v FROM t WHERE n = $1", "SELECT n, v FROM t WHERE n = $1"][number % 2];
+    let value = |number: usize| if number == 3 { "x".to_owned() } else { number.to_string() };
+    let simple = |client: &mut Client, number| {
+        _ = client.simple(&text(number).replace("$1", &format!("'{}'", value(number))))
+    };
+    let bind = |client: &mut Client, number| _ = client.bind("", "", &[&value(number)]).execute("", 0).sync();
+    let extended = |client: &mut Client, number| bind(client.parse("", text(number)), number);
+    let describe = |client: &mut Client, number| {
+        client.parse("", text(number)).describe('S', "").sync().send().read_until_ready()
+    };
+    let forms: [(AddMessages<'_>, bool); 3] = [(&simple, false), (&extended, false), (&bind, true)];
+    for (send, is_two_step) in forms {
+        let before = pair.crowd.batched();
+        for _ in 0..4 {
+            for (number, client) in pair.crowd.clients.iter_mut().enumerate().filter(|_| is_two_step) {
+                describe(client, number);
+            }
+            for (number, reply) in pair.crowd.run(send).into_iter().enumerate() {
+                describe(&mut pair.direct, number);
+                send(&mut pair.direct, number);
+                assert_eq!(reply.messages, pair.direct.send().read_until_ready().messages);
+            }
+        }
+        assert!(pair.crowd.batched() > before);
+    }
+    assert!(pair.kept().contains(text(0)));
+    pair.crowd.holder.query("ALTER TABLE t ALTER v TYPE text").succeeded();
+    pair.crowd.holder.extended(text(0), &["1"]).succeeded();
+    let replies = pair.replies(|client| client.bind("", "", &["1"]).execute("", 0).sync());
+    assert_eq!(replies.map(|reply| reply.error_code()), ["0A000"; 2]);
+}
+
+#[test]
+fn bad_generic_plan_is_given_up() {
+    let mut pair = Pair::forced();
+    // With its value, the planner drops the subquery. Without, that runs for hours.
+    pair.run("SET plan_cache_mode = force_generic_plan; SET jit = off");
+    pair.run("SELECT n FROM t WHERE (SELECT count(*) FROM t a, t b, t c, t d, t e, t f) > n OR abs(1) = 1");
+    assert!(pair.crowd.metric("pgbalancer_repeated_reads_total") > 0);
+}
+
+#[test]
+fn plans_of_a_connection_are_bounded() {
+    let mut pair = Pair::forced();
+    for number in 0..230 {
+        pair.run(&format!("SELECT n FROM t LIMIT 1 OFFSET {number}"));
+    }
+    assert_eq!(pair.kept().split(';').count(), 200);
+    for number in 0..20 {
+        pair.run(&format!("SELECT length('{}') FROM t LIMIT 1 OFFSET {number}", "x".repeat(30_000)));
+    }
+    assert_eq!(pair.kept().split(';').count(), 10);
+}
+
+/// Returns a condition on the table `w`. Many have types that do not fit.
+fn random_condition(random: &mut Rng) -> String {
+    const OPERANDS: [(&[&str], &[&str]); 3] = [
+        (
+            &["a", "a + 0", "f(a)"],
+            &["1", "-2", "0.1", "'0.1'", "'2'", "16777217", "3000000000", "'1'::int2", "1e0", "NULL"],
+        ),
+        (
+            &["b", "lower(b)", "b::text"],
+            &["'a'", "'a '", "'A%'", "'it''s'", "''", "'é'", "'a'::name", "upper('a')", "E'a'"],
+        ),
+        (
+            &["c", "c::date"],
+            &["'2026-01-02'", "'01/02/2026'", "'2026-01-02 00:00+09'", "date '01/02/2026'", "'epoch'::date"],
+        ),
+    ];
+    let (columns, values) = *random.pick(&OPERANDS);
+    let column = random.pick(columns);
+    let values = if random.chance(5) { random.pick(&OPERANDS).1 } else { values };
+    let (x, y) = (random.pick(values), random.pick(values));
+    match random.below(12) {
+        0 => format!("{column} IN ({x}, {y})"),
+        1 => format!("{column} NOT BETWEEN {x} AND {y}"),
+        2 => format!("{column} = ANY (ARRAY[{x},{y}])"),
+        3 => format!("{x} IN ({column}, {y})"),
+        4 => format!("({} OR {})", random_condition(random), random_condition(random)),
+        _ => format!("{column}{}{x}", random.pick(&["=", " = ", " < ", ">=", " <> ", "!=", " LIKE "])),
+    }
+}
+
+/// Returns a migration that changes the meaning of such conditions.
+fn random_migration(random: &mut Rng) -> String {
+    let number = random.pick(&["int", "bigint", "real", "float8", "numeric"]);
+    match random.below(7) {
+        0 | 1 => format!("ALTER TABLE w ALTER a TYPE {number} USING (ARRAY[0.1, 2, 16777216])[n]"),
+        2 => {
+            format!("ALTER TABLE w ALTER b TYPE {}", random.pick(&["text", "varchar(9)", "char(5)", "name"]))
+        }
+        3 => format!("ALTER TABLE w ALTER c TYPE {}", random.pick(&["date", "timestamp", "timestamptz"])),
+        4 => "CREATE OR REPLACE FUNCTION f(int) RETURNS int IMMUTABLE STRICT LANGUAGE internal AS 'int4um'"
+            .to_owned(),
+        5 => "CREATE TABLE IF NOT EXISTS first.w AS SELECT * FROM w WHERE n > 1".to_owned(),
+        _ => "DROP TABLE IF EXISTS first.w; DROP FUNCTION IF EXISTS f(int)".to_owned(),
+    }
+}
+
+/// Each of the `PREPARED_SEQUENCES` runs a random read before and after a migration or a setting.
+#[test]
+fn prepared_sequences_get_what_a_direct_connection_gets() {
+    const SETTINGS: [&str; 6] = [
+        "SET TimeZone = 'Asia/Tokyo'",
+        "SET DateStyle = dmy",
+        "SET search_path = first, public",
+        "SET transform_null_equals = on",
+        "SET plan_cache_mode = force_generic_plan",
+        "RESET ALL",
+    ];
+    let mut pair = Pair::forced();
+    pair.crowd.holder.run(&[
+        "CREATE SCHEMA first; CREATE TABLE w (n int, a real, b text, c timestamptz)",
+        "INSERT INTO w VALUES (1, 0.1, 'a', '2026-01-02'), (2, 2, 'it''s', '2026-02-01'), (3, NULL, 'A', NULL)",
+        "CREATE FUNCTION f(float8) RETURNS float8 IMMUTABLE STRICT LANGUAGE internal AS 'float8abs'",
+    ]);
+    let (count, mut prepared) = (number("PREPARED_SEQUENCES").unwrap_or(150), 0);
+    for seed in 0..count {
+        let random = &mut Rng::new(seed);
+        let form = random.pick(&["SELECT * FROM w WHERE ? ORDER BY 1", "SELECT n, ? FROM w ORDER BY 1"]);
+        let read = form.replace('?', &random_condition(random));
+        let (is_extended, is_late) = (random.chance(25), random.chance(25));
+        let compare = |pair: &mut Pair| {
+            for sql in ["BEGIN", &read, &read, "COMMIT"].into_iter().filter(|sql| is_late || *sql == read) {
+                let [ours, expected] = pair.replies(|client| match is_extended {
+                    true => client.parse("", sql).bind("", "", &[]).describe('P', "").execute("", 0).sync(),
+                    false => client.simple(sql),
+                });
+                assert_eq!(ours.messages, expected.messages, "sequence {seed}: {read}");
+            }
+        };
+        compare(&mut pair);
+        match random.chance(30) {
+            true => pair.crowd.holder.run(&[&random_migration(random)]),
+            false => pair.run(random.pick::<&str>(&SETTINGS)),
+        }
+        compare(&mut pair);
+        prepared += u64::from(pair.kept().contains("$1"));
+    }
+    assert!(prepared > count / 5, "the connection had parameters after only {prepared} sequences");
+}
+
+mod hosts {
+    use super::*;
+
+    #[test]
+    fn statements_are_renewed_after_a_reload_of_the_server() {
+        let cluster = Cluster::private();
+        let mut pair = Pair::on(&cluster, "on");
+        let read = "SELECT timestamptz '2026-01-01' < at, n = NULL FROM u WHERE n = 1";
+        for (name, value) in [("TimeZone", "America/Lima"), ("transform_null_equals", "on")] {
+            pair.compare(read);
+            assert!(pair.kept().contains("n = $1"));
+            pair.direct.run(&[&format!("ALTER SYSTEM SET {name} = '{value}'"), "SELECT pg_reload_conf()"]);
+            wait::until_equal(value.to_owned(), || pair.direct.query_value(&format!("SHOW {name}")));
+            pair.await_equal(read);
+        }
+    }
+}

@@ -1,0 +1,221 @@
+//! Ordinary habits of applications and drivers keep batches and late transactions.
+
+use std::cell::Cell;
+
+use crate::harness::crowd::Crowd;
+use crate::harness::{Client, shared, wait};
+
+const READ: &str = "SELECT v FROM t WHERE n > $1 ORDER BY n";
+const STARTS: &str = "pgbalancer_late_transaction_starts_total";
+const INSERTS: &str = "pgbalancer_batched_inserts_total";
+
+fn start(topic: &str, schema: &str) -> (Crowd, Client) {
+    let mut crowd = Crowd::new(topic, 5);
+    crowd.holder.query(schema).succeeded();
+    let direct = Client::connect(&shared().target(0, &crowd.target.database));
+    (crowd, direct)
+}
+
+fn send(client: &mut Client, sql: &str) {
+    if sql.contains("$1") {
+        client.parse("", sql).bind("", "", &["1"]).execute("", 0).sync();
+    } else {
+        client.simple(sql);
+    }
+}
+
+/// Sends a text with a new number for each `#` until it is batched, and compares the answers.
+fn assert_batched(crowd: &mut Crowd, direct: &mut Client, text: &str) {
+    let (before, round) = (crowd.batched(), Cell::new(0));
+    let sql = |number: usize| {
+        text.replace('#', &format!("{}{number}", round.get()))
+            .replace('?', ["true", "false", "NULL"][number % 3])
+    };
+    wait::until_true(text, || {
+        round.update(|it| it + 1);
+        for (number, reply) in crowd.run(&|client, number| send(client, &sql(number))).into_iter().enumerate()
+        {
+            send(direct, &sql(number));
+            assert_eq!(reply.succeeded().messages, direct.send().read_until_ready().messages, "{text}");
+        }
+        crowd.batched() > before
+    });
+}
+
+fn describe(client: &mut Client, sql: &str) {
+    client.parse("", sql).describe('S', "").sync().send().read_until_ready().succeeded();
+}
+
+#[test]
+fn reads_with_new_comments_and_literals_are_batched() {
+    let (mut crowd, mut direct) = start("habit_texts", "");
+    for text in [
+        "SELECT v FROM t WHERE n = # /*controller='show',traceparent='00-#'*/;",
+        "/* # */ WITH w AS (SELECT v FROM t WHERE n = #) TABLE w -- #",
+        "(SELECT v FROM t WHERE n = $1) UNION ALL (SELECT #) /* # */",
+        r"SELECT #.5,  -#e-2, ?, 'it''s #', '[#]'::jsonb,  E'%\\_#', '\x##'::bytea, $a$'#$a$ FROM t WHERE n = 1",
+        "SELECT current_setting('work_mem') FROM t WHERE n = #",
+    ] {
+        assert_batched(&mut crowd, &mut direct, text);
+    }
+    for text in ["/*+ SeqScan(t) */ SELECT v FROM t WHERE n = 1", r"SELECT '\' FROM t WHERE n = 1"] {
+        crowd.run_unbatched(&|client, _| send(client, text));
+    }
+}
+
+#[test]
+fn leading_comment_decides_the_route_of_its_own_text() {
+    let mut crowd =
+        Crowd::with("habit_route", 0, |conf| conf.weights([0, 1, 0]).set("allow_sql_comments", "off"));
+    for (comment, node) in [("", 1), ("/*NO LOAD BALANCE*/", 0)].repeat(3) {
+        let sql = format!("{comment} SELECT inet_server_port() /* {node} */");
+        wait::until_equal(shared().nodes[node].port.to_string(), || crowd.holder.query_value(&sql));
+    }
+}
+
+#[test]
+fn batched_reads_see_the_rows_of_their_own_policy() {
+    let (mut crowd, _) = start(
+        "habit_policy",
+        "GRANT SELECT ON t TO PUBLIC; ALTER TABLE t ENABLE ROW LEVEL SECURITY;
+         CREATE POLICY fixed ON t TO pg_signal_backend USING (n = 9);
+         CREATE POLICY own ON t TO pg_monitor USING (n = current_setting('app.tenant')::int)",
+    );
+    for (number, client) in crowd.clients.iter_mut().enumerate() {
+        let role = if number == 4 { "pg_signal_backend" } else { "pg_monitor" };
+        client.run(&[
+            &format!("SET ROLE {role}"),
+            if number == 3 { "SET app.tenant = 2" } else { "SET app.tenant = 1" },
+        ]);
+    }
+    crowd.clients.extend((0..3).map(|_| Client::connect(&crowd.target)));
+    wait::until_true("batches", || {
+        let replies = crowd.run(&|client, _| send(client, "SELECT sum(n) FROM t"));
+        let sums: Vec<String> = replies.iter().map(|it| it.value().unwrap()).collect();
+        assert_eq!(sums, ["1", "1", "1", "2", "9", "5050", "5050", "5050"]);
+        crowd.batched() > 10
+    });
+    crowd.holder.query("ALTER POLICY fixed ON t USING (now() > '2000-01-01')").succeeded();
+    let reply = crowd.holder.query("PGPOOL EXPLAIN ROUTE TABLE t");
+    assert!(reply.column("not_batched_because")[0].starts_with("transaction_time"));
+}
+
+#[test]
+fn inserts_into_ordinary_tables_are_batched() {
+    let (mut crowd, mut direct) = start(
+        "habit_inserts",
+        "CREATE EXTENSION pgcrypto; CREATE TABLE keyed (id uuid DEFAULT public.gen_random_uuid(), other uuid);
+         CREATE FUNCTION touch() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN NEW.v = txid_current(); RETURN NEW; END';
+         CREATE TRIGGER touch BEFORE UPDATE ON t FOR EACH ROW EXECUTE FUNCTION touch();
+         CREATE TABLE tree (id int UNIQUE, parent int REFERENCES tree (id) DEFERRABLE INITIALLY DEFERRED)",
+    );
+    crowd.counter = INSERTS;
+    for text in [
+        "INSERT INTO keyed (other) VALUES (gen_random_uuid())",
+        "INSERT INTO t VALUES (#, #) RETURNING n",
+        "INSERT INTO t VALUES ($1, #.5) RETURNING v /* # */",
+    ] {
+        assert_batched(&mut crowd, &mut direct, text);
+    }
+    // Rows that refer to each other would pass a check at their common commit.
+    let repeated = |crowd: &Crowd| crowd.metric("pgbalancer_repeated_inserts_total");
+    wait::until_true("a rollback", || {
+        (0..3).for_each(|_| assert_batched(&mut crowd, &mut direct, "INSERT INTO tree VALUES (NULL, NULL)"));
+        let before = repeated(&crowd);
+        let values = ["NULL, NULL", "1, 2", "2, 1", "NULL, NULL", "NULL, NULL"];
+        let replies = crowd
+            .run(&|client, number| send(client, &format!("INSERT INTO tree VALUES ({})", values[number])));
+        let codes: Vec<String> =
+            replies.iter().map(|it| it.error().map(|it| it.code).unwrap_or_default()).collect();
+        assert_eq!(codes, ["", "23503", "23503", "", ""]);
+        repeated(&crowd) > before
+    });
+}
+
+#[test]
+fn two_step_inserts_are_batched_unless_their_columns_change() {
+    let (mut crowd, mut direct) = start("habit_two_steps", "CREATE TABLE e (id serial, n int)");
+    let bind = |client: &mut Client, _| _ = client.bind("", "", &["7"]).execute("", 0).sync();
+    let mut rows = 0;
+    for (text, kinds) in
+        [("INSERT INTO e (n) VALUES ($1)", "2CZ"), ("INSERT INTO e (n) VALUES ($1) RETURNING n", "2DCZ")]
+    {
+        let before = crowd.metric(INSERTS);
+        wait::until_true(text, || {
+            crowd.clients.iter_mut().for_each(|client| describe(client, text));
+            crowd.run(&bind).iter().for_each(|reply| assert_eq!(reply.kinds(), kinds));
+            rows += crowd.clients.len();
+            crowd.metric(INSERTS) > before
+        });
+    }
+    assert_eq!(direct.query_value("SELECT count(DISTINCT xmin::text) < count(*) FROM e"), "t");
+    direct.query("ALTER TABLE e ALTER n TYPE bigint").succeeded();
+    crowd.run(&bind).iter().for_each(|reply| assert_eq!(reply.error_code(), "0A000"));
+    assert_eq!(direct.query_value("SELECT count(*) FROM e"), rows.to_string());
+}
+
+/// Repeats a transaction until it holds no connection after its statements.
+fn make_late(crowd: &mut Crowd, direct: &mut Client, begin: &str, statements: impl Fn(&mut Client)) {
+    let open =
+        "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND state LIKE 'idle in%'";
+    wait::until_true("a late transaction", || {
+        (0..20).any(|_| {
+            crowd.holder.run(&[begin]);
+            statements(&mut crowd.holder);
+            let is_late = direct.query_value(open) == "0";
+            assert_eq!(crowd.holder.query("COMMIT").tags(), ["COMMIT"]);
+            is_late
+        })
+    });
+}
+
+#[test]
+fn read_write_probes_and_two_steps_start_no_transaction() {
+    let (mut crowd, mut direct) = start("habit_late", "");
+    let reports_default =
+        direct.query_value("SELECT current_setting('server_version_num')::int >= 140000") == "t";
+    make_late(
+        &mut crowd,
+        &mut direct,
+        if reports_default { "BEGIN READ WRITE" } else { "BEGIN" },
+        |client| {
+            assert_eq!(client.query("SELECT 1").status(), 'T');
+            describe(client, READ);
+            let reply = client.bind("", "", &["99"]).execute("", 0).sync().send().read_until_ready();
+            assert_eq!((reply.value().as_deref(), reply.status()), (Some("1000"), 'T'));
+        },
+    );
+    let client = &mut crowd.holder;
+    client.run(&["BEGIN READ WRITE"]);
+    let statuses = [(); 2].map(|()| client.parse("twice", READ).sync().send().read_until_ready().status());
+    assert_eq!(statuses, ['T', 'E']);
+    assert_eq!(client.query("COMMIT").tags(), ["ROLLBACK"]);
+    for default in ["off", "on"] {
+        client.run(&[&format!("SET default_transaction_read_only = {default}")]);
+        client.run(&["BEGIN READ WRITE", "SELECT 1", "DELETE FROM t", "ROLLBACK"]);
+    }
+    assert_eq!(direct.query_value("SELECT count(*) FROM t"), "100");
+}
+
+#[test]
+fn single_fetch_starts_no_transaction_until_one_continues() {
+    let (mut crowd, mut direct) = start("habit_fetch", "");
+    crowd.holder.parse("s", READ).describe('S', "s").sync().send().read_until_ready().succeeded();
+    let next = |client: &mut Client| client.execute("", 1).sync().send().read_until_ready();
+    let fetch = |client: &mut Client| {
+        let reply = next(client.bind("", "s", &["1"]));
+        assert_eq!((&*reply.kinds(), reply.status()), ("2DsZ", 'T'));
+    };
+    make_late(&mut crowd, &mut direct, "BEGIN", fetch);
+    let before = crowd.metric(STARTS);
+    crowd.holder.run(&["BEGIN"]);
+    fetch(&mut crowd.holder);
+    assert_eq!(crowd.metric(STARTS), before);
+    let reply = next(&mut crowd.holder);
+    assert_eq!((&*reply.error_code(), reply.status()), ("40001", 'E'));
+    for _ in 0..20 {
+        crowd.holder.run(&["ROLLBACK", "BEGIN"]);
+        fetch(&mut crowd.holder);
+        assert_eq!(next(&mut crowd.holder).value().as_deref(), Some("30"));
+    }
+}

@@ -1,0 +1,94 @@
+//! Reads input as each message of the member channel, and applies it to settings, leases and shared memory. It must not
+//! panic, and a member must still be able to replace each setting.
+
+use std::pin::pin;
+use std::sync::LazyLock;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use pgbalancer::cluster::shared_settings::{Entries, SharedSettings};
+use pgbalancer::config::{ClusterMove, Config, parse_text};
+use pgbalancer::process::channel::{Call, Changes, SessionList, Status, receive};
+use pgbalancer::shm::{Segment, Sizes};
+use pgbalancer::watchdog::lease::{Heard, Observation, Primary, Statement, Voter};
+
+const LIMIT: usize = 64 << 10;
+
+const MOVE: &str = r#"{"id":5,"stage":"Switched","timeout":30,"primary":0,"old":[{"id":0,"host":"a","port":5432}],
+    "new":[{"id":0,"host":"b","port":5432}],"earlier_switch":0,"earlier_nodes":[],"subscriptions":[],"changed_types":[]}"#;
+
+static CONFIG: LazyLock<Config> = LazyLock::new(|| {
+    let text = "backend_hostname0 = 'a'\nbackend_port0 = 5432\n";
+    parse_text(text, "pgbalancer.conf".as_ref(), &|_| Err(std::io::ErrorKind::NotFound.into()))
+        .unwrap()
+        .config
+});
+
+static SEGMENT: LazyLock<Segment> = LazyLock::new(|| {
+    Segment::create(Sizes { tables: 100, result_slots: 64, result_words: 4096, ..Sizes::default() }).unwrap()
+});
+
+/// Returns valid inputs.
+pub(crate) fn seeds() -> Vec<Vec<u8>> {
+    let messages = [
+        r#"{"Adopt":[{"Weight":"a"},{"time":7,"value":"2"}]}"#,
+        r#"{"Cancel":{"pid":7,"key":[1,2,3,4]}}"#,
+        &format!(r#"{{"Move":{MOVE}}}"#),
+        r#"{"view":[4294967297,7,4294967297,7,1,1,0,0],"sessions":2,"settings":[["Pause",{"time":7,"value":""}]]}"#,
+        r#"{"format":1,"markers":[0,300,5000]}"#,
+        r#"{"nodes":[[1,"a"]],"sessions":[]}"#,
+    ];
+    messages.map(Vec::from).into()
+}
+
+/// Returns whether the input is accepted as a message, with or without its length.
+pub(crate) fn check(bytes: &[u8]) -> bool {
+    apply(bytes) | apply(&[&(bytes.len() as u32).to_be_bytes(), bytes].concat())
+}
+
+fn apply(stream: &[u8]) -> bool {
+    let call = finish(receive(&mut &*stream, LIMIT)).map(|call| match call {
+        Call::Adopt(setting, version) => adopt(vec![(setting, version)]),
+        Call::Cancel { pid, key } => assert!(SEGMENT.find_by_cancel_key(pid, &key).is_none()),
+        Call::Move(record) => follow(&record),
+        _ => {}
+    });
+    let status = finish(receive(&mut &*stream, LIMIT)).map(|status: Status| {
+        adopt(status.settings);
+        status.cluster_move.inspect(|record| follow(record));
+        vote(Statement::from_words(status.view));
+    });
+    let changes = finish(receive(&mut &*stream, LIMIT)).map(|it: Changes| SEGMENT.apply_changes(&it.markers));
+    let sessions = finish(receive(&mut &*stream, LIMIT))
+        .map(|it: SessionList| drop(it.renumber(&[(0, "a".to_owned())])));
+    call.or(status).or(changes).or(sessions).is_ok()
+}
+
+fn finish<T>(reading: impl Future<Output = T>) -> T {
+    match pin!(reading).poll(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(result) => result,
+        Poll::Pending => panic!("waits after the end of the stream"),
+    }
+}
+
+fn adopt(entries: Entries) {
+    let mut settings = SharedSettings::default();
+    settings.merge(entries);
+    for (setting, version) in settings.pending() {
+        assert!(settings.renew(setting, 0) > version);
+    }
+}
+
+fn follow(record: &ClusterMove) {
+    let mut config = CONFIG.clone();
+    config.apply_move(record);
+    record.new.iter().for_each(|node| drop(config.backend_at(node)));
+}
+
+fn vote(statement: Statement) {
+    let primary = Some(Primary { node: 0, timeline: 1, system_id: 7 });
+    let (mut voter, seen) = (Voter::new(None), Observation { primary, ..Observation::default() });
+    for now in [1, 10, 20].map(Duration::from_secs) {
+        voter.grant(now, &seen, |_| false, &[Heard { statement, asked_at: now }; 2], 2);
+    }
+}
