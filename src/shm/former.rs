@@ -46,6 +46,16 @@ impl Segment {
         self.store(Some(layout::FORMER_ENDED), 1);
     }
 
+    /// Records the process that is to replace this program. Only for the supervisor.
+    pub fn set_successor(&self, pid: Option<i32>) {
+        self.store(Some(layout::SUCCESSOR), pid.map_or(0, |pid| pid.unsigned_abs().into()));
+    }
+
+    /// Returns the process that is to replace this program, or that has replaced it.
+    pub fn successor(&self) -> Option<i32> {
+        i32::try_from(self.load(Some(layout::SUCCESSOR))).ok().filter(|pid| *pid != 0)
+    }
+
     /// Number of workers, including those of former programs.
     pub fn all_workers(&self) -> usize {
         self.sizes().workers

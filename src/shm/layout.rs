@@ -157,8 +157,11 @@ pub(super) const SPANS: usize = FAILURES_AT + CountedFailure::COUNT;
 /// 1 while the sessions are being closed for a shutdown.
 pub(super) const DRAINING: usize = SPANS + 2;
 
+/// Process ID of the program that an upgrade has started; 0: none.
+pub(super) const SUCCESSOR: usize = DRAINING + 1;
+
 /// Number of the last commit with writes; other numbers only mark a time.
-pub(super) const LAST_WRITE: usize = DRAINING + 1;
+pub(super) const LAST_WRITE: usize = SUCCESSOR + 1;
 /// Commit number before which a commit may not have waited for synchronous standbys.
 pub(super) const UNCONFIRMED: usize = LAST_WRITE + 1;
 /// Time at which a client has last terminated the processes that a query finds, and the next session number then.
@@ -705,6 +708,7 @@ mod tests {
         CountedFailure::iter().for_each(|kind| mark(layout.failures(kind)..layout.failures(kind) + 1));
         mark(SPANS..SPANS + 2);
         mark(DRAINING..DRAINING + 1);
+        mark(SUCCESSOR..SUCCESSOR + 1);
         mark(LAST_WRITE..LAST_WRITE + 1);
         mark(UNCONFIRMED..UNCONFIRMED + 1);
         mark(MASS_TERMINATION..MASS_TERMINATION + 2);

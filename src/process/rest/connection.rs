@@ -5,6 +5,7 @@ use std::io;
 use std::os::fd::AsFd;
 use std::pin::pin;
 use std::rc::Rc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use hyper::header::{CONNECTION, HeaderValue};
@@ -23,6 +24,7 @@ use super::reply;
 use super::write_timeout::WriteTimeout;
 use crate::api::rest::{Peer, SOCKET_HEADER};
 use crate::process::LAST_REQUEST_TIME;
+use crate::supervisor::PidFile;
 use crate::supervisor::{Listener, ListenerKind};
 use crate::sys::memory::limit_unsent_output;
 use crate::sys::socket::set_nodelay;
@@ -73,9 +75,22 @@ pub(super) fn open(server: &Rc<Server>, listeners: Vec<Listener>) -> io::Result<
     Ok(tasks)
 }
 
+/// Waits for a client. After an upgrade, leaves all clients to the new program.
+///
+/// `--upgrade` returns as soon as the pid file names that program, and the stop signal arrives only later. A command
+/// that was accepted in between would be refused.
+async fn accept<T>(server: &Server, poll_accept: impl Fn(&mut Context<'_>) -> Poll<T>) -> T {
+    let is_replaced = || {
+        let context = server.context.borrow();
+        let owner = || PidFile::new(&context.config.pid_file_name, &context.config_path).read();
+        context.segment.successor().is_some_and(|pid| owner() == Some(pid))
+    };
+    std::future::poll_fn(|cx| if is_replaced() { Poll::Pending } else { poll_accept(cx) }).await
+}
+
 async fn accept_tcp(server: &Rc<Server>, listener: &TcpListener) {
     loop {
-        match listener.accept().await {
+        match accept(server, |cx| listener.poll_accept(cx)).await {
             Ok((socket, address)) => {
                 // On failure the connection is only slower.
                 let _ = set_nodelay(&socket);
@@ -92,7 +107,7 @@ async fn accept_tcp(server: &Rc<Server>, listener: &TcpListener) {
 
 async fn accept_unix(server: &Rc<Server>, listener: &UnixListener) {
     loop {
-        match listener.accept().await {
+        match accept(server, |cx| listener.poll_accept(cx)).await {
             Ok((socket, _)) => {
                 let owners = [0, nix::unistd::geteuid().as_raw()];
                 let is_owner = socket.peer_cred().is_ok_and(|client| owners.contains(&client.uid()));

@@ -204,7 +204,7 @@ impl Supervisor {
                 self.rewrite_pid_file();
             }
         }
-        self.update_cache_suspension();
+        self.publish_other_programs();
     }
 
     fn upgrade_obstacle(&self) -> Option<&'static str> {
@@ -235,8 +235,9 @@ impl Supervisor {
         }
     }
 
-    /// Opens the query cache if no other program runs; closes it otherwise.
-    fn update_cache_suspension(&self) {
+    /// Tells the child processes whether another program runs. The query cache is closed as long as one does.
+    fn publish_other_programs(&self) {
+        self.segment.set_successor(self.successor.as_ref().map(|successor| successor.pid));
         self.segment.suspend_results(self.successor.is_some() || self.predecessor.is_some());
     }
 
@@ -279,7 +280,7 @@ impl Supervisor {
                 );
                 self.rewrite_pid_file();
             }
-            self.update_cache_suspension();
+            self.publish_other_programs();
         }
         is_it
     }
@@ -303,7 +304,7 @@ impl Supervisor {
             crate::log!(Warning, "upgrade: the new program is not ready after {} s", READY_TIMEOUT.as_secs());
             self.drop_successor();
         }
-        self.update_cache_suspension();
+        self.publish_other_programs();
     }
 
     /// Kills a new program that is not ready yet.
