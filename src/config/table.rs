@@ -345,6 +345,8 @@ parameters! {
             "Users that may run SHOW in the console database pgbouncer (pgbalancer only).";
         allow_clear_text_frontend_auth: bool = switch(false), Reload,
             "Without pool_hba: requests clear-text passwords from users that are not in pool_passwd.";
+        allow_server_trust: bool = switch(false), Reload,
+            "With the method password: admits clients of which the server demands none (pgbalancer only).";
     }
     Tls {
         ssl: bool = switch(false), Init,

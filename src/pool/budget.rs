@@ -260,6 +260,14 @@ impl Pool {
             return false;
         };
         let (node, key) = (connection.node, Rc::clone(&connection.key));
+        // A guessed password must not cost other clients a warm connection.
+        let may_be_guess = request.is_unverified && segment.login_accepted_at(connection.login.id).is_none();
+        if may_be_guess && self.exceeded_budget(node, &key, request, true).is_none() {
+            if let Some(connection) = self.get(slot) {
+                connection.attempt.is_outdated = true;
+            }
+            return true;
+        }
         if self.close_oldest(wire, |it| it.is_reusable() && it.node == node && it.key == key) {
             self.get(slot).into_iter().for_each(|connection| connection.login.need = LoginNeed::None);
             return true;

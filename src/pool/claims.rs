@@ -116,10 +116,9 @@ impl Pool {
         since: Instant,
     ) {
         let credentials = Credentials {
-            has_proved: request.scram_keys.is_some(),
+            has_proved: request.client_secret.is_some(),
             comes_first: request.login_need == LoginNeed::Only,
-            needs_login: request.login_need != LoginNeed::None
-                || request.client_password.is_some_and(|sent| sent.is_unverified),
+            needs_login: request.login_need != LoginNeed::None || request.is_unverified,
         };
         self.claims.outsiders.push(Outsider { session, node, key: Rc::clone(key), since, credentials });
         self.shared.waiting_count += 1;
@@ -235,7 +234,7 @@ impl Pool {
     fn can_reuse(&self, claim: &Claim, connection: &ServerConn) -> bool {
         claim.key == connection.key
             && !claim.credentials.needs_login
-            && (claim.credentials.has_proved || !connection.login.requires_scram_proof)
+            && (claim.credentials.has_proved || !connection.login.requires_proof)
             && self.can_recycle()
     }
 

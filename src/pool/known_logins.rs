@@ -3,6 +3,13 @@
 //!
 //! Only a login shows whether a user still has access. So a client may start without one only for `login_cache_ttl` after
 //! the last login of any worker.
+//!
+//! The same memory checks passwords of which pgbalancer has no hash:
+//!
+//! * **Key:** a keyed hash of node, user, database and password, with the method that the server has requested.
+//! * **Source:** a login in which the server has got exactly this password. A login with `backend_password_command` is none.
+//! * **End:** after `login_cache_ttl`, or when the server refuses the password.
+//! * **Unknown or displaced:** the client causes a login. It never gets a pooled connection before that.
 
 use std::num::NonZeroUsize;
 use std::rc::Rc;
@@ -58,7 +65,12 @@ pub struct KnownLogin {
 impl KnownLogin {
     /// Returns the ID of a login that has found the same as this one. Only such a login of another worker confirms it.
     pub fn confirmed_by(&self, login: LoginId) -> LoginId {
-        login.and(self.fingerprint)
+        login.and((self.fingerprint, self.auth_kind))
+    }
+
+    /// Returns the ID of a login that has let the server decide about a client's password, by the same method as this one.
+    pub fn password_checked_by(&self, login: LoginId) -> LoginId {
+        login.and(self.auth_kind)
     }
 }
 
@@ -93,6 +105,9 @@ impl KnownLogins {
         }
         let login = connection.known_login();
         self.accepted.push(login.confirmed_by(connection.login.id));
+        if connection.login.has_unverified_password {
+            self.accepted.push(login.password_checked_by(connection.login.id));
+        }
         let before = self.known.put(entry(connection.node, &connection.key), login);
         self.accepted.push(connection.login.id);
         if let Some(segment) = segment.filter(|_| connection.login.parameters.is_superuser()) {
@@ -166,7 +181,8 @@ impl Pool {
 
     /// Handles a connection that could not be opened.
     pub(super) fn on_login_failed(&mut self, connection: &ServerConn, failure: &Failure) {
-        if matches!(failure.kind, FailureKind::Denied | FailureKind::Permanent) {
+        let may_be_guess = connection.login.has_unverified_password && failure.kind == FailureKind::Denied;
+        if !may_be_guess && matches!(failure.kind, FailureKind::Denied | FailureKind::Permanent) {
             // The user or database may have been dropped.
             self.logins.known.pop(&entry(connection.node, &connection.key));
         }

@@ -275,25 +275,16 @@ fn exceeded_limit(fields: &ErrorFields<'_>) -> Limit {
     }
 }
 
-/// Clear-text password that the client of a session has sent.
-pub struct ClientPassword {
-    pub secret: Secret,
-    /// Takes precedence over the password in `pool_passwd`.
-    pub overrides_pool_passwd: bool,
-    /// Only the server can check it: a pooled connection is reused only if it was opened with the same
-    /// password.
-    pub is_unverified: bool,
-}
-
 /// Session that requests a connection.
 #[derive(Clone, Copy)]
 pub struct CheckoutRequest<'a> {
     /// Who gets the connection.
     pub holder: Holder,
     pub application_name: Option<&'a str>,
-    pub client_password: Option<&'a ClientPassword>,
-    /// SCRAM keys recovered from the client's proof; they log in to servers that store the same verifier.
-    pub scram_keys: Option<&'a Rc<Secret>>,
+    /// The client's password, or the SCRAM keys from its proof. It takes precedence over `pool_passwd`.
+    pub client_secret: Option<&'a Rc<Secret>>,
+    /// Only the server can check that password, so the client must not get a pooled connection.
+    pub is_unverified: bool,
     /// Time that the session has waited for a connection.
     pub waited: Duration,
     /// The connection is not for the statements of one session, so only the limit of the node applies.
@@ -743,22 +734,15 @@ impl Pool {
         request: CheckoutRequest<'_>,
         with_settings: bool,
     ) -> Option<PoolSlot> {
-        if request.login_need != LoginNeed::None {
+        if request.login_need != LoginNeed::None || request.is_unverified {
             return None;
         }
-        let required_password =
-            request.client_password.filter(|sent| sent.is_unverified).map(|sent| &sent.secret);
         self.slots()
             .filter(|(_, b)| b.node == node && b.pending_cancels == 0 && b.is_reusable() && *b.key == *key)
-            .filter(|(_, b)| request.scram_keys.is_some() || !b.login.requires_scram_proof)
+            .filter(|(_, b)| request.client_secret.is_some() || !b.login.requires_proof)
             .filter(|(_, b)| {
                 with_settings && matches!(b.phase, Phase::Idle)
                     || b.shared_pool.as_ref().is_none_or(|shared_pool| shared_pool.has_startup_settings())
-            })
-            .filter(|(_, b)| {
-                required_password.is_none_or(|known| {
-                    b.login.client_password.as_ref().is_some_and(|sent| sent.is_same(known))
-                })
             })
             .max_by_key(|(_, b)| (matches!(b.phase, Phase::Idle), b.usage.idle_since))
             .map(|(slot, _)| slot)

@@ -6,8 +6,7 @@ use std::time::Instant;
 
 use super::login::{Login, Progress};
 use super::{
-    Checkout, CheckoutRequest, ClientPassword, Failure, FailureKind, Key, LoginNeed, Outcome, Phase, Pool,
-    ServerConn,
+    Checkout, CheckoutRequest, Failure, FailureKind, Key, LoginNeed, Outcome, Phase, Pool, ServerConn,
 };
 use crate::auth::gss::TicketRequest;
 use crate::auth::pool_passwd::Secret;
@@ -35,11 +34,9 @@ impl Pool {
         let row_index = self.free_row_index(node);
         let mut backend = ServerConn::new(node, row_index, Rc::clone(key), name, request.holder, now);
         backend.attempt.deadline = Some(now + address.connect_timeout);
-        backend.login.client_password = self.client_password(&key.user, request).cloned();
-        backend.login.has_unverified_password =
-            request.client_password.is_some_and(|sent| sent.is_unverified);
-        backend.login.scram_keys = request.scram_keys.cloned();
-        backend.login.requires_scram_proof = request.scram_keys.is_some();
+        backend.login.has_unverified_password = request.is_unverified;
+        backend.login.client_secret = request.client_secret.cloned();
+        backend.login.requires_proof = request.client_secret.is_some();
         backend.usage.is_exempt = request.is_exempt;
         backend.login.id = self.login_id(node, key, request);
         backend.login.need = request.login_need;
@@ -79,17 +76,9 @@ impl Pool {
         }
     }
 
-    /// Returns the password that the client has sent, unless that of `pool_passwd` takes precedence.
-    fn client_password<'a>(&self, user: &str, request: CheckoutRequest<'a>) -> Option<&'a Secret> {
-        let takes_precedence =
-            |sent: &&ClientPassword| sent.overrides_pool_passwd || self.passwords.get(user).is_none();
-        request.client_password.filter(takes_precedence).map(|sent| &sent.secret)
-    }
-
     /// Returns the secret with which a session logs in to servers without `backend_password_command`.
     pub fn secret_for<'a>(&'a self, user: &str, request: CheckoutRequest<'a>) -> Option<&'a Secret> {
-        let proved = request.scram_keys.map(|keys| &**keys);
-        proved.or(self.client_password(user, request)).or(self.passwords.get(user))
+        request.client_secret.map(|secret| &**secret).or(self.passwords.get(user))
     }
 
     fn fail_checkout(&mut self, slot: PoolSlot, failure: Failure) -> Checkout {
@@ -241,8 +230,7 @@ impl Pool {
         };
         let (key, tls) = (&backend.key, backend.login.tls_info.as_ref());
         let secret = (backend.login.command_password.as_ref())
-            .or(backend.login.scram_keys.as_deref())
-            .or(backend.login.client_password.as_ref())
+            .or(backend.login.client_secret.as_deref())
             .or_else(|| self.passwords.get(&key.user));
         let auth = ServerLogin::new(&key.user, secret, nonce)
             .with_channel_binding(tls.and_then(|secured| secured.end_point.clone()))
@@ -341,7 +329,7 @@ impl Pool {
             self.roles.set(&backend.key.user, roles);
         }
         backend.attempt.deadline = None;
-        (backend.login.scram_keys, backend.login.command_password) = (None, None);
+        (backend.login.client_secret, backend.login.command_password) = (None, None);
         backend.usage.opened_at = self.unix_now;
         backend.mark_checked_out(self.unix_now);
         match backend.holder {

@@ -216,9 +216,7 @@ pub struct ServerLogin {
     pub path: Rc<SessionPath>,
     /// application_name of the startup packet, to which DISCARD ALL resets it.
     pub application_name: Option<String>,
-    /// Client's password that it was opened with, unless that came from `pool_passwd`.
-    pub client_password: Option<Secret>,
-    /// That password was not checked yet: the server must decide about it.
+    /// The password in `client_secret` was not checked yet: the server must decide about it.
     pub(super) has_unverified_password: bool,
     /// Password of `backend_password_command`.
     pub(super) command_password: Option<Secret>,
@@ -226,10 +224,10 @@ pub struct ServerLogin {
     pub(super) is_password_retry: bool,
     /// Authentication method that the server requested.
     pub auth_kind: RequestedAuth,
-    /// SCRAM keys from the client's proof, kept until the login is complete.
-    pub(super) scram_keys: Option<Rc<Secret>>,
-    /// Opened with SCRAM keys from a client's proof: only for sessions that have given such a proof.
-    pub(super) requires_scram_proof: bool,
+    /// The client's password or SCRAM keys, kept until the login is complete.
+    pub(super) client_secret: Option<Rc<Secret>>,
+    /// Opened with a client's password or SCRAM keys: only for sessions that have proved a password, too.
+    pub(super) requires_proof: bool,
 }
 
 /// Limits of the attempt to open the connection, and of its address.
@@ -330,13 +328,13 @@ impl ServerConn {
                 default_isolation: None,
                 path: Rc::default(),
                 application_name,
-                client_password: None,
+
                 has_unverified_password: false,
                 command_password: None,
                 is_password_retry: false,
                 auth_kind: RequestedAuth::Trust,
-                scram_keys: None,
-                requires_scram_proof: false,
+                client_secret: None,
+                requires_proof: false,
             },
             attempt: ConnectionAttempt::default(),
             usage: Usage {

@@ -53,7 +53,7 @@ struct PoolFixture {
     pool: Pool,
     key: Rc<Key>,
     /// SCRAM keys from the proofs of the sessions' clients.
-    scram_keys: Option<Rc<Secret>>,
+    client_secret: Option<Rc<Secret>>,
     now: Instant,
     waker: Waker,
 }
@@ -97,7 +97,7 @@ impl PoolFixture {
             wire: FakeTransport::default(),
             pool,
             key: key("u"),
-            scram_keys: None,
+            client_secret: None,
             now: Instant::now(),
             waker,
         }
@@ -112,8 +112,8 @@ impl PoolFixture {
         let borrower = CheckoutRequest {
             holder: Holder::Session(SessionSlot(session)),
             application_name: None,
-            client_password: None,
-            scram_keys: self.scram_keys.as_ref(),
+            is_unverified: false,
+            client_secret: self.client_secret.as_ref(),
             waited: Duration::ZERO,
             is_exempt: false,
             login_need: LoginNeed::None,
@@ -347,16 +347,15 @@ fn server_error_is_kept_for_the_client() {
 
 /// Only the server can check such a password.
 #[test]
-fn connection_with_client_password_needs_the_same_password() {
+fn unverified_password_gets_no_pooled_connection() {
     let mut fixture = PoolFixture::new("127.0.0.1");
-    let lease = |fixture: &mut PoolFixture, session, password: &str| {
-        let secret = Secret::parse(password).unwrap();
-        let sent = ClientPassword { secret, overrides_pool_passwd: true, is_unverified: true };
+    let lease = |fixture: &mut PoolFixture, session, password: Option<&str>, is_unverified| {
+        let secret = password.and_then(Secret::parse).map(Rc::new);
         let borrower = CheckoutRequest {
             holder: Holder::Session(SessionSlot(session)),
             application_name: None,
-            client_password: Some(&sent),
-            scram_keys: None,
+            client_secret: secret.as_ref(),
+            is_unverified,
             waited: Duration::ZERO,
             is_exempt: false,
             login_need: LoginNeed::None,
@@ -366,12 +365,18 @@ fn connection_with_client_password_needs_the_same_password() {
         let key = Rc::clone(&fixture.key);
         fixture.pool.checkout(&mut fixture.wire, &key, 0, borrower, fixture.now)
     };
-    let Checkout::Opening(slot) = lease(&mut fixture, 0, "pw") else { panic!() };
+    let Checkout::Opening(slot) = lease(&mut fixture, 0, Some("pw"), true) else { panic!() };
     fixture.log_in(slot);
     fixture.pool.take_outcomes();
     fixture.make_idle(slot);
-    assert!(matches!(lease(&mut fixture, 1, "wrong"), Checkout::Opening(other) if other != slot));
-    assert!(matches!(lease(&mut fixture, 2, "pw"), Checkout::Ready(lent) if lent == slot));
+    for (password, is_unverified) in [(Some("wrong"), true), (None, false)] {
+        let Checkout::Opening(other) = lease(&mut fixture, 1, password, is_unverified) else {
+            panic!("{password:?}")
+        };
+        assert_ne!(other, slot);
+        fixture.pool.close_connection(&mut fixture.wire, other);
+    }
+    assert!(matches!(lease(&mut fixture, 2, Some("pw"), false), Checkout::Ready(lent) if lent == slot));
 }
 
 /// The server requires TLS after all: the second attempt still has the SCRAM keys.
@@ -386,7 +391,7 @@ fn second_attempt_keeps_the_proved_keys() {
     let connector =
         tls::Connector::new(&tls::ServerTlsConfig { mode: tls::SslMode::Allow, settings }).unwrap();
     fixture.pool.connectors.insert(0, Rc::new(connector));
-    fixture.scram_keys = Secret::parse("pw").map(Rc::new);
+    fixture.client_secret = Secret::parse("pw").map(Rc::new);
     let slot = fixture.start_opening(1);
     let asks = b"R\0\0\0\x08\0\0\0\x03";
     let answers = |fixture: &mut PoolFixture| {

@@ -392,7 +392,6 @@ fn may_share_channel(ctx: &Ctx<'_>, state: &ServerState, channel: &str) -> bool 
     ctx.config.shares_connections()
         && (shared.len() < MAX_SHARED_CHANNELS || shared.iter().any(|known| **known == *channel))
         && ctx.client.key().is_poolable(true)
-        && ctx.client.sent_password().is_none()
         && !ctx.client.has_own_config()
         && (channel.is_ascii() || (state.gucs().encoding().is_utf8() && channel.len() < MAX_NAME))
 }

@@ -32,10 +32,8 @@ code! {
         Write = 10,
         /// `PGPOOL SET`.
         OwnParameters = 11,
-        /// The server has checked the client's password for this connection.
-        ClearPassword = 12,
         /// `backend_clustering_mode = raw`.
-        RawMode = 13,
+        RawMode = 12,
     }
 }
 

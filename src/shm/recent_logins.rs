@@ -4,7 +4,7 @@
 //! lost entry only causes another login. All times are microseconds of CLOCK_MONOTONIC.
 #![forbid(unsafe_code)]
 
-use std::hash::Hash;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 use std::sync::atomic::Ordering;
 
 use super::segment::Segment;
@@ -34,9 +34,9 @@ const INTROSPECTION_BURST_MICROS: u64 = 20_000_000;
 pub struct LoginId(u64);
 
 impl LoginId {
-    /// Returns the ID of this login together with the hash of a further property.
-    pub fn and(self, hash: u64) -> LoginId {
-        LoginId(self.0 ^ hash)
+    /// Returns the ID of this login together with a further property.
+    pub fn and(self, property: impl Hash) -> LoginId {
+        LoginId(BuildHasherDefault::<DefaultHasher>::new().hash_one((self.0, property)))
     }
 }
 

@@ -87,6 +87,7 @@ mod role_locks;
 mod role_settings;
 mod second_way_in;
 mod secrets;
+mod sent_passwords;
 mod session_isolation;
 mod session_limits;
 mod session_overrides;

@@ -21,6 +21,8 @@ pub(crate) struct Client {
     pub(crate) parameters: BTreeMap<String, String>,
     /// Messages received during startup, except for authentication, parameters and the key.
     pub(crate) greeting: Vec<Message>,
+    /// Answer to a request for a cleartext password.
+    password: Option<String>,
 }
 
 impl Client {
@@ -69,6 +71,14 @@ impl Client {
         Ok(client)
     }
 
+    /// Logs in with a cleartext password.
+    pub(crate) fn with_password(target: &ConnectTarget, password: &str) -> Result<Client, Report> {
+        let mut client = Client::open(target);
+        client.password = Some(password.to_owned());
+        client.send_startup(target, PROTOCOL_3_0, &[])?;
+        Ok(client)
+    }
+
     /// Logs in on an open connection.
     pub(crate) fn send_startup(
         &mut self,
@@ -103,6 +113,7 @@ impl Client {
             key: Vec::new(),
             parameters: BTreeMap::new(),
             greeting: Vec::new(),
+            password: None,
         })
     }
 
@@ -115,6 +126,11 @@ impl Client {
             })?;
             match message.kind {
                 'R' if message.body == 0i32.to_be_bytes() => {}
+                'R' if message.body == 3i32.to_be_bytes()
+                    && let Some(password) = self.password.take() =>
+                {
+                    self.message('p', Body::default().text(&password)).send();
+                }
                 'R' => panic!("the server asks for a password: {:?}", message.body),
                 'E' => return Err(message.report()),
                 'K' => {

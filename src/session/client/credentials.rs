@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use super::{Client, Ctx};
 use crate::auth::pool_passwd::Secret;
-use crate::pool::{CheckoutRequest, ClientPassword, Holder, LoginNeed};
+use crate::pool::{CheckoutRequest, Holder, LoginNeed};
 
 #[derive(Default)]
 pub(super) struct Credentials {
-    /// Cleartext password of the client.
-    sent_password: Option<ClientPassword>,
     /// SCRAM keys or password that the client has proved, or the password of `database_user`.
-    proved_secret: Option<Rc<Secret>>,
+    secret: Option<Rc<Secret>>,
+    /// The client has only sent that password, and a server must still check it.
+    is_unverified: bool,
     /// Name of the client, if its key has `database_user`.
     pub(super) own_user: Option<Box<str>>,
     /// Method and identity of a single sign-on, as `system_user` of PostgreSQL.
@@ -46,32 +46,35 @@ impl Client {
         self.credentials.used().and_then(|it| it.expiry).is_some_and(|expiry| expiry <= unix_now)
     }
 
-    /// Returns the cleartext password of the client, if the servers get it.
-    #[inline]
-    pub(crate) fn sent_password(&self) -> Option<&ClientPassword> {
-        self.credentials.used()?.sent_password.as_ref()
+    /// True if the client has sent a password that no server has accepted yet.
+    pub(crate) fn has_unverified_password(&self) -> bool {
+        self.credentials.used().is_some_and(|it| it.is_unverified)
     }
 
-    /// Returns the SCRAM keys or the password that the client has proved.
-    pub(crate) fn proved_secret(&self) -> Option<&Rc<Secret>> {
-        self.credentials.used()?.proved_secret.as_ref()
+    /// Returns the client's SCRAM keys or password.
+    pub(crate) fn secret(&self) -> Option<&Rc<Secret>> {
+        self.credentials.used()?.secret.as_ref()
     }
 
-    pub(crate) fn keep_password(&mut self, password: Option<ClientPassword>) {
-        if password.is_some() {
-            self.credentials.sent_password = password;
-        }
+    pub(crate) fn keep_unverified_password(&mut self, password: Rc<Secret>) {
+        self.credentials.secret = Some(password);
+        self.credentials.is_unverified = true;
+    }
+
+    /// Records that a server has admitted the client. A password that it has not checked proves nothing, and is dropped.
+    pub(crate) fn end_password_check(&mut self, was_checked: bool) {
+        self.credentials.is_unverified = false;
+        self.credentials.secret.take_if(|_| !was_checked);
     }
 
     pub(crate) fn keep_secret(&mut self, secret: Option<Rc<Secret>>) {
         if secret.is_some() {
-            self.credentials.proved_secret = secret;
+            self.credentials.secret = secret;
         }
     }
 
     pub(super) fn replace_credentials(&mut self, secret: Option<Secret>) {
-        self.credentials.sent_password = None;
-        self.credentials.proved_secret = secret.map(Rc::new);
+        self.credentials.secret = secret.map(Rc::new);
     }
 
     /// Returns whether the next connection must be a new login to its server.
@@ -88,8 +91,8 @@ impl Client {
         CheckoutRequest {
             holder: Holder::Session(self.slot),
             application_name: self.application_name(),
-            client_password: self.sent_password(),
-            scram_keys: self.proved_secret(),
+            is_unverified: self.has_unverified_password(),
+            client_secret: self.secret(),
             waited,
             is_exempt: self.identity.key.is_replication(),
             login_need: self.login_need,

@@ -145,9 +145,9 @@ impl Ctx<'_> {
 
     /// Counts a new pin of the session for the statement that has caused it.
     pub(crate) fn count_pin(&self, pin: PinCause, detail: &str) {
-        use PinCause::{ClearPassword, OwnParameters, RawMode, SessionObject};
+        use PinCause::{OwnParameters, RawMode, SessionObject};
         let Statistics { owner, pin_source, .. } = &self.client.activity.statistics;
-        if !matches!(pin, PinCause::None | SessionObject | OwnParameters | ClearPassword | RawMode)
+        if !matches!(pin, PinCause::None | SessionObject | OwnParameters | RawMode)
             && let Some(source) = pin_source.take()
             && let Some(statement) =
                 self.shared.statements.as_ref().and_then(|all| all.find(*owner, source.0))

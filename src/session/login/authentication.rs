@@ -16,7 +16,7 @@ use crate::auth::hba::{self, HbaMatch, Host, Interface, Map, Method};
 use crate::auth::password::Password;
 use crate::auth::pool_passwd::Secret;
 use crate::auth::server_login::RequestedAuth;
-use crate::pool::{ClientPassword, Failure, FailureKind, KnownLogin};
+use crate::pool::{Failure, FailureKind, KnownLogin};
 use crate::session::client::Ctx;
 use crate::session::halt::{Halt, Step};
 use crate::session::worker::WorkerTask;
@@ -26,6 +26,8 @@ use crate::wire::backend;
 use crate::wire::frame::Header;
 
 const TOO_MANY_WAITING: &str = "too many clients are waiting for authentication, try again later";
+const UNCHECKED_PASSWORD: &str = "the user is not in pool_passwd, and the server requires no password: \
+    demand one in pg_hba.conf, or set allow_server_trust = on";
 const TOO_MANY_FAILED_LOGINS: &str = "too many failed logins from this address, try again later";
 
 /// Checks the client's response.
@@ -48,8 +50,8 @@ pub(crate) enum ExternalCheck {
     Token,
     /// The client's Kerberos token.
     Gss(GssLogin),
-    /// The client's password. `kept`: the password to use for the servers if it is correct.
-    Password { method: &'static str, server_password: Option<ClientPassword> },
+    /// The client's password. `server_password`: the password to use for the servers if it is correct.
+    Password { method: &'static str, server_password: Option<Rc<Secret>> },
 }
 
 impl Login {
@@ -90,6 +92,10 @@ impl Login {
             Method::Reject => self.reject_by_hba(ctx, "pool_hba.conf rejects connection"),
             Method::Md5 => self.find_user_secret(ctx, AuthMethod::Md5),
             Method::ScramSha256 => self.find_user_secret(ctx, AuthMethod::Scram),
+            Method::Password if self.may_pass_trust_on(ctx) => {
+                self.phase = LoginPhase::AwaitingServer { is_authenticated: false };
+                self.attach_first_server(ctx);
+            }
             Method::Password => self.find_user_secret(ctx, AuthMethod::Clear),
             Method::Cert(map) => self.check_certificate(ctx, map.as_deref()),
             Method::Peer(map) => self.check_peer(ctx, map),
@@ -101,6 +107,18 @@ impl Login {
                 self.start_authentication(ctx, AuthMethod::Clear, PasswordChecker::Ldap(options))
             }
         }
+    }
+
+    /// True if the server is tried without a password first. Drivers fail if they are asked for one that they lack.
+    fn may_pass_trust_on(&self, ctx: &mut Ctx<'_>) -> bool {
+        ctx.config.allow_server_trust
+            && !self.is_checked_only_here(ctx)
+            && ctx.config.auth_query.is_empty()
+            && ctx.shared.auth.passwords.get(&ctx.client.key().user).is_none()
+            && self
+                .first_node(ctx)
+                .and_then(|node| ctx.pool.known_login(node, ctx.client.key()))
+                .is_none_or(|login| login.auth_kind == RequestedAuth::Trust)
     }
 
     fn look_up_host_name(&mut self, ctx: &mut Ctx<'_>) {
@@ -145,7 +163,7 @@ impl Login {
             }
             (ExternalCheck::Token, LookupResult::Token(verdict)) => self.on_token_checked(ctx, verdict),
             (ExternalCheck::Password { server_password: kept, .. }, LookupResult::Checked(Ok(()))) => {
-                ctx.client.keep_password(kept);
+                ctx.client.keep_secret(kept);
                 self.accept(ctx);
             }
             (ExternalCheck::Password { method, .. }, LookupResult::Checked(Err(why))) => {
@@ -274,10 +292,7 @@ impl Login {
     /// Checks a cleartext password.
     fn check_cleartext_password(&mut self, ctx: &mut Ctx<'_>, password: Password) {
         let LoginPhase::Authenticating { checker, .. } = &self.phase else { return };
-        let client_password = |comes_first, is_unproven| {
-            let secret = Secret::Plain((*password).to_owned().into());
-            ClientPassword { secret, overrides_pool_passwd: comes_first, is_unverified: is_unproven }
-        };
+        let sent = Rc::new(Secret::Plain((*password).to_owned().into()));
         let user = ctx.client.key().user.clone();
         match checker.clone() {
             PasswordChecker::Internal => {
@@ -290,7 +305,7 @@ impl Login {
                 }
                 let checked = secret.map(|secret| check_password(&user, secret, &password));
                 if checked == Some(Ok(())) {
-                    ctx.client.keep_password(Some(client_password(true, false)));
+                    ctx.client.keep_secret(Some(sent));
                     return self.accept(ctx);
                 }
                 self.password_error = checked.and_then(Result::err);
@@ -299,7 +314,8 @@ impl Login {
                     return self
                         .reject_password(ctx, why.as_deref().unwrap_or("the user is not in pool_passwd"));
                 }
-                ctx.client.keep_password(Some(client_password(true, true)));
+                ctx.client.keep_unverified_password(sent);
+                ctx.enter_endpoint();
                 self.phase = LoginPhase::AwaitingServer { is_authenticated: false };
                 self.attach_first_server(ctx);
             }
@@ -307,13 +323,13 @@ impl Login {
             PasswordChecker::Pam(options) => {
                 let check = ExternalCheck::Password {
                     method: "PAM",
-                    server_password: Some(client_password(false, false)),
+                    server_password: ctx.shared.auth.passwords.get(&user).is_none().then_some(sent),
                 };
                 let from = ctx.client.peer().ip();
                 self.start_external_check(ctx, check, LookupRequest::Pam { options, user, password, from });
             }
             PasswordChecker::Ldap(options) => {
-                let server_password = options.backend_use_password.then(|| client_password(true, false));
+                let server_password = options.backend_use_password.then_some(sent);
                 let check = ExternalCheck::Password { method: "LDAP", server_password };
                 self.start_external_check(ctx, check, LookupRequest::Ldap { options, user, password });
             }
@@ -339,46 +355,53 @@ impl Login {
     /// Authenticates the client by the method that a server has requested.
     pub(super) fn on_server_auth_request(&mut self, ctx: &mut Ctx<'_>, login: &KnownLogin) {
         let requested_auth = login.auth_kind;
+        if ctx.client.has_unverified_password() {
+            if !self.accept_sent_password(ctx, requested_auth) {
+                return;
+            }
+            if super::locks::prefers_standby(ctx) {
+                if !ctx.client.key().is_replication() {
+                    self.core.servers.release_login_servers(ctx);
+                }
+                return self.enter_database(ctx);
+            }
+            self.phase = LoginPhase::AwaitingServer { is_authenticated: true };
+            return self.continue_startup(ctx, login);
+        }
         if requested_auth != RequestedAuth::Trust && self.can_start_without_server(ctx) {
             // The client may take long to answer.
             self.core.servers.release_login_servers(ctx);
         }
-        if ctx.client.sent_password().is_none() {
-            return match self.can_request_password(ctx, requested_auth) {
-                true => self.request_password(ctx),
-                false => self.start_authentication(
-                    ctx,
-                    AuthMethod::from(requested_auth),
-                    PasswordChecker::Internal,
-                ),
-            };
+        match self.can_request_password(ctx, requested_auth) {
+            true => self.request_password(ctx),
+            false => {
+                self.start_authentication(ctx, AuthMethod::from(requested_auth), PasswordChecker::Internal)
+            }
         }
+    }
+
+    /// Answers a client after a server has accepted a login with its password. Returns false if the client was rejected.
+    pub(super) fn accept_sent_password(&mut self, ctx: &mut Ctx<'_>, requested_auth: RequestedAuth) -> bool {
         // A server that gets the password itself decides, as with pgpool-II: it may ask LDAP or PAM.
         let decides = ctx.shared.auth.hba.is_none() && requested_auth == RequestedAuth::Password;
-        if let Some(why) = self.password_error.take().filter(|_| !decides) {
-            let but = if requested_auth.checks_password() {
-                ", but the server accepts it: pool_passwd is outdated"
-            } else {
-                ""
-            };
-            return self.reject_password(ctx, &format!("{why}{but}"));
+        let was_checked = requested_auth.checks_password();
+        let is_trusted = requested_auth == RequestedAuth::Trust && ctx.config.allow_server_trust;
+        match self.password_error.take().filter(|_| !decides) {
+            Some(why) if was_checked => self
+                .reject_password(ctx, &format!("{why}, but the server accepts it: pool_passwd is outdated")),
+            Some(why) => self.reject_password(ctx, &why),
+            None if !was_checked && !is_trusted => self.reject_password(ctx, UNCHECKED_PASSWORD),
+            None if self.is_throttled(ctx) => self.reject_throttled(ctx),
+            None => {
+                ctx.client.end_password_check(was_checked);
+                ctx.enter_endpoint();
+                let mut out = Vec::new();
+                backend::put_auth_ok(&mut out);
+                ctx.send(&out);
+                return true;
+            }
         }
-        if !requested_auth.checks_password() {
-            // The password has not been checked at all.
-            return self
-                .reject_password(ctx, "the user is not in pool_passwd, and the server requires no password");
-        }
-        if self.is_throttled(ctx) {
-            return self.reject_throttled(ctx);
-        }
-        let mut out = Vec::new();
-        backend::put_auth_ok(&mut out);
-        ctx.send(&out);
-        if super::locks::prefers_standby(ctx) {
-            return self.enter_database(ctx);
-        }
-        self.phase = LoginPhase::AwaitingServer { is_authenticated: true };
-        self.continue_startup(ctx, login);
+        false
     }
 
     /// True if the client may be asked for a cleartext password: the server asks for one, too, or
@@ -386,12 +409,13 @@ impl Login {
     pub(super) fn can_request_password(&self, ctx: &Ctx<'_>, requested_auth: RequestedAuth) -> bool {
         let shared = &ctx.shared;
         let waits = matches!(self.phase, LoginPhase::AwaitingServer { is_authenticated: false })
-            && ctx.client.sent_password().is_none()
-            && shared.auth.hba.is_none();
+            && !ctx.client.has_unverified_password();
         let known = shared.auth.passwords.get(&ctx.client.key().user);
         waits
             && match requested_auth {
                 RequestedAuth::Trust | RequestedAuth::OwnIdentity => false,
+                // Of its methods, only `password` leads to a server before the authentication.
+                _ if shared.auth.hba.is_some() => true,
                 RequestedAuth::Password => !matches!(known, Some(Secret::Plain(_))),
                 RequestedAuth::Md5 | RequestedAuth::Scram => {
                     known.is_none() && ctx.config.allow_clear_text_frontend_auth
@@ -414,8 +438,7 @@ impl Login {
     /// True if the server has rejected a password that only the server can check. Its error message is not
     /// for unauthenticated clients.
     pub(super) fn is_rejected_by_server(&self, ctx: &Ctx<'_>, failure: &Failure) -> bool {
-        let is_unproven = ctx.client.sent_password().is_some_and(|sent| sent.is_unverified);
-        is_unproven
+        ctx.client.has_unverified_password()
             && matches!(self.phase, LoginPhase::AwaitingServer { is_authenticated: false })
             && failure.kind == FailureKind::Denied
     }

@@ -83,8 +83,12 @@ impl Login {
         }
         let key = Rc::clone(ctx.client.key());
         let id = ctx.pool.login_id(node, &key, ctx.client.checkout_request(Duration::ZERO));
+        let is_unverified = ctx.client.has_unverified_password();
         let is_recent = ctx.is_recent_login(id)
-            && known.as_ref().is_some_and(|it| ctx.is_recent_login(it.confirmed_by(id)));
+            && known.as_ref().is_some_and(|it| {
+                ctx.is_recent_login(it.confirmed_by(id))
+                    && (!is_unverified || ctx.is_recent_login(it.password_checked_by(id)))
+            });
         let must_log_in = !is_recent && ctx.client.login_need() == LoginNeed::None;
         if must_log_in {
             // The client may have held a pooled connection during its authentication.
@@ -92,6 +96,13 @@ impl Login {
         }
         let needs_no_connection = self.can_start_without_server(ctx);
         match &known {
+            Some(login) if is_recent && is_unverified && self.core.servers.links().is_empty() => {
+                ctx.client.require_login(LoginNeed::None);
+                if self.accept_sent_password(ctx, login.auth_kind) {
+                    self.enter_database(ctx);
+                }
+                return;
+            }
             Some(login) if is_recent && needs_no_connection && !self.must_verify_database(ctx) => {
                 return self.continue_startup(ctx, login);
             }
@@ -215,7 +226,6 @@ impl Login {
         let view = &ctx.view;
         ctx.pool.settings.has_queue(ctx.client.key())
             && ctx.client.key().is_poolable(true)
-            && ctx.client.sent_password().is_none()
             && view.primary_or_home().is_some_and(|node| self.core.servers.is_node_usable(ctx, node))
     }
 

@@ -199,7 +199,7 @@ impl Core {
     fn change_shared_pool(&mut self, ctx: &mut Ctx<'_>) {
         let pool_key = SharedPoolKey {
             key: Rc::clone(ctx.client.key()),
-            has_proved: ctx.client.proved_secret().is_some(),
+            has_proved: ctx.client.secret().is_some(),
             settings: self.state.gucs().all(ctx.catalog_epoch()),
         };
         self.servers.shared_pooling.shared_pool = Some((self.state.gucs().newest(), ctx.pool.join(pool_key)));
@@ -253,7 +253,6 @@ pub(crate) fn reason_not_to_share(ctx: &Ctx<'_>, state: &ServerState) -> Option<
     };
     match () {
         () if ctx.client.has_own_config() => Some(PinCause::OwnParameters),
-        () if ctx.client.sent_password().is_some() => Some(PinCause::ClearPassword),
         () if ctx.routes.mode == Mode::Raw => Some(PinCause::RawMode),
         () => (state.prepared().has_uncopyable_statement() && has_uncopyable_statement())
             .then_some(PinCause::PreparedStatement),
