@@ -194,6 +194,10 @@ impl Statement {
             ["SET", "LOCAL", name, "TO" | "=", value] => {
                 SetLocal { name: owned(name), value: unquote(value) }
             }
+            // The model has no constraints. Like a local setting, the mode ends with the transaction.
+            ["SET", "CONSTRAINTS", "ALL", mode] => {
+                SetLocal { name: owned("constraints"), value: owned(mode) }
+            }
             ["SET", name, "TO", value] => {
                 Set { name: unquote(name), value: unquote(value.trim_start_matches('E')) }
             }
