@@ -2,12 +2,19 @@
 //!
 //! The hash is the same in every process and after a restart. It takes one pass over the bytes without
 //! PostgreSQL's grammar: it need not be correct for every text, only deterministic, cheap and safe for any
-//! bytes. A list of literals (`IN (1, 2, 3)`) counts as one.
+//! bytes. The whole text counts, but not the length of its lists:
+//!
+//! | Text | Hashed as |
+//! |---|---|
+//! | `IN (1, 2, 3)` | `in(?)` |
+//! | `IN ($1::uuid, $2::uuid)` | `in(?::uuid)` |
+//! | `VALUES (1, now()), (2, now())` | `values(?,now())` |
+//! | `VALUES (1, 'a'::date), (DEFAULT, NULL)` | `values(?::date)` |
 
 use memchr::{memchr, memchr2};
 
-/// Length of the normalised text from which on the rest is ignored. Comments and literals do not move this limit.
-pub(super) const MAX_HASHED_BYTES: usize = 4096;
+/// Maximum of [`Fingerprint::length`].
+const MAX_LENGTH: usize = 4096;
 /// Replaces a literal or a parameter.
 const LITERAL: u8 = b'?';
 /// Multiplier of the hash: 2^64 divided by the golden ratio.
@@ -24,11 +31,10 @@ pub struct Fingerprint {
 
 /// Returns the fingerprint of a text as the client sent it.
 pub fn fingerprint(text: &[u8]) -> Fingerprint {
-    let mut out = NormalizedHasher::default();
+    let mut out =
+        Normalized { text: Vec::with_capacity(text.len().min(MAX_LENGTH)), ..Normalized::default() };
     let mut rest = text;
-    while let Some((&byte, behind)) = rest.split_first()
-        && (out.bytes as usize) < MAX_HASHED_BYTES
-    {
+    while let Some((&byte, behind)) = rest.split_first() {
         let before = || text.iter().nth_back(rest.len()).copied().unwrap_or(b' ');
         rest = match KIND[usize::from(byte)] {
             Kind::Word => {
@@ -44,7 +50,7 @@ pub fn fingerprint(text: &[u8]) -> Fingerprint {
                         out.literal();
                         after_string(string, false)
                     }
-                    _ if is_value_word(word) && (out.has_comma || is_before_value(out.last)) => {
+                    _ if is_value_word(word) && out.text.last().copied().is_some_and(is_before_value) => {
                         out.literal();
                         behind
                     }
@@ -65,8 +71,7 @@ pub fn fingerprint(text: &[u8]) -> Fingerprint {
             }
             Kind::Name => {
                 let (name, behind) = behind.split_at(memchr(b'"', behind).map_or(behind.len(), |at| at + 1));
-                out.exact(byte);
-                name.iter().for_each(|b| out.exact(*b));
+                out.quoted_name(name);
                 behind
             }
             Kind::Dollar => match after_dollar(behind) {
@@ -102,7 +107,7 @@ pub fn fingerprint(text: &[u8]) -> Fingerprint {
             },
         };
     }
-    Fingerprint { key: out.finish(), length: text.len().min(MAX_HASHED_BYTES) }
+    Fingerprint { key: out.finish(), length: text.len().min(MAX_LENGTH) }
 }
 
 #[derive(Clone, Copy)]
@@ -241,88 +246,128 @@ fn slice_from(rest: &[u8], at: Option<usize>) -> &[u8] {
     at.and_then(|at| rest.get(at..)).unwrap_or_default()
 }
 
-/// Hash state of the normalised text.
+/// The normalised text.
 #[derive(Default)]
-struct NormalizedHasher {
-    hash: u64,
-    /// Bytes not hashed yet, the last in the lowest byte.
-    part: u64,
-    bytes: u32,
-    last: u8,
-    ends_with_word: bool,
-    ends_with_literal: bool,
-    /// A comma after a literal, dropped if another literal follows.
-    has_comma: bool,
+struct Normalized {
+    text: Vec<u8>,
+    /// The list within the innermost parentheses.
+    list: List,
+    /// The lists around it.
+    outer: Vec<List>,
+    /// Length of the text after its last literal.
+    literal_end: usize,
 }
 
-impl NormalizedHasher {
-    #[inline]
-    fn byte(&mut self, byte: u8) {
-        self.last = byte;
-        self.part = self.part << 8 | u64::from(byte);
-        self.bytes = self.bytes.wrapping_add(1);
-        if self.bytes.is_multiple_of(8) {
-            self.mix();
-        }
-    }
+/// Positions at which the last two items of a list begin. They are equal before its first comma.
+#[derive(Clone, Copy, Default)]
+struct List {
+    previous: usize,
+    current: usize,
+}
 
-    #[inline]
-    fn mix(&mut self) {
-        let product = u128::from(self.hash ^ self.part) * u128::from(MULTIPLIER);
-        self.hash = (product as u64) ^ ((product >> 64) as u64) ^ self.part.rotate_left(23);
-        self.part = 0;
-    }
-
-    fn flush_comma(&mut self) {
-        if std::mem::take(&mut self.has_comma) {
-            self.byte(b',');
-        }
-        self.ends_with_literal = false;
-    }
-
+impl Normalized {
     fn word(&mut self, word: &[u8]) {
-        self.flush_comma();
-        if self.ends_with_word {
-            self.byte(b' ');
+        if self.text.last().is_some_and(|last| is_word(*last) || self.literal_end == self.text.len()) {
+            self.text.push(b' ');
         }
-        word.iter().for_each(|byte| self.byte(byte.to_ascii_lowercase()));
-        self.ends_with_word = true;
+        self.text.extend(word.iter().map(u8::to_ascii_lowercase));
+    }
+
+    /// Adds a name without its opening quote.
+    fn quoted_name(&mut self, name: &[u8]) {
+        self.text.push(b'"');
+        self.text.extend_from_slice(name);
     }
 
     fn literal(&mut self) {
-        if std::mem::take(&mut self.has_comma) {
-            self.ends_with_literal = true;
-            return;
+        if self.literal_end + 1 == self.text.len() && self.text.ends_with(&[LITERAL, b',']) {
+            return self.drop_item();
         }
-        if self.ends_with_word {
-            self.byte(b' ');
-        }
-        self.byte(LITERAL);
-        (self.ends_with_literal, self.ends_with_word) = (true, true);
+        self.word(&[LITERAL]);
+        self.literal_end = self.text.len();
     }
 
     fn sign(&mut self, byte: u8) {
-        if byte == b',' && self.ends_with_literal {
-            self.flush_comma();
-            (self.has_comma, self.ends_with_word) = (true, false);
-            return;
+        if matches!(byte, b',' | b')' | b']') {
+            self.drop_repeated_item();
         }
-        self.exact(byte);
+        self.text.push(byte);
+        let end = self.text.len();
+        match byte {
+            b',' => self.list = List { previous: self.list.current, current: end },
+            b'(' | b'[' => {
+                self.outer.push(std::mem::replace(&mut self.list, List { previous: end, current: end }))
+            }
+            b')' | b']' => {
+                self.list = self.outer.pop().unwrap_or_default();
+                // No comma follows the last row of VALUES. Only the first parentheses of an item can be a row.
+                if self.text.get(self.list.current) == Some(&b'(') {
+                    self.drop_repeated_item();
+                    self.list.previous = self.list.current;
+                }
+            }
+            _ => {}
+        }
     }
 
-    fn exact(&mut self, byte: u8) {
-        self.flush_comma();
-        self.byte(byte);
-        self.ends_with_word = false;
+    /// Removes the last item if it only adds values to the item before it.
+    fn drop_repeated_item(&mut self) {
+        let List { previous, current } = self.list;
+        let (Some([before @ .., b',']), Some(item)) =
+            (self.text.get(previous..current), self.text.get(current..))
+        else {
+            return;
+        };
+        // The first item also has the words before the list.
+        let is_repeated =
+            before.strip_suffix(item).is_some_and(|start| start.is_empty() || item.starts_with(b"("));
+        if is_repeated && item.contains(&LITERAL)
+            || before.ends_with(b")") && is_row_of_values(item)
+            || is_value(item) && is_value(before)
+        {
+            self.drop_item();
+        }
     }
 
-    fn finish(mut self) -> u64 {
-        self.flush_comma();
-        self.part ^= u64::from(self.bytes) << 56;
-        self.mix();
-        self.mix();
-        self.hash.max(1)
+    /// Removes the last item with the comma before it.
+    fn drop_item(&mut self) {
+        self.text.truncate(self.list.current.saturating_sub(1));
+        self.list.current = self.list.previous;
+        self.literal_end = if self.text.ends_with(&[LITERAL]) { self.text.len() } else { 0 };
     }
+
+    fn finish(self) -> u64 {
+        let mix = |hash: u64, part: u64| {
+            let product = u128::from(hash ^ part) * u128::from(MULTIPLIER);
+            (product as u64) ^ ((product >> 64) as u64) ^ part.rotate_left(23)
+        };
+        let (parts, rest) = self.text.as_chunks();
+        let hash = parts.iter().map(|part| u64::from_be_bytes(*part)).fold(0, mix);
+        let rest = rest.iter().fold(0, |part, byte| part << 8 | u64::from(*byte));
+        mix(mix(hash, rest ^ (self.text.len() as u64) << 56), 0).max(1)
+    }
+}
+
+/// True for the normalised form of DEFAULT, or of a literal with or without a cast.
+fn is_value(item: &[u8]) -> bool {
+    /// Bounds the work for a list whose first item is compared with all others.
+    const MAX_TYPE_NAME: usize = 140;
+    match item {
+        [LITERAL] | b"default" => true,
+        [LITERAL, b':', b':', name @ ..] => {
+            name.len() <= MAX_TYPE_NAME
+                && name.split(|byte| *byte == b' ').skip(1).all(|word| {
+                    matches!(word, b"with" | b"without" | b"time" | b"zone" | b"precision" | b"varying")
+                })
+                && name.iter().all(|byte| is_word(*byte) || b" .\"[]".contains(byte))
+        }
+        _ => false,
+    }
+}
+
+/// True for values in parentheses, which have become one value by then.
+fn is_row_of_values(item: &[u8]) -> bool {
+    matches!(item, [b'(', value @ .., b')'] if is_value(value))
 }
 
 #[cfg(test)]
@@ -348,7 +393,7 @@ mod tests {
             ("SELECT -1, a + -2, b IN (3,-4)", "SELECT 1, a + 2, b IN (3)"),
             ("SELECT a-1, f()-2", "SELECT a - 1, f() - -2"),
             ("VALUES (1, 2)", "VALUES (true, NULL); -- a"),
-            ("SELECT a FROM t", &format!("/* {} */ SELECT a FROM t", "x".repeat(MAX_HASHED_BYTES))),
+            ("SELECT a FROM t", &format!("/* {} */ SELECT a FROM t", "x".repeat(MAX_LENGTH))),
             ("SELECT 0x1F", "SELECT 1_000"),
             ("SELECT 1", "SELECT 2;  "),
             ("SELECT 1", "/* a /* b */ c */ SELECT 1 -- d"),
@@ -403,10 +448,27 @@ mod tests {
     }
 
     #[test]
-    fn long_text_is_hashed_only_up_to_limit() {
+    fn end_of_a_long_text_counts() {
         let long = |tail: &str| fingerprint(format!("SELECT {}{tail}", "a + ".repeat(3000)).as_bytes());
-        assert_eq!(long("b"), long("c"));
-        assert_eq!(long("b").length, MAX_HASHED_BYTES);
+        assert_ne!(long("b"), long("c"));
+        assert_eq!(long("b").length, MAX_LENGTH);
+    }
+
+    #[test]
+    fn length_of_a_list_is_ignored() {
+        for (start, first, other, end) in [
+            ("SELECT a FROM t WHERE id IN (", "1", "-2", ") AND b"),
+            ("SELECT a FROM t WHERE id IN (", "$1::uuid", "$2::uuid", ")"),
+            ("SELECT a FROM t WHERE id IN (", "lower('a')", "lower('b')", ")"),
+            ("SELECT a FROM t WHERE id = ANY(ARRAY[", "CAST(1 AS int)", "CAST(2 AS int)", "])"),
+            ("SELECT a FROM t WHERE (a, b) IN (", "(1, 'a')", "(2, 'b')", ")"),
+            ("INSERT INTO t (a, b) VALUES ", "(1, now())", "(2, now())", " RETURNING a, b"),
+            ("INSERT INTO t (a, b) VALUES ", "(1, 'a'::timestamp with time zone)", "(DEFAULT, NULL)", ""),
+        ] {
+            let list = |count| key(&format!("{start}{first}{}{end}", format!(", {other}").repeat(count)));
+            assert_eq!([list(1), list(2), list(2000)], [list(0); 3], "{first}");
+            assert_ne!(list(2), key(&format!("{start}{first}, (SELECT 1){end}")));
+        }
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Comments of a text, and the text without its literals, for traces and statistics.
 
 use super::ParseOutcome;
-use super::fingerprint::{MAX_HASHED_BYTES, is_before_value, is_value_word};
+use super::fingerprint::{is_before_value, is_value_word};
 use super::tokens::token_end;
 
 /// Returns the tokens of a text. If a quote or comment is not closed, the last one is the rest of the text.
@@ -102,7 +102,7 @@ fn without_setting_values(text: &str) -> String {
 
 /// Returns a text without literals in one line of at most `max` bytes.
 pub fn summary(text: &[u8], parse: ParseOutcome, max: usize) -> String {
-    let text = without_literals(&String::from_utf8_lossy(text.get(..MAX_HASHED_BYTES).unwrap_or(text)));
+    let text = without_literals(&String::from_utf8_lossy(text));
     let command = text.split(|letter: char| !letter.is_ascii_alphabetic()).next().unwrap_or_default();
     let mut words: Vec<&str> = text.split_ascii_whitespace().collect();
     if parse == ParseOutcome::Failed {
@@ -112,16 +112,33 @@ pub fn summary(text: &[u8], parse: ParseOutcome, max: usize) -> String {
     shorten(&words.join(" "), max)
 }
 
-/// Cuts a text to `max` bytes in its middle, since tables and conditions follow long lists of columns.
+/// Cuts a text to `max` bytes. Keeps its start, its end and its outer FROM, which may follow a long list of columns.
 pub fn shorten(text: &str, max: usize) -> String {
     const GAP: &str = " ... ";
     if text.len() <= max {
         return text.to_owned();
     }
-    let half = max.saturating_sub(GAP.len()) / 2;
-    let (start, _) = text.split_at(text.floor_char_boundary(half));
-    let (_, end) = text.split_at(text.ceil_char_boundary(text.len() - half));
-    [start, GAP, end].concat()
+    let start = |text: &str, length| text.split_at(text.floor_char_boundary(length)).0.to_owned() + GAP;
+    let end = |length| text.split_at(text.ceil_char_boundary(text.len() - length)).1;
+    let (half, third) = (max.saturating_sub(GAP.len()) / 2, max.saturating_sub(2 * GAP.len()) / 3);
+    match outer_from(text).filter(|tables| tables.len() > half && text.len() - tables.len() > third) {
+        None => start(text, half) + end(half),
+        Some(tables) if tables.len() <= 2 * third => start(text, third) + tables,
+        Some(tables) => start(text, third) + &start(tables, third) + end(third),
+    }
+}
+
+/// Returns the text from its first FROM outside of parentheses on.
+fn outer_from(text: &str) -> Option<&str> {
+    let (mut at, mut depth) = (0, 0_isize);
+    for token in tokens(text) {
+        depth += isize::from(token == "(") - isize::from(token == ")");
+        if depth == 0 && token.eq_ignore_ascii_case("from") {
+            return text.get(at..);
+        }
+        at += token.len();
+    }
+    None
 }
 
 /// True for a string, also for one that is not closed.
@@ -163,6 +180,17 @@ mod tests {
         ] {
             assert_eq!(without_literals(text), expected, "{text}");
         }
+    }
+
+    #[test]
+    fn summary_keeps_the_tables() {
+        let text = format!(
+            "SELECT extract(day FROM a){} FROM orders WHERE {}z",
+            ", b".repeat(3000),
+            "c AND ".repeat(99)
+        );
+        let short = summary(text.as_bytes(), ParseOutcome::Ok, 100);
+        assert!(short.len() <= 100 && short.contains(" FROM orders ") && short.ends_with("AND z"), "{short}");
     }
 
     #[test]
