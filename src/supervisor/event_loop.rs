@@ -507,7 +507,8 @@ impl Supervisor {
             | Request::SetRule(_)
             | Request::DropRule(_)
             | Request::SetWeight { .. } => match self.service_owner {
-                ServiceOwner::Current => self.apply_to_all_programs(request),
+                // A new program that is starting has read the settings already.
+                ServiceOwner::Current if self.successor.is_none() => self.apply_to_all_programs(request),
                 _ => Answer::Refused(UPGRADE_IN_PROGRESS.to_owned()),
             },
             Request::Adopt(setting, version) => self.adopt(setting, version),

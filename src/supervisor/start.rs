@@ -147,6 +147,7 @@ fn prepare(
     if config.has_channel() {
         segment.expect_members();
     }
+    super::upgrade::weights::inherit(&segment, &config);
     statement_rules::restore(&segment, &status_file.sibling_path(statement_rules::NAME));
     let listeners = listen::open(&config, inheritance.as_mut().map(|inheritance| &mut inheritance.listeners))
         .map_err(|error| Failure { text: error.to_string(), exit: exit::FATAL })?;

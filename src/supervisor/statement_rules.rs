@@ -8,7 +8,7 @@ use super::event_loop::Supervisor;
 use super::file_writer::FileUpdate;
 use super::status_file::StatusFile;
 use super::upgrade::ServiceOwner;
-use crate::admin::{RuleDefinition, StatementFingerprint, describe_rule};
+use crate::admin::describe_rule;
 use crate::ipc::message::Answer;
 use crate::shm::{Segment, StatementRule};
 use crate::sys::clock;
@@ -31,7 +31,7 @@ pub(super) fn restore(segment: &Segment, path: &Path) {
         }
     };
     for line in text.lines() {
-        match serde_json::from_str(line).ok().or_else(|| parse_block(line)) {
+        match serde_json::from_str(line).ok() {
             Some(rule) if time_left(&rule) == Some(Duration::ZERO) => {}
             Some(rule) if segment.set_statement_rule(&rule) => {
                 crate::log!(Log, "restored {}", describe_rule(&rule));
@@ -39,14 +39,6 @@ pub(super) fn restore(segment: &Segment, path: &Path) {
             _ => crate::log!(Warning, "ignored a line of {}: {line:?}", path.display()),
         }
     }
-}
-
-/// Parses a line of earlier versions: fingerprint, time and reason.
-fn parse_block(line: &str) -> Option<StatementRule> {
-    let (fingerprint, rest) = line.split_once(' ')?;
-    let (time, reason) = rest.split_once(' ')?;
-    let fingerprint = u64::from_str_radix(fingerprint, 16).ok().filter(|number| *number != 0)?;
-    Some(RuleDefinition::block(StatementFingerprint(fingerprint), reason).to_rule(time.parse().ok()?))
 }
 
 fn time_left(rule: &StatementRule) -> Option<Duration> {
@@ -96,16 +88,5 @@ impl Supervisor {
             });
         }
         Answer::Done
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn block_of_an_earlier_version_becomes_a_rule() {
-        let rule = parse_block("00000000000000ff 1700000000 too slow").unwrap();
-        assert_eq!((rule.fingerprint, rule.rejects, rule.reason.as_str()), (255, true, "too slow"));
     }
 }

@@ -362,6 +362,34 @@ fn old_program_answers_accepted_rest_and_pcp_clients() {
 }
 
 #[test]
+fn upgrade_keeps_weights_unless_the_file_has_new_ones() {
+    let mut fixture = UpgradeFixture::start(conf());
+    Client::connect(&fixture.target()).run(&["PGPOOL WEIGHT 1 0", "PGPOOL WEIGHT 2 0"]);
+    let old = fixture.pid();
+    fixture.balancer.rewrite(|conf| conf.set("backend_weight2", "3"));
+    fixture.upgrade();
+    wait::until_true("the old program to end", || !process::is_alive(old));
+    let nodes = Client::connect(&fixture.target()).query("SHOW POOL_NODES");
+    assert_eq!(nodes.column("lb_weight"), ["0.250000", "0.000000", "0.750000"]);
+}
+
+#[test]
+fn command_right_after_an_upgrade_reaches_the_new_program() {
+    let fixture = UpgradeFixture::start(conf().set("rest_api_enabled", "on"));
+    let (old, _session) = (fixture.pid(), Client::connect(&fixture.target()));
+    rest::get(&fixture.balancer, "/api/v1/status").success_json();
+    fixture.balancer.signal(Signal::SIGUSR2);
+    fixture.balancer.wait_log("upgrade: started");
+    // The old supervisor is slow to tell its children.
+    fixture.balancer.signal(Signal::SIGSTOP);
+    wait::until_true("the takeover", || fixture.pid() != old);
+    for _ in 0..10 {
+        rest::post(&fixture.balancer, "/api/v1/control/reload", "").success_json();
+    }
+    fixture.balancer.signal(Signal::SIGCONT);
+}
+
+#[test]
 fn rest_api_is_served_by_the_new_program() {
     let fixture = UpgradeFixture { balancer: Balancer::start(conf().set("rest_api_enabled", "on")) };
     let status = || rest::get(&fixture.balancer, "/api/v1/status").success_json();

@@ -10,6 +10,7 @@ mod lease;
 mod memory;
 mod nodes;
 pub(super) mod oauth_keys;
+pub(super) mod weights;
 
 use std::ffi::{OsStr, OsString};
 use std::io;
@@ -196,6 +197,7 @@ impl Supervisor {
         self.segment.suspend_results(true);
         match self.start_successor() {
             Ok(successor) => {
+                self.segment.set_successor(Some(successor.pid));
                 crate::log!(Log, "upgrade: started {} with pid: {}", path, successor.pid);
                 self.successor = Some(successor);
             }
@@ -251,6 +253,7 @@ impl Supervisor {
         let memory = SharedMemory::describe(&self.shared_memory);
         let mut environment = vec![(VARIABLE, numbers.join(",").into()), (memory::VARIABLE, memory.into())];
         environment.extend(self.launch.notifier.variables());
+        environment.push((weights::VARIABLE, weights::export(&self.segment, &self.config).into()));
         let keys = oauth_keys::export(self.segment);
         if let Some(file) = &keys {
             keep.push(file.as_fd());
