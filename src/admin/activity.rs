@@ -97,7 +97,7 @@ pub struct SessionActivity {
     pub servers: Vec<SessionServer>,
     /// The running statement; in a transaction also the last one.
     pub statement: Option<String>,
-    /// Fingerprint of the statement, unless its text is incomplete. It stays if the reader may not see the text.
+    /// Fingerprint of the statement, if it is known. It stays if the reader may not see the text.
     pub fingerprint: Option<StatementFingerprint>,
     /// Seconds in the current state.
     pub duration: Option<f64>,
@@ -116,6 +116,9 @@ pub struct SessionSnapshot {
     status: SessionStatus,
     /// Statement that waits in pgbalancer, and for how many milliseconds.
     waiting: Option<(String, u64)>,
+    /// Fingerprint of the statement that was sent last; 0: unknown.
+    #[serde(default)]
+    fingerprint: u64,
 }
 
 /// Sessions of the other members.
@@ -150,6 +153,7 @@ pub fn session_snapshots(context: &Context<'_>) -> Vec<SessionSnapshot> {
                 servers: servers.remove(&slot).unwrap_or_default(),
                 status: row.status,
                 waiting,
+                fingerprint: context.segment.session_fingerprint(index, slot as usize),
             });
         }
     }
@@ -165,7 +169,7 @@ pub fn session_activity(
     let known: HashMap<(NodeId, i32), &ServerProcess> =
         processes.iter().map(|process| ((process.node, process.pid), process)).collect();
     let process = |server: &SessionServer| known.get(&(server.node, server.pid)).copied();
-    let combine = |SessionSnapshot { member, mut session, mut servers, status, waiting }| {
+    let combine = |SessionSnapshot { member, mut session, mut servers, status, waiting, fingerprint }| {
         servers.sort_by_key(|server| process(server).map_or(3, rank));
         // The channel carries only the status.
         session.state = state_text(status);
@@ -191,7 +195,10 @@ pub fn session_activity(
         }
         let complete =
             activity.statement.as_deref().filter(|text| text.chars().count() < MAX_REPORTED_STATEMENT);
-        activity.fingerprint = complete.map(StatementFingerprint::of);
+        // Servers shorten long texts, and hide those of other users from a role without pg_monitor.
+        let is_busy = matches!(status, SessionStatus::ExecuteCommand | SessionStatus::IdleInTransaction);
+        let sent = (is_busy && fingerprint != 0).then_some(StatementFingerprint(fingerprint));
+        activity.fingerprint = complete.map(StatementFingerprint::of).or(sent);
         if !context.has_rights_of(activity.session.user.as_str()) {
             activity.statement = None;
         }

@@ -223,7 +223,7 @@ const TRAFFIC_HEAD: usize = 1 + statement_stats::COPIES;
 const CACHE_LINE: usize = 8;
 /// Words of a compact `SessionRow` that lie next to the other rows; only long names need more.
 const SESSION_HEAD: usize = 25;
-const SESSION: usize = 2 + SESSION_HEAD + size::<StatementRow>();
+const SESSION: usize = 2 + SESSION_HEAD + size::<StatementRow>() + 1;
 const SESSION_REST: usize = seqlock::compact_size::<SessionRow>() - SESSION_HEAD;
 const RARE: usize = SESSION_REST + size::<WaitRow>();
 
@@ -574,6 +574,10 @@ impl Layout {
         cell::<StatementRow>(self.session(worker, slot)?.end)
     }
 
+    pub(super) fn session_fingerprint(&self, worker: usize, slot: usize) -> Option<usize> {
+        Some(self.session_status(worker, slot)? + SESSION - 1)
+    }
+
     pub(super) fn pool(&self, worker: usize, pool: usize, node: usize) -> Option<Range<usize>> {
         let Sizes { workers, pools_per_worker, nodes, .. } = self.sizes;
         (worker < workers && pool < pools_per_worker && node < nodes).then_some(())?;
@@ -794,6 +798,8 @@ mod tests {
                 mark(layout.session_rest(worker, slot).unwrap());
                 mark(layout.session_wait(worker, slot).unwrap());
                 mark(layout.session_statement(worker, slot).unwrap());
+                let fingerprint = layout.session_fingerprint(worker, slot).unwrap();
+                mark(fingerprint..fingerprint + 1);
             }
             for node in 0..sizes.nodes {
                 for pool in 0..sizes.pools_per_worker {

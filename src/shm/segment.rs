@@ -290,6 +290,17 @@ impl Segment {
         seqlock::write_text(self.cell(self.layout.session_statement(worker, slot)), text);
     }
 
+    /// Returns the fingerprint of the last statement that a session has begun; 0: unknown.
+    pub fn session_fingerprint(&self, worker: usize, slot: usize) -> u64 {
+        self.load(self.layout.session_fingerprint(worker, slot))
+    }
+
+    /// Records the fingerprint of the statement that a session begins. Only for its worker.
+    #[inline]
+    pub fn set_session_fingerprint(&self, worker: usize, slot: usize, fingerprint: u64) {
+        self.store(self.layout.session_fingerprint(worker, slot), fingerprint);
+    }
+
     /// Counts the sessions with rows that match.
     ///
     /// Of two processes that each write a row and then count, at least one sees the other's row.

@@ -309,7 +309,34 @@ async function eachChangeOfThePrimaryIsOneEvent(page) {
   await shoot(page, 'failover');
 }
 
+async function holdersOfAFullPoolAreNamedAndEnded(page) {
+  const holders = page.getByRole('region', { name: 'Holders' }).locator('.note');
+  for (const [incident, cause, verb] of [
+    ['long statements', /2 sessions running.*FROM stock.*Limit/, 'Cancel'],
+    ['leaked transactions', /2 sessions idle in transaction.*UPDATE stock/, 'Terminate'],
+    ['migration', /2 sessions waiting for a lock/, 'Cancel'],
+  ]) {
+    await ask(incident);
+    const start = Date.now();
+    await holders.filter({ hasText: cause }).waitFor();
+    if (incident === 'migration') await see(page.locator('.blocking'), 'ALTER TABLE stock');
+    console.error(`${incident}: named after ${Date.now() - start} ms`);
+    await shoot(page, 'holders');
+    await press(holders, `${verb} all`);
+    await confirm(page, `${verb} them`);
+    await ask('serve the waiting client');
+  }
+}
+
+async function incompleteAnswerIsMarkedAndOvercome(page) {
+  await page.route('**/api/v1/history*', (route) => route.fulfill({ body: '{"interval":' }));
+  await see(page.getByRole('alert'), /incomplete.*last known state/);
+  await page.unrouteAll();
+  await page.getByRole('alert').waitFor({ state: 'detached' });
+}
+
 const SCENARIOS = {
+  holders: [operatorLogsIn, holdersOfAFullPoolAreNamedAndEnded, incompleteAnswerIsMarkedAndOvercome],
   operation: [
     readOnlyUserSeesNoActions,
     laggingStandbyIsExplained,

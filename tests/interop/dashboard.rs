@@ -186,6 +186,35 @@ fn dashboard_finds_and_limits_the_statement_that_hurts() {
     browse(balancer.rest_port(), "incident", |change| panic!("{change}"));
 }
 
+#[test]
+fn dashboard_names_what_holds_a_full_pool() {
+    let (cluster, balancer) = start_shop(|conf| {
+        conf.set("default_pool_size", "2").set("num_init_children", "1").set("load_balance_mode", "off")
+    });
+    let mut waiter = Client::connect(&balancer.target("shop"));
+    let (mut migration, mut holders) = (Client::connect(&cluster.target(0, "shop")), Vec::new());
+    browse(balancer.rest_port(), "holders", |change| {
+        let sql = match change {
+            // The server shows only the start of this text.
+            "long statements" => format!("SELECT pg_sleep(600){} FROM stock", ", count".repeat(200)),
+            "leaked transactions" => "BEGIN; UPDATE stock SET count = 0 WHERE item = 0".to_owned(),
+            "migration" => {
+                migration.run(&["BEGIN", "ALTER TABLE stock ADD note text"]);
+                "DELETE FROM stock".to_owned()
+            }
+            _ => return drop(waiter.read_until_ready().succeeded()),
+        };
+        holders = Vec::from([(); 2].map(|()| Client::connect(&balancer.target("shop"))));
+        for holder in &mut holders {
+            holder.simple(&sql).send();
+        }
+        let count =
+            format!("SELECT count(*) FROM pg_stat_activity WHERE starts_with(query, left('{sql}', 50))");
+        wait::until_equal("2".to_owned(), || cluster.on_node(0, "postgres", &count));
+        waiter.simple("SELECT txid_current()").send();
+    });
+}
+
 mod long {
     use super::*;
 

@@ -299,13 +299,14 @@ async function send(path: string, init: RequestInit): Promise<unknown> {
   } catch {
     throw new RequestError(0, 'pgbalancer does not answer')
   }
-  const body = await response.json().catch(() => ({}))
+  const body = await response.json().catch(() => undefined)
+  if (response.ok && body === undefined) throw new RequestError(0, 'the answer of pgbalancer is incomplete')
   if (response.ok) return body
   if (response.status === 401 && path !== 'auth/login') {
     setToken(null)
     onUnauthorized()
   }
-  throw new RequestError(response.status, body.message ?? `the server answered with status ${response.status}`)
+  throw new RequestError(response.status, body?.message ?? `the server answered with status ${response.status}`)
 }
 
 export function get<T>(path: string): Promise<T> {

@@ -1,19 +1,21 @@
 // First page: the state of the cluster in one sentence, its load, its nodes, and its latest events.
 import { useState } from 'preact/hooks'
 import { ActionButton } from './action'
-import { type Event, type Findings, type History, type Member, type Node, post, type Standby, type Status, type Watchdog } from './api'
+import { type Event, type Findings, type History, type Lock, type Member, type Node, type Pool, post, type Standby, type Status, type Watchdog } from './api'
 import { Diagram } from './diagram'
 import { entriesOf, EventList } from './events'
 import { duration, number, plural, time } from './format'
-import { Headline } from './headline'
+import { Headline, isLongWait, LONG_POOL_WAIT } from './headline'
+import { Holders } from './holders'
 import { usePolled } from './live'
 import { NodeDialog } from './node'
 import { Busiest, Problems, Rehearsal, Tiles } from './overview'
+import { Blocking } from './sessions'
 
 interface ClusterPageProps {
   status: Status
   nodes: Node[]
-  /** The last request for status or nodes has failed. */
+  /** The last request for status, nodes or history has failed. */
   isStale: boolean
   history?: History
   events: Event[]
@@ -29,10 +31,15 @@ export function ClusterPage({ status, nodes, isStale, history, events, mayChange
   const doctor = usePolled<Findings>('doctor', 2)
   const watchdog = usePolled<Watchdog>('watchdog/info', 5)
   const members = usePolled<{ members: Member[] }>('members', 5)
+  const locks = usePolled<{ locks: Lock[] }>('locks', 3)
+  const pools = usePolled<{ pools: Pool[] }>('pools/usage', 2)
+  const starved = pools.data?.pools.filter((pool) => pool.longest_wait_seconds >= LONG_POOL_WAIT) ?? []
   const node = nodes.find((one) => one.id === selected)
   return (
     <>
-      <Headline {...{ status, nodes, isStale, history, replication, doctor, watchdog, members }} />
+      <Headline {...{ status, nodes, isStale, history, replication, doctor, watchdog, members, locks, pools }} />
+      {locks.data?.locks.some(isLongWait) && <Blocking locks={locks.data.locks} onlyCauses mayChange={mayChange} onChange={locks.refresh} />}
+      {starved.length > 0 && <Holders pools={starved} mayChange={mayChange} />}
       {history && <Tiles history={history} events={events} />}
       <Busiest history={history} hasStandbys={nodes.some((one) => one.role === 'standby')} mayChange={mayChange} />
       <Problems findings={doctor.data} />

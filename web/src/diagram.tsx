@@ -43,7 +43,7 @@ function Path({ node, standby }: { node: Node; standby: Standby | undefined }) {
   const isBroken = !isInUse(node) || ['no_answer', 'diverged', 'not_following'].includes(node.state) || standby?.cause === 'disconnected'
   const delay = lag(node)
   const isCurrent = standby?.cause == null && (node.replication_lag_bytes ?? 0) < SMALL_DELAY && (node.replication_lag_seconds ?? 0) < 1
-  const text = isBroken ? 'not replicating' : delay === undefined ? 'delay unknown' : isCurrent ? 'in sync' : `${delay} behind`
+  const text = isBroken ? 'not replicating' : delay === undefined ? 'delay unknown' : isCurrent ? 'up to date' : `${delay} behind`
   return <span class={`path ${isBroken ? 'broken' : stateOf(node, standby)[0]}`}>{text}</span>
 }
 

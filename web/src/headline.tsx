@@ -1,18 +1,20 @@
 // Headline of the first page. It is green only if every report has arrived, and none shows a problem.
 import type { Findings, History, Lock, Member, Node, Pool, Standby, Status, Watchdog } from './api'
 import { duration, number, plural, sum } from './format'
-import { type Polled, usePolled } from './live'
+import type { Polled } from './live'
 import { errorsOf, rateOf } from './overview'
 import { waitingText } from './pools'
 import { summary } from './state'
 
 /** Shorter waits, in seconds, are normal. */
-const LONG_LOCK_WAIT = 5
-const LONG_POOL_WAIT = 0.5
+const LONG_LOCK_WAIT = 2
+export const LONG_POOL_WAIT = 0.5
 
 /** Shares of failed statements and of used client slots that are normal, as in the alert rules. */
 const MAX_ERRORS = 0.05
 const MAX_CLIENTS = 0.8
+
+export const isLongWait = (lock: Lock) => lock.depth > 0 && (lock.duration ?? 0) > LONG_LOCK_WAIT
 
 interface HeadlineProps {
   status: Status
@@ -23,11 +25,13 @@ interface HeadlineProps {
   doctor: Polled<Findings>
   watchdog: Polled<Watchdog>
   members: Polled<{ members: Member[] }>
+  locks: Polled<{ locks: Lock[] }>
+  pools: Polled<{ pools: Pool[] }>
 }
 
 /** Returns the problems apart from those of the nodes, each with the page that explains it. */
 function concernsOf({ status, history, doctor, watchdog, members }: HeadlineProps, pools: Pool[], locks: Lock[]) {
-  const blocked = locks.filter((lock) => lock.depth > 0 && (lock.duration ?? 0) > LONG_LOCK_WAIT).length
+  const blocked = locks.filter(isLongWait).length
   const longest = Math.max(0, ...pools.map((pool) => pool.longest_wait_seconds))
   const [errors = 0, rate = 0] = history ? [errorsOf(history).at(-1), rateOf(history).at(-1)] : []
   const queued = sum(pools, (pool) => pool.queued)
@@ -50,9 +54,7 @@ function concernsOf({ status, history, doctor, watchdog, members }: HeadlineProp
 }
 
 export function Headline(props: HeadlineProps) {
-  const { status, nodes, isStale, history, replication, doctor, watchdog, members } = props
-  const locks = usePolled<{ locks: Lock[] }>('locks', 5)
-  const pools = usePolled<{ pools: Pool[] }>('pools/usage', 2)
+  const { status, nodes, isStale, history, replication, doctor, watchdog, members, locks, pools } = props
   const cluster = summary(nodes, replication.data?.standbys ?? [])
   const concerns = concernsOf(props, pools.data?.pools ?? [], locks.data?.locks ?? [])
   const reports = [replication, doctor, watchdog, members, locks, pools]

@@ -25,7 +25,7 @@ function useRepeated(load: () => Promise<void>, seconds: number, key: string): (
       clearTimeout(timer)
       if (isRunning || isEnded || document.hidden) return
       isRunning = true
-      await load()
+      await load().catch(reportError)
       isRunning = false
       if (!isEnded) timer = window.setTimeout(run, seconds * 1000)
     }
@@ -80,21 +80,24 @@ export function useEvents(start: number | undefined): Event[] {
 }
 
 /** Returns the measurements of the last hour. Only new ones are requested again. */
-export function useHistory(): History | undefined {
+export function useHistory(): Polled<History> {
+  const [error, setError] = useState<string>()
   const [history, setHistory] = useState<History>()
   const known = useRef<History | undefined>(undefined)
-  useRepeated(
+  const refresh = useRepeated(
     async () => {
       const since = known.current?.last ?? 0
-      const next = await get<History>(`history?since=${since}`).catch(() => undefined)
-      if (next === undefined || (next.last === since && since > 0)) return
+      const next = await get<History>(`history?since=${since}`).catch((failure) => setError(text(failure)))
+      if (next === undefined) return
+      setError(undefined)
+      if (next.last === since && since > 0) return
       known.current = known.current && next.last > since ? joined(known.current, next) : next
       setHistory(known.current)
     },
     2,
     'history',
   )
-  return history
+  return { data: history, error, refresh }
 }
 
 /** Appends new measurements, and drops those older than an hour. */

@@ -61,7 +61,8 @@ function Dashboard({ identity, onLogOut, onLogIn }: DashboardProps) {
   const status = usePolled<Status>('status', 2)
   const nodes = usePolled<{ nodes: Node[] }>('nodes', 2)
   const events = useEvents(status.data?.started_at)
-  const history = useHistory()
+  const { data: history, error: historyError } = useHistory()
+  const error = status.error ?? nodes.error ?? historyError
   useEffect(() => {
     document.title = `${PAGES[page]} · pgbalancer`
   }, [page])
@@ -100,16 +101,16 @@ function Dashboard({ identity, onLogOut, onLogIn }: DashboardProps) {
         </div>
       </header>
       <main id="main" tabIndex={-1}>
-        {status.error !== undefined && (
+        {error !== undefined && (
           <p class="banner bad" role="alert">
-            {status.error}. The page shows the last known state.
+            {error}. The page shows the last known state.
           </p>
         )}
         {status.data?.paused && <PauseBanner mayChange={identity.may_change} onDone={status.refresh} />}
         {page === 'cluster' && status.data && nodes.data && (
           <ClusterPage
             status={status.data}
-            isStale={(status.error ?? nodes.error) !== undefined}
+            isStale={error !== undefined}
             nodes={known}
             history={history}
             events={events}

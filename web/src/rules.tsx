@@ -58,7 +58,7 @@ function RuleFields({ text }: { text: string }) {
   )
 }
 
-export function LimitButton({ statement, rules, onDone }: { statement: Statement; rules: Rule[]; onDone: () => void }) {
+export function LimitButton({ statement, rules, onDone }: { statement: Pick<Statement, 'fingerprint' | 'text'>; rules: Rule[]; onDone: () => void }) {
   const old = rules.find((rule) => rule.name === statement.fingerprint)
   const run = (fields: FormData) =>
     post<ActionResult>('statements/rules', {

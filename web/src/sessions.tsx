@@ -8,6 +8,9 @@ import { usePolled } from './live'
 /** Number of rows shown at first. More rows would make the page slow. */
 const FIRST_ROWS = 100
 
+/** Number of blocking sessions on the first page. */
+const MAX_CAUSES = 4
+
 const WAITS: Record<string, string> = {
   lock: 'waits for a lock',
   connection: 'waits for a server connection',
@@ -223,18 +226,22 @@ function SessionActions({ id, user, isActive, onChange }: SessionActionsProps) {
 
 interface BlockingProps {
   locks: Lock[]
+  /** Leaves out the sessions that only wait. */
+  onlyCauses?: boolean
   mayChange: boolean
   onChange: () => void
 }
 
 /** Sessions that block others, each followed by those that wait for it. */
-function Blocking({ locks, mayChange, onChange }: BlockingProps) {
+export function Blocking({ locks, onlyCauses, mayChange, onChange }: BlockingProps) {
   if (locks.length === 0) return null
+  const blockedBy = (lock: Lock) => locks.filter((other) => other.blocked_by.includes(lock.backend_pid) && other.node === lock.node).length
+  const shown = onlyCauses ? locks.filter((lock) => blockedBy(lock) > 0).slice(0, MAX_CAUSES) : locks
   return (
     <section class="card blocking" aria-labelledby="blocking">
-      <h2 id="blocking">Blocked sessions</h2>
+      <h2 id="blocking">{onlyCauses ? 'What holds the locks' : 'Blocked sessions'}</h2>
       <ul>
-        {locks.map((lock) => (
+        {shown.map((lock) => (
           <li key={`${lock.node}-${lock.backend_pid}`} class={`depth-${Math.min(lock.depth, 5)}`}>
             <div>
               <strong>{lock.user === '' ? `Process ${lock.backend_pid}` : `${lock.user}@${lock.database}`}</strong>{' '}
@@ -242,7 +249,7 @@ function Blocking({ locks, mayChange, onChange }: BlockingProps) {
               <p>
                 {lock.depth === 0 ? (
                   <>
-                    blocks {plural(locks.filter((other) => other.blocked_by.includes(lock.backend_pid) && other.node === lock.node).length, 'session')}
+                    blocks {plural(blockedBy(lock), 'session')}
                     {lock.state !== null && `, ${lock.state}`}
                   </>
                 ) : (

@@ -14,7 +14,7 @@ const FIRST_ROWS = 50
 const SHORT_TEXT = 60
 
 /** Shortens a long list of columns, which would hide the table and the conditions. */
-const abridged = (text: string) => text.replace(/(?<=^SELECT ).*?(?= FROM )/is, (list) => (list.length > SHORT_TEXT ? `${list.slice(0, 30)}…` : list))
+export const abridged = (text: string) => text.replace(/(?<=^SELECT ).*?(?= FROM )/is, (list) => (list.length > SHORT_TEXT ? `${list.slice(0, 30)}…` : list))
 
 /** Number of measurements that contain statements, and of those that count as the present. */
 const KEPT = 180

@@ -50,7 +50,7 @@ pub(super) struct Session {
     pub servers: Vec<SessionServer>,
     /// Running statement, or the last one of an open transaction; null without the role operator.
     pub statement: Option<String>,
-    /// Fingerprint of this statement, by which it can be blocked; null if it has 1000 characters or more.
+    /// Fingerprint of this statement, by which it can be blocked; null if it is unknown.
     pub fingerprint: Option<String>,
     /// Seconds in the current state.
     pub duration: Option<f64>,

@@ -100,6 +100,7 @@ impl Ctx<'_> {
         segment.set_session(worker, slot, &SessionRow::default());
         // Another user may get the slot.
         segment.set_session_statement(worker, slot, b"");
+        segment.set_session_fingerprint(worker, slot, 0);
     }
 }
 

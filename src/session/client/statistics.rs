@@ -119,6 +119,11 @@ impl Ctx<'_> {
     ) -> Option<Call> {
         self.client.count_wait(self.shared.now);
         let statement = self.tracked_statement(query, text)?;
+        self.shared.segment.set_session_fingerprint(
+            self.shared.worker,
+            self.client.slot().index(),
+            query.fingerprint(text).key,
+        );
         let waited = &mut self.client.activity.statistics.wait_micros;
         if *waited != 0 {
             statement.slot().add(StatementCount::WaitMicros, std::mem::take(waited));

@@ -1,0 +1,84 @@
+// What holds the connections for which clients wait. Statistics count a call only at its end, so this asks the sessions.
+import { ActionButton } from './action'
+import { type ActionResult, get, type Pool, post, type Rule, type Session, type Statement } from './api'
+import { duration, plural } from './format'
+import { usePolled } from './live'
+import { LimitButton } from './rules'
+import { abridged } from './statements'
+
+const MAX_GROUPS = 3
+
+function causeOf(session: Session): string {
+  if (session.wait === 'lock') return 'waiting for a lock'
+  if (session.state === 'idle' && session.pinned_by) return `pinned: ${session.pinned_by}`
+  return session.state === 'active' ? 'running' : session.state
+}
+
+/** Returns the sessions that hold connections of these pools, by cause and statement, the largest group first. */
+function groupsOf(sessions: Session[], pools: Pool[]): [string, Session[]][] {
+  const all = sessions.filter((session) => session.servers.length > 0)
+  const own = all.filter((session) => pools.some((pool) => pool.database === session.database && pool.user === session.user))
+  const groups = new Map<string, Session[]>()
+  // A pool without any connection waits for a limit that other pools fill.
+  for (const session of own.length > 0 ? own : all) {
+    const key = JSON.stringify([session.user, session.database, causeOf(session), session.fingerprint])
+    groups.set(key, [...(groups.get(key) ?? []), session])
+  }
+  return [...groups].sort(([, one], [, other]) => other.length - one.length)
+}
+
+export function Holders({ pools, mayChange }: { pools: Pool[]; mayChange: boolean }) {
+  const sessions = usePolled<{ sessions: Session[] }>('sessions', 2)
+  const statements = usePolled<{ statements: Statement[] }>('statements', 5).data?.statements ?? []
+  const rules = usePolled<{ rules: Rule[] }>('statements/rules', 5)
+  const groups = groupsOf(sessions.data?.sessions ?? [], pools)
+  if (groups.length === 0) return null
+  return (
+    <section class="card notes" aria-label="Holders">
+      <h2>What holds the connections</h2>
+      {sessions.error && <p class="hint">This is the last known state: {sessions.error}.</p>}
+      {groups.slice(0, MAX_GROUPS).map(([key, group]) => {
+        const first = group[0] as Session
+        const { fingerprint } = first
+        const text = (fingerprint && statements.find((one) => one.fingerprint === fingerprint)?.text) || first.statement || fingerprint || ''
+        const longest = Math.max(...group.map((session) => session.duration ?? 0))
+        const isActive = first.state === 'active'
+        return (
+          <div class="note" key={key}>
+            <div class="statement">
+              <strong>
+                {plural(group.length, 'session')} {causeOf(first)}
+              </strong>
+              {longest > 0 && `, up to ${duration(longest)}`}
+              <code>{abridged(text)}</code>
+              <small>{[`${first.user}@${first.database}`, ...new Set(group.map((session) => session.application))].filter(Boolean).join(' · ')}</small>
+            </div>
+            {mayChange && (
+              <div class="actions">
+                {isActive && fingerprint && <LimitButton statement={{ fingerprint, text }} rules={rules.data?.rules ?? []} onDone={rules.refresh} />}
+                <EndButton group={group} isActive={isActive} onDone={sessions.refresh} />
+              </div>
+            )}
+          </div>
+        )
+      })}
+    </section>
+  )
+}
+
+/** Cancels the statements of a group, or terminates its sessions if they are idle. */
+function EndButton({ group, isActive, onDone }: { group: Session[]; isActive: boolean; onDone: () => void }) {
+  const verb = isActive ? 'Cancel' : 'Terminate'
+  const run = async (): Promise<ActionResult> => {
+    // While the dialog was open, sessions may have gone on to other statements.
+    const { sessions } = await get<{ sessions: Session[] }>('sessions')
+    const isSame = (now: Session, then: Session) => now.id === then.id && now.state === then.state && now.fingerprint === then.fingerprint
+    const members = sessions.filter((now) => group.some((then) => isSame(now, then)))
+    await Promise.all(members.map((session) => post(`sessions/${session.id}/${verb.toLowerCase()}`)))
+    return { status: 'success', message: `Sent to ${plural(members.length, 'session')}` }
+  }
+  const [title, about] = isActive
+    ? ['Cancel these statements?', 'The clients get an error and stay connected. Their transactions fail.']
+    : ['Terminate these sessions?', 'The clients are disconnected, and their open transactions are rolled back.']
+  return <ActionButton label={`${verb} all`} action={{ title, about, button: `${verb} them`, isDangerous: true, run, onDone }} />
+}
