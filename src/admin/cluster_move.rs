@@ -37,7 +37,7 @@ pub struct MoveOptions {
     pub timeout: Option<u16>,
 }
 
-/// Also reads `5.0`, which is an integer in JSON Schema.
+/// Reads a whole number of seconds. Accepts `5.0`, which is an integer in JSON Schema.
 fn whole_seconds<'de, D: Deserializer<'de>>(input: D) -> Result<Option<u16>, D::Error> {
     match Option::<f64>::deserialize(input)? {
         Some(value) if f64::from(value as u16) != value => {

@@ -52,7 +52,7 @@ pub struct RouteReport {
 /// WAL positions that servers have told for [`route`] about one statement.
 #[derive(Default)]
 pub struct ServerAnswers {
-    /// They are not queried again.
+    /// True if the WAL positions need not be queried again.
     has_positions: bool,
 }
 

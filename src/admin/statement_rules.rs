@@ -115,7 +115,7 @@ pub struct RuleDefinition {
     pub reason: Option<String>,
 }
 
-/// Also accepts 5.0, which is an integer in JSON Schema.
+/// Reads a positive whole number. Accepts `5.0`, which is an integer in JSON Schema.
 fn whole_number<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<NonZeroU32>, D::Error> {
     let Some(number) = Option::<f64>::deserialize(from)? else { return Ok(None) };
     let invalid = |_| serde::de::Error::custom(format!("{number} is not an integer from 1 to {}", u32::MAX));

@@ -30,7 +30,7 @@ pub struct UsedRelation {
     pub kind: RelationKind,
     /// Its key in the commit log.
     pub table: TableId,
-    /// Also if only a partition or child is.
+    /// True if the relation, or one of its partitions or children, is unlogged.
     pub is_unlogged: bool,
     pub has_row_security: bool,
 }

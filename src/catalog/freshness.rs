@@ -12,7 +12,7 @@ use crate::shm::{ModelRow, NameMask};
 /// Age at which a model is checked in the background, unless very many databases are in use.
 pub const CHECK_INTERVAL: u64 = 1_000_000;
 
-/// Time for that check. Afterwards statements wait for it, so that no model is older than 2 s.
+/// Time that a background check may take. Afterwards statements wait for it, so that no model is older than 2 s.
 const CHECK_TIME: u64 = 1_000_000;
 
 /// Time for which a model stays in use although its check is overdue. If the primary is silent or has no free
@@ -22,8 +22,8 @@ const GRACE: u64 = 11_000_000;
 /// Longest wait of a statement without a usable model. A login and a model of 100,000 objects take about a second.
 const MAX_WAIT: u64 = 2_000_000;
 
-/// The same for the first model of a database. At a start many are loaded at once, and statements without facts would
-/// add to that load. This also leaves time to turn to a standby if the primary is silent.
+/// Longest wait of a statement for the first model of its database. At a start many are loaded at once, and statements
+/// without facts would add to that load. This also leaves time to turn to a standby if the primary is silent.
 const FIRST_WAIT: u64 = 5_000_000;
 
 /// Time after which a request is repeated, since it may have been lost.

@@ -16,7 +16,8 @@ const WITH_PROCESS_STATE: &str = "setseed pg_backup_start pg_start_backup pg_rep
     dblink_connect dblink_connect_u isn_weak hll_set_defaults hll_set_max_sparse hll_set_output_version http_set_curlopt \
     set_user set_user_u set_session_auth pgv_set pgv_insert hypopg_create_index hypopg_hide_index";
 
-/// The same for orafce, where the names alone are too common. All state of `dbms_sql` begins with `open_cursor`.
+/// Functions of orafce with state that DISCARD ALL does not remove. They have their own list, because the names alone are
+/// too common. All state of `dbms_sql` begins with `open_cursor`.
 const ORAFCE_WITH_STATE: &str = "seed initialize set_nonbizday unset_nonbizday default_holidays use_easter unuse_easter \
     use_great_friday unuse_great_friday include_start noinclude_start set_nls_sort setsubst enable disable serveroutput \
     put put_line new_line pack_message receive_message register fopen open_cursor";

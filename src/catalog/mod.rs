@@ -27,6 +27,15 @@
 //! Other DDL is found by checks. A worker asks for one when it uses a model that is a second old, so a database that is
 //! not used causes no work. After another second, statements wait for that check.
 //!
+//! | [`freshness::Freshness`] | When | The statement |
+//! |---|---|---|
+//! | `Current` | no other row applies, or the statement depends on no name | runs |
+//! | `Due` | the interval of the checks has passed | runs, and asks for a check |
+//! | `Doubtful` | the check is overdue, or a model from before the statement lacks one of its names | waits; uses the model if the check fails |
+//! | `Outdated` | there is no model, DDL has marked one of the names, or `GRACE` has passed | waits; never uses this model |
+//!
+//! # Example
+//!
 //! | Time | Event |
 //! |---|---|
 //! | 0 ms | The model has epoch 7. `ALTER TABLE a.orders …` commits: epoch 8, with a mark on `a.orders`. |
@@ -37,6 +46,35 @@
 //!
 //! A statement that gets no facts in time is *unknown code*: it runs alone on the primary, counts as a write to all
 //! tables of its database, and its connection is examined afterwards. That is slower, but never wrong.
+//!
+//! # Why it is safe
+//!
+//! * A statement that follows the confirmation of DDL arrives with at least the epoch of that DDL. If one of its names is
+//!   marked, it accepts no model with a lower epoch. Names are hashed, so a collision only adds a wait.
+//! * A check reads all changed rows in one snapshot. A worker compares the version of the model before and after it reads
+//!   ([`store`]), so it never uses a mixture of two models.
+//! * Effects err on the safe side: all overloads and all branches of a function count. Code beyond the limits is unknown code.
+//!
+//! # Assumptions and limits
+//!
+//! * DDL that bypasses pgbalancer is unknown until a check finds it: usually for up to 2 s, and longer with large catalogs,
+//!   many databases or failing checks (`doc/catalog.md`). Statements in between get the old effects.
+//! * The argument about epochs needs a check on the primary. A standby may lack the DDL, so its model is marked
+//!   (`is_from_standby`).
+//! * A change of a catalog changes its fingerprint, the sum of the `xmin` of its rows.
+//! * Where code cannot be read, its declaration is true: a `STABLE` function changes no table.
+//!
+//! # Constants
+//!
+//! These constants decide when a model is used. Limits of size and work are explained in [`store`], [`loader`] and `walk`.
+//!
+//! | Constant | Value | Origin |
+//! |---|---|---|
+//! | `CHECK_INTERVAL`, `CHECK_TIME` | 1 s each | choices; their sum is the 2 s within which other DDL counts |
+//! | `GRACE` | 11 s | a check must be able to turn from a silent primary to a standby; a login may take 3 s |
+//! | `MAX_WAIT` | 2 s | a login and a model of 100,000 objects take about a second |
+//! | `FIRST_WAIT` | 5 s | at a start many models are loaded at once, and unknown code would add to that load |
+//! | `RESEND_INTERVAL` | 250 ms | a choice; a lost request is repeated within the shortest wait |
 //!
 //! # What is remembered
 //!

@@ -54,7 +54,7 @@ impl Body {
 /// Kind of a relation, as far as decisions depend on it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RelationKind {
-    /// Also a partitioned table and a materialized view.
+    /// A table, a partitioned table or a materialized view.
     #[default]
     Table,
     View,

@@ -81,7 +81,7 @@ pub(super) struct Walk<'a> {
     steps: usize,
     /// The text has FOR UPDATE or similar.
     locks_rows: bool,
-    /// These properties of any table into which it inserts; see [`Relation`].
+    /// True if the text inserts into a [`Relation`] with an index on a column that no sequence fills.
     indexes_values: bool,
     has_time_default: bool,
 }

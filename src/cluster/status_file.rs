@@ -30,7 +30,7 @@ const FAILED_PRIMARY_LINE: &str = "down pr";
 pub struct SavedStatus {
     /// Nodes that were down. All other configured nodes start as waiting, including those marked `unused`.
     pub down: Vec<NodeId>,
-    /// Those that an operator had detached.
+    /// Nodes that were down because an operator had detached them.
     pub detached: Vec<NodeId>,
     /// The last primary, if it had failed.
     pub failed_primary: Option<NodeId>,

@@ -135,7 +135,7 @@ pub enum MoveRequest {
     Cancel,
     /// Put a stage in force here. The answer is `Draining` until this member is ready for the next one.
     Adopt(Box<ClusterMove>),
-    /// The same on all other members.
+    /// Put a stage in force on all other members.
     Share(Box<ClusterMove>),
 }
 

@@ -9,7 +9,7 @@ use crate::sys::clock;
 struct Record<'a> {
     /// Local time in the format of `%m`.
     time: String,
-    /// The same time in milliseconds since 1970 UTC.
+    /// Time of the record in milliseconds since 1970 UTC.
     epoch_ms: u64,
     pid: i32,
     process: &'a str,

@@ -110,9 +110,9 @@ impl Chunk {
 /// Bytes in the buffers of a connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Buffered {
-    /// Those in this process.
+    /// Bytes in the buffers of this process.
     pub in_process: usize,
-    /// Those in the kernel.
+    /// Bytes in the buffers of the kernel.
     pub in_kernel: usize,
 }
 

@@ -155,7 +155,7 @@ pub struct Limits {
     pub whole: Duration,
 }
 
-/// The same limit for both.
+/// Uses one duration for both time limits.
 impl From<Duration> for Limits {
     fn from(limit: Duration) -> Limits {
         Limits { connect: limit, whole: limit }

@@ -44,9 +44,9 @@ pub struct Budget {
 pub struct PoolSizes {
     /// Maximum; 0 means no limit.
     pub max: u64,
-    /// Those that are kept when they are idle, and opened again if they are lost.
+    /// Number of connections that are kept when they are idle, and opened again if they are lost.
     pub min: u64,
-    /// Further ones, if a client has waited for `reserve_timeout`.
+    /// Number of connections beyond `max` that are allowed if a client has waited for `reserve_timeout`.
     pub reserve: u64,
     /// The sizes are for `pool_mode = session`.
     pub is_per_session: bool,
@@ -60,7 +60,8 @@ struct Usage {
     user: u64,
     database: u64,
     node: u64,
-    /// The same four numbers for all other members, each with the part that exceeds their shares.
+    /// Connections of all other members for the pool, the user, the database and the node, each with the part that exceeds
+    /// their shares.
     elsewhere: [[u64; 2]; 4],
     share: LimitShare,
 }

@@ -1,8 +1,70 @@
-//! Fair division of server connections when a limit is reached (`budget`).
+//! Fair division of server connections when a limit is reached (`budget`, `server_limits`).
 //!
-//! Sessions usually get a released connection of their own shared pool. A session that finds none there claims one
-//! from another shared pool, another user, or another worker. Within a worker, the sessions of a user and database are served
-//! in the order of arrival, with a tolerance that saves resets and logins. Users and workers get equal shares.
+//! # Problem
+//!
+//! A released connection usually goes to the next session of its own shared pool, which costs nothing. At a limit, a busy
+//! shared pool would thus keep all connections, and sessions of other shared pools, users or workers would starve. A strict
+//! order of arrival would cost a reset or a login for most statements. So connections move only after a tolerance: sessions
+//! of one user and database are served roughly in the order of arrival, and users and workers get roughly equal shares.
+//!
+//! # States of a session
+//!
+//! 1. **Waiting:** it is in the queue of its shared pool, or is an `Outsider` if it has none.
+//! 2. **Claiming:** it has waited for `PATIENCE` at a limit. Each outsider and the head of each queue gets one `Claim`.
+//!    `serve_queue` rebuilds the claims every 10 ms while sessions wait.
+//! 3. **Served:** `hand_over` gives it a released connection, or closes one so that the session can try to open its own.
+//!
+//! A released connection goes first to a request of another worker, then to the oldest claim that may take it, and else stays
+//! in its shared pool. The *lead* of a claimant is how much longer it has waited than the first session of that pool.
+//!
+//! | The claimant | Its turn comes | The connection is |
+//! |---|---|---|
+//! | can use the connection | with a lead of `PATIENCE` | reused |
+//! | has the same user and database, but needs another login | with a lead of `TURN`, or at once for [`LoginNeed::Only`] | closed |
+//! | has another user or database under the same limit | if it has no connection, or at least two fewer than the owner | closed |
+//! | is in another worker ([`YieldRequest`]) | if that worker is below its share and this one above, or the connection is unused | closed |
+//!
+//! The share of a worker is the number of connections under the limit, divided by the number of workers that have one,
+//! including the asking worker. A claimant is at a *standstill* if it has waited for `STANDSTILL`, and no connection of its
+//! user and database was released in its worker meanwhile. Then shares no longer protect other workers, nor other users over
+//! which it has a lead of `TURN`: the transactions that hold the claimant's share may be waiting for the claimant.
+//!
+//! # Example
+//!
+//! A database allows 4 connections. In the only worker, sessions of `alice` have kept all of them busy for a while.
+//!
+//! | Time | Event | `alice` : `bob` |
+//! |---|---|---|
+//! | 0 ms | Many sessions of `bob` arrive, and wait. | 4 : 0 |
+//! | 10 ms | The first one gets a claim. | 4 : 0 |
+//! | 11 ms | `alice` releases a connection. `bob` has none, so it is closed, and `bob` opens one. | 3 : 1 |
+//! | 21 ms | `bob` has a new claim and two connections fewer, so the next released one is closed, too. | 2 : 2 |
+//! | later | Both users have waiting sessions, and keep their connections. | 2 : 2 |
+//!
+//! # Why it is safe
+//!
+//! * Only released connections move, so no statement or transaction is interrupted.
+//! * A claim opens no connection. The session repeats its checkout, which checks the limits as usual.
+//! * Reuse requires an equal [`Key`], and the client's proof of the password if the server has required one (`can_reuse`).
+//! * Equal shares are stable: a difference of one connection moves nothing, unless the claimant has none or is at a standstill.
+//!   Then users take turns, and a connection in use is not closed before the age of `TURN`, which limits the rate of logins.
+//! * Claims are rebuilt from the queues, and requests of workers expire. A session or worker that ends leaves nothing reserved.
+//!
+//! Progress assumes that some connection under the limit is released. No waiting time is guaranteed: the place of a closed
+//! connection is not reserved, so a third worker may take it. Users are compared only within one worker.
+//!
+//! # Constants
+//!
+//! The values are choices between waiting time and the cost of resets and logins. No limit depends on them.
+//!
+//! | Constant | Value | Effect |
+//! |---|---|---|
+//! | `PATIENCE` | 10 ms | equals the interval at which claims are rebuilt; shorter waits move no connection |
+//! | `TURN` | 200 ms | taking turns costs at most five logins a second for each busy place |
+//! | `UNUSED` | 20 ms | after this idle time, a worker gives up a connection even within its share |
+//! | `STANDSTILL` | 500 ms | time for which shares can block a session that other transactions wait for |
+//! | `YIELD_INTERVAL`, `MAX_REQUESTS` | 50 ms, 16 | a worker makes at most 320 requests a second; each closes at most one connection per worker |
+//! | `YIELD_TIMEOUT` | 100 ms | twice `YIELD_INTERVAL`, so a repeated request stays in force without a gap |
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -92,7 +154,7 @@ pub(super) struct Claims {
     yields: Vec<(YieldRequest, Instant)>,
     /// When other workers were asked last.
     asked_at: Option<Instant>,
-    /// When they were asked for unused connections, too.
+    /// When other workers were last asked for their unused connections.
     asked_for_unused_at: Option<Instant>,
     /// Requests for other workers.
     requests: Vec<YieldRequest>,

@@ -51,7 +51,7 @@ pub struct Login {
 /// Queries settings that the server does not report, and that may be set for the role. SHOW takes no snapshot.
 const DEFAULTS_SQL: &[u8] = b"SHOW default_transaction_isolation; SHOW search_path; SHOW role; SHOW idle_in_transaction_session_timeout";
 
-/// The same for physical replication, which accepts only single commands.
+/// Queries only the default isolation level, for physical replication, which accepts only single commands.
 const ISOLATION_SQL: &[u8] = b"SHOW default_transaction_isolation";
 
 impl Login {
@@ -122,7 +122,7 @@ impl Login {
         }
     }
 
-    /// Also queries the roles of the user, if they are needed.
+    /// Makes the login query the roles of the user, if they are needed.
     pub fn with_roles(mut self, are_needed: bool) -> Login {
         self.roles = are_needed.then(Vec::new);
         self

@@ -95,7 +95,7 @@ pub(super) struct Limits {
     pub(super) round_trip: Duration,
     /// Batches of reads, and short reads that run alone. `usize::MAX`: no limit.
     pub(super) reads: usize,
-    /// Those that run on other nodes with the same processors.
+    /// Batches and short reads that run on other nodes with the same processors.
     pub(super) reads_elsewhere: usize,
     /// Reads in a batch.
     pub(super) batch_size: usize,

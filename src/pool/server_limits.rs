@@ -10,10 +10,10 @@ use super::Key;
 use crate::shm::{PoolRow, database_id};
 use crate::types::NodeId;
 
-/// Interval between attempts to open one more connection to such a server.
+/// Interval between attempts to open one more connection to a server that has reported a connection limit.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The same for the limits of pgbalancer, where an attempt only counts connections.
+/// Interval between attempts to open one more connection at a limit of pgbalancer. An attempt only counts connections.
 pub(super) const BUDGET_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Time after which an unused limit entry is removed.
@@ -90,7 +90,7 @@ impl IdleFilter {
             && self.database_id.is_none_or(|id| id == key.database_id())
     }
 
-    /// The same for a connection of any worker.
+    /// True if user and database match for this shared-memory row of a connection, which may belong to any worker.
     pub(super) fn matches_row(&self, row: &PoolRow) -> bool {
         self.matches_names(row.user.as_str(), row.database.as_str())
             && self.database_id.is_none_or(|id| id == row.database_id)
@@ -172,7 +172,7 @@ impl FullServers {
         self.0.iter().find(|refusal| refusal.matches_key(node, key)).map(|refusal| refusal.limit)
     }
 
-    /// As above, but only if the server itself has reported the limit.
+    /// Returns the limit that the server itself has reported for connections with this key.
     pub(super) fn server_limit(&self, node: NodeId, key: &Key) -> Option<Limit> {
         let reported = |refusal: &&LimitRejection| !refusal.is_budget && refusal.matches_key(node, key);
         self.0.iter().find(reported).map(|refusal| refusal.limit)

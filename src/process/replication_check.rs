@@ -80,7 +80,7 @@ struct Check {
     withheld_rounds: u32,
     /// Node statuses at the start of the last round.
     statuses: Vec<NodeStatus>,
-    /// The same for the leader that an external manager has named.
+    /// The leader that an external manager had named at the start of the last round.
     leadership: Leadership,
     statistics: Statistics,
 }

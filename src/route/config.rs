@@ -55,7 +55,7 @@ pub struct RouteConfig {
     pub mutation_tracking: MutationTracking,
     /// Waiting reads are sent together, if the catalog allows it (`read_batch_size`).
     pub batches_reads: bool,
-    /// The same for inserts (`insert_batches`).
+    /// Waiting inserts are sent together, if the catalog allows it (`insert_batches`).
     pub batches_inserts: bool,
     /// `late_transactions`, if sessions share connections.
     pub late_transactions: bool,

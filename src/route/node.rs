@@ -40,7 +40,7 @@ pub fn choose_balance_node(
     preferred.or_else(|| draw(random, &|_| true)).or_else(fallback)
 }
 
-/// As above, by the weights of the nodes.
+/// Chooses a load balance node with [`choose_balance_node`], drawing by the weights of the nodes.
 pub fn choose_by_weight(
     cluster: &ClusterView,
     config: &RouteConfig,

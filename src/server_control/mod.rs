@@ -179,7 +179,7 @@ impl ServerControl {
         self.try_connect(node).map_err(|error| format!("could not log in to node {node}: {error}"))
     }
 
-    /// Does the same on several nodes at once, because some of them may hang.
+    /// Runs `work` for several nodes in parallel, because some of them may hang.
     fn on_each<T: Send>(&self, nodes: &[NodeId], work: impl Fn(NodeId) -> T + Sync) -> Vec<(NodeId, T)> {
         let work = &work;
         thread::scope(|scope| {

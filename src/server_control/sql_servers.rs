@@ -25,7 +25,8 @@ const KDC_LIMIT: Duration = Duration::from_secs(20);
 
 pub(super) const CONNINFO: &str = "SELECT pg_catalog.current_setting('primary_conninfo')";
 const SLOT: &str = "SELECT pg_catalog.current_setting('primary_slot_name')";
-/// Also ends the pause of a standby before its next attempt to connect (`wal_retrieve_retry_interval`).
+/// Reloads the configuration. That also ends the pause of a standby before its next attempt to connect
+/// (`wal_retrieve_retry_interval`).
 pub(super) const RELOAD: &str = "SELECT pg_catalog.pg_reload_conf()";
 /// Spares the checks and tasks of pgbalancer.
 const END_SESSIONS: &str = "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity \

@@ -254,7 +254,7 @@ impl Session {
         Vec::new()
     }
 
-    /// As above, for an operator.
+    /// Cancels the current statement for an operator. Returns the servers that must get a cancel request.
     pub fn cancel_for_operator(&mut self, ctx: &mut Ctx<'_>) -> Vec<CancelTarget> {
         let targets = self.cancel(ctx);
         if !targets.is_empty() {

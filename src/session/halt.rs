@@ -10,7 +10,7 @@ use crate::wire::frame::FrameError;
 /// Error if no node can run the statement.
 pub(crate) const NO_NODE_AVAILABLE: &str = "no backend node can serve this statement now";
 
-/// The same for a read-only session.
+/// Error if no standby can run the statement of a read-only session.
 pub(crate) const NO_STANDBY: &str = "no standby is usable for the read-only endpoint";
 
 /// Result of handling a client message: the number of consumed bytes.

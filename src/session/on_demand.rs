@@ -18,7 +18,7 @@ impl<T> OnDemand<T> {
         self.0.as_deref()
     }
 
-    /// As above, to change it.
+    /// Returns the component for a further change, if it was changed since its creation.
     #[inline]
     pub(super) fn used_mut(&mut self) -> Option<&mut T> {
         self.0.as_deref_mut()

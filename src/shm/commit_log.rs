@@ -1,10 +1,21 @@
 //! The commit log: tells whether a standby or a cached result has the writes that a read must see.
 //!
+//! # Problem
+//!
+//! A client that was told of a commit expects its next read to see it. A standby may not have replayed the commit yet, and a
+//! cached result may be older. The read may arrive in any worker, and reads of other tables should still use standbys and cache.
+//!
 //! # Commit numbers
 //!
 //! Asking the primary for its WAL position at each commit would cost a round trip. Instead, each commit gets a number before its
 //! client is told of it. From time to time, a process reads the last number and then asks the primary for its position. All
 //! commits up to that number lie before this position, so a standby that has replayed the position has them all.
+//!
+//! | State of a commit | Entered by | A read that needs the commit |
+//! |---|---|---|
+//! | numbered | [`Segment::note_commit`] | needs the primary, or its position |
+//! | covered by a position | [`Segment::record_primary_position`] | needs the primary, or a standby that reports this position |
+//! | on a standby | [`Segment::note_replayed`] | may run on that standby without a question |
 //!
 //! # Slots
 //!
@@ -29,8 +40,31 @@
 //!
 //! # Why it is safe
 //!
+//! Three events have a fixed order: the server commits, the slots rise, the client is told. So a read that follows the
+//! confirmation finds the number in its slots. And a position that is asked for after a number was read lies behind all commits
+//! up to that number, even if they got their numbers in another order than they have in the WAL.
+//!
 //! Slots are chosen by a hash, and only rise. So a collision makes a read need a newer commit, never an older one. Words are read
 //! and raised one by one, in an order that can only make a standby look older; the reasons are given at each place.
+//!
+//! Positions of different primaries cannot be compared. A new primary therefore resets all positions, and a standby counts
+//! again only after it was seen to stream from that primary. Commit 1 stands for all writes before the start of pgbalancer.
+//!
+//! # Assumptions and limits
+//!
+//! * Writes pass through pgbalancer, and `catalog` finds their tables or reports them as unknown. Writes through another
+//!   member count only when the member channel has delivered them.
+//! * No call of `record_primary_position` overlaps the reset for a new primary. Nothing enforces that: a reset between its two
+//!   stores leaves a commit number with position 0, which every standby of the new primary satisfies.
+//! * Commits that a failover has lost stay lost: their numbers count as covered by the position of the new primary.
+//!
+//! # Constants
+//!
+//! | Constant | Value | Effect |
+//! |---|---|---|
+//! | `DATABASE_PLACES` | 1,024 | with 1,000 databases, each shares its slots with one other on average |
+//! | `track_table_mutation_table_size` | 2,048 by default | slots for tables; collisions cost only reads on the primary and cache misses |
+//! | `ABANDONED_MICROS` | 5 min | an assumption: an abandoned statement that commits later can leave a stale cached result |
 #![forbid(unsafe_code)]
 
 use std::hash::{BuildHasher, Hash};

@@ -214,7 +214,7 @@ const WORKER: usize = 3 + size::<WorkerRow>();
 const COUNTER_WORDS: usize = 1 + COUNTERS;
 /// Words of a `tables` row; each is read and written on its own, without a seqlock.
 const TRIPLE: usize = 3;
-/// As above, of a `replayed` row.
+/// Words of a `replayed` row; each is read and written on its own, without a seqlock.
 const REPLAYED_WORDS: usize = 6;
 const GATE_WORDS: usize = 4;
 /// Words before the traffic of a worker: number of rows, and times of their copies.

@@ -51,7 +51,7 @@ code! {
         Waiting = 1,
         /// The other program has a copy of the lease.
         Sharing = 2,
-        /// The same in the new program, if the old one was the leader.
+        /// This is the new program. The old one has a copy of the lease, and was the leader.
         SucceedingLeader = 3,
     }
 }

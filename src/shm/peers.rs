@@ -263,7 +263,7 @@ impl Segment {
         }
     }
 
-    /// As above, if the changes are unknown.
+    /// Invalidates all results and catalogs, for changes that are not known in detail.
     pub fn apply_unknown_changes(&self) {
         self.invalidate_catalogs();
         self.apply_changes(&[0]);

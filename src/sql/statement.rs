@@ -265,9 +265,9 @@ pub enum AffectedResults {
     /// Any.
     #[default]
     Any,
-    /// Those that read the written relations, unless other relations depend on them.
+    /// Queries that read the written relations, unless other relations depend on them.
     OfWritten,
-    /// Those that read a relation with the written name: a new one, or a materialized view.
+    /// Queries that read a relation with the written name: a new one, or a materialized view.
     OfNamed,
     /// None: comments, indexes, passwords.
     None,

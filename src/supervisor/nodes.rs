@@ -13,7 +13,7 @@ use crate::types::{MAX_NODES, NodeId};
 /// Room for nodes that a reload adds; empty rows cost no memory.
 const SPARE_NODES: usize = 8;
 
-/// The same with `backend_discovery`: at the first start, no node is known.
+/// Room for nodes that `backend_discovery` adds: at the first start, no node is known.
 const SPARE_DISCOVERED_NODES: usize = 32;
 
 /// Rows of the segment's node table.

@@ -118,7 +118,7 @@ impl Supervisor {
         self.segment.upgrade_stage() != UpgradeStage::Waiting && self.send_to_process("watchdog", command)
     }
 
-    /// As above, to the process with this name in the table of roles.
+    /// Sends a command to the process with this name in the table of roles. Returns false if no process takes it.
     pub(super) fn send_to_process(&self, name: &str, command: ChildCommand) -> bool {
         let slot = self.processes.slots.iter().find(|slot| slot.role.process == name);
         match slot.map(|slot| &slot.state) {

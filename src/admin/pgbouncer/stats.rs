@@ -105,7 +105,7 @@ struct Sum {
     total: u64,
     /// Change since the earlier totals.
     recent: u64,
-    /// The same per second.
+    /// Change per second since the earlier totals.
     rate: f64,
 }
 

@@ -37,7 +37,8 @@ pub use provider::Provider;
 
 /// Average microseconds between failed introspections that one client address may cause without a delay.
 const ADDRESS_INTERVAL: u64 = 1_000_000;
-/// As above, for all clients of a provider. Also the time between two delayed introspections.
+/// Average microseconds between failed introspections that all clients of a provider may cause without a delay. Also the
+/// time between two delayed introspections.
 const PROVIDER_INTERVAL: u64 = 20_000;
 /// Microseconds for which an introspection may wait. Lets the queue behind a hung provider fail at once.
 const MAX_QUEUE_TIME: u64 = 10_000_000;

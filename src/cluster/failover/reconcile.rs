@@ -32,7 +32,8 @@ pub(super) struct Reconciler {
     attempted: Vec<(NodeId, Change)>,
     repeat_at: Duration,
     interval: Duration,
-    /// The same for the change of the synchronous standbys.
+    /// The change of the synchronous standbys that was started, the earliest time of its repetition, and the interval
+    /// before that time.
     quorum: Option<(QuorumChange, Duration, Duration)>,
     /// Requests to attach a node that was a rival of the primary at the last check, each with its time limit.
     attaches: Vec<(NodeId, Ticket, Duration)>,

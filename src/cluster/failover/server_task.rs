@@ -17,10 +17,11 @@ use crate::types::NodeId;
 /// Time between two attempts to promote a standby while sessions wait for a primary.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The same after `search_primary_node_timeout`.
+/// Time between two attempts to promote a standby after `search_primary_node_timeout`.
 const LATE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The same if the standbys reach the primary. An attempt may change their settings for a moment.
+/// Time between two attempts to promote a standby while the standbys reach the primary. An attempt may change their
+/// settings for a moment.
 const REACHABLE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Time in which the replication check finds a node that was promoted.

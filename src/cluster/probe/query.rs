@@ -26,7 +26,7 @@ const OLD_RECEIVER: &str = "SELECT status, received_tli FROM pg_catalog.pg_stat_
 /// Timeline in the control file of a standby. It may be outdated until the next restartpoint.
 const STORED_TIMELINE: &str = "SELECT greatest(c.timeline_id, r.min_recovery_end_timeline) \
     FROM pg_catalog.pg_control_checkpoint() c, pg_catalog.pg_control_recovery() r";
-/// The same from the names of the WAL files, which are never outdated.
+/// Name of the newest WAL file. It tells the timeline of a standby, and unlike the control file is never outdated.
 const NEWEST_WAL_FILE: &str =
     "SELECT max(name COLLATE \"C\") FROM pg_catalog.pg_ls_waldir() WHERE name ~ '^[0-9A-F]{24}$'";
 

@@ -50,7 +50,7 @@ pub struct Status {
     usage: BTreeMap<UsageKey, u32>,
     /// Empty if nothing has changed since the last call on this connection.
     pub settings: Entries,
-    /// Also sent only after a change.
+    /// State of the cluster move; sent only after a change.
     pub cluster_move: Option<Box<ClusterMove>>,
 }
 

@@ -26,7 +26,7 @@ use source::{Memory, Report, Source};
 
 /// Interval between queries of the source.
 const QUERY_INTERVAL: Duration = Duration::from_secs(1);
-/// The same while clients wait for a new primary.
+/// Interval between queries of the source while clients wait for a new primary.
 const URGENT_QUERY_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval for checking time limits.
 const TICK: Duration = Duration::from_millis(200);

@@ -24,7 +24,7 @@ const INTERVAL_AFTER_EVENT: Duration = Duration::from_secs(5);
 /// Time for which a result that is due is still shown, until the next one replaces it.
 const GRACE: Duration = Duration::from_secs(30);
 
-/// The same for the metrics, which are read less often than the dashboard.
+/// Time for which the metrics still show a result that is due. They are read less often than the dashboard.
 const METRICS_GRACE: Duration = Duration::from_secs(360);
 
 /// A function of `doctor`. It gets the configuration that is in force.

@@ -36,7 +36,7 @@ const KEY_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) struct Signer {
     keys: Arc<Mutex<HeartbeatKeys>>,
     started_at: Instant,
-    /// The same moment, since 1970.
+    /// Time from 1970 to `started_at`.
     epoch: Duration,
 }
 

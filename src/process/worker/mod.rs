@@ -46,7 +46,8 @@ const TICKER: usize = 3;
 /// Maximum time that a new worker waits for the state of the nodes before it serves clients.
 const NODES_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The same if there are other watchdog members: their leader knows which nodes are detached.
+/// Maximum time that a new worker waits for the state of the nodes if there are other watchdog members: their leader knows
+/// which nodes are detached.
 const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Interval for checking time limits.

@@ -101,7 +101,7 @@ pub(super) struct ClassSlot<'a> {
     pub(super) key: &'a AtomicU64,
     /// Mean latency on all nodes, without waiting.
     pub(super) overall: &'a AtomicU64,
-    /// The same on each node.
+    /// Mean latency on each node, without waiting.
     pub(super) on: &'a [AtomicU64],
 }
 

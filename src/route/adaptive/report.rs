@@ -40,7 +40,7 @@ pub struct Report {
     pub total_queries: u64,
     /// Statements with a node chosen by the model.
     pub ai_routed_queries: u64,
-    /// Those sent only to measure the node (exploration).
+    /// Statements that the model has sent to a node only to measure it (exploration).
     pub exploration_queries: u64,
     /// One entry for each node, in order.
     pub nodes: Vec<NodeReport>,

@@ -21,7 +21,7 @@ use crate::wire::backend::{self, ErrorFields, Notice, TxStatus};
 
 /// Maximum length of a statement that is logged with its error.
 pub(crate) const MAX_LOGGED: usize = 1024;
-/// As above for slow statements, if these are logged.
+/// Maximum length of a statement that is logged as slow.
 const MAX_SLOW: usize = 64 * 1024;
 /// Maximum number of log records that wait for the end of a server message.
 const MAX_PENDING_NOTICES: usize = 100;

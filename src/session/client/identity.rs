@@ -121,7 +121,7 @@ impl Client {
         self.identity.peer.format_with_port(&self.host())
     }
 
-    /// As above, in the format of the connection log.
+    /// Returns the client's host and port in the format of the connection log.
     pub(super) fn origin(&self) -> String {
         match self.identity.peer.port() {
             0 => format!("host={}", self.host()),

@@ -26,7 +26,7 @@ pub(crate) struct Input {
     bytes: Vec<u8>,
     /// What the message at the head, the login or a replicated request waits for.
     pub(super) wait: Option<WaitFor>,
-    /// That is retried at the end of this step.
+    /// True if the waiting message, login or replicated request is retried at the end of this step.
     pub(super) is_woken: bool,
     /// A message has waited for the catalog, and nothing was received since.
     pub(super) has_awaited_catalog: bool,

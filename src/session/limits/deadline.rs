@@ -10,7 +10,7 @@ use crate::shm::CountedFailure;
 pub(crate) enum TimeLimit {
     /// `query_timeout`.
     Query,
-    /// That of a rule for statements.
+    /// The time limit of a rule for statements.
     Rule,
     /// `transaction_timeout`.
     Transaction,

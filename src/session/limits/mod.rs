@@ -60,7 +60,7 @@ struct Progress {
     shortest: Duration,
     /// When the client sent something and nothing was outstanding.
     request_start: Instant,
-    /// As above, outside a transaction.
+    /// When the client sent something outside a transaction, and nothing was outstanding.
     transaction_start: Instant,
     /// The statement that is being cancelled.
     cancelled: Option<CancelledStatement>,

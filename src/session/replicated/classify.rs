@@ -7,9 +7,9 @@ use crate::wire::backend::TxStatus;
 /// How to process a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Classification {
-    /// Send the messages to these nodes; `wrapped`: in an internal transaction.
+    /// Send the messages to these nodes.
     Execute { targets: TargetNodes, in_internal_transaction: bool },
-    /// The same, unless the catalog shows that the statements only read.
+    /// Send the messages to these nodes, unless the catalog shows that the statements only read.
     ExecuteUnlessRead { targets: TargetNodes, in_internal_transaction: bool },
     /// Reject the request, because it cannot be replicated.
     Reject(&'static str),

@@ -97,9 +97,9 @@ struct TableCache {
 #[derive(Default)]
 struct Batch {
     messages: Vec<u8>,
-    /// Statements that they execute.
+    /// Statements that the messages execute.
     executed: Vec<ReplicatedStatement>,
-    /// They change session state, such as prepared statements.
+    /// True if the messages change session state, such as prepared statements.
     changes_session_state: bool,
     /// Offsets of Bind messages to which parameters must be added, with their statements.
     volatile_binds: Vec<(usize, ReplicatedStatement)>,

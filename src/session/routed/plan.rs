@@ -78,7 +78,8 @@ impl Routed {
         self.plan_with(ctx, query, text, messages, cached)
     }
 
-    /// As above, with the result of `cached_route`.
+    /// Returns the plan for a statement, given the result of `cached_route`. The node of the plan is attached, and has the
+    /// state of the session.
     pub(super) fn plan_with(
         &mut self,
         ctx: &mut Ctx<'_>,

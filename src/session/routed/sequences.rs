@@ -46,7 +46,7 @@ pub(super) struct Sequences {
     slot: Option<PoolSlot>,
     /// Habits of the statements that have taken values, in the last transaction that has taken any.
     habits: Vec<Rc<SequenceHabit>>,
-    /// That transaction is still open.
+    /// True if the last transaction that has taken sequence values is still open.
     is_open: bool,
     /// The session has asked before, so all its statements are guarded.
     has_read: bool,

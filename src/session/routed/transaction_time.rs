@@ -40,9 +40,10 @@ const MAX_READS: usize = 32;
 #[derive(Default)]
 pub(super) struct TransactionTime {
     is_watched: bool,
-    /// That of its first read.
+    /// The habit of the transaction's first read.
     habit: Option<Rc<TimeHabit>>,
-    /// That of a `SELECT 1` before it. All kinds of transactions may begin so; their reads of tables still decide by themselves.
+    /// The habit of a `SELECT 1` before the first read. All kinds of transactions may begin so; their reads of tables still
+    /// decide by themselves.
     probe_habit: Option<Rc<TimeHabit>>,
     /// Set if the last read of its late part has fetched one row; see `late_transaction`.
     pub(super) fetch: Option<Rc<FetchHabit>>,

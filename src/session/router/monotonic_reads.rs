@@ -27,7 +27,7 @@ pub(super) const RUNNING: u64 = u64::MAX;
 pub(crate) struct ReadHistory {
     /// A node with this commit has all that the session has seen.
     commit: u64,
-    /// So has this node, while it has this replay epoch.
+    /// A node that has all that the session has seen, as long as the node keeps this replay epoch.
     last_node: Option<(NodeId, u64)>,
     /// Node that the session keeps for balanced reads until it can move.
     home: Option<NodeId>,

@@ -23,7 +23,7 @@ const OVERDUE: Duration = Duration::from_millis(250);
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Inserting,
-    /// The same, but the batch is cancelled, and will never be committed.
+    /// The server is still inserting, but the batch is cancelled, and will never be committed.
     Cancelled,
     Committing,
     RollingBack,

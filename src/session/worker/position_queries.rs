@@ -35,7 +35,7 @@ struct SharedQuery {
     key: Rc<Key>,
     /// `None`: the query has ended.
     asker: Option<SessionSlot>,
-    /// Otherwise the session still waits for a connection.
+    /// True if the query was sent; false while the asking session waits for a connection.
     is_sent: bool,
     waiting: Vec<WaitingRead>,
 }

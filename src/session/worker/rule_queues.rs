@@ -25,7 +25,7 @@ pub struct RuleQueues {
     exempt: BTreeSet<u32>,
     /// A waiting statement of this worker may get a permit.
     must_check: bool,
-    /// So may one of another worker.
+    /// True if another worker must be woken, because its waiting statement may get a permit.
     must_wake: bool,
 }
 

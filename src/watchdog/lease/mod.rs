@@ -1,7 +1,94 @@
-//! Write leases: no member uses a primary while another member uses or promotes its successor.
+//! Write leases: no member uses a primary while another member uses its successor.
 //!
-//! Each system turns an [`Observation`] into a [`Grant`]. [`Participant`] does that with a record in etcd or Kubernetes, and
-//! [`Voter`] with the members of the watchdog. Uses no socket or clock; the clocks of members need only equal speeds.
+//! # Problem
+//!
+//! Several instances of pgbalancer, the *members*, use the same servers. A partition may leave one member alone with the
+//! primary, while the others promote a standby. Commits that this member confirms afterwards are lost, and no message can
+//! tell it to stop. So a member uses the primary only with a *lease*, which ends by itself unless it is renewed.
+//!
+//! Two protocols turn an [`Observation`] of the servers into a [`Grant`]. Neither uses a socket or a clock.
+//! `process/watchdog/leases.rs` writes the grant to shared memory, where workers and supervisor read it.
+//!
+//! # States without a store
+//!
+//! Each member is a [`Voter`], and asks the others for their [`Statement`]. Its lease is renewed while a quorum, including
+//! itself, backs the same primary. The leader may start a promotion while it is free, and a quorum is free.
+//!
+//! | State | Entered when | Own lease |
+//! |---|---|---|
+//! | backing | the member sees a primary that it may back | renewed with a quorum |
+//! | withdrawn | it sees another primary, the backed one is given up, or it starts without a lease | none |
+//! | free | it has been withdrawn for `EXPIRY_TIME`, or all others have since reported no lease | none |
+//!
+//! A member may back its last primary again at any time. Another primary must wait for `EXPIRY_TIME`, or until all others
+//! report no lease except for that primary. It also needs [`Primary::may_succeed`], an operator's choice, or a quorum of the
+//! others.
+//!
+//! # States with a store
+//!
+//! Each member is a [`Participant`], and updates one [`Roster`] in etcd or Kubernetes by compare-and-swap. The *term* of the
+//! roster rises with each decision and each change of the list of members.
+//!
+//! | State | Entered when | Leases |
+//! |---|---|---|
+//! | granted | the first primary is stored, or the leader chooses one | renewed by the store, or by **all** members of the term |
+//! | revoked | the leader wants to replace the primary | none for members that have read the revocation |
+//! | closed | each earlier term has a member that knows of its end (`oldest_open_term`) | cannot be renewed |
+//! | ended | `EXPIRY_TIME` after that, or when all members have confirmed the revocation | none |
+//!
+//! Only in the last state may the leader start a promotion or choose another primary. It may return to the stored primary
+//! at any time. The renewal by all members lets writes continue while the store is down.
+//!
+//! # Example
+//!
+//! Members A, B and C have no store. B leads, and node 0 is the primary.
+//!
+//! | Time | Event |
+//! |---|---|
+//! | 0 s | A asks B, which backs node 0. So A has a lease until 5 s. Then A and node 0 are cut off. |
+//! | 3 s | B and C detach node 0, and withdraw. A does not answer, so they must wait. |
+//! | 5 s | The lease of A ends. Its outstanding commits get 08007, and new writes wait. |
+//! | 8.5 s | B and C are free, and B promotes node 1. |
+//! | 9 s | B and C back node 1, and give each other leases. |
+//!
+//! # Why it is safe
+//!
+//! 1. A lease counts from the *start* of the request that renews it. The answer was true at some later time, so a delayed
+//!    answer only leaves less of the lease. Members compare no times of different hosts.
+//! 2. Without a store, the quorums for two primaries share a member. Between backing one and the other, that member has
+//!    waited for longer than a lease lasts, or has heard from all others that the old leases are gone.
+//! 3. With a store, no answer after the revocation renews a lease. A renewal without the store needs all members of a term,
+//!    so one member that knows of its end prevents it. The leader's wait begins only then.
+//! 4. A member ends its lease in shared memory before it reports that. During an upgrade the other program has a copy of the
+//!    lease, so the member does not report it as returned (`shares_lease`).
+//! 5. A worker checks the lease *after* it has received bytes from a server (`session/table`). So it confirms only commits
+//!    that were complete while the lease was valid, even if the worker was stopped in between.
+//!
+//! `tests.rs` runs both protocols through random partitions, and checks that no member writes to an old primary.
+//!
+//! # Assumptions and limits
+//!
+//! * `CLOCK_MONOTONIC` runs at about the same speed on all hosts. A suspended host whose clock stops breaks that.
+//! * All members have the same node numbers, and any two quorums overlap. `enable_consensus_with_half_votes` and
+//!   `wd_*_removal_timeout` can break the overlap; `Config::promotion_warning` reports them.
+//! * For an operator's promotion, a revoked roster counts as closed at once. The operator must know that the members of an
+//!   earlier term do not still run among themselves.
+//! * The permission covers the *start* of a promotion (`cluster/failover/mandate.rs`). If the old primary returns during the
+//!   promotion, it can get leases again. They end before the successor gets any, but the successor may lack their commits.
+//! * A lease does not stop the old server or its direct clients, and does not save asynchronous commits that no standby has.
+//!
+//! # Constants
+//!
+//! Safety depends on the relations between these values. The values themselves are choices.
+//!
+//! | Constant | Value | Relation |
+//! |---|---|---|
+//! | `LEASE_TIME` | 5 s | five times the `INTERVAL` of requests to the store; more would delay a failover in a partition |
+//! | `EXPIRY_TIME` | 5.5 s | must exceed `LEASE_TIME`; allows one clock to run 10% faster than another |
+//! | [`LOCK_TIME`], `RELEASE_TIME` | 12 s, 5 s | a leader without the store resigns after 7 s, and has 5 s to release the virtual IP |
+//! | `FORCE_TIME` | 15 s | must exceed `EXPIRY_TIME`, so that an operator's choice outlasts the wait |
+//! | `REMOVAL_TIMES` | 60 s, 600 s | the second applies with leases, where a removal changes the majority |
+//! | `HANDOVER_TIME`, `SHORT_INTERVAL` | 5 s, 250 ms | only decide how soon the leader or the primary changes |
 
 mod participant;
 mod roster;
@@ -54,7 +141,7 @@ impl Primary {
 pub struct Observation {
     /// The primary according to its own checks.
     pub primary: Option<Primary>,
-    /// The same, or else the last one that it had.
+    /// The primary according to the member's own checks, or else the last primary that it had.
     pub last: Option<Primary>,
     /// Its votes: the nodes that have failed for it.
     pub failed: Vec<NodeId>,
@@ -69,7 +156,7 @@ pub struct Observation {
 pub struct Statement {
     /// The primary for which the others may renew their leases.
     pub backed: Option<Primary>,
-    /// The same, or else the last one.
+    /// The primary that the member backs, or else the one that it has backed last.
     pub last: Option<Primary>,
     /// The term of the stored record.
     pub term: u64,

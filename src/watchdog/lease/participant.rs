@@ -23,8 +23,9 @@ const HANDOVER_TIME: Duration = Duration::from_secs(5);
 /// Silence after which a member is removed from the list, without and with leases.
 const REMOVAL_TIMES: [Duration; 2] = [Duration::from_secs(60), Duration::from_secs(600)];
 
-/// Interval between requests, and the same while the primary changes.
+/// Interval between requests to the store.
 const INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between requests to the store while the primary changes.
 const SHORT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// This member. Times may count from any origin.

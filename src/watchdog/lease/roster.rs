@@ -64,7 +64,7 @@ pub(super) enum Claim {
     Keep,
     Take,
     Release,
-    /// Also removes the member from the list.
+    /// Releases the lock, and removes the member from the list.
     Leave,
 }
 

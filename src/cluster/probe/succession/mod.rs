@@ -1,8 +1,77 @@
 //! Decides which server may be the primary, and which standby may be promoted.
 //!
-//! [`assess`] compares system identifier, timeline history and position of each server with the [`Record`] of the last
-//! primary. The replication check, the failover, attaching and `doctor` all start from its result. Uses no socket or
-//! clock.
+//! # Problem
+//!
+//! A server that is not in recovery need not be the primary. It may have been replaced and then restarted, promoted by
+//! accident, or restored from a backup. Writes to it would split the data. And the best standby that answers may still lack
+//! acknowledged commits. The lost primary can no longer be asked, so the checks keep a [`Record`] of it: address, system
+//! identifier, timeline history, positions and synchronous standbys. The record also lists the servers that were replaced.
+//!
+//! [`assess`] compares each server with the record. The replication check, the failover, attaching and `doctor` all start
+//! from its result. An [`Election`] then names a successor or an [`Obstacle`]. This module uses no socket or clock.
+//!
+//! # States
+//!
+//! | [`Standing`] | The server | In an election |
+//! |---|---|---|
+//! | `Primary` | is not in recovery, and nothing speaks against it | stays the primary |
+//! | `Standby` | is in recovery on the history of the recorded primary | is a candidate |
+//! | `Ahead` | has the timeline of a promotion that was not accepted yet | is a candidate if it was promoted; a standby without that candidate stops the election |
+//! | `Unproven` | is not in recovery, but a failover may be missing in the record | stops the election |
+//! | `Superseded` | is not in recovery, and was replaced | is no candidate |
+//! | `Diverged` | has WAL that contradicts that of the primary | is no candidate |
+//! | `Foreign` | has another system identifier | is no candidate |
+//! | `Unknown` | does not answer, or does not tell its timeline | may have commits that all others lack |
+//!
+//! # Example
+//!
+//! Node 0 is the primary on timeline 1. Each commit waits for one of the nodes 1 and 2 (`ANY 1`).
+//!
+//! 1. A check records position 100. Node 0 writes up to 130, and its host fails.
+//! 2. The failover stops both WAL receivers (`server_control/replace.rs`). Node 1 has WAL up to 120, and node 2 up to 110.
+//! 3. No commit beyond 120 was acknowledged, so node 1 is elected. If node 1 were silent, the result would be
+//!    [`Obstacle::NoQuorum`], although node 2 has all WAL that the record knows of.
+//! 4. Node 1 begins timeline 2. The record names it as the primary, and excludes node 0.
+//! 5. Node 0 starts again on timeline 1. It is `Superseded`, even while node 1 does not answer.
+//!
+//! # Why it is safe
+//!
+//! * **Only shared WAL counts.** The *reach* of a server is the end of its WAL, or the position at which its history leaves
+//!   that of the recorded primary. Candidates are ranked by reach first, so WAL of another [`Branch`] wins no election.
+//! * **No synchronous commit is lost.** Each one is on k standbys. A standby is *covered* if its WAL receiver is stopped, and
+//!   its reach is at most that of the successor. The election requires that fewer than k of the standbys that may confirm
+//!   commits are not covered. So each commit is on a covered standby, and thus on the successor. The old primary also has too
+//!   few standbys left for another commit. `membership` keeps this true while the list of standbys changes. The count is
+//!   skipped if the old primary is itself a covered standby with all recorded WAL.
+//! * **Asynchronous loss is limited** by the [`Policy`]. The loss is an estimate: WAL that the primary wrote after the last
+//!   check and sent to no standby is unknown.
+//! * **A replaced primary stays replaced.** Its exclusion is stored with the record, and does not expire with time.
+//! * **Doubt leads to a refusal.** Positions expire while no check watches the servers (`expiry`). Without a reliable record,
+//!   the servers must prove the primary (`proof`). A second address of a server is no further standby (`duplicates`).
+//!
+//! # Assumptions and limits
+//!
+//! * The login of the check may read the timeline history files. Otherwise only the numbers of timelines are compared.
+//! * A check has seen the current `synchronous_standby_names`, and standbys keep the WAL that they have confirmed. A session
+//!   that turns `synchronous_commit` off for itself has no guarantee.
+//! * The proof, and the distrust of unknown promotions, need [`Policy::is_sole_promoter`]. Otherwise a promoted server that
+//!   continues the recorded history is usually accepted.
+//! * One instance promotes at a time; see `watchdog::lease`. Members with a store share the record (`sharing`).
+//! * `bctl nodes promote --accept-loss` overrides a refusal.
+//!
+//! # Constants
+//!
+//! The limits of the loss are parameters. The values below are choices; the first three are also assumptions.
+//!
+//! | Constant | Value | Meaning |
+//! |---|---|---|
+//! | `ROUND_SECONDS` | 3 s | rounds run every second; a longer gap than this counts as unwatched |
+//! | `DOWN_SECONDS` | 60 s | an unwatched primary stays down for so long, so that a failover outlasts a restart of pgbalancer |
+//! | `SYNCHRONOUS_SECONDS` | 600 s | unwatched replication stays synchronous for so long; covers the reboot of a host |
+//! | `ABSENCE_SECONDS` | 10 s | absence after which a standby leaves the synchronous list |
+//! | `GRACE_SECONDS` | 10 s | time for the source of a standby to restart, before the standby is re-pointed |
+//! | `MAX_SAMPLES` | 32 | stored positions; dropping one can only raise the estimate of the lost time |
+//! | `REPLAY_STEP` | 16 MiB | WAL that a promotion replays in a moment; only orders candidates of equal reach |
 
 mod branch;
 mod duplicates;

@@ -4,7 +4,8 @@ use std::fmt::{self, Display, Formatter};
 
 /// Begins an entry that matches no standby, in the place of a name that has left a list from `postgresql.conf`.
 const ABSENT: &str = "absent: ";
-/// The same for a list that the operator has set with ALTER SYSTEM.
+/// Begins an entry that matches no standby, in the place of a name that has left a list which the operator has set with
+/// ALTER SYSTEM.
 const ABSENT_ALTERED: &str = "absent (ALTER SYSTEM): ";
 
 /// The standbys that can confirm a commit.

@@ -24,7 +24,7 @@ pub enum Change {
     StopWrites,
     /// Shortens `wal_receiver_timeout`, so that the WAL receiver asks its source for a message, and ends without one.
     Ping,
-    /// Reverts these three, and lets a standby without a receiver try to connect now.
+    /// Reverts `StopReceiver`, `StopWrites` and `Ping`, and lets a standby without a receiver try to connect now.
     Release,
     /// Ends the statements and sessions for which the replay waits.
     Unblock,

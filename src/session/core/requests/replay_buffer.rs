@@ -49,10 +49,10 @@ pub(super) struct ReplayBuffer {
     pub(super) last_query: Option<Rc<ParsedQuery>>,
     /// Length of the replayed messages at the head of the input.
     replaying_bytes: usize,
-    /// They have left a suspect node, so they may be replayed once more.
+    /// True if the replayed messages have left a suspect node, so they may be replayed once more.
     is_replay_spared: bool,
     spares_next_replay: bool,
-    /// They ran on the primary: the catalog must confirm that they only read.
+    /// True if the replayed messages ran on the primary: the catalog must confirm that they only read.
     must_confirm_read: bool,
     /// Standby that has rejected the request; its next rejection is returned to the client.
     rejected_by: Option<NodeId>,

@@ -114,7 +114,8 @@ impl Core {
         self.attach_with_state(ctx, node, true)
     }
 
-    /// As above. Internal queries save the round trip for `application_name` (`needs_name`).
+    /// Attaches `node` and brings it to the state of the session. Internal queries pass false for `needs_name`, which saves
+    /// the round trip for `application_name`.
     fn attach_with_state(&mut self, ctx: &mut Ctx<'_>, node: NodeId, needs_name: bool) -> Attach {
         if !self.servers.is_attached_to(node)
             && let Some(incomplete) = self.connect_node(ctx, node)

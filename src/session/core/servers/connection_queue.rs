@@ -28,7 +28,7 @@ pub(crate) enum Membership {
     None,
     /// The request at the head of its input was sent in the batch with this number.
     Member(u64),
-    /// The same for an insert. The session cannot leave this batch.
+    /// The insert at the head of the input was sent in the batch with this number. The session cannot leave this batch.
     Inserting(u64),
     /// The request with this number must be sent alone.
     Excluded(u64),

@@ -94,7 +94,7 @@ impl Servers {
         ctx.view.is_usable(node) && !self.is_avoided(ctx.shared.now, node)
     }
 
-    /// As above, and the node is not suspect.
+    /// True if the node may serve reads of this session now, and is not suspect.
     pub(crate) fn is_node_responsive(&self, ctx: &Ctx<'_>, node: NodeId) -> bool {
         self.is_node_usable(ctx, node) && !ctx.view.is_suspect(node)
     }

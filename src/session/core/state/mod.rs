@@ -351,7 +351,8 @@ impl ServerState {
         LiteralSettings::new(&self.parameters)
     }
 
-    /// As above, if the text may contain literals that depend on them.
+    /// Returns the settings with which the server reads the next statement, if the text may contain literals that depend on
+    /// them.
     fn settings_of_literals(&self, text: &[u8]) -> Option<LiteralSettings> {
         may_have_literals(text).then(|| self.literal_settings())
     }

@@ -372,7 +372,7 @@ impl ServerState {
         self.transaction.as_ref().and_then(|tx| tx.failed_on)
     }
 
-    /// As above, but `None` if the end of the transaction is outstanding.
+    /// Returns the node on which the transaction has failed, or `None` if the end of the transaction is outstanding.
     /// Only that can be outstanding, since a failed transaction rejects everything else.
     pub(crate) fn still_failed_on(&self, requests: &Requests) -> Option<NodeId> {
         self.failed_on().filter(|_| !requests.has_effects())
