@@ -54,8 +54,6 @@
 //!
 //! * Writes pass through pgbalancer, and `catalog` finds their tables or reports them as unknown. Writes through another
 //!   member count only when the member channel has delivered them.
-//! * No call of `record_primary_position` overlaps the reset for a new primary. Nothing enforces that: a reset between its two
-//!   stores leaves a commit number with position 0, which every standby of the new primary satisfies.
 //! * Commits that a failover has lost stay lost: their numbers count as covered by the position of the new primary.
 //!
 //! # Constants
@@ -250,7 +248,11 @@ impl Segment {
     /// Returns a commit number and an LSN that covers it and all earlier commits.
     pub fn known_position(&self) -> (u64, u64) {
         let commits = self.load(Some(layout::KNOWN_COMMITS));
-        (commits, self.load(Some(layout::KNOWN_LSN)))
+        // `forget_position` may have run between the two stores or loads. Every standby has reached LSN 0.
+        match self.load(Some(layout::KNOWN_LSN)) {
+            0 => (0, 0),
+            lsn => (commits, lsn),
+        }
     }
 
     /// Resets the known position, since a new primary may be at an older LSN.
@@ -398,6 +400,14 @@ mod tests {
 
     fn table(name: &str) -> Written<'static> {
         Written::Table("db", TableId::new("s", name))
+    }
+
+    #[test]
+    fn reset_during_the_record_of_a_position_covers_no_commit() {
+        let segment = segment(1);
+        segment.forget_position();
+        segment.store_max(Some(layout::KNOWN_COMMITS), 7);
+        assert_eq!(segment.known_position(), (0, 0));
     }
 
     #[test]
