@@ -313,6 +313,6 @@ fn find<T: DeserializeOwned>(image: &[AtomicU64], key: u64) -> Option<T> {
     let [_, position] = index.get(index.binary_search_by_key(&key, |[key, _]| key.load(Relaxed)).ok()?)?;
     let position = position.load(Relaxed);
     let words = image.get((position >> 32) as usize..(position as u32) as usize)?;
-    let bytes: Vec<u8> = words.iter().flat_map(|word| word.load(Relaxed).to_le_bytes()).collect();
-    postcard::from_bytes(&bytes).ok()
+    let bytes: Vec<[u8; 8]> = words.iter().map(|word| word.load(Relaxed).to_le_bytes()).collect();
+    postcard::from_bytes(bytes.as_flattened()).ok()
 }

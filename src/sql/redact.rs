@@ -8,10 +8,12 @@ use super::tokens::token_end;
 fn tokens(text: &str) -> impl Iterator<Item = &str> {
     // So high that closing parentheses without an opening one are no error.
     let (mut at, mut depth) = (0, text.len());
+    let mut marks = Vec::new();
     std::iter::from_fn(move || {
         let rest = text.get(at..).filter(|rest| !rest.is_empty())?;
         // Marks of the tokens are not needed.
-        let end = token_end(text, at, &mut depth, &mut Vec::new()).unwrap_or(text.len());
+        marks.clear();
+        let end = token_end(text, at, &mut depth, &mut marks).unwrap_or(text.len());
         let token = rest.get(..end - at)?;
         at = end;
         Some(token)
@@ -30,8 +32,9 @@ pub fn comments(text: &str) -> Vec<&str> {
 /// Returns a text with `?` in place of its literals and of the values of settings, and without comments.
 pub fn without_literals(text: &str) -> String {
     let mut result = String::with_capacity(text.len());
-    let mut is_number = false;
+    let (mut is_number, mut has_set) = (false, false);
     for token in tokens(text) {
+        has_set |= token.eq_ignore_ascii_case("set");
         let is_digit = token.starts_with(|letter: char| letter.is_ascii_digit());
         // Exponents, fractions and other bases belong to a number. Parameters such as `$1` stay.
         let continues = is_number
@@ -56,7 +59,7 @@ pub fn without_literals(text: &str) -> String {
             break;
         }
     }
-    without_setting_values(result.trim())
+    if has_set { without_setting_values(result.trim()) } else { result.trim().to_owned() }
 }
 
 /// Replaces the values of settings, which need no quotes: all from the `=` of a SET to the end of its statement.
