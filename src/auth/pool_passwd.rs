@@ -6,6 +6,7 @@ use std::collections::hash_map::Entry;
 use std::path::Path;
 use std::{fmt, fs};
 
+use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
@@ -13,6 +14,19 @@ use super::md5;
 use super::pool_key::PoolKey;
 use super::scram::{ProvedKeys, Verifier};
 use crate::log;
+
+/// Prefix of a plain password with `%XX` for characters that the files cannot contain.
+const ENCODED: &str = "URL-ENCODED$";
+
+/// Returns a plain password in a form that is valid in pool_passwd and in a quoted parameter.
+pub fn stored_text(password: &str) -> Zeroizing<String> {
+    Zeroizing::new(
+        match password.chars().all(|letter| letter.is_ascii_graphic() && !"'\\:".contains(letter)) {
+            true => format!("TEXT{password}"),
+            false => format!("{ENCODED}{}", utf8_percent_encode(password, NON_ALPHANUMERIC)),
+        },
+    )
+}
 
 /// A user's password, in the form in which it is known.
 #[derive(Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -31,7 +45,7 @@ pub enum Secret {
 }
 
 impl Secret {
-    /// Parses any format: `md5…`, `AES…`, `TEXT…`, `SCRAM-SHA-256$…`; everything else is a plain password.
+    /// Parses any format: `md5…`, `AES…`, `TEXT…`, `URL-ENCODED$…`, `SCRAM-SHA-256$…`; everything else is a plain password.
     /// Returns `None` for an empty password, which would admit every client.
     pub fn parse(text: &str) -> Option<Self> {
         let secret = |text: &str| Zeroizing::new(text.to_owned());
@@ -44,8 +58,11 @@ impl Secret {
         if let Some(encrypted) = text.strip_prefix("AES") {
             return Some(Self::Aes(secret(encrypted)));
         }
-        let plain = text.strip_prefix("TEXT").unwrap_or(text);
-        (!plain.is_empty()).then(|| Self::Plain(secret(plain)))
+        let plain = match text.strip_prefix(ENCODED) {
+            Some(encoded) => Zeroizing::new(percent_decode_str(encoded).decode_utf8().ok()?.into_owned()),
+            None => secret(text.strip_prefix("TEXT").unwrap_or(text)),
+        };
+        (!plain.is_empty()).then_some(Self::Plain(plain))
     }
 
     /// Decrypts an `Aes` secret if `key` is the right one; returns other secrets unchanged.

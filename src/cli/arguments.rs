@@ -1,4 +1,4 @@
-//! Command line of pgbalancer: that of pgpool-II, with `init`, `-t`, `--upgrade` and `--migrate` added.
+//! Command line of pgbalancer: that of pgpool-II, with URLs, `init`, `-t`, `--upgrade` and `--migrate` added.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -6,8 +6,12 @@ use std::path::PathBuf;
 use clap::error::ErrorKind;
 use clap::{ArgAction, Parser};
 
-use super::init::Options;
+use super::init::{Options, Url};
 use crate::supervisor::StopMode;
+
+/// Does not repeat the word, which may contain a password.
+const STRAY_WORD: &str =
+    "unexpected argument; write a URL in quotes, as 'postgres://USER:PASSWORD@HOST/DATABASE'";
 
 /// Parsed command line. `usage` describes the options, in the format of pgpool-II.
 #[derive(Debug, Default, Parser)]
@@ -35,7 +39,7 @@ pub(super) struct Arguments {
     pub(super) container: Option<PathBuf>,
     #[command(flatten)]
     pub(super) init: Options,
-    command: Option<String>,
+    commands: Vec<String>,
     #[arg(short, long, value_parser = |word: &str| StopMode::parse(word).ok_or("must be smart, fast or immediate"))]
     mode: Option<StopMode>,
     #[arg(short, long, group = "task")]
@@ -66,6 +70,8 @@ pub(super) enum Action {
     Upgrade,
     Migrate,
     Init,
+    /// A start with URLs instead of files.
+    Serve,
     Help,
     Version,
 }
@@ -73,24 +79,66 @@ pub(super) enum Action {
 /// Parses the arguments after the program name.
 pub(super) fn parse(words: Vec<OsString>) -> Result<Arguments, String> {
     let only = |action| Ok(Arguments { action, ..Arguments::default() });
+    let (words, urls) = take_urls(words);
     match Arguments::try_parse_from(words) {
-        Ok(arguments) => Ok(Arguments { action: choose_action(&arguments)?, ..arguments }),
+        Ok(mut arguments) => {
+            arguments.init.urls = urls;
+            Ok(Arguments { action: choose_action(&arguments)?, ..arguments })
+        }
         Err(error) if error.kind() == ErrorKind::DisplayHelp => only(Action::Help),
         Err(error) if error.kind() == ErrorKind::DisplayVersion => only(Action::Version),
+        Err(error) if error.to_string().contains('@') => Err(STRAY_WORD.to_owned()),
         // The other lines are clap's own usage text.
         Err(error) => Err(error.to_string().trim_start_matches("error: ").lines().take(1).collect()),
     }
 }
 
+/// Separates the URLs from the other words, because errors of clap repeat their word.
+fn take_urls(words: Vec<OsString>) -> (Vec<OsString>, Vec<Url>) {
+    const WITH_OTHER_VALUES: [&str; 2] = ["--set", "--patroni"];
+    const WITH_SERVERS: [&str; 2] = ["--primary", "--standby"];
+    let (mut others, mut urls) = (Vec::<OsString>::new(), Vec::new());
+    for word in words {
+        let text = word.to_string_lossy();
+        let follows =
+            |options: [&str; 2]| others.last().is_some_and(|last| options.iter().any(|it| last == it));
+        let value_of =
+            |options: [&str; 2]| text.split_once('=').filter(|it| options.contains(&it.0)).map(|it| it.1);
+        let is_other = follows(WITH_OTHER_VALUES) || value_of(WITH_OTHER_VALUES).is_some();
+        match Url::recognize(value_of(WITH_SERVERS).unwrap_or(&text)).filter(|_| !is_other) {
+            Some(url) => {
+                urls.push(url);
+                if follows(WITH_SERVERS) {
+                    others.pop();
+                }
+            }
+            None => others.push(word),
+        }
+    }
+    (others, urls)
+}
+
 fn choose_action(arguments: &Arguments) -> Result<Action, String> {
     const ONLY_FOR_INIT: &str =
-        "--primary, --standby, --promote, --patroni, --username and --force need the command \"init\"";
-    match arguments.command.as_deref() {
+        "--primary, --standby, --promote, --patroni, --print-sql and --force need the command \"init\"";
+    const ONLY_FOR_URLS: &str =
+        "--listen, --port, --operator, --set and --username need a URL or the command \"init\"";
+    let has_urls = arguments.init.has_urls();
+    let files = [&arguments.config_path, &arguments.hba_path, &arguments.pcp_path, &arguments.migrated];
+    let uses_files = files.iter().any(|path| path.is_some()) || arguments.test_config || arguments.upgrade;
+    match arguments.commands.first().map(String::as_str) {
         _ if arguments.connect && !arguments.test_config => {
             Err("--connect extends -t: use -t --connect".to_owned())
         }
+        _ if arguments.commands.len() > 1 => Err(STRAY_WORD.to_owned()),
         Some("init") => Ok(Action::Init),
-        _ if arguments.init != Options::default() => Err(ONLY_FOR_INIT.to_owned()),
+        _ if arguments.init.needs_init() => Err(ONLY_FOR_INIT.to_owned()),
+        Some(word) if has_urls || word.contains([':', '@', '=']) => Err(STRAY_WORD.to_owned()),
+        None if has_urls && uses_files => {
+            Err("a URL replaces the configuration files; \"init URL\" writes them".to_owned())
+        }
+        None if has_urls => Ok(Action::Serve),
+        _ if arguments.init != Options::default() => Err(ONLY_FOR_URLS.to_owned()),
         Some("stop") => Ok(Action::Stop(arguments.mode.unwrap_or(StopMode::Smart))),
         Some("reload") => Ok(Action::Reload),
         Some(word) => Err(format!("unknown command \"{word}\"")),
@@ -129,6 +177,9 @@ mod tests {
             ("--migrate pgpool.conf", Action::Migrate),
             ("init --primary db1", Action::Init),
             ("-f x init --standby db2:5433 --primary=db1 -U ann --force", Action::Init),
+            ("init --primary postgres://a --standby=postgres://b --patroni http://a", Action::Init),
+            ("postgres://a --port 6432 postgres://b --set port=1", Action::Serve),
+            ("--url-from-env DATABASE_URL --listen *", Action::Serve),
             ("-h", Action::Help),
             ("--help", Action::Help),
             ("-v", Action::Version),
@@ -172,8 +223,16 @@ mod tests {
             "stop --force",
             "init --promote=me",
             "init --primary db1:x",
+            "--port 6432",
+            "app:secret@db1/shop",
+            "init --primary app:secret@db1",
+            "postgres://app:a secret",
+            "-f postgres://app:secret@db1",
+            "-f a.conf postgres://app:secret@db1",
+            "stop postgres://app:secret@db1",
+            "--promote=pgbalancer postgres://app:secret@db1",
         ] {
-            assert!(read(line).is_err(), "{line}");
+            assert!(read(line).is_err_and(|text| !text.contains("secret")), "{line}");
         }
     }
 }

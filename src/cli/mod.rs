@@ -60,6 +60,10 @@ pub fn main() -> ExitCode {
 }
 
 fn run_action(mut arguments: Arguments, name: &OsStr) -> u8 {
+    if arguments.init.has_urls() {
+        // All users of the host can read a command line.
+        title::set(if arguments.action == Action::Init { "init" } else { "supervisor" });
+    }
     if arguments.action == Action::Start
         && let Some(directory) = arguments.container.as_ref().map(absolute)
         && let Err(mistakes) = container::configure(&directory, &mut arguments)
@@ -83,7 +87,14 @@ fn run_action(mut arguments: Arguments, name: &OsStr) -> u8 {
             migrate::run(&arguments.migrated.as_ref().map(absolute).unwrap_or_default(), target.as_ref())
         }
         Action::Connect => control::connect(&launch(&arguments, name)),
-        Action::Init => init::run(&arguments.init, &launch(&arguments, name)),
+        Action::Init => {
+            // The default of other commands may be the file of pgpool-II.
+            let path = arguments.config_path.as_ref().map_or_else(|| usage::OWN_CONFIG.into(), absolute);
+            init::run(&arguments.init, &init::with_own_files(&launch(&arguments, name), path))
+        }
+        Action::Serve => {
+            init::serve::run(&arguments.init, &launch(&arguments, name), arguments.container.clone())
+        }
         Action::Test => control::test(&launch(&arguments, name)),
         Action::Stop(mode) => control::stop(&config_path(&arguments), mode),
         Action::Reload => control::reload(&launch(&arguments, name)),
@@ -113,6 +124,7 @@ fn launch(arguments: &Arguments, name: &OsStr) -> Launch {
         debug: arguments.debug,
         discard_status: arguments.discard_status,
         program: Program::new(name),
+        greeting: String::new(),
         notifier: Notifier::take(),
         config_path,
     }

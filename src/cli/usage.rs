@@ -11,9 +11,11 @@ pub(super) fn version() -> String {
     format!("{} version {}", identity::product(), identity::version())
 }
 
+/// Configuration file of the service.
+pub(super) const OWN_CONFIG: &str = "/etc/pgbalancer/pgbalancer.conf";
+
 /// Paths of pgbalancer, of Debian's pgpool2, and of the packages of the pgpool-II project.
-const DEFAULT_CONFIGS: [&str; 3] =
-    ["/etc/pgbalancer/pgbalancer.conf", "/etc/pgpool2/pgpool.conf", "/etc/pgpool-II/pgpool.conf"];
+const DEFAULT_CONFIGS: [&str; 3] = [OWN_CONFIG, "/etc/pgpool2/pgpool.conf", "/etc/pgpool-II/pgpool.conf"];
 
 /// Returns the first existing file in `DEFAULT_CONFIGS`. When called as pgpool, those of pgpool-II come first.
 pub(super) fn default_config() -> PathBuf {
@@ -59,7 +61,8 @@ pub(super) fn text() -> String {
   load balancer and connection pooler for PostgreSQL
 
 Usage:
-  {program} [-f FILE] init --primary HOST
+  {program} postgres://USER:PASSWORD@HOST/DATABASE [URL of a standby]...
+  {program} [-f FILE] init URL... | --primary HOST
   {program} [-f FILE] [-a FILE] [-F FILE] [-k FILE] [-n] [-D] [-C] [-d]    start
   {program} [-f FILE] [-m MODE] stop
   {program} [-f FILE] reload
@@ -72,7 +75,7 @@ Usage:
 Common options:
   -f, --config-file=FILE  configuration file
                           (default: {config},
-                          or that of pgpool-II in /etc)
+                          or, except for init, that of pgpool-II in /etc)
   -a, --hba-file=FILE     client authentication rules
                           (default: pool_hba.conf next to the configuration file, or next to the default one)
   -F, --pcp-file=FILE     users of the PCP port
@@ -87,16 +90,24 @@ Common options:
   -v, --version           print the version and exit
   -h, --help              print this help and exit
 
+Options of a start with URLs, and of init:
+      --url-from-env=NAME  read the URLs from this variable; libpq's variables and ~/.pgpass complete a URL
+      --listen=ADDRESSES  addresses for clients, or * (default: localhost; for init: *)
+      --port=PORT         port for clients (default: the first free one from 9999)
+      --operator=ROLE     role that may run commands such as PGPOOL PAUSE; may be repeated
+      --set=NAME=VALUE    any parameter, such as default_pool_size=5; may be repeated;
+                          without ssl_cert and ssl_key, a certificate is created
+
 Options of init, which finds the standbys and writes a configuration:
       --primary=HOST[:PORT]  the primary
       --standby=HOST[:PORT]  a standby that is not found; may be repeated
       --promote=PROGRAM   what promotes a standby: pgbalancer, patroni, other or nobody (default: asks;
                           without a terminal patroni if it is found, or else nobody)
       --patroni=HOST:PORT  REST API of Patroni (default: port 8008 of the primary)
-  -U, --username=NAME     role for the checks, with pg_monitor (default: $PGUSER, or pgbalancer);
+  -U, --username=NAME     role for the checks (default: that of the URL, $PGUSER, or pgbalancer);
                           its password comes from PGPASSWORD, ~/.pgpass or a prompt
       --print-sql         only print the statements that prepare this role
-      --force             replace existing files
+      --force             replace existing files, and keep them as NAME.old.N
 
 Options of rejoin, which makes the server on this host a standby of the primary:
   -D, --pgdata=DIR        data directory, or the directory of postgresql.conf

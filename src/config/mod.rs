@@ -61,7 +61,7 @@ pub use migrate::{Migrated, migrate};
 pub use mqtt::Broker;
 pub use password_command::PasswordCommand;
 pub use pattern_list::{PatternError, PatternList};
-pub use profile::{RECOMMENDED_QUERY, SERVICE_CONFIG_DIR};
+pub use profile::{RECOMMENDED_QUERY, SERVICE_CONFIG_DIR, SERVICE_STATE_DIR};
 pub use reload::{PendingChange, Reloaded, pending_changes, reload};
 pub use require_auth::RequireAuth;
 pub use session_overrides::{SessionOverrides, SetError};

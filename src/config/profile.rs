@@ -22,6 +22,9 @@ const MAX_WORKERS: usize = 8;
 /// Configuration directory of the service.
 pub const SERVICE_CONFIG_DIR: &str = "/etc/pgbalancer";
 
+/// `work_dir` of the service.
+pub const SERVICE_STATE_DIR: &str = "/var/lib/pgbalancer";
+
 pub(super) const WORKERS: Recommended =
     Recommended::Derived("one per processor, at most 8", |_| host::processors().min(MAX_WORKERS).to_string());
 
@@ -56,7 +59,7 @@ pub(super) const PID_FILE: Recommended =
 pub(super) const WORK_DIR: Recommended =
     Recommended::Derived("directory of the file; for /etc/pgbalancer: /var/lib/pgbalancer", |config| {
         let own = || std::path::absolute(&config.base_dir).unwrap_or_default().display().to_string();
-        service_directory(config, "/var/lib/pgbalancer").map_or_else(own, str::to_owned)
+        service_directory(config, SERVICE_STATE_DIR).map_or_else(own, str::to_owned)
     });
 
 /// Returns `directory` if the configuration is that of the service, and a package has created the directory.

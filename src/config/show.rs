@@ -105,6 +105,8 @@ fn all(config: &Config) -> Vec<ShowRow> {
 /// Returns the common values, then those of each node.
 fn group_rows(config: &Config, group: Group) -> Vec<ShowRow> {
     let common = of_group(group).filter(|param| matches!(param.spec.nodes, Nodes::AllOrEach(_)));
+    // Scripts for pgpool-II expect the first backend in the first row.
+    let common = common.filter(|_| group != Group::Backends);
     let mut rows: Vec<ShowRow> = common.map(|param| row(config, param, None)).collect();
     for id in ids_of_group(config, group) {
         let each = of_group(group).filter(|param| param.spec.nodes != Nodes::One);

@@ -131,7 +131,7 @@ parameters! {
         backend_priority: PerNode<i64> = int(1, 0, INT_MAX).each().example("1"), Reload,
             "Among standbys with equal WAL, a failover promotes the highest; 0 means never (pgbalancer only).";
         backend_sslmode: PerNode<BackendSslmode> =
-            words("auto", BackendSslmode::WORDS).each().example("'verify-full'"), Reload,
+            words("auto", BackendSslmode::WORDS).all_or_each(), Reload,
             "libpq's sslmode for the backend; auto: prefer, with ssl_* only if ssl is on (pgbalancer only).";
         backend_sslrootcert: String = text(""), Reload,
             "CA certificates for verify-ca and verify-full; '' uses ssl_ca_cert (pgbalancer only).";
@@ -339,6 +339,8 @@ parameters! {
             "Time for which results of auth_query are cached; 0 disables caching (pgbalancer only).";
         login_cache_ttl: Duration = seconds(10, 1, INT_MAX), Reload,
             "Time after a login to a server in which clients of that user need none (pgbalancer only).";
+        operator_users: Vec<String> = list("", ','), Reload,
+            "Users with the rights of a superuser in PGPOOL commands and SHOW reports (pgbalancer only).";
         pgbouncer_admin_users: Vec<String> = list("", ','), Reload,
             "Users that may run all commands in the console database pgbouncer (pgbalancer only).";
         pgbouncer_stats_users: Vec<String> = list("", ','), Reload,

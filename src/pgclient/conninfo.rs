@@ -91,7 +91,7 @@ pub fn options(conninfo: &str) -> Option<BTreeMap<String, String>> {
 }
 
 /// Splits a URI without its scheme into user, hosts, and the rest.
-fn split_uri(rest: &str) -> (&str, &str, &str) {
+pub fn split_uri(rest: &str) -> (&str, &str, &str) {
     let (authority, end) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
     let (user, hosts) = authority.rsplit_once('@').unwrap_or(("", authority));
     (user, hosts, end)

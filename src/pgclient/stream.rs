@@ -217,8 +217,10 @@ fn resolve(host: &str, port: u16, deadline: Instant) -> Result<Vec<SocketAddr>, 
         let _ = sender.send((name.as_str(), port).to_socket_addrs().map(Vec::from_iter));
     };
     let failed = |reason: String| ClientError::Resolve { host: host.to_owned(), reason };
-    thread::Builder::new().name("resolve".to_owned()).spawn(look_up).map_err(ClientError::Shortage)?;
-    match receiver.recv_timeout(remaining(deadline)?) {
+    let thread =
+        thread::Builder::new().name("resolve".to_owned()).spawn(look_up).map_err(ClientError::Shortage)?;
+    // The caller may fork later, so the thread must have ended.
+    match receiver.recv_timeout(remaining(deadline)?).inspect(|_| drop(thread.join())) {
         Ok(found) => found.map_err(|error| match shortage::find_shortage() {
             Some(shortage) => ClientError::Shortage(shortage),
             None => failed(error.to_string()),

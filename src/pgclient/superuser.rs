@@ -23,6 +23,8 @@ pub struct SuperuserCheck {
     /// The user's logins to the servers. The first server that is available decides.
     pub targets: Vec<Target>,
     pub secret: Option<Secret>,
+    /// The user is in `operator_users`, so a successful login is enough.
+    pub is_operator: bool,
     /// Longest wait for a server to become available.
     pub retry_time: Duration,
     /// The error tells why the answer is unknown.
@@ -53,6 +55,9 @@ impl SuperuserCheck {
 
     fn ask(&self, target: &Target) -> Result<bool, ClientError> {
         let mut client = Client::connect(target, self.secret.as_ref(), TIME_LIMIT)?;
+        if self.is_operator {
+            return Ok(true);
+        }
         let right = if client.major_version() >= MIN_VERSION_WITH_SET_OPTION { "SET" } else { "MEMBER" };
         let sql = format!(
             "SELECT FROM pg_catalog.pg_roles WHERE rolsuper AND pg_catalog.pg_has_role(session_user, oid, '{right}')"

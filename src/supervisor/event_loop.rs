@@ -277,6 +277,8 @@ impl Supervisor {
         crate::log!(Log, "{product} successfully started. version {version}");
         self.note_event(EventKind::Start, &version, "");
         self.nodes().log_roles();
+        // Standard output may be closed.
+        let _ = io::Write::write_all(&mut io::stdout(), self.launch.greeting.as_bytes());
 
         // In an upgrade the old program notifies systemd.
         if self.predecessor.is_none() {

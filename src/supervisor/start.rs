@@ -53,6 +53,8 @@ pub struct Launch {
     pub discard_status: bool,
     /// Executable to start for an upgrade.
     pub program: Program,
+    /// Printed to standard output when clients can connect.
+    pub greeting: String,
     /// Notifies systemd.
     pub notifier: Notifier,
 }

@@ -4,6 +4,7 @@ mod context;
 mod host_names;
 mod key;
 mod peer;
+mod self_signed;
 mod shared_key;
 #[cfg(test)]
 mod tests;
@@ -19,6 +20,7 @@ use zeroize::Zeroizing;
 pub use context::TicketKeys;
 pub use host_names::HostNames;
 pub use peer::{TlsInfo, channel_binding_hash};
+pub use self_signed::create_self_signed;
 pub use shared_key::SharedKey;
 pub use validity::{Validity, certificate_end, certificate_validity};
 

@@ -218,7 +218,11 @@ fn init_explains_a_wrong_server_or_login() {
     site.assert_refused("password_user_secret", &cleartext, "PGREQUIREAUTH");
     let advice = format!("use --primary {primary}");
     site.assert_refused("", &["-U", "postgres", "--primary", &standby], &advice);
-    site.assert_refused("", &["-U", "alice", "--primary", &primary], "GRANT pg_monitor TO \"alice\"");
+    site.assert_refused(
+        "",
+        &["-U", "alice", "--promote=pgbalancer", "--primary", &primary],
+        "GRANT pg_monitor TO \"alice\"",
+    );
 }
 
 #[test]
@@ -227,10 +231,9 @@ fn init_writes_the_strictest_sslmode_that_works() {
     authority.secure(&cluster);
     let expect = |host: &str, mode: &str| {
         let primary = format!("{host}:{}", cluster.primary().port);
-        let ran = site.init("", &["-U", "postgres", "--force", "--primary", &primary]).succeeded();
-        assert!(ran.err.contains("all addresses without TLS"), "{}", ran.err);
+        site.init("", &["-U", "postgres", "--force", "--primary", &primary]).succeeded();
         let text = site.read("pgbalancer.conf");
-        assert!(text.contains(&format!("backend_sslmode0 = '{mode}'")), "{text}");
+        assert!(text.contains(&format!("backend_sslmode = '{mode}'")), "{text}");
         assert!(text.contains("backend_require_auth = '!password'"), "{text}");
     };
     expect("localhost", "require");
@@ -260,6 +263,67 @@ fn init_keeps_existing_files_unless_forced() {
     assert!(ran.ok && ran.err.contains("has no standbys"), "{}", ran.err);
     assert!(site.read("pool_hba.conf").contains("host    all"));
     assert!(!site.read("pgbalancer.conf").contains("backend_hostname1"));
+    let certificate = site.read("pgbalancer.crt");
+    process::write(&site.path("pool_hba.conf"), "mine again");
+    site.init("", &[&arguments[..], &["--force"]].concat()).succeeded();
+    assert_eq!(
+        ["pool_hba.conf.old.1", "pool_hba.conf.old.2"].map(|name| site.read(name)),
+        ["mine", "mine again"]
+    );
+    assert_eq!(site.read("pgbalancer.crt"), certificate);
+}
+
+/// The host has the directories of a package whose service has never run.
+#[test]
+fn init_as_root_succeeds_and_leaves_pgpool_alone() {
+    let script = r#"
+        mount -t tmpfs -o mode=755 none /run
+        mount -t tmpfs -o mode=755 none /var/lib
+        mkdir /run/upper /run/work
+        mount -t overlay -o lowerdir=/etc,upperdir=/run/upper,workdir=/run/work none /etc
+        rm -rf /etc/pgbalancer /etc/pgpool2
+        install -d -o postgres /run/pgpool
+        install -d -m 750 -g postgres /etc/pgbalancer /etc/pgpool2
+        echo mine | tee /etc/pgpool2/pgpool.conf >/etc/pgpool2/pool_hba.conf
+        "$0" init --force "$1"
+        test -f /etc/pgbalancer/pgbalancer.conf
+        mkdir -m 700 /run/home
+        "$0" -f /run/home/pgb/pgbalancer.conf init "$1"
+        "$0" -f /run/new/pgb/pgbalancer.conf init "$1"
+        cat /etc/pgpool2/*"#;
+    let url = format!("postgres://{USER}:{PASSWORD}@{}", address(shared(), 0));
+    let mut shell = std::process::Command::new("unshare");
+    shell.args(["--mount", "sh", "-ec", script, env!("CARGO_BIN_EXE_pgbalancer"), &url]).stdin(Stdio::null());
+    assert_eq!(tools::run(&mut shell).succeeded().out, "mine\nmine\n");
+}
+
+#[test]
+fn init_uses_an_ordinary_role_and_names_the_limits() {
+    let (cluster, site) = (super::url::managed_cluster(1), Site::new());
+    let authority = Authority::new();
+    authority.secure(&cluster);
+    let url = format!("postgres://{}/shop?sslmode=require", address(&cluster, 0));
+    let ran = site.init(PASSWORD, &[&url, "--operator", "md5_user"]).succeeded();
+    for part in ["cannot read password hashes", "lacks pg_monitor"] {
+        assert!(ran.err.contains(part), "{part}: {}", ran.err);
+    }
+    let standby = format!("backend_hostname1 = '127.0.0.1'\nbackend_port1 = {}\n", cluster.nodes[1].port);
+    process::write(&site.path("pgbalancer.conf"), site.read("pgbalancer.conf") + &standby);
+    let running = site.start();
+    let psql = |user: &str, statements: &[&str]| {
+        let mut psql = tools::psql(&running.target.with_user(user).with_database("shop"));
+        psql.env("PGSSLMODE", "verify-full")
+            .env("PGSSLROOTCERT", running.site.dir.path().join("etc/pgbalancer.crt"));
+        tools::run(
+            psql.env("PGPASSWORD", format!("{user}_secret"))
+                .args(statements.iter().flat_map(|sql| ["-c", sql])),
+        )
+    };
+    assert_eq!(psql("md5_user", &["PGPOOL SHOW backend_sslmode1"]).succeeded().out, "require\n");
+    assert_eq!(psql("md5_user", &["PGPOOL PAUSE", "PGPOOL RESUME"]).succeeded().err, "");
+    assert!(psql(USER, &["PGPOOL PAUSE"]).err.contains("permission denied"));
+    let withdrawn = psql("md5_user", &["ALTER ROLE md5_user PASSWORD 'other'", "PGPOOL PAUSE"]);
+    assert!(!withdrawn.ok && withdrawn.out == "ALTER ROLE\n", "{}", withdrawn.err);
 }
 
 #[test]

@@ -37,6 +37,7 @@ mod strict_reads;
 mod switchover;
 mod syslog;
 mod test_hosts;
+mod url;
 mod watchdog;
 mod watchdog_access;
 mod watchdog_members;

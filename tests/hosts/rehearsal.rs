@@ -168,13 +168,16 @@ fn init_keeps_names_and_standbys_follow_by_them() {
     let path = hardened::file(&site.cluster, "hosts");
     fs::write(&path, fs::read_to_string(&path).unwrap().replace("db2", "rack7 db2")).unwrap();
     let (output, text) = init(&site, &format!("--primary db0 --standby {} --standby db1", hosts[1]));
-    assert!(!text.contains("hostname3") && !text.contains("192.0.2."), "{text}");
+    assert!(
+        !text.contains("hostname3") && !text.contains("sslmode2") && !text.contains("192.0.2."),
+        "{text}"
+    );
     assert_lines(
         &text,
         &[
             "hostname1 = 'db1'",
             "hostname2 = 'db2'",
-            "sslmode2 = 'verify-full'",
+            "backend_sslmode = 'verify-full'",
             "application_name0 = 'node0'",
         ],
     );

@@ -137,6 +137,7 @@ class Pgbalancer(Direct):
                            env={**os.environ, "PGPASSWORD": PASSWORD}, stdout=log, stderr=log, check=True)
         file.write_text(f"""{file.read_text()}
 listen_addresses = '{HOST}'
+ssl = off
 port = {self.port}
 pcp_port = {free_port()}
 rest_api_port = {self.rest_port}

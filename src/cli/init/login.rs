@@ -1,87 +1,139 @@
-//! Login to the servers. The password comes from PGPASSWORD, the password file or a prompt, never from the
-//! command line.
+//! Login to the servers. The password comes from a URL, PGPASSWORD, the password file or a prompt.
 
-use std::env;
+use std::path::PathBuf;
 use std::time::Duration;
 
+use nix::unistd::{Uid, User};
 use zeroize::Zeroizing;
 
 use super::super::passfile;
 use super::address::Address;
+use super::plan::is_plain;
 use super::server_trust::ServerTrust;
+use super::url::Connection;
 use crate::auth::pool_passwd::Secret;
 use crate::auth::server_login::LoginError;
 use crate::config::BackendSslmode;
-use crate::pgclient::client::{Client, ClientError, Target};
+use crate::pgclient::client::{Client, ClientError, Limits, Target};
 use crate::sys::terminal;
 use crate::tls::INVALID_AUTHORIZATION;
 
-/// User if neither `-U` nor PGUSER is set.
+/// User if neither `-U` nor PGUSER nor a URL is given.
 pub(super) const DEFAULT_USER: &str = "pgbalancer";
 
-/// Database with the views that are read; `sr_check_database` has the same default.
-const DATABASE: &str = "postgres";
+/// Default of `sr_check_database` and of similar parameters.
+pub(super) const DEFAULT_DATABASE: &str = "postgres";
 
-const TIME_LIMIT: Duration = Duration::from_secs(5);
+/// A managed server may have to wake up first.
+const LIMITS: Limits = Limits { connect: Duration::from_secs(5), whole: Duration::from_secs(15) };
 
-/// User and password for all servers.
+const CHECK_ADDRESS: &str =
+    "Check the host name and the port, the firewall, and listen_addresses of the server.";
+
+const INVALID_PASSWORD: &str = "28P01";
+const UNKNOWN_DATABASE: &str = "3D000";
+const INSUFFICIENT_PRIVILEGE: &str = "42501";
+
+/// User, password and database for all servers.
 pub(super) struct Login {
     pub(super) user: String,
     /// `None` if the servers ask for none.
     pub(super) password: Option<Zeroizing<String>>,
+    pub(super) database: String,
+    /// Tried if the first server refuses a `database` that the user has not named.
+    other_database: Option<String>,
+    password_file: Option<PathBuf>,
     pub(super) trust: ServerTrust,
 }
 
 impl Login {
-    pub(super) fn new(user: Option<String>) -> Result<Login, String> {
-        let variable = |name| env::var(name).ok().filter(|value| !value.is_empty());
-        let user = user.or_else(|| variable("PGUSER")).unwrap_or_else(|| DEFAULT_USER.to_owned());
-        // Such a name could not be written to the files.
-        if user.is_empty() || user.contains(|letter: char| "'\\:#\"".contains(letter) || letter.is_control())
-        {
-            return Err(format!("user name \"{}\" cannot be used", user.escape_debug()));
+    /// `user` is the value of `-U`. With a URL, the defaults are those of libpq.
+    pub(super) fn new(user: Option<&str>, connection: &Connection) -> Result<Login, String> {
+        let has_url = !connection.addresses.is_empty();
+        let system_user =
+            User::from_uid(Uid::effective()).ok().flatten().filter(|_| has_url).map(|it| it.name);
+        let user = user.or(connection.get("user")).or(system_user.as_deref()).unwrap_or(DEFAULT_USER);
+        let (database, other_database) = match connection.get("dbname") {
+            Some(name) => (name, None),
+            None if has_url => (user, Some(DEFAULT_DATABASE)),
+            None => (DEFAULT_DATABASE, Some(user)),
+        };
+        // Such names could not be written to the files. One with a colon may contain the password.
+        if user.is_empty() || !is_plain(user) || user.contains([':', '#', '"']) {
+            return Err("the user name cannot be used\nName a role without quotes, \\, : and #.".to_owned());
+        }
+        if !is_plain(database) {
+            return Err("the database name cannot be used\nName a database without quotes and \\.".to_owned());
         }
         Ok(Login {
-            user,
-            password: variable("PGPASSWORD").map(Zeroizing::new),
-            trust: ServerTrust::from_environment()?,
+            user: user.to_owned(),
+            password: connection.get("password").map(|it| it.to_owned().into()),
+            database: database.to_owned(),
+            other_database: other_database.map(str::to_owned),
+            password_file: connection
+                .get("passfile")
+                .map(PathBuf::from)
+                .or_else(|| passfile::path("PGPASSFILE", ".pgpass")),
+            trust: ServerTrust::new(connection)?,
         })
     }
 
     /// Logs in, and asks for the password if the server needs one. Also returns the strictest mode that works.
     pub(super) fn connect(&mut self, address: &Address) -> Result<(Client, BackendSslmode), ClientError> {
-        if self.password.is_none() {
-            let fields = [&*address.host, &address.port.to_string(), DATABASE, &self.user];
-            let path = passfile::path("PGPASSFILE", ".pgpass");
-            let found = path.and_then(|path| passfile::password(&path, &fields));
-            self.password = found.map(Zeroizing::new);
+        let result = self.connect_to_database(address);
+        if let Some(other) = self.other_database.take()
+            && let Err(ClientError::Server { code, .. }) = &result
+            && [UNKNOWN_DATABASE, INSUFFICIENT_PRIVILEGE, INVALID_AUTHORIZATION].contains(&code.as_str())
+        {
+            self.database = other;
+            return self.connect_to_database(address).or(result);
         }
-        match self.connect_with_password(address) {
+        result
+    }
+
+    /// True if the server admits the user without a password.
+    pub(super) fn is_trusted_by(&self, address: &Address) -> bool {
+        self.connect_with(address, None).is_ok()
+    }
+
+    fn connect_to_database(&mut self, address: &Address) -> Result<(Client, BackendSslmode), ClientError> {
+        if let Some(path) = self.password_file.as_ref().filter(|_| self.password.is_none()) {
+            let find = |host| {
+                passfile::password(path, &[host, &address.port.to_string(), &self.database, &self.user])
+            };
+            let of_socket = || address.host.starts_with('/').then(|| find("localhost")).flatten();
+            self.password = find(&address.host).or_else(of_socket).map(Zeroizing::new);
+        }
+        match self.connect_with(address, self.password.clone()) {
             Err(ClientError::Login(LoginError::NoSecret { .. })) if self.password.is_none() => {
                 let prompt = format!("Password for user {}: ", self.user);
                 let typed = terminal::read_hidden(&prompt).ok().filter(|typed| !typed.is_empty());
                 self.password = typed.map(Zeroizing::new);
-                self.connect_with_password(address)
+                self.connect_with(address, self.password.clone())
             }
             result => result,
         }
     }
 
-    fn connect_with_password(&self, address: &Address) -> Result<(Client, BackendSslmode), ClientError> {
-        let secret = self.password.as_ref().map(|password| Secret::Plain(password.clone()));
+    fn connect_with(
+        &self,
+        address: &Address,
+        password: Option<Zeroizing<String>>,
+    ) -> Result<(Client, BackendSslmode), ClientError> {
+        let secret = password.map(Secret::Plain);
         let connect = |tls| {
             let target = Target {
                 host: address.host.clone(),
                 port: address.port,
                 user: self.user.clone(),
-                database: DATABASE.to_owned(),
+                database: self.database.clone(),
                 application_name: "pgbalancer init",
                 tls,
                 password_command: None,
                 kerberos: None,
                 require_auth: self.trust.require_auth(),
             };
-            Client::connect(&target, secret.as_ref(), TIME_LIMIT)
+            Client::connect(&target, secret.as_ref(), LIMITS)
         };
         let mut result = Err(ClientError::Closed);
         for (mode, tls) in self.trust.attempts(&address.host) {
@@ -100,25 +152,36 @@ impl Login {
     pub(super) fn describe(&self, address: &Address, error: &ClientError) -> String {
         let user = &self.user;
         let remedy = match error {
+            ClientError::Connect { source, .. } => return format!("could not connect to {address}: {source}\n{CHECK_ADDRESS}"),
             ClientError::Login(LoginError::NoSecret { .. }) => {
                 return format!(
                     "could not log in to {address}: the server asks for the password of \"{user}\"\n\
                      Set PGPASSWORD, or add a line to ~/.pgpass."
                 );
             }
-            ClientError::Server { code, .. } if code == "28P01" || code == "28000" => format!(
-                "Check the password in PGPASSWORD or ~/.pgpass, and pg_hba.conf of the server. To create the role, \
-                 run as superuser on the primary:\n\
-                 CREATE ROLE \"{user}\" LOGIN PASSWORD '…';\n{}",
-                crate::pgclient::auth_query::setup_sql(user).trim_end()
-            ),
+            ClientError::Server { code, .. } if code == INVALID_PASSWORD => {
+                "Check the user name, and the password in the URL, PGPASSWORD or ~/.pgpass. Any role that may log in is enough.".to_owned()
+            }
+            ClientError::Server { code, .. } if code == INVALID_AUTHORIZATION => {
+                "Check the user name, and that pg_hba.conf of the server admits this host with this sslmode.".to_owned()
+            }
+            ClientError::Server { code, .. } if code == UNKNOWN_DATABASE || code == INSUFFICIENT_PRIVILEGE => {
+                format!("Name a database that \"{user}\" may use, at the end of the URL or in PGDATABASE.")
+            }
             ClientError::Login(LoginError::Forbidden(method)) => format!(
                 "Use scram-sha-256 in pg_hba.conf of the server, or list \"{method}\" and the methods of your users in \
                  PGREQUIREAUTH."
             ),
-            ClientError::Tls { .. } => "Check PGSSLROOTCERT and the certificate of the server.".to_owned(),
+            ClientError::Tls { reason, .. } if reason.contains("does not support TLS") => {
+                return format!(
+                    "could not log in to {address}: the server does not support TLS\n\
+                     Set ssl = on there, or use sslmode=disable (PGSSLMODE) in a trusted network."
+                );
+            }
+            ClientError::Tls { .. } => "Name the CA file of the server with ?sslrootcert=FILE in the URL or with PGSSLROOTCERT, and use a host \
+                 name that its certificate has.".to_owned(),
             ClientError::Server { .. } | ClientError::Login(_) => "See the log of the server.".to_owned(),
-            _ => "Check the host name and the port, and listen_addresses of the server.".to_owned(),
+            _ => CHECK_ADDRESS.to_owned(),
         };
         format!("could not log in to {address}: {error}\n{remedy}")
     }

@@ -1,27 +1,34 @@
 //! `pgbalancer init`: finds the servers of a cluster, and writes a configuration that works at the first start.
+//! `pgbalancer URL` starts with such a configuration at once.
 
 mod address;
+mod advice;
 mod files;
 mod login;
 mod names;
+mod plan;
 mod promotion;
+pub(super) mod serve;
 mod server_trust;
 mod servers;
+mod url;
 
 use std::io::{self, Write};
+use std::path::PathBuf;
 
 use crate::config;
 use crate::doctor::{self, LiveReports, Problem};
 use crate::pgclient::auth_query::setup_sql;
 use crate::server_control::privileges::promotion_grants;
 use crate::supervisor::Launch;
-use crate::sys::host::is_own_address;
 use crate::types::exit;
 pub(super) use address::Address;
-use files::Plan;
 pub(super) use files::write_files;
 use login::Login;
+use plan::{Plan, Purpose};
 use promotion::Promoter;
+use url::Connection;
+pub(super) use url::Url;
 
 /// Options of the command.
 #[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
@@ -42,6 +49,57 @@ pub(super) struct Options {
     pub(super) replaces_files: bool,
     #[arg(long = "print-sql")]
     pub(super) prints_sql: bool,
+    #[arg(skip)]
+    pub(super) urls: Vec<Url>,
+    /// Name of a variable with further URLs.
+    #[arg(long)]
+    pub(super) url_from_env: Option<String>,
+    #[arg(long)]
+    pub(super) listen: Option<String>,
+    #[arg(long)]
+    pub(super) port: Option<u16>,
+    #[arg(long = "operator")]
+    pub(super) operators: Vec<String>,
+    /// Parameters as `NAME=VALUE`.
+    #[arg(long = "set")]
+    pub(super) settings: Vec<String>,
+}
+
+impl Options {
+    pub(super) fn has_urls(&self) -> bool {
+        !self.urls.is_empty() || self.url_from_env.is_some()
+    }
+
+    /// True if an option makes no sense for `pgbalancer URL`.
+    pub(super) fn needs_init(&self) -> bool {
+        let names_servers = self.primary.is_some() || !self.standbys.is_empty();
+        names_servers
+            || self.promoter.is_some()
+            || self.patroni.is_some()
+            || self.replaces_files
+            || self.prints_sql
+    }
+
+    /// Reads the URLs and libpq's variables.
+    fn connection(&self) -> Result<Connection, String> {
+        let (variable, mut urls) = (|name: &str| std::env::var(name).ok(), self.urls.clone());
+        if let Some(name) = &self.url_from_env {
+            let text = variable(name).filter(|text| !text.trim().is_empty()).ok_or_else(|| {
+                format!("the variable {name} is empty\nSet it to postgres://USER:PASSWORD@HOST/DATABASE.")
+            })?;
+            match text.contains("://") {
+                true => urls.extend(text.split_whitespace().map(Url::new)),
+                false => urls.push(Url::new(&text)),
+            }
+        }
+        Connection::new(&urls, variable)
+    }
+}
+
+/// Returns the start with this configuration file and the files beside it, instead of those that a search has found.
+pub(super) fn with_own_files(launch: &Launch, config_path: PathBuf) -> Launch {
+    let [_, hba_path, pcp_path, ..] = plan::paths(&config_path);
+    Launch { config_path, hba_path, pcp_path, ..launch.clone() }
 }
 
 /// Runs the command. All problems are printed with their remedy; then nothing is written.
@@ -66,14 +124,15 @@ pub(super) fn run(options: &Options, launch: &Launch) -> u8 {
             return exit::FATAL;
         }
     };
-    if let Err(text) = plan.write() {
+    let texts = plan.files.iter().map(|(path, text)| (path.clone(), text.as_str()));
+    if let Err(text) = files::write_all(&launch.config_path, texts) {
         eprintln!("{text}");
         return exit::FATAL;
     }
     let code = super::control::test(launch);
     if code == exit::OK {
         print_rehearsal(launch);
-        plan.print_next_step();
+        plan.print_next_step(&launch.config_path);
     }
     code
 }
@@ -90,41 +149,20 @@ fn print_rehearsal(launch: &Launch) {
 }
 
 fn prepare(options: &Options, launch: &Launch) -> Result<Plan, String> {
-    let Some(primary) = &options.primary else {
-        return Err("the primary is missing: pgbalancer init --primary HOST".to_owned());
-    };
-    files::check_paths(launch, options.replaces_files)?;
-    let mut login = Login::new(options.user.clone())?;
-    let mut found = servers::find(primary, &options.standbys, &mut login)?;
-    found.iter().enumerate().for_each(|(id, server)| {
-        let role = if id == 0 { "primary" } else { "standby" };
-        eprintln!("node {id}: {role} {}", server.address);
-    });
-    let promotion = promotion::decide(options, &mut found, &login.user)?;
-    print_warnings(&found, &login.user);
-    Plan::new(launch, options.replaces_files, &found, &login, &promotion)
-}
-
-/// Warns of the risks that the written files leave.
-fn print_warnings(servers: &[servers::Server], user: &str) {
-    let exposed =
-        servers.iter().filter(|server| !server.is_verified() && !is_own_address(&server.address.host));
-    let exposed: Vec<String> = exposed.map(|server| server.address.to_string()).collect();
-    if !exposed.is_empty() {
-        eprintln!(
-            "WARNING: no certificate proves the identity of {}\nHINT: Set ssl = on there, and name the CA file in \
-             PGSSLROOTCERT.",
-            exposed.join(", ")
-        );
+    let (connection, path) = (options.connection()?, &launch.config_path);
+    if !options.replaces_files {
+        files::check_absent(plan::paths(path).iter())?;
     }
-    if servers.iter().any(|server| server.is_superuser) {
-        eprintln!(
-            "WARNING: the checks use the superuser \"{user}\", which can also log in as a client\nHINT: Name a role \
-             only for pgbalancer with -U."
-        );
+    let mut login = Login::new(options.user.as_deref(), &connection)?;
+    let named = [options.primary.as_slice(), &connection.addresses, &options.standbys].concat();
+    let mut found = servers::find(&named, &mut login)?;
+    eprint!("{}", advice::list_nodes(&found));
+    let promotion = promotion::decide(options, &mut found, &login)?;
+    let plan = Plan::new(Purpose::Init, path, options, &found, &login, &promotion)?;
+    if !options.replaces_files {
+        let replaced = plan.files.iter().filter(|(path, text)| files::is_replaced_by(path, text));
+        files::check_absent(replaced.map(|(path, _)| path))?;
     }
-    eprintln!(
-        "WARNING: pgbalancer will listen on all addresses without TLS\nHINT: Set ssl, ssl_cert and ssl_key, or \
-         listen_addresses = 'localhost'."
-    );
+    eprint!("{}{}", advice::warnings(&found, &login, &plan), advice::privileges(&found[0], &login, &plan));
+    Ok(plan)
 }

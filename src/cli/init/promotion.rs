@@ -5,6 +5,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use super::Options;
+use super::login::Login;
 use super::servers::Server;
 use crate::discovery::patroni::Cluster;
 use crate::http_client::HttpClient;
@@ -54,8 +55,16 @@ pub(super) struct Promotion {
     pub(super) lines: String,
 }
 
+impl Promotion {
+    /// Leaves promotions to another program.
+    pub(super) fn by_other() -> Promotion {
+        let lines = format!("# Another program promotes a standby; pgbalancer follows it\n{MANAGER_WAIT}");
+        Promotion { promoter: Promoter::Other, lines }
+    }
+}
+
 /// Takes the promoter from the options, from the user, or from the servers. The first server is the primary.
-pub(super) fn decide(options: &Options, servers: &mut [Server], user: &str) -> Result<Promotion, String> {
+pub(super) fn decide(options: &Options, servers: &mut [Server], login: &Login) -> Result<Promotion, String> {
     let [primary, standbys @ ..] = servers else { return Err("no server was found".to_owned()) };
     let has_patroni = options.patroni.is_some()
         || primary.value("SELECT 1 FROM pg_stat_activity WHERE application_name LIKE 'Patroni%'").is_some();
@@ -75,11 +84,9 @@ pub(super) fn decide(options: &Options, servers: &mut [Server], user: &str) -> R
         Promoter::Pgbalancer if has_patroni => {
             return Err("two programs must not promote: use --promote=patroni".to_owned());
         }
-        Promoter::Pgbalancer => own_lines(primary, user)?,
+        Promoter::Pgbalancer => own_lines(primary, login)?,
         Promoter::Patroni => patroni_lines(options, primary)?,
-        Promoter::Other => {
-            format!("# Another program promotes a standby; pgbalancer follows it\n{MANAGER_WAIT}")
-        }
+        Promoter::Other => Promotion::by_other().lines,
         Promoter::Nobody => {
             eprintln!("no standby will be promoted automatically; --promote changes that");
             "# No standby is promoted automatically: see doc/failover.md\n".to_owned()
@@ -120,15 +127,18 @@ fn report_replication(primary: &mut Server, standbys: &mut [Server]) {
     }
 }
 
-fn own_lines(primary: &mut Server, user: &str) -> Result<String, String> {
+fn own_lines(primary: &mut Server, login: &Login) -> Result<String, String> {
+    let Login { user, database, .. } = login;
     let lines = "# pgbalancer promotes a standby if the primary fails\nfailover_by_sql = on\n";
     if primary.is_superuser {
         return Ok(format!("{lines}recovery_user = '{user}'\n"));
     }
-    primary.value(MAY_PROMOTE_SQL).map(|_| lines.to_owned()).ok_or_else(|| {
+    let monitor =
+        if primary.is_monitor { String::new() } else { format!("GRANT pg_monitor TO \"{user}\";\n") };
+    primary.value(MAY_PROMOTE_SQL).filter(|_| primary.is_monitor).map(|_| lines.to_owned()).ok_or_else(|| {
         format!(
-            "\"{user}\" may not promote. Run as superuser on {}, in the database postgres:\n{}Before PostgreSQL 15, name \
-             a superuser with -U.",
+            "\"{user}\" may not promote. Run as superuser on {}, in the database {database}:\n{monitor}{}Before PostgreSQL 15, name \
+             a superuser with -U. On a managed server, use --promote=other.",
             primary.address,
             promotion_grants(user)
         )
@@ -149,7 +159,7 @@ fn patroni_lines(options: &Options, primary: &mut Server) -> Result<String, Stri
     let has_primary =
         cluster.topology().members.iter().any(|member| ports.contains(&Some(member.port.to_string())));
     let addresses = cluster.api_urls().join(", ");
-    if !has_primary || addresses.is_empty() || !super::files::is_plain(&addresses) {
+    if !has_primary || addresses.is_empty() || !super::plan::is_plain(&addresses) {
         return Err(failed(format!("{url} does not describe the cluster of {}", primary.address)));
     }
     Ok(format!(

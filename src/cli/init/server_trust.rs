@@ -1,45 +1,78 @@
-//! Protection against false servers: the strictest `sslmode` that works, and the allowed authentication methods.
+//! Protection against false servers: the `sslmode`, and the allowed authentication methods.
 
-use std::env;
 use std::path::{Path, PathBuf};
 
+use zeroize::Zeroizing;
+
 use super::super::passfile;
-use crate::config::{BackendSslmode, Config, RequireAuth};
+use super::url::Connection;
+use crate::config::BackendSslmode::{self, Allow, Auto, Disable, Prefer, Require, VerifyCa, VerifyFull};
+use crate::config::{Config, RequireAuth};
 use crate::tls::ServerTlsConfig;
 
-/// Name of the copy of the user's CA certificates. The service may be unable to read the original.
-pub(super) const CA_FILE: &str = "server-ca.crt";
+/// All modes, the strictest one first.
+pub(super) const MODES: [BackendSslmode; 7] = [VerifyFull, VerifyCa, Require, Prefer, Auto, Allow, Disable];
 
 /// CA certificates of Debian and of Red Hat.
 const SYSTEM_FILES: [&str; 2] = ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt"];
 
-/// Requirements for servers, from the variables and files of libpq.
+/// Copy of a file of the user. The service may be unable to read the original.
+pub(super) struct CopiedFile {
+    parameter: &'static str,
+    pub(super) name: &'static str,
+    pub(super) text: Zeroizing<String>,
+}
+
+/// Requirements for servers, from the parameters and files of libpq.
 pub(super) struct ServerTrust {
-    /// `backend_sslrootcert` and `backend_require_auth`.
+    /// `backend_ssl*` and `backend_require_auth`.
     config: Config,
-    /// Content of the CA file, unless it is that of the system.
-    pub(super) own_certificates: Option<String>,
-    /// True if PGSSLROOTCERT is set: a server that cannot be verified is an error.
-    must_verify: bool,
+    pub(super) files: Vec<CopiedFile>,
+    has_own_authority: bool,
+    /// The modes to try over TCP.
+    modes: Vec<BackendSslmode>,
 }
 
 impl ServerTrust {
-    pub(super) fn from_environment() -> Result<ServerTrust, String> {
-        let variable = |name| env::var(name).ok().filter(|value| !value.is_empty());
-        let backend_require_auth = variable("PGREQUIREAUTH").unwrap_or_else(|| "!password".to_owned());
-        RequireAuth::parse(&backend_require_auth).map_err(|error| format!("PGREQUIREAUTH: {error}"))?;
-        let must_verify = variable("PGSSLROOTCERT").is_some();
-        let own = passfile::path("PGSSLROOTCERT", ".postgresql/root.crt")
-            .filter(|path| path != Path::new("system") && (must_verify || path.exists()));
-        let read = |path: &PathBuf| {
-            std::fs::read_to_string(path)
-                .map_err(|error| format!("could not read {}: {error}", path.display()))
+    pub(super) fn new(connection: &Connection) -> Result<ServerTrust, String> {
+        let backend_require_auth = connection.get("require_auth").unwrap_or("!password").to_owned();
+        RequireAuth::parse(&backend_require_auth)
+            .map_err(|error| format!("require_auth (PGREQUIREAUTH): {error}"))?;
+        let own = match connection.get("sslrootcert") {
+            Some("system") => None,
+            Some(path) => Some(PathBuf::from(path)),
+            None => passfile::path("PGSSLROOTCERT", ".postgresql/root.crt").filter(|path| path.exists()),
         };
-        let own_certificates = own.as_ref().map(read).transpose()?;
-        let file = own.or_else(|| SYSTEM_FILES.iter().map(PathBuf::from).find(|path| path.exists()));
-        let backend_sslrootcert = file.unwrap_or_default().display().to_string();
-        let config = Config { backend_sslrootcert, backend_require_auth, ..Config::default() };
-        Ok(ServerTrust { config, own_certificates, must_verify })
+        let has_own_authority = own.is_some();
+        let mut files = Vec::new();
+        let mut copy = |parameter, name, path: Option<&Path>| -> Result<String, String> {
+            let Some(path) = path else { return Ok(String::new()) };
+            let failed = |error| format!("could not read {}: {error}", path.display());
+            files.push(CopiedFile {
+                parameter,
+                name,
+                text: std::fs::read_to_string(path).map_err(failed)?.into(),
+            });
+            Ok(path.display().to_string())
+        };
+        let config = Config {
+            backend_sslrootcert: match own {
+                Some(path) => copy("backend_sslrootcert", "server-ca.crt", Some(&path))?,
+                None => {
+                    SYSTEM_FILES.into_iter().find(|it| Path::new(it).exists()).unwrap_or_default().to_owned()
+                }
+            },
+            backend_sslcert: copy("backend_sslcert", "client.crt", connection.get("sslcert").map(Path::new))?,
+            backend_sslkey: copy("backend_sslkey", "client.key", connection.get("sslkey").map(Path::new))?,
+            backend_require_auth,
+            ..Config::default()
+        };
+        Ok(ServerTrust {
+            config,
+            files,
+            has_own_authority,
+            modes: choose_modes(connection, has_own_authority)?,
+        })
     }
 
     pub(super) fn require_auth(&self) -> RequireAuth {
@@ -48,28 +81,63 @@ impl ServerTrust {
 
     /// Returns the modes to try with a host, the strictest one first.
     pub(super) fn attempts(&self, host: &str) -> Vec<(BackendSslmode, Option<ServerTlsConfig>)> {
-        let is_tcp = !host.starts_with('/');
-        let modes = [
-            (BackendSslmode::VerifyFull, is_tcp),
-            // Public authorities sign certificates for all, so only the host name proves something.
-            (BackendSslmode::VerifyCa, is_tcp && self.own_certificates.is_some()),
-            (BackendSslmode::Require, is_tcp && !self.must_verify),
-            (BackendSslmode::Auto, !is_tcp || !self.must_verify),
-        ];
-        modes
-            .into_iter()
-            .filter(|(_, is_tried)| *is_tried)
-            .map(|(mode, _)| (mode, self.config.tls_with_mode(mode)))
-            .collect()
+        let modes = if host.starts_with('/') { &[Auto][..] } else { &self.modes };
+        modes.iter().map(|mode| (*mode, self.config.tls_with_mode(*mode))).collect()
     }
 
     /// Returns the lines for the configuration file. `verifies`: the certificate of a server is checked.
     pub(super) fn config_lines(&self, verifies: bool) -> String {
         let Config { backend_require_auth, backend_sslrootcert, .. } = &self.config;
-        let file = if self.own_certificates.is_some() { CA_FILE } else { backend_sslrootcert };
-        let authorities = if verifies { format!("backend_sslrootcert = '{file}'\n") } else { String::new() };
-        format!(
-            "\n# Protection against false servers, as in libpq\nbackend_require_auth = '{backend_require_auth}'\n{authorities}"
-        )
+        let mut text = format!(
+            "\n# Protection against false servers, as in libpq\nbackend_require_auth = '{backend_require_auth}'\n"
+        );
+        if verifies && !self.has_own_authority {
+            text += &format!("backend_sslrootcert = '{backend_sslrootcert}'\n");
+        }
+        text.extend(self.files.iter().map(|file| format!("{} = '{}'\n", file.parameter, file.name)));
+        text
+    }
+}
+
+/// Returns the modes to try. None is weaker than libpq with the same parameters.
+fn choose_modes(connection: &Connection, has_own_authority: bool) -> Result<Vec<BackendSslmode>, String> {
+    let parse = |word| {
+        let invalid = "invalid sslmode\nUse disable, allow, prefer, require, verify-ca or verify-full.";
+        MODES.into_iter().find(|mode| mode.word() == word).ok_or(invalid)
+    };
+    // Channel binding cannot be demanded of a server. A verified certificate prevents the same attack.
+    let needs_binding = connection.get("channel_binding") == Some("require");
+    let weakest = match connection.get("sslmode").map(parse).transpose()? {
+        Some(VerifyFull) => VerifyFull,
+        _ if needs_binding => VerifyCa,
+        Some(mode @ (Disable | Allow)) => return Ok(vec![mode]),
+        _ if connection.get("sslrootcert").is_some() => VerifyCa,
+        Some(Require) if has_own_authority => VerifyCa,
+        Some(Prefer) | None => Auto,
+        Some(mode) => mode,
+    };
+    let mut modes: Vec<_> =
+        [VerifyFull, VerifyCa, Require].into_iter().take_while(|mode| *mode != weakest).collect();
+    modes.push(weakest);
+    // Public authorities sign certificates for all, so only the host name proves something.
+    modes.retain(|mode| *mode != VerifyCa || has_own_authority);
+    Ok(modes)
+}
+
+#[test]
+fn modes_are_never_weaker_than_those_of_libpq() {
+    for (query, has_own_authority, expected) in [
+        ("", false, &[VerifyFull, Require, Auto][..]),
+        ("sslmode=disable", true, &[Disable]),
+        ("sslmode=require", false, &[VerifyFull, Require]),
+        ("sslmode=require", true, &[VerifyFull, VerifyCa]),
+        ("sslmode=require&channel_binding=require", false, &[VerifyFull]),
+        ("sslmode=verify-ca", false, &[VerifyFull]),
+        ("sslmode=verify-full&sslrootcert=a", true, &[VerifyFull]),
+        ("sslrootcert=system", false, &[VerifyFull]),
+    ] {
+        let connection =
+            Connection::new(&[super::Url::new(&format!("postgres://h?{query}"))], |_| None).unwrap();
+        assert_eq!(choose_modes(&connection, has_own_authority).unwrap(), expected, "{query}");
     }
 }

@@ -8,7 +8,7 @@ use super::address::{Address, DEFAULT_PORT};
 use super::login::Login;
 use super::names;
 use crate::config::BackendSslmode;
-use crate::pgclient::auth_query::{DIRECT_QUERY, RECOMMENDED_QUERY, query_secret, setup_sql};
+use crate::pgclient::auth_query::{DIRECT_QUERY, RECOMMENDED_QUERY, query_secret};
 use crate::pgclient::client::{Client, ClientError, Row};
 use crate::pgclient::same_server::is_same_server;
 use crate::sys::host::is_own_address;
@@ -17,7 +17,7 @@ use crate::tls::HostNames;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Directories of the sockets in common installations.
-const SOCKET_DIRECTORIES: [&str; 2] = ["/var/run/postgresql", "/tmp"];
+pub(super) const SOCKET_DIRECTORIES: [&str; 2] = ["/var/run/postgresql", "/tmp"];
 
 /// Number of ports after that of a server that are tried for other servers on its host.
 const NEIGHBOURS: u16 = 5;
@@ -35,8 +35,10 @@ pub(super) struct Server {
     pub(super) is_superuser: bool,
     /// Its name in `pg_stat_replication` as a standby, if that is known.
     pub(super) application_name: Option<String>,
-    /// A query that the role may run; only that of the primary is checked.
-    pub(super) auth_query: &'static str,
+    /// True if the role has the privileges of `pg_monitor`.
+    pub(super) is_monitor: bool,
+    /// A query for password hashes that the role may run. Only [`find`] looks for one, on the primary.
+    pub(super) auth_query: Option<&'static str>,
     /// The same for all servers of a cluster.
     system_id: String,
     in_recovery: bool,
@@ -54,24 +56,36 @@ struct Connected {
     host: Option<String>,
 }
 
-/// Returns the primary and its standbys. `named`: standbys that the user has named.
-pub(super) fn find(primary: &Address, named: &[Address], login: &mut Login) -> Result<Vec<Server>, String> {
-    let mut first = Server::open(primary, login).map_err(|error| login.describe(primary, &error))?;
-    if first.in_recovery {
-        return Err(first.describe_standby());
-    }
-    first.check_privileges(login)?;
-    let mut found = vec![first];
+/// Logs in to the servers that the user has named, in any order. Returns the primary first.
+pub(super) fn open_all(named: &[Address], login: &mut Login) -> Result<Vec<Server>, String> {
+    let mut found = Vec::new();
     for address in named {
-        let server = Server::open(address, login).map_err(|error| login.describe(address, &error))?;
-        if !server.in_recovery || server.system_id != found[0].system_id {
-            return Err(format!("{address} is not a standby of {primary}"));
-        }
-        add(&mut found, server)?;
+        add(&mut found, Server::open(address, login).map_err(|error| login.describe(address, &error))?)?;
     }
+    found.sort_by_key(|server| server.in_recovery);
+    let [primary, standbys @ ..] = found.as_mut_slice() else {
+        return Err(
+            "the primary is missing: pgbalancer init URL, or pgbalancer init --primary HOST".to_owned()
+        );
+    };
+    if primary.in_recovery {
+        return Err(primary.describe_standby());
+    }
+    match standbys.iter().find(|server| !server.in_recovery || server.system_id != primary.system_id) {
+        Some(other) => Err(format!(
+            "{} is not a standby of {}\nName one primary, and only its standbys.",
+            other.address, primary.address
+        )),
+        None => Ok(found),
+    }
+}
+
+/// As [`open_all`], and uses the privileges of the role to find further standbys and an `auth_query`.
+pub(super) fn find(named: &[Address], login: &mut Login) -> Result<Vec<Server>, String> {
+    let mut found = open_all(named, login)?;
     let mut at = 0;
-    while let Some(sender) = found.get_mut(at) {
-        let connected = sender.standbys().map_err(|error| login.describe(primary, &error))?;
+    while let Some(sender) = found.get_mut(at).filter(|server| server.is_monitor) {
+        let connected = sender.standbys().map_err(|error| login.describe(&sender.address, &error))?;
         let candidates = sender.candidates(&connected);
         for address in candidates {
             let is_known = found.iter().any(|server| server.address == address);
@@ -90,9 +104,10 @@ pub(super) fn find(primary: &Address, named: &[Address], login: &mut Login) -> R
         report_missing(&connected, &found, at);
         at += 1;
     }
-    let given: Vec<&Address> = named.iter().chain([primary]).collect();
+    let given: Vec<&Address> = named.iter().collect();
     names::name_hosts(&mut found, &given, login)?;
     names::name_primary(&mut found);
+    found[0].choose_auth_query(&login.user);
     found[1..].sort_by(|one, other| one.address.cmp(&other.address));
     Ok(found)
 }
@@ -141,9 +156,7 @@ fn first_value(client: &mut Client, sql: &str) -> Option<String> {
 impl Server {
     pub(super) fn open(address: &Address, login: &mut Login) -> Result<Server, ClientError> {
         let (mut client, sslmode) = login.connect(address)?;
-        let state = "SELECT pg_is_in_recovery(), system_identifier FROM pg_control_system()";
-        let state = client.rows(state, QUERY_TIMEOUT)?;
-        let value = |column| state.first().and_then(|row: &Row| row.get(column).cloned().flatten());
+        let in_recovery = !client.rows("SELECT WHERE pg_is_in_recovery()", QUERY_TIMEOUT)?.is_empty();
         // The role may see neither of these.
         let mut optional = |sql: &str| first_value(&mut client, sql);
         let name = "SELECT coalesce(substring(conninfo FROM 'application_name=([^ '']+)'), \
@@ -154,11 +167,12 @@ impl Server {
             sslmode,
             is_superuser: optional("SHOW is_superuser").as_deref() == Some("on"),
             application_name: optional(name),
-            auth_query: RECOMMENDED_QUERY,
+            auth_query: None,
+            is_monitor: optional("SELECT pg_has_role('pg_monitor', 'USAGE')").as_deref() == Some("t"),
             own_port: optional("SELECT current_setting('port')"),
             sender_port: optional("SELECT sender_port FROM pg_stat_wal_receiver"),
-            in_recovery: value(0).as_deref() == Some("t"),
-            system_id: value(1).unwrap_or_default(),
+            in_recovery,
+            system_id: optional("SELECT system_identifier FROM pg_control_system()").unwrap_or_default(),
             replication_host: None,
             certified: client.certified_names().unwrap_or_default(),
             client,
@@ -197,29 +211,16 @@ impl Server {
             _ => None,
         });
         match place {
-            Some(place) => format!("{address} is a standby. It streams from {place}: use --primary {place}"),
-            None => format!("{address} is a standby: name the primary in --primary"),
+            Some(place) => format!(
+                "{address} is a standby. It streams from {place}: use --primary {place}, or add its URL"
+            ),
+            None => format!("{address} is a standby: name the primary in --primary, or add its URL"),
         }
     }
 
-    /// Checks that the role may read all that pgbalancer needs, and chooses `auth_query`.
-    fn check_privileges(&mut self, login: &Login) -> Result<(), String> {
-        let (user, address) = (&login.user, &self.address);
-        let rows =
-            self.client.rows("SELECT WHERE pg_catalog.pg_has_role('pg_monitor', 'USAGE')", QUERY_TIMEOUT);
-        let is_monitor = !rows.map_err(|error| login.describe(address, &error))?.is_empty();
+    fn choose_auth_query(&mut self, user: &str) {
         let works = |query: &&str| query_secret(&mut self.client, query, user).is_ok();
-        let missing = match [RECOMMENDED_QUERY, DIRECT_QUERY].into_iter().find(works) {
-            Some(query) if is_monitor => {
-                self.auth_query = query;
-                return Ok(());
-            }
-            Some(_) => format!("GRANT pg_monitor TO \"{user}\";"),
-            None => setup_sql(user).trim_end().to_owned(),
-        };
-        Err(format!(
-            "\"{user}\" lacks privileges. Run as superuser on {address}, in the database postgres:\n{missing}"
-        ))
+        self.auth_query = [RECOMMENDED_QUERY, DIRECT_QUERY].into_iter().find(works);
     }
 
     /// Returns the standbys that stream from this server.

@@ -701,7 +701,13 @@ fn responding_nodes(nodes: &[CheckedNode], choice: &Choice, rules: &Rules) -> Ve
     let streams = |node: &CheckedNode| {
         // `auto_failback` of pgpool-II ignores cascading standbys, but a failover by SQL needs all standbys.
         let cascades = rules.is_sole_promoter && primary::root(node, nodes) == choice.primary;
-        primary.is_some_and(|primary| streams_from(node, primary) || cascades && node.is_receiving())
+        // Without `pg_monitor` the sender is hidden, and a managed service has an internal address for it.
+        let has_unknown_sender =
+            !rules.is_sole_promoter && !nodes.iter().any(|sender| streams_from(node, sender));
+        let is_fed_by =
+            |primary| cascades || has_unknown_sender && follows(node, primary, nodes) == Some(true);
+        primary
+            .is_some_and(|primary| streams_from(node, primary) || node.is_receiving() && is_fed_by(primary))
             && !choice.has_diverged(node, nodes)
     };
     answering.map(|node| (node.id(), streams(node))).collect()

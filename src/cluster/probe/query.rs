@@ -60,10 +60,12 @@ const MAY_READ_FILES: &str =
     "SELECT pg_catalog.has_function_privilege('pg_catalog.pg_read_file(text)', 'EXECUTE')";
 
 /// Limit and number of client connections. `reserved_connections` exists since version 16.
+/// Without `pg_monitor`, the processes of other users have no type.
 const CONNECTIONS: &str = "SELECT pg_catalog.current_setting('max_connections')::pg_catalog.int8 \
     - pg_catalog.current_setting('superuser_reserved_connections')::pg_catalog.int8 \
     - coalesce(pg_catalog.current_setting('reserved_connections', true), '0')::pg_catalog.int8, \
-    (SELECT count(*) FROM pg_catalog.pg_stat_activity WHERE backend_type = 'client backend')";
+    (SELECT count(*) FROM pg_catalog.pg_stat_activity \
+        WHERE coalesce(backend_type = 'client backend', datid IS NOT NULL AND usesysid IS NOT NULL))";
 
 /// First version with these names of the WAL functions. Of older servers only the role is read.
 const MIN_VERSION: u32 = 10;

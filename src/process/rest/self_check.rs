@@ -109,6 +109,7 @@ fn start(context: &ChildContext, check: Check) -> io::Result<JoinHandle<Diagnosi
         // Relative paths begin at the working directory of this process.
         foreground: true,
         is_container: false,
+        greeting: String::new(),
         debug: false,
         discard_status: false,
         program: Program::new(OsStr::new("")),

@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use super::{Caller, Commands};
-use crate::admin::{Command, Request};
+use crate::admin::{AccessLevel, Command, Request};
 use crate::console::ConsoleCommand;
 use crate::pgclient::client::Target;
 use crate::pgclient::superuser::SuperuserCheck;
@@ -17,14 +17,16 @@ use crate::session::worker::WorkerTask;
 use crate::shm::LoginId;
 
 impl Caller {
-    /// True if the current role is a superuser, and a server has recently confirmed that.
+    /// True if the current role is a superuser or the user is in `operator_users`, and a server has recently confirmed that.
     pub(super) fn is_superuser(&self, ctx: &Ctx<'_>) -> bool {
         self.may_be_superuser(ctx) && ctx.is_recent_login(superuser_id(ctx))
     }
 
     /// A client has the rights of `database_user` only on the servers.
     fn may_be_superuser(&self, ctx: &Ctx<'_>) -> bool {
-        self.has_superuser_role && !ctx.client.has_fixed_user()
+        // The console database has its own lists of users.
+        let is_named = self.access == AccessLevel::User && is_operator(ctx);
+        (self.has_superuser_role || is_named) && !ctx.client.has_fixed_user()
     }
 }
 
@@ -83,6 +85,10 @@ impl Commands {
     }
 }
 
+fn is_operator(ctx: &Ctx<'_>) -> bool {
+    ctx.config.operator_users.contains(&ctx.client.key().user)
+}
+
 fn superuser_id(ctx: &Ctx<'_>) -> LoginId {
     ctx.shared.segment.superuser_id(ctx.view.default_node(), &ctx.client.key().user)
 }
@@ -96,6 +102,7 @@ fn start_superuser_check(ctx: &mut Ctx<'_>, command: &ConsoleCommand) -> Arc<Sup
     let check = Arc::new(SuperuserCheck {
         targets: backends.iter().map(|backend| Target::of(backend, &key.user, key.dbname())).collect(),
         secret: ctx.pool.secret_for(&key.user, ctx.client.checkout_request(Duration::ZERO)).cloned(),
+        is_operator: is_operator(ctx),
         retry_time: match command {
             ConsoleCommand::Command(Command::Resume) if view.paused => ctx.config.failover_wait_timeout,
             _ => Duration::ZERO,

@@ -1,0 +1,308 @@
+//! Contents of the configuration files. Writes nothing.
+
+use std::fmt::Write;
+use std::net::{IpAddr, TcpListener};
+use std::path::{Path, PathBuf};
+
+use zeroize::Zeroizing;
+
+use super::Options;
+use super::address::DEFAULT_PORT;
+use super::login::{DEFAULT_DATABASE, Login};
+use super::promotion::{Promoter, Promotion};
+use super::server_trust::MODES;
+use super::servers::Server;
+use crate::auth::md5;
+use crate::auth::pool_passwd::stored_text;
+use crate::config::{self, BackendSslmode, Config, RECOMMENDED_QUERY, SERVICE_CONFIG_DIR};
+use crate::net::join_port;
+use crate::sys::{host, random};
+use crate::tls::create_self_signed;
+
+/// User of the PCP tools.
+const OPERATOR: &str = "admin";
+
+/// Parameters for ports, with their defaults.
+const PORTS: [(&str, u16); 3] = [("port", 9999), ("pcp_port", 9898), ("rest_api_port", 8080)];
+
+const CERTIFICATE_FILE: &str = "pgbalancer.crt";
+const KEY_FILE: &str = "pgbalancer.key";
+
+/// Accepts md5 hashes and SCRAM verifiers, whatever the roles have.
+const RULES_WITH_HASHES: &str = "\
+local   all       all            md5
+host    all       all   all      md5
+";
+
+const RULES_WITHOUT_HASHES: &str = "\
+# The server checks the passwords. They never cross the network without TLS.
+local   all       all                password
+host    all       all   127.0.0.0/8  password
+host    all       all   ::1/128      password
+hostssl all       all   all          password
+";
+
+/// The command that needs the files.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Init,
+    Serve,
+}
+
+type File = (PathBuf, Zeroizing<String>);
+
+/// Files to write.
+pub(super) struct Plan {
+    pub(super) config: Config,
+    /// The configuration file is the last one, so that it never names missing files.
+    pub(super) files: Vec<File>,
+}
+
+/// Returns the paths of the files that each plan has.
+pub(super) fn paths(config: &Path) -> [PathBuf; 5] {
+    let beside = |name| config.with_file_name(name);
+    [beside("pool_passwd"), beside("pool_hba.conf"), beside("pcp.conf"), beside("pcppass"), config.to_owned()]
+}
+
+impl Plan {
+    /// Describes the files beside the configuration file `path`. The first server is the primary.
+    pub(super) fn new(
+        purpose: Purpose,
+        path: &Path,
+        options: &Options,
+        servers: &[Server],
+        login: &Login,
+        promotion: &Promotion,
+    ) -> Result<Plan, String> {
+        let primary = servers.first().ok_or("no server was found")?;
+        let text = Zeroizing::new(format!(
+            "{}{}\n{}{}{}",
+            listener_lines(purpose, path),
+            server_lines(servers, promotion.promoter),
+            promotion.lines,
+            *login_lines(primary, login),
+            login.trust.config_lines(servers.iter().any(Server::is_verified))
+        ));
+        let text = with_options(&text, options)?;
+        let config = config::parse_text(&text, path, &|path| std::fs::read_to_string(path))
+            .map_err(|rejected| rejected.lines().collect::<Vec<_>>().join("\n") + "\nCheck the options.")?
+            .config;
+        let mut key = [0; 16];
+        random::fill(&mut key);
+        let password = md5::hex_digest(&key, &[]);
+        // `auth_user` has no parameter for its password.
+        let stored = login.password.as_ref().filter(|_| primary.auth_query.is_some());
+        let texts = [
+            stored.map(|it| format!("{}:{}\n", login.user, *stored_text(it))).unwrap_or_default().into(),
+            pool_hba(primary, &login.user, promotion.promoter).into(),
+            format!("{OPERATOR}:{}\n", *md5::hex_digest(password.as_bytes(), &[])).into(),
+            format!("*:{}:{OPERATOR}:{}\n", config.pcp_port, *password).into(),
+            text,
+        ];
+        let mut files = certificate_files(path, &config)?;
+        files
+            .extend(login.trust.files.iter().map(|file| (path.with_file_name(file.name), file.text.clone())));
+        files.extend(paths(path).into_iter().zip(texts));
+        Ok(Plan { config, files })
+    }
+
+    pub(super) fn dashboard_url(&self) -> String {
+        let scheme = if self.config.rest_api_ssl { "https" } else { "http" };
+        // Other names would have to be in `rest_api_allowed_hosts`.
+        let host = self.config.rest_api_listen_addresses.first().filter(|it| !is_wildcard(it));
+        format!("{scheme}://{}/", join_port(host.map_or("localhost", |it| it), self.config.rest_api_port))
+    }
+
+    pub(super) fn print_next_step(&self, path: &Path) {
+        let (config, port, dashboard) = (path.display(), self.config.port, self.dashboard_url());
+        let service = match path.parent() == Some(Path::new(SERVICE_CONFIG_DIR)) {
+            true => "as a service:\n\n    systemctl enable --now pgbalancer\n\nOr ",
+            false => "",
+        };
+        eprintln!(
+            "\nStart pgbalancer {service}in the foreground:\n\n    pgbalancer -f {config} -n\n\nThen connect:\n\n    \
+             psql -h localhost -p {port} -U USER -d DATABASE\n\nDashboard: {dashboard}\n\n\
+             bctl works as root and as the user that runs \
+             pgbalancer.\nOthers, and the dashboard, log in as {OPERATOR} with the password in {}.",
+            path.with_file_name("pcppass").display()
+        );
+    }
+}
+
+fn is_wildcard(address: &str) -> bool {
+    address == "*" || address.parse().is_ok_and(|address: IpAddr| address.is_unspecified())
+}
+
+/// Returns the host for clients of these `listen_addresses`.
+pub(super) fn client_host(addresses: &[String]) -> String {
+    addresses.first().filter(|it| !is_wildcard(it)).cloned().unwrap_or_else(host::name)
+}
+
+/// Quotes cannot be written in values.
+pub(super) fn is_plain(value: &str) -> bool {
+    !value.contains(|letter: char| "'\\".contains(letter) || letter.is_control())
+}
+
+/// Returns a new certificate and key, unless others are named. Those of an earlier run stay: clients may verify them.
+fn certificate_files(path: &Path, config: &Config) -> Result<Vec<File>, String> {
+    if (config.ssl_cert == CERTIFICATE_FILE) != (config.ssl_key == KEY_FILE) {
+        return Err(
+            "a certificate needs its key\nUse both --set ssl_cert=FILE and --set ssl_key=FILE.".to_owned()
+        );
+    }
+    let paths = [CERTIFICATE_FILE, KEY_FILE].map(|name| path.with_file_name(name));
+    if config.ssl_cert != CERTIFICATE_FILE || paths.iter().all(|path| path.exists()) {
+        return Ok(Vec::new());
+    }
+    let own = host::name();
+    let mut hosts = vec!["localhost", "127.0.0.1", "::1", &own];
+    hosts.extend(config.listen_addresses.iter().map(String::as_str));
+    hosts.retain(|host| !host.is_empty() && host.is_ascii() && !is_wildcard(host));
+    hosts.sort_unstable();
+    hosts.dedup();
+    let texts =
+        create_self_signed(&hosts).map_err(|error| format!("could not create a certificate: {error}"))?;
+    Ok(paths.into_iter().zip(texts).collect())
+}
+
+/// Rejects a role with special privileges, unless it is a superuser: administrators need that role.
+fn pool_hba(primary: &Server, user: &str, promoter: Promoter) -> String {
+    let is_privileged = primary.auth_query.is_some() || promoter == Promoter::Pgbalancer;
+    let rejection = match is_privileged && !primary.is_superuser {
+        false => String::new(),
+        true => format!(
+            "# The role of pgbalancer has special privileges: it is not for clients.
+local   all       \"{user}\"       reject
+host    all       \"{user}\"  all  reject
+
+"
+        ),
+    };
+    let rules = if primary.auth_query.is_some() { RULES_WITH_HASHES } else { RULES_WITHOUT_HASHES };
+    format!(
+        "# Clients log in with their PostgreSQL passwords. The first matching line applies.
+# TYPE  DATABASE  USER  ADDRESS  METHOD
+{rejection}{rules}"
+    )
+}
+
+/// Returns the start of the configuration file. That of `init` names no directory, so that it can be moved.
+fn listener_lines(purpose: Purpose, path: &Path) -> String {
+    let addresses = match purpose {
+        Purpose::Init => "listen_addresses = '*'".to_owned(),
+        Purpose::Serve => format!(
+            "unix_socket_directories = ''\npcp_listen_addresses = ''\npcp_socket_dir = '{}'",
+            path.parent().unwrap_or(path).display()
+        ),
+    };
+    let mut text = format!(
+        "# Written by `pgbalancer init`. All parameters: pgbalancer.conf.sample, doc/ref/configuration.md
+profile = recommended
+{addresses}
+ssl = on
+ssl_cert = '{CERTIFICATE_FILE}'
+ssl_key = '{KEY_FILE}'
+"
+    );
+    for (name, usual) in PORTS {
+        let free = (usual..usual + 50).find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok());
+        text.extend(free.filter(|port| *port != usual).map(|port| format!("{name} = {port}\n")));
+    }
+    text
+}
+
+fn login_lines(primary: &Server, login: &Login) -> Zeroizing<String> {
+    let mut text = Zeroizing::new("\n# Login of pgbalancer itself\n".to_owned());
+    let mut set = |name: &str, value: &str| {
+        let _ = writeln!(text, "{name} = '{value}'");
+    };
+    set("sr_check_user", &login.user);
+    if login.database != DEFAULT_DATABASE {
+        for name in ["sr_check_database", "health_check_database", "auth_dbname", "recovery_database"] {
+            set(name, &login.database);
+        }
+    }
+    match primary.auth_query {
+        Some(RECOMMENDED_QUERY) => {}
+        Some(query) => set("auth_query", query),
+        None => {
+            set("auth_user", "");
+            // A password in pool_passwd would also open server connections for the clients of this user.
+            if let Some(password) = &login.password {
+                set("sr_check_password", &stored_text(password));
+                set("health_check_password", &stored_text(password));
+            }
+        }
+    }
+    text
+}
+
+/// Replaces or adds the parameters that the options set.
+fn with_options(text: &str, options: &Options) -> Result<Zeroizing<String>, String> {
+    let operators = Some(options.operators.join(",")).filter(|names| !names.is_empty());
+    let named = [
+        ("listen_addresses", options.listen.clone()),
+        ("port", options.port.map(|port| port.to_string())),
+        ("operator_users", operators),
+    ];
+    let mut settings: Vec<(&str, String)> =
+        named.into_iter().filter_map(|(name, value)| Some((name, value?))).collect();
+    for setting in &options.settings {
+        let is_name = |name: &str| name.chars().all(|letter| letter.is_ascii_alphanumeric() || letter == '_');
+        let (name, value) =
+            setting.split_once('=').filter(|it| is_name(it.0)).ok_or("--set needs NAME=VALUE")?;
+        // In the file, a relative path would count from another directory.
+        let path = std::path::absolute(value)
+            .ok()
+            .filter(|_| ["ssl_cert", "ssl_key", "ssl_ca_cert"].contains(&name));
+        settings.retain(|(earlier, _)| *earlier != name);
+        settings.push((name, path.map_or_else(|| value.to_owned(), |path| path.display().to_string())));
+    }
+    let is_kept = |line: &&str| settings.iter().all(|(name, _)| line.split(' ').next() != Some(name));
+    let mut text = Zeroizing::new(text.split_inclusive('\n').filter(is_kept).collect::<String>());
+    text.extend(settings.first().map(|_| "\n# From the command line\n"));
+    for (name, value) in settings {
+        if !is_plain(&value) {
+            return Err(format!("the value of {name} must not contain a quote, a backslash or a line break"));
+        }
+        let _ = writeln!(text, "{name} = '{value}'");
+    }
+    Ok(text)
+}
+
+/// Returns the servers. Those that are added later get the common `backend_sslmode`.
+fn server_lines(servers: &[Server], promoter: Promoter) -> String {
+    let mut modes = MODES.into_iter().filter(|mode| servers.iter().any(|server| server.sslmode == *mode));
+    // With Patroni the numbers of the nodes are not known, so one mode must suit all.
+    let common = if promoter == Promoter::Patroni { modes.next_back() } else { modes.next() };
+    let mut text = String::new();
+    if let Some(mode) = common.filter(|mode| *mode != BackendSslmode::Auto) {
+        let _ = writeln!(text, "backend_sslmode = '{}'", mode.word());
+    }
+    let is_unique = |name: &&String| {
+        servers.iter().filter(|server| server.application_name.as_ref() == Some(*name)).count() == 1
+    };
+    for (id, server) in servers.iter().enumerate().filter(|_| promoter != Promoter::Patroni) {
+        let mut set = |name: &str, value: &str| {
+            let _ = writeln!(text, "backend_{name}{id} = {value}");
+        };
+        set("hostname", &format!("'{}'", server.address.host));
+        if let Some(host) = &server.replication_host {
+            set("replication_hostname", &format!("'{host}'"));
+        }
+        if server.address.port != DEFAULT_PORT {
+            set("port", &server.address.port.to_string());
+        }
+        if let Some(name) = server.application_name.as_ref().filter(is_unique).filter(|name| is_plain(name)) {
+            set("application_name", &format!("'{name}'"));
+        }
+        if Some(server.sslmode) != common {
+            set("sslmode", &format!("'{}'", server.sslmode.word()));
+        }
+    }
+    if text.is_empty() {
+        text
+    } else {
+        format!("\n# Servers, in any order: pgbalancer finds the primary\n{text}")
+    }
+}

@@ -1,0 +1,122 @@
+//! `pgbalancer URL`: serves at once, with the files of `init` in a temporary directory.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use nix::unistd::{Uid, mkdtemp};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+
+use super::login::Login;
+use super::plan::{Plan, Purpose, client_host};
+use super::promotion::Promotion;
+use super::{Options, advice, files, servers, with_own_files};
+use crate::net::join_port;
+use crate::supervisor::{self, Launch, PidFile};
+use crate::sys::host::is_own_address;
+use crate::sys::process::{is_alive, own_id};
+use crate::types::exit;
+
+const DIRECTORY_PREFIX: &str = "pgbalancer-url.";
+const CONFIG_FILE: &str = "pgbalancer.conf";
+
+/// Characters that are encoded in a part of a URL.
+const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'_').remove(b'-').remove(b'.');
+
+/// Runs in the foreground until shutdown. `parent`: the place for the temporary directory, if not the usual one.
+pub(in crate::cli) fn run(options: &Options, launch: &Launch, parent: Option<PathBuf>) -> u8 {
+    match prepare(options, launch, &parent.unwrap_or_else(usual_parent)) {
+        Ok((launch, _directory)) => supervisor::start(&launch, crate::process::CHILD_PROCESSES),
+        Err(text) => {
+            eprintln!("{text}");
+            exit::FATAL
+        }
+    }
+}
+
+fn prepare(options: &Options, launch: &Launch, parent: &Path) -> Result<(Launch, Directory), String> {
+    let connection = options.connection()?;
+    let mut login = Login::new(options.user.as_deref(), &connection)?;
+    let found = servers::open_all(&connection.addresses, &mut login)?;
+    let directory = Directory::create(parent).map_err(|error| {
+        format!(
+            "could not create a directory in {}: {error}\nName a writable one in TMPDIR.",
+            parent.display()
+        )
+    })?;
+    let launch = with_own_files(launch, directory.path.join(CONFIG_FILE));
+    let plan =
+        Plan::new(Purpose::Serve, &launch.config_path, options, &found, &login, &Promotion::by_other())?;
+    for (path, text) in &plan.files {
+        files::write_private(path, text)?;
+    }
+    let greeting = format!(
+        "\n{}{}\nClients:   {}\n           Each client logs in with its own user and password.\n\
+         Dashboard: {}\n           Commands need the user admin, with the password in {}.\n\nCtrl-C stops pgbalancer.\n",
+        advice::list_nodes(&found),
+        advice::warnings(&found, &login, &plan),
+        client_url(&plan, &login),
+        plan.dashboard_url(),
+        directory.path.join("pcppass").display()
+    );
+    Ok((Launch { foreground: true, greeting, ..launch }, directory))
+}
+
+fn client_url(plan: &Plan, login: &Login) -> String {
+    let host = client_host(&plan.config.listen_addresses);
+    let [user, database] = [&login.user, &login.database].map(|name| utf8_percent_encode(name, RESERVED));
+    let query = if is_own_address(&host) { "" } else { "?sslmode=require" };
+    format!("postgres://{user}@{}/{database}{query}", join_port(&host, plan.config.port))
+}
+
+/// Prefers the user's runtime directory to /tmp, because it is in memory.
+fn usual_parent() -> PathBuf {
+    let runtime = std::env::var_os("XDG_RUNTIME_DIR").filter(|_| std::env::var_os("TMPDIR").is_none());
+    runtime.map(PathBuf::from).filter(|path| is_own_directory(path)).unwrap_or_else(std::env::temp_dir)
+}
+
+fn is_own_directory(path: &Path) -> bool {
+    fs::symlink_metadata(path).is_ok_and(|it| it.is_dir() && it.uid() == Uid::effective().as_raw())
+}
+
+/// A private directory that is removed on drop. It is locked, which also keeps systemd-tmpfiles from cleaning it.
+struct Directory {
+    path: PathBuf,
+    _lock: File,
+}
+
+impl Directory {
+    /// Also removes the directories of killed processes, since they contain a password.
+    fn create(parent: &Path) -> io::Result<Directory> {
+        let parent = std::path::absolute(parent)?;
+        for entry in fs::read_dir(&parent).into_iter().flatten().flatten() {
+            let (path, name) = (entry.path(), entry.file_name());
+            // A directory without the file may be too new to be locked.
+            if name.to_string_lossy().starts_with(DIRECTORY_PREFIX)
+                && is_own_directory(&path)
+                && path.join(CONFIG_FILE).exists()
+            {
+                drop(Directory::lock(path));
+            }
+        }
+        Directory::lock(mkdtemp(&parent.join(format!("{DIRECTORY_PREFIX}XXXXXX")))?)
+    }
+
+    fn lock(path: PathBuf) -> io::Result<Directory> {
+        let lock = File::open(&path)?;
+        lock.try_lock()?;
+        Ok(Directory { path, _lock: lock })
+    }
+}
+
+impl Drop for Directory {
+    fn drop(&mut self) {
+        // After an upgrade, the new program uses the files.
+        let user = PidFile::new("pgbalancer.pid", &self.path.join(CONFIG_FILE)).read();
+        if user.is_none_or(|pid| pid == own_id() || !is_alive(pid)) {
+            // After an error, the next start tries again.
+            let _ = fs::remove_dir_all(&self.path);
+        }
+    }
+}

@@ -1,0 +1,281 @@
+//! `pgbalancer URL` serves at once, with an ordinary role only.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+use futures_util::future::join_all;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use crate::harness::certs::Authority;
+use crate::harness::replay::Replay;
+use crate::harness::tools::{self, CommandOutput};
+use crate::harness::{Cluster, ConnectTarget, ports, process, shared, wait};
+
+const USER: &str = "scram_user";
+
+/// It has the characters that URLs and configuration files reserve.
+const PASSWORD: &str = "secret'\"\\:/:@ #ä";
+const ENCODED_PASSWORD: &str = "secret'\"%5C:%2F:%40%20%23%C3%A4";
+
+/// Starts servers on which ordinary roles may use only the database `shop`.
+pub(super) fn managed_cluster(standbys: usize) -> Cluster {
+    let cluster = Cluster::private_with_standbys(None, standbys);
+    cluster.on_primary("postgres", "CREATE DATABASE shop OWNER scram_user");
+    cluster.prepare("postgres", "REVOKE CONNECT ON DATABASE postgres, template1 FROM PUBLIC");
+    cluster
+}
+
+/// The home directory of a user without privileges.
+struct Home {
+    dir: tempfile::TempDir,
+    program: PathBuf,
+}
+
+impl Home {
+    fn new() -> Home {
+        let dir = process::server_dir("url");
+        Home {
+            program: process::accessible_copy(Path::new(env!("CARGO_BIN_EXE_pgbalancer")), dir.path()),
+            dir,
+        }
+    }
+
+    fn command(&self, arguments: &[&str]) -> Command {
+        let mut command = process::as_server_user(&self.program);
+        command
+            .args(arguments)
+            .env("HOME", self.dir.path())
+            .env("TMPDIR", self.dir.path())
+            .stdin(Stdio::null());
+        command
+    }
+
+    fn start(&self, command: &mut Command) -> Pooler {
+        let port = ports::free();
+        let path = self.dir.path().join(format!("log{port}"));
+        let log = File::options().create(true).append(true).open(&path).unwrap();
+        command.arg(format!("--port={port}")).arg(format!("--set=rest_api_port={}", ports::free()));
+        let child = command.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
+        let [host, user, database] = ["127.0.0.1", USER, "shop"].map(str::to_owned);
+        let mut pooler = Pooler { child, log: path, target: ConnectTarget { host, port, user, database } };
+        wait::until_true("the start", || {
+            assert_eq!(pooler.child.try_wait().unwrap(), None);
+            pooler.log().contains("Ctrl-C stops")
+        });
+        pooler
+    }
+
+    fn temporary_directories(&self) -> Vec<PathBuf> {
+        let paths = fs::read_dir(self.dir.path()).unwrap().map(|entry| entry.unwrap().path());
+        paths
+            .filter(|path| path.file_name().unwrap().to_string_lossy().starts_with("pgbalancer-url."))
+            .collect()
+    }
+}
+
+struct Pooler {
+    child: Child,
+    log: PathBuf,
+    target: ConnectTarget,
+}
+
+impl Pooler {
+    fn log(&self) -> String {
+        String::from_utf8_lossy(&fs::read(&self.log).unwrap()).into_owned()
+    }
+
+    fn psql(&self, user: &str, password: &str, sql: &str) -> CommandOutput {
+        tools::run(tools::psql(&self.target.with_user(user)).args(["-c", sql]).env("PGPASSWORD", password))
+    }
+
+    fn sql(&self, sql: &str) -> String {
+        self.psql(USER, "scram_user_secret", sql).succeeded().out.trim().to_owned()
+    }
+}
+
+impl Drop for Pooler {
+    fn drop(&mut self) {
+        if let Ok(None) = self.child.try_wait() {
+            let _ = kill(Pid::from_raw(self.child.id() as i32), Signal::SIGINT);
+            let _ = self.child.wait();
+        }
+        if std::thread::panicking() {
+            eprintln!("{}", self.log());
+        }
+    }
+}
+
+/// Connects 100 clients of each user, and lets all write at once. Returns the number of server processes of each user.
+async fn count_server_processes(port: u16, logins: [(&str, &str); 2]) -> [usize; 2] {
+    let mut clients = Vec::new();
+    for (user, password) in logins.into_iter().cycle().take(200) {
+        let mut config = tokio_postgres::Config::new();
+        config.host("127.0.0.1").port(port).dbname("shop").user(user).password(password);
+        let (client, connection) = config.connect(tokio_postgres::NoTls).await.unwrap();
+        tokio::spawn(connection);
+        clients.push((user, client));
+    }
+    let rows = join_all(clients.iter().map(async |(user, client)| {
+        let row =
+            client.query_one("INSERT INTO visits DEFAULT VALUES RETURNING name, pid", &[]).await.unwrap();
+        assert_eq!(row.get::<_, &str>(0), *user);
+        (*user, row.get::<_, i32>(1))
+    }));
+    let processes = BTreeSet::from_iter(rows.await);
+    logins.map(|(user, _)| processes.iter().filter(|(owner, _)| *owner == user).count())
+}
+
+#[test]
+fn clients_of_two_users_share_five_connections_each() {
+    let (cluster, home) = (managed_cluster(0), Home::new());
+    cluster.on_primary(
+        "shop",
+        &format!(
+            "ALTER ROLE {USER} PASSWORD $${PASSWORD}$$;
+             CREATE TABLE visits (name text DEFAULT session_user, pid int DEFAULT pg_backend_pid());
+             GRANT ALL ON visits TO PUBLIC"
+        ),
+    );
+    let url = format!("postgres://{USER}:{ENCODED_PASSWORD}@localhost:{}/shop", cluster.primary().port);
+    let pooler =
+        home.start(&mut home.command(&[&url, "--set", "default_pool_size=5", "--operator=md5_user"]));
+    let (port, logins) = (pooler.target.port, [(USER, PASSWORD), ("md5_user", "md5_user_secret")]);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let counts = runtime.block_on(count_server_processes(port, logins));
+    assert!(counts.iter().all(|count| *count <= 5), "{counts:?}");
+
+    // The server trusts `postgres`.
+    for (user, password) in [(USER, ""), (USER, "wrong"), ("md5_user", PASSWORD), ("postgres", "any")] {
+        assert!(!pooler.psql(user, password, "SELECT 1").ok, "{user} {password}");
+    }
+    let log = pooler.log();
+    assert!(
+        log.contains(&format!("postgres://{USER}@localhost:{port}/shop\n"))
+            && log.contains("Dashboard: http://localhost:")
+    );
+    assert!(log.contains("primary node is 0"), "the checks can log in");
+    assert!(std::net::TcpStream::connect(("127.0.0.2", port)).is_err(), "only localhost");
+    let pid = pooler.child.id() as i32;
+    let titles = process::children(pid)
+        .into_iter()
+        .chain([pid])
+        .flat_map(|pid| fs::read_to_string(format!("/proc/{pid}/cmdline")));
+    let report = pooler.psql("md5_user", "md5_user_secret", "SHOW POOL_STATUS").succeeded().out;
+    for text in titles.chain([log, report]) {
+        assert!(!text.contains("secret'") && !text.contains("secret%"), "{text}");
+    }
+
+    // The password of the URL decides nothing about clients.
+    cluster.on_primary("shop", &format!("ALTER ROLE {USER} PASSWORD 'new'"));
+    pooler.psql(USER, "new", "SELECT 1").succeeded();
+    drop(pooler);
+    assert!(home.temporary_directories().is_empty());
+}
+
+#[test]
+fn standby_serves_fresh_reads_without_pg_monitor() {
+    let (cluster, home) = (managed_cluster(1), Home::new());
+    let passwords = home.dir.path().join(".pgpass");
+    process::write(&passwords, "127.0.0.1:*:shop:scram_user:scram_user_secret");
+    fs::set_permissions(passwords, PermissionsExt::from_mode(0o600)).unwrap();
+    let urls = [0, 1].map(|node| format!("postgres://127.0.0.1:{}/shop", cluster.nodes[node].port));
+    let mut command = home.command(&["--url-from-env", "DATABASE_URL", "--set=backend_weight0=0"]);
+    let pooler = home.start(command.env("DATABASE_URL", urls.join("\n")).env("PGUSER", USER));
+    // Only the model of the catalog knows the table behind the view.
+    pooler.sql("CREATE TABLE t AS SELECT 0 AS n; CREATE VIEW v AS TABLE t");
+    let read = || pooler.sql("SELECT n, inet_server_port() FROM v");
+    let row = |value: u8, node: usize| format!("{value}|{}", cluster.nodes[node].port);
+    wait::until_equal(row(0, 1), read);
+    Replay::of(&cluster).pause();
+    wait::until_true("the pause", || {
+        cluster.on_node(1, "shop", "SELECT pg_get_wal_replay_pause_state()") == "paused"
+    });
+    pooler.sql("UPDATE t SET n = 1");
+    assert_eq!(read(), row(1, 0));
+
+    cluster.nodes[1].stop();
+    wait::until_true("the detach", || pooler.log().contains("Starting degeneration"));
+    cluster.nodes[1].start();
+    wait::until_equal(row(1, 1), read);
+    let denied = fs::read_to_string(cluster.primary().data().with_file_name("node0.log")).unwrap();
+    assert!(!denied.contains("permission denied"), "{denied}");
+}
+
+#[test]
+fn wrong_url_gives_one_error_with_its_remedy() {
+    let (cluster, home) = (managed_cluster(0), Home::new());
+    let assert_refused = |url: &str, cause: &str, remedy: &str| {
+        let ran = tools::run(&mut home.command(&[url]));
+        let is_clear = matches!(ran.err.lines().collect::<Vec<_>>()[..], [one, two] if one.contains(cause) && two.contains(remedy));
+        assert!(!ran.ok && is_clear && !ran.err.contains("secret"), "{url}: {}", ran.err);
+    };
+    let port = cluster.primary().port.to_string();
+    let url = format!("postgres://scram_user:scram_user_secret@localhost:{port}/shop");
+    assert_refused(
+        &url.replace("localhost", "no-such-host.invalid"),
+        "could not resolve",
+        "Check the host name",
+    );
+    assert_refused(&url.replace(&port, &ports::free().to_string()), "could not connect", "the port");
+    assert_refused(
+        &url.replace("secret", "secret2"),
+        "password authentication failed",
+        "the password in the URL",
+    );
+    assert_refused(&url.replace("secret", "/secret"), "malformed", "%2F");
+    assert_refused(&url.replace("shop", "postgres"), "permission denied", "Name a database");
+    assert_refused(&format!("{url}?sslmode=require"), "does not support TLS", "sslmode=disable");
+    let authority = Authority::new();
+    authority.secure(&cluster);
+    assert_refused(&format!("{url}?sslmode=verify-full"), "TLS", "sslrootcert=FILE");
+    let verified = format!("{url}?sslmode=verify-full&sslrootcert={}", authority.cert().display());
+    assert_refused(&verified.replace("localhost", "127.0.0.1"), "certificate", "host name");
+    assert_eq!(home.start(&mut home.command(&[&verified])).sql("SELECT 1"), "1");
+}
+
+#[test]
+fn start_removes_only_the_files_of_killed_processes() {
+    let (home, url) = (Home::new(), format!("postgres://alice@127.0.0.1:{}", shared().primary().port));
+    let start = || home.start(&mut home.command(&[&url]));
+    let mut killed = start();
+    assert!(killed.log().contains("--set allow_server_trust=on"), "the server trusts alice");
+    let left = home.temporary_directories().remove(0);
+    let _running = start();
+    killed.child.kill().unwrap();
+    killed.child.wait().unwrap();
+    wait::until_true("the end of its children", || File::open(&left).unwrap().try_lock().is_ok());
+    drop(start());
+    assert!(!left.exists() && home.temporary_directories().len() == 1);
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn failover_of_a_managed_service_is_followed() {
+        let (cluster, home) = (managed_cluster(1), Home::new());
+        let urls = [0, 1].map(|node| {
+            format!("postgres://{USER}:{USER}_secret@127.0.0.1:{}/shop", cluster.nodes[node].port)
+        });
+        let pooler = home.start(&mut home.command(&[&urls[1], &urls[0]]));
+        let alone = home.start(&mut home.command(&[&urls[0]]));
+        pooler.sql("CREATE TABLE t ()");
+        let wait_for_write = |pooler: &Pooler| {
+            wait::until_true("a write", || {
+                pooler.psql(USER, "scram_user_secret", "INSERT INTO t DEFAULT VALUES").ok
+            });
+        };
+        cluster.primary().stop();
+        wait::hold(std::time::Duration::from_secs(6));
+        cluster.primary().start();
+        [&pooler, &alone].into_iter().for_each(wait_for_write);
+        cluster.catch_up();
+        cluster.primary().kill();
+        cluster.on_node(1, "postgres", "SELECT pg_promote()");
+        wait_for_write(&pooler);
+    }
+}
