@@ -376,7 +376,7 @@ mod tests {
         ] {
             assert!(rows.iter().any(|row| row == expected), "{expected}");
         }
-        assert_eq!(rows[rows.len() - 8], "backend_weight2=0.250000");
+        assert_eq!(rows[rows.len() - 7], "backend_weight2=0.250000");
         assert_eq!(rows.iter().filter(|row| row.starts_with("health_check_period")).count(), 2);
     }
 }

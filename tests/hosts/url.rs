@@ -21,6 +21,9 @@ const USER: &str = "scram_user";
 const PASSWORD: &str = "secret'\"\\:/:@ #ä";
 const ENCODED_PASSWORD: &str = "secret'\"%5C:%2F:%40%20%23%C3%A4";
 
+/// A connection that moves to another worker gets a new server process, which would be counted again.
+const ONE_WORKER: &str = "--set=num_init_children=1";
+
 /// Starts servers on which ordinary roles may use only the database `shop`.
 pub(super) fn managed_cluster(standbys: usize) -> Cluster {
     let cluster = Cluster::private_with_standbys(None, standbys);
@@ -141,8 +144,13 @@ fn clients_of_two_users_share_five_connections_each() {
         ),
     );
     let url = format!("postgres://{USER}:{ENCODED_PASSWORD}@localhost:{}/shop", cluster.primary().port);
-    let pooler =
-        home.start(&mut home.command(&[&url, "--set", "default_pool_size=5", "--operator=md5_user"]));
+    let pooler = home.start(&mut home.command(&[
+        &url,
+        "--set",
+        "default_pool_size=5",
+        ONE_WORKER,
+        "--operator=md5_user",
+    ]));
     let (port, logins) = (pooler.target.port, [(USER, PASSWORD), ("md5_user", "md5_user_secret")]);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let counts = runtime.block_on(count_server_processes(port, logins));
@@ -159,6 +167,8 @@ fn clients_of_two_users_share_five_connections_each() {
     );
     assert!(log.contains("primary node is 0"), "the checks can log in");
     assert!(std::net::TcpStream::connect(("127.0.0.2", port)).is_err(), "only localhost");
+    let rules = pgbalancer::auth::hba::load(&home.temporary_directories()[0].join("pool_hba.conf")).unwrap();
+    assert_eq!([false, true].map(|has_tls| rules.find_remote_access(None, has_tls).is_some()), [false, true]);
     let pid = pooler.child.id() as i32;
     let titles = process::children(pid)
         .into_iter()
@@ -250,6 +260,19 @@ fn start_removes_only_the_files_of_killed_processes() {
     wait::until_true("the end of its children", || File::open(&left).unwrap().try_lock().is_ok());
     drop(start());
     assert!(!left.exists() && home.temporary_directories().len() == 1);
+}
+
+#[test]
+fn ordinary_role_counts_the_connections_of_others() {
+    use pgbalancer::pgclient::client::{Client, Target};
+    let _others = [(); 3].map(|()| crate::harness::Client::connect(&shared().target(0, "postgres")));
+    let text = format!("backend_hostname0 = '127.0.0.1'\nbackend_port0 = {}", shared().primary().port);
+    let config =
+        pgbalancer::config::parse_text(&text, Path::new("/a"), &|_| Ok(String::new())).unwrap().config;
+    let mut client =
+        Client::connect(&Target::of(&config.backends()[0], "bob", "postgres"), None, wait::LIMIT).unwrap();
+    let answer = pgbalancer::cluster::probe::query::query_node(&mut client, wait::LIMIT).unwrap();
+    assert!(answer.connections.unwrap().open >= 4);
 }
 
 mod long {

@@ -26,7 +26,9 @@ pub(super) fn warnings(servers: &[Server], login: &Login, plan: &Plan) -> String
             exposed.join(", ")
         );
     }
-    if plan.config.auth_query.is_empty() && servers.first().is_some_and(|it| login.is_trusted_by(&it.address))
+    if plan.config.auth_query.is_empty()
+        && !plan.config.allow_server_trust
+        && servers.first().is_some_and(|it| login.is_trusted_by(&it.address))
     {
         text += &format!(
             "WARNING: the server asks \"{}\" for no password, so pgbalancer cannot check such clients, and refuses them\n\
