@@ -256,6 +256,8 @@ const NEW: &[(&str, &[&str])] = &[
             "rest_api_*",
             "mqtt_*",
             "otlp_*",
+            "allow_server_trust",
+            "operator_users",
             "pgbouncer_*",
         ],
     ),
