@@ -67,7 +67,7 @@ fn primary(context: &Context<'_>) -> Option<NodeId> {
     backends.iter().find(|backend| node_row(context, backend).is_primary).map(|backend| backend.id)
 }
 
-/// Checks whether a new client would be served now.
+/// Checks whether a new client would be served now, or after the current pause.
 ///
 /// # Errors
 /// The reason why it would not be served.
@@ -75,9 +75,20 @@ pub fn readiness(context: &Context<'_>) -> Result<(), String> {
     if context.segment.is_draining() {
         return Err("draining: this instance is shutting down".to_owned());
     }
-    if super::is_paused(context) {
-        return Err("paused: new transactions wait until an operator resumes them".to_owned());
+    // In a pause the servers may restart. Clients must still reach this instance, in order to wait here.
+    if !super::is_paused(context) {
+        check_cluster(context)?;
     }
+    let workers = process_workers(context);
+    match workers.iter().any(|worker| worker.listens) {
+        true => Ok(()),
+        false if workers.is_empty() => Err("no worker process has started".to_owned()),
+        false => Err("all client slots are in use".to_owned()),
+    }
+}
+
+/// Checks whether the servers can run a write now.
+fn check_cluster(context: &Context<'_>) -> Result<(), String> {
     let nodes = nodes::nodes(context);
     if !nodes.iter().any(|node| node.status.is_used()) {
         let states = nodes.iter().map(|node| format!("node {} is {}", node.id, status_text(node.status)));
@@ -99,12 +110,7 @@ pub fn readiness(context: &Context<'_>) -> Result<(), String> {
     if checked.is_some_and(|id| context.segment.node(id).probe.lacks_standbys) {
         return Err("commits wait: the primary lacks synchronous standbys".to_owned());
     }
-    let workers = process_workers(context);
-    match workers.iter().any(|worker| worker.listens) {
-        true => Ok(()),
-        false if workers.is_empty() => Err("no worker process has started".to_owned()),
-        false => Err("all client slots are in use".to_owned()),
-    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -156,13 +162,12 @@ mod tests {
         assert_eq!(why(), "all client slots are in use");
         segment.set_worker(0, &WorkerRow { pid: 5, listens: true, ..WorkerRow::default() });
         assert_eq!(why(), "");
-        segment.set_paused(true);
-        assert!(why().starts_with("paused: "));
-        segment.set_paused(false);
         segment.set_hold(QueryHold::Writes);
         assert!(why().starts_with("there is no primary"));
         segment.set_hold(QueryHold::Nothing);
         (0..2).for_each(|node| segment.set_status(node, NodeStatus::Down, "", NOW));
         assert_eq!(why(), "no node is in use: node 0 is down, node 1 is down");
+        segment.set_paused(true);
+        assert_eq!(why(), "");
     }
 }

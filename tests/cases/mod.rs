@@ -76,6 +76,7 @@ mod read_batches;
 mod read_only_endpoints;
 mod read_only_error;
 mod read_write_split;
+mod readiness;
 mod recovery_functions;
 mod reload;
 mod reported_settings;

@@ -121,7 +121,11 @@ fn forgotten_pause_ends_by_itself() {
     let target = balancer.target("postgres");
     let mut operator = Client::connect(&target);
     operator.query("PGPOOL PAUSE").succeeded();
-    assert!(rest::get(&balancer, "/readyz").error_message(503).starts_with("paused: "));
+    let readiness = || {
+        let response = rest::get(&balancer, "/readyz");
+        (response.status, response.body)
+    };
+    wait::until_equal((200, "ready, paused\n".to_owned()), readiness);
     let metrics = rest::get(&balancer, "/metrics").body;
     assert!(metrics.contains("\npgbalancer_paused 1\n"));
     operator.query("PGPOOL RESUME").succeeded();
@@ -134,7 +138,7 @@ fn forgotten_pause_ends_by_itself() {
     let mut waits = blocked_client(&target, "SELECT 1");
     assert_eq!(waits.read_until_ready().value().as_deref(), Some("1"));
     balancer.wait_log("the pause has ended after 2 s (max_pause_duration)");
-    wait::until_equal(200, || rest::get(&balancer, "/readyz").status);
+    wait::until_equal("ready\n".to_owned(), || rest::get(&balancer, "/readyz").body);
 }
 
 #[test]

@@ -114,7 +114,7 @@ fn real_fault_triggers_each_alert() {
     let mut writer = Client::connect(&target);
     cluster.nodes[0].kill();
     writer.simple("CREATE TABLE t (n int)").send();
-    alerts.expect(&["NodeDown", "ClientsWaiting"]);
+    alerts.expect(&["NodeDown", "ClientsWaiting", "NotReady"]);
     process::write(&permission, "");
     writer.read_until_ready().succeeded();
     alerts.expect(&["Failover", "ScriptFailed"]);
@@ -140,7 +140,7 @@ fn cause_client_alerts(alerts: &mut Alerts, target: &ConnectTarget) {
     }
     alerts.expect(&["FailedLogins"]);
     client.query("PGPOOL PAUSE").succeeded();
-    alerts.expect(&["Paused", "NotReady"]);
+    alerts.expect(&["Paused"]);
     client.query("PGPOOL RESUME").succeeded();
     let others: Vec<Client> = (0..8).map(|_| Client::connect(target)).collect();
     alerts.expect(&["ManyClients"]);

@@ -307,6 +307,7 @@ mod tests {
                 history: &history,
                 metrics_history: &MetricsHistory::default(),
                 rehearsal: None,
+                logins: None,
             };
             let head = RequestHead { method: "GET", target, ..RequestHead::default() };
             super::history(&view, &MatchedEndpoint::find(&head).ok().unwrap()).unwrap()

@@ -26,7 +26,7 @@ pub(super) fn metrics(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<S
         nodes,
     };
     let mut page = Page::new("pgbalancer_");
-    server(&mut page, &data);
+    server(&mut page, &data, view);
     nodes_in_use(&mut page, &data);
     pools_and_processes(&mut page, &data);
     statements(&mut page, &data);
@@ -82,7 +82,7 @@ impl MetricsData<'_> {
     }
 }
 
-fn server(page: &mut Page, data: &MetricsData<'_>) {
+fn server(page: &mut Page, data: &MetricsData<'_>, view: &ReportContext<'_>) {
     let overview = &data.overview;
     page.metric("up", "gauge", "Always 1: pgbalancer is running.", 1);
     page.family("version_info", "gauge", "Version of pgbalancer.");
@@ -91,8 +91,8 @@ fn server(page: &mut Page, data: &MetricsData<'_>) {
     page.metric("uptime_seconds", "gauge", "Seconds since the start.", overview.uptime);
     page.metric("clients", "gauge", "Connected clients.", overview.clients);
     page.metric("clients_max", "gauge", "Maximum number of clients.", overview.max_clients);
-    let ready = u8::from(admin::readiness(data.context).is_ok());
-    page.metric("ready", "gauge", "1 if new clients can be served.", ready);
+    let ready = view.readiness().map_or(f64::NAN, |result| f64::from(result.is_ok()));
+    page.metric("ready", "gauge", "1 if new clients can be served; NaN until logins are checked.", ready);
     let paused = "1 while new transactions wait for the end of a pause.";
     page.metric("paused", "gauge", paused, u8::from(overview.is_paused));
     page.metric("backend_total", "gauge", "Configured nodes.", overview.nodes);
@@ -422,6 +422,7 @@ mod tests {
             history: &History::default(),
             metrics_history: &MetricsHistory::default(),
             rehearsal: Some(&[]),
+            logins: None,
         };
         let found = MatchedEndpoint::find(&RequestHead {
             method: "GET",

@@ -61,6 +61,20 @@ pub struct ReportContext<'a> {
     pub metrics_history: &'a MetricsHistory,
     /// The last rehearsal, for the metrics: empty while there is no current one, `None` if there never is one.
     pub rehearsal: Option<&'a [Forecast]>,
+    /// Result of the last check whether clients can log in; `None` while there is none.
+    pub logins: Option<Result<(), &'static str>>,
+}
+
+impl ReportContext<'_> {
+    /// Returns the reason why new clients should go elsewhere, if any; `None` if that is not known yet.
+    fn readiness(&self) -> Option<Result<(), String>> {
+        match crate::admin::readiness(&self.admin) {
+            Ok(()) if !crate::admin::is_paused(&self.admin) => {
+                Some(self.logins?.map_err(|reason| format!("clients cannot log in: {reason}")))
+            }
+            result => Some(result),
+        }
+    }
 }
 
 /// Load of the host, and resources used by the REST process.

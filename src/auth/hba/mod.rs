@@ -204,6 +204,20 @@ impl Hba {
         None
     }
 
+    /// Returns the methods that may admit a client. Rules for Unix sockets count only if no other rule is meant to admit one.
+    pub fn usable_methods(&self, has_tls: bool) -> Vec<&Method> {
+        let admitting = || self.rules.iter().filter(|rule| rule.method != Method::Reject);
+        let is_local = admitting().all(Rule::is_local);
+        admitting()
+            .filter(|rule| rule.is_local() == is_local)
+            .filter(|rule| {
+                has_tls || !matches!(rule.connection, rule::Connection::Host { tls: Some(true), .. })
+            })
+            .filter(|rule| !self.rules_before(rule).any(|earlier| earlier.covers(rule)))
+            .map(|rule| &rule.method)
+            .collect()
+    }
+
     /// Returns the first rule that matches the client.
     pub fn find_rule(&self, client: &Client<'_>) -> HbaMatch<'_> {
         let mut results = self.rules.iter().map(|rule| rule.matches(client));
@@ -229,6 +243,21 @@ mod tests {
         let errors = read(text).unwrap_err();
         assert_eq!(errors.len(), 1, "{errors:?}");
         errors[0].to_string()
+    }
+
+    #[test]
+    fn unreachable_rules_give_no_usable_method() {
+        for (text, has_tls, expected) in [
+            ("local all all peer\nhost all all all reject", false, "peer"),
+            ("local all all trust\nhostssl all all all md5", true, "md5"),
+            ("local all all trust\nhostssl all all all md5", false, ""),
+            ("host all all all reject\nhost all ann all trust", true, ""),
+            ("host all ann all reject\nhost all all all trust", true, "trust"),
+        ] {
+            let names: String =
+                read(text).unwrap().usable_methods(has_tls).iter().map(|it| it.name()).collect();
+            assert_eq!(names, expected, "{text}");
+        }
     }
 
     #[test]

@@ -9,6 +9,7 @@ mod connection;
 mod connection_limit;
 mod events;
 mod login;
+mod login_check;
 mod reply;
 mod route;
 mod self_check;
@@ -50,6 +51,7 @@ use crate::tls::{Acceptor, SharedKey, TlsError};
 use commands::Requester;
 use connection_limit::ConnectionLimit;
 use login::AuthFile;
+use login_check::LoginCheck;
 use self_check::SelfCheck;
 use servers::RecentActivity;
 use statement_rate::StatementRate;
@@ -117,6 +119,7 @@ struct Server {
     parsers: ParserPool,
     activity: Mutex<RecentActivity>,
     self_check: RefCell<SelfCheck>,
+    login_check: RefCell<LoginCheck>,
     long_bodies: Semaphore,
     commands: RefCell<PendingCommands<Requester>>,
     recovering: RefCell<OnlineRecovery<()>>,
@@ -156,6 +159,7 @@ impl Server {
             parsers: ParserPool::new(context.segment, None),
             activity: Mutex::default(),
             self_check: RefCell::default(),
+            login_check: RefCell::new(LoginCheck::new(&context)),
             long_bodies: Semaphore::new(MAX_LONG_BODIES),
             commands: RefCell::new(PendingCommands::new(config)),
             recovering: RefCell::new(OnlineRecovery::new(RecoveryOwner::Rest)?),
@@ -253,6 +257,7 @@ impl Server {
         *self.channel_key.borrow_mut() = configured_key(&context);
         *self.auth_file.borrow_mut() = AuthFile::of(config);
         self.pcp_users.borrow_mut().reload();
+        self.login_check.borrow_mut().reload(&context);
     }
 
     fn tick(&self, now: Instant) {

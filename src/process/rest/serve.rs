@@ -14,10 +14,11 @@ use tokio::time::timeout;
 use super::Server;
 use super::commands::Performed;
 use super::connection::Origin;
+use super::login_check::LoginCheck;
 use super::reply::{self, JSON, ResponseBody};
 use super::servers::Activity;
 use crate::admin::AccessLevel;
-use crate::admin::{Actor, Command, Context};
+use crate::admin::{self, Actor, Command, Context};
 use crate::api::json;
 use crate::api::rest::{
     ApiError, Asset, Content, EventQuery, FilesInUse, Handler, Identity, IdentityResult, MatchedEndpoint,
@@ -91,7 +92,10 @@ impl Server {
         let is_operator = identity.role == Role::Operator;
         let actor = Actor { interface: "REST", user: identity.user, from: origin.text.clone() };
         match found.endpoint.handler {
-            Handler::Report(report) => self.report(report, &found, is_operator),
+            Handler::Report(report) => {
+                self.check_logins(&found).await;
+                self.report(report, &found, is_operator)
+            }
             Handler::ServerReport(report) => {
                 let Activity { processes, replication } = self.query_activity().await;
                 let shows_sessions = found.endpoint.path.ends_with("/sessions")
@@ -155,6 +159,18 @@ impl Server {
         self.policy.borrow().authorize(required, head, peer, &|token| self.check_token(token, now))
     }
 
+    /// Starts the check of logins if the report shows its result. The metrics never wait for a server.
+    async fn check_logins(&self, found: &MatchedEndpoint) {
+        let is_probe = found.endpoint.path == "/readyz"
+            && admin::readiness(&admin_context(&self.context.borrow(), AccessLevel::Viewer)).is_ok();
+        if is_probe || matches!(found.endpoint.access, AccessLevel::Metrics) {
+            self.login_check.borrow_mut().refresh(&self.context.borrow());
+        }
+        if is_probe {
+            LoginCheck::wait(&self.login_check).await;
+        }
+    }
+
     fn report(
         &self,
         report: fn(&ReportContext<'_>, &MatchedEndpoint) -> Result<Vec<u8>, ApiError>,
@@ -201,6 +217,7 @@ impl Server {
             history: &self.history,
             metrics_history: &self.metrics_history,
             rehearsal: None,
+            logins: self.login_check.borrow().verdict(),
         }
     }
 }
