@@ -35,6 +35,7 @@ test-interop:
 test-long:
 	scripts/test --long
 	tests/packages.sh --rejoin
+	tests/packages.sh --minimal
 	scripts/suites
 	scripts/fuzz
 

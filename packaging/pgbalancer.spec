@@ -44,6 +44,7 @@ getent passwd postgres >/dev/null ||
 
 %post
 [ -d /run/systemd/system ] || exit 0
+systemd-tmpfiles --create pgbalancer.conf
 systemctl daemon-reload
 # $1 is 1 at the first installation. Later the running service continues with the new program; its clients stay
 # connected.

@@ -5,15 +5,20 @@
 # PostgreSQL servers here, and all ports are free ones. The RPM package is tested on the same system, without its
 # dependencies. PROGRAM selects the program to package; the default is the debug build.
 # With --rejoin (make test-long), it tests the drop-in of doc/rejoin.md instead, with PostgreSQL in the container.
+# The commands of the README follow (packages_readme). --readme runs only these, and --minimal (make test-long) runs them on
+# a system that has never had a package of PostgreSQL.
 set -euo pipefail
 . "$(dirname "$0")/packages_common"
+. "$ROOT/tests/packages_readme"
 
 "$ROOT/scripts/need" packages packages-check
 SYSTEM=$WORK/system
+ON_HOST=()
 
 clean_up() {
     [ -z "${CONTAINER:-}" ] || kill -9 "$CONTAINER" 2>/dev/null || true
     [ ! -d "$WORK/servers" ] || "$ROOT/scripts/cluster" down "$WORK/servers"
+    ! mountpoint --quiet "$SYSTEM" || umount --lazy "$SYSTEM"
     rm -rf "$WORK"
 }
 trap clean_up EXIT
@@ -22,18 +27,48 @@ trap clean_up EXIT
 inside() { nsenter --all --target "$CONTAINER" --root --wd=/ "$@" </dev/null; }
 show_log() { inside journalctl --no-pager -n 30; }
 
-# Creates the system once, and a copy for this test, in which pgpool-II serves the primary: boot_system [FURTHER_PACKAGE]
-boot_system() {
-    local image=$PACKAGES/system${1:-}.tar manager
+# Creates a system once, and a copy of it in $SYSTEM: unpack_system [FURTHER,PACKAGES]
+unpack_system() {
+    local image=$PACKAGES/system-${1:-minimal}.tar
     if [ ! -e "$image" ]; then
-        mmdebstrap --quiet --variant=minbase --include=systemd,systemd-sysv,dbus,procps,adduser,logrotate,rpm,pgpool2${1:+,$1} \
+        mmdebstrap --quiet --variant=minbase --include="systemd,systemd-sysv,dbus,sudo${1:+,procps,adduser,logrotate,rpm,$1}" \
             "$(. /etc/os-release && echo "$VERSION_CODENAME")" "$PACKAGES/new.tar"
         mv "$PACKAGES/new.tar" "$image"
     fi
-    mkdir "$SYSTEM"
+    # Some disks need most of a minute to remove so many files.
+    mount --mkdir -t tmpfs -o mode=755 tmpfs "$SYSTEM"
     tar -xf "$image" -C "$SYSTEM"
     mkdir "$SYSTEM/packages"
     cp "$PACKAGES"/pgbalancer* "$SYSTEM/packages"
+}
+
+boot_system() {
+    "${ON_HOST[@]}" systemd-nspawn --quiet --register=no --keep-unit --directory="$SYSTEM" --boot \
+        </dev/null >"$WORK/boot.log" 2>&1 &
+    MANAGER=$!
+    wait_for 60 'the first process of the container' pgrep -x -P "$MANAGER" systemd
+    CONTAINER=$(pgrep -x -P "$MANAGER" systemd)
+    wait_for 60 'the start of the container' inside systemctl is-active multi-user.target
+}
+
+# Shuts the container down.
+halt_system() {
+    kill "$MANAGER"
+    wait "$MANAGER" || true
+    CONTAINER=
+}
+
+# Removes the container and the servers.
+remove_system() {
+    halt_system
+    umount --lazy "$SYSTEM"
+    "$ROOT/scripts/cluster" down "$WORK/servers"
+}
+
+# Boots a system in which pgpool-II serves the primary: boot_with_pgpool FURTHER_PACKAGE
+boot_with_pgpool() {
+    start_servers
+    unpack_system "pgpool2,$1"
     cat >>"$SYSTEM/etc/pgpool2/pgpool.conf" <<-END
 	port = $PORT
 	pcp_port = $(free_port)
@@ -41,11 +76,7 @@ boot_system() {
 	backend_port0 = $PRIMARY
 	backend_weight0 = 1
 	END
-    systemd-nspawn --quiet --register=no --keep-unit --directory="$SYSTEM" --boot </dev/null >"$WORK/boot.log" 2>&1 &
-    manager=$!
-    wait_for 60 'the first process of the container' pgrep -P "$manager"
-    CONTAINER=$(pgrep -P "$manager")
-    wait_for 60 'the start of the container' inside systemctl is-active multi-user.target
+    boot_system
 }
 
 # The package takes over the service and configuration of pgpool2, and gives them back.
@@ -54,6 +85,8 @@ replaces_pgpool() {
     check 'pgpool-II runs' wait_for 30 'pgpool-II' answers '^4\.'
     check 'the package is installed beside pgpool2' inside dpkg -i "/packages/pgbalancer_${VERSIONS[0]}_$ARCH.deb"
     check 'the service pgpool2 runs pgbalancer' wait_for 30 'pgbalancer' answers pgbalancer
+    check 'the package is upgraded' inside dpkg -i "/packages/pgbalancer_${VERSIONS[1]}_$ARCH.deb"
+    check 'no second service starts at the next boot' no starts_at_boot
     check 'the package is removed' inside dpkg --purge pgbalancer
     check 'the service pgpool2 runs pgpool-II again' wait_for 30 'pgpool-II' answers '^4\.'
     check 'all files have their names again' no compgen -G "$SYSTEM/usr/sbin/*.pgpool2"
@@ -72,7 +105,8 @@ serves() {
         s/^#backend_hostname1 = .*/backend_hostname1 = '127.0.0.1'\nbackend_port1 = $STANDBY/
         s/^port = .*/port = $PORT\npcp_port = $(free_port)\nrest_api_port = $REST/" "$conf"
     sed -i 's/change-me/secret/' "$SYSTEM/etc/pgbalancer/pool_passwd"
-    check 'the service starts' inside systemctl start pgbalancer
+    check 'the installation alone starts nothing at the next boot' no starts_at_boot
+    check 'the service starts' inside systemctl enable --now pgbalancer
     check 'the first query succeeds' sql app 'CREATE TABLE IF NOT EXISTS t AS SELECT 1'
     check 'changes need a credential' needs_credential
     check 'bctl works for root' inside bctl -p "$REST" reload
@@ -89,6 +123,7 @@ serves() {
     main_process_changed() { [ "$(inside systemctl show --property=MainPID --value pgbalancer)" != "$old" ]; }
     check 'the package is upgraded under load' inside sh -c "$2"
     check 'the new program runs' wait_for 30 'the new program' main_process_changed
+    check 'the service still starts at boot' inside systemctl is-enabled pgbalancer
     check 'the edited configuration is kept' [ "$(md5sum <"$conf")" = "$sum" ]
     check 'all clients stay connected' wait "$load"
     check 'no client had an error' grep 'number of failed transactions: 0 ' "$WORK/load"
@@ -145,15 +180,14 @@ VERSIONS=(1.0.0 1.0.1)
 mkdir -p "$PACKAGES"
 rm -f "$PACKAGES"/pgbalancer*
 for version in "${VERSIONS[@]}"; do
-    check "version $version is packaged" env VERSION="$version" "$ROOT/scripts/packages"
+    check "version $version is packaged" env VERSION="$version" make -C "$ROOT" packages
 done
-start_servers
-if [ "${1:-}" = --rejoin ]; then
-    boot_system postgresql
-    rejoins
-    exit
-fi
-boot_system
+case ${1:-} in
+--rejoin) boot_with_pgpool postgresql; rejoins; exit ;;
+--readme) readme_on_clean_host; readme_beside_pgpool; exit ;;
+--minimal) readme_on_minimal_host; exit ;;
+esac
+boot_with_pgpool postgresql-client
 replaces_pgpool
 
 echo 'Debian package'
@@ -168,4 +202,8 @@ echo 'RPM package'
 serves "rpm -i --nodeps /packages/pgbalancer-${VERSIONS[0]}-*.rpm" "rpm -U --nodeps /packages/pgbalancer-${VERSIONS[1]}-*.rpm"
 check 'the package is removed' inside rpm -e pgbalancer
 check 'the service has stopped' no sql app 'SELECT 1'
+remove_system
+
+readme_on_clean_host
+readme_beside_pgpool
 echo "all passed in $SECONDS s"

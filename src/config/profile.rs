@@ -51,9 +51,9 @@ pub(super) const AUTH_QUERY: Recommended = Recommended::Derived(RECOMMENDED_QUER
 });
 
 pub(super) const PID_FILE: Recommended =
-    Recommended::Derived("pgbalancer.pid; for /etc/pgbalancer: /run/pgpool/pgpool.pid", |config| {
+    Recommended::Derived("pgbalancer.pid; for /etc/pgbalancer: /run/pgpool/pgbalancer.pid", |config| {
         service_directory(config, "/run/pgpool")
-            .map_or("pgbalancer.pid".to_owned(), |run| format!("{run}/pgpool.pid"))
+            .map_or("pgbalancer.pid".to_owned(), |run| format!("{run}/pgbalancer.pid"))
     });
 
 pub(super) const WORK_DIR: Recommended =

@@ -27,7 +27,7 @@ link_program() { # DIRECTORY
 
 start() { # COMMAND...
     env --default-signal "${RUN[@]}" --pdeathsig KILL "$@" &
-    wait_for 30 pgbalancer pg_isready -h localhost -p 9999
+    wait_for 30 pgbalancer pg_isready -h localhost -p "${PORT:-9999}"
 }
 
 make() {
@@ -43,9 +43,10 @@ apt() {
 }
 
 systemctl() {
-    [ "$*" = 'start pgbalancer' ]
+    [ "$*" = 'enable --now pgbalancer' ]
     # The service must not depend on the files of the reader.
     rm -rf "$HOME/pgb"
+    PORT=$(sed -n 's/^port = //p' /etc/pgbalancer/pgbalancer.conf | tr -d \')
     start $(sed -n 's/^ExecStart=//p' "$ROOT/packaging/pgbalancer.service")
 }
 
