@@ -6,7 +6,7 @@ FROM $BASE
 # psql is used by the health check and by the probes of Helm charts.
 RUN --mount=type=bind,target=/source \
     apt-get update \
-    && apt-get install --yes --no-install-recommends /source/target/packages/pgbalancer_*.deb postgresql-client-15 \
+    && apt-get install --yes --no-install-recommends /source/target/packages/pgbalancer_*.deb postgresql-client-15 ca-certificates \
     && rm -rf /var/lib/apt/lists/* /usr/share/doc /usr/share/man /usr/share/locale /var/cache/apt /var/log/*
 
 COPY packaging/container/entrypoint.sh packaging/container/healthcheck.sh /opt/bitnami/scripts/pgpool/

@@ -64,7 +64,7 @@ fn run_action(mut arguments: Arguments, name: &OsStr) -> u8 {
         // All users of the host can read a command line.
         title::set(if arguments.action == Action::Init { "init" } else { "supervisor" });
     }
-    if arguments.action == Action::Start
+    if matches!(arguments.action, Action::Start | Action::Serve)
         && let Some(directory) = arguments.container.as_ref().map(absolute)
         && let Err(mistakes) = container::configure(&directory, &mut arguments)
     {

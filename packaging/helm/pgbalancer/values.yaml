@@ -40,6 +40,20 @@ parameters:
 # Secret with tls.crt and tls.key for connections of clients.
 tlsSecret: ""
 
+# Secret or ConfigMap with the CA certificates of the servers. With one, the default of sslmode is verify-full.
+serverCA:
+  secret: ""
+  configMap: ""
+  key: ca.crt
+
+# libpq's sslmode for all servers. Without serverCA, verify-full trusts the public CAs.
+sslmode: ""
+
+# Text of pool_hba.conf; a change restarts the pods. Default: scram-sha-256 for all clients, and trust inside the pod.
+poolHba: ""
+# Secret with the key pool_hba.conf, instead of poolHba: for rules with passwords. Restart the pods after a change.
+poolHbaSecret: ""
+
 # Service for clients. The REST API and the metrics have the Service NAME-management, inside the cluster only.
 service:
   type: ClusterIP

@@ -6,20 +6,39 @@ mod files;
 mod parameters;
 #[cfg(test)]
 mod tests;
+mod url;
 mod variables;
 
 use std::path::Path;
 
-use super::arguments::Arguments;
+use super::arguments::{Action, Arguments};
 use files::{Files, Places};
 use variables::Variables;
 
 /// Writes the configuration files into `directory`, and makes the server use them. The sockets and state files of the
 /// server are there, too. Returns all mistakes in the variables.
+///
+/// With URLs, it only completes the arguments.
 pub(super) fn configure(directory: &Path, arguments: &mut Arguments) -> Result<(), Vec<String>> {
     let environment = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.to_string_lossy().into_owned())));
     let mut variables = Variables::new(environment);
+    if !arguments.init.has_urls() {
+        arguments.init.urls = url::find(&mut variables);
+    }
+    if arguments.init.has_urls() {
+        arguments.action = Action::Serve;
+        url::complete(&mut arguments.init, &mut variables, directory);
+        for name in variables.unknown() {
+            eprintln!("WARNING:  environment variable {name} has no effect with a URL");
+        }
+        return if variables.mistakes.is_empty() { Ok(()) } else { Err(variables.mistakes) };
+    }
+    if variables.names("PGPOOL_").is_empty() {
+        variables.mistakes.push(
+            "no server is named: set DATABASE_URL to postgres://USER:PASSWORD@HOST/DATABASE".to_owned(),
+        );
+    }
     let files = describe(&mut variables, directory)?;
     for name in variables.unknown() {
         eprintln!("WARNING:  environment variable {name} is unknown and has no effect");

@@ -7,6 +7,7 @@ use super::files::Files;
 use super::variables::Variables;
 
 pub(super) const PREFIX: &str = "PGPOOL_PARAMS_";
+pub(super) const FIRST_HOST: &str = "PGPOOL_PARAMS_BACKEND_HOSTNAME0";
 
 /// Directory with files of the user, which replace the variables.
 const VOLUME: &str = "/config";
@@ -14,21 +15,12 @@ const VOLUME: &str = "/config";
 pub(super) fn files(variables: &mut Variables) -> Files {
     let mut files = Files::default();
     files.set("listen_addresses", "*");
-    let volume = variables.get("PGPOOL_CONF_VOLUME").unwrap_or_else(|| VOLUME.to_owned());
-    let own = |name: &str| {
-        let path = format!("{volume}/{name}");
-        Path::new(&path).is_file().then_some(path)
-    };
-    files.base = own("pgpool.conf");
-    files.own_rules = own("pool_hba.conf");
+    files.base = own_file(variables, "pgpool.conf");
+    files.own_rules = own_file(variables, "pool_hba.conf");
     if files.base.is_none() {
-        variables.required("PGPOOL_PARAMS_BACKEND_HOSTNAME0");
+        variables.required(FIRST_HOST);
     }
-    for variable in variables.names(PREFIX) {
-        if let Some(value) = variables.plain(&variable) {
-            files.set(&variable.trim_start_matches(PREFIX).to_ascii_lowercase(), value);
-        }
-    }
+    set_parameters(variables, &mut files);
     let is_recommended = super::set_profile(variables, &mut files);
     let may_check = files.base.is_some() || files.has("sr_check_user") || files.has("health_check_user");
     // The original image checks nothing. Without checks, a detached server would never return.
@@ -37,11 +29,7 @@ pub(super) fn files(variables: &mut Variables) -> Files {
         files.set_default("health_check_period", "0");
         files.set_default("failover_on_backend_error", "off");
     }
-    if let (Some(certificate), Some(key)) = (own("tls/tls.crt"), own("tls/tls.key")) {
-        files.set("ssl", "on");
-        files.set("ssl_cert", certificate);
-        files.set("ssl_key", key);
-    }
+    set_certificate(variables, &mut files);
     set_users(variables, &mut files);
     for variable in
         ["PGPOOL_INSTALL_DIR", "PGPOOL_PASSWORD_ENCRYPTION_METHOD", "PGPOOL_SKIP_PASSWORD_ENCRYPTION"]
@@ -49,6 +37,36 @@ pub(super) fn files(variables: &mut Variables) -> Files {
         variables.get(variable);
     }
     files
+}
+
+/// Returns the path of a file that the user has mounted.
+pub(super) fn own_file(variables: &mut Variables, name: &str) -> Option<String> {
+    let volume = variables.get("PGPOOL_CONF_VOLUME").unwrap_or_else(|| VOLUME.to_owned());
+    Some(format!("{volume}/{name}")).filter(|path| Path::new(path).is_file())
+}
+
+/// Sets the parameters that have a variable.
+pub(super) fn set_parameters(variables: &mut Variables, files: &mut Files) {
+    for variable in variables.names(PREFIX) {
+        if let Some(value) = variables.plain(&variable) {
+            files.set(&variable.trim_start_matches(PREFIX).to_ascii_lowercase(), value);
+        }
+    }
+    // Other empty variables count as not set, but this is the only way to turn the lookup off.
+    if variables.is_empty("PGPOOL_PARAMS_AUTH_QUERY") {
+        files.set("auth_query", "");
+    }
+}
+
+/// Uses the mounted certificate, if there is one.
+pub(super) fn set_certificate(variables: &mut Variables, files: &mut Files) {
+    if let (Some(certificate), Some(key)) =
+        (own_file(variables, "tls/tls.crt"), own_file(variables, "tls/tls.key"))
+    {
+        files.set("ssl", "on");
+        files.set("ssl_cert", certificate);
+        files.set("ssl_key", key);
+    }
 }
 
 /// Each pair `X_USERNAME` and `X_PASSWORD` is a user of PostgreSQL.

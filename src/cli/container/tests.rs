@@ -131,3 +131,23 @@ fn a_directory_service_checks_the_users_without_a_password() {
     assert_eq!(crate::auth::hba::load(file.path()).err(), None);
     assert_eq!(variables.unknown(), ["LDAP_TLS_REQCERT"]);
 }
+
+#[test]
+fn database_url_yields_to_the_variables_of_pgpool() {
+    let count =
+        |others: &str| super::url::find(&mut read(&format!("DATABASE_URL=postgres://a {others}")).1).len();
+    assert_eq!(["PGPOOL_PARAMS_PORT=1", BITNAMI, "PGPOOL_PARAMS_BACKEND_HOSTNAME0=b"].map(count), [1, 0, 0]);
+}
+
+#[test]
+fn url_is_served_on_port_5432_unless_another_is_named() {
+    for (text, port, expected) in [
+        ("", None, "port=5432"),
+        ("PGPOOL_PARAMS_PORT=1", None, "port=1"),
+        ("PGPOOL_PARAMS_PORT=1", Some(2), "port=2"),
+    ] {
+        let mut options = crate::cli::init::Options { port, ..Default::default() };
+        super::url::complete(&mut options, &mut read(text).1, Path::new("/run/x"));
+        assert_eq!(options.settings.iter().rfind(|setting| setting.starts_with("port=")).unwrap(), expected);
+    }
+}

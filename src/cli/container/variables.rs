@@ -43,6 +43,11 @@ impl Variables {
         self.values.get(name).filter(|value| !value.is_empty()).cloned()
     }
 
+    /// True if the variable is set to an empty text.
+    pub(super) fn is_empty(&self, name: &str) -> bool {
+        self.values.get(name).is_some_and(String::is_empty)
+    }
+
     /// Returns the value of a variable that must be set.
     pub(super) fn required(&mut self, name: &str) -> String {
         let mistakes = self.mistakes.len();

@@ -51,6 +51,9 @@ pub(super) struct Options {
     pub(super) prints_sql: bool,
     #[arg(skip)]
     pub(super) urls: Vec<Url>,
+    /// pool_hba.conf that is mounted in a container.
+    #[arg(skip)]
+    pub(super) own_rules: Option<std::path::PathBuf>,
     /// Name of a variable with further URLs.
     #[arg(long)]
     pub(super) url_from_env: Option<String>,
@@ -87,10 +90,7 @@ impl Options {
             let text = variable(name).filter(|text| !text.trim().is_empty()).ok_or_else(|| {
                 format!("the variable {name} is empty\nSet it to postgres://USER:PASSWORD@HOST/DATABASE.")
             })?;
-            match text.contains("://") {
-                true => urls.extend(text.split_whitespace().map(Url::new)),
-                false => urls.push(Url::new(&text)),
-            }
+            urls.extend(Url::split(&text));
         }
         Connection::new(&urls, variable)
     }

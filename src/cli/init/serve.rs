@@ -60,7 +60,8 @@ fn prepare(options: &Options, launch: &Launch, parent: &Path) -> Result<(Launch,
         plan.dashboard_url(),
         directory.path.join("pcppass").display()
     );
-    Ok((Launch { foreground: true, greeting, ..launch }, directory))
+    let hba_path = options.own_rules.clone().unwrap_or(launch.hba_path);
+    Ok((Launch { foreground: true, greeting, hba_path, ..launch }, directory))
 }
 
 fn client_url(plan: &Plan, login: &Login) -> String {

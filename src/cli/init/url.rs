@@ -63,6 +63,14 @@ impl Url {
         Url(Zeroizing::new(text.to_owned()))
     }
 
+    /// Returns the URLs in the value of a variable, or its one connection string.
+    pub(in crate::cli) fn split(text: &str) -> Vec<Url> {
+        match text.contains("://") {
+            true => text.split_whitespace().map(Url::new).collect(),
+            false => vec![Url::new(text)],
+        }
+    }
+
     /// Returns a word of the command line if it is meant as a URL or connection string, even as a wrong one.
     pub(in crate::cli) fn recognize(word: &str) -> Option<Url> {
         let has_key = word.split_once('=').is_some_and(|(key, _)| USED.iter().any(|it| it.0 == key.trim()));

@@ -150,9 +150,13 @@ impl Access {
         }
         let question = if has_lookup { Question::Password } else { Question::Role };
         let Some([user, password, database]) = question.login(config) else { return Ok(()) };
-        let is_only_way = needs_secret && self.passwords.users().all(|listed| listed == user);
+        // Without a fixed database, a failure in one of them says nothing about the others.
+        let is_only_way =
+            needs_secret && !database.is_empty() && self.passwords.users().all(|listed| listed == user);
+        let target =
+            Target::of(primary, user, if database.is_empty() { &config.sr_check_database } else { database });
         let secret = self.passwords.secret(user, password);
-        let error = match Client::connect(&Target::of(primary, user, database), secret.as_ref(), TIME_LIMIT) {
+        let error = match Client::connect(&target, secret.as_ref(), TIME_LIMIT) {
             Ok(mut client) if is_only_way && has_lookup => return self.check_lookup(&mut client, user),
             Ok(_) => return Ok(()),
             Err(error) => error,

@@ -1,4 +1,9 @@
 {{- $promotes := include "pgbalancer.promotes" . }}
+{{- $hasCA := or .Values.serverCA.secret .Values.serverCA.configMap }}
+{{- $sslmode := .Values.sslmode | default (empty $hasCA | ternary "" "verify-full") }}
+{{- if and .Values.serverCA.secret .Values.serverCA.configMap }}{{ fail "set only one of serverCA.secret and serverCA.configMap" }}{{ end }}
+{{- if and .Values.poolHba .Values.poolHbaSecret }}{{ fail "set only one of poolHba and poolHbaSecret" }}{{ end }}
+{{- if and (eq $sslmode "verify-ca") (not $hasCA) }}{{ fail "sslmode verify-ca needs serverCA; for a public CA, use verify-full" }}{{ end }}
 {{- $replicas := include "pgbalancer.replicas" . | int -}}
 apiVersion: apps/v1
 {{- /* A majority needs members that keep their names. */}}
@@ -18,7 +23,11 @@ spec:
     metadata:
       labels:
         {{- include "pgbalancer.selector" . | nindent 8 }}
-      {{- with .Values.podAnnotations }}
+      {{- $annotations := deepCopy (.Values.podAnnotations | default dict) }}
+      {{- with .Values.poolHba }}
+      {{- $annotations = set $annotations "checksum/pool-hba" (sha256sum .) }}
+      {{- end }}
+      {{- with $annotations }}
       annotations:
         {{- toYaml . | nindent 8 }}
       {{- end }}
@@ -91,6 +100,10 @@ spec:
               "read_after_write" (gt $replicas 1 | ternary "strict" "global")
               "rest_api_allowed_hosts" (printf "%s,%s.%s.svc" $management $management .Release.Namespace)
               "rest_api_listen_addresses" "*" }}
+            {{- with $sslmode }}
+            {{- $file := empty $hasCA | ternary "/etc/ssl/certs/ca-certificates.crt" "/config/server-ca/ca.crt" }}
+            {{- $defaults = merge $defaults (dict "backend_sslmode" . "backend_sslrootcert" $file) }}
+            {{- end }}
             {{- if .Values.election }}
             {{- $defaults = merge $defaults (dict "use_watchdog" "on" "wd_leader_election" "kubernetes" "wd_kubernetes_lease" .Release.Name) }}
             - name: PGPOOL_PARAMS_HOSTNAME0
@@ -139,6 +152,17 @@ spec:
               mountPath: /config/tls
               readOnly: true
             {{- end }}
+            {{- if $hasCA }}
+            - name: server-ca
+              mountPath: /config/server-ca
+              readOnly: true
+            {{- end }}
+            {{- if or .Values.poolHba .Values.poolHbaSecret }}
+            - name: pool-hba
+              mountPath: /config/pool_hba.conf
+              subPath: pool_hba.conf
+              readOnly: true
+            {{- end }}
       volumes:
         - name: run
           emptyDir:
@@ -148,6 +172,32 @@ spec:
           secret:
             secretName: {{ .Values.tlsSecret }}
             defaultMode: 0440
+        {{- end }}
+        {{- if $hasCA }}
+        - name: server-ca
+          {{- if .Values.serverCA.secret }}
+          secret:
+            secretName: {{ .Values.serverCA.secret }}
+          {{- else }}
+          configMap:
+            name: {{ .Values.serverCA.configMap }}
+          {{- end }}
+            # The private key of the CA may be in the same object.
+            items:
+              - {key: {{ .Values.serverCA.key | quote }}, path: ca.crt}
+        {{- end }}
+        {{- if .Values.poolHba }}
+        - name: pool-hba
+          configMap:
+            name: {{ .Release.Name }}
+        {{- else if .Values.poolHbaSecret }}
+        - name: pool-hba
+          secret:
+            secretName: {{ .Values.poolHbaSecret }}
+            defaultMode: 0440
+            # A missing key must stop the pod, instead of leaving the default rules.
+            items:
+              - {key: pool_hba.conf, path: pool_hba.conf}
         {{- end }}
       topologySpreadConstraints:
         - maxSkew: 1

@@ -1,0 +1,38 @@
+//! `DATABASE_URL`: the container runs `pgbalancer URL` for clients on other hosts.
+
+use std::path::{Path, PathBuf};
+
+use super::files::Files;
+use super::variables::Variables;
+use super::{bitnami, parameters};
+use crate::cli::init::{Options, Url};
+
+const URL: &str = "DATABASE_URL";
+const PORT: u16 = 5432;
+
+/// Returns the URLs of the variable, unless the servers are named in another way.
+///
+/// A deployment of pgpool-II may share its variables with an application, whose URL leads to this container.
+pub(super) fn find(variables: &mut Variables) -> Vec<Url> {
+    let has_servers =
+        [bitnami::NODES, parameters::FIRST_HOST].iter().any(|name| !variables.names(name).is_empty());
+    if has_servers || parameters::own_file(variables, "pgpool.conf").is_some() {
+        return Vec::new();
+    }
+    variables.plain(URL).or_else(|| variables.get(URL)).map(|text| Url::split(&text)).unwrap_or_default()
+}
+
+/// Adds the defaults of the image, the variables and the mounted files. The command line overrides them.
+pub(super) fn complete(options: &mut Options, variables: &mut Variables, directory: &Path) {
+    let mut files = Files::default();
+    files.set("listen_addresses", "*");
+    files.set("port", PORT.to_string());
+    files.set("unix_socket_directories", directory.to_string_lossy());
+    files.set("rest_api_trust_local", "off");
+    parameters::set_parameters(variables, &mut files);
+    parameters::set_certificate(variables, &mut files);
+    files.settings.extend(options.listen.take().map(|addresses| ("listen_addresses".to_owned(), addresses)));
+    files.settings.extend(options.port.take().map(|port| ("port".to_owned(), port.to_string())));
+    options.settings.splice(0..0, files.settings.iter().map(|(name, value)| format!("{name}={value}")));
+    options.own_rules = parameters::own_file(variables, "pool_hba.conf").map(PathBuf::from);
+}
