@@ -98,14 +98,23 @@ impl Config {
         )
     }
 
-    /// Returns `pool_mode` for the name that a client asks for.
-    pub fn pool_mode_of(&self, name: &str) -> PoolMode {
-        *self.find_database(name).and_then(|row| self.database_pool_mode.own(row)).unwrap_or(&self.pool_mode)
+    /// Returns `pool_mode` for a user and the name that it asks for.
+    pub fn pool_mode_of(&self, name: &str, user: &str) -> PoolMode {
+        let row = self.find_database(name);
+        let of_database = || self.database_pool_mode.own(row?).copied();
+        self.user_pool_mode(row, user).or_else(of_database).unwrap_or(self.pool_mode)
+    }
+
+    /// Returns the database for the logins of `auth_user` that concern no database of a client.
+    pub fn auth_user_database(&self) -> &str {
+        if self.auth_dbname.is_empty() { &self.sr_check_database } else { &self.auth_dbname }
     }
 
     /// True if the sessions of any database may share server connections.
     pub fn may_share_connections(&self) -> bool {
         self.shares_connections()
+            || super::lists::modes(&self.user_pool_mode_list)
+                .any(|(_, mode)| self.shares_connections_in(mode))
             || self.database_pool_mode.own_values().any(|(_, mode)| self.shares_connections_in(*mode))
     }
 

@@ -7,7 +7,7 @@ use super::value::{Value, Word};
 macro_rules! words {
     ($( $(#[$doc:meta])* $name:ident { $( $variant:ident = $word:literal $( | $other:literal )* ),+ $(,)? } )*) => { $(
         $(#[$doc])*
-        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         pub enum $name { $( #[doc = concat!("`", $word, "`")] $variant ),+ }
 
         impl $name {

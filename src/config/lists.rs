@@ -4,7 +4,9 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use super::pattern;
+use super::field::Field;
+use super::value::Value;
+use super::{PoolMode, pattern};
 use crate::types::NodeId;
 
 /// An item of a redirect preference list: `pattern:node(weight)`.
@@ -94,12 +96,32 @@ pub(super) fn check_function_states(text: &str) -> Result<String, String> {
     parse_function_states(text).map(|_| text.to_owned())
 }
 
+/// Returns the items of a list of `name:mode`.
+pub(super) fn modes(text: &str) -> impl Iterator<Item = (&str, PoolMode)> {
+    items(text).filter_map(|item| parse_mode(item).ok())
+}
+
+/// Checks a list of `name:mode` for the parameter table.
+pub(super) fn check_modes(text: &str) -> Result<String, String> {
+    items(text).try_for_each(|item| parse_mode(item).map(drop)).map(|()| text.to_owned())
+}
+
+fn parse_mode(item: &str) -> Result<(&str, PoolMode), String> {
+    let parts = item.rsplit_once(':').filter(|(name, _)| !name.is_empty()).and_then(|(name, mode)| {
+        let known = PoolMode::WORDS.iter().find(|it| it.word.eq_ignore_ascii_case(mode.trim()))?;
+        Some((name.trim(), PoolMode::from_value(Value::Word(known.word))?))
+    });
+    parts.ok_or_else(|| format!("\"{item}\" is not name:mode, where the mode is a value of pool_mode"))
+}
+
+/// Returns the items of a list of `name:limit`.
+pub(super) fn limits(text: &str) -> impl Iterator<Item = (&str, u64)> {
+    items(text).filter_map(|item| parse_limit(item).ok())
+}
+
 /// Returns the limit of a name in a list of `name:limit`.
 pub fn limit_in_list(text: &str, name: &str) -> Option<u64> {
-    items(text)
-        .filter_map(|item| parse_limit(item).ok())
-        .find(|(known, _)| *known == name)
-        .map(|(_, most)| most)
+    limits(text).find(|(known, _)| *known == name).map(|(_, most)| most)
 }
 
 /// Checks a list of `name:limit` for the parameter table.

@@ -34,6 +34,7 @@ pub mod table;
 mod timeouts;
 mod tls;
 pub mod unit;
+mod user_pools;
 pub mod value;
 
 use std::fmt;
@@ -72,6 +73,7 @@ pub use show::{
 pub use table::Config;
 pub use timeouts::{Timeout, Timeouts};
 pub use tls::TlsContexts;
+pub use user_pools::UserPool;
 
 /// Lowest `delay_threshold_by_time` for which the positions of the replication check are exact enough.
 pub const MIN_ESTIMATED_DELAY: std::time::Duration = std::time::Duration::from_secs(2);

@@ -134,11 +134,19 @@ parameters! {
             words("auto", BackendSslmode::WORDS).all_or_each(), Reload,
             "libpq's sslmode for the backend; auto: prefer, with ssl_* only if ssl is on (pgbalancer only).";
         backend_sslrootcert: String = text(""), Reload,
-            "CA certificates for verify-ca and verify-full; '' uses ssl_ca_cert (pgbalancer only).";
+            "CA certificates for verify-ca and verify-full; '' uses ssl_ca_cert, 'none' none (pgbalancer only).";
         backend_sslcert: String = text(""), Reload,
             "Client certificate for logins to servers; '' sends none (pgbalancer only).";
         backend_sslkey: String = text(""), Reload,
             "Private key of backend_sslcert; '' if that file contains it (pgbalancer only).";
+        backend_ssl_ciphers: String = text(""), Reload,
+            "Replaces ssl_ciphers for connections to servers (pgbalancer only).";
+        backend_ssl_tls13_ciphers: String = text(""), Reload,
+            "Replaces ssl_tls13_ciphers for connections to servers (pgbalancer only).";
+        backend_ssl_min_protocol_version: String = text(""), Reload,
+            "Replaces ssl_min_protocol_version for connections to servers (pgbalancer only).";
+        backend_ssl_max_protocol_version: String = text(""), Reload,
+            "Replaces ssl_max_protocol_version for connections to servers (pgbalancer only).";
         backend_require_auth: String = checked("", require_auth::check), Reload,
             "Methods that servers may ask for, as require_auth of libpq; '' allows all (pgbalancer only).";
         backend_clustering_mode: ClusteringMode =
@@ -185,6 +193,12 @@ parameters! {
             "Server connections per user, database and backend that stay open when idle (pgbalancer only).";
         reserve_pool_size: i64 = int(0, 0, INT_MAX), Reload,
             "Further server connections for clients that wait for reserve_pool_timeout (pgbalancer only).";
+        user_pool_mode_list: String = checked("", lists::check_modes), Reload,
+            "pool_mode of single server users, as user:mode, separated by commas (pgbalancer only).";
+        user_pool_size_list: String = checked("", lists::check_limits), Reload,
+            "default_pool_size of single server users, as user:size, separated by commas (pgbalancer only).";
+        user_reserve_pool_size_list: String = checked("", lists::check_limits), Reload,
+            "reserve_pool_size of single server users, as user:size, separated by commas (pgbalancer only).";
         reserve_pool_timeout: Duration = seconds(5, 0, INT_MAX), Reload,
             "Waiting time after which a client may use the connections of reserve_pool_size (pgbalancer only).";
         query_wait_notify: Option<Duration> = seconds(5, 0, INT_MAX), Reload,
@@ -334,7 +348,7 @@ parameters! {
         backend_password_lifetime: Duration = seconds(600, 10, INT_MAX), Reload,
             "Time for which a password of backend_password_command is valid (pgbalancer only).";
         auth_dbname: String = text("postgres"), Reload,
-            "Database in which auth_query runs (pgbalancer only).";
+            "Database in which auth_query runs; '' is that of each client (pgbalancer only).";
         auth_query_cache_expiry: Duration = seconds(60, 0, INT_MAX).recommended("1"), Reload,
             "Time for which results of auth_query are cached; 0 disables caching (pgbalancer only).";
         login_cache_ttl: Duration = seconds(10, 1, INT_MAX), Reload,
@@ -365,6 +379,8 @@ parameters! {
             "File with the certificate revocation list.";
         ssl_ciphers: String = text("HIGH:MEDIUM:+3DES:!aNULL"), Reload,
             "Allowed ciphers up to TLS 1.2, in OpenSSL's syntax.";
+        ssl_tls13_ciphers: String = text(""), Reload,
+            "Allowed ciphers of TLS 1.3, separated by colons; '' uses those of OpenSSL (pgbalancer only).";
         ssl_prefer_server_ciphers: bool = switch(false), Reload,
             "Uses the cipher order of ssl_ciphers rather than the client's.";
         ssl_ecdh_curve: String = text("prime256v1"), Reload,

@@ -31,6 +31,7 @@ impl Config {
             crl: file(&self.ssl_crl_file),
             dh_params: file(&self.ssl_dh_params_file),
             ciphers: self.ssl_ciphers.clone(),
+            tls13_ciphers: self.ssl_tls13_ciphers.clone(),
             prefer_server_ciphers: self.ssl_prefer_server_ciphers,
             curve: self.ssl_ecdh_curve.clone(),
             passphrase_command: self.ssl_passphrase_command.clone(),
@@ -66,10 +67,35 @@ impl Config {
             settings.passphrase_command.clone_from(&self.ssl_passphrase_command);
             settings.has_login_certificate = true;
         }
-        if mode >= SslMode::VerifyCa && !self.backend_sslrootcert.is_empty() {
+        let Settings { ciphers, tls13_ciphers, min_version, max_version, .. } = &mut settings;
+        let common = [ciphers, tls13_ciphers, min_version, max_version].into_iter();
+        for (common, (_, own)) in common.zip(self.server_overrides()).filter(|(_, (_, own))| !own.is_empty())
+        {
+            common.clone_from(own);
+        }
+        if self.backend_sslrootcert == "none" {
+            (settings.ca_cert, settings.ca_cert_dir, settings.crl) = Default::default();
+        } else if mode >= SslMode::VerifyCa && !self.backend_sslrootcert.is_empty() {
             settings.server_ca_cert = self.path(&self.backend_sslrootcert);
         }
         Some(ServerTlsConfig { mode, settings })
+    }
+
+    /// Returns the parameters that replace those without `backend_` in their names, unless they are empty.
+    fn server_overrides(&self) -> [(&'static str, &String); 4] {
+        [
+            ("backend_ssl_ciphers", &self.backend_ssl_ciphers),
+            ("backend_ssl_tls13_ciphers", &self.backend_ssl_tls13_ciphers),
+            ("backend_ssl_min_protocol_version", &self.backend_ssl_min_protocol_version),
+            ("backend_ssl_max_protocol_version", &self.backend_ssl_max_protocol_version),
+        ]
+    }
+
+    /// Lets an error name the parameter that its value comes from.
+    fn with_server_parameter(&self, error: TlsError) -> TlsError {
+        let mut overrides = self.server_overrides().into_iter();
+        let own = overrides.find(|(name, value)| name.ends_with(error.parameter) && !value.is_empty());
+        TlsError { parameter: own.map_or(error.parameter, |(name, _)| name), ..error }
     }
 
     /// True if watchdog members must prove `wd_authkey` by TLS.
@@ -130,7 +156,7 @@ impl Config {
         for (node, wanted) in wanted {
             let connector = match made.iter().find(|(.., settings)| *settings == wanted.settings) {
                 Some((_, same, _)) => same.with_same_files(&wanted)?,
-                None => Connector::new(&wanted)?,
+                None => Connector::new(&wanted).map_err(|error| self.with_server_parameter(error))?,
             };
             made.push((node, connector, wanted.settings));
         }

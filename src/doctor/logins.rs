@@ -72,7 +72,7 @@ impl Accounts {
             accounts.add(&passwords, user, password, &config.recovery_database, "recovery_user");
         }
         if !config.auth_query.is_empty() {
-            accounts.add(&passwords, &config.auth_user, "", &config.auth_dbname, "auth_user");
+            accounts.add(&passwords, &config.auth_user, "", config.auth_user_database(), "auth_user");
         }
         let fixed = config.database_user.own_values().filter(|(_, user)| !user.is_empty());
         let fixed: BTreeSet<_> = fixed.map(|(row, user)| (user, config.database_password.get(row))).collect();
@@ -164,7 +164,7 @@ fn auth_query_problem(launch: &Launch, config: &Config, facts: &[ServerFacts]) -
         "run the output of \"pgbalancer init --print-sql -U {}\" as superuser in the database {}, and set auth_query = \
          '{RECOMMENDED_QUERY}' in {}",
         config.auth_user,
-        config.auth_dbname,
+        config.auth_user_database(),
         launch.config_path.display()
     );
     Some(Problem::new(text, fix))

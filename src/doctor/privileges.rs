@@ -86,7 +86,7 @@ fn examine(config: &Config, account: &Account, client: &mut Client) -> Result<Ve
         )],
         (_, false) => compare(config, account, client)?,
     };
-    if looks_up_passwords(config, user) && account.database.as_ref() == Some(&config.auth_dbname) {
+    if looks_up_passwords(config, user) && account.database.as_deref() == Some(config.auth_user_database()) {
         let sql = OTHER_READERS_SQL.replace("{query}", &quote_literal(&config.auth_query));
         for row in client.rows(&sql, STEP_TIMEOUT)? {
             let [Some(other), Some(sql)] = row.as_slice() else { return Err(ClientError::Answer("pg_proc")) };

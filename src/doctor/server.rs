@@ -8,7 +8,7 @@ use crate::auth::server_login::LoginError;
 use crate::cluster::probe::Answer;
 use crate::cluster::probe::query::query_node_with_history;
 use crate::config::{Backend, Config, PoolMode};
-use crate::pgclient::auth_query::query_secret;
+use crate::pgclient::auth_query::query_password;
 use crate::pgclient::client::{Client, ClientError, Target};
 use crate::sql::quote_literal;
 use crate::supervisor::Launch;
@@ -127,7 +127,12 @@ pub(super) fn examine(config: &Config, backend: &Backend, accounts: &Accounts) -
                     databases.extend_from_slice(&facts.databases);
                 }
                 if account.source == "auth_user" {
-                    let answer = query_secret(&mut client, &config.auth_query, &account.user);
+                    let answer = query_password(
+                        &mut client,
+                        &config.auth_query,
+                        &account.user,
+                        config.auth_dbname.is_empty(),
+                    );
                     facts.auth_query_error = answer.err().map(|error| error.text);
                 }
                 facts.successful_accounts.push(account.user.clone());

@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 use thiserror::Error;
 
 use super::client::{Client, ClientError, Row, Target};
-use super::user_record::{Question, Role, UserRecord};
+use super::lookup_objects::LookupObjects;
+pub use super::lookup_objects::OWNER_RULE;
+use super::user_record::{Question, Role, Subject, UserRecord};
 use crate::auth::pool_passwd::Secret;
 pub use crate::config::RECOMMENDED_QUERY;
 use crate::sql::{quote_ident, quote_literal};
@@ -68,6 +70,8 @@ pub enum LookupFailure {
     Unavailable,
     TooManyConnections,
     Login,
+    /// The server lacks the database of the client, in which the query should run.
+    NoDatabase,
     Query,
 }
 
@@ -82,6 +86,7 @@ impl LookupFailure {
             Self::Unavailable => format!("no server is available for {query}"),
             Self::TooManyConnections => format!("the server has no free connection for {query}"),
             Self::Login => format!("{user} cannot log in to the server"),
+            Self::NoDatabase => "the database does not exist".to_owned(),
             Self::Query => format!("{query} has failed"),
         }
     }
@@ -96,6 +101,7 @@ impl LookupFailure {
         match self {
             Self::Unavailable => "57P03",
             Self::TooManyConnections => "53300",
+            Self::NoDatabase => "3D000",
             Self::Login | Self::Query => "08004",
         }
     }
@@ -131,18 +137,27 @@ impl UserQuery {
     ///
     /// # Errors
     /// The login or the query has failed.
-    pub fn fetch(&mut self, question: Question, user: &str) -> Result<UserRecord, LookupError> {
+    pub fn fetch(&mut self, subject: &Subject) -> Result<UserRecord, LookupError> {
+        if let Some(database) = subject.database.as_ref().filter(|it| **it != self.target.database) {
+            self.disconnect();
+            self.target.database.clone_from(database);
+        }
         // The server may have closed the connection meanwhile.
         if let Some((client, opened_at)) = &mut self.connection
             && opened_at.elapsed() < CONNECTION_LIFETIME
-            && let Ok(record) = query_record(client, question, &self.query, user)
+            && let Ok(record) = query_record(client, subject, &self.query)
         {
             return Ok(record);
         }
         self.disconnect();
         let client = Client::connect(&self.target, self.secret.as_ref(), TIME_LIMIT);
-        let mut client = client.map_err(|error| LookupFailure::Login.with(&error))?;
-        let record = query_record(&mut client, question, &self.query, user)?;
+        let mut client = client.map_err(|error| match &error {
+            ClientError::Server { code, .. } if code == "3D000" && subject.database.is_some() => {
+                LookupFailure::NoDatabase.with(&error)
+            }
+            _ => LookupFailure::Login.with(&error),
+        })?;
+        let record = query_record(&mut client, subject, &self.query)?;
         self.connection = Some((client, Instant::now()));
         Ok(record)
     }
@@ -153,24 +168,18 @@ impl UserQuery {
     }
 }
 
-fn query_record(
-    client: &mut Client,
-    question: Question,
-    auth_query: &str,
-    user: &str,
-) -> Result<UserRecord, LookupError> {
-    let record = match question {
-        Question::Password => {
-            query_secret(client, auth_query, user)?.map(|secret| UserRecord::Password(secret.into()))
-        }
+fn query_record(client: &mut Client, subject: &Subject, auth_query: &str) -> Result<UserRecord, LookupError> {
+    match subject.question {
+        Question::Password => query_password(client, auth_query, &subject.user, subject.database.is_some()),
         Question::Role => {
-            let rows = client
-                .rows(&Role::query(user), TIME_LIMIT)
-                .map_err(|error| LookupFailure::Query.with(&error))?;
-            Role::from_rows(&rows).map(|role| UserRecord::Role(role.into()))
+            let rows = query_rows(client, &Role::query(&subject.user))?;
+            Ok(Role::from_rows(&rows).map_or(UserRecord::Missing, |role| UserRecord::Role(role.into())))
         }
-    };
-    Ok(record.unwrap_or(UserRecord::Missing))
+    }
+}
+
+fn query_rows(client: &mut Client, sql: &str) -> Result<Vec<Row>, LookupError> {
+    client.rows(sql, TIME_LIMIT).map_err(|error| LookupFailure::Query.with(&error))
 }
 
 /// Runs an `auth_query` for `user` on an open connection.
@@ -178,24 +187,57 @@ fn query_record(
 /// # Errors
 /// The query has failed, or its result has the wrong shape.
 pub fn query_secret(client: &mut Client, query: &str, user: &str) -> Result<Option<Secret>, LookupError> {
-    let (query, name) = (query.trim().trim_end_matches(';'), quote_literal(user));
+    Ok(match query_password(client, query, user, false)? {
+        UserRecord::Password(secret) => Some(Secret::clone(&secret)),
+        _ => None,
+    })
+}
+
+/// As [`query_secret`]. `is_client_database`: `auth_dbname` is empty.
+///
+/// # Errors
+/// Also if the query uses objects of an ordinary user.
+pub fn query_password(
+    client: &mut Client,
+    query: &str,
+    user: &str,
+    is_client_database: bool,
+) -> Result<UserRecord, LookupError> {
+    let refusal = |text| LookupError { cause: LookupFailure::Query, text };
+    let objects = LookupObjects::of(query.trim().trim_end_matches(';'), is_client_database);
+    let read_objects =
+        |client: &mut Client| objects.catalog_query().map_or(Ok(Vec::new()), |sql| query_rows(client, &sql));
+    let found = read_objects(client)?;
+    let (query, name) = (objects.qualify(&found).map_err(refusal)?, quote_literal(user));
     let sql = format!("DEALLOCATE ALL; PREPARE auth_query AS {query}\n; EXECUTE auth_query ({name})");
-    let rows = client.rows(&sql, TIME_LIMIT).map_err(|error| LookupFailure::Query.with(&error))?;
-    secret_in(&rows, user).map_err(|text| LookupError { cause: LookupFailure::Query, text })
+    let rows = client.rows(&sql, TIME_LIMIT).map_err(|error| match &error {
+        ClientError::Server { code, .. }
+            if matches!(code.as_str(), "42883" | "42P01") && !found.is_empty() =>
+        {
+            refusal(format!("{error}; without its schema in auth_query, an object {OWNER_RULE}"))
+        }
+        _ => LookupFailure::Query.with(&error),
+    })?;
+    if read_objects(client)? != found {
+        return Err(refusal("its functions or tables were replaced while it ran".to_owned()));
+    }
+    record_in(&rows, user).map_err(refusal)
 }
 
 /// Reads a result with the password, or with the name and the password.
-fn secret_in(rows: &[Row], user: &str) -> Result<Option<Secret>, String> {
+fn record_in(rows: &[Row], user: &str) -> Result<UserRecord, String> {
     let row = match rows {
-        [] => return Ok(None),
+        [] => return Ok(UserRecord::Missing),
         [row] => row,
         _ => return Err(format!("auth_query returned {} rows", rows.len())),
     };
+    let record =
+        |password: &Option<String>| Some(UserRecord::Password(Secret::parse(password.as_deref()?)?.into()));
     match row.as_slice() {
-        [_, None, ..] | [None] => Ok(None),
-        [Some(name), Some(password), ..] if name == user => Ok(Secret::parse(password)),
+        [password] => Ok(record(password).unwrap_or(UserRecord::Missing)),
+        [Some(name), password, ..] if name == user => Ok(record(password).unwrap_or(UserRecord::NoPassword)),
+        [_, None, ..] => Ok(UserRecord::Missing),
         [Some(_), Some(_), ..] => Err("auth_query returned another user".to_owned()),
-        [Some(password)] => Ok(Secret::parse(password)),
         _ => Err("auth_query returned a row without a user name".to_owned()),
     }
 }

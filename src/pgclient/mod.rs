@@ -5,6 +5,7 @@
 pub mod auth_query;
 pub mod client;
 pub mod conninfo;
+mod lookup_objects;
 pub mod ports;
 pub mod same_server;
 pub mod settings;

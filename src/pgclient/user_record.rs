@@ -1,6 +1,6 @@
 //! What a server says about a user at a login, and the cache for that.
 //!
-//! * **Key:** the [`Question`] and the user name, in one worker.
+//! * **Key:** the [`Subject`], in one worker.
 //! * **Source:** stored with each answer. While a primary can be asked, only its own answers count.
 //! * **End:** the caller's age limit, another primary, or a reload.
 //! * **Unknown:** the server is asked. Errors are not stored.
@@ -19,7 +19,7 @@ use crate::types::NodeId;
 /// Maximum number of cached records, and again of names without one.
 const MAX_CACHED: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 
-/// Subject of a lookup.
+/// Kind of a lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Question {
     /// The result of `auth_query`.
@@ -37,17 +37,36 @@ impl Question {
             Question::Role if !config.sr_check_user.is_empty() => {
                 [&config.sr_check_user, &config.sr_check_password, &config.sr_check_database]
             }
-            _ => [&config.auth_user, "", &config.auth_dbname],
+            Question::Role => [&config.auth_user, "", config.auth_user_database()],
+            Question::Password => [&config.auth_user, "", &config.auth_dbname],
         };
         Some(login).filter(|[user, ..]| !user.is_empty())
+    }
+}
+
+/// A question about one user.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Subject {
+    pub question: Question,
+    pub user: String,
+    /// The database of the client, if the question is asked there. The answer counts for no other one.
+    pub database: Option<String>,
+}
+
+impl Subject {
+    /// Returns a question for the database of [`Question::login`].
+    pub fn new(question: Question, user: &str) -> Subject {
+        Subject { question, user: user.to_owned(), database: None }
     }
 }
 
 /// Answer to a [`Question`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum UserRecord {
-    /// The role does not exist, or `auth_query` has no password for it.
+    /// The role does not exist, or `auth_query` does not return it.
     Missing,
+    /// `auth_query` returns the name without a password.
+    NoPassword,
     Password(Arc<Secret>),
     Role(Arc<Role>),
 }
@@ -100,7 +119,7 @@ impl Source {
     }
 }
 
-type Answers = LruCache<(Question, String), (UserRecord, Source, u64)>;
+type Answers = LruCache<Subject, (UserRecord, Source, u64)>;
 
 /// Answers in one process. Times are microseconds of CLOCK_MONOTONIC.
 #[derive(Debug)]
@@ -118,21 +137,13 @@ impl Default for UserCache {
 
 impl UserCache {
     /// Returns an answer that was requested after `oldest`, and that counts while `best` is the source to ask.
-    pub fn find(
-        &mut self,
-        question: Question,
-        user: &str,
-        best: Option<Source>,
-        oldest: u64,
-    ) -> Option<UserRecord> {
-        let key = (question, user.to_owned());
-        let (record, source, asked_at) = self.found.get(&key).or_else(|| self.missing.get(&key))?;
+    pub fn find(&mut self, subject: &Subject, best: Option<Source>, oldest: u64) -> Option<UserRecord> {
+        let (record, source, asked_at) = self.found.get(subject).or_else(|| self.missing.get(subject))?;
         (*asked_at > oldest && source.may_answer_for(best)).then(|| record.clone())
     }
 
     /// Records an answer that was requested at this time.
-    pub fn put(&mut self, question: Question, user: &str, record: UserRecord, source: Source, asked_at: u64) {
-        let key = (question, user.to_owned());
+    pub fn put(&mut self, key: Subject, record: UserRecord, source: Source, asked_at: u64) {
         self.found.pop(&key);
         self.missing.pop(&key);
         let answers = if record == UserRecord::Missing { &mut self.missing } else { &mut self.found };
@@ -151,14 +162,15 @@ mod tests {
     fn answer_lasts_until_too_old_despite_invented_names() {
         let (mut users, record) =
             (UserCache::default(), UserRecord::Password(Secret::parse("pw").unwrap().into()));
-        users.put(Password, "ann", record.clone(), PRIMARY, 10);
-        (0..=MAX_CACHED.get())
-            .for_each(|number| users.put(Password, &number.to_string(), UserRecord::Missing, PRIMARY, 11));
+        users.put(Subject::new(Password, "ann"), record.clone(), PRIMARY, 10);
+        (0..=MAX_CACHED.get()).for_each(|number| {
+            users.put(Subject::new(Password, &number.to_string()), UserRecord::Missing, PRIMARY, 11)
+        });
         let found = [("ann", 9), ("ann", 10), ("0", 9), ("1", 9)]
-            .map(|(user, oldest)| users.find(Password, user, None, oldest));
+            .map(|(user, oldest)| users.find(&Subject::new(Password, user), None, oldest));
         assert_eq!(found, [Some(record), None, None, Some(UserRecord::Missing)]);
-        users.put(Password, "ann", UserRecord::Missing, PRIMARY, 12);
-        assert_eq!(users.find(Password, "ann", None, 9), Some(UserRecord::Missing));
+        users.put(Subject::new(Password, "ann"), UserRecord::Missing, PRIMARY, 12);
+        assert_eq!(users.find(&Subject::new(Password, "ann"), None, 9), Some(UserRecord::Missing));
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use super::server_limits::{IdleFilter, Limit};
 use super::{Checkout, CheckoutRequest, Key, LoginNeed, Phase, Pool, ServerConn};
-use crate::config::{Config, OTHER_DATABASES, PerNode, PoolMode, limit_in_list};
+use crate::config::{Config, OTHER_DATABASES, PerNode, PoolMode, UserPool, limit_in_list};
 use crate::net::Transport;
 use crate::shm::{LimitShare, PoolRow, Segment, UsageKey, usage_key};
 use crate::types::{NodeId, PoolSlot};
@@ -24,6 +24,8 @@ pub struct Budget {
     pub other_sizes: PoolSizes,
     /// Sizes by the name that clients use for a database.
     pub named_sizes: BTreeMap<String, PoolSizes>,
+    /// Values of single users, which override those of the databases.
+    pub user_pools: BTreeMap<String, UserPool>,
     pub reserve_timeout: Duration,
     pub user: u64,
     /// Limits of single users, `name:limit`.
@@ -50,6 +52,17 @@ pub struct PoolSizes {
     pub reserve: u64,
     /// The sizes are for `pool_mode = session`.
     pub is_per_session: bool,
+}
+
+impl PoolSizes {
+    fn for_user(self, own: &UserPool) -> PoolSizes {
+        PoolSizes {
+            max: own.size.unwrap_or(self.max),
+            min: self.min,
+            reserve: own.reserve.unwrap_or(self.reserve),
+            is_per_session: own.mode.map_or(self.is_per_session, |mode| mode == PoolMode::Session),
+        }
+    }
 }
 
 /// Number of connections to a node.
@@ -87,10 +100,15 @@ impl Budget {
                 is_per_session: *mode == PoolMode::Session && !config.backend_clustering_mode.replicates(),
             }
         };
+        let mut user_pools = config.user_pools();
+        if config.backend_clustering_mode.replicates() {
+            user_pools.clear();
+        }
         let rows = config.database_name.own_values();
         Budget {
             other_sizes: sizes(config.find_database(OTHER_DATABASES)),
             named_sizes: rows.map(|(row, name)| (name.clone(), sizes(Some(row)))).collect(),
+            user_pools,
             reserve_timeout: config.reserve_pool_timeout,
             user: size(config.max_user_connections),
             users: config.max_user_connections_list.clone(),
@@ -106,8 +124,20 @@ impl Budget {
         }
     }
 
+    /// Returns the sizes of a pool.
+    pub fn sizes(&self, user: &str, database: &str) -> PoolSizes {
+        let sizes = self.database_sizes(database);
+        self.user_pools.get(user).map_or(sizes, |own| sizes.for_user(own))
+    }
+
+    /// Returns the sizes of all possible pools.
+    pub(super) fn all_sizes(&self) -> impl Iterator<Item = PoolSizes> {
+        let databases = self.named_sizes.values().chain([&self.other_sizes]);
+        databases.flat_map(|sizes| self.user_pools.values().map(|own| sizes.for_user(own)).chain([*sizes]))
+    }
+
     /// Returns the sizes for the name that clients use for a database.
-    pub fn sizes(&self, database: &str) -> PoolSizes {
+    pub fn database_sizes(&self, database: &str) -> PoolSizes {
         *self.named_sizes.get(database).unwrap_or(&self.other_sizes)
     }
 
@@ -123,10 +153,10 @@ impl Budget {
 
     /// Returns the limits for the numbers in a `Usage`.
     fn limits(&self, node: NodeId, user: &str, database: &str, waited: Duration) -> [u64; 4] {
-        let sizes = self.sizes(database);
+        let sizes = self.sizes(user, database);
         let reserve = if waited >= self.reserve_timeout { sizes.reserve } else { 0 };
         [
-            if sizes.max > 0 { sizes.max + reserve } else { 0 },
+            if sizes.max > 0 { sizes.max.saturating_add(reserve) } else { 0 },
             limit_in_list(&self.users, user).unwrap_or(self.user),
             limit_in_list(&self.databases, database).unwrap_or(self.database),
             self.nodes.iter().find(|(id, _)| *id == node).map_or(0, |(_, limit)| *limit),
@@ -302,7 +332,7 @@ impl Pool {
     /// True if `min_pool_size` keeps all connections to the node with this user and database.
     fn is_needed_for_minimum(&mut self, node: NodeId, key: &Key) -> bool {
         let (min_size, Some((segment, worker))) =
-            (self.settings.budget.sizes(&key.database).min, self.shared_rows)
+            (self.settings.budget.sizes(&key.user, &key.database).min, self.shared_rows)
         else {
             return false;
         };
@@ -325,7 +355,7 @@ impl Pool {
         let Some((segment, _)) = self.shared_rows else { return };
         let request = CheckoutRequest { waited: Duration::ZERO, ..login };
         let server = self.settings.budget.without_reserve(segment.node(node).probe.connections);
-        let min_size = self.settings.budget.sizes(&key.database).min;
+        let min_size = self.settings.budget.sizes(&key.user, &key.database).min;
         for _ in 0..min_size {
             let (budget, usage) =
                 (&self.settings.budget, Usage::count(&segment, &self.settings.budget, node, key).plus(1));

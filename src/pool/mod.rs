@@ -385,12 +385,15 @@ impl Settings {
     /// True if the limits for server connections apply to these sessions, which wait for a free connection.
     pub fn has_queue(&self, key: &Key) -> bool {
         self.shares(key)
-            || matches!(self.budget.sizes(&key.database), PoolSizes { is_per_session: true, max: 1.., .. })
+            || matches!(
+                self.budget.sizes(&key.user, &key.database),
+                PoolSizes { is_per_session: true, max: 1.., .. }
+            )
     }
 
     /// True if `has_queue` holds for all keys.
     pub fn has_only_queues(&self) -> bool {
-        let mut all = self.budget.named_sizes.values().chain([&self.budget.other_sizes]);
+        let mut all = self.budget.all_sizes();
         all.all(|sizes| if sizes.is_per_session { sizes.max > 0 } else { self.transaction_pooling })
     }
 

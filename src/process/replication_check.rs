@@ -398,7 +398,7 @@ impl Check {
     fn learn_position(&self, nodes: &[CheckedNode], primary: Option<NodeId>) {
         let (segment, (commits, looked_up)) = (&self.context.segment, self.commits);
         let config = &self.context.config;
-        let may_share_connections = config.shares_connections() || config.has_database_table();
+        let may_share_connections = config.shares_connections() || config.may_override_pool_mode();
         // An answer to a query of an earlier round may be older than those commits.
         if let Some(node) = nodes.iter().find(|node| Some(node.backend.id) == primary)
             && let Reply::Answered(answer) = &node.reply

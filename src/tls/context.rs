@@ -162,6 +162,10 @@ fn base(settings: &Settings, method: SslMethod) -> Result<SslContextBuilder, Tls
     let max = version("ssl_max_protocol_version", &settings.max_version)?;
     map_value_error("ssl_min_protocol_version", &settings.min_version, builder.set_min_proto_version(min))?;
     map_value_error("ssl_max_protocol_version", &settings.max_version, builder.set_max_proto_version(max))?;
+    if !settings.tls13_ciphers.is_empty() {
+        let ciphers = &settings.tls13_ciphers;
+        map_value_error("ssl_tls13_ciphers", ciphers, builder.set_ciphersuites(ciphers))?;
+    }
     if !settings.ciphers.is_empty() {
         map_value_error("ssl_ciphers", &settings.ciphers, builder.set_cipher_list(&settings.ciphers))?;
     }

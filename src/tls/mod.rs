@@ -27,6 +27,10 @@ pub use validity::{Validity, certificate_end, certificate_validity};
 /// Name of the protocol in the handshake (ALPN), registered with IANA for PostgreSQL.
 pub const ALPN: &[u8] = b"postgresql";
 
+/// CA certificates of Debian and of Red Hat.
+pub const SYSTEM_FILES: [&str; 2] =
+    ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt"];
+
 /// Values of the `ssl_*` parameters. An empty path or string means that it is not set.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Settings {
@@ -41,6 +45,7 @@ pub struct Settings {
     pub crl: PathBuf,
     pub dh_params: PathBuf,
     pub ciphers: String,
+    pub tls13_ciphers: String,
     pub prefer_server_ciphers: bool,
     pub curve: String,
     pub passphrase_command: String,

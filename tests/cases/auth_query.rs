@@ -168,3 +168,34 @@ fn lookups_of_unknown_names_refuse_no_known_user() {
     }
     log_in(&target.with_user("scram_user"), "scram_user_secret").succeeded();
 }
+
+#[test]
+fn lookup_in_each_database_trusts_no_ordinary_owner() {
+    let [good, own] = ["lookup_good", "lookup_own"].map(|topic| shared().database(topic));
+    let function = |name: &str, kind: &str, password: &str, owner: &str| {
+        format!(
+            "CREATE FUNCTION {name}({kind}) RETURNS text LANGUAGE sql AS $$ SELECT '{password}' $$;
+             ALTER FUNCTION {name}({kind}) OWNER TO {owner};"
+        )
+    };
+    let genuine = function("public.find", "name", "right", "postgres");
+    // This schema comes first in the search path. In the other database, the server would prefer the argument `text`.
+    let earlier = function("postgres.find", "text", "forged", "alice");
+    shared().prepare(&good, &format!("CREATE SCHEMA postgres; {genuine} {earlier}"));
+    shared().prepare(&own, &(genuine + &function("public.find", "text", "forged", "alice")));
+    for query in ["'SELECT find($1)'", "'SELECT public.find($1)'"] {
+        let balancer = start(|conf| {
+            let conf = conf.set("auth_query", query).set("auth_dbname", "''");
+            conf.set("auth_query_cache_expiry", "1h").set("num_init_children", "1")
+        });
+        let attempt = |database, password| log_in(&balancer.target(database).with_user("bob"), password);
+        assert!(attempt("unheard_of", "right").err.contains("the database does not exist"));
+        attempt(&good, "right").succeeded();
+        for (database, password) in
+            [(&*own, "right"), ("postgres", "right"), (&own, "forged"), (&good, "forged")]
+        {
+            assert!(!attempt(database, password).ok, "{query} in {database}: {password}");
+        }
+        balancer.wait_log("public.find must belong to a superuser");
+    }
+}

@@ -115,6 +115,37 @@ fn each_name_has_its_pool_mode_size_and_limits() {
 }
 
 #[test]
+fn pool_settings_of_a_user_override_those_of_the_name() {
+    let values = [
+        ("database_pool_mode0", "transaction"),
+        ("database_pool_size0", "5"),
+        ("database_user1", "bob"),
+        ("user_pool_mode_list", "'alice:session, bob:statement'"),
+        ("user_pool_size_list", "'alice:1'"),
+        ("user_reserve_pool_size_list", "'alice:1'"),
+        ("reserve_pool_timeout", "0"),
+        ("query_wait_notify", "1"),
+    ];
+    let (balancer, _) = start("table_users", &values);
+    let alice = |name| Client::connect(&balancer.target(name).with_user("alice"));
+    let [mut first, mut second, mut third] = ["a"; 3].map(alice);
+    let pid = "SELECT pg_backend_pid() + 0";
+    assert_ne!(first.query_value(pid), second.query_value(pid));
+    third.simple(pid).send();
+    assert_eq!(third.read().unwrap().kind, 'N', "the third session waits");
+    first.terminate();
+    third.read_until_ready().succeeded();
+    connect(&balancer, "a").query("BEGIN; SELECT 1").succeeded();
+    let mut as_bob = alice("b");
+    as_bob.simple("BEGIN").send();
+    let error =
+        std::iter::repeat_with(|| as_bob.read().unwrap()).find(|it| matches!(it.kind, 'E' | 'Z')).unwrap();
+    assert!(error.kind == 'E' && error.report().message.contains("statement"));
+    let modes = console(&balancer, "boss").query("SHOW POOLS").column("pool_mode");
+    assert!(modes.contains(&"session".to_owned()), "{modes:?}");
+}
+
+#[test]
 fn minimum_size_of_a_name_is_opened() {
     let (balancer, database) = start("table_minimum", &[("database_min_pool_size0", "3")]);
     let _client = connect(&balancer, "a");

@@ -396,6 +396,33 @@ fn upgrade_hands_over_node_statuses() {
 }
 
 #[test]
+fn clients_wait_for_a_restart_of_the_only_server() {
+    let cluster = Cluster::without_standbys();
+    let conf = |flag| Conf::of(&cluster).set("backend_flag0", flag).set("failover_wait_timeout", "60");
+    let [kept, detached] =
+        ["DISALLOW_TO_FAILOVER", "ALLOW_TO_FAILOVER"].map(|flag| Balancer::start(conf(flag)));
+    let impatient = Balancer::start(conf("DISALLOW_TO_FAILOVER").set("failover_wait_timeout", "2"));
+    let mut earlier = Client::connect(&kept.target("postgres"));
+    cluster.primary().kill();
+    detached.wait_log("=== Failover done.");
+    earlier.simple("SELECT 1").send();
+    let log_in = |balancer: &Balancer, user: &str| {
+        let mut psql = crate::harness::tools::psql(&balancer.target("postgres").with_user(user));
+        psql.args(["-c", "SELECT txid_current()"]).env("PGPASSWORD", format!("{user}_secret"));
+        std::thread::spawn(move || crate::harness::tools::run(&mut psql))
+    };
+    let waiting =
+        [&kept, &detached].map(|balancer| ["alice", "scram_user"].map(|user| log_in(balancer, user)));
+    let error = log_in(&impatient, "alice").join().unwrap().err;
+    assert!(error.contains("Start a server"), "{error}");
+    cluster.primary().start();
+    earlier.read_until_ready().succeeded();
+    for client in waiting.into_iter().flatten() {
+        client.join().unwrap().succeeded();
+    }
+}
+
+#[test]
 fn first_attached_node_works_after_all_were_down() {
     let cluster = Cluster::private();
     let scripts = Scripts::new();

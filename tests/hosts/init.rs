@@ -127,6 +127,11 @@ impl Running {
         site.start()
     }
 
+    /// Returns the directory of the Unix socket.
+    pub(crate) fn socket_dir(&self) -> &Path {
+        self.site.dir.path()
+    }
+
     /// Returns the output of statements that run in a new session; `None` after an error.
     fn try_sql(&self, sql: &str) -> Option<String> {
         let ran = tools::run(tools::psql(&self.target).args(["-c", sql]).env("PGPASSWORD", CLIENT_PASSWORD));
@@ -425,7 +430,8 @@ fn only_server_of_pgbouncer_is_used_after_its_restart() {
     let (cluster, dir) = (Cluster::without_standbys(), process::server_dir("ini"));
     let (ini, port) = (dir.path().join("pgbouncer.ini"), cluster.primary().port);
     let text = format!(
-        "[databases]\n* = host=127.0.0.1 port={port} user=postgres\n[pgbouncer]\nlisten_addr = 127.0.0.1\nauth_type = any"
+        "[databases]\n* = host=127.0.0.1 port={port} user=postgres\n[pgbouncer]\nlisten_addr = 127.0.0.1\nauth_type = any
+        query_wait_timeout = 3"
     );
     process::write(&ini, text);
     let running = Running::after_migration(&ini, "");

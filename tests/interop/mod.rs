@@ -13,6 +13,7 @@ pub(crate) mod leases;
 mod member_channel;
 mod memcached;
 mod migration;
+mod migration_from_tools;
 mod mqtt;
 mod newer_syntax;
 mod oauth;

@@ -89,7 +89,12 @@ pub(super) fn pool_rows(context: &Context<'_>) -> Vec<Row> {
     for ((database, user), pool) in pools(context) {
         match database.as_str() {
             CONSOLE => console.add(&pool),
-            _ => rows.push(pool_row(&database, &user, &pool, context.config.pool_mode_of(&database).word())),
+            _ => rows.push(pool_row(
+                &database,
+                &user,
+                &pool,
+                context.config.pool_mode_of(&database, &user).word(),
+            )),
         }
     }
     // pgbouncer assigns all users of the console to one pool, and lists it first.
@@ -153,7 +158,7 @@ pub(super) fn database_rows(context: &Context<'_>) -> Vec<Row> {
         let listed = limit_in_list(&config.max_db_connections_list, name);
         let hold = context.segment.database_holds().find(|hold| hold.database.as_str() == name);
         let number = config.find_database(name).filter(|_| !is_console);
-        let (target, sizes) = (config.database_target(number, name), budget.sizes(name));
+        let (target, sizes) = (config.database_target(number, name), budget.database_sizes(name));
         let mode = number.and_then(|number| config.database_pool_mode.own(number)).map(|mode| mode.word());
         let reserve = if is_console { 0 } else { sizes.reserve };
         let clients = limit_in_list(&config.max_db_client_connections_list, name);
@@ -192,11 +197,14 @@ pub(super) fn user_rows(context: &Context<'_>) -> Vec<Row> {
     let row = |(name, pool): (&String, &Pool)| {
         let listed = limit_in_list(&config.max_user_connections_list, name);
         let clients = limit_in_list(&config.max_user_client_connections_list, name);
+        let own = config.user_pool(name);
+        let [size, reserve] =
+            [own.size, own.reserve].map(|it| it.map(|size| size.to_string()).unwrap_or_default());
         row![
             name.as_str(),
-            "",
-            "",
-            NULL,
+            size.as_str(),
+            reserve.as_str(),
+            own.mode.map(|mode| mode.word()),
             listed.unwrap_or(config.max_user_connections.unsigned_abs()),
             pool.servers(),
             clients.unwrap_or(config.max_user_client_connections.unsigned_abs()),

@@ -77,7 +77,7 @@ pub fn pool_usage(context: &Context<'_>) -> PoolUsageReport {
         };
         PoolUsage {
             nodes: backends.iter().map(|backend| backend.id).map(of_node).collect(),
-            mode: context.config.pool_mode_of(&database).word(),
+            mode: context.config.pool_mode_of(&database, &user).word(),
             clients: pool.clients(),
             queued: pool.queued_clients,
             waiting: pool.waiting_clients - pool.queued_clients,

@@ -65,6 +65,7 @@ impl Pair<'_> {
                     file: String::new(),
                     line: 0,
                     method: Method::Reject,
+                    needs_known_user: false,
                     connection: connection.clone(),
                     databases: vec![database.clone()],
                     users: vec![user.clone()],

@@ -7,7 +7,7 @@ use super::rule::{self, User};
 use super::token;
 
 /// Name of the file, in the directory of pool_hba.conf.
-pub(super) const FILE: &str = "pool_ident.conf";
+pub const FILE: &str = "pool_ident.conf";
 
 /// The lines of one map.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -24,7 +24,7 @@ mod token;
 
 pub use address::Interface;
 pub use gss::Gss;
-pub use ident::Map;
+pub use ident::{FILE as IDENT_FILE, Map};
 pub use method::{DnLookup, Ldap, Method, Pam, Scope, Servers};
 pub use oauth::OAuth;
 pub use text::{RuleText, quote, split_rules};
@@ -94,6 +94,8 @@ pub struct Rule {
     /// Number of its first line, for the log.
     pub line: u32,
     pub method: Method,
+    /// The rule rejects users that neither pool_passwd nor `auth_query` has.
+    pub needs_known_user: bool,
     connection: rule::Connection,
     databases: Vec<rule::Database>,
     users: Vec<rule::User>,

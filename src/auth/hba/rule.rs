@@ -82,11 +82,14 @@ pub(super) fn parse(file: &str, line: u32, fields: &[Field], include: Include<'_
         ("peer", false) => return Err("peer authentication is only supported on local sockets".to_owned()),
         (name, _) => name,
     };
-    let method = method::parse(name, fields.rest, tls == Some(true), include)?;
+    let is_condition = |option: &Field| matches!((name, option.as_slice()), ("trust" | "peer" | "cert", [token]) if token.text == "auth_query=1");
+    let (conditions, options): (Vec<_>, Vec<_>) = fields.rest.cloned().partition(is_condition);
+    let needs_known_user = !conditions.is_empty();
+    let method = method::parse(name, options.iter(), tls == Some(true), include)?;
     if connection == Connection::Local && matches!(method, method::Method::Gss(_)) {
         return Err("gssapi authentication is not supported on local sockets".to_owned());
     }
-    Ok(Rule { file: file.to_owned(), line, method, connection, databases, users })
+    Ok(Rule { file: file.to_owned(), line, method, needs_known_user, connection, databases, users })
 }
 
 fn database(token: &Token) -> Result<Database, String> {

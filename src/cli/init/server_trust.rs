@@ -8,13 +8,10 @@ use super::super::passfile;
 use super::url::Connection;
 use crate::config::BackendSslmode::{self, Allow, Auto, Disable, Prefer, Require, VerifyCa, VerifyFull};
 use crate::config::{Config, RequireAuth};
-use crate::tls::ServerTlsConfig;
+use crate::tls::{SYSTEM_FILES, ServerTlsConfig};
 
 /// All modes, the strictest one first.
 pub(super) const MODES: [BackendSslmode; 7] = [VerifyFull, VerifyCa, Require, Prefer, Auto, Allow, Disable];
-
-/// CA certificates of Debian and of Red Hat.
-const SYSTEM_FILES: [&str; 2] = ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt"];
 
 /// Copy of a file of the user. The service may be unable to read the original.
 pub(super) struct CopiedFile {

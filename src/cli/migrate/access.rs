@@ -1,7 +1,7 @@
 //! Converts the authentication of pgbouncer. The result admits no client that pgbouncer refuses.
 //!
-//! pgbouncer knows only the users of `auth_file` and `auth_query`, also with `trust` and `cert`. pool_hba.conf has no
-//! such condition, so its lines get the names.
+//! pgbouncer knows only the users of `auth_file` and `auth_query`, also with `trust` and `cert`. So the lines of
+//! pool_hba.conf get the names of `auth_file`, and the option `auth_query=1`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -12,9 +12,13 @@ use super::databases::{Cluster, Database};
 use super::ini::{Ini, ReadFile, beside, parse_users};
 use super::output::Converted;
 use crate::admin::pgbouncer::CONSOLE;
-use crate::auth::hba::{self, RuleText, quote};
+use crate::auth::hba::{self, IDENT_FILE, RuleText, quote};
 use crate::config::OTHER_DATABASES;
-use crate::pgclient::auth_query::DIRECT_QUERY;
+use crate::pgclient::auth_query::OWNER_RULE;
+
+/// Has the result of pgbouncer's default: a role without a valid password has a row, too.
+const DEFAULT_QUERY: &str = "SELECT rolname, CASE WHEN coalesce(rolvaliduntil >= now(), true) THEN rolpassword END \
+    FROM pg_authid WHERE rolcanlogin AND rolname = $1";
 
 struct Access<'a> {
     ini: &'a Ini,
@@ -41,17 +45,18 @@ pub(super) fn convert(
     }
     access.users.iter().for_each(|(user, password)| out.add_user(user, password));
     access.write_lookup(out);
-    let has_console = access.write_console_users(out);
+    let rules = if access.auth_type() == "hba" { access.read_rules(path, read, out) } else { Vec::new() };
+    let has_console = access.write_console_users(&rules, out);
     access.reject_names(has_console, out);
     match access.auth_type() {
-        "hba" => access.copy_rules(&beside(path, ini.get("auth_hba_file").unwrap_or_default()), read, out),
+        "hba" => access.copy_rules(&rules, out),
         _ => access.write_auth_type(out),
     }
 }
 
 impl<'a> Access<'a> {
     fn common(&self, key: &str) -> Option<&'a str> {
-        self.ini.get(key).filter(|value| !value.is_empty())
+        self.ini.non_empty(key)
     }
 
     fn setting(&self, database: &'a Database<'_>, key: &str) -> Option<&'a str> {
@@ -80,28 +85,39 @@ impl<'a> Access<'a> {
         if lookups.len() > 1 {
             out.error("auth_user, auth_query", "use the same values for all databases of a server");
         }
-        let query = query.unwrap_or(DIRECT_QUERY);
+        let query = query.unwrap_or(DEFAULT_QUERY);
         out.set_text("auth_user", user);
         out.set_text("auth_query", query);
         out.set_text("sr_check_user", user);
-        if !query.contains('.') && !query.contains("pg_") {
-            out.note(
-                "auth_query",
-                "runs with search_path = pg_catalog: name the schema of its function or table",
-            );
-        }
         let places: BTreeSet<_> =
             self.databases(true).into_iter().map(|it| self.lookup_database(it)).collect();
+        // The user may have no access to the database postgres.
+        if let Some(name) = places.iter().flatten().find(|name| **name != OTHER_DATABASES) {
+            out.set_text("sr_check_database", name);
+            out.set_text("health_check_database", name);
+        }
+        let is_own = |it: &'a Database<'a>| self.lookup_database(it) == it.option("dbname").or(Some(it.name));
         match Vec::from_iter(places).as_slice() {
             [None, ..] => out.error("auth_dbname", "must be a database on the same server"),
             [Some(name)] if *name != OTHER_DATABASES => out.set_text("auth_dbname", name),
+            _ if self.databases(true).into_iter().all(is_own) => {
+                out.set_text("auth_dbname", "");
+                if !reads_only_roles(query) {
+                    out.note(
+                        "auth_query",
+                        format_args!("in each database, its functions and tables {OWNER_RULE}"),
+                    );
+                }
+            }
             _ if reads_only_roles(query) => {
                 out.note(
                     "auth_query",
                     "runs in the database postgres (auth_dbname): grant its privileges there",
                 );
             }
-            _ => out.error("auth_query", "may find other users in each database: set one auth_dbname"),
+            _ => {
+                out.error("auth_query", "may find other users in each database: set one auth_dbname, or none")
+            }
         }
     }
 
@@ -115,17 +131,30 @@ impl<'a> Access<'a> {
     }
 
     /// Writes the users that can log in to the console. Returns false if there are none.
-    fn write_console_users(&self, out: &mut Converted) -> bool {
-        // `trust` and `cert` run no `auth_query`, and a rule may have these methods.
+    fn write_console_users(&self, rules: &[RuleText], out: &mut Converted) -> bool {
         let knows_others = matches!(self.auth_type(), "any" | "pam" | "ldap")
-            || !matches!(self.auth_type(), "trust" | "cert" | "hba")
-                && self.common("auth_user").and(self.common("auth_dbname")).is_some();
+            || self.common("auth_user").and(self.common("auth_dbname")).is_some();
+        // pgbouncer admits its own system user under this name, without an entry in auth_file.
+        let is_own_login = |rule: &RuleText| {
+            rule.method == "peer"
+                && rule.options.is_empty()
+                && rule.databases == CONSOLE
+                && rule.users.as_ref().is_some_and(|users| *users == [CONSOLE])
+        };
+        let has_own_login = rules.iter().any(is_own_login) && !self.users.contains_key(CONSOLE);
+        if has_own_login {
+            let _ = writeln!(out.hba, "local {CONSOLE} {CONSOLE} peer");
+            if !knows_others {
+                let _ = writeln!(out.hba, "host {CONSOLE} {CONSOLE} all reject");
+            }
+        }
         let mut has_users = false;
         for key in ["admin_users", "stats_users"] {
             let names =
                 self.common(key).unwrap_or_default().split([',', ' ']).filter(|name| !name.is_empty());
-            let (known, unknown): (Vec<_>, Vec<_>) =
-                names.partition(|name| knows_others || self.users.contains_key(*name));
+            let (known, unknown): (Vec<_>, Vec<_>) = names.partition(|name| {
+                knows_others || self.users.contains_key(*name) || has_own_login && *name == CONSOLE
+            });
             unknown
                 .iter()
                 .for_each(|name| out.note(key, format_args!("omitted {name}, which is not in auth_file")));
@@ -182,26 +211,47 @@ impl<'a> Access<'a> {
         }
     }
 
-    fn copy_rules(&self, file: &Path, read: ReadFile<'_>, out: &mut Converted) {
-        let text = match read(file) {
-            Ok(text) => text,
-            Err(error) => return out.error(format_args!("auth_hba_file = {}", file.display()), error),
+    /// Returns the rules of `auth_hba_file`, and copies `auth_ident_file`.
+    fn read_rules(&self, path: &Path, read: ReadFile<'_>, out: &mut Converted) -> Vec<RuleText> {
+        let place = |key| beside(path, self.common(key).unwrap_or_default());
+        let mut read_file = |key| {
+            let file = place(key);
+            let text =
+                read(&file).inspect_err(|error| out.error(format_args!("{key} = {}", file.display()), error));
+            let text = text.unwrap_or_default();
+            if text.lines().any(|line| line.ends_with('\\')) {
+                out.error(file.display(), "join the lines that end with a backslash");
+            }
+            text
         };
-        if text.lines().any(|line| line.ends_with('\\')) {
-            out.error(file.display(), "join the lines that end with a backslash");
+        let (file, text) = (place("auth_hba_file"), read_file("auth_hba_file"));
+        out.ident = self.common("auth_ident_file").map(|_| read_file("auth_ident_file")).unwrap_or_default();
+        if has_patterns(&out.ident) {
+            out.error(
+                "auth_ident_file",
+                "pgbouncer supports no groups and regular expressions: remove their lines",
+            );
         }
-        let has_lookup = !self.databases(true).is_empty();
-        if has_lookup && !self.databases(false).is_empty() {
-            out.error("auth_user", "with auth_type = hba, set it for all databases of a server or for none");
-        }
-        for (line, rule) in hba::split_rules(&text, &mut |name| read(&beside(file, name))) {
+        let mut include =
+            |name: &str| if name == IDENT_FILE { Ok(out.ident.clone()) } else { read(&beside(&file, name)) };
+        let mut rules = Vec::new();
+        for (line, rule) in hba::split_rules(&text, &mut include) {
             let place = format!("{}:{line}", file.display());
             match rule {
-                Ok(rule) if is_valid_in_pgbouncer(&rule) => self.write_rule(&rule, has_lookup, out),
+                Ok(rule) if is_valid_in_pgbouncer(&rule) => rules.push(rule),
                 Ok(_) => out.error(place, "pgbouncer does not support this line: remove it"),
                 Err(text) => out.error(place, text),
             }
         }
+        rules
+    }
+
+    fn copy_rules(&self, rules: &[RuleText], out: &mut Converted) {
+        let has_lookup = !self.databases(true).is_empty();
+        if has_lookup && !self.databases(false).is_empty() {
+            out.error("auth_user", "with auth_type = hba, set it for all databases of a server or for none");
+        }
+        rules.iter().for_each(|rule| self.write_rule(rule, has_lookup, out));
     }
 
     /// Writes a rule for the users that pgbouncer knows. The others must not reach a later rule.
@@ -223,11 +273,6 @@ impl<'a> Access<'a> {
         }
         let has_password = matches!(method, "md5" | "scram-sha-256");
         let is_trusting = matches!(method, "trust" | "cert" | "peer") && self.auth_type() != "any";
-        if is_trusting && has_lookup && !self.is_lookup_redundant() {
-            let text =
-                "this method does not run auth_query: list the users in auth_file, and remove auth_user";
-            out.error(method, text);
-        }
         let covered =
             self.users.iter().filter(|(user, _)| rule.users.as_ref().is_none_or(|it| it.contains(user)));
         let all = rule.users.as_ref().map_or("all".to_owned(), |users| list(users.iter()));
@@ -239,27 +284,29 @@ impl<'a> Access<'a> {
             }
         };
         let runs_query = has_password && !self.databases(true).is_empty();
+        // pool_passwd lacks these users, so auth_query would decide about them.
+        let without_password =
+            list(covered.clone().filter(|(_, password)| password.is_empty()).map(|(user, _)| user));
         if runs_query {
-            // pool_passwd lacks these users, so auth_query would find a password for them.
-            write(
-                &list(covered.clone().filter(|(_, password)| password.is_empty()).map(|(user, _)| user)),
-                "reject",
-            );
+            write(&without_password, "reject");
         }
         if !has_lookup && (is_trusting || runs_query) {
             write(&list(covered.map(|(user, _)| user)), &own);
             write(&all, "reject");
+        } else if is_trusting {
+            write(&without_password, &own);
+            write(&all, &format!("{} auth_query=1", own.trim_end()));
         } else {
             write(&all, &own);
         }
     }
+}
 
-    /// True if the server itself refuses all users that `auth_query` does not find.
-    fn is_lookup_redundant(&self) -> bool {
-        self.databases(true)
-            .into_iter()
-            .all(|it| it.option("user").or(self.setting(it, "auth_query")).is_none())
-    }
+/// True if a map has names that would stand for several users in pool_ident.conf.
+fn has_patterns(maps: &str) -> bool {
+    let lines = maps.lines().filter(|line| !line.trim_start().starts_with('#'));
+    let mut words = lines.flat_map(str::split_whitespace).map(|word| word.replace('"', ""));
+    words.any(|word| word.starts_with('/') || word.starts_with("group:"))
 }
 
 fn list<'a>(names: impl Iterator<Item = &'a String>) -> String {
@@ -271,7 +318,7 @@ fn reads_only_roles(query: &str) -> bool {
     let text = query.to_ascii_lowercase().replace("pg_catalog.", "").replace("now()", "");
     let has_roles =
         ["pg_authid", "pg_shadow"].iter().any(|table| text.contains(&format!(" from {table} where ")));
-    query == DIRECT_QUERY
+    query == DEFAULT_QUERY
         || has_roles && !text.contains('(') && !text.contains("current_") && text.matches("from").count() == 1
 }
 

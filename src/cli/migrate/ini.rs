@@ -6,6 +6,20 @@ use std::path::{Path, PathBuf};
 /// Maximum depth of `%include`, as in pgbouncer.
 const MAX_DEPTH: usize = 10;
 
+/// Settings that a further header `[pgbouncer]` keeps, since they have no default. It resets all others.
+const KEPT_BY_HEADER: [&str; 10] = [
+    "auth_dbname",
+    "auth_file",
+    "auth_ident_file",
+    "auth_ldap_options",
+    "auth_user",
+    "client_tls13_ciphers",
+    "conffile",
+    "server_tls13_ciphers",
+    "user",
+    "verbose",
+];
+
 /// Reads an included file.
 pub(super) type ReadFile<'a> = &'a dyn Fn(&Path) -> io::Result<String>;
 
@@ -13,6 +27,8 @@ pub(super) type ReadFile<'a> = &'a dyn Fn(&Path) -> io::Result<String>;
 #[derive(Debug, Default)]
 pub(super) struct Ini {
     entries: Vec<(String, String, String)>,
+    /// Names of the settings that a header has reset, with its place.
+    pub(super) resets: Vec<(String, String)>,
 }
 
 impl Ini {
@@ -47,12 +63,21 @@ impl Ini {
                 self.add(&text, &included, read, section, depth + 1)?;
             } else if let Some(name) = line.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
                 name.trim().clone_into(section);
+                if section == "pgbouncer" {
+                    let reset = self.entries.extract_if(.., |(of, key, _)| {
+                        of == section && !KEPT_BY_HEADER.contains(&key.as_str())
+                    });
+                    self.resets.extend(reset.map(|(_, key, _)| (key, place())));
+                }
             } else {
                 let (key, value) =
                     line.split_once('=').ok_or_else(|| format!("{}: the line is no setting", place()))?;
                 let key = key.trim();
                 let key = key.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(key);
-                self.entries.push((section.clone(), key.replace("\"\"", "\""), value.trim().to_owned()));
+                // pgbouncer ignores the case of these values.
+                let is_word = section == "pgbouncer" && (key == "auth_type" || key.ends_with("_sslmode"));
+                let value = if is_word { value.trim().to_ascii_lowercase() } else { value.trim().to_owned() };
+                self.entries.push((section.clone(), key.replace("\"\"", "\""), value));
             }
         }
         Ok(())
@@ -65,6 +90,11 @@ impl Ini {
     ) -> impl DoubleEndedIterator<Item = (&'a str, &'a str)> {
         let entries = self.entries.iter().filter(move |(section, ..)| section == name);
         entries.map(|(_, key, value)| (key.as_str(), value.as_str()))
+    }
+
+    /// As [`Self::get`], unless the value is empty.
+    pub(super) fn non_empty(&self, key: &str) -> Option<&str> {
+        self.get(key).filter(|value| !value.is_empty())
     }
 
     /// Returns a setting of the section `pgbouncer`; the last one counts.

@@ -9,6 +9,7 @@ mod ini;
 mod output;
 mod pgbouncer;
 mod pgcat;
+mod tls;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -17,7 +18,7 @@ use std::path::Path;
 
 use super::control;
 use super::init::write_files;
-use crate::auth::hba;
+use crate::auth::hba::{self, IDENT_FILE};
 use crate::config::{self, Config};
 use crate::supervisor::Launch;
 use crate::types::exit;
@@ -83,11 +84,12 @@ fn launch_of_cluster(launch: &Launch, number: usize) -> Launch {
 }
 
 fn write(converted: &Converted, launch: &Launch) -> u8 {
-    let files = [
+    let mut files = vec![
         ("pool_passwd", converted.passwords.as_str()),
         ("pool_hba.conf", converted.hba.as_str()),
         ("", converted.config.as_str()),
     ];
+    files.extend((!converted.ident.is_empty()).then_some((IDENT_FILE, converted.ident.as_str())));
     match write_files(&launch.config_path, &files) {
         Ok(()) => control::test(launch),
         Err(text) => {
@@ -128,7 +130,9 @@ fn complete(converted: &mut Converted, path: &Path) -> Option<Config> {
         0,
         &format!("# Converted from {} by pgbalancer --migrate\nprofile = recommended\n", path.display()),
     );
-    let rules = hba::parse(&converted.hba, "pool_hba.conf", &mut |_| Err(io::ErrorKind::NotFound.into()));
+    let rules = hba::parse(&converted.hba, "pool_hba.conf", &mut |name| {
+        (name == IDENT_FILE).then(|| converted.ident.clone()).ok_or(io::ErrorKind::NotFound.into())
+    });
     converted.errors.extend(rules.err().iter().flatten().map(ToString::to_string));
     let read = |_: &Path| Err(io::ErrorKind::NotFound.into());
     match config::parse_text(&converted.config, Path::new("pgbalancer.conf"), &read) {
@@ -168,6 +172,7 @@ mod tests {
             Some("/etc/pgbouncer/hba.conf") => {
                 Ok("hostnossl all all all md5\nhost \"all\",b app,eve 10.0.0.0 255.0.0.0 trust".to_owned())
             }
+            Some("/etc/pgbouncer/own.conf") => Ok("local pgbouncer pgbouncer peer".to_owned()),
             Some("/etc/pgbouncer/odd.conf") => {
                 Ok("local all +staff md5\nhost all all samenet md5".to_owned())
             }
@@ -249,6 +254,38 @@ mod tests {
     }
 
     #[test]
+    fn pgbouncer_users_and_sides_keep_their_values() {
+        let text = "[databases]\na =\n[users]\nann = pool_size=1\nann = pool_size=2 pool_mode=session
+            bob = pool_size=-1 reserve_pool_size=3\n[pgbouncer]\nclient_tls_sslmode = Require
+            client_tls_cert_file = c\nclient_tls_key_file = k\nclient_tls_ca_file = ca
+            client_tls_protocols = tlsv1.3\nserver_tls_protocols = secure,!tlsv1.3\nserver_tls_ciphers = HIGH";
+        let expected = [
+            "user_pool_size_list = 'ann:2'",
+            "user_pool_mode_list = 'ann:session'",
+            "user_reserve_pool_size_list = 'bob:3'",
+            "ssl_ca_cert = '/etc/pgbouncer/ca'",
+            "ssl_min_protocol_version = 'TLSv1.3'",
+            "backend_sslrootcert = 'none'",
+            "backend_ssl_ciphers = 'HIGH'",
+            "backend_ssl_min_protocol_version = 'TLSv1.2'",
+            "backend_ssl_max_protocol_version = 'TLSv1.2'",
+        ];
+        assert_lines(&bouncer(text).unwrap()[0].config, &expected);
+    }
+
+    #[test]
+    fn pgbouncer_itself_keeps_its_peer_login() {
+        let text = "[databases]\n* =\n[pgbouncer]\nauth_type = hba\nauth_hba_file = own.conf\nadmin_users = pgbouncer";
+        let converted = &bouncer(text).unwrap()[0];
+        assert!(
+            converted
+                .hba
+                .starts_with("local pgbouncer pgbouncer peer\nhost pgbouncer pgbouncer all reject\n")
+        );
+        assert_lines(&converted.config, &["pgbouncer_admin_users = 'pgbouncer'"]);
+    }
+
+    #[test]
     fn pgbouncer_rules_keep_their_conditions() {
         for (settings, expected) in [
             (
@@ -275,17 +312,20 @@ mod tests {
             ("* = max_db_connections=1", "", "move it"),
             ("a =", "unheard_of = 1", "unknown setting"),
             ("a =", "disable_pqexec = 1", "disable_pqexec"),
-            ("a =", "server_tls_protocols = tlsv1.3", "server_tls_protocols"),
+            ("a =", "server_tls_protocols = tlsv1.1,tlsv1.3", "server_tls_protocols"),
             ("a =", "auth_file = none", "auth_file = none"),
             ("a =", "client_tls_sslmode = verify-ca", "requires a certificate"),
             ("a =", "auth_type = hba\nauth_hba_file = odd.conf", "odd.conf:1"),
             ("a =", "auth_type = hba\nauth_hba_file = odd.conf", "odd.conf:2"),
             ("a = auth_user=x\nb =", "auth_type = hba\nauth_hba_file = hba.conf", "or for none"),
             ("a = auth_user=x\nb = auth_user=y", "", "the same values"),
-            ("a = user=x", "auth_type = trust\nauth_user = y", "does not run auth_query"),
-            ("* =", "auth_user = y\nauth_query = SELECT * FROM s.f($1)", "set one auth_dbname"),
+            (
+                "* =\nb = auth_dbname=c",
+                "auth_user = y\nauth_query = SELECT * FROM s.f($1)",
+                "set one auth_dbname",
+            ),
             ("* =\nb = host=far", "auth_user = y\nauth_dbname = b", "the same server"),
-            ("a =", "[users]\nann = pool_mode=statement", "user ann, pool_mode"),
+            ("a =", "[users]\nann = pool_mode=never", "user_pool_mode_list"),
         ] {
             let text = format!("[databases]\n{databases}\n[pgbouncer]\n{settings}");
             let error = bouncer(&text).err().unwrap_or_default();

@@ -11,6 +11,8 @@ pub(super) struct Converted {
     pub(super) config: String,
     /// pool_hba.conf.
     pub(super) hba: String,
+    /// pool_ident.conf; empty if none is needed.
+    pub(super) ident: String,
     /// pool_passwd.
     pub(super) passwords: Zeroizing<String>,
     /// What remains to be done by hand, one line each.

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use super::access;
 use super::databases::{self, Cluster, Database};
 use super::ini::{Ini, ReadFile, parse_options};
 use super::output::Converted;
+use super::{access, tls};
 use crate::config::OTHER_DATABASES;
 
 /// How a setting of the section `pgbouncer` is converted.
@@ -27,6 +27,9 @@ enum Rule {
     Refused(&'static str),
 }
 
+/// Value of a number that a database or user leaves to the common setting.
+const NOT_SET: &str = "-1";
+
 const BY_SERVER: &str = "set it in PostgreSQL with ALTER DATABASE … SET or ALTER ROLE … SET";
 
 /// All settings of pgbouncer 1.26, and some older ones.
@@ -38,7 +41,7 @@ static RULES: &[(&str, Rule)] = {
         ("auth_dbname", Together),
         ("auth_file", Together),
         ("auth_hba_file", Together),
-        ("auth_ident_file", Refused("add the maps after the conversion, in pool_ident.conf")),
+        ("auth_ident_file", Together),
         ("auth_ldap_options", Together),
         ("auth_query", Together),
         ("auth_type", Together),
@@ -47,15 +50,16 @@ static RULES: &[(&str, Rule)] = {
         ("cancel_wait_timeout", Needless),
         ("client_idle_timeout", Seconds("client_idle_limit", None)),
         ("client_login_timeout", Seconds("authentication_timeout", None)),
-        ("client_tls13_ciphers", Refused("no counterpart")),
+        ("client_tls13_ciphers", Together),
         ("client_tls_ca_file", Together),
-        ("client_tls_cert_file", Text("ssl_cert")),
+        ("client_tls_cert_file", Together),
         ("client_tls_ciphers", Together),
         ("client_tls_dheparams", Needless),
         ("client_tls_ecdhcurve", Needless),
-        ("client_tls_key_file", Text("ssl_key")),
+        ("client_tls_key_file", Together),
         ("client_tls_protocols", Together),
         ("client_tls_sslmode", Together),
+        ("conffile", Together),
         ("default_pool_size", Together),
         ("disable_pqexec", Refused("no counterpart")),
         ("dns_max_ttl", Needless),
@@ -104,12 +108,12 @@ static RULES: &[(&str, Rule)] = {
         ("server_reset_query", Together),
         ("server_reset_query_always", Needless),
         ("server_round_robin", Needless),
-        ("server_tls13_ciphers", Refused("no counterpart")),
+        ("server_tls13_ciphers", Together),
         ("server_tls_ca_file", Together),
-        ("server_tls_cert_file", Text("backend_sslcert")),
-        ("server_tls_ciphers", Refused("set ssl_ciphers in PostgreSQL")),
-        ("server_tls_key_file", Text("backend_sslkey")),
-        ("server_tls_protocols", Refused("set ssl_min_protocol_version in PostgreSQL")),
+        ("server_tls_cert_file", Together),
+        ("server_tls_ciphers", Together),
+        ("server_tls_key_file", Together),
+        ("server_tls_protocols", Together),
         ("server_tls_sslmode", Together),
         ("service_name", Needless),
         ("so_reuseport", Needless),
@@ -147,10 +151,12 @@ pub(super) fn convert(text: &str, path: &Path, read: ReadFile<'_>) -> Result<Vec
         let mut out = Converted::for_cluster(number);
         servers(&ini, &cluster, &mut out);
         clients(&ini, &mut out);
+        tls::convert(&ini, path, &mut out);
         access::convert(&ini, &cluster, path, read, &mut out);
         pooling(&ini, &mut out);
         other_settings(&ini, &mut out);
         users(&ini, &mut out);
+        note_ignored(&ini, path, &mut out);
         out
     };
     Ok(databases::divide(&databases).into_iter().enumerate().map(convert_cluster).collect())
@@ -160,7 +166,7 @@ pub(super) fn convert(text: &str, path: &Path, read: ReadFile<'_>) -> Result<Vec
 fn servers(ini: &Ini, cluster: &Cluster<'_>, out: &mut Converted) {
     out.section("Servers");
     let (hosts, port) = cluster.server;
-    let sslmode = ini.get("server_tls_sslmode").unwrap_or("prefer");
+    let sslmode = tls::server_mode(ini);
     for (id, host) in hosts.split(',').map(str::trim).enumerate() {
         out.set_text(&format!("backend_hostname{id}"), host);
         out.set(&format!("backend_port{id}"), port);
@@ -177,10 +183,10 @@ fn servers(ini: &Ini, cluster: &Cluster<'_>, out: &mut Converted) {
     for (row, database) in cluster.databases.iter().enumerate() {
         database_row(row, database, &mut limits, out);
     }
-    limits.write(["max_db_client_connections_list", "max_db_connections_list"], out);
+    limits.write(out);
 }
 
-/// Limits for single databases or users, as `name:limit`.
+/// Limits for single databases, as `name:limit`.
 #[derive(Default)]
 struct Limits {
     clients: Vec<String>,
@@ -188,7 +194,8 @@ struct Limits {
 }
 
 impl Limits {
-    fn write(&self, parameters: [&str; 2], out: &mut Converted) {
+    fn write(&self, out: &mut Converted) {
+        let parameters = ["max_db_client_connections_list", "max_db_connections_list"];
         for (parameter, limits) in parameters.into_iter().zip([&self.clients, &self.servers]) {
             if !limits.is_empty() {
                 out.set_text(parameter, &limits.join(","));
@@ -206,6 +213,7 @@ fn database_row(row: usize, database: &Database<'_>, limits: &mut Limits, out: &
             "password" | "auth_user" | "auth_query" | "auth_dbname" => {}
             "user" | "dbname" if value.is_empty() => out.error(setting, "the value is empty"),
             "user" => out.set_server_user(row, value, database.option("password")),
+            _ if value == NOT_SET && key != "dbname" => {}
             "dbname" | "connect_query" | "pool_mode" | "pool_size" | "min_pool_size"
             | "reserve_pool_size" | "query_wait_timeout" => {
                 out.set_text(&format!("database_{key}{row}"), value)
@@ -227,42 +235,49 @@ fn database_row(row: usize, database: &Database<'_>, limits: &mut Limits, out: &
     }
 }
 
-/// Time limits that a user can have.
-const USER_TIMEOUTS: [&str; 4] =
-    ["query_timeout", "query_wait_timeout", "transaction_timeout", "idle_transaction_timeout"];
-
 fn users(ini: &Ini, out: &mut Converted) {
-    let mut limits = Limits::default();
-    let mut timeouts: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for (name, text) in ini.section("users") {
-        for (key, value) in parse_options(text) {
-            let hint = match key.as_str() {
-                "max_user_client_connections" => {
-                    limits.clients.push(format!("{name}:{value}"));
-                    continue;
-                }
-                "max_user_connections" => {
-                    limits.servers.push(format!("{name}:{value}"));
-                    continue;
-                }
-                key if USER_TIMEOUTS.contains(&key) => {
-                    timeouts.entry(format!("{key}_list")).or_default().push(format!("user:{name}:{value}"));
-                    continue;
-                }
-                "pool_size" => "set it for a database, or use max_user_connections",
-                "pool_mode" => "set it for a database name of this user",
-                _ => "no counterpart for a single user",
-            };
-            out.error(format_args!("user {name}, {key}"), hint);
+    let mut lists: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    // The last line for a name counts.
+    for (name, text) in BTreeMap::from_iter(ini.section("users")) {
+        for (key, value) in BTreeMap::from_iter(parse_options(text)) {
+            let setting = format!("user {name}, {key}");
+            let mut add =
+                |parameter, scope| lists.entry(parameter).or_default().push(format!("{scope}{name}:{value}"));
+            match key.as_str() {
+                _ if value == NOT_SET => {}
+                _ if name.contains(',') => out.error(setting, "the name must not contain a comma"),
+                "max_user_client_connections" | "max_user_connections" => add(format!("{key}_list"), ""),
+                "pool_mode" | "pool_size" | "reserve_pool_size" => add(format!("user_{key}_list"), ""),
+                "query_timeout"
+                | "query_wait_timeout"
+                | "transaction_timeout"
+                | "idle_transaction_timeout" => add(format!("{key}_list"), "user:"),
+                _ => out.error(setting, "no counterpart for a single user"),
+            }
         }
     }
-    limits.write(["max_user_client_connections_list", "max_user_connections_list"], out);
-    for (parameter, entries) in timeouts {
+    for (parameter, entries) in lists {
         out.set_text(&parameter, &entries.join(","));
     }
 }
 
-/// Writes addresses, limits and TLS for clients.
+/// Notes the settings that an operator may expect in the result.
+fn note_ignored(ini: &Ini, path: &Path, out: &mut Converted) {
+    for (key, place) in ini.resets.iter().filter(|(key, _)| ini.get(key).is_none()) {
+        out.note(
+            key,
+            format_args!("ignored as in pgbouncer, because the header [pgbouncer] at {place} resets it"),
+        );
+    }
+    if let Some(file) = ini.non_empty("conffile").filter(|it| Path::new(it).file_name() != path.file_name()) {
+        out.note(
+            "conffile",
+            format_args!("after a reload pgbouncer uses {file}; convert that file if it differs"),
+        );
+    }
+}
+
+/// Writes addresses, limits and the log of clients.
 fn clients(ini: &Ini, out: &mut Converted) {
     out.section("Clients");
     out.set_text("listen_addresses", ini.get("listen_addr").unwrap_or_default());
@@ -273,27 +288,6 @@ fn clients(ini: &Ini, out: &mut Converted) {
     // The reserved connection lets further clients fail instead of wait.
     out.set("sessions_per_child", (most + 1).div_ceil(workers));
     out.set("reserved_connections", 1);
-    let sslmode = ini.get("client_tls_sslmode").unwrap_or("disable");
-    if sslmode != "disable" {
-        out.set("ssl", "on");
-    }
-    match (ini.get("client_tls_ca_file"), ini.get("server_tls_ca_file")) {
-        (Some(clients), Some(servers)) if clients != servers => {
-            out.error("server_tls_ca_file", "must equal client_tls_ca_file: ssl_ca_cert applies to both");
-        }
-        (clients, servers) => {
-            clients.or(servers).into_iter().for_each(|file| out.set_text("ssl_ca_cert", file));
-        }
-    }
-    match ini.get("client_tls_ciphers") {
-        None | Some("default" | "secure" | "fast" | "normal" | "all") => {}
-        Some(ciphers) => out.set_text("ssl_ciphers", ciphers),
-    }
-    match ini.get("client_tls_protocols") {
-        Some("tlsv1.3") => out.set("ssl_min_protocol_version", "TLSv1.3"),
-        Some("all" | "legacy") => out.set("ssl_min_protocol_version", "TLSv1"),
-        _ => {}
-    }
     for name in ["log_connections", "log_disconnections"] {
         out.set(name, if ini.get(name) == Some("0") { "off" } else { "on" });
     }
@@ -314,7 +308,7 @@ fn pooling(ini: &Ini, out: &mut Converted) {
     // The same limit applies while there is no primary, where 0 would mean no time at all.
     out.set("failover_wait_timeout", format_args!("{}s", if wait == 0 { 86_400 } else { wait }));
     out.set_text("query_wait_timeout", ini.get("query_wait_timeout").unwrap_or("120"));
-    match ini.get("server_reset_query") {
+    match ini.get("server_reset_query").map(|query| query.trim_end_matches(';')) {
         None | Some("DISCARD ALL" | "") => {}
         Some(query) => out.set_text("reset_query_list", &format!("ABORT;{query}")),
     }
@@ -335,10 +329,10 @@ fn other_settings(ini: &Ini, out: &mut Converted) {
                 Some((text, None)) => out.error(format_args!("{key} = {text}"), "is not a time in seconds"),
                 None => {}
             },
-            (Rule::Refused(hint), Some(value)) if !matches!(value, "" | "0" | "default" | "secure") => {
-                out.error(key, hint)
+            (Rule::Refused(hint), Some(value)) if !matches!(value, "" | "0") => out.error(key, hint),
+            (Rule::Missing(hint), Some(value)) if !matches!(value, "" | "0") => {
+                out.note(format_args!("{key} = {value}"), hint)
             }
-            (Rule::Missing(hint), Some(value)) => out.note(format_args!("{key} = {value}"), hint),
             _ => {}
         }
     }

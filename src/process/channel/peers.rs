@@ -262,7 +262,7 @@ impl Channel {
         // Before the connections are counted: later ones obey the share.
         self.publish_share(is_busy);
         let (connections, mut usage) = pool::Budget::from_config(config).count_for_members(segment);
-        if !config.shares_connections() || config.has_database_table() {
+        if !config.shares_connections() || config.may_override_pool_mode() {
             admin::workers(segment)
                 .flat_map(|(worker, _)| {
                     (0..segment.sessions_used(worker)).map(move |slot| segment.session(worker, slot))
@@ -270,7 +270,10 @@ impl Channel {
                 .filter(|row| {
                     row.status != SessionStatus::WaitForConnection && row.admission == Admission::In
                 })
-                .filter(|row| !config.shares_connections_in(config.pool_mode_of(row.database.as_str())))
+                .filter(|row| {
+                    !config
+                        .shares_connections_in(config.pool_mode_of(row.database.as_str(), row.user.as_str()))
+                })
                 .flat_map(|it| session::counted_keys(it.user, it.database))
                 .for_each(|key| *usage.entry(key).or_default() += 1);
         }

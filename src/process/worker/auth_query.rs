@@ -80,7 +80,8 @@ impl AuthQueries {
 
     fn enqueue(&mut self, shared: &WorkerState, lookup: &Arc<UserLookup>) -> io::Result<()> {
         let config = &shared.common.config;
-        let login = lookup.question.login(config).ok_or_else(|| io::Error::other("no user is configured"))?;
+        let login =
+            lookup.subject.question.login(config).ok_or_else(|| io::Error::other("no user is configured"))?;
         let [user, password, database] = login;
         let queue = match self.queues.entry((lookup.source.node, login.map(str::to_owned))) {
             Entry::Occupied(entry) => entry.into_mut(),
@@ -104,16 +105,21 @@ impl AuthQueries {
 
 /// Answers lookups until the queue is closed.
 fn serve(mut query: UserQuery, queue: &Receiver<Weak<UserLookup>>, linger: Duration, waker: &Waker) {
-    let mut failed_login: Option<(LookupError, Instant)> = None;
+    let mut failed_login: Option<(LookupError, Instant, Option<String>)> = None;
     while let Ok(next) = queue.recv_timeout(linger).or_else(|_| {
         query.disconnect();
         queue.recv()
     }) {
         let Some(lookup) = next.upgrade() else { continue };
+        let database = &lookup.subject.database;
         lookup.complete(match &failed_login {
-            Some((error, at)) if at.elapsed() < RETRY_INTERVAL => Err(error.clone()),
-            _ => query.fetch(lookup.question, &lookup.user).inspect_err(|error| {
-                failed_login = (error.cause != LookupFailure::Query).then(|| (error.clone(), Instant::now()));
+            // A client with a wrong database must not lock out the others.
+            Some((error, at, failed)) if at.elapsed() < RETRY_INTERVAL && failed == database => {
+                Err(error.clone())
+            }
+            _ => query.fetch(&lookup.subject).inspect_err(|error| {
+                failed_login = (error.cause != LookupFailure::Query)
+                    .then(|| (error.clone(), Instant::now(), database.clone()));
             }),
         });
         waker.wake();

@@ -16,10 +16,10 @@ pub(crate) fn is_console(config: &Config, database: &str) -> bool {
 
 impl Ctx<'_> {
     /// Gives a new session the configuration for the name that it asks for; returns what the name stands for.
-    pub(crate) fn select_database(&mut self, name: &str) -> DatabaseTarget {
+    pub(crate) fn select_database(&mut self, name: &str, user: &str) -> DatabaseTarget {
         let row = self.config.find_database(name).filter(|_| !is_console(&self.config, name));
-        let target = self.client.database_target(&self.config, row, name);
-        self.use_database_row(row, target.is_read_only);
+        let target = self.client.database_target(&self.config, row, name, user);
+        self.use_database_row(row, user, target.is_read_only);
         target
     }
 
@@ -51,8 +51,8 @@ impl Client {
         let is_in_console = self.stage.map_or(is_console(config, &key.database), |it| it == Stage::Console);
         let needs_row = config.has_database_table() && !key.database.is_empty() && !is_in_console;
         let row = config.find_database(&key.database).filter(|_| needs_row);
-        self.is_outdated =
-            needs_row && row.is_none() || self.database_target(config, row, &key.database) != key.target;
+        self.is_outdated = needs_row && row.is_none()
+            || self.database_target(config, row, &key.database, self.user()) != key.target;
         shared.ends_sessions |= self.is_outdated;
         if !self.is_outdated {
             self.reload_config(shared, row);
@@ -62,8 +62,12 @@ impl Client {
     }
 
     /// Returns what a name stands for on the port of this client. The name is empty before the startup packet.
-    fn database_target(&self, config: &Config, row: Option<usize>, name: &str) -> DatabaseTarget {
+    fn database_target(&self, config: &Config, row: Option<usize>, name: &str, user: &str) -> DatabaseTarget {
         let mut target = config.database_target(row, name);
+        if let Some(shares) = config.user_pool_mode(row, user).map(|mode| config.shares_connections_in(mode))
+        {
+            target.shares_connections = (shares != config.shares_connections()).then_some(shares);
+        }
         target.is_read_only |= self.has_read_only_port && !name.is_empty() && !is_console(config, name);
         target
     }

@@ -66,7 +66,7 @@ impl Client {
     /// Applies the reloaded configuration with this row of the table of databases.
     pub(super) fn reload_config(&mut self, shared: &mut WorkerState, row: Option<usize>) {
         let overrides = self.config.as_ref().map(|own| own.overrides.clone()).unwrap_or_default();
-        let of_database = shared.endpoint(row, self.is_read_only());
+        let of_database = shared.endpoint(row, self.user(), self.is_read_only());
         self.set_config(SessionConfig::new(overrides, of_database, &shared.common));
     }
 
@@ -104,8 +104,8 @@ impl Ctx<'_> {
     }
 
     /// Gives a new session the configuration of this row of the table of databases.
-    pub(super) fn use_database_row(&mut self, row: Option<usize>, is_read_only: bool) {
-        let of_database = self.shared.endpoint(row, is_read_only);
+    pub(super) fn use_database_row(&mut self, row: Option<usize>, user: &str, is_read_only: bool) {
+        let of_database = self.shared.endpoint(row, user, is_read_only);
         self.replace_session_config(SessionConfig::new(
             SessionOverrides::default(),
             of_database,

@@ -81,6 +81,9 @@ impl Login {
             interfaces: &interfaces,
         };
         let method = match rules.find_rule(&client) {
+            HbaMatch::Rule(rule) if rule.needs_known_user && !self.is_known_user => {
+                return self.require_known_user(ctx);
+            }
             HbaMatch::Rule(rule) => rule.method.clone(),
             HbaMatch::NoMatch => return self.reject_by_hba(ctx, "no pool_hba.conf entry"),
             HbaMatch::NeedsHostName => return self.look_up_host_name(ctx),

@@ -198,8 +198,10 @@ impl Login {
     /// Lets a client without a usable node wait, if one is expected.
     pub(super) fn can_wait_for_first_node(&mut self, ctx: &mut Ctx<'_>) -> bool {
         let view = &ctx.view;
-        let may_change = |node: &NodeView| node.usable && !ctx.shared.is_exempt_from_failover(node.id);
-        let may_come = view.hold == QueryHold::Writes || view.nodes.iter().any(may_change);
+        let may_change = |node: &NodeView| node.usable && !ctx.shared.is_useless_to_await(node.id);
+        let may_come = view.hold == QueryHold::Writes
+            || view.nodes.iter().any(may_change)
+            || ctx.shared.awaits_only_server();
         self.core.servers.forget_avoided_nodes();
         may_come && self.can_wait_at_login(ctx, ctx.config.failover_wait_timeout)
     }
@@ -216,7 +218,10 @@ impl Login {
             return ctx.fatal("57P03", NO_STANDBY);
         }
         let text = "all backend nodes are down, pgpool requires at least one valid node";
-        let hint = "repair the backend nodes and restart pgpool";
+        let hint = match ctx.config.pgpool_quirks {
+            true => "repair the backend nodes and restart pgpool",
+            false => "Start a server. If \"bctl nodes\" still shows it as down, run \"bctl nodes attach\".",
+        };
         ctx.fatal_with("57P03", text, None, Some(hint));
     }
 

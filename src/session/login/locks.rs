@@ -9,7 +9,7 @@
 
 use super::user_lookup::Purpose;
 use super::{Login, LoginPhase};
-use crate::pgclient::user_record::{Question, Role, UserRecord};
+use crate::pgclient::user_record::{Question, Role, Subject, UserRecord};
 use crate::session::client::{Ctx, Stage};
 use crate::shm::CountedFailure;
 
@@ -26,7 +26,7 @@ impl Login {
     pub(super) fn enter_console_without_server(&mut self, ctx: &mut Ctx<'_>) {
         let user = &ctx.client.key().user;
         crate::log!(Warning, "could not check whether console user \"{user}\" is locked");
-        match ctx.shared.auth.users.find(Question::Role, user, None, 0) {
+        match ctx.shared.auth.users.find(&Subject::new(Question::Role, user), None, 0) {
             Some(UserRecord::Role(role)) => self.on_client_role(ctx, Some(&role)),
             _ => self.on_client_role(ctx, None),
         }

@@ -46,6 +46,8 @@ pub(crate) struct Login {
     verified_host: Option<Option<String>>,
     /// The user's groups, once looked up for pool_hba.conf.
     groups: Option<Vec<String>>,
+    /// The condition `auth_query=1` of pool_hba.conf is met.
+    is_known_user: bool,
     /// System user of a client on a Unix socket.
     peer_uid: Option<u32>,
     /// The client was asked for the password of its role, so `VALID UNTIL` applies.

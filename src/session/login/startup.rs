@@ -164,7 +164,7 @@ impl Login {
             }
         }
         let minor = startup.minor();
-        let target = ctx.select_database(&startup.database);
+        let target = ctx.select_database(&startup.database, &startup.user);
         if target.is_read_only {
             // The primary may step in, and a standby may be promoted.
             options.retain(|(name, _)| !name.eq_ignore_ascii_case(READ_ONLY_SETTING));

@@ -17,9 +17,9 @@ use crate::auth::client_login::AuthMethod;
 use crate::auth::pool_passwd::Secret;
 use crate::cluster::view::ClusterView;
 use crate::pgclient::auth_query::{LookupError, LookupFailure};
-use crate::pgclient::user_record::{Question, Source, UserRecord};
+use crate::pgclient::user_record::{Question, Source, Subject, UserRecord};
 use crate::pool::{IdleFilter, Limit};
-use crate::session::client::Ctx;
+use crate::session::client::{Ctx, is_console};
 use crate::session::halt::WaitFor;
 use crate::session::worker::{UserLookup, WorkerTask};
 use crate::types::NodeId;
@@ -32,6 +32,8 @@ const CONSOLE_WAIT: Duration = Duration::from_secs(3);
 pub(super) enum Purpose {
     /// `+group` or `samerole` in pool_hba.conf.
     Groups,
+    /// `auth_query=1` in pool_hba.conf.
+    KnownUser,
     /// Authentication with this method.
     Password(AuthMethod),
     /// Lock of a user that no server will see.
@@ -42,7 +44,11 @@ pub(super) enum Purpose {
 
 impl Purpose {
     fn question(self) -> Question {
-        if matches!(self, Purpose::Password(_)) { Question::Password } else { Question::Role }
+        if matches!(self, Purpose::Password(_) | Purpose::KnownUser) {
+            Question::Password
+        } else {
+            Question::Role
+        }
     }
 }
 
@@ -62,6 +68,7 @@ impl PendingLookup {
             crate::log!(Log, "could not look up role \"{}\": sr_check_user is not set", key.user);
             return Poll::Ready(Err(LookupFailure::Login));
         }
+        let Some(subject) = subject(ctx, question) else { return Poll::Ready(Ok(UserRecord::Missing)) };
         let (mut cause, mut may_ask) = (LookupFailure::Unavailable, true);
         if let Some(done) = self.running.take_if(|lookup| lookup.answer().get().is_some())
             && let Some(answer) = done.answer().get()
@@ -69,8 +76,7 @@ impl PendingLookup {
             match answer {
                 Ok(record) if done.source.may_answer_for(self.best_source(&ctx.shared.cluster)) => {
                     ctx.shared.auth.users.put(
-                        question,
-                        &key.user,
+                        done.subject.clone(),
                         record.clone(),
                         done.source,
                         done.asked_at(),
@@ -88,7 +94,7 @@ impl PendingLookup {
             }
         }
         let best = self.best_source(&ctx.shared.cluster);
-        if let Some(record) = ctx.shared.auth.users.find(question, &key.user, best, oldest) {
+        if let Some(record) = ctx.shared.auth.users.find(&subject, best, oldest) {
             return Poll::Ready(Ok(record));
         }
         self.running.take_if(|lookup| Some(lookup.source) != best);
@@ -97,7 +103,7 @@ impl PendingLookup {
             return Poll::Ready(Err(cause));
         };
         if self.running.is_none() {
-            let lookup = Arc::new(UserLookup::new(question, key.user.clone(), source, ctx.shared.micros()));
+            let lookup = Arc::new(UserLookup::new(subject, source, ctx.shared.micros()));
             ctx.shared.tasks.push(WorkerTask::RunAuthQuery(Arc::clone(&lookup)));
             self.running = Some(lookup);
         }
@@ -114,10 +120,25 @@ impl PendingLookup {
     }
 }
 
+/// Returns the question about a client; `None` if it should be asked in the database of the client, and there is none.
+fn subject(ctx: &Ctx<'_>, question: Question) -> Option<Subject> {
+    let (config, key) = (&ctx.config, ctx.client.key());
+    let database = match () {
+        () if question == Question::Role || !config.auth_dbname.is_empty() => None,
+        () if is_console(config, &key.database) => return None,
+        () if config.has_database_table() && config.database_row.is_none() => return None,
+        () if key.is_physical_replication() => Some(config.auth_user_database()),
+        () => Some(key.dbname()),
+    };
+    Some(Subject { database: database.map(str::to_owned), ..Subject::new(question, &key.user) })
+}
+
 /// Logs a failed lookup, and makes room on a full server.
 fn report_failure(ctx: &mut Ctx<'_>, lookup: &UserLookup, error: &LookupError) {
-    let query = if lookup.question == Question::Password { "auth_query" } else { "query of pg_roles" };
-    crate::log!(Log, "{query} for user \"{}\": {error} (backend {})", lookup.user, lookup.source.node);
+    let Subject { question, user, database } = &lookup.subject;
+    let place = database.as_ref().map(|name| format!(", database \"{name}\"")).unwrap_or_default();
+    let query = if *question == Question::Password { "auth_query" } else { "query of pg_roles" };
+    crate::log!(Log, "{query} for user \"{user}\": {error} (backend {}{place})", lookup.source.node);
     if error.cause == LookupFailure::TooManyConnections {
         let filter = IdleFilter::for_limit(Limit::Server, lookup.source.node, ctx.client.key());
         ctx.shared.tasks.push(WorkerTask::CloseIdleConnections(filter));
@@ -132,6 +153,24 @@ impl Login {
             return self.start_authentication(ctx, method, PasswordChecker::Internal);
         }
         self.look_up_user(ctx, Purpose::Password(method));
+    }
+
+    /// Applies pool_hba.conf again if pool_passwd or `auth_query` has the user, and rejects the client otherwise.
+    pub(super) fn require_known_user(&mut self, ctx: &mut Ctx<'_>) {
+        let is_listed = ctx.shared.auth.passwords.get(&ctx.client.key().user).is_some();
+        match is_listed || ctx.config.auth_query.is_empty() {
+            true => self.on_user_checked(ctx, is_listed),
+            false => self.look_up_user(ctx, Purpose::KnownUser),
+        }
+    }
+
+    fn on_user_checked(&mut self, ctx: &mut Ctx<'_>, is_known: bool) {
+        self.is_known_user = is_known;
+        if is_known {
+            return self.apply_hba(ctx);
+        }
+        let text = format!("authentication failed for user \"{}\"", ctx.client.key().user);
+        self.reject_authentication(ctx, "28000", &text, "neither pool_passwd nor auth_query has the user");
     }
 
     /// Starts a lookup. With the answer, the login continues at the step `purpose`.
@@ -190,7 +229,7 @@ impl Login {
     fn on_user_record(&mut self, ctx: &mut Ctx<'_>, purpose: Purpose, record: &UserRecord) {
         ctx.client.end_cluster_wait();
         let (secret, role) = match record {
-            UserRecord::Missing => (None, None),
+            UserRecord::Missing | UserRecord::NoPassword => (None, None),
             UserRecord::Password(secret) => (Some(Rc::new(Secret::clone(secret))), None),
             UserRecord::Role(role) => (None, Some(&**role)),
         };
@@ -198,6 +237,11 @@ impl Login {
             Purpose::Groups => {
                 self.groups = Some(role.map(|role| role.groups.clone()).unwrap_or_default());
                 self.apply_hba(ctx);
+            }
+            Purpose::KnownUser => {
+                // A verifier is of no use for a login to a server.
+                ctx.client.keep_secret(secret.filter(|it| !matches!(**it, Secret::Scram(_))));
+                self.on_user_checked(ctx, *record != UserRecord::Missing);
             }
             Purpose::Password(method) => {
                 // Most users on the servers have SCRAM verifiers: unknown users get SCRAM as well, to look the same.

@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use crate::config::Config;
+use crate::config::{Config, PoolMode};
 use crate::route::RouteConfig;
 
 /// The configuration of a group of sessions, with the routing rules and the nodes that follow from it.
@@ -12,6 +12,16 @@ pub struct Endpoint {
     /// Has the routing scope of the endpoint.
     pub routes: Rc<RouteConfig>,
     pub nodes: NodePolicy,
+}
+
+/// How an endpoint differs from the common one.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub(super) struct EndpointKey {
+    /// Row in the table of databases.
+    pub(super) row: Option<usize>,
+    /// From `user_pool_mode_list`.
+    pub(super) user_mode: Option<PoolMode>,
+    pub(super) is_read_only: bool,
 }
 
 /// The nodes that the sessions of an endpoint use.
@@ -31,9 +41,11 @@ impl Endpoint {
         Endpoint { routes: Rc::new(RouteConfig::from(&*config)), config, nodes }
     }
 
-    /// Derives the endpoint for a row of the table of databases, or for `read_only_port`, from the common one.
-    pub(super) fn derive(&self, row: Option<usize>, is_read_only: bool) -> Endpoint {
-        let config = row.map_or_else(|| Config::clone(&self.config), |row| self.config.for_database_row(row));
+    /// Derives an endpoint from the common one.
+    pub(super) fn derive(&self, EndpointKey { row, user_mode, is_read_only }: EndpointKey) -> Endpoint {
+        let mut config =
+            row.map_or_else(|| Config::clone(&self.config), |row| self.config.for_database_row(row));
+        config.pool_mode = user_mode.unwrap_or(config.pool_mode);
         if is_read_only {
             return Endpoint::new(Rc::new(config.into_read_only()), NodePolicy::ReadOnly);
         }

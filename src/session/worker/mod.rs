@@ -10,10 +10,11 @@ mod rule_queues;
 mod tasks;
 mod tracked_statements;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use self::endpoint::EndpointKey;
 use crate::auth::hba::Hba;
 use crate::auth::pool_passwd::PoolPasswd;
 use crate::cache::QueryCache;
@@ -54,7 +55,7 @@ pub struct WorkerState {
     /// Endpoint of all sessions without parameters of their own.
     pub common: Endpoint,
     /// Endpoints of the rows in the table of databases that sessions have used; true: read-only ones.
-    endpoints: BTreeMap<(Option<usize>, bool), Endpoint>,
+    endpoints: HashMap<EndpointKey, Endpoint>,
     pub segment: Segment,
     /// Group lock that separates snapshots and commits of `snapshot_isolation`.
     pub snapshot_lock: SnapshotLock,
@@ -182,7 +183,7 @@ impl WorkerState {
             tracer: None,
             drained_percent: 0,
             ends_sessions: false,
-            endpoints: BTreeMap::new(),
+            endpoints: HashMap::new(),
             now,
             // In shared memory, 0 means never.
             clock: WorkerClock { unix_now: 0, origin: now, origin_micros: 1 },
@@ -211,11 +212,16 @@ impl WorkerState {
         self.plans = PlanCache::default();
     }
 
-    /// Returns the endpoint for a row in the table of databases, or for `read_only_port`; `None`: the common one.
-    pub(crate) fn endpoint(&mut self, row: Option<usize>, is_read_only: bool) -> Option<Endpoint> {
-        let derive = || self.common.derive(row, is_read_only);
-        (row.is_some() || is_read_only)
-            .then(|| self.endpoints.entry((row, is_read_only)).or_insert_with(derive).clone())
+    /// Returns the endpoint for a user of a row in the table of databases, or of `read_only_port`; `None`: the common one.
+    pub(crate) fn endpoint(
+        &mut self,
+        row: Option<usize>,
+        user: &str,
+        is_read_only: bool,
+    ) -> Option<Endpoint> {
+        let key = EndpointKey { row, user_mode: self.common.config.user_pool_mode(row, user), is_read_only };
+        let derive = || self.common.derive(key);
+        (key != EndpointKey::default()).then(|| self.endpoints.entry(key).or_insert_with(derive).clone())
     }
 
     /// Returns the result that `micros` had this long ago.
@@ -223,9 +229,17 @@ impl WorkerState {
         self.micros().saturating_sub(clock::micros(age))
     }
 
-    /// True if no failover can replace the node (`DISALLOW_TO_FAILOVER`), so that waiting is useless.
-    pub(crate) fn is_exempt_from_failover(&self, node: NodeId) -> bool {
+    /// True if waiting is useless: no failover can replace the node (`DISALLOW_TO_FAILOVER`), and it is not the only one.
+    pub(crate) fn is_useless_to_await(&self, node: NodeId) -> bool {
         self.common.config.backends().iter().any(|backend| backend.id == node && !backend.allow_to_failover)
+            && !self.awaits_only_server()
+    }
+
+    /// True if there is one server, which is used again after a restart without an operator.
+    pub(crate) fn awaits_only_server(&self) -> bool {
+        let config = &self.common.config;
+        matches!(config.backends().as_slice(), [only] if !only.allow_to_failover || config.auto_failback)
+            && !config.pgpool_quirks
     }
 
     /// Returns the time of the current event in microseconds, on the clock that all processes share.

@@ -13,7 +13,7 @@ use crate::parser::{Job, Requester};
 use crate::pgclient::auth_query::LookupError;
 use crate::pgclient::ports::PortCheck;
 use crate::pgclient::superuser::SuperuserCheck;
-use crate::pgclient::user_record::{Question, Source, UserRecord};
+use crate::pgclient::user_record::{Source, Subject, UserRecord};
 use crate::pool::{IdleFilter, ServerConn, YieldRequest};
 use crate::types::{NodeId, PoolSlot, SessionSlot};
 
@@ -86,8 +86,7 @@ pub struct CancelTarget {
 /// One question about a user, which a session shares with the thread that answers it.
 #[derive(Debug)]
 pub struct UserLookup {
-    pub question: Question,
-    pub user: String,
+    pub subject: Subject,
     pub source: Source,
     /// Microseconds of CLOCK_MONOTONIC.
     asked_at: u64,
@@ -108,8 +107,8 @@ impl CancelTarget {
 }
 
 impl UserLookup {
-    pub(crate) fn new(question: Question, user: String, source: Source, asked_at: u64) -> UserLookup {
-        UserLookup { question, user, source, asked_at, answer: OnceLock::new() }
+    pub(crate) fn new(subject: Subject, source: Source, asked_at: u64) -> UserLookup {
+        UserLookup { subject, source, asked_at, answer: OnceLock::new() }
     }
 
     pub(crate) fn asked_at(&self) -> u64 {
