@@ -187,7 +187,7 @@ impl Pool {
             self.logins.known.pop(&entry(connection.node, &connection.key));
         }
         if let Some((segment, _)) = self.shared_rows {
-            if failure.is_refusal() {
+            if failure.is_refusal() || matches!(failure.kind, FailureKind::NoPassword(_)) {
                 segment.forget_accepted_login(connection.login.id);
             }
             segment.release_login_claim(connection.login.id);

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use crate::harness::balancer::Conf;
-use crate::harness::{Balancer, Client, Cluster, ConnectTarget, ports, shared, wait};
+use crate::harness::{Balancer, Client, Cluster, ConnectTarget, ports, shared, tools, wait};
 
 fn start(conf: Conf) -> Balancer {
     let conf = conf.without_auth_query().set("auth_failure_delay", "0");
@@ -65,6 +65,21 @@ mod hosts {
     use super::*;
 
     #[test]
+    fn full_primary_leaves_no_password_to_a_standby() {
+        let cluster = Cluster::private_with_standbys(None, 1);
+        cluster.on_primary("postgres", "ALTER SYSTEM SET max_connections = 20");
+        cluster.on_primary("postgres", "ALTER SYSTEM SET superuser_reserved_connections = 19");
+        cluster.primary().stop();
+        cluster.primary().start();
+        let _last_place = Client::connect(&cluster.target(0, "postgres"));
+        let balancer = start(Conf::of(&cluster).set("failover_wait_timeout", "1"));
+        assert_eq!(
+            refusal(&balancer.target("postgres").with_user("scram_user"), "scram_user_secret"),
+            "53300"
+        );
+    }
+
+    #[test]
     fn old_password_ends_in_each_mode_and_on_a_lagging_standby() {
         let cluster = Cluster::private_with_standbys(None, 1);
         let balancers = ["transaction", "session"].map(|mode| {
@@ -76,6 +91,13 @@ mod hosts {
             let writer = balancer.target("postgres").with_user("scram_user");
             [ConnectTarget { port: *port, ..writer.clone() }, writer]
         });
+        cluster.prepare("postgres", "ALTER ROLE scram_user REPLICATION");
+        let replicate = || {
+            let mut psql = tools::psql(&targets[0][0]);
+            psql.args(["-d", "dbname=postgres replication=database", "-c", "SELECT pg_is_in_recovery()"]);
+            tools::run(psql.env("PGPASSWORD", "scram_user_secret"))
+        };
+        assert_eq!(replicate().succeeded().out, "t\n");
         let mut connected = Vec::new();
         for [reader, writer] in &targets {
             let mut pair =
@@ -92,6 +114,7 @@ mod hosts {
                 [reader, writer].map(|target| refusal(target, "scram_user_secret")) == ["28P01"; 2]
             });
         }
+        assert!(replicate().err.contains("password authentication failed"));
         for [_, writer] in &mut connected {
             writer.run(&["SELECT txid_current()"]);
         }

@@ -150,7 +150,7 @@ impl Client {
         let (view, home) = match endpoint.nodes {
             NodePolicy::AllReaders => return,
             // The primary checks the password, because a standby may still have an old one.
-            _ if self.has_unverified_password() && !self.key().is_replication() => return,
+            _ if self.has_unverified_password() && !self.key().is_physical_replication() => return,
             NodePolicy::ListedReaders => (view_with_listed_nodes(&shared.cluster, &endpoint.config), None),
             NodePolicy::ReadOnly => {
                 let mut home = home.unwrap_or_else(|| self.new_home(shared));

@@ -363,7 +363,7 @@ impl Login {
                 return;
             }
             if super::locks::prefers_standby(ctx) {
-                if !ctx.client.key().is_replication() {
+                if !ctx.client.key().is_physical_replication() {
                     self.core.servers.release_login_servers(ctx);
                 }
                 return self.enter_database(ctx);
@@ -393,7 +393,14 @@ impl Login {
             Some(why) if was_checked => self
                 .reject_password(ctx, &format!("{why}, but the server accepts it: pool_passwd is outdated")),
             Some(why) => self.reject_password(ctx, &why),
-            None if !was_checked && !is_trusted => self.reject_password(ctx, UNCHECKED_PASSWORD),
+            None if !was_checked && !is_trusted => {
+                // Other hosts must not learn which users the server trusts.
+                let is_local = ctx.client.peer().ip().is_none_or(|ip| ip.is_loopback());
+                let remedy = if is_local { format!(": {UNCHECKED_PASSWORD}") } else { String::new() };
+                let text =
+                    format!("password authentication failed for user \"{}\"{remedy}", ctx.client.key().user);
+                self.reject_authentication(ctx, "28P01", &text, UNCHECKED_PASSWORD);
+            }
             None if self.is_throttled(ctx) => self.reject_throttled(ctx),
             None => {
                 ctx.client.end_password_check(was_checked);

@@ -170,8 +170,12 @@ impl Login {
         }
         match (limit, error) {
             // The other limits may be meant to withdraw access, which a standby learns later.
-            (Limit::Server, _) if has_queue => self.try_next_server(ctx, node),
+            // A standby may also accept an old password.
+            (Limit::Server, _) if has_queue && !ctx.client.has_unverified_password() => {
+                self.try_next_server(ctx, node)
+            }
             (_, Some(error)) => ctx.client.end(Ending::Message(error.to_vec())),
+            (Limit::Server, None) => ctx.fatal("53300", "sorry, too many clients already"),
             (Limit::User, None) => {
                 ctx.fatal("53300", &format!("too many connections for role \"{}\"", key.user))
             }

@@ -37,6 +37,13 @@ impl Login {
     }
 
     fn choose_walsender_node(&self, ctx: &Ctx<'_>) -> Option<NodeId> {
+        // Logical replication connections can run SQL, so the primary checks their passwords like all others.
+        if ctx.client.has_unverified_password()
+            && !ctx.client.key().is_physical_replication()
+            && super::locks::prefers_standby(ctx)
+        {
+            return self.first_node(ctx);
+        }
         let (shared, routes) = (&*ctx.shared, &ctx.routes);
         let application = ctx.client.application_name().unwrap_or_default();
         let preferred = crate::route::application_preference(routes, application);
