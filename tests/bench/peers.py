@@ -1,4 +1,4 @@
-"""The table of the README: pgbalancer in the recommended profile, next to other poolers.
+"""The comparison of failures in the README: pgbalancer in the recommended profile, next to other poolers.
 
 doc/benchmarks.md describes their settings.
 """
