@@ -71,12 +71,12 @@ mod hosts {
         cluster.on_primary("postgres", "ALTER SYSTEM SET superuser_reserved_connections = 19");
         cluster.primary().stop();
         cluster.primary().start();
+        cluster.wait_streaming(0, 1);
         let _last_place = Client::connect(&cluster.target(0, "postgres"));
         let balancer = start(Conf::of(&cluster).set("failover_wait_timeout", "1"));
-        assert_eq!(
-            refusal(&balancer.target("postgres").with_user("scram_user"), "scram_user_secret"),
-            "53300"
-        );
+        balancer.wait_roles();
+        let target = balancer.target("postgres").with_user("scram_user");
+        assert_eq!([(); 2].map(|()| refusal(&target, "scram_user_secret")), ["53300"; 2]);
     }
 
     #[test]

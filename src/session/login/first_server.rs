@@ -58,7 +58,15 @@ impl Login {
         let view = &ctx.view;
         let wanted =
             view.primary_or_home().into_iter().chain(view.main).chain(view.nodes.iter().map(|n| n.id));
+        // A standby may accept an old password, so one failed attempt on the primary is no reason to ask it.
+        let only = view.primary.filter(|node| {
+            ctx.client.has_unverified_password()
+                && view.is_usable(*node)
+                && !view.is_suspect(*node)
+                && !ctx.shared.is_useless_to_await(*node)
+        });
         wanted
+            .filter(|node| only.is_none_or(|only| only == *node))
             .filter(|node| self.core.servers.is_node_usable(ctx, *node))
             .min_by_key(|node| view.is_suspect(*node))
     }
