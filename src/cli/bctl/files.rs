@@ -14,7 +14,7 @@ use super::output::{Output, print};
 use super::report::parameters_of;
 use super::settings::Format;
 use super::table;
-use crate::config::{self, Config, Show};
+use crate::config::{self, Config};
 
 /// Placeholder for secrets.
 const SECRET: &str = "*****";
@@ -89,12 +89,7 @@ pub(super) fn diff(api: &mut Api<'_>, out: Output, path: &Path) -> Result<bool, 
 
 /// Returns all parameters of a file in the format of the server.
 fn parameter_values(config: &Config) -> BTreeMap<String, String> {
-    match config::show(config, "all") {
-        Some(Show::Rows(rows)) => {
-            rows.into_iter().map(|row| (row.item, escape_control(&row.value))).collect()
-        }
-        _ => BTreeMap::new(),
-    }
+    config::describe_all(config).into_iter().map(|it| (it.name, escape_control(&it.value))).collect()
 }
 
 #[derive(Debug, PartialEq, Eq)]
