@@ -368,7 +368,7 @@ impl Segment {
         self.store(at.map(|at| at + 1), 0);
     }
 
-    fn store_max(&self, place: Option<usize>, value: u64) {
+    pub(super) fn store_max(&self, place: Option<usize>, value: u64) {
         if let Some(word) = self.word(place) {
             word.fetch_max(value, Ordering::AcqRel);
         }

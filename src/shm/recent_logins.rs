@@ -91,7 +91,8 @@ impl Segment {
 
     /// Records that a client or a server has another password for the user than the known one.
     pub fn record_password_mismatch(&self, user: &str, now: u64) {
-        self.store(self.layout.login_word(self.keyed_hash(user), MISMATCH), now);
+        // A worker reads the clock once per loop, so a later call may bring an earlier time.
+        self.store_max(self.layout.login_word(self.keyed_hash(user), MISMATCH), now);
     }
 
     /// Returns when that has last happened, or a later time; 0: never.
@@ -124,4 +125,12 @@ impl Segment {
         let [at, check] = [0, 1].map(|word| self.load(self.layout.login_word(set.0, 2 * way + word)));
         (LoginId(at ^ check), at)
     }
+}
+
+#[test]
+fn time_of_a_mismatch_never_goes_back() {
+    let segment = Segment::create(super::Sizes::default()).unwrap();
+    segment.record_password_mismatch("ann", 7);
+    segment.record_password_mismatch("ann", 5);
+    assert_eq!(segment.password_mismatch_at("ann"), 7);
 }

@@ -150,12 +150,24 @@ fn tracer(context: &ChildContext) -> Option<Tracer> {
     })
 }
 
+/// Returns one moment as an `Instant` and on the clock that all processes share. A pause between the two reads would shift all
+/// times of this worker against those of the others, so the quicker of two attempts counts.
+fn read_both_clocks() -> (Instant, u64) {
+    let read = || {
+        let now = Instant::now();
+        let micros = sys::clock::monotonic_micros();
+        (now.elapsed(), (now, micros))
+    };
+    read().min(read()).1
+}
+
 fn worker_state(context: &ChildContext) -> WorkerState {
-    let (config, now) = (Rc::new(context.config.clone()), Instant::now());
+    let config = Rc::new(context.config.clone());
+    let (now, micros) = read_both_clocks();
     let mut shared = WorkerState::new(context.index, context.segment, config, now, seed());
     shared.clock.unix_now = sys::clock::unix_seconds();
     shared.time_slice = Some(TIME_SLICE);
-    shared.clock.origin_micros = sys::clock::monotonic_micros();
+    shared.clock.origin_micros = micros;
     shared.cache = QueryCache::new(&context.config, context.segment).map(Rc::new);
     shared.tracer = tracer(context);
     shared.auth.passwords = Rc::new(check_login::load_passwords(context));
