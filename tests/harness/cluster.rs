@@ -226,7 +226,11 @@ fn join_or_start(dir: &Path, private: Option<tempfile::TempDir>, layout: &Layout
 }
 
 fn start(dir: &Path, &Layout { version, standbys, hosts }: &Layout) -> PathBuf {
-    let servers = tempfile::Builder::new().prefix("pgbalancer-test.").tempdir().unwrap().keep();
+    let servers = tempfile::Builder::new()
+        .prefix("pgbalancer-test.")
+        .tempdir_in(super::process::scratch_dir())
+        .unwrap()
+        .keep();
     let hba = dir.join("cluster.hba");
     std::fs::write(&hba, HBA).unwrap();
     let mut script = script();

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use nix::sys::signal::{Signal, kill};
+use nix::sys::statvfs::{FsFlags, statvfs};
 use nix::unistd::{Pid, Uid, User};
 
 use super::wait;
@@ -37,9 +38,22 @@ fn as_server_user_with(options: &[&str], program: &Path) -> Command {
     command
 }
 
+/// Returns the directory for the files of servers and of pgbalancer: one in memory, if it has room and can hold scripts.
+///
+/// Tests copy a cluster every few seconds. On a disk, each fsync would wait for those copies, sometimes for longer than
+/// pgbalancer waits for its state files. `hosts::primary_record` tests slow and full disks on purpose.
+pub(crate) fn scratch_dir() -> PathBuf {
+    const MEMORY: &str = "/dev/shm";
+    let is_usable = statvfs(MEMORY).is_ok_and(|it| {
+        it.blocks() * it.fragment_size() >= 8 << 30 && !it.flags().contains(FsFlags::ST_NOEXEC)
+    });
+    if is_usable && std::env::var_os("TMPDIR").is_none() { MEMORY.into() } else { std::env::temp_dir() }
+}
+
 /// Creates a directory that the ordinary user can read and write; removed when dropped.
 pub(crate) fn server_dir(name: &str) -> tempfile::TempDir {
-    let dir = tempfile::Builder::new().prefix(&format!("pgbalancer-{name}.")).tempdir().unwrap();
+    let dir =
+        tempfile::Builder::new().prefix(&format!("pgbalancer-{name}.")).tempdir_in(scratch_dir()).unwrap();
     std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
     give_to_server_user(dir.path());
     dir

@@ -207,7 +207,7 @@ fn streaming_standby_is_reattached_by_auto_failback() {
     assert_eq!(scripts.wait_runs("failback", 1), [expected_arguments(&cluster, 1, 0, 0, 0)]);
     balancer.wait_log("request auto failback, node id:1");
     balancer.wait_log(&format!("=== Failback done. reconnect host 127.0.0.1({}) ===", cluster.nodes[1].port));
-    assert_eq!(status_file(&balancer), "up\nup\nup\n");
+    wait::until_equal("up\nup\nup\n".to_owned(), || status_file(&balancer));
 }
 
 #[test]

@@ -113,7 +113,7 @@ fn primary_that_starts_late_is_awaited() {
         balancer.wait_roles();
         assert_unchanged(&balancer, &cluster);
         assert!(scripts.recorded_runs("failover").is_empty());
-        assert!(!status_file(&balancer).contains("down"), "{}", status_file(&balancer));
+        wait::until_true("the status file", || !status_file(&balancer).contains("down"));
     }
 }
 
