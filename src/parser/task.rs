@@ -26,6 +26,8 @@ pub enum Task {
     InnerOfPrepare,
     /// [`Columns::copy_additions`].
     CopyAdditions(Columns),
+    /// [`sql::fingerprint`] and [`sql::outline`].
+    Outline,
 }
 
 /// Result of the [`Task`] with the same name.
@@ -37,6 +39,7 @@ pub enum Answer {
     ReplaceCalls(Result<(Option<String>, VolatileCalls), NotReplicable>),
     InnerOfPrepare(Option<(usize, usize)>),
     CopyAdditions(Option<CopyAdditions>),
+    Outline(sql::Fingerprint, String),
     /// The parser process has exceeded a limit, or has ended.
     Failed,
 }
@@ -53,6 +56,7 @@ impl Task {
                 }
                 Answer::Parse(query.parse, query.statements)
             }
+            Task::Outline => Answer::Outline(sql::fingerprint(bytes), sql::outline(text)),
             Task::StarSource => Answer::StarSource(sql::star_source(text)),
             Task::ExpandDefaults(columns, width) => {
                 Answer::ExpandDefaults(columns.expand_defaults(text, *width))

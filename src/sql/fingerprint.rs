@@ -12,6 +12,7 @@
 //! | `VALUES (1, 'a'::date), (DEFAULT, NULL)` | `values(?::date)` |
 
 use memchr::{memchr, memchr2};
+use serde::{Deserialize, Serialize};
 
 /// Maximum of [`Fingerprint::length`].
 const MAX_LENGTH: usize = 4096;
@@ -21,7 +22,7 @@ const LITERAL: u8 = b'?';
 const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// Hash of a normalised text.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Fingerprint {
     /// Never 0.
     pub key: u64,

@@ -44,7 +44,7 @@ pub use parse_cache::ParseCache;
 pub use prepared_text::{inner_of_prepare, with_arguments};
 pub use quote::quote_literal;
 pub use read_only::READ_ONLY_SETTING;
-pub use redact::{comments, shorten, summary, without_literals};
+pub use redact::{comments, outline, shorten, summary, without_literals};
 pub use settings::{
     Argument, NAME_CONTEXT, TRANSACTION_LIMITS, is_placeholder, milliseconds, named_settings,
 };

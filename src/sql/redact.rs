@@ -115,6 +115,22 @@ pub fn summary(text: &[u8], parse: ParseOutcome, max: usize) -> String {
     shorten(&words.join(" "), max)
 }
 
+/// Returns what rules and statistics need of a text that is too long to keep: its comments, and then its summary.
+pub fn outline(text: &str) -> String {
+    /// Bytes of comments that are kept from each end of the text, where libraries put their tags.
+    const MAX_COMMENTS: usize = 32 << 10;
+    const MAX_SUMMARY: usize = 4096;
+    let mut comments = comments(text);
+    comments.retain(|it| it.contains('=') && it.len() <= MAX_COMMENTS);
+    let total: usize = comments.iter().map(|it| it.len()).sum();
+    let mut end = 0;
+    comments.retain(|it| {
+        end += it.len();
+        end <= MAX_COMMENTS || total - end < MAX_COMMENTS
+    });
+    comments.join("\n") + "\n" + &shorten(&without_literals(text), MAX_SUMMARY)
+}
+
 /// Cuts a text to `max` bytes. Keeps its start, its end and its outer FROM, which may follow a long list of columns.
 pub fn shorten(text: &str, max: usize) -> String {
     const GAP: &str = " ... ";

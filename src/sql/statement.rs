@@ -118,6 +118,11 @@ impl ParsedQuery {
         })
     }
 
+    /// Sets the fingerprint of a text that is not kept.
+    pub fn set_fingerprint(&self, fingerprint: Fingerprint) {
+        self.fingerprint.set(Some(fingerprint));
+    }
+
     /// True for a single INSERT.
     #[inline]
     pub fn is_insert(&self) -> bool {

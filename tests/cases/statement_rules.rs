@@ -241,6 +241,26 @@ fn route_moves_only_reads() {
 }
 
 #[test]
+fn rules_match_texts_that_are_too_long_to_keep() {
+    let setup = Setup::new("long_texts", &[("session_memory_limit", "4096")]);
+    let value = format!(", '{}'", "x".repeat(996));
+    let read = |column: &str, kilobytes: usize, tag: &str| {
+        format!("SELECT {column} FROM t WHERE n::text IN ('0'{}) {tag}", value.repeat(kilobytes))
+    };
+    let mut client = setup.connect();
+    for condition in ["STATEMENT 'SELECT n FROM t WHERE n::text IN ($1)'", "TAG 'job=export'"] {
+        client.query(&format!("PGPOOL RULE 'r' {condition} REJECT")).succeeded();
+        let (blocked, other) = (read("n", 1100, "/*job='export'*/"), read("-n", 1100, "/*job='import'*/"));
+        assert_eq!(client.query(&blocked).error_code(), "57B01", "{condition}");
+        assert_eq!(client.extended(&blocked, &[]).error_code(), "57B01", "{condition}");
+        assert_eq!(client.query_value(&other), "0");
+        assert_eq!(client.extended(&other, &[]).succeeded().value().as_deref(), Some("0"));
+    }
+    assert_eq!(client.query_value(&read("n", 5000, "")), "0");
+    setup.balancer.wait_log("bytes with rule \"r\": raise session_memory_limit");
+}
+
+#[test]
 fn statement_must_meet_all_conditions() {
     let setup = Setup::new("rule_match", &[]);
     let mut alice = Client::connect(&setup.balancer.target(&setup.database).with_user("alice"));

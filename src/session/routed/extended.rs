@@ -229,14 +229,15 @@ impl Routed {
         };
         let name = body.get(..end).unwrap_or_default();
         check_statement_name(name)?;
-        let query = Rc::new(ParsedQuery::too_long(body.get(end + 1..).unwrap_or_default()));
-        let (node, _) = self.route_in_batch(ctx, &query, b"")?;
+        let (query, outline) = self.outline_long_text(ctx, header, rest, end + 1)?;
+        let query = Rc::new(query);
+        let (node, _) = self.route_in_batch(ctx, &query, outline.as_bytes())?;
         let id = self.core.state.add_statement(
             ctx,
             &self.core.requests,
             name,
             &query,
-            Rc::default(),
+            outline.as_bytes().into(),
             PrepareSource::OnlyOnNode(node),
         );
         send_parse(ctx, &self.core.servers, node, name, TOO_LONG_STATEMENT.as_bytes(), id);

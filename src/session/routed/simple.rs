@@ -8,13 +8,13 @@ use super::plan::{Messages, Plan};
 use crate::console;
 use crate::pool::OutstandingRequest;
 use crate::route::WriteKind;
-use crate::session::client::{Ctx, TOO_LONG_STATEMENT, logs_messages};
+use crate::session::client::{Ctx, logs_messages};
 use crate::session::core::requests::StatementKind;
 use crate::session::halt::{Step, WaitFor};
 use crate::session::statements::forget_statement;
 use crate::sql::{Kind, ParseOutcome, ParsedQuery, Statement};
 use crate::types::NodeId;
-use crate::wire::frame::{self, Header};
+use crate::wire::frame::Header;
 use crate::wire::frontend;
 
 impl Routed {
@@ -112,8 +112,8 @@ impl Routed {
     /// Handles a query that is too long to be parsed.
     #[inline(never)]
     pub(super) fn long_query(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
-        let query = ParsedQuery::too_long(frame::body(rest));
-        let length = self.send_unparsed(ctx, header, rest, query, TOO_LONG_STATEMENT.as_bytes())?;
+        let (query, outline) = self.outline_long_text(ctx, header, rest, 0)?;
+        let length = self.send_unparsed(ctx, header, rest, query, outline.as_bytes())?;
         self.note_setting_names(rest.get(..length).unwrap_or_default());
         Ok(length)
     }
@@ -124,7 +124,7 @@ impl Routed {
         self.send_unparsed(ctx, header, rest, query, b"(function call)")
     }
 
-    /// Sends a message that cannot be parsed, which counts as an opaque write. `name`: its text in the log.
+    /// Sends a message that cannot be parsed, which counts as an opaque write. `name`: its text for rules and the log.
     fn send_unparsed(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -135,7 +135,7 @@ impl Routed {
     ) -> Step {
         self.drain(ctx)?;
         let query = Rc::new(query);
-        let plan = self.plan(ctx, &query, b"", Messages::Simple)?;
+        let plan = self.plan(ctx, &query, name, Messages::Simple)?;
         let node = plan.node;
         self.begin_request(ctx, Some(node));
         self.core.requests.exclude_last_request();

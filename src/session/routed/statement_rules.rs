@@ -6,11 +6,13 @@ use smallvec::SmallVec;
 
 use super::Routed;
 use crate::config::Timeout;
-use crate::session::client::Ctx;
+use crate::parser::{Answer, Task};
+use crate::session::client::{Ctx, TOO_LONG_STATEMENT};
 use crate::session::core::servers::{WAITED_TOO_LONG, is_in_use};
 use crate::session::halt::{Halt, WaitFor};
 use crate::shm::CountedFailure;
 use crate::sql::ParsedQuery;
+use crate::wire::frame::{self, Header};
 
 /// Microseconds without progress after which a session that keeps a connection exceeds `max_concurrent`. The running statements
 /// may wait for its locks or its connection, and no server can detect that deadlock.
@@ -70,6 +72,45 @@ impl Routed {
         }
         self.router.demand_route(self.core.state.rules(ctx, query, text).route());
         Ok(())
+    }
+
+    /// Classifies a text that is too long to keep, and returns a short one that stands for it. `start`: its offset in the
+    /// body of the message.
+    ///
+    /// Such a message is usually streamed. But if a rule may depend on its text, the message waits until it is complete, and a
+    /// parser process finds its fingerprint and tags. A message beyond `session_memory_limit` is streamed with a warning,
+    /// because a rule for one statement must not make others fail.
+    pub(super) fn outline_long_text(
+        &self,
+        ctx: &mut Ctx<'_>,
+        header: Header,
+        rest: &[u8],
+        start: usize,
+    ) -> Result<(ParsedQuery, String), Halt> {
+        let received =
+            frame::body(rest.get(..header.length).unwrap_or(rest)).get(start..).unwrap_or_default();
+        let query = ParsedQuery::too_long(received);
+        let Some(rule) = self.core.state.rules(ctx, &query, b"").find_rule_for_texts().map(|it| it.name)
+        else {
+            return Ok((query, TOO_LONG_STATEMENT.to_owned()));
+        };
+        // The job of the parser has a copy.
+        if !ctx.exceeds_memory_limit(2 * header.length) {
+            if rest.len() < header.length {
+                return Err(Halt::Incomplete);
+            }
+            let text = memchr::memchr(0, received).and_then(|end| received.get(..end)).unwrap_or(received);
+            if let Answer::Outline(fingerprint, outline) = ctx.run_parser_task(Task::Outline, text)? {
+                query.set_fingerprint(fingerprint);
+                return Ok((query, format!("{TOO_LONG_STATEMENT} {outline}")));
+            }
+        }
+        crate::log!(
+            Warning,
+            "could not compare a statement of {} bytes with rule \"{rule}\": raise session_memory_limit or parser_memory_limit",
+            header.length
+        );
+        Ok((query, TOO_LONG_STATEMENT.to_owned()))
     }
 
     /// Lets the statement wait until `query_wait_timeout`.

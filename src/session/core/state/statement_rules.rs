@@ -2,7 +2,7 @@
 
 use super::ServerState;
 use crate::admin::RuleRoute;
-use crate::session::client::{Client, Ctx};
+use crate::session::client::{Client, Ctx, TOO_LONG_STATEMENT};
 use crate::session::halt::Halt;
 use crate::session::worker::WorkerState;
 use crate::shm::{CountedFailure, FixedStr, RuleCount, StatementRule};
@@ -78,20 +78,35 @@ impl<'a> RuleMatcher<'a> {
         }
     }
 
+    /// Returns a rule for this session that has a condition on the text.
+    pub(crate) fn find_rule_for_texts(self) -> Option<&'a StatementRule> {
+        let mut rules = self.shared.rules.all().iter();
+        rules.find(|rule| (rule.fingerprint != 0 || !rule.tag.is_empty()) && self.matches_session(rule))
+    }
+
+    fn matches_session(self, rule: &StatementRule) -> bool {
+        let is = |wanted: &FixedStr<64>, name: &[u8]| wanted.is_empty() || wanted.as_str().as_bytes() == name;
+        is(&rule.user, self.client.user().as_bytes())
+            && is(&rule.database, self.client.key().database.as_bytes())
+            && is(&rule.application, self.state.parameters().get("application_name").unwrap_or_default())
+    }
+
     #[cold]
     fn matches(self, rule: &StatementRule) -> bool {
-        let RuleMatcher { state, client, query, text, .. } = self;
-        let is = |wanted: &FixedStr<64>, name: &[u8]| wanted.is_empty() || wanted.as_str().as_bytes() == name;
+        let RuleMatcher { query, text, .. } = self;
+        let too_long = TOO_LONG_STATEMENT.as_bytes();
         // A session must be able to release its locks.
         let is_exempt = |it: &Statement| it.kind.ends_transaction() || matches!(it.kind, Kind::Begin(_));
         let is_statement = match rule.fingerprint {
             0 => !query.single().is_some_and(is_exempt),
+            // Without rules, all streamed texts share one row in the statistics. A rule for that row applies to all of them.
+            fingerprint if text.starts_with(too_long) && fingerprint == sql::fingerprint(too_long).key => {
+                true
+            }
             fingerprint => fingerprint == query.fingerprint(text).key,
         };
         is_statement
-            && is(&rule.user, client.user().as_bytes())
-            && is(&rule.database, client.key().database.as_bytes())
-            && is(&rule.application, state.parameters().get("application_name").unwrap_or_default())
+            && self.matches_session(rule)
             && rule.tag.as_str().split_once('=').is_none_or(|(key, value)| has_tag(text, key, value))
     }
 }
