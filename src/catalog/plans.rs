@@ -359,6 +359,10 @@ impl PlanCache {
         let row =
             if row.is_for_standbys && !lookup.is_read_only { ModelRow { version: 0, ..row } } else { row };
         let freshness = Freshness::of(&row, &plan.effects, is_marked, lookup.arrival, lookup.micros);
+        debug_assert!(
+            !(is_marked && row.epoch < lookup.arrival.epoch) || matches!(freshness, Freshness::Outdated(_)),
+            "a statement accepts no model from before DDL on its names"
+        );
         // Other statements have not waited, so the model may be too old for them.
         let present = Moment { epoch: u64::MAX, time: lookup.micros };
         let trusted_for = match Freshness::of(&row, &plan.effects, is_marked, present, lookup.micros) {

@@ -94,6 +94,9 @@ const YIELD_INTERVAL: Duration = Duration::from_millis(50);
 /// Time after which a request of another worker is dropped, unless it is repeated.
 const YIELD_TIMEOUT: Duration = Duration::from_millis(100);
 
+const _: () =
+    assert!(YIELD_TIMEOUT.as_millis() > YIELD_INTERVAL.as_millis(), "a repeated request has no gap");
+
 /// Maximum number of limits for which other workers are asked at once.
 const MAX_REQUESTS: usize = 16;
 
@@ -260,6 +263,14 @@ impl Pool {
     /// Gives a released connection to others, if it is their turn. Returns false if it stays.
     pub(super) fn hand_over(&mut self, wire: &mut dyn Transport, slot: PoolSlot, now: Instant) -> bool {
         let Some(connection) = self.peek(slot) else { return false };
+        debug_assert!(
+            connection.outstanding.is_empty() || !matches!(connection.phase, Phase::Idle),
+            "a connection that moves runs nothing"
+        );
+        debug_assert!(
+            self.claims.claims.is_sorted_by_key(|claim| claim.since),
+            "the oldest claim comes first"
+        );
         let is_due = |(request, until): &(YieldRequest, Instant)| {
             now < *until && self.must_yield(request, connection, now)
         };
@@ -279,6 +290,10 @@ impl Pool {
             && matches!(claim.claimant, Claimant::Pool(_))
             && self.peek(slot).is_some_and(|it| matches!(it.phase, Phase::Idle))
         {
+            debug_assert!(
+                self.peek(slot).is_some_and(|it| it.node == claim.node && it.key == claim.key),
+                "only an equal login is reused"
+            );
             self.assign(slot, Holder::Session(session));
             self.outcomes.push(Outcome::CheckedOut { session, pool_slot: slot });
         } else if can_reuse {

@@ -354,6 +354,7 @@ impl Service {
         let segment = self.context.segment;
         let old = find_row(&segment, dbname);
         let has_changed = checked.model.as_ref().is_some_and(|model| model.digest != old.digest);
+        debug_assert!(start.epoch >= old.epoch, "the epoch of a model never goes back");
         let is_announced = start.epoch != old.epoch;
         // A standby can confirm a model of the primary, but it may lack DDL that has passed through pgbalancer.
         let is_from_standby =

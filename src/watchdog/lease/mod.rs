@@ -113,6 +113,9 @@ const LEASE_TIME: Duration = Duration::from_secs(5);
 /// Time after which another member may rely on the end of a lease.
 const EXPIRY_TIME: Duration = Duration::from_millis(5500);
 
+const _: () =
+    assert!(EXPIRY_TIME.as_millis() > LEASE_TIME.as_millis(), "a lease ends before others rely on that");
+
 /// A server in the role of the primary. Unknown numbers are 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Primary {
@@ -200,4 +203,20 @@ pub struct Grant {
     /// The choice of the members, if it overrides the checks of this one.
     pub follow: Option<Primary>,
     pub statement: Statement,
+}
+
+impl Grant {
+    /// Returns the grant. Debug builds check the invariants that both protocols share.
+    fn checked(self, now: Duration) -> Grant {
+        if let Some((node, until)) = self.lease.filter(|(_, until)| *until > now) {
+            debug_assert_eq!(
+                self.statement.backed.map(|it| it.node),
+                Some(node),
+                "others learn of each lease, here until {until:?}"
+            );
+            debug_assert!(self.may_promote_until <= now, "a member with a lease promotes nothing");
+        }
+        debug_assert!(!self.statement.is_free || self.lease.is_none(), "a free member has no lease");
+        self
+    }
 }

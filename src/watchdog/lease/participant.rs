@@ -120,6 +120,7 @@ impl Participant {
             follow: self.roster.granted().filter(|_| !self.may_choose && self.is_connected(now)),
             statement,
         }
+        .checked(now)
     }
 
     /// Returns the request that is due, after the last grant is in force. Its result must be passed to `on_answer`.

@@ -152,6 +152,7 @@ impl Update {
         if is_in_order {
             self.use_lock(&mut roster);
         }
+        debug_assert!(roster.term >= known.term, "terms never go back");
         roster
     }
 

@@ -10,6 +10,9 @@ use crate::shm::PromotionNeed;
 /// Time for which the choice of an operator overrides the order of the timelines.
 const FORCE_TIME: Duration = Duration::from_secs(15);
 
+const _: () =
+    assert!(FORCE_TIME.as_millis() > EXPIRY_TIME.as_millis(), "the choice outlasts the wait for leases");
+
 /// This member. Times may count from any origin.
 #[derive(Debug, Default)]
 pub struct Voter {
@@ -97,5 +100,6 @@ impl Voter {
                 is_forced,
             },
         }
+        .checked(now)
     }
 }
