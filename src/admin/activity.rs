@@ -160,6 +160,22 @@ pub fn session_snapshots(context: &Context<'_>) -> Vec<SessionSnapshot> {
     sessions
 }
 
+/// Returns the number of calls that run on the servers now, by fingerprint, user and database.
+pub fn running_calls(context: &Context<'_>) -> HashMap<(String, String, String), u64> {
+    let mut calls = HashMap::new();
+    for (index, _) in workers(context.segment) {
+        for (slot, row) in sessions_of(context.segment, index) {
+            if row.status == SessionStatus::ExecuteCommand {
+                let fingerprint =
+                    StatementFingerprint(context.segment.session_fingerprint(index, slot as usize));
+                let key = (fingerprint.to_string(), row.user.to_string(), row.database.to_string());
+                *calls.entry(key).or_default() += 1;
+            }
+        }
+    }
+    calls
+}
+
 /// Returns what each client does, here and `elsewhere`. `processes` are those of the servers that have answered.
 pub fn session_activity(
     context: &Context<'_>,

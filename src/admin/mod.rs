@@ -35,7 +35,8 @@ use thiserror::Error;
 pub use access::AccessLevel;
 pub use activity::{
     ACTIVITY_SETTINGS_SQL, ACTIVITY_SQL, LockReport, MAX_REPORTED_STATEMENT, MemberSessions, ServerProcess,
-    SessionActivity, SessionServer, SessionSnapshot, locks, session_activity, session_snapshots,
+    SessionActivity, SessionServer, SessionSnapshot, locks, running_calls, session_activity,
+    session_snapshots,
 };
 pub use adaptive::{AdaptiveReport, NodeScore, adaptive_report, scores_text};
 pub use cache::{CacheReport, cache};

@@ -319,6 +319,7 @@ async function holdersOfAFullPoolAreNamedAndEnded(page) {
     await ask(incident);
     const start = Date.now();
     await holders.filter({ hasText: cause }).waitFor();
+    if (incident === 'long statements') await see(firstStatement(page).filter({ hasText: 'pg_sleep' }), /^\d{2,3} %$/);
     if (incident === 'migration') await see(page.locator('.blocking'), 'ALTER TABLE stock');
     console.error(`${incident}: named after ${Date.now() - start} ms`);
     await shoot(page, 'holders');
@@ -326,6 +327,12 @@ async function holdersOfAFullPoolAreNamedAndEnded(page) {
     await confirm(page, `${verb} them`);
     await ask('serve the waiting client');
   }
+  await ask('flood');
+  const start = Date.now();
+  await page.locator('.note, .statements tbody tr:first-child').filter({ hasText: 'generate_series' }).first().waitFor();
+  console.error(`flood: named after ${Date.now() - start} ms`);
+  await shoot(page, 'flood');
+  await ask('end the flood');
 }
 
 async function incompleteAnswerIsMarkedAndOvercome(page) {

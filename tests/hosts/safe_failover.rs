@@ -189,6 +189,20 @@ fn instances_without_an_election_promote_nothing() {
 }
 
 #[test]
+fn clean_failover_is_one_event() {
+    let trial = Trial::start(ANY_ONE, |conf| conf);
+    let workload = trial.start_workload();
+    trial.site.cluster.nodes[0].kill();
+    trial.finish(workload).assert_sound();
+    let (joined, steps) = (trial.bctl("events"), trial.bctl("events --steps"));
+    assert_contains(&joined, &format!("failover  node {0}  0 -> {0}  (took ", trial.wait_primary()));
+    for step in ["failover_start", "failover_end", "node 0  up -> down", "primary -> standby"] {
+        assert!(steps.contains(step) && !joined.contains(step), "{step}\n{joined}\n{steps}");
+    }
+    assert!(!steps.contains("failover_refused"), "{steps}");
+}
+
+#[test]
 fn standby_follows_after_a_silent_failure() {
     let trial = Trial::start(ANY_ONE, |conf| conf);
     let workload = trial.start_workload();

@@ -193,6 +193,7 @@ fn dashboard_names_what_holds_a_full_pool() {
     });
     let mut waiter = Client::connect(&balancer.target("shop"));
     let (mut migration, mut holders) = (Client::connect(&cluster.target(0, "shop")), Vec::new());
+    let mut floods = Vec::new();
     browse(balancer.rest_port(), "holders", |change| {
         let sql = match change {
             // The server shows only the start of this text.
@@ -202,6 +203,14 @@ fn dashboard_names_what_holds_a_full_pool() {
                 migration.run(&["BEGIN", "ALTER TABLE stock ADD note text"]);
                 "DELETE FROM stock".to_owned()
             }
+            "flood" => {
+                return floods.push(start_load(
+                    &balancer,
+                    "SELECT count(*) FROM generate_series(1, 20000)",
+                    "-c 10",
+                ));
+            }
+            "end the flood" => return floods.clear(),
             _ => return drop(waiter.read_until_ready().succeeded()),
         };
         holders = Vec::from([(); 2].map(|()| Client::connect(&balancer.target("shop"))));

@@ -60,11 +60,13 @@ export interface History {
   waiting: number[]
   own_errors: number[]
   busiest: { statement: string; calls: number; load: number }[][]
+  busiest_now: { statement: string; calls: number; load: number }[]
   primary: (number | null)[]
   nodes: NodeHistory[]
 }
 
 export interface Event {
+  failover?: number
   id: number
   at: number
   kind: string

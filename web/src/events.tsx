@@ -2,12 +2,6 @@
 import type { Event } from './api'
 import { duration, isByOperator, reason, sentence, time, tone } from './format'
 
-const STEPS = ['node_status', 'primary', 'promotion', 'replication', 'failover_refused', 'failover_end']
-
-/** Events this many seconds before a failover can be its cause, and those after it its effect. */
-const CAUSE_SECONDS = 2
-const EFFECT_SECONDS = 30
-
 export interface Entry {
   event: Event
   /** Oldest first; only a failover has steps. */
@@ -16,28 +10,11 @@ export interface Entry {
 
 const endOf = (entry: Entry) => entry.steps.find((step) => step.kind === 'failover_end')
 
-function isStepOf(failover: Entry, event: Event, isLatest: boolean): boolean {
-  const end = endOf(failover)
-  if (end === undefined) return STEPS.includes(event.kind)
-  const isEffect = event.kind === 'replication' || tone(event) === 'good' || (event.kind === 'promotion' && event.new === end.new)
-  return isLatest && isEffect && event.at - end.at <= EFFECT_SECONDS
-}
-
 /** Joins the events of each failover. Both lists begin with the newest one. */
 export function entriesOf(events: Event[]): Entry[] {
-  const entries: Entry[] = []
-  let failover: Entry | undefined
-  for (const event of events.toReversed()) {
-    if (event.kind === 'failover_start') {
-      const isCause = ({ kind, node, old, at }: Event) =>
-        kind === 'promotion' ? old === event.old && isByOperator(event) : kind === 'node_status' && node === event.node && event.at - at <= CAUSE_SECONDS
-      const causes = entries.splice(entries.findLastIndex((entry) => !isCause(entry.event)) + 1)
-      failover = { event, steps: causes.map((entry) => entry.event) }
-      entries.push(failover)
-    } else if (failover && isStepOf(failover, event, failover === entries.at(-1))) failover.steps.push(event)
-    else entries.push({ event, steps: [] })
-  }
-  return entries.reverse()
+  const isStep = (event: Event) => (event.failover ?? event.id) !== event.id
+  const steps = events.filter(isStep).reverse()
+  return events.filter((event) => !isStep(event)).map((event) => ({ event, steps: steps.filter((step) => step.failover === event.id) }))
 }
 
 /** Returns colour, sentence and explanation. */

@@ -3,9 +3,6 @@ import { useEffect, useRef, useState } from 'preact/hooks'
 import { type Event, get, type History, RequestError } from './api'
 import { isListed } from './format'
 
-/** Number of events kept, as many as the server keeps. */
-const MAX_EVENTS = 1024
-
 export interface Polled<T> {
   data?: T
   /** Reason why the last request failed. `data` is older then. */
@@ -59,19 +56,19 @@ export function usePolled<T>(path: string, seconds: number): Polled<T> {
 }
 
 /**
- * Returns the recorded events, newest first. Only new ones are requested again.
+ * Returns the recorded events, newest first. After a new one all are requested again, since it may add earlier ones to a failover.
  * `start`: start time of the server, which numbers its events from then.
  */
 export function useEvents(start: number | undefined): Event[] {
-  const [events, setEvents] = useState<{ start?: number; rows: Event[] }>({ rows: [] })
+  const [events, setEvents] = useState<{ start?: number; last: number; rows: Event[] }>({ last: 0, rows: [] })
   const latest = useRef(events)
   latest.current = events
   useRepeated(
     async () => {
-      const known = latest.current.start === start ? latest.current.rows : []
-      const path = `events?follow=0&since=${known[0]?.id ?? 0}`
-      const found = await get<{ events: Event[] }>(path).catch(() => ({ events: [] }))
-      if (found.events.length > 0) setEvents({ start, rows: [...found.events.filter(isListed).toReversed(), ...known].slice(0, MAX_EVENTS) })
+      const after = (id: number) => get<{ events: Event[] }>(`events?follow=0&since=${id}`).then((found) => found.events, () => [])
+      if (latest.current.start === start && (await after(latest.current.last)).length === 0) return
+      const all = (await after(0)).toReversed()
+      if (all[0]) setEvents({ start, last: all[0].id, rows: all.filter(isListed) })
     },
     2,
     `${start}`,
@@ -90,8 +87,7 @@ export function useHistory(): Polled<History> {
       const next = await get<History>(`history?since=${since}`).catch((failure) => setError(text(failure)))
       if (next === undefined) return
       setError(undefined)
-      if (next.last === since && since > 0) return
-      known.current = known.current && next.last > since ? joined(known.current, next) : next
+      known.current = known.current && next.last >= since ? joined(known.current, next) : next
       setHistory(known.current)
     },
     2,
@@ -126,6 +122,7 @@ function joined(old: History, next: History): History {
     waiting: join(old.waiting, next.waiting),
     own_errors: join(old.own_errors, next.own_errors),
     busiest: join(old.busiest, next.busiest),
+    busiest_now: next.busiest_now,
     primary: join(old.primary, next.primary),
     nodes,
   }

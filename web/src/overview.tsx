@@ -32,7 +32,7 @@ export function Tiles({ history, events }: { history: History; events: Event[] }
 }
 
 export function Busiest({ history, hasStandbys, mayChange }: { history?: History; hasStandbys: boolean; mayChange: boolean }) {
-  const statements = usePolled<{ statements: Statement[] }>('statements', 5).data?.statements ?? []
+  const statements = usePolled<{ statements: Statement[] }>('statements', 2).data?.statements ?? []
   const rules = usePolled<{ rules: Rule[] }>('statements/rules', 5)
   if (statements.length === 0) return null
   return (

@@ -18,7 +18,7 @@ export const abridged = (text: string) => text.replace(/(?<=^SELECT ).*?(?= FROM
 
 /** Number of measurements that contain statements, and of those that count as the present. */
 const KEPT = 180
-const RECENT = 3
+const RECENT = 1
 
 export interface Row extends Statement {
   key: string
@@ -39,7 +39,7 @@ const COLUMNS: [string, (row: Row) => number | null | undefined, (value: number)
 
 /** Returns the statements with their share of the load, the busiest first. */
 export function rowsOf(statements: Statement[], history: History | undefined): Row[] {
-  const recent = history?.busiest.slice(-RECENT).flat() ?? []
+  const recent = history ? [...history.busiest.slice(-RECENT).flat(), ...history.busiest_now] : []
   const total = sum(recent, (one) => one.load)
   const rows = statements.map((statement) => {
     const key = `${statement.fingerprint ?? ''} ${statement.user}@${statement.database}`
@@ -79,8 +79,7 @@ export function StatementsPage({ history, query, mayChange }: { history?: Histor
       </div>
       <StatementTable rows={rows} history={history} {...shared} />
       <p class="hint">
-        Load compares the 20 busiest statements of the last 15 s. Other figures count since the start. Saved estimates the gain of automatic preparation. A call counts when it ends:{' '}
-        <a href="#/sessions">Sessions</a> shows the running ones.
+        Load compares the 20 busiest statements of the last 5 to 10 s, with their running calls. Other figures count completed calls since the start. Saved estimates the gain of automatic preparation.
       </p>
     </>
   )

@@ -8,7 +8,16 @@ use serde::Serialize;
 use super::error::ApiError;
 use super::request::{MatchedEndpoint, RequestHead, parse_number};
 use crate::api::json;
-use crate::shm::{EventRow, RecordedEvents, Ring};
+use crate::shm::{EventKind, EventRow, RecordedEvents, Ring};
+
+/// Kinds of events that belong to a failover while it runs, besides those that are named after it.
+const STEPS: [&str; 6] = ["node_status", "primary", "role", "promotion", "replication", "failback"];
+
+/// Time before a failover in which the loss of the primary is its cause. The supervisor records both in one step.
+const CAUSE_SECONDS: f64 = 2.0;
+
+/// Time after a failover in which returning nodes are its effect.
+const EFFECT_SECONDS: f64 = 30.0;
 
 /// Event.
 #[derive(Serialize, JsonSchema)]
@@ -30,6 +39,9 @@ pub struct Event {
     pub new: String,
     /// Reason.
     pub reason: String,
+    /// Number of the `failover_start` of which this event is a step. Only lists have it, because a cause precedes the start.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failover: Option<u64>,
 }
 
 /// Recorded events.
@@ -51,6 +63,7 @@ impl From<&EventRow> for Event {
             old: row.old.to_string(),
             new: row.new.to_string(),
             reason: row.reason.to_string(),
+            failover: None,
         }
     }
 }
@@ -67,7 +80,47 @@ pub struct EventQuery {
 
 impl From<&RecordedEvents> for EventList {
     fn from(recorded: &RecordedEvents) -> EventList {
-        EventList { events: recorded.rows.iter().map(Into::into).collect(), missed: recorded.missed }
+        let mut events: Vec<Event> = recorded.rows.iter().map(Into::into).collect();
+        for (at, start) in recorded.rows.iter().enumerate() {
+            if start.kind == EventKind::FailoverStart {
+                mark_steps(start, events.split_at_mut(at));
+            }
+        }
+        EventList { events, missed: recorded.missed }
+    }
+}
+
+/// Marks the causes, steps and effects of a failover. `rest` begins with its start.
+fn mark_steps(start: &EventRow, (earlier, rest): (&mut [Event], &mut [Event])) {
+    let start = Event::from(start);
+    let is_cause = |event: &&mut Event| match event.kind {
+        "promotion" => {
+            event.old == start.old && (start.reason.starts_with("switchover") || start.reason == "detached")
+        }
+        "node_status" => event.node == start.node && start.at - event.at <= CAUSE_SECONDS,
+        _ => false,
+    };
+    for event in earlier.iter_mut().rev().take_while(is_cause) {
+        event.failover = Some(start.id);
+    }
+    let mut rest = rest.iter_mut();
+    let end = loop {
+        let Some(event) = rest.next() else { return };
+        if event.kind.starts_with("failover") || STEPS.contains(&event.kind) {
+            event.failover = Some(start.id);
+        }
+        if event.kind == "failover_end" {
+            break event;
+        }
+    };
+    let is_effect = |event: &&mut Event| match event.kind {
+        _ if event.at - end.at > EFFECT_SECONDS => false,
+        "promotion" => event.new == end.new,
+        "node_status" => matches!(&*event.new, "waiting" | "up"),
+        kind => matches!(kind, "replication" | "failback" | "role"),
+    };
+    for event in rest.take_while(is_effect) {
+        event.failover = Some(start.id);
     }
 }
 
@@ -105,6 +158,7 @@ pub fn stream_text(recorded: &RecordedEvents, at: f64) -> String {
         old: String::new(),
         new: missed.to_string(),
         reason: "events were lost before they could be sent".to_owned(),
+        failover: None,
     });
     let mut text = String::new();
     for event in missed.into_iter().chain(recorded.rows.iter().map(Event::from)) {
@@ -118,7 +172,6 @@ pub fn stream_text(recorded: &RecordedEvents, at: f64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shm::EventKind;
 
     #[test]
     fn events_are_formatted_for_the_stream() {

@@ -2,7 +2,7 @@
 //! where statements run.
 
 use std::cell::RefCell;
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -10,6 +10,7 @@ use serde::Serialize;
 use super::ReportContext;
 use super::error::ApiError;
 use super::request::MatchedEndpoint;
+use super::statement_load::{LoadCounts, StatementLoad};
 use crate::admin::{self, Context};
 use crate::types::NodeId;
 
@@ -21,20 +22,6 @@ const MAX_SAMPLES: usize = 720;
 
 /// Number of samples that keep their statements: 15 minutes.
 const SAMPLES_WITH_STATEMENTS: usize = 180;
-
-/// Number of statements in a sample.
-const MAX_STATEMENTS: usize = 20;
-
-/// Load of a statement between two measurements.
-#[derive(Clone, Debug, Serialize, JsonSchema)]
-pub(super) struct StatementLoad {
-    /// `FINGERPRINT USER@DATABASE`.
-    pub statement: String,
-    /// Calls per second.
-    pub calls: f64,
-    /// Seconds of completed calls per second.
-    pub load: f64,
-}
 
 /// Measurements of a node, one for each time in `at`; null if the node was not configured.
 #[derive(Serialize, JsonSchema)]
@@ -74,6 +61,8 @@ pub(super) struct HistoryReport {
     pub own_errors: Vec<f64>,
     /// The 20 statements with the most load, highest first; empty after 15 minutes.
     pub busiest: Vec<Vec<StatementLoad>>,
+    /// The next entry of `busiest`, as far as it is known now.
+    pub busiest_now: Vec<StatementLoad>,
     /// Node number of the primary; null if there was none.
     pub primary: Vec<Option<usize>>,
     /// Measurements of each node.
@@ -121,34 +110,7 @@ struct Samples {
     before: Option<(u64, Vec<(NodeId, Counters)>)>,
     /// Own errors until the last sample.
     own_errors: u64,
-    /// Calls and milliseconds of each statement until the last sample.
-    statements: HashMap<String, (u64, f64)>,
-}
-
-impl Samples {
-    /// Returns the statements that took the most time in the `seconds` since the last call.
-    fn measure_statements(&mut self, context: &Context<'_>, seconds: f64) -> Vec<StatementLoad> {
-        let before = std::mem::take(&mut self.statements);
-        let mut busiest = Vec::new();
-        for row in admin::statements(context) {
-            // The row for the rest also grows by the whole past of each displaced statement.
-            let Some(fingerprint) = row.fingerprint else { continue };
-            let statement = format!("{fingerprint} {}@{}", row.user, row.database);
-            let (calls, millis) = before.get(&statement).copied().unwrap_or_default();
-            if row.calls > calls {
-                busiest.push(StatementLoad {
-                    statement: statement.clone(),
-                    calls: rounded((row.calls - calls) as f64 / seconds),
-                    load: ((row.total_ms - millis).max(0.0) * 1e3 / seconds).round() / 1e6,
-                });
-            }
-            self.statements.insert(statement, (row.calls, row.total_ms));
-        }
-        busiest.sort_by(|one, other| other.load.total_cmp(&one.load));
-        busiest.truncate(MAX_STATEMENTS);
-        busiest.shrink_to_fit();
-        busiest
-    }
+    statements: LoadCounts,
 }
 
 /// Samples of the last hour.
@@ -167,7 +129,8 @@ impl History {
         let nodes = admin::nodes(context);
         let counters: Vec<_> = nodes.iter().map(|node| (node.id, counters(context, node.id))).collect();
         let before = samples.before.replace((context.now, counters.clone()));
-        let busiest = samples.measure_statements(context, passed.unwrap_or(SAMPLE_SECONDS) as f64);
+        let (busiest, counts) = samples.statements.measure(context, passed.unwrap_or(SAMPLE_SECONDS) as f64);
+        samples.statements = counts;
         let errors_before = std::mem::replace(&mut samples.own_errors, context.segment.own_errors());
         // The first sample needs earlier counters to compare with.
         let (Some((_, before)), Some(seconds)) = (before, passed) else { return };
@@ -252,6 +215,7 @@ pub(super) fn history(
         waiting: rows.iter().map(|row| row.waiting).collect(),
         own_errors: rows.iter().map(|row| rounded(row.own_errors as f64 / row.seconds)).collect(),
         busiest: rows.iter().map(|row| row.busiest.clone()).collect(),
+        busiest_now: samples.statements.measure(&view.admin, SAMPLE_SECONDS as f64).0,
         primary: rows.iter().map(|row| row.primary).collect(),
         nodes: backends.iter().map(|backend| node_history(backend.id, &rows)).collect(),
     })

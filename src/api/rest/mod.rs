@@ -25,6 +25,7 @@ mod prometheus_text;
 mod reference_page;
 mod report;
 mod request;
+mod statement_load;
 mod statement_rules;
 mod statements;
 

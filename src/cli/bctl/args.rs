@@ -166,6 +166,9 @@ pub(super) enum Command {
         /// Show readings instead: results of health checks, statistics and process starts
         #[arg(short, long)]
         readings: bool,
+        /// Show each step of a completed failover, instead of one line
+        #[arg(long)]
+        steps: bool,
     },
     /// Show the server's parameters, or check a configuration file on this host
     Config {

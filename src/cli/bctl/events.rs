@@ -21,18 +21,47 @@ pub(super) fn list(
     out: Output,
     since: Option<u64>,
     readings: bool,
+    shows_steps: bool,
 ) -> Result<(), Failure> {
     let since = since.map(|number| format!("&since={number}")).unwrap_or_default();
     let readings = if readings { "&readings=1" } else { "" };
     let answer = api.get(&format!("{}{since}{readings}", EVENTS.path))?;
     out.print_report(&answer, |format| {
         let events = objects(&answer.value, EVENTS.key);
+        let events = if shows_steps { events } else { join_failovers(&events) };
         match format {
             Format::Table => format_list(&events, &EVENTS, format),
             _ => events.iter().map(|event| format_event(event) + "\n").collect(),
         }
     });
     Ok(())
+}
+
+/// Replaces the steps of each completed failover by one event. Refusals and lasting faults of other nodes stay visible.
+fn join_failovers(events: &[Value]) -> Vec<Value> {
+    let shown = |event: &Value| {
+        let steps =
+            || events.iter().filter(|it| it["failover"].is_u64() && it["failover"] == event["failover"]);
+        let [start, end] =
+            ["failover_start", "failover_end"].map(|kind| steps().find(|it| it["kind"] == kind));
+        let Some((start, end)) = start.zip(end).filter(|(start, end)| start["old"] != end["new"]) else {
+            return Some(event.clone());
+        };
+        if event == end {
+            let seconds = end["at"].as_f64().unwrap_or(0.0) - start["at"].as_f64().unwrap_or(0.0);
+            let mut joined = end.clone();
+            joined["kind"] = "failover".into();
+            joined["reason"] =
+                format!("took {seconds:.1} s; {}", start["reason"].as_str().unwrap_or("")).into();
+            return Some(joined);
+        }
+        let is_last =
+            steps().rfind(|it| it["kind"] == event["kind"] && it["node"] == event["node"]) == Some(event);
+        let is_fault = matches!(event["new"].as_str(), Some("down" | "quarantine" | "not following"));
+        (event["kind"] == "failover_refused" || is_last && is_fault && event["node"] != start["node"])
+            .then(|| event.clone())
+    };
+    events.iter().filter_map(shown).collect()
 }
 
 /// Prints new events, one per line (JSON: one object per line), until the server ends the stream.

@@ -154,9 +154,9 @@ fn run_command(command: Command, settings: &Settings, out: Output, joined: bool)
             Some(Watchdog::Stop) => simple("/watchdog/stop", "Watchdog stopped successfully")?,
             Some(Watchdog::Info) | None => report::watchdog(&mut api()?, out, "/watchdog/info")?,
         },
-        Command::Events { follow, since, readings } => match follow {
+        Command::Events { follow, since, readings, steps } => match follow {
             true => events::follow(&mut api()?, out, since, readings)?,
-            false => events::list(&mut api()?, out, since, readings)?,
+            false => events::list(&mut api()?, out, since, readings, steps)?,
         },
         Command::Config { command } => match command {
             Config::Show { name } => report::parameters(&mut api()?, out, name.as_deref())?,

@@ -13,7 +13,7 @@ use super::reconcile::Reconciler;
 use super::request::{Action, Input, NodeStates, Reply, Request, Ticket};
 use super::scripts::Scripts;
 use super::switchover::Switchover;
-use crate::cluster::probe::succession::Refusal;
+use crate::cluster::probe::succession::{Obstacle, Refusal};
 use crate::log::Level;
 use crate::shm::{FailoverReason, NodeStatus, QueryHold};
 use crate::sys::process::ProcessId;
@@ -37,6 +37,8 @@ pub struct Manager {
     pub(super) successor: Option<NodeId>,
     /// Why the last attempt has promoted no server.
     pub(super) refusal: Option<Refusal>,
+    /// Obstacle of the last attempt, even if it was not reported as a refusal.
+    pub(super) last_obstacle: Option<Obstacle>,
     pub(super) reconciler: Reconciler,
     /// Nodes that were down when the last one in use failed. This host's network may have been the cause.
     pub(super) lost_together: Vec<NodeId>,
@@ -124,6 +126,7 @@ impl Manager {
             last_primary: None,
             successor: None,
             refusal: None,
+            last_obstacle: None,
             reconciler: Reconciler::default(),
             lost_together: Vec::new(),
             retry_promotion_at: None,
@@ -468,6 +471,9 @@ impl Manager {
         self.scripts.postponed.retain(|_| primary.is_none());
         self.last_primary = primary.or(self.last_primary);
         self.successor = self.successor.filter(|_| primary.is_none());
+        if primary.is_some() {
+            self.last_obstacle = None;
+        }
         if primary.is_some() && self.refusal.take().is_some() {
             self.act(Action::SetRefusal(None));
         }

@@ -185,9 +185,14 @@ impl Manager {
     }
 
     pub(super) fn note_refusal(&mut self, refusal: &Refusal) {
-        // The first time, a standby may have read the last messages of a primary that has just died.
-        let is_reachable = |it: &Refusal| matches!(it.obstacle, Obstacle::PrimaryReachable(_));
-        if is_reachable(refusal) && self.refusal.as_ref().is_some_and(is_reachable) {
+        let earlier = self.last_obstacle.replace(refusal.obstacle.clone());
+        if earlier.is_none() && refusal.obstacle.may_pass_soon() {
+            return self.log(Level::Log, format!("the failover needs another attempt: {}", refusal.obstacle));
+        }
+        if matches!(
+            (&refusal.obstacle, earlier),
+            (Obstacle::PrimaryReachable(_), Some(Obstacle::PrimaryReachable(_)))
+        ) {
             self.retry_promotion_at = self.retry_promotion_at.max(Some(self.now + REACHABLE_RETRY_INTERVAL));
         }
         if self.refusal.as_ref() != Some(refusal) {

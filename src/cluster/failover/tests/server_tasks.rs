@@ -119,6 +119,19 @@ fn promotion_ends_when_another_node_is_the_primary() {
 }
 
 #[test]
+fn passing_obstacle_is_a_refusal_only_if_it_stays() {
+    let mut rig = Rig::new(by_sql());
+    let refusal = Refusal { obstacle: Obstacle::PrimaryReachable(2), candidate: Some(2), loss: None };
+    rig.fail(0);
+    for is_published in [false, true] {
+        rig.pass(seconds(1));
+        let script = rig.running.remove(0);
+        let lines = rig.step(Input::ScriptEnded { script, end: ScriptEnd::Refused(refusal.clone()) });
+        assert_eq!(lines.contains(&"> refusal true".to_owned()), is_published);
+    }
+}
+
+#[test]
 fn refusal_is_published_once_and_can_be_overruled() {
     let mut rig = Rig::new(by_sql());
     let refusal = Refusal { obstacle: Obstacle::LossLimit, candidate: Some(2), loss: None };

@@ -102,6 +102,18 @@ pub enum Obstacle {
     OtherInstance,
 }
 
+impl Obstacle {
+    /// True if it is normal right after the death of a primary: its server still shuts down, or the standbys still read its
+    /// last messages. Operators hear of a refusal only if the next attempt fails, too.
+    pub fn may_pass_soon(&self) -> bool {
+        use Obstacle::{PrimaryReachable, PrimaryRuns, StillReplaying, StillStreaming, Untested};
+        matches!(
+            self,
+            PrimaryRuns(_) | PrimaryReachable(_) | StillStreaming(_) | StillReplaying(_) | Untested(_)
+        )
+    }
+}
+
 impl Display for Obstacle {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         match self {
@@ -259,7 +271,21 @@ impl Election<'_> {
         match self.find_obstacle(primary, reach, &assessment).or_else(expiry) {
             Some(Obstacle::Unwatched) => refuse(Obstacle::Unwatched, None),
             Some(obstacle) => refuse(obstacle, Some(loss)),
-            None => Ok(Successor::Elected { node, loss }),
+            None => {
+                debug_assert!(
+                    !self.is_final || candidates.iter().all(|it| assessment.reach(it.id()) <= Some(reach)),
+                    "no candidate has more WAL than the successor"
+                );
+                debug_assert!(
+                    Quorum::parse(&primary.synchronous.standby_names).is_some() || self.policy.allows(loss),
+                    "asynchronous loss is limited"
+                );
+                debug_assert!(
+                    !assessment.standing(node).needs_rebuild(),
+                    "a replaced or diverged server is never elected"
+                );
+                Ok(Successor::Elected { node, loss })
+            }
         }
     }
 
