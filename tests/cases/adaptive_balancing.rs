@@ -2,7 +2,6 @@
 //! The statistics are shown, kept over a restart, and reset on request.
 
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -65,19 +64,15 @@ fn slow_node_gets_few_reads_and_a_worse_score() {
     for algorithm in ["adaptive", "peak_ewma"] {
         let fixture = BalancingFixture::new("learned_slow", algorithm, |conf| conf);
         let mut client = fixture.client();
-        // The fast node may be taken for the slow one for a while, but only if something else has delayed it.
-        let (mut on, mut held_up) = ([0, 0], false);
+        // `simulation::balancer` tests in virtual time how soon that happens.
+        let mut on = [0, 0];
         wait::until_true("most reads to go to the fast node", || {
             let before = on[0];
             for _ in 0..60 {
-                let begun = Instant::now();
                 let is_fast = client.query_value("SELECT slow()") != fixture.ports[0];
                 on[usize::from(is_fast)] += 1;
-                held_up |= is_fast && begun.elapsed() > Duration::from_millis(100);
             }
-            let slow = on[0] - before;
-            assert!(slow < 20 || held_up, "{algorithm}: {slow} of 60 went to the slow node");
-            slow < 20
+            on[0] - before < 20
         });
         let queries = standby_column(&mut client, "total_queries");
         assert!(queries[0] >= on[0] as f64 && queries[1] >= on[1] as f64, "{queries:?}");
@@ -93,11 +88,13 @@ fn slow_node_gets_few_reads_and_a_worse_score() {
         assert_eq!((&stats["enabled"], &stats["algorithm"]), (&true.into(), &"adaptive".into()));
         assert!(stats["ai_routed_queries"].as_u64().unwrap() >= (on[0] + on[1]) as u64, "{stats}");
         assert_eq!(stats["backends"].as_array().unwrap().len(), 3, "{stats}");
-        let route = post(&fixture.balancer, "/api/v1/route", "{\"sql\":\"SELECT slow()\"}").success_json();
-        let expected = |at: usize| route["scores"][at]["expected_ms"].as_f64().unwrap();
-        if on[0] > 0 && !held_up {
-            assert!(expected(0) > expected(1), "{route}");
-        }
+        wait::until_true("a worse score of the slow node", || {
+            client.query("SELECT slow()").succeeded();
+            let route =
+                post(&fixture.balancer, "/api/v1/route", "{\"sql\":\"SELECT slow()\"}").success_json();
+            let expected = |at: usize| route["scores"][at]["expected_ms"].as_f64().unwrap();
+            expected(0) > expected(1)
+        });
     }
 }
 

@@ -80,9 +80,7 @@ fn reports_and_dumps_cause_no_statement_on_the_primary() {
             .set("database_name1", "'*'"),
     );
     let targets = [ConnectTarget { port, ..by_port.target(&database) }, by_name.target("reports")];
-    for target in &targets {
-        wait::until("a known standby", wait::LIMIT, || Client::try_connect(target, &[]).ok()).terminate();
-    }
+
     tools::run(
         tools::psql(&ConnectTarget { port, ..by_port.unix_target(&database) }).args(["-c", REPORT[1]]),
     )
@@ -127,7 +125,7 @@ fn reads_follow_the_nodes_of_their_database() {
     });
     let cluster = fixture.cluster;
     let read_only = ConnectTarget { port, ..fixture.target() };
-    let reader = wait::until("a known standby", wait::LIMIT, || Client::try_connect(&read_only, &[]).ok());
+    let reader = Client::connect(&read_only);
     let mut clients = [fixture.client(), reader];
     let nodes = |client: &mut Client| (0..10).map(|_| node_of(cluster, client)).collect::<BTreeSet<_>>();
     clients[0].query("INSERT INTO t VALUES (2)").succeeded();

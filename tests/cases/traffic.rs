@@ -1,7 +1,6 @@
 //! SHOW POOL_TRAFFIC (statements by user, database and node) and the log of slow statements.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
 
 use crate::harness::balancer::Conf;
 use crate::harness::{Balancer, Client, shared, wait};
@@ -81,11 +80,9 @@ fn slow_statements_are_logged_with_their_time_and_their_node() {
     let balancer = Balancer::start(Conf::of(cluster).weights([1, 0, 0]));
     let mut client = Client::connect(&balancer.target(&database));
     client.query("SELECT pg_sleep(0.2), 'unlogged'").succeeded();
+    client.query("PGPOOL SET log_min_duration_statement TO 60000").succeeded();
+    client.query("SELECT pg_sleep(0.2), 'below the limit'").succeeded();
     client.query("PGPOOL SET log_min_duration_statement TO 100").succeeded();
-    let begun = Instant::now();
-    client.query("SELECT 'quick'").succeeded();
-    // On a busy machine, it may be logged rightly.
-    let was_quick = begun.elapsed().as_millis() < 100;
     client.query("SELECT pg_sleep(0.2), 'simple'").succeeded();
     client.parse("", "SELECT pg_sleep(0.2), 'unnamed'").bind("", "", &[]).execute("", 0).sync().send();
     client.read_until_ready().succeeded();
@@ -94,9 +91,9 @@ fn slow_statements_are_logged_with_their_time_and_their_node() {
     client.read_until_ready().succeeded();
     balancer.wait_log("execute nap: SELECT pg_sleep($1::float), 'named'\n");
     let log = balancer.log();
-    let mut slow: Vec<&str> =
+    let slow: Vec<&str> =
         log.lines().filter_map(|line| line.split_once("duration: ")).map(|(_, rest)| rest).collect();
-    slow.retain(|line| was_quick || !line.ends_with("'quick'"));
+
     assert_eq!(slow.len(), 3, "{slow:?}");
     for (line, end) in slow.iter().zip([
         " ms  statement: SELECT pg_sleep(0.2), 'simple'",

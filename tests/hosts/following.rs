@@ -136,9 +136,9 @@ fn replaced_primary_stays_detached_after_its_restart() {
 fn writes_leave_a_primary_that_was_replaced() {
     let cluster = Cluster::private();
     cluster.prepare("postgres", LEDGER);
-    // Far above the time limit below.
+    // The default period.
     let conf =
-        Conf::of(&cluster).with_fixed_read_node().set("sr_check_period", "60").set("num_init_children", "16");
+        Conf::of(&cluster).with_fixed_read_node().set("sr_check_period", "10").set("num_init_children", "16");
     let balancer = Balancer::start(conf);
     let workload = Workload::start(&[balancer.target("postgres")], 8, cluster.targets());
     let mut in_transaction = Client::connect(&balancer.target("postgres"));
@@ -153,7 +153,7 @@ fn writes_leave_a_primary_that_was_replaced() {
     balancer.wait_log("find_primary_node: primary node is 1");
     let took = abandoned.elapsed();
     eprintln!("the new primary was found after {took:?}");
-    assert!(took < Duration::from_secs(10), "{took:?}");
+    assert!(took < Duration::from_secs(3), "{took:?}");
     wait::until_equal("primary".to_owned(), || column(&balancer, "role")[1].clone());
     // Writes that were sent before the change may still run.
     workload.wait_writes();

@@ -243,7 +243,7 @@ fn worker_killed_during_commit_is_logged_and_not_waited_for() {
     let worker = nix::unistd::Pid::from_raw(balancer.worker_of(&writer));
     nix::sys::signal::kill(worker, nix::sys::signal::Signal::SIGKILL).unwrap();
     assert_eq!(reader.read_until_ready().value().as_deref(), Some("0"));
-    assert!(begin.elapsed() < Duration::from_secs(8));
+    assert!(begin.elapsed() < Duration::from_secs(4));
     balancer.wait_log("a worker died while committing a transaction on all nodes");
 }
 

@@ -322,13 +322,15 @@ fn failed_introspections_lock_no_valid_token_out() {
     let flood = |balancer: &Balancer| -> Vec<_> {
         (0..50).map(|n| Bearer::start(balancer, "alice", &format!("wrong{n}"))).collect()
     };
-    let begun = Instant::now();
     flood(&balancer).iter_mut().for_each(|client| assert_ne!(client.result(), "ok"));
     assert_eq!(log_in(&balancer, "alice", &tokens[0]), "ok");
 
-    let limited = Instant::now();
-    flood(&balancer).iter_mut().for_each(|client| assert_eq!(client.result(), "28000"));
-    assert!(limited.elapsed().as_millis() >= 500 || begun.elapsed().as_secs() > 10, "50 requests per second");
+    // Failures expire, so one more flood may be needed to reach the limit.
+    wait::until_true("a limit of 50 requests per second", || {
+        let begun = Instant::now();
+        flood(&balancer).iter_mut().for_each(|client| assert_eq!(client.result(), "28000"));
+        begun.elapsed().as_millis() >= 500
+    });
 
     balancer.rewrite(|conf| conf.set("auth_failure_delay", "10000"));
     balancer.reload();

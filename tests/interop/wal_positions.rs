@@ -6,7 +6,7 @@ use crate::harness::balancer::Conf;
 use crate::harness::{Balancer, Client, Cluster, wait};
 
 /// Far below the interval at which PostgreSQL writes WAL by itself (15 s).
-const LIMIT: Duration = Duration::from_secs(6);
+const LIMIT: Duration = Duration::from_secs(3);
 
 fn wait_for_standby(cluster: &Cluster, client: &mut Client, what: &str) {
     wait::until(what, LIMIT, || {

@@ -103,6 +103,16 @@ fn balancer_runs_are_reproducible() {
 }
 
 #[test]
+fn slow_node_loses_reads_in_the_first_second() {
+    let peak_ewma = POLICIES.iter().position(|name| name.to_lowercase().contains("ewma")).unwrap();
+    for policy in [OURS, peak_ewma] {
+        let sent = measure_run(&scenario::one_slow("slow"), policy, 7).sent;
+        let [fast, slow] = [sent[0][0], sent[1][0]];
+        assert!(2 * slow < fast, "{}: {slow} against {fast}", POLICIES[policy]);
+    }
+}
+
+#[test]
 fn similar_nodes_get_their_weights() {
     let mut worst = 0.0_f64;
     for scenario in scenario::similar() {

@@ -106,7 +106,7 @@ fn equal(name: &'static str, load: f64) -> Scenario {
 }
 
 /// One of three nodes has a fifth of the speed.
-fn one_slow(name: &'static str) -> Scenario {
+pub(super) fn one_slow(name: &'static str) -> Scenario {
     Scenario { slowness: vec![1.0, 5.0, 1.0], target: Target::Unequal, ..equal(name, 0.6) }
 }
 
