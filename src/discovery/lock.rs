@@ -61,6 +61,11 @@ impl LockWatch {
         self.reported_at = asked_at;
     }
 
+    /// True if the agent of the leader has not confirmed the last answer.
+    pub fn is_silent(&self) -> bool {
+        self.is_silent
+    }
+
     /// Returns the member that may get writes now. If the source has not answered for the lifetime of a lock, the roles
     /// that the servers report count again: the primary may have been replaced meanwhile.
     ///

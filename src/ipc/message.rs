@@ -6,6 +6,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::service_command::ServiceCommand;
 pub use crate::admin::StopMode;
 use crate::admin::{DatabaseChange, MoveOptions, ReloadReport, SessionId, Weight};
 use crate::cluster::failover;
@@ -17,16 +18,6 @@ use crate::shm::{EventNote, StatementRule};
 use crate::sys::socket::{receive_packet, send_packet};
 use crate::types::NodeId;
 use crate::watchdog::ClusterCommand;
-use crate::watchdog::payload::Proposal;
-
-/// Name of the channel process in the table of roles.
-pub const CHANNEL: &str = "member_channel";
-
-/// Name of the move process in the table of roles.
-pub const MOVE_PROCESS: &str = "cluster_move";
-
-/// Name of the process that loads the models of the catalogs.
-pub const CATALOG_PROCESS: &str = "catalog";
 
 /// Requests of a child.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -114,15 +105,15 @@ pub enum Request {
     Adopt(Setting, Version),
     /// Tell whether the pause of this database, or of all, has left no running work.
     ConfirmPause(Option<String>),
-    /// Result of [`ChildCommand::Share`].
+    /// Result of `ChannelCommand::Share`.
     Shared(failover::Ticket, Answer),
     /// Record an event. The only request without a reply.
     NoteEvent(EventNote),
     /// Keep this record of the replication check for the next failover. Not answered.
     NoteRecord(Box<Record>),
-    /// Pass [`ChildCommand::OfferRecord`] on. Not answered.
+    /// Pass `WatchdogCommand::OfferRecord` on. Not answered.
     OfferRecord(Box<SharedRecord>),
-    /// Pass [`ChildCommand::StoredRecord`] on. Not answered.
+    /// Pass `CheckCommand::StoredRecord` on. Not answered.
     StoredRecord(Option<Box<SharedRecord>>),
 }
 
@@ -165,7 +156,7 @@ impl From<ClusterCommand> for Request {
     }
 }
 
-/// Commands from the supervisor to a child.
+/// Commands from the supervisor to a worker. Those for the services are in `service_command`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChildCommand {
     /// Send a cancel request to the servers of the session with this key.
@@ -177,12 +168,6 @@ pub enum ChildCommand {
         /// Sent back when it is done.
         ticket: Ticket,
     },
-    /// For the watchdog process: join (true) or leave the watchdog cluster.
-    SetWatchdogMembership(bool),
-    /// For the watchdog process: send this command to the other members.
-    ClusterCommand(ClusterCommand),
-    /// For the channel process: have the other members follow this command.
-    Share(failover::Ticket, Box<Request>),
     /// The cancel request that this worker passed on has been carried out.
     Cancelled(Ticket),
     /// Cancel the running statement of this session, if it still has this slot.
@@ -211,29 +196,11 @@ pub enum ChildCommand {
     YieldConnections(YieldRequest),
     /// Cancel what the session with this process ID, if it is here, runs on nodes other than that of the process.
     CancelOnOtherNodes(i32),
-    /// For the move process: begin a check or a move.
-    StartMove(MoveOptions),
-    /// For the move process: undo the move, unless it has switched.
-    CancelMove,
     /// Exit, unless a client has connected.
     ExitIfIdle,
     /// Close this percentage of all sessions, each between two transactions.
     Drain(u8),
-    /// For the replication check: check the nodes now.
-    CheckNodes,
-    /// For the replication check: accept this node as the next primary.
-    AcceptPrimary(NodeId),
-    /// For the replication check: an operator has accepted the loss of the logical slots of this former primary.
-    GiveUpSlots(NodeId),
-    /// For the replication check: the new program of an upgrade writes the record of the primary from now on.
-    StopRecording,
-    /// For the watchdog process: store this record of the primary while this member leads.
-    OfferRecord(Box<SharedRecord>),
-    /// For the replication check: the store has this record of the primary.
-    StoredRecord(Option<Box<SharedRecord>>),
-    /// For the watchdog process: propose a change of a node to the other members.
-    Propose(Proposal),
-    /// For workers: node states or query holds have changed; retry the sessions that wait for this.
+    /// Node states or query holds have changed; retry the sessions that wait for this.
     ClusterChanged,
     /// A client may be waiting at the listening sockets without a wakeup by the kernel.
     AcceptClients,
@@ -255,11 +222,11 @@ impl Ticket {
 
 /// Messages that a child receives.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum FromSupervisor {
+pub enum FromSupervisor<C = ChildCommand> {
     /// Reply to the oldest request without one.
     Answer(Answer),
     /// A command.
-    Command(ChildCommand),
+    Command(C),
     /// The supervisor is dead: exit.
     #[serde(skip)]
     Disconnected,
@@ -288,6 +255,11 @@ impl ToSupervisor {
 
     /// Returns the next message, if there is one.
     pub fn recv(&self) -> Option<FromSupervisor> {
+        self.recv_as()
+    }
+
+    /// Returns the next message for a process with the commands `C`, if there is one.
+    pub fn recv_as<C: DeserializeOwned>(&self) -> Option<FromSupervisor<C>> {
         match receive(&self.fd) {
             Received::Message(incoming) => Some(incoming),
             Received::Nothing => None,
@@ -333,7 +305,12 @@ pub(crate) fn socket_pair() -> (ToSupervisor, OwnedFd) {
     (ToSupervisor::new(theirs), ours)
 }
 
-/// Sends a reply or a command to a child.
+/// Sends a command to a service; returns false if the process is gone or does not keep up.
+pub(crate) fn send_to_service(fd: &OwnedFd, command: impl ServiceCommand) -> bool {
+    serde_json::to_vec(&FromSupervisor::Command(command)).is_ok_and(|packet| send_packet(fd, &packet).is_ok())
+}
+
+/// Sends a reply to a child, or a command to a worker.
 ///
 /// # Errors
 /// The child is gone, or does not keep up (`WouldBlock`).

@@ -3,3 +3,4 @@
 
 pub mod child_context;
 pub mod message;
+pub mod service_command;

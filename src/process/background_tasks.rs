@@ -3,31 +3,26 @@
 //! Used by the checks and the PCP and REST processes: a name that does not resolve, a host that drops packets
 //! or a hanging command must not block the rest. These processes never fork by themselves.
 
-use std::io::{self, PipeReader, PipeWriter, Read, Write};
-use std::os::fd::{AsFd, BorrowedFd};
+use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread;
 use std::time::Duration;
 
-use crate::sys::pipe;
+use super::service;
 use crate::sys::process::{self, PANICKED};
 
 /// Stack size of a thread; TLS needs the most.
 const STACK: usize = 1 << 20;
 
-/// Threads that return a `T`. The descriptor is readable when one of them is done.
+/// Threads that return a `T`. Each result causes a turn of the service.
 pub(super) struct BackgroundTasks<T> {
     results: (Sender<T>, Receiver<T>),
-    wake: (PipeReader, Arc<PipeWriter>),
 }
 
 impl<T: Send + 'static> BackgroundTasks<T> {
-    pub(super) fn new() -> io::Result<BackgroundTasks<T>> {
-        // Non-blocking: reads may find nothing, and there are too few messages to fill the pipe.
-        let (reader, writer) = pipe::pipe()?;
-        Ok(BackgroundTasks { results: mpsc::channel(), wake: (reader.into(), Arc::new(writer.into())) })
+    pub(super) fn new() -> BackgroundTasks<T> {
+        BackgroundTasks { results: mpsc::channel() }
     }
 
     /// Starts a thread with this name.
@@ -43,7 +38,7 @@ impl<T: Send + 'static> BackgroundTasks<T> {
 
     /// Returns a sender for work that reports something before it is done.
     pub(super) fn sender(&self) -> TaskSender<T> {
-        TaskSender { sender: self.results.0.clone(), wake: Arc::clone(&self.wake.1) }
+        TaskSender { sender: self.results.0.clone() }
     }
 
     /// Returns the next result, if there is one.
@@ -55,28 +50,17 @@ impl<T: Send + 'static> BackgroundTasks<T> {
     pub(super) fn wait_result(&self, limit: Duration) -> Option<T> {
         self.results.1.recv_timeout(limit).ok()
     }
-
-    /// Drains the descriptor, which must be readable.
-    pub(super) fn drain(&mut self) {
-        let _ = self.wake.0.read(&mut [0; 256]);
-    }
 }
 
 /// Sends results from a thread to the event loop.
 pub(super) struct TaskSender<T> {
     sender: Sender<T>,
-    wake: Arc<PipeWriter>,
 }
 
 impl<T> TaskSender<T> {
     pub(super) fn send(&self, what: T) {
         // The receiver lives as long as the process.
-        let _ = self.sender.send(what).is_ok() && (&*self.wake).write_all(&[0]).is_ok();
-    }
-}
-
-impl<T> AsFd for BackgroundTasks<T> {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.wake.0.as_fd()
+        let _ = self.sender.send(what);
+        service::wake();
     }
 }

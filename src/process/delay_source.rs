@@ -1,7 +1,5 @@
 //! Runs `replication_delay_source_cmd` in a thread, in parallel to the rounds of the replication check.
 
-use std::io;
-use std::os::fd::{AsFd, BorrowedFd};
 use std::time::Duration;
 
 use super::background_tasks::BackgroundTasks;
@@ -28,9 +26,9 @@ struct Finished {
 }
 
 impl DelaySource {
-    pub(super) fn new() -> io::Result<DelaySource> {
+    pub(super) fn new() -> DelaySource {
         let delays = Delays::new();
-        Ok(DelaySource { tasks: BackgroundTasks::new()?, epoch: 0, busy: false, delays, last_error: None })
+        DelaySource { tasks: BackgroundTasks::new(), epoch: 0, busy: false, delays, last_error: None }
     }
 
     /// Last delays; `None` if no command is configured.
@@ -95,17 +93,6 @@ impl DelaySource {
                 .emit();
             self.last_error = Some(text);
         }
-    }
-
-    /// Drains the descriptor, which must be readable.
-    pub(super) fn drain(&mut self) {
-        self.tasks.drain();
-    }
-}
-
-impl AsFd for DelaySource {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.tasks.as_fd()
     }
 }
 

@@ -5,7 +5,7 @@
 
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
-use std::os::fd::AsFd;
+use std::ops::DerefMut;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -17,14 +17,14 @@ use crate::cluster::down_request;
 use crate::cluster::failover::{self, Cause};
 use crate::cluster::health::{Checker, Moment, Outcome, Report, Rules, Step};
 use crate::config::{Backend, Config};
-use crate::ipc::message::{FromSupervisor, Request};
+use crate::ipc::message::Request;
 use crate::log;
 use crate::pgclient::client::{Client, ClientError, Limits, Target};
+use crate::process::service::{self, Flow, NoCommand, Service};
 use crate::shm::{EventKind, EventNote, HealthRow, NodeStatus};
 use crate::supervisor::ChildContext;
-use crate::sys::signals::{Signal, Signals};
 use crate::sys::state_file;
-use crate::sys::{clock, poll, process, title};
+use crate::sys::{clock, title};
 use crate::types::NodeId;
 
 /// Checks the node with the number of this process, until a stop signal or the end of the supervisor.
@@ -33,20 +33,12 @@ pub fn run(context: ChildContext) -> ! {
     // Leaked only once per process.
     log::set_process(format!("health_check{node}").leak());
     title::set(&format!("health check process({node})"));
-    let code = match Check::new(context).and_then(|mut check| check.serve()) {
-        Ok(()) => 0,
-        Err(error) => {
-            log!(Fatal, "health check of node {node}: {error}");
-            super::FAILED
-        }
-    };
-    process::exit_now(code)
+    service::run(&format!("health check of node {node}"), || Ok(Check::new(context)))
 }
 
 struct Check {
     node: NodeId,
     context: ChildContext,
-    signals: Signals,
     passwords: PoolPasswd,
     tasks: BackgroundTasks<Outcome>,
     checker: Checker,
@@ -55,58 +47,42 @@ struct Check {
     reported: HealthRow,
 }
 
-impl Check {
-    fn new(context: ChildContext) -> io::Result<Check> {
-        let node = context.index;
-        log!(Log, "process started");
-        Ok(Check {
-            node,
-            signals: Signals::new()?,
-            passwords: check_login::load_passwords(&context),
-            tasks: BackgroundTasks::new()?,
-            checker: Checker::new(node, context.segment.health(node)),
-            silence: SilenceCheck::new(node)?,
-            reported: context.segment.health(node),
-            context,
-        })
+impl Service for Check {
+    type Command = NoCommand;
+
+    fn context(&mut self) -> impl DerefMut<Target = ChildContext> {
+        &mut self.context
     }
 
-    fn serve(&mut self) -> io::Result<()> {
-        loop {
-            let next_probe = self.silence.advance(&self.context.segment, &self.context.config);
-            let sleep = self.advance().into_iter().chain(next_probe).min();
-            let supervisor = self.context.supervisor.as_fd();
-            let fds = [self.signals.as_fd(), supervisor, self.tasks.as_fd(), self.silence.as_fd()];
-            let [_, _, has_result, has_probe] = poll::readable(fds, sleep)?;
-            if has_result {
-                self.tasks.drain();
-            }
-            if has_probe {
-                self.silence.drain();
-            }
-            while let Some(signal) = self.signals.read() {
-                match signal {
-                    Signal::Terminate | Signal::Interrupt | Signal::Quit => return Ok(()),
-                    Signal::Hangup => self.reload(),
-                    _ => (),
-                }
-            }
-            while let Some(incoming) = self.context.supervisor.recv() {
-                if incoming == FromSupervisor::Disconnected {
-                    return Ok(());
-                }
-            }
+    fn advance(&mut self, _: Instant) -> Flow<Option<Duration>> {
+        let next_probe = self.silence.advance(&self.context.segment, &self.context.config);
+        Ok(self.check_login().into_iter().chain(next_probe).min())
+    }
+
+    fn on_reload(&mut self) -> Flow {
+        self.passwords = check_login::load_passwords(&self.context);
+        self.checker.forget_refusal();
+        Ok(())
+    }
+}
+
+impl Check {
+    fn new(context: ChildContext) -> Check {
+        let node = context.index;
+        log!(Log, "process started");
+        Check {
+            node,
+            passwords: check_login::load_passwords(&context),
+            tasks: BackgroundTasks::new(),
+            checker: Checker::new(node, context.segment.health(node)),
+            silence: SilenceCheck::new(node),
+            reported: context.segment.health(node),
+            context,
         }
     }
 
-    fn reload(&mut self) {
-        self.context.reload();
-        self.passwords = check_login::load_passwords(&self.context);
-        self.checker.forget_refusal();
-    }
-
     /// Processes results and does what is due; returns the time until the next action.
-    fn advance(&mut self) -> Option<Duration> {
+    fn check_login(&mut self) -> Option<Duration> {
         let backend = self.context.config.backends().into_iter().find(|backend| backend.id == self.node)?;
         let rules = Rules::configured(&self.context.config, &backend);
         while let Some(outcome) = self.tasks.next_result() {

@@ -20,6 +20,7 @@ mod record_writer;
 mod reloading_file;
 pub mod replication_check;
 pub mod rest;
+mod service;
 mod silence_check;
 mod slot_upkeep;
 mod statistics;
@@ -28,10 +29,13 @@ pub mod worker;
 
 use std::time::Duration;
 
+use crate::ipc::service_command::{
+    CatalogCommand, ChannelCommand, CheckCommand, MoveCommand, ServiceCommand, WatchdogCommand,
+};
 use crate::log::{Level, Line};
 use crate::route;
-use crate::shm::RecoveryOwner;
-use crate::supervisor::{ListenerPurpose, Role};
+use crate::shm::{RecoveryOwner, Ring, Segment};
+use crate::supervisor::{ChildContext, ListenerPurpose, Role};
 
 /// Exit code of a child that cannot work: it is restarted, and nothing else is stopped.
 const FAILED: i32 = 4;
@@ -42,24 +46,16 @@ const LAST_REQUEST_TIME: Duration = Duration::from_secs(3);
 /// Child processes in starting order. A smart shutdown waits for those that serve clients.
 pub const CHILD_PROCESSES: &[Role] = &[
     Role {
-        process: "logger",
-        label: "logger",
         title: "PgpoolLogger",
         indexes: |config| (0..usize::from(config.logging_collector)).collect(),
-        listener_purpose: None,
         is_logger: true,
         outlives_supervisor: true,
-        clear: |_, _| {},
-        run: logger::run,
+        ..role("logger", "logger", logger::run)
     },
     Role {
-        process: "child",
-        label: "child",
         title: "wait for connection request",
         indexes: |config| (0..usize::try_from(config.num_init_children).unwrap_or(1)).collect(),
         listener_purpose: Some(ListenerPurpose::Clients),
-        is_logger: false,
-        outlives_supervisor: false,
         clear: |segment, index| {
             if segment.is_committing(index) {
                 let text = "a worker died while committing a transaction on all nodes; the nodes may differ";
@@ -72,120 +68,87 @@ pub const CHILD_PROCESSES: &[Role] = &[
                 model.forget_worker(index);
             }
         },
-        run: worker::run,
+        ..role("child", "child", worker::run)
     },
     Role {
-        process: "pcp_main",
-        label: "PCP",
         title: "PCP: wait for connection request",
         indexes: |config| (0..usize::from(config.has_pcp())).collect(),
         listener_purpose: Some(ListenerPurpose::Pcp),
-        is_logger: false,
-        outlives_supervisor: false,
         clear: |segment, _| segment.end_recovery(RecoveryOwner::Pcp),
-        run: pcp::run,
+        ..role("pcp_main", "PCP", pcp::run)
     },
     Role {
-        process: "rest_api",
-        label: "REST API",
-        title: "REST API",
         indexes: |config| (0..usize::from(config.rest_api_enabled)).collect(),
         listener_purpose: Some(ListenerPurpose::Rest),
-        is_logger: false,
-        outlives_supervisor: false,
         clear: |segment, _| segment.end_recovery(RecoveryOwner::Rest),
-        run: rest::run,
+        watches: count_events,
+        ..role("rest_api", "REST API", rest::run)
     },
     #[cfg(feature = "mqtt")]
     Role {
-        process: "mqtt",
-        label: "MQTT",
-        title: "MQTT",
         indexes: |config| (0..usize::from(config.mqtt_enabled)).collect(),
-        listener_purpose: None,
-        is_logger: false,
-        outlives_supervisor: false,
         clear: |segment, _| segment.repair_mqtt(),
-        run: mqtt::run,
+        watches: count_events,
+        ..role("mqtt", "MQTT", mqtt::run)
     },
     Role {
-        process: "watchdog",
-        label: "watchdog",
-        title: "watchdog",
         indexes: |config| (0..usize::from(config.use_watchdog)).collect(),
-        listener_purpose: None,
-        is_logger: false,
         outlives_supervisor: true,
         clear: |segment, _| segment.repair_watchdog(),
-        run: watchdog::run,
+        watches: |segment| segment.upgrade_stage() as u64,
+        ..role(WatchdogCommand::PROCESS, "watchdog", watchdog::run)
     },
     Role {
-        process: crate::ipc::message::CHANNEL,
-        label: "member channel",
-        title: "member channel",
         indexes: |config| (0..usize::from(config.has_channel())).collect(),
-        listener_purpose: None,
-        is_logger: false,
-        outlives_supervisor: false,
-        clear: |_, _| {},
-        run: channel::run,
+        ..role(ChannelCommand::PROCESS, "member channel", channel::run)
     },
     Role {
-        process: crate::ipc::message::MOVE_PROCESS,
-        label: "cluster move",
-        title: "cluster move",
         indexes: |config| {
             (0..usize::from(!config.cluster_move_target.is_empty() || config.cluster_move.is_open()))
                 .collect()
         },
-        listener_purpose: None,
-        is_logger: false,
-        outlives_supervisor: false,
         clear: |segment, _| segment.set_move_command(false),
-        run: cluster_move::run,
+        ..role(MoveCommand::PROCESS, "cluster move", cluster_move::run)
     },
     Role {
-        process: "discovery",
-        label: "discovery",
-        title: "discovery",
         indexes: |config| (0..usize::from(discovery::is_needed(config))).collect(),
+        ..role("discovery", "discovery", discovery::run)
+    },
+    Role {
+        title: "catalog process",
+        clear: |segment, _| segment.clear_models(),
+        ..role(CatalogCommand::PROCESS, "catalog", catalog::run)
+    },
+    Role {
+        title: "worker process",
+        clear: |segment, _| segment.repair_probes(),
+        watches: |segment| segment.generation(),
+        ..role(CheckCommand::PROCESS, "worker child", replication_check::run)
+    },
+    Role {
+        title: "health check process",
+        indexes: |config| config.backends().iter().map(|backend| backend.id).collect(),
+        clear: |segment, node| segment.repair_health(node),
+        ..role("health_check", "health check", health_check::run)
+    },
+];
+
+/// Returns the defaults of a role: one process without listening sockets, with its label as its title.
+const fn role(process: &'static str, label: &'static str, run: fn(ChildContext) -> !) -> Role {
+    Role {
+        process,
+        label,
+        title: label,
+        indexes: |_| vec![0],
         listener_purpose: None,
         is_logger: false,
         outlives_supervisor: false,
         clear: |_, _| {},
-        run: discovery::run,
-    },
-    Role {
-        process: crate::ipc::message::CATALOG_PROCESS,
-        label: "catalog",
-        title: "catalog process",
-        indexes: |_| vec![0],
-        listener_purpose: None,
-        is_logger: false,
-        outlives_supervisor: false,
-        clear: |segment, _| segment.clear_models(),
-        run: catalog::run,
-    },
-    Role {
-        process: "sr_check_worker",
-        label: "worker child",
-        title: "worker process",
-        indexes: |_| vec![0],
-        listener_purpose: None,
-        is_logger: false,
-        outlives_supervisor: false,
-        clear: |segment, _| segment.repair_probes(),
-        run: replication_check::run,
-    },
-    Role {
-        process: "health_check",
-        label: "health check",
-        title: "health check process",
-        indexes: |config| config.backends().iter().map(|backend| backend.id).collect(),
-        listener_purpose: None,
-        is_logger: false,
-        outlives_supervisor: false,
-        clear: |segment, node| segment.repair_health(node),
-        run: health_check::run,
-    },
-];
+        watches: |_| 0,
+        run,
+    }
+}
+
+fn count_events(segment: &Segment) -> u64 {
+    Ring::ALL.into_iter().map(|ring| segment.last_event(ring)).sum()
+}

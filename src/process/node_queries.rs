@@ -1,8 +1,6 @@
 //! Queries of the replication check: one thread per node, with a connection that is kept for the next round.
 
 use std::collections::BTreeMap;
-use std::io;
-use std::os::fd::{AsFd, BorrowedFd};
 use std::time::Duration;
 
 use super::background_tasks::BackgroundTasks;
@@ -87,8 +85,8 @@ struct Finished {
 }
 
 impl NodeQueries {
-    pub(super) fn new() -> io::Result<NodeQueries> {
-        Ok(NodeQueries { nodes: BTreeMap::new(), tasks: BackgroundTasks::new()?, epoch: 0 })
+    pub(super) fn new() -> NodeQueries {
+        NodeQueries { nodes: BTreeMap::new(), tasks: BackgroundTasks::new(), epoch: 0 }
     }
 
     /// Drops all connections, as user or host may have changed.
@@ -149,17 +147,6 @@ impl NodeQueries {
     /// See [`crate::shm::Probe::shutdown_at`].
     pub(super) fn shutdown_at(&self, id: NodeId) -> Option<u64> {
         self.nodes.get(&id)?.shutdown_at
-    }
-
-    /// Drains the descriptor, which must be readable.
-    pub(super) fn drain(&mut self) {
-        self.tasks.drain();
-    }
-}
-
-impl AsFd for NodeQueries {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.tasks.as_fd()
     }
 }
 

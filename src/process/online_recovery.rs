@@ -2,8 +2,6 @@
 //!
 //! Used by the processes that accept commands. `T` identifies the requester.
 
-use std::io;
-use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::mpsc::{self, Sender};
 use std::time::{Duration, Instant};
 
@@ -52,8 +50,8 @@ pub(super) enum RecoveryEvent<T> {
 }
 
 impl<T> OnlineRecovery<T> {
-    pub(super) fn new(by: RecoveryOwner) -> io::Result<OnlineRecovery<T>> {
-        Ok(OnlineRecovery { by, tasks: BackgroundTasks::new()?, under_way: None })
+    pub(super) fn new(by: RecoveryOwner) -> OnlineRecovery<T> {
+        OnlineRecovery { by, tasks: BackgroundTasks::new(), under_way: None }
     }
 
     /// True if this process runs a recovery.
@@ -109,11 +107,6 @@ impl<T> OnlineRecovery<T> {
         })
     }
 
-    /// Drains the descriptor; call `hear` afterwards.
-    pub(super) fn drain(&mut self) {
-        self.tasks.drain();
-    }
-
     /// Processes the next message of the thread.
     pub(super) fn next_event(&mut self, context: &ChildContext) -> Option<RecoveryEvent<T>> {
         let (segment, supervisor) = (&context.segment, &context.supervisor);
@@ -167,12 +160,6 @@ fn send_event(supervisor: &ToSupervisor, row: &RecoveryRow, new: &str, reason: &
     };
     if let Err(error) = supervisor.send(&Request::NoteEvent(note)) {
         crate::log!(Debug1, "recovery: could not send an event to the supervisor: {error}");
-    }
-}
-
-impl<T> AsFd for OnlineRecovery<T> {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.tasks.as_fd()
     }
 }
 

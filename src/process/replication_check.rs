@@ -5,7 +5,7 @@
 //! and asks the supervisor to change the primary; changes no node status itself.
 
 use std::io;
-use std::os::fd::AsFd;
+use std::ops::DerefMut;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
@@ -23,19 +23,18 @@ use crate::cluster::probe::{
     Answer, CheckInterval, CheckedNode, Findings, Reply, Round, Rules, Tracker, external_delay_messages,
 };
 use crate::config::{Backend, BackendDiscovery, ClusteringMode, Config, LogStandbyDelay};
-use crate::ipc::message::{ChildCommand, FromSupervisor, Request};
+use crate::ipc::message::Request;
+use crate::ipc::service_command::CheckCommand;
 use crate::log;
 use crate::pgclient::client::Target;
+use crate::process::service::{self, Flow, Service};
 use crate::shm::{Leadership, NodeStatus, QueryHold};
-use crate::supervisor::ChildContext;
-use crate::sys::signals::{Signal, Signals};
-use crate::sys::{clock, poll, process};
+use crate::supervisor::{ChildContext, SLOW_CHECK};
+use crate::sys::clock;
 use crate::types::NodeId;
 
 /// Period if `sr_check_period` is 0, as the roles must be known even then.
 const DEFAULT_PERIOD: Duration = Duration::from_secs(10);
-/// Interval at which the node statuses are read; a change starts a round at once.
-const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Minimum time between two rounds, however often they are requested.
 const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -44,19 +43,11 @@ const WITHHELD_ROUNDS: u32 = 15;
 
 /// Runs the replication check until a stop signal or the end of the supervisor.
 pub fn run(context: ChildContext) -> ! {
-    let code = match Check::new(context).and_then(|mut check| check.serve()) {
-        Ok(()) => 0,
-        Err(error) => {
-            log!(Fatal, "replication check: {error}");
-            super::FAILED
-        }
-    };
-    process::exit_now(code)
+    service::run("replication check", || Check::new(context))
 }
 
 struct Check {
     context: ChildContext,
-    signals: Signals,
     passwords: PoolPasswd,
     node_queries: NodeQueries,
     delays: DelaySource,
@@ -85,6 +76,60 @@ struct Check {
     statistics: Statistics,
 }
 
+impl Service for Check {
+    type Command = CheckCommand;
+
+    fn context(&mut self) -> impl DerefMut<Target = ChildContext> {
+        &mut self.context
+    }
+
+    fn advance(&mut self, now: Instant) -> Flow<Option<Duration>> {
+        self.take_replies(now);
+        if self.round.as_ref().is_some_and(|round| round.is_over(now)) {
+            self.close(now);
+        }
+        self.take_delays();
+        if let Some(note) = self.statistics.next_event(&self.context.segment, &self.context.config, now) {
+            self.request(&Request::NoteEvent(note));
+        }
+        self.is_round_requested |=
+            self.statuses() != self.statuses || self.context.segment.leadership() != self.leadership;
+        if self.round.is_none() && now >= self.next_round_at(now) {
+            self.begin(now);
+        }
+        let round_due = self.round.as_ref().map_or(self.next_round_at(now), Round::deadline);
+        let due = self.statistics.due(&self.context.config).map_or(round_due, |due| due.min(round_due));
+        Ok(Some(due.saturating_duration_since(Instant::now()).min(SLOW_CHECK)))
+    }
+
+    fn on_reload(&mut self) -> Flow {
+        self.prepare();
+        Ok(())
+    }
+
+    fn on_command(&mut self, command: CheckCommand) -> Flow {
+        match command {
+            CheckCommand::CheckNodes => self.is_round_requested = true,
+            CheckCommand::StopRecording => self.record_writer = None,
+            CheckCommand::GiveUpSlots(node) => {
+                if let Some(backend) = self.context.config.backends().iter().find(|it| it.id == node) {
+                    self.tracker.give_up_slots(backend);
+                }
+            }
+            CheckCommand::StoredRecord(stored) => {
+                if let Some(writer) = &mut self.record_writer {
+                    writer.stored = stored.map(|it| *it);
+                }
+            }
+            CheckCommand::AcceptPrimary(node) => {
+                self.tracker.accept(node, clock::unix_seconds());
+                self.is_round_requested = true;
+            }
+        }
+        Ok(())
+    }
+}
+
 impl Check {
     fn new(context: ChildContext) -> io::Result<Check> {
         let path = context.files.primary_record.clone();
@@ -100,11 +145,10 @@ impl Check {
             }
         }
         let mut check = Check {
-            signals: Signals::new()?,
             record_writer: Some(writer),
             passwords: PoolPasswd::default(),
-            node_queries: NodeQueries::new()?,
-            delays: DelaySource::new()?,
+            node_queries: NodeQueries::new(),
+            delays: DelaySource::new(),
             slot_upkeep: SlotUpkeep::new(),
             tracker: Tracker::with_record(record),
             check_interval: CheckInterval::default(),
@@ -124,47 +168,6 @@ impl Check {
         log!(Log, "process started");
         check.prepare();
         Ok(check)
-    }
-
-    fn serve(&mut self) -> io::Result<()> {
-        loop {
-            self.advance(Instant::now());
-            self.wait(Instant::now())?;
-            while let Some(signal) = self.signals.read() {
-                match signal {
-                    Signal::Terminate | Signal::Interrupt | Signal::Quit => return Ok(()),
-                    Signal::Hangup => {
-                        self.context.reload();
-                        self.prepare();
-                    }
-                    _ => (),
-                }
-            }
-            while let Some(incoming) = self.context.supervisor.recv() {
-                match incoming {
-                    FromSupervisor::Disconnected => return Ok(()),
-                    FromSupervisor::Command(ChildCommand::CheckNodes) => self.is_round_requested = true,
-                    FromSupervisor::Command(ChildCommand::StopRecording) => self.record_writer = None,
-                    FromSupervisor::Command(ChildCommand::GiveUpSlots(node)) => {
-                        let backends = self.context.config.backends();
-                        backends
-                            .iter()
-                            .filter(|it| it.id == node)
-                            .for_each(|it| self.tracker.give_up_slots(it));
-                    }
-                    FromSupervisor::Command(ChildCommand::StoredRecord(stored)) => {
-                        if let Some(writer) = &mut self.record_writer {
-                            writer.stored = stored.map(|it| *it);
-                        }
-                    }
-                    FromSupervisor::Command(ChildCommand::AcceptPrimary(node)) => {
-                        self.tracker.accept(node, clock::unix_seconds());
-                        self.is_round_requested = true;
-                    }
-                    _ => (),
-                }
-            }
-        }
     }
 
     /// Applies the current configuration, and starts a round at once.
@@ -191,26 +194,6 @@ impl Check {
         }
     }
 
-    /// Sleeps until a descriptor is readable or an action is due.
-    fn wait(&mut self, now: Instant) -> io::Result<()> {
-        let due = self.round.as_ref().map_or(self.next_round_at(now), Round::deadline);
-        let sleep = due.saturating_duration_since(now).min(STATUS_POLL_INTERVAL);
-        let fds = [
-            self.signals.as_fd(),
-            self.context.supervisor.as_fd(),
-            self.node_queries.as_fd(),
-            self.delays.as_fd(),
-        ];
-        let [_, _, asking, delays] = poll::readable(fds, Some(sleep))?;
-        if asking {
-            self.node_queries.drain();
-        }
-        if delays {
-            self.delays.drain();
-        }
-        Ok(())
-    }
-
     /// Time at which the next round is due.
     fn next_round_at(&self, now: Instant) -> Instant {
         let Some(begun) = self.last_round_start else { return now };
@@ -222,22 +205,6 @@ impl Check {
             } else {
                 self.check_interval.interval(period, held, now)
             }
-    }
-
-    fn advance(&mut self, now: Instant) {
-        self.take_replies(now);
-        if self.round.as_ref().is_some_and(|round| round.is_over(now)) {
-            self.close(now);
-        }
-        self.take_delays();
-        if let Some(note) = self.statistics.next_event(&self.context.segment, &self.context.config, now) {
-            self.request(&Request::NoteEvent(note));
-        }
-        self.is_round_requested |=
-            self.statuses() != self.statuses || self.context.segment.leadership() != self.leadership;
-        if self.round.is_none() && now >= self.next_round_at(now) {
-            self.begin(now);
-        }
     }
 
     /// Node statuses; a change starts a round.
@@ -366,6 +333,10 @@ impl Check {
             self.slot_upkeep.run(&self.context, &self.passwords, &nodes, &self.tracker.record().slots);
         }
         self.context.segment.set_checked_switch(self.context.config.cluster_move.last_switch());
+        // The pause of a move ends only after a round with the new nodes.
+        if self.context.segment.is_moving() {
+            service::wake_supervisor();
+        }
     }
 
     /// Passes the record on before a new primary is announced. Only a failover by SQL needs the positions in it.

@@ -6,7 +6,6 @@
 
 use std::io;
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
-use std::os::fd::{AsFd, BorrowedFd};
 use std::time::{Duration, Instant};
 
 use super::background_tasks::BackgroundTasks;
@@ -45,18 +44,8 @@ pub(super) struct SilenceCheck {
 }
 
 impl SilenceCheck {
-    pub(super) fn new(node: NodeId) -> io::Result<SilenceCheck> {
-        Ok(SilenceCheck {
-            node,
-            tasks: BackgroundTasks::new()?,
-            target: None,
-            next_probe: Some(Instant::now()),
-        })
-    }
-
-    /// Drains the descriptor, which must be readable.
-    pub(super) fn drain(&mut self) {
-        self.tasks.drain();
+    pub(super) fn new(node: NodeId) -> SilenceCheck {
+        SilenceCheck { node, tasks: BackgroundTasks::new(), target: None, next_probe: Some(Instant::now()) }
     }
 
     /// Processes the result of a probe, and starts the next one if it is due; returns the time until the next action.
@@ -117,12 +106,6 @@ impl SilenceCheck {
             }
         }
         has_changed
-    }
-}
-
-impl AsFd for SilenceCheck {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.tasks.as_fd()
     }
 }
 

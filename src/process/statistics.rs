@@ -24,6 +24,11 @@ pub(super) struct Statistics {
 }
 
 impl Statistics {
+    /// Returns when the next event is due.
+    pub(super) fn due(&self, config: &Config) -> Option<Instant> {
+        Some(self.last?.at + config.mqtt_publish_interval?)
+    }
+
     /// Returns an event if one is due.
     pub(super) fn next_event(
         &mut self,
@@ -31,9 +36,7 @@ impl Statistics {
         config: &Config,
         now: Instant,
     ) -> Option<EventNote> {
-        let interval = config.mqtt_publish_interval?;
-        let is_early = |last: &Sample| now.saturating_duration_since(last.at) < interval;
-        if self.last.as_ref().is_some_and(is_early) {
+        if config.mqtt_publish_interval.is_none() || self.due(config).is_some_and(|due| now < due) {
             return None;
         }
         let micros = config.backends().iter().map(|backend| segment.traffic_micros(backend.id)).sum();

@@ -87,7 +87,12 @@ impl Segment {
 
     /// True if this member leads, and no member has a lease.
     pub fn may_promote(&self) -> bool {
-        clock::monotonic_micros() < self.load(Some(MAY_PROMOTE_UNTIL))
+        clock::monotonic_micros() < self.may_promote_until()
+    }
+
+    /// Returns the end of the permission to promote (CLOCK_MONOTONIC in microseconds).
+    pub fn may_promote_until(&self) -> u64 {
+        self.load(Some(MAY_PROMOTE_UNTIL))
     }
 
     /// Allows promotions until this time. Only for the watchdog process.

@@ -1,6 +1,6 @@
 //! Stores the stages of a move to another cluster, and puts them in force on this member.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use super::event_loop::Supervisor;
 use super::reply_queue::Outcome;
@@ -8,7 +8,8 @@ use super::upgrade::{ServiceOwner, UPGRADE_IN_PROGRESS};
 use crate::admin::{MoveOptions, MoveReport};
 use crate::cluster::failover::{Input, NodeStates};
 use crate::config::{ClusterMove, MoveStage, write_move};
-use crate::ipc::message::{Answer, ChildCommand, MOVE_PROCESS, MoveRequest, Request};
+use crate::ipc::message::{Answer, MoveRequest, Request};
+use crate::ipc::service_command::MoveCommand;
 use crate::shm::{NodeStatus, QueryHold};
 use crate::watchdog::lease::Statement;
 
@@ -18,7 +19,7 @@ impl Supervisor {
     pub(super) fn handle_move_request(&mut self, request: MoveRequest) -> Outcome {
         let result = match request {
             MoveRequest::Start(options) => self.start_move(options),
-            MoveRequest::Cancel => self.send_to_move_process(ChildCommand::CancelMove),
+            MoveRequest::Cancel => self.send_to_move_process(MoveCommand::Cancel),
             MoveRequest::Adopt(record) => self.store_move(&record).and_then(|()| self.confirm_move(&record)),
             MoveRequest::Share(_) if self.segment.has_channel() => {
                 return self.share_new(Request::Move(request));
@@ -39,12 +40,12 @@ impl Supervisor {
             .run(|| MoveReport::default().store(&self.config))
             .map_err(|error| format!("could not write to work_dir: {error}"))?;
         self.segment.set_move_command(true);
-        self.send_to_move_process(ChildCommand::StartMove(options))
+        self.send_to_move_process(MoveCommand::Start(options))
             .inspect_err(|_| self.segment.set_move_command(false))
     }
 
-    fn send_to_move_process(&mut self, command: ChildCommand) -> Result<Answer, String> {
-        let is_sent = self.send_to_process(MOVE_PROCESS, command);
+    fn send_to_move_process(&mut self, command: MoveCommand) -> Result<Answer, String> {
+        let is_sent = self.send_to_process(command);
         is_sent.then_some(Answer::Done).ok_or_else(|| "the move process does not run".to_owned())
     }
 
@@ -118,11 +119,6 @@ impl Supervisor {
         };
         !segment.is_switch_unchecked()
             && segment.primary().is_some_and(|node| !self.config.needs_write_lease() || has_lease(node))
-    }
-
-    /// The end of the replication check's round wakes no process.
-    pub(super) fn next_move_check(&self) -> Option<Instant> {
-        self.segment.is_moving().then(|| Instant::now() + Duration::from_millis(50))
     }
 
     /// Starts or ends the pause of a move; called once per loop.

@@ -29,10 +29,10 @@ use crate::catalog::request::CatalogSocket;
 use crate::cluster::failover::{self, Input, Ticket};
 use crate::config::Config;
 use crate::ipc::child_context::{AccessConfig, ChildContext, Files, Listener, TokenSeed};
-use crate::ipc::message::CATALOG_PROCESS;
 use crate::ipc::message::{
     Answer, ChildCommand, FromSupervisor, Received, Request, StopMode, ToSupervisor, receive, send_to_child,
 };
+use crate::ipc::service_command::{CatalogCommand, CheckCommand, ServiceCommand, WatchdogCommand};
 use crate::shm::{EventKind, Segment};
 use crate::sys::notify::Notifier;
 use crate::sys::process::{self, Ending, Reaped};
@@ -177,6 +177,7 @@ impl Supervisor {
             self.notify_watchdog();
             self.update_adaptive_state();
             self.log_events();
+            self.processes.wake_watchers(&self.segment);
             let places = self.wait();
             // Signals first: a node that fails during a shutdown must not start a failover.
             while let Some(signal) = self.signals.as_ref().and_then(Signals::read) {
@@ -187,6 +188,7 @@ impl Supervisor {
                 self.handle_requests(place);
             }
             self.handle_upgrade_messages();
+            self.share_lease();
             self.poll_failover();
             self.check_pauses();
             self.check_forwarded_requests();
@@ -244,7 +246,6 @@ impl Supervisor {
             self.failover.due(),
             self.next_lease_check(),
             self.pause.due(),
-            self.next_move_check(),
             self.shared_commands.due(),
             self.next_rule_expiry(),
             self.forwarded.next_timeout(),
@@ -350,7 +351,8 @@ impl Supervisor {
         let Some((role, index)) = self.processes.slots.get(place).map(|slot| (slot.role, slot.index)) else {
             return 0;
         };
-        let Some(catalog) = self.catalog_sockets.get(usize::from(role.process == CATALOG_PROCESS)).cloned()
+        let Some(catalog) =
+            self.catalog_sockets.get(usize::from(role.process == CatalogCommand::PROCESS)).cloned()
         else {
             return 0;
         };
@@ -435,10 +437,10 @@ impl Supervisor {
                 Received::Message(Request::NoteRecord(record)) => self.failover.record = *record,
                 // Both are repeated each second.
                 Received::Message(Request::OfferRecord(offer)) => {
-                    self.send_to_watchdog(ChildCommand::OfferRecord(offer));
+                    self.send_to_watchdog(WatchdogCommand::OfferRecord(offer));
                 }
                 Received::Message(Request::StoredRecord(stored)) => {
-                    self.send_to_replication_check(ChildCommand::StoredRecord(stored));
+                    self.send_to_replication_check(CheckCommand::StoredRecord(stored));
                 }
                 // An operator means the service, which the new program has taken over.
                 Received::Message(
@@ -522,7 +524,7 @@ impl Supervisor {
             Request::ResetAdaptive => self.reset_adaptive_state(),
             Request::SetWatchdogMembership(on) => self.set_watchdog_membership(on),
             Request::ClusterCommand(what) => {
-                if !self.send_to_watchdog(ChildCommand::ClusterCommand(what)) {
+                if !self.send_to_watchdog(WatchdogCommand::Broadcast(what)) {
                     crate::log!(
                         Warning,
                         "could not forward the command to the other members: there is no watchdog process"
@@ -548,7 +550,7 @@ impl Supervisor {
     }
 
     fn set_watchdog_membership(&self, on: bool) -> Answer {
-        match self.send_to_watchdog(ChildCommand::SetWatchdogMembership(on)) {
+        match self.send_to_watchdog(WatchdogCommand::SetMembership(on)) {
             true => Answer::Done,
             false => Answer::Refused("the watchdog process does not answer: try again".to_owned()),
         }
@@ -558,7 +560,7 @@ impl Supervisor {
     pub(super) fn apply_to_all_programs(&mut self, request: Request) -> Answer {
         let answer = match request.clone() {
             Request::CloseIdle(filter) => {
-                self.send_to_process(CATALOG_PROCESS, ChildCommand::CloseIdle(filter.clone()));
+                self.send_to_process(CatalogCommand::CloseIdle(filter.clone()));
                 self.broadcast(&ChildCommand::CloseIdle(filter))
             }
             Request::YieldConnections(request) => self.broadcast(&ChildCommand::YieldConnections(request)),
@@ -597,17 +599,12 @@ impl Supervisor {
     }
 
     pub(super) fn request_replication_check(&self) {
-        self.send_to_replication_check(ChildCommand::CheckNodes);
+        self.send_to_replication_check(CheckCommand::CheckNodes);
     }
 
-    pub(super) fn send_to_replication_check(&self, command: ChildCommand) {
-        let sockets = self.processes.slots.iter().filter(|slot| slot.role.process == "sr_check_worker");
-        for slot in sockets {
-            if let State::Running(Child { socket: Some(socket), .. }) = &slot.state {
-                // If its queue is full, its next regular check comes soon.
-                let _ = send_to_child(socket, &FromSupervisor::Command(command.clone()));
-            }
-        }
+    pub(super) fn send_to_replication_check(&self, command: CheckCommand) {
+        // If its queue is full, its next regular check comes soon.
+        self.send_to_process(command);
     }
 
     pub(super) fn send_to_worker(&self, worker: usize, command: ChildCommand) -> Answer {

@@ -12,6 +12,7 @@ use crate::cluster::failover::{self, Action, CatchUp, Input, Manager, Node, Repl
 use crate::cluster::probe::succession::{Record, Refusal};
 use crate::config::Config;
 use crate::ipc::message::{Answer, ChildCommand, FromSupervisor, send_to_child};
+use crate::ipc::service_command::CheckCommand;
 use crate::log::Line;
 use crate::shm::{EventKind, FixedStr, QueryHold, RefusalRow, Segment};
 use crate::sys::clock;
@@ -149,9 +150,9 @@ impl Supervisor {
                 }
                 Action::SetPrimary(primary) => self.set_primary(primary),
                 Action::AcceptPrimary(node) => {
-                    self.send_to_replication_check(ChildCommand::AcceptPrimary(node))
+                    self.send_to_replication_check(CheckCommand::AcceptPrimary(node))
                 }
-                Action::GiveUpSlots(node) => self.send_to_replication_check(ChildCommand::GiveUpSlots(node)),
+                Action::GiveUpSlots(node) => self.send_to_replication_check(CheckCommand::GiveUpSlots(node)),
                 Action::SetRefusal(refusal) => self.publish_refusal(refusal.as_ref()),
                 Action::SetHold(hold) => {
                     self.failover.catch_up = None;

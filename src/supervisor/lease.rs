@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use super::SLOW_CHECK;
 use super::event_loop::Supervisor;
 use crate::admin;
 use crate::cluster::failover::{Input, Mandate};
@@ -11,9 +12,6 @@ use crate::shm::{PgRole, QueryHold, WriteLease};
 use crate::sys::clock;
 use crate::types::NodeId;
 
-/// Interval for looking at the lease. Workers also check it before they pass an answer on.
-const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-
 /// Silence in microseconds after which a member neither delays a switchover nor holds transactions for its own.
 const MAX_SILENCE: u64 = 5_000_000;
 
@@ -22,6 +20,10 @@ const MAX_SILENCE: u64 = 5_000_000;
 pub(super) struct LeaseState {
     /// The node with a valid lease.
     node: Option<NodeId>,
+    /// Generation and lease at the start of the last check.
+    checked: (u64, WriteLease),
+    /// Start of the last check (CLOCK_MONOTONIC in microseconds).
+    checked_at: u64,
     /// The copy of the program before an upgrade.
     pub(super) shared: WriteLease,
     /// The program after an upgrade knows that the watchdog process has ended here.
@@ -35,13 +37,30 @@ pub(super) struct LeaseState {
 }
 
 impl Supervisor {
+    /// Returns when the lease or the permission to promote ends. For all other changes, their writer wakes the supervisor.
+    ///
+    /// Safety does not depend on this time: workers check the lease themselves before they pass an answer on.
     pub(super) fn next_lease_check(&self) -> Option<Instant> {
-        let interval = if self.config.needs_write_lease() { CHECK_INTERVAL } else { 10 * CHECK_INTERVAL };
-        self.config.promotes().then(|| Instant::now() + interval)
+        if !self.config.promotes() {
+            return None;
+        }
+        let lease = self.segment.write_lease();
+        // The supervisor itself may have changed the primary or copied a lease after the check.
+        if self.lease.checked != (self.segment.generation(), lease) {
+            return Some(Instant::now());
+        }
+        let now = clock::monotonic_micros();
+        let ends = [lease.until, self.segment.may_promote_until()]
+            .into_iter()
+            .filter(|end| *end > self.lease.checked_at);
+        let waits = ends.map(|end| Duration::from_micros(end.saturating_sub(now)));
+        Some(Instant::now() + waits.fold(SLOW_CHECK, Duration::min))
     }
 
     /// Announces changes of the lease and of the mandate; called once per loop.
     pub(super) fn check_lease(&mut self) {
+        self.lease.checked = (self.segment.generation(), self.segment.write_lease());
+        self.lease.checked_at = clock::monotonic_micros();
         self.share_lease();
         let warning = self.config.promotion_warning();
         if std::mem::replace(&mut self.lease.warning, warning) != warning

@@ -8,7 +8,8 @@ use super::upgrade::{ServiceOwner, UPGRADE_IN_PROGRESS};
 use crate::admin::{self, DatabaseChange, Weight};
 use crate::cluster::failover::{self, DETACHED, Input, NodeStates, Ticket};
 use crate::cluster::shared_settings::{Setting, Version};
-use crate::ipc::message::{Answer, CHANNEL, ChildCommand, Request};
+use crate::ipc::message::{Answer, Request};
+use crate::ipc::service_command::ChannelCommand;
 use crate::shm::{NodeStatus, QueryHold};
 use crate::sys::process::ProcessId;
 use crate::types::NodeId;
@@ -44,7 +45,7 @@ impl Supervisor {
         use failover::Request::{Attach, Detach, ForceDetach};
         let outcome = match request {
             Request::Cancel { worker: None, pid, ref key, ticket }
-                if self.send_to_process(CHANNEL, ChildCommand::Cancel { pid, key: key.clone(), ticket }) =>
+                if self.send_to_process(ChannelCommand::Cancel { pid, key: key.clone(), ticket }) =>
             {
                 return Outcome::Answered(Answer::Done);
             }
@@ -89,7 +90,7 @@ impl Supervisor {
     }
 
     fn share(&mut self, ticket: Ticket, request: Request) -> Outcome {
-        if !self.send_to_process(CHANNEL, ChildCommand::Share(ticket, Box::new(request))) {
+        if !self.send_to_process(ChannelCommand::Share(ticket, Box::new(request))) {
             return Outcome::Answered(Answer::Refused(NO_CHANNEL.to_owned()));
         }
         self.shared_commands.sent.push((ticket, Instant::now() + CHANNEL_TIMEOUT));

@@ -9,7 +9,7 @@ use crate::config::Config;
 use crate::ipc::child_context::{ChildContext, ListenerPurpose};
 use crate::shm::Segment;
 use crate::sys::process::{Ending, ProcessId, send_signal};
-use crate::sys::signals::Number;
+use crate::sys::signals::{Number, WAKE};
 
 /// A kind of child process.
 pub struct Role {
@@ -31,6 +31,8 @@ pub struct Role {
     pub outlives_supervisor: bool,
     /// Clears what a dead child with this index left in the segment.
     pub clear: fn(&Segment, usize),
+    /// Reads a value in shared memory. The supervisor wakes the child when that value has changed.
+    pub watches: fn(&Segment) -> u64,
     /// Main function, called after the fork.
     pub run: fn(ChildContext) -> !,
 }
@@ -48,6 +50,9 @@ pub const RESTART: i32 = 1;
 /// Exit code of a child that must not be replaced.
 pub const NO_RESTART: i32 = 2;
 
+/// Interval at which a reader of shared memory looks without a wake-up, since the writer may have crashed before it.
+pub const SLOW_CHECK: Duration = Duration::from_secs(1);
+
 /// Slot for a child process.
 pub(super) struct Slot {
     pub(super) role: &'static Role,
@@ -57,6 +62,8 @@ pub(super) struct Slot {
     start_count: u64,
     /// Consecutive children that died within `MIN_LIFETIME`.
     early_exits: u32,
+    /// Last value of `Role::watches`.
+    watched: u64,
 }
 
 /// State of a slot.
@@ -112,7 +119,14 @@ impl ProcessTable {
         for (role, index) in wanted {
             let exists = |slot: &Slot| slot.role.process == role.process && slot.index == index;
             if !self.slots.iter().any(exists) {
-                self.slots.push(Slot { role, index, state: State::Due(now), start_count: 0, early_exits: 0 });
+                self.slots.push(Slot {
+                    role,
+                    index,
+                    state: State::Due(now),
+                    start_count: 0,
+                    early_exits: 0,
+                    watched: 0,
+                });
             }
         }
     }
@@ -161,6 +175,19 @@ impl ProcessTable {
             if let State::Running(child) = &slot.state {
                 // A child that has exited is reaped next.
                 let _ = send_signal(child.pid, signal);
+            }
+        }
+    }
+
+    /// Wakes the children for which `Role::watches` has a new value.
+    pub(super) fn wake_watchers(&mut self, segment: &Segment) {
+        for slot in &mut self.slots {
+            let value = (slot.role.watches)(segment);
+            if std::mem::replace(&mut slot.watched, value) != value
+                && let State::Running(child) = &slot.state
+            {
+                // A child that has exited is reaped next.
+                let _ = send_signal(child.pid, WAKE);
             }
         }
     }
@@ -258,6 +285,7 @@ mod tests {
         is_logger: false,
         outlives_supervisor: false,
         clear: |_, _| {},
+        watches: |_| 0,
         run: |_| crate::sys::process::exit_now(0),
     };
 
@@ -265,7 +293,14 @@ mod tests {
 
     fn slot(now: Instant) -> Slot {
         let child = Child::new(1, None, now);
-        Slot { role: &ROLES[0], index: 0, state: State::Running(child), start_count: 1, early_exits: 0 }
+        Slot {
+            role: &ROLES[0],
+            index: 0,
+            state: State::Running(child),
+            start_count: 1,
+            early_exits: 0,
+            watched: 0,
+        }
     }
 
     /// One more node adds one slot; the other slots keep their children.

@@ -10,7 +10,8 @@ use super::reply_queue::Outcome;
 use crate::cluster::failover::{Input, Manager, Node, Request, Rules, Ticket};
 use crate::cluster::probe::Report;
 use crate::cluster::view::ClusterView;
-use crate::ipc::message::{Answer, ChildCommand, FromSupervisor, send_to_child};
+use crate::ipc::message::{Answer, send_to_service};
+use crate::ipc::service_command::{ServiceCommand, WatchdogCommand};
 use crate::shm::{NodeStatus, UpgradeStage};
 use crate::sys::process::ProcessId;
 use crate::watchdog::payload::Proposal;
@@ -110,21 +111,19 @@ impl Supervisor {
     }
 
     fn send_proposal(&self, proposal: Proposal) -> bool {
-        self.send_to_watchdog(ChildCommand::Propose(proposal))
+        self.send_to_watchdog(WatchdogCommand::Propose(proposal))
     }
 
     /// Sends a command to the watchdog process. Returns false if no process takes it.
-    pub(super) fn send_to_watchdog(&self, command: ChildCommand) -> bool {
-        self.segment.upgrade_stage() != UpgradeStage::Waiting && self.send_to_process("watchdog", command)
+    pub(super) fn send_to_watchdog(&self, command: WatchdogCommand) -> bool {
+        self.segment.upgrade_stage() != UpgradeStage::Waiting && self.send_to_process(command)
     }
 
-    /// Sends a command to the process with this name in the table of roles. Returns false if no process takes it.
-    pub(super) fn send_to_process(&self, name: &str, command: ChildCommand) -> bool {
-        let slot = self.processes.slots.iter().find(|slot| slot.role.process == name);
+    /// Sends a command to its service. Returns false if no process takes it.
+    pub(super) fn send_to_process<C: ServiceCommand>(&self, command: C) -> bool {
+        let slot = self.processes.slots.iter().find(|slot| slot.role.process == C::PROCESS);
         match slot.map(|slot| &slot.state) {
-            Some(State::Running(Child { socket: Some(socket), .. })) => {
-                send_to_child(socket, &FromSupervisor::Command(command)).is_ok()
-            }
+            Some(State::Running(Child { socket: Some(socket), .. })) => send_to_service(socket, command),
             _ => false,
         }
     }

@@ -2,6 +2,7 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
+use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
@@ -403,6 +404,28 @@ fn events_are_streamed_listed_and_resumed() {
     write!(stream, "GET /api/v1/events HTTP/1.1\r\nHost: localhost\r\nLast-Event-ID: {since}\r\n\r\n")
         .unwrap();
     assert_eq!(Events(BufReader::new(stream)).next(), *behind);
+}
+
+#[test]
+fn event_stream_is_woken_and_does_not_poll() {
+    let balancer = start(|conf| conf.set("health_check_period", "0"));
+    let mut stream = events(&balancer, "/api/v1/events");
+    // The commands bypass the REST process. Its slow check alone would deliver two events a second apart.
+    let mut client = Client::connect(&balancer.target("postgres"));
+    wait::until_true("two events in quick succession", || {
+        let begun = Instant::now();
+        for command in ["pause", "resume"] {
+            client.query(&format!("PGPOOL {command}")).succeeded();
+            stream.wait(command);
+        }
+        begun.elapsed() < Duration::from_millis(700)
+    });
+    let pid = balancer.child_titled("REST API").unwrap();
+    wait::until_true("the REST process to sleep", || {
+        let before = process::context_switches(pid);
+        wait::hold(Duration::from_millis(300));
+        process::context_switches(pid) == before
+    });
 }
 
 #[test]

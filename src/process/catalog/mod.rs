@@ -6,6 +6,7 @@ mod check;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::ops::DerefMut;
 use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
@@ -17,11 +18,12 @@ use crate::catalog::request::CheckRequest;
 use crate::catalog::store::{MAX_DATABASES, ModelWriter, TooLarge, find_row};
 use crate::cluster::view::ClusterView;
 use crate::config::Backend;
+use crate::ipc::service_command::CatalogCommand;
 use crate::log::{Level, Line};
+use crate::process::service::{self, Flow, Service};
 use crate::shm::{ModelRow, NameMask, Segment, Written, database_id};
-use crate::supervisor::{ChildCommand, ChildContext, FromSupervisor};
-use crate::sys::signals::{self, Signal, Signals};
-use crate::sys::{clock, poll, process};
+use crate::supervisor::ChildContext;
+use crate::sys::{clock, poll, process, signals};
 use crate::types::NodeId;
 use check::{Check, CheckState, Checked};
 
@@ -52,11 +54,7 @@ const CLEANUP_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Serves requests until a stop signal or the end of the supervisor.
 pub(super) fn run(context: ChildContext) -> ! {
-    let result = Service::new(context).and_then(|mut service| service.serve());
-    if let Err(error) = &result {
-        crate::log!(Fatal, "could not run the catalog process: {error}");
-    }
-    process::exit_now(if result.is_ok() { 0 } else { super::FAILED })
+    service::run("could not run the catalog process", || Ok(Catalog::new(context)))
 }
 
 #[derive(Default)]
@@ -102,9 +100,8 @@ struct Finished {
     result: Result<Checked, String>,
 }
 
-struct Service {
+struct Catalog {
     context: ChildContext,
-    signals: Signals,
     passwords: PoolPasswd,
     tasks: BackgroundTasks<Finished>,
     writer: ModelWriter,
@@ -113,52 +110,68 @@ struct Service {
     servers: Vec<Backend>,
     /// The node with the current catalog: usually the primary.
     default_node: Option<NodeId>,
+    /// When the waiting workers were last woken.
+    woken_at: Instant,
+    cleaned_at: Instant,
 }
 
-impl Service {
-    fn new(context: ChildContext) -> io::Result<Service> {
-        Ok(Service {
-            signals: Signals::new()?,
+impl Service for Catalog {
+    type Command = CatalogCommand;
+
+    fn context(&mut self) -> impl DerefMut<Target = ChildContext> {
+        &mut self.context
+    }
+
+    fn advance(&mut self, now: Instant) -> Flow<Option<Duration>> {
+        self.follow_cluster();
+        while let Some(request) = self.context.catalog.receive() {
+            self.on_request(request);
+        }
+        while let Some(finished) = self.tasks.next_result() {
+            self.on_finished(finished);
+        }
+        self.start_checks()?;
+        if self.woken_at.elapsed() >= WAKE_INTERVAL {
+            self.woken_at = now;
+            self.wake(self.databases.values().flat_map(|it| it.workers.iter().copied()).collect());
+        }
+        if self.cleaned_at.elapsed() >= CLEANUP_INTERVAL {
+            self.cleaned_at = now;
+            self.clean_up();
+        }
+        Ok(self.sleep_time())
+    }
+
+    fn on_reload(&mut self) -> Flow {
+        self.passwords = check_login::load_passwords(&self.context);
+        self.close_connections(|_| true);
+        Ok(())
+    }
+
+    fn on_command(&mut self, CatalogCommand::CloseIdle(filter): CatalogCommand) -> Flow {
+        self.close_connections(|dbname| filter.may_match_database(dbname));
+        Ok(())
+    }
+
+    fn sleep(&mut self, limit: Option<Duration>) -> io::Result<()> {
+        let [first, second] = service::descriptors(&self.context)?;
+        poll::readable([first, second, self.context.catalog.as_fd()], limit).map(drop)
+    }
+}
+
+impl Catalog {
+    fn new(context: ChildContext) -> Catalog {
+        Catalog {
             passwords: check_login::load_passwords(&context),
-            tasks: BackgroundTasks::new()?,
+            tasks: BackgroundTasks::new(),
             // No writer makes more than one version in a microsecond.
             writer: ModelWriter::new(context.segment, clock::monotonic_micros()),
             databases: BTreeMap::new(),
             servers: Vec::new(),
             default_node: None,
+            woken_at: Instant::now(),
+            cleaned_at: Instant::now(),
             context,
-        })
-    }
-
-    fn serve(&mut self) -> io::Result<()> {
-        let mut woken_at = Instant::now();
-        let mut cleaned_at = Instant::now();
-        loop {
-            let ChildContext { supervisor, catalog, .. } = &self.context;
-            let fds = [self.signals.as_fd(), supervisor.as_fd(), catalog.as_fd(), self.tasks.as_fd()];
-            let [.., has_result] = poll::readable(fds, self.sleep_time())?;
-            if has_result {
-                self.tasks.drain();
-            }
-            if !self.follow_supervisor() {
-                return Ok(());
-            }
-            self.follow_cluster();
-            while let Some(request) = self.context.catalog.receive() {
-                self.on_request(request);
-            }
-            while let Some(finished) = self.tasks.next_result() {
-                self.on_finished(finished);
-            }
-            self.start_checks()?;
-            if woken_at.elapsed() >= WAKE_INTERVAL {
-                woken_at = Instant::now();
-                self.wake(self.databases.values().flat_map(|it| it.workers.iter().copied()).collect());
-            }
-            if cleaned_at.elapsed() >= CLEANUP_INTERVAL {
-                cleaned_at = Instant::now();
-                self.clean_up();
-            }
         }
     }
 
@@ -167,32 +180,6 @@ impl Service {
             return Some(WAKE_INTERVAL);
         }
         self.databases.values().any(|it| it.state.connection.is_some()).then_some(CLEANUP_INTERVAL)
-    }
-
-    /// Handles signals and commands; returns false if the process must end.
-    fn follow_supervisor(&mut self) -> bool {
-        while let Some(signal) = self.signals.read() {
-            match signal {
-                Signal::Terminate | Signal::Interrupt | Signal::Quit => return false,
-                Signal::Hangup => {
-                    self.context.reload();
-                    self.passwords = check_login::load_passwords(&self.context);
-                    self.close_connections(|_| true);
-                }
-                _ => {}
-            }
-        }
-        while let Some(incoming) = self.context.supervisor.recv() {
-            match incoming {
-                FromSupervisor::Disconnected => return false,
-                // A server has no room for a client, or a statement needs a database to itself.
-                FromSupervisor::Command(ChildCommand::CloseIdle(filter)) => {
-                    self.close_connections(|dbname| filter.may_match_database(dbname));
-                }
-                _ => {}
-            }
-        }
-        true
     }
 
     fn close_connections(&mut self, is_meant: impl Fn(&str) -> bool) {

@@ -14,26 +14,32 @@ mod settings;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
+use std::ops::DerefMut;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::{Mutex, Semaphore, oneshot};
-use tokio::task::{LocalSet, spawn_local};
+use tokio::task::spawn_local;
 
 use crate::admin::Instance;
 use crate::cluster::shared_settings::SharedSettings;
 use crate::config::ClusterMove;
+use crate::ipc::service_command::ChannelCommand;
+use crate::process::service::{self, Flow, Service};
 use crate::shm::{Segment, UsageKey};
-use crate::supervisor::{Answer, ChildCommand, ChildContext, FromSupervisor, NO_RESTART, Request};
-use crate::sys::async_fd::watch;
+use crate::supervisor::{Answer, ChildContext, NO_RESTART, Request};
 use crate::sys::process;
-use crate::sys::signals::{Signal, Signals};
 use crate::tls::SharedKey;
 pub use link::{Call, receive};
 use peers::Peer;
 pub use peers::{Changes, Status};
 pub use sessions::SessionList;
 pub(super) use sessions::sessions_of_members;
+
+const NAME: &str = "member channel";
+
+/// Limit of the threads that look up host names. Each attempt to connect leaves one behind while DNS hangs.
+const MAX_THREADS: usize = 512;
 
 /// Interval between two status calls to a member.
 const INTERVAL: Duration = Duration::from_millis(200);
@@ -75,14 +81,7 @@ pub(super) fn run(context: ChildContext) -> ! {
         );
         process::exit_now(NO_RESTART)
     }
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    // The runtime is never dropped: that would wait for lookups of host names.
-    let result = runtime.as_ref().map(|runtime| LocalSet::new().block_on(runtime, Channel::run(context)));
-    if let Err(&error) | Ok(Err(error)) = result.as_ref().map(Result::as_ref) {
-        crate::log!(Error, "member channel: {error}");
-        process::exit_now(super::FAILED)
-    }
-    process::exit_now(0)
+    service::run_async(NAME, MAX_THREADS, || Channel::start(context))
 }
 
 /// Derives the key of the channel; `None` if there is no channel or no secret.
@@ -94,10 +93,37 @@ pub(super) fn configured_key(context: &ChildContext) -> Option<Rc<SharedKey>> {
         .map(Rc::new)
 }
 
+impl Service for Rc<Channel> {
+    type Command = ChannelCommand;
+
+    fn context(&mut self) -> impl DerefMut<Target = ChildContext> {
+        self.context.borrow_mut()
+    }
+
+    /// Does nothing: the tasks have their own timers.
+    fn advance(&mut self, _: Instant) -> Flow<Option<Duration>> {
+        Ok(None)
+    }
+
+    fn on_reload(&mut self) -> Flow {
+        if let Some(key) = configured_key(&self.context.borrow()) {
+            self.key.replace(key);
+        }
+        Ok(())
+    }
+
+    fn on_command(&mut self, command: ChannelCommand) -> Flow {
+        spawn_local(Rc::clone(self).execute(command));
+        Ok(())
+    }
+
+    fn on_answer(&mut self, answer: Answer) {
+        _ = self.answers.borrow_mut().pop_front().map(|waiting| waiting.send(answer));
+    }
+}
+
 impl Channel {
-    async fn run(context: ChildContext) -> io::Result<()> {
-        let signals = Signals::new()?;
-        let (signal_fd, supervisor) = (watch(&signals)?, watch(&context.supervisor)?);
+    fn start(context: ChildContext) -> io::Result<Rc<Channel>> {
         let key = configured_key(&context).ok_or_else(|| io::Error::other("wd_authkey is empty"))?;
         let channel = Rc::new(Channel {
             segment: context.segment,
@@ -116,30 +142,13 @@ impl Channel {
             context: RefCell::new(context),
         });
         spawn_local(Rc::clone(&channel).listen());
-        let mut rounds = spawn_local(Rc::clone(&channel).run_rounds());
-        loop {
-            tokio::select! {
-                ready = signal_fd.readable() => ready?.clear_ready(),
-                ready = supervisor.readable() => ready?.clear_ready(),
-                ended = &mut rounds => return Ok(ended?),
+        let rounds = spawn_local(Rc::clone(&channel).run_rounds());
+        spawn_local(async {
+            if let Err(panic) = rounds.await {
+                service::exit(NAME, io::Error::from(panic).into())
             }
-            while let Some(signal) = signals.read() {
-                match signal {
-                    Signal::Hangup => channel.reload(),
-                    Signal::Terminate | Signal::Interrupt | Signal::Quit => return Ok(()),
-                    Signal::User1 | Signal::User2 | Signal::Child => {}
-                }
-            }
-            for message in std::iter::from_fn(|| channel.context.borrow().supervisor.recv()) {
-                match message {
-                    FromSupervisor::Disconnected => return Ok(()),
-                    FromSupervisor::Answer(answer) => {
-                        _ = channel.answers.borrow_mut().pop_front().map(|waiting| waiting.send(answer));
-                    }
-                    FromSupervisor::Command(command) => _ = spawn_local(Rc::clone(&channel).execute(command)),
-                }
-            }
-        }
+        });
+        Ok(channel)
     }
 
     async fn run_rounds(self: Rc<Self>) {
@@ -156,25 +165,18 @@ impl Channel {
         }
     }
 
-    async fn execute(self: Rc<Self>, command: ChildCommand) {
+    async fn execute(self: Rc<Self>, command: ChannelCommand) {
         let reply = match command {
-            ChildCommand::Share(ticket, request) => Request::Shared(ticket, self.share(*request).await),
-            ChildCommand::Cancel { pid, key, ticket } => {
+            ChannelCommand::Share(ticket, request) => Request::Shared(ticket, self.share(*request).await),
+            ChannelCommand::Cancel { pid, key, ticket } => {
                 self.pass_cancel_on(pid, key).await;
                 Request::Cancelled(ticket)
             }
-            ChildCommand::Cancelled(ticket) => return drop(self.cancels.borrow_mut().remove(&ticket.number)),
-            _ => return,
+            ChannelCommand::Cancelled(ticket) => {
+                return drop(self.cancels.borrow_mut().remove(&ticket.number));
+            }
         };
         self.ask_supervisor(&reply).await;
-    }
-
-    fn reload(&self) {
-        let mut context = self.context.borrow_mut();
-        context.reload();
-        if let Some(key) = configured_key(&context) {
-            self.key.replace(key);
-        }
     }
 
     fn key(&self) -> Rc<SharedKey> {

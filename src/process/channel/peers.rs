@@ -16,6 +16,7 @@ use crate::admin::{self, Instance};
 use crate::cluster::shared_settings::Entries;
 use crate::config::ClusterMove;
 use crate::log::{Level, Line};
+use crate::process::service;
 use crate::shm::{Admission, LimitShare, MAX_MEMBERS, PeerView, SessionStatus, UsageKey};
 use crate::sys::{clock, process, signals};
 use crate::{pool, session};
@@ -244,9 +245,13 @@ impl Channel {
         if status.reports_writes && !peer.status.reports_writes {
             self.segment.apply_unknown_changes();
         }
+        let has_switchover_changed = status.switchovers != peer.status.switchovers;
         (peer.row, peer.status) = (Some(status.row(asked_at)), status);
         self.segment.set_peer_view(peer.member.number, peer.row);
         drop(peers);
+        if has_switchover_changed {
+            service::wake_supervisor();
+        }
         self.publish_usage();
     }
 

@@ -7,15 +7,17 @@ mod compare;
 mod servers;
 mod steps;
 
-use std::os::fd::AsFd;
+use std::ops::DerefMut;
 use std::time::{Duration, Instant};
 
 use crate::admin::{MoveOptions, MoveReport};
 use crate::config::{ClusterMove, MoveStage};
-use crate::ipc::message::{Answer, ChildCommand, FromSupervisor, MoveRequest, Request};
-use crate::supervisor::ChildContext;
-use crate::sys::signals::{Signal, Signals};
-use crate::sys::{poll, process};
+use crate::ipc::message::{Answer, MoveRequest, Request};
+use crate::ipc::service_command::MoveCommand;
+use crate::process::service::{self, Exit, Flow, Service};
+use crate::supervisor::{ChildContext, StopMode};
+
+const NAME: &str = "cluster move";
 
 /// Interval for looking for an interrupted move.
 const IDLE_INTERVAL: Duration = Duration::from_millis(500);
@@ -28,10 +30,11 @@ type Outcome<T = ()> = Result<T, String>;
 
 struct Mover {
     context: ChildContext,
-    signals: Signals,
     report: MoveReport,
     /// The command that has not begun yet.
     command: Option<MoveOptions>,
+    /// The supervisor's answer, until `receive` returns it.
+    answer: Option<Answer>,
     is_cancelled: bool,
     is_stopping: bool,
     /// ID of a move that another process has locked, and the time when that was first seen.
@@ -40,34 +43,59 @@ struct Mover {
 
 /// Executes commands and ends interrupted moves, until a stop signal.
 pub(super) fn run(context: ChildContext) -> ! {
-    let signals = Signals::new().unwrap_or_else(|error| {
-        crate::log!(Error, "could not start the move process: {error}");
-        process::exit_now(super::FAILED)
-    });
     let report = MoveReport::load(&context.config).unwrap_or_default();
-    let mut mover = Mover {
+    let mover = Mover {
         context,
-        signals,
         report,
         command: None,
+        answer: None,
         is_cancelled: false,
         is_stopping: false,
         locked_since: None,
     };
-    while !mover.is_stopping {
-        let record = mover.stored_move();
-        if let Some(options) = mover.command.take() {
-            mover.report = MoveReport::default();
-            mover.execute(&options).unwrap_or_else(|why| mover.say(format!("error: {why}")));
-            mover.context.segment.set_move_command(false);
-        } else if record.is_open() && !mover.context.segment.is_joining() {
-            mover
-                .recover(&record)
-                .unwrap_or_else(|why| mover.say(format!("could not end the move yet: {why}")));
-        }
-        mover.receive(IDLE_INTERVAL);
+    service::run(NAME, || Ok(mover))
+}
+
+impl Service for Mover {
+    type Command = MoveCommand;
+
+    fn context(&mut self) -> impl DerefMut<Target = ChildContext> {
+        &mut self.context
     }
-    process::exit_now(0)
+
+    fn advance(&mut self, _: Instant) -> Flow<Option<Duration>> {
+        if self.is_stopping {
+            return Err(Exit::Stopped);
+        }
+        let record = self.stored_move();
+        if let Some(options) = self.command.take() {
+            self.report = MoveReport::default();
+            self.execute(&options).unwrap_or_else(|why| self.say(format!("error: {why}")));
+            self.context.segment.set_move_command(false);
+        } else if record.is_open() && !self.context.segment.is_joining() {
+            self.recover(&record)
+                .unwrap_or_else(|why| self.say(format!("could not end the move yet: {why}")));
+        }
+        Ok(Some(IDLE_INTERVAL))
+    }
+
+    fn on_command(&mut self, command: MoveCommand) -> Flow {
+        self.is_cancelled = matches!(command, MoveCommand::Cancel);
+        if let MoveCommand::Start(options) = command {
+            self.command = Some(options);
+        }
+        Ok(())
+    }
+
+    fn on_answer(&mut self, answer: Answer) {
+        self.answer = Some(answer);
+    }
+
+    /// A running move is undone or completed first.
+    fn on_stop(&mut self, _: StopMode) -> Flow {
+        self.is_stopping = true;
+        Ok(())
+    }
 }
 
 impl Mover {
@@ -88,26 +116,10 @@ impl Mover {
         }
     }
 
-    /// Handles signals and commands, for at most this time. Returns an answer of the supervisor.
+    /// Pauses for at most this time, and takes commands. Returns an answer of the supervisor.
     fn receive(&mut self, limit: Duration) -> Option<Answer> {
-        poll::readable([self.signals.as_fd(), self.context.supervisor.as_fd()], Some(limit)).ok()?;
-        while let Some(signal) = self.signals.read() {
-            match signal {
-                Signal::Hangup => self.context.reload(),
-                Signal::Terminate | Signal::Interrupt | Signal::Quit => self.is_stopping = true,
-                Signal::User1 | Signal::User2 | Signal::Child => {}
-            }
-        }
-        loop {
-            match self.context.supervisor.recv()? {
-                FromSupervisor::Answer(answer) => return Some(answer),
-                FromSupervisor::Command(ChildCommand::StartMove(options)) => {
-                    (self.command, self.is_cancelled) = (Some(options), false);
-                }
-                FromSupervisor::Command(command) => self.is_cancelled |= command == ChildCommand::CancelMove,
-                FromSupervisor::Disconnected => process::exit_now(0),
-            }
-        }
+        service::wait(self, Some(limit)).unwrap_or_else(|reason| service::exit(NAME, reason));
+        self.answer.take()
     }
 
     /// Sends a request; returns false if it is in force but not complete.

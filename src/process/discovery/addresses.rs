@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, ToSocketAddrs};
-use std::os::fd::{AsFd, BorrowedFd};
 use std::time::{Duration, Instant};
 
 use super::super::background_tasks::BackgroundTasks;
@@ -44,8 +43,8 @@ struct Lookup {
 }
 
 impl AddressWatch {
-    pub(super) fn new() -> io::Result<AddressWatch> {
-        Ok(AddressWatch { lookups: BackgroundTasks::new()?, names: BTreeMap::new() })
+    pub(super) fn new() -> AddressWatch {
+        AddressWatch { lookups: BackgroundTasks::new(), names: BTreeMap::new() }
     }
 
     /// Starts the lookups that are due. Returns the nodes with a new address.
@@ -72,6 +71,11 @@ impl AddressWatch {
         moved
     }
 
+    /// Returns when the next lookup is due.
+    pub(super) fn next_lookup(&self) -> Option<Instant> {
+        self.names.values().filter_map(|name| name.next_lookup).min()
+    }
+
     /// Stores an answer. Returns true if it has other addresses than the last one. Errors change nothing.
     fn store(&mut self, lookup: &Lookup, now: Instant) -> bool {
         let Some(name) = self.names.get_mut(&lookup.name) else { return false };
@@ -81,17 +85,6 @@ impl AddressWatch {
         let Ok(addresses) = &lookup.addresses else { return false };
         let before = std::mem::replace(&mut name.addresses, addresses.clone());
         !before.is_empty() && before != *addresses
-    }
-
-    /// Drains the descriptor, which must be readable.
-    pub(super) fn drain(&mut self) {
-        self.lookups.drain();
-    }
-}
-
-impl AsFd for AddressWatch {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.lookups.as_fd()
     }
 }
 

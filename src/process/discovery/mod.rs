@@ -7,20 +7,18 @@
 mod addresses;
 mod source;
 
-use std::io;
-use std::os::fd::AsFd;
+use std::ops::DerefMut;
 use std::time::{Duration, Instant};
 
 use super::background_tasks::BackgroundTasks;
-use super::{FAILED, check_login};
+use super::check_login;
 use crate::auth::pool_passwd::PoolPasswd;
 use crate::config::{self, Config, DiscoveredNode};
 use crate::discovery::{Leader, LockWatch, Member, NodeTable};
 use crate::log::{Level, Line};
+use crate::process::service::{self, Flow, NoCommand, Service};
 use crate::shm::{Leadership, QueryHold};
-use crate::supervisor::{Answer, ChildContext, FromSupervisor, Request};
-use crate::sys::signals::{Signal, Signals};
-use crate::sys::{poll, process};
+use crate::supervisor::{Answer, ChildContext, Request};
 use addresses::AddressWatch;
 use source::{Memory, Report, Source};
 
@@ -28,7 +26,7 @@ use source::{Memory, Report, Source};
 const QUERY_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between queries of the source while clients wait for a new primary.
 const URGENT_QUERY_INTERVAL: Duration = Duration::from_millis(200);
-/// Interval for checking time limits.
+/// Interval for checking the lifetime of the leader's lock while no answer confirms it.
 const TICK: Duration = Duration::from_millis(200);
 
 /// True if there is a source to query, or a host name to watch.
@@ -39,19 +37,11 @@ pub(super) fn is_needed(config: &Config) -> bool {
 
 /// Runs the discovery until a stop signal or the end of the supervisor.
 pub(super) fn run(context: ChildContext) -> ! {
-    let code = match Discovery::new(context).and_then(|mut discovery| discovery.serve()) {
-        Ok(()) => 0,
-        Err(error) => {
-            crate::log!(Error, "discovery: {error}");
-            FAILED
-        }
-    };
-    process::exit_now(code)
+    service::run("discovery", || Ok(Discovery::new(context)))
 }
 
 struct Discovery {
     context: ChildContext,
-    signals: Signals,
     passwords: PoolPasswd,
     queries: BackgroundTasks<Result<Report, String>>,
     is_querying: bool,
@@ -67,13 +57,40 @@ struct Discovery {
     addresses: AddressWatch,
 }
 
+impl Service for Discovery {
+    type Command = NoCommand;
+
+    fn context(&mut self) -> impl DerefMut<Target = ChildContext> {
+        &mut self.context
+    }
+
+    fn advance(&mut self, now: Instant) -> Flow<Option<Duration>> {
+        for node in self.addresses.advance(&self.context.config.backends(), now) {
+            self.request(&Request::AddressChanged(node));
+        }
+        let source_due = self.context.config.has_external_manager().then(|| self.follow_source(now));
+        let due = source_due.into_iter().chain(self.addresses.next_lookup()).min();
+        Ok(due.map(|due| due.saturating_duration_since(now)))
+    }
+
+    fn on_reload(&mut self) -> Flow {
+        self.passwords = check_login::load_passwords(&self.context);
+        Ok(())
+    }
+
+    fn on_answer(&mut self, answer: Answer) {
+        if let Answer::Refused(why) = answer {
+            crate::log!(Warning, "could not apply the discovered nodes: {why}");
+        }
+    }
+}
+
 impl Discovery {
-    fn new(context: ChildContext) -> io::Result<Discovery> {
+    fn new(context: ChildContext) -> Discovery {
         let (config, now) = (&context.config, Instant::now());
         let discovery = Discovery {
-            signals: Signals::new()?,
             passwords: check_login::load_passwords(&context),
-            queries: BackgroundTasks::new()?,
+            queries: BackgroundTasks::new(),
             is_querying: false,
             next_query: now,
             memory: Memory::default(),
@@ -81,58 +98,15 @@ impl Discovery {
             nodes: NodeTable::new(known_nodes(config), context.segment.sizes().nodes),
             is_unsaved: false,
             lock: LockWatch::new(now),
-            addresses: AddressWatch::new()?,
+            addresses: AddressWatch::new(),
             context,
         };
         crate::log!(Log, "process started");
-        Ok(discovery)
+        discovery
     }
 
-    fn serve(&mut self) -> io::Result<()> {
-        loop {
-            self.advance(Instant::now());
-            let fds = [
-                self.signals.as_fd(),
-                self.context.supervisor.as_fd(),
-                self.queries.as_fd(),
-                self.addresses.as_fd(),
-            ];
-            let [_, _, has_answer, has_addresses] = poll::readable(fds, Some(TICK))?;
-            if has_answer {
-                self.queries.drain();
-            }
-            if has_addresses {
-                self.addresses.drain();
-            }
-            while let Some(signal) = self.signals.read() {
-                match signal {
-                    Signal::Terminate | Signal::Interrupt | Signal::Quit => return Ok(()),
-                    Signal::Hangup => {
-                        self.context.reload();
-                        self.passwords = check_login::load_passwords(&self.context);
-                    }
-                    Signal::Child | Signal::User1 | Signal::User2 => {}
-                }
-            }
-            while let Some(incoming) = self.context.supervisor.recv() {
-                match incoming {
-                    FromSupervisor::Disconnected => return Ok(()),
-                    FromSupervisor::Answer(Answer::Refused(why)) => {
-                        crate::log!(Warning, "could not apply the discovered nodes: {why}");
-                    }
-                    FromSupervisor::Answer(_) | FromSupervisor::Command(_) => {}
-                }
-            }
-        }
-    }
-
-    fn advance(&mut self, now: Instant) {
-        for node in self.addresses.advance(&self.context.config.backends(), now) {
-            self.request(&Request::AddressChanged(node));
-        }
-        if !self.context.config.has_external_manager() {
-            return;
-        }
+    /// Takes the answer of the source, and asks again if that is due. Returns the time of the next action.
+    fn follow_source(&mut self, now: Instant) -> Instant {
         while let Some(answer) = self.queries.next_result() {
             self.is_querying = false;
             match answer {
@@ -144,6 +118,8 @@ impl Discovery {
         if !self.is_querying && now >= self.next_query {
             self.start_query(now);
         }
+        let may_expire = self.is_querying || self.last_error.is_some() || self.lock.is_silent();
+        if may_expire { now + TICK } else { self.next_query }
     }
 
     fn start_query(&mut self, now: Instant) {
@@ -199,6 +175,7 @@ impl Discovery {
         // Before the first answer the nodes report their roles themselves.
         if self.memory.has_answered() && segment.leadership() != leadership {
             segment.set_leadership(leadership);
+            self.request(&Request::CheckRoles);
             let text = match leadership {
                 Leadership::Unmanaged => {
                     "does not name the leader: the roles that the servers report count".to_owned()

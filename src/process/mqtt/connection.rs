@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Wake};
 use std::time::Duration;
 
 use paho_mqtt::{
@@ -13,9 +13,9 @@ use paho_mqtt::{
     DeliveryToken, Error, PersistenceType, PropertyCode, QoS, SslOptionsBuilder,
 };
 
-use super::waker::Waker;
 use crate::api::mqtt::Message;
 use crate::config::{Broker, Config, MqttVersion};
+use crate::process::service;
 
 /// How long the broker keeps the session after a lost connection with `mqtt_qos = 2`, in seconds.
 const SESSION_EXPIRY: u32 = 3600;
@@ -169,11 +169,19 @@ fn to_paho_message(message: &Message, qos: i32) -> paho_mqtt::Message {
     }
 }
 
+/// Lets the threads of the library announce a result.
+struct ServiceWaker;
+
+impl Wake for ServiceWaker {
+    fn wake(self: Arc<Self>) {
+        service::wake();
+    }
+}
+
 /// MQTT client; may be disconnected.
 pub(super) struct BrokerConnection {
     client: AsyncClient,
     settings: BrokerSettings,
-    waker: Arc<Waker>,
     connecting: Option<ConnectToken>,
     /// True if the connection was lost since the last attempt.
     is_lost: Arc<AtomicBool>,
@@ -190,20 +198,20 @@ pub(super) enum DeliveryResult {
 }
 
 impl BrokerConnection {
-    pub(super) fn new(settings: BrokerSettings, waker: &Arc<Waker>) -> Result<BrokerConnection, String> {
+    pub(super) fn new(settings: BrokerSettings) -> Result<BrokerConnection, String> {
         let client = AsyncClient::new(settings.create_options()).map_err(|error| error.to_string())?;
-        let (is_lost, waker) = (Arc::new(AtomicBool::new(false)), Arc::clone(waker));
-        let (lost, callback_waker) = (Arc::clone(&is_lost), Arc::clone(&waker));
+        let is_lost = Arc::new(AtomicBool::new(false));
+        let lost = Arc::clone(&is_lost);
         client.set_connection_lost_callback(move |_| {
             lost.store(true, Ordering::Release);
-            callback_waker.wake_up();
+            service::wake();
         });
-        let (lost, callback_waker) = (Arc::clone(&is_lost), Arc::clone(&waker));
+        let lost = Arc::clone(&is_lost);
         client.set_disconnected_callback(move |_, _, _| {
             lost.store(true, Ordering::Release);
-            callback_waker.wake_up();
+            service::wake();
         });
-        Ok(BrokerConnection { client, settings, waker, connecting: None, is_lost })
+        Ok(BrokerConnection { client, settings, connecting: None, is_lost })
     }
 
     pub(super) fn settings(&self) -> &BrokerSettings {
@@ -221,7 +229,7 @@ impl BrokerConnection {
     /// Result of connecting; `None` while in progress, `Ok(true)` if the previous session continues.
     pub(super) fn poll_connect(&mut self) -> Option<Result<bool, String>> {
         let token = self.connecting.as_mut()?;
-        let waker = Arc::clone(&self.waker).into();
+        let waker = Arc::new(ServiceWaker).into();
         let Poll::Ready(result) = Pin::new(token).poll(&mut Context::from_waker(&waker)) else { return None };
         self.connecting = None;
         Some(match result {
@@ -241,7 +249,7 @@ impl BrokerConnection {
 
     /// Result of a message; `None` if it is still pending.
     pub(super) fn poll_delivery(&self, token: &mut DeliveryToken) -> Option<DeliveryResult> {
-        let waker = Arc::clone(&self.waker).into();
+        let waker = Arc::new(ServiceWaker).into();
         match Pin::new(token).poll(&mut Context::from_waker(&waker)) {
             Poll::Pending => None,
             Poll::Ready(Ok(())) => Some(DeliveryResult::Accepted),

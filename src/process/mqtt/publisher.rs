@@ -1,15 +1,11 @@
 //! Publishes events: reads the rings in shared memory, queues messages and reconnects to the broker.
 
 use std::collections::VecDeque;
-use std::io;
-use std::os::fd::{AsFd, BorrowedFd};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use paho_mqtt::DeliveryToken;
 
 use super::connection::{BrokerConnection, BrokerSettings, DeliveryResult};
-use super::waker::{self, WakeReceiver, Waker};
 use crate::admin::AccessLevel;
 use crate::admin::Context;
 use crate::api::mqtt::{
@@ -19,13 +15,14 @@ use crate::api::mqtt::{
 use crate::config::Config;
 use crate::log;
 use crate::shm::{MqttRow, Ring, Segment};
+use crate::supervisor::SLOW_CHECK;
 use crate::sys::clock;
 
 /// Maximum delay between attempts to connect.
 const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(5);
 
-/// Polling interval for the rings.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval for asking the library while it connects or sends. It announces a result only after the first question.
+const BUSY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Maximum number of unacknowledged messages. Brokers accept 20 or more.
 const MAX_INFLIGHT: usize = 16;
@@ -49,12 +46,10 @@ struct InflightMessage {
     token: DeliveryToken,
 }
 
-/// State of the MQTT process. `turn` does what is due and never blocks.
+/// State of the MQTT process. `advance` does what is due and never blocks.
 pub struct Publisher {
     segment: Segment,
     config: Config,
-    wake_receiver: WakeReceiver,
-    waker: Arc<Waker>,
     /// Number of the last event read from each ring.
     read: [u64; 2],
     queue: Queue,
@@ -73,33 +68,26 @@ pub struct Publisher {
 
 impl Publisher {
     /// Continues at the event where the previous MQTT process stopped.
-    ///
-    /// # Errors
-    /// If no descriptors are available.
-    pub fn new(segment: Segment, config: Config) -> io::Result<Publisher> {
-        let (wake_receiver, waker) = waker::pair()?;
+    pub fn new(segment: Segment, config: Config) -> Publisher {
         let row = segment.mqtt();
-        Ok(Publisher {
+        Publisher {
             queue: Queue::new(usize::try_from(config.mqtt_queue_size).unwrap_or(usize::MAX)),
             read: row.seen,
             dropped_before: row.dropped,
             row: MqttRow { is_connected: false, connected_at: 0, queued: 0, ..row },
             segment,
             config,
-            wake_receiver,
-            waker,
             inflight: VecDeque::new(),
             link: None,
             state: State::Disconnected(Instant::now()),
             backoff: Backoff::default(),
             outage: Outage::default(),
             refusal: String::new(),
-        })
+        }
     }
 
     /// Does what is due; returns the maximum time until the next call.
     pub fn advance(&mut self, now: Instant) -> Duration {
-        self.wake_receiver.drain();
         let lost = self.lost();
         self.read_events();
         self.connect(now);
@@ -108,8 +96,9 @@ impl Publisher {
         self.log_losses(lost);
         self.write_row();
         match self.state {
-            State::Disconnected(until) => until.saturating_duration_since(now).min(POLL_INTERVAL),
-            _ => POLL_INTERVAL,
+            State::Disconnected(until) => until.saturating_duration_since(now).min(SLOW_CHECK),
+            State::Connected(_) if self.row.queued == 0 => SLOW_CHECK,
+            _ => BUSY_INTERVAL,
         }
     }
 
@@ -136,7 +125,7 @@ impl Publisher {
             if is_done || now >= until || !matches!(self.state, State::Connected(_)) {
                 break;
             }
-            self.sleep(until);
+            std::thread::sleep(BUSY_INTERVAL / 10);
         }
         if let Some(link) = self.link.take() {
             if matches!(self.state, State::Connected(_)) {
@@ -155,15 +144,8 @@ impl Publisher {
             if link.poll_delivery(waiting).is_some() {
                 break;
             }
-            self.sleep(until);
-            self.wake_receiver.drain();
+            std::thread::sleep(BUSY_INTERVAL / 10);
         }
-    }
-
-    fn sleep(&self, until: Instant) {
-        let left = until.saturating_duration_since(Instant::now()).min(POLL_INTERVAL);
-        // On an error the loop only runs more often.
-        let _ = crate::sys::poll::readable([self.wake_receiver.as_fd()], Some(left));
     }
 
     /// Puts unacknowledged messages back at the head of the queue.
@@ -240,9 +222,7 @@ impl Publisher {
     fn try_connect(&mut self) -> Result<(), String> {
         let link = match &mut self.link {
             Some(link) => link,
-            none => {
-                none.insert(BrokerConnection::new(BrokerSettings::configured(&self.config), &self.waker)?)
-            }
+            none => none.insert(BrokerConnection::new(BrokerSettings::configured(&self.config))?),
         };
         link.connect(&last_will(&ClusterInfo::from_config(&self.config)))?;
         self.state = State::Connecting;
@@ -357,11 +337,5 @@ impl Publisher {
         if self.segment.mqtt() != self.row {
             self.segment.set_mqtt(&self.row);
         }
-    }
-}
-
-impl AsFd for Publisher {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.wake_receiver.as_fd()
     }
 }

@@ -7,30 +7,26 @@ mod client;
 mod serve;
 
 use std::io;
+use std::ops::DerefMut;
 use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
+use super::LAST_REQUEST_TIME;
 use super::commands::PendingCommands;
 use super::online_recovery::OnlineRecovery;
 use super::reloading_file::ReloadingFile;
-use super::{FAILED, LAST_REQUEST_TIME};
 use crate::api::LoginThrottle;
 use crate::api::pcp::PcpError;
 use crate::auth::pcp_conf::{self, PcpConf};
 use crate::net::{ConnId, Event, Method, Net, Owner, Peer, Socket, Transport};
+use crate::process::service::{self, Exit, Flow, NoCommand, Service};
 use crate::shm::RecoveryOwner;
-use crate::supervisor::{ChildContext, FromSupervisor};
+use crate::supervisor::{Answer, ChildContext, StopMode};
 use crate::sys::memory::limit_unsent_output;
 use crate::sys::process;
-use crate::sys::signals::{Signal, Signals};
 use crate::types::SessionSlot;
 use client::{Client, client_to_disconnect};
 use serve::Requester;
-
-// Numbers of the watched descriptors other than sockets.
-const SIGNALS: usize = 0;
-const SUPERVISOR: usize = 1;
-const RECOVERY: usize = 2;
 
 /// Maximum number of connections. PCP tools stay connected for milliseconds.
 const MAX_CLIENTS: usize = 256;
@@ -46,19 +42,11 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Serves PCP clients until a stop signal or the end of the supervisor.
 pub fn run(context: ChildContext) -> ! {
-    let code = match Server::new(context).and_then(|mut server| server.run()) {
-        Ok(()) => 0,
-        Err(error) => {
-            crate::log!(Error, "PCP process: {error}");
-            FAILED
-        }
-    };
-    process::exit_now(code)
+    service::run("PCP process", || Server::new(context))
 }
 
 struct Server {
     net: Net,
-    signals: Signals,
     context: ChildContext,
     users: ReloadingFile<PcpConf>,
     attempts: LoginThrottle,
@@ -76,22 +64,74 @@ struct Server {
     close_idle_at: Option<Instant>,
 }
 
+impl Service for Server {
+    type Command = NoCommand;
+
+    fn context(&mut self) -> impl DerefMut<Target = ChildContext> {
+        &mut self.context
+    }
+
+    fn advance(&mut self, now: Instant) -> Flow<Option<Duration>> {
+        if now.saturating_duration_since(self.last_tick) >= TICK {
+            self.last_tick = now;
+            self.tick(now);
+        }
+        self.process_recovery_events(now);
+        while let Some(event) = self.net.next_event() {
+            self.handle(event, now);
+        }
+        // After the events: in an upgrade, the kernel may have woken only this process for a waiting client.
+        if self.stopping.is_some() {
+            self.net.stop_listening();
+        }
+        if self.close_idle_at.is_some_and(|at| at <= now) {
+            self.close_idle();
+        }
+        if self.has_ended(now) { Err(Exit::Stopped) } else { Ok(self.timeout()) }
+    }
+
+    fn on_reload(&mut self) -> Flow {
+        self.commands.reload(&self.context.config);
+        self.users.reload();
+        Ok(())
+    }
+
+    fn on_answer(&mut self, answer: Answer) {
+        if let Some((requester, result)) = self.commands.on_answer(answer) {
+            self.finish_command(requester, result, Instant::now());
+        }
+    }
+
+    fn on_stop(&mut self, mode: StopMode) -> Flow {
+        let now = Instant::now();
+        let is_smart = mode == StopMode::Smart;
+        self.close_idle_at = Some(if is_smart { now + LAST_REQUEST_TIME } else { now });
+        self.stopping = Some(if is_smart { self.stopping.flatten() } else { Some(now + SHUTDOWN_TIMEOUT) });
+        Ok(())
+    }
+
+    fn finish(mut self, _: &Exit) {
+        self.net.finish();
+    }
+
+    fn sleep(&mut self, limit: Option<Duration>) -> io::Result<()> {
+        self.net.listen(self.accept_paused_until.is_none() && self.stopping.is_none())?;
+        self.net.wait(limit)
+    }
+}
+
 impl Server {
     fn new(mut context: ChildContext) -> io::Result<Server> {
-        let signals = Signals::new()?;
         let listeners = std::mem::take(&mut context.listeners).into_iter().map(Into::into).collect();
         let mut net = Net::new(Method::Epoll, 0, listeners, |_| ())?;
-        net.watch(&signals, SIGNALS)?;
-        net.watch(&context.supervisor, SUPERVISOR)?;
-        let recovering = OnlineRecovery::new(RecoveryOwner::Pcp)?;
-        net.watch(&recovering, RECOVERY)?;
+        service::watch_in(&mut net, &context)?;
+        let recovering = OnlineRecovery::new(RecoveryOwner::Pcp);
         let mut users = ReloadingFile::new(context.files.pcp.clone(), pcp_conf::load);
         users.reload();
         let commands = PendingCommands::new(&context.config);
         crate::log!(Log, "PCP process: {} started", process::own_id());
         Ok(Server {
             net,
-            signals,
             context,
             users,
             attempts: LoginThrottle::default(),
@@ -106,30 +146,6 @@ impl Server {
         })
     }
 
-    fn run(&mut self) -> io::Result<()> {
-        while !self.has_ended(Instant::now()) {
-            let takes = self.accept_paused_until.is_none() && self.stopping.is_none();
-            self.net.listen(takes)?;
-            self.net.wait(self.timeout())?;
-            let now = Instant::now();
-            if now.saturating_duration_since(self.last_tick) >= TICK {
-                self.last_tick = now;
-                self.tick(now);
-            }
-            while let Some(event) = self.net.next_event() {
-                if !self.handle(event, now) {
-                    self.net.finish();
-                    return Ok(());
-                }
-            }
-            if self.close_idle_at.is_some_and(|at| at <= now) {
-                self.close_idle();
-            }
-        }
-        self.net.finish();
-        Ok(())
-    }
-
     /// Time until the next check; none is needed without clients and pending work.
     fn timeout(&self) -> Option<Duration> {
         let quiet = self.clients.iter().all(Option::is_none)
@@ -142,25 +158,9 @@ impl Server {
         (!quiet).then_some(wait)
     }
 
-    /// Handles an event; returns false if the supervisor has ended.
-    fn handle(&mut self, event: Event, now: Instant) -> bool {
+    fn handle(&mut self, event: Event, now: Instant) {
         match event {
             Event::Incoming(listener) => self.incoming(listener, now),
-            Event::Watched(SIGNALS) => {
-                while let Some(signal) = self.signals.read() {
-                    self.on_signal(signal, now);
-                }
-            }
-            Event::Watched(SUPERVISOR) => {
-                while let Some(incoming) = self.context.supervisor.recv() {
-                    match incoming {
-                        FromSupervisor::Answer(answer) => self.on_supervisor_answer(answer, now),
-                        FromSupervisor::Command(_) => {}
-                        FromSupervisor::Disconnected => return false,
-                    }
-                }
-            }
-            Event::Watched(RECOVERY) => self.process_recovery_events(now),
             Event::Received(id, Owner::Client(SessionSlot(slot)), chunk) => {
                 if let Some(client) = self.client(slot, id) {
                     client.protocol.push(chunk.bytes());
@@ -185,7 +185,6 @@ impl Server {
             | Event::Closed(..)
             | Event::Connected(..) => {}
         }
-        true
     }
 
     fn incoming(&mut self, listener: usize, now: Instant) {
@@ -233,26 +232,6 @@ impl Server {
         let slot = client_to_disconnect(there)?;
         self.disconnect_with_error(slot, &PcpError::too_many_connections());
         Some(slot)
-    }
-
-    fn on_signal(&mut self, signal: Signal, now: Instant) {
-        match signal {
-            Signal::Terminate => self.stop(now + LAST_REQUEST_TIME, None),
-            Signal::Interrupt | Signal::Quit => self.stop(now, Some(now + SHUTDOWN_TIMEOUT)),
-            Signal::Hangup => {
-                self.context.reload();
-                self.commands.reload(&self.context.config);
-                self.users.reload();
-            }
-            Signal::User1 | Signal::User2 | Signal::Child => {}
-        }
-    }
-
-    /// Stops accepting clients.
-    fn stop(&mut self, close_idle_at: Instant, by: Option<Instant>) {
-        self.close_idle_at = Some(close_idle_at);
-        self.net.stop_listening();
-        self.stopping = Some(by.or(self.stopping.flatten()));
     }
 
     /// Closes idle connections. Clients with a running command still get its result.

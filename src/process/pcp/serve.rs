@@ -12,7 +12,6 @@ use crate::net::{ConnId, HIGH_WATER, Transport};
 use crate::process::commands::CommandResult;
 use crate::process::online_recovery::RecoveryEvent;
 use crate::shm::CountedFailure;
-use crate::supervisor::Answer;
 use crate::sys::{clock, process, random};
 
 /// Requester of a command.
@@ -102,7 +101,6 @@ impl Server {
 
     /// Processes the messages of the recovery thread.
     pub(super) fn process_recovery_events(&mut self, now: Instant) {
-        self.recovering.drain();
         while let Some(event) = self.recovering.next_event(&self.context) {
             match event {
                 RecoveryEvent::Attach(actor, command, answer) => {
@@ -116,13 +114,6 @@ impl Server {
                     self.finish_command(requester, result.map(|()| None), now);
                 }
             }
-        }
-    }
-
-    /// Processes the supervisor's answer to the oldest command.
-    pub(super) fn on_supervisor_answer(&mut self, answer: Answer, now: Instant) {
-        if let Some((requester, result)) = self.commands.on_answer(answer) {
-            self.finish_command(requester, result, now);
         }
     }
 

@@ -81,7 +81,6 @@ impl Server {
 
     /// Processes the messages of the recovery thread.
     pub(super) fn process_recovery_events(&self) {
-        self.recovering.borrow_mut().drain();
         loop {
             let event = self.recovering.borrow_mut().next_event(&self.context.borrow());
             match event {

@@ -7,7 +7,7 @@ use hyper::Response;
 use hyper::body::Bytes;
 use tokio::sync::mpsc::{self, Sender};
 use tokio::task::spawn_local;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::Server;
 use super::reply::{self, JSON, ResponseBody};
@@ -18,9 +18,6 @@ use crate::sys::clock;
 
 /// Maximum number of streams.
 const MAX_STREAMS: usize = 64;
-
-/// Polling interval for the ring.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Maximum silence of a stream. Then a comment is sent, so that both sides notice a lost connection.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
@@ -68,10 +65,12 @@ impl Server {
         may_read: impl Fn(&Server) -> bool,
     ) {
         let segment = self.context.borrow().segment;
-        let stopping = self.stopping.subscribe();
+        let mut wake_ups = self.wake_streams.subscribe();
         let (mut seen, mut last_sent) = (since, Instant::now());
         let mut text = RETRY_FIELD.to_owned();
         loop {
+            // Read before the ring, so that the client gets the event of the shutdown.
+            let is_stopping = *self.stopping.borrow();
             let events = segment.events_since(ring, seen);
             seen = events.last;
             if events.missed > 0 || !events.rows.is_empty() {
@@ -85,13 +84,12 @@ impl Server {
                     return;
                 }
             }
-            // Checked after sending, so that the client gets the event of the shutdown.
-            if *stopping.borrow() {
+            if is_stopping {
                 return;
             }
             tokio::select! {
                 () = client.closed() => return,
-                () = sleep(POLL_INTERVAL) => {}
+                _ = wake_ups.changed() => {}
             }
         }
     }

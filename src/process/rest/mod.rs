@@ -2,7 +2,7 @@
 //!
 //! A thin layer: `api::rest` parses requests and builds answers, `admin` makes reports and checks commands,
 //! and the supervisor executes them. HTTP is done by hyper on a tokio runtime, which is created after the
-//! fork and exists only here. Passwords are checked in threads, as their hash is slow by design.
+//! fork. Passwords are checked in threads, as their hash is slow by design.
 
 mod commands;
 mod connection;
@@ -20,16 +20,15 @@ mod write_timeout;
 
 use std::cell::{Cell, RefCell};
 use std::io;
+use std::ops::DerefMut;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use hyper::body::Bytes;
 use hyper::header::HeaderValue;
-use tokio::runtime;
 use tokio::sync::{Mutex, Semaphore, watch};
-use tokio::task::{JoinHandle, LocalSet};
+use tokio::task::JoinHandle;
 
-use super::FAILED;
 use super::channel::configured_key;
 use super::commands::PendingCommands;
 use super::online_recovery::OnlineRecovery;
@@ -42,10 +41,9 @@ use crate::auth::pcp_conf::{self, PcpConf};
 use crate::auth::token::Tokens;
 use crate::config::{Config, MIN_JWT_SECRET_LENGTH};
 use crate::parser::ParserPool;
+use crate::process::service::{self, Exit, Flow, NoCommand, Service};
 use crate::shm::RecoveryOwner;
-use crate::supervisor::{ChildContext, FromSupervisor, TokenSeed};
-use crate::sys::async_fd::watch;
-use crate::sys::signals::{Signal, Signals};
+use crate::supervisor::{Answer, ChildContext, StopMode, TokenSeed};
 use crate::sys::{host, process};
 use crate::tls::{Acceptor, SharedKey, TlsError};
 use commands::Requester;
@@ -72,33 +70,71 @@ const MAX_SERVER_QUERIES: usize = 2;
 const MAX_LONG_BODIES: usize = 16;
 
 /// Serves REST clients until a stop signal or the end of the supervisor.
-pub fn run(context: ChildContext) -> ! {
-    let code = match run_server(context) {
-        Ok(()) => 0,
-        Err(error) => {
-            crate::log!(Error, "REST API process: {error}");
-            FAILED
-        }
-    };
-    process::exit_now(code)
-}
-
-fn run_server(context: ChildContext) -> io::Result<()> {
-    let mut builder = runtime::Builder::new_current_thread();
-    let runtime = builder
-        .enable_io()
-        .enable_time()
-        .max_blocking_threads(MAX_PASSWORD_CHECKS + MAX_SERVER_QUERIES)
-        .build()?;
-    LocalSet::new().block_on(&runtime, async {
-        let signals = Signals::new()?;
-        let mut context = context;
+pub fn run(mut context: ChildContext) -> ! {
+    service::run_async("REST API process", MAX_PASSWORD_CHECKS + MAX_SERVER_QUERIES, || {
         let listeners = std::mem::take(&mut context.listeners);
         let server = Rc::new(Server::new(context, connection::socket_path(&listeners))?);
         let accept_tasks = connection::open(&server, listeners)?;
         crate::log!(Log, "REST API process: {} started", process::own_id());
-        server.run(&signals, accept_tasks).await
+        Ok(Rest { server, accept_tasks, next_tick: Instant::now(), stop_by: None })
     })
+}
+
+struct Rest {
+    server: Rc<Server>,
+    accept_tasks: Vec<JoinHandle<()>>,
+    next_tick: Instant,
+    /// Time limit of a fast or immediate shutdown.
+    stop_by: Option<Instant>,
+}
+
+impl Service for Rest {
+    type Command = NoCommand;
+
+    fn context(&mut self) -> impl DerefMut<Target = ChildContext> {
+        self.server.context.borrow_mut()
+    }
+
+    fn advance(&mut self, now: Instant) -> Flow<Option<Duration>> {
+        let server = &self.server;
+        server.process_recovery_events();
+        server.wake_streams.send_replace(());
+        if now >= self.next_tick {
+            server.tick(now);
+            // The history needs a sample in each second, so small delays must not add up.
+            self.next_tick = (self.next_tick + TICK).max(now + TICK * 9 / 10);
+        }
+        if !*server.stopping.borrow() {
+            return Ok(Some(self.next_tick.saturating_duration_since(Instant::now())));
+        }
+        // A running recovery must finish even if no client waits for it.
+        let is_idle = server.connections.is_empty() && !server.recovering.borrow().is_under_way();
+        if is_idle || self.stop_by.is_some_and(|by| by <= now) {
+            return Err(Exit::Stopped);
+        }
+        Ok(Some(SHUTDOWN_TIMEOUT / 20))
+    }
+
+    fn on_reload(&mut self) -> Flow {
+        self.server.reload();
+        Ok(())
+    }
+
+    fn on_answer(&mut self, answer: Answer) {
+        if let Some((requester, result)) = self.server.commands.borrow_mut().on_answer(answer) {
+            requester.send_result(result);
+        }
+    }
+
+    fn on_stop(&mut self, mode: StopMode) -> Flow {
+        if mode != StopMode::Smart {
+            self.stop_by = Some(Instant::now() + SHUTDOWN_TIMEOUT);
+        }
+        self.accept_tasks.iter().for_each(JoinHandle::abort);
+        self.server.stopping.send_replace(true);
+        self.server.connections.close_idle();
+        Ok(())
+    }
 }
 
 /// State shared by all connections.
@@ -137,6 +173,8 @@ struct Server {
     document: (Bytes, String),
     /// True during shutdown.
     stopping: watch::Sender<bool>,
+    /// Tells the event streams to read their ring.
+    wake_streams: watch::Sender<()>,
 }
 
 impl Server {
@@ -162,7 +200,7 @@ impl Server {
             login_check: RefCell::new(LoginCheck::new(&context)),
             long_bodies: Semaphore::new(MAX_LONG_BODIES),
             commands: RefCell::new(PendingCommands::new(config)),
-            recovering: RefCell::new(OnlineRecovery::new(RecoveryOwner::Rest)?),
+            recovering: RefCell::new(OnlineRecovery::new(RecoveryOwner::Rest)),
             statement_rate: RefCell::new(StatementRate::default()),
             host: Cell::default(),
             history: History::default(),
@@ -172,80 +210,13 @@ impl Server {
             streams: Cell::new(0),
             document: (document.into(), tag),
             stopping: watch::Sender::new(false),
+            wake_streams: watch::Sender::new(()),
             context: RefCell::new(context),
         })
     }
 
-    async fn run(self: &Rc<Self>, signals: &Signals, accept_tasks: Vec<JoinHandle<()>>) -> io::Result<()> {
-        let signal_fd = watch(signals)?;
-        let supervisor = watch(&self.context.borrow().supervisor)?;
-        let recovery = watch(&*self.recovering.borrow())?;
-        let mut ticks = tokio::time::interval(TICK);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        // Set during shutdown; the inner value is the time limit, if any.
-        let mut stop: Option<Option<Instant>> = None;
-        loop {
-            tokio::select! {
-                ready = signal_fd.readable() => {
-                    ready?.clear_ready();
-                    while let Some(signal) = signals.read() {
-                        match signal {
-                            Signal::Hangup => self.reload(),
-                            Signal::Terminate => stop = Some(stop.flatten()),
-                            Signal::Interrupt | Signal::Quit => stop = Some(Some(Instant::now() + SHUTDOWN_TIMEOUT)),
-                            Signal::User1 | Signal::User2 | Signal::Child => {}
-                        }
-                    }
-                    if stop.is_some() {
-                        accept_tasks.iter().for_each(JoinHandle::abort);
-                        self.stopping.send_replace(true);
-                        self.connections.close_idle();
-                    }
-                }
-                ready = supervisor.readable() => {
-                    ready?.clear_ready();
-                    if self.process_supervisor_messages() {
-                        return Ok(());
-                    }
-                }
-                ready = recovery.readable() => {
-                    ready?.clear_ready();
-                    self.process_recovery_events();
-                }
-                _ = ticks.tick() => self.tick(Instant::now()),
-                () = tokio::time::sleep(SHUTDOWN_TIMEOUT / 20), if stop.is_some() => {}
-            }
-            if let Some(by) = stop {
-                // A running recovery must finish even if no client waits for it.
-                let is_idle = self.connections.is_empty() && !self.recovering.borrow().is_under_way();
-                if is_idle || by.is_some_and(|by| by <= Instant::now()) {
-                    return Ok(());
-                }
-            }
-        }
-    }
-
-    /// Processes messages of the supervisor; returns true if it has ended.
-    fn process_supervisor_messages(&self) -> bool {
-        loop {
-            let incoming = self.context.borrow().supervisor.recv();
-            match incoming {
-                None => return false,
-                Some(FromSupervisor::Disconnected) => return true,
-                Some(FromSupervisor::Command(_)) => {}
-                Some(FromSupervisor::Answer(answer)) => {
-                    let answered = self.commands.borrow_mut().on_answer(answer);
-                    if let Some((requester, result)) = answered {
-                        requester.send_result(result);
-                    }
-                }
-            }
-        }
-    }
-
     fn reload(&self) {
-        let mut context = self.context.borrow_mut();
-        context.reload();
+        let context = self.context.borrow();
         match acceptor(&context) {
             Ok(acceptor) => *self.acceptor.borrow_mut() = acceptor,
             Err(e) => crate::log!(Debug1, "the REST API keeps its previous certificate: {e}"),

@@ -1,19 +1,13 @@
 //! Trait for the components in the event loop of the watchdog process, other than connections to members.
 
-use std::os::fd::BorrowedFd;
 use std::time::Instant;
 
 use crate::config::Config;
 use crate::shm::Segment;
 use crate::watchdog::Input;
 
-/// Component with its own descriptors and state: the life check, the IPC socket, the tasks of a leader.
+/// Component with its own threads and state: the life check, the IPC socket, the tasks of a leader.
 pub(super) trait EventSource {
-    /// Descriptors to wait for, fixed for the life of the process.
-    ///
-    /// If they vary, the component returns an epoll set of them.
-    fn descriptors(&self) -> Vec<BorrowedFd<'_>>;
-
     /// Does what is due and returns inputs for the state machine. Called after every wait, at least several
     /// times a second; must not block. Leader, quorum and members are in the segment.
     fn advance(&mut self, segment: &Segment, now: Instant) -> Vec<Input>;

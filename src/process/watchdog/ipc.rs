@@ -2,7 +2,7 @@
 //! `wd_lifecheck_method = external`. A thread serves one client after the other, each with a time limit.
 
 use std::io::{self, Read, Write};
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -44,7 +44,7 @@ impl Ipc {
     /// # Errors
     /// If no thread can be started.
     pub(super) fn new(context: &ChildContext) -> io::Result<Ipc> {
-        let (config, tasks) = (&context.config, BackgroundTasks::new()?);
+        let (config, tasks) = (&context.config, BackgroundTasks::new());
         let (directory, port) = ipc::socket_location(config);
         let path = directory.join(ipc::socket(port));
         let key = Arc::new(Mutex::new(config.wd_authkey.clone()));
@@ -65,12 +65,7 @@ impl Ipc {
 }
 
 impl EventSource for Ipc {
-    fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
-        vec![self.tasks.as_fd()]
-    }
-
     fn advance(&mut self, _: &Segment, _: Instant) -> Vec<Input> {
-        self.tasks.drain();
         std::iter::from_fn(|| self.tasks.next_result()).map(Input::Liveness).collect()
     }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::cluster::failover::{NodeStates, is_detached_by_operator};
 use crate::cluster::probe::succession::Policy;
+use crate::process::service;
 use crate::shm::{Membership, NodeStatus, PgRole, PgStatus, QueryHold, Segment, UpgradeStage, WriteLease};
 use crate::supervisor::{ChildContext, Request};
 use crate::sys::clock;
@@ -30,6 +31,7 @@ pub(super) fn give_up(segment: &Segment) -> bool {
     if is_alone {
         segment.set_write_lease(WriteLease::default());
     }
+    service::wake_supervisor();
     is_alone
 }
 
@@ -86,9 +88,17 @@ pub(super) fn apply(context: &ChildContext, grant: Grant) {
         node,
         until: clock::micros(until).max(if before.node == node { before.until } else { 0 }),
     };
-    segment.set_write_lease(grant.lease.map(extended).unwrap_or_default());
+    let lease = grant.lease.map(extended).unwrap_or_default();
+    let could_promote_until = segment.may_promote_until();
+    segment.set_write_lease(lease);
     segment.allow_promotion(clock::micros(grant.may_promote_until));
     segment.set_own_view(grant.statement.to_words());
+    // A renewal matters to the supervisor only in an upgrade, where it copies the lease to the other program.
+    let is_renewal = lease.node == before.node && lease.until > before.until && before.is_valid();
+    let is_news = lease != before && (!is_renewal || segment.upgrade_stage() != UpgradeStage::Alone);
+    if is_news || segment.may_promote_until() != could_promote_until {
+        service::wake_supervisor();
+    }
     if let Some(chosen) =
         grant.follow.filter(|it| context.config.needs_write_lease() && Some(it.node) != segment.primary())
     {

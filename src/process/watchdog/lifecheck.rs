@@ -2,7 +2,6 @@
 //! member is isolated. The `watchdog` module acts on the resulting liveness events.
 
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
@@ -37,7 +36,7 @@ impl LifeCheck {
     /// # Errors
     /// If no thread can be started.
     pub(super) fn new(context: &ChildContext, signer: &heartbeat::Signer) -> io::Result<LifeCheck> {
-        let (config, tasks) = (&context.config, BackgroundTasks::new()?);
+        let (config, tasks) = (&context.config, BackgroundTasks::new());
         match config.wd_lifecheck_method {
             WdLifecheckMethod::Heartbeat => heartbeat::start(config, signer, &tasks)?,
             WdLifecheckMethod::Query => start_queries(context, &tasks)?,
@@ -59,12 +58,7 @@ impl LifeCheck {
 }
 
 impl EventSource for LifeCheck {
-    fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
-        vec![self.0.as_fd()]
-    }
-
     fn advance(&mut self, _: &Segment, _: Instant) -> Vec<Input> {
-        self.0.drain();
         std::iter::from_fn(|| self.0.next_result()).map(Input::Liveness).collect()
     }
 

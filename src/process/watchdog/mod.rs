@@ -16,19 +16,19 @@ mod store_election;
 mod virtual_ip;
 
 use std::io;
-use std::os::fd::AsFd;
+use std::ops::DerefMut;
 use std::time::{Duration, Instant};
 
 pub(super) use connections::listen_for_members;
 
-use super::FAILED;
 use crate::cluster::failover::is_detached_by_operator;
+use crate::ipc::service_command::WatchdogCommand;
 use crate::log::{Level, Line};
 use crate::net::{ConnId, Event, Method, Net, Owner, Resolver, Transport};
+use crate::process::service::{self, Exit, Flow, Service};
 use crate::shm::{EventKind, EventNote, MemberRow, UpgradeStage, WatchdogRow};
-use crate::supervisor::{ChildCommand, ChildContext, FromSupervisor, Request};
-use crate::sys::signals::{Signal, Signals};
-use crate::sys::{clock, host, poll, process};
+use crate::supervisor::{ChildContext, Request, SLOW_CHECK};
+use crate::sys::{clock, host};
 use crate::types::SessionSlot;
 use crate::watchdog::packet::{Packet, kind};
 use crate::watchdog::{Input, Member, MemberConfig, Output, Watchdog, members};
@@ -41,79 +41,62 @@ use leases::QuorumLeases;
 use lifecheck::LifeCheck;
 use virtual_ip::LeaderTasks;
 
-// Numbers of the watched descriptors other than sockets.
-const SIGNALS: usize = 0;
-const SUPERVISOR: usize = 1;
+const NAME: &str = "watchdog";
+
+/// Number of the watched descriptor of the resolver. The frame uses the lower ones.
 const NAMES: usize = 2;
-/// First number for the descriptors of the event sources.
-const EVENT_SOURCES: usize = 3;
 
 /// Interval for checking time limits.
 const TICK: Duration = Duration::from_millis(200);
 
 /// Runs the watchdog until a stop signal or the end of the supervisor.
 pub fn run(context: ChildContext) -> ! {
-    let code = match serve(context) {
-        Ok(()) => 0,
-        Err(error) => {
-            crate::log!(Error, "watchdog: {error}");
-            FAILED
-        }
-    };
-    process::exit_now(code)
-}
-
-fn serve(mut context: ChildContext) -> io::Result<()> {
-    match context.segment.watchdog().is_stopped {
-        true => wait_until_started(context),
-        false if !wait_for_old_program(&mut context)? => Ok(()),
-        false if context.config.has_member_store() => store_election::run(context),
-        false => WatchdogProcess::new(context)?.run(),
+    let mut idle = Idle { is_stopped: context.segment.watchdog().is_stopped, may_join: false, context };
+    if idle.is_stopped {
+        crate::log!(Log, "the watchdog is stopped until it is started by bctl or the REST API");
+    }
+    let Err(reason) = service::serve(&mut idle);
+    if !idle.may_join {
+        service::exit(NAME, reason)
+    }
+    match idle.context.config.has_member_store() {
+        true => service::run(NAME, || store_election::Election::new(idle.context)),
+        false => service::run(NAME, || WatchdogProcess::new(idle.context)),
     }
 }
 
-/// Waits while the program before an upgrade is the member; returns false if the process must exit.
-fn wait_for_old_program(context: &mut ChildContext) -> io::Result<bool> {
-    let signals = Signals::new()?;
-    while context.segment.upgrade_stage() == UpgradeStage::Waiting {
-        poll::readable([signals.as_fd(), context.supervisor.as_fd()], Some(TICK / 4))?;
-        match (signals.read(), context.supervisor.recv()) {
-            (Some(Signal::Terminate | Signal::Interrupt | Signal::Quit), _)
-            | (_, Some(FromSupervisor::Disconnected)) => return Ok(false),
-            (Some(Signal::Hangup), _) => context.reload(),
-            _ => {}
-        }
-    }
-    Ok(true)
+/// Waits while an operator has stopped the watchdog, or while the program before an upgrade is the member.
+struct Idle {
+    context: ChildContext,
+    is_stopped: bool,
+    /// True if the wait is over, and this process continues as the member.
+    may_join: bool,
 }
 
-/// Waits while the watchdog is stopped by an operator. When it is started again, a new process takes over.
-fn wait_until_started(context: ChildContext) -> io::Result<()> {
-    let signals = Signals::new()?;
-    crate::log!(Log, "the watchdog is stopped until it is started by bctl or the REST API");
-    loop {
-        poll::readable([signals.as_fd(), context.supervisor.as_fd()], None)?;
-        while let Some(signal) = signals.read() {
-            if matches!(signal, Signal::Terminate | Signal::Interrupt | Signal::Quit) {
-                return Ok(());
-            }
+impl Service for Idle {
+    type Command = WatchdogCommand;
+
+    fn context(&mut self) -> impl DerefMut<Target = ChildContext> {
+        &mut self.context
+    }
+
+    fn advance(&mut self, _: Instant) -> Flow<Option<Duration>> {
+        self.may_join = !self.is_stopped && self.context.segment.upgrade_stage() != UpgradeStage::Waiting;
+        if self.may_join { Err(Exit::Stopped) } else { Ok(Some(SLOW_CHECK)) }
+    }
+
+    fn on_command(&mut self, command: WatchdogCommand) -> Flow {
+        if self.is_stopped && matches!(command, WatchdogCommand::SetMembership(true)) {
+            // The next process joins.
+            self.context.segment.set_watchdog_stopped(false);
+            return Err(Exit::Stopped);
         }
-        while let Some(incoming) = context.supervisor.recv() {
-            match incoming {
-                FromSupervisor::Disconnected => return Ok(()),
-                FromSupervisor::Command(ChildCommand::SetWatchdogMembership(true)) => {
-                    context.segment.set_watchdog_stopped(false);
-                    return Ok(());
-                }
-                FromSupervisor::Command(_) | FromSupervisor::Answer(_) => {}
-            }
-        }
+        Ok(())
     }
 }
 
 struct WatchdogProcess {
     net: Net,
-    signals: Signals,
     context: ChildContext,
     resolver: Resolver,
     links: MemberConnections,
@@ -128,19 +111,94 @@ struct WatchdogProcess {
     /// Generation of the node statuses that the state machine got last.
     generation: Option<u64>,
     event_sources: Vec<Box<dyn EventSource>>,
-    last_tick: Instant,
+    next_tick: Instant,
+}
+
+impl Service for WatchdogProcess {
+    type Command = WatchdogCommand;
+
+    fn context(&mut self) -> impl DerefMut<Target = ChildContext> {
+        &mut self.context
+    }
+
+    fn advance(&mut self, now: Instant) -> Flow<Option<Duration>> {
+        // Before any packet: the leader's statuses are compared with them, and other members ask for them.
+        self.update_node_statuses();
+        while let Some(event) = self.net.next_event() {
+            self.handle(event, now);
+        }
+        let found: Vec<_> =
+            self.event_sources.iter_mut().flat_map(|one| one.advance(&self.context.segment, now)).collect();
+        found.into_iter().for_each(|input| self.input(input));
+        if now >= self.next_tick {
+            self.next_tick = now + TICK;
+            self.net.tick(now);
+            self.links.close_expired(&mut self.net, now);
+            self.input(Input::Time);
+        }
+        self.links.dial(&mut self.net, &mut self.resolver, &self.members, now);
+        self.publish();
+        self.leases.advance(&self.context);
+        Ok(Some(self.context.segment.lease_interval(TICK)))
+    }
+
+    fn on_reload(&mut self) -> Flow {
+        self.update_node_statuses();
+        let config = &self.context.config;
+        self.members = members(config).into_iter().filter(|member| member.id != config.own_member).collect();
+        let setup = MemberConfig::configured(config, &host::system_and_name());
+        self.event_sources.iter_mut().for_each(|one| one.reload(config));
+        self.signer.configure(config);
+        match Authentication::configured(config) {
+            Ok(authentication) => {
+                for member in self.links.reload(&mut self.net, authentication) {
+                    self.input(Input::Disconnected(member));
+                }
+            }
+            Err(error) => crate::log!(Warning, "watchdog: could not apply wd_authkey: {error}"),
+        }
+        self.input(Input::Reload(Box::new(setup)));
+        Ok(())
+    }
+
+    fn on_command(&mut self, command: WatchdogCommand) -> Flow {
+        self.update_node_statuses();
+        match command {
+            WatchdogCommand::Propose(proposal) => self.input(Input::Proposal(proposal)),
+            WatchdogCommand::Broadcast(what) => self.input(Input::ClusterCommand(what)),
+            // Leaves the cluster; the next process stays `Idle`.
+            WatchdogCommand::SetMembership(false) => {
+                self.context.segment.set_watchdog_stopped(true);
+                return Err(Exit::Stopped);
+            }
+            WatchdogCommand::SetMembership(true) | WatchdogCommand::OfferRecord(_) => {}
+        }
+        Ok(())
+    }
+
+    fn finish(mut self, _: &Exit) {
+        self.update_node_statuses();
+        leases::give_up(&self.context.segment);
+        self.watchdog.resumes_leading = self.context.segment.upgrade_stage() == UpgradeStage::Sharing;
+        self.input(Input::Leave);
+        self.publish();
+        self.event_sources.iter_mut().for_each(|one| one.shut_down());
+        self.net.finish();
+    }
+
+    fn sleep(&mut self, limit: Option<Duration>) -> io::Result<()> {
+        self.net.wait(limit)
+    }
 }
 
 impl WatchdogProcess {
     fn new(context: ChildContext) -> io::Result<WatchdogProcess> {
-        let signals = Signals::new()?;
         let (config, now) = (&context.config, Instant::now());
         let (own, others): (Vec<Member>, Vec<Member>) =
             members(config).into_iter().partition(|member| member.id == config.own_member);
         let own = own.first().ok_or_else(|| io::Error::other("this member is not in the configuration"))?;
         let mut net = Net::new(Method::Epoll, 0, listeners(config, own)?, |_| ())?;
-        net.watch(&signals, SIGNALS)?;
-        net.watch(&context.supervisor, SUPERVISOR)?;
+        service::watch_in(&mut net, &context)?;
         let resolver = Resolver::new(net.waker(NAMES)?);
         net.listen(true)?;
         let signer = Signer::new(config);
@@ -149,10 +207,6 @@ impl WatchdogProcess {
             Box::new(LeaderTasks::new(config, context.segment)?),
             Box::new(Ipc::new(&context)?),
         ];
-        let descriptors = event_sources.iter().flat_map(|one| one.descriptors());
-        for (number, fd) in (EVENT_SOURCES..).zip(descriptors) {
-            net.watch(fd, number)?;
-        }
         let mut watchdog =
             Watchdog::new(MemberConfig::configured(config, &host::system_and_name()), clock::unix_seconds());
         watchdog.resumes_leading = context.segment.upgrade_stage() == UpgradeStage::SucceedingLeader;
@@ -162,7 +216,6 @@ impl WatchdogProcess {
             .emit();
         Ok(WatchdogProcess {
             net,
-            signals,
             resolver,
             links: MemberConnections::new(Authentication::configured(config)?),
             signer,
@@ -173,54 +226,12 @@ impl WatchdogProcess {
             published: Default::default(),
             generation: None,
             event_sources,
-            last_tick: now,
+            next_tick: now,
             context,
         })
     }
 
-    fn run(&mut self) -> io::Result<()> {
-        loop {
-            self.net.wait(Some(self.context.segment.lease_interval(TICK)))?;
-            let now = Instant::now();
-            // Before any packet: the leader's statuses are compared with them, and other members ask for them.
-            self.update_node_statuses();
-            while let Some(event) = self.net.next_event() {
-                if !self.handle(event, now) {
-                    // A cluster-wide stop may still be queued here, as the stop signal arrives separately.
-                    self.process_supervisor_commands();
-                    self.leave();
-                    return Ok(());
-                }
-            }
-            let found: Vec<_> = self
-                .event_sources
-                .iter_mut()
-                .flat_map(|one| one.advance(&self.context.segment, now))
-                .collect();
-            found.into_iter().for_each(|input| self.input(input));
-            if now.saturating_duration_since(self.last_tick) >= TICK {
-                self.last_tick = now;
-                self.net.tick(now);
-                self.links.close_expired(&mut self.net, now);
-                self.input(Input::Time);
-            }
-            self.links.dial(&mut self.net, &mut self.resolver, &self.members, now);
-            self.publish();
-            self.leases.advance(&self.context);
-        }
-    }
-
-    fn leave(&mut self) {
-        leases::give_up(&self.context.segment);
-        self.watchdog.resumes_leading = self.context.segment.upgrade_stage() == UpgradeStage::Sharing;
-        self.input(Input::Leave);
-        self.publish();
-        self.event_sources.iter_mut().for_each(|one| one.shut_down());
-        self.net.finish();
-    }
-
-    /// Handles an event; returns false if the process must exit.
-    fn handle(&mut self, event: Event, now: Instant) -> bool {
+    fn handle(&mut self, event: Event, now: Instant) {
         match event {
             Event::Incoming(listener) => self.accept(listener, now),
             Event::Connected(conn, Owner::Client(SessionSlot(slot))) => {
@@ -251,16 +262,6 @@ impl WatchdogProcess {
                     CloseEffect::Refused(member) => self.input(Input::Refused(member)),
                 }
             }
-            Event::Watched(SIGNALS) => {
-                while let Some(signal) = self.signals.read() {
-                    match signal {
-                        Signal::Terminate | Signal::Interrupt | Signal::Quit => return false,
-                        Signal::Hangup => self.reload(),
-                        Signal::User1 | Signal::User2 | Signal::Child => {}
-                    }
-                }
-            }
-            Event::Watched(SUPERVISOR) => return self.process_supervisor_commands(),
             Event::Watched(NAMES) => drop(self.resolver.collect(now)),
             Event::Watched(_)
             | Event::Secured(..)
@@ -269,30 +270,6 @@ impl WatchdogProcess {
             | Event::Closed(..)
             | Event::Connected(..) => {}
         }
-        true
-    }
-
-    /// Processes commands of the supervisor; returns false if the process must exit.
-    fn process_supervisor_commands(&mut self) -> bool {
-        while let Some(incoming) = self.context.supervisor.recv() {
-            match incoming {
-                FromSupervisor::Command(ChildCommand::Propose(proposal)) => {
-                    self.update_node_statuses();
-                    self.input(Input::Proposal(proposal));
-                }
-                FromSupervisor::Command(ChildCommand::ClusterCommand(what)) => {
-                    self.input(Input::ClusterCommand(what))
-                }
-                // Leaves the cluster; the next process stays idle in `rest`.
-                FromSupervisor::Command(ChildCommand::SetWatchdogMembership(false)) => {
-                    self.context.segment.set_watchdog_stopped(true);
-                    return false;
-                }
-                FromSupervisor::Disconnected => return false,
-                FromSupervisor::Command(_) | FromSupervisor::Answer(_) => {}
-            }
-        }
-        true
     }
 
     fn accept(&mut self, listener: usize, now: Instant) {
@@ -392,6 +369,7 @@ impl WatchdogProcess {
             }
         }
         self.context.segment.set_watchdog(&now.0);
+        service::wake_supervisor();
         if (before.0.leader_plus_1, before.0.quorum) != (now.0.leader_plus_1, now.0.quorum) {
             self.note(EventKind::Quorum, now.0.leader(), quorum(before.0.quorum), quorum(now.0.quorum));
         }
@@ -400,24 +378,6 @@ impl WatchdogProcess {
     fn note(&self, kind: EventKind, node: Option<usize>, old: &str, new: &str) {
         let note = EventNote { kind, node, old: old.to_owned(), new: new.to_owned(), ..EventNote::default() };
         self.send_request(&Request::NoteEvent(note));
-    }
-
-    fn reload(&mut self) {
-        self.context.reload();
-        let config = &self.context.config;
-        self.members = members(config).into_iter().filter(|member| member.id != config.own_member).collect();
-        let setup = MemberConfig::configured(config, &host::system_and_name());
-        self.event_sources.iter_mut().for_each(|one| one.reload(config));
-        self.signer.configure(config);
-        match Authentication::configured(config) {
-            Ok(authentication) => {
-                for member in self.links.reload(&mut self.net, authentication) {
-                    self.input(Input::Disconnected(member));
-                }
-            }
-            Err(error) => crate::log!(Warning, "watchdog: could not apply wd_authkey: {error}"),
-        }
-        self.input(Input::Reload(Box::new(setup)));
     }
 }
 

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::os::fd::AsFd;
+use std::ops::DerefMut;
 use std::time::{Duration, Instant};
 
 use super::super::background_tasks::BackgroundTasks;
@@ -15,48 +15,18 @@ use super::store;
 use super::virtual_ip::LeaderTasks;
 use crate::cluster::failover::{self, Cause};
 use crate::config::Config;
+use crate::ipc::service_command::WatchdogCommand;
 use crate::log::{Level, Line};
+use crate::process::service::{self, Exit, Flow, Service};
 use crate::shm::{MAX_MEMBERS, MemberRow, MemberState, NodeStatus, WatchdogRow};
-use crate::supervisor::{ChildCommand, ChildContext, FromSupervisor, Request};
-use crate::sys::signals::{Signal, Signals};
-use crate::sys::{clock, host, poll};
+use crate::supervisor::{ChildContext, Request};
+use crate::sys::{clock, host};
 use crate::types::NodeId;
 use crate::watchdog::Input;
 use crate::watchdog::lease::{Contact, Participant, Roster};
 
 /// Interval for checking time limits and the nodes.
 const TICK: Duration = Duration::from_millis(100);
-
-/// Takes part in the election until a stop signal or the end of the supervisor.
-pub(super) fn run(context: ChildContext) -> io::Result<()> {
-    let contact = contact(&context.config);
-    crate::log!(Log, "watchdog: taking part in the leader election as \"{}\"", contact.name);
-    let mut election = Election {
-        signals: Signals::new()?,
-        requests: BackgroundTasks::new()?,
-        participant: Participant::new(contact),
-        saved: SavedRoster::configured(&context.config),
-        observer: Observer::default(),
-        tasks: LeaderTasks::new(&context.config, context.segment)?,
-        row: WatchdogRow { started_at: clock::unix_seconds(), knows_nodes: true, ..WatchdogRow::default() },
-        causes: BTreeMap::new(),
-        failures: 0,
-        has_failed: false,
-        is_orphan: false,
-        context,
-    };
-    while election.process_commands() {
-        election.advance();
-        let fds = [election.signals.as_fd(), election.context.supervisor.as_fd(), election.requests.as_fd()];
-        if poll::readable(fds, Some(election.context.segment.lease_interval(TICK)))?[2] {
-            election.requests.drain();
-        }
-    }
-    if let Err(error) = election.leave() {
-        crate::log!(Log, "watchdog: could not leave the list of members: {error}");
-    }
-    Ok(())
-}
 
 fn contact(config: &Config) -> Contact {
     let own = config.own_member;
@@ -70,9 +40,8 @@ fn contact(config: &Config) -> Contact {
     }
 }
 
-struct Election {
+pub(super) struct Election {
     context: ChildContext,
-    signals: Signals,
     requests: BackgroundTasks<Result<Roster, String>>,
     participant: Participant,
     saved: SavedRoster,
@@ -85,15 +54,19 @@ struct Election {
     /// Number of failed requests, and whether the last one has failed.
     failures: usize,
     has_failed: bool,
-    /// The supervisor has crashed, so the member is expected to return.
-    is_orphan: bool,
 }
 
-impl Election {
-    fn advance(&mut self) {
+impl Service for Election {
+    type Command = WatchdogCommand;
+
+    fn context(&mut self) -> impl DerefMut<Target = ChildContext> {
+        &mut self.context
+    }
+
+    fn advance(&mut self, now: Instant) -> Flow<Option<Duration>> {
         let (segment, answer) = (self.context.segment, self.requests.next_result());
         let has_new_votes = matches!(answer, Some(Ok(_)));
-        answer.into_iter().for_each(|answer| self.on_answer(answer));
+        answer.into_iter().for_each(|answer| self.on_store_answer(answer));
         self.publish();
         self.participant.guards_writes = self.context.config.needs_write_lease();
         let seen = self.observer.observe(&self.context);
@@ -105,17 +78,72 @@ impl Election {
         if let Some(update) = self.participant.next_request(leases::now()) {
             let store = store::open(&self.context.config, self.failures);
             if let Err(error) = self.requests.start("store".to_owned(), move || store?.update(&update)) {
-                self.on_answer(Err(format!("could not start a thread: {error}")));
+                self.on_store_answer(Err(format!("could not start a thread: {error}")));
             }
         }
-        for input in self.tasks.advance(&segment, Instant::now()) {
+        for input in self.tasks.advance(&segment, now) {
             if let Input::Escalated(escalated) = input {
                 self.row.escalated = escalated;
             }
         }
+        Ok(Some(segment.lease_interval(TICK)))
     }
 
-    fn on_answer(&mut self, answer: Result<Roster, String>) {
+    fn on_reload(&mut self) -> Flow {
+        // Other credentials may fail for another reason.
+        self.has_failed = false;
+        self.tasks.reload(&self.context.config);
+        Ok(())
+    }
+
+    fn on_command(&mut self, command: WatchdogCommand) -> Flow {
+        match command {
+            WatchdogCommand::Propose(proposal) => {
+                if let failover::Request::Failed { node, reason, cause } = proposal.request {
+                    self.causes.insert(node, cause);
+                    self.request(failover::Request::Quarantine { node, reason });
+                }
+            }
+            WatchdogCommand::SetMembership(false) => {
+                self.row.is_stopped = true;
+                return Err(Exit::Stopped);
+            }
+            WatchdogCommand::OfferRecord(offer) => self.participant.offer = Some(*offer),
+            WatchdogCommand::SetMembership(true) | WatchdogCommand::Broadcast(_) => {}
+        }
+        Ok(())
+    }
+
+    fn finish(mut self, reason: &Exit) {
+        if let Err(error) = self.leave(matches!(reason, Exit::Orphaned)) {
+            crate::log!(Log, "watchdog: could not leave the list of members: {error}");
+        }
+    }
+}
+
+impl Election {
+    pub(super) fn new(context: ChildContext) -> io::Result<Election> {
+        let contact = contact(&context.config);
+        crate::log!(Log, "watchdog: taking part in the leader election as \"{}\"", contact.name);
+        Ok(Election {
+            requests: BackgroundTasks::new(),
+            participant: Participant::new(contact),
+            saved: SavedRoster::configured(&context.config),
+            observer: Observer::default(),
+            tasks: LeaderTasks::new(&context.config, context.segment)?,
+            row: WatchdogRow {
+                started_at: clock::unix_seconds(),
+                knows_nodes: true,
+                ..WatchdogRow::default()
+            },
+            causes: BTreeMap::new(),
+            failures: 0,
+            has_failed: false,
+            context,
+        })
+    }
+
+    fn on_store_answer(&mut self, answer: Result<Roster, String>) {
         match &answer {
             Ok(roster) if !roster.is_equivalent(self.participant.known()) => self.saved.save(roster),
             Err(_) if self.failures == 0 => {
@@ -178,51 +206,13 @@ impl Election {
         };
         if segment.watchdog() != self.row {
             segment.set_watchdog(&self.row);
+            service::wake_supervisor();
         }
         match (self.row.leads(), before.leads()) {
             (true, false) => crate::log!(Log, "watchdog: this member leads"),
             (false, true) => crate::log!(Log, "watchdog: this member no longer leads"),
             _ => {}
         }
-    }
-
-    /// Processes signals and commands; returns false if the process must exit.
-    fn process_commands(&mut self) -> bool {
-        while let Some(signal) = self.signals.read() {
-            match signal {
-                Signal::Terminate | Signal::Interrupt | Signal::Quit => return false,
-                Signal::Hangup => {
-                    self.context.reload();
-                    // Other credentials may fail for another reason.
-                    self.has_failed = false;
-                    self.tasks.reload(&self.context.config);
-                }
-                Signal::User1 | Signal::User2 | Signal::Child => {}
-            }
-        }
-        while let Some(incoming) = self.context.supervisor.recv() {
-            match incoming {
-                FromSupervisor::Command(ChildCommand::Propose(proposal)) => {
-                    if let failover::Request::Failed { node, reason, cause } = proposal.request {
-                        self.causes.insert(node, cause);
-                        self.request(failover::Request::Quarantine { node, reason });
-                    }
-                }
-                FromSupervisor::Command(ChildCommand::SetWatchdogMembership(false)) => {
-                    self.row.is_stopped = true;
-                    return false;
-                }
-                FromSupervisor::Command(ChildCommand::OfferRecord(offer)) => {
-                    self.participant.offer = Some(*offer)
-                }
-                FromSupervisor::Disconnected => {
-                    self.is_orphan = true;
-                    return false;
-                }
-                FromSupervisor::Command(_) | FromSupervisor::Answer(_) => {}
-            }
-        }
-        true
     }
 
     fn request(&self, request: failover::Request) {
@@ -232,9 +222,11 @@ impl Election {
     }
 
     /// Releases the lease and the virtual IP, then the lock, so that another member can take over at once.
-    fn leave(&mut self) -> Result<(), String> {
+    /// With `is_orphan`, the supervisor has crashed, so the member is expected to return.
+    fn leave(&mut self, is_orphan: bool) -> Result<(), String> {
         let has_ended = leases::give_up(&self.context.segment);
         self.context.segment.set_watchdog(&WatchdogRow { leader_plus_1: 0, quorum: -2, ..self.row });
+        service::wake_supervisor();
         self.tasks.shut_down();
         if !has_ended {
             return Ok(());
@@ -242,15 +234,15 @@ impl Election {
         // A request on its way would add the member again.
         if self.participant.is_asking() {
             let answer = self.requests.wait_result(store::TIMEOUT).ok_or("there is no answer")?;
-            self.on_answer(answer);
+            self.on_store_answer(answer);
         }
         let store = store::open(&self.context.config, self.failures)?;
-        if !self.is_orphan {
+        if !is_orphan {
             // If the store is down, the member stays in the list and needs its copy.
             store.read()?;
             self.saved.remove();
         }
-        store.update(&self.participant.leave(self.is_orphan)).map(drop)
+        store.update(&self.participant.leave(is_orphan)).map(drop)
     }
 }
 

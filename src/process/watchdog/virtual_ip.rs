@@ -5,7 +5,6 @@
 
 use std::io;
 use std::net::IpAddr;
-use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -157,7 +156,7 @@ impl LeaderTasks {
     /// # Errors
     /// If no thread can be started.
     pub(super) fn new(config: &Config, segment: Segment) -> io::Result<LeaderTasks> {
-        let (commands, thread) = (EscalationCommands::new(config, segment), BackgroundTasks::new()?);
+        let (commands, thread) = (EscalationCommands::new(config, segment), BackgroundTasks::new());
         let is_escalated = commands.is_held();
         let shared = Arc::new((Mutex::new(State { commands, wanted: false, is_escalated }), Condvar::new()));
         let (theirs, sender) = (Arc::clone(&shared), thread.sender());
@@ -192,10 +191,6 @@ impl LeaderTasks {
 }
 
 impl EventSource for LeaderTasks {
-    fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
-        vec![self.thread.as_fd()]
-    }
-
     fn advance(&mut self, segment: &Segment, _: Instant) -> Vec<Input> {
         let row = segment.watchdog();
         let wanted = row.leads() && row.quorum >= 0;
@@ -204,7 +199,6 @@ impl EventSource for LeaderTasks {
             segment.invalidate_results();
         }
         self.set_escalated(wanted);
-        self.thread.drain();
         std::iter::from_fn(|| self.thread.next_result()).map(Input::Escalated).collect()
     }
 

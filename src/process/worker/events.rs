@@ -146,20 +146,6 @@ impl Worker {
                     self.end_database_sessions(&database);
                 }
                 Some(FromSupervisor::Answer(answer)) => self.on_supervisor_answer(answer),
-                Some(FromSupervisor::Command(
-                    ChildCommand::CheckNodes
-                    | ChildCommand::AcceptPrimary(_)
-                    | ChildCommand::GiveUpSlots(_)
-                    | ChildCommand::StopRecording
-                    | ChildCommand::OfferRecord(_)
-                    | ChildCommand::StoredRecord(_)
-                    | ChildCommand::StartMove(_)
-                    | ChildCommand::CancelMove
-                    | ChildCommand::Propose(_)
-                    | ChildCommand::Share(..)
-                    | ChildCommand::SetWatchdogMembership(_)
-                    | ChildCommand::ClusterCommand(_),
-                )) => {}
                 None => return None,
                 // The supervisor has ended, so no session can continue.
                 Some(FromSupervisor::Disconnected) => return Some(self.stop_now()),

@@ -27,6 +27,7 @@ use super::listen::Inherited;
 use crate::cluster::failover::{Cause, NodeStates, Request};
 use crate::ipc::child_context::ListenerKind;
 use crate::ipc::message::{self, Answer, ChildCommand, Received, StopMode, Ticket, receive};
+use crate::ipc::service_command::{ChannelCommand, CheckCommand, ServiceCommand};
 use crate::shm::WriteLease;
 use crate::sys::inherited_fds;
 use crate::sys::process::{self, Ending, ProcessId};
@@ -366,12 +367,13 @@ impl Supervisor {
         self.notify_systemd(|notifier| notifier.set_main_pid(pid));
         self.file_writer.finish();
         self.hand_over_nodes();
-        self.send_to_replication_check(ChildCommand::StopRecording);
+        self.send_to_replication_check(CheckCommand::StopRecording);
         self.stop(StopMode::Smart, exit::OK);
         self.hand_over_membership();
         // Two MQTT connections with the same client id would make the broker close each other.
         // The new program needs the port of the member channel.
-        self.processes.signal(Number::SIGTERM, |role| ["mqtt", message::CHANNEL].contains(&role.process));
+        self.processes
+            .signal(Number::SIGTERM, |role| ["mqtt", ChannelCommand::PROCESS].contains(&role.process));
     }
 
     /// Handles a cancel request from the new program: the session may be here or in a still older program.
@@ -422,7 +424,7 @@ impl Supervisor {
     /// Reports that a cancel request is done to the worker or the program that sent it.
     pub(super) fn on_cancel_done(&mut self, ticket: Ticket) -> Answer {
         if ticket.worker == Ticket::OF_CHANNEL {
-            self.send_to_process(message::CHANNEL, ChildCommand::Cancelled(ticket));
+            self.send_to_process(ChannelCommand::Cancelled(ticket));
             return Answer::Done;
         }
         if ticket.worker != OTHER_SUPERVISOR {

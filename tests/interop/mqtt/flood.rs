@@ -26,7 +26,7 @@ fn ten_thousand_events_at_once_are_published_or_counted() {
     let broker = Mosquitto::start();
     let all = broker.subscribe(&["-t", "pgbalancer/#"]);
     let segment = Segment::create(Sizes { nodes: 1, ..Sizes::default() }).unwrap();
-    let mut publisher = Publisher::new(segment, config(&broker, 1000)).unwrap();
+    let mut publisher = Publisher::new(segment, config(&broker, 1000));
     let turn = |publisher: &mut Publisher| {
         publisher.advance(Instant::now());
         let row = segment.mqtt();
