@@ -19,7 +19,6 @@ pub mod sys;
 #[forbid(unsafe_code)]
 pub mod log;
 
-#[allow(unsafe_code)]
 pub mod shm;
 
 #[allow(unsafe_code)]

@@ -72,7 +72,7 @@ impl Context<'_> {
     /// True if the reader may see the statements of this user, and end its sessions.
     pub fn has_rights_of(&self, user: &str) -> bool {
         let is_own =
-            |own: RequestingSession| self.segment.session(own.slot.0, own.slot.1).user.as_str() == user;
+            |own: RequestingSession| self.segment.sessions.get(own.slot.0, own.slot.1).user.as_str() == user;
         // With a fixed server user, the client may only have the same name as a role.
         let is_role =
             self.config.database_row.is_none_or(|row| self.config.database_user.get(row).is_empty());

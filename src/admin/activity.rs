@@ -141,7 +141,7 @@ pub fn session_snapshots(context: &Context<'_>) -> Vec<SessionSnapshot> {
         }
         for (slot, row) in sessions_of(context.segment, index) {
             let waiting = row.status.is_waiting().then(|| {
-                let wait = context.segment.session_wait(index, slot as usize);
+                let wait = context.segment.sessions.wait(index, slot as usize);
                 (
                     wait.statement.to_string(),
                     crate::sys::clock::unix_millis().saturating_sub(wait.since_millis),
@@ -153,7 +153,7 @@ pub fn session_snapshots(context: &Context<'_>) -> Vec<SessionSnapshot> {
                 servers: servers.remove(&slot).unwrap_or_default(),
                 status: row.status,
                 waiting,
-                fingerprint: context.segment.session_fingerprint(index, slot as usize),
+                fingerprint: context.segment.sessions.fingerprint(index, slot as usize),
             });
         }
     }
@@ -167,7 +167,7 @@ pub fn running_calls(context: &Context<'_>) -> HashMap<(String, String, String),
         for (slot, row) in sessions_of(context.segment, index) {
             if row.status == SessionStatus::ExecuteCommand {
                 let fingerprint =
-                    StatementFingerprint(context.segment.session_fingerprint(index, slot as usize));
+                    StatementFingerprint(context.segment.sessions.fingerprint(index, slot as usize));
                 let key = (fingerprint.to_string(), row.user.to_string(), row.database.to_string());
                 *calls.entry(key).or_default() += 1;
             }
@@ -344,17 +344,17 @@ mod tests {
     fn sessions_are_combined_with_their_server_processes() {
         let (segment, config) = (segment(3), config(""));
         let context = context(&segment, &config);
-        segment.set_worker(0, &WorkerRow { pid: 10, ..WorkerRow::default() });
+        segment.workers.set(0, &WorkerRow { pid: 10, ..WorkerRow::default() });
         for (slot, status) in
             [(0, SessionStatus::ExecuteCommand), (1, SessionStatus::Idle), (2, SessionStatus::Idle)]
         {
-            segment.set_session(0, slot, &SessionRow { status, connected_at: NOW, ..SessionRow::default() });
+            segment.sessions.set(0, slot, &SessionRow { status, connected_at: NOW, ..SessionRow::default() });
         }
         let wait = WaitRow { since_millis: 0, statement: "SELECT waiting".into() };
-        segment.set_session_wait(0, 2, SessionStatus::Paused, &wait);
+        segment.sessions.set_wait(0, 2, SessionStatus::Paused, &wait);
         for (pool, node, pid, slot) in [(0, 0, 70, 1), (0, 1, 71, 1), (1, 0, 72, 2)] {
             let row = PoolRow { backend_pid: pid, session_plus_1: slot, ..PoolRow::default() };
-            segment.set_pool(0, pool, node, &row);
+            segment.connections.set(0, pool, node, &row);
         }
         let found = session_activity(&context, &[process(1, 71, &[72]), process(0, 72, &[])], &[]);
         assert_eq!(

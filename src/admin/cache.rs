@@ -42,7 +42,7 @@ impl CacheReport {
 
 /// Returns the current statistics.
 pub fn cache(context: &Context<'_>) -> CacheReport {
-    let Some(results) = context.segment.results() else { return CacheReport::default() };
+    let Some(results) = context.segment.cache.results() else { return CacheReport::default() };
     CacheReport {
         enabled: true,
         hits: results.counted(ResultCounter::Hits),
@@ -79,7 +79,7 @@ mod tests {
         assert_eq!(row(Sizes::default(), |_| {}), off);
         let sizes = Sizes { result_slots: 64, result_words: 100, ..Sizes::default() };
         let used = row(sizes, |segment| {
-            let results = segment.results().unwrap();
+            let results = segment.cache.results().unwrap();
             results.put(1, &[0; 16]);
             results.put(1, &[0; 32]);
             for count in [ResultCounter::Hits, ResultCounter::Hits, ResultCounter::Misses] {

@@ -27,7 +27,7 @@ pub fn health(context: &Context<'_>) -> Vec<HealthReport> {
         status: node.status,
         role: node.role,
         changed_at: node.changed_at,
-        counts: context.segment.health(node.id),
+        counts: context.segment.nodes.health(node.id),
     };
     nodes::nodes(context).into_iter().map(report).collect()
 }

@@ -21,7 +21,7 @@ pub struct Instance {
 
 /// Returns the stored list of members.
 pub fn instances(segment: &Segment, config: &Config) -> Vec<Instance> {
-    let election = segment.watchdog();
+    let election = segment.watchdog.get();
     let listed = |(number, row): (usize, MemberRow)| Instance {
         number,
         name: row.node_name,
@@ -37,16 +37,16 @@ pub fn instances(segment: &Segment, config: &Config) -> Vec<Instance> {
         host: host.as_str().into(),
         port: config.channel_port(id),
         is_own: id == config.own_member,
-        ..listed((id, segment.member(id)))
+        ..listed((id, segment.watchdog.member(id)))
     };
     match config.use_watchdog && config.wd_leader_election == WdLeaderElection::Members {
         true => watchdog::members(config).into_iter().map(configured).collect(),
-        false => segment.members().into_iter().map(listed).collect(),
+        false => segment.watchdog.members().into_iter().map(listed).collect(),
     }
 }
 
 /// Returns the name of this member, if it has a member channel.
 pub fn own_member_name(segment: &Segment, config: &Config) -> Option<String> {
-    let all = segment.has_channel().then(|| instances(segment, config))?;
+    let all = segment.peers.has_channel().then(|| instances(segment, config))?;
     all.iter().find(|member| member.is_own).map(|member| member.name.to_string())
 }

@@ -191,7 +191,7 @@ impl Context<'_> {
 pub struct RequestingSession {
     /// The session's load balance node.
     pub balance_node: Option<NodeId>,
-    /// Worker and slot of the session; see [`Segment::session`].
+    /// Worker and slot of the session; see `SessionRegion::get`.
     pub slot: (usize, usize),
 }
 
@@ -247,7 +247,7 @@ fn rows<T>(reports: impl IntoIterator<Item = T>, values: impl Fn(T) -> Vec<Strin
 
 /// True if an operator has paused new transactions.
 pub fn is_paused(context: &Context<'_>) -> bool {
-    context.segment.pause().is_some()
+    context.segment.pause.number().is_some()
 }
 
 /// Returns all parameters; the state of each backend follows its data directory.
@@ -325,9 +325,9 @@ pub(crate) mod tests {
             ..Sizes::default()
         };
         let segment = Segment::create(sizes).unwrap();
-        segment.set_status(0, NodeStatus::Up, "", NOW);
-        segment.set_status(1, NodeStatus::Waiting, "", NOW);
-        segment.set_primary(Some(0), NOW);
+        segment.nodes.set_status(0, NodeStatus::Up, "", NOW);
+        segment.nodes.set_status(1, NodeStatus::Waiting, "", NOW);
+        segment.nodes.set_primary(Some(0), NOW);
         let probe = Probe {
             pg_status: PgStatus::Up,
             pg_role: PgRole::Standby,
@@ -338,7 +338,7 @@ pub(crate) mod tests {
             at: NOW,
             ..Probe::default()
         };
-        segment.set_probe(1, probe);
+        segment.nodes.set_probe(1, probe);
         segment
     }
 
@@ -392,9 +392,9 @@ pub(crate) mod tests {
     fn statement_counts_of_all_workers_are_added() {
         let (segment, config) = (segment(1), config(""));
         let relaxed = std::sync::atomic::Ordering::Relaxed;
-        segment.counters(0, 1).select.fetch_add(2, relaxed);
-        segment.counters(1, 1).select.fetch_add(3, relaxed);
-        segment.counters(1, 1).error.fetch_add(1, relaxed);
+        segment.counters.of(0, 1).select.fetch_add(2, relaxed);
+        segment.counters.of(1, 1).select.fetch_add(3, relaxed);
+        segment.counters.of(1, 1).error.fetch_add(1, relaxed);
         let context = context(&segment, &config);
         let names = ["node_id", "role", "select_cnt", "insert_cnt", "error_cnt"];
         assert_eq!(show(Request::ShowBackendStats, &context, &names), ["0|primary|0|0|0", "1|standby|5|0|1"]);
@@ -440,7 +440,7 @@ pub(crate) mod tests {
                 left_at,
                 ..WorkerRow::default()
             };
-            segment.set_worker(0, &row);
+            segment.workers.set(0, &row);
             let names = ["start_time", "client_connection_count"];
             let row = show(Request::ShowProcesses, &context(&segment, &config), &names).remove(0);
             row.strip_prefix(&time_text(NOW)).unwrap().to_owned()
@@ -458,12 +458,12 @@ pub(crate) mod tests {
             let context = context(&segment, &config);
             assert!(show(Request::ShowProcesses, &context, &names).is_empty(), "no worker has started");
             for (index, pid) in [(0, 10), (1, 11)] {
-                segment.set_worker(index, &WorkerRow { pid, started_at: NOW, ..WorkerRow::default() });
+                segment.workers.set(index, &WorkerRow { pid, started_at: NOW, ..WorkerRow::default() });
             }
-            segment.set_session(1, 0, &client("ann", SessionStatus::ExecuteCommand));
-            segment.set_pool(1, 0, 0, &lent("ann"));
+            segment.sessions.set(1, 0, &client("ann", SessionStatus::ExecuteCommand));
+            segment.connections.set(1, 0, 0, &lent("ann"));
             let idle = PoolRow { session_plus_1: 0, client_disconnected_at: NOW, ..lent("bob") };
-            segment.set_pool(1, 1, 0, &idle);
+            segment.connections.set(1, 1, 0, &idle);
             let expected = ["10||||Wait for connection", "11|db|ann|4|Execute command"];
             assert_eq!(show(Request::ShowProcesses, &context, &names), expected);
             let names = [
@@ -490,9 +490,9 @@ pub(crate) mod tests {
     #[test]
     fn every_client_of_a_worker_has_a_row() {
         let (segment, config) = (segment(3), config(""));
-        segment.set_worker(0, &WorkerRow { pid: 10, ..WorkerRow::default() });
-        segment.set_session(0, 0, &client("ann", SessionStatus::Idle));
-        segment.set_session(0, 2, &client("bob", SessionStatus::IdleInTransaction));
+        segment.workers.set(0, &WorkerRow { pid: 10, ..WorkerRow::default() });
+        segment.sessions.set(0, 0, &client("ann", SessionStatus::Idle));
+        segment.sessions.set(0, 2, &client("bob", SessionStatus::IdleInTransaction));
         let context = context(&segment, &config);
         let rows = show(Request::ShowProcesses, &context, &["username", "status"]);
         assert_eq!(rows, ["ann|Idle", "bob|Idle in transaction"]);

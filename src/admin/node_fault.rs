@@ -26,7 +26,8 @@ impl NodeFault {
     /// Returns the fault of a node. One that is not in use has a fault only if it must be rebuilt.
     pub(super) fn find(segment: &Segment, id: NodeId, row: &NodeRow) -> Option<NodeFault> {
         let probe = &row.probe;
-        let is_silent = segment.is_suspect(id) || probe.has_timed_out || probe.pg_status == PgStatus::Down;
+        let is_silent =
+            segment.nodes.is_suspect(id) || probe.has_timed_out || probe.pg_status == PgStatus::Down;
         Some(match () {
             () if probe.standing.needs_rebuild() => NodeFault::Diverged(probe.standing),
             () if probe.standing == Standing::Duplicate => NodeFault::Duplicate,
@@ -35,7 +36,7 @@ impl NodeFault {
             () if probe.diverged && probe.pg_role == PgRole::Primary => NodeFault::FalsePrimary,
             () if probe.diverged => NodeFault::NotFollowing,
             () if probe.is_stalled => NodeFault::DiskStalled,
-            () if segment.has_full_disk(id) => NodeFault::DiskFull,
+            () if segment.nodes.has_full_disk(id) => NodeFault::DiskFull,
             () => return None,
         })
     }
@@ -78,7 +79,7 @@ mod tests {
         let (segment, config) = (segment(1), config(""));
         let context = context(&segment, &config);
         let shown = || (nodes(&context)[1].state, overview(&context).healthy_nodes);
-        let good = segment.node(1).probe;
+        let good = segment.nodes.get(1).probe;
         for (probe, state) in [
             (Probe { standing: Standing::Foreign, ..good }, "diverged"),
             (Probe { diverged: true, pg_role: PgRole::Primary, ..good }, "diverged"),
@@ -86,14 +87,14 @@ mod tests {
             (Probe { has_timed_out: true, ..good }, "no_answer"),
             (Probe { is_stalled: true, ..good }, "disk_stalled"),
         ] {
-            segment.set_probe(1, probe);
+            segment.nodes.set_probe(1, probe);
             assert_eq!(shown(), (state, 1));
         }
-        segment.set_probe(1, good);
+        segment.nodes.set_probe(1, good);
         assert_eq!(shown(), ("waiting", 2));
-        segment.note_full_disk(1);
+        segment.nodes.note_full_disk(1);
         assert_eq!(shown(), ("disk_full", 1));
-        segment.set_suspect(1, true);
+        segment.nodes.set_suspect(1, true);
         assert_eq!(shown(), ("no_answer", 1));
     }
 }

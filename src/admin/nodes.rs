@@ -101,7 +101,7 @@ pub fn nodes(context: &Context<'_>) -> Vec<NodeReport> {
 
 /// Returns the weight set by an operator, or else by the configuration.
 fn weight(context: &Context<'_>, backend: &Backend) -> f64 {
-    context.segment.weight(backend.id).unwrap_or(backend.weight)
+    context.segment.nodes.weight(backend.id).unwrap_or(backend.weight)
 }
 
 /// Returns the node's share of the reads, 0 to 1.
@@ -140,7 +140,7 @@ fn node(context: &Context<'_>, backend: Backend) -> NodeReport {
         role: role(config, row.is_primary),
         pg_role: server_role(config, &row),
         role_reason: probe.why.to_string(),
-        reads: context.segment.node_totals(backend.id).select,
+        reads: context.segment.counters.node_totals(backend.id).select,
         is_balance_node: context.session.and_then(|session| session.balance_node) == Some(backend.id),
         delay_bytes: delay(probe.lag_bytes),
         delay_micros: delay(probe.lag_micros),
@@ -224,7 +224,7 @@ pub(super) fn backend_stats(context: &Context<'_>) -> Vec<Vec<String>> {
 
 fn stats(context: &Context<'_>, backend: &Backend) -> Vec<String> {
     let row = node_row(context, backend);
-    let totals = context.segment.node_totals(backend.id);
+    let totals = context.segment.counters.node_totals(backend.id);
     let mut values = vec![
         backend.id.to_string(),
         backend.hostname.clone(),
@@ -264,7 +264,7 @@ fn state_text(config: &Config, row: &NodeRow) -> &'static str {
 /// Returns the state of a node, without check results that are outdated.
 /// A node in recovery is not reported as the primary, even if writes still go there.
 pub(super) fn node_row(context: &Context<'_>, backend: &Backend) -> NodeRow {
-    let mut row = context.segment.node(backend.id);
+    let mut row = context.segment.nodes.get(backend.id);
     let period = context.config.sr_check_period.unwrap_or_default().as_secs().max(10);
     if row.probe.at.saturating_add(FRESH_PERIODS * period + FRESH_SECONDS) < context.now {
         row.probe = Default::default();
@@ -273,7 +273,7 @@ pub(super) fn node_row(context: &Context<'_>, backend: &Backend) -> NodeRow {
     row.is_primary &= !(has_roles && row.probe.pg_role == PgRole::Standby);
     if !has_roles && row.probe.pg_status == PgStatus::Unknown {
         // Only connections and health checks show whether the server is up.
-        let health = context.segment.health(backend.id);
+        let health = context.segment.nodes.health(backend.id);
         row.probe.pg_status = match row.status {
             NodeStatus::Up => PgStatus::Up,
             NodeStatus::Down if health.last_fail > 0 && health.last_fail >= health.last_success => {

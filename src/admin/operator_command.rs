@@ -355,7 +355,7 @@ pub fn check(command: &Command, context: &Context<'_>) -> Result<(), AdminError>
             if context.config.backend_clustering_mode != ClusteringMode::StreamingReplication {
                 return Err(AdminError::NotStreaming { node });
             }
-            if context.segment.primary() == Some(node) {
+            if context.segment.nodes.primary() == Some(node) {
                 return Err(AdminError::AlreadyPrimary { node });
             }
             check_in_use(context, node)
@@ -369,15 +369,17 @@ pub fn check(command: &Command, context: &Context<'_>) -> Result<(), AdminError>
         }
         Command::Signal(_) => Ok(()),
         Command::RotateLog if !context.config.logging_collector => Err(AdminError::NoCollector),
-        Command::InvalidateCache if context.segment.results().is_none() => Err(AdminError::NoCache),
+        Command::InvalidateCache if context.segment.cache.results().is_none() => Err(AdminError::NoCache),
         // Another member may have the session.
-        Command::CancelSession { .. } | Command::TerminateSession { .. } if context.segment.has_channel() => {
+        Command::CancelSession { .. } | Command::TerminateSession { .. }
+            if context.segment.peers.has_channel() =>
+        {
             Ok(())
         }
         Command::CancelSession { session } | Command::TerminateSession { session } => {
             find_session(context.segment, session).map(drop).ok_or(AdminError::UnknownSession(session))
         }
-        Command::Resume if context.segment.pause().is_none() => Err(AdminError::NotPaused),
+        Command::Resume if context.segment.pause.number().is_none() => Err(AdminError::NotPaused),
         Command::SetWeight { node, .. } => find(context, node).map(drop),
         Command::Reload
         | Command::RotateLog
@@ -406,7 +408,7 @@ fn find(context: &Context<'_>, node: NodeId) -> Result<Backend, AdminError> {
 }
 
 fn check_in_use(context: &Context<'_>, node: NodeId) -> Result<(), AdminError> {
-    match context.segment.node(node).status {
+    match context.segment.nodes.get(node).status {
         NodeStatus::Up | NodeStatus::Waiting => Ok(()),
         status => Err(AdminError::NotInUse { node, status }),
     }
@@ -462,7 +464,7 @@ mod tests {
     /// Checks a command while node 0 is the primary and node 1 a standby with this status.
     fn checked(command: &Command, conf: &str, status: NodeStatus) -> Result<(), AdminError> {
         let (config, segment) = (config(conf), segment(1));
-        segment.set_status(1, status, "", 1);
+        segment.nodes.set_status(1, status, "", 1);
         check(command, &context(&segment, &config))
     }
 

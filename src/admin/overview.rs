@@ -42,8 +42,8 @@ pub fn overview(context: &Context<'_>) -> Overview {
         row.status.is_used() && NodeFault::find(segment, backend.id, &row).is_none()
     };
     Overview {
-        started_at: segment.started_at(),
-        uptime: context.now.saturating_sub(segment.started_at()),
+        started_at: segment.program.started_at(),
+        uptime: context.now.saturating_sub(segment.program.started_at()),
         clients: workers.iter().map(|worker| worker.sessions).sum(),
         max_clients: sizes.workers.saturating_mul(sizes.sessions_per_worker) as u64,
         nodes: backends.len(),
@@ -58,7 +58,9 @@ pub fn overview(context: &Context<'_>) -> Overview {
 /// Returns the number of clients that are still served by a program before an upgrade.
 pub fn clients_of_old_program(context: &Context<'_>) -> u64 {
     let segment = context.segment;
-    (segment.sizes().workers..segment.all_workers()).map(|worker| segment.worker(worker).sessions).sum()
+    (segment.sizes().workers..segment.workers.count_with_former())
+        .map(|worker| segment.workers.get(worker).sessions)
+        .sum()
 }
 
 /// Returns the primary, unless its server is in recovery.
@@ -72,7 +74,7 @@ fn primary(context: &Context<'_>) -> Option<NodeId> {
 /// # Errors
 /// The reason why it would not be served.
 pub fn readiness(context: &Context<'_>) -> Result<(), String> {
-    if context.segment.is_draining() {
+    if context.segment.pause.is_draining() {
         return Err("draining: this instance is shutting down".to_owned());
     }
     // In a pause the servers may restart. Clients must still reach this instance, in order to wait here.
@@ -94,7 +96,7 @@ fn check_cluster(context: &Context<'_>) -> Result<(), String> {
         let states = nodes.iter().map(|node| format!("node {} is {}", node.id, status_text(node.status)));
         return Err(format!("no node is in use: {}", states.collect::<Vec<_>>().join(", ")));
     }
-    match context.segment.hold().0 {
+    match context.segment.pause.hold().0 {
         QueryHold::Nothing if primary(context).is_none() => return Err("there is no primary".to_owned()),
         QueryHold::Nothing => {}
         QueryHold::Writes => {
@@ -107,7 +109,7 @@ fn check_cluster(context: &Context<'_>) -> Result<(), String> {
     }
     // Without a periodic check, the probe may be outdated.
     let checked = primary(context).filter(|_| context.config.sr_check_period.is_some());
-    if checked.is_some_and(|id| context.segment.node(id).probe.lacks_standbys) {
+    if checked.is_some_and(|id| context.segment.nodes.get(id).probe.lacks_standbys) {
         return Err("commits wait: the primary lacks synchronous standbys".to_owned());
     }
     Ok(())
@@ -127,11 +129,11 @@ mod tests {
         assert_eq!((nothing.workers, nothing.clients, nothing.max_clients), (0, 0, 6));
         assert_eq!((nothing.nodes, nothing.healthy_nodes, nothing.primary), (2, 2, Some(0)));
         for (index, sessions) in [(0, 0), (1, 2)] {
-            segment.set_worker(index, &WorkerRow { pid: 5, sessions, ..WorkerRow::default() });
+            segment.workers.set(index, &WorkerRow { pid: 5, sessions, ..WorkerRow::default() });
         }
-        segment.set_probe(1, Probe { pg_status: PgStatus::Down, at: NOW, ..Probe::default() });
-        segment.set_status(0, NodeStatus::Down, "", NOW);
-        segment.set_paused(true);
+        segment.nodes.set_probe(1, Probe { pg_status: PgStatus::Down, at: NOW, ..Probe::default() });
+        segment.nodes.set_status(0, NodeStatus::Down, "", NOW);
+        segment.pause.set_paused(true);
         let some = overview(&now);
         assert_eq!((some.workers, some.idle_workers, some.clients), (2, 1, 2));
         assert_eq!((some.healthy_nodes, some.is_paused), (0, true));
@@ -143,12 +145,12 @@ mod tests {
         let config = config("failover_by_sql = on\nuse_watchdog = on\nwd_leader_election = kubernetes");
         let segment = segment(1);
         for (node, diverged, writer) in [(0, false, Some(0)), (1, false, None), (0, true, None)] {
-            segment.set_write_lease(WriteLease { node, until: u64::MAX });
-            segment.set_probe(0, Probe { diverged, ..Probe::default() });
+            segment.lease.set(WriteLease { node, until: u64::MAX });
+            segment.nodes.set_probe(0, Probe { diverged, ..Probe::default() });
             assert_eq!(ClusterView::snapshot(&segment, &config).default_node(), writer);
         }
-        segment.set_probe(0, Probe::default());
-        segment.set_write_lease(WriteLease::default());
+        segment.nodes.set_probe(0, Probe::default());
+        segment.lease.set(WriteLease::default());
         assert_eq!(readiness(&context(&segment, &config)), Err(NO_LEASE.to_owned()));
     }
 
@@ -158,16 +160,16 @@ mod tests {
         let now = context(&segment, &config);
         let why = || readiness(&now).err().unwrap_or_default();
         assert_eq!(why(), "no worker process has started");
-        segment.set_worker(0, &WorkerRow { pid: 5, ..WorkerRow::default() });
+        segment.workers.set(0, &WorkerRow { pid: 5, ..WorkerRow::default() });
         assert_eq!(why(), "all client slots are in use");
-        segment.set_worker(0, &WorkerRow { pid: 5, listens: true, ..WorkerRow::default() });
+        segment.workers.set(0, &WorkerRow { pid: 5, listens: true, ..WorkerRow::default() });
         assert_eq!(why(), "");
-        segment.set_hold(QueryHold::Writes);
+        segment.pause.set_hold(QueryHold::Writes);
         assert!(why().starts_with("there is no primary"));
-        segment.set_hold(QueryHold::Nothing);
-        (0..2).for_each(|node| segment.set_status(node, NodeStatus::Down, "", NOW));
+        segment.pause.set_hold(QueryHold::Nothing);
+        (0..2).for_each(|node| segment.nodes.set_status(node, NodeStatus::Down, "", NOW));
         assert_eq!(why(), "no node is in use: node 0 is down, node 1 is down");
-        segment.set_paused(true);
+        segment.pause.set_paused(true);
         assert_eq!(why(), "");
     }
 }

@@ -70,7 +70,7 @@ pub struct PoolReport {
     /// The connection; empty if the slot is free.
     pub row: PoolRow,
     pub status: SessionStatus,
-    /// Worker and slot of the session that uses the connection; see [`Segment::session`].
+    /// Worker and slot of the session that uses the connection; see `SessionRegion::get`.
     pub session_slot: Option<(usize, usize)>,
 }
 
@@ -83,18 +83,18 @@ pub fn pools<'a>(context: &'a Context<'_>) -> impl Iterator<Item = PoolReport> +
 
 fn pools_of(context: &Context<'_>, index: usize, worker: WorkerRow) -> Vec<PoolReport> {
     let (segment, backends) = (context.segment, context.config.backends());
-    let sizes = segment.sizes_of(index);
+    let sizes = segment.workers.sizes_of(index);
     let has_one_session = sizes.sessions_per_worker == 1;
-    let used = backends.iter().map(|backend| segment.pools_used(index, backend.id)).max().unwrap_or(0);
+    let used = backends.iter().map(|backend| segment.connections.used(index, backend.id)).max().unwrap_or(0);
     let mut reports = Vec::new();
     for pool_id in 0..if has_one_session { sizes.pools_per_worker } else { used } {
         for node in backends.iter().map(|backend| backend.id) {
-            let row = segment.pool(index, pool_id, node);
+            let row = segment.connections.get(index, pool_id, node);
             let session = slot(row.session_plus_1);
             if has_one_session || row.backend_pid != 0 {
                 // pgpool-II shows the state of the process in all its rows.
                 let shown = if has_one_session { Some(0) } else { session };
-                let status = shown.map(|slot| segment.session_status(index, slot)).unwrap_or_default();
+                let status = shown.map(|slot| segment.sessions.status(index, slot)).unwrap_or_default();
                 let session_slot = session.map(|slot| (index, slot));
                 reports.push(PoolReport { worker, pool_id, node, row, status, session_slot });
             }
@@ -112,11 +112,11 @@ impl PoolReport {
     /// them.
     pub fn values(&self, context: &Context<'_>) -> Vec<String> {
         let (worker, row) = (&self.worker, &self.row);
-        let session = self.session_slot.map(|(worker, slot)| context.segment.session(worker, slot));
+        let session = self.session_slot.map(|(worker, slot)| context.segment.sessions.get(worker, slot));
         let session = session.unwrap_or_default();
         let slot = self.session_slot.filter(|_| context.has_rights_of(session.user.as_str()));
         let statement =
-            slot.map(|(worker, slot)| context.segment.session_statement(worker, slot)).unwrap_or_default();
+            slot.map(|(worker, slot)| context.segment.sessions.statement(worker, slot)).unwrap_or_default();
         let port = if session.client_port == 0 { String::new() } else { session.client_port.to_string() };
         vec![
             worker.pid.to_string(),
@@ -170,8 +170,8 @@ pub struct ConnectionCounts {
 
 /// Counts the connections of all workers to a node.
 pub fn connection_counts(context: &Context<'_>, node: NodeId) -> ConnectionCounts {
-    let all =
-        (0..context.segment.all_workers()).map(|worker| count_connections(context.segment, worker, node));
+    let all = (0..context.segment.workers.count_with_former())
+        .map(|worker| count_connections(context.segment, worker, node));
     all.fold(ConnectionCounts::default(), |sum, one| ConnectionCounts {
         open: sum.open + one.open,
         in_use: sum.in_use + one.in_use,
@@ -180,7 +180,7 @@ pub fn connection_counts(context: &Context<'_>, node: NodeId) -> ConnectionCount
 
 fn count_connections(segment: &Segment, worker: usize, node: NodeId) -> ConnectionCounts {
     let mut counts = ConnectionCounts::default();
-    for row in segment.pool_heads(worker, node) {
+    for row in segment.connections.heads(worker, node) {
         counts.open += u64::from(row.backend_pid != 0);
         counts.in_use += u64::from(row.backend_pid != 0 && row.session_plus_1 != 0);
     }
@@ -240,23 +240,25 @@ pub fn worker_pids(context: &Context<'_>) -> Vec<ProcessId> {
 
 /// Returns the running workers, including those of the programs before an upgrade.
 pub fn workers(segment: &Segment) -> impl Iterator<Item = (usize, WorkerRow)> + '_ {
-    (0..segment.all_workers()).map(|index| (index, segment.worker(index))).filter(|(_, row)| row.pid != 0)
+    (0..segment.workers.count_with_former())
+        .map(|index| (index, segment.workers.get(index)))
+        .filter(|(_, row)| row.pid != 0)
 }
 
 /// Returns the slot and the row of each client of a worker.
 pub(super) fn sessions_of(segment: &Segment, worker: usize) -> impl Iterator<Item = (u32, SessionRow)> + '_ {
     // Most slots are empty: check the status (one word) before reading the row (many words).
-    (0..segment.sessions_used(worker))
-        .filter(move |slot| segment.session_status(worker, *slot) != SessionStatus::WaitForConnection)
-        .map(move |slot| (slot as u32, segment.session(worker, slot)))
+    (0..segment.sessions.used(worker))
+        .filter(move |slot| segment.sessions.status(worker, *slot) != SessionStatus::WaitForConnection)
+        .map(move |slot| (slot as u32, segment.sessions.get(worker, slot)))
         .filter(|(_, row)| row.status != SessionStatus::WaitForConnection)
 }
 
 /// Returns the connections of a worker that sessions use, with their nodes.
 pub(super) fn pools_in_use(context: &Context<'_>, worker: usize) -> Vec<(NodeId, PoolRow)> {
     let nodes = context.config.backends().into_iter().map(|backend| backend.id);
-    let places =
-        nodes.flat_map(|node| (0..context.segment.pools_used(worker, node)).map(move |pool| (pool, node)));
-    let rows = places.map(|(pool, node)| (node, context.segment.pool(worker, pool, node)));
+    let places = nodes
+        .flat_map(|node| (0..context.segment.connections.used(worker, node)).map(move |pool| (pool, node)));
+    let rows = places.map(|(pool, node)| (node, context.segment.connections.get(worker, pool, node)));
     rows.filter(|(_, row)| row.session_plus_1 != 0).collect()
 }

@@ -147,7 +147,7 @@ impl LagCause {
 /// Returns the replication of all standbys that have answered.
 pub fn replication(context: &Context<'_>, servers: &[ServerReplication]) -> Vec<ReplicationReport> {
     let backends = context.config.backends();
-    let primary = context.segment.primary();
+    let primary = context.segment.nodes.primary();
     let written = servers.iter().find(|server| !server.is_standby && Some(server.node) == primary);
     let written = written.and_then(|server| server.received);
     let standbys = servers.iter().filter(|server| server.is_standby);

@@ -61,8 +61,10 @@ impl ServerAnswers {
     /// failed query; it selects the primary.
     pub fn add(&mut self, segment: &Segment, question: &Question, answer: &str, commits: u64) {
         match (question, parse_last_record_end(answer)) {
-            (Question::InsertLsn, Some(lsn)) => return segment.record_primary_position(commits, lsn),
-            (Question::ReplayLsn(node, _), Some(lsn)) => segment.note_replayed(*node, lsn),
+            (Question::InsertLsn, Some(lsn)) => {
+                return segment.commit_log.record_primary_position(commits, lsn);
+            }
+            (Question::ReplayLsn(node, _), Some(lsn)) => segment.commit_log.note_replayed(*node, lsn),
             _ => {}
         }
         self.has_positions = true;
@@ -109,7 +111,7 @@ pub fn route(
     let session = SessionView {
         load_balance_node: balance,
         recent_writes: &writes,
-        node_of_process: &|pid| context.segment.node_of_process(pid),
+        node_of_process: &|pid| context.segment.connections.node_of_process(pid),
         ..SessionView::idle()
     };
 
@@ -153,8 +155,8 @@ fn up_to_date_node(
     commit: u64,
     has_positions: bool,
 ) -> Result<Option<NodeId>, Question> {
-    let (replayed, has) = segment.replayed(standby);
-    let (known, lsn) = segment.known_position();
+    let (replayed, has) = segment.commit_log.replayed(standby);
+    let (known, lsn) = segment.commit_log.known_position();
     match () {
         () if commit <= has || (commit <= known && replayed >= lsn) => Ok(Some(standby)),
         () if has_positions => Ok(cluster.default_node()),

@@ -151,7 +151,7 @@ impl SessionReport {
 /// Finds the worker and the row of a session, if it is still connected.
 pub fn find_session(segment: &Segment, id: SessionId) -> Option<(usize, SessionRow)> {
     let (worker, _) = workers(segment).find(|(_, row)| row.pid == id.pid)?;
-    let row = segment.session(worker, usize::try_from(id.place).ok()?);
+    let row = segment.sessions.get(worker, usize::try_from(id.place).ok()?);
     let is_it = row.number == id.number && row.status != SessionStatus::WaitForConnection;
     is_it.then_some((worker, row))
 }
@@ -177,7 +177,7 @@ mod tests {
     fn sessions_are_reported_and_found_by_id() {
         let (segment, config) = (segment(2), config(""));
         for (index, pid) in [(0, 10), (1, 11)] {
-            segment.set_worker(index, &WorkerRow { pid, ..WorkerRow::default() });
+            segment.workers.set(index, &WorkerRow { pid, ..WorkerRow::default() });
         }
         let mut row = SessionRow {
             status: SessionStatus::IdleInTransaction,
@@ -187,11 +187,11 @@ mod tests {
             client_host: "::1".into(),
             client_port: 7,
             connected_at: NOW,
-            number: segment.next_session_number(),
+            number: segment.sessions.next_number(),
             ..SessionRow::default()
         };
         row.set_balance_node(Some(1));
-        segment.set_session(1, 1, &row);
+        segment.sessions.set(1, 1, &row);
         let id = SessionId { pid: 11, place: 1, number: 1 };
         let expected = SessionReport {
             pin_cause: PinCause::None,
@@ -217,7 +217,7 @@ mod tests {
         ] {
             assert_eq!(find_session(&segment, other), None, "{other}");
         }
-        segment.set_session(1, 1, &SessionRow::default());
+        segment.sessions.set(1, 1, &SessionRow::default());
         assert_eq!(find_session(&segment, id), None);
     }
 }

@@ -325,13 +325,14 @@ pub fn statement_rules(context: &Context<'_>) -> Vec<RuleReport> {
         reason: rule.reason.to_string(),
         created_at: rule.created_at,
         expires_at: number_of(rule.expires_at),
-        matched: segment.rule_total(rule.id, RuleCount::Matched),
-        queued: segment.rule_total(rule.id, RuleCount::Queued),
-        running: segment.rule_total(rule.id, RuleCount::Running),
-        waiting: segment.rule_total(rule.id, RuleCount::Waiting),
+        matched: segment.rules.total(rule.id, RuleCount::Matched),
+        queued: segment.rules.total(rule.id, RuleCount::Queued),
+        running: segment.rules.total(rule.id, RuleCount::Running),
+        waiting: segment.rules.total(rule.id, RuleCount::Waiting),
     };
     segment
-        .statement_rules()
+        .rules
+        .all()
         .filter(|rule| rule.user.is_empty() || context.may_see(rule.user.as_str()))
         .map(report)
         .collect()

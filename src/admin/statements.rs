@@ -100,7 +100,7 @@ struct Sum {
 pub fn statements(context: &Context<'_>) -> Vec<StatementReport> {
     let segment = context.segment;
     let mut sums: BTreeMap<(u64, String, String), Sum> = BTreeMap::new();
-    for slot in (0..segment.sizes().workers).flat_map(|worker| segment.statement_slots(worker)) {
+    for slot in (0..segment.sizes().workers).flat_map(|worker| segment.statements.slots(worker)) {
         let row = slot.read_unchanged(|| {
             let label = slot.label();
             let is_visible = match label.fingerprint {

@@ -61,7 +61,7 @@ pub fn traffic(context: &Context<'_>) -> TrafficReport {
     let ids: Vec<NodeId> = context.config.backends().iter().map(|backend| backend.id).collect();
     let mut sums: BTreeMap<(NodeId, String, String), (u64, u64, u64)> = BTreeMap::new();
     let workers = 0..segment.sizes().workers;
-    let parts = workers.flat_map(|worker| ids.iter().flat_map(move |node| segment.traffic(worker, *node)));
+    let parts = workers.flat_map(|worker| ids.iter().flat_map(move |node| segment.traffic.of(worker, *node)));
     for Traffic { user, database, node, statements, errors, micros } in parts {
         if (statements > 0 || errors > 0) && context.may_see(user.as_str()) {
             let sum = sums.entry((node, user.to_string(), database.to_string())).or_default();
@@ -72,7 +72,8 @@ pub fn traffic(context: &Context<'_>) -> TrafficReport {
         let duration_seconds = micros as f64 / 1e6;
         TrafficRow { node, user, database, statements, errors, duration_seconds }
     };
-    let of_node = |node: &NodeId| NodeLatency { node: *node, counts: segment.latency(*node).to_vec() };
+    let of_node =
+        |node: &NodeId| NodeLatency { node: *node, counts: segment.traffic.latency(*node).to_vec() };
     let nodes: Vec<NodeLatency> = ids.iter().map(of_node).collect();
     let class = |at: usize| nodes.iter().filter_map(|node| node.counts.get(at)).sum();
     let counts = (0..=LATENCY_BOUNDS.len()).map(class).collect();
@@ -106,10 +107,10 @@ mod tests {
     fn counters_of_all_workers_are_added() {
         let (segment, config) = (segment(1), config(""));
         for worker in [0, 1] {
-            let counts = segment.traffic_counts(worker, "ann", "db");
+            let counts = segment.traffic.counts(worker, "ann", "db");
             counts.count_statement(1, 1_500_000);
             counts.count_failure(1);
-            segment.traffic_counts(worker, "bob", "db").count_statement(0, 100);
+            segment.traffic.counts(worker, "bob", "db").count_statement(0, 100);
         }
         let report = traffic(&context(&segment, &config));
         let row = |node, user: &str, errors, duration_seconds| {

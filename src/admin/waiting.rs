@@ -25,12 +25,12 @@ pub fn waiting_clients(context: &Context<'_>) -> Vec<WaitReport> {
     let segment = context.segment;
     let mut waits = WAITING.map(|status| (status, 0, u64::MAX));
     for (worker, _) in workers(segment) {
-        for slot in 0..segment.sessions_used(worker) {
-            let status = segment.session_status(worker, slot);
+        for slot in 0..segment.sessions.used(worker) {
+            let status = segment.sessions.status(worker, slot);
             if let Some((_, clients, since)) = waits.iter_mut().find(|(wait, ..)| *wait == status) {
                 *clients += 1;
                 // 0: the wait has ended meanwhile.
-                let begun = Some(segment.session_wait(worker, slot).since_millis).filter(|begun| *begun > 0);
+                let begun = Some(segment.sessions.wait(worker, slot).since_millis).filter(|begun| *begun > 0);
                 *since = begun.map_or(*since, |begun| begun.min(*since));
             }
         }
@@ -53,13 +53,13 @@ mod tests {
     #[test]
     fn waiting_clients_are_counted_by_reason() {
         let (segment, config) = (segment(3), config(""));
-        segment.set_worker(1, &WorkerRow { pid: 11, ..WorkerRow::default() });
+        segment.workers.set(1, &WorkerRow { pid: 11, ..WorkerRow::default() });
         let statuses = [SessionStatus::Paused, SessionStatus::Idle, SessionStatus::Paused];
         for ((slot, status), seconds) in statuses.into_iter().enumerate().zip([20, 0, 100]) {
-            segment.set_session(1, slot, &SessionRow { status, ..SessionRow::default() });
+            segment.sessions.set(1, slot, &SessionRow { status, ..SessionRow::default() });
             if status.is_waiting() {
                 let since_millis = clock::unix_millis() - seconds * 1000;
-                segment.set_session_wait(1, slot, status, &WaitRow { since_millis, ..WaitRow::default() });
+                segment.sessions.set_wait(1, slot, status, &WaitRow { since_millis, ..WaitRow::default() });
             }
         }
         let waits = waiting_clients(&context(&segment, &config));

@@ -25,7 +25,7 @@ pub fn watchdog(context: &Context<'_>) -> Result<WatchdogReport, AdminError> {
     if !context.config.use_watchdog {
         return Err(AdminError::NoWatchdog);
     }
-    let (seen, mut members) = (context.segment.watchdog(), context.segment.members());
+    let (seen, mut members) = (context.segment.watchdog.get(), context.segment.watchdog.members());
     members.sort_by_key(|(id, _)| (*id != seen.own as usize, *id));
     Ok(WatchdogReport { seen, members })
 }
@@ -148,7 +148,7 @@ pub(crate) mod tests {
                 priority: 1,
                 ..MemberRow::default()
             };
-            segment.set_member(id, &row);
+            segment.watchdog.set_member(id, &row);
         }
         let row = WatchdogRow {
             is_running: true,
@@ -161,7 +161,7 @@ pub(crate) mod tests {
             escalated: true,
             ..WatchdogRow::default()
         };
-        segment.set_watchdog(&row);
+        segment.watchdog.set(&row);
     }
 
     #[test]

@@ -128,7 +128,7 @@ impl PasswordRequest {
         loop {
             let now = monotonic_micros();
             // Before the record is read, so that no other process can add a result in between.
-            let may_run = segment.claim_result(slot, now, now + CLAIM);
+            let may_run = segment.fetched.claim_result(slot, now, now + CLAIM);
             let mut record = Record::load(segment, slot).unwrap_or_default();
             let password = record.valid_password(self.lifetime, now).filter(is_new).map(|found| found.secret);
             let known = password.map(Ok).or_else(|| Some(record.result_since(since)?.map(Secret::Plain)));
@@ -141,7 +141,7 @@ impl PasswordRequest {
                 })
             });
             if may_run {
-                segment.release_result(slot);
+                segment.fetched.release_result(slot);
             }
             match result {
                 Some(result) => return result,
@@ -175,7 +175,7 @@ impl PasswordRequest {
         let PasswordRequest { command, lifetime, host, port, user } = self;
         let text = format!("\0login\0{host}\0{port}\0{user}\0{}\0{command}", lifetime.as_secs());
         let hash = *derive_process_key(text.as_bytes())?.first_chunk()?;
-        Some(SHARED.get()?.result_slot(u64::from_ne_bytes(hash)))
+        Some(SHARED.get()?.fetched.result_slot(u64::from_ne_bytes(hash)))
     }
 }
 
@@ -222,7 +222,7 @@ impl Record {
     }
 
     fn load(segment: Segment, slot: ResultSlot) -> Option<Record> {
-        let stored = segment.find_result(slot);
+        let stored = segment.fetched.find_result(slot);
         let (nonce, encrypted) = stored.split_first_chunk::<NONCE>()?;
         Record::decode(&encrypt(encrypted, nonce)?)
     }
@@ -231,7 +231,7 @@ impl Record {
         let mut nonce = [0; NONCE];
         random::fill(&mut nonce);
         let encrypted = encrypt(&self.encode(), &nonce).unwrap_or_default();
-        segment.store_result(slot, &[&nonce, encrypted.as_slice()].concat());
+        segment.fetched.store_result(slot, &[&nonce, encrypted.as_slice()].concat());
     }
 
     fn encode(&self) -> Zeroizing<Vec<u8>> {

@@ -24,7 +24,7 @@ pub use recording::{Recording, RecordingState};
 pub use signed_entry::EntryName;
 
 use crate::config::{Config, MemqcacheMethod};
-use crate::shm::{ResultCounter, ResultStore, Segment, TableId, Written};
+use crate::shm::{CommitLog, ResultCounter, ResultStore, Segment, TableId, Written};
 use crate::sys::clock;
 use signed_entry::EntrySigner;
 
@@ -62,7 +62,7 @@ pub struct DataVersion {
 impl QueryCache {
     /// Opens the cache; `None` if it is disabled.
     pub fn new(config: &Config, segment: Segment) -> Option<QueryCache> {
-        let results = segment.results().filter(|_| config.memory_cache_enabled)?;
+        let results = segment.cache.results().filter(|_| config.memory_cache_enabled)?;
         let is_remote = config.memqcache_method == MemqcacheMethod::Memcached;
         Some(QueryCache {
             lists: TableLists::new(config),
@@ -118,14 +118,15 @@ impl QueryCache {
         let DataVersion { commit, queried_at } = entry.version;
         let is_young = now.saturating_sub(queried_at) < self.expire;
         let slots = entry.table_slots.iter().map(|place| u64::from_ne_bytes(*place));
-        let slots = slots.filter(|place| self.invalidates_on_write || !Segment::is_table_place(*place));
+        let slots = slots.filter(|place| self.invalidates_on_write || !CommitLog::is_table_place(*place));
         let statement = self
             .signer
             .as_ref()
-            .map(|_| self.segment.table_place(statement_pseudo_table(&key.statement_id())));
-        let is_current =
-            commit >= required_commit && self.segment.is_current(slots.chain(statement), commit, queried_at);
-        (is_young && is_current && self.segment.knows_writes_of_members(now)).then(|| entry.result.to_vec())
+            .map(|_| self.segment.commit_log.table_place(statement_pseudo_table(&key.statement_id())));
+        let is_current = commit >= required_commit
+            && self.segment.commit_log.is_current(slots.chain(statement), commit, queried_at);
+        (is_young && is_current && self.segment.peers.knows_writes_of_members(now))
+            .then(|| entry.result.to_vec())
     }
 
     /// Stores a result that was read from the tables with these hash slots.
@@ -150,11 +151,13 @@ impl QueryCache {
     /// Removes a statement's results for a user and database, with any settings and parameters. Returns their
     /// number if it is known.
     pub fn forget(&self, user: &str, database: &str, text: &[u8]) -> Option<u64> {
-        self.segment.invalidate_results_elsewhere();
+        self.segment.peers.invalidate_results_elsewhere();
         if self.signer.is_some() {
             // memcached entries cannot be searched. A write to a pseudo-table that belongs to the statement
             // invalidates them.
-            self.segment.note_commit(&[statement_pseudo_table(&key::statement_id(user, database, text))]);
+            self.segment
+                .commit_log
+                .note_commit(&[statement_pseudo_table(&key::statement_id(user, database, text))]);
             return None;
         }
         let is_of = |bytes: &[u8]| {
@@ -233,18 +236,19 @@ mod tests {
         let cache = cache(|_| {});
         let places = cache
             .segment
+            .commit_log
             .places_of_read("d", ["a", "b", "a"].into_iter().map(|name| TableId::new("s", name)));
         assert_eq!(places.len(), 3, "two tables and their database");
-        let moment = DataVersion { commit: cache.segment.commits(), queried_at: 10 };
+        let moment = DataVersion { commit: cache.segment.commit_log.commits(), queried_at: 10 };
         assert!(cache.store(&key("q"), moment, &places, b"answer"));
         assert_eq!(cache.find(&key("q"), 11, 0).unwrap(), b"answer");
         assert_eq!(cache.find(&key("other"), 11, 0), None);
-        cache.segment.note_commit(&[
+        cache.segment.commit_log.note_commit(&[
             Written::Table("d", TableId::new("s", "c")),
             Written::Table("other", TableId::new("s", "a")),
         ]);
         assert!(cache.find(&key("q"), 11, 0).is_some());
-        cache.segment.note_commit(&[Written::Table("d", TableId::new("s", "b"))]);
+        cache.segment.commit_log.note_commit(&[Written::Table("d", TableId::new("s", "b"))]);
         assert_eq!(cache.find(&key("q"), 11, 0), None);
         // Read before that commit, stored after it.
         assert!(cache.store(&key("q"), moment, &places, b"late"));
@@ -262,11 +266,14 @@ mod tests {
     #[test]
     fn without_invalidation_only_global_changes_outdate_results() {
         let cache = cache(|config| config.memqcache_auto_cache_invalidation = false);
-        let places = cache.segment.places_of_read("d", ["a"].into_iter().map(|name| TableId::new("s", name)));
+        let places = cache
+            .segment
+            .commit_log
+            .places_of_read("d", ["a"].into_iter().map(|name| TableId::new("s", name)));
         cache.store(&key("q"), DataVersion { commit: 1, queried_at: 10 }, &places, b"answer");
-        cache.segment.note_commit(&[Written::Table("d", TableId::new("s", "a"))]);
+        cache.segment.commit_log.note_commit(&[Written::Table("d", TableId::new("s", "a"))]);
         assert!(cache.find(&key("q"), 11, 0).is_some());
-        cache.segment.note_commit(&[Written::Database("d")]);
+        cache.segment.commit_log.note_commit(&[Written::Database("d")]);
         assert_eq!(cache.find(&key("q"), 11, 0), None);
     }
 
@@ -300,8 +307,11 @@ mod tests {
     #[test]
     fn memcached_entries_are_validated_locally() {
         let (cache, other) = (remote(|_| {}), remote(|_| {}));
-        let places = cache.segment.places_of_read("d", ["a"].into_iter().map(|name| TableId::new("s", name)));
-        let moment = DataVersion { commit: cache.segment.commits(), queried_at: 10 };
+        let places = cache
+            .segment
+            .commit_log
+            .places_of_read("d", ["a"].into_iter().map(|name| TableId::new("s", name)));
+        let moment = DataVersion { commit: cache.segment.commit_log.commits(), queried_at: 10 };
         let sealed = cache.sign_entry(&key("q"), moment, &places, b"answer").unwrap();
         assert_eq!(cache.read_signed(&key("q"), &sealed, 11, 0).unwrap(), b"answer");
         assert_eq!(cache.read_signed(&key("r"), &sealed, 11, 0), None, "entry of another statement");
@@ -311,14 +321,14 @@ mod tests {
             "entry of an instance that tracks other writes"
         );
         assert_ne!(cache.name(&key("q")), other.name(&key("q")));
-        cache.segment.note_commit(&[Written::Table("d", TableId::new("s", "a"))]);
+        cache.segment.commit_log.note_commit(&[Written::Table("d", TableId::new("s", "a"))]);
         assert_eq!(cache.read_signed(&key("q"), &sealed, 11, 0), None);
     }
 
     #[test]
     fn forget_invalidates_memcached_entries_of_all_settings() {
         let cache = remote(|config| config.memqcache_auto_cache_invalidation = false);
-        let moment = DataVersion { commit: cache.segment.commits(), queried_at: 10 };
+        let moment = DataVersion { commit: cache.segment.commit_log.commits(), queried_at: 10 };
         let keys = [Key::of_query("u", "d", b"x", b"q"), Key::of_query("u", "d", b"y", b"q"), key("r")];
         let sealed = keys.each_ref().map(|key| cache.sign_entry(key, moment, &[], b"answer").unwrap());
         let are_there = || [0, 1, 2].map(|at| cache.read_signed(&keys[at], &sealed[at], 11, 0).is_some());

@@ -6,7 +6,7 @@ use super::model::{Model, RelationKind, Volatility};
 use super::scope::{NameScope, SearchPath};
 use super::walk::Walk;
 use crate::config::{self, Config, FunctionState, Relationship};
-use crate::shm::{NameMask, Segment, TableId};
+use crate::shm::{CommitLog, NameMask, Segment, TableId};
 use crate::sql::{Name, ParsedQuery, StateChange};
 
 /// How a statement reaches an object.
@@ -158,9 +158,9 @@ impl Effects {
     /// Returns the slots in the commit log with the commits that a read must see.
     pub fn commit_places(&self, segment: &Segment, dbname: &str) -> Vec<u64> {
         if self.reads_any {
-            return Segment::places_of_unknown_read(dbname);
+            return CommitLog::places_of_unknown_read(dbname);
         }
-        segment.places_of_read(dbname, self.relations.iter().map(|relation| relation.table))
+        segment.commit_log.places_of_read(dbname, self.relations.iter().map(|relation| relation.table))
     }
 
     /// True if the text uses no table, no function and no time, as `SELECT 1`.

@@ -15,8 +15,8 @@ use super::model::{Key, Summary};
 use super::preparation::Preparation;
 use super::scope::NameScope;
 use super::store::{find_row, read_model};
-use crate::shm::stable_hash;
 use crate::shm::{BatchObstacle, ModelRow, NameMask, Segment};
+use crate::shm::{catalog_place, stable_hash};
 use crate::sql::{ParsedQuery, WeakQueryId, WriteKind};
 use crate::types::RoutingScope;
 
@@ -90,7 +90,7 @@ impl CachedPlan {
             query: lookup.query.weak_id(),
             is_insert: lookup.query.is_insert(),
             effects,
-            place: Segment::catalog_place(lookup.dbname),
+            place: catalog_place(lookup.dbname),
             version: Cell::new(0),
             epoch: Cell::new(0),
             trusted_until: Cell::new(lookup.now),
@@ -115,7 +115,7 @@ impl CachedPlan {
     /// True if the plan may be used without a look at the model.
     #[inline(always)]
     pub fn is_trusted(&self, segment: &Segment, now: Instant) -> bool {
-        now < self.trusted_until.get() && segment.catalog_epoch(self.place) <= self.epoch.get()
+        now < self.trusted_until.get() && segment.catalog.epoch(self.place) <= self.epoch.get()
     }
 
     /// Returns the definitions that the effects rest on.
@@ -134,6 +134,7 @@ impl CachedPlan {
     #[inline]
     pub fn required_commit<'a>(&self, segment: &Segment, dbname: impl FnOnce() -> &'a str) -> u64 {
         segment
+            .commit_log
             .last_commit_in(self.commit_places.get_or_init(|| self.effects.commit_places(segment, dbname())))
     }
 
@@ -176,12 +177,12 @@ impl CachedPlan {
 
     /// True if a standby has refused the text since the last DDL.
     pub fn is_refused(&self, segment: &Segment) -> bool {
-        self.refused_at.get() == Some(segment.catalog_epoch(self.place))
+        self.refused_at.get() == Some(segment.catalog.epoch(self.place))
     }
 
     /// Records that a standby has refused the text, which proves its route wrong.
     pub fn note_refusal(&self, segment: &Segment) {
-        self.refused_at.set(Some(segment.catalog_epoch(self.place)));
+        self.refused_at.set(Some(segment.catalog.epoch(self.place)));
         self.route.set(None);
         self.batch_group.set(Err(BatchObstacle::Function));
     }
@@ -248,7 +249,7 @@ impl Basis {
     /// True if DDL may have changed one of the definitions.
     #[inline]
     pub fn has_changed(self, segment: &Segment) -> bool {
-        segment.has_changed_since(self.place, self.epoch, self.names)
+        segment.catalog.has_changed_since(self.place, self.epoch, self.names)
     }
 }
 
@@ -295,7 +296,7 @@ impl Lookup<'_> {
 pub fn may_have_event_triggers(segment: &Segment, dbname: &str, micros: u64) -> bool {
     let (summary, row) = read_model(segment, dbname, |model| model.get::<Summary>(Key::Summary));
     let effects = Effects { depends_on: NameMask::OTHER_OBJECTS, ..Effects::default() };
-    let is_marked = segment.has_changed_since(Segment::catalog_place(dbname), row.epoch, effects.depends_on);
+    let is_marked = segment.catalog.has_changed_since(catalog_place(dbname), row.epoch, effects.depends_on);
     let freshness =
         Freshness::of(&row, &effects, is_marked, Moment { epoch: u64::MAX, time: micros }, micros);
     summary.is_none_or(|it| it.has_event_triggers)

@@ -25,7 +25,7 @@ const ATTEMPTS: usize = 3;
 fn ways(segment: &Segment, database: u64) -> impl Iterator<Item = (usize, ModelRow)> {
     let count = segment.sizes().catalog_entries;
     let indexes = (0..WAYS.min(count)).map(move |way| (database as usize % count + way) % count);
-    indexes.map(|index| (index, segment.model_row(index)))
+    indexes.map(|index| (index, segment.catalog.model_row(index)))
 }
 
 /// Returns the row of a database. Its version is 0 if there is no model.
@@ -37,8 +37,9 @@ pub fn find_row(segment: &Segment, dbname: &str) -> ModelRow {
 
 /// Returns the result of `read` for the model of a database, which is empty if there is none, and the row of that model.
 pub fn read_model<T>(segment: &Segment, dbname: &str, read: impl Fn(Model<'_>) -> T) -> (T, ModelRow) {
-    let words =
-        |start: u32, end: u32| segment.model_words().get(start as usize..end as usize).unwrap_or_default();
+    let words = |start: u32, end: u32| {
+        segment.catalog.model_words().get(start as usize..end as usize).unwrap_or_default()
+    };
     for _ in 0..ATTEMPTS {
         let row = find_row(segment, dbname);
         let result = read(Model {
@@ -123,7 +124,7 @@ impl ModelWriter {
     }
 
     fn replace_row(&mut self, index: usize, old: &ModelRow, new: &ModelRow) {
-        self.segment.set_model_row(index, new);
+        self.segment.catalog.set_model_row(index, new);
         if old.version != 0 && old.version != new.version {
             self.used.remove(&old.start);
         }
@@ -131,7 +132,7 @@ impl ModelWriter {
 
     /// Copies an image into the first gap that is large enough, and drops old models until there is one.
     fn write(&mut self, image: &Image) -> Result<(u32, u32), TooLarge> {
-        let (words, length) = (self.segment.model_words(), image.words.len());
+        let (words, length) = (self.segment.catalog.model_words(), image.words.len());
         let too_large = || TooLarge(length / 128);
         // A larger one would push out all others, and could not be replaced.
         if length > words.len() / 2 {
@@ -150,8 +151,8 @@ impl ModelWriter {
                 self.used.insert(place.0, place.1);
                 return Ok(place);
             }
-            let rows =
-                (0..self.segment.sizes().catalog_entries).map(|index| (index, self.segment.model_row(index)));
+            let rows = (0..self.segment.sizes().catalog_entries)
+                .map(|index| (index, self.segment.catalog.model_row(index)));
             let oldest = rows.filter(|(_, row)| row.version != 0).min_by_key(|(_, row)| row.checked_at);
             let (index, old) = oldest.ok_or_else(too_large)?;
             self.replace_row(index, &old, &ModelRow::default());

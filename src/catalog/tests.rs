@@ -211,7 +211,7 @@ fn ddl_drops_only_the_plans_that_it_changes() {
         || scopes.each_ref().map(|scope| plans.look_up(&segment, &lookup(&query, scope, &declared)));
     Sketch::default().tables("a.t b.t").install(segment, "d", 0);
     let [a, b] = look_up().map(|it| it.0);
-    segment.invalidate_catalog("d", NameMask::of_relation("a", "t"));
+    segment.catalog.invalidate("d", NameMask::of_relation("a", "t"));
     assert!(matches!(look_up().map(|it| it.1), [Freshness::Outdated(_), Freshness::Current]));
     Sketch::default().unlogged_tables("a.t").tables("b.t").install(segment, "d", 1);
     let [new_a, new_b] = look_up().map(|it| it.0);

@@ -49,10 +49,10 @@ impl ClusterView {
 
     /// Copies the current state. It must be consistent: a half-finished failover could misdirect a write.
     pub fn snapshot(segment: &Segment, config: &Config) -> ClusterView {
-        let mut generation = segment.generation();
+        let mut generation = segment.generation.get();
         let mut view = ClusterView::read(segment, config);
         for _ in 0..MAX_RETRIES {
-            let now = segment.generation();
+            let now = segment.generation.get();
             if now == generation {
                 break;
             }
@@ -62,18 +62,18 @@ impl ClusterView {
     }
 
     fn read(segment: &Segment, config: &Config) -> ClusterView {
-        let primary = segment.primary();
+        let primary = segment.nodes.primary();
         let needs_lease = config.needs_write_lease();
         let nodes: Vec<NodeView> = config
             .backends()
             .into_iter()
             .map(|backend| {
-                let row = segment.node(backend.id);
+                let row = segment.nodes.get(backend.id);
                 let is_outdated = row.probe.diverged && row.probe.pg_role == PgRole::Standby;
                 let is_primary = primary == Some(backend.id);
                 let is_forbidden = needs_lease
                     && if is_primary {
-                        !segment.has_write_lease(primary)
+                        !segment.lease.is_valid_for(primary)
                     } else {
                         row.probe.pg_role == PgRole::Primary
                     };
@@ -85,7 +85,7 @@ impl ClusterView {
                         && !is_forbidden,
                     // Reads that began before the standby lost the primary may finish, too.
                     detached_by_operator: row.detached_by_operator || is_outdated,
-                    weight: segment.weight(backend.id).unwrap_or(backend.weight),
+                    weight: segment.nodes.weight(backend.id).unwrap_or(backend.weight),
                     // The configuration of this process may be older.
                     is_removed: row.status == NodeStatus::Unused,
                     is_primary,
@@ -99,10 +99,12 @@ impl ClusterView {
         let primary = primary.filter(usable);
         let lacks_lease = needs_lease && primary.is_none();
         // Without the hold, writes would go to the main node, which may be an old primary.
-        let hold = if lacks_lease { QueryHold::Writes } else { segment.hold().0 };
-        let is_moving = segment.is_moving() || config.cluster_move.last_switch() < segment.last_switch();
-        let (paused, is_leased) = (is_moving || segment.pause().is_some(), needs_lease && !lacks_lease);
-        let held_databases = segment.database_holds().collect();
+        let hold = if lacks_lease { QueryHold::Writes } else { segment.pause.hold().0 };
+        let is_moving = segment.cluster_move.is_moving()
+            || config.cluster_move.last_switch() < segment.cluster_move.last_switch();
+        let (paused, is_leased) =
+            (is_moving || segment.pause.number().is_some(), needs_lease && !lacks_lease);
+        let held_databases = segment.database_holds.all().collect();
         let suspects = find_suspects(segment, &nodes);
         ClusterView {
             primary,
@@ -183,7 +185,7 @@ impl ClusterView {
 /// Returns the usable nodes that are suspect, unless all are: then reads have no better node.
 fn find_suspects(segment: &Segment, nodes: &[NodeView]) -> Vec<NodeId> {
     let usable = || nodes.iter().filter(|node| node.usable).map(|node| node.id);
-    let suspects: Vec<NodeId> = usable().filter(|id| segment.is_suspect(*id)).collect();
+    let suspects: Vec<NodeId> = usable().filter(|id| segment.nodes.is_suspect(*id)).collect();
     if suspects.len() < usable().count() { suspects } else { Vec::new() }
 }
 

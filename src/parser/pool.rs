@@ -121,7 +121,7 @@ impl ParserPool {
     /// Creates the pool of a worker, or else that of the REST API.
     pub fn new(segment: Segment, worker: Option<usize>) -> ParserPool {
         let row = worker.unwrap_or(segment.sizes().workers);
-        segment.clear_memory_use(row);
+        segment.memory.clear(row);
         ParserPool { segment, row, queue: Arc::default(), has_work: Arc::default() }
     }
 

@@ -60,7 +60,8 @@ impl Limits {
     /// Waits until the parser processes of the whole program leave enough memory.
     pub(super) fn reserve(&self, segment: &Segment, row: usize) -> io::Result<ParserReservation> {
         let error = || io::Error::other("other texts use all memory for parsers (total_memory_limit)");
-        let reservation = segment.reserve_parser_memory(row, self.is_long, self.memory).ok_or_else(error)?;
+        let reservation =
+            segment.memory.reserve_parser_memory(row, self.is_long, self.memory).ok_or_else(error)?;
         let deadline = Instant::now() + MEMORY_TIMEOUT;
         while !reservation.is_granted(self.capacity) {
             if Instant::now() >= deadline {

@@ -170,9 +170,9 @@ impl Budget {
 
     /// Counts the connections of this instance for the other members: all, and those under each limit.
     pub fn count_for_members(&self, segment: &Segment) -> (u64, BTreeMap<UsageKey, u32>) {
-        let (share, mut total, mut counts) = (segment.limit_share(), 0, BTreeMap::<_, u32>::new());
+        let (share, mut total, mut counts) = (segment.peers.limit_share(), 0, BTreeMap::<_, u32>::new());
         for (node, name) in &self.node_names {
-            segment.for_each_connection(*node, |_, row| {
+            segment.connections.for_each(*node, |_, row| {
                 total += 1;
                 let limits = self.limits(*node, row.user.as_str(), row.database.as_str(), Duration::MAX);
                 // An exempt connection counts only for its node.
@@ -231,7 +231,7 @@ impl Usage {
             ..PoolRow::default()
         };
         let mut usage = Usage::default();
-        segment.for_each_connection(node, |_, row| {
+        segment.connections.for_each(node, |_, row| {
             let (user, database) = (row.user == wanted.user, row.database == wanted.database);
             usage.node += 1;
             if row.is_exempt {
@@ -241,12 +241,12 @@ impl Usage {
             usage.database += u64::from(database);
             usage.pool += u64::from(user && database);
         });
-        usage.share = segment.limit_share();
+        usage.share = segment.peers.limit_share();
         if let Some((_, name)) =
             budget.node_names.iter().find(|(id, _)| *id == node && usage.share.members > 1)
         {
-            usage.elsewhere =
-                usage_keys(name, &wanted).map(|key| [key, !key].map(|key| segment.usage_elsewhere(key)));
+            usage.elsewhere = usage_keys(name, &wanted)
+                .map(|key| [key, !key].map(|key| segment.peers.usage_elsewhere(key)));
         }
         usage
     }
@@ -265,7 +265,7 @@ impl Pool {
         let (segment, worker) = self.shared_rows.filter(|_| self.settings.has_queue(key))?;
         self.publish_rows(&segment, worker);
         let usage = Usage::count(&segment, &self.settings.budget, node, key);
-        let server = segment.node(node).probe.connections;
+        let server = segment.nodes.get(node).probe.connections;
         let (usage, server) = match request.is_exempt {
             true => (Usage { pool: 0, user: 0, database: 0, ..usage }, server),
             false if is_brief => (Usage { pool: 0, ..usage }, server),
@@ -292,7 +292,7 @@ impl Pool {
         };
         let (node, key) = (connection.node, Rc::clone(&connection.key));
         // A guessed password must not cost other clients a warm connection.
-        let may_be_guess = request.is_unverified && segment.login_accepted_at(connection.login.id).is_none();
+        let may_be_guess = request.is_unverified && segment.logins.accepted_at(connection.login.id).is_none();
         if may_be_guess && self.exceeded_budget(node, &key, request, true).is_none() {
             if let Some(connection) = self.get(slot) {
                 connection.attempt.is_outdated = true;
@@ -304,7 +304,7 @@ impl Pool {
             return true;
         }
         let (filter, mut moving) = (IdleFilter::for_limit(limit, node, &key), 0);
-        segment.for_each_connection(node, |_, row| {
+        segment.connections.for_each(node, |_, row| {
             let is_stuck = row.session_plus_1 > 0 && row.client_connected_at + STUCK_SECONDS <= self.unix_now;
             moving += usize::from(!is_stuck && !row.is_exempt && filter.matches_row(row));
         });
@@ -354,7 +354,7 @@ impl Pool {
     ) {
         let Some((segment, _)) = self.shared_rows else { return };
         let request = CheckoutRequest { waited: Duration::ZERO, ..login };
-        let server = self.settings.budget.without_reserve(segment.node(node).probe.connections);
+        let server = self.settings.budget.without_reserve(segment.nodes.get(node).probe.connections);
         let min_size = self.settings.budget.sizes(&key.user, &key.database).min;
         for _ in 0..min_size {
             let (budget, usage) =

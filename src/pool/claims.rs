@@ -396,8 +396,8 @@ impl Pool {
             if filters.contains(&filter) {
                 continue;
             }
-            let mut counts = vec![0; segment.all_workers()];
-            segment.for_each_connection(claim.node, |owner, row| {
+            let mut counts = vec![0; segment.workers.count_with_former()];
+            segment.connections.for_each(claim.node, |owner, row| {
                 if !row.is_exempt
                     && filter.matches_row(row)
                     && let Some(count) = counts.get_mut(owner)

@@ -11,14 +11,14 @@ use std::collections::BTreeMap;
 use super::OutstandingRequest;
 use super::{Phase, Pool, ServerConn};
 use crate::cluster::view::ClusterView;
-use crate::shm::Segment;
+use crate::shm::{Segment, catalog_place};
 use crate::types::NodeId;
 
 /// Limits for the shared statements of a connection: their number, and the estimated memory of their plans on the server.
 const MAX_SHARED: usize = 200;
 const MAX_PLAN_BYTES: usize = 16 << 20;
 
-/// The last catalog changes that a worker has noticed, by `Segment::catalog_place`.
+/// The last catalog changes that a worker has noticed, by `catalog_place`.
 pub(super) type CatalogChanges = BTreeMap<usize, CatalogChange>;
 
 /// A catalog change for which the connections have dropped their statements.
@@ -34,7 +34,7 @@ pub(super) struct CatalogChange {
 impl Pool {
     /// Drops the kept statements of a database if its catalog has changed.
     pub fn renew_statements(&mut self, segment: &Segment, cluster: &ClusterView, dbname: &str) {
-        self.renew_statements_at(segment, cluster, Segment::catalog_place(dbname));
+        self.renew_statements_at(segment, cluster, catalog_place(dbname));
     }
 
     /// Drops the kept statements of all databases with a changed catalog. Called once a second.
@@ -47,21 +47,22 @@ impl Pool {
 
     fn renew_statements_at(&mut self, segment: &Segment, cluster: &ClusterView, place: usize) {
         let change = self.catalog_changes.entry(place).or_default();
-        let epoch = segment.catalog_epoch(place);
+        let epoch = segment.catalog.epoch(place);
         let is_new = change.epoch != epoch;
         if is_new {
             let lagging = cluster.nodes.iter().filter(|node| !node.is_primary).map(|node| node.id).collect();
-            *change = CatalogChange { epoch, commit: segment.next_commit_number(), lagging };
+            *change = CatalogChange { epoch, commit: segment.commit_log.next_commit_number(), lagging };
         }
-        let has_change =
-            |node: &mut NodeId| cluster.primary == Some(*node) || segment.replayed(*node).1 >= change.commit;
+        let has_change = |node: &mut NodeId| {
+            cluster.primary == Some(*node) || segment.commit_log.replayed(*node).1 >= change.commit
+        };
         let caught_up: Vec<NodeId> = change.lagging.extract_if(.., has_change).collect();
         if !is_new && caught_up.is_empty() {
             return;
         }
         for connection in self.connections.iter_mut().flatten() {
             if (is_new || caught_up.contains(&connection.node))
-                && Segment::catalog_place(connection.key.dbname()) == place
+                && catalog_place(connection.key.dbname()) == place
             {
                 connection.drop_kept_statements();
             }

@@ -111,7 +111,7 @@ impl KnownLogins {
         let before = self.known.put(entry(connection.node, &connection.key), login);
         self.accepted.push(connection.login.id);
         if let Some(segment) = segment.filter(|_| connection.login.parameters.is_superuser()) {
-            self.accepted.push(segment.superuser_id(Some(connection.node), &connection.key.user));
+            self.accepted.push(segment.logins.superuser_id(Some(connection.node), &connection.key.user));
         }
         before.map(|before| before.fingerprint != connection.login.fit.fingerprint)
     }
@@ -157,7 +157,7 @@ impl Pool {
         // A login without these options does not show that the user may still assume their role.
         let may_set_role = |name: &str| ROLE_OPTIONS.iter().any(|option| name.eq_ignore_ascii_case(option));
         let options: Vec<_> = key.options.iter().filter(|(name, _)| may_set_role(name)).collect();
-        segment.login_id((node, &key.user, key.dbname(), key.is_replication(), secret, options))
+        segment.logins.id((node, &key.user, key.dbname(), key.is_replication(), secret, options))
     }
 
     /// Lets the session wait for the one that has claimed this login. [`Outcome::MayRetry`] follows.
@@ -171,10 +171,10 @@ impl Pool {
     /// Tells the other workers of accepted logins, and learns of theirs. `now`: microseconds of CLOCK_MONOTONIC.
     pub fn exchange_logins(&mut self, segment: &Segment, now: u64) {
         for id in self.logins.accepted.drain(..) {
-            segment.record_accepted_login(id, now);
-            segment.release_login_claim(id);
+            segment.logins.record_accepted(id, now);
+            segment.logins.release_claim(id);
         }
-        if self.logins.awaited.iter().any(|id| !segment.is_login_claimed(*id, now)) {
+        if self.logins.awaited.iter().any(|id| !segment.logins.is_claimed(*id, now)) {
             self.wake_login_waiters();
         }
     }
@@ -188,9 +188,9 @@ impl Pool {
         }
         if let Some((segment, _)) = self.shared_rows {
             if failure.is_refusal() || matches!(failure.kind, FailureKind::NoPassword(_)) {
-                segment.forget_accepted_login(connection.login.id);
+                segment.logins.forget_accepted(connection.login.id);
             }
-            segment.release_login_claim(connection.login.id);
+            segment.logins.release_claim(connection.login.id);
         }
         self.wake_login_waiters();
     }
@@ -207,7 +207,7 @@ impl Pool {
             .any(|(_, it)| it.node == node && !it.is_opening() && it.key.dbname() == key.dbname());
         if let Some((segment, own)) = self.shared_rows.filter(|_| !is_connected) {
             let id = key.database_id();
-            segment.for_each_connection(node, |worker, row| {
+            segment.connections.for_each(node, |worker, row| {
                 is_connected |= worker != own && row.backend_pid != 0 && row.database_id == id;
             });
         }

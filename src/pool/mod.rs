@@ -777,7 +777,7 @@ impl Pool {
     pub fn may_get_room(&self, limit: Limit, node: NodeId, key: &Key) -> bool {
         let (filter, mut is_found) = (IdleFilter::for_limit(limit, node, key), false);
         if let Some((segment, _)) = self.shared_rows {
-            segment.for_each_connection(node, |_, row| {
+            segment.connections.for_each(node, |_, row| {
                 is_found |= row.backend_pid != 0
                     && (self.settings.has_queue(key) || row.session_plus_1 == 0)
                     && filter.matches_row(row);
@@ -865,7 +865,7 @@ impl Pool {
         for row in std::mem::take(&mut self.changed_rows) {
             let backend = self.peek(row.slot).filter(|b| b.node == row.node && b.row.index == row.row_index);
             let content = backend.map(ServerConn::pool_row).unwrap_or_default();
-            segment.set_pool(worker, row.row_index, row.node, &content);
+            segment.connections.set(worker, row.row_index, row.node, &content);
         }
     }
 

@@ -74,9 +74,9 @@ impl Check {
             node,
             passwords: check_login::load_passwords(&context),
             tasks: BackgroundTasks::new(),
-            checker: Checker::new(node, context.segment.health(node)),
+            checker: Checker::new(node, context.segment.nodes.health(node)),
             silence: SilenceCheck::new(node),
-            reported: context.segment.health(node),
+            reported: context.segment.nodes.health(node),
             context,
         }
     }
@@ -93,7 +93,7 @@ impl Check {
         }
         loop {
             let step = self.checker.step(moment(), self.status(), &rules);
-            self.context.segment.set_health(self.node, self.checker.counts());
+            self.context.segment.nodes.set_health(self.node, self.checker.counts());
             match step {
                 Step::Wait(sleep) => return sleep,
                 Step::MarkRequestDone => self.end_request(),
@@ -139,7 +139,7 @@ impl Check {
     }
 
     fn status(&self) -> NodeStatus {
-        self.context.segment.node(self.node).status
+        self.context.segment.nodes.get(self.node).status
     }
 
     fn report(&self, report: Report) {

@@ -57,7 +57,7 @@ pub const CHILD_PROCESSES: &[Role] = &[
         indexes: |config| (0..usize::try_from(config.num_init_children).unwrap_or(1)).collect(),
         listener_purpose: Some(ListenerPurpose::Clients),
         clear: |segment, index| {
-            if segment.is_committing(index) {
+            if segment.snapshot_turns.is_committing(index) {
                 let text = "a worker died while committing a transaction on all nodes; the nodes may differ";
                 Line::new(Level::Warning, text)
                     .hint("Compare the nodes, or recover the others from one of them.")
@@ -74,28 +74,28 @@ pub const CHILD_PROCESSES: &[Role] = &[
         title: "PCP: wait for connection request",
         indexes: |config| (0..usize::from(config.has_pcp())).collect(),
         listener_purpose: Some(ListenerPurpose::Pcp),
-        clear: |segment, _| segment.end_recovery(RecoveryOwner::Pcp),
+        clear: |segment, _| segment.recovery.end(RecoveryOwner::Pcp),
         ..role("pcp_main", "PCP", pcp::run)
     },
     Role {
         indexes: |config| (0..usize::from(config.rest_api_enabled)).collect(),
         listener_purpose: Some(ListenerPurpose::Rest),
-        clear: |segment, _| segment.end_recovery(RecoveryOwner::Rest),
+        clear: |segment, _| segment.recovery.end(RecoveryOwner::Rest),
         watches: count_events,
         ..role("rest_api", "REST API", rest::run)
     },
     #[cfg(feature = "mqtt")]
     Role {
         indexes: |config| (0..usize::from(config.mqtt_enabled)).collect(),
-        clear: |segment, _| segment.repair_mqtt(),
+        clear: |segment, _| segment.mqtt.repair(),
         watches: count_events,
         ..role("mqtt", "MQTT", mqtt::run)
     },
     Role {
         indexes: |config| (0..usize::from(config.use_watchdog)).collect(),
         outlives_supervisor: true,
-        clear: |segment, _| segment.repair_watchdog(),
-        watches: |segment| segment.upgrade_stage() as u64,
+        clear: |segment, _| segment.watchdog.repair(),
+        watches: |segment| segment.lease.upgrade_stage() as u64,
         ..role(WatchdogCommand::PROCESS, "watchdog", watchdog::run)
     },
     Role {
@@ -107,7 +107,7 @@ pub const CHILD_PROCESSES: &[Role] = &[
             (0..usize::from(!config.cluster_move_target.is_empty() || config.cluster_move.is_open()))
                 .collect()
         },
-        clear: |segment, _| segment.set_move_command(false),
+        clear: |segment, _| segment.cluster_move.set_command(false),
         ..role(MoveCommand::PROCESS, "cluster move", cluster_move::run)
     },
     Role {
@@ -116,19 +116,19 @@ pub const CHILD_PROCESSES: &[Role] = &[
     },
     Role {
         title: "catalog process",
-        clear: |segment, _| segment.clear_models(),
+        clear: |segment, _| segment.catalog.clear_models(),
         ..role(CatalogCommand::PROCESS, "catalog", catalog::run)
     },
     Role {
         title: "worker process",
-        clear: |segment, _| segment.repair_probes(),
-        watches: |segment| segment.generation(),
+        clear: |segment, _| segment.nodes.repair_probes(),
+        watches: |segment| segment.generation.get(),
         ..role(CheckCommand::PROCESS, "worker child", replication_check::run)
     },
     Role {
         title: "health check process",
         indexes: |config| config.backends().iter().map(|backend| backend.id).collect(),
-        clear: |segment, node| segment.repair_health(node),
+        clear: |segment, node| segment.nodes.repair_health(node),
         ..role("health_check", "health check", health_check::run)
     },
 ];
@@ -150,5 +150,5 @@ const fn role(process: &'static str, label: &'static str, run: fn(ChildContext) 
 }
 
 fn count_events(segment: &Segment) -> u64 {
-    Ring::ALL.into_iter().map(|ring| segment.last_event(ring)).sum()
+    Ring::ALL.into_iter().map(|ring| segment.events.last(ring)).sum()
 }

@@ -83,7 +83,7 @@ impl<T> OnlineRecovery<T> {
     fn start(&self, context: &ChildContext, node: NodeId) -> Result<(), AdminError> {
         let (segment, config) = (context.segment, &context.config);
         recovery::plan_unless_searching(&segment, config, node).transpose().map_err(AdminError::Recovery)?;
-        if !segment.begin_recovery(self.by) {
+        if !segment.recovery.begin(self.by) {
             return Err(AdminError::RecoveryInProgress);
         }
         let passwords = check_login::load_passwords(context);
@@ -93,7 +93,7 @@ impl<T> OnlineRecovery<T> {
             begun_at: clock::unix_seconds(),
             ..RecoveryRow::default()
         };
-        segment.set_recovery(&row);
+        segment.recovery.set(&row);
         send_event(&context.supervisor, &row, "started", "requested by an operator");
         let mut supervisor = SupervisorHandle { segment, by: self.by, sender: self.tasks.sender() };
         let config = Config::clone(config);
@@ -102,7 +102,7 @@ impl<T> OnlineRecovery<T> {
             ThreadMessage::Finished(await_plan(&segment, &config, node).and_then(run))
         };
         self.tasks.start(format!("recover {node}"), work).map_err(|error| {
-            segment.end_recovery(self.by);
+            segment.recovery.end(self.by);
             AdminError::Refused(format!("could not start a thread: {error}"))
         })
     }
@@ -118,12 +118,12 @@ impl<T> OnlineRecovery<T> {
             ThreadMessage::Finished(result) => {
                 let failure = result.as_ref().err().map(ToString::to_string).unwrap_or_default();
                 if result.is_err() {
-                    segment.count_failure(CountedFailure::OnlineRecovery);
+                    segment.failures.count(CountedFailure::OnlineRecovery);
                 }
-                let (row, _) = segment.recovery();
+                let (row, _) = segment.recovery.get();
                 let ended_at = clock::unix_seconds();
-                segment.set_recovery(&RecoveryRow { ended_at, failure: failure.as_str().into(), ..row });
-                segment.end_recovery(self.by);
+                segment.recovery.set(&RecoveryRow { ended_at, failure: failure.as_str().into(), ..row });
+                segment.recovery.end(self.by);
                 send_event(supervisor, &row, if failure.is_empty() { "done" } else { "failed" }, &failure);
                 let UnderWay { actor, command, requester } = self.under_way.take()?;
                 let result = result.map_err(AdminError::Recovery);
@@ -137,7 +137,7 @@ impl<T> OnlineRecovery<T> {
 /// Plans a recovery as soon as a running failover has a primary. Waits at most `recovery_timeout`.
 fn await_plan(segment: &Segment, config: &Config, node: NodeId) -> Result<recovery::Plan, RecoveryError> {
     let started = Instant::now();
-    if segment.primary().is_none() {
+    if segment.nodes.primary().is_none() {
         crate::log!(Log, "recovery of node {node} waits for a new primary");
     }
     loop {
@@ -172,8 +172,8 @@ struct SupervisorHandle {
 
 impl recovery::Supervisor for SupervisorHandle {
     fn hold_clients(&mut self, hold: bool) -> Result<(), String> {
-        self.segment.set_clients_blocked(self.by, hold);
-        match self.segment.are_clients_blocked() == hold {
+        self.segment.recovery.set_clients_blocked(self.by, hold);
+        match self.segment.recovery.are_clients_blocked() == hold {
             true => Ok(()),
             false => Err("another process is recovering a node".to_owned()),
         }
@@ -181,7 +181,7 @@ impl recovery::Supervisor for SupervisorHandle {
 
     fn clients(&mut self) -> usize {
         let workers = 0..self.segment.sizes().workers;
-        let sessions: u64 = workers.map(|worker| self.segment.worker(worker).sessions).sum();
+        let sessions: u64 = workers.map(|worker| self.segment.workers.get(worker).sessions).sum();
         usize::try_from(sessions).unwrap_or(usize::MAX)
     }
 
@@ -193,11 +193,11 @@ impl recovery::Supervisor for SupervisorHandle {
     }
 
     fn publish_step(&mut self, what: &str) {
-        let (row, _) = self.segment.recovery();
-        self.segment.set_recovery(&RecoveryRow { step: what.into(), ..row });
+        let (row, _) = self.segment.recovery.get();
+        self.segment.recovery.set(&RecoveryRow { step: what.into(), ..row });
     }
 
     fn is_attached(&mut self, node: NodeId) -> bool {
-        self.segment.node(node).status.is_used()
+        self.segment.nodes.get(node).status.is_used()
     }
 }

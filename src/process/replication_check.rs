@@ -93,7 +93,7 @@ impl Service for Check {
             self.request(&Request::NoteEvent(note));
         }
         self.is_round_requested |=
-            self.statuses() != self.statuses || self.context.segment.leadership() != self.leadership;
+            self.statuses() != self.statuses || self.context.segment.nodes.leadership() != self.leadership;
         if self.round.is_none() && now >= self.next_round_at(now) {
             self.begin(now);
         }
@@ -178,10 +178,10 @@ impl Check {
         self.round = None;
         self.is_round_requested = true;
         let config = &self.context.config;
-        if self.context.segment.is_switch_unchecked() {
+        if self.context.segment.cluster_move.is_switch_unchecked() {
             self.tracker = Tracker::default();
             self.positions = CommitPositions::default();
-            self.context.segment.forget_cluster();
+            self.context.segment.nodes.forget_cluster(&self.context.segment.peers);
         }
         if has_roles(config) && config.sr_check_user.is_empty() {
             log::Line::new(
@@ -197,7 +197,7 @@ impl Check {
     /// Time at which the next round is due.
     fn next_round_at(&self, now: Instant) -> Instant {
         let Some(begun) = self.last_round_start else { return now };
-        let held = self.context.segment.hold().0 == QueryHold::Writes;
+        let held = self.context.segment.pause.hold().0 == QueryHold::Writes;
         let period = period(&self.context.config);
         begun
             + if self.is_round_requested {
@@ -212,7 +212,7 @@ impl Check {
     /// Waiting counts as up, as the first client of a node is no reason for a round.
     fn statuses(&self) -> Vec<NodeStatus> {
         let segment = &self.context.segment;
-        let status = |id| match segment.node(id).status {
+        let status = |id| match segment.nodes.get(id).status {
             NodeStatus::Waiting => NodeStatus::Up,
             status => status,
         };
@@ -230,17 +230,17 @@ impl Check {
 
     fn begin(&mut self, now: Instant) {
         self.merge_stored_record();
-        (self.statuses, self.leadership) = (self.statuses(), self.context.segment.leadership());
+        (self.statuses, self.leadership) = (self.statuses(), self.context.segment.nodes.leadership());
         let is_due = |last| now.saturating_duration_since(last) >= period(&self.context.config);
         let reports_delay = self.is_round_requested || self.last_delay_round_start.is_none_or(is_due);
         if reports_delay {
             self.last_delay_round_start = Some(now);
         }
         (self.last_round_start, self.is_round_requested) = (Some(now), false);
-        self.commits = (self.context.segment.next_commit_number(), clock::monotonic_micros());
+        self.commits = (self.context.segment.commit_log.next_commit_number(), clock::monotonic_micros());
         let config = &self.context.config;
         if measures_delay(config) && reports_delay {
-            self.delays.start(config, self.context.segment.primary());
+            self.delays.start(config, self.context.segment.nodes.primary());
         }
         let known = |id: NodeId| self.statuses.get(id).is_some_and(|status| *status != NodeStatus::Unused);
         let backends = config.backends().into_iter().filter(|backend| known(backend.id)).collect();
@@ -270,7 +270,7 @@ impl Check {
             }
         }
         let Some(round) = self.round.as_mut() else { return };
-        if self.context.segment.primary().is_none() {
+        if self.context.segment.nodes.primary().is_none() {
             round.shorten(now);
         }
     }
@@ -287,7 +287,7 @@ impl Check {
                 always_primary: backend.always_primary || writer == Some(backend.id),
                 ..backend.clone()
             },
-            status: self.context.segment.node(backend.id).status,
+            status: self.context.segment.nodes.get(backend.id).status,
             reply: round.reply(backend.id).unwrap_or_else(|| self.node_queries.overdue(backend.id)),
         };
         round.backends.iter().map(asked).collect()
@@ -297,7 +297,7 @@ impl Check {
         let nodes = self.checked_nodes();
         self.has_retried_slow_node &= nodes.iter().any(|node| matches!(node.reply, Reply::TimedOut));
         self.round = None;
-        let current = self.context.segment.primary();
+        let current = self.context.segment.nodes.primary();
         let rules = self.rules();
         let mut findings = self.tracker.round(&nodes, current, &rules, clock::unix_seconds());
         for (id, probe) in &mut findings.probes {
@@ -310,7 +310,7 @@ impl Check {
             .retain(|(node, _)| self.context.config.health_check_period.get(*node).is_none());
         findings
             .dead_standbys
-            .extend(self.tracker.refusing_standbys(&nodes, self.context.segment.sessions_begun()));
+            .extend(self.tracker.refusing_standbys(&nodes, self.context.segment.sessions.begun()));
         self.check_interval.note_round(findings.primary_uncertain, now);
         self.save_record();
         let is_stored =
@@ -332,9 +332,9 @@ impl Check {
         if self.record_writer.is_some() {
             self.slot_upkeep.run(&self.context, &self.passwords, &nodes, &self.tracker.record().slots);
         }
-        self.context.segment.set_checked_switch(self.context.config.cluster_move.last_switch());
+        self.context.segment.cluster_move.set_checked_switch(self.context.config.cluster_move.last_switch());
         // The pause of a move ends only after a round with the new nodes.
-        if self.context.segment.is_moving() {
+        if self.context.segment.cluster_move.is_moving() {
             service::wake_supervisor();
         }
     }
@@ -356,10 +356,10 @@ impl Check {
         let segment = &self.context.segment;
         let reply = nodes.iter().find(|node| node.backend.id == id).map(|node| &node.reply);
         let Some(Reply::Answered(Answer { connections: Some(count), .. })) = reply else {
-            return segment.node(id).probe.connections;
+            return segment.nodes.get(id).probe.connections;
         };
         let mut own = 0;
-        segment.for_each_connection(id, |_, row| own += u64::from(row.backend_pid != 0));
+        segment.connections.for_each(id, |_, row| own += u64::from(row.backend_pid != 0));
         Some(count.available(own))
     }
 
@@ -374,10 +374,10 @@ impl Check {
         if let Some(node) = nodes.iter().find(|node| Some(node.backend.id) == primary)
             && let Reply::Answered(answer) = &node.reply
             && let Some(inserted) = answer.inserted.filter(|_| answer.asked_at >= looked_up)
-            && (segment.results().is_some() || config.monotonic_reads || may_share_connections)
-            && segment.primary() == primary
+            && (segment.cache.results().is_some() || config.monotonic_reads || may_share_connections)
+            && segment.nodes.primary() == primary
         {
-            segment.record_primary_position(commits, inserted);
+            segment.commit_log.record_primary_position(commits, inserted);
         }
     }
 
@@ -385,12 +385,12 @@ impl Check {
     fn prove_commits(&mut self, mut nodes: Vec<CheckedNode>) {
         let (segment, config, (commit, looked_up)) =
             (&self.context.segment, &self.context.config, self.commits);
-        let primary_changes = segment.primary_changes();
+        let primary_changes = segment.commit_log.primary_changes();
         self.positions.keep_for(primary_changes);
         for node in nodes.iter_mut().filter(|node| node.answer().is_some_and(|it| it.asked_at < looked_up)) {
             node.reply = Reply::TimedOut;
         }
-        if let Some(primary) = segment.primary() {
+        if let Some(primary) = segment.nodes.primary() {
             if let Some(answer) = nodes
                 .iter()
                 .find(|node| node.id() == primary && node.claims_primary())
@@ -398,7 +398,7 @@ impl Check {
             {
                 self.positions.note_primary(commit, answer);
                 if answer.has_local_commits {
-                    segment.note_local_commits();
+                    segment.commit_log.note_local_commits();
                 }
             }
             return;
@@ -406,12 +406,18 @@ impl Check {
         // Sessions of other members may change `synchronous_commit`, and an external manager changes the quorum.
         if !config.use_watchdog && !config.has_external_manager() {
             let (record, policy) = (self.tracker.record(), Policy::configured(config));
-            self.positions.note_standbys(commit, segment.unconfirmed_commit(), &nodes, record, policy);
+            self.positions.note_standbys(
+                commit,
+                segment.commit_log.unconfirmed_commit(),
+                &nodes,
+                record,
+                policy,
+            );
         }
         for id in nodes.iter().map(CheckedNode::id) {
-            segment.note_proven_commit(
+            segment.commit_log.note_proven_commit(
                 id,
-                self.positions.last_commit_at(segment.replayed(id).0),
+                self.positions.last_commit_at(segment.commit_log.replayed(id).0),
                 primary_changes,
             );
         }
@@ -434,7 +440,7 @@ impl Check {
             is_sole_promoter: Policy::configured(config).is_sole_promoter,
             leadership: match is_aurora(config) {
                 true => Leadership::Unmanaged,
-                false => self.context.segment.leadership(),
+                false => self.context.segment.nodes.leadership(),
             },
             external_delays: self.delays.delays(config),
         }
@@ -443,7 +449,7 @@ impl Check {
     fn apply(&self, findings: Findings) {
         findings.lines.into_iter().for_each(log::Line::emit);
         for (id, probe) in findings.probes {
-            self.context.segment.set_probe(id, probe);
+            self.context.segment.nodes.set_probe(id, probe);
         }
         // New primary first: then losing the false one does not count as losing the primary.
         if let Some(node) = findings.new_primary {
@@ -477,12 +483,12 @@ impl Check {
     fn take_delays(&mut self) {
         let config = &self.context.config;
         let nodes: Vec<NodeId> = config.backends().iter().map(|backend| backend.id).collect();
-        let primary = self.context.segment.primary();
+        let primary = self.context.segment.nodes.primary();
         let Some(delays) = self.delays.finished(config, &nodes, primary).cloned() else { return };
         for id in nodes.into_iter().filter(|id| Some(*id) != primary) {
-            let mut probe = self.context.segment.node(id).probe;
+            let mut probe = self.context.segment.nodes.get(id).probe;
             probe.lag_micros = delays.get(&id).copied().flatten().filter(|_| !probe.diverged);
-            self.context.segment.set_probe(id, probe);
+            self.context.segment.nodes.set_probe(id, probe);
         }
         let rules = Rules { log_standby_delay: config.log_standby_delay, ..self.rules() };
         external_delay_messages(&delays, primary, &rules).into_iter().for_each(log::Line::emit);

@@ -53,7 +53,7 @@ impl SilenceCheck {
         let now = Instant::now();
         if let Some((target, is_silent)) = self.tasks.next_result() {
             (self.target, self.next_probe) = (Some(target), Some(now + INTERVAL));
-            let is_used = segment.node(self.node).status.is_used();
+            let is_used = segment.nodes.get(self.node).status.is_used();
             if is_used && self.publish(segment, is_silent) {
                 match is_silent {
                     true => {
@@ -69,7 +69,7 @@ impl SilenceCheck {
         }
         let backend = probed_backend(config, self.node);
         match &backend {
-            Some(backend) if segment.node(self.node).status.is_used() => {
+            Some(backend) if segment.nodes.get(self.node).status.is_used() => {
                 if self.start_probe(backend).is_ok() {
                     self.next_probe = None;
                     return None;
@@ -97,12 +97,12 @@ impl SilenceCheck {
 
     /// Stores the state; returns whether it has changed.
     fn publish(&self, segment: &Segment, is_suspect: bool) -> bool {
-        let has_changed = segment.is_suspect(self.node) != is_suspect;
+        let has_changed = segment.nodes.is_suspect(self.node) != is_suspect;
         if has_changed {
-            segment.set_suspect(self.node, is_suspect);
+            segment.nodes.set_suspect(self.node, is_suspect);
             // A worker has no event if all its sessions wait for the node. A slot without a worker gives an error.
             for worker in 0..segment.sizes().workers {
-                let _ = process::send_signal(segment.worker(worker).pid, signals::WAKE);
+                let _ = process::send_signal(segment.workers.get(worker).pid, signals::WAKE);
             }
         }
         has_changed

@@ -55,7 +55,7 @@ impl SlotUpkeep {
         nodes: &[CheckedNode],
         memory: &SlotMemory,
     ) {
-        let standing = |id| context.segment.node(id).probe.standing;
+        let standing = |id| context.segment.nodes.get(id).probe.standing;
         let primary = primary_in_charge(context).filter(|id| standing(*id) == Standing::Primary);
         let Some(primary) = nodes.iter().find(|node| Some(node.id()) == primary) else { return };
         let standbys: Vec<NodeId> =
@@ -109,7 +109,7 @@ impl Server {
 /// Returns the primary, if this instance may change the servers now.
 fn primary_in_charge(context: &ChildContext) -> Option<NodeId> {
     let (config, segment) = (&context.config, &context.segment);
-    let leads = config.keeps_slots() && (!config.use_watchdog || segment.watchdog().leads());
+    let leads = config.keeps_slots() && (!config.use_watchdog || segment.watchdog.get().leads());
     let view = leads.then(|| ClusterView::snapshot(segment, config))?;
     view.primary.filter(|_| !view.paused && view.hold != QueryHold::Transactions)
 }

@@ -39,7 +39,7 @@ impl Statistics {
         if config.mqtt_publish_interval.is_none() || self.due(config).is_some_and(|due| now < due) {
             return None;
         }
-        let micros = config.backends().iter().map(|backend| segment.traffic_micros(backend.id)).sum();
+        let micros = config.backends().iter().map(|backend| segment.traffic.micros(backend.id)).sum();
         let sample = Sample { at: now, statements: statements(segment, config), micros };
         // The first event needs earlier counters to compare with.
         let before = self.last.replace(sample)?;
@@ -71,7 +71,7 @@ impl Statistics {
 /// Number of statements sent to all nodes.
 pub(super) fn statements(segment: &Segment, config: &Config) -> u64 {
     let of_node = |id| {
-        let totals = segment.node_totals(id);
+        let totals = segment.counters.node_totals(id);
         totals.select + totals.insert + totals.update + totals.delete + totals.ddl + totals.other
     };
     config.backends().iter().map(|backend| of_node(backend.id)).sum()
@@ -93,9 +93,9 @@ mod tests {
         let path = dir.path().join("pgbalancer.conf");
         std::fs::write(&path, text).unwrap();
         let mut config = crate::config::load(&path).ok().unwrap().config;
-        segment.set_worker(0, &WorkerRow { pid: 5, ..WorkerRow::default() });
+        segment.workers.set(0, &WorkerRow { pid: 5, ..WorkerRow::default() });
         for (slot, status) in [(0, SessionStatus::Idle), (2, SessionStatus::IdleInTransaction)] {
-            segment.set_session(0, slot, &SessionRow { status, user: "a".into(), ..SessionRow::default() });
+            segment.sessions.set(0, slot, &SessionRow { status, user: "a".into(), ..SessionRow::default() });
         }
         let (mut statistics, start) = (Statistics::default(), Instant::now());
         let mut at = |config: &Config, seconds| {

@@ -22,8 +22,8 @@ pub struct NodeStatuses {
 impl NodeStatuses {
     /// Reads the current state from shared memory.
     pub fn of(segment: &Segment) -> NodeStatuses {
-        let statuses = (0..segment.sizes().nodes).map(|id| segment.node(id).status).collect();
-        NodeStatuses { statuses, primary: segment.primary() }
+        let statuses = (0..segment.sizes().nodes).map(|id| segment.nodes.get(id).status).collect();
+        NodeStatuses { statuses, primary: segment.nodes.primary() }
     }
 
     fn status(&self, id: NodeId) -> NodeStatus {
@@ -172,7 +172,7 @@ pub fn plan_unless_searching(
     node: NodeId,
 ) -> Option<Result<Plan, RecoveryError>> {
     // The hold begins before the loss of the primary and ends after the next one is set, so it is read twice.
-    let is_searching = || segment.hold().0 == QueryHold::Writes;
+    let is_searching = || segment.pause.hold().0 == QueryHold::Writes;
     let was_searching = is_searching();
     match plan(config, &NodeStatuses::of(segment), node) {
         Err(RecoveryError::NoSource) if was_searching || is_searching() => None,

@@ -48,7 +48,7 @@ use crate::types::NodeId;
 /// State of adaptive load balancing, shared by all workers; `None` if the segment has no room for it.
 pub fn adaptive_model(segment: &Segment) -> Option<adaptive::Model<'static>> {
     let sizes = segment.sizes();
-    adaptive::Model::new(segment.adaptive_state(), sizes.workers, sizes.nodes)
+    adaptive::Model::new(segment.adaptive, sizes.workers, sizes.nodes)
 }
 
 /// Session state that routing depends on.

@@ -44,18 +44,19 @@ impl SharedWrites<'_> {
 impl RecentWrites for SharedWrites<'_> {
     fn written_recently(&self, table: Option<TableId>) -> bool {
         let (now, memory) = (clock::monotonic_micros(), self.routes.mutation_tracking);
-        let is_cold = now.saturating_sub(self.segment.started_micros()) < memory.cold_start_micros;
+        let is_cold = now.saturating_sub(self.segment.program.started_micros()) < memory.cold_start_micros;
         let at = match table {
-            Some(table) => self.segment.written_at(Written::Table(self.database, table)),
+            Some(table) => self.segment.commit_log.written_at(Written::Table(self.database, table)),
             None => self
                 .segment
+                .commit_log
                 .written_at(Written::Database(self.database))
-                .max(self.segment.written_at(Written::AllDatabases)),
+                .max(self.segment.commit_log.written_at(Written::AllDatabases)),
         };
         is_cold || (at > 0 && now.saturating_sub(at) < memory.ttl_micros(self.lag()))
     }
 
     fn required_commit(&self, effects: &Effects) -> u64 {
-        self.segment.last_commit_in(&effects.commit_places(self.segment, self.database))
+        self.segment.commit_log.last_commit_in(&effects.commit_places(self.segment, self.database))
     }
 }

@@ -46,7 +46,7 @@ impl RestartGrace {
     /// Returns when the server answers, or may be replaced. A long shutdown is reported as a refusal.
     pub(super) fn wait(&self, servers: &mut dyn Servers, task: &Replacement) -> Result<(), Refusal> {
         let (node, started) = (self.primary, servers.now());
-        while (1..self.begun_at).contains(&self.segment.node(node).probe.asked_at)
+        while (1..self.begun_at).contains(&self.segment.nodes.get(node).probe.asked_at)
             && servers.now() < started + CHECK_TIME
         {
             servers.sleep(POLL_INTERVAL / 4);
@@ -78,7 +78,7 @@ impl RestartGrace {
     /// True if a clean shutdown has ended less than the grace time ago, or has not ended.
     fn is_running(&self) -> bool {
         let since = |at| Duration::from_micros(clock::monotonic_micros().saturating_sub(at));
-        self.segment.node(self.primary).probe.shutdown_at.is_some_and(|at| since(at) < self.time)
+        self.segment.nodes.get(self.primary).probe.shutdown_at.is_some_and(|at| since(at) < self.time)
     }
 }
 

@@ -124,7 +124,7 @@ pub(crate) fn send_catalog_query(
     };
     // Read before the query is sent: the answer may lack later changes.
     let state = match question {
-        Question::InsertLsn => ctx.shared.segment.next_commit_number(),
+        Question::InsertLsn => ctx.shared.segment.commit_log.next_commit_number(),
         _ => ctx.catalog_epoch(),
     };
     if reads_tables(&question) && in_transaction {

@@ -207,7 +207,7 @@ impl Console {
                 true => Err(WaitFor::Database.into()),
                 false
                     if matches!(operation, Operation::Reload)
-                        && ctx.shared.segment.config_files().pending_restart > 0 =>
+                        && ctx.shared.segment.program.config_files().pending_restart > 0 =>
                 {
                     Ok(Answer::Done(operation.tag(), console::put_restart_needed))
                 }
@@ -239,7 +239,7 @@ impl Console {
         let view = &ctx.view;
         Ok(match operation {
             Operation::Pause => Command::Pause,
-            Operation::Resume if ctx.shared.segment.pause().is_none() => {
+            Operation::Resume if ctx.shared.segment.pause.number().is_none() => {
                 return Err("pooler is not paused".to_owned());
             }
             Operation::Resume => Command::Resume,

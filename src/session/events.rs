@@ -351,7 +351,7 @@ impl Session {
         }
         ctx.report_unreachable(node, failure);
         if failure.kind == FailureKind::Denied {
-            ctx.shared.segment.record_password_mismatch(&ctx.client.key().user, ctx.shared.micros());
+            ctx.shared.segment.logins.record_password_mismatch(&ctx.client.key().user, ctx.shared.micros());
         }
         self.handler_mut().into_iter().for_each(|session| session.on_server_failed(ctx, node, failure));
     }

@@ -127,9 +127,9 @@ impl Walsender {
     /// Tells all sessions that any table and definition may have changed, before the client learns of it.
     fn announce_unknown_write(&self, ctx: &Ctx<'_>) {
         let segment = &ctx.shared.segment;
-        segment.invalidate_catalog(ctx.client.key().dbname(), NameMask::ALL);
-        segment.note_written(Written::AllDatabases, clock::monotonic_micros());
-        segment.note_commit(&[Written::AllDatabases]);
+        segment.catalog.invalidate(ctx.client.key().dbname(), NameMask::ALL);
+        segment.commit_log.note_written(Written::AllDatabases, clock::monotonic_micros());
+        segment.commit_log.note_commit(&[Written::AllDatabases]);
     }
 
     /// Ends the session, since the server has closed the connection.

@@ -3,15 +3,12 @@
 //! Each entry is a time until which failed logins of an address still count. The slot is a hash of the
 //! address with a secret, so other addresses cannot be chosen to share it. Times only increase, so neither a
 //! flood of addresses nor a dying process lifts the limit.
-#![forbid(unsafe_code)]
 
-use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::atomic::Ordering;
 
-use super::layout;
-use super::segment::Segment;
-use crate::sys::random;
+use super::Program;
+use super::region::{Entries, Table, Word, region};
 
 /// Failed logins that may be pending for an address. With as many, further passwords are not checked.
 pub const MAX_PENDING_FAILURES: u64 = 16;
@@ -24,14 +21,17 @@ pub fn throttled_address(ip: IpAddr) -> IpAddr {
     }
 }
 
-impl Segment {
-    /// Draws the secret, so that no client can find another address with the same slot.
-    pub(super) fn init_auth_throttle(&self) {
-        let mut secret = [0; 8];
-        random::fill(&mut secret);
-        self.store(Some(layout::THROTTLE_SECRET), u64::from_ne_bytes(secret));
-    }
+/// Too many to fill: entries expire faster than so many failed logins can be checked.
+const SLOTS: usize = 32_768;
 
+region! {
+    /// Failed logins by client address. Written by any worker.
+    pub struct AuthThrottle(_, program: Program) {
+        due_times: Table<Word> = [SLOTS],
+    }
+}
+
+impl AuthThrottle {
     /// Records a failed login from an address (`None`: Unix socket).
     ///
     /// Returns the time at which the client may be told: `delay` after the previous one. All times are in
@@ -39,7 +39,7 @@ impl Segment {
     pub fn record_failed_login(&self, from: Option<IpAddr>, delay: u64, now: u64) -> u64 {
         let most = now.saturating_add(delay.saturating_mul(MAX_PENDING_FAILURES));
         let next = |due: u64| due.max(now).saturating_add(delay).min(most);
-        let Some(word) = self.word(self.layout.throttle_entry(self.throttle_slot(from))) else {
+        let Some(word) = self.due_times.get(self.throttle_slot(from)) else {
             return next(0);
         };
         let before = word.fetch_update(Ordering::AcqRel, Ordering::Acquire, |due| Some(next(due)));
@@ -48,27 +48,19 @@ impl Segment {
 
     /// True if the address has so many pending failed logins that its passwords are not checked for now.
     pub fn is_throttled(&self, from: Option<IpAddr>, delay: u64, now: u64) -> bool {
-        let due = self.load(self.layout.throttle_entry(self.throttle_slot(from)));
+        let due = self.due_times.with(self.throttle_slot(from), Word::get);
         delay > 0 && due > now.saturating_add(delay.saturating_mul(MAX_PENDING_FAILURES - 1))
     }
 
     fn throttle_slot(&self, from: Option<IpAddr>) -> usize {
-        usize::try_from(self.keyed_hash(from.map(throttled_address)) % layout::THROTTLE_SLOTS as u64)
-            .unwrap_or(0)
-    }
-
-    /// Returns a hash that is the same in all processes, and that no client can predict.
-    pub(super) fn keyed_hash(&self, value: impl Hash) -> u64 {
-        let mut hasher = DefaultHasher::new();
-        (self.load(Some(layout::THROTTLE_SECRET)), value).hash(&mut hasher);
-        hasher.finish()
+        self.program.keyed_hash(from.map(throttled_address)) as usize % SLOTS
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shm::Sizes;
+    use crate::shm::{Segment, Sizes};
 
     const DELAY: u64 = 100;
 
@@ -79,7 +71,7 @@ mod tests {
     #[test]
     fn failed_logins_of_an_address_are_delayed_in_sequence() {
         let segment = Segment::create(Sizes::default()).unwrap();
-        let note = |address, now| segment.record_failed_login(from(address), DELAY, now);
+        let note = |address, now| segment.throttle.record_failed_login(from(address), DELAY, now);
         assert_eq!([note("10.0.0.1", 1000), note("10.0.0.1", 1000)], [1100, 1200]);
         assert_eq!([note("10.0.0.2", 1000), note("local", 1000)], [1100, 1100]);
         assert_eq!(note("::ffff:10.0.0.1", 1000), 1300, "the same address on an IPv6 socket");
@@ -94,21 +86,24 @@ mod tests {
         let segment = Segment::create(Sizes::default()).unwrap();
         let (guesser, other) = (from("10.0.0.1"), from("10.0.0.2"));
         for _ in 0..MAX_PENDING_FAILURES {
-            assert!(!segment.is_throttled(guesser, DELAY, 0));
-            segment.record_failed_login(guesser, DELAY, 0);
+            assert!(!segment.throttle.is_throttled(guesser, DELAY, 0));
+            segment.throttle.record_failed_login(guesser, DELAY, 0);
         }
-        assert!(segment.is_throttled(guesser, DELAY, 0) && !segment.is_throttled(other, DELAY, 0));
+        assert!(
+            segment.throttle.is_throttled(guesser, DELAY, 0)
+                && !segment.throttle.is_throttled(other, DELAY, 0)
+        );
         assert_eq!(
-            segment.record_failed_login(guesser, DELAY, 0),
+            segment.throttle.record_failed_login(guesser, DELAY, 0),
             DELAY * MAX_PENDING_FAILURES,
             "the delay is limited"
         );
         // Failed logins from many other addresses do not reset the entry.
         (0..100_000_u32).for_each(|host| {
-            segment.record_failed_login(Some(IpAddr::V4(host.into())), DELAY, 0);
+            segment.throttle.record_failed_login(Some(IpAddr::V4(host.into())), DELAY, 0);
         });
-        assert!(segment.is_throttled(guesser, DELAY, DELAY - 1));
-        assert!(!segment.is_throttled(guesser, DELAY, DELAY));
-        assert!(!segment.is_throttled(guesser, 0, 0), "the delay is off");
+        assert!(segment.throttle.is_throttled(guesser, DELAY, DELAY - 1));
+        assert!(!segment.throttle.is_throttled(guesser, DELAY, DELAY));
+        assert!(!segment.throttle.is_throttled(guesser, 0, 0), "the delay is off");
     }
 }

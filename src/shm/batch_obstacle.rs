@@ -1,5 +1,4 @@
 //! Why a statement runs outside of batches, or needs a transaction on a server.
-#![forbid(unsafe_code)]
 
 use strum::{Display, EnumCount, EnumIter, EnumMessage};
 

@@ -1,22 +1,22 @@
 //! The region of the catalog: epochs that DDL raises, the names that it has changed, and room for the models.
 //!
 //! `catalog` explains how they work together.
-#![forbid(unsafe_code)]
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::{BitOr, BitOrAssign};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 
 use serde::{Deserialize, Serialize};
 
-use super::layout::EPOCHS;
-use super::peers::Change;
+use super::peers::{Change, ChangeMarkers};
+use super::region::{Entries, Grid, Row, Table, Word, region};
 use super::rows::{ModelRow, database_id};
-use super::segment::Segment;
-use super::seqlock;
 
 /// Words with marks for each epoch: one for each bit of a [`NameMask`].
-pub(super) const MARKS: usize = u64::BITS as usize;
+const MARKS: usize = u64::BITS as usize;
+
+/// Catalog epochs; databases with the same hash share one.
+pub(super) const EPOCHS: usize = 64;
 
 /// Returns a hash that is the same in all processes. Unlike with a fast hash, a user cannot construct a name that
 /// collides with a given one.
@@ -72,27 +72,39 @@ impl BitOrAssign for NameMask {
     }
 }
 
-impl Segment {
-    /// Returns the index of a database's catalog epoch; it is the same in every process.
-    pub fn catalog_place(database: &str) -> usize {
-        (database_id(database) % EPOCHS as u64) as usize
-    }
+/// Returns the index of a database's catalog epoch; it is the same in every process.
+pub fn catalog_place(database: &str) -> usize {
+    (database_id(database) % EPOCHS as u64) as usize
+}
 
+region! {
+    /// Any process raises epochs and marks. The catalog process writes the directory and the models.
+    pub struct CatalogRegion(sizes, markers: ChangeMarkers) {
+        epochs: Table<Word> = [EPOCHS],
+        /// Epoch of the last DDL for the names with each bit.
+        name_marks: Grid<Word> = [EPOCHS, MARKS],
+        directory: Table<Row<ModelRow>> = [sizes.catalog_entries],
+        /// Images of `catalog::model`.
+        models: Table<AtomicU64> = [sizes.catalog_words],
+    }
+}
+
+impl CatalogRegion {
     /// Number that increases with each catalog change in the databases with this index.
     #[inline]
-    pub fn catalog_epoch(&self, place: usize) -> u64 {
-        self.load(self.layout.epoch(place))
+    pub fn epoch(&self, place: usize) -> u64 {
+        self.epochs.with(place, Word::get)
     }
 
     /// Records that DDL may have changed these names. Must be called after its commit, before its client learns of it.
-    pub fn invalidate_catalog(&self, database: &str, names: NameMask) {
-        let place = Self::catalog_place(database);
+    pub fn invalidate(&self, database: &str, names: NameMask) {
+        let place = catalog_place(database);
         self.raise_epoch(place, names);
-        self.mark_change(Change::Catalog(place));
+        self.markers.mark(Change::Catalog(place));
     }
 
     /// Has the models of all databases checked before their next use.
-    pub(super) fn invalidate_catalogs(&self) {
+    pub(super) fn invalidate_all(&self) {
         for place in 0..EPOCHS {
             self.raise_epoch(place, NameMask::ALL);
         }
@@ -100,43 +112,39 @@ impl Segment {
 
     /// Raises an epoch without telling other members, marks the names with it, and returns it.
     pub fn raise_epoch(&self, place: usize, names: NameMask) -> u64 {
-        let epoch =
-            self.word(self.layout.epoch(place)).map_or(0, |word| word.fetch_add(1, Ordering::AcqRel) + 1);
-        for mark in self.marks(place, names) {
-            mark.fetch_max(epoch, Ordering::AcqRel);
-        }
+        let epoch = self.epochs.with(place, Word::increment);
+        self.marks(place, names).for_each(|mark| mark.raise(epoch));
         epoch
     }
 
     /// True if DDL after this epoch may have changed one of the names.
     #[inline]
     pub fn has_changed_since(&self, place: usize, epoch: u64, names: NameMask) -> bool {
-        self.catalog_epoch(place) > epoch
-            && self.marks(place, names).any(|mark| mark.load(Ordering::Acquire) > epoch)
+        self.epoch(place) > epoch && self.marks(place, names).any(|mark| mark.get() > epoch)
     }
 
-    fn marks(&self, place: usize, names: NameMask) -> impl Iterator<Item = &AtomicU64> {
-        let marks = self.cell(self.layout.name_marks(place)).iter().enumerate();
+    fn marks(&self, place: usize, names: NameMask) -> impl Iterator<Item = &Word> {
+        let marks = self.name_marks.of(place).iter().enumerate();
         marks.filter(move |(bit, _)| names.0 >> bit & 1 == 1).map(|(_, mark)| mark)
     }
 
     /// Returns a row of the directory of models; an empty one if it cannot be read.
     pub fn model_row(&self, index: usize) -> ModelRow {
-        seqlock::read(self.cell(self.layout.catalog_entry(index))).unwrap_or_default()
+        self.directory.with(index, Row::get)
     }
 
     /// Writes a row of the directory. Only for the catalog process.
     pub fn set_model_row(&self, index: usize, row: &ModelRow) {
-        seqlock::write(self.cell(self.layout.catalog_entry(index)), row);
+        self.directory.with(index, |entry| entry.set(row));
     }
 
     /// Empties the directory, after the catalog process has ended.
     pub fn clear_models(&self) {
-        (0..self.sizes().catalog_entries).for_each(|index| self.set_model_row(index, &ModelRow::default()));
+        self.directory.iter().for_each(|entry| entry.set(&ModelRow::default()));
     }
 
     /// Returns the words for the models. Only those that were written take memory.
     pub fn model_words(&self) -> &'static [AtomicU64] {
-        self.words.get(self.layout.models()).unwrap_or_default()
+        self.models
     }
 }

@@ -1,9 +1,11 @@
 //! Statements, errors, transactions and connection checkouts per worker and node; readers sum up.
 //!
 //! Counters belong to the worker slot, not to the process, so a new worker continues the counts.
-#![forbid(unsafe_code)]
 
 use std::sync::atomic::{AtomicU64, Ordering};
+
+use super::region::{Grid, region};
+use crate::types::NodeId;
 
 macro_rules! counters {
     ($($name:ident: $doc:literal,)*) => {
@@ -16,18 +18,18 @@ macro_rules! counters {
         pub struct Totals { $(#[doc = $doc] pub $name: u64,)* }
 
         /// Words of one worker's counters for one node.
-        pub(super) const COUNTERS: usize = [$(stringify!($name)),*].len();
+        const COUNTERS: usize = [$(stringify!($name)),*].len();
 
         impl NodeCounters {
             #[inline]
-            pub(super) fn new(words: &'static [AtomicU64]) -> NodeCounters {
-                let [$($name),*] = words.first_chunk::<COUNTERS>().unwrap_or(&NOWHERE);
+            fn new(words: &'static [AtomicU64; COUNTERS]) -> NodeCounters {
+                let [$($name),*] = words;
                 NodeCounters { $($name),* }
             }
         }
 
         impl Totals {
-            pub(super) fn add(&mut self, counters: &NodeCounters) {
+            fn add(&mut self, counters: &NodeCounters) {
                 $(self.$name = self.$name.wrapping_add(counters.$name.load(Ordering::Relaxed));)*
             }
         }
@@ -58,3 +60,25 @@ counters! {
 
 /// Counters used for a worker or node that does not exist.
 static NOWHERE: [AtomicU64; COUNTERS] = [const { AtomicU64::new(0) }; COUNTERS];
+
+region! {
+    /// Counters of each worker for each node.
+    pub struct Counters(sizes, workers: usize) {
+        counts: Grid<[AtomicU64; COUNTERS]> = [workers, sizes.nodes],
+    }
+}
+
+impl Counters {
+    /// Returns the counters of a worker for a node.
+    #[inline]
+    pub fn of(&self, worker: usize, node: NodeId) -> NodeCounters {
+        NodeCounters::new(self.counts.of(worker).get(node).unwrap_or(&NOWHERE))
+    }
+
+    /// Sums a node's counters over all workers, including replaced ones.
+    pub fn node_totals(&self, node: NodeId) -> Totals {
+        let mut totals = Totals::default();
+        (0..self.workers).for_each(|worker| totals.add(&self.of(worker, node)));
+        totals
+    }
+}

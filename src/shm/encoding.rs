@@ -1,18 +1,39 @@
 //! Encodes values as 64-bit words and decodes them; any word decodes to a valid value.
-#![forbid(unsafe_code)]
 
 use std::slice;
+use std::sync::atomic::AtomicU64;
+
+use super::region::Shared;
 
 /// A value that can be stored in a row.
 pub(super) trait ShmEncode: Sized {
     /// Number of words.
     const WORDS: usize;
-    /// Fields of a row, which identify its format.
-    const FIELDS: &'static str = "";
+    /// Describes the words, so that a test notices changes of a versioned region.
+    #[cfg(test)]
+    fn shape() -> String {
+        format!("{} words", Self::WORDS)
+    }
+
     /// Passes the words to `out` in order.
     fn put(&self, out: &mut dyn FnMut(u64));
     /// Decodes a value from the next words. Invalid words give a harmless value.
     fn take(from: &mut Source<'_>) -> Self;
+}
+
+/// A struct of `row!`.
+pub(super) trait RowValue: ShmEncode + Default + 'static {
+    /// The words of its seqlock cell.
+    type Cell: Shared + AsRef<[AtomicU64]>;
+}
+
+/// A value that fits into one word.
+pub(super) trait WordValue: Copy + 'static {
+    /// The name of the type, or the numbers of its variants.
+    #[cfg(test)]
+    const SHAPE: &str;
+    fn encode(self) -> u64;
+    fn decode(word: u64) -> Self;
 }
 
 /// Words to decode; yields zeros after the end.
@@ -28,54 +49,48 @@ impl<'a> Source<'a> {
     }
 }
 
-impl ShmEncode for u64 {
+impl<T: WordValue> ShmEncode for T {
     const WORDS: usize = 1;
 
+    #[cfg(test)]
+    fn shape() -> String {
+        T::SHAPE.into()
+    }
+
     fn put(&self, out: &mut dyn FnMut(u64)) {
-        out(*self);
+        out(self.encode());
     }
 
     fn take(from: &mut Source<'_>) -> Self {
-        from.next()
+        T::decode(from.next())
     }
 }
 
-impl ShmEncode for u32 {
-    const WORDS: usize = 1;
+/// Implements [`WordValue`] from an expression for each direction.
+macro_rules! word_value {
+    ($type:ty, $shape:expr, |$value:ident| $encode:expr, |$word:ident| $decode:expr) => {
+        impl $crate::shm::encoding::WordValue for $type {
+            #[cfg(test)]
+            const SHAPE: &str = $shape;
 
-    fn put(&self, out: &mut dyn FnMut(u64)) {
-        out(u64::from(*self));
-    }
+            #[inline]
+            fn encode(self) -> u64 {
+                let $value = self;
+                $encode
+            }
 
-    fn take(from: &mut Source<'_>) -> Self {
-        // `put` has extended the value.
-        from.next() as u32
-    }
+            #[inline]
+            fn decode($word: u64) -> Self {
+                $decode
+            }
+        }
+    };
 }
 
-impl ShmEncode for i32 {
-    const WORDS: usize = 1;
-
-    fn put(&self, out: &mut dyn FnMut(u64)) {
-        out(u64::from(self.cast_unsigned()));
-    }
-
-    fn take(from: &mut Source<'_>) -> Self {
-        (from.next() as u32).cast_signed()
-    }
-}
-
-impl ShmEncode for bool {
-    const WORDS: usize = 1;
-
-    fn put(&self, out: &mut dyn FnMut(u64)) {
-        out(u64::from(*self));
-    }
-
-    fn take(from: &mut Source<'_>) -> Self {
-        from.next() != 0
-    }
-}
+word_value!(u64, "u64", |value| value, |word| word);
+word_value!(u32, "u32", |value| value.into(), |word| word as u32);
+word_value!(i32, "i32", |value| value.cast_unsigned().into(), |word| (word as u32).cast_signed());
+word_value!(bool, "bool", |value| value.into(), |word| word != 0);
 
 impl ShmEncode for Option<u64> {
     const WORDS: usize = 2;
@@ -111,9 +126,17 @@ macro_rules! row {
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
         $vis struct $name { $($(#[$field_doc])* pub $field: $type,)* }
 
+        impl $crate::shm::encoding::RowValue for $name {
+            type Cell = [std::sync::atomic::AtomicU64; $crate::shm::seqlock::size::<$name>()];
+        }
+
         impl $crate::shm::encoding::ShmEncode for $name {
             const WORDS: usize = 0 $(+ <$type as $crate::shm::encoding::ShmEncode>::WORDS)*;
-            const FIELDS: &'static str = stringify!($($field: $type),*);
+
+            #[cfg(test)]
+            fn shape() -> String {
+                [$(format!("{}: {}", stringify!($field), <$type as $crate::shm::encoding::ShmEncode>::shape())),*].join(", ")
+            }
 
             fn put(&self, out: &mut dyn FnMut(u64)) {
                 $($crate::shm::encoding::ShmEncode::put(&self.$field, out);)*
@@ -140,18 +163,13 @@ macro_rules! code {
             }
         }
 
-        impl $crate::shm::encoding::ShmEncode for $name {
-            const WORDS: usize = 1;
-
-            fn put(&self, out: &mut dyn FnMut(u64)) {
-                out(*self as u64);
-            }
-
-            fn take(from: &mut $crate::shm::encoding::Source<'_>) -> Self {
-                $name::from_word(from.next())
-            }
-        }
+        $crate::shm::encoding::word_value!(
+            $name,
+            concat!($(stringify!($variant), "=", $number, " "),*),
+            |value| value as u64,
+            |word| $name::from_word(word)
+        );
     };
 }
 
-pub(super) use {code, row};
+pub(super) use {code, row, word_value};

@@ -1,5 +1,4 @@
 //! Fixed-size strings for the rows of the segment.
-#![forbid(unsafe_code)]
 
 use std::fmt;
 

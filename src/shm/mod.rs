@@ -2,13 +2,17 @@
 //!
 //! Mapped before the first fork, so it has the same address in every process. It consists of 64-bit atomic
 //! words, so a process that dies in the middle of a write leaves at worst a wrong number. Each row has one
-//! writer, listed in `layout`; the supervisor clears the rows of a dead process.
+//! writer, named in its region; the supervisor clears the rows of a dead process.
+//!
+//! Each feature declares its region in its own file, from the parts in `region`. [`Regions`] lists them, and `former`
+//! explains how some of them are read across an upgrade.
 
 mod auth_throttle;
 mod batch_obstacle;
 mod catalog;
 mod cluster_move;
 mod commit_log;
+mod connections;
 mod counters;
 mod database_holds;
 mod encoding;
@@ -16,60 +20,70 @@ mod events;
 mod failures;
 mod fixed_str;
 mod former;
-mod layout;
-mod leadership;
 mod lease;
 mod memory_use;
-mod node_alerts;
+mod nodes;
 mod pause;
 mod peers;
 mod pin_cause;
+mod program;
 mod recent_logins;
+mod region;
 mod result_store;
 mod routing_stats;
 mod rows;
 mod scram_keys;
 mod segment;
 mod seqlock;
+mod sessions;
 mod shared_results;
 mod snapshot_lock;
 mod statement_rules;
 mod statement_stats;
 mod statement_table;
 mod watchdog;
+mod workers;
 
-pub use auth_throttle::{MAX_PENDING_FAILURES, throttled_address};
+pub use auth_throttle::{AuthThrottle, MAX_PENDING_FAILURES, throttled_address};
 pub use batch_obstacle::{BatchObstacle, ObstacleEffect};
-pub use catalog::{NameMask, TableId, stable_hash};
-pub use commit_log::Written;
-pub use counters::{NodeCounters, Totals};
-pub use database_holds::DatabaseHold;
-pub use events::{RecordedEvents, RecoveryOwner};
-pub use failures::{ConfigFilesRow, CountedFailure, RefusalRow};
+pub use catalog::{CatalogRegion, NameMask, TableId, catalog_place, stable_hash};
+pub use cluster_move::MoveRegion;
+pub use commit_log::{CommitLog, Written};
+pub use connections::ConnectionRegion;
+pub use counters::{Counters, NodeCounters, Totals};
+pub use database_holds::{DatabaseHold, DatabaseHolds};
+pub use events::{EventRings, MqttRegion, RecordedEvents, RecoveryOwner, RecoveryRegion};
+pub use failures::{CountedFailure, FailureCounts};
 pub use fixed_str::FixedStr;
-pub use layout::{Sizes, format_id};
-pub use leadership::Leadership;
-pub use lease::{PromotionNeed, UpgradeStage, WriteLease};
-pub use memory_use::{MAX_PARSERS, MemoryUse, ParserReservation};
-pub use peers::{LimitShare, PeerView, UsageKey, usage_key};
+pub use former::{Directory, FormerSegment, UpgradeRegion};
+pub use lease::{LeaseRegion, PromotionNeed, UpgradeStage, WriteLease};
+pub use memory_use::{MAX_PARSERS, MemoryRegion, MemoryUse, ParserReservation};
+pub use nodes::{Leadership, NodeRegion, RefusalRow};
+pub use pause::PauseRegion;
+pub use peers::{LimitShare, PeerRegion, PeerView, UsageKey, usage_key};
 pub use pin_cause::PinCause;
-pub use recent_logins::LoginId;
-pub use result_store::{ResultCounter, ResultStore, ResultsUsage};
-pub use routing_stats::RULES;
+pub use program::{ConfigFilesRow, Generation, Program};
+pub use recent_logins::{LoginId, RecentLogins};
+pub use result_store::{CacheRegion, ResultCounter, ResultStore, ResultsUsage};
+pub use routing_stats::{RULES, RoutingStats};
 pub use rows::{
     Admission, CancelKey, EVENT_VALUES, EventKind, EventNote, EventRow, FailoverReason, HealthRow, ModelRow,
     MqttRow, NodeRow, NodeStatus, PgRole, PgStatus, PoolHead, PoolRow, Probe, QueryHold, RecoveryRow, Ring,
     SessionRow, SessionStatus, Standing, WaitRow, WorkerRow, database_id,
 };
-pub use segment::Segment;
-pub use shared_results::ResultSlot;
-pub use snapshot_lock::{LockMode, SnapshotLock};
-pub use statement_rules::{MAX_RULE_REASON, RuleCount, StatementRule};
+pub use scram_keys::ScramKeyCache;
+pub use segment::{Regions, Segment, Sizes};
+pub use sessions::SessionRegion;
+pub use shared_results::{ResultSlot, SharedResults};
+pub use snapshot_lock::{LockMode, SnapshotLock, SnapshotTurns};
+pub use statement_rules::{MAX_RULE_REASON, RuleCount, RuleRegion, StatementRule};
 pub use statement_stats::{
-    LATENCY_BOUNDS, LATENCY_CLASSES, OTHERS, SessionCount, SessionTotals, Traffic, TrafficCounts, UserTotals,
-    latency_class,
+    LATENCY_BOUNDS, LATENCY_CLASSES, OTHERS, SessionCount, SessionTotals, Traffic, TrafficCounts,
+    TrafficStats, UserTotals, latency_class,
 };
 pub use statement_table::{
-    MAX_STATEMENT_TEXT, StatementCount, StatementDetails, StatementLabel, StatementSlot, StatementTotals,
+    MAX_STATEMENT_TEXT, StatementCount, StatementDetails, StatementLabel, StatementSlot, StatementStats,
+    StatementTotals,
 };
-pub use watchdog::{MAX_MEMBERS, MemberRow, MemberState, Membership, WatchdogRow};
+pub use watchdog::{MAX_MEMBERS, MemberRow, MemberState, Membership, WatchdogRegion, WatchdogRow};
+pub use workers::WorkerRegion;

@@ -1,20 +1,16 @@
 //! What the member channel knows of the other instances, and what it must tell them.
-#![forbid(unsafe_code)]
 
 use std::hash::{BuildHasher, Hash};
-use std::ops::Range;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use foldhash::fast::FixedState;
 
-use super::catalog::NameMask;
+use super::catalog::{EPOCHS, NameMask};
 use super::commit_log::FIRST_TABLE_PLACE;
 use super::encoding::row;
-use super::layout::{self, EPOCHS};
-use super::segment::Segment;
-use super::seqlock::size;
+use super::region::{Entries, Row, Table, Word, region};
 use super::watchdog::MAX_MEMBERS;
-use crate::sys::{clock, random};
+use super::{CatalogRegion, CommitLog, Generation};
+use crate::sys::clock;
 
 /// Age in microseconds from which the last answer of a member says nothing about it.
 const ANSWER_LIFETIME: u64 = 2_000_000;
@@ -28,23 +24,19 @@ const MARKERS: usize = 2 * GROUPS + EPOCHS;
 /// Words with a [`UsageKey`] and its count.
 const USAGE_SLOTS: usize = 8192;
 
-/// 1 until the settings of the other members are in force.
-const IS_JOINING: usize = layout::CHANNEL_AT;
-/// Time until which all writes of other members count as known; 0 without a channel.
-const WRITES_KNOWN_UNTIL: usize = IS_JOINING + 1;
-const SHARE: usize = WRITES_KNOWN_UNTIL + 1;
-const OWN_VIEW: usize = SHARE + 1;
-const PEERS_AT: usize = OWN_VIEW + size::<[u64; 8]>();
-const MARKERS_AT: usize = PEERS_AT + MAX_MEMBERS * size::<PeerView>();
-const USAGE_AT: usize = MARKERS_AT + MARKERS;
-pub(super) const END: usize = USAGE_AT + USAGE_SLOTS;
+row! {
+    /// What the election tells the other members.
+    struct OwnView {
+        pub view: [u64; 8],
+    }
+}
 
 row! {
     /// Last answer of a member on the channel.
     pub struct PeerView {
-        /// Its value of [`Segment::own_view`].
+        /// Its value of [`PeerRegion::own_view`].
         pub view: [u64; 8],
-        /// Its value of [`Segment::switchovers`].
+        /// Its value of `LeaseRegion::switchovers`.
         pub switchovers: [u64; 2],
         /// Time of the request (CLOCK_MONOTONIC in microseconds); the answer is newer.
         pub asked_at: u64,
@@ -114,70 +106,108 @@ fn group_of(place: usize) -> usize {
     place.checked_sub(FIRST_TABLE_PLACE).map_or(place, |table| FIRST_TABLE_PLACE + table % GROUPS_OF_TABLES)
 }
 
-fn peer_cell(index: usize) -> Option<Range<usize>> {
-    let start = PEERS_AT + index * size::<PeerView>();
-    (index < MAX_MEMBERS).then_some(start..start + size::<PeerView>())
+region! {
+    /// Changes that the other members must learn of. Written by any process.
+    pub(super) struct ChangeMarkers(_) {
+        /// Time until which all writes of other members count as known; 0 without a channel.
+        writes_known_until: &'static Word,
+        markers: Table<Word> = [MARKERS],
+    }
 }
 
-impl Segment {
+impl ChangeMarkers {
+    /// Returns the markers; none without a channel.
+    fn all(&self) -> Table<Word> {
+        if self.writes_known_until.get() == 0 { &[] } else { self.markers }
+    }
+
+    pub(super) fn mark(&self, change: Change) {
+        match change {
+            Change::Commit(place) => _ = self.all().with(group_of(place), Word::increment),
+            Change::Abandoned(place, until) => {
+                self.all().with(GROUPS + group_of(place), |word| word.raise(until))
+            }
+            Change::Catalog(place) => _ = self.all().with(2 * GROUPS + place, Word::increment),
+        }
+    }
+}
+
+region! {
+    /// State of the other members. Written by the channel process.
+    pub struct PeerRegion(
+        _,
+        generation: Generation,
+        markers: ChangeMarkers,
+        commit_log: CommitLog,
+        catalog: CatalogRegion
+    ) {
+        is_joining: &'static Word<bool>,
+        /// A [`LimitShare`].
+        share: &'static Word,
+        own_view: &'static Row<OwnView>,
+        views: Table<Row<PeerView>> = [MAX_MEMBERS],
+        usage: Table<Word> = [USAGE_SLOTS],
+    }
+}
+
+impl PeerRegion {
     /// Prepares for other members. Only for the supervisor, before its first child.
     pub fn expect_members(&self) {
-        self.store(Some(IS_JOINING), 1);
+        self.is_joining.set(true);
         self.set_writes_known_until(0);
-        // Containers have equal process IDs, so the number must make a session ID unique.
-        self.store(Some(layout::SESSIONS_BEGUN), (random::uniform() * 1e12) as u64);
     }
 
     /// True if this program has a member channel.
     pub fn has_channel(&self) -> bool {
-        self.load(Some(WRITES_KNOWN_UNTIL)) != 0
+        self.markers.writes_known_until.get() != 0
     }
 
     /// True until the settings of the other members are in force.
     pub fn is_joining(&self) -> bool {
-        self.load(Some(IS_JOINING)) != 0
+        self.is_joining.get()
     }
 
     /// Lets the workers accept clients.
     pub fn end_joining(&self) {
-        self.store(Some(IS_JOINING), 0);
+        self.is_joining.set(false);
     }
 
     /// Returns what the election tells the other members.
     pub fn own_view(&self) -> [u64; 8] {
-        self.read(Some(OWN_VIEW..PEERS_AT))
+        self.own_view.get().view
     }
 
     /// Stores what the election tells the other members. Only for the watchdog process.
     pub fn set_own_view(&self, view: [u64; 8]) {
-        self.write(Some(OWN_VIEW..PEERS_AT), &view);
+        self.own_view.set(&OwnView { view });
     }
 
     /// Returns the last answer of a member, which may be this one.
-    pub fn peer_view(&self, member: usize) -> Option<PeerView> {
-        Some(self.read::<PeerView>(peer_cell(member))).filter(|row| row.asked_at != 0)
+    pub fn view(&self, member: usize) -> Option<PeerView> {
+        self.views.get(member).map(Row::get).filter(|row| row.asked_at != 0)
     }
 
     /// Stores the last answer of a member. Only for the channel process.
-    pub fn set_peer_view(&self, member: usize, row: Option<PeerView>) {
-        self.write(peer_cell(member), &row.unwrap_or_default());
+    pub fn set_view(&self, member: usize, row: Option<PeerView>) {
+        self.views.with(member, |view| view.set(&row.unwrap_or_default()));
     }
 
     /// Returns the part of the connection limits that this instance may use.
     pub fn limit_share(&self) -> LimitShare {
-        let [members, busy, rank, ..] = self.load(Some(SHARE)).to_le_bytes();
+        let [members, busy, rank, ..] = self.share.get().to_le_bytes();
         LimitShare { members, busy, rank }
     }
 
     /// Changes the part of the connection limits. Only for the channel process.
     pub fn set_limit_share(&self, LimitShare { members, busy, rank }: LimitShare) {
-        self.store(Some(SHARE), u32::from_le_bytes([members, busy, rank, 0]).into());
-        self.increment_generation();
+        self.share.set(u32::from_le_bytes([members, busy, rank, 0]).into());
+        self.generation.increment();
     }
 
     /// Returns the count of all other members for a key; 0 if another key has taken its slot.
     pub fn usage_elsewhere(&self, key: UsageKey) -> u64 {
-        let word = self.load(self.has_channel().then_some(USAGE_AT + key as usize % USAGE_SLOTS));
+        let word =
+            if self.has_channel() { self.usage.with(key as usize % USAGE_SLOTS, Word::get) } else { 0 };
         if word >> 32 == u64::from(key) { word & u64::from(u32::MAX) } else { 0 }
     }
 
@@ -187,14 +217,14 @@ impl Segment {
         for (key, count) in counts {
             words[key as usize % USAGE_SLOTS] = u64::from(key) << 32 | u64::from(count);
         }
-        for (slot, word) in self.cell(Some(USAGE_AT..END)).iter().zip(words) {
-            slot.store(word, Ordering::Release);
+        for (slot, word) in self.usage.iter().zip(words) {
+            slot.set(word);
         }
     }
 
     /// True if no other member may have written for long without a notice.
     pub fn knows_writes_of_members(&self, now_micros: u64) -> bool {
-        let until = self.load(Some(WRITES_KNOWN_UNTIL));
+        let until = self.markers.writes_known_until.get();
         until == 0 || now_micros < until
     }
 
@@ -205,41 +235,25 @@ impl Segment {
         if now < micros && !self.knows_writes_of_members(now) {
             self.apply_unknown_changes();
         }
-        self.store(Some(WRITES_KNOWN_UNTIL), micros.max(1));
+        self.markers.writes_known_until.set(micros.max(1));
     }
 
     /// Makes the other members drop all cached results.
     pub fn invalidate_results_elsewhere(&self) {
-        self.mark_change(Change::Commit(0));
-    }
-
-    fn markers(&self) -> &[AtomicU64] {
-        self.cell(self.has_channel().then_some(MARKERS_AT..USAGE_AT))
-    }
-
-    pub(super) fn mark_change(&self, change: Change) {
-        let marker = |index: usize| self.markers().get(index);
-        let count = |word: &AtomicU64| word.fetch_add(1, Ordering::AcqRel);
-        match change {
-            Change::Commit(place) => marker(group_of(place)).map(count),
-            Change::Abandoned(place, until) => {
-                marker(GROUPS + group_of(place)).map(|word| word.fetch_max(until, Ordering::AcqRel))
-            }
-            Change::Catalog(place) => marker(2 * GROUPS + place).map(count),
-        };
+        self.markers.mark(Change::Commit(0));
     }
 
     /// Returns a number that is equal on members whose change markers mean the same.
     pub fn marker_format(&self) -> u32 {
-        usage_key(("markers", MARKERS, self.sizes().tables))
+        usage_key(("markers", MARKERS, self.commit_log.table_slots()))
     }
 
     /// Returns the markers that sessions of this program have changed since the last call with `seen`.
     pub fn take_changes(&self, seen: &mut Vec<u64>) -> Vec<usize> {
         seen.resize(MARKERS, 0);
         let (now, mut changed) = (clock::monotonic_micros(), Vec::new());
-        for (index, (word, seen)) in self.markers().iter().zip(seen).enumerate() {
-            let value = word.load(Ordering::Acquire);
+        for (index, (word, seen)) in self.markers.all().iter().zip(seen).enumerate() {
+            let value = word.get();
             if value != *seen && (index / GROUPS != 1 || value > now) {
                 changed.push(index);
             }
@@ -252,20 +266,25 @@ impl Segment {
     pub fn apply_changes(&self, markers: &[usize]) {
         for marker in markers.iter().take(MARKERS) {
             let group = marker % GROUPS;
-            let end =
-                if group < FIRST_TABLE_PLACE { group + 1 } else { FIRST_TABLE_PLACE + self.sizes().tables };
+            let end = if group < FIRST_TABLE_PLACE {
+                group + 1
+            } else {
+                FIRST_TABLE_PLACE + self.commit_log.table_slots()
+            };
             let places = (group..end).step_by(GROUPS_OF_TABLES);
             match marker / GROUPS {
-                0 => self.note_commit_in(places),
-                1 => places.for_each(|place| _ = self.mark_place_uncertain(place, clock::monotonic_micros())),
-                _ => drop(self.raise_epoch(group, NameMask::ALL)),
+                0 => self.commit_log.note_commit_in(places),
+                1 => places.for_each(|place| {
+                    _ = self.commit_log.mark_place_uncertain(place, clock::monotonic_micros())
+                }),
+                _ => drop(self.catalog.raise_epoch(group, NameMask::ALL)),
             }
         }
     }
 
     /// Invalidates all results and catalogs, for changes that are not known in detail.
     pub fn apply_unknown_changes(&self) {
-        self.invalidate_catalogs();
+        self.catalog.invalidate_all();
         self.apply_changes(&[0]);
     }
 }
@@ -273,8 +292,8 @@ impl Segment {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shm::TableId;
-    use crate::shm::{Sizes, Written};
+    use crate::shm::{Segment, Sizes, Written};
+    use crate::shm::{TableId, catalog_place};
 
     #[test]
     fn shares_add_up_to_the_limit() {
@@ -289,12 +308,17 @@ mod tests {
     #[test]
     fn results_from_the_silence_of_a_member_are_dropped() {
         let segment = Segment::create(Sizes { tables: 8, ..Sizes::default() }).unwrap();
-        segment.expect_members();
+        segment.peers.expect_members();
         for stays in [false, true] {
-            let (commit, place) =
-                (segment.commits(), segment.table_place(Written::Table("db", TableId::new("s", "t"))));
-            segment.set_writes_known_until(u64::MAX);
-            assert_eq!(segment.is_current([place].into_iter(), commit, clock::monotonic_micros()), stays);
+            let (commit, place) = (
+                segment.commit_log.commits(),
+                segment.commit_log.table_place(Written::Table("db", TableId::new("s", "t"))),
+            );
+            segment.peers.set_writes_known_until(u64::MAX);
+            assert_eq!(
+                segment.commit_log.is_current([place].into_iter(), commit, clock::monotonic_micros()),
+                stays
+            );
         }
     }
 
@@ -302,22 +326,27 @@ mod tests {
     fn changes_reach_another_member_and_do_not_return() {
         let [one, other] =
             [(); 2].map(|()| Segment::create(Sizes { tables: 9000, ..Sizes::default() }).unwrap());
-        [one, other].iter().for_each(Segment::expect_members);
+        [one, other].iter().for_each(|it| it.peers.expect_members());
         let tables =
             ["written", "abandoned", "other"].map(|name| Written::Table("db", TableId::new("s", name)));
-        let (commit, now, mut seen) = (other.commits(), clock::monotonic_micros(), Vec::new());
-        one.note_commit(&tables[..1]);
-        one.mark_uncertain(&tables[1..2], now);
-        one.invalidate_catalog("db", NameMask::ALL);
-        other.apply_changes(&one.take_changes(&mut seen));
-        let is_current = |table| other.is_current([other.table_place(table)].into_iter(), commit, now);
+        let (commit, now, mut seen) = (other.commit_log.commits(), clock::monotonic_micros(), Vec::new());
+        one.commit_log.note_commit(&tables[..1]);
+        one.commit_log.mark_uncertain(&tables[1..2], now);
+        one.catalog.invalidate("db", NameMask::ALL);
+        other.peers.apply_changes(&one.peers.take_changes(&mut seen));
+        let is_current = |table| {
+            other.commit_log.is_current([other.commit_log.table_place(table)].into_iter(), commit, now)
+        };
         assert_eq!(tables.map(is_current), [false, false, true]);
-        assert_eq!(["db", "quiet"].map(|name| other.newest_commit(name) > commit), [true, false]);
-        one.note_commit(&[Written::Database("db")]);
-        other.apply_changes(&one.take_changes(&mut seen));
+        assert_eq!(["db", "quiet"].map(|name| other.commit_log.newest_commit(name) > commit), [true, false]);
+        one.commit_log.note_commit(&[Written::Database("db")]);
+        other.peers.apply_changes(&one.peers.take_changes(&mut seen));
         assert_eq!(["db", "quiet"].map(Written::Database).map(is_current), [false, true]);
-        assert_eq!(other.catalog_epoch(Segment::catalog_place("db")), 1);
-        other.apply_changes(&[MARKERS, usize::MAX]);
-        assert!(one.take_changes(&mut seen).is_empty() && other.take_changes(&mut Vec::new()).is_empty());
+        assert_eq!(other.catalog.epoch(catalog_place("db")), 1);
+        other.peers.apply_changes(&[MARKERS, usize::MAX]);
+        assert!(
+            one.peers.take_changes(&mut seen).is_empty()
+                && other.peers.take_changes(&mut Vec::new()).is_empty()
+        );
     }
 }

@@ -1,5 +1,4 @@
 //! Reasons for which a session keeps a server connection between its transactions.
-#![forbid(unsafe_code)]
 
 use strum::{EnumCount, EnumIter, IntoStaticStr};
 

@@ -6,15 +6,16 @@
 //! meanwhile. A checksum detects damage by a writer that was suspended while the ring wrapped around.
 //!
 //! If memcached stores the results, there is no index and no ring, only the counters.
-#![forbid(unsafe_code)]
 
 use std::hash::{BuildHasher, Hasher};
 use std::sync::atomic::{AtomicU64, Ordering, fence};
 
 use foldhash::quality::FixedState;
+use strum::EnumCount;
 
 use super::commit_log::Written;
-use super::segment::Segment;
+use super::region::{Table, Word, record, region};
+use super::{CatalogRegion, CommitLog};
 use crate::sys::random;
 
 /// Index slots that a result may take.
@@ -29,33 +30,38 @@ const HEAD: u64 = 2;
 /// A result takes at most this fraction of the ring (1/4).
 const MAX_SIZE_DIVISOR: u64 = 4;
 
-/// Handle of the cache memory. Copies refer to the same memory.
-#[derive(Clone, Copy)]
-pub struct ResultStore {
-    counts: &'static [AtomicU64],
-    index: &'static [AtomicU64],
-    ring: &'static [AtomicU64],
+record! {
+    /// State of the cache apart from its results.
+    struct Head {
+        /// Number of words ever reserved in the ring.
+        reserved: Word,
+        counts: [Word; ResultCounter::COUNT],
+        is_suspended: Word,
+        secret: [Word; 2],
+        /// Time when a memcached failure was last logged; 0: no failure.
+        last_failure: Word,
+    }
 }
 
-/// A counter, numbered by its word. Word 0 is the number of words ever reserved in the ring.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+region! {
+    /// Handle of the cache memory. Copies refer to the same memory.
+    pub struct ResultStore(sizes) {
+        head: &'static Head,
+        index: Table<AtomicU64> = [if sizes.result_words == 0 { 0 } else { sizes.result_slots }],
+        ring: Table<AtomicU64> = [sizes.result_words],
+    }
+}
+
+/// A counter of the cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, EnumCount)]
 pub enum ResultCounter {
     /// Queries answered from the cache.
-    Hits = 1,
+    Hits,
     /// Cacheable queries that were sent to a server.
-    Misses = 2,
+    Misses,
     /// Results stored.
-    Stored = 3,
+    Stored,
 }
-
-/// Word that is not 0 while the cache is suspended.
-const SUSPENDED: usize = 4;
-
-/// First of two random words.
-const SECRET: usize = 5;
-
-/// Word with the time when a memcached failure was last logged; 0: no failure.
-const LAST_FAILURE: usize = 7;
 
 /// Interval after which a continuing failure is logged again.
 const LOG_INTERVAL_MICROS: u64 = 60_000_000;
@@ -72,16 +78,20 @@ pub struct ResultsUsage {
     pub free_bytes: u64,
 }
 
-impl Segment {
+region! {
+    /// The query cache, which may be off.
+    pub struct CacheRegion(_, store: Option<ResultStore>, commit_log: CommitLog, catalog: CatalogRegion) {}
+}
+
+impl CacheRegion {
     /// Returns the cache memory; `None` if the query cache is off.
     pub fn results(&self) -> Option<ResultStore> {
-        let [counts, index, ring] = self.layout.results().map(|range| self.cell(Some(range)));
-        (!counts.is_empty()).then_some(ResultStore { counts, index, ring })
+        self.store
     }
 
     /// Draws the secret for this start of the program.
-    pub(super) fn init_result_store(&self) {
-        for word in self.results().iter().flat_map(|results| results.secret_words()) {
+    pub(super) fn init(&self) {
+        for word in self.results().iter().flat_map(|results| &results.head.secret) {
             let mut bytes = [0; 8];
             random::fill(&mut bytes);
             word.store(u64::from_ne_bytes(bytes), Ordering::Release);
@@ -89,21 +99,21 @@ impl Segment {
     }
 
     /// Invalidates all results, after a change of the primary or at an operator's request.
-    pub fn invalidate_results(&self) {
+    pub fn invalidate(&self) {
         if self.results().is_some() {
             // Changes that have bypassed this program may also decide which results may be cached.
-            self.invalidate_catalogs();
-            self.note_commit(&[Written::AllDatabases]);
+            self.catalog.invalidate_all();
+            self.commit_log.note_commit(&[Written::AllDatabases]);
         }
     }
 
     /// Suspends the query cache while writes may bypass this program, or resumes it. Only for the supervisor.
     ///
     /// When it is resumed, all old results are invalidated.
-    pub fn suspend_results(&self, closed: bool) {
-        let Some(word) = self.results().and_then(|results| results.counts.get(SUSPENDED)) else { return };
+    pub fn suspend(&self, closed: bool) {
+        let Some(word) = self.results().map(|results| &results.head.is_suspended) else { return };
         if !closed && word.load(Ordering::Acquire) != 0 {
-            self.invalidate_results();
+            self.invalidate();
         }
         word.store(u64::from(closed), Ordering::SeqCst);
     }
@@ -112,37 +122,31 @@ impl Segment {
 impl ResultStore {
     /// Increments a counter.
     pub fn count(&self, what: ResultCounter) {
-        if let Some(count) = self.counts.get(what as usize) {
-            count.fetch_add(1, Ordering::Relaxed);
-        }
+        self.head.counts[what as usize].fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns the value of a counter.
     pub fn counted(&self, what: ResultCounter) -> u64 {
-        self.counts.get(what as usize).map_or(0, |count| count.load(Ordering::Relaxed))
+        self.head.counts[what as usize].get()
     }
 
     /// True if the cache is suspended.
     pub fn is_suspended(&self) -> bool {
-        self.counts.get(SUSPENDED).is_none_or(|word| word.load(Ordering::Acquire) != 0)
+        self.head.is_suspended.get() != 0
     }
 
     /// Secret shared by the processes of this start. Results in memcached are signed with it.
     pub fn secret(&self) -> [u8; 16] {
         let mut secret = [0; 16];
-        for (bytes, word) in secret.as_chunks_mut().0.iter_mut().zip(self.secret_words()) {
+        for (bytes, word) in secret.as_chunks_mut().0.iter_mut().zip(&self.head.secret) {
             *bytes = word.load(Ordering::Acquire).to_ne_bytes();
         }
         secret
     }
 
-    fn secret_words(&self) -> &'static [AtomicU64] {
-        self.counts.get(SECRET..SECRET + 2).unwrap_or_default()
-    }
-
     /// Records a memcached failure. Returns true if it should be logged.
     pub fn note_memcached_failure(&self, now_micros: u64) -> bool {
-        let Some(word) = self.counts.get(LAST_FAILURE) else { return false };
+        let word = &self.head.last_failure;
         let last_logged = word.load(Ordering::Acquire);
         (last_logged == 0 || now_micros.saturating_sub(last_logged) >= LOG_INTERVAL_MICROS)
             && word
@@ -152,16 +156,16 @@ impl ResultStore {
 
     /// Records that memcached works again. Returns true if a failure had been logged.
     pub fn clear_memcached_failure(&self) -> bool {
-        self.counts.get(LAST_FAILURE).is_some_and(|word| word.swap(0, Ordering::AcqRel) != 0)
+        self.head.last_failure.swap(0, Ordering::AcqRel) != 0
     }
 
     /// Stores `bytes` under `hash`. Returns false if they are too long.
     pub fn put(&self, hash: u64, bytes: &[u8]) -> bool {
         let (size, need) = (self.size(), words_for(bytes.len() as u64));
-        let Some(head) = self.counts.first().filter(|_| need <= size / MAX_SIZE_DIVISOR) else {
+        if need > size / MAX_SIZE_DIVISOR {
             return false;
-        };
-        let position = head.fetch_add(need, Ordering::AcqRel);
+        }
+        let position = self.head.reserved.fetch_add(need, Ordering::AcqRel);
         // A reader that sees one of the words written below also sees the new end of the ring.
         fence(Ordering::Release);
         let mut words = self.words(position, need);
@@ -227,7 +231,7 @@ impl ResultStore {
 
     /// Number of words ever reserved in the ring.
     fn reserved_words(&self) -> u64 {
-        self.counts.first().map_or(0, |head| head.load(Ordering::Acquire))
+        self.head.reserved.get()
     }
 
     /// Returns the index; empty until a result is stored, so that reading it does not allocate memory.
@@ -318,11 +322,11 @@ fn checksum(position: u64, bytes: &[u8]) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shm::Sizes;
+    use crate::shm::{Segment, Sizes};
 
     fn results(places: usize, words: usize) -> ResultStore {
         let sizes = Sizes { result_slots: places, result_words: words, ..Sizes::default() };
-        Segment::create(sizes).unwrap().results().unwrap()
+        Segment::create(sizes).unwrap().cache.results().unwrap()
     }
 
     /// A hash with different high and low bits.
@@ -359,18 +363,18 @@ mod tests {
 
     #[test]
     fn cache_without_memory_is_off() {
-        assert!(Segment::create(Sizes::default()).unwrap().results().is_none());
+        assert!(Segment::create(Sizes::default()).unwrap().cache.results().is_none());
     }
 
     #[test]
     fn memcached_mode_has_only_counters() {
         let create = || Segment::create(Sizes { results_in_memcached: true, ..Sizes::default() }).unwrap();
-        let (segment, results) = (create(), create().results().unwrap());
+        let (segment, results) = (create(), create().cache.results().unwrap());
         results.count(ResultCounter::Hits);
         assert_eq!((results.counted(ResultCounter::Hits), results.usage()), (1, ResultsUsage::default()));
         assert!(!put(&results, 7, b"seven") && get(&results, 7).is_none());
         assert_eq!(results.secret(), results.secret());
-        assert_ne!(results.secret(), segment.results().unwrap().secret());
+        assert_ne!(results.secret(), segment.cache.results().unwrap().secret());
     }
 
     #[test]
@@ -387,14 +391,14 @@ mod tests {
     fn resumed_cache_has_no_old_results() {
         let sizes = Sizes { result_slots: 64, result_words: 64, ..Sizes::default() };
         let segment = Segment::create(sizes).unwrap();
-        let is_closed = || segment.results().unwrap().is_suspended();
-        let before = segment.commits();
-        segment.suspend_results(false);
-        assert!(!is_closed() && segment.commits() == before);
-        segment.suspend_results(true);
+        let is_closed = || segment.cache.results().unwrap().is_suspended();
+        let before = segment.commit_log.commits();
+        segment.cache.suspend(false);
+        assert!(!is_closed() && segment.commit_log.commits() == before);
+        segment.cache.suspend(true);
         assert!(is_closed());
-        segment.suspend_results(false);
-        assert!(!is_closed() && !segment.is_current([].into_iter(), before, 1));
+        segment.cache.suspend(false);
+        assert!(!is_closed() && !segment.commit_log.is_current([].into_iter(), before, 1));
     }
 
     #[test]
@@ -411,7 +415,7 @@ mod tests {
         let results = results(64, 64);
         put(&results, 1, b"one");
         // It had reserved its words and written some of them.
-        let position = results.counts[0].fetch_add(4, Ordering::AcqRel);
+        let position = results.head.reserved.fetch_add(4, Ordering::AcqRel);
         results.words(position, 2).for_each(|word| word.store(5, Ordering::Relaxed));
         assert!(put(&results, 2, b"two"));
         assert_eq!((get(&results, 1), get(&results, 2)), (Some(b"one".to_vec()), Some(b"two".to_vec())));

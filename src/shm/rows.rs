@@ -1,5 +1,4 @@
 //! Row types of the segment. Fields that were never written read as zero or empty.
-#![forbid(unsafe_code)]
 
 use std::fmt;
 

@@ -3,7 +3,6 @@
 //! A cell is a version word followed by the words of the value. The version is odd during a write, and stays
 //! odd if the writer dies in it. A reader gives up after a limited time; the next write, or the
 //! process that reaped the writer, repairs the cell. Each word is atomic.
-#![forbid(unsafe_code)]
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -305,14 +304,14 @@ mod tests {
                     return 1;
                 }
                 for n in 0.. {
-                    segment.set_session(0, 0, &row(n));
+                    segment.sessions.set(0, 0, &row(n));
                 }
                 0
             })
             .unwrap();
             let deadline = std::time::Instant::now() + Duration::from_millis(10 + round);
             while std::time::Instant::now() < deadline {
-                let seen = segment.session(0, 0);
+                let seen = segment.sessions.get(0, 0);
                 assert_eq!(seen.user.as_str(), seen.database.as_str());
                 if !seen.user.is_empty() {
                     assert_eq!(seen.user.as_str(), seen.connected_at.to_string());
@@ -321,12 +320,12 @@ mod tests {
             // Killed at any instruction: the other processes must go on.
             send_signal(child, Number::SIGKILL).unwrap();
             waitpid(Pid::from_raw(child), None).unwrap();
-            let after = segment.session(0, 0);
+            let after = segment.sessions.get(0, 0);
             assert_eq!(after.user.as_str(), after.database.as_str());
             segment.clear_worker(0);
-            assert_eq!(segment.session(0, 0), Row::default());
-            segment.set_session(0, 0, &row(round));
-            assert_eq!(segment.session(0, 0), row(round));
+            assert_eq!(segment.sessions.get(0, 0), Row::default());
+            segment.sessions.set(0, 0, &row(round));
+            assert_eq!(segment.sessions.get(0, 0), row(round));
         }
     }
 }

@@ -7,13 +7,11 @@
 //! Each worker publishes the turns of its own sessions and writes no words of other workers; the supervisor
 //! clears those of a dead worker, so a crash cannot leave the lock held. `admitted` returns waiting sessions
 //! that may go on, `take_workers_to_wake` the workers that have such sessions.
-#![forbid(unsafe_code)]
 
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
 
-use super::layout;
-use super::segment::Segment;
+use super::Generation;
+use super::region::{Entries, Table, Word, record, region};
 use crate::types::SessionSlot;
 
 /// Kind of operation for which the lock is taken.
@@ -30,7 +28,7 @@ const KINDS: usize = 2;
 
 /// The lock as seen by one worker, with its sessions that hold it or wait for it.
 pub struct SnapshotLock {
-    segment: Segment,
+    turns: SnapshotTurns,
     worker: usize,
     waiters: Vec<Waiter>,
     workers_to_wake: Vec<usize>,
@@ -47,8 +45,8 @@ struct Waiter {
 
 impl SnapshotLock {
     /// Creates the lock for a worker without sessions in it.
-    pub fn new(segment: Segment, worker: usize) -> SnapshotLock {
-        SnapshotLock { segment, worker, waiters: Vec::new(), workers_to_wake: Vec::new() }
+    pub fn new(turns: SnapshotTurns, worker: usize) -> SnapshotLock {
+        SnapshotLock { turns, worker, waiters: Vec::new(), workers_to_wake: Vec::new() }
     }
 
     /// Takes the lock for a session. If it returns false, the session waits until `admitted` returns it.
@@ -136,7 +134,7 @@ impl SnapshotLock {
     /// Takes a turn. The turn is published first and is valid only if it was still the newest afterwards; so
     /// each session with a later turn has seen it.
     fn take_turn(&mut self, session: SessionSlot, mode: LockMode) {
-        let Some(newest) = self.segment.word(Some(layout::NEWEST_TURN)) else { return };
+        let newest = self.turns.newest;
         self.waiters.push(Waiter { session, turn: 0, holds_lock: false, waited: 0, tick_limit: 1 });
         let mut was_late = false;
         loop {
@@ -182,7 +180,7 @@ impl SnapshotLock {
         };
         let values = [lowest(0, true), lowest(1, true), lowest(0, false), lowest(1, false)];
         let mut has_changed = false;
-        for (word, value) in self.words(self.worker).iter().zip(values) {
+        for (word, value) in self.turns.words(self.worker).zip(values) {
             // Only this worker writes these words.
             if word.load(SeqCst) != value {
                 word.store(value, SeqCst);
@@ -195,8 +193,8 @@ impl SnapshotLock {
     /// Records the other workers that have waiting sessions which may now go on.
     fn find_workers_to_wake(&mut self) {
         let first = self.first();
-        for worker in (0..self.segment.sizes().workers).filter(|worker| *worker != self.worker) {
-            let awaited = self.words(worker).iter().skip(KINDS).map(|word| word.load(SeqCst));
+        for (worker, turns) in self.turns.workers.iter().enumerate().filter(|it| it.0 != self.worker) {
+            let awaited = turns.awaited.iter().map(|word| word.load(SeqCst));
             let is_free = awaited.filter(|turn| *turn > 0).any(|turn| may_begin(turn, first));
             if is_free && !self.workers_to_wake.contains(&worker) {
                 self.workers_to_wake.push(worker);
@@ -207,37 +205,55 @@ impl SnapshotLock {
     /// Returns the earliest turn of each kind over all workers.
     fn first(&self) -> [u64; KINDS] {
         let mut first = [u64::MAX; KINDS];
-        for worker in 0..self.segment.sizes().workers {
-            for (first, word) in first.iter_mut().zip(self.words(worker)) {
+        for turns in self.turns.workers {
+            for (first, word) in first.iter_mut().zip(&turns.taken) {
                 *first =
                     Some(word.load(SeqCst)).filter(|turn| *turn > 0).map_or(*first, |turn| turn.min(*first));
             }
         }
         first
     }
+}
 
-    fn words(&self, worker: usize) -> &'static [AtomicU64] {
-        self.segment.cell(self.segment.layout.snapshot_lock(worker))
+record! {
+    /// The earliest turns of the sessions of one worker, by kind; 0: none.
+    struct WorkerTurns {
+        /// Turns that are held or awaited.
+        taken: [Word; KINDS],
+        awaited: [Word; KINDS],
     }
 }
 
-impl Segment {
+region! {
+    /// Shared state of the [`SnapshotLock`].
+    pub struct SnapshotTurns(sizes, generation: Generation) {
+        newest: &'static Word,
+        workers: Table<WorkerTurns> = [sizes.workers],
+    }
+}
+
+impl SnapshotTurns {
     /// True if the worker is committing, or was when it died: the transaction may be on some nodes only.
     pub fn is_committing(&self, worker: usize) -> bool {
-        let words = self.cell(self.layout.snapshot_lock(worker));
-        let [had, awaited] = [0, KINDS]
-            .map(|from| words.get(from + LockMode::Commit as usize).map_or(0, |word| word.load(SeqCst)));
-        had > 0 && had != awaited
+        self.workers.with(worker, |turns| {
+            let [taken, awaited] =
+                [&turns.taken, &turns.awaited].map(|it| it[LockMode::Commit as usize].load(SeqCst));
+            taken > 0 && taken != awaited
+        })
+    }
+
+    fn words(&self, worker: usize) -> impl Iterator<Item = &Word> {
+        self.workers.get(worker).into_iter().flat_map(|turns| turns.taken.iter().chain(&turns.awaited))
     }
 
     /// Releases the turns of a dead worker.
-    pub(super) fn clear_snapshot_lock(&self, worker: usize) {
+    pub(super) fn clear(&self, worker: usize) {
         let mut was_there = false;
-        for word in self.cell(self.layout.snapshot_lock(worker)) {
+        for word in self.words(worker) {
             was_there |= word.swap(0, SeqCst) > 0;
         }
         if was_there {
-            self.increment_generation();
+            self.generation.increment();
         }
     }
 }
@@ -266,12 +282,12 @@ mod tests {
 
     use super::LockMode::{Commit, Snapshot};
     use super::*;
-    use crate::shm::Sizes;
+    use crate::shm::{Segment, Sizes};
 
     fn gates(count: usize) -> Vec<SnapshotLock> {
         let sizes = Sizes { workers: count, sessions_per_worker: 4, ..Sizes::default() };
         let segment = Segment::create(sizes).unwrap();
-        (0..count).map(|worker| SnapshotLock::new(segment, worker)).collect()
+        (0..count).map(|worker| SnapshotLock::new(segment.snapshot_turns, worker)).collect()
     }
 
     #[test]
@@ -322,21 +338,21 @@ mod tests {
 
     #[test]
     fn dead_worker_releases_the_lock() {
-        let mut gates = gates(2);
-        let segment = gates[0].segment;
+        let segment = Segment::create(Sizes { workers: 2, ..Sizes::default() }).unwrap();
+        let mut gates = [0, 1].map(|worker| SnapshotLock::new(segment.snapshot_turns, worker));
         assert!(
             gates[0].acquire(SessionSlot(0), Commit)
                 && !gates[1].acquire(SessionSlot(0), Snapshot)
                 && !gates[0].acquire(SessionSlot(1), Commit)
         );
-        assert!(segment.is_committing(0) && !segment.is_committing(1));
-        let generation = segment.generation();
+        assert!(segment.snapshot_turns.is_committing(0) && !segment.snapshot_turns.is_committing(1));
+        let generation = segment.generation.get();
         segment.clear_worker(0);
-        assert!(segment.generation() > generation, "waiting workers must notice");
+        assert!(segment.generation.get() > generation, "waiting workers must notice");
         assert_eq!(gates[1].next_granted(), Some(SessionSlot(0)));
         // A worker that died while waiting has committed nothing.
-        gates[0] = SnapshotLock::new(segment, 0);
-        assert!(!gates[0].acquire(SessionSlot(0), Commit) && !segment.is_committing(0));
+        gates[0] = SnapshotLock::new(segment.snapshot_turns, 0);
+        assert!(!gates[0].acquire(SessionSlot(0), Commit) && !segment.snapshot_turns.is_committing(0));
     }
 
     /// The first commit waits in its server for a lock that is released by the third session's commit.

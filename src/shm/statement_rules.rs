@@ -1,15 +1,14 @@
 //! Rules of operators for statements, and the counts of each worker for them.
-#![forbid(unsafe_code)]
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 
 use serde::{Deserialize, Serialize};
+use strum::EnumCount;
 
+use super::Generation;
 use super::encoding::row;
 use super::fixed_str::FixedStr;
-use super::layout::STATEMENT_RULES;
-use super::segment::Segment;
-use super::seqlock;
+use super::region::{Entries, Grid, Row, Table, Word, record, region};
 
 /// Maximum number of characters in the reason of a rule.
 pub const MAX_RULE_REASON: usize = 100;
@@ -17,8 +16,8 @@ pub const MAX_RULE_REASON: usize = 100;
 /// Size of the reason: a character takes up to four bytes.
 const REASON_SIZE: usize = 4 * MAX_RULE_REASON;
 
-/// Words of one worker for one rule: the ID of the rule, and each `RuleCount`.
-pub(super) const COUNT_WORDS: usize = 7;
+/// Maximum number of rules.
+const STATEMENT_RULES: usize = 64;
 
 row! {
     /// A rule for the statements that meet all its conditions. Zero and empty fields are not set.
@@ -61,10 +60,10 @@ impl StatementRule {
 }
 
 /// A number that each worker has for each rule.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, EnumCount)]
 pub enum RuleCount {
     /// Statements that have met the conditions.
-    Matched = 1,
+    Matched,
     /// Statements that had to wait.
     Queued,
     /// Statements that count towards `max_concurrent` now.
@@ -81,101 +80,110 @@ fn row_of(id: u64) -> usize {
     (id % STATEMENT_RULES as u64) as usize
 }
 
-impl Segment {
+record! {
+    /// Counts of one worker for one rule.
+    struct WorkerCounts {
+        rule_id: Word,
+        counts: [Word; RuleCount::COUNT],
+    }
+}
+
+region! {
+    /// The supervisor writes the rules, and each worker its counts.
+    pub struct RuleRegion(sizes, generation: Generation) {
+        rules: Table<Row<StatementRule>> = [STATEMENT_RULES],
+        counts: Grid<WorkerCounts> = [STATEMENT_RULES, sizes.workers],
+    }
+}
+
+impl RuleRegion {
     /// Returns the rules.
-    pub fn statement_rules(&self) -> impl Iterator<Item = StatementRule> + '_ {
-        (0..STATEMENT_RULES)
-            .map(|row| self.cell(self.layout.statement_rule(row)))
-            .take_while(|cell| seqlock::version(cell) != 0)
-            .filter_map(seqlock::read::<StatementRule>)
-            .filter(|rule| rule.id != 0)
+    pub fn all(&self) -> impl Iterator<Item = StatementRule> + '_ {
+        self.rules.iter().take_while(|row| row.is_written()).map(Row::get).filter(|rule| rule.id != 0)
     }
 
     /// Returns the rule with this name.
-    pub fn statement_rule(&self, name: &str) -> Option<StatementRule> {
-        self.statement_rules().find(|rule| rule.name.as_str() == name)
+    pub fn find(&self, name: &str) -> Option<StatementRule> {
+        self.all().find(|rule| rule.name.as_str() == name)
     }
 
     /// Adds a rule, or replaces the one with its name; returns false if there are too many. Only for the supervisor.
-    pub fn set_statement_rule(&self, rule: &StatementRule) -> bool {
-        let is_free = |id: &u64| self.read::<StatementRule>(self.layout.statement_rule(row_of(*id))).id == 0;
-        let mut new_ids = ((self.generation() + 1) * STATEMENT_RULES as u64..).take(STATEMENT_RULES);
+    pub fn set(&self, rule: &StatementRule) -> bool {
+        let is_free = |id: &u64| self.rules[row_of(*id)].get().id == 0;
+        let mut new_ids = ((self.generation.get() + 1) * STATEMENT_RULES as u64..).take(STATEMENT_RULES);
         let conditions = |it: &StatementRule| (it.fingerprint, it.user, it.database, it.application, it.tag);
-        let known = self.statement_rule(rule.name.as_str()).and_then(|known| {
-            match conditions(&known) == conditions(rule) {
+        let known =
+            self.find(rule.name.as_str()).and_then(|known| match conditions(&known) == conditions(rule) {
                 true => Some(known.id),
                 false => new_ids.nth(row_of(known.id)),
-            }
-        });
+            });
         let Some(id) = known.or_else(|| new_ids.find(is_free)) else { return false };
-        self.write(self.layout.statement_rule(row_of(id)), &StatementRule { id, ..*rule });
-        self.increment_generation();
+        self.rules[row_of(id)].set(&StatementRule { id, ..*rule });
+        self.generation.increment();
         true
     }
 
     /// Removes a rule; returns false if there is none with this name. Only for the supervisor.
-    pub fn drop_statement_rule(&self, name: &str) -> bool {
-        let Some(rule) = self.statement_rule(name) else { return false };
-        self.write(self.layout.statement_rule(row_of(rule.id)), &StatementRule::default());
-        self.increment_generation();
+    pub fn remove(&self, name: &str) -> bool {
+        let Some(rule) = self.find(name) else { return false };
+        self.rules[row_of(rule.id)].set(&StatementRule::default());
+        self.generation.increment();
         true
     }
 
     /// Returns a count of a worker for the rule with this ID.
-    pub fn rule_count(&self, worker: usize, id: u64, count: RuleCount) -> u64 {
-        let words = self.cell(self.layout.rule_counts(worker, row_of(id)));
-        let load = |at: usize| words.get(at).map_or(0, |word| word.load(Ordering::SeqCst));
-        if load(0) == id { load(count as usize) } else { 0 }
+    pub fn count(&self, worker: usize, id: u64, count: RuleCount) -> u64 {
+        let row =
+            self.counts.of(row_of(id)).get(worker).filter(|row| row.rule_id.load(Ordering::SeqCst) == id);
+        row.map_or(0, |row| row.counts[count as usize].load(Ordering::SeqCst))
     }
 
     /// Sums a count over all workers.
-    pub fn rule_total(&self, id: u64, count: RuleCount) -> u64 {
-        (0..self.sizes.workers).map(|worker| self.rule_count(worker, id, count)).sum()
+    pub fn total(&self, id: u64, count: RuleCount) -> u64 {
+        (0..self.counts.of(row_of(id)).len()).map(|worker| self.count(worker, id, count)).sum()
     }
 
     /// Sets a count. Only for that worker. Of two workers that each write and then read, at least one sees the other's count.
-    pub fn set_rule_count(&self, worker: usize, id: u64, count: RuleCount, value: u64) {
-        let words = self.cell(self.layout.rule_counts(worker, row_of(id)));
-        let (Some(owner), Some(word)) = (words.first(), words.get(count as usize)) else { return };
-        if owner.load(Ordering::SeqCst) != id {
-            clear(words);
-            owner.store(id, Ordering::SeqCst);
+    pub fn set_count(&self, worker: usize, id: u64, count: RuleCount, value: u64) {
+        let Some(row) = self.counts.of(row_of(id)).get(worker) else { return };
+        if row.rule_id.load(Ordering::SeqCst) != id {
+            clear(&row.counts);
+            row.rule_id.store(id, Ordering::SeqCst);
         }
-        word.store(value, Ordering::SeqCst);
+        row.counts[count as usize].store(value, Ordering::SeqCst);
     }
 
     /// Forgets the running and waiting statements of a dead worker.
-    pub(super) fn clear_rule_counts(&self, worker: usize) {
-        for rule in self.statement_rules() {
-            let words = self.cell(self.layout.rule_counts(worker, row_of(rule.id)));
-            clear(words.get(RuleCount::Running as usize..).unwrap_or_default());
+    pub(super) fn clear_counts(&self, worker: usize) {
+        for rule in self.all() {
+            self.counts
+                .of(row_of(rule.id))
+                .with(worker, |row| clear(&row.counts[RuleCount::Running as usize..]));
         }
     }
 }
 
-fn clear(words: &[AtomicU64]) {
+fn clear(words: &[Word]) {
     words.iter().for_each(|word| word.store(0, Ordering::SeqCst));
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shm::Sizes;
+    use crate::shm::{Segment, Sizes};
 
     #[test]
     fn counts_survive_a_replacement_but_not_a_removal() {
         let segment = Segment::create(Sizes { workers: 1, nodes: 1, ..Sizes::default() }).unwrap();
-        let set = |name: &str| {
-            segment.set_statement_rule(&StatementRule { name: name.into(), ..Default::default() })
-        };
-        let id = || segment.statement_rule("3").unwrap().id;
+        let set = |name: &str| segment.rules.set(&StatementRule { name: name.into(), ..Default::default() });
+        let id = || segment.rules.find("3").unwrap().id;
         assert!((0..STATEMENT_RULES).all(|number| set(&number.to_string())));
-        segment.set_rule_count(0, id(), RuleCount::Running, 2);
-        assert!(!set("more") && set("3") && !segment.drop_statement_rule("more"));
-        assert_eq!(segment.rule_total(id(), RuleCount::Running), 2);
-        assert!(segment.drop_statement_rule("3") && set("3"));
-        assert_eq!(segment.rule_total(id(), RuleCount::Running), 0);
-        segment.set_rule_count(0, id(), RuleCount::Matched, 1);
-        assert_eq!(segment.rule_total(id(), RuleCount::Running), 0);
+        segment.rules.set_count(0, id(), RuleCount::Running, 2);
+        assert!(!set("more") && set("3") && !segment.rules.remove("more"));
+        assert_eq!(segment.rules.total(id(), RuleCount::Running), 2);
+        assert!(segment.rules.remove("3") && set("3"));
+        assert_eq!(segment.rules.total(id(), RuleCount::Running), 0);
+        segment.rules.set_count(0, id(), RuleCount::Matched, 1);
+        assert_eq!(segment.rules.total(id(), RuleCount::Running), 0);
     }
 }

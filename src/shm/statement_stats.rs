@@ -6,23 +6,17 @@
 //!
 //! If no row is free, the row without sessions that has the oldest login is used again. Its counts move to the last row, so
 //! that sums do not decrease. Sessions count in the last row only if all others are in use.
-#![forbid(unsafe_code)]
 
-use std::ops::Range;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 
 use super::catalog::stable_hash;
 use super::fixed_str::FixedStr;
+use super::region::{Cube, Entries, Grid, Row, Table, Word, record, region};
 use super::rows::TrafficKey;
-use super::segment::Segment;
-use super::seqlock;
-use crate::types::NodeId;
+use crate::types::{MAX_NODES, NodeId};
 
 /// Rows of one worker.
-pub(super) const ROWS: usize = 1024;
-
-/// Words of a row for each node: statements, errors, microseconds.
-pub(super) const COUNTS: usize = 3;
+const ROWS: usize = 1024;
 
 /// Totals of a row that do not depend on the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,19 +46,8 @@ pub enum SessionCount {
 /// Number of [`SessionCount`]s.
 const TOTALS: usize = 10;
 
-/// Words after the totals: hash of user and database, number of sessions, and the session number at the last login.
-const KEY_HASH: usize = TOTALS;
-const SESSIONS: usize = TOTALS + 1;
-const LAST_LOGIN: usize = TOTALS + 2;
-
-/// First word of the counts of the nodes.
-pub(super) const NODES_AT: usize = TOTALS + 3;
-
 /// Words of a copy of a row: its totals, and its statements and their time on all nodes.
-pub(super) const COPY: usize = TOTALS + 2;
-
-/// Copies of a row: an older and a newer one.
-pub(super) const COPIES: usize = 2;
+const COPY: usize = TOTALS + 2;
 
 /// Interval in microseconds at which rows are copied, as `stats_period` of pgbouncer.
 const COPY_INTERVAL: u64 = 60_000_000;
@@ -136,17 +119,17 @@ impl SessionTotals {
 }
 
 /// Counters of a session's statements. Their row keeps its user and database until they are dropped.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct TrafficCounts {
-    /// Totals, then the counts of each node.
-    row: &'static [AtomicU64],
-    latency: &'static [AtomicU64],
+    row: Option<&'static UserRow>,
+    nodes: Table<NodeTraffic>,
+    worker: Option<&'static WorkerTraffic>,
 }
 
 impl Drop for TrafficCounts {
     fn drop(&mut self) {
-        if let Some(sessions) = self.row.get(SESSIONS) {
-            sessions.fetch_sub(1, Ordering::Relaxed);
+        if let Some(row) = self.row {
+            row.sessions.fetch_sub(1, Ordering::Relaxed);
         }
     }
 }
@@ -155,206 +138,195 @@ impl TrafficCounts {
     /// Counts a completed statement and its duration.
     #[inline]
     pub fn count_statement(&self, node: NodeId, micros: u64) {
-        if let Some([statements, _, time]) = self.of_node(node) {
-            add(statements, 1);
-            add(time, micros);
-        }
-        let classes = self.latency.get(node * LATENCY_CLASSES..(node + 1) * LATENCY_CLASSES);
-        if let Some(count) = classes.and_then(|counts| counts.get(latency_class(micros))) {
-            add(count, 1);
+        if let Some(counts) = self.nodes.get(node)
+            && let Some(worker) = self.worker
+        {
+            counts.statements.add_unlocked(1);
+            counts.micros.add_unlocked(micros);
+            worker.latency.with(node, |classes| classes[latency_class(micros)].add_unlocked(1));
         }
     }
 
     /// Counts a failed statement.
     pub fn count_failure(&self, node: NodeId) {
-        if let Some([_, errors, _]) = self.of_node(node) {
-            add(errors, 1);
-        }
+        self.nodes.with(node, |counts| counts.errors.add_unlocked(1));
     }
 
     /// Adds to one of the totals.
     #[inline]
     pub fn add(&self, count: SessionCount, more: u64) {
-        if let Some(total) = self.row.get(count as usize) {
-            add(total, more);
+        if let Some(row) = self.row {
+            row.totals.with(count as usize, |total| total.add_unlocked(more));
         }
-    }
-
-    #[inline]
-    fn of_node(&self, node: NodeId) -> Option<&'static [AtomicU64]> {
-        self.row.get(NODES_AT + node * COUNTS..)?.get(..COUNTS)
     }
 }
 
-impl Segment {
-    /// Returns the counters of a worker for this user and database. Only for that worker.
-    pub fn traffic_counts(&self, worker: usize, user: &str, database: &str) -> TrafficCounts {
-        let row = self.traffic_row(worker, user, database);
-        let sessions = self.traffic_word(worker, row, SESSIONS);
-        self.store(sessions, self.load(sessions).wrapping_add(1));
-        self.store(self.traffic_word(worker, row, LAST_LOGIN), self.sessions_begun());
-        TrafficCounts {
-            row: self.cell(self.layout.traffic_of_row(worker, row)),
-            latency: self.cell(self.layout.latencies(worker)),
+record! {
+    /// Counts of a user and database that do not depend on the node.
+    struct UserRow {
+        key: Row<TrafficKey>,
+        totals: [Word; TOTALS],
+        key_hash: Word,
+        sessions: Word,
+        /// Value of `WorkerTraffic::logins` at the last login.
+        last_login: Word,
+        /// An older and a newer [`SessionTotals`].
+        copies: [[Word; COPY]; 2],
+    }
+}
+
+impl UserRow {
+    /// Returns the totals, with the statements on these nodes.
+    fn sum(&self, nodes: &[NodeTraffic]) -> SessionTotals {
+        let mut sums: [u64; COPY] = std::array::from_fn(|count| self.totals.with(count, Word::get));
+        for node in nodes {
+            sums[TOTALS] += node.statements.get();
+            sums[TOTALS + 1] += node.micros.get();
         }
+        SessionTotals(sums)
+    }
+}
+
+record! {
+    /// Counts of a user and database on one node.
+    struct NodeTraffic {
+        statements: Word,
+        errors: Word,
+        micros: Word,
+    }
+}
+
+record! {
+    /// State of the rows of one worker, and its latencies.
+    struct WorkerTraffic {
+        rows_used: Word,
+        logins: Word,
+        /// Times of the older and the newer copies.
+        copied_at: [Word; 2],
+        /// The histogram of each node.
+        latency: [[Word; LATENCY_CLASSES]; MAX_NODES],
+    }
+}
+
+region! {
+    /// Traffic by user, database and node. Each worker writes its own entries.
+    pub struct TrafficStats(sizes) {
+        workers: Table<WorkerTraffic> = [sizes.workers],
+        rows: Grid<UserRow> = [sizes.workers, ROWS],
+        nodes: Cube<NodeTraffic> = [sizes.workers, ROWS, sizes.nodes],
+    }
+}
+
+impl TrafficStats {
+    /// Returns the counters of a worker for this user and database. Only for that worker.
+    pub fn counts(&self, worker: usize, user: &str, database: &str) -> TrafficCounts {
+        let index = self.traffic_row(worker, user, database);
+        let row = self.rows.of(worker).get(index);
+        if let Some(row) = row {
+            row.sessions.add_unlocked(1);
+            row.last_login.set(self.workers.with(worker, |it| it.logins.increment()));
+        }
+        TrafficCounts { row, nodes: self.nodes.of(worker, index), worker: self.workers.get(worker) }
     }
 
     /// Releases the rows that the sessions of an earlier process have used. Only for a new worker.
-    pub fn release_traffic_rows(&self, worker: usize) {
-        (0..self.traffic_used(worker))
-            .for_each(|row| self.store(self.traffic_word(worker, row, SESSIONS), 0));
+    pub fn release_rows(&self, worker: usize) {
+        self.used_rows(worker).iter().for_each(|row| row.sessions.set(0));
     }
 
     fn traffic_row(&self, worker: usize, user: &str, database: &str) -> usize {
-        let (used, hash) = (self.traffic_used(worker), stable_hash(&(user, database)));
+        let (used, hash) = (self.used_rows(worker), stable_hash(&(user, database)));
         let key = TrafficKey { user: user.into(), database: database.into() };
-        let word = |row: &usize, at| self.load(self.traffic_word(worker, *row, at));
-        if let Some(row) =
-            (0..used).find(|row| word(row, KEY_HASH) == hash && self.traffic_key(worker, *row) == key)
-        {
-            return row;
+        if let Some(index) = used.iter().position(|row| row.key_hash.get() == hash && row.key.get() == key) {
+            return index;
         }
-        let assign = |row, key: &TrafficKey| {
-            self.write(self.layout.traffic_key(worker, row), key);
-            self.store(self.traffic_word(worker, row, KEY_HASH), hash);
-            self.store(self.layout.traffic_used(worker), (used + 1).min(ROWS) as u64);
-            row
+        let assign = |index: usize, key: &TrafficKey| {
+            if let Some(row) = self.rows.of(worker).get(index) {
+                row.key.set(key);
+                row.key_hash.set(hash);
+            }
+            self.workers.with(worker, |it| it.rows_used.raise(index as u64 + 1));
+            index
         };
-        if used + 1 < ROWS {
-            return assign(used, &key);
+        if used.len() + 1 < ROWS {
+            return assign(used.len(), &key);
         }
         let others = assign(ROWS - 1, &TrafficKey { user: OTHERS.into(), database: OTHERS.into() });
-        let unused = (0..others).filter(|row| word(row, SESSIONS) == 0);
-        let Some(row) = unused.min_by_key(|row| word(row, LAST_LOGIN)) else { return others };
-        for (from, to) in self.all_counts(worker, row).zip(self.all_counts(worker, others)) {
-            add(to, from.swap(0, Ordering::Relaxed));
+        let unused = used.iter().enumerate().take(others).filter(|(_, row)| row.sessions.get() == 0);
+        let Some((index, _)) = unused.min_by_key(|(_, row)| row.last_login.get()) else { return others };
+        for (from, to) in self.all_counts(worker, index).zip(self.all_counts(worker, others)) {
+            to.add_unlocked(from.swap(0, Ordering::Relaxed));
         }
-        assign(row, &key)
+        assign(index, &key)
     }
 
     /// Returns the totals of a row, the counts of its nodes, and its copies.
-    fn all_counts(&self, worker: usize, row: usize) -> impl Iterator<Item = &AtomicU64> {
-        let words = self.cell(self.layout.traffic_of_row(worker, row));
-        let copies = (0..COPIES).flat_map(move |copy| self.cell(self.layout.traffic_copy(worker, row, copy)));
-        words.iter().take(TOTALS).chain(words.iter().skip(NODES_AT)).chain(copies)
-    }
-
-    fn traffic_word(&self, worker: usize, row: usize, at: usize) -> Option<usize> {
-        Some(self.layout.traffic_of_row(worker, row)?.start + at)
+    fn all_counts(&self, worker: usize, row: usize) -> impl Iterator<Item = &Word> {
+        let nodes = self.nodes.of(worker, row).iter().flat_map(|it| [&it.statements, &it.errors, &it.micros]);
+        let row = self.rows.of(worker).get(row).into_iter();
+        row.flat_map(|it| it.totals.iter().chain(it.copies.as_flattened())).chain(nodes)
     }
 
     /// Returns the counts of a worker for a node, one item for each of its rows.
-    pub fn traffic(&self, worker: usize, node: NodeId) -> impl Iterator<Item = Traffic> + '_ {
-        (0..self.traffic_used(worker)).map(move |row| {
-            let TrafficKey { user, database } = self.traffic_key(worker, row);
-            let counts = self.cell(self.layout.traffic(worker, row, node));
-            let count = |at: usize| counts.get(at).map_or(0, |count| count.load(Ordering::Relaxed));
-            Traffic { user, database, node, statements: count(0), errors: count(1), micros: count(2) }
+    pub fn of(&self, worker: usize, node: NodeId) -> impl Iterator<Item = Traffic> + '_ {
+        self.used_rows(worker).iter().enumerate().map(move |(index, row)| {
+            let TrafficKey { user, database } = row.key.get();
+            let read = |it: &NodeTraffic| [&it.statements, &it.errors, &it.micros].map(Word::get);
+            let [statements, errors, micros] = self.nodes.of(worker, index).with(node, read);
+            Traffic { user, database, node, statements, errors, micros }
         })
     }
 
     /// Returns the totals of a worker, one item for each of its rows.
     pub fn session_totals(&self, worker: usize) -> impl Iterator<Item = UserTotals> + '_ {
-        let before_at = self.load(self.layout.traffic_copied_at(worker, 0));
-        (0..self.traffic_used(worker)).map(move |row| {
-            let TrafficKey { user, database } = self.traffic_key(worker, row);
-            let before = self.read_words(self.layout.traffic_copy(worker, row, 0));
-            UserTotals {
-                user,
-                database,
-                now: self.totals(worker, row),
-                before: SessionTotals(before),
-                before_at,
-            }
+        let before_at = self.workers.with(worker, |it| it.copied_at[0].get());
+        self.used_rows(worker).iter().enumerate().map(move |(index, row)| {
+            let TrafficKey { user, database } = row.key.get();
+            let before = SessionTotals(row.copies[0].each_ref().map(Word::get));
+            UserTotals { user, database, now: row.sum(self.nodes.of(worker, index)), before, before_at }
         })
     }
 
     /// Copies the totals of a worker once a minute, so that readers can compute averages. Only for that worker.
     pub fn copy_totals(&self, worker: usize, now: u64) {
-        let newer_at = self.load(self.layout.traffic_copied_at(worker, 1));
-        if now < newer_at.saturating_add(COPY_INTERVAL) {
+        let Some([older_at, newer_at]) = self.workers.get(worker).map(|it| &it.copied_at) else { return };
+        if now < newer_at.get().saturating_add(COPY_INTERVAL) {
             return;
         }
-        for row in 0..self.traffic_used(worker) {
-            let [older, newer] = [0, 1].map(|copy| self.cell(self.layout.traffic_copy(worker, row, copy)));
-            let totals = self.totals(worker, row).0;
+        for (index, row) in self.used_rows(worker).iter().enumerate() {
+            let [older, newer] = &row.copies;
+            let totals = row.sum(self.nodes.of(worker, index)).0;
             for ((older, newer), total) in older.iter().zip(newer).zip(totals) {
-                older.store(newer.load(Ordering::Relaxed), Ordering::Relaxed);
-                newer.store(total, Ordering::Relaxed);
+                older.set(newer.get());
+                newer.set(total);
             }
         }
-        self.store(self.layout.traffic_copied_at(worker, 0), newer_at);
-        self.store(self.layout.traffic_copied_at(worker, 1), now);
-    }
-
-    fn totals(&self, worker: usize, row: usize) -> SessionTotals {
-        let words = self.cell(self.layout.traffic_of_row(worker, row));
-        let (totals, nodes) = words.split_at_checked(NODES_AT).unwrap_or_default();
-        let mut sums = [0; COPY];
-        for (sum, total) in sums.iter_mut().zip(totals).take(TOTALS) {
-            *sum = total.load(Ordering::Relaxed);
-        }
-        for counts in nodes.chunks_exact(COUNTS) {
-            if let [statements, _, micros] = counts {
-                sums[TOTALS] += statements.load(Ordering::Relaxed);
-                sums[TOTALS + 1] += micros.load(Ordering::Relaxed);
-            }
-        }
-        SessionTotals(sums)
-    }
-
-    fn read_words(&self, place: Option<Range<usize>>) -> [u64; COPY] {
-        let mut found = [0; COPY];
-        for (word, from) in found.iter_mut().zip(self.cell(place)) {
-            *word = from.load(Ordering::Relaxed);
-        }
-        found
+        older_at.set(newer_at.get());
+        newer_at.set(now);
     }
 
     /// Total duration of all statements on a node, over all workers.
-    pub fn traffic_micros(&self, node: NodeId) -> u64 {
-        let rows = (0..self.sizes().workers)
-            .flat_map(|worker| (0..self.traffic_used(worker)).map(move |row| (worker, row)));
-        let micros = rows.filter_map(|(worker, row)| {
-            Some(self.cell(self.layout.traffic(worker, row, node)).get(2)?.load(Ordering::Relaxed))
-        });
+    pub fn micros(&self, node: NodeId) -> u64 {
+        let rows = |worker| (0..self.used_rows(worker).len()).map(move |row| self.nodes.of(worker, row));
+        let micros = (0..self.workers.len()).flat_map(rows).map(|row| row.with(node, |it| it.micros.get()));
         micros.fold(0, u64::saturating_add)
     }
 
     /// Latency histogram of a node, over all workers.
     pub fn latency(&self, node: NodeId) -> [u64; LATENCY_CLASSES] {
-        let mut sums = [0; LATENCY_CLASSES];
-        for worker in 0..self.sizes().workers {
-            // A worker that had no session has no counts; skipping it avoids touching its memory.
-            if self.traffic_used(worker) > 0 {
-                let counts = self.cell(self.layout.latency(worker, node));
-                for (sum, count) in sums.iter_mut().zip(counts) {
-                    *sum += count.load(Ordering::Relaxed);
-                }
-            }
-        }
-        sums
+        let of_workers = self.workers.iter().filter_map(|worker| worker.latency.get(node));
+        std::array::from_fn(|class| of_workers.clone().map(|classes| classes[class].get()).sum())
     }
 
-    fn traffic_key(&self, worker: usize, row: usize) -> TrafficKey {
-        seqlock::read(self.cell(self.layout.traffic_key(worker, row))).unwrap_or_default()
+    fn used_rows(&self, worker: usize) -> Table<UserRow> {
+        self.rows.of(worker).up_to(self.workers.with(worker, |it| it.rows_used.get()))
     }
-
-    fn traffic_used(&self, worker: usize) -> usize {
-        usize::try_from(self.load(self.layout.traffic_used(worker))).unwrap_or(ROWS).min(ROWS)
-    }
-}
-
-/// Adds without a locked instruction, since there is only one writer.
-#[inline]
-pub(super) fn add(count: &AtomicU64, more: u64) {
-    count.store(count.load(Ordering::Relaxed).wrapping_add(more), Ordering::Relaxed);
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shm::Sizes;
+    use crate::shm::{Segment, Sizes};
 
     fn segment() -> Segment {
         Segment::create(Sizes { workers: 2, sessions_per_worker: 1, nodes: 3, ..Sizes::default() }).unwrap()
@@ -363,79 +335,82 @@ mod tests {
     #[test]
     fn each_user_and_database_has_a_row_until_all_are_used() {
         let segment = segment();
-        assert_eq!(segment.traffic_row(0, "ann", "a"), 0);
-        assert_eq!(segment.traffic_row(0, "ann", "b"), 1);
-        assert_eq!(segment.traffic_row(0, "ann", "a"), 0);
-        assert_eq!(segment.traffic_row(1, "bob", "b"), 0);
+        assert_eq!(segment.traffic.traffic_row(0, "ann", "a"), 0);
+        assert_eq!(segment.traffic.traffic_row(0, "ann", "b"), 1);
+        assert_eq!(segment.traffic.traffic_row(0, "ann", "a"), 0);
+        assert_eq!(segment.traffic.traffic_row(1, "bob", "b"), 0);
         for number in 2..ROWS - 1 {
-            assert_eq!(segment.traffic_row(0, "ann", &number.to_string()), number);
+            assert_eq!(segment.traffic.traffic_row(0, "ann", &number.to_string()), number);
         }
-        let mut sessions: Vec<_> =
-            segment.traffic(0, 0).map(|it| segment.traffic_counts(0, "ann", it.database.as_str())).collect();
+        let mut sessions: Vec<_> = segment
+            .traffic
+            .of(0, 0)
+            .map(|it| segment.traffic.counts(0, "ann", it.database.as_str()))
+            .collect();
         for late in ["x", "y"] {
-            assert_eq!(segment.traffic_row(0, "ann", late), ROWS - 1);
+            assert_eq!(segment.traffic.traffic_row(0, "ann", late), ROWS - 1);
         }
-        assert_eq!(segment.traffic_row(0, "ann", "b"), 1);
-        segment.traffic_counts(0, "ann", "x").count_statement(2, 7);
-        let last = segment.traffic(0, 2).last().unwrap();
+        assert_eq!(segment.traffic.traffic_row(0, "ann", "b"), 1);
+        segment.traffic.counts(0, "ann", "x").count_statement(2, 7);
+        let last = segment.traffic.of(0, 2).last().unwrap();
         assert_eq!(
             (last.user.as_str(), last.database.as_str(), last.statements, last.micros),
             (OTHERS, OTHERS, 1, 7)
         );
         sessions.remove(5).count_statement(2, 3);
-        assert_eq!(segment.traffic_row(0, "ann", "x"), 5, "the only row without a session");
-        let micros = |row| segment.traffic(0, 2).nth(row).unwrap().micros;
+        assert_eq!(segment.traffic.traffic_row(0, "ann", "x"), 5, "the only row without a session");
+        let micros = |row| segment.traffic.of(0, 2).nth(row).unwrap().micros;
         assert_eq!((micros(5), micros(ROWS - 1)), (0, 10));
         segment.clear_worker(0);
-        assert_eq!(segment.traffic(0, 2).count(), ROWS, "rows belong to the worker slot");
+        assert_eq!(segment.traffic.of(0, 2).count(), ROWS, "rows belong to the worker slot");
     }
 
     #[test]
     fn totals_are_kept_with_earlier_ones() {
         let segment = segment();
-        let counts = segment.traffic_counts(1, "ann", "a");
+        let counts = segment.traffic.counts(1, "ann", "a");
         let minute = COPY_INTERVAL;
         let shown = |count| {
-            let totals = segment.session_totals(1).next().unwrap();
+            let totals = segment.traffic.session_totals(1).next().unwrap();
             (totals.now.get(count), totals.before.get(count), totals.before_at)
         };
         counts.add(SessionCount::Received, 5);
         counts.count_statement(2, 7);
-        segment.copy_totals(1, 2 * minute);
+        segment.traffic.copy_totals(1, 2 * minute);
         assert_eq!(shown(SessionCount::Received), (5, 0, 0));
         counts.add(SessionCount::Received, 1);
         counts.add(SessionCount::Logins, 1);
-        segment.copy_totals(1, 3 * minute - 1);
+        segment.traffic.copy_totals(1, 3 * minute - 1);
         assert_eq!(shown(SessionCount::Received), (6, 0, 0));
-        segment.copy_totals(1, 3 * minute);
+        segment.traffic.copy_totals(1, 3 * minute);
         assert_eq!(shown(SessionCount::Received), (6, 5, 2 * minute));
         assert_eq!(shown(SessionCount::Logins), (1, 0, 2 * minute));
-        let totals = segment.session_totals(1).next().unwrap();
+        let totals = segment.traffic.session_totals(1).next().unwrap();
         let statements = |sums: SessionTotals| (sums.statements(), sums.statement_micros());
         assert_eq!((statements(totals.now), statements(totals.before)), ((1, 7), (1, 7)));
         assert_eq!((totals.user.as_str(), totals.database.as_str()), ("ann", "a"));
         TrafficCounts::default().add(SessionCount::Received, 1);
-        assert_eq!(segment.session_totals(0).count(), 0);
+        assert_eq!(segment.traffic.session_totals(0).count(), 0);
     }
 
     #[test]
     fn statements_are_counted_by_node_and_latency() {
         let segment = segment();
-        let counts = segment.traffic_counts(1, "ann", "a");
+        let counts = segment.traffic.counts(1, "ann", "a");
         for micros in [0, 250, 251, 60_000_000, 60_000_001, u64::MAX / 4] {
             counts.count_statement(1, micros);
         }
         counts.count_failure(1);
         counts.count_statement(0, 3);
-        for nowhere in [counts, segment.traffic_counts(7, "ann", "a"), TrafficCounts::default()] {
+        for nowhere in [counts, segment.traffic.counts(7, "ann", "a"), TrafficCounts::default()] {
             nowhere.count_statement(9, 3);
             nowhere.count_failure(9);
         }
-        let of = |node| segment.traffic(1, node).next().map(|row| (row.statements, row.errors)).unwrap();
+        let of = |node| segment.traffic.of(1, node).next().map(|row| (row.statements, row.errors)).unwrap();
         assert_eq!((of(0), of(1), of(2)), ((1, 0), (6, 1), (0, 0)));
-        assert_eq!((segment.traffic_micros(0), segment.traffic_micros(9)), (3, 0));
-        let latency = segment.latency(1);
+        assert_eq!((segment.traffic.micros(0), segment.traffic.micros(9)), (3, 0));
+        let latency = segment.traffic.latency(1);
         assert_eq!((latency[0], latency[1], latency[16], latency[17]), (2, 1, 1, 2));
-        assert_eq!((latency.iter().sum::<u64>(), segment.latency(0)[0]), (6, 1));
+        assert_eq!((latency.iter().sum::<u64>(), segment.traffic.latency(0)[0]), (6, 1));
     }
 }

@@ -2,17 +2,15 @@
 //!
 //! Each worker has its own rows, so a count is a load and a store; readers sum up. Rows are used in order, and the first
 //! one is for all statements without a row. They belong to the worker slot, so a new worker continues the counts.
-#![forbid(unsafe_code)]
 
-use std::ops::Range;
-use std::sync::atomic::{AtomicU64, Ordering, fence};
+use std::sync::atomic::{Ordering, fence};
 
 use strum::EnumCount;
 
 use super::encoding::row;
-use super::seqlock::{self, size};
-use super::statement_stats::add;
-use super::{BatchObstacle, FixedStr, PinCause, RULES, Segment};
+use super::region::{Cube, Grid, Row, Table, Word, record, region};
+use super::seqlock;
+use super::{BatchObstacle, FixedStr, PinCause, RULES};
 use crate::types::NodeId;
 
 /// Maximum length of a statement's text in bytes.
@@ -29,11 +27,21 @@ const PINS_AT: usize = RULES_AT + RULES;
 const OBSTACLES_AT: usize = PINS_AT + PinCause::COUNT;
 const NODES_AT: usize = OBSTACLES_AT + BatchObstacle::COUNT;
 
-const LABEL: Range<usize> = 0..size::<StatementLabel>();
-const TEXT: Range<usize> = LABEL.end..LABEL.end + size::<FixedStr<MAX_STATEMENT_TEXT>>();
-const DETAILS: Range<usize> = TEXT.end..TEXT.end + size::<StatementDetails>();
-/// Words of a row, without the one for each node.
-pub(super) const ROW_WORDS: usize = DETAILS.end + NODES_AT;
+row! {
+    /// Text of a statement.
+    struct StatementText {
+        pub text: FixedStr<MAX_STATEMENT_TEXT>,
+    }
+}
+
+record! {
+    /// The statement that a row counts.
+    struct Description {
+        label: Row<StatementLabel>,
+        text: Row<StatementText>,
+        details: Row<StatementDetails>,
+    }
+}
 
 row! {
     /// Identity of a row.
@@ -118,10 +126,10 @@ fn class_start(class: usize) -> f64 {
 }
 
 /// A row in shared memory. Only its worker changes it.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy)]
 pub struct StatementSlot {
-    cells: &'static [AtomicU64; DETAILS.end],
-    counts: &'static [AtomicU64],
+    description: &'static Description,
+    counts: Table<Word>,
 }
 
 impl StatementSlot {
@@ -129,7 +137,7 @@ impl StatementSlot {
     #[inline(always)]
     pub fn add(&self, count: StatementCount, more: u64) {
         if let Some(word) = self.counts.get(count.place()) {
-            add(word, more);
+            word.add_unlocked(more);
         }
     }
 
@@ -140,39 +148,39 @@ impl StatementSlot {
 
     /// Returns the label; that of a free row if its writer has died.
     pub fn label(&self) -> StatementLabel {
-        seqlock::read(&self.cells[LABEL]).unwrap_or_default()
+        self.description.label.get()
     }
 
     /// Returns the text of the statement.
     pub fn text(&self) -> FixedStr<MAX_STATEMENT_TEXT> {
-        seqlock::read(&self.cells[TEXT]).unwrap_or_default()
+        self.description.text.get().text
     }
 
     /// Returns the details.
     pub fn details(&self) -> StatementDetails {
-        seqlock::read(&self.cells[DETAILS]).unwrap_or_default()
+        self.description.details.get()
     }
 
     /// Replaces the details.
     pub fn set_details(&self, details: &StatementDetails) {
-        seqlock::write(&self.cells[DETAILS], details);
+        self.description.details.set(details);
     }
 
     /// Gives a free row to a statement.
     pub fn assign(&self, label: &StatementLabel, text: &str) {
-        seqlock::write_text(&self.cells[TEXT], text.as_bytes());
+        seqlock::write_text(self.description.text.cell(), text.as_bytes());
         self.set_details(&StatementDetails::default());
-        seqlock::write(&self.cells[LABEL], label);
+        self.description.label.set(label);
     }
 
     /// Frees the row, and moves its counts to another one.
     pub fn move_to(&self, other: &StatementSlot) {
-        seqlock::write(&self.cells[LABEL], &StatementLabel::default());
+        self.description.label.set(&StatementLabel::default());
         for (from, to) in self.counts.iter().zip(other.counts) {
             let count = from.load(Ordering::Relaxed);
             if count != 0 {
                 from.store(0, Ordering::Relaxed);
-                add(to, count);
+                to.add_unlocked(count);
             }
         }
     }
@@ -184,10 +192,10 @@ impl StatementSlot {
 
     /// Returns the result of `read`; `None` if the row has changed its statement meanwhile.
     pub fn read_unchanged<T>(&self, read: impl FnOnce() -> T) -> Option<T> {
-        let before = seqlock::version(self.cells);
+        let before = seqlock::version(self.description.label.cell());
         let value = read();
         fence(Ordering::Acquire);
-        (seqlock::version(self.cells) == before).then_some(value)
+        (seqlock::version(self.description.label.cell()) == before).then_some(value)
     }
 }
 
@@ -231,31 +239,39 @@ impl StatementTotals {
     }
 }
 
-impl Segment {
+region! {
+    /// Statistics by statement. Each worker writes its own rows.
+    pub struct StatementStats(sizes) {
+        descriptions: Grid<Description> = [sizes.workers, sizes.statements],
+        /// One word for each [`StatementCount`].
+        counts: Cube<Word> = [sizes.workers, sizes.statements, sizes.nodes.saturating_add(NODES_AT)],
+    }
+}
+
+impl StatementStats {
     /// Returns a row of a worker; `None` after the last one.
-    pub fn statement_slot(&self, worker: usize, row: usize) -> Option<StatementSlot> {
-        let (cells, counts) = self.cell(self.layout.statement(worker, row)).split_first_chunk()?;
-        Some(StatementSlot { cells, counts })
+    pub fn slot(&self, worker: usize, row: usize) -> Option<StatementSlot> {
+        let description = self.descriptions.of(worker).get(row)?;
+        Some(StatementSlot { description, counts: self.counts.of(worker, row) })
     }
 
     /// Returns the rows that a worker has ever used.
-    pub fn statement_slots(&self, worker: usize) -> impl Iterator<Item = StatementSlot> + '_ {
-        (0..self.sizes.statements).map_while(move |row| {
-            self.statement_slot(worker, row).filter(|slot| seqlock::version(slot.cells) != 0)
-        })
+    pub fn slots(&self, worker: usize) -> impl Iterator<Item = StatementSlot> + '_ {
+        let slots = (0..).map_while(move |row| self.slot(worker, row));
+        slots.take_while(|slot| slot.description.label.is_written())
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shm::Sizes;
+    use crate::shm::{Segment, Sizes};
 
     #[test]
     fn percentiles_are_within_a_quarter() {
         for micros in [70, 127, 128, 999, 200_000, 400_000_000] {
             let segment = Segment::create(Sizes { workers: 1, statements: 1, ..Sizes::default() }).unwrap();
-            let slot = segment.statement_slot(0, 0).unwrap();
+            let slot = segment.statements.slot(0, 0).unwrap();
             assert_eq!(slot.totals().percentile(0.5), None);
             for (micros, calls) in [(0, 90), (micros, 9), (u64::MAX, 1)] {
                 slot.add(StatementCount::Duration(micros), calls);

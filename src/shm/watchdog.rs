@@ -1,11 +1,9 @@
 //! State of the watchdog cluster: its members, leader and quorum. Written by the watchdog process, and by the
 //! supervisor after it has died.
-#![forbid(unsafe_code)]
 
 use super::encoding::{code, row};
 use super::fixed_str::FixedStr;
-use super::segment::Segment;
-use super::seqlock;
+use super::region::{Entries, Row, Table, region};
 use crate::types::MAX_NODES;
 
 /// Maximum number of members in a watchdog cluster.
@@ -174,28 +172,35 @@ impl MemberRow {
     }
 }
 
-impl Segment {
+region! {
+    /// The watchdog cluster as this member sees it.
+    pub struct WatchdogRegion(_) {
+        state: &'static Row<WatchdogRow>,
+        members: Table<Row<MemberRow>> = [MAX_MEMBERS],
+    }
+}
+
+impl WatchdogRegion {
     /// Returns the state of the watchdog; not running if there is none.
-    pub fn watchdog(&self) -> WatchdogRow {
-        self.read(self.layout.watchdog())
+    pub fn get(&self) -> WatchdogRow {
+        self.state.get()
     }
 
     /// Stores the state of the watchdog. Only for the watchdog process.
-    pub fn set_watchdog(&self, row: &WatchdogRow) {
-        self.write(self.layout.watchdog(), row);
+    pub fn set(&self, row: &WatchdogRow) {
+        self.state.set(row);
     }
 
     /// Records that an operator has made this member leave or rejoin the cluster. Only for the watchdog
     /// process.
-    pub fn set_watchdog_stopped(&self, is_stopped: bool) {
-        self.set_watchdog(&WatchdogRow { is_stopped, ..self.watchdog() });
+    pub fn set_stopped(&self, is_stopped: bool) {
+        self.set(&WatchdogRow { is_stopped, ..self.get() });
     }
 
     /// Returns a member by number.
     pub fn member(&self, id: usize) -> MemberRow {
-        let place = self.layout.member(id);
         // Lists of members are read often, and most rows were never written.
-        if seqlock::version(self.cell(place.clone())) == 0 { MemberRow::default() } else { self.read(place) }
+        self.members.get(id).filter(|row| row.is_written()).map(Row::get).unwrap_or_default()
     }
 
     /// Returns all members with their numbers.
@@ -206,14 +211,14 @@ impl Segment {
 
     /// Stores a member. Only for the watchdog process.
     pub fn set_member(&self, id: usize, row: &MemberRow) {
-        self.write(self.layout.member(id), row);
+        self.members.with(id, |member| member.set(row));
     }
 
     /// Marks the watchdog as stopped and all members as dead, after the watchdog process has died. Only for
     /// the supervisor.
-    pub fn repair_watchdog(&self) {
-        let WatchdogRow { own, is_stopped, .. } = self.watchdog();
-        self.set_watchdog(&WatchdogRow { own, is_stopped, quorum: -2, ..WatchdogRow::default() });
+    pub fn repair(&self) {
+        let WatchdogRow { own, is_stopped, .. } = self.get();
+        self.set(&WatchdogRow { own, is_stopped, quorum: -2, ..WatchdogRow::default() });
         for (id, row) in self.members() {
             self.set_member(id, &MemberRow { state: MemberState::Dead, ..row });
         }
@@ -223,22 +228,28 @@ impl Segment {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shm::Sizes;
+    use crate::shm::{Segment, Sizes};
 
     #[test]
     fn dead_watchdog_marks_all_members_dead() {
         let segment = Segment::create(Sizes::default()).unwrap();
-        assert_eq!((segment.watchdog(), segment.members()), (WatchdogRow::default(), Vec::new()));
+        assert_eq!(
+            (segment.watchdog.get(), segment.watchdog.members()),
+            (WatchdogRow::default(), Vec::new())
+        );
         let row = MemberRow { is_used: true, state: MemberState::Leader, ..MemberRow::default() };
-        segment.set_member(MAX_MEMBERS - 1, &row);
-        segment.set_member(MAX_MEMBERS, &row);
+        segment.watchdog.set_member(MAX_MEMBERS - 1, &row);
+        segment.watchdog.set_member(MAX_MEMBERS, &row);
         let all =
             WatchdogRow { is_running: true, own: 3, leader_plus_1: 128, quorum: 1, ..WatchdogRow::default() };
-        segment.set_watchdog(&all);
-        assert_eq!((segment.members(), segment.watchdog().leader()), (vec![(127, row)], Some(127)));
-        segment.repair_watchdog();
-        assert_eq!(segment.members(), [(127, MemberRow { state: MemberState::Dead, ..row })]);
-        let dead = segment.watchdog();
+        segment.watchdog.set(&all);
+        assert_eq!(
+            (segment.watchdog.members(), segment.watchdog.get().leader()),
+            (vec![(127, row)], Some(127))
+        );
+        segment.watchdog.repair();
+        assert_eq!(segment.watchdog.members(), [(127, MemberRow { state: MemberState::Dead, ..row })]);
+        let dead = segment.watchdog.get();
         assert_eq!((dead.is_running, dead.own, dead.leader(), dead.quorum), (false, 3, None, -2));
     }
 

@@ -123,7 +123,7 @@ impl Supervisor {
             }
             let why = format!("its health score is {health:.2}, its error rate {:.2}", known.error_rate);
             crate::log!(Log, "adaptive routing considers node {node} {new}: {why}");
-            self.segment.note_event(EventKind::Ai, Some(node), old, new, &why);
+            self.segment.events.note(EventKind::Ai, Some(node), old, new, &why);
         }
     }
 

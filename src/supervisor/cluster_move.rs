@@ -21,7 +21,7 @@ impl Supervisor {
             MoveRequest::Start(options) => self.start_move(options),
             MoveRequest::Cancel => self.send_to_move_process(MoveCommand::Cancel),
             MoveRequest::Adopt(record) => self.store_move(&record).and_then(|()| self.confirm_move(&record)),
-            MoveRequest::Share(_) if self.segment.has_channel() => {
+            MoveRequest::Share(_) if self.segment.peers.has_channel() => {
                 return self.share_new(Request::Move(request));
             }
             MoveRequest::Share(_) => Ok(Answer::Done),
@@ -33,15 +33,15 @@ impl Supervisor {
         if self.config.cluster_move_target.is_empty() {
             return Err("set cluster_move_target to the servers of the new cluster, and reload".to_owned());
         }
-        if self.segment.has_move_command() || self.segment.is_moving() {
+        if self.segment.cluster_move.has_command() || self.segment.cluster_move.is_moving() {
             return Err(IN_PROGRESS.to_owned());
         }
         self.file_writer
             .run(|| MoveReport::default().store(&self.config))
             .map_err(|error| format!("could not write to work_dir: {error}"))?;
-        self.segment.set_move_command(true);
+        self.segment.cluster_move.set_command(true);
         self.send_to_move_process(MoveCommand::Start(options))
-            .inspect_err(|_| self.segment.set_move_command(false))
+            .inspect_err(|_| self.segment.cluster_move.set_command(false))
     }
 
     fn send_to_move_process(&mut self, command: MoveCommand) -> Result<Answer, String> {
@@ -56,7 +56,7 @@ impl Supervisor {
         let mut config = self.config.clone();
         let has_new_nodes = config.apply_move(record);
         if has_new_nodes {
-            self.segment.set_last_switch(record.last_switch());
+            self.segment.cluster_move.set_last_switch(record.last_switch());
             self.follow_move();
         }
         self.file_writer
@@ -95,7 +95,9 @@ impl Supervisor {
                 UPGRADE_IN_PROGRESS
             }
             _ if self.failover.manager.is_busy() => "a failover or failback is in progress",
-            _ if self.config.move_nodes() != record.old || self.segment.primary() != Some(record.primary) => {
+            _ if self.config.move_nodes() != record.old
+                || self.segment.nodes.primary() != Some(record.primary) =>
+            {
                 "the nodes or the primary are not those that the move began with"
             }
             _ if record.new.iter().any(|node| node.id >= self.segment.sizes().nodes) => {
@@ -103,7 +105,7 @@ impl Supervisor {
             }
             _ if record.version() < self.config.cluster_move.version() => "another member has ended the move",
             MoveStage::Paused => return Ok(self.confirm_pause(None)),
-            _ if self.segment.is_moving() => IN_PROGRESS,
+            _ if self.segment.cluster_move.is_moving() => IN_PROGRESS,
             _ => return Ok(Answer::Done),
         };
         Err(refusal.to_owned())
@@ -113,19 +115,20 @@ impl Supervisor {
     fn uses_new_cluster(&self) -> bool {
         let segment = &self.segment;
         let has_lease = |node| {
-            let backed = Statement::from_words(segment.own_view()).backed;
-            backed.is_some_and(|it| it.system_id == segment.node(node).probe.system_id)
-                && segment.has_write_lease(Some(node))
+            let backed = Statement::from_words(segment.peers.own_view()).backed;
+            backed.is_some_and(|it| it.system_id == segment.nodes.get(node).probe.system_id)
+                && segment.lease.is_valid_for(Some(node))
         };
-        !segment.is_switch_unchecked()
-            && segment.primary().is_some_and(|node| !self.config.needs_write_lease() || has_lease(node))
+        !segment.cluster_move.is_switch_unchecked()
+            && segment.nodes.primary().is_some_and(|node| !self.config.needs_write_lease() || has_lease(node))
     }
 
     /// Starts or ends the pause of a move; called once per loop.
     pub(super) fn follow_move(&mut self) {
-        let is_moving = self.config.cluster_move.holds_sessions() || self.segment.is_switch_unchecked();
-        if is_moving != self.segment.is_moving() {
-            self.segment.set_moving(is_moving);
+        let is_moving =
+            self.config.cluster_move.holds_sessions() || self.segment.cluster_move.is_switch_unchecked();
+        if is_moving != self.segment.cluster_move.is_moving() {
+            self.segment.cluster_move.set_moving(is_moving);
             self.update_pause("move to another cluster");
         }
     }

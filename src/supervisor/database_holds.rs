@@ -7,7 +7,7 @@ use crate::shm::DatabaseHold;
 
 impl Supervisor {
     pub(super) fn change_database(&mut self, database: &str, change: DatabaseChange) -> Answer {
-        let known = self.segment.database_holds().find(|hold| hold.database.as_str() == database);
+        let known = self.segment.database_holds.all().find(|hold| hold.database.as_str() == database);
         let mut hold = known.unwrap_or(DatabaseHold { database: database.into(), ..DatabaseHold::default() });
         match change {
             DatabaseChange::Pause | DatabaseChange::Kill => hold.is_paused = true,
@@ -20,8 +20,8 @@ impl Supervisor {
                 return Answer::Done;
             }
         }
-        let mut last_generation = self.segment.generation();
-        if !self.segment.set_database_hold(&hold) {
+        let mut last_generation = self.segment.generation.get();
+        if !self.segment.database_holds.set(&hold) {
             return Answer::Refused("too many databases are paused or disabled".to_owned());
         }
         self.announce_cluster_changes(&mut last_generation);

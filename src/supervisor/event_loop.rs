@@ -433,7 +433,7 @@ impl Supervisor {
             let State::Running(child) = &mut slot.state else { return };
             let Some(socket) = &child.socket else { return };
             match receive::<Request>(socket) {
-                Received::Message(Request::NoteEvent(note)) => self.segment.note_reported_event(&note),
+                Received::Message(Request::NoteEvent(note)) => self.segment.events.note_reported(&note),
                 Received::Message(Request::NoteRecord(record)) => self.failover.record = *record,
                 // Both are repeated each second.
                 Received::Message(Request::OfferRecord(offer)) => {
@@ -452,10 +452,11 @@ impl Supervisor {
                 Received::Message(request) => {
                     let pid = child.pid;
                     // Only clients and operators begin something for all members.
-                    let outcome = match self.segment.has_channel() && slot.role.listener_purpose.is_some() {
-                        true => self.handle_for_all_members(request, pid),
-                        false => self.handle(request, pid),
-                    };
+                    let outcome =
+                        match self.segment.peers.has_channel() && slot.role.listener_purpose.is_some() {
+                            true => self.handle_for_all_members(request, pid),
+                            false => self.handle(request, pid),
+                        };
                     self.send_replies(place, |queue| queue.add(outcome));
                 }
                 Received::Nothing => return,
@@ -533,7 +534,7 @@ impl Supervisor {
                 return self.handle(what.into(), pid);
             }
             Request::InvalidateCache => {
-                self.segment.invalidate_results();
+                self.segment.cache.invalidate();
                 Answer::Done
             }
             Request::Stop(mode) => {
@@ -588,7 +589,8 @@ impl Supervisor {
     ///
     /// If all workers are full, the first one with a free session slot looks there by itself.
     pub(super) fn wake_idle_worker(&self, asker: process::ProcessId) -> Answer {
-        let workers = (0..self.segment.sizes().workers).map(|worker| (worker, self.segment.worker(worker)));
+        let workers =
+            (0..self.segment.sizes().workers).map(|worker| (worker, self.segment.workers.get(worker)));
         let able = workers.filter(|(worker, row)| {
             row.listens && row.pid != asker && self.processes.worker(*worker).is_some()
         });

@@ -14,7 +14,7 @@ impl Supervisor {
     ///
     /// Events that operators must know about have log messages of their own.
     pub(super) fn log_events(&mut self) {
-        let happened = self.segment.events_since(Ring::Events, self.last_logged_event);
+        let happened = self.segment.events.since(Ring::Events, self.last_logged_event);
         self.last_logged_event = happened.last;
         if happened.missed > 0 {
             crate::log!(Debug1, "{} events were overwritten before they were logged", happened.missed);
@@ -26,7 +26,7 @@ impl Supervisor {
 
     /// Records an event that concerns no node.
     pub(super) fn note_event(&self, kind: EventKind, new: &str, reason: &str) {
-        self.segment.note_event(kind, None, "", new, reason);
+        self.segment.events.note(kind, None, "", new, reason);
     }
 
     /// Records the start of the child in this slot.
@@ -47,7 +47,7 @@ impl Supervisor {
     fn note_process(&self, kind: EventKind, place: usize, how: &str, pid: ProcessId) {
         let Some(slot) = self.processes.slots.get(place) else { return };
         let pid = u64::try_from(pid).unwrap_or(0);
-        self.segment.note_event_with_values(kind, None, ["", slot.role.label, how], [pid, 0, 0, 0, 0, 0]);
+        self.segment.events.note_with_values(kind, None, ["", slot.role.label, how], [pid, 0, 0, 0, 0, 0]);
     }
 
     /// Changes the status of a node. `orderly`: an operator detached it, the server itself works.
@@ -58,10 +58,10 @@ impl Supervisor {
         reason: &str,
         detached_by_operator: bool,
     ) {
-        let before = self.segment.node(node).status;
+        let before = self.segment.nodes.get(node).status;
         match detached_by_operator {
-            true => self.segment.set_detached(node, reason, clock::unix_seconds()),
-            false => self.segment.set_status(node, status, reason, clock::unix_seconds()),
+            true => self.segment.nodes.set_detached(node, reason, clock::unix_seconds()),
+            false => self.segment.nodes.set_status(node, status, reason, clock::unix_seconds()),
         }
         if before == status {
             return;
@@ -74,16 +74,16 @@ impl Supervisor {
         }
         let texts = [status_text(before), status_text(status), reason];
         let values = [u64::from(detached_by_operator), 0, 0, 0, 0, 0];
-        self.segment.note_event_with_values(EventKind::NodeStatus, Some(node), texts, values);
+        self.segment.events.note_with_values(EventKind::NodeStatus, Some(node), texts, values);
         if matches!(before, NodeStatus::Down | NodeStatus::Quarantine) && status.is_used() {
-            self.segment.note_event(EventKind::Failback, Some(node), texts[0], texts[1], reason);
+            self.segment.events.note(EventKind::Failback, Some(node), texts[0], texts[1], reason);
         }
     }
 
     /// Records an operator's request to promote a node.
     pub(super) fn note_promotion(&self, node: NodeId) {
-        let before = text(self.segment.primary());
-        self.segment.note_event(
+        let before = text(self.segment.nodes.primary());
+        self.segment.events.note(
             EventKind::Promotion,
             Some(node),
             &before,
@@ -94,34 +94,34 @@ impl Supervisor {
 
     /// Changes the primary and records the events that result from it.
     pub(super) fn set_primary(&mut self, primary: Option<NodeId>) {
-        let before = self.segment.primary();
-        self.segment.set_primary(primary, clock::unix_seconds());
+        let before = self.segment.nodes.primary();
+        self.segment.nodes.set_primary(primary, clock::unix_seconds());
         if before == primary {
             return;
         }
-        let why = primary.map(|node| self.segment.node(node).probe.why);
+        let why = primary.map(|node| self.segment.nodes.get(node).probe.why);
         let is_planned = self.failover.manager.failover_reason() == FailoverReason::Operator
-            && before.is_some_and(|node| !self.segment.node(node).status.is_used());
+            && before.is_some_and(|node| !self.segment.nodes.get(node).status.is_used());
         let absence = if is_planned { "requested by an operator" } else { "the primary is lost" };
         let why = why.as_ref().map_or(absence, |why| why.as_str());
         self.note_failover_start(primary);
-        self.segment.note_event(EventKind::Primary, primary, &text(before), &text(primary), why);
+        self.segment.events.note(EventKind::Primary, primary, &text(before), &text(primary), why);
         let Some(now) = primary else { return };
         let last = self.last_primary.replace(now);
         if let Some(last) = last.filter(|last| *last != now) {
             let (old, new) = (last.to_string(), now.to_string());
-            self.segment.count_failover(self.failover.manager.failover_reason());
-            self.segment.note_event(EventKind::Failover, Some(now), &old, &new, why);
-            self.segment.note_event(EventKind::Role, Some(last), "primary", "standby", why);
+            self.segment.events.count_failover(self.failover.manager.failover_reason());
+            self.segment.events.note(EventKind::Failover, Some(now), &old, &new, why);
+            self.segment.events.note(EventKind::Role, Some(last), "primary", "standby", why);
         }
         if last != Some(now) {
             // The former role of the first known primary is unknown.
             let was = if last.is_some() { "standby" } else { "" };
-            self.segment.note_event(EventKind::Role, Some(now), was, "primary", why);
+            self.segment.events.note(EventKind::Role, Some(now), was, "primary", why);
         }
         if std::mem::take(&mut self.is_failing_over) {
             let (old, new) = (text(last), now.to_string());
-            self.segment.note_event(EventKind::FailoverEnd, Some(now), &old, &new, why);
+            self.segment.events.note(EventKind::FailoverEnd, Some(now), &old, &new, why);
         }
     }
 
@@ -131,9 +131,15 @@ impl Supervisor {
         if std::mem::replace(&mut self.is_failing_over, true) {
             return;
         }
-        let why = self.segment.node(last).reason;
+        let why = self.segment.nodes.get(last).reason;
         let why = if why.as_str().is_empty() { "the roles have changed" } else { why.as_str() };
-        self.segment.note_event(EventKind::FailoverStart, Some(last), &last.to_string(), &text(primary), why);
+        self.segment.events.note(
+            EventKind::FailoverStart,
+            Some(last),
+            &last.to_string(),
+            &text(primary),
+            why,
+        );
     }
 }
 

@@ -37,14 +37,14 @@ pub(super) struct Failover {
 impl Failover {
     /// Creates a manager with the node states of the segment.
     pub(super) fn new(config: &Config, launch: &Launch, segment: &Segment) -> Failover {
-        let mut nodes = Node::configured(config, |id| segment.node(id).status);
+        let mut nodes = Node::configured(config, |id| segment.nodes.get(id).status);
         for node in &mut nodes {
-            let reason = segment.node(node.id).reason;
+            let reason = segment.nodes.get(node.id).reason;
             node.is_detached = failover::is_detached_by_operator(node.status, reason.as_str());
         }
         let mut manager = Manager::new(Rules::configured(config), nodes);
         let mut ids = manager.nodes().iter().map(|node| node.id);
-        let failed = ids.find(|id| segment.node(*id).reason.as_str() == failover::FAILED_PRIMARY);
+        let failed = ids.find(|id| segment.nodes.get(*id).reason.as_str() == failover::FAILED_PRIMARY);
         failed.into_iter().for_each(|id| manager.note_failed_primary(id));
         Failover {
             manager,
@@ -117,7 +117,7 @@ impl Supervisor {
 
     /// Returns the refusal if a node in recovery would be recorded as the primary.
     fn refuse_false_primary(&self, request: &failover::Request) -> Option<Answer> {
-        if !request.records_false_primary(|node| self.segment.node(node).probe.pg_role) {
+        if !request.records_false_primary(|node| self.segment.nodes.get(node).probe.pg_role) {
             return None;
         }
         // The server may have been promoted since the last check: then a repeated request succeeds.
@@ -130,13 +130,13 @@ impl Supervisor {
     pub(super) fn step_manager(&mut self, input: Input) -> Option<Outcome> {
         let now = self.failover.started_at.elapsed();
         let actions = self.failover.manager.step(now, input);
-        self.segment.set_promotion_need(self.failover.manager.promotion_need());
+        self.segment.lease.set_promotion_need(self.failover.manager.promotion_need());
         self.execute_actions(actions)
     }
 
     fn execute_actions(&mut self, actions: Vec<Action>) -> Option<Outcome> {
         let (mut outcome, mut later) = (None, Vec::new());
-        let mut last_generation = self.segment.generation();
+        let mut last_generation = self.segment.generation.get();
         for action in actions {
             // These actions may take a moment: tell waiting sessions first.
             if matches!(action, Action::WriteStatusFile | Action::Run(_) | Action::RunTask(..)) {
@@ -156,7 +156,7 @@ impl Supervisor {
                 Action::SetRefusal(refusal) => self.publish_refusal(refusal.as_ref()),
                 Action::SetHold(hold) => {
                     self.failover.catch_up = None;
-                    self.segment.set_hold(hold);
+                    self.segment.pause.set_hold(hold);
                 }
                 Action::WriteStatusFile => self.write_status_file(),
                 Action::Run(script) => {
@@ -173,7 +173,7 @@ impl Supervisor {
                 }
                 Action::AskMembers { request, by } => later.extend(self.ask_members(request, by)),
                 Action::End(script) => self.failover.scripts.end(script, Instant::now()),
-                Action::CountFailure(failure) => self.segment.count_failure(failure),
+                Action::CountFailure(failure) => self.segment.failures.count(failure),
                 Action::CheckNodes => self.request_replication_check(),
                 Action::Answer(reply) => outcome = Some(Outcome::Answered(reply.into())),
                 Action::DeferAnswer(ticket) => outcome = Some(Outcome::Deferred(ticket)),
@@ -194,9 +194,9 @@ impl Supervisor {
             loss_bytes: refusal.loss.map(|loss| loss.bytes),
             loss_seconds: refusal.loss.and_then(|loss| loss.seconds),
         });
-        self.segment.set_refusal(&row.unwrap_or_default());
+        self.segment.nodes.set_refusal(&row.unwrap_or_default());
         if let Some(refusal) = refusal {
-            self.segment.note_event(
+            self.segment.events.note(
                 EventKind::FailoverRefused,
                 refusal.candidate,
                 "",
@@ -216,7 +216,7 @@ impl Supervisor {
 
     /// Tells workers and the predecessor if the cluster state has changed since generation `told`.
     pub(super) fn announce_cluster_changes(&self, last_generation: &mut u64) {
-        let generation = self.segment.generation();
+        let generation = self.segment.generation.get();
         if *last_generation == generation {
             return;
         }
@@ -243,7 +243,7 @@ impl Supervisor {
             self.step_manager(Input::Time);
         }
         let are_members_drained = self.share_switchover();
-        if let (QueryHold::Transactions, number) = self.segment.hold() {
+        if let (QueryHold::Transactions, number) = self.segment.pause.hold() {
             self.check_planned_change(are_members_drained && self.is_hold_drained(number));
         }
     }
@@ -267,14 +267,14 @@ impl Supervisor {
     /// True if no transaction from before this query hold is left, here and in the old program.
     pub(super) fn is_hold_drained(&self, number: u64) -> bool {
         let mut workers = self.processes.workers();
-        workers.all(|(worker, _)| self.segment.drained_hold(worker) >= number)
+        workers.all(|(worker, _)| self.segment.pause.drained_hold(worker) >= number)
             && self.is_predecessor_drained(number)
     }
 
     /// WAL bytes that the standby to promote must still replay, up to the last held transaction.
     fn bytes_behind(&mut self) -> Option<u64> {
         let (standby, primary) = (self.failover.manager.awaited_standby()?, self.failover.manager.primary()?);
-        let probe = |id| self.segment.node(id).probe;
+        let probe = |id| self.segment.nodes.get(id).probe;
         // Without a start, open transactions are about to be aborted.
         let start = || CatchUp::since(clock::monotonic_micros());
         self.failover.catch_up.get_or_insert_with(start).bytes_behind(&probe(primary), &probe(standby))
@@ -295,7 +295,7 @@ impl Supervisor {
 
     /// Applies a reloaded configuration.
     pub(super) fn reload_failover(&mut self) {
-        let nodes = Node::configured(&self.config, |id| self.segment.node(id).status);
+        let nodes = Node::configured(&self.config, |id| self.segment.nodes.get(id).status);
         self.step_manager(Input::Reload(Rules::configured(&self.config), nodes));
     }
 }

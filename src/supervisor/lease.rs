@@ -44,13 +44,13 @@ impl Supervisor {
         if !self.config.promotes() {
             return None;
         }
-        let lease = self.segment.write_lease();
+        let lease = self.segment.lease.get();
         // The supervisor itself may have changed the primary or copied a lease after the check.
-        if self.lease.checked != (self.segment.generation(), lease) {
+        if self.lease.checked != (self.segment.generation.get(), lease) {
             return Some(Instant::now());
         }
         let now = clock::monotonic_micros();
-        let ends = [lease.until, self.segment.may_promote_until()]
+        let ends = [lease.until, self.segment.lease.may_promote_until()]
             .into_iter()
             .filter(|end| *end > self.lease.checked_at);
         let waits = ends.map(|end| Duration::from_micros(end.saturating_sub(now)));
@@ -59,7 +59,7 @@ impl Supervisor {
 
     /// Announces changes of the lease and of the mandate; called once per loop.
     pub(super) fn check_lease(&mut self) {
-        self.lease.checked = (self.segment.generation(), self.segment.write_lease());
+        self.lease.checked = (self.segment.generation.get(), self.segment.lease.get());
         self.lease.checked_at = clock::monotonic_micros();
         self.share_lease();
         let warning = self.config.promotion_warning();
@@ -68,15 +68,15 @@ impl Supervisor {
         {
             Line::new(Level::Warning, text).hint(format!("Use {remedy}.")).emit();
         }
-        let lease = self.segment.write_lease();
+        let lease = self.segment.lease.get();
         let node = lease.is_valid().then_some(lease.node);
         if std::mem::replace(&mut self.lease.node, node) != node {
             match node {
                 Some(node) => crate::log!(Log, "this member has the lease for writes to node {node}"),
                 None => crate::log!(Log, "{NO_LEASE}"),
             }
-            let mut last_generation = self.segment.generation();
-            self.segment.announce_lease();
+            let mut last_generation = self.segment.generation.get();
+            self.segment.lease.announce();
             self.announce_cluster_changes(&mut last_generation);
         }
         let mandate = self.find_mandate();
@@ -96,11 +96,11 @@ impl Supervisor {
     /// Holds transactions on all members during a switchover; returns false while this member must wait for others.
     pub(super) fn share_switchover(&mut self) -> bool {
         let segment = self.segment;
-        if !segment.has_channel() {
+        if !segment.peers.has_channel() {
             return true;
         }
         let (members, now) = (admin::instances(&segment, &self.config), clock::monotonic_micros());
-        let answers = members.iter().filter(|it| !it.is_own).filter_map(|it| segment.peer_view(it.number));
+        let answers = members.iter().filter(|it| !it.is_own).filter_map(|it| segment.peers.view(it.number));
         let others: Vec<_> = answers
             .filter(|it| self.config.promotes() && now < it.asked_at + MAX_SILENCE)
             .map(|it| it.switchovers)
@@ -111,14 +111,14 @@ impl Supervisor {
         }
         let drained = foreign.filter(|_| {
             ClusterView::snapshot(&segment, &self.config).primary.is_none()
-                || matches!(segment.hold(), (QueryHold::Transactions, number) if self.is_hold_drained(number))
+                || matches!(segment.pause.hold(), (QueryHold::Transactions, number) if self.is_hold_drained(number))
         });
-        let own = match segment.switchovers() {
+        let own = match segment.lease.switchovers() {
             _ if !self.failover.manager.is_switching() => 0,
             [0, _] => now,
             [own, _] => own,
         };
-        segment.set_switchovers([own, drained.unwrap_or(0)]);
+        segment.lease.set_switchovers([own, drained.unwrap_or(0)]);
         own == 0 || others.iter().all(|[_, drained]| *drained == own)
     }
 
@@ -128,15 +128,17 @@ impl Supervisor {
                 Mandate::Contested
             }
             () if !self.config.needs_write_lease() => Mandate::Granted,
-            () if !self.segment.watchdog().leads() => Mandate::Follower,
-            () if self.segment.may_promote() && self.segment.primary().is_none() => Mandate::Granted,
+            () if !self.segment.watchdog.get().leads() => Mandate::Follower,
+            () if self.segment.lease.may_promote() && self.segment.nodes.primary().is_none() => {
+                Mandate::Granted
+            }
             () => Mandate::Pending,
         }
     }
 
     /// True if another instance was noticed. Only the primary can tell that it is gone: both may be cut off together.
     fn is_contested(&mut self) -> bool {
-        let rows = self.failover.manager.nodes().iter().map(|node| self.segment.node(node.id));
+        let rows = self.failover.manager.nodes().iter().map(|node| self.segment.nodes.get(node.id));
         let has_primary = rows.clone().any(|row| row.is_primary && row.probe.pg_role == PgRole::Primary);
         let is_noticed = rows.into_iter().any(|row| row.probe.has_other_instance);
         self.lease.is_contested = is_noticed || self.lease.is_contested && !has_primary;

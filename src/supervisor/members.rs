@@ -142,7 +142,7 @@ impl Supervisor {
                 Ok(rule) => Request::SetRule(rule),
                 Err(error) => return Answer::Refused(format!("could not read the rule: {error}")),
             },
-            (Setting::Rule(name), None) if self.segment.statement_rule(&name).is_none() => {
+            (Setting::Rule(name), None) if self.segment.rules.find(&name).is_none() => {
                 return Answer::Done;
             }
             (Setting::Rule(name), None) => Request::DropRule(name),
@@ -174,7 +174,7 @@ impl Supervisor {
             Some(Ok(weight)) => self.apply_to_all_programs(Request::SetWeight { node, weight }),
             Some(Err(error)) => Answer::Refused(error.to_string()),
             None => {
-                self.segment.set_weight(node, None);
+                self.segment.nodes.set_weight(node, None);
                 Answer::Done
             }
         }
@@ -182,7 +182,7 @@ impl Supervisor {
 
     /// Changes only the status: the scripts have run on the member that got the command.
     fn adopt_detached(&mut self, node: NodeId, is_detached: bool, time: u64) -> Answer {
-        let (row, primary) = (self.segment.node(node), self.failover.manager.primary());
+        let (row, primary) = (self.segment.nodes.get(node), self.failover.manager.primary());
         if failover::is_detached_by_operator(row.status, row.reason.as_str()) == is_detached {
             return Answer::Done;
         }

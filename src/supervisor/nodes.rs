@@ -35,16 +35,16 @@ impl Nodes<'_> {
         for id in self.config.backends().iter().map(|backend| backend.id) {
             match saved.down.contains(&id) {
                 true if saved.detached.contains(&id) => {
-                    self.segment.set_status(id, NodeStatus::Down, DETACHED, now)
+                    self.segment.nodes.set_status(id, NodeStatus::Down, DETACHED, now)
                 }
                 true => {
                     let reason = match saved.failed_primary == Some(id) {
                         true => FAILED_PRIMARY,
                         false => "down before the last shutdown",
                     };
-                    self.segment.set_status(id, NodeStatus::Down, reason, now);
+                    self.segment.nodes.set_status(id, NodeStatus::Down, reason, now);
                 }
-                false => self.segment.set_status(id, NodeStatus::Waiting, "", now),
+                false => self.segment.nodes.set_status(id, NodeStatus::Waiting, "", now),
             }
         }
     }
@@ -55,10 +55,11 @@ impl Nodes<'_> {
         let awaits_discovery = backends.is_empty() && self.config.has_external_manager();
         !awaits_discovery
             && backends.iter().all(|backend| {
-                let node = self.segment.node(backend.id);
+                let node = self.segment.nodes.get(backend.id);
                 let is_used = node.status != NodeStatus::Down;
-                let waits =
-                    is_used && node.probe.pg_role == PgRole::Primary && self.segment.primary().is_none();
+                let waits = is_used
+                    && node.probe.pg_role == PgRole::Primary
+                    && self.segment.nodes.primary().is_none();
                 node.probe.at != 0 && !waits
             })
     }
@@ -66,7 +67,7 @@ impl Nodes<'_> {
     /// Logs pgpool-II's `node status[i]` lines: 0 unused or unknown, 1 primary, 2 standby.
     pub(super) fn log_roles(&self) {
         for backend in self.config.backends() {
-            let node = self.segment.node(backend.id);
+            let node = self.segment.nodes.get(backend.id);
             let code = match node.probe.pg_role {
                 _ if node.status == NodeStatus::Down => 0,
                 PgRole::Standby => 2,
@@ -124,12 +125,12 @@ mod tests {
         let segment = segment(&config);
         let saved = SavedStatus { down: vec![1, 5], ..SavedStatus::default() };
         Nodes { segment: &segment, config: &config }.set_initial_states(&saved, 9);
-        let status = |id| segment.node(id).status;
+        let status = |id| segment.nodes.get(id).status;
         assert_eq!([0, 1, 5].map(status), [NodeStatus::Waiting, NodeStatus::Down, NodeStatus::Unused]);
-        assert_eq!(segment.node(1).reason.as_str(), "down before the last shutdown");
+        assert_eq!(segment.nodes.get(1).reason.as_str(), "down before the last shutdown");
         let saved = SavedStatus { detached: vec![1], ..saved };
         Nodes { segment: &segment, config: &config }.set_initial_states(&saved, 9);
-        assert_eq!(segment.node(1).reason.as_str(), DETACHED);
+        assert_eq!(segment.nodes.get(1).reason.as_str(), DETACHED);
     }
 
     #[test]
@@ -138,14 +139,14 @@ mod tests {
         let segment = segment(&config);
         let nodes = Nodes { segment: &segment, config: &config };
         assert!(!nodes.are_known());
-        segment.set_probe(0, Probe { pg_status: PgStatus::Down, at: 1, ..Probe::default() });
+        segment.nodes.set_probe(0, Probe { pg_status: PgStatus::Down, at: 1, ..Probe::default() });
         let probe = Probe { pg_role: PgRole::Primary, at: 1, ..Probe::default() };
-        segment.set_probe(1, probe);
+        segment.nodes.set_probe(1, probe);
         assert!(!nodes.are_known());
-        segment.set_status(1, NodeStatus::Down, "", 1);
+        segment.nodes.set_status(1, NodeStatus::Down, "", 1);
         assert!(nodes.are_known(), "a detached node is not waited for");
-        segment.set_status(1, NodeStatus::Waiting, "", 1);
-        segment.set_primary(Some(1), 1);
+        segment.nodes.set_status(1, NodeStatus::Waiting, "", 1);
+        segment.nodes.set_primary(Some(1), 1);
         assert!(nodes.are_known());
     }
 }

@@ -39,8 +39,8 @@ impl Supervisor {
         if !self.config.backends().iter().any(|backend| backend.id == node) {
             return Answer::Refused(format!("there is no node {node}"));
         }
-        let mut last_generation = self.segment.generation();
-        self.segment.set_weight(node, Some(weight.value()));
+        let mut last_generation = self.segment.generation.get();
+        self.segment.nodes.set_weight(node, Some(weight.value()));
         self.announce_cluster_changes(&mut last_generation);
         Answer::Done
     }
@@ -51,7 +51,7 @@ impl Supervisor {
         for backend in self.config.backends() {
             let is_same = before.iter().any(|known| known.id == backend.id && known.weight == backend.weight);
             if !is_same {
-                self.segment.set_weight(backend.id, None);
+                self.segment.nodes.set_weight(backend.id, None);
             }
         }
     }

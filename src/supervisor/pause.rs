@@ -73,10 +73,10 @@ impl Supervisor {
     }
 
     pub(super) fn resume(&mut self) -> Answer {
-        if self.segment.pause().is_none() {
+        if self.segment.pause.number().is_none() {
             return Answer::Refused("nothing is paused".to_owned());
         }
-        if !self.segment.is_paused_by_operator() {
+        if !self.segment.cluster_move.is_paused_by_operator() {
             return Answer::Refused("the pause belongs to a move: see bctl cluster status".to_owned());
         }
         self.end_pause("requested by an operator");
@@ -93,7 +93,7 @@ impl Supervisor {
     /// Refuses to take a node out during a pause: its server is probably being restarted. A server that is still
     /// down afterwards is reported again.
     pub(super) fn refuse_failover_in_pause(&mut self, request: &failover::Request) -> Option<Answer> {
-        if matches!(request, failover::Request::Report(_)) && self.segment.pause().is_some() {
+        if matches!(request, failover::Request::Report(_)) && self.segment.pause.number().is_some() {
             return Some(Answer::Refused("no server is changed during a pause".to_owned()));
         }
         let changes_roles = matches!(
@@ -102,7 +102,7 @@ impl Supervisor {
                 | failover::Request::Detach { .. }
                 | failover::Request::ForceDetach { .. }
         );
-        if changes_roles && self.segment.is_moving() {
+        if changes_roles && self.segment.cluster_move.is_moving() {
             return Some(Answer::Refused("a move to another cluster is in progress".to_owned()));
         }
         let (failover::Request::Failed { node, reason, cause }
@@ -111,7 +111,7 @@ impl Supervisor {
             return None;
         };
         let is_unreachable = matches!(cause, Cause::Session | Cause::Shutdown | Cause::HealthCheck);
-        if self.segment.pause().is_none() || !is_unreachable {
+        if self.segment.pause.number().is_none() || !is_unreachable {
             return None;
         }
         if !self.pause.failed.contains(node) {
@@ -123,16 +123,17 @@ impl Supervisor {
     }
 
     fn set_paused(&mut self, paused: bool, reason: &str) {
-        self.segment.set_paused_by_operator(paused);
+        self.segment.cluster_move.set_paused_by_operator(paused);
         self.update_pause(reason);
     }
 
     /// Holds the sessions as long as an operator or a move needs that.
     pub(super) fn update_pause(&mut self, reason: &str) {
-        let paused = self.segment.is_paused_by_operator() || self.segment.is_moving();
-        let mut last_generation = self.segment.generation();
-        if self.segment.pause().is_some() != paused {
-            self.segment.set_paused(paused);
+        let paused =
+            self.segment.cluster_move.is_paused_by_operator() || self.segment.cluster_move.is_moving();
+        let mut last_generation = self.segment.generation.get();
+        if self.segment.pause.number().is_some() != paused {
+            self.segment.pause.set_paused(paused);
             let kind = if paused { EventKind::Pause } else { EventKind::Resume };
             self.note_event(kind, "", reason);
         }
@@ -158,8 +159,8 @@ impl Supervisor {
     pub(super) fn confirm_pause(&self, database: Option<&str>) -> Answer {
         let segment = &self.segment;
         let is_paused =
-            |name| segment.database_holds().any(|hold| hold.is_paused && hold.database.as_str() == name);
-        let has_work = match (database, segment.pause()) {
+            |name| segment.database_holds.all().any(|hold| hold.is_paused && hold.database.as_str() == name);
+        let has_work = match (database, segment.pause.number()) {
             (Some(name), _) if is_paused(name) => {
                 let context = Context {
                     segment,
@@ -172,7 +173,7 @@ impl Supervisor {
             }
             (None, Some(_)) if self.predecessor.is_some() => return Answer::Refused(OLD_SESSIONS.to_owned()),
             (None, Some(number)) => {
-                self.processes.workers().any(|(worker, _)| segment.drained_pause(worker) != number)
+                self.processes.workers().any(|(worker, _)| segment.pause.drained_pause(worker) != number)
             }
             _ => return Answer::Refused(RESUMED.to_owned()),
         };

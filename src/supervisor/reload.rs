@@ -26,7 +26,7 @@ impl Supervisor {
     /// Reloads all configuration files. Returns an error if one was rejected; its old content stays in force.
     pub(super) fn reload(&mut self) -> Answer {
         let (mut rejections, mut report) = (Vec::new(), ReloadReport::default());
-        let mut pending_restart = self.segment.config_files().pending_restart;
+        let mut pending_restart = self.segment.program.config_files().pending_restart;
         self.notify_systemd(Notifier::reloading);
         // A lack of processes must not prevent the reload that would end it.
         if !completes_in_time(|| self.read_files()).unwrap_or(true) {
@@ -97,8 +97,8 @@ impl Supervisor {
         if moved.is_empty() {
             return;
         }
-        moved.iter().for_each(|backend| self.segment.forget_replayed(backend.id));
-        self.segment.invalidate_results();
+        moved.iter().for_each(|backend| self.segment.commit_log.forget_replayed(backend.id));
+        self.segment.cache.invalidate();
         // Sessions from before an upgrade must not write to the former server.
         if self.predecessor.is_some()
             && let Answer::Refused(reason) = self.forward_to_predecessor(Request::Reload)
@@ -109,7 +109,7 @@ impl Supervisor {
 
     /// Stores the result of the last start or reload for metrics.
     pub(super) fn publish_files_state(&self, is_rejected: bool, pending_restart: u64) {
-        let previous = self.segment.config_files();
+        let previous = self.segment.program.config_files();
         let uses_certificate =
             self.access_config.tls.clients.is_some() || self.access_config.tls.rest_api.is_some();
         let row = match is_rejected {
@@ -123,7 +123,7 @@ impl Supervisor {
                 ..previous
             },
         };
-        self.segment.set_config_files(&ConfigFilesRow { is_rejected, pending_restart, ..row });
+        self.segment.program.set_config_files(&ConfigFilesRow { is_rejected, pending_restart, ..row });
     }
 
     /// Reloads TLS files and pool_hba.conf. After an error, the old ones stay in force. Returns the errors.

@@ -70,10 +70,10 @@ impl Supervisor {
     }
 
     fn start_draining(&mut self) {
-        if self.segment.is_draining() {
+        if self.segment.pause.is_draining() {
             return;
         }
-        self.segment.set_draining();
+        self.segment.pause.set_draining();
         self.stop(StopMode::Smart, crate::types::exit::OK);
         crate::log!(Log, "draining: closing all sessions within {} s", self.config.drain_timeout.as_secs());
         if let Some(stopping) = &mut self.stopping {
@@ -120,7 +120,7 @@ impl Supervisor {
         self.processes.stop_forking(true);
         self.note_event(EventKind::Stop, mode.name(), "");
         let kill_at = (mode != StopMode::Smart).then(|| Instant::now() + KILL_DELAY);
-        if mode == StopMode::Smart && self.segment.is_draining() {
+        if mode == StopMode::Smart && self.segment.pause.is_draining() {
             // The REST API still answers probes.
             self.processes.signal(signal, Role::serves_clients);
         } else if mode == StopMode::Smart {

@@ -117,7 +117,10 @@ impl Supervisor {
     fn idle_workers(&self) -> Vec<usize> {
         let workers = self.processes.slots.iter().filter(|slot| slot.role.serves_clients());
         let there = workers.filter(|slot| !matches!(slot.state, State::Empty));
-        there.map(|slot| slot.index).filter(|worker| self.segment.worker(*worker).sessions == 0).collect()
+        there
+            .map(|slot| slot.index)
+            .filter(|worker| self.segment.workers.get(*worker).sessions == 0)
+            .collect()
     }
 
     fn start_workers(&mut self, count: usize, now: Instant) {
@@ -140,7 +143,8 @@ impl Supervisor {
     }
 
     fn kept_connections(&self, worker: usize) -> usize {
-        let all = (0..self.segment.sizes().nodes).flat_map(|node| self.segment.pool_heads(worker, node));
+        let all =
+            (0..self.segment.sizes().nodes).flat_map(|node| self.segment.connections.heads(worker, node));
         all.filter(|connection| connection.backend_pid != 0).count()
     }
 }

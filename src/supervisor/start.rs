@@ -142,12 +142,11 @@ fn prepare(
         .map_err(|error| fatal("could not create the shared memory segment", error))?;
     server_password::share_results(segment);
     super::upgrade::oauth_keys::inherit(segment);
-    let former = SharedMemory::take();
-    let segment = segment.with_former(SharedMemory::open(&former));
     crate::log!(Log, "allocating shared memory segment of size: {}", segment.bytes());
     Nodes { segment: &segment, config: &config }.set_initial_states(&saved, clock::unix_seconds());
     if config.has_channel() {
-        segment.expect_members();
+        segment.peers.expect_members();
+        segment.sessions.randomize_numbers();
     }
     super::upgrade::weights::inherit(&segment, &config);
     statement_rules::restore(&segment, &status_file.sibling_path(statement_rules::NAME));
@@ -172,10 +171,10 @@ fn prepare(
     if let Some(inheritance) = inheritance.take() {
         supervisor.predecessor = Some(Predecessor::new(inheritance));
         supervisor.service_owner = ServiceOwner::Old;
-        supervisor.segment.set_upgrade_stage(crate::shm::UpgradeStage::Waiting);
-        supervisor.segment.suspend_results(true);
+        supervisor.segment.lease.set_upgrade_stage(crate::shm::UpgradeStage::Waiting);
+        supervisor.segment.cache.suspend(true);
     }
-    supervisor.shared_memory = std::iter::once(memory).chain(former).collect();
+    supervisor.shared_memory = memory;
     supervisor.collector = collector;
     supervisor.ticket_keys = ticket_keys;
     supervisor.access_config = access_config;

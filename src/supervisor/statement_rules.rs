@@ -33,7 +33,7 @@ pub(super) fn restore(segment: &Segment, path: &Path) {
     for line in text.lines() {
         match serde_json::from_str(line).ok() {
             Some(rule) if time_left(&rule) == Some(Duration::ZERO) => {}
-            Some(rule) if segment.set_statement_rule(&rule) => {
+            Some(rule) if segment.rules.set(&rule) => {
                 crate::log!(Log, "restored {}", describe_rule(&rule));
             }
             _ => crate::log!(Warning, "ignored a line of {}: {line:?}", path.display()),
@@ -49,35 +49,35 @@ fn time_left(rule: &StatementRule) -> Option<Duration> {
 impl Supervisor {
     /// Adds or replaces a rule.
     pub(super) fn set_rule(&self, rule: &StatementRule) -> Answer {
-        self.change_rules(|segment| segment.set_statement_rule(rule), "there are too many rules")
+        self.change_rules(|segment| segment.rules.set(rule), "there are too many rules")
     }
 
     /// Removes a rule.
     pub(super) fn drop_rule(&self, name: &str) -> Answer {
         let refusal = "there is no such rule, or the statement is not blocked";
-        self.change_rules(|segment| segment.drop_statement_rule(name), refusal)
+        self.change_rules(|segment| segment.rules.remove(name), refusal)
     }
 
     /// Time at which the next rule expires.
     pub(super) fn next_rule_expiry(&self) -> Option<Instant> {
-        Instant::now().checked_add(self.segment.statement_rules().filter_map(|rule| time_left(&rule)).min()?)
+        Instant::now().checked_add(self.segment.rules.all().filter_map(|rule| time_left(&rule)).min()?)
     }
 
     /// Removes the rules that have expired; called once per loop.
     pub(super) fn expire_rules(&self) {
-        for rule in self.segment.statement_rules().filter(|rule| time_left(rule) == Some(Duration::ZERO)) {
+        for rule in self.segment.rules.all().filter(|rule| time_left(rule) == Some(Duration::ZERO)) {
             crate::log!(Log, "rule {:?} has expired", rule.name);
             self.drop_rule(rule.name.as_str());
         }
     }
 
     fn change_rules(&self, change: impl FnOnce(&Segment) -> bool, refusal: &str) -> Answer {
-        let mut last_generation = self.segment.generation();
+        let mut last_generation = self.segment.generation.get();
         if !change(&self.segment) {
             return Answer::Refused(refusal.to_owned());
         }
         self.announce_cluster_changes(&mut last_generation);
-        let text: String = self.segment.statement_rules().map(|rule| rule.to_json() + "\n").collect();
+        let text: String = self.segment.rules.all().map(|rule| rule.to_json() + "\n").collect();
         let path = StatusFile::new(&self.config, &self.launch).sibling_path(NAME);
         if self.service_owner == ServiceOwner::Current {
             self.file_writer.replace(FileUpdate {

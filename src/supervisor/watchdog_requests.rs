@@ -25,7 +25,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 impl Supervisor {
     /// Returns the request if this member may decide it; otherwise asks the leader and returns the reply.
     pub(super) fn forward_to_leader(&mut self, request: Request, by: ProcessId) -> Result<Request, Outcome> {
-        let row = self.segment.watchdog();
+        let row = self.segment.watchdog.get();
         let decides = !self.config.use_watchdog || self.config.has_external_manager();
         // Without the lease, the primary of this member may not be that of the others.
         let may_repair =
@@ -48,7 +48,7 @@ impl Supervisor {
             return match request {
                 Request::Promote { .. } | Request::AcceptLoss { .. } => not_leading(),
                 Request::Detach { node, .. } | Request::ForceDetach { node }
-                    if self.config.promotes() && self.segment.primary() == Some(node) =>
+                    if self.config.promotes() && self.segment.nodes.primary() == Some(node) =>
                 {
                     not_leading()
                 }
@@ -61,7 +61,7 @@ impl Supervisor {
             Request::NodeResponding { node, .. } => Ok(Request::NodeResponding { node, streams: false }),
             Request::PrimaryReturned { .. } | Request::Report(_) => Err(Outcome::Answered(Answer::Done)),
             // Quarantine applies to this member only, and so does its end.
-            Request::Attach { node } if self.segment.node(node).status == NodeStatus::Quarantine => {
+            Request::Attach { node } if self.segment.nodes.get(node).status == NodeStatus::Quarantine => {
                 Ok(request)
             }
             Request::Attach { .. }
@@ -116,7 +116,7 @@ impl Supervisor {
 
     /// Sends a command to the watchdog process. Returns false if no process takes it.
     pub(super) fn send_to_watchdog(&self, command: WatchdogCommand) -> bool {
-        self.segment.upgrade_stage() != UpgradeStage::Waiting && self.send_to_process(command)
+        self.segment.lease.upgrade_stage() != UpgradeStage::Waiting && self.send_to_process(command)
     }
 
     /// Sends a command to its service. Returns false if no process takes it.

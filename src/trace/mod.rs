@@ -119,7 +119,7 @@ impl Tracer {
         let ended_at = clock::since_epoch().as_nanos();
         let time = (ended_at.saturating_sub(duration.as_nanos()), ended_at);
         if self.queue.try_send(Box::new(Span { node, time, ..span.clone() })).is_err() {
-            self.segment.count_spans(0, 1);
+            self.segment.failures.count_spans(0, 1);
         }
     }
 
@@ -201,6 +201,6 @@ mod tests {
         }
         let sent = spans.recv().unwrap();
         assert_eq!((sent.node, sent.time.1 - sent.time.0), (2, 5_000_000));
-        assert_eq!(tracer.segment.spans(), (0, 1), "the queue has two places");
+        assert_eq!(tracer.segment.failures.spans(), (0, 1), "the queue has two places");
     }
 }

@@ -104,13 +104,13 @@ impl Exporter {
         let count = batch.len() as u64;
         match sent {
             Ok(()) => {
-                self.segment.count_spans(count, 0);
+                self.segment.failures.count_spans(count, 0);
                 if std::mem::take(&mut self.is_failing) {
                     crate::log!(Log, "traces are sent to {} again", self.url);
                 }
             }
             Err(error) => {
-                self.segment.count_spans(0, count);
+                self.segment.failures.count_spans(0, count);
                 if !std::mem::replace(&mut self.is_failing, true) {
                     crate::log!(Warning, "could not send traces to {}: {}", self.url, error.text);
                 }

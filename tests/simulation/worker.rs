@@ -91,7 +91,7 @@ impl Worker {
     /// Starts the session of a new client.
     pub(super) fn add_client(&mut self, slot: SessionSlot, client: ConnId, endpoint: Endpoint, now: Instant) {
         let deadline = now + Duration::from_secs(60);
-        let number = self.sessions.shared.segment.next_session_number();
+        let number = self.sessions.shared.segment.sessions.next_number();
         let mut client = Client::new(slot, client, Peer::Local, number, now);
         if endpoint == Endpoint::ReadOnlyPort {
             client.note_read_only_port();

@@ -55,7 +55,7 @@ pub(super) fn clients(context: &Context<'_>) -> Vec<Client> {
     let mut clients = Vec::new();
     for (worker, process) in workers(segment) {
         for (place, row) in sessions_of(segment, worker) {
-            let since = row.status.is_waiting().then(|| segment.session_wait(worker, place as usize));
+            let since = row.status.is_waiting().then(|| segment.sessions.wait(worker, place as usize));
             clients.push(Client {
                 id: SessionId { pid: process.pid, place, number: row.number },
                 slot: (worker, place),
@@ -86,8 +86,8 @@ pub(super) fn servers(context: &Context<'_>) -> Vec<Server> {
     let mut servers = Vec::new();
     for (worker, _) in workers(segment) {
         for node in &nodes {
-            for pool in 0..segment.pools_used(worker, *node) {
-                let row = segment.pool(worker, pool, *node);
+            for pool in 0..segment.connections.used(worker, *node) {
+                let row = segment.connections.get(worker, pool, *node);
                 if row.backend_pid != 0 {
                     let session = row.session_plus_1.checked_sub(1).map(|slot| (worker, slot));
                     let place = (worker as u64) << 40 | (*node as u64) << 32 | pool as u64;
@@ -238,7 +238,7 @@ mod tests {
     #[test]
     fn clients_and_servers_refer_to_each_other() {
         let (segment, config) = (segment(2), config(""));
-        segment.set_worker(1, &WorkerRow { pid: 11, ..WorkerRow::default() });
+        segment.workers.set(1, &WorkerRow { pid: 11, ..WorkerRow::default() });
         let row = SessionRow {
             status: SessionStatus::ExecuteCommand,
             user: "ann".into(),
@@ -249,12 +249,12 @@ mod tests {
             number: (1 << 31) + 5,
             ..SessionRow::default()
         };
-        segment.set_session(1, 0, &row);
-        segment.set_session(1, 1, &SessionRow { number: 6, client_port: 0, ..row });
+        segment.sessions.set(1, 0, &row);
+        segment.sessions.set(1, 1, &SessionRow { number: 6, client_port: 0, ..row });
         let wait = WaitRow { since_millis: clock::unix_millis() - 2500, ..WaitRow::default() };
-        segment.set_session_wait(1, 1, SessionStatus::Paused, &wait);
+        segment.sessions.set_wait(1, 1, SessionStatus::Paused, &wait);
         let server = PoolRow { session_plus_1: 1, backend_pid: 99, user: "ann".into(), ..PoolRow::default() };
-        segment.set_pool(1, 1, 1, &server);
+        segment.connections.set(1, 1, 1, &server);
         let context = context(&segment, &config);
         let (clients, servers) = (client_rows(&context), server_rows(&context));
         let value = |row: &Row, at: usize| row[at].clone().unwrap_or_default();

@@ -253,7 +253,7 @@ mod tests {
     #[test]
     fn rows_have_as_many_values_as_columns() {
         let (segment, config) = (segment(1), config(""));
-        segment.traffic_counts(0, "ann", "db");
+        segment.traffic.counts(0, "ann", "db");
         for report in REPORTS {
             let rows = (report.rows)(&context(&segment, &config));
             assert!(rows.iter().all(|row| row.len() == report.columns.len()), "{}", report.name);

@@ -53,7 +53,9 @@ pub(super) fn pools(context: &Context<'_>) -> BTreeMap<(String, String), Pool> {
         (database.to_owned(), fixed.unwrap_or_else(|| user.to_owned()))
     };
     for worker in 0..segment.sizes().workers {
-        for totals in segment.session_totals(worker).filter(|totals| totals.database.as_str() != OTHERS) {
+        for totals in
+            segment.traffic.session_totals(worker).filter(|totals| totals.database.as_str() != OTHERS)
+        {
             pools.entry(of_client(totals.database.as_str(), totals.user.as_str())).or_default();
         }
     }
@@ -141,7 +143,7 @@ pub(super) fn pool_size(context: &Context<'_>, configured: u64) -> u64 {
 
 /// Rows of `SHOW DATABASES`.
 pub(super) fn database_rows(context: &Context<'_>) -> Vec<Row> {
-    let held = context.segment.database_holds().map(|hold| (hold.database.to_string(), Pool::default()));
+    let held = context.segment.database_holds.all().map(|hold| (hold.database.to_string(), Pool::default()));
     let mut databases: BTreeMap<String, Pool> = held.collect();
     let listed = context.config.database_name.own_values().filter(|(_, name)| *name != OTHER_DATABASES);
     databases.extend(listed.map(|(_, name)| (name.clone(), Pool::default())));
@@ -156,7 +158,7 @@ pub(super) fn database_rows(context: &Context<'_>) -> Vec<Row> {
     let row = |name: &str, pool: &Pool| {
         let is_console = name == CONSOLE;
         let listed = limit_in_list(&config.max_db_connections_list, name);
-        let hold = context.segment.database_holds().find(|hold| hold.database.as_str() == name);
+        let hold = context.segment.database_holds.all().find(|hold| hold.database.as_str() == name);
         let number = config.find_database(name).filter(|_| !is_console);
         let (target, sizes) = (config.database_target(number, name), budget.database_sizes(name));
         let mode = number.and_then(|number| config.database_pool_mode.own(number)).map(|mode| mode.word());

@@ -148,8 +148,8 @@ impl Stats {
 fn stats(context: &Context<'_>, now: u64) -> BTreeMap<String, Stats> {
     let segment = context.segment;
     let mut databases: BTreeMap<String, Stats> = BTreeMap::new();
-    for totals in (0..segment.sizes().workers).flat_map(|worker| segment.session_totals(worker)) {
-        let since = totals.before_at.max(segment.started_micros());
+    for totals in (0..segment.sizes().workers).flat_map(|worker| segment.traffic.session_totals(worker)) {
+        let since = totals.before_at.max(segment.program.started_micros());
         let seconds = now.saturating_sub(since).max(1_000_000) as f64 / 1e6;
         databases.entry(totals.database.to_string()).or_default().add(&totals, seconds);
     }
@@ -199,14 +199,14 @@ mod tests {
     #[test]
     fn averages_relate_to_the_last_minutes() {
         let (segment, config) = (segment(1), config(""));
-        let start = segment.started_micros();
+        let start = segment.program.started_micros();
         let minute = 60_000_000;
         for (worker, user) in [(0, "ann"), (1, "bob")] {
-            let counts = segment.traffic_counts(worker, user, "db");
+            let counts = segment.traffic.counts(worker, user, "db");
             counts.add(SessionCount::Received, 1000);
             counts.add(SessionCount::ServerAssignments, 1);
-            segment.copy_totals(worker, start + minute);
-            segment.copy_totals(worker, start + 2 * minute);
+            segment.traffic.copy_totals(worker, start + minute);
+            segment.traffic.copy_totals(worker, start + 2 * minute);
             counts.add(SessionCount::Received, 600);
             counts.add(SessionCount::ServerAssignments, 2);
             counts.add(SessionCount::WaitMicros, 5000);

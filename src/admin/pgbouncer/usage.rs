@@ -61,7 +61,10 @@ pub fn pool_usage(context: &Context<'_>) -> PoolUsageReport {
     for server in servers(context) {
         let key = (server.row.database.to_string(), server.row.user.to_string(), server.node);
         let usage = counts.entry(key).or_default();
-        match server.session.map(|(worker, slot)| context.segment.session(worker, slot as usize).pin_cause) {
+        match server
+            .session
+            .map(|(worker, slot)| context.segment.sessions.get(worker, slot as usize).pin_cause)
+        {
             None => usage.idle += 1,
             Some(PinCause::None) => usage.used += 1,
             Some(_) => usage.pinned += 1,

@@ -70,7 +70,7 @@ impl ClusterInfo {
 }
 
 fn node_info(context: &Context<'_>, report: NodeReport) -> NodeInfo {
-    let counts = context.segment.health(report.id);
+    let counts = context.segment.nodes.health(report.id);
     let checks = counts.success + counts.fail;
     let links = admin::connection_counts(context, report.id);
     let sizes = context.segment.sizes();

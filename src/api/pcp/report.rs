@@ -241,11 +241,10 @@ mod tests {
     /// Packets as text: the packet type, and the fields separated by bars.
     fn report_packets(request: Request, conf: &str) -> Result<Vec<String>, AdminError> {
         let (config, segment) = (config(conf), segment(1));
-        segment.set_worker(0, &WorkerRow { pid: 10, started_at: NOW, ..WorkerRow::default() });
-        segment.set_worker(
-            1,
-            &WorkerRow { pid: 11, started_at: NOW, client_connections: 3, ..WorkerRow::default() },
-        );
+        segment.workers.set(0, &WorkerRow { pid: 10, started_at: NOW, ..WorkerRow::default() });
+        segment
+            .workers
+            .set(1, &WorkerRow { pid: 11, started_at: NOW, client_connections: 3, ..WorkerRow::default() });
         let mut session = SessionRow {
             user: "ann".into(),
             database: "db".into(),
@@ -255,7 +254,7 @@ mod tests {
             ..SessionRow::default()
         };
         session.set_balance_node(Some(1));
-        segment.set_session(1, 0, &session);
+        segment.sessions.set(1, 0, &session);
         let pool = PoolRow {
             session_plus_1: 1,
             user: "ann".into(),
@@ -267,8 +266,8 @@ mod tests {
             backend_pid: 99,
             ..PoolRow::default()
         };
-        segment.set_pool(1, 0, 1, &pool);
-        segment.set_health(
+        segment.connections.set(1, 0, 1, &pool);
+        segment.nodes.set_health(
             1,
             &HealthRow { total: 3, success: 2, duration: 9, last: NOW, ..HealthRow::default() },
         );

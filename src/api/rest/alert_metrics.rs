@@ -74,7 +74,7 @@ pub(super) fn alert_metrics(page: &mut Page, data: &MetricsData<'_>, history: &M
     );
     let about = "SELECT statements that were sent to the primary, by routing rule.";
     page.family("primary_reads_total", "counter", about);
-    let counts = data.context.segment.primary_reads();
+    let counts = data.context.segment.routing.primary_reads();
     for ((_, rule), count) in route::numbered_rules().zip(counts) {
         page.sample("primary_reads_total", &[("rule", rule)], count);
     }
@@ -91,7 +91,7 @@ pub(super) fn alert_metrics(page: &mut Page, data: &MetricsData<'_>, history: &M
         ),
     ] {
         page.family(name, "counter", about);
-        for (obstacle, count) in data.context.segment.obstacle_counts(effect) {
+        for (obstacle, count) in data.context.segment.routing.obstacle_counts(effect) {
             page.sample(name, &[("reason", &obstacle.to_string())], count);
         }
     }
@@ -102,7 +102,7 @@ pub(super) fn alert_metrics(page: &mut Page, data: &MetricsData<'_>, history: &M
 fn faults(page: &mut Page, data: &MetricsData<'_>) {
     let about = "1 if the server does not answer, has diverged, does not follow the primary, or has a stalled or full disk.";
     page.node_metric("backend_faulty", "gauge", about, &data.nodes, |node| u8::from(node.fault.is_some()));
-    let refusal = data.context.segment.refusal();
+    let refusal = data.context.segment.nodes.refusal();
     let about = "1 while no standby may replace the lost primary.";
     page.metric("failover_refused", "gauge", about, u8::from(refusal.is_some()));
     let losses = refusal.map_or([Some(0); 2], |row| [row.loss_bytes, row.loss_seconds]);
@@ -117,7 +117,7 @@ fn traces(page: &mut Page, data: &MetricsData<'_>) {
     if data.context.config.otlp_endpoint.is_empty() {
         return;
     }
-    let (sent, dropped) = data.context.segment.spans();
+    let (sent, dropped) = data.context.segment.failures.spans();
     page.family("spans_total", "counter", "Traced statements by result.");
     for (result, count) in [("sent", sent), ("dropped", dropped)] {
         page.sample("spans_total", &[("result", result)], count);
@@ -152,7 +152,7 @@ fn pins(page: &mut Page, data: &MetricsData<'_>) {
 }
 
 fn config_files(page: &mut Page, data: &MetricsData<'_>) {
-    let files = data.context.segment.config_files();
+    let files = data.context.segment.program.config_files();
     page.metric(
         "config_last_reload_successful",
         "gauge",
@@ -197,7 +197,7 @@ fn failures(page: &mut Page, data: &MetricsData<'_>) {
     let mut metric = |name: &str, label: &str, about: &str, kinds: &[CountedFailure]| {
         page.family(name, "counter", about);
         for kind in kinds {
-            page.sample(name, &[(label, kind.name())], data.context.segment.failures(*kind));
+            page.sample(name, &[(label, kind.name())], data.context.segment.failures.get(*kind));
         }
     };
     let about = "Scripts and other changes of the cluster that have failed.";
@@ -205,7 +205,7 @@ fn failures(page: &mut Page, data: &MetricsData<'_>) {
     metric("failed_logins_total", "interface", "Logins that were refused.", &CountedFailure::LOGINS);
     let about = "Statements and transactions that have exceeded a time limit.";
     metric("timeouts_total", "parameter", about, &CountedFailure::TIMEOUTS);
-    let rejected = data.context.segment.failures(CountedFailure::BlockedStatement);
+    let rejected = data.context.segment.failures.get(CountedFailure::BlockedStatement);
     let about = "Statements that were rejected because an operator has blocked them.";
     page.metric("blocked_statements_total", "counter", about, rejected);
 }

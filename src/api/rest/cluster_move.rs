@@ -14,7 +14,7 @@ pub(super) fn cancel(_: &ReportContext<'_>, _: &MatchedEndpoint, _: &[u8]) -> Re
 pub(super) fn report(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<MoveReport, ApiError> {
     let Context { segment, config, .. } = view.admin;
     // In this order, a report that counts as ended is complete.
-    let running = segment.is_moving() || segment.has_move_command();
+    let running = segment.cluster_move.is_moving() || segment.cluster_move.has_command();
     let mut report = MoveReport::load(config).map_err(|why| ApiError::new(503, why))?;
     report.lines.retain(|_| view.admin.is_privileged());
     Ok(MoveReport { running, ..report })

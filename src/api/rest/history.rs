@@ -131,7 +131,7 @@ impl History {
         let before = samples.before.replace((context.now, counters.clone()));
         let (busiest, counts) = samples.statements.measure(context, passed.unwrap_or(SAMPLE_SECONDS) as f64);
         samples.statements = counts;
-        let errors_before = std::mem::replace(&mut samples.own_errors, context.segment.own_errors());
+        let errors_before = std::mem::replace(&mut samples.own_errors, context.segment.failures.own_errors());
         // The first sample needs earlier counters to compare with.
         let (Some((_, before)), Some(seconds)) = (before, passed) else { return };
         let growth = |id: NodeId, now: Counters| {
@@ -169,13 +169,13 @@ impl History {
 
 fn counters(context: &Context<'_>, id: NodeId) -> Counters {
     let segment = context.segment;
-    let totals = segment.node_totals(id);
+    let totals = segment.counters.node_totals(id);
     Counters {
         statements: totals.select + totals.insert + totals.update + totals.delete + totals.ddl + totals.other,
         reads: totals.select,
         errors: totals.error + totals.fatal + totals.panic,
-        completed: segment.latency(id).iter().sum(),
-        micros: segment.traffic_micros(id),
+        completed: segment.traffic.latency(id).iter().sum(),
+        micros: segment.traffic.micros(id),
     }
 }
 
@@ -256,10 +256,10 @@ mod tests {
     #[test]
     fn samples_have_rates_and_are_returned_once() {
         let (segment, config, history) = (segment(1), config(""), History::default());
-        let traffic = segment.traffic_counts(0, "ann", "db");
+        let traffic = segment.traffic.counts(0, "ann", "db");
         for step in 0..4 {
             (0..10).for_each(|_| traffic.count_statement(1, 3_000));
-            segment.counters(0, 1).select.fetch_add(10, std::sync::atomic::Ordering::Relaxed);
+            segment.counters.of(0, 1).select.fetch_add(10, std::sync::atomic::Ordering::Relaxed);
             history.advance(&Context { now: NOW + 5 * step, ..context(&segment, &config) });
             history.advance(&Context { now: NOW + 5 * step + 4, ..context(&segment, &config) });
         }

@@ -42,7 +42,7 @@ pub(super) struct Members {
 pub(super) fn members(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<Members, ApiError> {
     let segment = view.admin.segment;
     let state = |member: Instance| {
-        let answer = segment.peer_view(member.number).filter(PeerView::is_recent);
+        let answer = segment.peers.view(member.number).filter(PeerView::is_recent);
         InstanceState {
             number: member.number,
             name: member.name.to_string(),

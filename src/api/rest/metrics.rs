@@ -22,7 +22,7 @@ pub(super) fn metrics(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<S
         context,
         overview: admin::overview(context),
         pools: admin::pool_totals(context),
-        totals: nodes.iter().map(|node| context.segment.node_totals(node.id)).collect(),
+        totals: nodes.iter().map(|node| context.segment.counters.node_totals(node.id)).collect(),
         nodes,
     };
     let mut page = Page::new("pgbalancer_");
@@ -208,9 +208,9 @@ fn statements(page: &mut Page, data: &MetricsData<'_>) {
     page.family("query_duration_seconds", "histogram", "Duration of statements on the node.");
     let segment = data.context.segment;
     for node in &data.nodes {
-        let counts = segment.latency(node.id);
+        let counts = segment.traffic.latency(node.id);
         // Read after the counts: a statement that ends in between only adds to the sum.
-        page.histogram("query_duration_seconds", node, &counts, segment.traffic_micros(node.id));
+        page.histogram("query_duration_seconds", node, &counts, segment.traffic.micros(node.id));
     }
 }
 
@@ -259,7 +259,8 @@ const STATEMENT_KINDS: [(&str, Count); 6] = [
 ];
 
 fn health_checks(page: &mut Page, data: &MetricsData<'_>) {
-    let rows: Vec<HealthRow> = data.nodes.iter().map(|node| data.context.segment.health(node.id)).collect();
+    let rows: Vec<HealthRow> =
+        data.nodes.iter().map(|node| data.context.segment.nodes.health(node.id)).collect();
     let counted = || data.nodes.iter().zip(&rows);
     page.family("health_check_total", "counter", "Health checks by result.");
     for (node, row) in counted() {
@@ -284,7 +285,7 @@ fn health_checks(page: &mut Page, data: &MetricsData<'_>) {
 fn failovers(page: &mut Page, data: &MetricsData<'_>) {
     page.family("failover_total", "counter", "Replaced primaries by reason.");
     for reason in FailoverReason::ALL {
-        let count = data.context.segment.failovers(reason);
+        let count = data.context.segment.events.failovers(reason);
         page.sample("failover_total", &[("reason", reason.name())], count);
     }
     let nodes = &data.nodes;
@@ -323,7 +324,7 @@ fn cache(page: &mut Page, data: &MetricsData<'_>) {
 }
 
 fn mqtt(page: &mut Page, data: &MetricsData<'_>) {
-    let row = data.context.segment.mqtt();
+    let row = data.context.segment.mqtt.get();
     page.metric("mqtt_connected", "gauge", "1 if connected to the broker.", u8::from(row.is_connected));
     page.metric(
         "mqtt_connections_total",
@@ -380,40 +381,40 @@ mod tests {
     fn page(conf: &str) -> String {
         let (segment, mut config) = (segment(1), config(conf));
         config.use_watchdog = true;
-        segment.counters(0, 1).select.fetch_add(5, std::sync::atomic::Ordering::Relaxed);
+        segment.counters.of(0, 1).select.fetch_add(5, std::sync::atomic::Ordering::Relaxed);
         let relaxed = std::sync::atomic::Ordering::Relaxed;
-        segment.counters(0, 0).committed.fetch_add(4, relaxed);
-        segment.counters(1, 1).aborted.fetch_add(1, relaxed);
-        segment.counters(1, 0).pool_hits.fetch_add(3, relaxed);
-        segment.counters(1, 1).pool_misses.fetch_add(2, relaxed);
+        segment.counters.of(0, 0).committed.fetch_add(4, relaxed);
+        segment.counters.of(1, 1).aborted.fetch_add(1, relaxed);
+        segment.counters.of(1, 0).pool_hits.fetch_add(3, relaxed);
+        segment.counters.of(1, 1).pool_misses.fetch_add(2, relaxed);
         for status in [NodeStatus::Down, NodeStatus::Waiting, NodeStatus::Down] {
-            segment.set_status(1, status, "", 1);
+            segment.nodes.set_status(1, status, "", 1);
         }
-        segment.traffic_counts(0, "ann", "db").count_statement(1, 250);
-        segment.traffic_counts(1, "bob", "db").count_statement(1, 90_000_000);
+        segment.traffic.counts(0, "ann", "db").count_statement(1, 250);
+        segment.traffic.counts(1, "bob", "db").count_statement(1, 90_000_000);
         let mut row = HealthRow { micros: 5_500_000, ..HealthRow::default() };
         (row.classes[0], row.classes[12]) = (2, 1);
-        segment.set_health(1, &row);
-        segment.count_failover(FailoverReason::HealthCheck);
+        segment.nodes.set_health(1, &row);
+        segment.events.count_failover(FailoverReason::HealthCheck);
         for node in 0..2 {
             let row = PoolRow { backend_pid: 9, ..PoolRow::default() };
-            segment.set_pool(0, 0, node, &row);
+            segment.connections.set(0, 0, node, &row);
         }
-        segment.set_worker(0, &WorkerRow { pid: 77, ..WorkerRow::default() });
+        segment.workers.set(0, &WorkerRow { pid: 77, ..WorkerRow::default() });
         let session = SessionRow {
             status: SessionStatus::Idle,
             user: "ann".into(),
             database: "db".into(),
             ..SessionRow::default()
         };
-        segment.set_session(0, 0, &session);
-        segment.count_failure(CountedFailure::OnlineRecovery);
-        segment.count_primary_read(1, 1);
+        segment.sessions.set(0, 0, &session);
+        segment.failures.count(CountedFailure::OnlineRecovery);
+        segment.routing.count_primary_read(1, 1);
         let label = crate::shm::StatementLabel { fingerprint: 1, ..Default::default() };
-        segment.statement_slot(0, 0).unwrap().assign(&label, "SELECT ?");
+        segment.statements.slot(0, 0).unwrap().assign(&label, "SELECT ?");
         let files =
             ConfigFilesRow { pending_restart: 2, certificate_end: Some(9), ..ConfigFilesRow::default() };
-        segment.set_config_files(&files);
+        segment.program.set_config_files(&files);
         let host = Host { own_cpu_seconds: 1.5, own_memory: 4096, ..Host::default() };
         let view = ReportContext {
             admin: context(&segment, &config),

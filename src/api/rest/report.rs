@@ -44,8 +44,8 @@ pub(super) fn status(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<St
         max_connections: overview.max_clients,
         paused: overview.is_paused,
         started_at: overview.started_at,
-        failover_refusal: view.admin.segment.refusal().map(refusal_of),
-        failover_in_progress: view.admin.segment.hold().0 == QueryHold::Writes
+        failover_refusal: view.admin.segment.nodes.refusal().map(refusal_of),
+        failover_in_progress: view.admin.segment.pause.hold().0 == QueryHold::Writes
             && (config.failover_by_sql || !config.failover_command.is_empty()),
     })
 }
@@ -82,7 +82,7 @@ pub(super) fn node(view: &ReportContext<'_>, matched: &MatchedEndpoint) -> Resul
 
 pub(super) fn recovery(view: &ReportContext<'_>, matched: &MatchedEndpoint) -> Result<Recovery> {
     let node = admin::find_node(&view.admin, matched.path_number()?)?.id;
-    let (row, is_under_way) = view.admin.segment.recovery();
+    let (row, is_under_way) = view.admin.segment.recovery.get();
     let row = if row.node_plus_1 as usize == node + 1 { row } else { RecoveryRow::default() };
     let (state, reason) = match row {
         RecoveryRow { node_plus_1: 0, .. } => ("none", String::new()),
@@ -352,7 +352,7 @@ pub(super) fn cache(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<Cac
 }
 
 pub(super) fn mqtt(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<Mqtt> {
-    let (config, row) = (view.admin.config, view.admin.segment.mqtt());
+    let (config, row) = (view.admin.config, view.admin.segment.mqtt.get());
     let prefix = &config.mqtt_topic_prefix;
     let topics = TOPICS.iter().map(|topic| MqttTopic {
         topic: format!("{prefix}/{}", topic.address),

@@ -32,7 +32,7 @@ pub(super) fn statements(
     let limit = matched.query_number("limit")?.and_then(|limit| usize::try_from(limit).ok());
     let mut statements = admin::statements(&view.admin);
     statements.truncate(limit.unwrap_or(usize::MAX));
-    Ok(Statements { statements, own_errors: view.admin.segment.own_errors() })
+    Ok(Statements { statements, own_errors: view.admin.segment.failures.own_errors() })
 }
 
 /// Earlier total times, so that a new expensive statement gets metrics at once.
@@ -80,7 +80,7 @@ pub(super) fn statement_metrics(page: &mut Page, context: &Context<'_>, earlier:
         it.wait_ms / 1e3
     });
     let about = "Errors that pgbalancer itself has sent to clients.";
-    page.metric("own_errors_total", "counter", about, context.segment.own_errors());
+    page.metric("own_errors_total", "counter", about, context.segment.failures.own_errors());
 }
 
 #[cfg(test)]

@@ -60,7 +60,7 @@ pub(super) struct KeyCache {
 
 impl KeyCache {
     pub(super) fn new(options: Arc<OAuth>, segment: Segment) -> KeyCache {
-        KeyCache { slot: segment.result_slot(options.provider.id), options, segment }
+        KeyCache { slot: segment.fetched.result_slot(options.provider.id), options, segment }
     }
 
     /// Returns the metadata unless it must be fetched.
@@ -88,7 +88,7 @@ impl KeyCache {
                 }
             }
             let is_due = searched.is_none_or(|attempted_at| now >= attempted_at + MIN_INTERVAL);
-            if is_due && self.segment.claim_result(self.slot, now, now + CLAIM) {
+            if is_due && self.segment.fetched.claim_result(self.slot, now, now + CLAIM) {
                 self.start_refresh(searched, now)?;
             }
             if found.is_some() && now >= since + REFRESH_WAIT {
@@ -106,10 +106,10 @@ impl KeyCache {
             if record.as_ref().is_none_or(|record| attempted_at == Some(record.attempted_at)) {
                 cache.refresh(record.unwrap_or_default(), now);
             }
-            cache.segment.release_result(cache.slot);
+            cache.segment.fetched.release_result(cache.slot);
         });
         started.map(drop).map_err(|error| {
-            self.segment.release_result(self.slot);
+            self.segment.fetched.release_result(self.slot);
             format!("could not start a thread: {error}")
         })
     }
@@ -129,15 +129,15 @@ impl KeyCache {
             }
         }
         (record.provider, record.attempted_at) = (self.options.provider.id, monotonic_micros());
-        self.segment.store_result(self.slot, &serde_json::to_vec(&record).unwrap_or_default());
+        self.segment.fetched.store_result(self.slot, &serde_json::to_vec(&record).unwrap_or_default());
     }
 
     fn is_recent(&self, record: &Record, now: u64) -> bool {
-        record.is_recent(now, self.segment.is_result_claimed(self.slot, now))
+        record.is_recent(now, self.segment.fetched.is_result_claimed(self.slot, now))
     }
 
     fn load(&self) -> Option<Record> {
-        let record: Record = serde_json::from_slice(&self.segment.find_result(self.slot)).ok()?;
+        let record: Record = serde_json::from_slice(&self.segment.fetched.find_result(self.slot)).ok()?;
         (record.provider == self.options.provider.id).then_some(record)
     }
 }
@@ -145,8 +145,8 @@ impl KeyCache {
 /// Returns the keys of all providers as JSON, for the new program of an upgrade.
 pub fn export_keys(segment: Segment) -> Vec<u8> {
     // Other slots contain encrypted passwords.
-    let read = |slot| serde_json::from_slice(&segment.find_result(slot)).ok();
-    let records: Vec<Record> = segment.used_result_slots().filter_map(read).collect();
+    let read = |slot| serde_json::from_slice(&segment.fetched.find_result(slot)).ok();
+    let records: Vec<Record> = segment.fetched.used_result_slots().filter_map(read).collect();
     serde_json::to_vec(&records).unwrap_or_default()
 }
 
@@ -159,7 +159,9 @@ pub fn export_keys(segment: Segment) -> Vec<u8> {
 pub fn import_keys(segment: Segment, json: &[u8]) -> serde_json::Result<()> {
     let (records, now) = (serde_json::from_slice::<Vec<Record>>(json)?, monotonic_micros());
     for record in records.iter().filter(|record| now.saturating_sub(record.fetched_at) < MAX_AGE) {
-        segment.store_result(segment.result_slot(record.provider), &serde_json::to_vec(record)?);
+        segment
+            .fetched
+            .store_result(segment.fetched.result_slot(record.provider), &serde_json::to_vec(record)?);
     }
     Ok(())
 }
@@ -182,7 +184,7 @@ mod tests {
         let cache = KeyCache::new(Arc::clone(options), Segment::create(Sizes::default()).unwrap());
         let now = monotonic_micros();
         let record = Record { provider: options.provider.id, fetched_at: now - 1, ..Record::default() };
-        cache.segment.store_result(cache.slot, &serde_json::to_vec(&record).unwrap());
+        cache.segment.fetched.store_result(cache.slot, &serde_json::to_vec(&record).unwrap());
         assert_eq!(cache.search(now, |_| Some(())), Ok(Some(())));
         assert_eq!(cache.load().unwrap().error, None, "has waited for the end of the attempt");
     }

@@ -114,16 +114,16 @@ impl TokenCheck {
             return Queue::Keys;
         }
         let (segment, now) = (self.segment, self.received_at);
-        let is_within_limits = segment.may_introspect(self.from.map(throttled_address), now)
-            && segment.may_introspect(self.issuer(), now);
-        match is_within_limits || segment.login_accepted_at(self.login_id()).is_some() {
+        let is_within_limits = segment.logins.may_introspect(self.from.map(throttled_address), now)
+            && segment.logins.may_introspect(self.issuer(), now);
+        match is_within_limits || segment.logins.accepted_at(self.login_id()).is_some() {
             true => Queue::Introspection,
             false => Queue::Delayed,
         }
     }
 
     fn login_id(&self) -> LoginId {
-        self.segment.login_id(("token", self.options.provider.id, &self.user, self.token.as_bytes()))
+        self.segment.logins.id(("token", self.options.provider.id, &self.user, self.token.as_bytes()))
     }
 
     /// Returns the issuer that the token must have.
@@ -182,7 +182,7 @@ impl TokenCheck {
         let (now, deadline) = (monotonic_micros(), self.received_at + MAX_QUEUE_TIME);
         let turn = match self.queue {
             Queue::Delayed => {
-                self.segment.reserve_introspection(self.issuer(), PROVIDER_INTERVAL, now, deadline)
+                self.segment.logins.reserve_introspection(self.issuer(), PROVIDER_INTERVAL, now, deadline)
             }
             _ => (now <= deadline).then_some(now),
         };
@@ -193,15 +193,19 @@ impl TokenCheck {
 
     fn record(&self, verdict: &Verdict) {
         let (segment, now) = (self.segment, monotonic_micros());
-        let Err(refusal) = verdict else { return segment.record_accepted_login(self.login_id(), now) };
+        let Err(refusal) = verdict else { return segment.logins.record_accepted(self.login_id(), now) };
         // Otherwise one address could use up the limit of the provider.
         if self.queue == Queue::Delayed {
             return;
         }
-        segment.record_failed_introspection(self.issuer(), PROVIDER_INTERVAL, now);
+        segment.logins.record_failed_introspection(self.issuer(), PROVIDER_INTERVAL, now);
         if matches!(refusal, Refusal::Invalid(_)) {
-            segment.forget_accepted_login(self.login_id());
-            segment.record_failed_introspection(self.from.map(throttled_address), ADDRESS_INTERVAL, now);
+            segment.logins.forget_accepted(self.login_id());
+            segment.logins.record_failed_introspection(
+                self.from.map(throttled_address),
+                ADDRESS_INTERVAL,
+                now,
+            );
         }
     }
 

@@ -243,11 +243,11 @@ impl SharedKeySlot {
     }
 
     fn key(&self, segment: &Segment) -> Option<Key> {
-        segment.find_scram_key(&self.name).map(|masked| xor(&masked, &self.mask))
+        segment.scram_keys.find(&self.name).map(|masked| xor(&masked, &self.mask))
     }
 
     fn store(&self, segment: &Segment, salted: &Key) {
-        segment.store_scram_key(&self.name, &xor(salted, &self.mask));
+        segment.scram_keys.store(&self.name, &xor(salted, &self.mask));
     }
 }
 

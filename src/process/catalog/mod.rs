@@ -21,7 +21,7 @@ use crate::config::Backend;
 use crate::ipc::service_command::CatalogCommand;
 use crate::log::{Level, Line};
 use crate::process::service::{self, Flow, Service};
-use crate::shm::{ModelRow, NameMask, Segment, Written, database_id};
+use crate::shm::{ModelRow, NameMask, Segment, Written, catalog_place, database_id};
 use crate::supervisor::ChildContext;
 use crate::sys::{clock, poll, process, signals};
 use crate::types::NodeId;
@@ -238,7 +238,7 @@ impl Catalog {
                 continue;
             };
             let row = find_row(segment, dbname);
-            let epoch = segment.catalog_epoch(Segment::catalog_place(dbname));
+            let epoch = segment.catalog.epoch(catalog_place(dbname));
             // The clock of a worker may be a little ahead.
             let start = Moment { epoch, time: clock::monotonic_micros().max(moment.time) };
             let mut users = check_login::check_users(&self.context.config, &self.passwords);
@@ -361,9 +361,9 @@ impl Catalog {
             // Statements on the connections are renewed. Writes since unannounced DDL may have reached other tables.
             let names = if is_announced { NameMask::NONE } else { NameMask::ALL };
             if !is_announced && !is_from_standby {
-                segment.note_commit(&[Written::Database(dbname)]);
+                segment.commit_log.note_commit(&[Written::Database(dbname)]);
             }
-            if segment.raise_epoch(Segment::catalog_place(dbname), names) == start.epoch + 1 {
+            if segment.catalog.raise_epoch(catalog_place(dbname), names) == start.epoch + 1 {
                 row.epoch += 1;
             }
         }
@@ -383,8 +383,10 @@ impl Catalog {
     }
 
     fn wake(&self, workers: BTreeSet<usize>) {
-        for pid in
-            workers.into_iter().map(|worker| self.context.segment.worker(worker).pid).filter(|pid| *pid > 0)
+        for pid in workers
+            .into_iter()
+            .map(|worker| self.context.segment.workers.get(worker).pid)
+            .filter(|pid| *pid > 0)
         {
             // Fails if the worker has exited, which does not matter.
             let _ = process::send_signal(pid, signals::WAKE);
@@ -424,7 +426,8 @@ fn pooled_databases(segment: &Segment) -> BTreeSet<u64> {
     let mut found = BTreeSet::new();
     for worker in 0..segment.sizes().workers {
         for node in 0..segment.sizes().nodes {
-            let rows = (0..segment.pools_used(worker, node)).map(|pool| segment.pool(worker, pool, node));
+            let rows = (0..segment.connections.used(worker, node))
+                .map(|pool| segment.connections.get(worker, pool, node));
             found.extend(rows.filter(|row| row.backend_pid != 0).map(|row| row.database_id));
         }
     }

@@ -74,7 +74,7 @@ struct Channel {
 
 /// Talks to the other members until a stop signal or the end of the supervisor.
 pub(super) fn run(context: ChildContext) -> ! {
-    if !context.segment.has_channel() {
+    if !context.segment.peers.has_channel() {
         crate::log!(
             Warning,
             "the member channel needs a restart after wd_authkey or wd_auth_method has changed"
@@ -87,7 +87,7 @@ pub(super) fn run(context: ChildContext) -> ! {
 /// Derives the key of the channel; `None` if there is no channel or no secret.
 pub(super) fn configured_key(context: &ChildContext) -> Option<Rc<SharedKey>> {
     let secret = &context.config.wd_authkey;
-    (context.segment.has_channel() && !secret.is_empty())
+    (context.segment.peers.has_channel() && !secret.is_empty())
         .then(|| SharedKey::derive(secret))?
         .ok()
         .map(Rc::new)
@@ -159,7 +159,7 @@ impl Channel {
             let has_followed = self.synchronize_move().await;
             self.synchronize_settings().await;
             if has_met_all && has_followed {
-                self.segment.end_joining();
+                self.segment.peers.end_joining();
             }
             tokio::time::sleep(INTERVAL).await;
         }

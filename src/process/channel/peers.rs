@@ -128,13 +128,13 @@ impl Channel {
             if listed.map(address) == Some(address(&peer.member)) {
                 return true;
             }
-            self.segment.set_peer_view(peer.member.number, None);
+            self.segment.peers.set_view(peer.member.number, None);
             // It may serve clients without the election. Its number is free for another member.
             (peer.member.number, peer.member.is_live) = (MAX_MEMBERS, false);
             let stays = listed.is_none() && peer.failure.is_none();
             if !stays {
                 peer.task.abort();
-                self.segment.apply_unknown_changes();
+                self.segment.peers.apply_unknown_changes();
             }
             stays
         });
@@ -162,7 +162,7 @@ impl Channel {
     /// Marks the members with expired write leases. Without leases, only the list of members ends the wait for one.
     fn find_expired(&self, peers: &mut BTreeMap<String, Peer>) {
         let has_lease =
-            self.context.borrow().config.needs_write_lease() && self.segment.write_lease().is_valid();
+            self.context.borrow().config.needs_write_lease() && self.segment.lease.get().is_valid();
         let answering = peers.values().filter(|peer| peer.failure.is_none() && peer.member.is_live);
         let votes: Vec<_> = answering.flat_map(|peer| peer.status.lost.clone()).collect();
         let members = 1 + peers.len();
@@ -191,7 +191,7 @@ impl Channel {
             if let Some(peer) = self.peers.borrow_mut().get_mut(member.name.as_str())
                 && peer.failure.replace(error.kind()) != Some(error.kind())
             {
-                self.segment.apply_unknown_changes();
+                self.segment.peers.apply_unknown_changes();
                 let level = if peer.is_stopped() { Level::Log } else { Level::Warning };
                 Line::new(
                     level,
@@ -207,25 +207,25 @@ impl Channel {
 
     async fn ask_repeatedly(&self, member: &Instance) -> io::Result<Infallible> {
         let mut link = Link::connect(&self.key(), member).await?;
-        self.segment.apply_unknown_changes();
-        let calls = if self.segment.results().is_some() { CACHE_CALLS } else { 1 };
+        self.segment.peers.apply_unknown_changes();
+        let calls = if self.segment.cache.results().is_some() { CACHE_CALLS } else { 1 };
         loop {
             let asked_at = clock::monotonic_micros();
             self.ask_for_changes(&mut link).await?;
             self.on_status(member, link.call(&Call::Status).await?, asked_at);
-            for _ in (1..calls).take_while(|_| !self.segment.is_moving()) {
+            for _ in (1..calls).take_while(|_| !self.segment.cluster_move.is_moving()) {
                 sleep(INTERVAL / calls).await;
                 self.ask_for_changes(&mut link).await?;
             }
-            sleep(self.segment.lease_interval(INTERVAL / calls)).await;
+            sleep(self.segment.cluster_move.lease_interval(INTERVAL / calls)).await;
         }
     }
 
     async fn ask_for_changes(&self, link: &mut Link) -> io::Result<()> {
         let Changes { format, markers } = link.call(&Call::Changes).await?;
-        match format == self.segment.marker_format() || markers.is_empty() {
-            true => self.segment.apply_changes(&markers),
-            false => self.segment.apply_unknown_changes(),
+        match format == self.segment.peers.marker_format() || markers.is_empty() {
+            true => self.segment.peers.apply_changes(&markers),
+            false => self.segment.peers.apply_unknown_changes(),
         }
         Ok(())
     }
@@ -243,11 +243,11 @@ impl Channel {
             crate::log!(Log, "member {:?} answers on the channel", member.name);
         }
         if status.reports_writes && !peer.status.reports_writes {
-            self.segment.apply_unknown_changes();
+            self.segment.peers.apply_unknown_changes();
         }
         let has_switchover_changed = status.switchovers != peer.status.switchovers;
         (peer.row, peer.status) = (Some(status.row(asked_at)), status);
-        self.segment.set_peer_view(peer.member.number, peer.row);
+        self.segment.peers.set_view(peer.member.number, peer.row);
         drop(peers);
         if has_switchover_changed {
             service::wake_supervisor();
@@ -260,7 +260,7 @@ impl Channel {
         let (segment, config) = (&self.segment, &self.context.borrow().config);
         let sessions = admin::workers(segment).map(|(_, row)| row.sessions).sum();
         // A single session, such as that of a monitoring tool, rarely needs more than one connection.
-        if sessions > 1 || segment.count_sessions(|row| row.status == SessionStatus::AwaitingConnection) > 0 {
+        if sessions > 1 || segment.sessions.count(|row| row.status == SessionStatus::AwaitingConnection) > 0 {
             self.busy_until.set(Some(Instant::now() + BUSY_TIME));
         }
         let is_busy = self.busy_until.get() > Some(Instant::now());
@@ -270,7 +270,7 @@ impl Channel {
         if !config.shares_connections() || config.may_override_pool_mode() {
             admin::workers(segment)
                 .flat_map(|(worker, _)| {
-                    (0..segment.sessions_used(worker)).map(move |slot| segment.session(worker, slot))
+                    (0..segment.sessions.used(worker)).map(move |slot| segment.sessions.get(worker, slot))
                 })
                 .filter(|row| {
                     row.status != SessionStatus::WaitForConnection && row.admission == Admission::In
@@ -284,12 +284,12 @@ impl Channel {
         }
         let peers = self.peers.borrow();
         Status {
-            view: segment.own_view(),
-            switchovers: segment.switchovers(),
+            view: segment.peers.own_view(),
+            switchovers: segment.lease.switchovers(),
             sessions,
             connections,
-            is_paused: segment.pause().is_some(),
-            reports_writes: segment.results().is_some_and(|results| !results.is_suspended()),
+            is_paused: segment.pause.number().is_some(),
+            reports_writes: segment.cache.results().is_some_and(|results| !results.is_suspended()),
             is_busy,
             shares: peers.iter().map(|(name, peer)| (name.clone(), peer.gets_share())).collect(),
             lost: peers.iter().filter(|(_, peer)| peer.is_lost()).map(|(name, _)| name.clone()).collect(),
@@ -304,8 +304,8 @@ impl Channel {
         let Some(own) = self.own.get() else { return };
         self.publish_usage();
         let (row, peers) = (self.status().row(clock::monotonic_micros()), self.peers.borrow());
-        self.segment.set_peer_view(own.number, Some(row));
-        self.segment.set_writes_known_until(
+        self.segment.peers.set_view(own.number, Some(row));
+        self.segment.peers.set_writes_known_until(
             peers.values().map(Peer::writes_known_until).fold(row.valid_until(), u64::min),
         );
     }
@@ -318,7 +318,7 @@ impl Channel {
             }
         }
         if self.usage.borrow().as_ref() != Some(&sums) {
-            self.segment.set_usage_elsewhere(sums.iter().map(|(key, count)| (*key, *count)));
+            self.segment.peers.set_usage_elsewhere(sums.iter().map(|(key, count)| (*key, *count)));
             self.usage.replace(Some(sums));
         }
     }
@@ -326,7 +326,8 @@ impl Channel {
     /// Takes a share only after all members have left it. One that is not reachable does so for the same reason.
     fn publish_share(&self, is_busy: bool) {
         let Some(own) = self.own.get() else { return };
-        let (peers, before, name) = (self.peers.borrow(), self.segment.limit_share(), own.name.as_str());
+        let (peers, before, name) =
+            (self.peers.borrow(), self.segment.peers.limit_share(), own.name.as_str());
         let agrees = |peer: &Peer| peer.failure.is_some() || peer.status.shares.get(name) == Some(&true);
         let has_share = is_busy && (before.busy > 0 || peers.values().all(agrees));
         let others = peers.values().filter(|peer| peer.gets_share());
@@ -338,7 +339,7 @@ impl Channel {
         .map(|count| u8::try_from(count).unwrap_or(u8::MAX));
         let share = LimitShare { members, busy, rank };
         if share != before {
-            self.segment.set_limit_share(share);
+            self.segment.peers.set_limit_share(share);
             // Idle workers must close connections, too. One that has exited needs no signal.
             admin::workers(&self.segment)
                 .for_each(|(_, row)| _ = process::send_signal(row.pid, signals::WAKE));

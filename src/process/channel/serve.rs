@@ -88,8 +88,8 @@ impl Channel {
                     link.send(&status).await?;
                 }
                 Call::Changes => {
-                    let markers = self.segment.take_changes(&mut markers);
-                    link.send(&Changes { format: self.segment.marker_format(), markers }).await?;
+                    let markers = self.segment.peers.take_changes(&mut markers);
+                    link.send(&Changes { format: self.segment.peers.marker_format(), markers }).await?;
                 }
                 Call::Sessions => {
                     let list = SessionList::of(&self.context.borrow());
@@ -114,7 +114,7 @@ impl Channel {
             Call::Attach(name) => {
                 let node = self.context.borrow().config.node_with_shared_name(&name);
                 let has_failed = |node: &usize| {
-                    let row = self.segment.node(*node);
+                    let row = self.segment.nodes.get(*node);
                     row.status == NodeStatus::Down && row.reason.as_str() != failover::DETACHED
                 };
                 let Some(node) = node.filter(has_failed) else { return Answer::Done };
@@ -138,7 +138,7 @@ impl Channel {
 
     /// Executes a cancel request on this member, and waits until the servers have taken it.
     pub(super) async fn cancel_here(&self, pid: i32, key: Vec<u8>) -> Answer {
-        let worker = self.segment.find_by_cancel_key(pid, &key).map(|(worker, _)| worker);
+        let worker = self.segment.sessions.find_by_cancel_key(pid, &key).map(|(worker, _)| worker);
         let number = self.last_ticket.replace(self.last_ticket.get() + 1);
         let (sender, ended) = oneshot::channel();
         self.cancels.borrow_mut().insert(number, sender);

@@ -55,7 +55,7 @@ pub(in crate::process) async fn sessions_of_members(
     let segment = context.borrow().segment;
     let members = admin::instances(&segment, &context.borrow().config);
     for member in members.into_iter().filter(|member| !member.is_own) {
-        if segment.peer_view(member.number).is_some_and(|view| view.is_recent()) {
+        if segment.peers.view(member.number).is_some_and(|view| view.is_recent()) {
             let key = Rc::clone(&key);
             calls.spawn_local(async move {
                 (member, call_once::<SessionList>(&key, &member, &Call::Sessions).await)

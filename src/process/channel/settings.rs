@@ -8,18 +8,18 @@ use crate::sys::clock;
 
 /// Returns the settings in shared memory.
 pub(super) fn in_force(ChildContext { segment, config, .. }: &ChildContext) -> InForce {
-    let mut values: InForce = segment
-        .statement_rules()
-        .map(|rule| (Setting::Rule(rule.name.to_string()), rule.to_json()))
-        .collect();
-    let mut switches = vec![(Setting::Pause, segment.is_paused_by_operator())];
-    for hold in segment.database_holds() {
+    let mut values: InForce =
+        segment.rules.all().map(|rule| (Setting::Rule(rule.name.to_string()), rule.to_json())).collect();
+    let mut switches = vec![(Setting::Pause, segment.cluster_move.is_paused_by_operator())];
+    for hold in segment.database_holds.all() {
         switches.push((Setting::PausedDatabase(hold.database.to_string()), hold.is_paused));
         switches.push((Setting::DisabledDatabase(hold.database.to_string()), hold.is_disabled));
     }
     for (id, name) in config.shared_node_names() {
-        values.extend(segment.weight(id).map(|weight| (Setting::Weight(name.clone()), weight.to_string())));
-        let node = segment.node(id);
+        values.extend(
+            segment.nodes.weight(id).map(|weight| (Setting::Weight(name.clone()), weight.to_string())),
+        );
+        let node = segment.nodes.get(id);
         let is_detached = is_detached_by_operator(node.status, node.reason.as_str());
         switches.push((Setting::Detached(name), is_detached && !config.watchdog_copies_nodes()));
     }

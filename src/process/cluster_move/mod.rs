@@ -71,8 +71,8 @@ impl Service for Mover {
         if let Some(options) = self.command.take() {
             self.report = MoveReport::default();
             self.execute(&options).unwrap_or_else(|why| self.say(format!("error: {why}")));
-            self.context.segment.set_move_command(false);
-        } else if record.is_open() && !self.context.segment.is_joining() {
+            self.context.segment.cluster_move.set_command(false);
+        } else if record.is_open() && !self.context.segment.peers.is_joining() {
             self.recover(&record)
                 .unwrap_or_else(|why| self.say(format!("could not end the move yet: {why}")));
         }

@@ -71,8 +71,10 @@ impl Mover {
         {
             return Err("a move needs streaming replication, and backend_discovery = off".to_owned());
         }
-        let primary = segment.primary().ok_or("there is no primary")?;
-        if !segment.has_channel() && (config.use_watchdog || segment.node(primary).probe.has_other_instance) {
+        let primary = segment.nodes.primary().ok_or("there is no primary")?;
+        if !segment.peers.has_channel()
+            && (config.use_watchdog || segment.nodes.get(primary).probe.has_other_instance)
+        {
             return Err("other instances cannot follow without use_watchdog and wd_authkey".to_owned());
         }
         let unused = (0..).filter(|id| old.iter().all(|node| node.id != *id));
@@ -214,7 +216,7 @@ impl Mover {
         self.report.succeeded = false;
         // The report must stay open after the end of the pause.
         if record.holds_sessions() {
-            self.context.segment.set_move_command(true);
+            self.context.segment.cluster_move.set_command(true);
         }
         let mut result = Ok(());
         match is_switched {
@@ -222,7 +224,7 @@ impl Mover {
             false => result = self.undo(clusters, record),
         }
         if record.holds_sessions() {
-            self.context.segment.set_move_command(false);
+            self.context.segment.cluster_move.set_command(false);
         }
         result
     }

@@ -123,7 +123,7 @@ impl Discovery {
     }
 
     fn start_query(&mut self, now: Instant) {
-        let is_urgent = self.context.segment.hold().0 == QueryHold::Writes;
+        let is_urgent = self.context.segment.pause.hold().0 == QueryHold::Writes;
         self.next_query = now + if is_urgent { URGENT_QUERY_INTERVAL } else { QUERY_INTERVAL };
         let source = Source::configured(&self.context.config, &self.passwords, &self.memory);
         let started = source.and_then(|source| {
@@ -173,8 +173,8 @@ impl Discovery {
         };
         let segment = self.context.segment;
         // Before the first answer the nodes report their roles themselves.
-        if self.memory.has_answered() && segment.leadership() != leadership {
-            segment.set_leadership(leadership);
+        if self.memory.has_answered() && segment.nodes.leadership() != leadership {
+            segment.nodes.set_leadership(leadership);
             self.request(&Request::CheckRoles);
             let text = match leadership {
                 Leadership::Unmanaged => {

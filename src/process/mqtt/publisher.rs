@@ -69,7 +69,7 @@ pub struct Publisher {
 impl Publisher {
     /// Continues at the event where the previous MQTT process stopped.
     pub fn new(segment: Segment, config: Config) -> Publisher {
-        let row = segment.mqtt();
+        let row = segment.mqtt.get();
         Publisher {
             queue: Queue::new(usize::try_from(config.mqtt_queue_size).unwrap_or(usize::MAX)),
             read: row.seen,
@@ -168,7 +168,7 @@ impl Publisher {
         let mut cluster_info = None;
         for ring in Ring::ALL {
             let Some(read) = self.read.get_mut(ring as usize) else { continue };
-            let events = self.segment.events_since(ring, *read);
+            let events = self.segment.events.since(ring, *read);
             *read = events.last;
             if events.rows.is_empty() && events.missed == 0 {
                 continue;
@@ -334,8 +334,8 @@ impl Publisher {
     fn write_row(&mut self) {
         self.row.dropped = self.dropped_before + self.queue.dropped();
         self.row.queued = (self.queue.len() + self.inflight.len()) as u64;
-        if self.segment.mqtt() != self.row {
-            self.segment.set_mqtt(&self.row);
+        if self.segment.mqtt.get() != self.row {
+            self.segment.mqtt.set(&self.row);
         }
     }
 }

@@ -43,7 +43,7 @@ impl Server {
                 self.attempts.reset(client.ip());
             } else if !is_known && matches!(next, NextStep::SendError(_)) {
                 self.attempts.record_failure(client.ip(), now);
-                self.context.segment.count_failure(CountedFailure::Pcp);
+                self.context.segment.failures.count(CountedFailure::Pcp);
             }
             match next {
                 NextStep::Wait => return client.on_input_processed(now),

@@ -83,7 +83,7 @@ async fn accept<T>(server: &Server, poll_accept: impl Fn(&mut Context<'_>) -> Po
     let is_replaced = || {
         let context = server.context.borrow();
         let owner = || PidFile::new(&context.config.pid_file_name, &context.config_path).read();
-        context.segment.successor().is_some_and(|pid| owner() == Some(pid))
+        context.segment.upgrade.successor().is_some_and(|pid| owner() == Some(pid))
     };
     std::future::poll_fn(|cx| if is_replaced() { Poll::Pending } else { poll_accept(cx) }).await
 }

@@ -34,7 +34,7 @@ impl Server {
     ) -> Result<Response<ResponseBody>, ApiError> {
         let segment = self.context.borrow().segment;
         if !feed.follows {
-            let list = EventList::from(&segment.events_since(feed.ring, feed.since.unwrap_or(0)));
+            let list = EventList::from(&segment.events.since(feed.ring, feed.since.unwrap_or(0)));
             return Ok(reply::uncached(200, JSON, json::text(&list)));
         }
         if is_head {
@@ -45,7 +45,7 @@ impl Server {
             return Err(ApiError { retry_after: Some(10), ..ApiError::new(503, text) });
         }
         self.streams.set(self.streams.get() + 1);
-        let since = feed.since.unwrap_or_else(|| segment.last_event(feed.ring));
+        let since = feed.since.unwrap_or_else(|| segment.events.last(feed.ring));
         // Capacity 1: the next part is built only after the client has taken the previous one.
         let (sender, receiver) = mpsc::channel(1);
         let server = Rc::clone(self);
@@ -71,7 +71,7 @@ impl Server {
         loop {
             // Read before the ring, so that the client gets the event of the shutdown.
             let is_stopping = *self.stopping.borrow();
-            let events = segment.events_since(ring, seen);
+            let events = segment.events.since(ring, seen);
             seen = events.last;
             if events.missed > 0 || !events.rows.is_empty() {
                 text.push_str(&stream_text(&events, clock::since_epoch().as_secs_f64()));

@@ -72,7 +72,7 @@ impl Server {
                 self.token(username, role, account)
             }
             None => {
-                self.context.borrow().segment.count_failure(CountedFailure::Rest);
+                self.context.borrow().segment.failures.count(CountedFailure::Rest);
                 self.attempts.borrow_mut().record_failure(origin.peer.ip(), Instant::now());
                 crate::log!(Warning, "REST user \"{name}\" from {}: login: refused", origin.text);
                 Err(ApiError::new(401, "username and/or password does not match"))

@@ -26,7 +26,7 @@ use crate::cluster::view::ClusterView;
 use crate::parser::{Answer, Job, Requester, Task};
 use crate::pgclient::client::{Client, ClientError, Target};
 use crate::route::{Question, Reason};
-use crate::shm::Segment;
+use crate::shm::catalog_place;
 use crate::sql::{ParsedQuery, can_parse};
 use crate::supervisor::ChildContext;
 use crate::sys::{clock, random};
@@ -75,7 +75,7 @@ impl Server {
                 return Err(ApiError::new(503, "the servers did not answer in time"));
             }
             let segment = self.context.borrow().segment;
-            let (sql, commits) = (question_sql(&question), segment.commits());
+            let (sql, commits) = (question_sql(&question), segment.commit_log.commits());
             let logins = self.logins(&request.user, &dbname, &question);
             let (next, answer) = self.query_server(connection.take(), logins, sql).await?;
             connection = Some(next);
@@ -87,10 +87,8 @@ impl Server {
     async fn effects(&self, query: &ParsedQuery, dbname: &str, user: &str) -> Result<Effects, ApiError> {
         let segment = self.context.borrow().segment;
         let declared = Declarations::of(&self.context.borrow().config);
-        let arrival = Moment {
-            epoch: segment.catalog_epoch(Segment::catalog_place(dbname)),
-            time: clock::monotonic_micros(),
-        };
+        let arrival =
+            Moment { epoch: segment.catalog.epoch(catalog_place(dbname)), time: clock::monotonic_micros() };
         let mut checks = PendingChecks::default();
         loop {
             let (effects, row) = read_model(&segment, dbname, |model| {

@@ -82,7 +82,7 @@ impl Repeated {
         if let Some(thread) = self.running.take_if(|thread| thread.is_finished()) {
             self.found = thread.join().ok();
         }
-        let last_event = context.segment.events_since(Ring::Events, self.last_event).last;
+        let last_event = context.segment.events.since(Ring::Events, self.last_event).last;
         let interval = match self.found.as_ref().map(|found| found.problems.as_slice()) {
             _ if last_event != self.last_event => INTERVAL_AFTER_EVENT,
             Some([]) => INTERVAL,
@@ -120,7 +120,7 @@ fn start(context: &ChildContext, check: Check) -> io::Result<JoinHandle<Diagnosi
     let live = LiveReports {
         // The report on the nodes has their faults.
         nodes: Vec::new(),
-        refusal: context.segment.refusal().map(|row| LiveRefusal {
+        refusal: context.segment.nodes.refusal().map(|row| LiveRefusal {
             reason: row.reason.to_string(),
             candidate: row.candidate.and_then(|node| node.try_into().ok()),
         }),

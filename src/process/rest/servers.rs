@@ -77,7 +77,7 @@ impl Server {
                 return Activity::default();
             };
             let backends = context.config.backends().into_iter();
-            let in_use = backends.filter(|backend| context.segment.node(backend.id).status.is_used());
+            let in_use = backends.filter(|backend| context.segment.nodes.get(backend.id).status.is_used());
             let database = &context.config.sr_check_database;
             let login = |target, node| Login { node, target, secret: secret.clone() };
             in_use.map(|backend| login(Target::of(&backend, &user, database), backend.id)).collect()

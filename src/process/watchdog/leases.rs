@@ -19,17 +19,17 @@ pub(super) fn now() -> Duration {
 
 /// Returns the last statement of a member.
 pub(super) fn heard(segment: &Segment, member: usize) -> Heard {
-    let answer = segment.peer_view(member).unwrap_or_default();
+    let answer = segment.peers.view(member).unwrap_or_default();
     Heard { statement: Statement::from_words(answer.view), asked_at: Duration::from_micros(answer.asked_at) }
 }
 
 /// Ends lease and statement, unless the other program of an upgrade continues as this member. Returns whether it has.
 pub(super) fn give_up(segment: &Segment) -> bool {
-    segment.allow_promotion(0);
-    segment.set_own_view(Statement::default().to_words());
-    let is_alone = segment.upgrade_stage() == UpgradeStage::Alone;
+    segment.lease.allow_promotion(0);
+    segment.peers.set_own_view(Statement::default().to_words());
+    let is_alone = segment.lease.upgrade_stage() == UpgradeStage::Alone;
     if is_alone {
-        segment.set_write_lease(WriteLease::default());
+        segment.lease.set(WriteLease::default());
     }
     service::wake_supervisor();
     is_alone
@@ -37,7 +37,7 @@ pub(super) fn give_up(segment: &Segment) -> bool {
 
 /// Returns the node if it has answered the last check as a primary.
 fn probed_primary(segment: &Segment, node: NodeId) -> Option<Primary> {
-    let probe = segment.node(node).probe;
+    let probe = segment.nodes.get(node).probe;
     (probe.pg_role == PgRole::Primary).then_some(Primary {
         node,
         timeline: probe.timeline,
@@ -58,8 +58,8 @@ impl Observer {
         if config.has_external_manager() {
             return Observation::default();
         }
-        let primary = segment.primary().filter(|_| config.needs_write_lease()).and_then(|node| {
-            let probe = segment.node(node).probe;
+        let primary = segment.nodes.primary().filter(|_| config.needs_write_lease()).and_then(|node| {
+            let probe = segment.nodes.get(node).probe;
             let has_no_login = config.sr_check_user.is_empty() || probe.pg_status == PgStatus::Up;
             let unknown = has_no_login.then_some(Primary { node, timeline: 0, system_id: 0 });
             let silent = self.last.filter(|last| last.node == node).or(unknown);
@@ -67,7 +67,7 @@ impl Observer {
         });
         self.last = primary.or(self.last);
         let has_failed = |node: &NodeId| {
-            let row = segment.node(*node);
+            let row = segment.nodes.get(*node);
             row.status == NodeStatus::Quarantine
                 || row.status == NodeStatus::Down && row.probe.pg_status != PgStatus::Up
         };
@@ -75,32 +75,33 @@ impl Observer {
             primary,
             last: self.last,
             failed: (0..segment.sizes().nodes).filter(has_failed).collect(),
-            shares_lease: segment.upgrade_stage() != UpgradeStage::Alone,
-            need: segment.promotion_need(),
+            shares_lease: segment.lease.upgrade_stage() != UpgradeStage::Alone,
+            need: segment.lease.promotion_need(),
         }
     }
 }
 
 /// Puts a grant into force.
 pub(super) fn apply(context: &ChildContext, grant: Grant) {
-    let (segment, before) = (context.segment, context.segment.write_lease());
+    let (segment, before) = (context.segment, context.segment.lease.get());
     let extended = |(node, until)| WriteLease {
         node,
         until: clock::micros(until).max(if before.node == node { before.until } else { 0 }),
     };
     let lease = grant.lease.map(extended).unwrap_or_default();
-    let could_promote_until = segment.may_promote_until();
-    segment.set_write_lease(lease);
-    segment.allow_promotion(clock::micros(grant.may_promote_until));
-    segment.set_own_view(grant.statement.to_words());
+    let could_promote_until = segment.lease.may_promote_until();
+    segment.lease.set(lease);
+    segment.lease.allow_promotion(clock::micros(grant.may_promote_until));
+    segment.peers.set_own_view(grant.statement.to_words());
     // A renewal matters to the supervisor only in an upgrade, where it copies the lease to the other program.
     let is_renewal = lease.node == before.node && lease.until > before.until && before.is_valid();
-    let is_news = lease != before && (!is_renewal || segment.upgrade_stage() != UpgradeStage::Alone);
-    if is_news || segment.may_promote_until() != could_promote_until {
+    let is_news = lease != before && (!is_renewal || segment.lease.upgrade_stage() != UpgradeStage::Alone);
+    if is_news || segment.lease.may_promote_until() != could_promote_until {
         service::wake_supervisor();
     }
-    if let Some(chosen) =
-        grant.follow.filter(|it| context.config.needs_write_lease() && Some(it.node) != segment.primary())
+    if let Some(chosen) = grant
+        .follow
+        .filter(|it| context.config.needs_write_lease() && Some(it.node) != segment.nodes.primary())
     {
         follow(context, chosen);
     }
@@ -109,7 +110,8 @@ pub(super) fn apply(context: &ChildContext, grant: Grant) {
 /// Makes the choice of the members the primary, as soon as it answers with the right timeline.
 fn follow(context: &ChildContext, chosen: Primary) {
     let (segment, node) = (&context.segment, chosen.node);
-    let (row, own) = (segment.node(node), segment.primary().and_then(|own| probed_primary(segment, own)));
+    let (row, own) =
+        (segment.nodes.get(node), segment.nodes.primary().and_then(|own| probed_primary(segment, own)));
     // The leader is about to notice the promotion by another program, too.
     let is_ahead = !Policy::configured(&context.config).is_sole_promoter
         && own.is_some_and(|own| own.timeline > chosen.timeline);
@@ -136,7 +138,7 @@ impl QuorumLeases {
     pub(super) fn new(context: &ChildContext) -> QuorumLeases {
         let mut observer = Observer::default();
         let leased =
-            observer.observe(context).primary.filter(|it| context.segment.has_write_lease(Some(it.node)));
+            observer.observe(context).primary.filter(|it| context.segment.lease.is_valid_for(Some(it.node)));
         QuorumLeases { observer, voter: Voter::new(leased) }
     }
 
@@ -146,14 +148,15 @@ impl QuorumLeases {
         if !config.needs_write_lease() {
             return;
         }
-        let counted = segment.members().into_iter().filter(|(_, row)| row.membership == Membership::Member);
+        let counted =
+            segment.watchdog.members().into_iter().filter(|(_, row)| row.membership == Membership::Member);
         let others: Vec<Heard> = counted
             .map(|it| it.0)
             .filter(|id| *id != config.own_member)
             .map(|id| heard(segment, id))
             .collect();
         let is_dropped = |primary: Primary| {
-            let row = segment.node(primary.node);
+            let row = segment.nodes.get(primary.node);
             matches!(row.status, NodeStatus::Down | NodeStatus::Unused)
                 || row.probe.pg_role == PgRole::Standby
                 || row.probe.diverged
@@ -162,6 +165,6 @@ impl QuorumLeases {
             (self.observer.observe(context), QuorumRules::configured(config).votes(others.len()));
         let grant = self.voter.grant(now(), &seen, is_dropped, &others, quorum);
         let of_follower = Grant { lease: grant.lease, statement: grant.statement, ..Grant::default() };
-        apply(context, if segment.watchdog().leads() { grant } else { of_follower });
+        apply(context, if segment.watchdog.get().leads() { grant } else { of_follower });
     }
 }

@@ -51,7 +51,7 @@ const TICK: Duration = Duration::from_millis(200);
 
 /// Runs the watchdog until a stop signal or the end of the supervisor.
 pub fn run(context: ChildContext) -> ! {
-    let mut idle = Idle { is_stopped: context.segment.watchdog().is_stopped, may_join: false, context };
+    let mut idle = Idle { is_stopped: context.segment.watchdog.get().is_stopped, may_join: false, context };
     if idle.is_stopped {
         crate::log!(Log, "the watchdog is stopped until it is started by bctl or the REST API");
     }
@@ -81,14 +81,15 @@ impl Service for Idle {
     }
 
     fn advance(&mut self, _: Instant) -> Flow<Option<Duration>> {
-        self.may_join = !self.is_stopped && self.context.segment.upgrade_stage() != UpgradeStage::Waiting;
+        self.may_join =
+            !self.is_stopped && self.context.segment.lease.upgrade_stage() != UpgradeStage::Waiting;
         if self.may_join { Err(Exit::Stopped) } else { Ok(Some(SLOW_CHECK)) }
     }
 
     fn on_command(&mut self, command: WatchdogCommand) -> Flow {
         if self.is_stopped && matches!(command, WatchdogCommand::SetMembership(true)) {
             // The next process joins.
-            self.context.segment.set_watchdog_stopped(false);
+            self.context.segment.watchdog.set_stopped(false);
             return Err(Exit::Stopped);
         }
         Ok(())
@@ -139,7 +140,7 @@ impl Service for WatchdogProcess {
         self.links.dial(&mut self.net, &mut self.resolver, &self.members, now);
         self.publish();
         self.leases.advance(&self.context);
-        Ok(Some(self.context.segment.lease_interval(TICK)))
+        Ok(Some(self.context.segment.cluster_move.lease_interval(TICK)))
     }
 
     fn on_reload(&mut self) -> Flow {
@@ -168,7 +169,7 @@ impl Service for WatchdogProcess {
             WatchdogCommand::Broadcast(what) => self.input(Input::ClusterCommand(what)),
             // Leaves the cluster; the next process stays `Idle`.
             WatchdogCommand::SetMembership(false) => {
-                self.context.segment.set_watchdog_stopped(true);
+                self.context.segment.watchdog.set_stopped(true);
                 return Err(Exit::Stopped);
             }
             WatchdogCommand::SetMembership(true) | WatchdogCommand::OfferRecord(_) => {}
@@ -179,7 +180,7 @@ impl Service for WatchdogProcess {
     fn finish(mut self, _: &Exit) {
         self.update_node_statuses();
         leases::give_up(&self.context.segment);
-        self.watchdog.resumes_leading = self.context.segment.upgrade_stage() == UpgradeStage::Sharing;
+        self.watchdog.resumes_leading = self.context.segment.lease.upgrade_stage() == UpgradeStage::Sharing;
         self.input(Input::Leave);
         self.publish();
         self.event_sources.iter_mut().for_each(|one| one.shut_down());
@@ -209,7 +210,7 @@ impl WatchdogProcess {
         ];
         let mut watchdog =
             Watchdog::new(MemberConfig::configured(config, &host::system_and_name()), clock::unix_seconds());
-        watchdog.resumes_leading = context.segment.upgrade_stage() == UpgradeStage::SucceedingLeader;
+        watchdog.resumes_leading = context.segment.lease.upgrade_stage() == UpgradeStage::SucceedingLeader;
         let name = watchdog.name_of(own.id);
         Line::new(Level::Log, format!("setting the local watchdog node name to \"{name}\""))
             .detail(format!("member {}, wd_port {}", own.id, own.wd_port))
@@ -339,18 +340,18 @@ impl WatchdogProcess {
     /// Passes the node statuses to the state machine if they have changed.
     fn update_node_statuses(&mut self) {
         let segment = self.context.segment;
-        let generation = segment.generation();
+        let generation = segment.generation.get();
         if self.generation.replace(generation) != Some(generation) {
-            let statuses = (0..segment.sizes().nodes).map(|node| segment.node(node).status);
+            let statuses = (0..segment.sizes().nodes).map(|node| segment.nodes.get(node).status);
             let statuses = statuses.collect::<Vec<_>>();
             let used = statuses.iter().rposition(|status| *status != crate::shm::NodeStatus::Unused);
             let statuses = statuses.into_iter().take(used.map_or(0, |last| last + 1)).collect();
             let is_detached = |node: &usize| {
-                let row = segment.node(*node);
+                let row = segment.nodes.get(*node);
                 is_detached_by_operator(row.status, row.reason.as_str())
             };
             self.input(Input::DetachedNodes((0..segment.sizes().nodes).filter(is_detached).collect()));
-            self.input(Input::NodeStatuses(statuses, segment.primary()));
+            self.input(Input::NodeStatuses(statuses, segment.nodes.primary()));
         }
     }
 
@@ -362,13 +363,13 @@ impl WatchdogProcess {
         }
         let (before, now) = (std::mem::replace(&mut self.published, rows.clone()), rows);
         for (id, row) in &now.1 {
-            self.context.segment.set_member(*id, row);
+            self.context.segment.watchdog.set_member(*id, row);
             let old = before.1.iter().find(|(known, _)| known == id).map(|(_, row)| row.state);
             if old != Some(row.state) {
                 self.note(EventKind::Member, Some(*id), old.map_or("", |old| old.name()), row.state.name());
             }
         }
-        self.context.segment.set_watchdog(&now.0);
+        self.context.segment.watchdog.set(&now.0);
         service::wake_supervisor();
         if (before.0.leader_plus_1, before.0.quorum) != (now.0.leader_plus_1, now.0.quorum) {
             self.note(EventKind::Quorum, now.0.leader(), quorum(before.0.quorum), quorum(now.0.quorum));

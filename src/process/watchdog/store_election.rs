@@ -86,7 +86,7 @@ impl Service for Election {
                 self.row.escalated = escalated;
             }
         }
-        Ok(Some(segment.lease_interval(TICK)))
+        Ok(Some(segment.cluster_move.lease_interval(TICK)))
     }
 
     fn on_reload(&mut self) -> Flow {
@@ -169,7 +169,7 @@ impl Election {
         let segment = self.context.segment;
         for node in (0..segment.sizes().nodes).filter(|node| self.participant.has_failed(*node)) {
             let (row, cause) =
-                (segment.node(node), self.causes.get(&node).copied().unwrap_or(Cause::HealthCheck));
+                (segment.nodes.get(node), self.causes.get(&node).copied().unwrap_or(Cause::HealthCheck));
             if row.status == NodeStatus::Quarantine {
                 self.request(failover::Request::FailureConfirmed {
                     node,
@@ -186,11 +186,11 @@ impl Election {
         let leader = self.participant.leader(leases::now());
         let members: Vec<_> = self.participant.members().collect();
         for id in 0..MAX_MEMBERS {
-            let (old, member) = (segment.member(id), members.iter().find(|it| it.0 == id));
+            let (old, member) = (segment.watchdog.member(id), members.iter().find(|it| it.0 == id));
             let row =
                 member.map(|(_, contact, is_live)| member_row(contact, *is_live, leader == Some(id), &old));
             if row.unwrap_or_default() != old {
-                segment.set_member(id, &row.unwrap_or_default());
+                segment.watchdog.set_member(id, &row.unwrap_or_default());
             }
         }
         self.row = WatchdogRow {
@@ -204,8 +204,8 @@ impl Election {
             changed_at: if before.leader() == leader { before.changed_at } else { clock::unix_seconds() },
             ..before
         };
-        if segment.watchdog() != self.row {
-            segment.set_watchdog(&self.row);
+        if segment.watchdog.get() != self.row {
+            segment.watchdog.set(&self.row);
             service::wake_supervisor();
         }
         match (self.row.leads(), before.leads()) {
@@ -225,7 +225,7 @@ impl Election {
     /// With `is_orphan`, the supervisor has crashed, so the member is expected to return.
     fn leave(&mut self, is_orphan: bool) -> Result<(), String> {
         let has_ended = leases::give_up(&self.context.segment);
-        self.context.segment.set_watchdog(&WatchdogRow { leader_plus_1: 0, quorum: -2, ..self.row });
+        self.context.segment.watchdog.set(&WatchdogRow { leader_plus_1: 0, quorum: -2, ..self.row });
         service::wake_supervisor();
         self.tasks.shut_down();
         if !has_ended {

@@ -84,7 +84,7 @@ impl EscalationCommands {
             Ok(CommandResult::TimedOut) => format!("killed after {} seconds", COMMAND_TIMEOUT.as_secs()),
             Err(error) => format!("could not be run: {error}"),
         };
-        self.segment.count_failure(CountedFailure::Escalation);
+        self.segment.failures.count(CountedFailure::Escalation);
         log!(Warning, "{name}: {wrong}");
     }
 
@@ -192,11 +192,11 @@ impl LeaderTasks {
 
 impl EventSource for LeaderTasks {
     fn advance(&mut self, segment: &Segment, _: Instant) -> Vec<Input> {
-        let row = segment.watchdog();
+        let row = segment.watchdog.get();
         let wanted = row.leads() && row.quorum >= 0;
         if wanted && self.clears_cache && !self.state().wanted {
             // Clients may have written through the former leader, which this member did not see.
-            segment.invalidate_results();
+            segment.cache.invalidate();
         }
         self.set_escalated(wanted);
         std::iter::from_fn(|| self.thread.next_result()).map(Input::Escalated).collect()
@@ -281,20 +281,20 @@ mod tests {
             let sizes = Sizes { tables: 1, result_slots: 64, result_words: 4096, ..Sizes::default() };
             let segment = Segment::create(sizes).unwrap();
             let mut duties = LeaderTasks::new(&config(text), segment).unwrap();
-            let before = segment.commits();
+            let before = segment.commit_log.commits();
             duties.advance(&segment, Instant::now());
-            assert_eq!(segment.commits(), before, "there is no leader");
-            segment.set_watchdog(&WatchdogRow {
+            assert_eq!(segment.commit_log.commits(), before, "there is no leader");
+            segment.watchdog.set(&WatchdogRow {
                 is_running: true,
                 leader_plus_1: 1,
                 quorum: 1,
                 ..Default::default()
             });
             duties.advance(&segment, Instant::now());
-            assert_eq!(segment.commits() > before, outdated, "{text}");
-            let then = segment.commits();
+            assert_eq!(segment.commit_log.commits() > before, outdated, "{text}");
+            let then = segment.commit_log.commits();
             duties.advance(&segment, Instant::now());
-            assert_eq!(segment.commits(), then, "once");
+            assert_eq!(segment.commit_log.commits(), then, "once");
         }
     }
 

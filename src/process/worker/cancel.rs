@@ -51,7 +51,7 @@ impl Worker {
     pub(super) fn route_cancel(&mut self, client: SessionSlot, pid: i32, key: Vec<u8>) {
         let ticket = self.own_ticket();
         self.cancels.clients.push((ticket, client));
-        match self.sessions.shared.segment.find_by_cancel_key(pid, &key) {
+        match self.sessions.shared.segment.sessions.find_by_cancel_key(pid, &key) {
             Some((worker, _)) if worker == self.sessions.shared.worker => {
                 self.cancel_by_key(pid, &key, ticket)
             }
@@ -158,7 +158,7 @@ impl Worker {
         {
             // The request may end a wait for synchronous standbys.
             if self.sessions.shared.cluster.primary.is_some() {
-                self.sessions.shared.segment.note_unconfirmed_commit();
+                self.sessions.shared.segment.commit_log.note_unconfirmed_commit();
             }
             self.net.send(id, &cancel.packet);
         }

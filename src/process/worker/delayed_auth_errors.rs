@@ -60,7 +60,7 @@ impl Worker {
     pub(super) fn refuse_later(&mut self, refusal: DelayedError, from: Option<IpAddr>) {
         let shared = &self.sessions.shared;
         let (now, delay) = (clock::monotonic_micros(), shared.common.config.auth_failure_delay());
-        let due = shared.segment.record_failed_login(from, delay, now);
+        let due = shared.segment.throttle.record_failed_login(from, delay, now);
         let evicted =
             self.delayed_errors.add(refusal, Instant::now() + Duration::from_micros(due.saturating_sub(now)));
         self.send_errors(evicted);

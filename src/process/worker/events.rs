@@ -193,7 +193,7 @@ impl Worker {
                 self.write_row();
                 let shared = &self.sessions.shared;
                 let mut client =
-                    Client::new(slot, client, peer, shared.segment.next_session_number(), shared.now);
+                    Client::new(slot, client, peer, shared.segment.sessions.next_number(), shared.now);
                 if self.read_only_listeners.get(listener) == Some(&true) {
                     client.note_read_only_port();
                 }

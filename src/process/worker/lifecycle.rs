@@ -145,7 +145,7 @@ impl Worker {
 
     /// True if new clients must wait because of an online recovery.
     pub(super) fn holds_clients(&self) -> bool {
-        self.sessions.shared.segment.are_clients_blocked()
+        self.sessions.shared.segment.recovery.are_clients_blocked()
     }
 
     /// Called after accepting a client: leaves the next one to a worker with fewer clients, if there is any.
@@ -163,7 +163,7 @@ impl Worker {
     pub(super) fn other_workers(&self) -> impl Iterator<Item = WorkerRow> {
         let segment = &self.sessions.shared.segment;
         let others = (0..segment.sizes().workers).filter(|other| *other != self.sessions.shared.worker);
-        others.map(|other| segment.worker(other))
+        others.map(|other| segment.workers.get(other))
     }
 
     /// Ends a stalled login if new clients get no slot. Called once a second, and after each new client.
@@ -190,7 +190,7 @@ impl Worker {
         let most = config.num_init_children.saturating_mul(config.sessions_per_child);
         let allowed = u64::try_from(most.saturating_sub(config.reserved_connections)).unwrap_or(0);
         let segment = &self.sessions.shared.segment;
-        (0..segment.sizes().workers).map(|worker| segment.worker(worker).sessions).sum::<u64>() + further
+        (0..segment.sizes().workers).map(|worker| segment.workers.get(worker).sessions).sum::<u64>() + further
             > allowed
     }
 }

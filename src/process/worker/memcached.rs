@@ -95,7 +95,7 @@ impl Worker {
 
     fn run_memcached_action(&mut self, todo: Action<Requester>) {
         let Some(memcached) = &mut self.memcached else { return };
-        let results = self.sessions.shared.segment.results();
+        let results = self.sessions.shared.segment.cache.results();
         match todo {
             Action::Connect => self.open_memcached(),
             Action::Send(bytes) => self.net.send(memcached.conn, &bytes),

@@ -117,7 +117,7 @@ impl Worker {
     pub(super) fn check_memory(&mut self) {
         if self.apply_budget().is_tight() {
             let (segment, own) = (self.sessions.shared.segment, self.sessions.shared.worker);
-            let is_large = |it: &usize| *it != own && segment.memory_use(*it).used >= LARGE_SESSION;
+            let is_large = |it: &usize| *it != own && segment.memory.get(*it).used >= LARGE_SESSION;
             self.sessions
                 .shared
                 .tasks
@@ -149,7 +149,7 @@ impl Worker {
         let largest_session =
             if balance.is_tight() { self.end_largest_sessions(&mut balance, &buffers) } else { balance.own };
         let shared = &self.sessions.shared;
-        shared.segment.set_memory_use(shared.worker, MemoryUse { used: balance.own, largest_session });
+        shared.segment.memory.set(shared.worker, MemoryUse { used: balance.own, largest_session });
         // A worker with few sessions refuses none: their end might free too little, and it would refuse for ever.
         let is_exhausted = balance.is_exceeded()
             && largest_session.max(balance.others.largest_session) < MEDIUM_SESSION
@@ -177,17 +177,17 @@ impl Worker {
         let (segment, own) = (&self.sessions.shared.segment, self.sessions.shared.worker);
         let (workers, budget) = (segment.sizes().workers, self.context.config.memory_for_workers());
         let add = |sum: MemoryUse, worker| {
-            let MemoryUse { used, largest_session } = segment.memory_use(worker);
+            let MemoryUse { used, largest_session } = segment.memory.get(worker);
             MemoryUse {
                 used: sum.used.saturating_add(used),
                 largest_session: sum.largest_session.max(largest_session),
             }
         };
-        let former = (workers..segment.all_workers()).fold(MemoryUse::default(), add);
+        let former = (workers..segment.workers.count_with_former()).fold(MemoryUse::default(), add);
         Balance {
             budget: budget - former.used.min(budget / 2),
             workers: workers.max(1) as u64,
-            own: segment.memory_use(own).used,
+            own: segment.memory.get(own).used,
             others: (0..workers).filter(|it| *it != own).fold(MemoryUse::default(), add),
         }
     }

@@ -216,8 +216,8 @@ impl Worker {
         let waited = shared.now.duration_since(self.started_at);
         let is_late = waited >= NODES_WAIT_TIMEOUT;
         let follows_leader = || {
-            let watchdog = shared.segment.watchdog();
-            (watchdog.knows_nodes || is_late && watchdog.alive == 0) && !shared.segment.is_joining()
+            let watchdog = shared.segment.watchdog.get();
+            (watchdog.knows_nodes || is_late && watchdog.alive == 0) && !shared.segment.peers.is_joining()
         };
         (is_late || shared.cluster.primary.is_some())
             && (!shared.common.config.use_watchdog || waited >= LEADER_WAIT_TIMEOUT || follows_leader())
@@ -312,7 +312,7 @@ impl Worker {
     fn write_row(&mut self) {
         self.row.sessions = self.sessions.count() as u64;
         let shared = &self.sessions.shared;
-        shared.segment.set_worker(shared.worker, &self.row);
+        shared.segment.workers.set(shared.worker, &self.row);
     }
 
     fn on_signal(&mut self, signal: Signal) -> Option<i32> {
@@ -402,7 +402,7 @@ impl Worker {
             WorkerTask::Resume { client, session } => self.resumptions.callback(client, session)(),
             WorkerTask::Wake(worker) => {
                 // Fails if the worker has exited, which does not matter.
-                let pid = self.sessions.shared.segment.worker(worker).pid;
+                let pid = self.sessions.shared.segment.workers.get(worker).pid;
                 let _ = sys::process::send_signal(pid, sys::signals::WAKE);
             }
             WorkerTask::CloseIdleConnections(room) => self.send_to_supervisor(&Request::CloseIdle(room)),

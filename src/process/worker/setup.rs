@@ -69,8 +69,8 @@ impl Worker {
             started_at: shared.clock.unix_now,
             ..WorkerRow::default()
         };
-        context.segment.set_worker(context.index, &row);
-        context.segment.release_traffic_rows(context.index);
+        context.segment.workers.set(context.index, &row);
+        context.segment.traffic.release_rows(context.index);
         sys::title::set("wait for connection request");
         let places = context.config.sessions_per_child.max(1) as usize;
         let now = shared.now;
@@ -110,7 +110,7 @@ impl Worker {
         let known_switch = self.context.config.cluster_move.last_switch();
         self.context.reload();
         let record = &self.context.config.cluster_move;
-        if known_switch < self.context.segment.last_switch().min(record.last_switch()) {
+        if known_switch < self.context.segment.cluster_move.last_switch().min(record.last_switch()) {
             self.sessions.on_cluster_moved(&mut self.net, &record.changed_types);
         }
         self.commands.reload(&self.context.config);

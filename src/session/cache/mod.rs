@@ -190,10 +190,12 @@ impl ResultCache {
         let writer = view.default_node();
         // Replicated nodes have all commits before their clients learn of them.
         let has_all = |node| Some(node) == writer || ctx.routes.mode.replicates();
-        let commit = |node| if has_all(node) { segment.commits() } else { segment.replayed(node).1 };
+        let commit = |node| {
+            if has_all(node) { segment.commit_log.commits() } else { segment.commit_log.replayed(node).1 }
+        };
         let commits = view.nodes.iter().map(|node| (node.id, commit(node.id))).collect();
         // Read after the commits: if these include the invalidation by a new primary, it is visible here.
-        self.pending_entry = (segment.primary() == view.primary).then(|| {
+        self.pending_entry = (segment.nodes.primary() == view.primary).then(|| {
             Box::new(PendingEntry {
                 key,
                 table_slots,
@@ -287,7 +289,7 @@ impl ResultCache {
     /// Invalidates the results that a commit affects, before the client is told of the commit.
     #[inline(never)]
     fn invalidate_cached_results(&self, ctx: &Ctx<'_>) {
-        ctx.shared.segment.note_commit(&self.tables_to_invalidate.written(ctx));
+        ctx.shared.segment.commit_log.note_commit(&self.tables_to_invalidate.written(ctx));
     }
 
     /// Invalidates the results that a replicated request affects. The settings may have changed, too.
@@ -307,7 +309,10 @@ impl ResultCache {
     /// Marks the written tables as uncertain: running statements are abandoned and may still take effect.
     pub(crate) fn mark_writes_uncertain(&self, ctx: &Ctx<'_>) {
         if self.has_tables_to_invalidate() {
-            ctx.shared.segment.mark_uncertain(&self.tables_to_invalidate.written(ctx), ctx.shared.micros());
+            ctx.shared
+                .segment
+                .commit_log
+                .mark_uncertain(&self.tables_to_invalidate.written(ctx), ctx.shared.micros());
         }
     }
 
@@ -343,7 +348,7 @@ impl ResultCacheState {
         };
         let Some(entry) = self.pending_entry.take() else { return };
         let commit = entry.commits.iter().find(|(node, _)| Some(*node) == entry.node);
-        let same_primary = entry.primary == ctx.shared.segment.primary();
+        let same_primary = entry.primary == ctx.shared.segment.nodes.primary();
         if let (Some(answer), Some((_, commit)), Some(cache)) = (answer, commit, ctx.query_cache())
             && same_primary
             && cache.is_available()

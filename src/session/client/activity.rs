@@ -134,7 +134,7 @@ impl Ctx<'_> {
     #[inline(always)]
     pub(crate) fn set_status(&self, status: SessionStatus) {
         let (segment, worker, slot) = (self.shared.segment, self.shared.worker, self.client.slot().index());
-        segment.set_session_status(worker, slot, status);
+        segment.sessions.set_status(worker, slot, status);
         if self.client.identity.title_length > 0 {
             let state = match status {
                 SessionStatus::WaitForConnection => return sys::title::set("wait for connection request"),
@@ -158,7 +158,7 @@ impl Ctx<'_> {
             self.set_log_identity();
         }
         if self.client.is_active() {
-            let row = self.shared.segment.session(self.shared.worker, self.client.slot().index());
+            let row = self.shared.segment.sessions.get(self.shared.worker, self.client.slot().index());
             self.write_row(row.status, row.balance_node());
         }
     }
@@ -189,7 +189,7 @@ impl Ctx<'_> {
             self.client.activity.last_statement.clear();
             self.client.activity.last_statement.extend_from_slice(text);
             let shown = text.get(..MAX_LOGGED).unwrap_or(text);
-            self.shared.segment.set_session_statement(self.shared.worker, self.client.slot().index(), shown);
+            self.shared.segment.sessions.set_statement(self.shared.worker, self.client.slot().index(), shown);
         }
     }
 
@@ -238,7 +238,7 @@ impl Ctx<'_> {
         };
         row.set_key(self.client.identity.cancel_key.0, &self.client.identity.cancel_key.1);
         row.set_balance_node(balance_node);
-        self.shared.segment.set_session(self.shared.worker, self.client.slot().index(), &row);
+        self.shared.segment.sessions.set(self.shared.worker, self.client.slot().index(), &row);
     }
 }
 

@@ -97,10 +97,10 @@ impl Ctx<'_> {
         }
         self.set_status(SessionStatus::WaitForConnection);
         let (segment, worker, slot) = (self.shared.segment, self.shared.worker, self.client.slot.index());
-        segment.set_session(worker, slot, &SessionRow::default());
+        segment.sessions.set(worker, slot, &SessionRow::default());
         // Another user may get the slot.
-        segment.set_session_statement(worker, slot, b"");
-        segment.set_session_fingerprint(worker, slot, 0);
+        segment.sessions.set_statement(worker, slot, b"");
+        segment.sessions.set_fingerprint(worker, slot, 0);
     }
 }
 

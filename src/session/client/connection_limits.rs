@@ -51,7 +51,7 @@ impl Client {
             ];
             let keys = counted_keys(of_servers[0].name, of_servers[1].name);
             for (limit, key) in of_servers.into_iter().zip(keys) {
-                limits.push(Limit { elsewhere: ctx.shared.segment.usage_elsewhere(key), ..limit });
+                limits.push(Limit { elsewhere: ctx.shared.segment.peers.usage_elsewhere(key), ..limit });
             }
         }
         limits.retain(|limit| limit.max > 0);
@@ -67,7 +67,7 @@ impl Client {
             };
             counts_first && (limit.name_in_row)(row) == limit.name
         };
-        match ctx.shared.segment.count_sessions(counts) {
+        match ctx.shared.segment.sessions.count(counts) {
             others if others + limit.elsewhere < limit.max => Ok(()),
             _ => Err(format!(
                 "too many connections for {} \"{}\": {} is {}",

@@ -12,7 +12,7 @@ use crate::pool::{Checkout, CheckoutRequest, LoginNeed};
 use crate::pool::{InternalQuery, Pool};
 use crate::route::RouteConfig;
 use crate::session::worker::{Endpoint, WorkerState};
-use crate::shm::{LoginId, Segment, SessionCount, SessionStatus};
+use crate::shm::{LoginId, SessionCount, SessionStatus, catalog_place};
 use crate::types::{NodeId, PoolSlot};
 use crate::wire::backend::{self, TxStatus};
 
@@ -86,7 +86,7 @@ impl Ctx<'_> {
     /// Records that the client gets a notification, so that its later reads see the commit that has sent it.
     pub(crate) fn note_notification(&mut self) {
         // That commit may have no number: the sender may bypass pgbalancer, or still wait for its answer.
-        self.client.notified_commit = self.shared.segment.next_commit_number();
+        self.client.notified_commit = self.shared.segment.commit_log.next_commit_number();
         // client_idle_limit counts from the last notification: the client waits for the next one.
         self.client.note_activity(self.shared.now);
     }
@@ -94,12 +94,12 @@ impl Ctx<'_> {
     /// True if a server has accepted this login within `login_cache_ttl`.
     pub(crate) fn is_recent_login(&self, id: LoginId) -> bool {
         let oldest = self.shared.micros_before(self.config.login_cache_ttl);
-        self.shared.segment.login_accepted_at(id).is_some_and(|at| at > oldest)
+        self.shared.segment.logins.accepted_at(id).is_some_and(|at| at > oldest)
     }
 
     /// Returns the catalog epoch of the session's database.
     pub(crate) fn catalog_epoch(&self) -> u64 {
-        self.shared.segment.catalog_epoch(Segment::catalog_place(self.client.key().dbname()))
+        self.shared.segment.catalog.epoch(catalog_place(self.client.key().dbname()))
     }
 
     /// Returns the environment for a step of this client's session.
@@ -141,7 +141,7 @@ impl Ctx<'_> {
         let (client, shared) = (&mut *self.client, &*self.shared);
         (client.stage, client.cluster_wait) = (Some(stage), None);
         client.activity.counts =
-            shared.segment.traffic_counts(shared.worker, client.user(), &client.key().database);
+            shared.segment.traffic.counts(shared.worker, client.user(), &client.key().database);
         client.activity.statistics = Statistics::new(client);
         client.count(SessionCount::Logins, 1);
         client.count(SessionCount::ServerAssignments, servers as u64);

@@ -104,12 +104,12 @@ impl Client {
 
 impl Ctx<'_> {
     pub(crate) fn count_statement(&mut self, node: NodeId, query: &ParsedQuery, rule: u8) {
-        let counters = self.shared.segment.counters(self.shared.worker, node);
+        let counters = self.shared.segment.counters.of(self.shared.worker, node);
         let class = query.statements.first().map_or(CounterClass::Other, statement_class);
         let counter = match class {
             CounterClass::Select => {
                 if self.shared.cluster.primary == Some(node) {
-                    self.shared.segment.count_primary_read(self.shared.worker, rule);
+                    self.shared.segment.routing.count_primary_read(self.shared.worker, rule);
                 }
                 &counters.select
             }
@@ -125,7 +125,7 @@ impl Ctx<'_> {
     /// Counts a finished transaction, also that of a single statement.
     #[inline(always)]
     pub(crate) fn count_transaction(&self, node: NodeId, committed: bool) {
-        let counters = self.shared.segment.counters(self.shared.worker, node);
+        let counters = self.shared.segment.counters.of(self.shared.worker, node);
         let counter = if committed { counters.committed } else { counters.aborted };
         counter.fetch_add(1, Relaxed);
         self.client.count(SessionCount::Transactions, 1);
@@ -140,13 +140,13 @@ impl Ctx<'_> {
             Checkout::Opening(slot) => is_reset(*slot),
             Checkout::Failed(_) | Checkout::Full => false,
         };
-        let counters = self.shared.segment.counters(self.shared.worker, node);
+        let counters = self.shared.segment.counters.of(self.shared.worker, node);
         let counter = if is_there { counters.pool_hits } else { counters.pool_misses };
         counter.fetch_add(1, Relaxed);
     }
 
     pub(crate) fn count_error(&self, node: NodeId, fields: &ErrorFields<'_>) {
-        let counters = self.shared.segment.counters(self.shared.worker, node);
+        let counters = self.shared.segment.counters.of(self.shared.worker, node);
         let counter = match fields.severity_nonlocalized.unwrap_or(fields.severity) {
             b"PANIC" => &counters.panic,
             b"FATAL" => &counters.fatal,
@@ -154,7 +154,7 @@ impl Ctx<'_> {
         };
         counter.fetch_add(1, Relaxed);
         if fields.code == b"53100" {
-            self.shared.segment.note_full_disk(node);
+            self.shared.segment.nodes.note_full_disk(node);
         }
     }
 

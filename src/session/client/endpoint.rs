@@ -53,7 +53,7 @@ impl Home {
     fn choose(&mut self, shared: &WorkerState, endpoint: &Endpoint, may_move: bool) {
         let cluster = &*shared.cluster;
         self.failed.retain(|(_, until)| shared.now < *until);
-        let is_allowed = |node: &NodeView| match shared.segment.node(node.id).probe.pg_role {
+        let is_allowed = |node: &NodeView| match shared.segment.nodes.get(node.id).probe.pg_role {
             _ if node.is_primary => endpoint.config.read_only_fallback,
             // A node of unknown role may be the primary. But one failed check must not end transactions.
             PgRole::Unknown if self.node != Some(node.id) => false,
@@ -213,7 +213,7 @@ impl Ctx<'_> {
 
     /// Returns why the session does not use a node any more.
     pub(crate) fn why_unusable(&self, node: NodeId) -> String {
-        let row = self.shared.segment.node(node);
+        let row = self.shared.segment.nodes.get(node);
         match row.reason.as_str() {
             _ if self.shared.cluster.is_removed(node) => "the node was removed from the configuration",
             _ if self.view.is_removed(node) => "the read-only session has left the node",

@@ -21,7 +21,7 @@ impl Client {
         }
         let (idle, config) =
             (now.saturating_duration_since(self.last_active()), &self.endpoint(shared).config);
-        if shared.segment.are_clients_blocked()
+        if shared.segment.recovery.are_clients_blocked()
             && config.client_idle_limit_in_recovery.is_some_and(|limit| idle >= limit)
         {
             return Some(("connection terminated due to online recovery", None));

@@ -119,7 +119,7 @@ impl Ctx<'_> {
     ) -> Option<Call> {
         self.client.count_wait(self.shared.now);
         let statement = self.tracked_statement(query, text)?;
-        self.shared.segment.set_session_fingerprint(
+        self.shared.segment.sessions.set_fingerprint(
             self.shared.worker,
             self.client.slot().index(),
             query.fingerprint(text).key,
@@ -134,7 +134,7 @@ impl Ctx<'_> {
 
     /// Counts an error that the client gets from pgbalancer, and not from a server.
     pub(crate) fn count_own_error(&self) {
-        self.shared.segment.count_failure(CountedFailure::OwnError);
+        self.shared.segment.failures.count(CountedFailure::OwnError);
     }
 
     /// Records a statement that may pin the session, which shows only after its transaction.

@@ -127,18 +127,18 @@ impl Ctx<'_> {
         };
         let (segment, worker, slot) = (&self.shared.segment, self.shared.worker, self.client.slot().index());
         // A waiting message is retried: the wait has begun before.
-        if segment.session_status(worker, slot) != status {
+        if segment.sessions.status(worker, slot) != status {
             let text = self.client.waiting_statement(message);
             let statement = String::from_utf8_lossy(text.get(..WaitRow::STATEMENT).unwrap_or(text));
             let row = WaitRow { since_millis: clock::unix_millis(), statement: (&*statement).into() };
-            segment.set_session_wait(worker, slot, status, &row);
+            segment.sessions.set_wait(worker, slot, status, &row);
             self.client.note_wait_start(self.shared.now);
         }
     }
 
     /// Ends the report of a wait if the message was answered without a server.
     pub(crate) fn hide_wait(&mut self, transaction: TxStatus) {
-        let status = self.shared.segment.session_status(self.shared.worker, self.client.slot().index());
+        let status = self.shared.segment.sessions.status(self.shared.worker, self.client.slot().index());
         if status.is_waiting() && self.client.is_active() {
             self.client.count_wait(self.shared.now);
             self.update_status(transaction);

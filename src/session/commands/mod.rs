@@ -95,10 +95,10 @@ impl Caller {
     ) -> Result<admin::Reply, admin::AdminError> {
         // The report includes this session and its current status.
         let (segment, worker, slot) = (ctx.shared.segment, ctx.shared.worker, ctx.client.slot().index());
-        let before = segment.session_status(worker, slot);
-        segment.set_session_status(worker, slot, SessionStatus::ExecuteCommand);
+        let before = segment.sessions.status(worker, slot);
+        segment.sessions.set_status(worker, slot, SessionStatus::ExecuteCommand);
         let reply = admin::handle(request, &self.admin_context(ctx));
-        segment.set_session_status(worker, slot, before);
+        segment.sessions.set_status(worker, slot, before);
         reply
     }
 

@@ -33,13 +33,15 @@ impl StoppedNodes {
     pub(super) fn detach(&mut self, ctx: &mut Ctx<'_>) -> Result<(), WaitFor> {
         let now = ctx.shared.now;
         let is_up = |node: &NodeId| {
-            let row = ctx.shared.segment.node(*node);
+            let row = ctx.shared.segment.nodes.get(*node);
             row.status.is_used() || row.probe.pg_status == PgStatus::Up
         };
         match self {
             StoppedNodes::Untested if may_detach(ctx) => {
                 let mut backends = ctx.config.backends();
-                backends.retain(|it| it.allow_to_failover && ctx.shared.segment.node(it.id).status.is_used());
+                backends.retain(|it| {
+                    it.allow_to_failover && ctx.shared.segment.nodes.get(it.id).status.is_used()
+                });
                 let check = Arc::new(PortCheck { backends, stopped: OnceLock::new() });
                 ctx.shared.tasks.push(WorkerTask::CheckPorts(Arc::clone(&check)));
                 *self = StoppedNodes::Testing(check, now + LIMIT);

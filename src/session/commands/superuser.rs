@@ -64,8 +64,8 @@ impl Commands {
             return Err(WaitFor::SuperuserCheck.into());
         };
         match answer {
-            Ok(true) => ctx.shared.segment.record_accepted_login(superuser_id(ctx), ctx.shared.micros()),
-            _ => ctx.shared.segment.forget_accepted_login(superuser_id(ctx)),
+            Ok(true) => ctx.shared.segment.logins.record_accepted(superuser_id(ctx), ctx.shared.micros()),
+            _ => ctx.shared.segment.logins.forget_accepted(superuser_id(ctx)),
         }
         let Err(why) = answer else { return Ok(()) };
         let text = format!("no server has confirmed that the user is a superuser: {why}");
@@ -90,7 +90,7 @@ fn is_operator(ctx: &Ctx<'_>) -> bool {
 }
 
 fn superuser_id(ctx: &Ctx<'_>) -> LoginId {
-    ctx.shared.segment.superuser_id(ctx.view.default_node(), &ctx.client.key().user)
+    ctx.shared.segment.logins.superuser_id(ctx.view.default_node(), &ctx.client.key().user)
 }
 
 fn start_superuser_check(ctx: &mut Ctx<'_>, command: &ConsoleCommand) -> Arc<SuperuserCheck> {

@@ -36,7 +36,7 @@ impl Commands {
         match self.take_command_progress() {
             CommandProgress::Finished(result) => {
                 if *command == Command::Pause {
-                    self.own_pause = ctx.shared.segment.pause();
+                    self.own_pause = ctx.shared.segment.pause.number();
                 }
                 Ok(result.map(|()| command.tag()).into())
             }
@@ -52,7 +52,7 @@ impl Commands {
     pub(super) fn ends_own_pause(&self, ctx: &Ctx<'_>, command: &Command) -> bool {
         *command == Command::Resume
             && self.own_pause.is_some()
-            && self.own_pause == ctx.shared.segment.pause()
+            && self.own_pause == ctx.shared.segment.pause.number()
     }
 
     /// Returns the progress of the command at the head of the input; its result is returned once.

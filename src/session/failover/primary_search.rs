@@ -122,6 +122,6 @@ fn are_roles_unknown(shared: &WorkerState) -> bool {
             .cluster
             .nodes
             .iter()
-            .all(|node| shared.segment.node(node.id).probe.pg_role == PgRole::Unknown)
+            .all(|node| shared.segment.nodes.get(node.id).probe.pg_role == PgRole::Unknown)
         && !shared.common.config.backends().iter().any(|backend| backend.always_primary)
 }

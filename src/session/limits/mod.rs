@@ -419,6 +419,6 @@ fn is_running_internal_query(ctx: &Ctx<'_>, servers: &Servers) -> bool {
 }
 
 fn report_time_limit(ctx: &Ctx<'_>, limit: TimeLimit) {
-    ctx.shared.segment.count_failure(limit.counter());
+    ctx.shared.segment.failures.count(limit.counter());
     crate::log!(Log, "{} ({})", limit.error().1, limit.parameter());
 }

@@ -440,7 +440,7 @@ impl Login {
     }
 
     pub(super) fn reject_password(&self, ctx: &mut Ctx<'_>, why: &str) {
-        ctx.shared.segment.record_password_mismatch(&ctx.client.key().user, ctx.shared.micros());
+        ctx.shared.segment.logins.record_password_mismatch(&ctx.client.key().user, ctx.shared.micros());
         let text = format!("password authentication failed for user \"{}\"", ctx.client.key().user);
         self.reject_authentication(ctx, "28P01", &text, why);
     }
@@ -459,7 +459,7 @@ impl Login {
         if self.is_throttled(ctx) {
             return self.reject_throttled(ctx);
         }
-        ctx.shared.segment.count_failure(CountedFailure::Client);
+        ctx.shared.segment.failures.count(CountedFailure::Client);
         ctx.fatal_later(code, text);
     }
 
@@ -469,11 +469,11 @@ impl Login {
     pub(super) fn is_throttled(&self, ctx: &Ctx<'_>) -> bool {
         let (shared, from) = (&ctx.shared, ctx.client.peer().ip());
         let delay = ctx.config.auth_failure_delay();
-        delay > 0 && shared.segment.is_throttled(from, delay, shared.micros())
+        delay > 0 && shared.segment.throttle.is_throttled(from, delay, shared.micros())
     }
 
     pub(super) fn reject_throttled(&self, ctx: &mut Ctx<'_>) {
-        ctx.shared.segment.count_failure(CountedFailure::Client);
+        ctx.shared.segment.failures.count(CountedFailure::Client);
         ctx.fatal("53300", TOO_MANY_FAILED_LOGINS);
     }
 
@@ -484,7 +484,7 @@ impl Login {
         let (user, database) = (&key.user, &key.database);
         let why = format!("{what} for host \"{host}\", user \"{user}\", database \"{database}\", SSL {tls}");
         let hint = "see pgpool log for details";
-        ctx.shared.segment.count_failure(CountedFailure::Client);
+        ctx.shared.segment.failures.count(CountedFailure::Client);
         ctx.fatal_with("28000", "client authentication failed", Some(&why), Some(hint));
     }
 }

@@ -114,7 +114,7 @@ impl Login {
             Some(login) if is_recent && needs_no_connection && !self.must_verify_database(ctx) => {
                 return self.continue_startup(ctx, login);
             }
-            Some(_) if must_log_in && !ctx.shared.segment.claim_login(id, ctx.shared.micros()) => {
+            Some(_) if must_log_in && !ctx.shared.segment.logins.claim(id, ctx.shared.micros()) => {
                 self.core.servers.queue_behind_login();
                 return ctx.pool.wait_for_claimed_login(id, ctx.client.slot());
             }
@@ -279,7 +279,7 @@ impl Login {
             self.reject_password(ctx, &why);
         } else if let Some(answer) = &failure.server_error {
             if failure.kind == FailureKind::Denied {
-                ctx.shared.segment.count_failure(CountedFailure::Client);
+                ctx.shared.segment.failures.count(CountedFailure::Client);
             }
             // Return the server's own error, as a direct connection would.
             ctx.client.end(Ending::Message(answer.clone()));
@@ -288,7 +288,7 @@ impl Login {
         {
             self.reject_password(ctx, &failure.text);
         } else {
-            ctx.shared.segment.count_failure(CountedFailure::Client);
+            ctx.shared.segment.failures.count(CountedFailure::Client);
             let text = format!("failed to authenticate with backend {node}");
             ctx.fatal_with("28000", &text, Some(&failure.text), None);
         }

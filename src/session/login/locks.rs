@@ -87,7 +87,7 @@ fn can_read_roles(ctx: &Ctx<'_>) -> bool {
 /// Sends the error of PostgreSQL. The next attempt asks the server again.
 fn reject_role(ctx: &mut Ctx<'_>, why: &str) {
     let user = &ctx.client.key().user;
-    ctx.shared.segment.record_password_mismatch(user, ctx.shared.micros());
-    ctx.shared.segment.count_failure(CountedFailure::Client);
+    ctx.shared.segment.logins.record_password_mismatch(user, ctx.shared.micros());
+    ctx.shared.segment.failures.count(CountedFailure::Client);
     ctx.fatal("28000", &format!("role \"{user}\" {why}"));
 }

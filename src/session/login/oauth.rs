@@ -18,7 +18,7 @@ impl Login {
     /// Asks the client for a token, unless others could read it.
     pub(super) fn request_token(&mut self, ctx: &mut Ctx<'_>, options: Arc<OAuth>) {
         if !self.tls.is_on() && ctx.client.peer().ip().is_some() {
-            ctx.shared.segment.count_failure(CountedFailure::Client);
+            ctx.shared.segment.failures.count(CountedFailure::Client);
             return ctx.fatal("28000", "OAuth authentication requires TLS or a Unix socket");
         }
         if options.token_as_password {

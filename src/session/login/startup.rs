@@ -209,7 +209,7 @@ impl Login {
             return self.complete(ctx, Stage::ReplicationStream);
         }
         if super::options::may_change_commits(ctx.client.key()) {
-            ctx.shared.segment.note_local_commits();
+            ctx.shared.segment.commit_log.note_local_commits();
         }
         let mut parameters = login.parameters.clone();
 

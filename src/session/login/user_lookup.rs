@@ -223,7 +223,9 @@ impl Login {
             }
             Question::Password => expiry,
         };
-        ctx.shared.micros_before(expiry).max(ctx.shared.segment.password_mismatch_at(&ctx.client.key().user))
+        ctx.shared
+            .micros_before(expiry)
+            .max(ctx.shared.segment.logins.password_mismatch_at(&ctx.client.key().user))
     }
 
     fn on_user_record(&mut self, ctx: &mut Ctx<'_>, purpose: Purpose, record: &UserRecord) {

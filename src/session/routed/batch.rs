@@ -181,7 +181,7 @@ impl Routed {
             BatchObstacle::NoPartner
         };
         let obstacle = obstacle.unwrap_or(otherwise);
-        ctx.shared.segment.count_obstacle(ctx.shared.worker, ObstacleEffect::Unbatched, obstacle);
+        ctx.shared.segment.routing.count_obstacle(ctx.shared.worker, ObstacleEffect::Unbatched, obstacle);
         if let Some(statement) = ctx.tracked_statement(query, text) {
             statement.slot().add(StatementCount::Obstacle(obstacle), 1);
         }
@@ -396,7 +396,7 @@ impl Routed {
         let response = answer.map_or(Some([&[][..]; 2]), |answer| member.response(ctx, answer));
         let Some(response) = response.filter(|_| self.core.servers.leave_batch(member.number)) else {
             // The columns have changed, or the session has left the batch to be routed again.
-            ctx.shared.segment.counters(ctx.shared.worker, node).repeated_reads.fetch_add(1, Relaxed);
+            ctx.shared.segment.counters.of(ctx.shared.worker, node).repeated_reads.fetch_add(1, Relaxed);
             return self.on_batch_abandoned(ctx, member.number, true);
         };
         self.interruption = None;

@@ -531,7 +531,7 @@ impl Routed {
         parameter: u16,
     ) -> Result<(NodeId, WriteKind), Halt> {
         let pid = frontend::bound_integer(body, parameter).ok().flatten();
-        let node = pid.and_then(|pid| ctx.shared.segment.node_of_process(pid));
+        let node = pid.and_then(|pid| ctx.shared.segment.connections.node_of_process(pid));
         // On the write node, normal routing also tells what the statement writes.
         let is_routed = |node| {
             self.core.requests.batch_node() == Some(node) && self.core.state.write_node(ctx) == Some(node)

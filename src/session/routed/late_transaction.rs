@@ -81,7 +81,11 @@ impl Routed {
             }
         }
         if self.core.state.transaction().is_none() {
-            ctx.shared.segment.count_obstacle(ctx.shared.worker, ObstacleEffect::TransactionStart, obstacle);
+            ctx.shared.segment.routing.count_obstacle(
+                ctx.shared.worker,
+                ObstacleEffect::TransactionStart,
+                obstacle,
+            );
         }
         self.start_late_transaction(ctx)?;
         Ok(None)

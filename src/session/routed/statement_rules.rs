@@ -123,7 +123,7 @@ impl Routed {
         let name = ctx.shared.rules.rule(id).map(|rule| rule.name).unwrap_or_default();
         let text = format!("waited {} s in the queue of rule \"{name}\"", waited.as_secs());
         crate::log!(Log, "could not run statement: {text}");
-        ctx.shared.segment.count_failure(CountedFailure::QueryWaitTimeout);
+        ctx.shared.segment.failures.count(CountedFailure::QueryWaitTimeout);
         Halt::reject(WAITED_TOO_LONG, text)
     }
 

@@ -67,7 +67,7 @@ impl TransactionTime {
     pub(super) fn begin(&mut self, ctx: &Ctx<'_>) {
         self.end();
         self.is_watched = true;
-        self.commit_at_begin = ctx.shared.segment.commits();
+        self.commit_at_begin = ctx.shared.segment.commit_log.commits();
     }
 
     pub(super) fn end(&mut self) {
@@ -147,7 +147,7 @@ impl TransactionTime {
     fn check_later_time(&self, ctx: &Ctx<'_>) -> Result<(), Halt> {
         let (segment, dbname) = (&ctx.shared.segment, ctx.client.key().dbname());
         let newest = match self.early_reads.len() {
-            MAX_READS.. => Some(segment.newest_commit(dbname)),
+            MAX_READS.. => Some(segment.commit_log.newest_commit(dbname)),
             _ => self.early_reads.iter().map(|read| read.required_commit(segment, || dbname)).max(),
         };
         if newest.is_none_or(|newest| ctx.routes.must_announce_commits() && newest <= self.commit_at_begin) {

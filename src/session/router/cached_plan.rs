@@ -154,7 +154,7 @@ fn required_commit(ctx: &Ctx<'_>, query: &ParsedQuery) -> u64 {
     }
     let segment = &ctx.shared.segment;
     ctx.client.plan_of(query).map_or_else(
-        || segment.last_write(),
+        || segment.commit_log.last_write(),
         |plan| plan.required_commit(segment, || ctx.client.key().dbname()),
     )
 }

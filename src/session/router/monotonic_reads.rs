@@ -38,12 +38,16 @@ share_default!(ReadHistory);
 impl ReadHistory {
     /// Returns the commit that a standby must have for the next read.
     pub(super) fn required_commit(&self, segment: &Segment, standby: NodeId) -> u64 {
-        if self.last_node == Some((standby, segment.replay_epoch(standby))) { 0 } else { self.commit }
+        if self.last_node == Some((standby, segment.commit_log.replay_epoch(standby))) {
+            0
+        } else {
+            self.commit
+        }
     }
 
     /// True if the standby is known to have all that the session has seen.
     fn allows(&self, segment: &Segment, standby: NodeId) -> bool {
-        self.required_commit(segment, standby) <= segment.replayed(standby).1
+        self.required_commit(segment, standby) <= segment.commit_log.replayed(standby).1
     }
 
     pub(super) fn home(&self) -> Option<NodeId> {
@@ -69,7 +73,7 @@ impl Router {
         if ctx.routes.monotonic_reads && shows_data(query, text) {
             let (segment, reads) = (&ctx.shared.segment, &mut *self.reads);
             // A snapshot or a portal can lead a statement to a standby that lacks what the session has seen.
-            let last_node = node.map(|node| (node, segment.replay_epoch(node)));
+            let last_node = node.map(|node| (node, segment.commit_log.replay_epoch(node)));
             reads.last_node = last_node.filter(|(node, _)| reads.allows(segment, *node));
             reads.commit = RUNNING;
         }
@@ -82,7 +86,7 @@ impl Router {
             && reads.commit == RUNNING
             && requests.is_all_answered()
         {
-            reads.commit = ctx.shared.segment.commits() + 1;
+            reads.commit = ctx.shared.segment.commit_log.commits() + 1;
         }
     }
 

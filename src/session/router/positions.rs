@@ -39,12 +39,12 @@ impl Router {
         match (question, lsn) {
             (Question::InsertLsn, Some(lsn)) => {
                 self.has_asked_primary = true;
-                shared.segment.record_primary_position(commits, lsn);
+                shared.segment.commit_log.record_primary_position(commits, lsn);
                 shared.position_queries.record(commits, lsn);
                 state.writes_mut().note_primary_position(ctx.view.primary, lsn);
             }
             (Question::ReplayLsn(node, needed), Some(lsn)) => {
-                shared.segment.note_replayed(*node, lsn);
+                shared.segment.commit_log.note_replayed(*node, lsn);
                 // Strict reads share their queries, so only those to a lagging standby need a limit.
                 if lsn < *needed || !has_waited && ctx.routes.read_after_write != ReadAfterWrite::Strict {
                     shared.observed.lagging_standbys_mut().add(*node, shared.now);
@@ -128,7 +128,8 @@ impl Router {
         [drawn].into_iter().chain(others).find(|node| {
             let seen =
                 if ctx.routes.monotonic_reads { self.reads.required_commit(segment, *node) } else { 0 };
-            written.max(seen) <= segment.replayed(*node).1 && core.servers.is_node_responsive(ctx, *node)
+            written.max(seen) <= segment.commit_log.replayed(*node).1
+                && core.servers.is_node_responsive(ctx, *node)
         })
     }
 
@@ -147,7 +148,8 @@ impl Router {
     /// without BEGIN.
     #[cold]
     fn commit_for_snapshot(&self, ctx: &Ctx<'_>, state: &ServerState, required_commit: u64) -> u64 {
-        let newest = ctx.shared.segment.newest_commit(ctx.client.key().dbname()).max(required_commit);
+        let newest =
+            ctx.shared.segment.commit_log.newest_commit(ctx.client.key().dbname()).max(required_commit);
         let is_retry = self.has_asked_primary || self.positions_queried;
         state.transaction().map_or(newest, |tx| tx.fix_snapshot_commit(newest, is_retry))
     }
@@ -156,7 +158,7 @@ impl Router {
     #[inline]
     fn has_commits_of_session(&self, ctx: &Ctx<'_>, core: &Core, standby: NodeId) -> Result<bool, Question> {
         let (segment, notified) = (&ctx.shared.segment, ctx.client.notified_commit());
-        let lacks_notified = notified > 0 && notified > segment.replayed(standby).1;
+        let lacks_notified = notified > 0 && notified > segment.commit_log.replayed(standby).1;
         let mut needed = match core.state.writes().last_commit() {
             LastCommit::None if !lacks_notified => return Ok(true),
             LastCommit::None => Some(0),
@@ -165,7 +167,7 @@ impl Router {
         };
         if lacks_notified {
             // One position must cover both: a read with WAIT FOR LSN is not checked again.
-            let (known, lsn) = segment.known_position();
+            let (known, lsn) = segment.commit_log.known_position();
             needed = if notified <= known { needed.map(|own| own.max(lsn)) } else { None };
         }
         self.has_position(ctx, core, standby, needed)
@@ -181,10 +183,10 @@ impl Router {
         purpose: Option<Move>,
     ) -> Result<bool, Question> {
         let segment = &ctx.shared.segment;
-        if commit <= segment.replayed(standby).1 || commit == RUNNING {
+        if commit <= segment.commit_log.replayed(standby).1 || commit == RUNNING {
             return Ok(commit != RUNNING);
         }
-        let (known, lsn) = segment.known_position();
+        let (known, lsn) = segment.commit_log.known_position();
         let result = self.has_position(ctx, core, standby, (commit <= known).then_some(lsn));
         let (Err(question), Some(purpose)) = (&result, purpose) else { return result };
         // A read that has another node must not wait for a connection to this one.
@@ -213,10 +215,10 @@ impl Router {
                 && core.state.write_node(ctx) == ctx.view.primary;
             return if may_ask { Err(Question::InsertLsn) } else { Ok(false) };
         };
-        let (replayed, _) = shared.segment.replayed(standby);
+        let (replayed, _) = shared.segment.commit_log.replayed(standby);
         if replayed >= needed {
             // Lets the next read decide by the commit number.
-            shared.segment.note_replayed(standby, replayed);
+            shared.segment.commit_log.note_replayed(standby, replayed);
             return Ok(true);
         }
         // The query runs before the client's transaction begins there, so that its snapshot is not too old.
@@ -247,17 +249,17 @@ impl Router {
         let primary = ctx.view.primary?;
         let standby = self.read_node(ctx, core, class).filter(|node| *node != primary)?;
         let segment = &ctx.shared.segment;
-        let (replayed, commit) = segment.replayed(standby);
-        let required = segment.last_commit_in(table_slots).max(ctx.client.notified_commit());
+        let (replayed, commit) = segment.commit_log.replayed(standby);
+        let required = segment.commit_log.last_commit_in(table_slots).max(ctx.client.notified_commit());
         if required <= commit {
             return None;
         }
-        let (known, lsn) = segment.known_position();
+        let (known, lsn) = segment.commit_log.known_position();
         if known < required {
             return Some(Question::InsertLsn);
         }
         if replayed >= lsn {
-            segment.note_replayed(standby, replayed);
+            segment.commit_log.note_replayed(standby, replayed);
             return None;
         }
         Some(Question::ReplayLsn(standby, lsn))

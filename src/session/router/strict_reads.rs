@@ -38,7 +38,7 @@ impl Router {
 
     fn arrival(&mut self, ctx: &Ctx<'_>) -> &mut Arrival {
         self.arrival.get_or_insert_with(|| Arrival {
-            commit: ctx.shared.segment.commits() + 1,
+            commit: ctx.shared.segment.commit_log.commits() + 1,
             at: ctx.shared.now,
             standby: 0,
         })

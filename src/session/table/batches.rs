@@ -79,7 +79,8 @@ impl SessionTable {
     ) {
         let Some((conn, node)) = self.pool.peek(pool_slot).map(|it| (it.conn, it.node)) else { return };
         wire.send(conn, &builder.finish_messages());
-        let (counters, size) = (self.shared.segment.counters(self.shared.worker, node), members.len() as u64);
+        let (counters, size) =
+            (self.shared.segment.counters.of(self.shared.worker, node), members.len() as u64);
         let (batches, statements) = if members.first().is_some_and(|member| member.query().is_insert()) {
             if let Some(connection) = self.pool.get(pool_slot)
                 && members.iter().any(|it| it.plan().effects.sequences.may_advance)

@@ -150,7 +150,7 @@ impl SessionTable {
 
     fn end_insert_batch(&mut self, wire: &mut dyn Transport, batch: &InsertBatch, fate: Fate<'_>) {
         let (counters, size) =
-            (self.shared.segment.counters(self.shared.worker, batch.node), batch.members.len() as u64);
+            (self.shared.segment.counters.of(self.shared.worker, batch.node), batch.members.len() as u64);
         if let Fate::RolledBack = fate {
             counters.repeated_inserts.fetch_add(size, Relaxed);
         }

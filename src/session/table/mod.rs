@@ -157,7 +157,7 @@ impl SessionTable {
     /// Updates time and cluster state before events are handled; returns whether the state has changed.
     pub fn refresh_cluster_view(&mut self, wire: &mut dyn Transport, now: Instant) -> bool {
         self.shared.now = now;
-        let generation = self.shared.segment.generation();
+        let generation = self.shared.segment.generation.get();
         let has_changed = generation != self.shared.generation;
         if has_changed {
             self.shared.generation = generation;
@@ -177,7 +177,7 @@ impl SessionTable {
         let view = &self.shared.cluster;
 
         self.pool.drop_idle(wire, |backend| !view.is_usable(backend.node));
-        self.pool.follow_limit_share(wire, self.shared.segment.limit_share());
+        self.pool.follow_limit_share(wire, self.shared.segment.peers.limit_share());
         self.close_misplaced_insert_batches(wire);
         self.run_steps(
             wire,
@@ -199,7 +199,7 @@ impl SessionTable {
     #[inline]
     pub fn may_have_resumed(&self) -> bool {
         let WorkerState { cluster: view, segment, generation, .. } = &self.shared;
-        (view.paused || !view.held_databases.is_empty()) && segment.generation() != *generation
+        (view.paused || !view.held_databases.is_empty()) && segment.generation.get() != *generation
     }
 
     /// True if no transaction may begin now.
@@ -214,14 +214,18 @@ impl SessionTable {
             return;
         }
         let is_held = view.hold == QueryHold::Transactions;
-        let hold = Some(segment.hold()).filter(|(hold, _)| is_held && *hold == QueryHold::Transactions);
-        let hold = hold.map(|(_, number)| number).filter(|number| segment.drained_hold(worker) != *number);
-        let pause = segment.pause().filter(|number| view.paused && segment.drained_pause(worker) != *number);
+        let hold = Some(segment.pause.hold()).filter(|(hold, _)| is_held && *hold == QueryHold::Transactions);
+        let hold =
+            hold.map(|(_, number)| number).filter(|number| segment.pause.drained_hold(worker) != *number);
+        let pause = segment
+            .pause
+            .number()
+            .filter(|number| view.paused && segment.pause.drained_pause(worker) != *number);
         let is_wanted = hold.is_some() || pause.is_some();
         let is_idle = || !self.has_batches() && self.sessions().all(|it| it.session.is_idle());
         if is_wanted && is_idle() {
-            hold.into_iter().for_each(|number| segment.set_drained_hold(worker, number));
-            pause.into_iter().for_each(|number| segment.set_drained_pause(worker, number));
+            hold.into_iter().for_each(|number| segment.pause.set_drained_hold(worker, number));
+            pause.into_iter().for_each(|number| segment.pause.set_drained_pause(worker, number));
         }
     }
 
@@ -295,7 +299,7 @@ impl SessionTable {
         self.shared.rules.request_check();
         self.tick_listeners(wire);
         self.limit_unfinished_logins(wire, !self.has_free_slot());
-        self.shared.segment.copy_totals(self.shared.worker, self.shared.micros());
+        self.shared.segment.traffic.copy_totals(self.shared.worker, self.shared.micros());
         // Each session that must end sets it again.
         self.shared.ends_sessions = self.shared.drained_percent > 0;
         self.run_steps(wire, |_, _| true, |session, ctx| session.tick(ctx, now));
@@ -303,7 +307,7 @@ impl SessionTable {
 
     /// A reload changes the level of open sessions, too, and no server reports that. Their transactions must not begin late.
     fn follow_server_isolation(&mut self) {
-        let probe = self.shared.cluster.primary.map(|node| self.shared.segment.node(node).probe);
+        let probe = self.shared.cluster.primary.map(|node| self.shared.segment.nodes.get(node).probe);
         let Some(level) = probe.and_then(|it| Isolation::parse(it.default_isolation.as_str())) else {
             return;
         };
@@ -348,7 +352,7 @@ impl SessionTable {
         // The bytes may confirm a commit. Without the lease, their connection is closed first.
         if self.shared.cluster.is_leased
             && matches!(owner, Owner::Backend(_))
-            && !self.shared.segment.has_write_lease(self.shared.cluster.primary)
+            && !self.shared.segment.lease.is_valid_for(self.shared.cluster.primary)
         {
             self.update_cluster_view(wire);
         }
@@ -365,7 +369,7 @@ impl SessionTable {
                     self.pool.on_received(wire, slot, bytes, self.shared.now);
                     if self.pool.peek(slot).is_none() {
                         // The pool has closed it after the last error of its server, so `on_closed` will not follow.
-                        self.shared.segment.forget_replayed(node);
+                        self.shared.segment.commit_log.forget_replayed(node);
                     }
                     return;
                 }
@@ -412,7 +416,7 @@ impl SessionTable {
                 let Some(backend) = self.backend(id, slot) else { return };
                 let (lost, node) = (LostConnection::of(backend, reason), backend.node);
                 // A standby that has crashed replays its WAL again, perhaps before the next check notices the crash.
-                self.shared.segment.forget_replayed(node);
+                self.shared.segment.commit_log.forget_replayed(node);
                 match self.pool.on_closed(wire, slot, reason, self.shared.now) {
                     Some((Holder::Session(session), _)) => {
                         self.run_step(wire, session, |session, ctx| session.on_backend_closed(ctx, lost));
@@ -629,7 +633,7 @@ impl SessionTable {
         self.shared.forget_session(slot);
         self.shared.listeners.remove_session(&mut self.pool, wire, slot);
         // The old cancel key must not affect the next session in this slot.
-        self.shared.segment.set_session(self.shared.worker, slot.index(), &SessionRow::default());
+        self.shared.segment.sessions.set(self.shared.worker, slot.index(), &SessionRow::default());
         if !self.free_slots.contains(&slot) {
             self.free_slots.push(slot);
             self.ended_slots.push(slot);

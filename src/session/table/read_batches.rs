@@ -203,7 +203,7 @@ impl SessionTable {
         };
         batch.members.iter().take(suspects).for_each(|member| member.plan().batch_limit.exclude());
         self.give_up_substitutes(batch, obstacle);
-        let repeated = self.shared.segment.counters(self.shared.worker, batch.node).repeated_reads;
+        let repeated = self.shared.segment.counters.of(self.shared.worker, batch.node).repeated_reads;
         repeated.fetch_add(batch.members.len() as u64, Relaxed);
         for (at, member) in std::mem::take(&mut batch.members).into_iter().enumerate() {
             if let Some(measurement) = member.measurement() {

@@ -21,7 +21,7 @@ fn waiting_read() -> SessionFixture {
 #[test]
 fn later_ddl_does_not_prolong_the_wait() {
     let mut fixture = waiting_read();
-    fixture.shared.segment.invalidate_catalog("d", NameMask::ALL);
+    fixture.shared.segment.catalog.invalidate("d", NameMask::ALL);
     catalog().install(fixture.shared.segment, "d", 1);
     fixture.step(|_, ctx| ctx.client.on_catalog_checked());
     assert_eq!(fixture.sent_to(STANDBY), ["Q TABLE t"]);
@@ -50,11 +50,11 @@ fn write_that_overlaps_ddl_counts_for_all_tables() {
     let mut fixture = SessionFixture::new("read_after_write = global");
     let segment = fixture.shared.segment;
     catalog().install(segment, "d", 0);
-    let last_unknown_write = || segment.last_commit(crate::shm::Written::Database("d"));
+    let last_unknown_write = || segment.commit_log.last_commit(crate::shm::Written::Database("d"));
     fixture.run_query("DELETE FROM t", PRIMARY, "DELETE 1", TxStatus::Idle);
     assert_eq!(last_unknown_write(), 0);
     fixture.client_sends(&query("DELETE FROM t"));
-    segment.invalidate_catalog("d", NameMask::of_relation("public", "t"));
+    segment.catalog.invalidate("d", NameMask::of_relation("public", "t"));
     fixture.node_sends(PRIMARY, &complete("DELETE 1", TxStatus::Idle));
     assert!(last_unknown_write() > 0);
 }
@@ -64,5 +64,5 @@ fn function_that_skips_its_ddl_stops_causing_checks() {
     let mut fixture = SessionFixture::new("");
     fixture.set_catalog(&catalog().functions("f", 'v', "IF is_new THEN CREATE TABLE x (); END IF"));
     (0..10).for_each(|_| fixture.run_query("SELECT f()", PRIMARY, "SELECT 1", TxStatus::Idle));
-    assert_eq!(fixture.shared.segment.catalog_epoch(crate::shm::Segment::catalog_place("d")), 3);
+    assert_eq!(fixture.shared.segment.catalog.epoch(crate::shm::catalog_place("d")), 3);
 }

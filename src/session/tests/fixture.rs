@@ -159,7 +159,7 @@ impl SessionFixture {
         };
         let segment = Segment::create(sizes).unwrap();
         for (node, pg_role) in [(PRIMARY, PgRole::Primary), (STANDBY, PgRole::Standby)] {
-            segment.set_probe(node, Probe { pg_role, ..Probe::default() });
+            segment.nodes.set_probe(node, Probe { pg_role, ..Probe::default() });
         }
         let now = Instant::now();
         let mut shared = WorkerState::new(0, segment, Rc::new(config), now, 1);
@@ -186,7 +186,7 @@ impl SessionFixture {
     /// Lets another session run DDL, so that statements wait for `set_catalog`.
     pub(super) fn outdate_catalog(&mut self) {
         catalog().install(self.shared.segment, "d", 0);
-        self.shared.segment.invalidate_catalog("d", NameMask::ALL);
+        self.shared.segment.catalog.invalidate("d", NameMask::ALL);
         // Until then, plans trust the model that was valid for all epochs.
         self.shared.now += Duration::from_secs(1);
     }

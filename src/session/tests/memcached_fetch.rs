@@ -26,7 +26,7 @@ fn session_awaiting_cache() -> (SessionFixture, EntryName) {
     let mut fixture = SessionFixture::new(conf);
     let sizes = Sizes { results_in_memcached: true, ..fixture.shared.segment.sizes() };
     fixture.shared.segment = Segment::create(sizes).unwrap();
-    fixture.shared.segment.set_primary(Some(PRIMARY), 1);
+    fixture.shared.segment.nodes.set_primary(Some(PRIMARY), 1);
     fixture.shared.cache =
         QueryCache::new(&fixture.shared.common.config, fixture.shared.segment).map(Rc::new);
     fixture.client_sends(&query(READ));
@@ -82,7 +82,7 @@ fn cached_result_is_served_without_a_server() {
 fn commit_during_the_request_invalidates_the_result() {
     let (mut fixture, name, value) = run_and_store();
     fixture.client_sends(&query(READ));
-    fixture.shared.segment.note_commit(&[Written::AllDatabases]);
+    fixture.shared.segment.commit_log.note_commit(&[Written::AllDatabases]);
     deliver_value(&mut fixture, &name, Some(&value));
     assert_eq!(fixture.sent_to(PRIMARY), ["Q SELECT 1"]);
 }

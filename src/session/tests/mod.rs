@@ -780,7 +780,7 @@ fn rollback_reverts_statements_before_begin_in_its_batch() {
 
 /// Returns committed and aborted transactions, pool hits and pool misses of both nodes.
 fn read_counters(fixture: &SessionFixture) -> [u64; 4] {
-    let of = |node| fixture.shared.segment.node_totals(node);
+    let of = |node| fixture.shared.segment.counters.node_totals(node);
     let both = [of(PRIMARY), of(STANDBY)];
     let sum = |count: fn(&crate::shm::Totals) -> u64| both.iter().map(count).sum::<u64>();
     [sum(|of| of.committed), sum(|of| of.aborted), sum(|of| of.pool_hits), sum(|of| of.pool_misses)]

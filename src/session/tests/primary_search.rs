@@ -18,7 +18,9 @@ fn role(letter: &[u8]) -> Vec<u8> {
 /// Creates a session whose presumed primary is not known to be one.
 fn without_roles() -> SessionFixture {
     let fixture = SessionFixture::new("");
-    [PRIMARY, STANDBY].into_iter().for_each(|node| fixture.shared.segment.set_probe(node, Probe::default()));
+    [PRIMARY, STANDBY]
+        .into_iter()
+        .for_each(|node| fixture.shared.segment.nodes.set_probe(node, Probe::default()));
     fixture
 }
 

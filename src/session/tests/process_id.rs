@@ -45,7 +45,7 @@ fn pg_cancel_backend_cancels_on_other_nodes() {
 #[test]
 fn bound_process_id_selects_the_node_while_types_are_compared() {
     let mut fixture = SessionFixture::new("");
-    fixture.shared.segment.set_pool(0, 0, STANDBY, &PoolRow { backend_pid: 70, ..PoolRow::default() });
+    fixture.shared.segment.connections.set(0, 0, STANDBY, &PoolRow { backend_pid: 70, ..PoolRow::default() });
     let mut answer = Vec::new();
     put_parse_complete(&mut answer);
     answer.extend_from_slice(b"t\0\0\0\x0a\0\x01\0\0\0\x17");

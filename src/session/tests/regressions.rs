@@ -343,13 +343,13 @@ fn pipelined_writes_are_announced_when_completed() {
     };
     insert(&mut fixture);
     fixture.node_sends(PRIMARY, &extended_response(true, TxStatus::Idle));
-    let before = fixture.shared.segment.commits();
+    let before = fixture.shared.segment.commit_log.commits();
     insert(&mut fixture);
     insert(&mut fixture);
     fixture.node_sends(PRIMARY, &extended_response(true, TxStatus::Idle));
-    let first = fixture.shared.segment.commits();
+    let first = fixture.shared.segment.commit_log.commits();
     fixture.node_sends(PRIMARY, &extended_response(true, TxStatus::Idle));
-    let second = fixture.shared.segment.commits();
+    let second = fixture.shared.segment.commit_log.commits();
     assert!(before < first && first < second, "{before} {first} {second}");
 }
 
@@ -381,7 +381,7 @@ fn writes_of_execute_are_announced() {
     ] {
         let mut fixture = SessionFixture::new("read_after_write = global");
         fixture.run_query(prepare, PRIMARY, "PREPARE", TxStatus::Idle);
-        let before = fixture.shared.segment.commits();
+        let before = fixture.shared.segment.commit_log.commits();
         let execute = if is_extended { parse_bind_execute("", "EXECUTE p") } else { query("EXECUTE p") };
         fixture.client_sends(&execute);
         complete_catalog_queries(&mut fixture);
@@ -389,7 +389,7 @@ fn writes_of_execute_are_announced() {
             false => fixture.node_sends(PRIMARY, &complete("INSERT 0 1", TxStatus::Idle)),
             true => fixture.node_sends(PRIMARY, &extended_response(true, TxStatus::Idle)),
         }
-        assert!(fixture.shared.segment.commits() > before, "{prepare}, extended: {is_extended}");
+        assert!(fixture.shared.segment.commit_log.commits() > before, "{prepare}, extended: {is_extended}");
     }
 }
 

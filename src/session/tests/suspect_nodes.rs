@@ -119,10 +119,13 @@ fn read_with_rows_stays_on_suspect_node() {
 fn error_53100_marks_the_disk_as_full() {
     let mut fixture = SessionFixture::new("");
     fixture.client_sends(&query(WRITE));
-    assert!(!fixture.shared.segment.has_full_disk(PRIMARY));
+    assert!(!fixture.shared.segment.nodes.has_full_disk(PRIMARY));
     let mut error = Vec::new();
     let notice = Notice { severity: "ERROR", code: "53100", message: "no space", detail: None, hint: None };
     backend::put_error(&mut error, &notice);
     fixture.node_sends(PRIMARY, &error);
-    assert!(fixture.shared.segment.has_full_disk(PRIMARY) && !fixture.shared.segment.has_full_disk(STANDBY));
+    assert!(
+        fixture.shared.segment.nodes.has_full_disk(PRIMARY)
+            && !fixture.shared.segment.nodes.has_full_disk(STANDBY)
+    );
 }

@@ -2,7 +2,7 @@
 
 use super::fixture::{CLIENT, PRIMARY, STANDBY, SessionFixture, complete, query};
 use crate::net::HIGH_WATER;
-use crate::shm::Segment;
+use crate::shm::catalog_place;
 use crate::wire::backend::TxStatus;
 use crate::wire::frontend;
 
@@ -96,16 +96,16 @@ fn server_connection_ends_with_the_client() {
 #[test]
 fn sql_invalidates_what_other_sessions_know() {
     let mut fixture = log_in("", &[("replication", "database")]);
-    let database = Segment::catalog_place("d");
+    let database = catalog_place("d");
     for (statement, tag, writes) in [
         ("IDENTIFY_SYSTEM", "IDENTIFY_SYSTEM", 0),
         ("DROP TABLE t", "DROP TABLE", 1),
         ("SELECT f()", "SELECT 1", 1),
     ] {
-        let before = fixture.shared.segment.catalog_epoch(database);
+        let before = fixture.shared.segment.catalog.epoch(database);
         fixture.client_sends(&query(statement));
         fixture.node_sends(PRIMARY, &complete(tag, TxStatus::Idle));
-        assert_eq!(fixture.shared.segment.catalog_epoch(database) - before, writes, "{statement}");
+        assert_eq!(fixture.shared.segment.catalog.epoch(database) - before, writes, "{statement}");
     }
 }
 

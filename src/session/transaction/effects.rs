@@ -143,7 +143,7 @@ fn apply(
         }
         // Another database may get this name at once.
         Kind::Ddl if let Some(database) = &statement.exclusive_database => {
-            ctx.shared.segment.invalidate_catalog(database, NameMask::ALL)
+            ctx.shared.segment.catalog.invalidate(database, NameMask::ALL)
         }
         // The other connections have the old library.
         Kind::Ddl if statement.updates_extension => ctx
@@ -172,7 +172,7 @@ fn note_state_changes(
     let pids = statement.signaled.pids.iter().copied().chain(effect.signaled_pid());
     ctx.shared.tasks.extend(pids.filter(|pid| *pid < FIRST_SESSION_PID).map(WorkerTask::CancelOnOtherNodes));
     if statement.signaled.terminates_many {
-        ctx.shared.segment.note_mass_termination(ctx.shared.micros());
+        ctx.shared.segment.sessions.note_mass_termination(ctx.shared.micros());
     }
     note_transaction_modes(ctx, core, node, &statement.kind);
     core.state.note_default_isolation(&statement.kind);

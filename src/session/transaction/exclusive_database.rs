@@ -33,9 +33,11 @@ pub(crate) fn wait_for_exclusive_database(
         let id = database_id(database);
         let first = first_remaining_session(ctx, id);
         let is_other = |number: u64| number >= first && number != ctx.client.number();
-        let others = ctx.shared.segment.count_sessions(|row| {
-            row.admission == Admission::In && row.database_id == id && is_other(row.number)
-        });
+        let others = ctx
+            .shared
+            .segment
+            .sessions
+            .count(|row| row.admission == Admission::In && row.database_id == id && is_other(row.number));
         if others == 0 || core.state.failed_on().is_some() {
             continue;
         }
@@ -99,11 +101,11 @@ fn first_remaining_session(ctx: &Ctx<'_>, database: u64) -> u64 {
     const RECENT: std::time::Duration = std::time::Duration::from_secs(60);
     let (segment, mut has_connection) = (&ctx.shared.segment, false);
     if let Some(primary) = ctx.view.default_node() {
-        segment.for_each_connection(primary, |_, row| {
+        segment.connections.for_each(primary, |_, row| {
             has_connection |= row.backend_pid != 0 && row.database_id == database && !row.is_exempt
         });
     }
-    if has_connection { 0 } else { segment.sessions_at_mass_termination(ctx.shared.micros_before(RECENT)) }
+    if has_connection { 0 } else { segment.sessions.at_mass_termination(ctx.shared.micros_before(RECENT)) }
 }
 
 fn in_use_error(database: &str, sessions: u64) -> ErrorReply {

@@ -161,10 +161,10 @@ impl WorkerState {
         WorkerState {
             worker,
             // Read before the state, which may change in between.
-            generation: segment.generation(),
+            generation: segment.generation.get(),
             cluster: Rc::new(ClusterView::snapshot(&segment, &config)),
             segment,
-            snapshot_lock: SnapshotLock::new(segment, worker),
+            snapshot_lock: SnapshotLock::new(segment.snapshot_turns, worker),
             rules: RuleQueues::new(segment, worker),
             parsed_queries: sql::ParseCache::new(PARSE_CACHE_SIZE),
             statements: TrackedStatements::load(&segment, worker, now),

@@ -119,7 +119,7 @@ impl WaitingRead {
         let WaitingRead { session, standby, .. } = self;
         let node = match shared.position_queries.position_after(self.commit) {
             None => shared.cluster.primary,
-            Some(lsn) if shared.segment.replayed(standby).0 >= lsn => None,
+            Some(lsn) if shared.segment.commit_log.replayed(standby).0 >= lsn => None,
             Some(_) => Some(standby).filter(|_| !shared.observed.lagging_standbys().has(standby, shared.now)),
         };
         node.is_none_or(|node| !shared.position_queries.join(self, node)).then_some(session)

@@ -36,7 +36,7 @@ impl WorkerState {
         let config = &self.common.config;
         let member = match config.wd_leader_election {
             WdLeaderElection::Members => config.own_member as u64,
-            _ => u64::from(self.segment.watchdog().own),
+            _ => u64::from(self.segment.watchdog.get().own),
         };
         let range = IDS_PER_MEMBER / self.segment.sizes().workers.max(1) as u64;
         let first = member % 128 * IDS_PER_MEMBER + self.worker as u64 * range;

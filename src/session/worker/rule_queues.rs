@@ -60,7 +60,7 @@ impl RuleQueues {
 
     /// Reads the rules. Waiting sessions must be retried afterwards; they keep their order.
     pub(crate) fn reload(&mut self) {
-        let mut rules: Vec<StatementRule> = self.segment.statement_rules().collect();
+        let mut rules: Vec<StatementRule> = self.segment.rules.all().collect();
         rules.sort_by_key(|rule| rule.max_concurrent);
         if rules == self.rules {
             return;
@@ -72,7 +72,7 @@ impl RuleQueues {
         }
         for id in self.rules.iter().map(|rule| rule.id).collect::<Vec<_>>() {
             let running = self.claims.values().filter(|claim| claim.permits.contains(&id)).count();
-            self.segment.set_rule_count(self.worker, id, RuleCount::Running, running as u64);
+            self.segment.rules.set_count(self.worker, id, RuleCount::Running, running as u64);
             self.change_queue(id, |_| true);
         }
     }
@@ -102,8 +102,8 @@ impl RuleQueues {
     /// Changes a count of this worker, unless the rule was removed.
     pub(crate) fn count(&self, id: u64, count: RuleCount, change: i64) {
         if self.rule(id).is_some() {
-            let value = self.segment.rule_count(self.worker, id, count).saturating_add_signed(change);
-            self.segment.set_rule_count(self.worker, id, count, value);
+            let value = self.segment.rules.count(self.worker, id, count).saturating_add_signed(change);
+            self.segment.rules.set_count(self.worker, id, count, value);
         }
     }
 
@@ -206,7 +206,7 @@ impl RuleQueues {
         // After a collision in `reserve`, this worker may be the next one itself.
         for rule in self.rules.iter().filter(|rule| self.must_wake && rule.max_concurrent > 0) {
             let free =
-                rule.max_concurrent.saturating_sub(self.segment.rule_total(rule.id, RuleCount::Running));
+                rule.max_concurrent.saturating_sub(self.segment.rules.total(rule.id, RuleCount::Running));
             let next: BTreeSet<(u64, usize)> = self.first_tickets(rule.id).collect();
             tasks.extend(next.into_iter().zip(0..free).map(|((_, worker), _)| WorkerTask::Wake(worker)));
         }
@@ -218,14 +218,14 @@ impl RuleQueues {
     fn reserve(&mut self, id: u64, ticket: u64, now: u64) -> bool {
         let limit = self.rule(id).map_or(0, |rule| rule.max_concurrent);
         let ahead = self.first_tickets(id).filter(|other| *other < (ticket, self.worker)).count() as u64;
-        if self.segment.rule_total(id, RuleCount::Running) + ahead >= limit {
+        if self.segment.rules.total(id, RuleCount::Running) + ahead >= limit {
             return false;
         }
         self.count(id, RuleCount::Running, 1);
         // Another worker may have done the same meanwhile.
-        let is_within = self.segment.rule_total(id, RuleCount::Running) <= limit;
+        let is_within = self.segment.rules.total(id, RuleCount::Running) <= limit;
         if is_within {
-            self.segment.set_rule_count(self.worker, id, RuleCount::LastStart, now);
+            self.segment.rules.set_count(self.worker, id, RuleCount::LastStart, now);
         } else {
             self.count(id, RuleCount::Running, -1);
             (self.must_check, self.must_wake) = (true, true);
@@ -248,15 +248,15 @@ impl RuleQueues {
         let queue = self.queues.entry(id).or_default();
         if change(queue) {
             let first = queue.first().map_or(0, |(ticket, _)| *ticket);
-            self.segment.set_rule_count(self.worker, id, RuleCount::FirstTicket, first);
-            self.segment.set_rule_count(self.worker, id, RuleCount::Waiting, queue.len() as u64);
+            self.segment.rules.set_count(self.worker, id, RuleCount::FirstTicket, first);
+            self.segment.rules.set_count(self.worker, id, RuleCount::Waiting, queue.len() as u64);
             (self.must_check, self.must_wake) = (true, true);
         }
     }
 
     fn last_start(&self, id: u64) -> u64 {
         let workers = 0..self.segment.sizes().workers;
-        workers.map(|worker| self.segment.rule_count(worker, id, RuleCount::LastStart)).max().unwrap_or(0)
+        workers.map(|worker| self.segment.rules.count(worker, id, RuleCount::LastStart)).max().unwrap_or(0)
     }
 
     fn first(&self, id: u64) -> Option<(u64, u32)> {
@@ -266,7 +266,7 @@ impl RuleQueues {
     /// Returns the first ticket and the number of each worker with waiting statements.
     fn first_tickets(&self, id: u64) -> impl Iterator<Item = (u64, usize)> {
         (0..self.segment.sizes().workers)
-            .map(move |worker| (self.segment.rule_count(worker, id, RuleCount::FirstTicket), worker))
+            .map(move |worker| (self.segment.rules.count(worker, id, RuleCount::FirstTicket), worker))
             .filter(|(ticket, _)| *ticket != 0)
     }
 }
@@ -279,7 +279,7 @@ mod tests {
     #[test]
     fn free_permit_wakes_the_worker_with_the_oldest_statement() {
         let segment = Segment::create(Sizes { workers: 2, nodes: 1, ..Sizes::default() }).unwrap();
-        segment.set_statement_rule(&StatementRule { max_concurrent: 1, ..Default::default() });
+        segment.rules.set(&StatementRule { max_concurrent: 1, ..Default::default() });
         let [mut one, mut other] = [0, 1].map(|worker| RuleQueues::new(segment, worker));
         let (id, slot, mut tasks) = (one.all()[0].id, SessionSlot(0), Vec::new());
         assert!(one.acquire(slot, id, 1, None).is_ok() && other.acquire(slot, id, 2, None).is_err());
@@ -292,7 +292,7 @@ mod tests {
     #[test]
     fn transaction_exceeds_the_limit_only_at_a_standstill() {
         let segment = Segment::create(Sizes { workers: 1, nodes: 1, ..Sizes::default() }).unwrap();
-        segment.set_statement_rule(&StatementRule { max_concurrent: 1, ..Default::default() });
+        segment.rules.set(&StatementRule { max_concurrent: 1, ..Default::default() });
         let mut queues = RuleQueues::new(segment, 0);
         let id = queues.all()[0].id;
         let runs =

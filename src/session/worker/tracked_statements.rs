@@ -71,15 +71,15 @@ pub struct TrackedStatements {
 impl TrackedStatements {
     /// Takes over the rows of an earlier worker; `None` if there are no statistics.
     pub(super) fn load(segment: &Segment, worker: usize, now: Instant) -> Option<TrackedStatements> {
-        let others = segment.statement_slot(worker, 0)?;
+        let others = segment.statements.slot(worker, 0)?;
         others.assign(
             &StatementLabel { user: OTHERS.into(), database: OTHERS.into(), ..others.label() },
             OTHERS,
         );
-        let unused = segment.statement_slots(worker).count()..segment.sizes().statements;
-        let mut free: Vec<_> = unused.rev().filter_map(|row| segment.statement_slot(worker, row)).collect();
+        let unused = segment.statements.slots(worker).count()..segment.sizes().statements;
+        let mut free: Vec<_> = unused.rev().filter_map(|row| segment.statements.slot(worker, row)).collect();
         let mut known = HashMap::default();
-        for slot in segment.statement_slots(worker).skip(1) {
+        for slot in segment.statements.slots(worker).skip(1) {
             let StatementLabel { fingerprint, user, database, .. } = slot.label();
             if fingerprint == 0 {
                 // The earlier worker may have died while it freed the row.
@@ -160,13 +160,13 @@ mod tests {
         let now = Instant::now();
         let mut table = TrackedStatements::load(&segment, 0, now).unwrap();
         let kept =
-            || segment.statement_slots(0).filter(|it| (1..=17).contains(&it.label().fingerprint)).count();
+            || segment.statements.slots(0).filter(|it| (1..=17).contains(&it.label().fingerprint)).count();
         (1..=15).for_each(|frequent| drop(call(&mut table, frequent, 10, now)));
         call(&mut table, 16, 1, now).slot.add(StatementCount::Micros, 1_000_000);
         let running = call(&mut table, 17, 0, now);
         (1000..2000).for_each(|rare| drop(call(&mut table, rare, 1, now)));
         assert_eq!(kept(), 17);
-        assert_eq!(segment.statement_slots(0).map(|it| it.get(StatementCount::Calls)).sum::<u64>(), 1151);
+        assert_eq!(segment.statements.slots(0).map(|it| it.get(StatementCount::Calls)).sum::<u64>(), 1151);
         drop(running);
 
         let mut table = TrackedStatements::load(&segment, 0, now).unwrap();

@@ -9,22 +9,22 @@ impl Supervisor {
     /// Ends the watchdog process, unless the new program can work without one.
     pub(super) fn hand_over_membership(&mut self) {
         if self.config.has_member_store() || self.config.needs_write_lease() {
-            self.segment.set_upgrade_stage(UpgradeStage::Sharing);
-            self.lease.was_leader = self.segment.watchdog().leads();
+            self.segment.lease.set_upgrade_stage(UpgradeStage::Sharing);
+            self.lease.was_leader = self.segment.watchdog.get().leads();
             self.processes.signal(Number::SIGTERM, |role| role.process == "watchdog");
         }
     }
 
     /// Takes the last lease of the old program, and lets the watchdog process begin.
     pub(super) fn inherit_lease(&mut self, lease: WriteLease, was_leader: bool) {
-        self.segment.set_write_lease(lease);
+        self.segment.lease.set(lease);
         let stage = if was_leader { UpgradeStage::SucceedingLeader } else { UpgradeStage::Sharing };
-        self.segment.set_upgrade_stage(stage);
+        self.segment.lease.set_upgrade_stage(stage);
     }
 
     /// Sends the lease to the programs that need it.
     pub(in crate::supervisor) fn share_lease(&mut self) {
-        let (lease, is_replaced) = (self.segment.write_lease(), self.service_owner == ServiceOwner::New);
+        let (lease, is_replaced) = (self.segment.lease.get(), self.service_owner == ServiceOwner::New);
         let send = |link| send_message(link, &UpgradeMessage::Lease(lease)).is_ok();
         if let Some(successor) = self.successor.as_ref().filter(|_| is_replaced && !self.lease.is_handed_over)
             && self.config.use_watchdog
@@ -33,14 +33,14 @@ impl Supervisor {
             let message = UpgradeMessage::Membership { lease, was_leader: self.lease.was_leader };
             self.lease.is_handed_over = send_message(&successor.link, &message).is_ok();
         }
-        let stage = self.segment.upgrade_stage();
+        let stage = self.segment.lease.upgrade_stage();
         match &self.predecessor {
             Some(predecessor) if lease != self.lease.shared && send(&predecessor.link) => {
                 self.lease.shared = lease
             }
             // The old program may end before the watchdog process has seen that it succeeds the leader.
-            None if stage == UpgradeStage::SucceedingLeader && !self.segment.watchdog().is_running => {}
-            None if !is_replaced => self.segment.set_upgrade_stage(UpgradeStage::Alone),
+            None if stage == UpgradeStage::SucceedingLeader && !self.segment.watchdog.get().is_running => {}
+            None if !is_replaced => self.segment.lease.set_upgrade_stage(UpgradeStage::Alone),
             _ => {}
         }
     }

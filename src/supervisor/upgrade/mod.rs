@@ -195,10 +195,10 @@ impl Supervisor {
         let path = self.launch.program.path.display().to_string();
         // This program does not see the writes of the other one's clients, so the query cache is closed while
         // both run.
-        self.segment.suspend_results(true);
+        self.segment.cache.suspend(true);
         match self.start_successor() {
             Ok(successor) => {
-                self.segment.set_successor(Some(successor.pid));
+                self.segment.upgrade.set_successor(Some(successor.pid));
                 crate::log!(Log, "upgrade: started {} with pid: {}", path, successor.pid);
                 self.successor = Some(successor);
             }
@@ -223,10 +223,10 @@ impl Supervisor {
         if self.failover.manager.is_busy() {
             return Some("a failover or failback is in progress");
         }
-        if self.segment.pause().is_some() {
+        if self.segment.pause.number().is_some() {
             return Some("the program is paused");
         }
-        self.segment.database_holds().next().map(|_| "a database is paused or disabled")
+        self.segment.database_holds.all().next().map(|_| "a database is paused or disabled")
     }
 
     /// Rewrites the pid file with the same pid. `--upgrade` sees the new inode and reports the failure.
@@ -240,8 +240,8 @@ impl Supervisor {
 
     /// Tells the child processes whether another program runs. The query cache is closed as long as one does.
     fn publish_other_programs(&self) {
-        self.segment.set_successor(self.successor.as_ref().map(|successor| successor.pid));
-        self.segment.suspend_results(self.successor.is_some() || self.predecessor.is_some());
+        self.segment.upgrade.set_successor(self.successor.as_ref().map(|successor| successor.pid));
+        self.segment.cache.suspend(self.successor.is_some() || self.predecessor.is_some());
     }
 
     fn start_successor(&self) -> io::Result<Successor> {
@@ -339,7 +339,7 @@ impl Supervisor {
                         _ => self.apply_to_all_programs(request),
                     });
                 }
-                Received::Message(UpgradeMessage::Lease(lease)) => self.segment.set_write_lease(lease),
+                Received::Message(UpgradeMessage::Lease(lease)) => self.segment.lease.set(lease),
                 Received::Message(UpgradeMessage::Stop(mode)) => self.stop(mode, exit::OK),
                 Received::Message(UpgradeMessage::Nodes(told, hold)) => self.follow_successor(told, hold),
                 Received::Message(_) => {}
@@ -382,7 +382,7 @@ impl Supervisor {
         successor.last += 1;
         let ours = Ticket { worker: OTHER_SUPERVISOR, number: successor.last };
         successor.cancels.push((ours.number, ticket));
-        match self.segment.find_by_cancel_key(pid, &key) {
+        match self.segment.sessions.find_by_cancel_key(pid, &key) {
             Some((worker, _)) => {
                 if self.send_to_worker(worker, ChildCommand::Cancel { pid, key, ticket: ours })
                     != Answer::Done
@@ -475,7 +475,7 @@ impl Supervisor {
                 Received::Closed => {
                     let waiting = std::mem::take(&mut predecessor.cancels);
                     self.predecessor = None;
-                    self.segment.forget_former();
+                    self.segment.upgrade.forget_former();
                     self.shared_memory.truncate(1);
                     waiting.into_iter().for_each(|ticket| drop(self.on_cancel_done(ticket)));
                     if self.service_owner == ServiceOwner::Current {

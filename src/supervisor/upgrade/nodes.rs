@@ -38,7 +38,7 @@ impl Supervisor {
         if let Some(predecessor) =
             self.predecessor.as_ref().filter(|_| self.service_owner != ServiceOwner::Old)
         {
-            let (states, (_, hold)) = (self.failover.manager.node_states(), self.segment.hold());
+            let (states, (_, hold)) = (self.failover.manager.node_states(), self.segment.pause.hold());
             // If the old program is gone, its closed link shows it; if it does not read, it is about to exit.
             let _ = send_message(&predecessor.link, &UpgradeMessage::Nodes(states, hold));
         }

@@ -25,7 +25,7 @@ fn nodes(config: &Config) -> impl Iterator<Item = (NodeId, String)> {
 /// Returns the value of `VARIABLE`.
 pub(super) fn export(segment: &Segment, config: &Config) -> String {
     let weights =
-        nodes(config).filter_map(|(id, node)| Some(NodeWeight { node, weight: segment.weight(id)? }));
+        nodes(config).filter_map(|(id, node)| Some(NodeWeight { node, weight: segment.nodes.weight(id)? }));
     serde_json::to_string(&weights.collect::<Vec<_>>()).unwrap_or_default()
 }
 
@@ -38,7 +38,7 @@ pub(in crate::supervisor) fn inherit(segment: &Segment, config: &Config) {
     });
     for (id, node) in nodes(config) {
         if let Some(Ok(weight)) = weights.iter().find(|it| it.node == node).map(|it| Weight::new(it.weight)) {
-            segment.set_weight(id, Some(weight.value()));
+            segment.nodes.set_weight(id, Some(weight.value()));
         }
     }
 }

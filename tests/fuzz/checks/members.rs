@@ -49,7 +49,7 @@ pub(crate) fn check(bytes: &[u8]) -> bool {
 fn apply(stream: &[u8]) -> bool {
     let call = finish(receive(&mut &*stream, LIMIT)).map(|call| match call {
         Call::Adopt(setting, version) => adopt(vec![(setting, version)]),
-        Call::Cancel { pid, key } => assert!(SEGMENT.find_by_cancel_key(pid, &key).is_none()),
+        Call::Cancel { pid, key } => assert!(SEGMENT.sessions.find_by_cancel_key(pid, &key).is_none()),
         Call::Move(record) => follow(&record),
         _ => {}
     });
@@ -58,7 +58,8 @@ fn apply(stream: &[u8]) -> bool {
         status.cluster_move.inspect(|record| follow(record));
         vote(Statement::from_words(status.view));
     });
-    let changes = finish(receive(&mut &*stream, LIMIT)).map(|it: Changes| SEGMENT.apply_changes(&it.markers));
+    let changes =
+        finish(receive(&mut &*stream, LIMIT)).map(|it: Changes| SEGMENT.peers.apply_changes(&it.markers));
     let sessions = finish(receive(&mut &*stream, LIMIT))
         .map(|it: SessionList| drop(it.renumber(&[(0, "a".to_owned())])));
     call.or(status).or(changes).or(sessions).is_ok()

@@ -29,20 +29,20 @@ fn ten_thousand_events_at_once_are_published_or_counted() {
     let mut publisher = Publisher::new(segment, config(&broker, 1000));
     let turn = |publisher: &mut Publisher| {
         publisher.advance(Instant::now());
-        let row = segment.mqtt();
+        let row = segment.mqtt.get();
         assert!(row.queued <= 1000 + 16, "{row:?}");
         row
     };
     wait::until_true("the connection", || turn(&mut publisher).is_connected);
     let begun = Instant::now();
     for number in 0..ALL {
-        segment.note_reported_event(&EventNote {
+        segment.events.note_reported(&EventNote {
             kind: EventKind::HealthCheck,
             node: Some(0),
             ..EventNote::default()
         });
         if number % 1000 == 0 {
-            segment.note_event(EventKind::Failover, Some(0), "0", "1", "");
+            segment.events.note(EventKind::Failover, Some(0), "0", "1", "");
         }
         // First often enough for the size of the event ring, and then not for a while, so that events are
         // missed.

@@ -111,9 +111,9 @@ impl World {
     /// Runs a step of the replication check.
     pub(super) fn run_check_step(&mut self) {
         let now = self.instant();
-        let held = self.segment.hold().0 == QueryHold::Writes;
+        let held = self.segment.pause.hold().0 == QueryHold::Writes;
         let statuses: Vec<NodeStatus> = (0..self.scenario.nodes).map(|node| self.status(node)).collect();
-        let has_primary = self.segment.primary().is_some();
+        let has_primary = self.segment.nodes.primary().is_some();
         let checks = &mut self.supervisor.checks;
         if let Some(round) = checks.round.as_mut().filter(|_| !has_primary) {
             round.shorten(now);
@@ -245,7 +245,7 @@ impl World {
             })
             .collect();
         let seconds = self.network.schedule.now / SECOND;
-        let findings = checks.tracker.round(&asked, self.segment.primary(), &checks.rules, seconds);
+        let findings = checks.tracker.round(&asked, self.segment.nodes.primary(), &checks.rules, seconds);
         checks.interval.note_round(findings.primary_uncertain, now);
         self.apply(findings);
     }
@@ -253,7 +253,7 @@ impl World {
     fn apply(&mut self, findings: Findings) {
         findings.lines.into_iter().for_each(pgbalancer::log::Line::emit);
         for (id, probe) in findings.probes {
-            self.segment.set_probe(id, probe);
+            self.segment.nodes.set_probe(id, probe);
         }
         self.record_usable_nodes();
         if let Some(node) = findings.new_primary {

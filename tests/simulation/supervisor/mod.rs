@@ -135,15 +135,15 @@ impl World {
                     self.on_node_detached(node);
                 }
                 if orderly {
-                    self.segment.set_detached(node, &reason, seconds);
+                    self.segment.nodes.set_detached(node, &reason, seconds);
                 } else {
-                    self.segment.set_status(node, status, &reason, seconds);
+                    self.segment.nodes.set_status(node, status, &reason, seconds);
                 }
                 self.losses.push(now);
             }
             Action::SetPrimary(primary) => {
                 self.trace.note(now, || format!("supervisor: primary is {primary:?}"));
-                self.segment.set_primary(primary, seconds);
+                self.segment.nodes.set_primary(primary, seconds);
                 if primary.is_some() {
                     self.on_primary_found();
                 }
@@ -151,7 +151,7 @@ impl World {
             }
             Action::SetHold(hold) => {
                 self.trace.note(now, || format!("supervisor: sessions hold {hold:?}"));
-                self.segment.set_hold(hold);
+                self.segment.pause.set_hold(hold);
                 self.supervisor.catch_up = None;
                 if hold == QueryHold::Transactions {
                     self.network.schedule.after(DRAIN_CHECK_INTERVAL, Event::CheckDrained);
@@ -187,13 +187,16 @@ impl World {
 
     /// Checks rules that hold after each step of the manager.
     fn check_roles(&mut self) {
-        let primary = self.segment.primary();
+        let primary = self.segment.nodes.primary();
         if let Some(node) = primary
-            && !matches!(self.segment.node(node).status, NodeStatus::Up | NodeStatus::Waiting)
+            && !matches!(self.segment.nodes.get(node).status, NodeStatus::Up | NodeStatus::Waiting)
         {
-            self.fail(format!("the primary is node {node}, which is {:?}", self.segment.node(node).status));
+            self.fail(format!(
+                "the primary is node {node}, which is {:?}",
+                self.segment.nodes.get(node).status
+            ));
         }
-        if self.segment.hold().0 == QueryHold::Writes && primary.is_some() {
+        if self.segment.pause.hold().0 == QueryHold::Writes && primary.is_some() {
             self.fail(format!("writes wait for a primary, although it is {primary:?}"));
         }
     }
@@ -236,11 +239,11 @@ impl World {
     fn inject_role_fault(&mut self) {
         let another = (self.cluster.leader + 1) % self.cluster.nodes.len();
         match self.mutation {
-            Some(Mutation::WrongPrimary) => self.segment.set_primary(Some(another), 0),
+            Some(Mutation::WrongPrimary) => self.segment.nodes.set_primary(Some(another), 0),
             Some(Mutation::EmptySuccess) if self.has_successful_command() => {
-                self.segment.set_primary(None, 0)
+                self.segment.nodes.set_primary(None, 0)
             }
-            Some(Mutation::ForgottenNode) => self.segment.set_status(another, NodeStatus::Down, "", 0),
+            Some(Mutation::ForgottenNode) => self.segment.nodes.set_status(another, NodeStatus::Down, "", 0),
             _ => {}
         }
     }
@@ -248,12 +251,12 @@ impl World {
     /// Tells the manager when all workers have finished the transactions that began before the hold, and how
     /// far the standby to be promoted is behind.
     pub(super) fn check_drained(&mut self) {
-        let (hold, number) = self.segment.hold();
+        let (hold, number) = self.segment.pause.hold();
         if hold != QueryHold::Transactions {
             return;
         }
         let mut workers = 0..self.scenario.workers;
-        if workers.all(|worker| self.segment.drained_hold(worker) >= number)
+        if workers.all(|worker| self.segment.pause.drained_hold(worker) >= number)
             && self.supervisor.catch_up.is_none()
         {
             self.trace.note(self.now(), || "all workers are drained".to_owned());
@@ -271,7 +274,7 @@ impl World {
     fn bytes_behind(&mut self) -> Option<u64> {
         let (standby, primary) =
             (self.supervisor.manager.awaited_standby()?, self.supervisor.manager.primary()?);
-        let probe = |id| self.segment.node(id).probe;
+        let probe = |id| self.segment.nodes.get(id).probe;
         let now = self.network.schedule.now;
         let catch_up = self.supervisor.catch_up.get_or_insert_with(|| CatchUp::since(now));
         catch_up.bytes_behind(&probe(primary), &probe(standby))
@@ -281,7 +284,7 @@ impl World {
     fn attach_healthy_nodes(&mut self) {
         self.kill_hanging_scripts();
         for node in 0..self.cluster.nodes.len() {
-            if self.is_cluster_member(node) && self.segment.node(node).status == NodeStatus::Down {
+            if self.is_cluster_member(node) && self.segment.nodes.get(node).status == NodeStatus::Down {
                 self.send_request(Request::Attach { node });
             }
         }

@@ -120,7 +120,7 @@ impl World {
         if reads && self.losses.iter().any(|loss| *loss > at) {
             self.count_event("a read succeeds despite a lost connection");
         }
-        if writes && self.segment.primary().is_some() && self.supervisor.primary_since > at {
+        if writes && self.segment.nodes.primary().is_some() && self.supervisor.primary_since > at {
             self.count_event("a write succeeds on the next primary");
         }
     }

@@ -48,7 +48,7 @@ impl World {
     fn send_operator_command(&mut self, request: Request) {
         self.trace.note(self.now(), || format!("an operator requests: {request:?}"));
         let segment = self.segment;
-        let reply = match request.records_false_primary(|node| segment.node(node).probe.pg_role) {
+        let reply = match request.records_false_primary(|node| segment.nodes.get(node).probe.pg_role) {
             true => Some(Reply::Refused("the node is in recovery".to_owned())),
             false => self.step_manager(Input::Request { request, by: 0 }),
         };
@@ -71,7 +71,7 @@ impl World {
 
     pub(super) fn set_paused(&mut self, is_paused: bool) {
         self.trace.note(self.now(), || format!("paused: {is_paused}"));
-        self.segment.set_paused(is_paused);
+        self.segment.pause.set_paused(is_paused);
         self.wake_workers();
     }
 
@@ -82,7 +82,7 @@ impl World {
 
     /// Notes that an operator has detached a node.
     pub(in crate::simulation) fn on_node_detached(&mut self, node: NodeId) {
-        if self.segment.primary() == Some(node) {
+        if self.segment.nodes.primary() == Some(node) {
             self.commands.detached_primary = Some(node);
         }
     }
@@ -96,10 +96,10 @@ impl World {
     pub(in crate::simulation) fn check_commands(&mut self) {
         let (now, leader) = (self.now(), self.cluster.leader);
         let accepts_writes =
-            self.segment.primary() == Some(leader) && self.segment.hold().0 == QueryHold::Nothing;
+            self.segment.nodes.primary() == Some(leader) && self.segment.pause.hold().0 == QueryHold::Nothing;
         // An operator has paused all sessions, or has detached the standby that was promoted later. A script that
         // hangs may still promote a node, so it is waited for.
-        let is_excluded = self.segment.pause().is_some()
+        let is_excluded = self.segment.pause.number().is_some()
             || self.has_hanging_script()
             || self.is_detached_by_operator(leader) && self.commands.detached_primary != Some(leader);
         if accepts_writes || is_excluded || !self.cluster.nodes[leader].is_well() {
@@ -110,7 +110,7 @@ impl World {
         if let Some(at) = self.commands.succeeded_at
             && now - since.max(at) > WRITE_LIMIT
         {
-            let primary = self.segment.primary();
+            let primary = self.segment.nodes.primary();
             self.fail(format!(
                 "a command succeeded, but {} s later writes are impossible: the primary is node {leader}, and \
                  {primary:?} is used",

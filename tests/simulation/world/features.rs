@@ -26,8 +26,8 @@ impl World {
         let only_counts = self.mutation == Some(Mutation::IgnoredRules);
         for rule in self.scenario.features.rules.into_iter().flat_map(Rules::definitions) {
             match are_in_force {
-                true => self.segment.set_statement_rule(&StatementRule { only_counts, ..rule }),
-                false => self.segment.drop_statement_rule(rule.name.as_str()),
+                true => self.segment.rules.set(&StatementRule { only_counts, ..rule }),
+                false => self.segment.rules.remove(rule.name.as_str()),
             };
         }
         self.wake_workers();
@@ -59,14 +59,14 @@ impl World {
 
     /// Sums a count over all rules.
     pub(super) fn rule_total(&self, count: RuleCount) -> u64 {
-        self.segment.statement_rules().map(|rule| self.segment.rule_total(rule.id, count)).sum()
+        self.segment.rules.all().map(|rule| self.segment.rules.total(rule.id, count)).sum()
     }
 
     /// Adds the use of each feature to the events, at the end of a run.
     pub(super) fn count_features(&mut self) {
         let segment = self.segment;
         let total = |count: fn(Totals) -> u64| -> u64 {
-            (0..self.scenario.nodes).map(|node| count(segment.node_totals(node))).sum()
+            (0..self.scenario.nodes).map(|node| count(segment.counters.node_totals(node))).sum()
         };
         let succeeded = |endpoint: Endpoint| -> u64 {
             self.clients.iter().filter(|it| it.endpoint == endpoint).map(|it| it.succeeded).sum()
@@ -78,9 +78,9 @@ impl World {
             ("a batched insert is repeated", total(|it| it.repeated_inserts)),
             (
                 "a result comes from the cache",
-                segment.results().map_or(0, |it| it.counted(ResultCounter::Hits)),
+                segment.cache.results().map_or(0, |it| it.counted(ResultCounter::Hits)),
             ),
-            ("a rule blocks a statement", segment.failures(CountedFailure::BlockedStatement)),
+            ("a rule blocks a statement", segment.failures.get(CountedFailure::BlockedStatement)),
             ("a rule queues a statement", self.rule_total(RuleCount::Queued)),
             ("a statement uses an alias", succeeded(Endpoint::Alias)),
             ("a statement uses a read-only name", succeeded(Endpoint::ReadOnlyName)),

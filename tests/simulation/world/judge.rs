@@ -77,7 +77,7 @@ impl World {
     /// Checks that a write runs on the node that was the primary when the session sent it.
     pub(super) fn check_write_node(&mut self, node: NodeId, connection: usize) {
         let sent_at = self.network.connections[connection].sent_at;
-        if let Some(primary) = self.segment.primary()
+        if let Some(primary) = self.segment.nodes.primary()
             && primary != node
             && sent_at > self.supervisor.primary_since
         {
@@ -164,16 +164,18 @@ impl World {
         if claims > 0 {
             return self.fail(format!("{claims} statements still hold or await a permit of a rule"));
         }
-        let (hold, _) = self.segment.hold();
+        let (hold, _) = self.segment.pause.hold();
         if hold != QueryHold::Nothing {
             return self.fail(format!("sessions still hold {hold:?}"));
         }
-        if self.segment.primary() != Some(leader) {
-            return self
-                .fail(format!("the primary is {leader}, shared memory has {:?}", self.segment.primary()));
+        if self.segment.nodes.primary() != Some(leader) {
+            return self.fail(format!(
+                "the primary is {leader}, shared memory has {:?}",
+                self.segment.nodes.primary()
+            ));
         }
         for node in 0..self.cluster.nodes.len() {
-            let status = self.segment.node(node).status;
+            let status = self.segment.nodes.get(node).status;
             if status != NodeStatus::Up {
                 return self.fail(format!("node {node} is healthy, but its status is {status:?}"));
             }

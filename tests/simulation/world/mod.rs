@@ -97,7 +97,7 @@ impl World {
             cluster.commit_early();
         }
         for node in 0..scenario.nodes {
-            segment.set_status(node, NodeStatus::Up, "", 0);
+            segment.nodes.set_status(node, NodeStatus::Up, "", 0);
         }
         let client = |number| Client::new(number, dice.split(), &scenario);
         let clients: Vec<Client> = (0..scenario.clients).map(client).collect();
@@ -142,7 +142,7 @@ impl World {
             }
             events += 1;
             self.ledger.now = self.now();
-            self.ledger.primary_since = self.segment.primary().map(|_| self.supervisor.primary_since);
+            self.ledger.primary_since = self.segment.nodes.primary().map(|_| self.supervisor.primary_since);
             self.handle(event);
         }
         if self.violation.is_none() {

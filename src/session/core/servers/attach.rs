@@ -62,7 +62,7 @@ impl Servers {
         let Some(link) = self.links.iter_mut().find(|link| link.pool_slot == slot) else { return };
         link.opening = false;
         // In modes without replication checks, nothing else marks the node as up.
-        if ctx.shared.segment.node(link.node).status == NodeStatus::Waiting {
+        if ctx.shared.segment.nodes.get(link.node).status == NodeStatus::Waiting {
             ctx.shared.tasks.push(WorkerTask::ReportResponding(link.node));
         }
     }

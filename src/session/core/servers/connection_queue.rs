@@ -107,7 +107,7 @@ impl Servers {
         if limit.is_some_and(|limit| waited >= limit) {
             let text = format!("no server connection became free in {} s", waited.as_secs());
             crate::log!(Log, "could not run statement: {}", text);
-            ctx.shared.segment.count_failure(CountedFailure::QueryWaitTimeout);
+            ctx.shared.segment.failures.count(CountedFailure::QueryWaitTimeout);
             let error = ErrorReply::with_detail(
                 WAITED_TOO_LONG,
                 &text,

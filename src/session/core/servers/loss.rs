@@ -148,7 +148,7 @@ impl Servers {
         crate::log!(Log, "{}", lost.message());
         report_shutdown(ctx, node, lost);
         if lost.is_server_down() {
-            ctx.shared.segment.forget_replayed(node);
+            ctx.shared.segment.commit_log.forget_replayed(node);
             ctx.pool.on_server_down(ctx.wire, node);
         }
         if lost.is_mid_message {

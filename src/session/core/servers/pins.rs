@@ -34,9 +34,9 @@ impl Core {
         }
         let pin_detail = FixedStr::from(detail.as_str());
         let (segment, worker, slot) = (ctx.shared.segment, ctx.shared.worker, ctx.client.slot().index());
-        let row = segment.session(worker, slot);
+        let row = segment.sessions.get(worker, slot);
         if (row.pin_cause, row.pin_detail) != (pin_cause, pin_detail) {
-            segment.set_session(worker, slot, &SessionRow { pin_cause, pin_detail, ..row });
+            segment.sessions.set(worker, slot, &SessionRow { pin_cause, pin_detail, ..row });
         }
     }
 }

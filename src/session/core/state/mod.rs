@@ -448,7 +448,7 @@ impl ServerState {
             recent_writes: &writes,
             snapshot_elsewhere: has_snapshot_elsewhere,
             time_from_write_node: is_writable,
-            node_of_process: &|pid| segment.node_of_process(pid),
+            node_of_process: &|pid| segment.connections.node_of_process(pid),
             has_any_temp: self.temp_tables.is_any(),
             mentions_temp: &|text| self.temp_tables.is_mentioned(text),
             is_refused: plan.is_refused(segment),

@@ -14,7 +14,7 @@ use crate::session::client::Ctx;
 use crate::session::core::requests::Requests;
 use crate::session::halt::WaitFor;
 use crate::session::worker::WorkerTask;
-use crate::shm::{ModelRow, Segment};
+use crate::shm::{ModelRow, catalog_place};
 use crate::sql::StateChange;
 use crate::sql::{Kind, Name, ParsedQuery, SetConfig, Statement};
 
@@ -211,7 +211,7 @@ impl ServerState {
             self.note_ddl(self.temp_tables.changed_names(query, &self.name_scope(ctx, query).path));
         }
         if effects.changes_commits || query.statements.iter().any(Statement::allows_local_commits) {
-            ctx.shared.segment.note_local_commits();
+            ctx.shared.segment.commit_log.note_local_commits();
         }
         if self.may_change_path(query) {
             self.own_changes.has_pending_path = true;
@@ -259,12 +259,12 @@ impl ServerState {
         let own = &mut *self.own_changes;
         let (segment, dbname) = (&ctx.shared.segment, ctx.client.key().dbname());
         if own.names != NameMask::NONE && end != RequestOutcome::InTransaction {
-            segment.invalidate_catalog(dbname, own.names);
+            segment.catalog.invalidate(dbname, own.names);
             // Statements that have arrived before must see it, too.
             ctx.client.forget_catalog_wait();
         } else if own.names != NameMask::NONE && own.has_pending_ddl {
             // No model is affected yet, but the statements that the session's connection has kept are.
-            segment.raise_epoch(Segment::catalog_place(dbname), NameMask::NONE);
+            segment.catalog.raise_epoch(catalog_place(dbname), NameMask::NONE);
         }
         own.has_pending_ddl &= !is_last;
         own.has_pending_path &= !is_last;

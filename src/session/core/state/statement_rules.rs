@@ -65,7 +65,7 @@ impl<'a> RuleMatcher<'a> {
             Some(rule) => format!("this statement is blocked by an operator: {}", rule.reason),
             None => "this statement is blocked by an operator".to_owned(),
         };
-        self.shared.segment.count_failure(CountedFailure::BlockedStatement);
+        self.shared.segment.failures.count(CountedFailure::BlockedStatement);
         crate::log!(Log, "{text}");
         Halt::reject(BLOCKED_STATEMENT, text)
     }

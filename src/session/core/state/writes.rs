@@ -143,11 +143,11 @@ impl WriteTracker {
         let (segment, routes) = (&ctx.shared.segment, &ctx.routes);
         if routes.on_write == OnWrite::DmlAdaptiveGlobal {
             let now = clock::monotonic_micros();
-            written.iter().for_each(|table| segment.note_written(*table, now));
+            written.iter().for_each(|table| segment.commit_log.note_written(*table, now));
         }
         if routes.must_announce_commits() {
             written.extend(self.unfinished.unannounced.definitions.then_some(Written::Database(database)));
-            segment.note_commit(&written);
+            segment.commit_log.note_commit(&written);
         }
     }
 
@@ -195,7 +195,7 @@ impl WriteTracker {
     #[inline(never)]
     pub(crate) fn number_last_commit(&mut self, ctx: &Ctx<'_>) {
         if self.last_commit != LastCommit::None && self.commit_number.is_none() {
-            self.commit_number = NonZeroU64::new(ctx.shared.segment.commits() + 1);
+            self.commit_number = NonZeroU64::new(ctx.shared.segment.commit_log.commits() + 1);
         }
     }
 

@@ -1,0 +1,47 @@
+//! The worker processes, including those of the programs before an upgrade.
+
+use super::former::{Versioned, WithFormer};
+use super::region::{Allocator, Entries, Row, Table, region};
+use super::rows::WorkerRow;
+use super::segment::Sizes;
+
+region! {
+    /// The workers of one program.
+    pub(super) struct WorkerTable(sizes) {
+        rows: Table<Row<WorkerRow>> = [sizes.workers],
+    }
+}
+
+impl Versioned for WorkerTable {
+    const NAME: &str = "workers";
+    const VERSION: u32 = 1;
+    const DECLARE: fn(&mut Allocator) -> Self = Self::declare;
+}
+
+region! {
+    /// The worker processes. Each writes its own row.
+    pub struct WorkerRegion(_, tables: WithFormer<WorkerTable>) {}
+}
+
+impl WorkerRegion {
+    /// Returns the row of a worker, possibly of a former program.
+    pub fn get(&self, worker: usize) -> WorkerRow {
+        let (table, worker) = self.tables.find(worker);
+        table.rows.with(worker, Row::get)
+    }
+
+    /// Writes a worker's row. Only for that worker.
+    pub fn set(&self, worker: usize, row: &WorkerRow) {
+        self.tables.own.rows.with(worker, |it| it.set(row));
+    }
+
+    /// Number of workers, including those of former programs.
+    pub fn count_with_former(&self) -> usize {
+        self.tables.all_workers()
+    }
+
+    /// Number of rows of each kind in the segment that has this worker.
+    pub fn sizes_of(&self, worker: usize) -> Sizes {
+        self.tables.sizes_of(worker)
+    }
+}
